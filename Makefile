@@ -107,6 +107,17 @@ test-kernels: tools test-guests ## Boot guests from Debian's kernels, repacked o
 	@tests/setup/kernels.sh $(TARGET)/kernels
 	TOWLINE_KERNEL_PACKAGES=$(abspath $(TARGET)/kernels) cargo nextest run --workspace --locked --profile soak -E 'test(/^kernels::/)'
 
+.PHONY: test-policies bench-policy
+test-policies: tools test-guests ## Test policies and secrets with every client, and search VMs for secrets (needs root)
+	@tests/setup/packages.sh policies
+	TOWLINE_LONG=1 /usr/bin/python3 tests/end-to-end/tests/it/policies/run.py $(TARGET)/debug
+
+bench-policy: setup guest ## Benchmark policy decisions, splicing and TLS termination against mitmproxy (needs root)
+	@tests/setup/packages.sh bench-policy
+	cargo build --release $(BINARIES) -p towline-bench-policy
+	$(TARGET)/release/towline-node-agent prepare
+	/usr/bin/python3 benches/policy/egress.py $(TARGET)/release $(ARGS)
+
 test-nested: $(if $(TOWLINE_CLOUD_HYPERVISOR),setup guest) ## Test with a real Cloud Hypervisor (TOWLINE_CLOUD_HYPERVISOR), nested
 	@tests/nested/run.sh $(TARGET)/nested
 

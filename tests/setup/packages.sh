@@ -2,7 +2,7 @@
 # Installs the Debian packages that building, testing and running Towline need, if they are missing.
 # Without root it uses sudo if possible, and otherwise prints the packages to install.
 #
-#   tests/setup/packages.sh [test|podman|bench|dist|machines]     also installs the packages for that purpose
+#   tests/setup/packages.sh [test|podman|policies|bench|bench-policy|dist|machines]     also installs the packages for that purpose
 set -eu
 
 if ! command -v apt-get >/dev/null; then
@@ -13,7 +13,9 @@ fi
 # Each entry is COMMAND:PACKAGE.
 needed="qemu-system-x86_64:qemu-system-x86 mksquashfs:squashfs-tools mke2fs:e2fsprogs depmod:kmod dpkg-deb:dpkg cc:gcc curl:curl"
 case "${1:-}" in
-  test) needed="$needed tmux:tmux vim.tiny:vim-tiny unsquashfs:squashfs-tools git:git busybox:busybox-static cpio:cpio ip:iproute2 ssh-agent:openssh-client skopeo:skopeo umoci:umoci docker-registry:docker-registry mmdebstrap:mmdebstrap perl:perl zstd:zstd xz:xz-utils lz4:lz4 sqlite3:sqlite3 git-lfs:git-lfs tinyproxy:tinyproxy-bin openssl:openssl" ;;
+  test) needed="$needed tmux:tmux vim.tiny:vim-tiny unsquashfs:squashfs-tools git:git busybox:busybox-static cpio:cpio ip:iproute2 ssh-agent:openssh-client skopeo:skopeo umoci:umoci docker-registry:docker-registry mmdebstrap:mmdebstrap perl:perl zstd:zstd xz:xz-utils lz4:lz4 sqlite3:sqlite3 git-lfs:git-lfs tinyproxy:tinyproxy-bin openssl:openssl pgrep:procps" ;;
+  policies) needed="$needed /usr/bin/npm:npm /usr/bin/javac:default-jdk-headless" ;;
+  bench-policy) needed="$needed mitmdump:mitmproxy busybox:busybox-static ip:iproute2 openssl:openssl" ;;
   dist) needed="$needed help2man:help2man dpkg-shlibdeps:dpkg-dev xz:xz-utils strip:binutils" ;;
   machines) needed="$needed mmdebstrap:mmdebstrap systemd-nspawn:systemd-container ip:iproute2 pgrep:procps umoci:umoci git:git ssh-agent:openssh-client" ;;
   podman) needed="$needed podman:podman crun:crun" ;;

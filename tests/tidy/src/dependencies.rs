@@ -123,6 +123,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
     ("towline-tidy", "tests/tidy", &[]),
     ("towline", "packaging", &["*"]),
     ("towline-benches", "benches", &["*"]),
+    ("towline-bench-policy", "benches/policy", &["towline-policy", "towline-proto"]),
 ];
 
 /// Crates that decide, and what they must not know, however indirectly.

@@ -1,0 +1,44 @@
+//! Policies, secrets and shared GPUs, with real clients and servers in namespaces that have no route
+//! out. The tests are Python programs in `policies/`; `make test-policies` adds their slow ones.
+
+use std::process::Command;
+
+use towline_end_to_end::cluster::{BOOT, bin_dir, in_path};
+use towline_end_to_end::{Running, skipped};
+
+const RUN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/policies/run.py");
+
+/// Runs test modules, which share their clusters.
+#[expect(clippy::print_stdout, reason = "skips are collected from the test output")]
+fn run(modules: &[&str]) {
+    if !rustix::process::geteuid().is_root() {
+        skipped!("network namespaces need root");
+    }
+    let tools = ["python3", "busybox", "curl", "git", "ip", "openssl", "pgrep"];
+    if let Some(tool) = tools.iter().find(|tool| !in_path(tool)) {
+        skipped!("`{tool}` is not installed: make test installs it");
+    }
+    let mut command = Command::new("/usr/bin/python3");
+    command.arg(RUN).arg(bin_dir()).args(modules);
+    println!("{}", Running::start(&mut command, None).finish(10 * BOOT).ok().out());
+}
+
+#[test]
+fn clients_work_with_secrets_and_bypasses_fail() {
+    run(&["test_clients", "test_bypasses", "test_secrets"]);
+}
+
+#[test]
+fn changes_limits_and_file_rules_apply() {
+    run(&["test_changes", "test_files"]);
+}
+
+#[test]
+fn a_fleet_decides_alike_and_stores_no_value() {
+    run(&["test_fleet"]);
+}
+
+#[test]
+fn process_sandboxes_share_gpus() {
+    run(&["test_gpus"]);
+}

@@ -1,0 +1,237 @@
+"""Embedded clusters and fleets in the test's network, and their sandboxes."""
+import contextlib
+import functools
+import hashlib
+import io
+import json
+import os
+import subprocess
+import tarfile
+from pathlib import Path
+
+import harness
+from harness import HERE, PYTHON, run, wait_for
+from network import BUNDLE, MEMBERS, NODE, network, unique
+
+CAPACITY = "disk_mib = 1048576\nmemory_mib = 65536\n"
+CACHE = Path(os.environ.get("TOWLINE_CACHE")
+             or Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "towline"))
+
+
+def own_cache(folder):
+    """Creates a cache with the user's guest kernels and an empty image store."""
+    folder.mkdir(parents=True)
+    for entry in CACHE.glob("*"):
+        if entry.name != "images":
+            (folder / entry.name).symlink_to(entry)
+    return folder
+
+
+@functools.cache
+def image():
+    """Returns the OCI layout of an image with busybox and curl that trusts the servers' CA."""
+    folder, layer = harness.root / "image", io.BytesIO()
+    (folder / "blobs/sha256").mkdir(parents=True)
+    libraries = [word for word in run("ldd", "/usr/bin/curl").out.split() if word.startswith("/")]
+    files = {path: Path(path).read_bytes() for path in ["/bin/busybox", "/usr/bin/curl", *libraries]}
+    files |= {BUNDLE: network().ca.read_bytes(), "/etc/passwd": b"root:x:0:0::/:/bin/sh\n"}
+    with tarfile.open(fileobj=layer, mode="w") as archive:
+        for path, content in files.items():
+            entry = tarfile.TarInfo(path[1:])
+            entry.size, entry.mode = len(content), 0o755
+            archive.addfile(entry, io.BytesIO(content))
+        for name in set(run("/bin/busybox", "--list").out.split()) - {"busybox"}:
+            entry = tarfile.TarInfo(f"bin/{name}")
+            entry.type, entry.linkname = tarfile.SYMTYPE, "busybox"
+            archive.addfile(entry)
+
+    def blob(kind, content):
+        content = content if isinstance(content, bytes) else json.dumps(content).encode()
+        digest = hashlib.sha256(content).hexdigest()
+        (folder / "blobs/sha256" / digest).write_bytes(content)
+        kind = f"application/vnd.oci.image.{kind}"
+        return {"mediaType": kind, "digest": f"sha256:{digest}", "size": len(content)}
+
+    layer = blob("layer.v1.tar", layer.getvalue())
+    config = blob("config.v1+json", {
+        "architecture": "amd64", "os": "linux", "config": {"Env": ["PATH=/bin:/usr/bin"]},
+        "rootfs": {"type": "layers", "diff_ids": [layer["digest"]]}})
+    manifest = blob("manifest.v1+json", {"schemaVersion": 2, "config": config, "layers": [layer]})
+    (folder / "index.json").write_text(json.dumps({"schemaVersion": 2, "manifests": [manifest]}))
+    (folder / "oci-layout").write_text('{"imageLayoutVersion":"1.0.0"}')
+    return folder
+
+
+class Client:
+    """A user's machine, whose commands run after the words in `prefix`."""
+
+    def __init__(self, name, prefix=()):
+        self.root, self.prefix = harness.root / name, list(prefix)
+        folders = {"HOME": "home", "XDG_RUNTIME_DIR": "run", "XDG_DATA_HOME": "data",
+                   "XDG_CONFIG_HOME": "config", "XDG_STATE_HOME": "state"}
+        for folder in [*folders.values(), "work"]:
+            (self.root / folder).mkdir(parents=True)
+        self.env = {name: str(self.root / folder) for name, folder in folders.items()}
+        self.env |= {"PATH": harness.PATH, "LANG": "C.UTF-8", "SSL_CERT_FILE": BUNDLE,
+                     "TOWLINE_CACHE": str(own_cache(self.root / "cache"))}
+
+    def command(self, *words):
+        return [*self.prefix, harness.binaries / "tow", *map(str, words)]
+
+    def tow(self, *words, cwd=None, **options):
+        return run(*self.command(*words), env=self.env, cwd=cwd or self.root / "work", **options)
+
+    def json(self, *words):
+        return [json.loads(line) for line in self.tow(*words, "--json").out.splitlines()]
+
+    def policy(self, document, name=None):
+        """Applies a policy and returns its name."""
+        name = name or unique()
+        self.tow("policy", "apply", name, "-", input=document)
+        return name
+
+    def secret(self, name, *hosts, flags=()):
+        """Sets a secret to the credential that the servers accept."""
+        hosts = [f"--host={host}" for host in hosts]
+        self.tow("secret", "set", name, *hosts, *flags, input=network().token)
+
+    def flags(self, image="base:1", isolation="process", cpus=1, memory="256m"):
+        return ["--image", image, "--isolation", isolation, "--cpus", cpus, "--memory", memory, "--disk=1g"]
+
+    def create(self, *flags, **shape):
+        name = unique()
+        self.tow("create", "--no-sync", "--name", name, *self.flags(**shape), *flags)
+        return Sandbox(self, name)
+
+    def remove_all(self):
+        if names := self.tow("ls", "--names", check=False).out.split():
+            self.tow("rm", "--force", *names, check=False)
+
+
+class Embedded(Client):
+    """An embedded cluster, with more keys for its node in `node`."""
+
+    def __init__(self, name="embedded", node=""):
+        super().__init__(name)
+        network()
+        (self.root / "config/towline").mkdir()
+        (self.root / "config/towline/node-agent.toml").write_text(CAPACITY + node)
+        # Emulation saves the node a trial of KVM, which can take 30 seconds.
+        self.env |= {"TOWLINE_ISOLATION_PROCESS": "1", "TOWLINE_WARM": "off", "TOWLINE_ACCEL": "tcg"}
+        self.tow("up", "--detach")
+        harness.cleanup.callback(self.remove_all)
+        self.tow("image", "import", image(), "base:1")
+
+
+class Fleet:
+    """A member and its clients in the servers' namespace, and a node in this one."""
+
+    def __init__(self):
+        self.operator = Client("fleet", network().far)
+        self.root, self.endpoint, self.servers = self.operator.root, f"{MEMBERS}:7420", {}
+        (self.root / "member.toml").write_text(
+            f'data_dir = "{self.root}/member"\nlisten = "{self.endpoint}"\nmember_name = "m1"\n')
+        self.start("member")
+        (self.root / "node.token").write_text(self.token("--role=node", "--name=n1"))
+        (self.root / "node.toml").write_text(
+            f'name = "n1"\ndata_dir = "{self.root}/node"\ncontrol_plane = ["{self.endpoint}"]\n'
+            f'cache_dir = "{own_cache(self.root / "node-cache")}"\nlink_listen = "{NODE}:7430"\n'
+            f'token_file = "{self.root}/node.token"\nisolation_process = true\nwarm = false\n'
+            f'accel = "tcg"\n{CAPACITY}')
+        self.start("node")
+        self.log_in(self.operator, "operator", "--role=operator")
+        self.until_node_is("ready")
+        self.operator.tow("image", "import", "--shared", image(), "base:1")
+
+    def server(self, name):
+        """Returns the command of the `member` or the `node`."""
+        program = "towline-control-plane" if name == "member" else "towline-node-agent"
+        prefix = network().far if name == "member" else []
+        return [*prefix, harness.binaries / program, "--config", self.root / f"{name}.toml"]
+
+    def start(self, name):
+        env = self.operator.env | {"TOWLINE_LOG": "debug"}
+        with open(self.root / f"{name}.log", "a") as log:
+            self.servers[name] = subprocess.Popen(self.server(name), env=env, stdout=log, stderr=log)
+
+    def restart(self, name):
+        self.servers[name].kill()
+        self.servers[name].wait()
+        self.start(name)
+
+    def token(self, *flags):
+        words = ["token", "create", "--admin-socket", self.root / "member/admin.sock", *flags]
+        return wait_for("a token", lambda: self.operator.tow(*words, check=False).out)
+
+    def log_in(self, client, user, *flags):
+        client.tow("login", self.endpoint, "--user", user, input=self.token(*flags))
+        harness.cleanup.callback(client.remove_all)
+        return client
+
+    def user(self, project):
+        """Returns the machine of a new user in a project."""
+        name = unique()
+        return self.log_in(Client(name, network().far), name, "--project", project)
+
+    @contextlib.contextmanager
+    def partition(self):
+        """Drops the packets between the member and the node, in both directions."""
+        def rules(verb):
+            run("ip", "rule", verb, "to", MEMBERS, "blackhole")
+            run(*network().far, "ip", "rule", verb, "from", MEMBERS, "to", NODE, "blackhole")
+
+        rules("add")
+        try:
+            yield
+        finally:
+            rules("delete")
+
+    def until_node_is(self, state):
+        states = lambda: [node["state"] for node in self.operator.json("node", "ls")]
+        wait_for(f"the node to be {state}", lambda: states() == [state], 180)
+
+
+embedded, fleet = functools.cache(Embedded), functools.cache(Fleet)
+
+
+class Sandbox:
+    def __init__(self, client, name):
+        self.client, self.name = client, name
+
+    def exec(self, *command, **options):
+        return self.client.tow("exec", "--no-sync", self.name, "--", *command, **options)
+
+    def sh(self, script, **options):
+        return self.exec("sh", "-ec", script, **options).out
+
+    def background(self, script):
+        self.client.tow("exec", "--no-sync", "--detach", self.name, "--", "sh", "-c", script)
+
+    def curl(self, words):
+        """Returns the body that curl gets, with the status at its end; 000 without a response."""
+        return self.sh(f"curl -s -m 30 -w ' %{{http_code}}' {words} || true")
+
+    def reaches(self, words):
+        return self.curl(words) == "hello 200"
+
+    def probe(self, host, port, send="", **options):
+        """Runs probe.py, which needs the local image."""
+        request = json.dumps({"host": host, "port": port, "send": send, **options})
+        return self.exec(PYTHON, "-Ic", (HERE / "probe.py").read_text(), input=request).out
+
+    def inspect(self):
+        return self.client.json("inspect", self.name)[0]
+
+    def until_phase(self, phase):
+        wait_for(f"the sandbox to be {phase}", lambda: self.inspect()["phase"] == phase)
+
+    def blocked(self, target):
+        """Waits for an entry of `tow why` about a target, and returns all such entries."""
+        entries = lambda: self.client.json("why", self.name)[0]["blocked"] or []
+        return wait_for(f"a denial of {target}", lambda: [it for it in entries() if it["target"] == target], 15)
+
+    def log(self):
+        return self.client.json("policy", "log", self.name)
+
+    def remove(self):
+        self.client.tow("rm", "--force", self.name)

@@ -1,0 +1,93 @@
+"""The namespaces, temporary directory and processes of one run."""
+import contextlib
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+PYTHON = "/usr/bin/python3"
+PATH = "/usr/sbin:/usr/bin:/sbin:/bin:/usr/local/bin"
+LONG = os.environ.get("TOWLINE_LONG") == "1"
+TIMEOUT = 180 * int(os.environ.get("TOWLINE_TEST_PATIENCE", "1"))
+
+# Set by `session`: the folder of the binaries, the temporary directory, and its clean-up actions.
+binaries = root = cleanup = None
+
+
+@contextlib.contextmanager
+def session(folder):
+    """Executes this program again in new namespaces, and removes all that it started at the end."""
+    global binaries, root, cleanup
+    if os.environ.get("TOWLINE_UNSHARED") != str(os.getpid()):
+        os.environ["TOWLINE_UNSHARED"] = str(os.getpid())
+        os.execvp("unshare", ["unshare", "--net", "--mount", sys.executable, *sys.argv])
+    os.environ["PATH"] = PATH
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    run("ip", "link", "set", "lo", "up")
+    binaries, root = Path(folder).resolve(), Path(tempfile.mkdtemp(prefix="tow-", dir="/tmp"))
+    with contextlib.ExitStack() as cleanup:
+        cleanup.callback(shutil.rmtree, root, ignore_errors=True)
+        cleanup.callback(kill_all)
+        yield
+
+
+def long_only(test):
+    """Leaves a test or a class out of the short form."""
+    return test if LONG else None
+
+
+def run(*command, check=True, input=b"", **options):
+    """Runs a command to its end. Its output is in `out` and `err`, as text."""
+    command = [str(word) for word in command]
+    input = input.encode() if isinstance(input, str) else input
+    done = subprocess.run(command, input=input, capture_output=True, timeout=TIMEOUT, **options)
+    done.out = done.stdout.decode(errors="replace").rstrip("\n")
+    done.err = done.stderr.decode(errors="replace")
+    if check and done.returncode:
+        shown = [word[:200] for word in command]
+        raise AssertionError(f"{shown} ended with {done.returncode}\n{done.out}\n{done.err}")
+    return done
+
+
+def wait_for(what, probe, timeout=60):
+    """Polls until `probe` returns a true value, and returns it."""
+    deadline = time.monotonic() + timeout * TIMEOUT / 180
+    while True:
+        began = time.monotonic()
+        if found := probe():
+            return found
+        assert time.monotonic() < deadline, f"waited {timeout} s for {what}"
+        time.sleep(min(0.4, max(0.02, 3 * (time.monotonic() - began))))
+
+
+def processes(folder):
+    """Returns the command line of each process that names `folder`, by process id."""
+    found = {}
+    for entry in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            command = (entry / "cmdline").read_bytes()
+            names = command + (entry / "environ").read_bytes() + bytes((entry / "cwd").readlink())
+            if command and bytes(folder) in names and int(entry.name) != os.getpid():
+                found[int(entry.name)] = command.replace(b"\0", b" ").decode(errors="replace")
+    return found
+
+
+def kill_all():
+    def none_left():
+        left = processes(root)
+        for pid in left:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        return not left
+
+    wait_for("all processes to end", none_left)
+
+
+def log_tails():
+    tail = lambda path: path.read_bytes()[-3000:].decode(errors="replace")
+    return "\n".join(f"--- {path}\n{tail(path)}" for path in sorted(root.rglob("*.log")))

@@ -1,0 +1,215 @@
+"""The servers of the test's network: DNS, HTTP, HTTPS, echo and an SSH banner.
+
+Each query, connection and request is appended to `events` as JSON, before it is answered. A request
+is authorised if it carries the content of the file `token`. Runs in the directory of these files.
+"""
+import base64
+import contextlib
+import gzip
+import hashlib
+import http.server
+import json
+import os
+import socket
+import socketserver
+import ssl
+import subprocess
+import threading
+import time
+from pathlib import Path
+
+from network import ECHO, SERVERS, address_of
+
+EVENTS = os.open("events", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+
+
+def record(kind, **fields):
+    os.write(EVENTS, json.dumps({"kind": kind, **fields}).encode() + b"\n")
+
+
+def context(name):
+    made = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    made.load_cert_chain(f"{name}.pem", "key.pem")
+    made.set_alpn_protocols(["http/1.1"])
+    return made
+
+
+TLS = context("server")
+BAD = {f"{name}.forge.example": context(name) for name in ["untrusted", "expired", "misnamed"]}
+
+
+def choose_certificate(stream, name, _):
+    record("hello", sni=name)
+    stream.context = BAD.get(name, TLS)
+
+
+TLS.sni_callback = choose_certificate
+
+
+class Dns(socketserver.BaseRequestHandler):
+    def handle(self):
+        query, sock = self.request
+        labels, at = [], 12
+        while query[at]:
+            labels.append(query[at + 1 : at + 1 + query[at]].decode().lower())
+            at += 1 + query[at]
+        name, kind = ".".join(labels), query[at + 1 : at + 3]
+        record("query", name=name)
+        data = {b"\0\1": socket.inet_aton(address_of(name)), b"\0\x10": b"\5hello"}.get(kind)
+        head = query[:2] + b"\x81\x80\0\1\0" + bytes([bool(data)]) + bytes(4) + query[12 : at + 5]
+        answer = b"\xc0\x0c" + kind + b"\0\1" + bytes(5) + bytes([len(data)]) + data if data else b""
+        sock.sendto(head + answer, self.client_address)
+
+
+class Datagrams(socketserver.BaseRequestHandler):
+    def handle(self):
+        data, sock = self.request
+        record("datagram", data=data.decode(errors="replace"))
+        sock.sendto(data, self.client_address)
+
+
+class Echo(socketserver.BaseRequestHandler):
+    def handle(self):
+        if self.server.server_address[1] == 22:
+            self.request.sendall(b"SSH-2.0-test\r\n")
+        seen = ""
+        with contextlib.suppress(OSError):
+            while data := self.request.recv(4096):
+                record("data", data=data.decode(errors="replace"))
+                seen += data.decode(errors="replace")
+                self.request.sendall(data)
+        record("closed", data=seen)
+
+
+class Web(http.server.BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+
+    def log_message(self, *_):
+        pass
+
+    def credentials(self):
+        value = self.headers.get("Authorization", "")
+        return base64.b64decode(value[6:]).decode() if value.startswith("Basic ") else value
+
+    def body(self):
+        if self.headers.get("Transfer-Encoding") != "chunked":
+            return self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        body = b""
+        while size := int(self.rfile.readline(), 16):
+            body += self.rfile.read(size + 2)[:-2]
+        self.rfile.readline()
+        return body
+
+    def head(self, status, headers):
+        self.send_response(status)
+        for name, value in headers.items():
+            self.send_header(name, value)
+        self.end_headers()
+
+    def reply(self, status, body=b"", headers={}):
+        self.head(status, {"Content-Length": len(body), **headers})
+        self.wfile.write(body)
+
+    def stream(self, pieces, headers={}):
+        self.head(200, {"Transfer-Encoding": "chunked", **headers})
+        for piece in pieces:
+            self.wfile.write(b"%x\r\n%s\r\n" % (len(piece), piece))
+        self.wfile.write(b"0\r\n\r\n")
+
+    def do_GET(self):
+        host, sent = self.headers.get("Host", ""), self.credentials()
+        record("request", host=host, method=self.command, path=self.path, credentials=sent,
+               headers=str(self.headers))
+        body, (path, _, query) = self.body(), self.path.partition("?")
+        action = path.rsplit("/", 1)[-1]
+        private = action == "private" or host.split(".")[0] in ["git", "pypi", "npm"]
+        if private and sent.replace(":", " ").split(" ")[-1] != Path("token").read_text():
+            self.reply(401, b"unauthorised", {"WWW-Authenticate": 'Basic realm="test"'})
+        elif host.startswith("git."):
+            self.git(path, query, body)
+        elif host.startswith(("pypi.", "npm.")):
+            self.package(Path("packages", path.strip("/").replace("/", "-")))
+        elif action.startswith("echo"):
+            self.echo(action, f"<{sent}|{self.headers.get('Authorization')}>".encode())
+        elif action == "redirect":
+            self.reply(302, headers={"Location": query})
+        elif action == "events":
+            self.stream(self.events(Path(query)), {"Content-Type": "text/event-stream"})
+        elif action == "socket":
+            self.websocket()
+        elif action == "bytes":
+            self.head(200, {"Content-Length": int(query) << 20})
+            block = bytes(1 << 20)
+            for _ in range(int(query)):
+                self.wfile.write(block)
+        else:
+            self.reply(200, b"hello")
+
+    do_POST = do_DELETE = do_CONNECT = do_GET
+
+    def echo(self, how, text):
+        if how == "echo-gzip":
+            # This server compresses whether or not the client accepts it.
+            self.reply(200, gzip.compress(text), {"Content-Encoding": "gzip"})
+        elif how == "echo-split":
+            self.stream(bytes([byte]) for byte in text)
+        else:
+            self.reply(200, text, {"X-Echo": text.decode()})
+
+    def events(self, flag):
+        """Yields one event, and another once the file `flag` exists."""
+        yield b"data: first\n\n"
+        while not flag.exists():
+            time.sleep(0.02)
+        yield b"data: second\n\n"
+
+    def websocket(self):
+        """Answers one short text message with itself and the request's credentials."""
+        key = self.headers["Sec-WebSocket-Key"] + "258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
+        accept = base64.b64encode(hashlib.sha1(key.encode()).digest()).decode()
+        upgrade = {"Upgrade": "websocket", "Connection": "Upgrade", "Sec-WebSocket-Accept": accept}
+        self.head(101, upgrade)
+        size, mask = self.rfile.read(2)[1] & 127, self.rfile.read(4)
+        text = bytes(byte ^ mask[at % 4] for at, byte in enumerate(self.rfile.read(size)))
+        text += b" " + self.credentials().encode()
+        self.wfile.write(bytes([0x81, len(text)]) + text)
+        self.close_connection = True
+
+    def package(self, file):
+        if not file.is_file():
+            return self.reply(404)
+        kind = "text/html" if "simple" in file.name else "application/octet-stream"
+        self.reply(200, file.read_bytes(), {"Content-Type": kind})
+
+    def git(self, path, query, body):
+        variables = {
+            "PATH": os.environ["PATH"], "GIT_PROJECT_ROOT": os.getcwd(), "GIT_HTTP_EXPORT_ALL": "1",
+            "REMOTE_USER": "test", "REQUEST_METHOD": self.command, "PATH_INFO": path,
+            "QUERY_STRING": query, "CONTENT_TYPE": self.headers.get("Content-Type", ""),
+            "HTTP_CONTENT_ENCODING": self.headers.get("Content-Encoding", ""),
+        }
+        done = subprocess.run(["git", "http-backend"], input=body, env=variables, capture_output=True)
+        head, _, content = done.stdout.partition(b"\r\n\r\n")
+        headers = dict(line.split(": ", 1) for line in head.decode().splitlines())
+        self.reply(int(headers.pop("Status", "200")[:3]), content, headers)
+
+
+class Tcp(socketserver.ThreadingTCPServer):
+    request_queue_size = 256
+
+    def finish_request(self, stream, peer):
+        address, port = self.server_address
+        record("connection", address=address, port=port)
+        with contextlib.suppress(OSError):
+            stream = TLS.wrap_socket(stream, server_side=True) if port == 443 else stream
+            with stream:
+                super().finish_request(stream, peer)
+
+
+for address in SERVERS:
+    tcp = [Tcp((address, port), it) for port, it in {22: Echo, 80: Web, 443: Web, ECHO: Echo}.items()]
+    ports = {53: Dns, 443: Datagrams, ECHO: Datagrams}
+    for server in tcp + [socketserver.UDPServer((address, port), it) for port, it in ports.items()]:
+        threading.Thread(target=server.serve_forever, args=[3600]).start()
+record("ready")
