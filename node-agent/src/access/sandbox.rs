@@ -7,13 +7,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
+use prost::Message;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use towline_intercept::{Authority, AuthorityError, Roots, Secret, Secrets, Transport};
 use towline_node_core::{Assignment, Failure};
 use towline_policy::Rules;
 use towline_proto::ids::SandboxId;
-use towline_proto::v1::{NamedSecret, SandboxAccess, SandboxSpec};
+use towline_proto::limits::FRAME_BODY_MAX;
+use towline_proto::v1::{GuestConfigure, NamedSecret, SandboxAccess, SandboxSpec};
 
 use super::meter::Meter;
 use super::record::{Record, millis};
@@ -171,12 +173,21 @@ impl Access {
         *self.tls.lock().unwrap_or_else(PoisonError::into_inner) = tls;
     }
 
-    /// Returns the certificate that the guest must trust; empty if there is none.
-    pub(crate) fn ca_certificate(&self) -> Vec<u8> {
-        match self.tls() {
-            Some(Transport::Tls { authority, .. }) => authority.certificate().to_vec(),
-            Some(Transport::Plain) | None => Vec::new(),
+    /// Makes the guest trust the sandbox's CA, if it has one. The node's roots follow if they fit,
+    /// for an image that has none.
+    pub(crate) fn add_trust(&self, configure: &mut GuestConfigure) {
+        let Some(Transport::Tls { authority, roots }) = self.tls() else { return };
+        configure.ca_certificate = authority.guest_trust(&roots);
+        if configure.encoded_len() > FRAME_BODY_MAX {
+            configure.ca_certificate = authority.certificate().to_vec();
         }
+    }
+
+    /// Returns the certificate of the sandbox's CA; empty if there is none.
+    #[cfg(test)]
+    pub(crate) fn ca_certificate(&self) -> Vec<u8> {
+        let Some(Transport::Tls { authority, .. }) = self.tls() else { return Vec::new() };
+        authority.certificate().to_vec()
     }
 
     /// Returns the time since the latest directive.

@@ -187,9 +187,7 @@ impl Connection {
             if !first.is_empty() && self.handle(&opening) != Ok(Handling::Splice) {
                 return Err(Interruption::Opened(opening));
             }
-            for name in access.current().secrets.mentioned_in(first) {
-                self.record_misplaced(name);
-            }
+            self.record_placeholders(first);
             to.write_all(&std::mem::take(first)[*passed..]).await?;
             Ok::<_, Interruption>(copy(from_guest, to).await?)
         };
@@ -206,12 +204,20 @@ impl Connection {
         Ok(handling)
     }
 
+    /// Records the placeholders among the first bytes of a connection that is not proxied.
+    fn record_placeholders(&self, first: &[u8]) {
+        for name in self.egress.access.current().secrets.mentioned_in(first) {
+            self.record_misplaced(name);
+        }
+    }
+
     /// Answers an HTTP client with a 403. Any other client's connection is reset.
     async fn explain<R, W>(&self, client: Client<R, W>, opening: &Opening, denial: Denial)
     where
         R: AsyncRead + Unpin + Send + 'static,
         W: AsyncWrite + Unpin + Send + 'static,
     {
+        self.record_placeholders(&client.first);
         let handling = match opening {
             Opening::Http1 | Opening::Http2 => Handling::Http,
             Opening::Tls { .. } => Handling::Https,

@@ -411,7 +411,7 @@ impl EffectExecutor {
                 let image = image.ok_or_else(|| permanent("it has no image".into()))?;
                 let mut configure = guest_configure(assignment, image, supervisor.secret)
                     .map_err(|error| transient(&error))?;
-                configure.ca_certificate = supervisor.served.egress.access().ca_certificate();
+                supervisor.served.egress.access().add_trust(&mut configure);
                 configure.gpus = self.guest_gpus(assignment)?;
                 let bound =
                     if configure.gpus.is_some() { GPU_START_TIMEOUT } else { CONFIGURE_TIMEOUT };
