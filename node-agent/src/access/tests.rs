@@ -119,6 +119,8 @@ async fn only_plain_policies_work_without_stored_rules() {
     let node = Node::new();
     assert!(allows(&*node.adopt("public").await, "a.example", 0));
     assert!(node.adopt("ci").await.current().is_unknown);
+    let unnamed = node.adopt("").await.current();
+    assert!(unnamed.rules.is_closed() && !unnamed.is_unknown);
 
     node.start(with_ceiling("[egress]\ndeny = ['b.example']")).await.unwrap();
     let adopted = node.adopt("public").await;
