@@ -232,7 +232,10 @@ impl Rules {
                 _ => document.restricts_names,
             };
         let listed = entries.len();
-        entries.retain(|entry| !names_only || entry.ask || entry.pattern.hosts != Hosts::Any);
+        // A less specific `ask` must not take the place of a dropped entry.
+        let is_dropped =
+            |entry: &&Entry| names_only && !entry.ask && entry.pattern.hosts == Hosts::Any;
+        entries.truncate(entries.iter().position(is_dropped).unwrap_or(listed));
         let allowed = |origin, rule: &str, explicit| Decision {
             explicit,
             ..self.decision(origin, Verdict::Allow, rule, Remedy::Unneeded)
