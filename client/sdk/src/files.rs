@@ -202,7 +202,7 @@ pub async fn receive_archive(
         return Err(truncated());
     }
     let frame = receive_within(&mut stream.reader, OPERATION, STALL_TIMEOUT).await?;
-    Ok(Totals { skipped: totals(&frame)?.skipped, ..read })
+    Ok(Totals { skipped: totals(&frame)?.skipped.saturating_add(read.skipped), ..read })
 }
 
 /// Returns the base of local paths. They are the caller's own, so they may lead anywhere.
