@@ -165,9 +165,9 @@ fn planted_bugs_of_storage_and_raft_are_caught() {
         (Bug::TailDropped, one, 1, LOST),
         (Bug::QuorumOfOne, three, 1, LOST),
         (Bug::GroupForgotten, Setup::changing, 6, &forgotten),
-        (Bug::Core(SnapshotKept), Setup::changing, 4, grouped),
-        (Bug::Core(ReadUnconfirmed), three, 476, &["a stale read", "was deposed"]),
-        (Bug::Core(LeaderUnasked), Setup::reading, 1, &["a stale read", "is lost"]),
+        (Bug::Core(SnapshotKept), Setup::changing, 14, grouped),
+        (Bug::Core(ReadUnconfirmed), three, 39, &["a stale read", "was deposed"]),
+        (Bug::Core(LeaderUnasked), Setup::reading, 8, &["a stale read", "is lost"]),
     ]);
 }
 
@@ -178,18 +178,18 @@ fn planted_bugs_of_the_state_are_caught() {
     caught(&[
         (Bug::Core(FitsSkipped), one, 1, &["oversold"]),
         (Bug::Core(ExpirySkipped), one, 1, &["not stopped by its timeout"]),
-        (Bug::Core(ResizeUnguarded), one, 1, &["reserved", "is counted"]),
-        (Bug::Core(DedupSkipped), one, 29, twice),
-        (Bug::Core(SnapshotPartial), one, 370, &repeated),
+        (Bug::Core(ResizeUnguarded), one, 2, &["reserved", "is counted"]),
+        (Bug::Core(DedupSkipped), one, 2, twice),
+        (Bug::Core(SnapshotPartial), one, 69, &repeated),
         (Bug::Core(PauseFreesRoom), one, 1, &["reserved"]),
         (Bug::Core(RoomKept), one, 1, &["reserved"]),
         (Bug::Core(ReleasedTwice), one, 1, &["reserved"]),
         (Bug::Core(TimeoutUncounted), one, 1, &["has a timeout"]),
-        (Bug::Core(WatchGap), one, 49, &["the watcher sees"]),
+        (Bug::Core(WatchGap), one, 10, &["the watcher sees"]),
         (Bug::Core(RemovalUntold), one, 1, &["the watcher sees"]),
-        (Bug::Core(ChangeUntold), one, 7, STUCK),
-        (Bug::Core(ReportUnanswered), one, 1, STUCK),
-        (Bug::Core(GangPartial), Setup::losing, 1, &["requested ["]),
+        (Bug::Core(ChangeUntold), one, 10, STUCK),
+        (Bug::Core(ReportUnanswered), one, 2, STUCK),
+        (Bug::Core(GangPartial), Setup::losing, 4, &["requested ["]),
         (Bug::Core(PriorityIgnored), one, 1, &["was acknowledged", "a stale read"]),
     ]);
 }
@@ -199,12 +199,12 @@ fn planted_bugs_of_leases_are_caught() {
     let twice: &[&str] = &["runs on two nodes"];
     caught(&[
         (Bug::Core(LeaseUnconfirmed), Setup::losing, 8, &["was deposed and grants leases"]),
-        (Bug::Core(LeaseIgnored), Setup::losing, 88, twice),
-        (Bug::LeaseUnchecked, Setup::losing, 59, twice),
-        (Bug::Core(StaleNodeHeard), Setup::losing, 40, twice),
+        (Bug::Core(LeaseIgnored), Setup::losing, 51, twice),
+        (Bug::LeaseUnchecked, Setup::losing, 35, twice),
+        (Bug::Core(StaleNodeHeard), Setup::losing, 3, twice),
         (Bug::Core(EpochKept), Setup::losing, 1, &["placed twice in one epoch"]),
         (Bug::Core(DrainUnbounded), Setup::losing, 2, &["leave drained nodes at once"]),
-        (Bug::Core(MovedEarly), Setup::losing, 10, twice),
+        (Bug::Core(MovedEarly), Setup::losing, 7, twice),
     ]);
 }
 
