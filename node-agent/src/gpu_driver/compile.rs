@@ -1,6 +1,7 @@
 //! Compiles NVIDIA's open kernel modules.
 
 use std::collections::VecDeque;
+use std::fs;
 use std::io::{self, BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -33,6 +34,7 @@ pub(super) fn compile(
     let mut copy = Command::new("cp");
     copy.arg("-RL").arg(source).arg(dir);
     run("copying the modules' sources", copy, TOOL_TIMEOUT)?;
+    adapt_to_resize(dir, headers, progress)?;
 
     let jobs = std::thread::available_parallelism().map_or(1, usize::from);
     let mut make = Command::new("make");
@@ -51,6 +53,29 @@ pub(super) fn compile(
     strip.arg("--strip-debug").args(&files);
     run("stripping the modules", strip, TOOL_TIMEOUT)?;
     Ok(files)
+}
+
+/// Adds the argument that `pci_resize_resource` gained in stable kernels, as newer drivers do.
+/// Without it, Debian 12's driver does not compile for Debian 12's kernel.
+fn adapt_to_resize(
+    dir: &Path,
+    headers: &Headers,
+    progress: &dyn Fn(&str),
+) -> Result<(), BuildError> {
+    const CALL: &str = "pci_resize_resource(pci_dev, NV_GPU_BAR1, requested_size";
+    let path = dir.join("nvidia/nv-pci.c");
+    let text = |path: &Path| fs::read_to_string(path).unwrap_or_default();
+    let (source, header) = (text(&path), text(&headers.source.join("include/linux/pci.h")));
+    let old = format!("{CALL});");
+    // A driver that supports both forms has both calls.
+    if !header.contains("exclude_bars")
+        || source.matches(CALL).count() != 1
+        || !source.contains(&old)
+    {
+        return Ok(());
+    }
+    progress("adapting the driver's call of pci_resize_resource to this kernel");
+    fs::write(&path, source.replace(&old, &format!("{CALL}, 0);"))).map_err(failed("write", &path))
 }
 
 /// Runs make and reports its progress. If it fails, returns the lines that explain why.

@@ -138,6 +138,18 @@ fn an_incomplete_or_mixed_driver_is_refused_and_the_old_disk_stays() {
 }
 
 #[test]
+fn an_older_driver_is_adapted_only_to_a_kernel_that_needs_it() {
+    let place = Place::with(
+        r#"nvidia in; headers in
+        put in/kernel-open/nvidia/nv-pci.c 'pci_resize_resource(pci_dev, NV_GPU_BAR1, requested_size);'
+        printf '\tgrep -F ", 0);" nvidia/nv-pci.c\n' >> in/kernel-open/Makefile"#,
+    );
+    assert!(matches!(place.build(&["in"]), Err(BuildError::Compile { .. })));
+    place.sh("put in/usr/src/common/include/linux/pci.h 'int size, int exclude_bars);'");
+    place.build(&["in"]).unwrap();
+}
+
+#[test]
 fn amdgpu_comes_with_its_dependencies_and_firmware() {
     let place = Place::with(
         "module other/lib/modules/6.12.0/kernel/amdgpu.ko 6.12.0 ''
