@@ -10,7 +10,10 @@ use std::path::{Path, PathBuf};
 use crate::vm::kernel::{Kernel, digest};
 
 /// Version of the archive; bump it when the layout changes.
-const LAYOUT: &str = "v1";
+const LAYOUT: &str = "v2";
+/// The archive's size is a multiple of this. QEMU then leaves the last page of memory free, where
+/// SeaBIOS puts the ACPI tables.
+const PAGE_LEN: usize = 4096;
 /// Number of digest characters in a file name.
 const DIGEST_SHOWN: usize = 20;
 
@@ -155,6 +158,7 @@ impl Archive {
 
     fn finish(mut self) -> Vec<u8> {
         self.add("TRAILER!!!", 0, (0, 0), &[]);
+        self.bytes.resize(self.bytes.len().next_multiple_of(PAGE_LEN), 0);
         self.bytes
     }
 
@@ -193,6 +197,7 @@ mod tests {
     fn cpio_lists_the_archives_entries() {
         let dir = tempfile::tempdir().unwrap();
         let archive = build(&kernel(dir.path()), b"agent").unwrap();
+        assert!(archive.len().is_multiple_of(PAGE_LEN));
         let mut listing = std::process::Command::new("cpio");
         listing.args(["-t", "--quiet"]).stdin(std::process::Stdio::piped());
         listing.stdout(std::process::Stdio::piped());
