@@ -10,6 +10,8 @@ use towline_tidy::workspace_root;
 fn metadata() -> Value {
     let output = Command::new(env!("CARGO"))
         .args(["metadata", "--format-version", "1", "--locked"])
+        // Tests are offline, and the crates of other platforms have not been downloaded.
+        .args(["--filter-platform", "x86_64-unknown-linux-gnu"])
         .current_dir(workspace_root())
         .output()
         .expect("cargo runs");
