@@ -95,6 +95,12 @@ impl Keys {
         }
         let text = std::fs::read_to_string(&path).with_context(|| describe("reading", &path))?;
         let member: MemberFile = toml::from_str(&text).with_context(|| describe("in", &path))?;
+        ensure!(
+            member.backup_ms.is_none() || dir.join(TOKEN_KEY_FILE).exists(),
+            "`{}` is a backup without keys: copy `ca`, `{TICKET_KEY_FILE}` and `{TOKEN_KEY_FILE}` \
+             into it from a full backup of this cluster",
+            dir.display()
+        );
         let authority = CertificateAuthority::load(&dir.join("ca")).context("reading the CA")?;
         ensure!(
             authority.certificate().cluster() == member.cluster_id,

@@ -49,6 +49,10 @@ enum Offline {
     Backup {
         /// The directory to create
         to: PathBuf,
+        /// Leave out the cluster's keys, so that the backup reveals no secret; `recover` then needs
+        /// them from a full backup
+        #[arg(long)]
+        without_keys: bool,
         /// Print JSON
         #[arg(long)]
         json: bool,
@@ -103,8 +107,10 @@ fn run_offline(config: &Path, what: &Offline) -> anyhow::Result<()> {
                 offline::summary(&config.data_dir, report)
             })?;
         }
-        Offline::Backup { to, json } => {
-            let report = recovery::backup(&config, to)?;
+        Offline::Backup { to, without_keys, json } => {
+            let backup =
+                if *without_keys { recovery::backup_without_keys } else { recovery::backup };
+            let report = backup(&config, to)?;
             print_result(&mut out, *json, &report, |report| offline::summary(to, report))?;
         }
         Offline::Recover { others_are_gone, json } => {

@@ -68,14 +68,18 @@ fn open(config: &Config) -> Result<(Keys, Recovered)> {
 /// report.
 pub fn verify(config: &Config) -> Result<Value> {
     let (keys, recovered) = open(config)?;
+    verify_log(&keys, &recovered)
+}
+
+pub(crate) fn verify_log(keys: &Keys, recovered: &Recovered) -> Result<Value> {
     let base = recovered.snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
     let last = recovered.entries.last().map_or(base, |entry| entry.index);
     // A sole member is its own majority, so every entry on its disk is committed.
-    let committed = match is_alone(&keys, &recovered) {
+    let committed = match is_alone(keys, recovered) {
         true => last,
         false => recovered.hard_state.commit.max(base),
     };
-    let state = replay(&recovered, committed, check)?;
+    let state = replay(recovered, committed, check)?;
     Ok(json!({
         "schema": "towline.log/1",
         "member": keys.member.member,

@@ -35,6 +35,15 @@ const ENTRIES_PER_RECORD: usize = 64;
 /// Copies a member's keys, state and log to a new directory, and returns the copy's verification
 /// report.
 pub fn backup(config: &Config, to: &Path) -> Result<Value> {
+    copy(config, to, true)
+}
+
+/// Like [`backup`], without the keys that sign certificates and decrypt secrets.
+pub fn backup_without_keys(config: &Config, to: &Path) -> Result<Value> {
+    copy(config, to, false)
+}
+
+fn copy(config: &Config, to: &Path, with_keys: bool) -> Result<Value> {
     let dir = &config.data_dir;
     ensure!(keys::is_member(dir), "`{}` holds no member's data", dir.display());
     ensure!(!to.exists(), "`{}` exists already: name a folder that does not", to.display());
@@ -45,10 +54,17 @@ pub fn backup(config: &Config, to: &Path) -> Result<Value> {
         let shared = keys.for_member()?;
         let member = MemberFile { backup_ms: Some(unix_ms()), ..keys.member.clone() };
         keys::write_ring(to, shared.key_ring.as_ref())?;
+        if !with_keys {
+            return Ok(write_private(&to.join(MEMBER_FILE), &toml::to_string(&member)?)?);
+        }
         keys::write(to, &keys.authority, &shared.ticket_pkcs8, &shared.token_key, &member)
     };
     copied().with_context(|| format!("writing the backup `{}`", to.display()))?;
-    offline::verify(&Config { data_dir: to.to_owned(), ..config.clone() })
+    if with_keys {
+        return offline::verify(&Config { data_dir: to.to_owned(), ..config.clone() });
+    }
+    let (_, copied) = Wal::open(ReadOnly(to.join("log")), keys.member.member)?;
+    offline::verify_log(&keys, &copied)
 }
 
 /// Reads a live log, retrying if it catches a write in progress.

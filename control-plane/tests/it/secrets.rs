@@ -39,7 +39,7 @@ fn occurs_in(dir: &Path, text: &str) -> bool {
 }
 
 #[tokio::test]
-async fn a_value_reaches_only_the_node_and_survives_a_key_rotation_and_a_restart() {
+async fn a_value_reaches_only_the_node_and_survives_a_key_rotation_a_restart_and_a_recovery() {
     let mut server = Server::start().await;
     let mut admin = server.client().await;
     let mut node = Session::open(&server).await;
@@ -68,5 +68,26 @@ async fn a_value_reaches_only_the_node_and_survives_a_key_rotation_and_a_restart
     let listed = v1::ListResourcesRequest { kind: v1::ResourceKind::Secret.into() };
     let listed = server.client().await.list_resources(listed).await.unwrap().into_inner();
     assert_eq!(listed.resources[0].version, second.version);
+    assert_eq!(next_value(&mut Session::open(&server).await).await, "horse-two");
+
+    // A backup without keys cannot be opened until they are added.
+    let (data, backup) = (server.data(), server.dir.path().join("backup"));
+    let succeeds = |server: &Server, args: &[&str]| {
+        server.command().args(args).output().unwrap().status.success()
+    };
+    assert!(succeeds(&server, &["backup", "--without-keys", backup.to_str().unwrap()]));
+    server.kill();
+    let token_key = std::fs::read_to_string(data.join("token.key")).unwrap();
+    assert!(!occurs_in(&backup, token_key.trim()) && !occurs_in(&backup, "PRIVATE KEY"));
+    let lost = data.with_file_name("lost");
+    std::fs::rename(&data, &lost).unwrap();
+    std::fs::rename(&backup, &data).unwrap();
+    assert!(!succeeds(&server, &["recover", "--others-are-gone"]));
+    for name in ["ca", "ticket.key", "token.key"] {
+        std::fs::rename(lost.join(name), data.join(name)).unwrap();
+    }
+    assert!(succeeds(&server, &["recover", "--others-are-gone"]));
+    server.spawn();
+    server.client().await.list_nodes(v1::ListNodesRequest {}).await.unwrap();
     assert_eq!(next_value(&mut Session::open(&server).await).await, "horse-two");
 }
