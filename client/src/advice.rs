@@ -19,6 +19,10 @@ pub(crate) fn advice(remedy: &Remedy) -> String {
         Remedy::RemoveSandbox { sandbox } => format!("`tow rm {}` removes it", quote(sandbox)),
         Remedy::ChooseName => "choose a name with --name".into(),
         Remedy::ChooseImage => "use `--image REF` or `--image local`".into(),
+        Remedy::CreatePolicy => {
+            "`tow policy ls` lists the policies; `tow policy apply` adds one".into()
+        }
+        Remedy::SetSecret => "`tow secret ls` lists the secrets; `tow secret set` adds one".into(),
         Remedy::ChoosePool => "choose a pool with --pool".into(),
         Remedy::OmitPool => "omit --pool".into(),
         Remedy::OmitNodeLabels => "omit --node-label".into(),

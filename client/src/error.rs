@@ -7,6 +7,7 @@
 use std::error::Error as StdError;
 use std::fmt;
 
+use towline_proto::remedy::Remedy;
 use towline_sdk::ErrorKind;
 
 use crate::hints;
@@ -92,7 +93,11 @@ impl StdError for Failure {
 
 /// Returns the exit code that the error specifies, if any.
 pub fn wanted_code(error: &anyhow::Error) -> Option<u8> {
-    let is_usage = |error: &towline_sdk::Error| error.kind() == ErrorKind::InvalidInput;
+    // An unknown policy is a usage error, although only the control plane can detect it.
+    let is_usage = |error: &towline_sdk::Error| {
+        let remedy = error.details().and_then(|details| Remedy::from_metadata(&details.metadata));
+        error.kind() == ErrorKind::InvalidInput || remedy == Some(Remedy::CreatePolicy)
+    };
     error.chain().find_map(|cause| match cause.downcast_ref::<Failure>() {
         Some(failure) => failure.code,
         None => cause.downcast_ref().is_some_and(is_usage).then_some(USAGE),

@@ -92,6 +92,10 @@ remedies! {
     ChooseName = "CHOOSE_NAME",
     /// Specify an image.
     ChooseImage = "CHOOSE_IMAGE",
+    /// Create the policy, or name one that exists.
+    CreatePolicy = "CREATE_POLICY",
+    /// Set the secret, or name one that exists.
+    SetSecret = "SET_SECRET",
     /// Specify a node pool.
     ChoosePool = "CHOOSE_POOL",
     /// Do not specify a node pool.

@@ -3,6 +3,7 @@
 //! The state machine never parses a document: members of different releases could disagree on it.
 
 use towline_policy::built_in;
+use towline_proto::remedy::Remedy;
 use towline_proto::v1::resource::Status;
 use towline_proto::v1::resource_spec::Kind;
 use towline_proto::v1::{self, Desired, PolicyRecord, ResourceId, ResourceKind, SecretRecord};
@@ -100,13 +101,15 @@ impl Policies {
                 "unknown policy `{}`: create it in project `{project}`, or use `public` (the public \
                  internet; the default), `dev` (package registries) or `none` (no network)",
                 excerpt(policy)
-            )));
+            ))
+            .with_remedy(Remedy::CreatePolicy));
         }
         match spec.secrets.iter().find(|name| !self.secrets.contains_key(&key(project, name))) {
             Some(name) => Err(Refusal::invalid(format!(
                 "unknown secret `{}`: set it in project `{project}` first",
                 excerpt(name)
-            ))),
+            ))
+            .with_remedy(Remedy::SetSecret)),
             None => Ok(()),
         }
     }
