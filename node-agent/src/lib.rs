@@ -12,8 +12,9 @@
 //! VMs keep running, and the next node agent adopts them.
 //!
 //! A module imports only modules after it in this order: [`doctor`], [`node`], [`sandbox`],
-//! [`tunnel`], [`image`], [`cluster`], [`config`], [`guest`], [`egress`], [`access`], [`feed`],
-//! [`gpu_driver`], [`vm`], and then the single-file utilities. `tests/tidy` checks the order.
+//! [`tunnel`], [`image`], [`cluster`], [`config`], [`gpu`], [`guest`], [`egress`], [`access`],
+//! [`feed`], [`gpu_driver`], [`vm`], and then the single-file utilities. `tests/tidy` checks the
+//! order.
 
 pub mod access;
 pub mod cluster;

@@ -3070,7 +3070,8 @@ pub struct GuestConfigure {
     pub image_volumes: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
     #[prost(message, optional, tag = "32")]
     pub gpus: ::core::option::Option<GuestGpus>,
-    /// The DER certificate of the sandbox's CA, for the workload to trust. Empty: there is none.
+    /// Concatenated DER certificates for the workload to trust: the sandbox's CA, then the node's roots
+    /// for an image that has none. Empty: there is no CA.
     #[prost(bytes = "vec", tag = "33")]
     pub ca_certificate: ::prost::alloc::vec::Vec<u8>,
 }
