@@ -117,7 +117,8 @@ class Embedded(Client):
         (self.root / "config/towline").mkdir()
         (self.root / "config/towline/node-agent.toml").write_text(CAPACITY + node)
         # Emulation saves the node a trial of KVM, which can take 30 seconds.
-        self.env |= {"TOWLINE_ISOLATION_PROCESS": "1", "TOWLINE_WARM": "off", "TOWLINE_ACCEL": "tcg"}
+        self.env |= {"TOWLINE_ISOLATION_PROCESS": "1", "TOWLINE_ACCEL": "tcg"}
+        self.env |= {} if harness.LONG else {"TOWLINE_WARM": "off"}
         self.tow("up", "--detach")
         harness.cleanup.callback(self.remove_all)
         self.tow("image", "import", image(), "base:1")

@@ -161,6 +161,7 @@ class VirtualMachines(unittest.TestCase):
                 self.assertFalse(holds(network().token, memory(pid)))
             disks = [path for path in files_with(placeholder, root) if path.stat().st_size >= 1 << 30]
             self.assertGreaterEqual(len(disks), 2)
+            self.assertEqual([it["path"] for it in client.json("diff", box.name)], ["/learned"])
             saved = client.root / unique()
             client.tow("save", box.name, "saved:1", "--compression=gzip", "--output", saved)
             self.assertTrue(files_with(placeholder, saved))
@@ -170,3 +171,19 @@ class VirtualMachines(unittest.TestCase):
             box.sh(f"echo ghp_{unique()}{unique()}A1b2C3d4E5 > /login")
             self.assertIn("/login", client.tow("save", box.name, "saved:2", check=False).err)
             check_restart(self, fork)
+
+    def test_a_warm_start_from_a_saved_image_gets_its_own_rules(self):
+        first = corp_sandbox(embedded(), isolation="vm")
+        self.addCleanup(first.remove)
+        embedded().tow("save", first.name, "warm:1")
+
+        def starts_warm():
+            box = corp_sandbox(embedded(), image="warm:1", isolation="vm")
+            check_decisions(self, box)
+            authorities = {it.sh("cat $NODE_EXTRA_CA_CERTS") for it in [first, box]}
+            self.assertEqual(len(authorities), 2)
+            start = box.inspect()["start"]
+            box.remove()
+            return start == "warm"
+
+        wait_for("a warm start", starts_warm, 300)

@@ -25,6 +25,11 @@ class Secrets(unittest.TestCase):
         self.assertTrue(self.box.reaches("https://header.forge.example/private"))
         self.assertFalse(self.box.reaches(f"{API}/private"))
 
+    def test_the_default_policy_carries_a_secret_for_any_user_of_the_sandbox(self):
+        script = f"curl -s {BEARER} {API}/private https://www.corp.example/"
+        run = ["run", "--rm", "--no-sync", "--secret=KEY", "--user=1234", *embedded().flags()]
+        self.assertEqual(embedded().tow(*run, "--", "sh", "-c", script).out, "hellohello")
+
     def test_an_echoed_value_is_masked(self):
         token = network().token
         basic = base64.b64encode(f"user:{token}".encode()).decode()
