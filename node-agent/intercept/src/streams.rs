@@ -82,6 +82,27 @@ impl<S: AsyncRead + Unpin> AsyncRead for Recorded<S> {
     }
 }
 
+/// A TLS stream that may end without `close_notify`, as those of many servers do.
+///
+/// An error there would reset the guest's connection and discard the last bytes sent to it. The
+/// framing of HTTP and WebSockets still shows a truncated message, unless it has no length.
+pub(crate) struct LenientEnd<S> {
+    pub(crate) stream: S,
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for LenientEnd<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Poll::Ready(match ready!(Pin::new(&mut self.stream).poll_read(context, buffer)) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
+            result => result,
+        })
+    }
+}
+
 macro_rules! forward_writes {
     ($adaptor:ident) => {
         impl<S: AsyncWrite + Unpin> AsyncWrite for $adaptor<S> {
@@ -122,5 +143,6 @@ macro_rules! forward_writes {
     };
 }
 
+forward_writes!(LenientEnd);
 forward_writes!(Prefixed);
 forward_writes!(Recorded);

@@ -15,7 +15,7 @@ use tokio::io::BufReader;
 
 use crate::body::Tracked;
 use crate::failure::Failure;
-use crate::streams::Stream;
+use crate::streams::{LenientEnd, Stream};
 use crate::tasks::Tasks;
 use crate::tls::{HTTP1, HTTP2};
 use crate::{BUFFER, Hooks, MAX_HEADERS, MAX_STREAMS, Roots, Target, lock};
@@ -107,7 +107,7 @@ impl Upstream {
             let error = match roots.connect(stream, &self.target, protocols).await {
                 Ok(stream) => {
                     let http2 = stream.get_ref().1.alpn_protocol() == Some(HTTP2);
-                    return self.handshake(Box::new(stream), http2).await;
+                    return self.handshake(Box::new(LenientEnd { stream }), http2).await;
                 }
                 Err(error) => error,
             };

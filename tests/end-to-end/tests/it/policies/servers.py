@@ -138,6 +138,10 @@ class Web(http.server.BaseHTTPRequestHandler):
             self.stream(self.events(Path(query)), {"Content-Type": "text/event-stream"})
         elif action == "socket":
             self.websocket()
+        elif action == "abrupt":
+            # Python closes TLS without `close_notify`. The query is the announced length, if any.
+            self.head(200, {"Connection": "close"} | ({"Content-Length": query} if query else {}))
+            self.wfile.write(b"hello")
         elif action == "bytes":
             self.head(200, {"Content-Length": int(query) << 20})
             block = bytes(1 << 20)

@@ -147,6 +147,13 @@ class Clients(unittest.TestCase):
             }} }}"""
         self.assertEqual(self.box.sh("cd $(mktemp -d); cat > Get.java; java Get.java", input=source), "hello")
 
+    def test_an_abrupt_close_ends_a_response_unless_bytes_are_missing(self):
+        for version in ["--http1.1", "--http2"]:
+            curl = f"curl -sS {version} {API}/abrupt"
+            self.assertEqual(self.box.sh(curl), "hello")
+            self.assertEqual(self.box.sh(f"{curl}?5"), "hello")
+            self.assertEqual(self.box.sh(f"{curl}?6 > /dev/null || echo failed"), "failed")
+
     def test_server_sent_events_stream(self):
         flag = unique()
         self.box.background(f"curl -sN {BEARER} '{API}/events?{flag}' > /tmp/events")
