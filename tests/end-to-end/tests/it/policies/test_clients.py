@@ -100,6 +100,7 @@ class Clients(unittest.TestCase):
                 --index-url https://pip:$TOKEN@pypi.forge.example/simple >&2
             {PYTHON} -m greeting"""), "hello")
 
+    @long_only
     @needs("npm")
     def test_npm(self):
         package, manifest = io.BytesIO(), {"name": "greeting", "version": "1.0.0"}
