@@ -45,6 +45,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
             "towline-node-helper",
             "towline-filesync",
             "towline-images",
+            "towline-intercept",
             "towline-link",
             "towline-proxy",
             "towline-rpc",
