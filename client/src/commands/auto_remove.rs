@@ -65,7 +65,13 @@ impl Disposal {
     ) {
         let name = sandbox::name(found);
         let ignored = match self {
-            Self::Keep(reason) => return env.printer.warning(reason.explain(&name)),
+            Self::Keep(reason) => {
+                env.printer.warning(reason.explain(&name));
+                if !found.gpus.is_empty() {
+                    env.printer.warning(format!("{name} holds its GPUs until `tow stop {name}`"));
+                }
+                return;
+            }
             Self::Remove { ignored } => human::printable(&ignored),
         };
         if !ignored.is_empty() {
