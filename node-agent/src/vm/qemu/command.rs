@@ -20,6 +20,13 @@ const TCG_CPU: &str = "max,-erms,-fsrm,-smap,-la57,-pku";
 /// Cache of translated code under emulation, per VM, in MiB.
 pub(super) const TRANSLATIONS_MIB: u32 = 256;
 
+/// SeaBIOS for the microvm machine, where it is not QEMU's default, as on Debian 12.
+const SEABIOS: &str = "/usr/share/seabios/bios-microvm.bin";
+/// The highest end of the memory in which the initramfs is placed, in MiB.
+const LOW_MEMORY_MIB: u64 = 2048;
+/// The top of the memory that is left to the firmware, in MiB.
+const FIRMWARE_MIB: u64 = 4;
+
 /// Version of the machine layout; bump it when older snapshots become incompatible.
 pub(super) const MACHINE: &str = "v1";
 
@@ -57,8 +64,12 @@ pub(super) fn arguments(
     args.pair("-smp", spec.cpus.to_string());
     args.pair("-m", format!("{}M", spec.memory_mib));
     args.pair("-kernel", utf8(&qemu.kernel.vmlinux)?);
-    args.pair("-initrd", utf8(&qemu.initramfs)?);
-    args.pair("-append", kernel_command_line(qemu.tsc_khz, spec, accel));
+    let mut line = kernel_command_line(qemu.tsc_khz, spec, accel);
+    match start {
+        Start::WithGpus(_) => line += &args.boot_beside_vfio(&qemu.initramfs, spec.memory_mib)?,
+        _ => args.pair("-initrd", utf8(&qemu.initramfs)?),
+    }
+    args.pair("-append", line);
     args.pair("-qmp", format!("unix:{QMP_SOCKET},server=on,wait=off"));
     args.add(&["-device", "virtio-serial-device,max_ports=2"]);
     args.pair("-chardev", format!("socket,id=link,path={LINK_SOCKET},server=on,wait=off"));
@@ -138,6 +149,28 @@ impl Args {
         self.0.extend([option.to_owned(), value]);
     }
 
+    /// Adds the firmware and the initramfs of a VM with a VFIO device, and returns the kernel's
+    /// parameters for them.
+    ///
+    /// The other firmware, qboot, reads the kernel's header from memory that older QEMU versions
+    /// have reused for the device's set-up. And `-initrd` would overwrite SeaBIOS's ACPI tables,
+    /// which take more than a page with a PCI bus.
+    fn boot_beside_vfio(
+        &mut self,
+        initramfs: &Path,
+        memory_mib: u64,
+    ) -> Result<String, HypervisorError> {
+        if Path::new(SEABIOS).exists() {
+            self.add(&["-bios", SEABIOS]);
+        }
+        let len = initramfs.metadata().map_err(HypervisorError::io("read", initramfs))?.len();
+        let len_mib = len.div_ceil(1 << 20);
+        let at = memory_mib.min(LOW_MEMORY_MIB).saturating_sub(FIRMWARE_MIB + len_mib) << 20;
+        let file = utf8(initramfs)?.replace(',', ",,");
+        self.pair("-device", format!("loader,file={file},addr={at:#x},force-raw=on"));
+        Ok(format!(" initrdmem={at:#x},{len} memmap={len_mib}M${at:#x}"))
+    }
+
     /// Adds a disk, or an empty placeholder if `path` is `None`.
     fn disk(
         &mut self,
@@ -158,6 +191,18 @@ impl Args {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn beside_vfio_the_initramfs_is_placed_below_the_firmwares_tables() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        file.as_file().set_len((3 << 20) + 1).unwrap();
+        for (memory_mib, at) in [(264, "0x10000000"), (1 << 20, "0x7f800000")] {
+            let mut args = Args::default();
+            let line = args.boot_beside_vfio(file.path(), memory_mib).unwrap();
+            assert_eq!(line, format!(" initrdmem={at},3145729 memmap=4M${at}"));
+            assert!(args.0.last().unwrap().contains(&format!(",addr={at},")));
+        }
+    }
 
     #[test]
     fn disks_share_the_configured_limits() {
