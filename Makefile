@@ -121,6 +121,14 @@ bench-policy: setup guest ## Benchmark policy decisions, splicing and TLS termin
 test-nested: $(if $(TOWLINE_CLOUD_HYPERVISOR),setup guest) ## Test with a real Cloud Hypervisor (TOWLINE_CLOUD_HYPERVISOR), nested
 	@tests/nested/run.sh $(TARGET)/nested
 
+.PHONY: test-vfio test-gpu
+test-vfio: setup build ## Test GPU passthrough in a machine with an emulated IOMMU (subset: PARTS='checksum nvidia')
+	@tests/setup/packages.sh vfio
+	@tests/vfio/run.sh $(TARGET)/debug $(PARTS)
+
+test-gpu: build ## Check a node with a real NVIDIA GPU, in the current context's cluster
+	@tests/gpu/run.sh $(TARGET)/debug
+
 bench-save: release ## Benchmark tow save against tar, zstd, umoci and buildah
 	@tests/setup/packages.sh bench
 	$(TARGET)/release/towline-node-agent prepare
