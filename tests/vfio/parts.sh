@@ -156,8 +156,8 @@ part_resize() {
 
 # A sandbox runs on while it has the card open, and is stopped when it does not.
 part_idle() {
-  expect ended "$(tow run --quiet $shape --name idle --gpus 1 --gpu-idle 30s -u root -- \
-    sh -c 'sleep 50 < /dev/nvme0 && echo ended')"
+  expect ended "$(tow run --quiet $shape --name idle --gpus 1 --gpu-idle 15s -u root -- \
+    sh -c 'sleep 25 < /dev/nvme0 && echo ended')"
   expect running "$(field idle phase)"
   await is_in_phase idle stopped
   expect 'GPU' "$(field idle reason)"
