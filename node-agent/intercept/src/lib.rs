@@ -1,6 +1,6 @@
 //! Terminates a sandbox's TLS and HTTP on the node, to apply HTTP rules and to inject secrets.
 //!
-//! [`classify`] tells which protocol a connection speaks. [`serve`] proxies it request by request,
+//! [`classify`] tells which protocol a connection speaks. [`serve()`] proxies it request by request,
 //! and [`refuse`] only answers 403. The crate knows neither policies nor sockets: [`Hooks`] decides
 //! and dials.
 //!

@@ -7,7 +7,7 @@
 //! - [`Rules`]: all documents and allowances of one sandbox. [`Rules::decide`] returns a
 //!   [`Decision`].
 //! - [`placeholder`] and [`check_secret`]: the syntax of secrets.
-//! - [`suggest`]: a draft policy from past decisions.
+//! - [`suggest()`]: a draft policy from past decisions.
 //!
 //! Invariants: deny beats allow, a ceiling only narrows, and time is always an argument.
 
