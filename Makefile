@@ -110,6 +110,7 @@ test-kernels: tools test-guests ## Boot guests from Debian's kernels, repacked o
 .PHONY: test-policies bench-policy
 test-policies: tools test-guests ## Test policies and secrets with every client, and search VMs for secrets (needs root)
 	@tests/setup/packages.sh policies
+	cargo nextest run --workspace --locked --run-ignored only -E 'test(=trust::tests::keytool_reads_the_store)'
 	TOWLINE_LONG=1 /usr/bin/python3 tests/end-to-end/tests/it/policies/run.py $(TARGET)/debug
 
 bench-policy: setup guest ## Benchmark policy decisions, splicing and TLS termination against mitmproxy (needs root)
