@@ -201,6 +201,8 @@ fn kill_of_node_agent_and_daemon_shows_each_line_once() {
         let done = running.finish(BOOT).ok();
         assert_eq!(done.out(), numbered(LINES), "{victim:?} was killed");
     }
+    // The last command may have ended before the kill, so the node agent may still be restarting.
+    count(&cluster, 1).finish(BOOT).ok();
 
     // Killing the VM fails the command at once, with a hint.
     let running = count(&cluster, 1_000_000);
