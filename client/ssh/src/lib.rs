@@ -1,0 +1,1 @@
+//! An SSH server that runs on the client and serves one sandbox.
