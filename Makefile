@@ -111,7 +111,18 @@ test-kernels: tools test-guests ## Boot guests from Debian's kernels, repacked o
 test-policies: tools test-guests ## Test policies and secrets with every client, and search VMs for secrets (needs root)
 	@tests/setup/packages.sh policies
 	cargo nextest run --workspace --locked --run-ignored only -E 'test(=trust::tests::keytool_reads_the_store)'
-	TOWLINE_LONG=1 /usr/bin/python3 tests/end-to-end/tests/it/policies/run.py $(TARGET)/debug
+	TOWLINE_LONG=1 /usr/bin/python3 tests/scenarios/run.py $(TARGET)/debug \
+	  test_bypasses test_changes test_clients test_files test_fleet test_gpus test_secrets
+
+.PHONY: test-containers test-agents
+test-containers: tools test-guests ## Test Docker, Compose, podman, builds and dev containers in microVMs (needs root)
+	TOWLINE_LONG=1 /usr/bin/python3 tests/scenarios/run.py $(TARGET)/debug \
+	  test_containers
+
+test-agents: tools test-guests ## Test real coding agents, MCP clients and servers, services and run sets (needs root)
+	@tests/setup/packages.sh services
+	TOWLINE_LONG=1 /usr/bin/python3 tests/scenarios/run.py $(TARGET)/debug \
+	  test_services
 
 bench-policy: setup guest ## Benchmark policy decisions, splicing and TLS termination against mitmproxy (needs root)
 	@tests/setup/packages.sh bench-policy

@@ -14,7 +14,7 @@ from pathlib import Path
 
 sys.dont_write_bytecode = True
 BENCHES = Path(__file__).resolve().parents[1]
-sys.path.append(str(BENCHES.parent / "tests/end-to-end/tests/it/policies"))
+sys.path.append(str(BENCHES.parent / "tests/scenarios"))
 import harness  # noqa: E402
 from clusters import embedded  # noqa: E402
 from harness import PYTHON, run, wait_for  # noqa: E402

@@ -2,7 +2,7 @@
 # Installs the Debian packages that building, testing and running Towline need, if they are missing.
 # Without root it uses sudo if possible, and otherwise prints the packages to install.
 #
-#   tests/setup/packages.sh [test|podman|policies|bench|bench-policy|dist|machines|vfio]     also installs the packages for that purpose
+#   tests/setup/packages.sh [PURPOSE]     also installs the packages for a purpose in the list below
 set -eu
 
 if ! command -v apt-get >/dev/null; then
@@ -19,6 +19,7 @@ case "${1:-}" in
   dist) needed="$needed help2man:help2man dpkg-shlibdeps:dpkg-dev xz:xz-utils strip:binutils" ;;
   machines) needed="$needed mmdebstrap:mmdebstrap systemd-nspawn:systemd-container ip:iproute2 pgrep:procps umoci:umoci git:git ssh-agent:openssh-client" ;;
   vfio) needed="$needed busybox:busybox-static cpio:cpio jq:jq setpriv:util-linux strip:binutils" ;;
+  services) needed="$needed /usr/lib/postgresql/15/bin/postgres:postgresql-15 redis-server:redis-server" ;;
   podman) needed="$needed podman:podman crun:crun" ;;
   bench) needed="$needed ssh:openssh-client sshd:openssh-server rsync:rsync unison:unison busybox:busybox-static ip:iproute2 skopeo:skopeo umoci:umoci zstd:zstd docker-registry:docker-registry buildah:buildah etcd:etcd-server" ;;
 esac

@@ -1,12 +1,12 @@
-//! Policies, secrets and shared GPUs, with real clients and servers in namespaces that have no route
-//! out. The tests are Python programs in `policies/`; `make test-policies` adds their slow ones.
+//! Runs the short form of the Python tests in `tests/scenarios`, which use real clients and servers
+//! in namespaces that have no route out.
 
 use std::process::Command;
 
 use towline_end_to_end::cluster::{BOOT, bin_dir, in_path};
 use towline_end_to_end::{Running, skipped};
 
-const RUN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/policies/run.py");
+const RUN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../scenarios/run.py");
 
 /// Runs test modules, which share their clusters.
 #[expect(clippy::print_stdout, reason = "skips are collected from the test output")]

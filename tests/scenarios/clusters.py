@@ -1,15 +1,13 @@
 """Embedded clusters and fleets in the test's network, and their sandboxes."""
 import contextlib
 import functools
-import hashlib
-import io
 import json
 import os
 import subprocess
-import tarfile
 from pathlib import Path
 
 import harness
+import images
 from harness import HERE, PYTHON, run, wait_for
 from network import BUNDLE, MEMBERS, NODE, network, unique
 
@@ -30,36 +28,7 @@ def own_cache(folder):
 @functools.cache
 def image():
     """Returns the OCI layout of an image with busybox and curl that trusts the servers' CA."""
-    folder, layer = harness.root / "image", io.BytesIO()
-    (folder / "blobs/sha256").mkdir(parents=True)
-    libraries = [word for word in run("ldd", "/usr/bin/curl").out.split() if word.startswith("/")]
-    files = {path: Path(path).read_bytes() for path in ["/bin/busybox", "/usr/bin/curl", *libraries]}
-    files |= {BUNDLE: network().ca.read_bytes(), "/etc/passwd": b"root:x:0:0::/:/bin/sh\n"}
-    with tarfile.open(fileobj=layer, mode="w") as archive:
-        for path, content in files.items():
-            entry = tarfile.TarInfo(path[1:])
-            entry.size, entry.mode = len(content), 0o755
-            archive.addfile(entry, io.BytesIO(content))
-        for name in set(run("/bin/busybox", "--list").out.split()) - {"busybox"}:
-            entry = tarfile.TarInfo(f"bin/{name}")
-            entry.type, entry.linkname = tarfile.SYMTYPE, "busybox"
-            archive.addfile(entry)
-
-    def blob(kind, content):
-        content = content if isinstance(content, bytes) else json.dumps(content).encode()
-        digest = hashlib.sha256(content).hexdigest()
-        (folder / "blobs/sha256" / digest).write_bytes(content)
-        kind = f"application/vnd.oci.image.{kind}"
-        return {"mediaType": kind, "digest": f"sha256:{digest}", "size": len(content)}
-
-    layer = blob("layer.v1.tar", layer.getvalue())
-    config = blob("config.v1+json", {
-        "architecture": "amd64", "os": "linux", "config": {"Env": ["PATH=/bin:/usr/bin"]},
-        "rootfs": {"type": "layers", "diff_ids": [layer["digest"]]}})
-    manifest = blob("manifest.v1+json", {"schemaVersion": 2, "config": config, "layers": [layer]})
-    (folder / "index.json").write_text(json.dumps({"schemaVersion": 2, "manifests": [manifest]}))
-    (folder / "oci-layout").write_text('{"imageLayoutVersion":"1.0.0"}')
-    return folder
+    return images.build("base", programs=["/usr/bin/curl"], files={BUNDLE: network().ca.read_bytes()})
 
 
 class Client:
