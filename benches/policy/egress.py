@@ -15,10 +15,10 @@ from pathlib import Path
 sys.dont_write_bytecode = True
 BENCHES = Path(__file__).resolve().parents[1]
 sys.path.append(str(BENCHES.parent / "tests/scenarios"))
-import harness  # noqa: E402
-from clusters import embedded  # noqa: E402
-from harness import PYTHON, run, wait_for  # noqa: E402
-from network import BUNDLE, INSIDE, network  # noqa: E402
+import harness
+from clusters import embedded
+from harness import PYTHON, run, wait_for
+from network import BUNDLE, INSIDE, network
 
 RUNS = int(sys.argv[2]) if sys.argv[2:] else 7
 MIB = int(sys.argv[3]) if sys.argv[3:] else 256

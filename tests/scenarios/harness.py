@@ -45,7 +45,7 @@ def run(*command, check=True, input=b"", **options):
     """Runs a command to its end. Its output is in `out` and `err`, as text."""
     command = [str(word) for word in command]
     input = input.encode() if isinstance(input, str) else input
-    done = subprocess.run(command, input=input, capture_output=True, timeout=TIMEOUT, **options)
+    done = subprocess.run(command, input=input, capture_output=True, check=False, timeout=TIMEOUT, **options)
     done.out = done.stdout.decode(errors="replace").rstrip("\n")
     done.err = done.stderr.decode(errors="replace")
     if check and done.returncode:

@@ -9,7 +9,7 @@ import unittest
 from pathlib import Path
 
 sys.dont_write_bytecode = True
-import harness  # noqa: E402
+import harness
 
 
 def main():

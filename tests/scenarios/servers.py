@@ -107,12 +107,12 @@ class Web(http.server.BaseHTTPRequestHandler):
             self.send_header(name, value)
         self.end_headers()
 
-    def reply(self, status, body=b"", headers={}):
-        self.head(status, {"Content-Length": len(body), **headers})
+    def reply(self, status, body=b"", headers=()):
+        self.head(status, {"Content-Length": len(body), **dict(headers)})
         self.wfile.write(body)
 
-    def stream(self, pieces, headers={}):
-        self.head(200, {"Transfer-Encoding": "chunked", **headers})
+    def stream(self, pieces, headers=()):
+        self.head(200, {"Transfer-Encoding": "chunked", **dict(headers)})
         for piece in pieces:
             self.wfile.write(b"%x\r\n%s\r\n" % (len(piece), piece))
         self.wfile.write(b"0\r\n\r\n")
@@ -193,7 +193,7 @@ class Web(http.server.BaseHTTPRequestHandler):
             "QUERY_STRING": query, "CONTENT_TYPE": self.headers.get("Content-Type", ""),
             "HTTP_CONTENT_ENCODING": self.headers.get("Content-Encoding", ""),
         }
-        done = subprocess.run(["git", "http-backend"], input=body, env=variables, capture_output=True)
+        done = subprocess.run(["git", "http-backend"], input=body, env=variables, capture_output=True, check=False)
         head, _, content = done.stdout.partition(b"\r\n\r\n")
         headers = dict(line.split(": ", 1) for line in head.decode().splitlines())
         self.reply(int(headers.pop("Status", "200")[:3]), content, headers)

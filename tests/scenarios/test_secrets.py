@@ -50,9 +50,8 @@ class Secrets(unittest.TestCase):
             mark = unique()
             self.box.curl(f'-H "X-Key: $KEY" {origin}/{mark}')
             self.assertIn(f"X-Key: {self.placeholder}".lower(), network().events("request", mark)[0]["headers"].lower())
-        for host in ["header.forge.example", "api.forge.example"]:
-            is_logged = lambda it: it.get("secret") == "KEY" and it["target"] == host and not it["allowed"]
-            wait_for(f"an entry for {host}", lambda: any(map(is_logged, self.box.log())), 15)
+        logged = lambda: {it["target"] for it in self.box.log() if it.get("secret") == "KEY" and not it["allowed"]}
+        wait_for("an entry for each host", lambda: logged() >= {"header.forge.example", "api.forge.example"}, 15)
 
     def test_a_sandbox_without_the_secret_cannot_use_its_placeholder(self):
         other = embedded().create("--policy", self.policy, "--secret=HEADER")

@@ -1,0 +1,16 @@
+#!/bin/sh
+# Lints the shell scripts and the Python code, and checks the types of the Python benchmarks.
+set -eu
+ruff=0.17.8 mypy=2.5.0
+tools="${XDG_CACHE_HOME:-$HOME/.cache}/towline-lint/$ruff-$mypy"
+if [ ! -e "$tools/installed" ]; then
+  echo "installing ruff $ruff and mypy $mypy" >&2
+  /usr/bin/python3 -m pip install --quiet --upgrade --root-user-action=ignore --target "$tools" "ruff==$ruff" "mypy==$mypy"
+  touch "$tools/installed"
+fi
+# SC2148 asks for an interpreter line, which sourced files do not have.
+find . -name target -prune -o -name '*.sh' -exec shellcheck --severity=error --exclude=SC2148 .ci/run {} +
+"$tools/bin/ruff" check --quiet --no-cache
+for folder in $(find benches -name '*.py' -exec dirname {} + | sort -u); do
+  PYTHONPATH="$tools" /usr/bin/python3 -m mypy --no-error-summary --cache-dir "$tools/cache" --ignore-missing-imports "$folder"
+done
