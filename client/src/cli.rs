@@ -46,6 +46,9 @@ pub enum Verb {
     /// Run a command in this folder's sandbox
     #[command(after_help = examples::RUN)]
     Run(Box<commands::run::RunArgs>),
+    /// Run a coding agent, such as Claude Code or Codex, in a sandbox for this folder
+    #[command(after_help = examples::AGENT)]
+    Agent(Box<commands::agent::AgentArgs>),
     /// Create a sandbox and print its name
     #[command(after_help = examples::CREATE)]
     Create(Box<commands::create::CreateArgs>),
@@ -176,7 +179,10 @@ pub enum Verb {
 impl Verb {
     /// Whether `tow` exits with a remote command's exit code, and so with 125 for its own failures.
     pub fn carries_a_command(&self) -> bool {
-        matches!(self, Self::Run(_) | Self::Exec(_) | Self::Shell(_) | Self::Attach(_))
+        matches!(
+            self,
+            Self::Run(_) | Self::Agent(_) | Self::Exec(_) | Self::Shell(_) | Self::Attach(_)
+        )
     }
 
     /// Whether `--json` was given.
@@ -184,6 +190,7 @@ impl Verb {
         match self {
             Self::Status(args) => args.json,
             Self::Run(args) => args.json,
+            Self::Agent(args) => args.run.json,
             Self::Create(args) => args.json,
             Self::Ls(args) => args.json,
             Self::Ps(args) => args.json,

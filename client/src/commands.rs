@@ -2,6 +2,7 @@
 //! prints.
 
 pub mod access;
+pub mod agent;
 pub mod approve;
 pub mod attach;
 mod auto_remove;
@@ -67,6 +68,7 @@ pub async fn run(cli: Cli, env: Env) -> Outcome {
         Verb::Down(args) => down::run(args, &env).await,
         Verb::Status(args) => status::run(args, &env).await,
         Verb::Run(args) => Box::pin(run::run(*args, &env)).await,
+        Verb::Agent(args) => Box::pin(agent::run(*args, &env)).await,
         Verb::Create(args) => Box::pin(create::run(*args, &env)).await,
         Verb::Exec(args) => Box::pin(exec::run(*args, &env)).await,
         Verb::Shell(args) => Box::pin(shell::run(*args, &env)).await,

@@ -8,6 +8,7 @@
 
 mod access;
 mod advice;
+mod agent;
 mod applied_config;
 pub mod cli;
 pub mod cluster;

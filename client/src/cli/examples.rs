@@ -13,6 +13,13 @@ Examples:
   # Start a server in the background and publish its port
   tow run -d -p 8080 -- python3 -m http.server 8080";
 
+pub(super) const AGENT: &str = "\
+Examples:
+  # Start Claude Code, with access to this folder and its API only
+  tow agent claude
+  # Let Codex install packages too, and give it one task
+  tow agent codex --policy dev -- exec 'fix the failing test'";
+
 pub(super) const EXEC: &str = "\
 Examples:
   # Run a command in the sandbox named web

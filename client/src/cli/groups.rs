@@ -7,7 +7,7 @@ use clap::Command;
 
 /// Each heading with its commands, in display order.
 const GROUPS: &[(&str, &[&str])] = &[
-    ("Common commands", &["run", "exec", "shell", "create", "ls", "ps", "logs", "rm"]),
+    ("Common commands", &["run", "agent", "exec", "shell", "create", "ls", "ps", "logs", "rm"]),
     (
         "Sandbox commands",
         &[

@@ -7,6 +7,7 @@ use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
@@ -24,6 +25,7 @@ use super::auto_remove::{CLEANUP_TIMEOUT, Disposal, Reason};
 use super::exec::{check, finish, missing, report_failure_cause};
 use super::queue::WaitArgs;
 use super::sync_hooks;
+use crate::agent::{self, Launch};
 use crate::cluster::{Cluster, Start};
 use crate::consent::Consent;
 use crate::env::Env;
@@ -115,6 +117,7 @@ struct RunPlan {
     sync: bool,
     /// `None` without sync.
     synced: Option<Settings>,
+    agent: Option<Rc<Launch>>,
 }
 
 impl RunPlan {
@@ -177,6 +180,7 @@ impl RunPlan {
             folder,
             config,
             config_folder,
+            agent: None,
         })
     }
 }
@@ -200,6 +204,11 @@ fn as_image(word: &OsStr) -> Option<&str> {
 }
 
 pub(super) async fn run(args: RunArgs, env: &Env) -> Outcome {
+    run_with(args, None, env).await
+}
+
+/// Like [`run`], and prepares the sandbox for a coding agent if one is given.
+pub(super) async fn run_with(args: RunArgs, agent: Option<Rc<Launch>>, env: &Env) -> Outcome {
     let command =
         args.command.first().filter(|it| env.printer.verbose() && !Path::new(it).exists());
     if let Some(advice) = command.and_then(|word| volume_advice(word)) {
@@ -209,7 +218,7 @@ pub(super) async fn run(args: RunArgs, env: &Env) -> Outcome {
         env.printer
             .hint(format!("`{image}` is run as a command; `--image {image}` selects an image"));
     }
-    let plan = RunPlan::new(args)?;
+    let plan = RunPlan { agent, ..RunPlan::new(args)? };
     if plan.start.argv.is_empty() && Box::pin(uses_local_image(&plan, env)).await {
         return Err(Failure::usage("the local image has no default command")
             .hint("`tow run -- CMD…`, or `tow shell`")
@@ -276,6 +285,9 @@ async fn run_in(
         let guest = Guest::of(env, cluster.clone(), &running)?;
         let synced = folder.map(|folder| (&running, folder));
         let kept = sync_hooks::sync_before(&guest, synced, env).await?;
+        if let Some(agent) = &plan.agent {
+            Box::pin(agent.prepare((cluster, &running), &guest, &mut start, env)).await?;
+        }
         // The ports of a foreground command are published only while it runs.
         let (leased, published) = match plan.start.detached {
             true => (None, ports::publish(guest.daemon(), &running, &plan.ports, env).await?),
@@ -403,6 +415,7 @@ async fn find_or_create(
     let consent = plan.config_folder.as_ref().map(check).transpose()?;
     let created = plan.wait.create(cluster, spec, env).await?;
     consent.map(|consent| consent.store(&plan.spec)).transpose()?;
+    plan.agent.iter().try_for_each(|agent| agent.claim(&created))?;
     if plan.folder.is_some() {
         applied_config::store(&created, &plan.config)?;
         if !plan.sync {
@@ -455,7 +468,9 @@ pub(super) async fn folder_sandbox(
         Some(name) => s.spec.as_ref().is_some_and(|spec| spec.name == name),
         None => !sync::fork::is_fork(s),
     };
-    Ok(all.into_iter().filter(usable).filter(named).max_by_key(|s| (s.created_ms, s.id.clone())))
+    // A coding agent's sandbox does not displace the user's own.
+    let rank = |s: &v1::Sandbox| (agent::of_sandbox(s).is_none(), s.created_ms, s.id.clone());
+    Ok(all.into_iter().filter(usable).filter(named).max_by_key(rank))
 }
 
 /// Returns the named sandbox, or the current folder's.
@@ -496,7 +511,7 @@ pub(super) async fn current_or_new(
 
 /// Returns whether `tow run` can reuse the sandbox: it is neither being removed nor created by
 /// `--rm`.
-fn usable(found: &v1::Sandbox) -> bool {
+pub(super) fn usable(found: &v1::Sandbox) -> bool {
     let throwaway = found.spec.as_ref().is_some_and(|spec| spec.remove_on_exit);
     found.desired() != Desired::Deleted && !throwaway
 }

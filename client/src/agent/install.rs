@@ -1,0 +1,157 @@
+//! Installs an agent in a temporary sandbox, and caches the result on the user's machine.
+//!
+//! The agent's own sandbox therefore needs no package registry, and the installation script sees
+//! neither the folder nor a secret. The cache holds an archive that only sandboxes unpack.
+
+use std::cell::RefCell;
+use std::io::{self, Read as _};
+use std::path::Path;
+
+use anyhow::Context as _;
+use towline_proto::v1::{self, CopyDirection, Desired};
+use towline_sdk::files::{self, ArchiveReader, ArchiveWriter, Totals};
+use towline_sdk::{config, env_vars, human};
+
+use super::definition::Install;
+use super::home::{self, Home};
+use crate::cluster::Cluster;
+use crate::env::Env;
+use crate::error::Failure;
+use crate::folder::FolderConfig;
+use crate::output::json;
+use crate::sandbox;
+use crate::spec::SpecArgs;
+use crate::tunnel::guest::Guest;
+
+/// Maximum size of an installation.
+const ARCHIVE_MAX: u64 = 4 << 30;
+/// Lifetime of the temporary sandbox, in case `tow` is killed.
+const INSTALL_TIMEOUT_S: u64 = 30 * 60;
+
+/// The installation of one agent.
+#[derive(Debug, Default)]
+pub(crate) struct Installer {
+    /// Whether to ignore the cache and the sandbox's installation.
+    is_update: bool,
+    /// The temporary sandbox, which must be removed even if the installation is interrupted.
+    temporary: RefCell<Option<v1::Sandbox>>,
+}
+
+impl Installer {
+    pub(crate) fn new(is_update: bool) -> Self {
+        Self { is_update, ..Self::default() }
+    }
+
+    /// Gives a sandbox the installation, unless it has it.
+    pub(super) async fn ensure(
+        &self,
+        (agent, install): (&str, &Install),
+        (cluster, found): (&Cluster, &v1::Sandbox),
+        home: &Home<'_>,
+        env: &Env,
+    ) -> anyhow::Result<()> {
+        let spec = found.spec.clone().unwrap_or_default();
+        let inputs = [cluster.context(), &json::image(&spec), &install.script].join("\0");
+        let id = blake3::hash(inputs.as_bytes()).to_hex();
+        let id = &id.as_str()[..16];
+        if home.install_id == id.as_bytes() && !self.is_update {
+            return Ok(());
+        }
+        let cached = env_vars::cache_dir()?.join(format!("agents/{agent}-{id}.tar"));
+        if self.is_update || !cached.exists() {
+            let built = Box::pin(self.build((agent, install), cluster, spec, &cached, env)).await;
+            self.clean_up(cluster, env).await;
+            built.map_err(|error| {
+                Failure::new(format!("could not install {agent}")).because(error).hint(format!(
+                    "the image needs the tools of the script in `tow agent {agent} --show`: \
+                     `--new --image REF` selects another image, and `--no-install` uses the \
+                     image's own {agent}"
+                ))
+            })?;
+        }
+        Box::pin(upload(&cached, home, env)).await.map_err(|error| {
+            Failure::new(format!("could not copy `{}` to the sandbox", cached.display()))
+                .hint(format!("`tow agent {agent} --update` replaces a damaged file"))
+                .because(error)
+        })?;
+        home.write(Vec::new(), home::INSTALL_ID, id).await
+    }
+
+    async fn build(
+        &self,
+        (agent, install): (&str, &Install),
+        cluster: &Cluster,
+        like: v1::SandboxSpec,
+        cached: &Path,
+        env: &Env,
+    ) -> anyhow::Result<()> {
+        // Other folders share the result, so the variables in `towline.toml` must not reach it.
+        let flags = SpecArgs {
+            image: Some(json::image(&like)),
+            name: Some(super::sandbox_name(&format!("install-{agent}"))),
+            policy: Some(super::default_policy(cluster).await?),
+            allow: install.hosts.clone(),
+            timeout: Some(INSTALL_TIMEOUT_S),
+            ..SpecArgs::default()
+        };
+        let spec = v1::SandboxSpec {
+            image: like.image,
+            shape: like.shape,
+            isolation: like.isolation,
+            pool: like.pool,
+            node_labels: like.node_labels,
+            remove_on_exit: true,
+            ..flags.to_spec(None, &FolderConfig::default())?
+        };
+        let created = sandbox::create(cluster, spec, &env.printer).await?;
+        self.temporary.replace(Some(created.clone()));
+        let running = sandbox::wait_running(cluster, &created, &env.printer).await?;
+        let guest = Guest::of(env, cluster.clone(), &running)?;
+        let progress = env.printer.progress(format!("installing {agent}"));
+        let home = Home::open(&guest, agent, None, Vec::new()).await?;
+        let prologue = r#"export PREFIX="$1"; mkdir -p "$PREFIX/bin"; cd "$PREFIX/.."; exec >&2"#;
+        home.run(&format!("{prologue}\n{}", install.script)).await?;
+        let prefix = home.directory().join(home::PREFIX);
+        let open = files::request(CopyDirection::FromSandbox, &prefix, None);
+        let directory = cached.parent().unwrap_or(cached);
+        let failed = || format!("could not write to `{}`", directory.display());
+        config::ensure_private_dir(directory).with_context(failed)?;
+        let partial = tempfile::NamedTempFile::new_in(directory).with_context(failed)?;
+        let mut file = partial.reopen().with_context(failed)?;
+        let store = move |archive: &mut ArchiveReader| {
+            if io::copy(&mut archive.take(ARCHIVE_MAX), &mut file)? == ARCHIVE_MAX {
+                return Err(
+                    format!("the installation exceeds {}", human::bytes(ARCHIVE_MAX)).into()
+                );
+            }
+            file.sync_all()?;
+            Ok(Totals::default())
+        };
+        Box::pin(files::receive_archive(&guest, open, store, &progress)).await?;
+        partial.persist(cached).with_context(failed)?;
+        Ok(())
+    }
+
+    /// Removes the temporary sandbox, if there is one.
+    pub(crate) async fn clean_up(&self, cluster: &Cluster, env: &Env) {
+        let Some(temporary) = self.temporary.borrow().clone() else { return };
+        if let Err(error) = cluster.set_desired(&temporary, Desired::Deleted).await {
+            let name = sandbox::name(&temporary);
+            env.printer.warning(format!("could not remove {name}: {error}; run `tow rm {name}`"));
+        }
+        self.temporary.replace(None);
+    }
+}
+
+/// Replaces a sandbox's installation with a cached one.
+async fn upload(cached: &Path, home: &Home<'_>, env: &Env) -> anyhow::Result<()> {
+    let mut file = std::fs::File::open(cached)?;
+    let progress = env.printer.progress("copying the agent");
+    home.run(&format!(r#"rm -rf "${{1%/*}}/{}" "$1""#, home::INSTALL_ID)).await?;
+    let send = move |archive: &mut ArchiveWriter| {
+        io::copy(&mut file, archive)?;
+        Ok(Totals::default())
+    };
+    files::send_archive(home.guest, home.unpack_in(&home.directory()), send, &progress).await?;
+    Ok(())
+}
