@@ -254,6 +254,69 @@ pub struct SandboxSpec {
     /// The names of the project's secrets that the sandbox may use.
     #[prost(string, repeated, tag = "19")]
     pub secrets: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Start the image's Docker daemon at each boot.
+    #[prost(message, optional, tag = "20")]
+    pub docker: ::core::option::Option<DockerSpec>,
+    /// The sandbox has a private copy of the folder, which syncs only on request, as a fork's does.
+    #[prost(bool, tag = "21")]
+    pub private_folder: bool,
+    /// Set if the sandbox is a service of another sandbox.
+    #[prost(message, optional, tag = "22")]
+    pub service: ::core::option::Option<ServiceSpec>,
+    /// The folder starts with the image's files at its mount point, instead of empty.
+    #[prost(bool, tag = "23")]
+    pub folder_from_image: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DockerSpec {
+    /// The size of the daemon's data disk, which is part of `Shape.disk_mib`. 0: the default.
+    #[prost(uint64, tag = "1")]
+    pub disk_mib: u64,
+}
+/// A service runs on its owner's node, accepts connections only from its owner, and stops, starts
+/// and is removed with it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ServiceSpec {
+    #[prost(bytes = "vec", tag = "1")]
+    pub owner_id: ::prost::alloc::vec::Vec<u8>,
+    /// The owner reaches the service as `NAME.service.internal`. Unique among the owner's services.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// The TCP ports that the owner may connect to.
+    #[prost(uint32, repeated, tag = "3")]
+    pub ports: ::prost::alloc::vec::Vec<u32>,
+    /// Variables for the owner's commands, as `NAME=value`, such as the service's URL.
+    #[prost(string, repeated, tag = "4")]
+    pub owner_env: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The main command, which the node starts after each boot. Empty: the image's.
+    #[prost(bytes = "vec", repeated, tag = "5")]
+    pub argv: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+}
+/// A command that the node runs as a sandbox's main command, at most once, without a client.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Job {
+    /// The exec id, 16 bytes.
+    #[prost(bytes = "vec", tag = "1")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", repeated, tag = "2")]
+    pub argv: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// `NAME=value`.
+    #[prost(bytes = "vec", repeated, tag = "3")]
+    pub env: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// The sandbox has no network, no services and no secrets while it has this job.
+    #[prost(bool, tag = "4")]
+    pub offline: bool,
+}
+/// The progress of a job. It is present from the job's start, in every phase of the sandbox.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JobStatus {
+    #[prost(bytes = "vec", tag = "1")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(message, optional, tag = "2")]
+    pub exit: ::core::option::Option<ExitStatus>,
+    /// The sandbox stopped before the command exited.
+    #[prost(bool, tag = "3")]
+    pub interrupted: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GitIdentity {
@@ -328,6 +391,8 @@ pub struct Observed {
     /// With phase `gone`: the bytes that the removal freed on the node's disk.
     #[prost(uint64, tag = "30")]
     pub freed_bytes: u64,
+    #[prost(message, optional, tag = "31")]
+    pub job: ::core::option::Option<JobStatus>,
 }
 /// The control plane's record of a sandbox.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -372,6 +437,9 @@ pub struct Sandbox {
     pub gpus: ::prost::alloc::vec::Vec<GpuPart>,
     #[prost(message, repeated, tag = "17")]
     pub allowances: ::prost::alloc::vec::Vec<Allowance>,
+    /// The job that a run set has assigned to the sandbox.
+    #[prost(message, optional, tag = "18")]
+    pub job: ::core::option::Option<Job>,
 }
 /// A sandbox's allocation of one GPU.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -494,6 +562,10 @@ pub struct Node {
     /// sandboxes that have any.
     #[prost(bool, tag = "22")]
     pub enforces_policies: bool,
+    /// The optional features of the node agent. A sandbox is placed only on a node that has those that
+    /// it needs.
+    #[prost(enumeration = "NodeFeature", repeated, tag = "23")]
+    pub features: ::prost::alloc::vec::Vec<i32>,
 }
 /// A GPU, or a static partition of one (MIG) with its own model name.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -782,6 +854,41 @@ impl NodeState {
             "NODE_STATE_UNSPECIFIED" => Some(Self::Unspecified),
             "NODE_STATE_READY" => Some(Self::Ready),
             "NODE_STATE_SUSPECT" => Some(Self::Suspect),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum NodeFeature {
+    Unspecified = 0,
+    /// `SandboxSpec.docker`.
+    Docker = 1,
+    /// `SandboxSpec.service`.
+    Services = 2,
+    /// `Sandbox.job` and `SandboxSpec.folder_from_image`.
+    Jobs = 3,
+}
+impl NodeFeature {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "NODE_FEATURE_UNSPECIFIED",
+            Self::Docker => "NODE_FEATURE_DOCKER",
+            Self::Services => "NODE_FEATURE_SERVICES",
+            Self::Jobs => "NODE_FEATURE_JOBS",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "NODE_FEATURE_UNSPECIFIED" => Some(Self::Unspecified),
+            "NODE_FEATURE_DOCKER" => Some(Self::Docker),
+            "NODE_FEATURE_SERVICES" => Some(Self::Services),
+            "NODE_FEATURE_JOBS" => Some(Self::Jobs),
             _ => None,
         }
     }
@@ -2010,7 +2117,7 @@ pub struct StreamOpen {
     pub traceparent: ::prost::alloc::string::String,
     #[prost(
         oneof = "stream_open::Kind",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 24, 30, 31, 50, 51, 52"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 24, 30, 31, 50, 51, 52, 53"
     )]
     pub kind: ::core::option::Option<stream_open::Kind>,
 }
@@ -2094,6 +2201,9 @@ pub mod stream_open {
         /// Client to guest: signals the main command, or kills all processes.
         #[prost(message, tag = "52")]
         Kill(super::KillOpen),
+        /// Client to node: adds an entry to a sandbox's event log. Answered by FEED_END.
+        #[prost(message, tag = "53")]
+        McpCall(super::McpCall),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2159,6 +2269,9 @@ pub struct ExecStart {
     /// With a terminal: the command can be suspended, and the guest then sends STOPPED.
     #[prost(bool, tag = "23")]
     pub job_control: bool,
+    /// Run a program of the guest agent instead of `argv`, such as `sftp-server`.
+    #[prost(string, tag = "24")]
+    pub builtin: ::prost::alloc::string::String,
 }
 /// The settings of the client's user. They apply where the image supports them, and where neither
 /// the image, the sandbox nor `env` has its own.
@@ -2476,6 +2589,9 @@ pub struct TcpConnect {
     /// Early data, so that the first response takes only one round trip.
     #[prost(bytes = "vec", tag = "2")]
     pub first: ::prost::alloc::vec::Vec<u8>,
+    /// The absolute path of a Unix socket in the sandbox, instead of `port`.
+    #[prost(bytes = "vec", tag = "3")]
+    pub unix_path: ::prost::alloc::vec::Vec<u8>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TcpResume {
@@ -2944,7 +3060,7 @@ pub struct FeedEntry {
     pub sequence: u64,
     #[prost(uint64, tag = "2")]
     pub unix_ms: u64,
-    #[prost(oneof = "feed_entry::What", tags = "3, 4")]
+    #[prost(oneof = "feed_entry::What", tags = "3, 4, 5")]
     pub what: ::core::option::Option<feed_entry::What>,
 }
 /// Nested message and enum types in `FeedEntry`.
@@ -2955,7 +3071,27 @@ pub mod feed_entry {
         Egress(super::EgressDecision),
         #[prost(string, tag = "4")]
         Note(::prost::alloc::string::String),
+        #[prost(message, tag = "5")]
+        Mcp(super::McpCall),
     }
+}
+/// A call through the MCP gateway, as reported by the gateway.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct McpCall {
+    #[prost(string, tag = "1")]
+    pub server: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub tool: ::prost::alloc::string::String,
+    #[prost(bool, tag = "3")]
+    pub allowed: bool,
+    /// The rule that decided.
+    #[prost(string, tag = "4")]
+    pub rule: ::prost::alloc::string::String,
+    /// The reason why the call failed. Empty: it succeeded or was denied.
+    #[prost(string, tag = "5")]
+    pub error: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "6")]
+    pub duration_ms: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FeedEnd {
@@ -3074,6 +3210,11 @@ pub struct GuestConfigure {
     /// for an image that has none. Empty: there is no CA.
     #[prost(bytes = "vec", tag = "33")]
     pub ca_certificate: ::prost::alloc::vec::Vec<u8>,
+    #[prost(message, optional, tag = "34")]
+    pub docker: ::core::option::Option<DockerSpec>,
+    /// As in `SandboxSpec`.
+    #[prost(bool, tag = "35")]
+    pub folder_from_image: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GuestGpus {
@@ -4467,6 +4608,8 @@ pub struct RegisterNode {
     /// As in `Node`.
     #[prost(bool, tag = "13")]
     pub enforces_policies: bool,
+    #[prost(enumeration = "NodeFeature", repeated, tag = "14")]
+    pub features: ::prost::alloc::vec::Vec<i32>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Heartbeat {
@@ -4623,6 +4766,8 @@ pub struct DesiredSandbox {
     /// The sandbox's GPU allocations.
     #[prost(message, repeated, tag = "13")]
     pub gpus: ::prost::alloc::vec::Vec<GpuPart>,
+    #[prost(message, optional, tag = "14")]
+    pub job: ::core::option::Option<Job>,
 }
 /// Everything up to `revision` has been sent. After the first bookmark, any sandbox not listed is
 /// unwanted on this node.
