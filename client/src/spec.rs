@@ -173,6 +173,7 @@ impl SpecArgs {
                 true => config.node_labels.clone(),
                 false => self.node_label.clone(),
             },
+            ..Default::default()
         })
     }
 

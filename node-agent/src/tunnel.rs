@@ -370,7 +370,7 @@ impl Tunnel {
             (Some(Kind::Layer(_)), _) => {
                 Refused::new(StreamErrorCode::Unsupported, "only nodes open such streams")
             }
-            (None, _) => Refused::new(
+            (None | Some(Kind::McpCall(_)), _) => Refused::new(
                 StreamErrorCode::Unsupported,
                 "this node agent does not know this kind of stream; is it older than `tow`?",
             ),

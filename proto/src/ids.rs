@@ -116,6 +116,8 @@ macro_rules! id {
     };
 }
 
+id!(/// The id of a run set.
+    RunSetId, "set_");
 id!(/// The id of a sandbox.
     SandboxId, "sbx_");
 id!(/// The id of a node.

@@ -21,6 +21,7 @@ pub mod mux;
 pub mod process;
 pub mod reason;
 pub mod remedy;
+mod run_sets;
 mod secret;
 pub mod signal;
 pub mod text;

@@ -63,6 +63,13 @@ pub const ARGV_ENV_MAX: usize = 2 << 20;
 /// Encoded size of a sandbox's spec. Most of it travels to the guest agent in one frame.
 pub const SPEC_BYTES_MAX: usize = 1 << 20;
 
+/// Maximum number of attempts in a run set.
+pub const ATTEMPTS_MAX: usize = 256;
+/// Encoded size of a run set's spec, with the commands of all attempts.
+pub const RUN_SET_BYTES_MAX: usize = 2 << 20;
+/// Maximum length of a run set's name, which is the start of its sandboxes' names.
+pub const RUN_SET_NAME_MAX: usize = 48;
+
 /// Limit on the execs that a guest agent tracks, running or exited.
 pub const EXECS_MAX: usize = 1024;
 

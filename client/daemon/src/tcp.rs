@@ -257,7 +257,7 @@ impl<'a> Session<'a> {
         match self.target {
             Target::Port(port) => {
                 let first = self.pipe.first(TCP_FIRST_BYTES_MAX).to_vec();
-                How::Connect(v1::TcpConnect { port: (*port).into(), first })
+                How::Connect(v1::TcpConnect { port: (*port).into(), first, ..Default::default() })
             }
             Target::Announced(id) => How::Accept(v1::TcpAccept { connection_id: id.clone() }),
         }

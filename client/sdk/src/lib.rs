@@ -29,6 +29,7 @@ pub mod processes;
 mod progress;
 mod queue;
 mod rpc;
+pub mod run_sets;
 pub mod sandboxes;
 pub mod session;
 pub mod small_file;

@@ -9,6 +9,7 @@ mod gpus;
 mod keys;
 mod node;
 mod policy;
+mod run_set;
 mod sandbox;
 
 pub use cluster::{
@@ -23,6 +24,7 @@ pub use node::{
     node_state,
 };
 pub use policy::{AllowanceView, CeilingView, PolicyView, SecretView};
+pub use run_set::{AttemptView, RunSetView, attempt_state, run_set_state};
 pub use sandbox::{
     ExitStatusView, ImageView, NodeFitView, OfferView, PlacementView, SandboxView, ShapeView,
     UsageView, UserView, desired, image_name, isolation, on_node_loss, phase, priority,
@@ -67,6 +69,8 @@ mod tests {
     #[test]
     fn schemas_list_the_serialised_keys() {
         assert_same_keys(&SandboxView::from(&v1::Sandbox::default()));
+        assert_same_keys(&RunSetView::from(&v1::RunSet::default()));
+        assert_same_keys(&AttemptView::from(&v1::Attempt::default()));
         assert_same_keys(&NodeView::from(&v1::Node::default()));
         assert_same_keys(&ImageView::from(&v1::Image::default()));
         assert_same_keys(&MemberView::from(&v1::Member::default()));

@@ -72,7 +72,7 @@ pub fn line(entry: &FeedEntry) -> String {
             format!("{word}: {} by rule `{rule}`{}", what(decision), times(decision.count))
         }
         Some(What::Note(text)) => printable(text),
-        None => "unknown event from a newer version".into(),
+        None | Some(What::Mcp(_)) => "unknown event from a newer version".into(),
     }
 }
 

@@ -32,6 +32,7 @@ use crate::scheduler::liveness::{LEASE_MS, Liveness};
 use crate::scheduler::placement::{Placement, Requirements, View, place};
 use crate::scheduler::preempt::PendingPreemption;
 use crate::scheduler::ranking::Ranking;
+use crate::scheduler::run_sets;
 use crate::state::State;
 use crate::watch::node_sessions::{Sessions, directive, must_reset};
 use crate::watch::sandbox::Watches;
@@ -120,6 +121,7 @@ pub struct ControlPlane {
     /// Whether the last scan found a drained node, or nodes have changed since.
     pub(crate) may_drain: bool,
     pub(crate) autoscaler: Autoscaler,
+    pub(crate) run_sets: run_sets::Controller,
     /// The roles in the certificates that users have presented to this member.
     pub(crate) seen_roles: BTreeMap<String, v1::TokenRole>,
     led: bool,
@@ -232,6 +234,7 @@ impl ControlPlane {
             evicting: BTreeMap::new(),
             may_drain: true,
             autoscaler: Autoscaler::default(),
+            run_sets: run_sets::Controller::default(),
             seen_roles: BTreeMap::new(),
             led: false,
             ready: false,
@@ -389,6 +392,7 @@ impl ControlPlane {
         self.replace_lost();
         self.drain();
         self.retry_preemptions(effects);
+        self.run_sets_tick();
         self.record_peer_versions();
         self.reregister_stripped(effects);
         if self.ticks.is_multiple_of(IMAGE_PLACEMENT_INTERVAL_TICKS)
@@ -487,6 +491,7 @@ impl ControlPlane {
             // again.
             observed.retain(|observed| !is_unresponsive(observed));
         }
+        self.without_unsupported_jobs(session.node, &mut observed);
         let (node_id, node_epoch) = (session.node.to_vec(), session.epoch);
         let command = v1::ReportObservedCommand { node_id, node_epoch, observed };
         let waiter = Waiter::Observed(id, batch.sequence);
@@ -649,6 +654,7 @@ impl ControlPlane {
             Waiter::Replace(replacement) => self.replacement_settled(&replacement),
             Waiter::Leave(id, room) => self.eviction_settled(id, room),
             Waiter::Scale => self.autoscaler.settled(),
+            Waiter::RunSet(id, room) => self.step_settled(id, room, Err(refusal.clone())),
             Waiter::Internal => {}
         }
     }
@@ -693,6 +699,7 @@ impl ControlPlane {
         self.proposals = Proposals::default();
         self.ranking = Ranking::default();
         self.autoscaler = Autoscaler::default();
+        self.run_sets = run_sets::Controller::default();
         self.init_proposed = false;
         self.ready = false;
     }

@@ -76,6 +76,16 @@ pub enum Request {
     ListSandboxes(v1::ListSandboxesRequest),
     /// Looks up the contents of a ticket, which the driver then signs.
     IssueTicket(v1::IssueTicketRequest),
+    /// Creates a run set.
+    CreateRunSet(v1::CreateRunSetRequest),
+    /// Gets a run set by id or name.
+    GetRunSet(v1::GetRunSetRequest),
+    /// Lists one page of the caller's run sets.
+    ListRunSets(v1::ListRunSetsRequest),
+    /// Cancels the unfinished attempts of a run set.
+    CancelRunSet(v1::CancelRunSetRequest),
+    /// Deletes a run set and its sandboxes.
+    DeleteRunSet(v1::DeleteRunSetRequest),
     /// Points an image name at a digest.
     PutImage(v1::PutImageRequest),
     /// Lists the images that the caller's project can use.
@@ -185,6 +195,10 @@ pub enum Answer {
         /// image store.
         keep: Option<Vec<String>>,
     },
+    /// One run set.
+    RunSet(Box<v1::RunSet>),
+    /// One page of run sets.
+    RunSets(v1::ListRunSetsResponse),
     /// One image.
     Image(v1::Image),
     /// A list of images.

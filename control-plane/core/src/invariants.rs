@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use towline_proto::ids::NodeId;
-use towline_proto::v1::Desired;
+use towline_proto::v1::{Attempt, AttemptState, Desired, Sandbox};
 
 use crate::scheduler::resources::Resources;
 use crate::state::State;
@@ -13,6 +13,7 @@ use crate::state::nodes::{ceiling_of, limits_of, reserved_of};
 use crate::state::quotas::Usage;
 use crate::state::references::References;
 use crate::state::replacing::may_be_replaced;
+use crate::state::run_sets::{name_of, sandboxes_of};
 use crate::state::sandboxes::{has_ended, held_by, runs};
 
 /// A violated invariant.
@@ -29,7 +30,32 @@ pub fn check(state: &State) -> Result<(), Violation> {
     projects_are_counted(state)?;
     pools_are_consistent(state)?;
     policies_are_consistent(state)?;
+    run_sets_are_consistent(state)?;
     nothing_is_oversold(state)
+}
+
+fn run_sets_are_consistent(state: &State) -> Result<(), Violation> {
+    for set in state.run_sets.iter() {
+        let states = || set.attempts.iter().map(Attempt::state);
+        let is_over = states().all(AttemptState::is_final) && set.base_id.is_empty();
+        let active = states().filter(|it| !it.is_final() && *it != AttemptState::Pending).count();
+        let parallel = set.spec.as_ref().map_or(0, |spec| spec.parallel);
+        if set.state().is_final() && !is_over {
+            return Err(Violation(format!("run set `{}` has ended too early", name_of(set))));
+        }
+        if parallel != 0 && active as u64 > u64::from(parallel) {
+            return Err(Violation(format!("run set `{}` has {active} attempts", name_of(set))));
+        }
+    }
+    for (id, record) in state.sandboxes.after(None) {
+        let is_member = |it: &&Sandbox| !it.run_set.is_empty() && it.desired() != Desired::Deleted;
+        let Some(sandbox) = record.sandbox.as_ref().filter(is_member) else { continue };
+        let set = state.run_sets.by_name(&sandbox.project, &sandbox.run_set);
+        if !set.is_some_and(|set| sandboxes_of(set).any(|it| it == sandbox.id)) {
+            return Err(Violation(format!("run set `{}` has left {id} behind", sandbox.run_set)));
+        }
+    }
+    Ok(())
 }
 
 fn sandboxes_are_consistent(state: &State) -> Result<(), Violation> {

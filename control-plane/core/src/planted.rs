@@ -56,6 +56,8 @@ pub enum Planted {
     ClockTrusted,
     /// A leader with a stalled disk does not transfer leadership.
     SlowLeaderKept,
+    /// An attempt is retried as soon as its node is unresponsive.
+    RetryUnproven,
 }
 
 #[cfg(feature = "planted-bugs")]

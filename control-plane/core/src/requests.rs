@@ -16,6 +16,7 @@ mod policies;
 pub(crate) mod reads;
 mod resources;
 mod roles;
+mod run_sets;
 pub(crate) mod writes;
 
 use towline_proto::v1::{self, command::What};
@@ -88,6 +89,9 @@ impl ControlPlane {
             }
             Request::SetAllowance(set) => self.set_allowance(id, &caller, &set),
             Request::ResizeSandbox(resize) => self.resize(id, &caller, &resize),
+            Request::CreateRunSet(create) => self.create_run_set(id, &caller, create),
+            Request::CancelRunSet(cancel) => self.cancel_run_set(id, &caller, cancel),
+            Request::DeleteRunSet(delete) => self.delete_run_set(id, &caller, delete),
             Request::PutImage(put) => self.put_image(id, &caller, &put),
             Request::DeleteImage(delete) => self.delete_image(id, &caller, delete),
             Request::RecordImageUpload(upload) => self.record_image_upload(id, upload),
@@ -136,6 +140,8 @@ impl ControlPlane {
             read @ (Request::GetSandbox(_)
             | Request::ListSandboxes(_)
             | Request::IssueTicket(_)
+            | Request::GetRunSet(_)
+            | Request::ListRunSets(_)
             | Request::ListImages
             | Request::ListAllImages
             | Request::AuthorizeImageRead(_)

@@ -3,11 +3,12 @@
 //!
 //! `placement`, `ranking`, `fragmentation` and `gpus` choose a node. `create`, `preempt`, `drain`
 //! and `reschedule` run on the leader and propose the resulting commands. `autoscale` does the same
-//! for the sizes that `pool_size` computes.
+//! for the sizes that `pool_size` computes, and `run_sets` for the attempts of run sets.
 
 pub(crate) mod autoscale;
 mod create;
 mod drain;
+pub(crate) mod features;
 pub mod fragmentation;
 pub mod gpus;
 pub(crate) mod image_placement;
@@ -18,3 +19,4 @@ pub(crate) mod preempt;
 pub mod ranking;
 mod reschedule;
 pub mod resources;
+pub(crate) mod run_sets;

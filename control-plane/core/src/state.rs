@@ -27,6 +27,7 @@ pub(crate) mod references;
 pub mod replacing;
 pub mod resizing;
 pub(crate) mod resources;
+pub mod run_sets;
 pub mod sandboxes;
 pub mod table;
 pub mod tokens;
@@ -52,6 +53,8 @@ pub struct State {
     pub now_ms: u64,
     /// Sandboxes.
     pub sandboxes: sandboxes::Sandboxes,
+    /// Run sets.
+    pub run_sets: run_sets::RunSets,
     /// Nodes.
     pub nodes: nodes::Nodes,
     /// Node pools that operators have created.
@@ -109,6 +112,8 @@ pub enum ApplyResult {
     Resource(Box<v1::Resource>),
     /// The added or updated member.
     Member(v1::MemberRecord),
+    /// The created, cancelled or deleted run set, without its commands.
+    RunSet(Box<v1::RunSet>),
     /// Success without a payload.
     Nothing,
 }
@@ -221,6 +226,12 @@ impl State {
             Some(What::InitCluster(id)) => self.init_cluster(id),
             Some(What::AdvanceTime(_)) => Ok(ApplyResult::Nothing),
             Some(What::SetAllowance(set)) => self.set_allowance(set, changes),
+            Some(What::CreateScopedToken(_) | What::RevokeScopedToken(_)) => {
+                Err(Refusal::invalid("scoped tokens are not supported"))
+            }
+            Some(What::CreateRunSet(create)) => self.create_run_set(create, changes),
+            Some(What::StepRunSet(step)) => self.step_run_set(step, changes),
+            Some(What::EndRunSet(end)) => self.end_run_set(end, changes),
             None => Err(Refusal::invalid("the command is empty")),
         }
     }

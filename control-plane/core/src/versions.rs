@@ -11,6 +11,7 @@
 mod commands;
 mod negotiation;
 mod records;
+mod run_sets;
 
 pub(crate) use commands::of_command;
 pub(crate) use records::{of_dedup_record, of_node_record, of_sandbox_record, of_snapshot};
@@ -56,6 +57,8 @@ pub(crate) enum Feature {
     Gpus,
     /// Policies, ceilings, allowances and secrets.
     Policies,
+    /// Docker, private folders, services, jobs, run sets and scoped tokens.
+    Agents,
 }
 
 /// One row of the version table.
@@ -69,7 +72,7 @@ pub(crate) struct Versions {
 
 impl Feature {
     /// The newest feature of this build.
-    pub(crate) const LATEST: Self = Self::Policies;
+    pub(crate) const LATEST: Self = Self::Agents;
 
     /// The version table. Released rows never change.
     pub(crate) const fn versions(self) -> Versions {
@@ -91,6 +94,7 @@ impl Feature {
             Self::Lifecycle => (15, 14),
             Self::Gpus => (16, 15),
             Self::Policies => (17, 16),
+            Self::Agents => (18, 17),
         };
         Versions { command, snapshot }
     }
@@ -129,8 +133,19 @@ fn of_spec(spec: &v1::SandboxSpec) -> Feature {
         gpu_idle_s,
         allow: _,
         secrets: _,
+        docker,
+        private_folder,
+        service,
+        folder_from_image,
     } = spec;
     newest([
+        newest(docker.iter().map(|v1::DockerSpec { disk_mib: _ }| Feature::Agents)),
+        newest(service.iter().map(
+            |v1::ServiceSpec { owner_id: _, name: _, ports: _, owner_env: _, argv: _ }| {
+                Feature::Agents
+            },
+        )),
+        Feature::Agents.when(*private_folder || *folder_from_image),
         newest(image.iter().map(of_image_ref)),
         newest(shape.iter().map(
             |v1::Shape { cpus: _, memory_mib: _, disk_mib: _, processes_max: _ }| Feature::Base,
@@ -198,7 +213,11 @@ fn of_observed(observed: &v1::Observed) -> Feature {
         main_exit: _,
         start: _,
         freed_bytes: _,
+        job,
     } = observed;
+    if let Some(v1::JobStatus { id: _, exit: _, interrupted: _ }) = job {
+        return Feature::Agents;
+    }
     match observed.phase() {
         Phase::Unspecified
         | Phase::Placed
@@ -214,6 +233,35 @@ fn of_observed(observed: &v1::Observed) -> Feature {
         Phase::Paused => Feature::Forks,
         Phase::Unknown => Feature::Drains,
     }
+}
+
+fn of_job(v1::Job { id: _, argv: _, env: _, offline: _ }: &v1::Job) -> Feature {
+    Feature::Agents
+}
+
+fn of_scoped_token(record: &v1::ScopedTokenRecord) -> Feature {
+    let v1::ScopedTokenRecord { token, secret_sha256: _, ended_ms: _ } = record;
+    let Some(token) = token else { return Feature::Agents };
+    let v1::ScopedToken {
+        id: _,
+        user: _,
+        project: _,
+        parent_id: _,
+        scope,
+        expires_ms: _,
+        description: _,
+        created_ids: _,
+    } = token;
+    let (None
+    | Some(v1::TokenScope {
+        verbs: _,
+        sandboxes_max: _,
+        sandbox_ids: _,
+        policy: _,
+        allow: _,
+        secrets: _,
+    })) = scope;
+    Feature::Agents
 }
 
 fn of_image(image: &v1::Image) -> Feature {

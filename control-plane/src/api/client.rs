@@ -83,6 +83,27 @@ impl ControlPlane for Service {
         expect!(answer, Answer::Tokens(tokens) => v1::ListTokensResponse { tokens })
     }
 
+    async fn create_scoped_token(
+        &self,
+        _: Request<v1::CreateScopedTokenRequest>,
+    ) -> Reply<v1::CreateScopedTokenResponse> {
+        Err(Status::unimplemented("scoped tokens are not supported"))
+    }
+
+    async fn revoke_scoped_token(
+        &self,
+        _: Request<v1::RevokeTokenRequest>,
+    ) -> Reply<v1::RevokeTokenResponse> {
+        Err(Status::unimplemented("scoped tokens are not supported"))
+    }
+
+    async fn list_scoped_tokens(
+        &self,
+        _: Request<v1::ListScopedTokensRequest>,
+    ) -> Reply<v1::ListScopedTokensResponse> {
+        Err(Status::unimplemented("scoped tokens are not supported"))
+    }
+
     async fn list_access(
         &self,
         request: Request<v1::ListAccessRequest>,
@@ -324,6 +345,38 @@ impl ControlPlane for Service {
             expires_unix_s: not_after_unix_s,
             keep: keep.unwrap_or_default(),
         }))
+    }
+
+    async fn create_run_set(&self, request: Request<v1::CreateRunSetRequest>) -> Reply<v1::RunSet> {
+        let caller = self.caller(&request)?;
+        let call = CoreRequest::CreateRunSet(request.into_inner());
+        expect!(self.core.request(caller, call).await?, Answer::RunSet(set) => *set)
+    }
+
+    async fn get_run_set(&self, request: Request<v1::GetRunSetRequest>) -> Reply<v1::RunSet> {
+        let answer = self.read(&request, CoreRequest::GetRunSet(request.get_ref().clone())).await?;
+        expect!(answer, Answer::RunSet(set) => *set)
+    }
+
+    async fn list_run_sets(
+        &self,
+        request: Request<v1::ListRunSetsRequest>,
+    ) -> Reply<v1::ListRunSetsResponse> {
+        let answer =
+            self.read(&request, CoreRequest::ListRunSets(request.get_ref().clone())).await?;
+        expect!(answer, Answer::RunSets(page) => page)
+    }
+
+    async fn cancel_run_set(&self, request: Request<v1::CancelRunSetRequest>) -> Reply<v1::RunSet> {
+        let answer =
+            self.call(&request, CoreRequest::CancelRunSet(request.get_ref().clone())).await?;
+        expect!(answer, Answer::RunSet(set) => *set)
+    }
+
+    async fn delete_run_set(&self, request: Request<v1::DeleteRunSetRequest>) -> Reply<v1::RunSet> {
+        let answer =
+            self.call(&request, CoreRequest::DeleteRunSet(request.get_ref().clone())).await?;
+        expect!(answer, Answer::RunSet(set) => *set)
     }
 
     async fn put_image(&self, request: Request<v1::PutImageRequest>) -> Reply<v1::Image> {

@@ -141,6 +141,7 @@ impl From<&Assignment> for DesiredSandbox {
             project: assignment.project.clone(),
             owner: assignment.owner.clone(),
             gpus: assignment.gpus.clone(),
+            job: None,
         }
     }
 }

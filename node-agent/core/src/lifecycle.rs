@@ -339,6 +339,7 @@ impl Sandbox {
             image_digest: self.record.image_digest.clone(),
             main_exit: self.record.main_exit.clone(),
             freed_bytes: self.freed_bytes,
+            job: None,
         })
     }
 

@@ -194,6 +194,7 @@ where
             | Kind::Save(_)
             | Kind::Egress(_)
             | Kind::Lookup(_)
+            | Kind::McpCall(_)
             | Kind::Feed(_),
         ) => Refusal::new(StreamErrorCode::Unsupported, "the guest does not serve this stream"),
         Err(refusal) => refusal,

@@ -322,7 +322,7 @@ mod tests {
             let (client, guest) = duplex(1 << 16);
             let (reader, writer) = split(guest);
             let (reader, writer) = (FrameReader::new(reader), FrameWriter::new(writer));
-            let connect = How::Connect(TcpConnect { port: 1, first: Vec::new() });
+            let connect = How::Connect(TcpConnect { port: 1, ..Default::default() });
             let open = TcpOpen { stream_id: key.to_vec(), how: Some(connect) };
             let table = Arc::clone(&table);
             let serving = Box::pin(async move { serve(&table, open, reader, writer).await });
@@ -355,7 +355,7 @@ mod tests {
         let (client, guest) = duplex(1 << 16);
         let (reader, writer) = split(guest);
         let (reader, writer) = (FrameReader::new(reader), FrameWriter::new(writer));
-        let connect = How::Connect(TcpConnect { port: 1, first: Vec::new() });
+        let connect = How::Connect(TcpConnect { port: 1, ..Default::default() });
         let open = TcpOpen { stream_id: key.to_vec(), how: Some(connect) };
         tokio::spawn(async move { serve(&table, open, reader, writer).await });
         let (read, write) = split(client);

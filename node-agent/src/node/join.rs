@@ -107,6 +107,7 @@ fn registration(
         labels: config.labels.clone(),
         keeps_leases: true,
         enforces_policies: true,
+        features: Vec::new(),
         gpus: executor.gpus.inventory().borrow().gpus.clone(),
     })
 }

@@ -67,6 +67,8 @@ pub fn guest_configure(
         image_volumes: volumes.clone(),
         gpus: None,
         ca_certificate: Vec::new(),
+        docker: spec.docker,
+        folder_from_image: spec.folder_from_image,
     };
     let size = configure.encoded_len();
     if size > FRAME_BODY_MAX {

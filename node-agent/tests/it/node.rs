@@ -670,6 +670,7 @@ async fn feed(node: &TestNode, n: u8) -> Vec<String> {
         let entry: FeedEntry = frame.decode().unwrap();
         all.push(match entry.what.unwrap() {
             feed_entry::What::Note(text) => text,
+            feed_entry::What::Mcp(call) => call.tool,
             feed_entry::What::Egress(d) => {
                 format!("{}:{} {} {}", d.target, d.port, d.address, d.rule)
             }

@@ -72,6 +72,7 @@ impl Priority {
                 | Kind::Feed(_)
                 | Kind::Stats(_)
                 | Kind::Kill(_)
+                | Kind::McpCall(_)
                 | Kind::PortList(_)
                 | Kind::Forward(_),
             )

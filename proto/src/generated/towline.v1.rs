@@ -440,6 +440,9 @@ pub struct Sandbox {
     /// The job that a run set has assigned to the sandbox.
     #[prost(message, optional, tag = "18")]
     pub job: ::core::option::Option<Job>,
+    /// The name of the run set that created the sandbox, and that removes it.
+    #[prost(string, tag = "70")]
+    pub run_set: ::prost::alloc::string::String,
 }
 /// A sandbox's allocation of one GPU.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -976,6 +979,299 @@ impl KeyPhase {
         }
     }
 }
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RunSetSpec {
+    /// Unique in the project, at most 48 bytes. The sandboxes are named `NAME-base` and `NAME-1`…
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The sandbox that all attempts are copies of. It is not needed once they can start.
+    #[prost(bytes = "vec", tag = "2")]
+    pub source_id: ::prost::alloc::vec::Vec<u8>,
+    /// The manifest digest of an image of the source with its folder, which the project has saved or
+    /// named. Attempts that cannot be forked start from it. Empty: all attempts are forks.
+    #[prost(string, tag = "3")]
+    pub image_digest: ::prost::alloc::string::String,
+    /// One per attempt, 1 to 256.
+    #[prost(message, repeated, tag = "4")]
+    pub items: ::prost::alloc::vec::Vec<RunSetItem>,
+    /// The command that judges an attempt whose own command succeeded. It runs after a restart of the
+    /// sandbox, without a network. Empty: there is no check.
+    #[prost(bytes = "vec", repeated, tag = "5")]
+    pub check: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// The limit on concurrent attempts. 0: none.
+    #[prost(uint32, tag = "6")]
+    pub parallel: u32,
+    /// The time limit of each command and of each check. 0: the source's timeout, if any.
+    #[prost(uint64, tag = "7")]
+    pub timeout_s: u64,
+    #[prost(enumeration = "StopOn", tag = "8")]
+    pub stop_on: i32,
+    /// The time after which attempts stop waiting for capacity or quota. 0: ten minutes.
+    #[prost(uint64, tag = "9")]
+    pub wait_s: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RunSetItem {
+    /// A short text that identifies the attempt, such as the name of its prompt file.
+    #[prost(string, tag = "1")]
+    pub label: ::prost::alloc::string::String,
+    #[prost(bytes = "vec", repeated, tag = "2")]
+    pub argv: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// `NAME=value`, for the command and its check. `TOWLINE_RUN_SET` and `TOWLINE_ATTEMPT` are added.
+    #[prost(bytes = "vec", repeated, tag = "3")]
+    pub env: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RunSet {
+    #[prost(bytes = "vec", tag = "1")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(string, tag = "2")]
+    pub project: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub owner: ::prost::alloc::string::String,
+    /// Only `GetRunSet` returns its `items` and `check`.
+    #[prost(message, optional, tag = "4")]
+    pub spec: ::core::option::Option<RunSetSpec>,
+    #[prost(enumeration = "RunSetState", tag = "5")]
+    pub state: i32,
+    /// The reason why attempts wait, or why the set was cancelled, for display.
+    #[prost(string, tag = "6")]
+    pub reason: ::prost::alloc::string::String,
+    /// In the order of `RunSetSpec.items`.
+    #[prost(message, repeated, tag = "7")]
+    pub attempts: ::prost::alloc::vec::Vec<Attempt>,
+    /// The source's folder.
+    #[prost(message, optional, tag = "8")]
+    pub folder: ::core::option::Option<Folder>,
+    /// The private fork of the source from which attempts are forked. Empty: there is none any more.
+    #[prost(bytes = "vec", tag = "9")]
+    pub base_id: ::prost::alloc::vec::Vec<u8>,
+    /// Revision of the last change to this record.
+    #[prost(uint64, tag = "10")]
+    pub revision: u64,
+    /// Replicated time, Unix milliseconds. 0: not yet.
+    #[prost(uint64, tag = "11")]
+    pub created_ms: u64,
+    #[prost(uint64, tag = "12")]
+    pub finished_ms: u64,
+    /// The time since which attempts have waited while none made progress. 0: they do not.
+    #[prost(uint64, tag = "13")]
+    pub stalled_ms: u64,
+    #[prost(bool, tag = "14")]
+    pub has_check: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Attempt {
+    /// From 1.
+    #[prost(uint32, tag = "1")]
+    pub number: u32,
+    /// `RunSetItem.label`.
+    #[prost(string, tag = "2")]
+    pub label: ::prost::alloc::string::String,
+    #[prost(enumeration = "AttemptState", tag = "3")]
+    pub state: i32,
+    /// The cause of the state or of the latest retry, for display.
+    #[prost(string, tag = "4")]
+    pub reason: ::prost::alloc::string::String,
+    /// Empty: the attempt has no sandbox. A user may have removed the sandbox of an ended attempt.
+    #[prost(bytes = "vec", tag = "5")]
+    pub sandbox_id: ::prost::alloc::vec::Vec<u8>,
+    /// The name of the node of the latest try.
+    #[prost(string, tag = "6")]
+    pub node: ::prost::alloc::string::String,
+    /// The sandbox is a fork, and not a copy from the image.
+    #[prost(bool, tag = "7")]
+    pub forked: bool,
+    /// The number of infrastructure failures after which the command or the check was tried again.
+    #[prost(uint32, tag = "8")]
+    pub retries: u32,
+    /// The exec ids of the command and of the check, once they are assigned.
+    #[prost(bytes = "vec", tag = "9")]
+    pub command_id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "10")]
+    pub check_id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(message, optional, tag = "11")]
+    pub command_exit: ::core::option::Option<ExitStatus>,
+    #[prost(message, optional, tag = "12")]
+    pub check_exit: ::core::option::Option<ExitStatus>,
+    /// Replicated time of the command's start, of the attempt's end and of the last change of `state`.
+    /// 0: not yet.
+    #[prost(uint64, tag = "13")]
+    pub started_ms: u64,
+    #[prost(uint64, tag = "14")]
+    pub finished_ms: u64,
+    #[prost(uint64, tag = "15")]
+    pub since_ms: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CreateRunSetRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
+    #[prost(message, optional, tag = "2")]
+    pub spec: ::core::option::Option<RunSetSpec>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetRunSetRequest {
+    /// `set_…`, `NAME` in the caller's project, or `PROJECT/NAME`.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListRunSetsRequest {
+    /// `next_page` of the previous response.
+    #[prost(bytes = "vec", tag = "1")]
+    pub page: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListRunSetsResponse {
+    /// Oldest first.
+    #[prost(message, repeated, tag = "1")]
+    pub run_sets: ::prost::alloc::vec::Vec<RunSet>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub next_page: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CancelRunSetRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteRunSetRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum StopOn {
+    /// All attempts run.
+    Unspecified = 0,
+    /// The first attempt that passes cancels the unfinished ones.
+    FirstPass = 1,
+}
+impl StopOn {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "STOP_ON_UNSPECIFIED",
+            Self::FirstPass => "STOP_ON_FIRST_PASS",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "STOP_ON_UNSPECIFIED" => Some(Self::Unspecified),
+            "STOP_ON_FIRST_PASS" => Some(Self::FirstPass),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum RunSetState {
+    Unspecified = 0,
+    Running = 1,
+    /// Its unfinished attempts are being cancelled.
+    Cancelling = 2,
+    /// All attempts have ended.
+    Finished = 3,
+    Cancelled = 4,
+}
+impl RunSetState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "RUN_SET_STATE_UNSPECIFIED",
+            Self::Running => "RUN_SET_STATE_RUNNING",
+            Self::Cancelling => "RUN_SET_STATE_CANCELLING",
+            Self::Finished => "RUN_SET_STATE_FINISHED",
+            Self::Cancelled => "RUN_SET_STATE_CANCELLED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "RUN_SET_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "RUN_SET_STATE_RUNNING" => Some(Self::Running),
+            "RUN_SET_STATE_CANCELLING" => Some(Self::Cancelling),
+            "RUN_SET_STATE_FINISHED" => Some(Self::Finished),
+            "RUN_SET_STATE_CANCELLED" => Some(Self::Cancelled),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum AttemptState {
+    Unspecified = 0,
+    /// It has no sandbox yet.
+    Pending = 1,
+    Starting = 2,
+    /// Its command is assigned.
+    Running = 3,
+    /// Its sandbox stops, and then starts again, for the check.
+    Stopping = 4,
+    Restarting = 5,
+    Checking = 6,
+    /// The remaining states are final. The command and the check, if any, exited with status 0.
+    Passed = 7,
+    /// The command or the check did not.
+    Failed = 8,
+    TimedOut = 9,
+    /// With its set, by another attempt's pass, or because a user stopped or removed its sandbox.
+    Cancelled = 10,
+    /// The infrastructure failed too often, or had no capacity or quota in time.
+    Error = 11,
+}
+impl AttemptState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "ATTEMPT_STATE_UNSPECIFIED",
+            Self::Pending => "ATTEMPT_STATE_PENDING",
+            Self::Starting => "ATTEMPT_STATE_STARTING",
+            Self::Running => "ATTEMPT_STATE_RUNNING",
+            Self::Stopping => "ATTEMPT_STATE_STOPPING",
+            Self::Restarting => "ATTEMPT_STATE_RESTARTING",
+            Self::Checking => "ATTEMPT_STATE_CHECKING",
+            Self::Passed => "ATTEMPT_STATE_PASSED",
+            Self::Failed => "ATTEMPT_STATE_FAILED",
+            Self::TimedOut => "ATTEMPT_STATE_TIMED_OUT",
+            Self::Cancelled => "ATTEMPT_STATE_CANCELLED",
+            Self::Error => "ATTEMPT_STATE_ERROR",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "ATTEMPT_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "ATTEMPT_STATE_PENDING" => Some(Self::Pending),
+            "ATTEMPT_STATE_STARTING" => Some(Self::Starting),
+            "ATTEMPT_STATE_RUNNING" => Some(Self::Running),
+            "ATTEMPT_STATE_STOPPING" => Some(Self::Stopping),
+            "ATTEMPT_STATE_RESTARTING" => Some(Self::Restarting),
+            "ATTEMPT_STATE_CHECKING" => Some(Self::Checking),
+            "ATTEMPT_STATE_PASSED" => Some(Self::Passed),
+            "ATTEMPT_STATE_FAILED" => Some(Self::Failed),
+            "ATTEMPT_STATE_TIMED_OUT" => Some(Self::TimedOut),
+            "ATTEMPT_STATE_CANCELLED" => Some(Self::Cancelled),
+            "ATTEMPT_STATE_ERROR" => Some(Self::Error),
+            _ => None,
+        }
+    }
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EnrollRequest {
     #[prost(string, tag = "1")]
@@ -1067,6 +1363,80 @@ pub struct Token {
     /// The only name that may enroll with it; empty: any.
     #[prost(string, tag = "6")]
     pub name: ::prost::alloc::string::String,
+}
+/// The rights of a scoped token.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TokenScope {
+    #[prost(enumeration = "Verb", repeated, tag = "1")]
+    pub verbs: ::prost::alloc::vec::Vec<i32>,
+    /// The maximum number of existing sandboxes that were created with the token or derived ones.
+    #[prost(uint32, tag = "2")]
+    pub sandboxes_max: u32,
+    /// The user's sandboxes that the holder may use, besides those that it creates.
+    #[prost(bytes = "vec", repeated, tag = "3")]
+    pub sandbox_ids: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// The policy of the sandboxes that the holder creates. Empty in a request: that of the parent
+    /// token, else the default.
+    #[prost(string, tag = "4")]
+    pub policy: ::prost::alloc::string::String,
+    /// The values that the holder may put in `SandboxSpec.allow` and `SandboxSpec.secrets`.
+    #[prost(string, repeated, tag = "5")]
+    pub allow: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(string, repeated, tag = "6")]
+    pub secrets: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// A scoped token's metadata, without its secret.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ScopedToken {
+    #[prost(bytes = "vec", tag = "1")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    /// The user for whom the holder acts, and who owns its sandboxes.
+    #[prost(string, tag = "2")]
+    pub user: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub project: ::prost::alloc::string::String,
+    /// The token that this one derives from. Empty: a user created it.
+    #[prost(bytes = "vec", tag = "4")]
+    pub parent_id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(message, optional, tag = "5")]
+    pub scope: ::core::option::Option<TokenScope>,
+    #[prost(uint64, tag = "6")]
+    pub expires_ms: u64,
+    #[prost(string, tag = "7")]
+    pub description: ::prost::alloc::string::String,
+    /// The sandboxes that were created with the token or derived ones.
+    #[prost(bytes = "vec", repeated, tag = "8")]
+    pub created_ids: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CreateScopedTokenRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
+    #[prost(message, optional, tag = "2")]
+    pub scope: ::core::option::Option<TokenScope>,
+    /// 0: one hour, or the rest of the parent token's lifetime if that is shorter.
+    #[prost(uint64, tag = "3")]
+    pub ttl_s: u64,
+    #[prost(string, tag = "4")]
+    pub description: ::prost::alloc::string::String,
+    /// Operators only: the user for whom the holder acts. Empty: the caller.
+    #[prost(string, tag = "5")]
+    pub user: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CreateScopedTokenResponse {
+    /// As in `CreateTokenResponse`.
+    #[prost(string, tag = "1")]
+    pub token: ::prost::alloc::string::String,
+    #[prost(bytes = "vec", tag = "2")]
+    pub token_id: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListScopedTokensRequest {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListScopedTokensResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub tokens: ::prost::alloc::vec::Vec<ScopedToken>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListAccessRequest {}
@@ -1943,6 +2313,49 @@ impl TokenRole {
             "TOKEN_ROLE_NODE" => Some(Self::Node),
             "TOKEN_ROLE_OPERATOR" => Some(Self::Operator),
             "TOKEN_ROLE_MEMBER" => Some(Self::Member),
+            _ => None,
+        }
+    }
+}
+/// A group of requests that a scoped token can permit. Every token can read its sandboxes' records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Verb {
+    Unspecified = 0,
+    /// Create and fork sandboxes.
+    Create = 1,
+    /// Open streams to a sandbox: commands, files, ports, logs and events.
+    Exec = 2,
+    /// Start, stop, pause and resize sandboxes, and set their timeouts.
+    Stop = 3,
+    Remove = 4,
+    /// Read and add the project's images.
+    Images = 5,
+}
+impl Verb {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "VERB_UNSPECIFIED",
+            Self::Create => "VERB_CREATE",
+            Self::Exec => "VERB_EXEC",
+            Self::Stop => "VERB_STOP",
+            Self::Remove => "VERB_REMOVE",
+            Self::Images => "VERB_IMAGES",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "VERB_UNSPECIFIED" => Some(Self::Unspecified),
+            "VERB_CREATE" => Some(Self::Create),
+            "VERB_EXEC" => Some(Self::Exec),
+            "VERB_STOP" => Some(Self::Stop),
+            "VERB_REMOVE" => Some(Self::Remove),
+            "VERB_IMAGES" => Some(Self::Images),
             _ => None,
         }
     }
@@ -4956,6 +5369,32 @@ pub struct StateSnapshot {
     pub policies: ::prost::alloc::vec::Vec<PolicyRecord>,
     #[prost(message, repeated, tag = "23")]
     pub secrets: ::prost::alloc::vec::Vec<SecretRecord>,
+    #[prost(message, repeated, tag = "60")]
+    pub scoped_tokens: ::prost::alloc::vec::Vec<ScopedTokenRecord>,
+    #[prost(message, repeated, tag = "70")]
+    pub run_sets: ::prost::alloc::vec::Vec<RunSetRecord>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RunSetRecord {
+    #[prost(message, optional, tag = "1")]
+    pub run_set: ::core::option::Option<RunSet>,
+    /// The spec of its sandboxes, derived from the source's.
+    #[prost(message, optional, tag = "2")]
+    pub template: ::core::option::Option<SandboxSpec>,
+    /// The source's allowances at the set's creation.
+    #[prost(message, repeated, tag = "3")]
+    pub allowances: ::prost::alloc::vec::Vec<Allowance>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ScopedTokenRecord {
+    #[prost(message, optional, tag = "1")]
+    pub token: ::core::option::Option<ScopedToken>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub secret_sha256: ::prost::alloc::vec::Vec<u8>,
+    /// The time at which the token expired or was revoked. 0: it is valid. The record stays for a
+    /// while, so that nodes close the holder's connections.
+    #[prost(uint64, tag = "3")]
+    pub ended_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PolicyRecord {
@@ -5097,7 +5536,7 @@ pub struct DedupRecord {
 /// The result of a command, stored to answer a repeated request.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Outcome {
-    #[prost(oneof = "outcome::What", tags = "1, 2, 3, 4, 5, 6, 7, 8, 20")]
+    #[prost(oneof = "outcome::What", tags = "1, 2, 3, 4, 5, 6, 7, 8, 20, 70")]
     pub what: ::core::option::Option<outcome::What>,
 }
 /// Nested message and enum types in `Outcome`.
@@ -5123,6 +5562,8 @@ pub mod outcome {
         Project(super::Project),
         #[prost(message, tag = "20")]
         Resource(super::Resource),
+        #[prost(message, tag = "70")]
+        RunSet(super::RunSet),
     }
 }
 /// One log entry: a batch of commands, each applied or rejected independently.
@@ -5144,7 +5585,7 @@ pub struct Command {
     pub idempotency: ::core::option::Option<Idempotency>,
     #[prost(
         oneof = "command::What",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 50, 51"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 50, 51, 60, 61, 70, 71, 72"
     )]
     pub what: ::core::option::Option<command::What>,
 }
@@ -5243,7 +5684,95 @@ pub mod command {
         /// From version 17 on.
         #[prost(message, tag = "51")]
         SetAllowance(super::SetAllowanceCommand),
+        /// From version 18 on.
+        #[prost(message, tag = "60")]
+        CreateScopedToken(super::ScopedTokenRecord),
+        /// The id of a scoped token.
+        #[prost(bytes, tag = "61")]
+        RevokeScopedToken(::prost::alloc::vec::Vec<u8>),
+        #[prost(message, tag = "70")]
+        CreateRunSet(super::CreateRunSetCommand),
+        #[prost(message, tag = "71")]
+        StepRunSet(super::StepRunSetCommand),
+        #[prost(message, tag = "72")]
+        EndRunSet(super::EndRunSetCommand),
     }
+}
+/// Creates a run set, and forks its base if that is possible.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CreateRunSetCommand {
+    #[prost(bytes = "vec", tag = "1")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(message, optional, tag = "2")]
+    pub spec: ::core::option::Option<RunSetSpec>,
+    /// The required owner of the source. Empty: the caller is an operator.
+    #[prost(string, tag = "3")]
+    pub owner: ::prost::alloc::string::String,
+    #[prost(bytes = "vec", tag = "4")]
+    pub base_id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "5")]
+    pub fork_id: ::prost::alloc::vec::Vec<u8>,
+}
+/// Cancels or deletes a run set.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EndRunSetCommand {
+    #[prost(bytes = "vec", tag = "1")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    /// The required owner. Empty: the caller is an operator.
+    #[prost(string, tag = "2")]
+    pub owner: ::prost::alloc::string::String,
+    #[prost(bool, tag = "3")]
+    pub delete: bool,
+}
+/// A decision of the run set controller. If its action is refused, nothing changes.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StepRunSetCommand {
+    #[prost(bytes = "vec", tag = "1")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    /// The `RunSet.revision` that the decision is based on.
+    #[prost(uint64, tag = "2")]
+    pub expect_revision: u64,
+    /// The new values of these fields of `RunSet`.
+    #[prost(enumeration = "RunSetState", tag = "3")]
+    pub state: i32,
+    #[prost(string, tag = "4")]
+    pub reason: ::prost::alloc::string::String,
+    #[prost(bytes = "vec", tag = "5")]
+    pub base_id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(uint64, tag = "6")]
+    pub stalled_ms: u64,
+    /// Each replaces the attempt with its number.
+    #[prost(message, repeated, tag = "7")]
+    pub attempts: ::prost::alloc::vec::Vec<Attempt>,
+    #[prost(oneof = "step_run_set_command::Action", tags = "8, 9, 10")]
+    pub action: ::core::option::Option<step_run_set_command::Action>,
+}
+/// Nested message and enum types in `StepRunSetCommand`.
+pub mod step_run_set_command {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Action {
+        /// Forks the base into the sandboxes of `attempts`. The value is the fork's id.
+        #[prost(bytes, tag = "8")]
+        Fork(::prost::alloc::vec::Vec<u8>),
+        /// Creates the sandbox of the one attempt in `attempts` from the image. The value is a node id.
+        #[prost(bytes, tag = "9")]
+        Copy(::prost::alloc::vec::Vec<u8>),
+        #[prost(message, tag = "10")]
+        Steer(super::SteerSandbox),
+    }
+}
+/// Sets the desired state of a run set's sandbox.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SteerSandbox {
+    #[prost(bytes = "vec", tag = "1")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(uint64, tag = "2")]
+    pub expect_generation: u64,
+    #[prost(enumeration = "Desired", tag = "3")]
+    pub desired: i32,
+    /// Absent: unchanged.
+    #[prost(message, optional, tag = "4")]
+    pub job: ::core::option::Option<Job>,
 }
 /// As in `PutResourceRequest` or, without a spec, `DeleteResourceRequest`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -182,6 +182,7 @@ impl Node {
             pool: String::new(),
             keeps_leases: true,
             enforces_policies: true,
+            features: vec![v1::NodeFeature::Jobs.into()],
         }
     }
 

@@ -65,7 +65,7 @@ impl From<&v1::FeedEntry> for EventView {
         let kind = match &entry.what {
             Some(What::Egress(decision)) => EventKind::Egress(decision.into()),
             Some(What::Note(text)) => EventKind::Note { text: text.clone() },
-            None => EventKind::Unknown,
+            None | Some(What::Mcp(_)) => EventKind::Unknown,
         };
         Self { schema: Self::SCHEMA, sequence: Some(entry.sequence), unix_ms: entry.unix_ms, kind }
     }

@@ -167,6 +167,7 @@ impl ControlPlane {
             Waiter::Replace(replacement) => self.replacement_settled(&replacement),
             Waiter::Leave(id, room) => self.eviction_settled(id, room),
             Waiter::Scale => self.autoscaler.settled(),
+            Waiter::RunSet(id, room) => self.step_settled(id, room, result.map(drop)),
             Waiter::Internal => {}
         }
     }
@@ -266,7 +267,12 @@ fn snapshot_threshold_bytes(records: usize, jitter: u64) -> usize {
 fn affects_only_sandboxes(command: &v1::Command) -> bool {
     matches!(
         command.what,
-        Some(What::CreateSandbox(_) | What::ReportObserved(_) | What::SetDesired(_))
+        Some(
+            What::CreateSandbox(_)
+                | What::ReportObserved(_)
+                | What::SetDesired(_)
+                | What::StepRunSet(_)
+        )
     )
 }
 
@@ -295,6 +301,7 @@ fn to_answer(done: ApplyResult) -> Answer {
     match done {
         ApplyResult::Sandbox(sandbox) => Answer::Sandbox(sandbox),
         ApplyResult::Several(sandboxes) => Answer::Several(sandboxes),
+        ApplyResult::RunSet(set) => Answer::RunSet(set),
         ApplyResult::Image(image) => Answer::Image(image),
         ApplyResult::Token(id) => Answer::Token(id),
         ApplyResult::Member(member) => Answer::Member(member),

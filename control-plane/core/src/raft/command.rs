@@ -27,6 +27,8 @@ pub(crate) const LABELS: u32 = Feature::NodeLabels.versions().command;
 pub(crate) const GPUS: u32 = Feature::Gpus.versions().command;
 /// The first version with policies and secrets.
 pub(crate) const POLICIES: u32 = Feature::Policies.versions().command;
+/// The first version with the optional features of nodes, such as jobs.
+pub(crate) const AGENTS: u32 = Feature::Agents.versions().command;
 
 /// Maximum number of commands in one log entry.
 pub const BATCH_COMMANDS_MAX: usize = 1000;

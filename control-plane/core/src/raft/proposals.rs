@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use towline_proto::ids::{NodeId, SandboxId};
+use towline_proto::ids::{NodeId, RunSetId, SandboxId};
 use towline_proto::v1;
 
 use crate::input::{RequestId, SessionId};
@@ -30,6 +30,8 @@ pub(crate) enum Waiter {
     Leave(SandboxId, Option<(NodeId, Resources)>),
     /// The leader's autoscaling decision.
     Scale,
+    /// The leader's step of a run set, with its reservation.
+    RunSet(RunSetId, Option<(NodeId, Resources)>),
     /// An internal command whose result is discarded.
     Internal,
 }

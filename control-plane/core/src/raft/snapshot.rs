@@ -3,9 +3,10 @@
 
 use prost::Message;
 use prost::encoding::{DecodeContext, decode_key, message, skip_field};
-use towline_proto::ids::{NodeId, SandboxId};
+use towline_proto::ids::{NodeId, RunSetId, SandboxId};
 use towline_proto::v1::{
-    DedupRecord, MembershipRecord, NodeRecord, SandboxRecord, SnapshotRecord, StateSnapshot,
+    DedupRecord, MembershipRecord, NodeRecord, RunSetRecord, SandboxRecord, SnapshotRecord,
+    StateSnapshot,
 };
 
 use crate::planted::{Planted, is_planted};
@@ -38,6 +39,7 @@ pub struct Frozen {
     nodes: Table<NodeId, NodeRecord>,
     dedup: Table<Key, DedupRecord>,
     policies: Policies,
+    run_sets: Table<RunSetId, RunSetRecord>,
 }
 
 /// A snapshot that is not encoded yet.
@@ -90,7 +92,8 @@ impl Frozen {
             false => state.dedup.by_key.clone(),
         };
         let (sandboxes, nodes) = (state.sandboxes.by_id.clone(), state.nodes.by_id.clone());
-        Self { small, sandboxes, nodes, dedup, policies: state.policies.clone() }
+        let (policies, run_sets) = (state.policies.clone(), state.run_sets.by_id.clone());
+        Self { small, sandboxes, nodes, dedup, policies, run_sets }
     }
 
     /// Encodes the state. Protobuf allows the fields of a message to be appended separately.
@@ -98,6 +101,7 @@ impl Frozen {
         let mut whole = self.small.clone();
         whole.policies = self.policies.documents.values().cloned().collect();
         whole.secrets = self.policies.secrets.values().cloned().collect();
+        whole.run_sets = self.run_sets.values().cloned().collect();
         whole.version = self.version(&whole);
         let mut bytes = whole.encode_to_vec();
         self.sandboxes.values().for_each(|it| message::encode(SANDBOXES, it, &mut bytes));
@@ -108,7 +112,7 @@ impl Frozen {
 
     /// Returns the oldest format that can represent the state.
     fn version(&self, whole: &StateSnapshot) -> u32 {
-        let Self { small: _, policies: _, sandboxes, nodes, dedup } = self;
+        let Self { small: _, policies: _, run_sets: _, sandboxes, nodes, dedup } = self;
         let features = std::iter::once(versions::of_snapshot(whole))
             .chain(sandboxes.values().map(versions::of_sandbox_record))
             .chain(nodes.values().map(versions::of_node_record))
@@ -168,6 +172,9 @@ fn from_message(snapshot: StateSnapshot, records: &[Encoded<'_>]) -> Result<Stat
             NODES => drop(state.nodes.insert(record(bytes)?)?),
             _ => state.dedup.insert(record(bytes)?),
         }
+    }
+    for set in snapshot.run_sets {
+        state.run_sets.insert(set)?;
     }
     for policy in snapshot.policies {
         state.policies.documents.insert(key(&policy.project, &policy.name), policy);

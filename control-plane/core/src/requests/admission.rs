@@ -10,7 +10,7 @@ use towline_proto::v1::{self, Isolation, OnNodeLoss, Priority, SandboxSpec, imag
 use crate::refusal::Refusal;
 use crate::requests::{names, policies};
 use crate::scheduler::gpus::{GPUS_MAX, WHOLE};
-use crate::scheduler::placement::Requirements;
+use crate::scheduler::placement::{Requirements, complete};
 use crate::state::images::image_required;
 
 /// Limits of a shape. Sizes that no machine offers, or that no guest can run in, are refused early.
@@ -27,7 +27,7 @@ const TEXT_MAX: usize = 512;
 /// Linux's limit on a user's groups.
 const GROUPS_MAX: usize = 65536;
 /// Longest `NAME=value` that Linux passes to a program (`MAX_ARG_STRLEN` less the NUL).
-const ENV_ENTRY_MAX: usize = (128 << 10) - 1;
+pub(super) const ENV_ENTRY_MAX: usize = (128 << 10) - 1;
 /// Linux counts a NUL and a pointer with each environment entry.
 const ENV_ENTRY_OVERHEAD: usize = 9;
 /// Size of the environment as Linux counts it. The other half of its limit is left for arguments.
@@ -67,6 +67,8 @@ pub(crate) fn check_spec(spec: &mut SandboxSpec) -> Result<Requirements, Refusal
     let shape = spec.shape.unwrap_or_default();
     check_shape(&shape)?;
     check_paths(spec)?;
+    check_docker(spec)?;
+    check_own_folder(spec, local_image)?;
     check_env(&spec.env)?;
     check_timeout(spec.timeout_s)?;
     check_git(spec.git.as_ref())?;
@@ -209,6 +211,35 @@ pub(crate) fn check_shape(shape: &v1::Shape) -> Result<(), Refusal> {
     Ok(())
 }
 
+fn check_docker(spec: &SandboxSpec) -> Result<(), Refusal> {
+    let Some(docker) = spec.docker else { return Ok(()) };
+    if spec.isolation() != Isolation::Vm {
+        let message = "a Docker daemon needs a kernel of its own: use VM isolation";
+        return Err(Refusal::invalid(message).with_remedy(Remedy::UseVmIsolation));
+    }
+    let least = *DISK_MIB.start();
+    let disk_mib = complete(&spec.shape.unwrap_or_default(), 1).disk_mib;
+    if docker.disk_mib == 0 || (least..=disk_mib.saturating_sub(least)).contains(&docker.disk_mib) {
+        return Ok(());
+    }
+    Err(Refusal::invalid(format!(
+        "Docker's data disk of {} MiB is part of the sandbox's disk of {disk_mib} MiB, and it and \
+         the rest need at least {least} MiB each: change one of the sizes",
+        docker.disk_mib
+    )))
+}
+
+fn check_own_folder(spec: &SandboxSpec, local_image: bool) -> Result<(), Refusal> {
+    if (spec.private_folder || spec.folder_from_image) && spec.folder.is_none() {
+        return Err(Refusal::invalid("a private folder needs a folder: specify one"));
+    }
+    if spec.folder_from_image && local_image {
+        let message = "the local system image does not contain the folder: use a named image";
+        return Err(Refusal::invalid(message).with_remedy(Remedy::UseNamedImage));
+    }
+    Ok(())
+}
+
 fn check_paths(spec: &SandboxSpec) -> Result<(), Refusal> {
     if let Some(folder) = &spec.folder {
         check_path("the folder", &folder.path)?;
@@ -255,7 +286,7 @@ fn check_size(spec: &SandboxSpec) -> Result<(), Refusal> {
     )))
 }
 
-fn check_env(env: &[Vec<u8>]) -> Result<(), Refusal> {
+pub(super) fn check_env(env: &[Vec<u8>]) -> Result<(), Refusal> {
     let total: usize = env.iter().map(|entry| entry.len() + ENV_ENTRY_OVERHEAD).sum();
     if total > ENV_BYTES_MAX {
         return Err(Refusal::invalid(format!(

@@ -79,6 +79,11 @@ fn allowed(request: &Request) -> Allowed {
         | Request::GetSandbox(_)
         | Request::ListSandboxes(_)
         | Request::IssueTicket(_)
+        | Request::CreateRunSet(_)
+        | Request::GetRunSet(_)
+        | Request::ListRunSets(_)
+        | Request::CancelRunSet(_)
+        | Request::DeleteRunSet(_)
         | Request::PutImage(_)
         | Request::ListImages
         | Request::DeleteImage(_)

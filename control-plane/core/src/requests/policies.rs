@@ -11,8 +11,9 @@ use super::admission::{MEMORY_MIB, check_timeout};
 use super::writes::{idempotency_for, required_owner};
 use crate::control_plane::ControlPlane;
 use crate::input::{Caller, RequestId};
-use crate::raft::command::{POLICIES, needs_enforcement};
+use crate::raft::command::{AGENTS, POLICIES, needs_enforcement};
 use crate::refusal::Refusal;
+use crate::scheduler::features::needed_features;
 use crate::scheduler::placement::{DEFAULT_MEMORY_MIB, Requirements};
 use crate::scheduler::resources::amount;
 use crate::state::allowances::{ALLOWANCES_MAX, no_network};
@@ -136,10 +137,23 @@ impl ControlPlane {
     pub(crate) fn check_new(&mut self, user: &str, spec: &v1::SandboxSpec) -> Result<(), Refusal> {
         let project = self.state.projects.of_user(user).to_owned();
         self.state.policies.check_exist(&project, spec)?;
-        if needs_enforcement(spec) && self.cluster_version() < POLICIES {
+        let version = self.cluster_version();
+        if needs_enforcement(spec) && version < POLICIES
+            || !needed_features(spec).is_empty() && version < AGENTS
+        {
             return Err(self.version_skew());
         }
         self.check_memory(&project, &spec.policy, spec.shape.unwrap_or_default().memory_mib)
+    }
+
+    /// Checks the spec of a run set's sandboxes against the project's policies, ceilings and secrets.
+    pub(crate) fn check_template(
+        &mut self,
+        project: &str,
+        spec: &v1::SandboxSpec,
+    ) -> Result<(), Refusal> {
+        self.state.policies.check_exist(project, spec)?;
+        self.check_memory(project, &spec.policy, spec.shape.unwrap_or_default().memory_mib)
     }
 
     /// Adds the requirement that a project's ceilings impose on nodes.
@@ -149,7 +163,7 @@ impl ControlPlane {
     }
 
     /// Refuses to start a sandbox on a drained node, or against its policy.
-    pub(super) fn check_start(&mut self, set: &v1::SetDesiredCommand) -> Result<(), Refusal> {
+    pub(crate) fn check_start(&mut self, set: &v1::SetDesiredCommand) -> Result<(), Refusal> {
         self.state.check_not_drained(set)?;
         let is_down = |it: &v1::Sandbox| it.desired() == Desired::Stopped || has_ended(it);
         let starts = set.desired() == Desired::Running

@@ -16,6 +16,7 @@ use crate::refusal::Refusal;
 use crate::scheduler::placement::{Requirements, explain, offers};
 use crate::state::State;
 use crate::state::nodes::is_silent;
+use crate::state::run_sets::image_of;
 use crate::state::sandboxes::{no_sandbox, node_id, sandbox_id};
 
 /// Maximum number of images in a garbage-collection ticket. The list must fit in one frame.
@@ -39,6 +40,8 @@ impl ControlPlane {
             }
             Request::ListSandboxes(request) => list(&self.state, caller, request),
             Request::IssueTicket(request) => ticket(&self.state, caller, request),
+            Request::GetRunSet(request) => self.get_run_set(caller, &request.name),
+            Request::ListRunSets(request) => self.list_run_sets(caller, &request.page),
             Request::ListImages => Ok(self.list_images(caller, false)),
             Request::ListAllImages => Ok(self.list_images(caller, true)),
             Request::AuthorizeImageRead(read) => self.authorize_image_read(read),
@@ -89,6 +92,9 @@ impl ControlPlane {
             | Request::SetExpiry(_)
             | Request::SetAllowance(_)
             | Request::ResizeSandbox(_)
+            | Request::CreateRunSet(_)
+            | Request::CancelRunSet(_)
+            | Request::DeleteRunSet(_)
             | Request::PutImage(_)
             | Request::DeleteImage(_)
             | Request::RecordImageUpload(_)
@@ -262,10 +268,12 @@ fn node_with_image(
     })
 }
 
-/// Returns the digests of all images that a name or a sandbox refers to.
+/// Returns the digests of all images that a name, a sandbox or an unfinished run set refers to.
 fn used_images(state: &State) -> Result<Vec<String>, Refusal> {
     let named = state.images.iter().map(|image| image.digest.clone());
     let used = state.sandboxes.after(None).map(|(_, record)| record.image_digest.clone());
+    let sets = state.run_sets.iter().filter(|set| !set.state().is_final());
+    let used = used.chain(sets.map(|set| image_of(set).to_owned()));
     let keep: BTreeSet<String> = named.chain(used).filter(|digest| !digest.is_empty()).collect();
     if keep.len() > KEEP_MAX {
         return Err(Refusal::unavailable(format!(

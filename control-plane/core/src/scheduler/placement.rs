@@ -16,6 +16,7 @@ use towline_proto::{labels, limits};
 pub use crate::compat::Want;
 use crate::raft::command::{is_replaced, needs_enforcement};
 use crate::refusal::Refusal;
+use crate::scheduler::features;
 use crate::scheduler::fragmentation::Demand;
 use crate::scheduler::gpus::mismatch::Mismatch;
 use crate::scheduler::gpus::{self, WHOLE, is_offered, is_wanted};
@@ -66,6 +67,8 @@ pub struct Requirements {
     pub replaced: bool,
     /// Whether the node must enforce policy documents, ceilings and secrets.
     pub enforces_policies: bool,
+    /// Features that the node agent must all have.
+    pub features: Vec<v1::NodeFeature>,
     /// Labels that the node must all have.
     pub labels: Vec<String>,
     /// Nodes that already have the image. They are preferred, to avoid a transfer.
@@ -90,6 +93,7 @@ impl Requirements {
             pool: spec.pool.clone(),
             replaced: is_replaced(spec),
             enforces_policies: needs_enforcement(spec),
+            features: features::needed_features(spec),
         }
     }
 
@@ -127,6 +131,7 @@ enum Rejection {
     NotLocal,
     NoLeases,
     NoPolicies,
+    NoFeature(v1::NodeFeature),
     Smaller(u32),
     Shortage(Shortage),
 }
@@ -161,6 +166,24 @@ pub(super) fn takes_on(
     want: &Requirements,
 ) -> Option<Resources> {
     consider(view, node, reserved, want).ok().map(|(.., takes)| takes)
+}
+
+/// Returns the reason why the request does not fit on a node once `taken` is reserved on it.
+pub(super) fn obstacle(
+    view: View<'_>,
+    id: NodeId,
+    want: &Requirements,
+    taken: Resources,
+) -> Option<Refusal> {
+    let node = view.nodes.get(id)?.node.as_ref()?;
+    let pending = pending_on(view, id).plus(taken);
+    let why = consider(view, node, reserved_of(node).plus(pending), want).err()?;
+    let (_, reason, _) = verdict(node, pending, want, why);
+    let next_step = match why {
+        Rejection::Shortage(_) => ": stop or remove sandboxes on that node",
+        _ => "",
+    };
+    Some(Refusal::no_capacity(format!("node `{}`: {reason}{next_step}", node.name)))
 }
 
 /// Counts how many such sandboxes fit in each pool, ignoring the requested pool.
@@ -275,6 +298,9 @@ fn consider(
     }
     if want.enforces_policies && !node.enforces_policies {
         return Err(Rejection::NoPolicies);
+    }
+    if let Some(feature) = features::missing(node, &want.features) {
+        return Err(Rejection::NoFeature(feature));
     }
     let cpus = cpus_of(node);
     let shape = complete(&want.shape, cpus);
@@ -485,6 +511,10 @@ fn verdict(
             let reason = "its node agent is too old for policies, ceilings and secrets".to_owned();
             ((5, 0), reason, "upgrade it".to_owned())
         }
+        Rejection::NoFeature(feature) => {
+            let reason = format!("its node agent does not support {}", features::name(feature));
+            ((5, 0), reason, "upgrade it".to_owned())
+        }
         Rejection::NoDriver if want.isolation == Isolation::Process => (
             (6, 0),
             "does not allow isolation `process`".to_owned(),
@@ -573,6 +603,11 @@ fn refusal_without_shortage(
              the node agent on `{}`",
             node.name
         ));
+    }
+    for (_, node, _, why) in rejected {
+        if let Rejection::NoFeature(feature) = why {
+            return features::unsupported(node, *feature);
+        }
     }
     Refusal::no_capacity("every node is cordoned or drained: uncordon one")
         .with_remedy(Remedy::UncordonAnyNode)

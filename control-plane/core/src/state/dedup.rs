@@ -118,6 +118,7 @@ fn to_outcome(done: &ApplyResult) -> Option<Outcome> {
             resource.spec.take_if(|_| matches!(resource.status, Some(Status::Policy(_))));
             outcome::What::Resource(resource)
         }
+        ApplyResult::RunSet(set) => outcome::What::RunSet((**set).clone()),
         ApplyResult::Nothing => outcome::What::Done(true),
         ApplyResult::Admitted { .. } | ApplyResult::Node { .. } => return None,
     };
@@ -136,6 +137,7 @@ fn from_outcome(outcome: Option<&Outcome>) -> ApplyResult {
         Some(outcome::What::Project(project)) => ApplyResult::Project(project),
         Some(outcome::What::Node(node)) => ApplyResult::Judged(Box::new(node)),
         Some(outcome::What::Resource(resource)) => ApplyResult::Resource(Box::new(resource)),
+        Some(outcome::What::RunSet(set)) => ApplyResult::RunSet(Box::new(set)),
         Some(outcome::What::Done(_)) | None => ApplyResult::Nothing,
     }
 }

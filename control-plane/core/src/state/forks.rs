@@ -83,7 +83,7 @@ impl State {
         Ok(ApplyResult::Several(created))
     }
 
-    fn can_be_forked(&self, origin: &v1::Sandbox) -> Result<(), Refusal> {
+    pub(crate) fn can_be_forked(&self, origin: &v1::Sandbox) -> Result<(), Refusal> {
         let observed = origin.observed.clone().unwrap_or_default();
         let phase = self.view_phase(origin);
         if origin.desired() != Desired::Running || phase != Phase::Running {
@@ -126,7 +126,11 @@ impl State {
         self.view(&record).observed.as_ref().map_or(Phase::Placed, v1::Observed::phase)
     }
 
-    fn reserve_clones(&mut self, origin: &v1::Sandbox, count: usize) -> Result<(), Refusal> {
+    pub(super) fn reserve_clones(
+        &mut self,
+        origin: &v1::Sandbox,
+        count: usize,
+    ) -> Result<(), Refusal> {
         let node = node_id(&origin.node_id)?;
         let each = shape_of(origin);
         let all = (0..count).fold(Resources::default(), |sum, _| sum.plus(each));

@@ -79,6 +79,18 @@ impl Images {
         usable.find(|image| image.digest == digest).ok_or_else(|| no_image(digest))
     }
 
+    /// Refuses a digest that the project can neither use nor name.
+    pub(super) fn check_named_or_uploaded(
+        &self,
+        project: &str,
+        digest: &str,
+    ) -> Result<(), Refusal> {
+        match self.uploads.contains_key(&key(project, digest)) {
+            true => Ok(()),
+            false => self.by_digest(project, digest).map(drop),
+        }
+    }
+
     /// Resolves a reference to a manifest digest, using shared names only.
     pub fn digest_of(&self, image: Option<&v1::ImageRef>) -> Result<String, Refusal> {
         self.resolve(SHARED, image)

@@ -202,6 +202,7 @@ impl State {
             pool_labels: self.pools.labels(&reported.pool),
             released: known.released,
             enforces_policies: reported.enforces_policies,
+            features: reported.features.clone(),
         };
         let (boot_id, since_ms) = (reported.boot_id.clone(), self.now_ms);
         let mut record =

@@ -111,6 +111,7 @@ impl State {
         let sandboxes = self.sandboxes.used_by(name).sandboxes();
         let contents = [
             (usize::try_from(sandboxes).unwrap_or(usize::MAX), "sandbox", "sandboxes"),
+            (self.run_sets.count_in(name), "run set", "run sets"),
             (users.count(), "user", "users"),
             (self.images.owned_by(name).count(), "image name", "image names"),
             (tokens.count(), "join token", "join tokens"),

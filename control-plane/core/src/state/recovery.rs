@@ -128,6 +128,7 @@ impl State {
         sandbox.desired = wanted.into();
         sandbox.epoch = desired.epoch;
         sandbox.generation = generation;
+        sandbox.job.clone_from(&desired.job);
         sandbox.observed = Some(observed);
         sandbox.created_ms = id.unix_ms();
         sandbox.expires_ms = expiry(&sandbox, self.now_ms);

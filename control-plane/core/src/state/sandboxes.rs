@@ -99,6 +99,13 @@ impl Sandboxes {
         self.count(&project, less, more);
     }
 
+    /// Replaces a sandbox's job. The caller gives the sandbox a new generation.
+    pub(super) fn set_job(&mut self, id: SandboxId, job: Option<v1::Job>) {
+        if let Some(sandbox) = self.by_id.get_mut(&id).and_then(|record| record.sandbox.as_mut()) {
+            sandbox.job = job;
+        }
+    }
+
     /// Returns the number of sandboxes.
     pub fn len(&self) -> usize {
         self.by_id.len()
@@ -279,6 +286,8 @@ impl State {
             forked_from: new.forked_from,
             gpus: new.gpus,
             allowances: Vec::new(),
+            job: None,
+            run_set: String::new(),
         };
         sandbox.expires_ms = expiry(&sandbox, self.now_ms);
         sandbox
@@ -339,6 +348,10 @@ impl State {
         }
         self.check_node_not_lost(&sandbox, desired)?;
         self.reserve_again(id, record.computing, &sandbox, desired)?;
+        if desired == Desired::Running && (again || !sandbox.desired().is_up()) {
+            // A job belongs to one boot, even if it has not started.
+            self.sandboxes.set_job(id, None);
+        }
         let steered = self.update_desired(id, desired, "", changes);
         let lost = self.lose_if_declared(id, changes);
         Ok(ApplyResult::Sandbox(Box::new(lost.unwrap_or(steered))))
@@ -481,6 +494,9 @@ impl State {
             "the node destroyed it without being asked to".clone_into(&mut observed.reason);
         }
         shorten(&mut observed.reason);
+        if let Some(exit) = observed.job.as_mut().and_then(|job| job.exit.as_mut()) {
+            shorten(&mut exit.reason);
+        }
         // A restarted node agent does not know which driver its predecessor used.
         if let Some(before) = sandbox.observed.as_ref().filter(|_| observed.driver.is_empty()) {
             observed.driver.clone_from(&before.driver);
@@ -605,7 +621,7 @@ pub(super) fn shorten(reason: &mut String) {
 }
 
 /// Refuses a sandbox that is being deleted.
-pub(super) fn check_not_deleted(id: SandboxId, sandbox: &v1::Sandbox) -> Result<(), Refusal> {
+pub(crate) fn check_not_deleted(id: SandboxId, sandbox: &v1::Sandbox) -> Result<(), Refusal> {
     match sandbox.desired() == Desired::Deleted {
         true => Err(Refusal::precondition(format!("{id} is being deleted"))),
         false => Ok(()),

@@ -94,8 +94,12 @@ impl State {
         }
         let sandboxes = self.sandboxes.after(None).filter_map(|(_, it)| it.sandbox.as_ref());
         let owned = sandboxes.filter(|sandbox| sandbox.owner == name).count();
-        if owned > 0 {
-            let owned = count(owned, "sandbox", "sandboxes");
+        let sets = self.run_sets.iter().filter(|set| set.owner == name).count();
+        if owned > 0 || sets > 0 {
+            let owned = match sets {
+                0 => count(owned, "sandbox", "sandboxes"),
+                _ => count(sets, "run set", "run sets"),
+            };
             let message = format!(
                 "user `{name}` still owns {owned}: remove what they own first, or only revoke their access"
             );

@@ -3,8 +3,9 @@
 use towline_proto::v1::{self, command::What};
 
 use super::{
-    Feature, newest, of_amounts, of_desired, of_driver, of_gpu, of_image, of_image_upload,
-    of_key_ring, of_member, of_observed, of_resource_id, of_resource_spec, of_spec, of_token,
+    Feature, newest, of_amounts, of_desired, of_driver, of_gpu, of_image, of_image_upload, of_job,
+    of_key_ring, of_member, of_observed, of_resource_id, of_resource_spec, of_scoped_token,
+    of_spec, of_token, run_sets,
 };
 
 /// Returns the newest feature that a member must support to apply `command`.
@@ -43,6 +44,11 @@ pub(crate) fn of_command(command: &v1::Command) -> Feature {
         }
         What::RecordImageUpload(upload) => of_image_upload(upload),
         What::CreateToken(token) => of_token(token),
+        What::CreateScopedToken(token) => of_scoped_token(token),
+        What::RevokeScopedToken(_)
+        | What::EndRunSet(v1::EndRunSetCommand { id: _, owner: _, delete: _ }) => Feature::Agents,
+        What::CreateRunSet(create) => run_sets::of_create(create),
+        What::StepRunSet(step) => run_sets::of_step(step),
         What::SetExpiry(v1::SetExpiryCommand { id: _, ttl_s: _, owner: _ }) => Feature::Timeouts,
         What::ForkSandbox(fork) => {
             let v1::ForkSandboxCommand { id: _, fork_id: _, ids: _, name: _, owner: _ } = fork;
@@ -138,9 +144,10 @@ fn of_registration(node: &v1::RegisterNode) -> Feature {
         keeps_leases: _,
         gpus,
         labels,
-        // Only the leader reads it, and every node registers again with a new leader. A version
-        // would end the option of a downgrade before any policy is used.
+        // Only the leader reads these, and every node registers again with a new leader. A version
+        // would end the option of a downgrade before any of the features is used.
         enforces_policies: _,
+        features: _,
     } = node;
     newest([
         newest(drivers.iter().map(of_driver)),
@@ -169,8 +176,10 @@ fn of_desired_sandbox(sandbox: &v1::DesiredSandbox) -> Feature {
         project: _,
         owner: _,
         gpus,
+        job,
     } = sandbox;
     newest([
+        newest(job.iter().map(of_job)),
         of_desired(sandbox.desired()),
         newest(spec.iter().map(of_spec)),
         Feature::Scheduling.when(!gpus.is_empty()),

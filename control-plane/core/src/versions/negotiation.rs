@@ -1,11 +1,14 @@
 //! Version negotiation for rolling upgrades. The leader proposes only commands that every member
 //! supports, so members can be upgraded one at a time, and downgraded until a new feature is used.
 
+use towline_proto::ids::NodeId;
 use towline_proto::v1::{self, command::What};
 
 use crate::control_plane::ControlPlane;
 use crate::input::Effect;
-use crate::raft::command::{DEFAULT_PEER_VERSION, GPUS, LABELS, POLICIES, VERSION, internal};
+use crate::raft::command::{
+    AGENTS, DEFAULT_PEER_VERSION, GPUS, LABELS, POLICIES, VERSION, internal,
+};
 use crate::raft::proposals::Waiter;
 use crate::refusal::Refusal;
 
@@ -40,6 +43,9 @@ impl ControlPlane {
             node.gpus.retain(|gpu| gpu.problem.is_empty());
             node.gpus.iter_mut().for_each(|gpu| gpu.memory_mib = 0);
         }
+        if version < AGENTS {
+            node.features.clear();
+        }
         // A member that is still joining has no version yet. That must not withdraw secrets.
         node.enforces_policies &= version >= POLICIES || !self.state.policies.secrets.is_empty();
         if node == reported {
@@ -48,6 +54,19 @@ impl ControlPlane {
             self.stripped.insert(node.name.clone(), version);
         }
         node
+    }
+
+    /// Strips from a node's report the jobs, if some member does not support them. The node reports
+    /// them again in a later session.
+    pub(crate) fn without_unsupported_jobs(&mut self, node: NodeId, report: &mut [v1::Observed]) {
+        let version = self.cluster_version();
+        if version >= AGENTS || report.iter().all(|observed| observed.job.is_none()) {
+            return;
+        }
+        report.iter_mut().for_each(|observed| observed.job = None);
+        if let Some(node) = self.state.nodes.get(node).and_then(|record| record.node.as_ref()) {
+            self.stripped.insert(node.name.clone(), version);
+        }
     }
 
     /// Forces nodes with a stripped registration to register again, once the members support more.

@@ -3,9 +3,9 @@
 use towline_proto::v1::{self, outcome::What};
 
 use super::{
-    Feature, newest, of_amounts, of_desired, of_driver, of_gpu, of_image, of_image_upload,
+    Feature, newest, of_amounts, of_desired, of_driver, of_gpu, of_image, of_image_upload, of_job,
     of_key_ring, of_member, of_observed, of_policy_spec, of_pool_spec, of_resource_id,
-    of_resource_spec, of_secret_spec, of_spec, of_token,
+    of_resource_spec, of_scoped_token, of_secret_spec, of_spec, of_token, run_sets,
 };
 
 /// Returns the newest feature that a member must support to read `snapshot`.
@@ -31,8 +31,12 @@ pub(crate) fn of_snapshot(snapshot: &v1::StateSnapshot) -> Feature {
         roles,
         policies,
         secrets,
+        scoped_tokens,
+        run_sets,
     } = snapshot;
     newest([
+        newest(scoped_tokens.iter().map(of_scoped_token)),
+        newest(run_sets.iter().map(run_sets::of_record)),
         newest(policies.iter().map(of_policy_record)),
         newest(secrets.iter().map(of_secret_record)),
         newest(sandboxes.iter().map(of_sandbox_record)),
@@ -83,6 +87,7 @@ pub(crate) fn of_dedup_record(record: &v1::DedupRecord) -> Feature {
             Feature::Forks.max(newest(sandboxes.iter().map(of_sandbox)))
         }
         What::Member(member) => of_member(member),
+        What::RunSet(set) => run_sets::of_run_set(set),
         What::Resource(resource) => of_resource(resource),
         What::Node(node) => Feature::Members.max(of_node(node)),
         What::Project(v1::Project { name: _, quota, used }) => {
@@ -110,8 +115,12 @@ fn of_sandbox(sandbox: &v1::Sandbox) -> Feature {
         forked_from,
         gpus,
         allowances,
+        job,
+        run_set,
     } = sandbox;
     newest([
+        newest(job.iter().map(of_job)),
+        Feature::Agents.when(!run_set.is_empty()),
         newest(
             allowances.iter().map(|v1::Allowance { pattern: _, expires_ms: _ }| Feature::Policies),
         ),
@@ -151,6 +160,7 @@ fn of_node(node: &v1::Node) -> Feature {
         released,
         // See `of_registration`.
         enforces_policies: _,
+        features: _,
     } = node;
     newest([
         match node.state() {

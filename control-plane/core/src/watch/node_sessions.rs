@@ -242,5 +242,6 @@ fn desired(state: &State, id: SandboxId) -> Option<v1::NodeDirective> {
         project: sandbox.project.clone(),
         owner: sandbox.owner.clone(),
         gpus: sandbox.gpus.clone(),
+        job: sandbox.job.clone(),
     })))
 }

@@ -247,6 +247,7 @@ pub(crate) fn register(memory_mib: u64) -> v1::NodeReport {
         pool: String::new(),
         keeps_leases: true,
         enforces_policies: true,
+        features: Vec::new(),
         labels: Vec::new(),
         gpus: Vec::new(),
     }))

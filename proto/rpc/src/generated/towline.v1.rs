@@ -519,6 +519,86 @@ pub mod control_plane_client {
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListTokens"));
             self.inner.unary(req, path, codec).await
         }
+        /// Creates a token whose holder acts for a user, within a scope. The holder presents it to `Enroll`,
+        /// with the token's id as its name. A holder can create only narrower tokens.
+        pub async fn create_scoped_token(
+            &mut self,
+            request: impl tonic::IntoRequest<
+                ::towline_proto::v1::CreateScopedTokenRequest,
+            >,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::CreateScopedTokenResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/CreateScopedToken",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "CreateScopedToken"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Ends a scoped token and all tokens that derive from it.
+        pub async fn revoke_scoped_token(
+            &mut self,
+            request: impl tonic::IntoRequest<::towline_proto::v1::RevokeTokenRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::RevokeTokenResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/RevokeScopedToken",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "RevokeScopedToken"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists a user's scoped tokens, all of them for an operator, or a holder's own and derived ones.
+        pub async fn list_scoped_tokens(
+            &mut self,
+            request: impl tonic::IntoRequest<
+                ::towline_proto::v1::ListScopedTokensRequest,
+            >,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::ListScopedTokensResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ListScopedTokens",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListScopedTokens"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Lists the users and nodes that have enrolled or been revoked.
         pub async fn list_access(
             &mut self,
@@ -941,6 +1021,129 @@ pub mod control_plane_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "IssueTicket"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Creates a run set, whose attempts then run without the caller.
+        pub async fn create_run_set(
+            &mut self,
+            request: impl tonic::IntoRequest<::towline_proto::v1::CreateRunSetRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::RunSet>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/CreateRunSet",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "CreateRunSet"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn get_run_set(
+            &mut self,
+            request: impl tonic::IntoRequest<::towline_proto::v1::GetRunSetRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::RunSet>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/GetRunSet",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "GetRunSet"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn list_run_sets(
+            &mut self,
+            request: impl tonic::IntoRequest<::towline_proto::v1::ListRunSetsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::ListRunSetsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ListRunSets",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListRunSets"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Cancels the unfinished attempts and removes their sandboxes. Finished attempts keep theirs.
+        pub async fn cancel_run_set(
+            &mut self,
+            request: impl tonic::IntoRequest<::towline_proto::v1::CancelRunSetRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::RunSet>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/CancelRunSet",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "CancelRunSet"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Deletes a run set and all of its sandboxes, and returns its last state.
+        pub async fn delete_run_set(
+            &mut self,
+            request: impl tonic::IntoRequest<::towline_proto::v1::DeleteRunSetRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::RunSet>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/DeleteRunSet",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "DeleteRunSet"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn put_image(
@@ -1577,6 +1780,31 @@ pub mod control_plane_server {
             tonic::Response<::towline_proto::v1::ListTokensResponse>,
             tonic::Status,
         >;
+        /// Creates a token whose holder acts for a user, within a scope. The holder presents it to `Enroll`,
+        /// with the token's id as its name. A holder can create only narrower tokens.
+        async fn create_scoped_token(
+            &self,
+            request: tonic::Request<::towline_proto::v1::CreateScopedTokenRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::CreateScopedTokenResponse>,
+            tonic::Status,
+        >;
+        /// Ends a scoped token and all tokens that derive from it.
+        async fn revoke_scoped_token(
+            &self,
+            request: tonic::Request<::towline_proto::v1::RevokeTokenRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::RevokeTokenResponse>,
+            tonic::Status,
+        >;
+        /// Lists a user's scoped tokens, all of them for an operator, or a holder's own and derived ones.
+        async fn list_scoped_tokens(
+            &self,
+            request: tonic::Request<::towline_proto::v1::ListScopedTokensRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::ListScopedTokensResponse>,
+            tonic::Status,
+        >;
         /// Lists the users and nodes that have enrolled or been revoked.
         async fn list_access(
             &self,
@@ -1722,6 +1950,44 @@ pub mod control_plane_server {
             request: tonic::Request<::towline_proto::v1::IssueTicketRequest>,
         ) -> std::result::Result<
             tonic::Response<::towline_proto::v1::IssueTicketResponse>,
+            tonic::Status,
+        >;
+        /// Creates a run set, whose attempts then run without the caller.
+        async fn create_run_set(
+            &self,
+            request: tonic::Request<::towline_proto::v1::CreateRunSetRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::RunSet>,
+            tonic::Status,
+        >;
+        async fn get_run_set(
+            &self,
+            request: tonic::Request<::towline_proto::v1::GetRunSetRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::RunSet>,
+            tonic::Status,
+        >;
+        async fn list_run_sets(
+            &self,
+            request: tonic::Request<::towline_proto::v1::ListRunSetsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::ListRunSetsResponse>,
+            tonic::Status,
+        >;
+        /// Cancels the unfinished attempts and removes their sandboxes. Finished attempts keep theirs.
+        async fn cancel_run_set(
+            &self,
+            request: tonic::Request<::towline_proto::v1::CancelRunSetRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::RunSet>,
+            tonic::Status,
+        >;
+        /// Deletes a run set and all of its sandboxes, and returns its last state.
+        async fn delete_run_set(
+            &self,
+            request: tonic::Request<::towline_proto::v1::DeleteRunSetRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::RunSet>,
             tonic::Status,
         >;
         async fn put_image(
@@ -2202,6 +2468,153 @@ pub mod control_plane_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListTokensSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/towline.v1.ControlPlane/CreateScopedToken" => {
+                    #[allow(non_camel_case_types)]
+                    struct CreateScopedTokenSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::CreateScopedTokenRequest,
+                    > for CreateScopedTokenSvc<T> {
+                        type Response = ::towline_proto::v1::CreateScopedTokenResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::CreateScopedTokenRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::create_scoped_token(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CreateScopedTokenSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/towline.v1.ControlPlane/RevokeScopedToken" => {
+                    #[allow(non_camel_case_types)]
+                    struct RevokeScopedTokenSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::RevokeTokenRequest,
+                    > for RevokeScopedTokenSvc<T> {
+                        type Response = ::towline_proto::v1::RevokeTokenResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::RevokeTokenRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::revoke_scoped_token(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RevokeScopedTokenSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/towline.v1.ControlPlane/ListScopedTokens" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListScopedTokensSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::ListScopedTokensRequest,
+                    > for ListScopedTokensSvc<T> {
+                        type Response = ::towline_proto::v1::ListScopedTokensResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ListScopedTokensRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::list_scoped_tokens(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListScopedTokensSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -3012,6 +3425,245 @@ pub mod control_plane_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = IssueTicketSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/towline.v1.ControlPlane/CreateRunSet" => {
+                    #[allow(non_camel_case_types)]
+                    struct CreateRunSetSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::CreateRunSetRequest,
+                    > for CreateRunSetSvc<T> {
+                        type Response = ::towline_proto::v1::RunSet;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::CreateRunSetRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::create_run_set(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CreateRunSetSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/towline.v1.ControlPlane/GetRunSet" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetRunSetSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::GetRunSetRequest>
+                    for GetRunSetSvc<T> {
+                        type Response = ::towline_proto::v1::RunSet;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::GetRunSetRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::get_run_set(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetRunSetSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/towline.v1.ControlPlane/ListRunSets" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListRunSetsSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::ListRunSetsRequest,
+                    > for ListRunSetsSvc<T> {
+                        type Response = ::towline_proto::v1::ListRunSetsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ListRunSetsRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::list_run_sets(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListRunSetsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/towline.v1.ControlPlane/CancelRunSet" => {
+                    #[allow(non_camel_case_types)]
+                    struct CancelRunSetSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::CancelRunSetRequest,
+                    > for CancelRunSetSvc<T> {
+                        type Response = ::towline_proto::v1::RunSet;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::CancelRunSetRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::cancel_run_set(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CancelRunSetSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/towline.v1.ControlPlane/DeleteRunSet" => {
+                    #[allow(non_camel_case_types)]
+                    struct DeleteRunSetSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::DeleteRunSetRequest,
+                    > for DeleteRunSetSvc<T> {
+                        type Response = ::towline_proto::v1::RunSet;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::DeleteRunSetRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::delete_run_set(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DeleteRunSetSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

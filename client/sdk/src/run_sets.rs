@@ -1,0 +1,67 @@
+//! Run sets: commands that the control plane runs to completion, each in its own copy of a sandbox.
+
+use towline_proto::reason::Reason;
+use towline_proto::v1;
+
+use crate::rpc::call;
+use crate::session::new_key;
+use crate::{Client, ErrorKind, Progress, Result, human};
+
+/// Returns the run set's printable name.
+pub fn name(set: &v1::RunSet) -> String {
+    human::printable(set.spec.as_ref().map_or("", |spec| &spec.name))
+}
+
+impl Client {
+    /// Creates a run set. Its attempts run whether or not this client stays connected.
+    pub async fn create_run_set(&self, spec: v1::RunSetSpec) -> Result<v1::RunSet> {
+        let request = v1::CreateRunSetRequest { idempotency_key: new_key(), spec: Some(spec) };
+        call!(self.control_plane(), create_run_set, request).await
+    }
+
+    /// Returns the run set with this id or name, if it exists. Only this call returns its commands.
+    pub async fn find_run_set(&self, id_or_name: &str) -> Result<Option<v1::RunSet>> {
+        let request = v1::GetRunSetRequest { name: id_or_name.to_owned() };
+        match call!(self.control_plane(), get_run_set, request).await {
+            Err(error) if error.kind() == ErrorKind::Refused(Reason::NotFound) => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
+    /// Lists the run sets that the caller may see, oldest first.
+    pub async fn list_run_sets(&self) -> Result<Vec<v1::RunSet>> {
+        let (mut sets, mut page) = (Vec::new(), Vec::new());
+        loop {
+            let request = v1::ListRunSetsRequest { page };
+            let response = call!(self.control_plane(), list_run_sets, request).await?;
+            sets.extend(response.run_sets);
+            if response.next_page.is_empty() {
+                return Ok(sets);
+            }
+            page = response.next_page;
+        }
+    }
+
+    /// Requests that the unfinished attempts be cancelled and their sandboxes removed.
+    pub async fn cancel_run_set(&self, set: &v1::RunSet) -> Result<v1::RunSet> {
+        let request = v1::CancelRunSetRequest { idempotency_key: new_key(), id: set.id.clone() };
+        call!(self.control_plane(), cancel_run_set, request).await
+    }
+
+    /// Deletes a run set, and waits until its sandboxes are gone.
+    pub async fn delete_run_set(&self, set: &v1::RunSet, progress: &impl Progress) -> Result<()> {
+        let request = v1::DeleteRunSetRequest { idempotency_key: new_key(), id: set.id.clone() };
+        let last = call!(self.control_plane(), delete_run_set, request).await?;
+        // The listing includes the sandboxes of earlier tries, which the set no longer names.
+        let is_of_set = |sandbox: &&v1::Sandbox| {
+            sandbox.desired() == v1::Desired::Deleted
+                && sandbox.project == last.project
+                && last.spec.as_ref().is_some_and(|spec| spec.name == sandbox.run_set)
+        };
+        let sandboxes = self.list_sandboxes(last.folder.clone()).await?;
+        for sandbox in sandboxes.iter().filter(is_of_set).collect::<Vec<_>>() {
+            self.wait_removed(sandbox, progress).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,217 @@
+//! Requests for run sets. Users see only their own sets; others are reported as missing.
+
+use std::ops::Bound;
+
+use prost::Message as _;
+use towline_proto::ids::RunSetId;
+use towline_proto::limits::{ATTEMPTS_MAX, RUN_SET_BYTES_MAX, RUN_SET_NAME_MAX};
+use towline_proto::v1::{self, NodeFeature, RunSet, StopOn, command::What};
+
+use super::admission::{ENV_ENTRY_MAX, check_env, check_timeout, excerpt};
+use super::names;
+use super::writes::{idempotency_for, required_owner};
+use crate::control_plane::ControlPlane;
+use crate::input::{Answer, Caller, RequestId, Role};
+use crate::raft::command::AGENTS;
+use crate::refusal::Refusal;
+use crate::scheduler::features;
+use crate::state::run_sets::{run_set_id, summary, template_of};
+use crate::state::sandboxes::check_not_deleted;
+
+/// Maximum length of an attempt's label.
+const LABEL_MAX: usize = 256;
+/// Size of a job's arguments and environment. The job travels to the guest agent in one frame.
+const JOB_BYTES_MAX: usize = 512 << 10;
+/// The space that Linux needs for each argument besides its bytes: a NUL and a pointer.
+const ARGUMENT_OVERHEAD: usize = 9;
+/// A page ends once its run sets have this size.
+const PAGE_BYTES_MAX: usize = 2 << 20;
+
+impl ControlPlane {
+    pub(super) fn create_run_set(
+        &mut self,
+        id: RequestId,
+        caller: &Caller,
+        request: v1::CreateRunSetRequest,
+    ) -> Result<(), Refusal> {
+        let key = idempotency_for(caller, &request.idempotency_key, &request)?;
+        let spec = request.spec.unwrap_or_default();
+        check_spec(&spec)?;
+        if self.cluster_version() < AGENTS {
+            return Err(self.version_skew());
+        }
+        let owner = required_owner(caller);
+        let is_retry = self.state.dedup.stored_response(&key).is_some();
+        let has_base = is_retry || self.check_source(&spec, &owner)?;
+        let command = v1::CreateRunSetCommand {
+            id: self.new_id().to_vec(),
+            spec: Some(spec),
+            owner,
+            base_id: if has_base { self.new_id().to_vec() } else { Vec::new() },
+            fork_id: self.new_id().to_vec(),
+        };
+        self.queue_proposal(id, Some(key), What::CreateRunSet(command));
+        Ok(())
+    }
+
+    /// Refuses a set whose attempts could not start, and returns whether it gets a base.
+    fn check_source(&mut self, spec: &v1::RunSetSpec, owner: &str) -> Result<bool, Refusal> {
+        let (id, record) = self.state.sandboxes.owned(&spec.source_id, owner)?;
+        let source = record.sandbox.clone().unwrap_or_default();
+        check_not_deleted(id, &source)?;
+        let template = template_of(&source);
+        if template.service.is_some() {
+            return Err(Refusal::invalid("a service cannot be a run set's source: use its owner"));
+        }
+        self.check_template(&source.project, &template)?;
+        // The base is of use only if an attempt fits next to it.
+        let Err(refusal) = self.fork_room(&source, 2).and_then(|room| room.need(2)) else {
+            return Ok(true);
+        };
+        if spec.image_digest.is_empty() {
+            let message = format!(
+                "a run set without an image needs two forks of its source, for its base and an \
+                 attempt: {refusal}"
+            );
+            return Err(Refusal { message, ..refusal });
+        }
+        let nodes = || self.state.nodes.iter().filter_map(|(_, record)| record.node.as_ref());
+        let runs_jobs = nodes().any(|node| features::missing(node, &[NodeFeature::Jobs]).is_none());
+        match nodes().next() {
+            Some(node) if !runs_jobs => Err(features::unsupported(node, NodeFeature::Jobs)),
+            _ => Ok(false),
+        }
+    }
+
+    pub(super) fn cancel_run_set(
+        &mut self,
+        id: RequestId,
+        caller: &Caller,
+        request: v1::CancelRunSetRequest,
+    ) -> Result<(), Refusal> {
+        let key = idempotency_for(caller, &request.idempotency_key, &request)?;
+        let owner = required_owner(caller);
+        let command = v1::EndRunSetCommand { id: request.id, owner, delete: false };
+        self.queue_proposal(id, Some(key), What::EndRunSet(command));
+        Ok(())
+    }
+
+    pub(super) fn delete_run_set(
+        &mut self,
+        id: RequestId,
+        caller: &Caller,
+        request: v1::DeleteRunSetRequest,
+    ) -> Result<(), Refusal> {
+        let key = idempotency_for(caller, &request.idempotency_key, &request)?;
+        let owner = required_owner(caller);
+        let command = v1::EndRunSetCommand { id: request.id, owner, delete: true };
+        self.queue_proposal(id, Some(key), What::EndRunSet(command));
+        Ok(())
+    }
+
+    pub(super) fn get_run_set(&self, caller: &Caller, path: &str) -> Result<Answer, Refusal> {
+        let sets = &self.state.run_sets;
+        let found = match path.parse::<RunSetId>() {
+            Ok(id) => sets.get(id),
+            Err(_) => {
+                let own = || (self.state.projects.of_user(&caller.name), path);
+                let (project, name) = path.rsplit_once('/').unwrap_or_else(own);
+                sets.by_name(project, name)
+            }
+        };
+        match found.filter(|set| can_see(caller, set)) {
+            Some(set) => Ok(Answer::RunSet(Box::new(set.clone()))),
+            None => Err(Refusal::not_found(format!("no run set `{}`", excerpt(path)))),
+        }
+    }
+
+    pub(super) fn list_run_sets(&self, caller: &Caller, page: &[u8]) -> Result<Answer, Refusal> {
+        let from = match page {
+            [] => Bound::Unbounded,
+            page => Bound::Included(run_set_id(page)?),
+        };
+        let records = self.state.run_sets.by_id.range((from, Bound::Unbounded));
+        let sets = records.filter_map(|(_, record)| record.run_set.as_ref());
+        let (mut response, mut bytes) = (v1::ListRunSetsResponse::default(), 0);
+        for set in sets.filter(|set| can_see(caller, set)) {
+            if bytes >= PAGE_BYTES_MAX {
+                response.next_page.clone_from(&set.id);
+                break;
+            }
+            let set = summary(set);
+            bytes += set.encoded_len();
+            response.run_sets.push(set);
+        }
+        Ok(Answer::RunSets(response))
+    }
+}
+
+fn can_see(caller: &Caller, set: &RunSet) -> bool {
+    caller.role == Role::Operator || set.owner == caller.name
+}
+
+fn check_spec(spec: &v1::RunSetSpec) -> Result<(), Refusal> {
+    let name = &spec.name;
+    if name.len() > RUN_SET_NAME_MAX
+        || name.starts_with(RunSetId::PREFIX)
+        || names::check(name).is_err()
+    {
+        return Err(Refusal::invalid(format!(
+            "invalid run set name `{}`: use 1 to {RUN_SET_NAME_MAX} letters, digits, `-`, `_` or \
+             `.`, starting with a letter or digit but not with `set_` or `sbx_`",
+            excerpt(name)
+        )));
+    }
+    let (count, size) = (spec.items.len(), spec.encoded_len());
+    if !(1..=ATTEMPTS_MAX).contains(&count) {
+        let message = format!("a run set has 1 to {ATTEMPTS_MAX} attempts, not {count}");
+        return Err(Refusal::invalid(message));
+    }
+    if size > RUN_SET_BYTES_MAX {
+        return Err(Refusal::invalid(format!(
+            "the run set's commands have {size} bytes; the limit is {RUN_SET_BYTES_MAX}: put large \
+             inputs in files"
+        )));
+    }
+    if StopOn::try_from(spec.stop_on).is_err() {
+        return Err(Refusal::invalid("unknown stop condition: upgrade the control plane"));
+    }
+    check_timeout(spec.timeout_s)?;
+    check_timeout(spec.wait_s)?;
+    for (number, item) in (1..).zip(&spec.items) {
+        check_item(item, &spec.check).map_err(|refusal| Refusal {
+            message: format!("attempt {number}: {refusal}"),
+            ..refusal
+        })?;
+    }
+    Ok(())
+}
+
+fn check_item(item: &v1::RunSetItem, check: &[Vec<u8>]) -> Result<(), Refusal> {
+    if item.label.len() > LABEL_MAX || item.label.chars().any(char::is_control) {
+        let message = format!("a label has at most {LABEL_MAX} bytes and no control characters");
+        return Err(Refusal::invalid(message));
+    }
+    check_env(&item.env)?;
+    check_command("the command", &item.argv, &item.env)?;
+    if check.is_empty() { Ok(()) } else { check_command("the check", check, &item.env) }
+}
+
+fn check_command(what: &str, argv: &[Vec<u8>], env: &[Vec<u8>]) -> Result<(), Refusal> {
+    if argv.first().is_none_or(Vec::is_empty) {
+        return Err(Refusal::invalid(format!("{what} is empty: name a program")));
+    }
+    if argv.iter().any(|argument| argument.len() > ENV_ENTRY_MAX || argument.contains(&0)) {
+        return Err(Refusal::invalid(format!(
+            "an argument of {what} has a NUL or more than {ENV_ENTRY_MAX} bytes: put it in a file"
+        )));
+    }
+    let size: usize = argv.iter().chain(env).map(|it| it.len() + ARGUMENT_OVERHEAD).sum();
+    if size > JOB_BYTES_MAX {
+        return Err(Refusal::invalid(format!(
+            "{what} and its environment have {size} bytes; the limit is {JOB_BYTES_MAX}: put large \
+             inputs in files"
+        )));
+    }
+    Ok(())
+}

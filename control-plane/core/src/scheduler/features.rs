@@ -1,0 +1,39 @@
+//! The optional features of node agents, which some sandboxes need.
+
+use towline_proto::v1::{self, NodeFeature};
+
+use crate::refusal::Refusal;
+
+/// Returns the features without which a node agent would ignore part of the spec.
+pub(crate) fn needed_features(spec: &v1::SandboxSpec) -> Vec<NodeFeature> {
+    let needs = [
+        (spec.docker.is_some(), NodeFeature::Docker),
+        (spec.service.is_some(), NodeFeature::Services),
+        (spec.folder_from_image, NodeFeature::Jobs),
+    ];
+    needs.into_iter().filter_map(|(is_needed, feature)| is_needed.then_some(feature)).collect()
+}
+
+/// Returns the first of the wanted features that the node lacks.
+pub(crate) fn missing(node: &v1::Node, wanted: &[NodeFeature]) -> Option<NodeFeature> {
+    wanted.iter().copied().find(|feature| !node.features.contains(&i32::from(*feature)))
+}
+
+/// Returns a feature's name in messages.
+pub(crate) fn name(feature: NodeFeature) -> &'static str {
+    match feature {
+        NodeFeature::Unspecified => "this sandbox",
+        NodeFeature::Docker => "Docker",
+        NodeFeature::Services => "services",
+        NodeFeature::Jobs => "run sets",
+    }
+}
+
+/// Returns the refusal for a node that lacks a feature.
+pub(crate) fn unsupported(node: &v1::Node, feature: NodeFeature) -> Refusal {
+    Refusal::no_capacity(format!(
+        "the node agent on `{}` does not support {}: upgrade it",
+        node.name,
+        name(feature)
+    ))
+}

@@ -1,0 +1,340 @@
+//! The run set controller, which runs on the leader.
+//!
+//! It compares each set with its sandboxes and proposes one step at a time. A step names the
+//! revision that it was planned from, so a late or repeated one is refused. All progress is in the
+//! replicated state, and a new leader continues from there.
+
+mod attempts;
+mod launch;
+
+use std::collections::BTreeMap;
+
+use towline_proto::ids::{NodeId, RunSetId, SandboxId};
+use towline_proto::v1::step_run_set_command::Action;
+use towline_proto::v1::{
+    self, Attempt, AttemptState, Desired, Phase, RunSet, RunSetRecord, RunSetState, StopOn,
+    TokenRole, command::What,
+};
+
+use self::attempts::{Next, Rules, START_TIMEOUT_MS, Seen};
+use crate::control_plane::ControlPlane;
+use crate::raft::command::{AGENTS, internal};
+use crate::raft::proposals::Waiter;
+use crate::refusal::{Refusal, RefusalKind};
+use crate::scheduler::resources::Resources;
+use crate::state::run_sets::{image_of, name_of};
+use crate::state::sandboxes::has_ended;
+use crate::state::{State, visible_phase};
+
+/// Default of `RunSetSpec.wait_s`.
+const DEFAULT_WAIT_S: u64 = 600;
+/// Ticks between two plans for a set that waits for capacity, or whose step was refused.
+const RETRY_INTERVAL_TICKS: u64 = 5;
+/// Ticks in which a new leader enforces no time limit, so that nodes can first report the commands
+/// that exited during the election.
+const GRACE_TICKS: u64 = 50;
+
+/// The leader's soft state.
+#[derive(Debug, Default)]
+pub(crate) struct Controller {
+    /// The number of ticks for which this member has led.
+    ticks: u64,
+    /// The tick of each set's next plan. `u64::MAX` while a step is in flight.
+    due: BTreeMap<RunSetId, u64>,
+    /// The refusal of each set's last step, which the next plan reports as its obstacle.
+    refused: BTreeMap<RunSetId, Refusal>,
+}
+
+/// A step, and the capacity that it takes until it is applied.
+#[derive(Debug)]
+struct Step {
+    command: v1::StepRunSetCommand,
+    room: Option<(NodeId, Resources)>,
+}
+
+impl Step {
+    /// Returns a step that changes nothing.
+    fn of(set: &RunSet) -> Self {
+        let command = v1::StepRunSetCommand {
+            id: set.id.clone(),
+            expect_revision: set.revision,
+            state: set.state,
+            reason: set.reason.clone(),
+            base_id: set.base_id.clone(),
+            stalled_ms: set.stalled_ms,
+            attempts: Vec::new(),
+            action: None,
+        };
+        Self { command, room: None }
+    }
+
+    fn with_attempts(mut self, attempts: impl IntoIterator<Item = Attempt>) -> Self {
+        self.command.attempts.extend(attempts);
+        self
+    }
+
+    fn with_state(mut self, state: RunSetState) -> Self {
+        self.command.set_state(state);
+        self
+    }
+
+    fn with_reason(mut self, reason: &str, stalled_ms: u64) -> Self {
+        (self.command.reason, self.command.stalled_ms) = (reason.to_owned(), stalled_ms);
+        self
+    }
+
+    /// Adds a change of a sandbox, unless it has no effect.
+    fn steering(mut self, seen: Option<Seen<'_>>, desired: Desired, job: Option<v1::Job>) -> Self {
+        let changes = |it: &&v1::Sandbox| {
+            it.desired() != Desired::Deleted && (it.desired() != desired || job.is_some())
+        };
+        if let Some(sandbox) = seen.map(|seen| seen.sandbox).filter(changes) {
+            let (id, expect_generation) = (sandbox.id.clone(), sandbox.generation);
+            let steer = v1::SteerSandbox { id, expect_generation, desired: desired.into(), job };
+            self.command.action = Some(Action::Steer(steer));
+        }
+        self
+    }
+
+    fn without_base(mut self, base: Option<Seen<'_>>) -> Self {
+        self.command.base_id.clear();
+        self.steering(base, Desired::Deleted, None)
+    }
+}
+
+/// The attempts of a set that have no next step of their own.
+#[derive(Debug, Default)]
+struct Waiting<'a> {
+    pending: Vec<&'a Attempt>,
+    /// Attempts whose sandbox has stopped for the check.
+    unchecked: Vec<&'a Attempt>,
+    /// Attempts whose sandbox starts, runs or stops.
+    busy: Vec<&'a Attempt>,
+}
+
+impl ControlPlane {
+    /// Advances the run sets. Called once per tick.
+    pub(crate) fn run_sets_tick(&mut self) {
+        self.run_sets.ticks += 1;
+        let active = &self.state.run_sets.active;
+        self.run_sets.due.retain(|id, _| active.contains(id));
+        self.run_sets.refused.retain(|id, _| active.contains(id));
+        if active.is_empty() || self.cluster_version() < AGENTS {
+            return;
+        }
+        let Controller { due, ticks, .. } = &self.run_sets;
+        let is_due = |id: &RunSetId| due.get(id).is_none_or(|at| at <= ticks);
+        for id in active.iter().copied().filter(is_due).collect::<Vec<_>>() {
+            self.advance(id);
+        }
+    }
+
+    /// Handles the result of a step.
+    pub(crate) fn step_settled(
+        &mut self,
+        id: RunSetId,
+        room: Option<(NodeId, Resources)>,
+        result: Result<(), Refusal>,
+    ) {
+        room.into_iter().for_each(|room| self.proposals.release(room));
+        self.run_sets.due.remove(&id);
+        match result {
+            Ok(()) if self.ready && self.replica.leads() => self.advance(id),
+            Ok(()) => {}
+            Err(refusal) if refusal.kind == RefusalKind::Raced => {}
+            Err(refusal) => {
+                self.run_sets.due.insert(id, self.run_sets.ticks + RETRY_INTERVAL_TICKS);
+                self.run_sets.refused.insert(id, refusal);
+            }
+        }
+    }
+
+    fn advance(&mut self, id: RunSetId) {
+        // The table's clone shares its records, and lets the plan borrow the whole member.
+        let sets = self.state.run_sets.by_id.clone();
+        let Some(step) = sets.get(&id).and_then(|record| self.plan(id, record)) else { return };
+        step.room.into_iter().for_each(|room| self.proposals.reserve(room));
+        self.run_sets.due.insert(id, u64::MAX);
+        let command = internal(What::StepRunSet(step.command));
+        self.pending.push((Waiter::RunSet(id, step.room), command));
+    }
+
+    /// Returns a set's next step, if it has one now.
+    fn plan(&mut self, id: RunSetId, record: &RunSetRecord) -> Option<Step> {
+        let set = record.run_set.as_ref().filter(|set| !set.state().is_final())?;
+        if set.state() == RunSetState::Running
+            && self.state.revoked.has(TokenRole::User, &set.owner)
+        {
+            let step = Step::of(set).with_state(RunSetState::Cancelling);
+            return Some(step.with_reason("its owner's access was revoked", 0));
+        }
+        let rules = self.rules(set)?;
+        let mut waiting = Waiting::default();
+        for attempt in set.attempts.iter().filter(|attempt| !attempt.state().is_final()) {
+            match attempts::next(attempt, see(&self.state, &attempt.sandbox_id), &rules) {
+                Next::Launch => waiting.pending.push(attempt),
+                Next::Check => waiting.unchecked.push(attempt),
+                Next::Wait => waiting.busy.push(attempt),
+                Next::Command => return self.assign(set, attempt, AttemptState::Running),
+                Next::Change(changed, desired) => {
+                    let seen = see(&self.state, &attempt.sandbox_id).filter(|_| desired.is_some());
+                    let step = Step::of(set).steering(seen, desired.unwrap_or_default(), None);
+                    return Some(step.with_attempts([*changed]));
+                }
+            }
+        }
+        self.retire_base(set, &waiting, rules.now_ms)
+            .or_else(|| finish(set))
+            .or_else(|| self.start_next(id, record, &waiting, &rules))
+    }
+
+    fn rules(&self, set: &RunSet) -> Option<Rules> {
+        let spec = set.spec.as_ref()?;
+        let passed = set.attempts.iter().find(|attempt| attempt.state() == AttemptState::Passed);
+        let cancel = match (set.state(), passed.filter(|_| spec.stop_on() == StopOn::FirstPass)) {
+            (RunSetState::Cancelling, _) => Some("the run set was cancelled".to_owned()),
+            (_, passed) => passed.map(|it| format!("attempt {} passed first", it.number)),
+        };
+        Some(Rules {
+            now_ms: self.time_ms(),
+            has_deadlines: self.run_sets.ticks > GRACE_TICKS,
+            timeout_s: spec.timeout_s,
+            wait_s: if spec.wait_s == 0 { DEFAULT_WAIT_S } else { spec.wait_s },
+            has_check: set.has_check,
+            cancel,
+        })
+    }
+
+    /// Returns the step that gives an attempt its command (`Running`) or its check (`Restarting`).
+    fn assign(&mut self, set: &RunSet, attempt: &Attempt, state: AttemptState) -> Option<Step> {
+        let spec = set.spec.as_ref()?;
+        let item = spec.items.get(usize::try_from(attempt.number).ok()?.checked_sub(1)?)?;
+        let (id, now_ms) = (self.new_id().to_vec(), self.time_ms());
+        let mut changed = attempts::moved(attempt, state, now_ms);
+        let offline = state == AttemptState::Restarting;
+        if offline {
+            changed.check_id.clone_from(&id);
+        } else {
+            (changed.command_id, changed.started_ms) = (id.clone(), now_ms);
+        }
+        let own = [
+            format!("TOWLINE_RUN_SET={}", name_of(set)),
+            format!("TOWLINE_ATTEMPT={}", attempt.number),
+        ];
+        let env = item.env.iter().cloned().chain(own.map(String::into_bytes)).collect();
+        let argv = if offline { spec.check.clone() } else { item.argv.clone() };
+        let job = Some(v1::Job { id, argv, env, offline });
+        let seen = see(&self.state, &attempt.sandbox_id)?;
+        let step = Step::of(set).steering(Some(seen), Desired::Running, job);
+        Some(step.with_attempts([changed]).with_reason("", 0))
+    }
+
+    /// Returns the step that removes the base, if it is unusable or no longer worth its capacity.
+    fn retire_base(&self, set: &RunSet, waiting: &Waiting<'_>, now_ms: u64) -> Option<Step> {
+        if set.base_id.is_empty() {
+            return None;
+        }
+        let (base, has_image) = (see(&self.state, &set.base_id), !image_of(set).is_empty());
+        // Any request for the base changes its generation, and may change its memory.
+        let is_usable = base.is_some_and(|Seen { sandbox, phase }| {
+            let is_late = now_ms.saturating_sub(sandbox.since_ms) > START_TIMEOUT_MS;
+            let is_stuck =
+                phase == Phase::Unknown && has_image || phase != Phase::Running && is_late;
+            sandbox.generation == 1 && !has_ended(sandbox) && !is_stuck
+        });
+        // Without an image, a retry needs the base. With one, it must not keep the attempts out.
+        let is_needed = match has_image {
+            false => set.attempts.iter().any(|attempt| !attempt.state().is_final()),
+            true => {
+                waiting.busy.iter().any(|attempt| attempt.state() == AttemptState::Starting)
+                    || !waiting.pending.is_empty() && set.stalled_ms == 0
+            }
+        };
+        (!is_usable || !is_needed).then(|| Step::of(set).without_base(base))
+    }
+
+    /// Returns the step that starts a check or further attempts, or that says why none can start.
+    fn start_next(
+        &mut self,
+        id: RunSetId,
+        record: &RunSetRecord,
+        waiting: &Waiting<'_>,
+        rules: &Rules,
+    ) -> Option<Step> {
+        let set = record.run_set.as_ref()?;
+        let refused = self.run_sets.refused.remove(&id);
+        let mut blocked = None;
+        for attempt in &waiting.unchecked {
+            match refused.clone().map_or_else(|| self.check_restart(&attempt.sandbox_id), Err) {
+                Ok(()) => return self.assign(set, attempt, AttemptState::Restarting),
+                Err(refusal) => blocked = Some((vec![*attempt], refusal)),
+            }
+        }
+        let limit = set.spec.as_ref().map(|spec| spec.parallel).filter(|limit| *limit != 0);
+        let limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
+        let slots = limit.saturating_sub(waiting.busy.len() + waiting.unchecked.len());
+        let next = &waiting.pending[..slots.min(waiting.pending.len())];
+        if !next.is_empty() {
+            if set.base_id.is_empty() && image_of(set).is_empty() {
+                let reason = "the base sandbox has stopped, and the run set has no image";
+                return Some(give_up(set, &waiting.pending, reason, rules));
+            }
+            match refused.map_or_else(|| self.launch(record, next), Err) {
+                Ok(Some(step)) => return Some(step.with_reason("", 0)),
+                Ok(None) => {}
+                Err(refusal) => blocked = blocked.or(Some((waiting.pending.clone(), refusal))),
+            }
+        }
+        let (reason, stalled_ms) = match blocked {
+            None => (self.silent_attempt(&waiting.busy).unwrap_or_default(), 0),
+            Some((_, refusal)) if !waiting.busy.is_empty() => (refusal.message, 0),
+            Some((_, refusal)) if set.stalled_ms == 0 => (refusal.message, rules.now_ms.max(1)),
+            Some((attempts, refusal)) if rules.is_over(set.stalled_ms, rules.wait_s) => {
+                let reason = format!("waited for {}: {refusal}", attempts::duration(rules.wait_s));
+                return Some(give_up(set, &attempts, &reason, rules));
+            }
+            Some((_, refusal)) => (refusal.message, set.stalled_ms),
+        };
+        if !reason.is_empty() {
+            self.run_sets.due.insert(id, self.run_sets.ticks + RETRY_INTERVAL_TICKS);
+        }
+        // The stored reason may be shortened.
+        let is_same = reason.starts_with(&set.reason) && reason.is_empty() == set.reason.is_empty();
+        (!is_same || stalled_ms != set.stalled_ms)
+            .then(|| Step::of(set).with_reason(&reason, stalled_ms))
+    }
+
+    /// Describes an attempt that may still run, but whose state is unknown.
+    fn silent_attempt(&self, busy: &[&Attempt]) -> Option<String> {
+        let is_silent = |attempt: &&&Attempt| {
+            see(&self.state, &attempt.sandbox_id).is_some_and(|seen| seen.phase == Phase::Unknown)
+        };
+        let Attempt { number, node, .. } = busy.iter().find(is_silent)?;
+        Some(format!(
+            "attempt {number} on node `{node}` is not responding and may still run: it is retried \
+             only once it has stopped, or an operator has declared the node lost"
+        ))
+    }
+}
+
+/// Returns the step that ends a set whose attempts have all ended.
+fn finish(set: &RunSet) -> Option<Step> {
+    set.attempts.iter().all(|attempt| attempt.state().is_final()).then(|| match set.state() {
+        RunSetState::Cancelling => {
+            Step::of(set).with_state(RunSetState::Cancelled).with_reason(&set.reason, 0)
+        }
+        _ => Step::of(set).with_state(RunSetState::Finished).with_reason("", 0),
+    })
+}
+
+/// Returns the step that ends attempts which are not running with an error.
+fn give_up(set: &RunSet, attempts: &[&Attempt], reason: &str, rules: &Rules) -> Step {
+    let end = |attempt: &&Attempt| attempts::ended(attempt, AttemptState::Error, reason, rules);
+    Step::of(set).with_attempts(attempts.iter().map(end))
+}
+
+fn see<'a>(state: &'a State, id: &[u8]) -> Option<Seen<'a>> {
+    let record = state.sandboxes.get(SandboxId::try_from(id).ok()?)?;
+    let phase = visible_phase(&state.nodes.by_id, record);
+    Some(Seen { sandbox: record.sandbox.as_ref()?, phase })
+}

@@ -1,0 +1,17 @@
+//! Helpers for the states of run sets and their attempts.
+
+use crate::v1::{AttemptState, RunSetState};
+
+impl RunSetState {
+    /// Returns whether a run set in this state never changes again.
+    pub fn is_final(self) -> bool {
+        matches!(self, Self::Finished | Self::Cancelled)
+    }
+}
+
+impl AttemptState {
+    /// Returns whether an attempt in this state never changes again.
+    pub fn is_final(self) -> bool {
+        matches!(self, Self::Passed | Self::Failed | Self::TimedOut | Self::Cancelled | Self::Error)
+    }
+}
