@@ -57,6 +57,9 @@ pub(crate) struct Definition {
 #[serde(deny_unknown_fields)]
 pub(crate) struct Key {
     pub(crate) secret: String,
+    /// The secret's header, for an agent that rejects the format of a placeholder.
+    #[serde(default)]
+    pub(crate) header: String,
     /// The hosts that receive the value.
     #[serde(deserialize_with = "patterns")]
     pub(crate) hosts: Vec<Pattern>,
@@ -123,7 +126,8 @@ impl Definition {
         }
         for key in &definition.keys {
             let hosts = key.hosts.iter().map(Pattern::to_string).collect();
-            let spec = towline_proto::v1::SecretSpec { hosts, ..Default::default() };
+            let header = key.header.clone();
+            let spec = towline_proto::v1::SecretSpec { hosts, header, ..Default::default() };
             towline_policy::check_secret(&key.secret, &spec)?;
         }
         let is_below_home = |path: &Path| {
@@ -142,7 +146,11 @@ impl Key {
     /// Returns the command that stores the key.
     pub(crate) fn command(&self) -> String {
         let hosts: String = self.hosts.iter().map(|host| format!(" --host {host}")).collect();
-        format!("tow secret set {}{hosts}", self.secret)
+        let header = match self.header.as_str() {
+            "" => String::new(),
+            header => format!(" --header '{}'", header.replace('\'', r"'\''")),
+        };
+        format!("tow secret set {}{hosts}{header}", self.secret)
     }
 }
 

@@ -184,10 +184,12 @@ async fn key<'a>(
         let is_bound = |host: &String| {
             stored.spec.hosts.iter().any(|it| it == host || it.strip_suffix(":443") == Some(host))
         };
-        let Some(host) = key.hosts.iter().map(Pattern::to_string).find(|it| !is_bound(it)) else {
-            return Ok(Some(key));
+        let lacks = match key.hosts.iter().map(Pattern::to_string).find(|it| !is_bound(it)) {
+            Some(host) => format!("the host {host}"),
+            None if !key.header.is_empty() && stored.spec.header.is_empty() => "a header".into(),
+            None => return Ok(Some(key)),
         };
-        let text = format!("{name} sends secret {} to {host}, which is not its host", key.secret);
+        let text = format!("secret {} lacks {lacks}, which {name} needs", key.secret);
         return Err(Failure::new(text).hint(format!("`{}`", key.command())).into());
     }
     let mut ways: Vec<String> = candidates.iter().map(|it| format!("`{}`", it.command())).collect();
