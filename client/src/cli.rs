@@ -138,6 +138,9 @@ pub enum Verb {
     /// Approve a connection that a policy's `ask` rule holds
     #[command(after_help = examples::APPROVE)]
     Approve(commands::approve::ApproveArgs),
+    /// Manage databases and other servers that only one sandbox can reach
+    #[command(after_help = examples::SERVICE)]
+    Service(commands::service::ServiceArgs),
     /// Manage credentials that sandboxes use without seeing them
     #[command(after_help = examples::SECRET)]
     Secret(commands::secret::SecretArgs),
@@ -222,6 +225,7 @@ impl Verb {
             Self::Policy(args) => args.json,
             Self::Approve(args) => args.json,
             Self::Secret(args) => args.json,
+            Self::Service(args) => args.json,
             Self::Image(verb) => verb.json(),
             Self::Node(verb) => verb.json(),
             Self::Pool(verb) => verb.json(),

@@ -42,6 +42,7 @@ pub mod rm;
 pub mod run;
 pub mod save;
 pub mod secret;
+pub mod service;
 pub mod shell;
 pub mod start;
 pub mod stats;
@@ -108,6 +109,7 @@ pub async fn run(cli: Cli, env: Env) -> Outcome {
         Verb::Policy(args) => Box::pin(policy::run(args, &env)).await,
         Verb::Approve(args) => Box::pin(approve::run(args, &env)).await,
         Verb::Secret(args) => Box::pin(secret::run(args, &env)).await,
+        Verb::Service(args) => Box::pin(service::run(args, &env)).await,
         Verb::Node(verb) => node::run(verb, &env).await,
         Verb::Pool(verb) => pool::run(verb, &env).await,
         Verb::Project(verb) => project::run(verb, &env).await,

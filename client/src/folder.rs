@@ -17,6 +17,7 @@ use towline_proto::v1;
 use towline_sdk::{small_file, suggest};
 
 use crate::error::Failure;
+use crate::service::ServiceConfig;
 
 /// Name of the folder's configuration file.
 pub const FILE: &str = "towline.toml";
@@ -73,6 +74,9 @@ pub struct FolderConfig {
     pub volumes: Vec<String>,
     /// Whether a sandbox with the local image gets the folder's dependency directories.
     pub dependencies: Option<bool>,
+    /// Services of the folder's sandboxes, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub services: BTreeMap<String, ServiceConfig>,
 }
 
 impl FolderConfig {
@@ -98,9 +102,15 @@ impl FolderConfig {
             ports,
             volumes,
             dependencies: _,
+            services,
         } = self;
         let names: Vec<String> = env.keys().cloned().collect();
+        let of_services = services.iter().flat_map(|(name, it)| {
+            [&it.kind, &it.image, &it.memory, &it.disk].into_iter().flatten().chain([name])
+        });
+        let of_services: Vec<String> = of_services.cloned().collect();
         let strings = [
+            ("services", of_services.as_slice()),
             ("image", image.as_slice()),
             ("policy", policy.as_slice()),
             ("shape.memory", memory.as_slice()),

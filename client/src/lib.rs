@@ -31,6 +31,7 @@ pub mod ports;
 mod preferences;
 pub mod registry_login;
 pub mod sandbox;
+pub mod service;
 mod signal;
 pub mod spec;
 pub mod sync;

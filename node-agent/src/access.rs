@@ -69,7 +69,7 @@ impl Accesses {
 
     /// Notes a desired record, before which an older control plane sends no access.
     pub(crate) fn desired(self: &Arc<Self>, assignment: &Assignment) {
-        self.of(assignment.sandbox).assume(&assignment.spec);
+        self.of(assignment.sandbox).assume_of(assignment);
     }
 
     /// Drops a sandbox's access after [`ORPHAN_TIMEOUT`], unless the sandbox is on this node then.

@@ -158,7 +158,7 @@ pub struct SandboxEgress {
 
 /// Held while a connection is open.
 #[derive(Debug)]
-struct Permit {
+pub(crate) struct Permit {
     _sandbox: OwnedSemaphorePermit,
     _node: OwnedSemaphorePermit,
 }
@@ -190,6 +190,20 @@ impl SandboxEgress {
             // Dropping the connection future resets both ends.
             () = connection.pass.clone().revoked() => {}
         }
+    }
+
+    pub(crate) fn sandbox(&self) -> SandboxId {
+        self.sandbox
+    }
+
+    /// Admits and records a connection to one of the sandbox's services. The result must be held
+    /// while the connection is open.
+    pub(crate) fn admit_to_service(&self, open: &EgressOpen) -> Result<Permit, Refused> {
+        self.gates.enter_running(self.sandbox)?;
+        let (protocol, target, port) = parse_open(open)?;
+        let permit = self.permit(protocol)?;
+        self.feed.egress(connection::entry(protocol, &target, port, true, "service"));
+        Ok(permit)
     }
 
     pub(crate) fn access(&self) -> &Arc<Access> {

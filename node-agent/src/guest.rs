@@ -4,10 +4,12 @@
 //! The guest is untrusted: its texts are truncated, its events rate-limited and its streams
 //! counted. Nothing it sends affects another sandbox.
 
+mod commands;
 mod limits;
 pub mod local_image;
 pub(crate) mod log;
 pub(crate) mod remote_image;
+pub(crate) mod siblings;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -26,9 +28,9 @@ use towline_proto::mux::GUEST_OPENED_MAX;
 use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{
     Became, Become, ExitStatus, Freeze, Frozen, GuestCommand, GuestConfigure, GuestConfigured,
-    GuestEvent, StreamErrorCode, Thaw, guest_command, guest_event,
+    GuestEvent, ServiceSpec, StreamErrorCode, StreamOpen, Thaw, guest_command, guest_event,
 };
-use towline_streams::{FrameReader, Incoming, MuxHandle, MuxRecv, MuxSend};
+use towline_streams::{FrameReader, Incoming, MuxHandle, MuxRecv, MuxSend, Priority};
 
 use crate::access::meter::Meter;
 use crate::crashes;
@@ -39,6 +41,7 @@ use crate::streams;
 use crate::vm::guest_link::{Control, GuestLink, GuestLinkError};
 use crate::vm::{Vm, VmExit};
 use local_image::LocalImage;
+use siblings::Siblings;
 
 /// Time allowed for a reconnect before the guest counts as lost.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -79,14 +82,13 @@ pub struct Guest {
     frozen: watch::Sender<Option<Frozen>>,
     /// Counts the bytes of clients' streams that show that the sandbox is in use.
     pub(crate) activity: Arc<Meter>,
+    /// Set if the sandbox is a service.
+    service: Option<ServiceSpec>,
 }
 
 impl Guest {
     /// Opens a stream to the guest agent, waiting for a reconnect if necessary.
-    pub async fn open(
-        &self,
-        priority: towline_streams::Priority,
-    ) -> Result<(MuxSend, MuxRecv), Refused> {
+    pub async fn open(&self, priority: Priority) -> Result<(MuxSend, MuxRecv), Refused> {
         let mut link = self.link.subscribe();
         let waiting = link.wait_for(|link| link.as_ref().is_some_and(|link| !link.is_ended()));
         let refused = |message: String| Refused::new(StreamErrorCode::NotRunning, message);
@@ -103,6 +105,15 @@ impl Guest {
             let message = format!("could not open a stream to the guest: {error}");
             Refused::new(StreamErrorCode::Limit, message)
         })
+    }
+
+    /// Opens a stream and returns its first frame, or `None` if the stream failed.
+    async fn request(&self, kind: Kind) -> Option<Frame> {
+        let (send, recv) = self.open(Priority::Bulk).await.ok()?;
+        let (mut reader, mut writer) = streams::framed(recv, send);
+        let open = StreamOpen { kind: Some(kind), ..StreamOpen::default() };
+        writer.send_message(FrameKind::Open, &open).await.ok()?;
+        reader.next().await.ok()?
     }
 
     /// Freezes the guest's workload for a fork.
@@ -190,6 +201,8 @@ pub struct GuestSupervisor {
     pub secret: [u8; 32],
     /// The services that the guest may use.
     pub served: Arc<GuestServices>,
+    /// Set if the sandbox is a service of another one.
+    pub service: Option<ServiceSpec>,
     /// The file for the main command's log.
     pub log: PathBuf,
     /// The core's input queue.
@@ -207,6 +220,8 @@ pub struct GuestServices {
     pub notices: watch::Sender<String>,
     /// The guest's network access.
     pub egress: Arc<SandboxEgress>,
+    /// The sandboxes that only this guest may connect to.
+    pub(crate) siblings: Siblings,
 }
 
 /// Supervises a guest from its first link until its VM exits. The guest is in the table, and
@@ -227,6 +242,7 @@ pub fn supervise(
         link: watch::Sender::new(Some(link.handle.clone())),
         commands,
         frozen: supervisor.frozen.clone(),
+        service: supervisor.service.clone(),
         activity: Arc::clone(&supervisor.served.egress.access().clients),
     });
     guests.put(Arc::clone(&guest));
@@ -553,7 +569,17 @@ async fn serve_opened(served: Arc<GuestServices>, send: MuxSend, recv: MuxRecv) 
             }
             None => Refused::new(StreamErrorCode::Unsupported, "this sandbox has no local image"),
         },
-        Ok(Some(Kind::Egress(open))) => return served.egress.serve(open, reader, writer).await,
+        Ok(Some(Kind::Egress(open))) => {
+            return match served.siblings.target(&open) {
+                Some(service) => {
+                    Box::pin(served.siblings.connect(&service, &open, reader, writer)).await;
+                }
+                None => served.egress.serve(open, reader, writer).await,
+            };
+        }
+        Ok(Some(Kind::Lookup(open))) if served.siblings.find(&open.name).is_some() => {
+            return siblings::answer_lookup(writer).await;
+        }
         Ok(Some(Kind::Lookup(open))) => return served.egress.serve_lookup(open, writer).await,
         Ok(_) => {
             Refused::new(StreamErrorCode::Unsupported, "guests cannot open this kind of stream")

@@ -9,6 +9,7 @@
 //! - `upper.img`: its writable disk.
 //! - `feed`: its event log (see `feed.rs`).
 //! - `log`: the newest output of its main command (see `guest/log.rs`).
+//! - `log.previous`: that output before its latest job.
 //! - `local.manifest`: the manifest of its local image, if it has one.
 //! - `crashes`: the number of node agent crashes that it has caused.
 //! - `saving`: a marker that exists while it is saved for a fork.
@@ -26,7 +27,7 @@ use prost::Message;
 use rustix::fs::{FlockOperation, flock};
 use towline_node_core::{Assignment, Record, Rest};
 use towline_proto::ids::SandboxId;
-use towline_proto::v1::{DesiredSandbox, ExitStatus, NodeRegistered};
+use towline_proto::v1::{DesiredSandbox, ExitStatus, JobStatus, NodeRegistered};
 
 /// File name of a sandbox's writable disk.
 pub const UPPER: &str = "upper.img";
@@ -59,6 +60,8 @@ struct StoredRecord {
     main_exit: Option<ExitStatus>,
     #[prost(string, tag = "6")]
     image_digest: String,
+    #[prost(message, optional, tag = "7")]
+    job: Option<JobStatus>,
 }
 
 /// The persisted state of a sandbox's latest start.
@@ -234,6 +237,11 @@ impl SandboxDir {
         self.root.join("log")
     }
 
+    /// Returns the path of the log as it was when the latest job started.
+    pub(crate) fn previous_log(&self) -> PathBuf {
+        self.root.join("log.previous")
+    }
+
     /// Returns whether the sandbox has a record on this node.
     pub fn exists(&self) -> bool {
         self.root.join(SPEC).exists()
@@ -258,6 +266,7 @@ impl SandboxDir {
                 _ => None,
             },
             main_exit: stored.main_exit,
+            job: stored.job,
             image_digest: stored.image_digest,
         })
     }
@@ -275,6 +284,7 @@ impl SandboxDir {
             rest,
             rest_reason,
             main_exit: record.main_exit.clone(),
+            job: record.job.clone(),
             image_digest: record.image_digest.clone(),
         };
         self.create()?;
@@ -420,9 +430,11 @@ mod tests {
                 fork: Some(Fork { source: id(), id: ForkId::from_bytes([8; 16]) }),
                 project: "default".into(),
                 owner: "ada".into(),
+                job: None,
                 gpus: vec![GpuPart { number: 1, id: "0000:41:00.0".into(), milli: 1000 }],
             },
             came_up: true,
+            job: Some(JobStatus { id: vec![7; 16], exit: None, interrupted: true }),
             rest: Some(Rest::Failed { reason: "why".into() }),
             main_exit: None,
             image_digest: "sha256:2".into(),

@@ -241,7 +241,8 @@ impl Tunnel {
                 return;
             }
             (Some(Kind::Log(open)), TicketTarget::Sandbox(sandbox)) if open.stored => {
-                let path = self.sandboxes.sandbox(sandbox).log();
+                let dir = self.sandboxes.sandbox(sandbox);
+                let path = if open.previous { dir.previous_log() } else { dir.log() };
                 let reading = crate::crashes::spawn_blocking(move || log::read(&path));
                 if let Ok(part) = reading.await
                     && stream.writer.send_message(FrameKind::LogPart, &part).await.is_ok()

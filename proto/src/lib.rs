@@ -23,6 +23,7 @@ pub mod reason;
 pub mod remedy;
 mod run_sets;
 mod secret;
+pub mod services;
 pub mod signal;
 pub mod text;
 

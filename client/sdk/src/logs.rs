@@ -27,6 +27,12 @@ pub async fn read_stored(transport: &impl Transport) -> Result<LogPart> {
     request(transport, LogOpen { stored: true, ..LogOpen::default() }).await
 }
 
+/// Like [`read_stored`], for the main command before the latest job: an attempt's command, once its
+/// check has started.
+pub async fn read_previous(transport: &impl Transport) -> Result<LogPart> {
+    request(transport, LogOpen { stored: true, previous: true, ..LogOpen::default() }).await
+}
+
 /// Waits for the output that follows `last`. The result may be empty, start after a gap, or belong
 /// to a newer main command.
 pub async fn read_after(transport: &impl Transport, last: &LogPart) -> Result<LogPart> {

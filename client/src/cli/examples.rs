@@ -141,6 +141,13 @@ Examples:
   # Approve one destination for ten minutes
   tow approve web storage.example.com:443 --for 10m";
 
+pub(super) const SERVICE: &str = "\
+Examples:
+  # Start PostgreSQL for this folder's sandbox, whose commands then get $DATABASE_URL
+  tow service add postgres
+  # Start any other server
+  tow service add registry.example.com/search:2 --port 9200 --memory 2g";
+
 pub(super) const SECRET: &str = "\
 Examples:
   # Store a key, typing it at the prompt

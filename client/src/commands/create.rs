@@ -89,6 +89,8 @@ pub(super) async fn run(args: CreateArgs, env: &Env) -> Outcome {
         true => local_image::export(&cluster, from_ref(&created), &env.printer).await?,
         false => created = sandbox::wait_running(&cluster, &created, &env.printer).await?,
     }
+    created =
+        Box::pin(crate::service::ensure_all(&cluster, created, &config.services, env)).await?;
     let guest = Guest::of(env, cluster, &created)?;
     let published = ports::publish(guest.daemon(), &created, &wanted, env).await?;
     match env.printer.json() {

@@ -177,7 +177,9 @@ fn is_unused(image: &v1::Image, removed: &[(String, String)]) -> bool {
 fn is_prunable(found: &v1::Sandbox) -> bool {
     let observed = found.observed.clone().unwrap_or_default();
     let current = observed.generation >= found.generation;
+    // A service is removed with its owner.
     found.desired() != Desired::Deleted
+        && found.spec.as_ref().is_none_or(|spec| spec.service.is_none())
         && current
         && matches!(observed.phase(), Phase::Stopped | Phase::Failed | Phase::Lost)
 }

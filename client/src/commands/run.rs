@@ -278,10 +278,13 @@ async fn run_in(
 ) -> anyhow::Result<(Ended, Vec<v1::PublishedPort>)> {
     let folder = plan.folder.as_ref().filter(|_| plan.sync);
     let mut start = plan.start.clone();
-    start.env.splice(..0, spec::host::for_command(&found));
     plan.synced.iter().try_for_each(|settings| settings.apply(&found))?;
     let prepare = async {
         let running = sandbox::ensure_running(cluster, found, &env.printer).await?;
+        let running =
+            Box::pin(crate::service::ensure_all(cluster, running, &plan.config.services, env))
+                .await?;
+        start.env.splice(..0, spec::host::for_command(&running));
         let guest = Guest::of(env, cluster.clone(), &running)?;
         let synced = folder.map(|folder| (&running, folder));
         let kept = sync_hooks::sync_before(&guest, synced, env).await?;

@@ -45,6 +45,13 @@ fn convert<'a>(table: &mut DeTable<'a>, text: &'a str) {
         }
         match (key, value.get_mut()) {
             ("shape", DeValue::Table(shape)) => convert(shape, text),
+            ("services", DeValue::Table(services)) => {
+                for (_, service) in services.iter_mut() {
+                    if let DeValue::Table(service) = service.get_mut() {
+                        convert(service, text);
+                    }
+                }
+            }
             ("env", DeValue::Table(env)) => {
                 env.iter_mut().for_each(|(_, value)| to_string(value, text));
             }

@@ -80,6 +80,7 @@ fn keys(
         ports: _,
         volumes: _,
         dependencies: _,
+        services: _,
     } = config;
     let no_flags = SpecArgs::default();
     let file = v1::SandboxSpec {

@@ -20,3 +20,4 @@ pub mod ranking;
 mod reschedule;
 pub mod resources;
 pub(crate) mod run_sets;
+pub(crate) mod services;

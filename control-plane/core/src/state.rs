@@ -29,6 +29,7 @@ pub mod resizing;
 pub(crate) mod resources;
 pub mod run_sets;
 pub mod sandboxes;
+pub(crate) mod services;
 pub mod table;
 pub mod tokens;
 mod users;
@@ -154,6 +155,7 @@ impl State {
         self.stop_expired(&mut changes);
         let results =
             batch.commands.iter().map(|command| self.apply_once(command, &mut changes)).collect();
+        self.reconcile_services(&mut changes);
         (results, changes)
     }
 

@@ -230,7 +230,9 @@ impl NodeAgent {
         if run.is_some_and(|run| run != sandbox.run) {
             return;
         }
-        dispatch(sandbox, input, &mut Context { now, counter, effects });
+        let cx = &mut Context { now, counter, effects };
+        dispatch(sandbox, input, cx);
+        sandbox.run_commands(cx);
         self.after_change(id);
     }
 
@@ -274,6 +276,7 @@ impl NodeAgent {
                 came_up: false,
                 rest: None,
                 main_exit: None,
+                job: None,
                 image_digest: assignment.image_digest.clone(),
             };
             let mut sandbox = Sandbox::new(record, ping_interval);
@@ -282,6 +285,7 @@ impl NodeAgent {
         });
         sandbox.unwanted = false;
         sandbox.assign(assignment, refusal, cx);
+        sandbox.run_commands(cx);
         self.reports.changed(id);
     }
 
@@ -447,6 +451,7 @@ fn target(input: &Input) -> Option<(SandboxId, Option<Run>)> {
         | Input::StopRequested { sandbox, run, .. }
         | Input::VmExited { sandbox, run, .. }
         | Input::MainExited { sandbox, run, .. }
+        | Input::JobEnded { sandbox, run, .. }
         | Input::GuestNotice { sandbox, run, .. } => Some((*sandbox, Some(*run))),
         Input::Recovered(_)
         | Input::Tick
@@ -482,6 +487,7 @@ fn dispatch(sandbox: &mut Sandbox, input: Input, cx: &mut Context<'_>) {
         Input::StopRequested { reason, .. } => sandbox.stop_requested(reason, cx),
         Input::VmExited { reason, .. } => sandbox.ended(reason, cx),
         Input::MainExited { status, .. } => sandbox.main_exited(status, cx),
+        Input::JobEnded { status, .. } => sandbox.job_ended(status, cx),
         Input::GuestNotice { text, .. } => sandbox.set_notice(text),
         Input::Destroyed { freed_bytes, .. } => sandbox.destroyed(freed_bytes, cx),
         Input::DestroyFailed { reason, .. } => sandbox.destroy_failed(&reason, cx),

@@ -10,7 +10,7 @@ use std::time::Duration;
 use towline_proto::ids::{ForkId, IdError, NodeId, SandboxId};
 use towline_proto::v1::{
     Capacity, Desired, DesiredSandbox, ExitStatus, Forgotten, ForgottenSandbox, ForkOrigin,
-    GpuPart, Observed, SandboxSpec,
+    GpuPart, Job, JobStatus, Observed, SandboxSpec,
 };
 
 /// Identifies one start of a sandbox's VM. Unique for the lifetime of the core.
@@ -49,6 +49,8 @@ pub struct Assignment {
     pub owner: String,
     /// GPUs allocated to the sandbox on this node.
     pub gpus: Vec<GpuPart>,
+    /// The command that a run set has assigned.
+    pub job: Option<Job>,
 }
 
 /// The origin of a cloned sandbox.
@@ -118,6 +120,7 @@ impl TryFrom<DesiredSandbox> for Assignment {
             project: message.project,
             owner: message.owner,
             gpus: message.gpus,
+            job: message.job,
         })
     }
 }
@@ -141,7 +144,7 @@ impl From<&Assignment> for DesiredSandbox {
             project: assignment.project.clone(),
             owner: assignment.owner.clone(),
             gpus: assignment.gpus.clone(),
-            job: None,
+            job: assignment.job.clone(),
         }
     }
 }
@@ -166,6 +169,8 @@ pub struct Record {
     pub rest: Option<Rest>,
     /// Exit status of the latest main command.
     pub main_exit: Option<ExitStatus>,
+    /// The status of the latest job, from just before its start.
+    pub job: Option<JobStatus>,
     /// Manifest digest of the image in use, once that is known.
     pub image_digest: String,
 }
@@ -424,6 +429,15 @@ pub enum Input {
         /// The exit status.
         status: ExitStatus,
     },
+    /// A job has exited, or the guest does not know it.
+    JobEnded {
+        /// The sandbox.
+        sandbox: SandboxId,
+        /// The run number.
+        run: Run,
+        /// The outcome.
+        status: JobStatus,
+    },
     /// A notice for the user, from the guest (out of memory) or from the server of its local image
     /// (a file changed since the start).
     GuestNotice {
@@ -510,6 +524,26 @@ pub enum Effect {
         sandbox: SandboxId,
         /// The run number.
         run: Run,
+    },
+    /// Run a job as the main command. Result: `JobEnded`, unless the VM exits first.
+    RunJob {
+        /// The sandbox.
+        sandbox: SandboxId,
+        /// The run number.
+        run: Run,
+        /// The job.
+        job: Box<Job>,
+        /// An earlier node agent may have started the job, so only wait for its exit.
+        is_started: bool,
+    },
+    /// Start a service's server as the main command, unless the guest has started it before.
+    StartService {
+        /// The sandbox.
+        sandbox: SandboxId,
+        /// The run number.
+        run: Run,
+        /// The command. Empty: the image's.
+        argv: Vec<Vec<u8>>,
     },
     /// Pause the VM. Result: `VmPaused` or `PauseFailed`.
     PauseVm {

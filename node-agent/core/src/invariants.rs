@@ -150,6 +150,8 @@ impl InvariantChecker {
                 Ok(())
             }
             Effect::Probe { sandbox, run }
+            | Effect::RunJob { sandbox, run, .. }
+            | Effect::StartService { sandbox, run, .. }
             | Effect::StopVm { sandbox, run, .. }
             | Effect::KillVm { sandbox, run } => {
                 let live = self.seen.entry(*sandbox).or_default().live;

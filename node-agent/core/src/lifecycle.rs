@@ -17,6 +17,7 @@
 //! Invariant: a VM is started only when no other VM of the sandbox can be alive and the sandbox's
 //! record is on disk.
 
+mod jobs;
 mod pausing;
 mod pings;
 
@@ -27,6 +28,7 @@ use towline_proto::ids::{ForkId, SandboxId};
 use towline_proto::v1::{Desired, DesiredSandbox, ForgottenSandbox, Observed, Phase, Shape};
 
 use crate::input::{Assignment, Effect, Failure, Gate, Record, Rest, Run, Session};
+use jobs::Commands;
 use pings::{Pings, UNRESPONSIVE_REASON};
 
 /// Timeouts and retry limits of the sandbox lifecycle.
@@ -174,6 +176,7 @@ pub(crate) struct Sandbox {
     replaced: bool,
     /// Liveness of the guest.
     pings: Pings,
+    commands: Commands,
     pub(crate) run: Run,
     /// Latest record version requested, completed (with any result), and on disk.
     version: u64,
@@ -198,6 +201,7 @@ impl Sandbox {
             fenced: false,
             replaced: false,
             pings: Pings::new(ping_interval),
+            commands: Commands::default(),
             run: 0,
             version: 0,
             version_answered: 0,
@@ -339,7 +343,7 @@ impl Sandbox {
             image_digest: self.record.image_digest.clone(),
             main_exit: self.record.main_exit.clone(),
             freed_bytes: self.freed_bytes,
-            job: None,
+            job: self.record.job.clone(),
         })
     }
 
@@ -503,6 +507,7 @@ impl Sandbox {
         self.record.rest = None;
         self.record.came_up = false;
         self.record.main_exit = None;
+        self.interrupt_job();
         self.prepare_tries = 0;
         self.boot_tries = 0;
         self.note.clear();
@@ -596,7 +601,10 @@ impl Sandbox {
     }
 
     fn boot_timeout(&self) -> Duration {
-        if self.record.assignment.gpus.is_empty() { BOOT_TIMEOUT } else { GPU_BOOT_TIMEOUT }
+        let assignment = &self.record.assignment;
+        // Copying a large folder out of the image takes as long as pinning memory.
+        let is_slow = !assignment.gpus.is_empty() || assignment.spec.folder_from_image;
+        if is_slow { GPU_BOOT_TIMEOUT } else { BOOT_TIMEOUT }
     }
 
     pub(crate) fn vm_started(
@@ -791,6 +799,7 @@ impl Sandbox {
     pub(crate) fn rest(&mut self, rest: Rest, cx: &mut Context<'_>) {
         self.note.clear();
         self.record.rest = Some(rest);
+        self.interrupt_job();
         self.stage = Stage::Resting;
         self.persist(cx);
     }

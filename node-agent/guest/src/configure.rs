@@ -88,6 +88,12 @@ pub async fn configure(
     let folder = if spec.folder.is_empty() {
         None
     } else {
+        if configure.folder_from_image {
+            let path = spec.folder.clone();
+            blocking(move || root::seed_folder(&path))
+                .await
+                .map_err(|error| Refusal::io("cannot copy the folder from the image", &error))?;
+        }
         let (owner, path) = (user.clone(), spec.folder);
         let agents = blocking(move || root::bind_folder(&path, &owner))
             .await

@@ -34,6 +34,7 @@ pub mod nonblocking;
 pub mod process;
 pub mod refusal;
 pub mod root;
+mod seed;
 pub mod serve;
 pub mod settings;
 pub mod shutdown;

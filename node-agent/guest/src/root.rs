@@ -351,6 +351,13 @@ fn target_file(etc: &OwnedFd, name: &str) -> io::Result<OwnedFd> {
     Ok(rustix::fs::openat(etc, name, look, Mode::empty())?)
 }
 
+/// Fills the project folder with the image's files at `path`, at the sandbox's first boot.
+pub(crate) fn seed_folder(path: &[u8]) -> io::Result<()> {
+    let source = make_folders(&open_root()?, path, None)?;
+    let marker = Path::new(UPPER).join("folder-seeded");
+    crate::seed::copy_once(&proc_fd_path(source.as_fd()), Path::new(FOLDER), &marker)
+}
+
 /// Mounts the project folder at `path` and returns the guest agent's path to it.
 pub fn bind_folder(path: &[u8], owner: &User) -> io::Result<PathBuf> {
     let root = open_root()?;

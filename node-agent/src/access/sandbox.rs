@@ -207,6 +207,14 @@ impl Access {
         is_new
     }
 
+    /// Like [`Self::assume`]. A sandbox with an offline job was granted nothing.
+    pub(super) fn assume_of(&self, assignment: &Assignment) {
+        match assignment.job.as_ref().is_some_and(|job| job.offline) {
+            true => self.assume(&SandboxSpec::default()),
+            false => self.assume(&assignment.spec),
+        }
+    }
+
     /// Takes plain `public` or `none` from the spec, if no rules were ever received or stored.
     pub(super) fn assume(&self, spec: &SandboxSpec) {
         let is_stored = |dir: &SandboxDir| dir.access().try_exists().unwrap_or(true);
@@ -308,7 +316,7 @@ impl Access {
 
     /// Prepares the adoption of a running guest.
     pub(crate) async fn adopt(self: &Arc<Self>, assignment: &Assignment) {
-        self.assume(&assignment.spec);
+        self.assume_of(assignment);
         let access = Arc::clone(self);
         // The task fails only when the node agent stops.
         let _ = crashes::spawn_blocking(move || access.load_authority()).await;

@@ -26,6 +26,7 @@ fn assignment(policy: &str) -> Assignment {
         fork: None,
         project: String::new(),
         owner: String::new(),
+        job: None,
         gpus: Vec::new(),
     }
 }

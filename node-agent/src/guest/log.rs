@@ -16,11 +16,10 @@ use towline_proto::command_log::CommandLog;
 use towline_proto::frame::{self, Frame, FrameKind};
 use towline_proto::ids::ExecId;
 use towline_proto::limits::LOG_MAX;
-use towline_proto::v1::{LogOpen, LogPart, StreamOpen, stream_open::Kind};
-use towline_streams::Priority;
+use towline_proto::v1::{LogOpen, LogPart, stream_open::Kind};
 
 use super::Guest;
-use crate::{crashes, streams};
+use crate::crashes;
 
 /// Size of the file above which it is compacted.
 const FILE_MAX: usize = 3 * LOG_MAX;
@@ -35,7 +34,7 @@ pub(super) async fn copy(guest: &Guest, path: &Path) {
     let mut open = LogOpen { wait: true, from_node: true, ..LogOpen::default() };
     let mut file = LogFile { path: path.to_owned(), len: None };
     loop {
-        let Some(frame) = request(guest, open.clone()).await else {
+        let Some(frame) = guest.request(Kind::Log(open.clone())).await else {
             sleep(RETRY_INTERVAL).await;
             continue;
         };
@@ -54,14 +53,6 @@ pub(super) async fn copy(guest: &Guest, path: &Path) {
         file = stored;
         sleep(pause).await;
     }
-}
-
-async fn request(guest: &Guest, open: LogOpen) -> Option<Frame> {
-    let (send, recv) = guest.open(Priority::Bulk).await.ok()?;
-    let (mut reader, mut writer) = streams::framed(recv, send);
-    let open = StreamOpen { kind: Some(Kind::Log(open)), ..StreamOpen::default() };
-    writer.send_message(FrameKind::Open, &open).await.ok()?;
-    reader.next().await.ok()?
 }
 
 fn parse(frame: &Frame) -> Option<LogPart> {

@@ -7,6 +7,7 @@ use anyhow::Context;
 use tokio::sync::{mpsc, watch};
 use towline_link::endpoint::LinkServer;
 use towline_link::relay::Relayed;
+use towline_proto::v1::NodeFeature;
 use towline_proto::v1::{Capacity, Driver as DriverInfo, Isolation, NodeRegistered, RegisterNode};
 use towline_rpc::members::Members;
 use towline_rpc::revoked::Revoked;
@@ -107,7 +108,7 @@ fn registration(
         labels: config.labels.clone(),
         keeps_leases: true,
         enforces_policies: true,
-        features: Vec::new(),
+        features: [NodeFeature::Services, NodeFeature::Jobs].map(Into::into).to_vec(),
         gpus: executor.gpus.inventory().borrow().gpus.clone(),
     })
 }

@@ -223,6 +223,12 @@ impl Driver {
             }
             Effect::KeepForks { forks } => executor.keep_forks(forks),
             Effect::Probe { sandbox, run } => self.spawn(sandbox, executor.probe(sandbox, run)),
+            Effect::RunJob { sandbox, run, job, is_started } => {
+                executor.run_job(sandbox, run, *job, is_started);
+            }
+            Effect::StartService { sandbox, run, argv } => {
+                executor.start_service(sandbox, run, argv);
+            }
             Effect::StopVm { sandbox, grace, .. } => executor.stop(sandbox, grace),
             Effect::KillVm { sandbox, run } => {
                 self.abort_then(sandbox, executor.kill(sandbox, run));

@@ -5,6 +5,7 @@
 //! sandbox's id, so all effects are idempotent.
 
 mod clones;
+mod commands;
 mod gpus;
 mod pause;
 mod prepare;

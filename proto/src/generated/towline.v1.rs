@@ -285,12 +285,23 @@ pub struct ServiceSpec {
     /// The TCP ports that the owner may connect to.
     #[prost(uint32, repeated, tag = "3")]
     pub ports: ::prost::alloc::vec::Vec<u32>,
-    /// Variables for the owner's commands, as `NAME=value`, such as the service's URL.
+    /// Variables for the owner's commands, as `NAME=value`. The first is the service's URL.
     #[prost(string, repeated, tag = "4")]
     pub owner_env: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The main command, which the node starts after each boot. Empty: the image's.
     #[prost(bytes = "vec", repeated, tag = "5")]
     pub argv: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+}
+/// A service, as its owner's record lists it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ServiceRef {
+    #[prost(bytes = "vec", tag = "1")]
+    pub sandbox_id: ::prost::alloc::vec::Vec<u8>,
+    /// `ServiceSpec.name` and `owner_env`.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "3")]
+    pub env: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// A command that the node runs as a sandbox's main command, at most once, without a client.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -440,6 +451,9 @@ pub struct Sandbox {
     /// The job that a run set has assigned to the sandbox.
     #[prost(message, optional, tag = "18")]
     pub job: ::core::option::Option<Job>,
+    /// The sandbox's services, oldest first.
+    #[prost(message, repeated, tag = "40")]
+    pub services: ::prost::alloc::vec::Vec<ServiceRef>,
     /// The name of the run set that created the sandbox, and that removes it.
     #[prost(string, tag = "70")]
     pub run_set: ::prost::alloc::string::String,
@@ -2852,6 +2866,9 @@ pub struct LogOpen {
     /// The reader is the node, and has stored what it has. A shutdown waits for that.
     #[prost(bool, tag = "6")]
     pub from_node: bool,
+    /// With `stored`: the copy as it was when the latest job started.
+    #[prost(bool, tag = "7")]
+    pub previous: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LogPart {

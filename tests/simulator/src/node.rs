@@ -240,6 +240,7 @@ impl Node {
                 self.halted.remove(&assignment.sandbox);
                 Some(Input::VmResumed { sandbox: assignment.sandbox, run })
             }
+            Effect::RunJob { .. } | Effect::StartService { .. } => None,
             Effect::KeepForks { forks } => {
                 self.forks.retain(|fork| forks.contains(fork));
                 None

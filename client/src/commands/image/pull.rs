@@ -59,7 +59,7 @@ pub(in crate::commands) fn may_need(spec: &v1::SandboxSpec) -> bool {
 }
 
 /// Pulls a new sandbox's image unless the project can use it already.
-pub(in crate::commands) async fn ensure(
+pub(crate) async fn ensure(
     cluster: &Cluster,
     spec: &v1::SandboxSpec,
     env: &Env,

@@ -11,6 +11,7 @@ use crate::refusal::Refusal;
 use crate::requests::{names, policies};
 use crate::scheduler::gpus::{GPUS_MAX, WHOLE};
 use crate::scheduler::placement::{Requirements, complete};
+use crate::scheduler::services::check_service;
 use crate::state::images::image_required;
 
 /// Limits of a shape. Sizes that no machine offers, or that no guest can run in, are refused early.
@@ -68,6 +69,7 @@ pub(crate) fn check_spec(spec: &mut SandboxSpec) -> Result<Requirements, Refusal
     check_shape(&shape)?;
     check_paths(spec)?;
     check_docker(spec)?;
+    check_service(spec)?;
     check_own_folder(spec, local_image)?;
     check_env(&spec.env)?;
     check_timeout(spec.timeout_s)?;

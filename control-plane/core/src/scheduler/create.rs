@@ -30,6 +30,10 @@ impl ControlPlane {
         self.limit_default_memory(&caller.name, &mut specs[0]);
         let creation =
             Creation { request_id, key, specs, is_gang: false, attempts: 0, placed: vec![] };
+        // Neither a larger pool nor room on another node would help a service.
+        if creation.specs[0].service.is_some() {
+            return self.create(creation);
+        }
         if let Some(before) = self.rejoin_preemption(&creation) {
             effects.push(Effect::Answer(before, Err(Refusal::unknown())));
             return Ok(());
@@ -55,6 +59,9 @@ impl ControlPlane {
         let mut specs = request.specs;
         if specs.is_empty() || specs.len() > GANG_MAX {
             return Err(Refusal::invalid(format!("a gang has 1 to {GANG_MAX} sandboxes")));
+        }
+        if specs.iter().any(|spec| spec.service.is_some()) {
+            return Err(Refusal::invalid("a gang cannot contain a service: create it separately"));
         }
         specs.iter_mut().for_each(|spec| self.limit_default_memory(&caller.name, spec));
         let creation =
@@ -114,8 +121,13 @@ impl ControlPlane {
             let source = spec.image.as_ref().and_then(|image| image.source.as_ref());
             let own = matches!(source, Some(v1::image_ref::Source::Local(_)))
                 .then(|| self.find_placement(&Requirements { local_image: true, ..want.clone() }));
-            let placed = own.flatten().or_else(|| self.find_placement(&want));
-            let placed = placed.ok_or_else(|| self.unschedulable(&want))?;
+            let placed = match &spec.service {
+                Some(service) => self.place_service(&creation.key.caller, service, &want)?,
+                None => {
+                    let placed = own.flatten().or_else(|| self.find_placement(&want));
+                    placed.ok_or_else(|| self.unschedulable(&want))?
+                }
+            };
             if let Some(gpus) = &want.gpus {
                 self.demand.note_placement(&self.state.nodes, gpus, &placed);
             }

@@ -14,6 +14,7 @@ use super::allowances::unexpired;
 use super::draining::move_target;
 use super::quotas::Usage;
 use super::sandboxes::{NewSandbox, no_free_name, node_id, phase_name, sandbox_id, shape_of};
+use super::services::service_of;
 use super::{ApplyResult, Changes, State};
 use crate::refusal::{Refusal, RefusalKind};
 use crate::requests::names;
@@ -102,6 +103,11 @@ impl State {
                 "only a running sandbox can be forked, and `{name}` is {state}: {next_step}"
             ))
             .with_remedy(remedy));
+        }
+        if service_of(origin).is_some() {
+            return Err(Refusal::precondition(
+                "a service cannot be forked: fork its owner, and add a service to the fork",
+            ));
         }
         if !origin.gpus.is_empty() {
             return Err(Refusal::precondition(

@@ -227,6 +227,7 @@ impl State {
             return Err(Refusal::new(RefusalKind::AlreadyExists, format!("{id} already exists")));
         }
         self.policies.check_exist(&create.project, &spec)?;
+        spec.service.as_ref().map(|it| self.owner_for(it, &create.owner)).transpose()?;
         spec.name = self.take_name(&create.project, &spec.name, id)?;
         let want = Resources::of_shape(&shape);
         let gpus = self.nodes.reserve_on_ready(node, want, spec.gpus.as_ref()).map_err(|_| {
@@ -253,6 +254,7 @@ impl State {
             r#move: None,
         };
         self.sandboxes.insert(record)?;
+        self.link_service(&sandbox, changes);
         changes.sandboxes.insert(id);
         changes.desired.insert(id);
         Ok(ApplyResult::Sandbox(Box::new(sandbox)))
@@ -286,6 +288,7 @@ impl State {
             forked_from: new.forked_from,
             gpus: new.gpus,
             allowances: Vec::new(),
+            services: Vec::new(),
             job: None,
             run_set: String::new(),
         };

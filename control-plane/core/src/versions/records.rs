@@ -117,10 +117,11 @@ fn of_sandbox(sandbox: &v1::Sandbox) -> Feature {
         allowances,
         job,
         run_set,
+        services,
     } = sandbox;
     newest([
         newest(job.iter().map(of_job)),
-        Feature::Agents.when(!run_set.is_empty()),
+        Feature::Agents.when(!run_set.is_empty() || !services.is_empty()),
         newest(
             allowances.iter().map(|v1::Allowance { pattern: _, expires_ms: _ }| Feature::Policies),
         ),

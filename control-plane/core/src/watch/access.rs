@@ -74,6 +74,15 @@ pub(super) fn access(state: &State, node: NodeId, id: SandboxId) -> Option<v1::S
     let record = state.sandboxes.get(id)?;
     let sandbox = record.sandbox.as_ref().filter(|it| it.node_id == node.as_bytes())?;
     let spec = sandbox.spec.as_ref()?;
+    let own = v1::SandboxAccess {
+        sandbox_id: sandbox.id.clone(),
+        now_ms: state.now_ms,
+        project: sandbox.project.clone(),
+        ..Default::default()
+    };
+    if sandbox.job.as_ref().is_some_and(|job| job.offline) {
+        return Some(v1::SandboxAccess { policy: "none".to_owned(), ..own });
+    }
     let permanent = |pattern: &String| v1::Allowance { pattern: pattern.clone(), expires_ms: 0 };
     let allowances = spec.allow.iter().map(permanent).chain(unexpired(sandbox, state.now_ms));
     let needs_values = record.computing && state.nodes.get(node)?.node.as_ref()?.enforces_policies;
@@ -82,12 +91,9 @@ pub(super) fn access(state: &State, node: NodeId, id: SandboxId) -> Option<v1::S
         spec: needs_values.then(v1::SecretSpec::default),
     };
     Some(v1::SandboxAccess {
-        sandbox_id: sandbox.id.clone(),
-        now_ms: state.now_ms,
         policy: if spec.policy.is_empty() { "public".to_owned() } else { spec.policy.clone() },
-        project: sandbox.project.clone(),
         allowances: allowances.collect(),
         secrets: spec.secrets.iter().map(secret).collect(),
-        ..Default::default()
+        ..own
     })
 }

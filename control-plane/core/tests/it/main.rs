@@ -17,5 +17,6 @@ mod policies;
 mod pools;
 mod resources;
 mod sandboxes;
+mod services;
 mod shares;
 mod snapshots;

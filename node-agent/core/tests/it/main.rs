@@ -1,5 +1,6 @@
 //! Integration tests of the sans-IO node agent. One binary, because each link costs seconds.
 
 mod common;
+mod jobs;
 mod lifecycle;
 mod properties;

@@ -20,6 +20,7 @@ use super::pause::{VMM_COMMAND_TIMEOUT, failure_reason};
 use super::{EffectExecutor, kill_and_wait};
 use crate::crashes;
 use crate::error::{chain, permanent, transient};
+use crate::guest::siblings::Siblings;
 use crate::guest::{GuestServices, GuestSupervisor, supervise};
 use crate::host::boot_id;
 use crate::image::Image;
@@ -320,8 +321,10 @@ impl EffectExecutor {
             served: Arc::new(GuestServices {
                 local: image.and_then(|image| image.local.clone()),
                 notices: watch::Sender::default(),
+                siblings: Siblings::new(&self.guests, &egress),
                 egress,
             }),
+            service: assignment.spec.service.clone(),
             log: self.store.sandbox(sandbox).log(),
             inputs: self.inputs.clone(),
             frozen: watch::Sender::default(),
@@ -413,8 +416,8 @@ impl EffectExecutor {
                     .map_err(|error| transient(&error))?;
                 supervisor.served.egress.access().add_trust(&mut configure);
                 configure.gpus = self.guest_gpus(assignment)?;
-                let bound =
-                    if configure.gpus.is_some() { GPU_START_TIMEOUT } else { CONFIGURE_TIMEOUT };
+                let is_slow = configure.gpus.is_some() || configure.folder_from_image;
+                let bound = if is_slow { GPU_START_TIMEOUT } else { CONFIGURE_TIMEOUT };
                 let configured = supervisor.configure(&mut link, &configure, bound);
                 opened = configured.await.map_err(|error| transient(&error))?;
             }

@@ -39,6 +39,11 @@ fn a_fleet_decides_alike_and_stores_no_value() {
 }
 
 #[test]
+fn services_follow_their_owner() {
+    run(&["test_services"]);
+}
+
+#[test]
 fn process_sandboxes_share_gpus() {
     run(&["test_gpus"]);
 }

@@ -83,6 +83,7 @@ impl World {
             pool: String::new(),
             keeps_leases: true,
             enforces_policies,
+            features: vec![v1::NodeFeature::Services.into()],
             ..Default::default()
         };
         self.input(Input::OpenSession(SESSION, node));

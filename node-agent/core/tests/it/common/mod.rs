@@ -39,6 +39,7 @@ pub(crate) fn assignment(n: u8, epoch: u64, generation: u64, desired: Desired) -
         project: "default".to_owned(),
         owner: "ada".to_owned(),
         gpus: Vec::new(),
+        job: None,
     }
 }
 
@@ -77,6 +78,8 @@ pub(crate) struct World {
     /// Statuses committed by the control plane.
     pub(crate) committed: BTreeMap<SandboxId, Observed>,
     pub(crate) reports: usize,
+    /// The `RunJob` and `StartService` effects so far.
+    pub(crate) commands: Vec<Effect>,
     /// Lease expiry from the last `Renew`.
     pub(crate) lease: Duration,
     /// Sandboxes offered to the control plane.
@@ -98,6 +101,7 @@ impl World {
             gates: BTreeMap::new(),
             committed: BTreeMap::new(),
             reports: 0,
+            commands: Vec::new(),
             lease: Duration::ZERO,
             offered: Vec::new(),
         };
@@ -116,6 +120,7 @@ impl World {
                 Effect::Gate { sandbox, gate } => {
                     self.gates.insert(sandbox, gate);
                 }
+                Effect::RunJob { .. } | Effect::StartService { .. } => self.commands.push(effect),
                 Effect::KeepForks { forks } => self.forks = Some(forks),
                 Effect::Renew { until } => self.lease = until,
                 Effect::Offer { sandbox, .. } => self.offered.push(*sandbox),
@@ -255,6 +260,8 @@ impl World {
             }
             Effect::Gate { .. }
             | Effect::KeepForks { .. }
+            | Effect::RunJob { .. }
+            | Effect::StartService { .. }
             | Effect::Renew { .. }
             | Effect::Offer { .. } => {
                 unreachable!("answered at once")
@@ -370,6 +377,8 @@ fn is_about(effect: &Effect, id: SandboxId) -> bool {
         | Effect::Probe { sandbox, .. }
         | Effect::StopVm { sandbox, .. }
         | Effect::KillVm { sandbox, .. }
+        | Effect::RunJob { sandbox, .. }
+        | Effect::StartService { sandbox, .. }
         | Effect::Destroy { sandbox } => *sandbox == id,
         Effect::Gate { .. }
         | Effect::KeepForks { .. }

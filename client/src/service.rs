@@ -1,0 +1,211 @@
+//! Adds services to a sandbox and waits until they are ready. The control plane stops, starts and
+//! removes them with their owner.
+
+mod plan;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use tokio::time::{Instant, sleep};
+use towline_proto::frame::FrameKind;
+use towline_proto::v1::{self, Desired, stream_open::Kind};
+use towline_sdk::exec::{self, ExitStatus};
+use towline_sdk::{ErrorKind, Reason, human, ids, logs};
+
+use crate::cluster::Cluster;
+use crate::commands::image::pull;
+use crate::env::Env;
+use crate::error::Failure;
+use crate::sandbox;
+use crate::tunnel::guest::{Guest, open_failed};
+pub use plan::ServiceConfig;
+pub(crate) use plan::short_name;
+
+/// Time that a running service has to accept connections.
+const READY_TIMEOUT: Duration = Duration::from_secs(180);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Lines of a failed server's output that an error shows.
+const LOG_LINES: usize = 10;
+
+/// Returns the variables that an owner's commands get. Where two services set the same one, the
+/// earlier service wins.
+pub(crate) fn variables(owner: &v1::Sandbox) -> impl Iterator<Item = Vec<u8>> {
+    owner.services.iter().rev().flat_map(|it| &it.env).map(|it| it.clone().into_bytes())
+}
+
+/// Returns a service's URL, which is the value of its first variable.
+pub(crate) fn url(variables: &[String]) -> &str {
+    variables.first().and_then(|it| it.split_once('=')).map_or("", |(_, url)| url)
+}
+
+/// Adds the missing services of `towline.toml` to a running sandbox, waits for all of its services,
+/// and returns its current record.
+pub(crate) async fn ensure_all(
+    cluster: &Cluster,
+    owner: v1::Sandbox,
+    wanted: &BTreeMap<String, ServiceConfig>,
+    env: &Env,
+) -> anyhow::Result<v1::Sandbox> {
+    for service in &owner.services {
+        let found = find(cluster, service).await?;
+        if let Some(config) = wanted.get(&service.name)
+            && differs(&config.to_spec(&service.name, &owner, "")?, &found)
+        {
+            let name = &service.name;
+            env.printer.warning(format!(
+                "the service {name} differs from `{}`; `tow service rm {name}` removes it with \
+                 its data, and the next run creates it again",
+                crate::folder::FILE
+            ));
+        }
+        until_ready(cluster, found, env).await?;
+    }
+    let mut has_changed = false;
+    for (name, config) in wanted {
+        if owner.services.iter().all(|it| it.name != *name) {
+            Box::pin(add(cluster, &owner, name, config, env)).await?;
+            has_changed = true;
+        }
+    }
+    if has_changed { current(cluster, &owner).await } else { Ok(owner) }
+}
+
+/// Returns whether a service has another image, port or command than `wanted`.
+fn differs(wanted: &v1::SandboxSpec, found: &v1::Sandbox) -> bool {
+    let settings = |spec: &v1::SandboxSpec| {
+        (spec.image.clone(), spec.service.clone().map(|it| (it.ports, it.argv)))
+    };
+    found.spec.as_ref().map(settings) != Some(settings(wanted))
+}
+
+/// Creates a service unless the owner has one of that name, waits until it is ready and returns its
+/// URL. A new service that does not become ready is removed.
+pub(crate) async fn add(
+    cluster: &Cluster,
+    owner: &v1::Sandbox,
+    name: &str,
+    config: &ServiceConfig,
+    env: &Env,
+) -> anyhow::Result<String> {
+    let password = blake3::hash(&ids::random::<32>()).to_hex();
+    let spec = config.to_spec(name, owner, &password[..32])?;
+    if let Some(url) = existing(cluster, owner, name, env).await? {
+        return Ok(url);
+    }
+    pull::ensure(cluster, &spec, env).await?;
+    let created = match cluster.create_sandbox(spec.clone()).await {
+        // Another command may have added it in the meantime.
+        Err(error) if error.kind() == ErrorKind::Refused(Reason::AlreadyExists) => {
+            return existing(cluster, owner, name, env).await?.ok_or_else(|| error.into());
+        }
+        created => created?,
+    };
+    if let Err(error) = until_ready(cluster, created.clone(), env).await {
+        // If this fails too, the service still ends with its owner.
+        let _ = cluster.set_desired(&created, Desired::Deleted).await;
+        return Err(error);
+    }
+    Ok(url(&spec.service.unwrap_or_default().owner_env).to_owned())
+}
+
+/// Waits for the owner's service of this name, if there is one, and returns its URL.
+async fn existing(
+    cluster: &Cluster,
+    owner: &v1::Sandbox,
+    name: &str,
+    env: &Env,
+) -> anyhow::Result<Option<String>> {
+    let owner = current(cluster, owner).await?;
+    let Some(service) = owner.services.iter().find(|it| it.name == name) else { return Ok(None) };
+    until_ready(cluster, find(cluster, service).await?, env).await?;
+    Ok(Some(url(&service.env).to_owned()))
+}
+
+/// Removes a service with its data.
+pub(crate) async fn remove(
+    cluster: &Cluster,
+    owner: &v1::Sandbox,
+    name: &str,
+    env: &Env,
+) -> anyhow::Result<()> {
+    let owner = current(cluster, owner).await?;
+    let service = owner.services.iter().find(|it| it.name == name).ok_or_else(|| {
+        let (owner, name) = (sandbox::name(&owner), human::printable(name));
+        Failure::new(format!("sandbox {owner} has no service `{name}`"))
+            .hint("`tow service ls` lists them")
+    })?;
+    let progress = env.printer.progress(format!("removing {name}"));
+    cluster.remove_sandbox(&find(cluster, service).await?, &progress).await?;
+    Ok(())
+}
+
+/// Returns the sandbox of a service.
+pub(crate) async fn find(
+    cluster: &Cluster,
+    service: &v1::ServiceRef,
+) -> anyhow::Result<v1::Sandbox> {
+    let found = cluster.sandbox_by_id(&service.sandbox_id).await?;
+    found.with_context(|| format!("the service {} was removed", service.name))
+}
+
+async fn current(cluster: &Cluster, sandbox: &v1::Sandbox) -> anyhow::Result<v1::Sandbox> {
+    let found = cluster.sandbox_by_id(&sandbox.id).await?;
+    found.with_context(|| format!("sandbox {} was removed", sandbox::name(sandbox)))
+}
+
+/// Starts a service's sandbox if necessary, and waits until its server accepts connections.
+async fn until_ready(cluster: &Cluster, service: v1::Sandbox, env: &Env) -> anyhow::Result<()> {
+    let running = sandbox::ensure_running(cluster, service, &env.printer).await?;
+    let spec = running.spec.as_ref().and_then(|it| it.service.clone()).unwrap_or_default();
+    let guest = Guest::of(env, cluster.clone(), &running)?;
+    let _progress = env.printer.progress(format!("waiting for the service {}", spec.name));
+    let deadline = Instant::now() + READY_TIMEOUT;
+    while !is_ready(&guest, &spec).await? {
+        let exit = current(cluster, &running).await?.observed.and_then(|it| it.main_exit);
+        let problem = match exit {
+            Some(exit) if exit.reason.is_empty() => "has exited".to_owned(),
+            Some(exit) => format!("has exited: {}", human::printable(&exit.reason)),
+            None if Instant::now() < deadline => {
+                sleep(POLL_INTERVAL).await;
+                continue;
+            }
+            None => format!(
+                "did not listen on port {} within {} s",
+                spec.ports.first().unwrap_or(&0),
+                READY_TIMEOUT.as_secs()
+            ),
+        };
+        let text = format!("the service {} {problem}{}", spec.name, last_output(&guest).await);
+        let hint =
+            "check its image, port and variables; stopping and starting its owner restarts it";
+        return Err(Failure::new(text).hint(hint).into());
+    }
+    Ok(())
+}
+
+async fn is_ready(guest: &Guest<'_>, spec: &v1::ServiceSpec) -> anyhow::Result<bool> {
+    let open = Kind::PortList(v1::PortListOpen { follow: false });
+    let mut stream = guest.open(open).await.map_err(open_failed)?;
+    let frame = stream.reader.next().await?.filter(|frame| frame.is(FrameKind::PortList));
+    let list: v1::PortList = frame.context("the service did not list its ports")?.decode()?;
+    if !spec.ports.iter().all(|port| list.ports.iter().any(|it| it.port == *port)) {
+        return Ok(false);
+    }
+    if spec.ports != [u32::from(plan::POSTGRES_PORT)] {
+        return Ok(true);
+    }
+    // PostgreSQL listens during its recovery, and rejects clients. Not every image has the tool.
+    let probe = exec::output(guest, exec::command(["pg_isready", "-q", "-h", "127.0.0.1"])).await;
+    Ok(!probe.is_ok_and(|it| matches!(it.status, ExitStatus::Code(1 | 2))))
+}
+
+/// Returns the last lines of a server's output, each on a new line.
+async fn last_output(guest: &Guest<'_>) -> String {
+    let records = logs::read(guest).await.map(|log| log.records).unwrap_or_default();
+    let bytes: Vec<u8> = records.into_iter().flat_map(|record| record.data).collect();
+    let text = String::from_utf8_lossy(&bytes);
+    let lines: Vec<&str> = text.lines().collect();
+    let last = &lines[lines.len().saturating_sub(LOG_LINES)..];
+    last.iter().flat_map(|line| ["\n  ".to_owned(), human::printable(line)]).collect()
+}

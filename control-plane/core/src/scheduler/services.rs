@@ -1,0 +1,60 @@
+//! Admission and placement of services, which run on their owner's node.
+
+use towline_proto::services::check_name;
+use towline_proto::v1;
+
+use crate::control_plane::ControlPlane;
+use crate::raft::command::is_replaced;
+use crate::refusal::Refusal;
+use crate::scheduler::placement::{Placement, Requirements, obstacle, try_node};
+use crate::scheduler::resources::Resources;
+use crate::state::sandboxes::node_id;
+
+/// Maximum number of a service's ports.
+const PORTS_MAX: usize = 16;
+/// Maximum size of a service's variables for its owner, whose record holds them too.
+const OWNER_ENV_MAX: usize = 4096;
+
+/// Validates the service part of a spec.
+pub(crate) fn check_service(spec: &v1::SandboxSpec) -> Result<(), Refusal> {
+    let Some(service) = &spec.service else { return Ok(()) };
+    check_name(&service.name).map_err(|error| Refusal::invalid(error.to_string()))?;
+    let is_port = |port: &u32| (1..=u16::MAX.into()).contains(port);
+    if !(1..=PORTS_MAX).contains(&service.ports.len()) || !service.ports.iter().all(is_port) {
+        return Err(Refusal::invalid(format!(
+            "a service has 1 to {PORTS_MAX} ports, each 1 to 65535"
+        )));
+    }
+    let is_variable = |it: &String| it.find('=').is_some_and(|at| at > 0) && !it.contains('\0');
+    let size: usize = service.owner_env.iter().map(String::len).sum();
+    if size > OWNER_ENV_MAX || !service.owner_env.iter().all(is_variable) {
+        return Err(Refusal::invalid(format!(
+            "a service's variables for its owner are `NAME=value`, of up to {OWNER_ENV_MAX} bytes in all"
+        )));
+    }
+    match is_replaced(spec) {
+        true => Err(Refusal::invalid("a service stays on its owner's node: disable rescheduling")),
+        false => Ok(()),
+    }
+}
+
+impl ControlPlane {
+    /// Places `user`'s new service on its owner's node.
+    pub(super) fn place_service(
+        &self,
+        user: &str,
+        service: &v1::ServiceSpec,
+        want: &Requirements,
+    ) -> Result<Placement, Refusal> {
+        let owner = self.state.owner_for(service, user)?;
+        let id = node_id(&owner.node_id)?;
+        let node = self.state.nodes.get(id).and_then(|it| it.node.as_ref());
+        let node = node.ok_or_else(|| Refusal::precondition("the owner's node is gone"))?;
+        let want = Requirements { pool: node.pool.clone(), ..want.clone() };
+        try_node(self.view(), id, &want).map(|(_, placement)| placement).ok_or_else(|| {
+            let why = obstacle(self.view(), id, &want, Resources::default());
+            let why = why.map(|refusal| refusal.message).unwrap_or_default();
+            Refusal::no_capacity(format!("a service does not fit beside its owner on {why}"))
+        })
+    }
+}

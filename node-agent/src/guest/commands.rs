@@ -1,0 +1,63 @@
+//! Starts detached main commands in a guest for the node itself, and waits for a job's exit.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+use towline_proto::frame::FrameKind;
+use towline_proto::v1::stream_open::Kind;
+use towline_proto::v1::{
+    ExecList, ExecListOpen, ExecOpen, ExecStart, ExitStatus, Job, JobStatus, StreamError,
+    StreamErrorCode, exec_open, exit_status,
+};
+
+use super::{Guest, sanitize};
+
+/// Interval between requests to a guest. A list is cheaper than following a command's output.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+impl Guest {
+    /// Runs a job to its end. With `is_started`, an earlier node agent may have started it.
+    pub(crate) async fn run_job(&self, job: Job, is_started: bool) -> JobStatus {
+        let Job { id, argv, env, offline: _ } = job;
+        let start = ExecStart { argv, env, no_entrypoint: true, ..ExecStart::default() };
+        let refused = if is_started { None } else { self.start_main(&id, start).await.err() };
+        let exit = match refused {
+            Some(exit) => Some(exit),
+            None => self.exit_of(&id).await,
+        };
+        JobStatus { id, interrupted: exit.is_none(), exit }
+    }
+
+    /// Starts a main command, unless the guest has one with this id. A refusal becomes an exit
+    /// status, as in a shell.
+    pub(crate) async fn start_main(&self, id: &[u8], start: ExecStart) -> Result<(), ExitStatus> {
+        let start = ExecStart { detached: true, main: true, stdin_closed: true, ..start };
+        let open = ExecOpen { exec_id: id.to_vec(), how: Some(exec_open::How::Start(start)) };
+        loop {
+            match self.request(Kind::Exec(open.clone())).await {
+                Some(frame) if frame.is(FrameKind::Error) => {
+                    let error: StreamError = frame.decode().unwrap_or_default();
+                    let is_missing = error.code() == StreamErrorCode::CommandNotFound;
+                    let how = Some(exit_status::How::Code(if is_missing { 127 } else { 126 }));
+                    return Err(ExitStatus { how, reason: sanitize(&error.message), usage: None });
+                }
+                Some(_) => return Ok(()),
+                None => sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Waits for a command's exit. Returns `None` if the guest does not know the command.
+    async fn exit_of(&self, id: &[u8]) -> Option<ExitStatus> {
+        loop {
+            if let Some(frame) = self.request(Kind::ExecList(ExecListOpen {})).await {
+                let list: ExecList =
+                    frame.is(FrameKind::ExecList).then(|| frame.decode().ok())??;
+                if let Some(exit) = list.execs.into_iter().find(|it| it.exec_id == id)?.exited {
+                    return Some(ExitStatus { reason: sanitize(&exit.reason), ..exit });
+                }
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! Connects a sandbox to its services, which are guests on the same node.
+//!
+//! The control plane records each service's owner, and a connection is identified by the guest link
+//! that it arrives on, so no other sandbox can reach a service. No policy applies, because nothing
+//! leaves the node.
+
+use std::sync::{Arc, PoisonError, Weak};
+
+use rustix::rand::{GetRandomFlags, getrandom};
+use tokio::io::{AsyncRead, AsyncWrite};
+use towline_proto::frame::FrameKind;
+use towline_proto::services;
+use towline_proto::v1::stream_open::Kind;
+use towline_proto::v1::{
+    EgressOpen, EgressOpened, EgressProtocol, LookupAnswer, StreamErrorCode, StreamOpen,
+    TcpConnect, TcpOpen, egress_open, tcp_open,
+};
+use towline_streams::{
+    DetachReason, FrameReader, FrameWriter, MemoryBudget, MuxRecv, MuxSend, Pipe, Priority, Socket,
+};
+
+use super::{Guest, Guests};
+use crate::egress::SandboxEgress;
+use crate::gates::Refused;
+use crate::streams;
+
+/// Buffered bytes of one owner's connections above which their windows shrink.
+const BUFFERED_MAX: usize = 16 << 20;
+
+/// The services of one sandbox.
+#[derive(Debug)]
+pub(crate) struct Siblings {
+    guests: Weak<Guests>,
+    egress: Arc<SandboxEgress>,
+    memory: Arc<MemoryBudget>,
+}
+
+impl Siblings {
+    pub(crate) fn new(guests: &Arc<Guests>, egress: &Arc<SandboxEgress>) -> Self {
+        let (guests, egress) = (Arc::downgrade(guests), Arc::clone(egress));
+        Self { guests, egress, memory: MemoryBudget::new(BUFFERED_MAX) }
+    }
+
+    /// Returns the running service with this host name.
+    pub(super) fn find(&self, host: &str) -> Option<Arc<Guest>> {
+        let (name, owner) = (services::name_of_host(host)?, self.egress.sandbox());
+        let guests = self.guests.upgrade()?;
+        let guests = guests.guests.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_wanted = |guest: &&Arc<Guest>| {
+            guest
+                .service
+                .as_ref()
+                .is_some_and(|it| it.owner_id == owner.as_bytes() && it.name == name)
+        };
+        guests.values().find(is_wanted).cloned()
+    }
+
+    /// Returns the service that a connection is for.
+    pub(super) fn target(&self, open: &EgressOpen) -> Option<Arc<Guest>> {
+        match open.target.as_ref()? {
+            egress_open::Target::Name(host) => self.find(host),
+            egress_open::Target::Address(_) => None,
+        }
+    }
+
+    /// Carries a connection to a service until it ends.
+    pub(super) async fn connect(
+        &self,
+        service: &Guest,
+        open: &EgressOpen,
+        reader: FrameReader<MuxRecv>,
+        mut writer: FrameWriter<MuxSend>,
+    ) {
+        let dialled = async {
+            Ok::<_, Refused>((self.egress.admit_to_service(open)?, dial(service, open).await?))
+        };
+        let (_permit, (mut from_service, mut to_service)) = match dialled.await {
+            Ok(dialled) => dialled,
+            Err(refused) => return streams::refuse(&mut writer, &refused).await,
+        };
+        let pipe = Pipe::new(&self.memory);
+        let Ok(attachment) = pipe.attach(0) else { return };
+        // If the owner has gone, the pipe finds out and resets the service's side.
+        let _ = writer.send_message(FrameKind::EgressOpened, &EgressOpened {}).await;
+        let (from, first) = reader.into_parts();
+        let from = tokio::io::AsyncReadExt::chain(std::io::Cursor::new(first), from);
+        let carry = async {
+            match pipe.carry(attachment, &mut from_service, &mut to_service).await {
+                DetachReason::Complete | DetachReason::Reset => drop(to_service.finish().await),
+                _ => pipe.abandon(),
+            }
+        };
+        tokio::join!(pipe.local(Halves(from, writer.into_inner())), carry);
+    }
+}
+
+/// Answers a lookup of a service's name. The guest agent assigns the address.
+pub(super) async fn answer_lookup(mut writer: FrameWriter<MuxSend>) {
+    let answer = LookupAnswer { has_ipv4: true, ..LookupAnswer::default() };
+    if writer.send_message(FrameKind::LookupAnswer, &answer).await.is_ok() {
+        let _ = writer.finish().await;
+    }
+}
+
+async fn dial(
+    service: &Guest,
+    open: &EgressOpen,
+) -> Result<(FrameReader<MuxRecv>, FrameWriter<MuxSend>), Refused> {
+    let port = open.port;
+    let refused = || {
+        let message = format!("the service accepts no connection on port {port}");
+        Refused::new(StreamErrorCode::ConnectionRefused, message)
+    };
+    let is_offered = service.service.as_ref().is_some_and(|it| it.ports.contains(&port));
+    if !is_offered || open.protocol() != EgressProtocol::Tcp {
+        return Err(refused());
+    }
+    let mut stream_id = vec![0; 16];
+    getrandom(&mut stream_id[..], GetRandomFlags::empty()).map_err(|_| refused())?;
+    let how = Some(tcp_open::How::Connect(TcpConnect { port, ..TcpConnect::default() }));
+    let kind = Some(Kind::Tcp(TcpOpen { stream_id, how }));
+    let (send, recv) = service.open(Priority::Bulk).await?;
+    let (mut reader, mut writer) = streams::framed(recv, send);
+    let open = StreamOpen { kind, ..StreamOpen::default() };
+    writer.send_message(FrameKind::Open, &open).await.map_err(|_| refused())?;
+    match reader.next().await {
+        Ok(Some(frame)) if frame.is(FrameKind::TcpConnected) => Ok((reader, writer)),
+        _ => Err(refused()),
+    }
+}
+
+/// The owner's stream, as the local socket of a pipe.
+struct Halves<R, W>(R, W);
+
+impl<R: AsyncRead + Unpin + Send, W: AsyncWrite + Unpin + Send> Socket for Halves<R, W> {
+    fn halves(
+        &mut self,
+    ) -> (impl AsyncRead + Unpin + Send + '_, impl AsyncWrite + Unpin + Send + '_) {
+        (&mut self.0, &mut self.1)
+    }
+
+    /// Dropping an unfinished stream resets it.
+    fn reset(self) {}
+}
