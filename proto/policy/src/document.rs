@@ -9,6 +9,7 @@ use crate::files::{self, FileError, Files};
 use crate::http::{self, HttpError, HttpRule, PathPattern};
 use crate::layer::Layer;
 use crate::limits::{self, LimitError, Limits};
+use crate::mcp::{self, McpPattern, McpPatternError, McpRules};
 use crate::pattern::{Pattern, PatternError};
 
 /// Maximum size of a document in bytes.
@@ -24,6 +25,7 @@ pub struct Document {
     /// The limits.
     pub limits: Limits,
     pub(crate) egress: Layer,
+    pub(crate) mcp: McpRules,
     /// The document has an `allow`, `ask` or `http` key. A ceiling without one only denies.
     pub(crate) lists_destinations: bool,
     /// A name has a `deny`, `ask` or `http` rule, which dialling its address would evade.
@@ -59,6 +61,8 @@ enum Problem {
         files::PATTERNS_MAX
     )]
     ManyFiles,
+    #[error("the list has more than {} patterns; use `*` in names", mcp::PATTERNS_MAX)]
+    ManyTools,
     #[error("unknown key `{0}`: did you mean `{1}`?")]
     Misspelt(String, String),
     #[error("unknown key `{0}` (known: {1})")]
@@ -73,6 +77,8 @@ enum Problem {
     File(#[from] FileError),
     #[error(transparent)]
     Limit(#[from] LimitError),
+    #[error(transparent)]
+    Mcp(#[from] McpPatternError),
 }
 
 /// A problem and its byte offset.
@@ -85,6 +91,14 @@ struct DocumentText {
     egress: EgressText,
     files: FilesText,
     limits: LimitsText,
+    mcp: McpText,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "the table `[mcp]`")]
+struct McpText {
+    allow: Option<Vec<Text>>,
+    deny: Vec<Text>,
 }
 
 #[derive(Default, Deserialize)]
@@ -143,9 +157,10 @@ impl Document {
         if text.len() > DOCUMENT_MAX {
             return Err((DOCUMENT_MAX, Problem::Large));
         }
-        let DocumentText { egress, files, limits } = toml::from_str(text).map_err(|error| {
-            (error.span().map_or(0, |span| span.start), explain(error.message()))
-        })?;
+        let DocumentText { egress, files, limits, mcp } =
+            toml::from_str(text).map_err(|error| {
+                (error.span().map_or(0, |span| span.start), explain(error.message()))
+            })?;
         let mut document = Self {
             files: Files { hide: file_list(files.hide)?, read_only: file_list(files.read_only)? },
             limits: Limits {
@@ -155,6 +170,10 @@ impl Document {
                     .egress_bytes
                     .map(|text| at(&text, limits::bytes))
                     .transpose()?,
+            },
+            mcp: McpRules {
+                allow: mcp.allow.as_deref().map(mcp_list).transpose()?,
+                deny: mcp_list(&mcp.deny)?,
             },
             lists_destinations: egress.allow.is_some()
                 || egress.ask.is_some()
@@ -211,6 +230,13 @@ fn file_list(patterns: Vec<Text>) -> Result<Vec<String>, Located> {
     }
     let checked = |text: Text| at(&text, files::check_pattern).map(|()| text.into_inner());
     patterns.into_iter().map(checked).collect()
+}
+
+fn mcp_list(patterns: &[Text]) -> Result<Vec<McpPattern>, Located> {
+    if let Some(extra) = patterns.get(mcp::PATTERNS_MAX) {
+        return Err((extra.span().start, Problem::ManyTools));
+    }
+    patterns.iter().map(|text| at(text, McpPattern::parse)).collect()
 }
 
 /// Rewords a parser's message. For serde's "unknown field `x`, expected one of `a`, `b`", finds the

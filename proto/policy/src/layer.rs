@@ -62,6 +62,12 @@ impl Layer {
         self.for_host(host).into_iter().flat_map(|ports| on_port(ports, port)).collect()
     }
 
+    /// Returns all entries except those for `*`.
+    pub(crate) fn entries(&self) -> impl Iterator<Item = &Entry> {
+        let hosts = self.names.values().chain(self.domains.values()).chain(self.ranges.values());
+        hosts.flat_map(Ports::values)
+    }
+
     /// Returns whether a name has a rule other than `allow`.
     pub(crate) fn restricts_names(&self) -> bool {
         let mut entries = self.names.values().chain(self.domains.values()).flat_map(Ports::values);

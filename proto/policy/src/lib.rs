@@ -5,7 +5,7 @@
 //! - [`Host`] and [`Pattern`]: destinations and the patterns that match them.
 //! - [`Document`]: a policy or a ceiling, with its [`Files`] and [`Limits`].
 //! - [`Rules`]: all documents and allowances of one sandbox. [`Rules::decide`] returns a
-//!   [`Decision`].
+//!   [`Decision`], and [`Rules::decide_mcp`] an [`McpDecision`].
 //! - [`placeholder`] and [`check_secret`]: the syntax of secrets.
 //! - [`suggest()`]: a draft policy from past decisions.
 //!
@@ -19,6 +19,7 @@ mod host;
 mod http;
 mod layer;
 mod limits;
+mod mcp;
 mod pattern;
 mod rules;
 mod secret;
@@ -30,6 +31,7 @@ pub use document::{DOCUMENT_MAX, Document, DocumentError, RULES_MAX};
 pub use files::Files;
 pub use host::{Host, HostError, carried_addresses};
 pub use limits::Limits;
+pub use mcp::McpDecision;
 pub use pattern::{Pattern, PatternError};
 pub use rules::{Rules, RulesError};
 pub use secret::{

@@ -8,6 +8,8 @@
 //! Dialling an address would evade the rules for its name. Where names are restricted, `*` in
 //! `allow` therefore matches only names.
 
+mod gateway;
+
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
