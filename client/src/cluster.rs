@@ -37,6 +37,7 @@ pub enum Start {
 /// Starts the embedded cluster if it is selected and `start` allows it. Returns the name of the
 /// selected context.
 pub async fn ensure(env: &Env, start: Start) -> anyhow::Result<String> {
+    towline_sdk::scoped::log_in_from_env(env.context.as_deref()).await?;
     let config = Config::load()?;
     let selected = config.selected(env.context.as_deref())?.map(|(name, _)| name);
     match selected {

@@ -6,7 +6,7 @@ use towline_proto::remedy::Remedy;
 use towline_sdk::session::SessionError;
 use towline_sdk::transport::TransportError;
 use towline_sdk::v1::StreamErrorCode;
-use towline_sdk::{Error, ErrorKind, Reason, human};
+use towline_sdk::{Error, ErrorKind, Reason, env_vars, human};
 
 use crate::advice::advice;
 
@@ -46,6 +46,9 @@ pub(crate) fn for_error(error: &Error) -> Option<String> {
             "if the cluster's keys were rotated or it was created again, `tow login` joins it".into()
         }
         (ErrorKind::Unreachable, _) => format!("{STATUS}; `tow doctor` checks this machine"),
+        (ErrorKind::Refused(Reason::NotLoggedIn), _) if env_vars::get(env_vars::TOWLINE_TOKEN).is_some() => {
+            "`tow token create --scoped` creates another token for TOWLINE_TOKEN".into()
+        }
         (ErrorKind::Refused(Reason::NotLoggedIn), _) => {
             "`tow login` renews your identity; in an embedded cluster, `tow down` and `tow up --detach` do".into()
         }

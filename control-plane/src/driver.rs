@@ -343,7 +343,7 @@ impl Driver {
         let (sender, inbox) = mpsc::channel(INBOX_MAX);
         let (members, known) = watch::channel(Vec::new());
         let (removed, gone) = watch::channel(BTreeSet::new());
-        let known_revoked: Vec<_> = core.state().revoked.iter().cloned().collect();
+        let known_revoked = core.state().revocations();
         let (revoked, refused) = watch::channel(Revoked::new(&known_revoked));
         let (revocations, revocation_list) = watch::channel(known_revoked);
         let driver = Self {

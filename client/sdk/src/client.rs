@@ -25,9 +25,10 @@ pub struct Client {
 }
 
 impl Client {
-    /// Opens a context of the user's configuration: `context`, else the one that `TOWLINE_CONTEXT`
-    /// names, else the current one.
+    /// Opens a context of the user's configuration: `context`, else that of the scoped token in
+    /// `TOWLINE_TOKEN`, else the one that `TOWLINE_CONTEXT` names, else the current one.
     pub async fn open(context: Option<&str>) -> Result<Self> {
+        crate::scoped::log_in_from_env(context).await?;
         let session = Session::selected(context).await?;
         let missing = || Error::new(ErrorKind::Context, "no cluster is configured");
         Ok(Self::from_session(Arc::new(session.ok_or_else(missing)?)))

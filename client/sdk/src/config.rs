@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use crate::scoped::ScopedToken;
 use crate::{env_vars, human, small_file};
 
 /// Name of the context that `tow up` writes.
@@ -77,6 +78,9 @@ pub enum ConfigError {
         /// A description of the problem.
         message: String,
     },
+    /// `TOWLINE_TOKEN` is malformed.
+    #[error("TOWLINE_TOKEN is {0}")]
+    Token(#[from] crate::scoped::InvalidToken),
     /// The requested context does not exist.
     #[error("there is no context `{name}` in `{path}` (it has: {known})")]
     UnknownContext {
@@ -140,12 +144,15 @@ impl Config {
 
     /// Returns the selected context and its name, or `None` if no context is selected.
     ///
-    /// `name` takes precedence over `TOWLINE_CONTEXT`, which takes precedence over
-    /// [`Self::current`].
+    /// The order of precedence is `name`, `TOWLINE_TOKEN`, `TOWLINE_CONTEXT` and [`Self::current`].
+    /// A token has a context only after [`crate::scoped::log_in_from_env`].
     pub fn selected(&self, name: Option<&str>) -> Result<Option<(String, &Context)>, ConfigError> {
         let from_env = env_vars::get(env_vars::TOWLINE_CONTEXT)
             .map(|value| value.to_string_lossy().into_owned());
-        let explicit = name.filter(|name| !name.is_empty()).map(str::to_owned).or(from_env);
+        let explicit = match name.filter(|name| !name.is_empty()) {
+            Some(name) => Some(name.to_owned()),
+            None => ScopedToken::from_env()?.map(|token| token.id().to_string()).or(from_env),
+        };
         let Some(wanted) = explicit.or_else(|| self.current.clone()) else {
             return Ok(None);
         };

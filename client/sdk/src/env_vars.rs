@@ -20,6 +20,8 @@ pub const XDG_STATE_HOME: &str = "XDG_STATE_HOME";
 pub const XDG_RUNTIME_DIR: &str = "XDG_RUNTIME_DIR";
 /// The context to use instead of the current one.
 pub const TOWLINE_CONTEXT: &str = "TOWLINE_CONTEXT";
+/// A scoped token to use instead of a context.
+pub const TOWLINE_TOKEN: &str = "TOWLINE_TOKEN";
 /// Cache directory for guest kernels and image layers. Defaults to `$XDG_CACHE_HOME/towline`.
 pub const TOWLINE_CACHE: &str = "TOWLINE_CACHE";
 /// The image for new sandboxes. Overrides the project's `towline.toml`.

@@ -31,6 +31,7 @@ mod queue;
 mod rpc;
 pub mod run_sets;
 pub mod sandboxes;
+pub mod scoped;
 pub mod session;
 pub mod small_file;
 pub mod suggest;

@@ -41,7 +41,7 @@ pub async fn login(
     Ok(enrolled.identity.name().to_owned())
 }
 
-fn convert(error: EnrollError, members: &str) -> Error {
+pub(crate) fn convert(error: EnrollError, members: &str) -> Error {
     match error {
         EnrollError::Refused(error) if !error.may_retry() => Error::from_rpc(members, error, None),
         error => {

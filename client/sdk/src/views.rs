@@ -11,6 +11,7 @@ mod node;
 mod policy;
 mod run_set;
 mod sandbox;
+mod scoped_token;
 
 pub use cluster::{
     AccessView, AmountsView, ClusterView, MemberView, NewTokenView, ProjectView, TokenView,
@@ -29,6 +30,7 @@ pub use sandbox::{
     ExitStatusView, ImageView, NodeFitView, OfferView, PlacementView, SandboxView, ShapeView,
     UsageView, UserView, desired, image_name, isolation, on_node_loss, phase, priority,
 };
+pub use scoped_token::ScopedTokenView;
 
 /// Converts a protobuf enum name such as `PHASE_RUNNING` to `running`.
 fn enum_name(name: &str, prefix: &str) -> String {

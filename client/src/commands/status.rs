@@ -46,6 +46,7 @@ fn ready(status: &Status) -> bool {
 }
 
 async fn collect(env: &Env) -> anyhow::Result<Status> {
+    towline_sdk::scoped::log_in_from_env(env.context.as_deref()).await?;
     let config = Config::load()?;
     let selected = config.selected(env.context.as_deref())?;
     let mut status = Status {

@@ -1,4 +1,6 @@
-//! `tow token`: manages the join tokens with which users and nodes enroll.
+//! `tow token`: manages the join tokens with which users and nodes enroll, and scoped tokens.
+
+mod scoped;
 
 use clap::{Args, Subcommand, ValueEnum};
 use towline_proto::ids::TokenId;
@@ -12,14 +14,17 @@ use crate::error::{Exit, Failure, Outcome};
 use crate::operator::OperatorArgs;
 use crate::parse;
 
+/// The default of `--ttl`.
+const DEFAULT_TTL_S: u64 = 3600;
+
 /// Subcommands of `tow token`.
 #[derive(Debug, Subcommand)]
 pub enum TokenVerb {
-    /// Create a join token; it is printed only once
+    /// Create a join token, or a scoped token for an agent or CI; it is printed only once
     Create(TokenCreateArgs),
-    /// List valid join tokens
+    /// List valid join tokens, or scoped tokens
     Ls(TokenLsArgs),
-    /// Revoke a join token; users and nodes that enrolled with it keep their access
+    /// Revoke a token; users and nodes that enrolled with a join token keep their access
     Revoke(TokenRevokeArgs),
 }
 
@@ -40,7 +45,7 @@ pub struct TokenCreateArgs {
     /// Role to grant (`tow member add` creates tokens for members)
     #[arg(long, value_enum, default_value = "user")]
     pub role: Role,
-    /// Restrict the token to this user or node name
+    /// Restrict the token to this user or node name; a scoped token acts for this user
     #[arg(long, value_name = "NAME", default_value = "")]
     pub name: String,
     /// Project of enrolled users; defaults to the current project of the user in --name, else
@@ -58,11 +63,16 @@ pub struct TokenCreateArgs {
     pub json: bool,
     #[command(flatten)]
     operator: OperatorArgs,
+    #[command(flatten)]
+    scope: scoped::ScopeArgs,
 }
 
 /// Arguments of `tow token ls`.
 #[derive(Debug, Args)]
 pub struct TokenLsArgs {
+    /// List scoped tokens instead
+    #[arg(long)]
+    scoped: bool,
     /// Print one JSON object per token
     #[arg(long)]
     pub json: bool,
@@ -92,7 +102,11 @@ impl TokenVerb {
 
 pub(super) async fn run(verb: TokenVerb, env: &Env) -> Outcome {
     match verb {
+        TokenVerb::Create(args) if args.scope.is_given() => {
+            Box::pin(scoped::create(args, env)).await
+        }
         TokenVerb::Create(args) => create(args, env).await,
+        TokenVerb::Ls(args) if args.scoped => Box::pin(scoped::list(&args.operator, env)).await,
         TokenVerb::Ls(args) => list(&args, env).await,
         TokenVerb::Revoke(args) => revoke(args, env).await,
     }
@@ -173,11 +187,10 @@ async fn list(args: &TokenLsArgs, env: &Env) -> Outcome {
 }
 
 async fn revoke(args: TokenRevokeArgs, env: &Env) -> Outcome {
-    let admin = args.operator.connect(env).await?;
     let id = args.id.strip_prefix("tow1.").unwrap_or(&args.id);
     let id = id.split('.').next().unwrap_or_default();
     let id: TokenId =
-        id.parse().map_err(|_| Failure::usage("expected a join token or its ID (`token_…`)"))?;
-    admin.revoke_token(id).await?;
+        id.parse().map_err(|_| Failure::usage("expected a token or its ID (`token_…`)"))?;
+    Box::pin(scoped::revoke(id, &args.operator, env)).await?;
     Ok(Exit::OK)
 }

@@ -412,9 +412,11 @@ impl ControlPlane {
         }
     }
 
-    /// Returns the next sandbox timeout, at which the leader advances time. `None` on a follower.
+    /// Returns the next timeout of a sandbox or token, at which the leader advances time. `None` on a follower.
     pub fn next_deadline_unix_ms(&self) -> Option<u64> {
-        self.state.sandboxes.next_expiry_ms().filter(|_| self.replica.leads())
+        let all =
+            [self.state.sandboxes.next_expiry_ms(), self.state.scoped_tokens.next_deadline_ms()];
+        all.into_iter().flatten().min().filter(|_| self.replica.leads())
     }
 
     /// Proposes to advance replicated time once the next timeout is due.

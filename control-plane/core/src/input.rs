@@ -160,6 +160,19 @@ pub enum Request {
     RevokeToken(v1::RevokeTokenRequest),
     /// Lists the join tokens that are still valid.
     ListTokens,
+    /// Creates a scoped token with an id and a secret that the driver generated.
+    CreateScopedToken {
+        /// The caller's request.
+        request: v1::CreateScopedTokenRequest,
+        /// The token id. Ignored if the idempotency key was used before.
+        id: TokenId,
+        /// The digest of the secret.
+        secret_sha256: Vec<u8>,
+    },
+    /// Revokes a scoped token and those that derive from it.
+    RevokeScopedToken(v1::RevokeTokenRequest),
+    /// Lists the valid scoped tokens that the caller manages.
+    ListScopedTokens,
     /// Lists enrolled and revoked identities.
     ListAccess,
     /// Revokes an identity.
@@ -225,6 +238,8 @@ pub enum Answer {
     Token(TokenId),
     /// A list of join tokens.
     Tokens(Vec<v1::Token>),
+    /// A list of scoped tokens.
+    ScopedTokens(Vec<v1::ScopedToken>),
     /// Enrolled and revoked identities.
     Access(Vec<v1::Access>),
     /// All members.

@@ -17,6 +17,7 @@ pub(crate) mod reads;
 mod resources;
 mod roles;
 mod run_sets;
+pub(crate) mod scoped;
 pub(crate) mod writes;
 
 use towline_proto::v1::{self, command::What};
@@ -65,6 +66,7 @@ impl ControlPlane {
             self.early.push((id, caller, request));
             return Ok(());
         }
+        let Some((caller, request)) = self.narrow(id, caller, request)? else { return Ok(()) };
         self.check_enrollment(&caller)?;
         match request {
             Request::CreateSandbox(request) => self.create_one(id, &caller, request, effects),
@@ -103,6 +105,10 @@ impl ControlPlane {
                 self.queue_proposal(id, Some(key), What::RevokeToken(revoke.token_id));
                 Ok(())
             }
+            Request::CreateScopedToken { request, id: token, secret_sha256 } => {
+                self.create_scoped_token(id, &caller, None, request, (token, secret_sha256))
+            }
+            Request::RevokeScopedToken(revoke) => self.revoke_scoped_token(id, &caller, revoke),
             Request::RevokeAccess(revoke) => self.revoke_access(id, &caller, revoke),
             Request::UseToken { used, key_sha256, is_back } => {
                 self.use_token(id, used, &key_sha256, is_back)
@@ -155,6 +161,7 @@ impl ControlPlane {
             | Request::ListResources(_)
             | Request::ListMembers
             | Request::ListTokens
+            | Request::ListScopedTokens
             | Request::ListAccess
             | Request::ClusterStatus) => {
                 self.reads.fresh.push(Read::Request(id, caller, Box::new(read)));

@@ -30,6 +30,7 @@ pub(crate) mod resources;
 pub mod run_sets;
 pub mod sandboxes;
 pub(crate) mod services;
+pub mod scoped_tokens;
 pub mod table;
 pub mod tokens;
 mod users;
@@ -66,6 +67,8 @@ pub struct State {
     pub policies: policies::Policies,
     /// Join tokens.
     pub tokens: tokens::Tokens,
+    /// Scoped tokens.
+    pub scoped_tokens: scoped_tokens::ScopedTokens,
     /// Revoked identities.
     pub revoked: access::Revoked,
     /// Imported images.
@@ -151,6 +154,7 @@ impl State {
         self.now_ms = self.now_ms.max(batch.now_ms);
         self.dedup.expire(self.now_ms);
         self.tokens.expire(self.now_ms);
+        self.scoped_tokens.expire(self.now_ms, &mut changes);
         self.images.expire_uploads(self.now_ms);
         self.stop_expired(&mut changes);
         let results =
@@ -169,7 +173,7 @@ impl State {
         {
             return stored_response.map(|done| dedup::with_document(done, command));
         }
-        let done = self.apply_command(command, changes)?;
+        let done = self.apply_scoped(command, changes)?;
         if let Some(key) = &command.idempotency {
             self.dedup.remember(key, &done, self.now_ms);
         }
@@ -228,9 +232,8 @@ impl State {
             Some(What::InitCluster(id)) => self.init_cluster(id),
             Some(What::AdvanceTime(_)) => Ok(ApplyResult::Nothing),
             Some(What::SetAllowance(set)) => self.set_allowance(set, changes),
-            Some(What::CreateScopedToken(_) | What::RevokeScopedToken(_)) => {
-                Err(Refusal::invalid("scoped tokens are not supported"))
-            }
+            Some(What::CreateScopedToken(record)) => self.create_scoped_token(record),
+            Some(What::RevokeScopedToken(id)) => self.revoke_scoped_token(id, changes),
             Some(What::CreateRunSet(create)) => self.create_run_set(create, changes),
             Some(What::StepRunSet(step)) => self.step_run_set(step, changes),
             Some(What::EndRunSet(end)) => self.end_run_set(end, changes),

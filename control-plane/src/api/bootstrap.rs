@@ -77,7 +77,12 @@ impl Service {
             name: if is_node { String::new() } else { name.to_owned() },
             ..Default::default()
         };
-        let token = self.new_token(member, request).await?.token;
+        let ask = |id, secret_sha256| towline_control_core::Request::CreateToken {
+            request,
+            id,
+            secret_sha256,
+        };
+        let token = self.new_token(member, ask).await?.token;
         Ok((token.parse().map_err(internal)?, replaces))
     }
 }

@@ -26,14 +26,15 @@ use crate::keys::{random, secret_digest, unix_ms};
 const PEM_BYTES_MAX: usize = 16 << 10;
 
 impl Service {
+    /// Creates a token of either kind. `request` gets its id and the digest of its secret.
     pub(super) async fn new_token(
         &self,
         caller: Caller,
-        request: v1::CreateTokenRequest,
+        request: impl FnOnce(TokenId, Vec<u8>) -> Request,
     ) -> Result<v1::CreateTokenResponse, Status> {
         let id = TokenId::from_parts(unix_ms(), random().map_err(internal)?);
         let token = self.keys.join_token(id).map_err(internal)?;
-        let ask = Request::CreateToken { request, id, secret_sha256: secret_digest(&token.secret) };
+        let ask = request(id, secret_digest(&token.secret));
         let Answer::Token(id) = self.core.request(caller, ask).await? else {
             return Err(Status::internal("the core did not return a token"));
         };
@@ -166,6 +167,10 @@ impl Service {
             .with_remedy(Reason::NotLoggedIn, &Remedy::LogIn));
         };
         revoked::check(&self.core, peer)?;
+        if revoked::is_holder(identity) {
+            // A token's revocation is dropped long before its certificates become too old to renew.
+            self.core.request(super::caller(peer)?, Request::ListScopedTokens).await?;
+        }
         // Any member can renew, even a partitioned one that has missed a revocation. Dating the
         // certificate at this member's applied time leaves it subject to that revocation.
         let applied = self.core.time().await?;

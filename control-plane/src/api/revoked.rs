@@ -5,12 +5,14 @@ use std::pin::Pin;
 use futures_util::{Stream, StreamExt as _};
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
+use towline_control_core::state::scoped_tokens::ended;
+use towline_proto::ids::TokenId;
 use towline_proto::reason::Reason;
 use towline_proto::remedy::Remedy;
-use towline_rpc::identity::Role;
+use towline_rpc::identity::{Identity, Role};
 use towline_rpc::peer::Peer;
 
-use super::status::StatusExt as _;
+use super::status::{StatusExt as _, refused};
 use crate::driver::Handle;
 
 /// A response stream.
@@ -57,10 +59,18 @@ pub(super) fn until_revoked<T: Send + 'static>(
     }))
 }
 
+/// Returns whether an identity is that of a scoped token's holder.
+pub(super) fn is_holder(identity: &Identity) -> bool {
+    identity.role() == Role::User && identity.name().parse::<TokenId>().is_ok()
+}
+
 fn refusal(peer: &Peer) -> Status {
     let Some(identity) = &peer.identity else {
         return Status::permission_denied("access revoked").with_reason(Reason::NotLoggedIn);
     };
+    if is_holder(identity) {
+        return refused(&ended());
+    }
     let name = identity.name();
     let (text, remedy) = match identity.role() {
         Role::Node => (

@@ -207,7 +207,8 @@ impl ControlPlane {
             }
             Read::Watch(id, caller, which) => {
                 let caller = self.state.with_assigned_role(caller);
-                match crate::requests::reads::find(&self.state, &caller, &which) {
+                let find = |()| crate::requests::reads::find(&self.state, &caller, &which);
+                match self.check_holder(&caller).and_then(find) {
                     Ok((sandbox, record)) => {
                         let view = self.state.view(record);
                         self.watches.add(id, sandbox);
@@ -218,6 +219,9 @@ impl ControlPlane {
             }
             Read::WatchAll(id, caller, after) => {
                 let caller = self.state.with_assigned_role(caller);
+                if let Err(refusal) = self.check_holder(&caller) {
+                    return effects.push(Effect::WatchEnd(id, Some(refusal)));
+                }
                 let events = self.watch_cache.add(id, caller, after, &self.state);
                 effects.push(Effect::WatchEvents(id, events));
             }

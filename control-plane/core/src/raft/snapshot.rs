@@ -71,6 +71,7 @@ impl Frozen {
             now_ms: state.now_ms,
             projects: state.projects.by_name.values().cloned().collect(),
             tokens: state.tokens.by_id.values().cloned().collect(),
+            scoped_tokens: state.scoped_tokens.records().cloned().collect(),
             images: state.images.iter().cloned().collect(),
             users: users
                 .map(|(user, project)| MembershipRecord {
@@ -181,6 +182,9 @@ fn from_message(snapshot: StateSnapshot, records: &[Encoded<'_>]) -> Result<Stat
     }
     for secret in snapshot.secrets {
         state.policies.secrets.insert(key(&secret.project, &secret.name), secret);
+    }
+    for token in snapshot.scoped_tokens {
+        state.scoped_tokens.insert(token)?;
     }
     for token in snapshot.tokens {
         state.tokens.by_id.insert(token_id(&token.id)?, token);

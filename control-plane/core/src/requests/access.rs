@@ -92,7 +92,7 @@ impl ControlPlane {
         if !std::mem::take(&mut self.revocations_changed) {
             return;
         }
-        let revocations: Vec<_> = self.state.revoked.iter().cloned().collect();
+        let revocations = self.state.revocations();
         effects.extend(self.sessions.publish_revocations());
         effects.insert(0, Effect::Revoked(revocations));
     }

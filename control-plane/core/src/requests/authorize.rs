@@ -94,6 +94,9 @@ fn allowed(request: &Request) -> Allowed {
         | Request::ListProjects
         | Request::GetOwnProject
         | Request::SetAllowance(_)
+        | Request::CreateScopedToken { .. }
+        | Request::RevokeScopedToken(_)
+        | Request::ListScopedTokens
         | Request::ClusterStatus
         | Request::ListMembers => Allowed::People,
         Request::CreateToken { .. }

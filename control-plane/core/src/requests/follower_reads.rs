@@ -180,5 +180,6 @@ fn is_follower_readable(request: &Request) -> bool {
             | Request::ListAllImages
             | Request::ListNodes
             | Request::ListProjects
+            | Request::ListScopedTokens
     )
 }

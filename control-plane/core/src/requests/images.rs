@@ -84,7 +84,7 @@ impl ControlPlane {
     ) -> Result<(), Refusal> {
         let v1::RecordImageUploadRequest { user, digest, bytes } = upload;
         check_digest(&digest)?;
-        let project = self.state.projects.of_user(&user).to_owned();
+        let project = self.state.project_of(&user).to_owned();
         let upload = v1::ImageUpload { project, digest, bytes, expires_ms: 0 };
         self.queue_proposal(id, None, What::RecordImageUpload(upload));
         Ok(())
@@ -94,7 +94,7 @@ impl ControlPlane {
         &self,
         read: &v1::AuthorizeImageReadRequest,
     ) -> Result<Answer, Refusal> {
-        let project = self.state.projects.of_user(&read.user);
+        let project = self.state.project_of(&read.user);
         self.state.images.by_digest(project, &read.digest).map(|_| Answer::Done)
     }
 

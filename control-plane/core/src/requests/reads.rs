@@ -9,6 +9,7 @@ use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, get_sandbox_request::Which};
 
 use super::admission::{check_spec, excerpt};
+use super::scoped::is_visible;
 use crate::control_plane::ControlPlane;
 use crate::input::Request;
 use crate::input::{Answer, Caller, Role};
@@ -31,6 +32,18 @@ impl ControlPlane {
     pub(crate) fn answer(&mut self, caller: &Caller, request: &Request) -> Result<Answer, Refusal> {
         // A follower may have applied a change of role since it admitted the request.
         let caller = &self.state.with_assigned_role(caller.clone());
+        match self.answer_holder(caller, request)? {
+            Some(answer) => Ok(answer),
+            None => self.answer_as(caller, request),
+        }
+    }
+
+    /// Serves a read with exactly the caller's role.
+    pub(super) fn answer_as(
+        &mut self,
+        caller: &Caller,
+        request: &Request,
+    ) -> Result<Answer, Refusal> {
         match request {
             Request::GetResource(id) => self.get_resource(caller, id),
             Request::ListResources(kind) => self.list_resources(caller, *kind),
@@ -80,6 +93,7 @@ impl ControlPlane {
             }
             Request::ListMembers => Ok(Answer::Members(self.members())),
             Request::ListTokens => Ok(Answer::Tokens(self.tokens())),
+            Request::ListScopedTokens => Ok(self.list_scoped_tokens(caller)),
             Request::ListAccess => Ok(Answer::Access(self.access())),
             Request::ClusterStatus => Ok(Answer::Status(self.status())),
             Request::CreateSandbox(_)
@@ -100,6 +114,8 @@ impl ControlPlane {
             | Request::RecordImageUpload(_)
             | Request::CreateToken { .. }
             | Request::RevokeToken(_)
+            | Request::CreateScopedToken { .. }
+            | Request::RevokeScopedToken(_)
             | Request::RevokeAccess(_)
             | Request::UseToken { .. }
             | Request::CordonNode(_)
@@ -151,15 +167,15 @@ pub(crate) fn find<'a>(
     match &which.which {
         Some(Which::Id(bytes)) => {
             let id = sandbox_id(bytes)?;
-            let record = state.sandboxes.get(id).filter(|record| can_see(caller, record));
+            let record = state.sandboxes.get(id).filter(|record| is_visible(state, caller, record));
             Ok((id, record.ok_or_else(|| no_sandbox(id))?))
         }
         Some(Which::Name(path)) => {
-            let own = || (state.projects.of_user(&caller.name), path.as_str());
+            let own = || (state.project_of(&caller.name), path.as_str());
             let (project, name) = path.rsplit_once('/').unwrap_or_else(own);
             let found = state.sandboxes.by_name(project, name);
             found
-                .filter(|(_, record)| can_see(caller, record))
+                .filter(|(_, record)| is_visible(state, caller, record))
                 .ok_or_else(|| Refusal::not_found(format!("no sandbox named `{}`", excerpt(path))))
         }
         None => Err(Refusal::invalid("no sandbox specified: give an id or a name")),
@@ -185,7 +201,7 @@ fn list(
         limit => limit.min(PAGE_MAX),
     };
     let mut wanted = state.sandboxes.after(from).filter(|(_, record)| {
-        can_see(caller, record) && in_folder(record, request.folder.as_ref())
+        is_visible(state, caller, record) && in_folder(record, request.folder.as_ref())
     });
     let (mut page, mut bytes) = (Vec::new(), 0);
     for (id, record) in wanted.by_ref().take(limit) {

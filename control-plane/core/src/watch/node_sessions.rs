@@ -63,7 +63,9 @@ impl Sessions {
             forgotten: state.forgotten.clone(),
         };
         let mut directives = vec![directive(Directive::Registered(registered))];
-        if state.revoked.iter().next().is_some() {
+        if state.revoked.iter().next().is_some()
+            || state.scoped_tokens.revocations().next().is_some()
+        {
             directives.push(revoked());
         }
         let placed = state.sandboxes.on_node(session.node);

@@ -12,7 +12,7 @@ use towline_proto::v1::{self, watch_event::Event};
 use crate::input::{Caller, Effect, Role, WatchId};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::Refusal;
-use crate::requests::reads::can_see;
+use crate::requests::scoped::{is_visible, user_of};
 use crate::state::{Changes, State};
 
 /// Maximum number of cached sandbox changes over all batches, which take a few MiB.
@@ -66,7 +66,8 @@ impl WatchCache {
             let changed: BTreeSet<SandboxId> =
                 since().flat_map(|batch| batch.changed.iter().copied()).collect();
             let removed = since().flat_map(|batch| &batch.removed);
-            events.extend(removed.filter_map(|gone| removal(gone, &caller)));
+            let user = user_of(state, &caller);
+            events.extend(removed.filter_map(|gone| removal(gone, &user)));
             events.extend(changed.into_iter().filter_map(|id| change(state, id, &caller)));
         } else {
             events.push(event(Event::Everything(true)));
@@ -94,7 +95,7 @@ impl WatchCache {
         }
         let effects = self.watchers.iter().filter_map(|(id, caller)| {
             let changed = changes.sandboxes.iter().filter_map(|id| change(state, *id, caller));
-            let gone = removed.iter().filter_map(|gone| removal(gone, caller));
+            let gone = removed.iter().filter_map(|gone| removal(gone, &user_of(state, caller)));
             let mut events: Vec<_> = changed.chain(gone).collect();
             if events.is_empty() {
                 return None;
@@ -130,7 +131,7 @@ fn event(event: Event) -> v1::WatchEvent {
 /// Returns a change event, unless the sandbox was removed (a separate event) or is not visible to
 /// the caller.
 fn change(state: &State, id: SandboxId, caller: &Caller) -> Option<v1::WatchEvent> {
-    let record = state.sandboxes.get(id).filter(|record| can_see(caller, record))?;
+    let record = state.sandboxes.get(id).filter(|record| is_visible(state, caller, record))?;
     Some(event(Event::Changed(state.view(record))))
 }
 

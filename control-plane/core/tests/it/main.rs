@@ -18,5 +18,6 @@ mod pools;
 mod resources;
 mod sandboxes;
 mod services;
+mod scoped_tokens;
 mod shares;
 mod snapshots;

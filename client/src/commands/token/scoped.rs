@@ -1,0 +1,187 @@
+//! The scoped tokens of `tow token`, which every user can manage.
+
+use clap::{ArgGroup, Args, ValueEnum};
+use towline_policy::Pattern;
+use towline_proto::ids::TokenId;
+use towline_proto::v1;
+use towline_sdk::scoped::ScopedTokenOptions;
+use towline_sdk::views::{NewTokenView, ScopedTokenView};
+use towline_sdk::{Admin, ErrorKind, Reason, human};
+
+use crate::cluster::{Cluster, Start};
+use crate::env::Env;
+use crate::error::{Exit, Failure, Outcome};
+use crate::operator::OperatorArgs;
+use crate::sandbox;
+
+/// The flags that make a token a scoped one.
+const FLAGS: [&str; 8] =
+    ["scoped", "verbs", "max_sandboxes", "sandbox", "policy", "allow", "secret", "description"];
+
+/// A group of requests that a token permits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Verb {
+    /// Create and fork sandboxes
+    Create,
+    /// Run commands in them, and use their files, ports and logs
+    Exec,
+    /// Start, stop, pause and resize them
+    Stop,
+    /// Remove them
+    #[value(alias = "rm")]
+    Remove,
+    /// Pull, import, save, name and export the project's images
+    Images,
+}
+
+impl From<Verb> for v1::Verb {
+    fn from(verb: Verb) -> Self {
+        match verb {
+            Verb::Create => Self::Create,
+            Verb::Exec => Self::Exec,
+            Verb::Stop => Self::Stop,
+            Verb::Remove => Self::Remove,
+            Verb::Images => Self::Images,
+        }
+    }
+}
+
+/// The rights of a scoped token.
+#[derive(Debug, Default, PartialEq, Args)]
+#[command(next_help_heading = "Scoped tokens")]
+#[command(group(
+    ArgGroup::new("scope").multiple(true).args(FLAGS).conflicts_with_all(["role", "project", "uses"])
+))]
+pub(super) struct ScopeArgs {
+    /// Create a token for TOWLINE_TOKEN that acts for you within limits; the flags below imply it
+    #[arg(long)]
+    scoped: bool,
+    /// Permitted requests [default: create,exec,stop,remove; with only --sandbox: exec]
+    #[arg(long, value_name = "VERB,...", value_enum, value_delimiter = ',')]
+    verbs: Vec<Verb>,
+    /// Number of its own sandboxes that the holder may have at a time [default: 1]
+    #[arg(long, value_name = "N")]
+    max_sandboxes: Option<u32>,
+    /// Give the holder this sandbox of yours (repeatable)
+    #[arg(long, value_name = "NAME")]
+    sandbox: Vec<String>,
+    /// Policy of the sandboxes that the holder creates [default: public]
+    #[arg(long, value_name = "NAME")]
+    policy: Option<String>,
+    /// Let the holder use `--allow HOST` for a new sandbox (repeatable)
+    #[arg(long, value_name = "HOST", value_parser = Pattern::parse)]
+    allow: Vec<Pattern>,
+    /// Let the holder use `--secret NAME` for a new sandbox (repeatable)
+    #[arg(long, value_name = "NAME")]
+    secret: Vec<String>,
+    /// Note to show in `tow token ls --scoped`
+    #[arg(long, value_name = "TEXT")]
+    description: Option<String>,
+}
+
+impl ScopeArgs {
+    /// Whether any of the flags was given.
+    pub(super) fn is_given(&self) -> bool {
+        *self != Self::default()
+    }
+
+    fn scope(&self, sandbox_ids: Vec<Vec<u8>>) -> v1::TokenScope {
+        let verbs = match self.verbs.as_slice() {
+            [] if !self.sandbox.is_empty() && self.max_sandboxes.is_none() => &[Verb::Exec],
+            [] => [Verb::Create, Verb::Exec, Verb::Stop, Verb::Remove].as_slice(),
+            verbs => verbs,
+        };
+        v1::TokenScope {
+            verbs: verbs.iter().map(|verb| v1::Verb::from(*verb).into()).collect(),
+            sandboxes_max: self.max_sandboxes.unwrap_or(verbs.contains(&Verb::Create).into()),
+            sandbox_ids,
+            policy: self.policy.clone().unwrap_or_default(),
+            allow: self.allow.iter().map(Pattern::to_string).collect(),
+            secrets: self.secret.clone(),
+        }
+    }
+}
+
+/// Connects as the user, also in an embedded cluster, unless an admin socket is given.
+async fn connect(operator: &OperatorArgs, env: &Env) -> anyhow::Result<(Admin, Option<Cluster>)> {
+    if operator.admin_socket.is_some() {
+        return Ok((operator.connect(env).await?, None));
+    }
+    let cluster = Cluster::open(env, Start::UnlessDown).await?;
+    Ok((cluster.admin(), Some(cluster)))
+}
+
+pub(super) async fn create(args: super::TokenCreateArgs, env: &Env) -> Outcome {
+    let (admin, cluster) = connect(&args.operator, env).await?;
+    let mut given = Vec::new();
+    for name in &args.scope.sandbox {
+        let needs_login = || Failure::usage("--sandbox cannot be used with --admin-socket");
+        given.push(sandbox::find(cluster.as_ref().ok_or_else(needs_login)?, name).await?.id);
+    }
+    let options = ScopedTokenOptions {
+        scope: args.scope.scope(given),
+        // The default lets a derived token end with its parent.
+        ttl_s: if args.ttl == super::DEFAULT_TTL_S { 0 } else { args.ttl },
+        description: args.scope.description.unwrap_or_default(),
+        user: args.name,
+    };
+    if args.ttl == 0 {
+        return Err(Failure::usage("--ttl: a token needs a lifetime, such as 2h").into());
+    }
+    let mut token = admin.create_scoped_token(&options).await?;
+    if let Some(cluster) = &cluster {
+        token = token.via(&cluster.session().context().endpoint);
+    }
+    if env.printer.json() {
+        let (token_id, token) = (token.id().to_vec(), token.to_string());
+        env.printer.view(&NewTokenView::from(&v1::CreateTokenResponse { token, token_id }))?;
+    } else {
+        env.printer.answer(token.to_string())?;
+    }
+    env.printer.hint("with this token in TOWLINE_TOKEN, tow needs no login");
+    Ok(Exit::OK)
+}
+
+pub(super) async fn list(operator: &OperatorArgs, env: &Env) -> Outcome {
+    let tokens = connect(operator, env).await?.0.list_scoped_tokens().await?;
+    let mut tokens = tokens.iter().map(ScopedTokenView::from);
+    if env.printer.json() {
+        tokens.try_for_each(|token| env.printer.view(&token))?;
+        return Ok(Exit::OK);
+    }
+    let heading = ["ID", "USER", "VERBS", "CREATED", "GIVEN", "POLICY", "EXPIRES", "DESCRIPTION"];
+    let mut rows = vec![heading.map(str::to_owned).to_vec()];
+    rows.extend(tokens.map(|token| {
+        vec![
+            token.id,
+            human::printable(&token.user),
+            token.verbs.join(","),
+            format!("{}/{}", token.created.len(), token.sandboxes_max),
+            token.given.len().to_string(),
+            human::printable(&token.policy),
+            human::until(token.expires_ms),
+            human::printable(&token.description),
+        ]
+    }));
+    human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;
+    Ok(Exit::OK)
+}
+
+/// Revokes a token of either kind.
+pub(super) async fn revoke(id: TokenId, operator: &OperatorArgs, env: &Env) -> anyhow::Result<()> {
+    let is = |error: &towline_sdk::Error, reason| error.kind() == ErrorKind::Refused(reason);
+    let Err(as_join) = operator.connect(env).await?.revoke_token(id).await else { return Ok(()) };
+    if !is(&as_join, Reason::NotFound) && !is(&as_join, Reason::Forbidden) {
+        return Err(as_join.into());
+    }
+    match connect(operator, env).await?.0.revoke_scoped_token(id).await {
+        // An older control plane has no scoped tokens.
+        Err(error) if is(&as_join, Reason::NotFound) && !error.is_retryable() => {
+            Err(as_join.into())
+        }
+        Err(error) if is(&error, Reason::NotFound) => {
+            Err(Failure::new(error.to_string()).because(as_join).into())
+        }
+        revoked => Ok(revoked?),
+    }
+}

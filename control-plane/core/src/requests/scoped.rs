@@ -1,0 +1,273 @@
+//! The requests of a scoped token's holder. A request that is not named here is refused.
+//!
+//! A write that is within the scope continues as a write of the token's user. A read is checked when
+//! it is served, against a state that is as recent as its result.
+
+mod manage;
+
+use towline_proto::ids::{SandboxId, TokenId};
+use towline_proto::v1::{self, Desired, ResourceKind, ScopedToken, TokenRole, TokenScope, Verb};
+
+use super::admission::{check_key, excerpt};
+use super::policies::check_rights;
+use super::reads::can_see;
+use super::writes::idempotency_for;
+use crate::control_plane::{ControlPlane, Read};
+use crate::input::{Answer, Caller, Request, RequestId, Role};
+use crate::refusal::Refusal;
+use crate::state::State;
+use crate::state::sandboxes::{no_sandbox, sandbox_id};
+use crate::state::scoped_tokens::{ended, holder, marked_key};
+
+/// The policy without a network, which is within every scope.
+const NO_NETWORK: &str = "none";
+
+/// Returns the token that a caller holds.
+pub(crate) fn held_by(caller: &Caller) -> Option<TokenId> {
+    holder(&caller.name).filter(|_| matches!(caller.role, Role::User | Role::Operator))
+}
+
+/// Returns whether a caller may see a sandbox.
+pub(crate) fn is_visible(state: &State, caller: &Caller, record: &v1::SandboxRecord) -> bool {
+    match (held_by(caller), &record.sandbox) {
+        (Some(token), Some(sandbox)) => state.scoped_tokens.covers(token, &sandbox.id),
+        _ => can_see(caller, record),
+    }
+}
+
+/// Returns the user for whom a caller acts.
+pub(crate) fn user_of(state: &State, caller: &Caller) -> Caller {
+    let Some(token) = held_by(caller) else { return caller.clone() };
+    let name = state.scoped_tokens.get(token).map_or(&caller.name, |token| &token.user);
+    Caller { role: Role::User, name: name.clone() }
+}
+
+fn outside_scope() -> Refusal {
+    Refusal::forbidden("a scoped token may not do this: use the user's own login")
+}
+
+fn scope_of(token: &ScopedToken) -> TokenScope {
+    token.scope.clone().unwrap_or_default()
+}
+
+fn require(scope: &TokenScope, verb: Verb) -> Result<(), Refusal> {
+    if scope.verbs.contains(&verb.into()) {
+        return Ok(());
+    }
+    let verb = verb.as_str_name().trim_start_matches("VERB_").to_lowercase();
+    Err(Refusal::forbidden(format!(
+        "the scoped token lacks the verb `{verb}`: ask for one with it"
+    )))
+}
+
+/// Gives a spec the scope's policy unless it has one, and refuses rights beyond the scope.
+fn check_rights_within(scope: &TokenScope, spec: &mut v1::SandboxSpec) -> Result<(), Refusal> {
+    if spec.policy.is_empty() {
+        spec.policy.clone_from(&scope.policy);
+    }
+    check_rights(spec)?;
+    if spec.policy != scope.policy && spec.policy != NO_NETWORK {
+        return Err(Refusal::forbidden(format!(
+            "the scoped token is limited to the policy `{}`: use that one",
+            scope.policy
+        )));
+    }
+    let lists =
+        [("destination", &spec.allow, &scope.allow), ("secret", &spec.secrets, &scope.secrets)];
+    for (kind, wanted, permitted) in lists {
+        if let Some(item) = wanted.iter().find(|item| !permitted.contains(item)) {
+            return Err(Refusal::forbidden(format!(
+                "the scoped token does not include the {kind} `{}`: ask for one that does",
+                excerpt(item)
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether a request only reads. [`ControlPlane::answer_holder`] has the rule for each.
+fn is_read(request: &Request) -> bool {
+    reads_project(request)
+        || matches!(
+            request,
+            Request::GetSandbox(_)
+                | Request::ListSandboxes(_)
+                | Request::IssueTicket(_)
+                | Request::ListScopedTokens
+        )
+}
+
+/// Returns whether a request reads what all users of a project can see.
+fn reads_project(request: &Request) -> bool {
+    use ResourceKind::{Ceiling, Image, Node, Policy, Pool, Project, Quota, Secret};
+    let is_shared =
+        |kind| matches!(kind, Project | Quota | Pool | Node | Image | Policy | Ceiling | Secret);
+    match request {
+        Request::GetResource(id) => is_shared(id.kind()),
+        Request::ListResources(kind) => is_shared(*kind),
+        _ => matches!(
+            request,
+            Request::ListImages
+                | Request::ListNodes
+                | Request::GetNode(_)
+                | Request::ExplainPlacement(_)
+                | Request::ListOffers(_)
+                | Request::ListProjects
+                | Request::GetOwnProject
+                | Request::ListMembers
+                | Request::ClusterStatus
+        ),
+    }
+}
+
+/// Returns the token with whose name a request enrolls.
+fn enrolls(request: &Request) -> Option<(TokenId, &v1::UseTokenCommand)> {
+    let Request::UseToken { used, .. } = request else { return None };
+    Some((holder(&used.name)?, used))
+}
+
+impl ControlPlane {
+    fn valid_token(&self, id: TokenId) -> Result<&ScopedToken, Refusal> {
+        self.state.scoped_tokens.valid(id, self.time_ms()).ok_or_else(ended)
+    }
+
+    /// Refuses the holder of a token that has ended.
+    pub(crate) fn check_holder(&self, caller: &Caller) -> Result<(), Refusal> {
+        held_by(caller).map_or(Ok(()), |id| self.valid_token(id).map(drop))
+    }
+
+    /// Returns the caller and the request with which the leader continues, or `None` if the request
+    /// is queued. Those of other callers than holders pass unchanged.
+    pub(super) fn narrow(
+        &mut self,
+        id: RequestId,
+        caller: Caller,
+        mut request: Request,
+    ) -> Result<Option<(Caller, Request)>, Refusal> {
+        let held = held_by(&caller);
+        if enrolls(&request).is_some() || held.is_some() && is_read(&request) {
+            self.reads.fresh.push(Read::Request(id, caller, Box::new(request)));
+            return Ok(None);
+        }
+        let Some(token) = held else { return Ok(Some((caller, request))) };
+        let scope = scope_of(self.valid_token(token)?);
+        let user = user_of(&self.state, &caller);
+        let key = self.check_write(token, &scope, &mut request)?;
+        check_key(key)?;
+        *key = marked_key(token, key);
+        match request {
+            Request::CreateScopedToken { request, id: new, secret_sha256 } => {
+                self.create_scoped_token(id, &user, Some(token), request, (new, secret_sha256))?;
+                return Ok(None);
+            }
+            // A creation may preempt other sandboxes before the state machine refuses it.
+            Request::CreateSandbox(ref create) => {
+                let key = idempotency_for(&user, &create.idempotency_key, create)?;
+                if self.state.dedup.stored_response(&key).is_none() {
+                    self.state.check_sandbox_count(token, 1)?;
+                }
+            }
+            _ => {}
+        }
+        Ok(Some((user, request)))
+    }
+
+    /// Checks a write against a scope, and returns its idempotency key.
+    fn check_write<'a>(
+        &self,
+        token: TokenId,
+        scope: &TokenScope,
+        request: &'a mut Request,
+    ) -> Result<&'a mut Vec<u8>, Refusal> {
+        let on_sandbox = |verb, id: &[u8]| {
+            self.check_covered(token, id)?;
+            require(scope, verb)
+        };
+        let create = |spec: &mut v1::SandboxSpec| {
+            match &spec.service {
+                Some(service) => on_sandbox(Verb::Create, &service.owner_id)?,
+                None => require(scope, Verb::Create)?,
+            }
+            check_rights_within(scope, spec)
+        };
+        match request {
+            Request::CreateSandbox(it) => {
+                create(it.spec.get_or_insert_default()).map(|()| &mut it.idempotency_key)
+            }
+            Request::CreateGang(it) => {
+                it.specs.iter_mut().try_for_each(create).map(|()| &mut it.idempotency_key)
+            }
+            Request::ForkSandbox(it) => {
+                on_sandbox(Verb::Create, &it.id).map(|()| &mut it.idempotency_key)
+            }
+            Request::SetDesired(it) => {
+                let verb = if it.desired() == Desired::Deleted { Verb::Remove } else { Verb::Stop };
+                on_sandbox(verb, &it.id).map(|()| &mut it.idempotency_key)
+            }
+            Request::SetExpiry(it) => {
+                on_sandbox(Verb::Stop, &it.id).map(|()| &mut it.idempotency_key)
+            }
+            Request::ResizeSandbox(it) => {
+                on_sandbox(Verb::Stop, &it.id).map(|()| &mut it.idempotency_key)
+            }
+            Request::PutImage(it) => require(scope, Verb::Images).map(|()| &mut it.idempotency_key),
+            Request::CreateScopedToken { request, .. } => Ok(&mut request.idempotency_key),
+            Request::RevokeScopedToken(it) => {
+                let target = crate::state::tokens::token_id(&it.token_id)?;
+                match self.state.scoped_tokens.lineage(target).any(|id| id == token) {
+                    true => Ok(&mut it.idempotency_key),
+                    false => Err(manage::no_token(target)),
+                }
+            }
+            _ => Err(outside_scope()),
+        }
+    }
+
+    /// Reports a sandbox that is outside a token's scope as missing.
+    fn check_covered(&self, token: TokenId, id: &[u8]) -> Result<(), Refusal> {
+        let parsed: SandboxId = sandbox_id(id)?;
+        if self.state.scoped_tokens.covers(token, id) { Ok(()) } else { Err(no_sandbox(parsed)) }
+    }
+
+    /// Answers the enrollment of a holder, or a read that it makes as its user. Returns `None` for a
+    /// read that the caller makes under its own name.
+    pub(super) fn answer_holder(
+        &mut self,
+        caller: &Caller,
+        request: &Request,
+    ) -> Result<Option<Answer>, Refusal> {
+        if let Some((id, used)) = enrolls(request) {
+            return self.admit_holder(id, used).map(Some);
+        }
+        let Some(id) = held_by(caller) else { return Ok(None) };
+        let scope = scope_of(self.valid_token(id)?);
+        match request {
+            Request::GetSandbox(_) | Request::ListSandboxes(_) | Request::ListScopedTokens => {}
+            Request::IssueTicket(it) if it.collect || !it.image_digest.is_empty() => {
+                return Err(outside_scope());
+            }
+            Request::IssueTicket(it) if it.sandbox_id.is_empty() => require(&scope, Verb::Images)?,
+            Request::IssueTicket(_) => require(&scope, Verb::Exec)?,
+            read if reads_project(read) => {
+                return self.answer_as(&user_of(&self.state, caller), read).map(Some);
+            }
+            _ => return Err(outside_scope()),
+        }
+        Ok(None)
+    }
+
+    /// Admits the bearer of a token's secret. This changes no state, so it can be repeated.
+    fn admit_holder(&self, id: TokenId, used: &v1::UseTokenCommand) -> Result<Answer, Refusal> {
+        if used.id != id.as_bytes() || used.name != id.to_string() {
+            return Err(Refusal::invalid(
+                "this name is reserved for a scoped token: choose another",
+            ));
+        }
+        let record = self.state.scoped_tokens.record(id);
+        record.filter(|record| record.secret_sha256 == used.secret_sha256).ok_or_else(ended)?;
+        Ok(Answer::Admitted {
+            role: TokenRole::User,
+            project: self.valid_token(id)?.project.clone(),
+        })
+    }
+}
