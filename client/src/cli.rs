@@ -84,6 +84,12 @@ pub enum Verb {
     /// List, publish and unpublish a sandbox's ports
     #[command(after_help = examples::PORTS)]
     Ports(commands::ports::PortsArgs),
+    /// Set up ssh, scp, sftp and editors to reach sandboxes as NAME.tow
+    #[command(after_help = examples::SSH_CONFIG)]
+    SshConfig(commands::ssh_config::SshConfigArgs),
+    /// Serve SSH for a sandbox on standard input and output
+    #[command(hide = true)]
+    SshProxy(commands::ssh_proxy::SshProxyArgs),
     /// Explain a sandbox's state and show blocked connections
     Why(commands::why::WhyArgs),
     /// Show how many sandboxes the cluster has capacity for
@@ -162,7 +168,7 @@ pub enum Verb {
     /// Rotate the cluster's CA and ticket key
     #[command(subcommand)]
     Keys(commands::keys::KeysVerb),
-    /// Manage join tokens for users and machines
+    /// Manage join tokens, and scoped tokens for agents and CI
     #[command(subcommand)]
     Token(commands::token::TokenVerb),
     /// Manage roles and access to the cluster

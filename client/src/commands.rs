@@ -44,6 +44,8 @@ pub mod save;
 pub mod secret;
 pub mod service;
 pub mod shell;
+pub mod ssh_config;
+pub mod ssh_proxy;
 pub mod start;
 pub mod stats;
 pub mod status;
@@ -89,6 +91,8 @@ pub async fn run(cli: Cli, env: Env) -> Outcome {
         Verb::Save(args) => Box::pin(save::run(*args, &env)).await,
         Verb::Cp(args) => Box::pin(cp::run(args, &env)).await,
         Verb::Ports(args) => Box::pin(ports::run(args, &env)).await,
+        Verb::SshConfig(args) => ssh_config::run(&args, &env),
+        Verb::SshProxy(args) => Box::pin(ssh_proxy::run(args, &env)).await,
         Verb::Why(args) => Box::pin(why::run(args, &env)).await,
         Verb::Offer(args) => offer::run(*args, &env).await,
         Verb::Events(args) => Box::pin(events::run(args, &env)).await,

@@ -4,6 +4,7 @@
 //! The guest is untrusted. It can connect only to the named services, with a bounded number of
 //! concurrent connections. The traffic is not inspected, as with `ssh -A` and `ssh -R`.
 
+pub(crate) mod accepted;
 mod datagrams;
 
 use std::collections::BTreeSet;
@@ -216,7 +217,7 @@ async fn start_listener(
 ) -> anyhow::Result<Vec<u8>> {
     let (id, listener) = (ids::random::<16>().to_vec(), Some(service.listener()));
     let open = ForwardOpen { forward_id: id, listener };
-    let (stream, path) = listen(&opener, &open, service).await?;
+    let (stream, path) = listen(&opener, &open, &service.name()).await?;
     match service {
         Service::Port(port) if port.is_udp => {
             tasks.spawn(serve_datagrams(opener, open, port, stream))
@@ -236,7 +237,7 @@ struct ListenerStream {
 async fn listen(
     opener: &Opener,
     open: &ForwardOpen,
-    service: Service,
+    name: &str,
 ) -> anyhow::Result<(ListenerStream, Vec<u8>)> {
     let opening = async {
         let stream = opener.open(Kind::Forward(open.clone())).await.map_err(open_failed)?;
@@ -244,7 +245,7 @@ async fn listen(
         let first = reader.next().await?;
         anyhow::Ok((first, ListenerStream { reader, writer }))
     };
-    let failed = |what: &str| Failure::new(format!("{}: {what}", service.name()));
+    let failed = |what: &str| Failure::new(format!("{name}: {what}"));
     let late = |_| failed("timed out opening the listener in the sandbox");
     let (first, stream) = timeout(OPEN_TIMEOUT, opening).await.map_err(late)??;
     match first {
@@ -253,10 +254,8 @@ async fn listen(
             let is_socket = path.starts_with(b"/")
                 && path.len() <= PATH_MAX
                 && !path.iter().any(u8::is_ascii_control);
-            let sane = match service {
-                Service::SshAgent => is_socket,
-                Service::Port(_) => path.is_empty(),
-            };
+            let wants_socket = matches!(open.listener, Some(Listener::SshAgent(_)));
+            let sane = if wants_socket { is_socket } else { path.is_empty() };
             if !sane {
                 return Err(failed("the sandbox returned an invalid socket path").into());
             }
@@ -291,7 +290,7 @@ async fn serve(opener: Opener, open: ForwardOpen, service: Service, mut stream: 
                 });
             }
         }
-        stream = reopen_listener(&opener, &open, service).await;
+        stream = reopen_listener(&opener, &open, &service.name()).await;
     }
 }
 
@@ -305,16 +304,16 @@ async fn serve_datagrams(
     let mut datagrams = Datagrams::new(port.local);
     loop {
         datagrams.carry(&mut stream.reader, &mut stream.writer).await;
-        stream = reopen_listener(&opener, &open, Service::Port(port)).await;
+        stream = reopen_listener(&opener, &open, &Service::Port(port).name()).await;
     }
 }
 
-async fn reopen_listener(opener: &Opener, open: &ForwardOpen, service: Service) -> ListenerStream {
+async fn reopen_listener(opener: &Opener, open: &ForwardOpen, name: &str) -> ListenerStream {
     let (mut backoff, mut began) = (ReconnectBackoff::up_to(MAX_BACKOFF), Instant::now());
     loop {
         backoff.after(began).await;
         began = Instant::now();
-        match listen(opener, open, service).await {
+        match listen(opener, open, name).await {
             Ok((again, _)) => return again,
             Err(error) => tracing::debug!(%error, "could not reopen the listener"),
         }

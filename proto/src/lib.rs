@@ -8,6 +8,7 @@
 //! commands of the replicated log.
 
 pub mod backoff;
+pub mod builtin;
 pub mod command_log;
 #[doc(hidden)]
 mod compat;

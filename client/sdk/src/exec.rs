@@ -88,6 +88,32 @@ pub async fn run(
     Exec::new(command, stdin, stdout, stderr).run(sandbox).await
 }
 
+/// An event for a running command, other than input.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Control {
+    /// Sends this signal to the command, or to the foreground job of its terminal.
+    Signal(i32),
+    /// Changes the size of the command's terminal.
+    Resize {
+        /// The number of lines.
+        rows: u32,
+        /// The number of characters in a line.
+        columns: u32,
+    },
+}
+
+/// Like [`run`], and also applies `controls`.
+pub async fn run_controlled(
+    sandbox: &impl Transport,
+    command: v1::ExecStart,
+    stdin: impl AsyncRead + Unpin,
+    stdout: impl AsyncWrite + Unpin,
+    stderr: impl AsyncWrite + Unpin,
+    controls: mpsc::Receiver<Control>,
+) -> Result<ExitStatus> {
+    Exec { controls, ..Exec::new(command, stdin, stdout, stderr) }.run(sandbox).await
+}
+
 /// Writes queued frames to an exec stream, and finishes the stream when the queue closes.
 pub async fn write_queue(
     mut writer: FrameWriter<OwnedWriteHalf>,
@@ -110,6 +136,7 @@ struct Exec<I, O, E> {
     stdin: I,
     stdout: O,
     stderr: E,
+    controls: mpsc::Receiver<Control>,
     /// Bytes of output that may still be accepted; `None` for no limit.
     output_budget: Option<usize>,
     /// Start of the current outage.
@@ -120,7 +147,8 @@ impl<I: AsyncRead + Unpin, O: AsyncWrite + Unpin, E: AsyncWrite + Unpin> Exec<I,
     fn new(command: v1::ExecStart, stdin: I, stdout: O, stderr: E) -> Self {
         let mut client = ExecClient::new(ids::exec_id().to_vec(), ExecMode::Start(command));
         client.identify(u64::from_le_bytes(ids::random()));
-        Self { client, stdin, stdout, stderr, output_budget: None, offline_since: None }
+        let (_, controls) = mpsc::channel(1);
+        Self { client, stdin, stdout, stderr, controls, output_budget: None, offline_since: None }
     }
 
     async fn run(mut self, sandbox: &impl Transport) -> Result<ExitStatus> {
@@ -175,6 +203,10 @@ impl<I: AsyncRead + Unpin, O: AsyncWrite + Unpin, E: AsyncWrite + Unpin> Exec<I,
                         permit.send(outgoing);
                     }
                 }
+                Some(control) = self.controls.recv() => match control {
+                    Control::Signal(signal) => self.client.signal(signal),
+                    Control::Resize { rows, columns } => self.client.resize(rows, columns),
+                },
                 // Keep reading after a failed write: the exit status may be on its way.
                 _ = &mut writing, if can_write => can_write = false,
                 read = stdin.read_buf(&mut input), if self.client.input_room() >= DATA_CHUNK_MAX => {

@@ -157,6 +157,13 @@ Examples:
   # Rotate it; running sandboxes use the new value
   tow secret set API_KEY --from-file new-key.txt";
 
+pub(super) const SSH_CONFIG: &str = "\
+Examples:
+  # Add the configuration to ~/.ssh; `ssh web.tow` then reaches the sandbox named web
+  tow ssh-config
+  # Always use the context named work, instead of the current one
+  tow ssh-config --context work";
+
 pub(super) const LOGIN: &str = "\
 Examples:
   # Join a cluster with a token from `tow token create`

@@ -15,7 +15,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "inspect", "stats", "top", "events", "why", "prune",
         ],
     ),
-    ("File and port commands", &["sync", "cp", "diff", "ports", "service"]),
+    ("File and port commands", &["sync", "cp", "diff", "ports", "ssh-config", "service"]),
     ("Image commands", &["image", "images", "pull", "push", "save"]),
     ("Policy commands", &["policy", "approve", "secret"]),
     ("Cluster commands", &["up", "down", "login", "context", "status", "offer"]),

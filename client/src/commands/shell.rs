@@ -102,7 +102,7 @@ pub(super) async fn run(args: ShellArgs, env: &Env) -> Outcome {
 }
 
 /// Returns the user's own shell for the local image, and otherwise bash with a fallback to sh.
-fn shell(found: &v1::Sandbox, login: bool) -> Vec<Vec<u8>> {
+pub(super) fn shell(found: &v1::Sandbox, login: bool) -> Vec<Vec<u8>> {
     let user = found.spec.as_ref().and_then(|spec| spec.user.as_ref());
     let mut argv = match user.map(|user| user.shell.clone()).filter(|shell| !shell.is_empty()) {
         Some(shell) => vec![shell],

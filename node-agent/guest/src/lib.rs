@@ -9,6 +9,7 @@
 
 pub mod agent;
 pub mod boot;
+pub mod builtin;
 mod changes;
 #[doc(hidden)]
 mod compat;

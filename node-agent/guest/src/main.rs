@@ -1,5 +1,5 @@
 //! The guest agent's binary. Depending on `argv[0]` it is PID 1 of a microVM, PID 1 of a sandbox on
-//! the node's kernel, the workload's init, or a job control helper.
+//! the node's kernel, the workload's init, a job control helper, or a built-in program.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -34,6 +34,9 @@ fn main() -> ExitCode {
     if name.as_encoded_bytes() == exec::HELPER_NAME.to_bytes() {
         exec::run_helper();
         return ExitCode::SUCCESS;
+    }
+    if let Some(code) = towline_guest_agent::builtin::run(&name) {
+        return code;
     }
     if std::process::id() != 1 {
         use std::io::Write;

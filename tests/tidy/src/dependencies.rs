@@ -73,6 +73,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         "client/sync",
         &["towline-sdk", "towline-streams", "towline-filesync", "towline-policy", "towline-proto"],
     ),
+    ("towline-ssh", "client/ssh", &["towline-sdk", "towline-proto"]),
     (
         "towline-daemon",
         "client/daemon",
@@ -96,6 +97,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         &[
             "towline-daemon",
             "towline-sync",
+            "towline-ssh",
             "towline-sdk",
             "towline-link",
             "towline-rpc",

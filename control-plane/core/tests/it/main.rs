@@ -17,7 +17,7 @@ mod policies;
 mod pools;
 mod resources;
 mod sandboxes;
-mod services;
 mod scoped_tokens;
+mod services;
 mod shares;
 mod snapshots;

@@ -53,7 +53,10 @@ pub(crate) fn plan(
     if cwd.first() != Some(&b'/') || cwd.len() >= PATH_MAX {
         return Err(Refusal::invalid("the working directory must be an absolute path"));
     }
-    let candidates = candidates(&argv[0], &env)?;
+    let candidates = match start.builtin.is_empty() {
+        true => candidates(&argv[0], &env)?,
+        false => vec![c"/proc/self/exe".into()],
+    };
     Ok(Plan {
         argv: c_strings(argv, "an argument")?,
         env: c_strings(env, "the environment")?,
@@ -68,6 +71,13 @@ pub(crate) fn plan(
 
 /// Builds argv as Docker does: the arguments replace the image's command and follow its entrypoint.
 fn argv(start: &ExecStart, settings: &Settings) -> Result<Vec<Vec<u8>>, Refusal> {
+    if !start.builtin.is_empty() {
+        if !crate::builtin::exists(&start.builtin) {
+            return Err(Refusal::new(StreamErrorCode::Unsupported, "unknown built-in program"));
+        }
+        let name = towline_proto::builtin::program_name(&start.builtin).into_bytes();
+        return Ok([name].into_iter().chain(start.argv.iter().skip(1).cloned()).collect());
+    }
     let rest = if start.argv.is_empty() { &settings.cmd } else { &start.argv };
     let argv = match start.no_entrypoint {
         true => start.argv.clone(),

@@ -44,6 +44,11 @@ fn services_follow_their_owner() {
 }
 
 #[test]
+fn openssh_reaches_sandboxes_and_scoped_tokens_limit_their_holders() {
+    run(&["test_ssh", "test_tokens"]);
+}
+
+#[test]
 fn process_sandboxes_share_gpus() {
     run(&["test_gpus"]);
 }

@@ -1,0 +1,183 @@
+//! Session channels: a shell, a command or the SFTP server.
+
+use russh::server::{Handle, Msg};
+use russh::{Channel, ChannelReadHalf, ChannelWriteHalf, Sig};
+use towline_proto::builtin::SFTP_SERVER;
+use towline_proto::v1::{self, forward_open::Listener};
+use towline_sdk::exec::ExitStatus;
+
+use crate::command::{self, Controls};
+use crate::handler::Channels;
+use crate::{Sandbox, forward};
+
+/// The code of a channel's extended data that is standard error.
+const STDERR: u32 = 1;
+/// The exit code after a failure that is not the command's own, as with `ssh`.
+const FAILED: i32 = 255;
+/// Runs its arguments in the user's home directory, if there is one.
+const FROM_HOME: [&str; 4] = ["/bin/sh", "-c", r#"cd 2>/dev/null; exec "$@""#, "sh"];
+/// The signals that RFC 4254 names.
+const SIGNALS: [(&str, i32); 13] = [
+    ("ABRT", libc::SIGABRT),
+    ("ALRM", libc::SIGALRM),
+    ("FPE", libc::SIGFPE),
+    ("HUP", libc::SIGHUP),
+    ("ILL", libc::SIGILL),
+    ("INT", libc::SIGINT),
+    ("KILL", libc::SIGKILL),
+    ("PIPE", libc::SIGPIPE),
+    ("QUIT", libc::SIGQUIT),
+    ("SEGV", libc::SIGSEGV),
+    ("TERM", libc::SIGTERM),
+    ("USR1", libc::SIGUSR1),
+    ("USR2", libc::SIGUSR2),
+];
+
+/// The program of a session.
+pub(crate) enum Program {
+    Shell,
+    /// A line for the shell.
+    Command(Vec<u8>),
+    Sftp,
+}
+
+/// A session that the client has started.
+pub(crate) struct Request {
+    pub(crate) channel: Channel<Msg>,
+    pub(crate) program: Program,
+    /// The user, environment and terminal.
+    pub(crate) start: v1::ExecStart,
+    pub(crate) forwards_agent: bool,
+    pub(crate) controls: Controls,
+}
+
+/// Returns the number of a signal that the protocol names.
+pub(crate) fn signal_number(signal: &Sig) -> Option<i32> {
+    // The library has a variant for most names, and keeps the mapping private.
+    let name = match signal {
+        Sig::Custom(name) => name.clone(),
+        known => format!("{known:?}"),
+    };
+    SIGNALS.iter().find(|(known, _)| *known == name).map(|(_, number)| *number)
+}
+
+/// Completes a command. Programs expect to start in the home directory, as under sshd. A person at
+/// a terminal starts in the sandbox's folder.
+fn with_program(start: v1::ExecStart, program: Program, shell: Vec<Vec<u8>>) -> v1::ExecStart {
+    let arguments = match program {
+        Program::Sftp => return command::builtin(start, SFTP_SERVER, &[]),
+        Program::Shell if start.terminal.is_some() => {
+            return v1::ExecStart { argv: shell, ..start };
+        }
+        Program::Shell => Vec::new(),
+        Program::Command(line) => vec![b"-c".to_vec(), line],
+    };
+    let argv = [FROM_HOME.map(Vec::from).into(), shell, arguments].concat();
+    v1::ExecStart { argv, cwd: b"/".to_vec(), ..start }
+}
+
+/// Runs a session, reports its end and closes its channel.
+pub(crate) async fn run<S: Sandbox>(
+    sandbox: &S,
+    handle: &Handle,
+    channels: &Channels,
+    request: Request,
+) {
+    let Request { channel, program, start, forwards_agent, controls } = request;
+    let (id, (mut reader, writer)) = (channel.id(), channel.split());
+    let line_end = if start.terminal.is_some() { "\r\n" } else { "\n" };
+    let mut start = with_program(start, program, sandbox.shell());
+    let work = async {
+        tokio::select! {
+            synced = sandbox.before(&mut start) => synced?,
+            () = channels.closed(id) => return Ok(None),
+        }
+        let agent = match forwards_agent {
+            true => Some(sandbox.listen(Listener::SshAgent(v1::SshAgentListener {})).await?),
+            false => None,
+        };
+        start.env.extend(agent.iter().map(|it| [b"SSH_AUTH_SOCK=".as_slice(), &it.path].concat()));
+        let serve_agent = async {
+            if let Some(agent) = agent {
+                let open = async || handle.channel_open_agent().await;
+                forward::relay_all(agent, channels, open, std::future::pending()).await;
+            }
+            std::future::pending().await
+        };
+        let ended = tokio::select! {
+            ended = relay(sandbox, start, &mut reader, &writer, controls, channels) => ended,
+            never = serve_agent => never,
+        };
+        let Some(status) = ended.transpose()? else { return Ok(None) };
+        Ok::<_, S::Error>(Some((status, sandbox.after().await.err())))
+    };
+    let (status, error) = match Box::pin(work).await {
+        Ok(None) => return channels.close(id),
+        Ok(Some((status, None))) => (status, None),
+        // A failed sync never hides the command's own failure.
+        Ok(Some((status, error))) if !status.success() => (status, error),
+        Ok(Some((_, Some(error)))) | Err(error) => (ExitStatus::Code(FAILED), Some(error)),
+    };
+    let report = async {
+        if let Some(error) = error {
+            let text = (sandbox.explain(error).await + "\n").replace('\n', line_end);
+            let _ = writer.extended_data_bytes(STDERR, text).await;
+        }
+        report_exit(handle, &writer, status).await;
+        let _ = writer.eof().await;
+        let _ = writer.close().await;
+    };
+    tokio::select! {
+        biased;
+        () = channels.closed(id) => {}
+        () = report => {}
+    }
+    channels.close(id);
+}
+
+/// Connects a command to a channel, until all of its output is delivered.
+async fn relay(
+    sandbox: &impl Sandbox,
+    start: v1::ExecStart,
+    reader: &mut ChannelReadHalf,
+    writer: &ChannelWriteHalf<Msg>,
+    controls: Controls,
+    channels: &Channels,
+) -> Option<towline_sdk::Result<ExitStatus>> {
+    let closed = || channels.closed(writer.id());
+    let ((stdout, from_stdout), (stderr, from_stderr)) = (command::pipe(), command::pipe());
+    let stdin = Box::pin(reader.make_reader());
+    let (ended, (), ()) = tokio::join!(
+        command::run(sandbox, start, stdin, (stdout, stderr), controls, closed()),
+        command::deliver(from_stdout, Box::pin(writer.make_writer()), closed()),
+        command::deliver(from_stderr, Box::pin(writer.make_writer_ext(Some(STDERR))), closed()),
+    );
+    ended
+}
+
+async fn report_exit(handle: &Handle, writer: &ChannelWriteHalf<Msg>, status: ExitStatus) {
+    let code = match status {
+        ExitStatus::Code(code) => code,
+        ExitStatus::Signal(signal) => match SIGNALS.iter().find(|(_, number)| *number == signal) {
+            Some((name, _)) => {
+                let (name, none) = (Sig::Custom((*name).to_owned()), String::new);
+                let _ = handle.exit_signal_request(writer.id(), name, false, none(), none()).await;
+                return;
+            }
+            None => signal.saturating_add(128),
+        },
+    };
+    let _ = writer.exit_status(code.cast_unsigned()).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn signals_have_their_numbers() {
+        assert_eq!(signal_number(&Sig::TERM), Some(libc::SIGTERM));
+        assert_eq!(signal_number(&Sig::Custom("USR2".into())), Some(libc::SIGUSR2));
+        assert_eq!(signal_number(&Sig::Custom("INFO@openssh.com".into())), None);
+    }
+}

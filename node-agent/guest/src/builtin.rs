@@ -1,0 +1,41 @@
+//! Programs that the guest agent provides to every image, selected by `ExecStart.builtin`.
+//!
+//! Each is the guest agent's own binary, executed like any command: in the workload's namespaces
+//! and cgroup, and as the command's user. `argv[0]` selects the program.
+
+mod connect;
+mod sftp;
+
+use std::ffi::{CString, OsStr, OsString};
+use std::io::{self, Write as _};
+use std::os::unix::ffi::OsStrExt as _;
+use std::process::ExitCode;
+
+use towline_proto::builtin::{CONNECT, SFTP_SERVER, program_name};
+
+/// A built-in program, which takes its arguments without `argv[0]`.
+type Program = fn(&[OsString]) -> io::Result<()>;
+
+const PROGRAMS: [(&str, Program); 2] = [(SFTP_SERVER, sftp::run), (CONNECT, connect::run)];
+
+/// Returns whether this guest agent has the named program.
+pub(crate) fn exists(builtin: &str) -> bool {
+    PROGRAMS.iter().any(|(name, _)| *name == builtin)
+}
+
+/// Runs the program that `argv0` names. Returns `None` if it names none.
+pub fn run(argv0: &OsStr) -> Option<ExitCode> {
+    let (_, program) = PROGRAMS.iter().find(|(name, _)| argv0 == program_name(name).as_str())?;
+    if let Ok(name) = CString::new(argv0.as_bytes()) {
+        // The name that `ps` shows in the sandbox.
+        let _ = rustix::thread::set_name(&name);
+    }
+    let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
+    Some(match program(&arguments) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            let _ = writeln!(io::stderr(), "{error}");
+            ExitCode::FAILURE
+        }
+    })
+}

@@ -1,0 +1,16 @@
+//! The values of `ExecStart.builtin`: programs that the guest agent provides to every image.
+
+/// An SFTP server on standard input and output. It starts in the user's home directory.
+pub const SFTP_SERVER: &str = "sftp-server";
+
+/// Connects to `HOST PORT`, or to the Unix socket `PATH`, and copies standard input to it.
+///
+/// Standard output carries chunks, each after its length as a big-endian `u32`. An empty chunk
+/// announces the connection, and a second one the end of the peer's data.
+pub const CONNECT: &str = "connect";
+
+/// Returns the `argv[0]` of a built-in program. A guest agent that predates the program reports
+/// this name as a missing command.
+pub fn program_name(builtin: &str) -> String {
+    format!("towline-{builtin}")
+}
