@@ -76,8 +76,11 @@ pub enum Verb {
     /// Copy files to and from a running sandbox
     #[command(after_help = examples::CP)]
     Cp(commands::cp::CpArgs),
-    /// Show a sandbox's file changes relative to its image
+    /// Show a sandbox's file changes relative to its image, or to the project folder
     Diff(commands::diff::DiffArgs),
+    /// Merge the changes of a fork or a private sandbox into the project folder
+    #[command(after_help = examples::APPLY)]
+    Apply(commands::apply::ApplyArgs),
     /// Save a running sandbox as an image
     #[command(after_help = examples::SAVE)]
     Save(Box<commands::save::SaveArgs>),
@@ -211,6 +214,7 @@ impl Verb {
             Self::Push(args) => args.json,
             Self::Inspect(args) => args.json,
             Self::Diff(args) => args.json,
+            Self::Apply(args) => args.json,
             Self::Save(args) => args.json,
             Self::Ports(args) => args.json,
             Self::Logs(args) => args.json,

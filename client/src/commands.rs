@@ -3,6 +3,7 @@
 
 pub mod access;
 pub mod agent;
+pub mod apply;
 pub mod approve;
 pub mod attach;
 mod auto_remove;
@@ -88,6 +89,7 @@ pub async fn run(cli: Cli, env: Env) -> Outcome {
         Verb::Inspect(args) => inspect::run(args, &env).await,
         Verb::Logs(args) => Box::pin(logs::run(args, &env)).await,
         Verb::Diff(args) => Box::pin(diff::run(args, &env)).await,
+        Verb::Apply(args) => Box::pin(apply::run(args, &env)).await,
         Verb::Save(args) => Box::pin(save::run(*args, &env)).await,
         Verb::Cp(args) => Box::pin(cp::run(args, &env)).await,
         Verb::Ports(args) => Box::pin(ports::run(args, &env)).await,

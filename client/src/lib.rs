@@ -30,6 +30,7 @@ pub mod parse;
 pub mod ports;
 mod preferences;
 pub mod registry_login;
+mod review;
 pub mod sandbox;
 pub mod service;
 mod signal;

@@ -58,6 +58,7 @@ pub async fn create(
     crate::sync::file_rules::check_image(cluster, &spec).await?;
     let created = cluster.create_sandbox(spec.clone()).await?;
     allow(cluster, &spec, from_ref(&created))?;
+    crate::sync::fork::mark_if_private(&created)?;
     Ok(created)
 }
 

@@ -39,6 +39,9 @@ pub struct SpecArgs {
     /// Name of the sandbox
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
+    /// Create a sandbox with a private copy of the folder, whose changes arrive only by `tow apply`
+    #[arg(long)]
+    pub private: bool,
     /// Number of virtual CPUs
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub cpus: Option<u32>,
@@ -143,6 +146,7 @@ impl SpecArgs {
         config: &FolderConfig,
     ) -> anyhow::Result<v1::SandboxSpec> {
         let (image, user) = self.image(config)?;
+        self.check_private(folder, config)?;
         let local = user.is_some();
         let mut env =
             if local { host::for_sandbox(folder.map(|it| it.path.as_path())) } else { Vec::new() };
@@ -173,8 +177,24 @@ impl SpecArgs {
                 true => config.node_labels.clone(),
                 false => self.node_label.clone(),
             },
+            private_folder: self.private,
             ..Default::default()
         })
+    }
+
+    fn check_private(
+        &self,
+        folder: Option<&ProjectFolder>,
+        config: &FolderConfig,
+    ) -> anyhow::Result<()> {
+        let text = if self.private && folder.is_none() {
+            "`--private` needs a project folder, which `--no-sync` and `-n` exclude"
+        } else if self.private && self.on_node_loss(config)? == v1::OnNodeLoss::Replace {
+            "`--private` needs `--on-node-loss wait`: a replacement would not have the folder"
+        } else {
+            return Ok(());
+        };
+        Err(Failure::usage(text).into())
     }
 
     /// Returns the requested image name, if any.
@@ -334,6 +354,10 @@ impl SpecArgs {
             .or_else(|| {
                 let missing = self.secret.iter().find(|it| !spec.secrets.contains(it))?;
                 Some(format!("no secret {missing}"))
+            })
+            .or_else(|| {
+                let text = "a folder that is not private; `--private` requested";
+                (self.private && !spec.private_folder).then(|| text.to_owned())
             })
             .or_else(|| differs("pool", self.pool.clone()?, spec.pool.clone()))
             .or_else(|| {

@@ -106,6 +106,11 @@ pub async fn before(
     env: &Env,
 ) -> anyhow::Result<Leased> {
     if fork::is_fork(found) {
+        if fork::awaits_upload(found) {
+            set_mark(&folder.path)?;
+            let once = fork::merge(guest, found, folder, env, v1::SyncFolder::default());
+            report(&Box::pin(once).await?, env);
+        }
         return Ok(Leased::default());
     }
     set_mark(&folder.path)?;

@@ -89,6 +89,15 @@ Examples:
   # Include the synced folder in the image
   tow save --with-folder web web-app:v1";
 
+pub(super) const APPLY: &str = "\
+Examples:
+  # Work on a private copy of the folder, read the changes, then merge them
+  tow run --private --name try -- ./agent
+  tow diff try --folder
+  tow apply try
+  # Commit them to a new branch instead
+  tow apply try --branch fix-parser";
+
 pub(super) const FORK: &str = "\
 Examples:
   # Fork the sandbox named web and name the fork

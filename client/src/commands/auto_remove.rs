@@ -10,7 +10,7 @@ use towline_sdk::human;
 use crate::cluster::Cluster;
 use crate::env::Env;
 use crate::signal::Termination;
-use crate::{sandbox, sync};
+use crate::{review, sandbox, sync};
 
 /// Timeout for the final sync, and again for the removal, after a termination signal.
 pub(super) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(4);
@@ -33,6 +33,7 @@ pub(super) enum Reason {
     Held,
     Conflict,
     Unsynced,
+    Unapplied,
 }
 
 impl Disposal {
@@ -52,6 +53,16 @@ impl Disposal {
         }
     }
 
+    /// Decides for a private sandbox, from its changes.
+    pub(super) async fn of_private(cluster: &Cluster, found: &v1::Sandbox, env: &Env) -> Self {
+        match Box::pin(review::unsaved(cluster, found, env)).await {
+            Ok(None) => return Self::REMOVE,
+            Ok(Some(work)) => env.printer.note(format!("the sandbox has {work}")),
+            Err(error) => env.printer.warning(format!("{error:#}")),
+        }
+        Self::Keep(Reason::Unapplied)
+    }
+
     /// Removes the sandbox or prints why it is retained. Neither affects the exit code.
     ///
     /// `signalled` is true if a termination signal has already arrived.
@@ -66,6 +77,9 @@ impl Disposal {
         let name = sandbox::name(found);
         let ignored = match self {
             Self::Keep(reason) => {
+                // A private sandbox never syncs, so an unchecked one may have unapplied changes.
+                let is_unchecked = reason == Reason::Unsynced && sync::fork::is_fork(found);
+                let reason = if is_unchecked { Reason::Unapplied } else { reason };
                 env.printer.warning(reason.explain(&name));
                 if !found.gpus.is_empty() {
                     env.printer.warning(format!("{name} holds its GPUs until `tow stop {name}`"));
@@ -115,6 +129,7 @@ impl Reason {
             Self::Unsynced => {
                 ("some of its changes may not be synced", format!("`{sync}` retries"))
             }
+            Self::Unapplied => ("it has the only copy of its changes", review::advice(name)),
         };
         format!(
             "sandbox {name} was not removed: {why}. {next}, `tow rm {name}` removes the sandbox"

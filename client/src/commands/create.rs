@@ -92,6 +92,9 @@ pub(super) async fn run(args: CreateArgs, env: &Env) -> Outcome {
     created =
         Box::pin(crate::service::ensure_all(&cluster, created, &config.services, env)).await?;
     let guest = Guest::of(env, cluster, &created)?;
+    if let Some(folder) = folder.filter(|_| args.spec.private && !args.no_wait) {
+        Box::pin(crate::sync::before(&guest, &created, &folder, env)).await?;
+    }
     let published = ports::publish(guest.daemon(), &created, &wanted, env).await?;
     match env.printer.json() {
         true => env.printer.object(&json::sandbox_with_ports(&created, &published))?,

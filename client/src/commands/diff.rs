@@ -1,4 +1,5 @@
-//! `tow diff`: lists the differences between a sandbox's filesystem and its image.
+//! `tow diff`: lists the differences between a sandbox's filesystem and its image, or shows its changes
+//! to the project folder.
 
 use std::fmt::Write as _;
 
@@ -12,8 +13,8 @@ use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
 use crate::output::json::SandboxRef;
-use crate::sandbox;
 use crate::tunnel::guest::Guest;
+use crate::{review, sandbox};
 
 /// Arguments of `tow diff`.
 #[derive(Debug, Args)]
@@ -21,7 +22,13 @@ pub struct DiffArgs {
     /// Name or ID of the sandbox
     #[arg(value_name = "NAME")]
     pub name: String,
-    /// Print one JSON object per change
+    /// Show the changes of a fork or a private sandbox to the project folder, as a patch
+    #[arg(long)]
+    pub folder: bool,
+    /// With --folder, list the changed files instead of the patch
+    #[arg(long, requires = "folder")]
+    pub stat: bool,
+    /// Print one JSON object per change; with --folder, one for all
     #[arg(long)]
     pub json: bool,
 }
@@ -29,6 +36,11 @@ pub struct DiffArgs {
 pub(super) async fn run(args: DiffArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let found = sandbox::find(&cluster, &args.name).await?;
+    if args.folder {
+        let changes = Box::pin(review::changes(&cluster, &found, env)).await?;
+        review::output::print(&found, &changes, args.stat, &env.printer)?;
+        return Ok(Exit::OK);
+    }
     sandbox::must_run(&found, "compared")?;
     let guest = Guest::of(env, cluster, &found)?;
     let progress = env.printer.progress("comparing with the image");

@@ -8,9 +8,9 @@ use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::Outcome;
 use crate::folder::ProjectFolder;
-use crate::sandbox;
 use crate::sync::fork::Inheritance;
 use crate::tunnel::guest::Guest;
+use crate::{review, sandbox};
 
 /// Arguments of `tow fork`.
 #[derive(Debug, Args)]
@@ -49,11 +49,10 @@ pub(super) async fn run(args: ForkArgs, env: &Env) -> Outcome {
     };
     let name = args.new_name.unwrap_or_default();
     let copies = cluster.fork_sandbox(&source, args.count, name).await?;
-    if folder.is_some() {
+    if let Some(folder) = &folder {
         copies.iter().try_for_each(|copy| inheritance.pass_to(copy))?;
-        env.printer.hint(
-            "a fork's folder is a private copy: `tow sync --sandbox FORK` merges it with yours once",
-        );
+        inheritance.pass_base(folder, &copies, &env.printer).await;
+        env.printer.hint(format!("a fork's folder is a private copy: {}", review::advice("FORK")));
     }
     super::create::print_when_running(&cluster, &copies, false, env).await
 }

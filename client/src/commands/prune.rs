@@ -122,6 +122,8 @@ impl Plan {
             plan.sandboxes = cluster.list_sandboxes(None).await?;
             let user = cluster.user();
             plan.sandboxes.retain(|it| is_prunable(it) && (args.all_projects || it.owner == user));
+            // A private folder may be the only copy of work, which `tow rm` checks.
+            plan.sandboxes.retain(|it| !it.spec.as_ref().is_some_and(|spec| spec.private_folder));
         }
         if !args.sandboxes {
             plan.images = names::prunable(cluster, args.all_projects).await?;

@@ -96,6 +96,7 @@ impl WaitArgs {
             let error = match created {
                 Ok(created) => {
                     local_image::allow(cluster, spec, &created)?;
+                    created.iter().try_for_each(crate::sync::fork::mark_if_private)?;
                     return Ok(created);
                 }
                 Err(error) => error,

@@ -1,14 +1,19 @@
 //! `tow rm`: removes sandboxes with their disks.
 
+use std::time::Duration;
+
 use clap::Args;
 use towline_proto::v1::{self, Desired};
 use towline_sdk::human;
 
 use crate::cluster::{Cluster, Start};
 use crate::env::Env;
-use crate::error::{Exit, Outcome};
+use crate::error::{Exit, Failure, Outcome};
 use crate::output::json;
-use crate::sandbox;
+use crate::{review, sandbox};
+
+/// Timeout for the look at a fork's changes before it is removed.
+const FORK_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Arguments of `tow rm`.
 #[derive(Debug, Args)]
@@ -16,8 +21,8 @@ pub struct RmArgs {
     /// Sandbox names or IDs
     #[arg(required = true, value_name = "NAME")]
     pub names: Vec<String>,
-    /// Accepted for compatibility with Docker; running sandboxes are always removed
-    #[arg(short, long, hide = true)]
+    /// Remove private sandboxes even if they have changes that were not applied
+    #[arg(short, long)]
     pub force: bool,
     /// Print one JSON object per sandbox
     #[arg(long)]
@@ -30,6 +35,11 @@ pub(super) async fn run(args: RmArgs, env: &Env) -> Outcome {
     for name in &args.names {
         all.push(sandbox::find(&cluster, name).await?);
     }
+    let mut warnings = Vec::new();
+    for found in all.iter().filter(|_| !args.force) {
+        warnings.extend(Box::pin(check_work(&cluster, found, env)).await?);
+    }
+    warnings.iter().for_each(|warning| env.printer.warning(warning));
     for found in &all {
         let freed = remove(&cluster, found, env).await?;
         match env.printer.json() {
@@ -41,6 +51,40 @@ pub(super) async fn run(args: RmArgs, env: &Env) -> Outcome {
         }
     }
     Ok(Exit::OK)
+}
+
+/// Fails if a private sandbox has work that exists nowhere else. For a running fork, returns a warning
+/// instead.
+async fn check_work(
+    cluster: &Cluster,
+    found: &v1::Sandbox,
+    env: &Env,
+) -> anyhow::Result<Option<String>> {
+    let (name, phase) = (sandbox::name(found), sandbox::phase(found));
+    let unsaved = Box::pin(review::unsaved(cluster, found, env));
+    if found.desired() == Desired::Deleted || phase == v1::Phase::Lost {
+        return Ok(None);
+    }
+    if !found.spec.as_ref().is_some_and(|spec| spec.private_folder) {
+        if found.desired() != Desired::Running || phase != v1::Phase::Running {
+            return Ok(None);
+        }
+        let work = tokio::time::timeout(FORK_CHECK_TIMEOUT, unsaved).await;
+        let work = work.ok().and_then(Result::ok).flatten();
+        return Ok(work.map(|work| format!("the fork {name} is removed with {work}")));
+    }
+    let force = format!("`tow rm --force {name}` discards them");
+    let failure = match unsaved.await {
+        Ok(None) => return Ok(None),
+        Ok(Some(work)) => Failure::new(format!("sandbox {name} has {work}"))
+            .hint(format!("{}, {force}", review::advice(&name))),
+        Err(error) => {
+            Failure::new(format!("sandbox {name} may have changes that were not applied"))
+                .hint(force)
+                .because(error)
+        }
+    };
+    Err(failure.into())
 }
 
 /// Removes a sandbox and waits until it is gone. Returns the freed bytes, if known.

@@ -131,7 +131,13 @@ impl RunPlan {
         let config =
             folder.as_ref().map_or_else(|| Ok(FolderConfig::default()), ProjectFolder::config)?;
         let config_folder = folder.clone();
-        let always_new = args.new || args.rm;
+        let always_new = args.new || args.rm || args.spec.private && args.spec.name.is_none();
+        if args.spec.private && args.no_sync {
+            return Err(Failure::usage(
+                "`--private` uploads the folder, which `--no-sync` forbids",
+            )
+            .into());
+        }
         // Without sync, the folder only serves to find the sandbox again. A new sandbox needs none,
         // and starts in its image's working directory.
         let folder = folder.filter(|_| !(args.no_sync && always_new));
@@ -329,6 +335,13 @@ async fn run_in(
     *disposal = disposal_without_sync(fate, is_abandoned, folder.is_some());
     let final_sync = Box::pin(async {
         match folder {
+            Some(_) if running.spec.as_ref().is_some_and(|spec| spec.private_folder) => {
+                match plan.remove {
+                    true => *disposal = Disposal::of_private(cluster, &running, env).await,
+                    false => env.printer.hint(crate::review::advice(&sandbox::name(&running))),
+                }
+                Ok(true)
+            }
             Some(folder) if plan.remove => {
                 *disposal =
                     Disposal::after(sync::final_barrier(&guest, &running, folder, env).await?);

@@ -1,5 +1,5 @@
-//! Sync for forks. A fork's folder is a private copy that syncs only on request, one time per
-//! request.
+//! Sync for forks and private sandboxes. Their folder is a private copy that syncs only on request,
+//! one time per request.
 //!
 //! The fork inherits its source's sync state, so that a later [`merge`] knows which side changed a
 //! file. A marker in its state directory prevents the daemon from keeping a session for it.
@@ -16,8 +16,9 @@ use super::{settings, volumes};
 use crate::env::Env;
 use crate::error::Failure;
 use crate::folder::ProjectFolder;
+use crate::output::Printer;
 use crate::tunnel::guest::Guest;
-use crate::{applied_config, sandbox};
+use crate::{applied_config, review, sandbox};
 
 /// Files of a sandbox's or a volume's state directory that a fork inherits.
 const INHERITED: [&str; 6] = [
@@ -33,10 +34,39 @@ const SYNC_STATE: &str = "state";
 /// An empty marker file in the state directory of a sandbox created by `tow run --no-sync`.
 const NO_SYNC_MARKER: &str = "no-sync";
 
-/// Whether a sandbox is a fork. The marker also covers a fork whose origin was lost in a recovery.
+/// An empty marker file in the state directory of a private sandbox, until its folder is uploaded.
+const UPLOAD_MARKER: &str = "awaits-upload";
+
+/// Whether a sandbox's folder is a private copy. The marker also covers a fork whose origin was lost
+/// in a recovery.
 pub fn is_fork(found: &v1::Sandbox) -> bool {
     found.forked_from.is_some()
+        || found.spec.as_ref().is_some_and(|spec| spec.private_folder)
         || towline_sync::state_directory(&found.id).is_ok_and(|state| towline_sync::is_fork(&state))
+}
+
+/// Makes the first command in a new private sandbox upload the folder.
+pub(crate) fn mark_if_private(created: &v1::Sandbox) -> anyhow::Result<()> {
+    if !created.spec.as_ref().is_some_and(|spec| spec.private_folder && spec.folder.is_some()) {
+        return Ok(());
+    }
+    write(&towline_sync::state_directory(&created.id)?.join(UPLOAD_MARKER), b"")
+}
+
+/// Whether a private sandbox has yet to receive the folder.
+pub(crate) fn awaits_upload(found: &v1::Sandbox) -> bool {
+    towline_sync::state_directory(&found.id).is_ok_and(|state| state.join(UPLOAD_MARKER).exists())
+}
+
+/// Whether a sandbox has its private copy, so that commands upload nothing more.
+pub(super) fn is_detached(found: &v1::Sandbox) -> bool {
+    is_fork(found) && !awaits_upload(found)
+}
+
+/// Whether a sandbox has a volume whose changes would sync back.
+pub(crate) fn has_writable_volumes(found: &v1::Sandbox) -> anyhow::Result<bool> {
+    let all = volumes::of_sandbox(&found.id)?;
+    Ok(all.iter().any(|it| !it.read_only && it.origin != volumes::Origin::Virtualenv))
 }
 
 /// Records that a sandbox was created without the folder's files, so that forking it uploads none.
@@ -51,13 +81,14 @@ fn write(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
 /// Returns the error for an attempt to sync a fork other than through [`merge`].
 pub(super) fn refusal(found: &v1::Sandbox) -> Failure {
     let name = sandbox::name(found);
+    let kind = if found.forked_from.is_some() { "a fork" } else { "private" };
     Failure::new(format!(
-        "sandbox {name} is a fork: its folder is a private copy and does not sync"
+        "sandbox {name} is {kind}: its folder is a private copy and does not sync"
     ))
     .hint(format!("`tow sync --sandbox {name}` merges it with this folder once"))
 }
 
-/// Syncs a fork with the folder once, in both directions.
+/// Syncs a fork with the folder once, in both directions. The result is the base of later reviews.
 pub async fn merge(
     guest: &Guest<'_>,
     fork: &v1::Sandbox,
@@ -69,13 +100,23 @@ pub async fn merge(
     // This also replaces a daemon of an older version, which would ignore the marker.
     let end = v1::SyncFolder { pause: true, ..v1::SyncFolder::default() };
     super::send(Duration::ZERO, guest, super::address(fork, folder, end)?, env).await?;
-    super::send(Duration::ZERO, guest, super::address(fork, folder, options)?, env).await
+    let request = super::address(fork, folder, options)?;
+    let synced = super::send(Duration::ZERO, guest, request, env).await?;
+    let _progress = env.printer.progress("recording the folder's state");
+    review::in_folder(folder, &fork.id)?.record().await?;
+    match fs::remove_file(towline_sync::state_directory(&fork.id)?.join(UPLOAD_MARKER)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),
+        _ => Ok(synced),
+    }
 }
 
 /// The sync state of a source sandbox, read before it is forked. State that is older than the fork
 /// can cause a conflict, but newer state would undo edits.
 #[derive(Debug)]
-pub struct Inheritance(Vec<(PathBuf, Vec<u8>)>);
+pub struct Inheritance {
+    source_id: Vec<u8>,
+    files: Vec<(PathBuf, Vec<u8>)>,
+}
 
 impl Inheritance {
     /// Syncs the folder's latest edits to the source, then reads its state.
@@ -116,13 +157,52 @@ impl Inheritance {
                 }
             }
         }
-        Ok(Self(found))
+        Ok(Self { source_id: source.id.clone(), files: found })
     }
 
     /// Writes the state directory of a new fork.
     pub fn pass_to(&self, fork: &v1::Sandbox) -> anyhow::Result<()> {
-        let state = towline_sync::state_directory(&fork.id)?;
+        self.write_state(&fork.id)
+    }
+
+    /// Writes the state directory with this id.
+    pub(crate) fn write_state(&self, id: &[u8]) -> anyhow::Result<()> {
+        let state = towline_sync::state_directory(id)?;
         towline_sync::mark_fork(&state)?;
-        self.0.iter().try_for_each(|(name, bytes)| write(&state.join(name), bytes))
+        self.files.iter().try_for_each(|(name, bytes)| write(&state.join(name), bytes))
+    }
+
+    /// Records the base for reviews in a state directory that [`Self::write_state`] wrote. A source
+    /// with a private folder passes on its own base, so that its changes are reviewed too.
+    pub(crate) async fn write_base(&self, folder: &ProjectFolder, id: &[u8]) -> anyhow::Result<()> {
+        let (source, own) =
+            (review::in_folder(folder, &self.source_id)?, review::in_folder(folder, id)?);
+        match source.has_base() {
+            true => Ok(own.inherit(&source)?),
+            false => Ok(own.record().await?),
+        }
+    }
+
+    /// Gives new forks one shared base, after [`Self::pass_to`]. They work without it, so a failure is
+    /// only a warning.
+    pub(crate) async fn pass_base(
+        &self,
+        folder: &ProjectFolder,
+        forks: &[v1::Sandbox],
+        printer: &Printer,
+    ) {
+        let Some((first, others)) = forks.split_first() else { return };
+        let pass = async {
+            let _progress = printer.progress("recording the folder's state");
+            self.write_base(folder, &first.id).await?;
+            let first = review::in_folder(folder, &first.id)?;
+            others
+                .iter()
+                .try_for_each(|it| anyhow::Ok(review::in_folder(folder, &it.id)?.inherit(&first)?))
+        };
+        if let Err(error) = pass.await {
+            printer
+                .warning(format!("`tow diff --folder` and `tow apply` will not work: {error:#}"));
+        }
     }
 }

@@ -108,7 +108,7 @@ impl Settings {
         let before = volumes::of_sandbox(&found.id)?;
         let mut all = self.added_to(&before, found)?;
         if dependencies
-            && !super::fork::is_fork(found)
+            && !super::fork::is_detached(found)
             && let Some(virtualenv) = activated_virtualenv()
             && virtualenv.check(&self.around, &all).is_ok()
         {
@@ -144,10 +144,11 @@ impl Settings {
                         format!("sandbox {name} has the volume `{has}`; `{wanted}` requested");
                     return Err(refuse(text));
                 }
-                None if super::fork::is_fork(found) => {
+                None if super::fork::is_detached(found) => {
                     let wanted = volume.text();
-                    let text =
-                        format!("sandbox {name} is a fork, and cannot get the volume `{wanted}`");
+                    let text = format!(
+                        "sandbox {name} is a private copy, and cannot get the volume `{wanted}`"
+                    );
                     return Err(refuse(text));
                 }
                 None => {

@@ -30,6 +30,7 @@ mod recovery;
 mod remote_tree;
 mod report;
 mod restrictions;
+pub mod review;
 mod state;
 mod trees;
 mod unlisted;

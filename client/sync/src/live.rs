@@ -507,7 +507,7 @@ fn serve(
     }
 }
 
-fn session_id() -> anyhow::Result<Vec<u8>> {
+pub(super) fn session_id() -> anyhow::Result<Vec<u8>> {
     let mut id = vec![0; 16];
     rustix::rand::getrandom(&mut id[..], rustix::rand::GetRandomFlags::empty())
         .context("could not generate a session id")?;

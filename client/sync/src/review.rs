@@ -1,0 +1,272 @@
+//! Review of a private copy of the folder: its changes as a patch, and their merge into the folder.
+//!
+//! The *base* (`base.rs`) is the last state on which the folder and the copy agreed. A sandbox's
+//! [`Changes`] are its files compared with the base (`capture.rs`). Applying them is planned in
+//! `merge.rs` and carried out by `write.rs`, or by `repository.rs` for a branch.
+
+mod base;
+mod capture;
+mod changes;
+mod local;
+mod merge;
+mod patch;
+mod remote;
+mod repository;
+#[cfg(test)]
+mod tests;
+mod text;
+mod write;
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use towline_filesync::TreePath;
+use towline_filesync::restrictions::Restrictions;
+use towline_proto::limits::GUEST_PROTOCOL;
+use towline_proto::v1::{FilesOpen, stream_open::Kind};
+use towline_sdk::config::{ensure_private_dir, write_private};
+use towline_sdk::human;
+use towline_sdk::transport::Transport;
+
+use crate::{Progress, SyncError, Target, link, live};
+use base::Base;
+pub use changes::{Change, Changes, Mode, Skipped, Version};
+use local::Local;
+use repository::Repository;
+
+/// Size limit of a changed file. Larger ones are skipped.
+pub const FILE_BYTES_MAX: usize = 64 << 20;
+/// Size limit of all changed files together.
+pub const TOTAL_BYTES_MAX: u64 = 512 << 20;
+
+/// The files of a review, in the sandbox's state directory.
+const BASE: &str = "review-base";
+const APPLIED: &str = "review-applied";
+const SAVED: &str = "review-saved";
+
+/// The reason that a review failed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ReviewError {
+    /// The stream to the sandbox could not be opened.
+    #[error(transparent)]
+    Open(#[from] towline_sdk::Error),
+    /// The transfer, or an operation on this machine, failed.
+    #[error(transparent)]
+    Sync(#[from] SyncError),
+    /// A stored file is damaged, or of a newer format.
+    #[error("`{}` is damaged, or was written by a newer version of Towline", .0.display())]
+    Damaged(PathBuf),
+    /// The changes exceed [`TOTAL_BYTES_MAX`]. Holds the largest file.
+    #[error("the changed files exceed {}; the largest is `{}`", human::bytes(TOTAL_BYTES_MAX), .0)]
+    TooLarge(TreePath),
+    /// A file changed while it was read or replaced.
+    #[error("`{0}` is being written; try again")]
+    Raced(TreePath),
+    /// These paths changed on both sides, each with a description.
+    #[error("the changes conflict with the folder:{}", list(.0))]
+    Conflict(Vec<(TreePath, &'static str)>),
+    /// These changes need the user's acceptance, each for a reason.
+    #[error("some changes are held:{}", list(.0))]
+    Held(Vec<(TreePath, &'static str)>),
+    /// The folder is not in a git repository.
+    #[error("the folder is not in a git repository, so it has no branches")]
+    NoRepository,
+    /// The branch's name is invalid.
+    #[error("`{}` is not a valid branch name", human::excerpt(.0))]
+    BranchName(String),
+    /// The branch exists.
+    #[error("the branch `{0}` already exists")]
+    BranchExists(String),
+}
+
+/// Formats the first few paths, one per line.
+fn list(paths: &[(TreePath, &str)]) -> String {
+    const SHOWN_MAX: usize = 20;
+    let shown = paths.iter().take(SHOWN_MAX).map(|(path, why)| format!("\n  {path}: {why}"));
+    let more = paths.len().checked_sub(SHOWN_MAX).filter(|more| *more > 0);
+    shown.chain(more.map(|more| format!("\n  and {more} more"))).collect()
+}
+
+/// Wraps the error of an operation on a local file. `action` is a verb.
+fn failed(action: &str, path: &Path) -> impl FnOnce(io::Error) -> ReviewError + use<> {
+    let wrap =
+        SyncError::local(format!("{action} `{}`", human::printable(&path.to_string_lossy())));
+    move |error| wrap(error).into()
+}
+
+/// The user's choices for applying changes. A path includes its descendants.
+#[derive(Debug, Clone, Default)]
+pub struct Selection {
+    /// Guarded paths to apply.
+    pub accept: Vec<TreePath>,
+    /// Apply all guarded paths.
+    pub accept_all: bool,
+    /// Paths to leave as they are.
+    pub exclude: Vec<TreePath>,
+}
+
+impl Selection {
+    /// Returns whether a path is accepted, or is a directory on the way to an accepted one.
+    fn accepts(&self, path: &TreePath) -> bool {
+        let is_related = |it: &TreePath| it == path || path.is_below(it) || it.is_below(path);
+        self.accept_all || self.accept.iter().any(is_related)
+    }
+
+    /// Returns whether a path is left as it is.
+    pub fn excludes(&self, path: &TreePath) -> bool {
+        self.exclude.iter().any(|it| it == path || path.is_below(it))
+    }
+}
+
+/// The result of applying changes to the folder.
+#[derive(Debug, Default)]
+pub struct Applied {
+    /// The paths that were written or deleted, each with `added`, `modified`, `merged` or `deleted`.
+    pub files: Vec<(TreePath, &'static str)>,
+    /// The directory with the earlier versions that git does not have, if there were any.
+    pub backup: Option<TreePath>,
+}
+
+/// The review of one sandbox's copy of a folder.
+#[derive(Debug, Clone)]
+pub struct Review {
+    target: Target,
+}
+
+impl Review {
+    /// Opens the review whose files are in the target's state directory.
+    pub fn new(target: Target) -> Self {
+        Self { target }
+    }
+
+    /// Returns whether a base has been recorded.
+    pub fn has_base(&self) -> bool {
+        self.file(BASE).exists()
+    }
+
+    /// Records the base from the saved sync state. No session may be using that state.
+    pub async fn record(&self) -> Result<(), ReviewError> {
+        let this = self.clone();
+        blocking(move || {
+            base::record(&this.target, &this.file(BASE))?;
+            [APPLIED, SAVED].iter().try_for_each(|name| remove(&this.file(name)))
+        })
+        .await
+    }
+
+    /// Shares the base of another review, for a copy of its sandbox.
+    pub fn inherit(&self, source: &Self) -> Result<(), ReviewError> {
+        ensure_private_dir(&self.target.state).map_err(failed("create", &self.target.state))?;
+        // These files are replaced, never modified, so they can be linked.
+        for name in [SAVED, APPLIED, BASE] {
+            let (from, to) = (source.file(name), self.file(name));
+            if from.exists() && !to.exists() {
+                let linked = fs::hard_link(&from, &to).or_else(|_| fs::copy(&from, &to).map(drop));
+                linked.map_err(failed("write", &to))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the changes of a running sandbox. `rules` are the file rules of its policy.
+    pub async fn changes(
+        &self,
+        sandbox: &impl Transport,
+        rules: Restrictions,
+        progress: Progress,
+    ) -> Result<Changes, ReviewError> {
+        let session_id = live::session_id().map_err(io::Error::other);
+        let session_id = session_id.map_err(SyncError::local("open a stream"))?;
+        let open = FilesOpen { session_id, protocol: GUEST_PROTOCOL, ..FilesOpen::default() };
+        let stream = sandbox.open_stream(Kind::Files(open)).await?;
+        let (_requests, mut request_rx) = tokio::sync::mpsc::channel(1);
+        let this = self.clone();
+        link::with_stream(stream.reader, stream.writer, &mut request_rx, move |out, incoming| {
+            let base = Base::open(&this.file(BASE))?;
+            let mut local = Local::scan(&this.target, rules)?;
+            let mut remote =
+                remote::Remote::open(out, incoming, local.layout_for_guest(), progress)?;
+            capture::capture(&base, &mut local, &mut remote)
+        })
+        .await
+    }
+
+    /// Merges changes into the folder. Either all selected changes are applied, or none.
+    pub async fn apply(
+        &self,
+        changes: Changes,
+        rules: Restrictions,
+        selection: Selection,
+    ) -> Result<Applied, ReviewError> {
+        let this = self.clone();
+        blocking(move || {
+            let mut local = Local::scan(&this.target, rules)?;
+            let earlier = Changes::load(&this.file(APPLIED))?.unwrap_or_default();
+            let edits = merge::plan(&changes, &earlier, &selection, |path| local.read(path))?;
+            let wanted: Vec<_> = edits.iter().map(|it| (&it.path, it.new.as_ref())).collect();
+            local.check(&wanted, &selection)?;
+            let applied = write::write(&mut local, &edits)?;
+            let digest = changes.digest();
+            merge::applied_after(changes, earlier, &selection).store(&this.file(APPLIED))?;
+            this.mark_saved(&digest)?;
+            Ok(applied)
+        })
+        .await
+    }
+
+    /// Commits changes to a new branch, on top of the commit that was current at the base. The
+    /// working tree and the index stay as they are.
+    pub async fn commit(
+        &self,
+        changes: Changes,
+        rules: Restrictions,
+        selection: Selection,
+        branch: String,
+        message: String,
+    ) -> Result<(), ReviewError> {
+        let this = self.clone();
+        blocking(move || {
+            let local = Local::scan(&this.target, rules)?;
+            let repository =
+                Repository::of(&this.target.folder).ok_or(ReviewError::NoRepository)?;
+            let files: Vec<_> =
+                changes.files.iter().filter(|it| !selection.excludes(&it.path)).collect();
+            let wanted: Vec<_> = files.iter().map(|it| (&it.path, it.new.as_ref())).collect();
+            local.check(&wanted, &selection)?;
+            repository.commit(&Base::open(&this.file(BASE))?.commit, &files, &branch, &message)?;
+            this.mark_saved(&changes.digest())
+        })
+        .await
+    }
+
+    /// Returns whether removing the sandbox would lose changes that were never applied.
+    pub fn is_unsaved(&self, changes: &Changes) -> bool {
+        let has_work = !changes.is_empty() || changes.skipped.iter().any(|it| it.is_work);
+        let saved = fs::read(self.file(SAVED)).unwrap_or_default();
+        has_work && saved != changes.digest().as_bytes()
+    }
+
+    fn mark_saved(&self, digest: &str) -> Result<(), ReviewError> {
+        let path = self.file(SAVED);
+        write_private(&path, digest.as_bytes()).map_err(failed("write", &path))
+    }
+
+    fn file(&self, name: &str) -> PathBuf {
+        self.target.state.join(name)
+    }
+}
+
+fn remove(path: &Path) -> Result<(), ReviewError> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.map_err(failed("remove", path)),
+    }
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    match tokio::task::spawn_blocking(work).await {
+        Ok(done) => done,
+        Err(error) => std::panic::resume_unwind(error.into_panic()),
+    }
+}

@@ -1,0 +1,173 @@
+//! Reads a sandbox's folder over a files stream, without any sync state. All input is bounded.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use towline_filesync::compression::WINDOW_LOG;
+use towline_filesync::tree::{ENTRIES_MAX, LISTED_MAX};
+use towline_filesync::wire::{self, FilesKind, WireError};
+use towline_filesync::{Entry, Kind, TreePath};
+use towline_proto::v1;
+
+use super::changes::{Mode, Skipped, Version};
+use super::{ReviewError, failed};
+use crate::engine::REQUEST_PATHS_MAX;
+use crate::link::{Receiver, Sender, printable};
+use crate::lookup::lookup;
+use crate::{Progress, SyncError};
+
+/// Limit on the paths and symlink targets of a listing, in bytes.
+const LISTING_BYTES_MAX: usize = 512 << 20;
+
+pub(super) struct Remote {
+    out: Sender,
+    incoming: Receiver,
+    progress: Progress,
+}
+
+fn violation(text: &str) -> SyncError {
+    SyncError::Protocol(text.to_owned())
+}
+
+impl Remote {
+    pub(super) fn open(
+        out: Sender,
+        mut incoming: Receiver,
+        git_layout: Vec<u8>,
+        progress: Progress,
+    ) -> Result<Self, SyncError> {
+        let hello = v1::FilesHello {
+            protocol: wire::GROUPS_VERSION,
+            git: true,
+            git_layout,
+            packed: true,
+            // Only a live session sends keepalives while it hashes a large file.
+            live: true,
+            window_log: WINDOW_LOG,
+            ..v1::FilesHello::default()
+        };
+        out.send(FilesKind::Hello, &hello)?;
+        let _: v1::FilesReady = incoming.expect(FilesKind::Ready, "waiting for its READY")?;
+        Ok(Self { out, incoming, progress })
+    }
+
+    /// Lists the files and symlinks that the sandbox does not ignore, and the paths that it cannot read.
+    pub(super) fn list(&mut self) -> Result<(BTreeMap<TreePath, Entry>, Vec<Skipped>), SyncError> {
+        (self.progress)("scanning the sandbox's files".to_owned());
+        self.out.send(FilesKind::Scan, &v1::FilesScan::default())?;
+        let (mut entries, mut bytes) = (BTreeMap::new(), 0);
+        let scanned: v1::FilesScanned = loop {
+            let frame = self.incoming.next("waiting for the sandbox's list of files")?;
+            if !wire::is(&frame, FilesKind::Entries) {
+                break wire::expect(&frame, FilesKind::Scanned, "SCANNED")?;
+            }
+            let page: v1::FilesEntries = wire::expect(&frame, FilesKind::Entries, "ENTRIES")?;
+            for (path, entry) in wire::entries(page.changed)? {
+                let entry = entry.filter(|it| it.kind != Kind::Directory);
+                entries.extend(entry.map(|entry| (path, entry.with_content(None))));
+            }
+            bytes += frame.body.len();
+            if entries.len() > ENTRIES_MAX || bytes > LISTING_BYTES_MAX {
+                return Err(violation("the listing has too many paths"));
+            }
+        };
+        let skipped = scanned.skipped.into_iter().take(LISTED_MAX).map(|it| {
+            let path = TreePath::from_components(&it.path).map_err(WireError::from)?;
+            Ok(Skipped { path, reason: printable(&it.reason), is_work: false })
+        });
+        Ok((entries, skipped.collect::<Result<_, SyncError>>()?))
+    }
+
+    /// Returns those of the paths that are files or symlinks, ignored or not. With `contents`, files
+    /// are hashed.
+    pub(super) fn find(
+        &mut self,
+        paths: &[TreePath],
+        contents: bool,
+    ) -> Result<BTreeMap<TreePath, Entry>, SyncError> {
+        let (mut found, progress) = (BTreeMap::new(), &self.progress);
+        lookup(paths, contents, &self.out, &mut self.incoming, |path, entry, _| {
+            if contents && found.len().is_multiple_of(64) {
+                progress(format!("{} of {} files compared", found.len(), paths.len()));
+            }
+            found.extend(entry.filter(|it| it.kind != Kind::Directory).map(|it| (path, it)));
+        })?;
+        Ok(found)
+    }
+
+    /// Downloads files, each of which must have its listed size.
+    pub(super) fn download(
+        &mut self,
+        files: &[(&TreePath, usize)],
+    ) -> Result<BTreeMap<TreePath, Version>, ReviewError> {
+        let mut found = BTreeMap::new();
+        for batch in files.chunks(REQUEST_PATHS_MAX) {
+            let paths = batch.iter().map(|(path, _)| wire::path(path)).collect();
+            self.out.send(FilesKind::Get, &v1::FilesGet { paths, parts: Vec::new() })?;
+            let mut page = Vec::new().into_iter();
+            for (path, size) in batch {
+                (self.progress)(format!("{} of {} files read", found.len(), files.len()));
+                found.insert((*path).clone(), self.file(path, *size, &mut page)?);
+            }
+        }
+        Ok(found)
+    }
+
+    fn file(
+        &mut self,
+        path: &TreePath,
+        size: usize,
+        page: &mut Page,
+    ) -> Result<Version, ReviewError> {
+        let raced = || ReviewError::Raced(path.clone());
+        // Blocks of zeros are not sent.
+        let mut bytes = vec![0; size];
+        let mut put = |offset: u64, block: &[u8]| {
+            let place = usize::try_from(offset).ok().and_then(|at| bytes.get_mut(at..));
+            place?.get_mut(..block.len()).map(|place| place.copy_from_slice(block))
+        };
+        let mut content = self.content(page)?;
+        if content.streamed {
+            while let Some((offset, block)) = self.block()? {
+                put(offset, &block).ok_or_else(raced)?;
+            }
+            content = self.content(page)?;
+        }
+        put(0, &content.inline).ok_or_else(raced)?;
+        if content.outcome() == v1::FilesOutcome::Failed {
+            let error = io::Error::other(printable(&content.message));
+            return Err(failed("read the sandbox's", path.as_path())(error));
+        }
+        let is_done = content.outcome() == v1::FilesOutcome::Done;
+        let entry = Entry::from_wire(content.entry.unwrap_or_default());
+        let (answered, entry) = entry.map_err(|error| violation(&error.to_string()))?;
+        if answered != *path {
+            return Err(violation("a response is for the wrong path").into());
+        }
+        let entry =
+            entry.filter(|it| is_done && (it.kind, it.stamp.size) == (Kind::File, size as u64));
+        Ok(Version::new(Mode::of(&entry.ok_or_else(raced)?), bytes))
+    }
+
+    /// Receives the next block of a large file; `None` at its end.
+    fn block(&mut self) -> Result<Option<(u64, bytes::Bytes)>, SyncError> {
+        let frame = self.incoming.next("waiting for a file's content")?;
+        if wire::is(&frame, FilesKind::Data) {
+            return Ok(Some(wire::split_data(&frame)?));
+        }
+        let _: v1::FilesEnd = wire::expect(&frame, FilesKind::ContentEnd, "DATA or CONTENT_END")?;
+        Ok(None)
+    }
+
+    fn content(&mut self, page: &mut Page) -> Result<v1::FilesContent, SyncError> {
+        if page.len() == 0 {
+            let next: v1::FilesContents =
+                self.incoming.expect(FilesKind::Contents, "waiting for files")?;
+            *page = next.contents.into_iter();
+        }
+        page.next().ok_or_else(|| violation("empty page"))
+    }
+}
+
+/// The responses of a page that have not been handled yet.
+type Page = std::vec::IntoIter<v1::FilesContent>;

@@ -1,0 +1,109 @@
+use std::collections::BTreeMap;
+use std::fs;
+
+use towline_filesync::restrictions::Restrictions;
+use towline_filesync::{Entry, Kind, TreePath};
+
+use super::changes::{Change, Changes, Mode, Version};
+use super::local::Local;
+use super::merge::{LocalFile, plan};
+use super::{ReviewError, Selection, blocking, text, write};
+use crate::Target;
+
+fn path(text: &str) -> TreePath {
+    TreePath::from_bytes(text.as_bytes()).unwrap()
+}
+
+fn file(text: Option<&str>) -> Option<Version> {
+    text.map(|text| Version::new(Mode::File, text.as_bytes().to_vec()))
+}
+
+fn changes(all: &[(&str, Option<&str>, Option<&str>)]) -> Changes {
+    let files = all.iter().map(|(name, old, new)| Change::new(path(name), file(*old), file(*new)));
+    Changes { files: files.collect(), skipped: Vec::new() }
+}
+
+/// Returns the content of `f` after a merge; `Err` for a conflict.
+fn merged(now: &Changes, earlier: &Changes, ours: Option<&str>) -> Result<Option<String>, ()> {
+    let local = |version| LocalFile { entry: Entry::new(Kind::File, 0o644), version };
+    match plan(now, earlier, &Selection::default(), |_| Ok(file(ours).map(local))) {
+        Ok(edits) => Ok(edits.first().map_or(ours.map(str::to_owned), |edit| {
+            edit.new.as_ref().map(|it| String::from_utf8(it.text().unwrap().to_vec()).unwrap())
+        })),
+        Err(ReviewError::Conflict(_)) => Err(()),
+        Err(error) => panic!("{error}"),
+    }
+}
+
+#[test]
+fn a_local_edit_is_merged_or_conflicts_but_is_never_replaced() {
+    let base = Some("a\nb\nc\nd\n");
+    for (old, ours, theirs, expected) in [
+        (base, base, Some("x\n"), Ok(Some("x\n"))),
+        (base, base, None, Ok(None)),
+        (base, Some("A\nb\nc\nd\n"), Some("a\nb\nc\nD\n"), Ok(Some("A\nb\nc\nD\n"))),
+        (base, Some("A\nb\nc\nd\n"), Some("Z\nb\nc\nd\n"), Err(())),
+        (base, Some("A\nb\nc\nd\n"), None, Err(())),
+        (base, None, Some("x\n"), Err(())),
+        (base, Some("A\nb\nc\nd\n"), Some("a\nb\nc\n\0\n"), Err(())),
+        (None, Some("x\n"), Some("x\n"), Ok(Some("x\n"))),
+        (None, Some("x\n"), Some("y\n"), Err(())),
+    ] {
+        let found = merged(&changes(&[("f", old, theirs)]), &Changes::default(), ours);
+        assert_eq!(found, expected.map(|it| it.map(str::to_owned)), "{ours:?} {theirs:?}");
+    }
+}
+
+#[test]
+fn changes_can_be_applied_repeatedly() {
+    let first = changes(&[("f", Some("0\n"), Some("1\n"))]);
+    let second = changes(&[("f", Some("0\n"), Some("2\n"))]);
+    assert_eq!(merged(&second, &first, Some("1\n")), Ok(Some("2\n".to_owned())));
+    assert_eq!(merged(&first, &first, Some("0\n")), Ok(Some("1\n".to_owned())), "discarded here");
+    assert_eq!(merged(&first, &first, Some("3\n")), Ok(Some("3\n".to_owned())), "edited here");
+    assert_eq!(merged(&Changes::default(), &first, Some("1\n")), Ok(Some("0\n".to_owned())));
+    assert_eq!(merged(&second, &first, Some("3\n")), Err(()));
+}
+
+#[test]
+fn a_readable_patch_has_no_control_characters() {
+    let hostile = changes(&[("a\x1b[2J\n", None, Some("\x1b]0;title\x07\r\u{9b}\u{202e}\n"))]);
+    let text = hostile.readable();
+    assert!(text.chars().all(|it| it == '\n' || it.is_ascii() && !it.is_control()), "{text:?}");
+    assert!(hostile.patch().contains(&0x07), "the exact patch keeps the content");
+}
+
+#[test]
+fn an_expensive_diff_is_one_rewrite() {
+    let old: String = (0..50_000).map(|line| format!("{line}\n")).collect();
+    let reversed: String = (0..50_000).rev().map(|line| format!("{line}\n")).collect();
+    assert_eq!(text::count(old.as_bytes(), reversed.as_bytes()), (50_000, 50_000));
+    let edited = format!("first\n{old}last\n");
+    assert_eq!(text::count(old.as_bytes(), edited.as_bytes()), (2, 0));
+}
+
+#[tokio::test]
+async fn an_edit_during_the_write_undoes_it() {
+    let scratch = tempfile::tempdir().unwrap();
+    let folder = scratch.path().join("folder");
+    fs::create_dir_all(folder.join("gone")).unwrap();
+    let before = BTreeMap::from([("a", "1"), ("gone/b", "2"), ("z", "3")]);
+    before.iter().for_each(|(name, text)| fs::write(folder.join(name), text).unwrap());
+    let target = Target { folder: folder.clone(), state: scratch.path().join("state") };
+    let written = blocking(move || {
+        let mut local = Local::scan(&target, Restrictions::default())?;
+        let all = changes(&[
+            ("a", Some("1"), Some("x")),
+            ("gone/b", Some("2"), None),
+            ("new/c", None, Some("x")),
+            ("z", Some("3"), Some("x")),
+        ]);
+        let edits = plan(&all, &Changes::default(), &Selection::default(), |it| local.read(it))?;
+        fs::write(target.folder.join("z"), "mine").unwrap();
+        write::write(&mut local, &edits)
+    });
+    assert!(matches!(written.await, Err(ReviewError::Raced(raced)) if raced == path("z")));
+    let read = |name| fs::read_to_string(folder.join(name)).unwrap();
+    assert_eq!([read("a"), read("gone/b"), read("z")], ["1", "2", "mine"]);
+    assert!(!folder.join("new").exists());
+}

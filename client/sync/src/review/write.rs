@@ -1,0 +1,178 @@
+//! Writes planned edits to the folder, all or none.
+//!
+//! New files are staged first, so a full disk changes nothing. Each replacement is a compare-and-swap,
+//! and a failure undoes the earlier ones. Replaced versions that git does not have are kept.
+
+use std::io;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use towline_filesync::reconcile::below;
+use towline_filesync::tree::{Outcome, Stage, Staged};
+use towline_filesync::{BLOCK, Entry, Kind, TreePath};
+
+use super::changes::{Mode, Version, status};
+use super::local::Local;
+use super::merge::Edit;
+use super::repository::Repository;
+use super::{Applied, ReviewError, failed};
+use crate::engine::ancestors;
+
+/// The parent of the directories that hold replaced versions.
+const REPLACED: &str = ".tow/replaced";
+
+pub(super) fn write(local: &mut Local, edits: &[Edit]) -> Result<Applied, ReviewError> {
+    if edits.is_empty() {
+        return Ok(Applied::default());
+    }
+    let wanted: Vec<_> = edits.iter().map(|it| (&it.path, it.new.as_ref())).collect();
+    let obstacles = local.obstacles(&wanted);
+    if !obstacles.is_empty() {
+        return Err(ReviewError::Conflict(obstacles));
+    }
+    let backup = local.withholding(&wanted, |local| {
+        let unwritable = || failed("write to", &local.folder);
+        let stage = Stage::open(&local.root, None, false).map_err(unwritable())?;
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now_ns = i64::try_from(now.as_nanos()).unwrap_or_default();
+        let mut writer = Writer { local, stage, now_ns };
+        let written = writer.write(edits);
+        writer.stage.close().map_err(unwritable())?;
+        written
+    })?;
+    let describe = |edit: &Edit| match edit.is_merged {
+        true => "merged",
+        false => status(edit.old.as_ref().map(|it| &it.version), edit.new.as_ref()),
+    };
+    Ok(Applied { files: edits.iter().map(|it| (it.path.clone(), describe(it))).collect(), backup })
+}
+
+struct Writer<'a> {
+    local: &'a Local,
+    stage: Stage,
+    now_ns: i64,
+}
+
+impl Writer<'_> {
+    /// Makes the edits. Returns the directory of the replaced versions, if it has any.
+    fn write(&mut self, edits: &[Edit]) -> Result<Option<TreePath>, ReviewError> {
+        let mut steps = Vec::new();
+        for edit in edits {
+            let old = edit.old.as_ref().map(|it| &it.entry);
+            let staged = edit.new.as_ref().map(|new| self.staged(new, old)).transpose();
+            steps.push((edit, staged.map_err(failed("write", edit.path.as_path()))?));
+        }
+        let folder = &self.local.folder;
+        let backup = self.back_up(edits).map_err(failed("write to", &folder.join(REPLACED)))?;
+        self.local.root.sync().map_err(failed("flush", folder))?;
+        // Deletions make room for paths that change between file and directory.
+        steps.sort_by_key(|(_, staged)| staged.is_some());
+        let mut done = Vec::new();
+        for (edit, staged) in steps {
+            match self.replace(&edit.path, edit.old.as_ref().map(|it| &it.entry), staged) {
+                Ok(now) => done.push((edit, now)),
+                Err(error) => {
+                    done.iter().rev().try_for_each(|(edit, now)| self.undo(edit, now.as_ref()))?;
+                    return Err(error);
+                }
+            }
+        }
+        edits.iter().filter(|it| it.new.is_none()).for_each(|it| self.prune(&it.path));
+        self.local.root.sync().map_err(failed("flush", folder))?;
+        Ok(backup)
+    }
+
+    /// Stages a version. It keeps the permissions of the file that it replaces, except for execution.
+    fn staged(&mut self, version: &Version, replaced: Option<&Entry>) -> io::Result<Staged> {
+        let bytes = version.bytes.as_deref().ok_or(io::ErrorKind::NotFound)?;
+        let mode = match (version.mode, replaced.filter(|it| it.kind == Kind::File)) {
+            (Mode::Symlink, _) => return self.stage.symlink(bytes),
+            (mode, None) => mode as u32,
+            (mode, Some(old)) if mode == Mode::of(old) => old.mode,
+            (Mode::Executable, Some(old)) => old.mode | 0o100 | (old.mode & 0o044) >> 2,
+            (Mode::File, Some(old)) => old.mode & !0o111,
+        };
+        self.file(bytes, mode)
+    }
+
+    fn file(&mut self, bytes: &[u8], mode: u32) -> io::Result<Staged> {
+        let mut file = self.stage.file(bytes.len() as u64)?;
+        for (index, block) in bytes.chunks(BLOCK).enumerate() {
+            file.block((index * BLOCK) as u64, block)?;
+        }
+        self.stage.finish(file, mode, self.now_ns)
+    }
+
+    /// Copies the files that are about to be replaced, unless the current commit has them.
+    fn back_up(&mut self, edits: &[Edit]) -> io::Result<Option<TreePath>> {
+        let repository = Repository::of(&self.local.folder);
+        let committed = repository.map(|it| it.blobs("HEAD")).unwrap_or_default();
+        let name = format!("{REPLACED}/{}", self.now_ns / 1_000_000);
+        let inside = |path: &[u8]| TreePath::from_bytes(path).map_err(io::Error::other);
+        let mut directory = None;
+        for edit in edits {
+            let Some(old) = edit.old.as_ref().map(|it| &it.version) else { continue };
+            if committed.get(&edit.path).is_some_and(|(_, id)| *id == old.git_id) {
+                continue;
+            }
+            let copy = inside(&[name.as_bytes(), b"/", edit.path.as_bytes()].concat())?;
+            let staged = self.file(old.bytes.as_deref().unwrap_or_default(), 0o600)?;
+            if self.stage.try_aside(&copy, staged)?.is_some() {
+                return Err(io::ErrorKind::AlreadyExists.into());
+            }
+            directory = Some(inside(name.as_bytes())?);
+        }
+        if let Some(own) = directory.as_ref().and_then(|it| ancestors(it).last()) {
+            self.stage.hide(&own)?;
+        }
+        Ok(directory)
+    }
+
+    /// Replaces or deletes the expected version of a path. Returns the new entry.
+    fn replace(
+        &mut self,
+        path: &TreePath,
+        expected: Option<&Entry>,
+        staged: Option<Staged>,
+    ) -> Result<Option<Entry>, ReviewError> {
+        let outcome = match (staged, expected) {
+            (None, _) => self.stage.remove(path, expected),
+            (Some(staged), Some(_)) => self.stage.put(path, staged, expected),
+            (Some(staged), None) => self.create(path, staged),
+        };
+        match outcome.map_err(failed("write", path.as_path()))? {
+            Outcome::Done(now) => Ok(now),
+            Outcome::Changed(_) | Outcome::NotEmpty => Err(ReviewError::Raced(path.clone())),
+        }
+    }
+
+    /// Creates a path with its parents, in place of any empty directories.
+    fn create(&mut self, path: &TreePath, staged: Staged) -> io::Result<Outcome> {
+        let inside: Vec<_> = below(&self.local.listed().entries, path).collect();
+        for directory in inside.into_iter().rev().chain([path]) {
+            self.remove_directory(directory);
+        }
+        Ok(match self.stage.try_aside(path, staged)? {
+            None => Outcome::Done(self.local.root.stat(path)?),
+            Some(_) => Outcome::Changed(None),
+        })
+    }
+
+    fn undo(&mut self, edit: &Edit, now: Option<&Entry>) -> Result<(), ReviewError> {
+        let staged = edit.old.as_ref().map(|old| self.staged(&old.version, Some(&old.entry)));
+        let staged = staged.transpose().map_err(failed("restore", edit.path.as_path()))?;
+        self.replace(&edit.path, now, staged)?;
+        self.prune(&edit.path);
+        Ok(())
+    }
+
+    /// Removes the parents of a path that have become empty.
+    fn prune(&mut self, path: &TreePath) {
+        let _ = ancestors(path).all(|parent| self.remove_directory(&parent));
+    }
+
+    /// Removes a path if it is an empty directory, and returns whether it did.
+    fn remove_directory(&mut self, path: &TreePath) -> bool {
+        let removed = self.stage.remove(path, Some(&Entry::new(Kind::Directory, 0)));
+        matches!(removed, Ok(Outcome::Done(_)))
+    }
+}
