@@ -109,6 +109,9 @@ pub enum Verb {
     /// Clone a running sandbox, including its memory and disk
     #[command(after_help = examples::FORK)]
     Fork(commands::fork::ForkArgs),
+    /// Run several attempts at a task in copies of a sandbox, and compare them
+    #[command(after_help = examples::FAN)]
+    Fan(Box<commands::fan::FanArgs>),
     /// Stop sandboxes, keeping their disks
     Stop(commands::stop::StopArgs),
     /// Stop sandboxes at once, or signal their main commands
@@ -224,6 +227,7 @@ impl Verb {
             Self::Sync(args) => args.json,
             Self::Pause(args) | Self::Resume(args) => args.json,
             Self::Fork(args) => args.json,
+            Self::Fan(args) => args.json,
             Self::Stop(args) => args.json,
             Self::Start(args) => args.json,
             Self::Resize(args) => args.json,

@@ -17,6 +17,7 @@ pub mod doctor;
 pub mod down;
 pub mod events;
 pub mod exec;
+pub mod fan;
 pub mod fork;
 pub mod help;
 pub mod image;
@@ -102,6 +103,7 @@ pub async fn run(cli: Cli, env: Env) -> Outcome {
         Verb::Pause(args) => pause::pause(args, &env).await,
         Verb::Resume(args) => pause::resume(args, &env).await,
         Verb::Fork(args) => Box::pin(fork::run(args, &env)).await,
+        Verb::Fan(args) => Box::pin(fan::run(*args, &env)).await,
         Verb::Stop(args) => stop::run(args, &env).await,
         Verb::Start(args) => start::run(args, &env).await,
         Verb::Resize(args) => resize::run(args, &env).await,

@@ -45,6 +45,11 @@ impl Printer {
         Self { style, terminal, colour: terminal && env_vars::get(env_vars::NO_COLOR).is_none() }
     }
 
+    /// Returns a printer that shows neither progress nor hints.
+    pub(crate) fn without_progress(self) -> Self {
+        Self { style: Style { quiet: true, ..self.style }, ..self }
+    }
+
     /// Returns whether JSON output was requested.
     pub fn json(&self) -> bool {
         self.style.json

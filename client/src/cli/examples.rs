@@ -98,6 +98,16 @@ Examples:
   # Commit them to a new branch instead
   tow apply try --branch fix-parser";
 
+pub(super) const FAN: &str = "\
+Examples:
+  # Make eight attempts from the sandbox named work, and test each result
+  tow fan work -n 8 --cmd ./agent --check ./test
+  # Make one attempt per prompt, and stop at the first that passes
+  tow fan work --each prompts/*.md --cmd ./agent --check ./test --stop-on first-pass
+  # Read the changes of the third attempt, then merge them
+  tow fan diff work 3
+  tow fan apply work 3";
+
 pub(super) const FORK: &str = "\
 Examples:
   # Fork the sandbox named web and name the fork

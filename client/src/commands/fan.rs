@@ -1,0 +1,213 @@
+//! `tow fan`: run sets, whose attempts the control plane runs in copies of one sandbox.
+
+mod changes;
+pub mod create;
+mod show;
+mod table;
+
+use std::io::IsTerminal as _;
+
+use clap::{Args, Subcommand};
+use towline_proto::ids::SandboxId;
+use towline_proto::v1;
+use towline_sdk::views::RunSetView;
+use towline_sdk::{human, run_sets};
+
+use super::apply::ApplyOptions;
+use super::logs::{self, LogsArgs};
+use crate::cluster::{Cluster, Start};
+use crate::env::Env;
+use crate::error::{Exit, Failure, Outcome};
+use crate::output::json;
+use crate::review;
+
+/// Arguments of `tow fan`.
+#[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+pub struct FanArgs {
+    /// The subcommand; without one, a run set is created.
+    #[command(subcommand)]
+    pub verb: Option<FanVerb>,
+    /// The new run set.
+    #[command(flatten)]
+    pub create: create::NewRunSetArgs,
+    /// Print JSON
+    #[arg(long, global = true)]
+    pub json: bool,
+}
+
+/// The subcommands of `tow fan`.
+#[derive(Debug, Subcommand)]
+pub enum FanVerb {
+    /// List run sets
+    Ls,
+    /// Show a run set's attempts, live on a terminal
+    Show {
+        /// Name or ID of the run set
+        #[arg(value_name = "SET")]
+        set: String,
+        /// Wait until the set has ended, and fail if no attempt passed
+        #[arg(short, long)]
+        follow: bool,
+        /// Print the table once, even on a terminal
+        #[arg(long, conflicts_with = "follow")]
+        no_stream: bool,
+    },
+    /// Show the output of an attempt's command and check
+    Logs {
+        /// The attempt.
+        #[command(flatten)]
+        attempt: AttemptArgs,
+        /// Follow the output until the command exits
+        #[arg(short, long)]
+        follow: bool,
+    },
+    /// Show an attempt's changes to the project folder, as a patch
+    Diff {
+        /// The attempt.
+        #[command(flatten)]
+        attempt: AttemptArgs,
+        /// List the changed files instead of the patch
+        #[arg(long)]
+        stat: bool,
+    },
+    /// Merge an attempt's changes into the project folder
+    Apply {
+        /// The attempt.
+        #[command(flatten)]
+        attempt: AttemptArgs,
+        /// The way to apply the changes.
+        #[command(flatten)]
+        options: ApplyOptions,
+    },
+    /// Cancel the unfinished attempts of a run set, and remove their sandboxes
+    Cancel {
+        /// Name or ID of the run set
+        #[arg(value_name = "SET")]
+        set: String,
+    },
+    /// Remove run sets, with all attempts and their changes
+    Rm {
+        /// Names or IDs of the run sets
+        #[arg(required = true, value_name = "SET")]
+        sets: Vec<String>,
+    },
+}
+
+/// The arguments that select one attempt.
+#[derive(Debug, Args)]
+pub struct AttemptArgs {
+    /// Name or ID of the run set
+    #[arg(value_name = "SET")]
+    pub set: String,
+    /// Number of the attempt
+    #[arg(value_name = "ATTEMPT")]
+    pub number: u32,
+}
+
+pub(super) async fn run(args: FanArgs, env: &Env) -> Outcome {
+    let Some(verb) = args.verb else { return Box::pin(create::run(args.create, env)).await };
+    let cluster = Cluster::open(env, Start::UnlessDown).await?;
+    match verb {
+        FanVerb::Ls => list(&cluster, env).await,
+        FanVerb::Show { set, follow, no_stream } => {
+            let is_live = !no_stream && !args.json && std::io::stdout().is_terminal();
+            let set = find(&cluster, &set).await?;
+            let set = Box::pin(show::show(&cluster, set, follow || is_live, env)).await?;
+            Ok(if follow { show::verdict(&set) } else { Exit::OK })
+        }
+        FanVerb::Logs { attempt, follow } => {
+            let (_, attempt) = attempt.find(&cluster).await?;
+            let name = json::id_text::<SandboxId>(&attempt.sandbox_id);
+            let (tail, since, timestamps, blocked, json) = (None, None, false, false, args.json);
+            let args = LogsArgs { follow, tail, since, timestamps, blocked, json, name };
+            Box::pin(logs::run(args, env)).await
+        }
+        FanVerb::Diff { attempt, stat } => {
+            let (set, attempt) = attempt.find(&cluster).await?;
+            let (found, changes) = Box::pin(changes::of(&cluster, &set, &attempt, env)).await?;
+            review::output::print(&found, &changes, stat, &env.printer)?;
+            Ok(Exit::OK)
+        }
+        FanVerb::Apply { attempt, options } => {
+            options.selection()?;
+            let (set, attempt) = attempt.find(&cluster).await?;
+            let (found, changes) = Box::pin(changes::of(&cluster, &set, &attempt, env)).await?;
+            if attempt.state() != v1::AttemptState::Passed {
+                env.printer.warning(format!("attempt {} did not pass", attempt.number));
+            }
+            options.apply(&cluster, &found, changes, env).await
+        }
+        FanVerb::Cancel { set } => cancel(&cluster, &set, env).await,
+        FanVerb::Rm { sets } => remove(&cluster, &sets, env).await,
+    }
+}
+
+async fn find(cluster: &Cluster, id_or_name: &str) -> anyhow::Result<v1::RunSet> {
+    cluster.find_run_set(id_or_name).await?.ok_or_else(|| {
+        let text = format!("there is no run set `{}`", human::excerpt(id_or_name));
+        Failure::new(text).hint("`tow fan ls` lists run sets").into()
+    })
+}
+
+impl AttemptArgs {
+    /// Returns the set and the attempt, which has a sandbox.
+    async fn find(&self, cluster: &Cluster) -> anyhow::Result<(v1::RunSet, v1::Attempt)> {
+        let set = find(cluster, &self.set).await?;
+        let (name, number) = (run_sets::name(&set), self.number);
+        let text = match set.attempts.iter().find(|it| it.number == number).cloned() {
+            Some(attempt) if !attempt.sandbox_id.is_empty() => return Ok((set, attempt)),
+            Some(attempt) => {
+                format!(
+                    "attempt {number} has no sandbox: its status is {}",
+                    table::status(&attempt)
+                )
+            }
+            None => format!("run set {name} has attempts 1 to {}", set.attempts.len()),
+        };
+        Err(Failure::new(text).hint(format!("`tow fan show {name}` lists them")).into())
+    }
+}
+
+async fn list(cluster: &Cluster, env: &Env) -> Outcome {
+    let sets = cluster.list_run_sets().await?;
+    match env.printer.json() {
+        true => sets.iter().try_for_each(|set| env.printer.view(&RunSetView::from(set)))?,
+        false => table::sets(&sets).iter().try_for_each(|line| env.printer.answer(line))?,
+    }
+    Ok(Exit::OK)
+}
+
+async fn cancel(cluster: &Cluster, name: &str, env: &Env) -> Outcome {
+    let mut set = find(cluster, name).await?;
+    if !set.state().is_final() {
+        set = cluster.cancel_run_set(&set).await?;
+    }
+    let progress = env.printer.progress(format!("cancelling {}", run_sets::name(&set)));
+    while !set.state().is_final() {
+        set = show::next(cluster, &set).await?;
+    }
+    drop(progress);
+    match env.printer.json() {
+        true => env.printer.view(&RunSetView::from(&set))?,
+        false => env.printer.answer(table::headline(&set))?,
+    }
+    Ok(Exit::OK)
+}
+
+async fn remove(cluster: &Cluster, names: &[String], env: &Env) -> Outcome {
+    let mut sets = Vec::new();
+    for name in names {
+        sets.push(find(cluster, name).await?);
+    }
+    for set in &sets {
+        let name = run_sets::name(set);
+        cluster.delete_run_set(set, &env.printer.progress(format!("removing {name}"))).await?;
+        changes::forget(set)?;
+        match env.printer.json() {
+            true => env.printer.view(&RunSetView::from(set))?,
+            false => env.printer.answer(format!("removed {name} and its sandboxes"))?,
+        }
+    }
+    Ok(Exit::OK)
+}
