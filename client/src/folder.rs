@@ -63,6 +63,8 @@ pub struct FolderConfig {
     pub node_labels: Vec<String>,
     /// Preemption priority, as for `--priority`.
     pub priority: Option<String>,
+    /// Whether new sandboxes start a container engine, as for `--docker`.
+    pub docker: Option<bool>,
     /// Environment of every command.
     #[serde(default)]
     pub env: BTreeMap<String, String>,
@@ -98,6 +100,7 @@ impl FolderConfig {
             pool,
             node_labels,
             priority,
+            docker: _,
             env,
             ports,
             volumes,

@@ -85,6 +85,9 @@ pub struct SpecArgs {
     /// Priority: `normal`, or `low` to allow preemption (the sandbox is stopped and its disk kept)
     #[arg(long, value_name = "LEVEL", value_parser = priority)]
     pub priority: Option<v1::Priority>,
+    /// Start the image's Docker daemon or Podman, with half of the disk for its data
+    #[arg(long)]
+    pub docker: bool,
     /// Isolation: `vm`, or `process` on nodes that allow it
     #[arg(long, value_name = "KIND", value_parser = isolation)]
     pub isolation: Option<v1::Isolation>,
@@ -237,6 +240,17 @@ impl SpecArgs {
         }
     }
 
+    fn docker(&self, config: &FolderConfig) -> Result<Option<v1::DockerSpec>, Failure> {
+        if !self.docker && config.docker != Some(true) {
+            return Ok(None);
+        }
+        if self.isolation == Some(v1::Isolation::Process) {
+            return Err(Failure::usage("Docker needs a kernel of its own, which `--isolation process` lacks")
+                .hint("use `--isolation vm`, or remove `--docker` and `docker = true`"));
+        }
+        Ok(Some(v1::DockerSpec::default()))
+    }
+
     /// Validates the names here, because clap would repeat a value that was given by mistake.
     fn secrets(&self) -> Result<Vec<String>, Failure> {
         self.secret.iter().try_for_each(|it| towline_policy::check_secret_name(it)).map_err(
@@ -359,6 +373,7 @@ impl SpecArgs {
                 let text = "a folder that is not private; `--private` requested";
                 (self.private && !spec.private_folder).then(|| text.to_owned())
             })
+            .or_else(|| (self.docker && spec.docker.is_none()).then(|| "no Docker".to_owned()))
             .or_else(|| differs("pool", self.pool.clone()?, spec.pool.clone()))
             .or_else(|| {
                 let missing = self.node_label.iter().find(|it| !spec.node_labels.contains(it))?;

@@ -76,6 +76,7 @@ fn keys(
         pool,
         node_labels,
         priority,
+        docker,
         env: _,
         ports: _,
         volumes: _,
@@ -96,6 +97,7 @@ fn keys(
         pool: pool.clone().unwrap_or_default(),
         node_labels: node_labels.clone(),
         priority: no_flags.priority(config)?.into(),
+        docker: no_flags.docker(config)?,
         ..v1::SandboxSpec::default()
     };
     let key = |name, is_set: bool, is_overridden, show: fn(&v1::SandboxSpec) -> String| Key {
@@ -130,6 +132,7 @@ fn keys(
         key("on_node_loss", on_node_loss.is_some(), flags.on_node_loss.is_some(), |it| {
             json::on_node_loss(it.on_node_loss()).into()
         }),
+        key("docker", docker.is_some(), flags.docker, |it| it.docker.is_some().to_string()),
         key("pool", pool.is_some(), flags.pool.is_some(), |it| or(&it.pool, "(none)")),
         key("node_labels", !node_labels.is_empty(), !flags.node_label.is_empty(), |it| {
             let mut labels = it.node_labels.clone();

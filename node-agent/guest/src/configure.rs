@@ -10,6 +10,7 @@ use rustix::time::{ClockId, Timespec};
 use towline_proto::v1::{GuestConfigure, User};
 
 use crate::boot::{self, Kernel};
+use crate::containers::{self, Engine};
 use crate::credentials::RootFiles;
 use crate::diff::Trees;
 use crate::exec::ExecTable;
@@ -19,6 +20,8 @@ use crate::serve::Services;
 use crate::settings::Settings;
 use crate::workload::{Cgroups, Limits, Workload};
 
+/// The guest agent's mount of all cgroups.
+const CGROUPS: &str = "/sys/fs/cgroup";
 /// Minimum memory reserved for the kernel and the guest agent.
 const RESERVED_MEMORY: u64 = 64 << 20;
 /// Minimum bytes of entropy needed to seed the kernel's generator.
@@ -105,11 +108,17 @@ pub async fn configure(
         Some((agents, user.clone()))
     };
     let project = folder.as_ref().map(|(agents, _)| (made[0].clone(), agents.clone()));
-    let cgroups = Cgroups::make_tree(Path::new("/sys/fs/cgroup"), limits(configure)?, kernel)
+    let mut engine = prepare_containers(configure, &settings, kernel).await?;
+    made.extend(engine.iter_mut().flat_map(|engine| std::mem::take(&mut engine.made)));
+    let cgroups = Cgroups::make_tree(Path::new(CGROUPS), limits(configure)?, kernel)
         .map_err(|error| Refusal::io("cannot set the workload's limits", &error))?;
     let workload =
         Workload::sandbox(Path::new(root::ROOT), Path::new(root::SPOOL), cgroups).await?;
     let execs = ExecTable::new(workload, settings);
+    if let Some(engine) = engine {
+        Engine::start(engine, &user, &execs)
+            .map_err(|error| Refusal::io("cannot start the container engine", &error))?;
+    }
     let mut services = Services::new(execs, folder, user, root::ROOT.into());
     services.gpus = gpus;
     services.trees = Some(Trees {
@@ -122,8 +131,26 @@ pub async fn configure(
     Ok(services)
 }
 
+/// Prepares the root for a container engine, if the sandbox asks for one.
+async fn prepare_containers(
+    configure: &GuestConfigure,
+    settings: &Settings,
+    kernel: Kernel,
+) -> Result<Option<containers::Prepared>, Refusal> {
+    let Some(spec) = configure.docker else { return Ok(None) };
+    if kernel == Kernel::Shared {
+        return Err(Refusal::invalid("Docker needs a kernel of its own: use `vm` isolation"));
+    }
+    containers::delegate_cgroups(Path::new(CGROUPS))
+        .map_err(|error| Refusal::io("cannot create the cgroups for containers", &error))?;
+    let (certificates, settings) = (configure.ca_certificate.clone(), settings.clone());
+    blocking(move || Ok(containers::prepare(&spec, &certificates, &settings).map(Some)))
+        .await
+        .map_err(|error| Refusal::io("cannot prepare the sandbox for containers", &error))?
+}
+
 /// Runs a closure on the blocking pool and converts a panic into an error.
-async fn blocking<T: Send + 'static>(
+pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?

@@ -93,7 +93,7 @@ impl Disks {
     }
 
     /// Returns the path of the disk with this serial.
-    fn get(&self, serial: &str) -> io::Result<&Path> {
+    pub(crate) fn get(&self, serial: &str) -> io::Result<&Path> {
         self.0.get(serial).map(PathBuf::as_path).ok_or_else(|| {
             io::Error::new(io::ErrorKind::NotFound, format!("the machine has no disk `{serial}`"))
         })

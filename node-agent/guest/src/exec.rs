@@ -7,6 +7,7 @@
 
 mod attach;
 mod child;
+mod daemon;
 mod end;
 mod job;
 mod output;
@@ -32,6 +33,7 @@ use crate::nonblocking::NonBlocking;
 use crate::refusal::Refusal;
 
 pub use attach::serve;
+pub(crate) use daemon::Daemon;
 pub use job::{HELPER_NAME, run_helper};
 pub(crate) use spawner::Spawner;
 pub use table::ExecTable;

@@ -14,6 +14,7 @@ mod changes;
 #[doc(hidden)]
 mod compat;
 pub mod configure;
+pub mod containers;
 pub mod copy;
 pub mod credentials;
 mod dial;

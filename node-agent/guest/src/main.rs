@@ -1,5 +1,6 @@
 //! The guest agent's binary. Depending on `argv[0]` it is PID 1 of a microVM, PID 1 of a sandbox on
-//! the node's kernel, the workload's init, a job control helper, or a built-in program.
+//! the node's kernel, the workload's init, a job control or container helper, or a built-in
+//! program.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -9,7 +10,7 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncWrite};
 use towline_guest_agent::boot::Kernel;
 use towline_guest_agent::vsock::Vsock;
-use towline_guest_agent::{agent, boot, exec, net, process, shutdown, workload};
+use towline_guest_agent::{agent, boot, containers, exec, net, process, shutdown, workload};
 use towline_proto::mux::PORT_NAME;
 use towline_proto::process::PROCESS_NAME;
 use towline_streams::{LinkListener, Marker, MuxDriver, Port};
@@ -37,6 +38,14 @@ fn main() -> ExitCode {
     }
     if let Some(code) = towline_guest_agent::builtin::run(&name) {
         return code;
+    }
+    if name == containers::MODPROBE {
+        return ExitCode::from(u8::from(containers::run_modprobe().is_err()));
+    }
+    if containers::is_runtime(&name) {
+        use std::io::Write;
+        let _ = writeln!(std::io::stderr(), "towline: {}", containers::run_runtime());
+        return ExitCode::FAILURE;
     }
     if std::process::id() != 1 {
         use std::io::Write;

@@ -9,7 +9,7 @@
 
 mod gpus;
 mod ids;
-mod loops;
+pub(crate) mod loops;
 mod sources;
 
 use std::fs::File;

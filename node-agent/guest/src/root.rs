@@ -331,7 +331,7 @@ pub(crate) fn replace_file(
 }
 
 /// Returns a regular file to mount over, replacing anything else (usually a symlink).
-fn target_file(etc: &OwnedFd, name: &str) -> io::Result<OwnedFd> {
+pub(crate) fn target_file(etc: &OwnedFd, name: &str) -> io::Result<OwnedFd> {
     let look = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     match rustix::fs::openat(etc, name, look, Mode::empty()) {
         Ok(file) => {
@@ -474,7 +474,7 @@ fn mount_at(
         .map_err(|error| io::Error::new(error.kind(), format!("/{path}: {error}")))
 }
 
-fn bind(source: &Path, target: &OwnedFd) -> io::Result<()> {
+pub(crate) fn bind(source: &Path, target: &OwnedFd) -> io::Result<()> {
     rustix::mount::mount_bind(source, proc_fd_path(target.as_fd())).map_err(|error| {
         io::Error::other(format!("cannot mount {} into the sandbox: {error}", source.display()))
     })

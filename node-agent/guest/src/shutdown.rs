@@ -50,6 +50,7 @@ pub async fn shut_down(workload: Option<&Workload>, grace: Duration, kernel: Ker
 /// processes in the sandbox.
 pub fn power_off(kernel: Kernel) {
     sync(kernel);
+    crate::containers::close_disk();
     for mount in [crate::root::ROOT, crate::root::UPPER] {
         let path = Path::new(mount);
         if rustix::mount::unmount(path, UnmountFlags::empty()).is_err() {

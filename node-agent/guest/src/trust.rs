@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::credentials::RootFiles;
 
-const FOLDER: &str = "/run/towline/trust";
+pub(crate) const FOLDER: &str = "/run/towline/trust";
 /// Maximum size of a file of roots.
 const ROOTS_MAX: u64 = 4 << 20;
 /// The distributions' bundles, of which the first with a certificate counts.
@@ -53,6 +53,8 @@ pub struct Trust {
     fallback: Vec<u8>,
     /// A hash of the input of each file, by path.
     written: Mutex<BTreeMap<String, u64>>,
+    /// For a container: the directory of the files as it sees it, and the one to write them to.
+    container: Option<(&'static str, RootFiles)>,
 }
 
 impl Trust {
@@ -63,7 +65,18 @@ impl Trust {
             authority: formats::pem([authority]),
             fallback: fallback.to_vec(),
             written: Mutex::default(),
+            container: None,
         }))
+    }
+
+    /// Like [`Trust::new`], with the files in `store`, which a container mounts at `folder`.
+    pub(crate) fn for_container(
+        certificates: &[u8],
+        folder: &'static str,
+        store: RootFiles,
+    ) -> Option<Self> {
+        let trust = Arc::into_inner(Self::new(certificates)?)?;
+        Some(Self { container: Some((folder, store)), ..trust })
     }
 
     /// Writes the files, and points a command's variables at them. A variable stays as it is if its
@@ -177,6 +190,10 @@ impl Trust {
         input: u64,
         content: impl FnOnce() -> Vec<u8>,
     ) -> Option<String> {
+        if let Some((folder, store)) = &self.container {
+            crate::root::replace_file(store.root()?, b"", name, &content()).ok()?;
+            return Some(format!("{folder}/{name}"));
+        }
         let path = format!("{FOLDER}/{name}");
         let mut written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
         if written.get(&path) != Some(&input) || !files.exists(&path) {

@@ -10,7 +10,7 @@ mod init;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use rustix::fs::{Mode, OFlags};
 use rustix::process::Pid;
@@ -21,6 +21,7 @@ pub use cgroup::{Cgroups, Limits};
 pub(crate) use cgroup::{ExecCgroup, FreezeReason};
 pub use init::{INIT_NAME, run_init};
 
+use crate::containers::Engine;
 use crate::exec::{ExecKey, Spawner};
 use crate::log::MainLog;
 use crate::refusal::Refusal;
@@ -48,6 +49,7 @@ struct Sandbox {
     cgroups: Cgroups,
     /// Restarted if it exits, which `reboot` in a pid namespace causes.
     init: Mutex<Option<(Init, Entry)>>,
+    engine: OnceLock<Arc<Engine>>,
 }
 
 /// The handles needed to start a process in the workload.
@@ -72,7 +74,7 @@ impl Workload {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let terminals =
             rustix::fs::open(root.join("dev/pts"), flags, Mode::empty()).map_err(refuse)?;
-        let sandbox = Sandbox { root: root.to_owned(), terminals, cgroups, init: Mutex::default() };
+        let sandbox = Sandbox { root: root.to_owned(), terminals, cgroups, init: Mutex::default(), engine: OnceLock::new() };
         let workload = Self {
             spool: spool.to_owned(),
             log: MainLog::default(),
@@ -97,6 +99,21 @@ impl Workload {
         match &self.kind {
             Kind::Host { .. } => None,
             Kind::Sandbox(sandbox) => Some(&sandbox.cgroups),
+        }
+    }
+
+    /// Returns the container engine of a sandbox with `--docker`.
+    pub(crate) fn engine(&self) -> Option<&Arc<Engine>> {
+        match &self.kind {
+            Kind::Host { .. } => None,
+            Kind::Sandbox(sandbox) => sandbox.engine.get(),
+        }
+    }
+
+    /// Sets the container engine, once.
+    pub(crate) fn set_engine(&self, engine: Arc<Engine>) {
+        if let Kind::Sandbox(sandbox) = &self.kind {
+            let _ = sandbox.engine.set(engine);
         }
     }
 
@@ -198,6 +215,9 @@ impl Workload {
     /// Stops all processes of the workload: SIGTERM, then SIGKILL after the grace period.
     pub async fn end(&self, grace: std::time::Duration) {
         if let Kind::Sandbox(sandbox) = &self.kind {
+            if let Some(engine) = sandbox.engine.get() {
+                engine.stop();
+            }
             sandbox.cgroups.end_all(grace).await;
             if let Some((init, _)) = sandbox.init.lock().await.take() {
                 init.kill().await;

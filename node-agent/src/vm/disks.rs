@@ -10,6 +10,7 @@ use std::process::{Command, Stdio};
 
 use rustix::fs::{SeekFrom, ioctl_ficlone, seek};
 use tempfile::NamedTempFile;
+use towline_proto::v1::SandboxSpec;
 
 /// Version of the template; bump it when the file system options change.
 const LAYOUT: &str = "v1";
@@ -52,6 +53,38 @@ pub fn create(cache_dir: &Path, path: &Path, size_mib: u64) -> Result<(), DiskEr
     }
     let file = copy_beside(&template(cache_dir, size_mib)?, path)?;
     file.as_file().sync_all().map_err(failed("write", path))?;
+    file.persist(path).map_err(|error| failed("write", path)(error.error))?;
+    Ok(())
+}
+
+/// Returns the size of the Docker disk within a sandbox's disk, if it has one. The default is half.
+pub(crate) fn docker_mib(spec: &SandboxSpec) -> Option<u64> {
+    Some(match spec.docker?.disk_mib {
+        0 => spec.shape.unwrap_or_default().disk_mib / 2,
+        size_mib => size_mib,
+    })
+}
+
+/// Creates a sandbox's disk at `path`, unless the file exists. A Docker disk is a second file system
+/// at the end of the same file, so a fork copies both at one instant.
+pub(crate) fn create_for(
+    cache_dir: &Path,
+    path: &Path,
+    spec: &SandboxSpec,
+) -> Result<(), DiskError> {
+    let size_mib = spec.shape.unwrap_or_default().disk_mib;
+    let Some(docker_mib) = docker_mib(spec).filter(|_| !path.exists()) else {
+        return create(cache_dir, path, size_mib);
+    };
+    let first_mib = size_mib.saturating_sub(docker_mib);
+    let file = copy_beside(&template(cache_dir, first_mib)?, path)?;
+    let second = template(cache_dir, docker_mib)?;
+    let append = || {
+        file.as_file().set_len(size_mib << 20)?;
+        copy_data(&File::open(&second)?, file.as_file(), first_mib << 20)?;
+        file.as_file().sync_all()
+    };
+    append().map_err(failed("write", path))?;
     file.persist(path).map_err(|error| failed("write", path)(error.error))?;
     Ok(())
 }
@@ -135,21 +168,27 @@ fn copy_sparse(from: &Path, to: &File) -> io::Result<()> {
     if ioctl_ficlone(to, &from).is_ok() {
         return Ok(());
     }
+    copy_data(&from, to, 0)
+}
+
+/// Copies all but the holes of a file to `offset` in another.
+fn copy_data(from: &File, to: &File, offset: u64) -> io::Result<()> {
+    let len = from.metadata()?.len();
     let mut at = 0;
     while at < len {
-        let start = match seek(&from, SeekFrom::Data(at)) {
+        let start = match seek(from, SeekFrom::Data(at)) {
             Ok(start) => start,
             Err(rustix::io::Errno::NXIO) => break,
             Err(error) => return Err(error.into()),
         };
-        let end = seek(&from, SeekFrom::Hole(start))?;
-        copy_range(&from, to, start, end)?;
+        let end = seek(from, SeekFrom::Hole(start))?;
+        copy_range(from, to, start, end, offset)?;
         at = end;
     }
     Ok(())
 }
 
-fn copy_range(from: &File, to: &File, mut at: u64, end: u64) -> io::Result<()> {
+fn copy_range(from: &File, to: &File, mut at: u64, end: u64, offset: u64) -> io::Result<()> {
     use std::os::unix::fs::FileExt;
     let mut buffer = vec![0; COPY_STEP];
     while at < end {
@@ -158,7 +197,7 @@ fn copy_range(from: &File, to: &File, mut at: u64, end: u64) -> io::Result<()> {
         if len == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        to.write_all_at(&buffer[..len], at)?;
+        to.write_all_at(&buffer[..len], offset + at)?;
         at += len as u64;
     }
     Ok(())
@@ -201,6 +240,33 @@ mod tests {
         let check = Command::new("/sbin/e2fsck").args(["-n", "-f"]).arg(&disk).output();
         if let Ok(check) = check {
             assert!(check.status.success(), "{}", String::from_utf8_lossy(&check.stdout));
+        }
+    }
+
+    #[test]
+    fn a_docker_disk_is_a_second_file_system_at_the_end() {
+        use std::os::unix::fs::FileExt;
+        use towline_proto::v1::{DockerSpec, Shape};
+        if !Path::new("/usr/sbin/mke2fs").exists() && !Path::new("/sbin/mke2fs").exists() {
+            eprintln!("SKIPPED: mke2fs is not installed");
+            return;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        for (disk_mib, first_mib) in [(0, 513), (256, 769)] {
+            let spec = SandboxSpec {
+                shape: Some(Shape { disk_mib: 1025, ..Shape::default() }),
+                docker: Some(DockerSpec { disk_mib }),
+                ..SandboxSpec::default()
+            };
+            let path = dir.path().join(format!("{disk_mib}.img"));
+            create_for(dir.path(), &path, &spec).unwrap();
+            let disk = File::open(path).unwrap();
+            assert_eq!(disk.metadata().unwrap().len(), 1025 << 20);
+            for offset in [0, first_mib << 20] {
+                let mut magic = [0; 2];
+                disk.read_exact_at(&mut magic, offset + 1080).unwrap();
+                assert_eq!(magic, [0x53, 0xef], "at {offset}");
+            }
         }
     }
 

@@ -77,6 +77,8 @@ pub struct SandboxView {
     pub gpu_devices: Vec<GpuPartView>,
     /// Seconds without use of its GPUs after which the sandbox is stopped; null for never.
     pub gpu_idle_s: Option<u64>,
+    /// Whether the sandbox starts a container engine.
+    pub docker: bool,
     /// The path of the project folder.
     pub folder: Option<String>,
     /// The default user of commands.
@@ -129,6 +131,7 @@ impl From<&v1::Sandbox> for SandboxView {
             gpus: spec.gpus.as_ref().map(Into::into),
             gpu_devices: sandbox.gpus.iter().map(Into::into).collect(),
             gpu_idle_s: super::non_zero(spec.gpu_idle_s),
+            docker: spec.docker.is_some(),
             folder: spec.folder.as_ref().map(|folder| lossy(&folder.path)),
             user: spec.user.as_ref().map(Into::into),
             forked_from: sandbox

@@ -8,6 +8,7 @@ use rustix::process::Pid;
 use towline_proto::v1::{ExitStatus, Usage, exit_status::How};
 
 use super::{Exec, Phase};
+use crate::containers::Engine;
 use crate::fuse::stale;
 use crate::nonblocking::NonBlocking;
 use crate::workload::ExecCgroup;
@@ -18,6 +19,7 @@ pub(crate) async fn wait_for_exit(
     pid: Pid,
     exit: NonBlocking,
     cgroup: Option<&ExecCgroup>,
+    engine: Option<&Arc<Engine>>,
 ) -> ExitStatus {
     let mut status = match exit.ready().await.and_then(|()| wait4(pid)) {
         Ok(status) => status,
@@ -30,6 +32,11 @@ pub(crate) async fn wait_for_exit(
     let wall = exec.started.elapsed().as_micros();
     if let Some(usage) = &mut status.usage {
         usage.wall_us = u64::try_from(wall).unwrap_or(u64::MAX);
+    }
+    if matches!(status.how, Some(How::Code(1..)))
+        && let Some(fault) = engine.and_then(|engine| engine.fault_since(exec.started))
+    {
+        status.reason = fault;
     }
     if stale::latest().is_some_and(|at| at.elapsed() <= exec.started.elapsed()) {
         status.reason = stale::EXPLANATION.into();
@@ -45,7 +52,7 @@ pub(crate) async fn wait_for_exit(
     status
 }
 
-fn wait4(pid: Pid) -> io::Result<ExitStatus> {
+pub(super) fn wait4(pid: Pid) -> io::Result<ExitStatus> {
     let mut status = 0;
     // SAFETY: an all-zero rusage is a valid value.
     let mut usage: libc::rusage = unsafe { std::mem::zeroed() };

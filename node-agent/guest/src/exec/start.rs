@@ -62,6 +62,7 @@ pub(crate) async fn start(
         tokio::task::spawn_blocking(move || plan(&start, &settings, become_user)).await.map_err(
             |_| Refusal::new(StreamErrorCode::Internal, "could not prepare the command"),
         )??;
+    let plan = with_engine(workload, plan).await;
     let (ends, stdio) = match &plan.terminal {
         Some(terminal) => terminal_ends(workload, terminal, &plan)?,
         None => pipe_ends(no_stdin, plan.user.as_ref())
@@ -98,14 +99,28 @@ pub(crate) async fn start(
     }
 }
 
+/// Waits for the sandbox's container engine, if it has one, and adds its variable to the plan.
+async fn with_engine(workload: &Workload, mut plan: Plan) -> Plan {
+    let Some(engine) = workload.engine() else { return plan };
+    // A command may repair an engine that is down. One that fails is told of the fault.
+    let _ = engine.ready().await;
+    if let Some((name, value)) = plan.user.as_ref().and_then(|user| engine.variable_for(user)) {
+        let prefix = format!("{name}=");
+        if !plan.env.iter().any(|variable| variable.as_bytes().starts_with(prefix.as_bytes())) {
+            plan.env.extend(std::ffi::CString::new(prefix + &value));
+        }
+    }
+    plan
+}
+
 /// The command, directory and user, for error messages.
-struct Description {
+pub(super) struct Description {
     command: String,
     cwd: String,
     user: String,
 }
 
-fn describe(plan: &Plan) -> Description {
+pub(super) fn describe(plan: &Plan) -> Description {
     Description {
         command: plan.argv[0].to_string_lossy().into_owned(),
         cwd: plan.cwd.to_string_lossy().into_owned(),
@@ -163,7 +178,8 @@ fn run(
     }
     let (table, exec) = (Arc::clone(table), Arc::clone(exec));
     tokio::spawn(async move {
-        let status = end::wait_for_exit(&exec, pid, exit, cgroup.as_ref()).await;
+        let engine = table.workload().engine();
+        let status = end::wait_for_exit(&exec, pid, exit, cgroup.as_ref(), engine).await;
         table.ended(&exec, &status);
         drop(cgroup);
         settle(&exec).await;
@@ -173,7 +189,7 @@ fn run(
 }
 
 /// Returns the child's pid in the workload's namespace, or the reason why it failed to start.
-async fn child_result(report: OwnedFd, description: &Description) -> Result<u32, Refusal> {
+pub(super) async fn child_result(report: OwnedFd, description: &Description) -> Result<u32, Refusal> {
     let bytes = read_report(report)
         .await
         .map_err(|error| Refusal::io("cannot read the command's start report", &error))?;

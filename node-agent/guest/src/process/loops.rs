@@ -8,24 +8,38 @@ use std::path::PathBuf;
 
 /// Maximum attempts, because another process may take the free device first.
 const TRIES_MAX: u32 = 64;
+const READ_ONLY: u32 = 1;
+const AUTOCLEAR: u32 = 4;
+const DIRECT_IO: u32 = 16;
 
 /// A loop device. It must stay open until it is mounted, or the kernel frees it.
-pub(super) struct Loop {
-    pub(super) path: PathBuf,
+pub(crate) struct Loop {
+    pub(crate) path: PathBuf,
     _device: File,
 }
 
 /// Attaches a loop device to the file.
 pub(super) fn attach(file: &File, writable: bool) -> io::Result<Loop> {
+    configure(file, 0, if writable { 0 } else { READ_ONLY })
+}
+
+/// Attaches a writable loop device to the part of a disk from `offset` on, with no second cache.
+pub(crate) fn attach_from(disk: &File, offset: u64) -> io::Result<Loop> {
+    configure(disk, offset, DIRECT_IO)
+}
+
+fn configure(file: &File, offset: u64, flags: u32) -> io::Result<Loop> {
     const LOOP_CTL_GET_FREE: libc::Ioctl = 0x4c82;
     const LOOP_CONFIGURE: libc::Ioctl = 0x4c0a;
-    const READ_ONLY: u32 = 1;
-    const AUTOCLEAR: u32 = 4;
+    let writable = flags & READ_ONLY == 0;
     let control = OpenOptions::new().read(true).write(true).open("/dev/loop-control")?;
-    // `struct loop_config`: fd, block_size, then `struct loop_info64`, whose flags are at word 13.
+    // `struct loop_config`: fd, block_size, then `struct loop_info64`, whose offset is at word 6
+    // and whose flags are at word 13.
     let mut config = [0u32; 76];
     config[0] = u32::try_from(file.as_raw_fd()).map_err(io::Error::other)?;
-    config[2 + 13] = AUTOCLEAR | if writable { 0 } else { READ_ONLY };
+    config[2 + 6] = u32::try_from(offset & 0xffff_ffff).map_err(io::Error::other)?;
+    config[2 + 7] = u32::try_from(offset >> 32).map_err(io::Error::other)?;
+    config[2 + 13] = AUTOCLEAR | flags;
     for _ in 0..TRIES_MAX {
         // SAFETY: takes no argument.
         let number = unsafe { libc::ioctl(control.as_raw_fd(), LOOP_CTL_GET_FREE) };

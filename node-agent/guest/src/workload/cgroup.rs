@@ -210,7 +210,8 @@ impl Cgroups {
     /// Sends SIGTERM to all processes, then SIGKILL after the grace period. Returns once all have
     /// exited or a timeout expires.
     pub(crate) async fn end_all(&self, grace: Duration) {
-        for path in self.exec_paths() {
+        // A container engine needs its helper processes to stop the containers in order.
+        for path in self.exec_paths().iter().filter(|it| !it.ends_with(crate::containers::CGROUP)) {
             for pid in fs::read_to_string(path.join("cgroup.procs")).unwrap_or_default().lines() {
                 let pid = pid.parse().ok().and_then(rustix::process::Pid::from_raw);
                 if let Some(pid) = pid {

@@ -91,8 +91,7 @@ impl EffectExecutor {
             let image = executor.images.prepare(&assignment, &dir, &mut progress)?;
             drop(part);
             let _part = step.child("disk");
-            let disk_mib = assignment.spec.shape.unwrap_or_default().disk_mib;
-            disks::create(&executor.cache_dir, &dir.upper(), disk_mib).map_err(
+            disks::create_for(&executor.cache_dir, &dir.upper(), &assignment.spec).map_err(
                 |error| match error {
                     DiskError::Io { .. } => transient(&error),
                     _ => permanent(chain(&error)),

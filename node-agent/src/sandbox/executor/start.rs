@@ -159,7 +159,8 @@ impl EffectExecutor {
             self.adopt_guest(supervisor, assignment, Some(&image), GPU_START_TIMEOUT, None).await?;
             return Ok(StartedBy::Boot);
         }
-        if driver.capabilities().snapshot && self.warm {
+        // A ready guest's disk has no Docker disk in it.
+        if driver.capabilities().snapshot && self.warm && assignment.spec.docker.is_none() {
             let kind = ready_kind(assignment, &spec);
             let ready = if first { self.ready.claim(&kind) } else { None };
             self.ready.started(kind);
