@@ -80,6 +80,7 @@ tools:
 	@tests/setup/packages.sh test
 	@tests/setup/tools.sh
 	@tests/setup/terraform.sh >/dev/null || ! command -v micromamba >/dev/null
+	@[ "$$(id -u)" != 0 ] || tests/setup/container-images.sh busybox docker >/dev/null
 
 # Building the tests also builds the binaries. Running `make build` first would compile a fifth of
 # all crates twice, because tests enable more of their features.
@@ -117,6 +118,7 @@ test-policies: tools test-guests ## Test policies and secrets with every client,
 
 .PHONY: test-containers test-agents
 test-containers: tools test-guests ## Test Docker, Compose, podman, builds and dev containers in microVMs (needs root)
+	@tests/setup/container-images.sh curl podman postgres >/dev/null
 	TOWLINE_LONG=1 /usr/bin/python3 tests/scenarios/run.py $(TARGET)/debug \
 	  test_containers
 
@@ -124,6 +126,13 @@ test-agents: tools test-guests ## Test real coding agents, MCP clients and serve
 	@tests/setup/packages.sh services
 	TOWLINE_LONG=1 /usr/bin/python3 tests/scenarios/run.py $(TARGET)/debug \
 	  test_services
+
+.PHONY: bench-containers
+bench-containers: release ## Benchmark the first container in a restarted sandbox (needs root)
+	@tests/setup/packages.sh test
+	@tests/setup/container-images.sh busybox docker >/dev/null
+	$(TARGET)/release/towline-node-agent prepare
+	/usr/bin/python3 benches/containers/start.py $(TARGET)/release $(ARGS)
 
 bench-policy: setup guest ## Benchmark policy decisions, splicing and TLS termination against mitmproxy (needs root)
 	@tests/setup/packages.sh bench-policy

@@ -175,6 +175,7 @@ impl SpecArgs {
             gpu_idle_s,
             allow: distinct(self.allow.iter().map(Pattern::to_string)),
             secrets: self.secrets()?,
+            docker: self.docker(config)?,
             priority: self.priority(config)?.into(),
             node_labels: match self.node_label.is_empty() {
                 true => config.node_labels.clone(),

@@ -49,6 +49,11 @@ fn openssh_reaches_sandboxes_and_scoped_tokens_limit_their_holders() {
 }
 
 #[test]
+fn a_container_runs_under_the_sandboxs_policy() {
+    run(&["test_containers"]);
+}
+
+#[test]
 fn process_sandboxes_share_gpus() {
     run(&["test_gpus"]);
 }
