@@ -13,9 +13,9 @@ from pathlib import Path
 
 sys.dont_write_bytecode = True
 sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/scenarios"))
-import harness  # noqa: E402
-from clusters import embedded  # noqa: E402
-from container_images import archive, imported  # noqa: E402
+import harness
+from clusters import embedded
+from container_images import archive, imported
 
 RUNS = int(sys.argv[2]) if sys.argv[2:] else 5
 CONTAINER = ["docker", "run", "--rm", "busybox", "true"]

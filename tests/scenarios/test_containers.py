@@ -210,11 +210,10 @@ class Compose(unittest.TestCase):
         load(box, "postgres")
 
         def up():
-            log = open(folder.parent / "compose.log", "a")
-            self.addCleanup(log.close)
             command = embedded().command("run", "--", "docker", "compose", "up")
-            process = subprocess.Popen(command, env=embedded().env, cwd=folder, stdin=subprocess.DEVNULL,
-                                       stdout=log, stderr=log)
+            with open(folder.parent / "compose.log", "a") as log:
+                process = subprocess.Popen(command, env=embedded().env, cwd=folder, stdin=subprocess.DEVNULL,
+                                           stdout=log, stderr=log)
             self.addCleanup(process.wait)
             self.addCleanup(process.kill)
             return process

@@ -12,9 +12,10 @@ use towline_images::ImageConfig;
 use towline_node_core::Assignment;
 use towline_proto::ids::ForkId;
 use towline_proto::limits::FRAME_BODY_MAX;
-use towline_proto::v1::{Become, GuestConfigure, Isolation, SandboxSpec};
+use towline_proto::v1::{Become, DockerSpec, GuestConfigure, Isolation, SandboxSpec};
 
 use crate::image::Image;
+use crate::vm::disks;
 
 /// Bytes of entropy for the guest's random number generator: twice its seed size.
 const ENTROPY: usize = 64;
@@ -67,7 +68,7 @@ pub fn guest_configure(
         image_volumes: volumes.clone(),
         gpus: None,
         ca_certificate: Vec::new(),
-        docker: spec.docker,
+        docker: disks::docker_mib(spec).map(|disk_mib| DockerSpec { disk_mib }),
         folder_from_image: spec.folder_from_image,
     };
     let size = configure.encoded_len();
