@@ -246,8 +246,10 @@ impl SpecArgs {
             return Ok(None);
         }
         if self.isolation == Some(v1::Isolation::Process) {
-            return Err(Failure::usage("Docker needs a kernel of its own, which `--isolation process` lacks")
-                .hint("use `--isolation vm`, or remove `--docker` and `docker = true`"));
+            return Err(Failure::usage(
+                "Docker needs a kernel of its own, which `--isolation process` lacks",
+            )
+            .hint("use `--isolation vm`, or remove `--docker` and `docker = true`"));
         }
         Ok(Some(v1::DockerSpec::default()))
     }

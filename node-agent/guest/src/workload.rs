@@ -74,7 +74,13 @@ impl Workload {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let terminals =
             rustix::fs::open(root.join("dev/pts"), flags, Mode::empty()).map_err(refuse)?;
-        let sandbox = Sandbox { root: root.to_owned(), terminals, cgroups, init: Mutex::default(), engine: OnceLock::new() };
+        let sandbox = Sandbox {
+            root: root.to_owned(),
+            terminals,
+            cgroups,
+            init: Mutex::default(),
+            engine: OnceLock::new(),
+        };
         let workload = Self {
             spool: spool.to_owned(),
             log: MainLog::default(),

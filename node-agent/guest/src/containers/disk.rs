@@ -32,7 +32,8 @@ pub(super) fn mount(size_mib: u64) -> io::Result<()> {
     let mut whole = File::options().read(true).write(true).open(disks.get("upper")?)?;
     let offset = whole.seek(SeekFrom::End(0))?.checked_sub(size_mib.saturating_mul(1 << 20));
     let offset = offset.filter(|offset| *offset > 0);
-    let offset = offset.ok_or_else(|| io::Error::other("it must be smaller than the whole disk"))?;
+    let offset =
+        offset.ok_or_else(|| io::Error::other("it must be smaller than the whole disk"))?;
     let device = loops::attach_from(&whole, offset)?;
     let source = device.path.to_string_lossy();
     boot::mount(&source, Path::new(DATA), "ext4", MountFlags::NOATIME, "noinit_itable")

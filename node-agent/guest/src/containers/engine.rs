@@ -56,7 +56,11 @@ pub(crate) struct Engine {
 
 impl Engine {
     /// Starts the engine in the workload, and its supervision.
-    pub(crate) fn start(prepared: Prepared, owner: &User, execs: &Arc<ExecTable>) -> io::Result<()> {
+    pub(crate) fn start(
+        prepared: Prepared,
+        owner: &User,
+        execs: &Arc<ExecTable>,
+    ) -> io::Result<()> {
         let engine = Arc::new(Self {
             program: prepared.program,
             path: prepared.path,
@@ -186,7 +190,11 @@ impl Engine {
 
     async fn spawn(&self, execs: &ExecTable, arguments: &str) -> Result<Daemon, Refusal> {
         let start = ExecStart {
-            argv: [self.program.name()].into_iter().chain(arguments.split(' ')).map(Vec::from).collect(),
+            argv: [self.program.name()]
+                .into_iter()
+                .chain(arguments.split(' '))
+                .map(Vec::from)
+                .collect(),
             env: vec![format!("PATH={}", self.path).into()],
             cwd: "/".into(),
             user_spec: "0:0".into(),

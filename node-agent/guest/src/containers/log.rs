@@ -24,7 +24,9 @@ const FATAL: [&str; 3] = ["failed to ", "unable to ", "Error"];
 
 /// Creates the file in the sandbox.
 pub(super) fn create() -> io::Result<File> {
-    in_folder(FOLDER, |folder| File::options().append(true).create_new(true).open(folder.join(NAME)))
+    in_folder(FOLDER, |folder| {
+        File::options().append(true).create_new(true).open(folder.join(NAME))
+    })
 }
 
 /// A pipe that all runs of the engine write to.

@@ -144,7 +144,8 @@ fn edit_environment(process: &mut Value, edit: impl FnOnce(&mut BTreeMap<Vec<u8>
         .collect();
     edit(&mut env);
     let joined = env.into_iter().map(|(name, value)| [name, value].join(&b'='));
-    process.insert("env".into(), joined.map(|it| String::from_utf8_lossy(&it).into_owned()).collect());
+    process
+        .insert("env".into(), joined.map(|it| String::from_utf8_lossy(&it).into_owned()).collect());
 }
 
 /// Returns the value of `NAME VALUE` or `NAME=VALUE`.

@@ -189,7 +189,10 @@ fn run(
 }
 
 /// Returns the child's pid in the workload's namespace, or the reason why it failed to start.
-pub(super) async fn child_result(report: OwnedFd, description: &Description) -> Result<u32, Refusal> {
+pub(super) async fn child_result(
+    report: OwnedFd,
+    description: &Description,
+) -> Result<u32, Refusal> {
     let bytes = read_report(report)
         .await
         .map_err(|error| Refusal::io("cannot read the command's start report", &error))?;
