@@ -111,6 +111,249 @@ impl ControlPlane for Service {
         expect!(answer, Answer::ScopedTokens(tokens) => v1::ListScopedTokensResponse { tokens })
     }
 
+    async fn list_access(
+        &self,
+        request: Request<v1::ListAccessRequest>,
+    ) -> Reply<v1::ListAccessResponse> {
+        let answer = self.call(&request, CoreRequest::ListAccess).await?;
+        expect!(answer, Answer::Access(access) => v1::ListAccessResponse { access })
+    }
+
+    async fn revoke_access(
+        &self,
+        request: Request<v1::RevokeAccessRequest>,
+    ) -> Reply<v1::RevokeAccessResponse> {
+        check_name(&request.get_ref().name)
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let answer =
+            self.call(&request, CoreRequest::RevokeAccess(request.get_ref().clone())).await?;
+        expect!(answer, Answer::Done => v1::RevokeAccessResponse {})
+    }
+
+    async fn create_sandbox(
+        &self,
+        request: Request<v1::CreateSandboxRequest>,
+    ) -> Reply<v1::Sandbox> {
+        let caller = self.caller(&request)?;
+        let call = CoreRequest::CreateSandbox(request.into_inner());
+        expect!(self.core.request(caller, call).await?, Answer::Sandbox(sandbox) => *sandbox)
+    }
+
+    async fn create_sandboxes(
+        &self,
+        request: Request<v1::CreateSandboxesRequest>,
+    ) -> Reply<v1::CreateSandboxesResponse> {
+        let caller = self.caller(&request)?;
+        let requests = request.into_inner().requests;
+        if requests.len() > CREATE_MAX {
+            return Err(Status::invalid_argument(format!(
+                "{} sandboxes requested: a batch has at most {CREATE_MAX}",
+                requests.len()
+            )));
+        }
+        let calls = requests
+            .into_iter()
+            .map(|request| self.core.request(caller.clone(), CoreRequest::CreateSandbox(request)));
+        let mut outcomes = Vec::new();
+        for answer in futures_util::future::join_all(calls).await {
+            let outcome = match answer {
+                Ok(Answer::Sandbox(sandbox)) => Outcome::Sandbox(*sandbox),
+                Ok(other) => return Err(unexpected(&other)),
+                // A redirect or an unknown outcome fails the whole call.
+                Err(status) if status.code() == Code::Unavailable => return Err(status),
+                Err(status) => Outcome::Refusal(status.message().to_owned()),
+            };
+            outcomes.push(v1::CreateOutcome { outcome: Some(outcome) });
+        }
+        Ok(Response::new(v1::CreateSandboxesResponse { outcomes }))
+    }
+
+    async fn create_gang(
+        &self,
+        request: Request<v1::CreateGangRequest>,
+    ) -> Reply<v1::CreateGangResponse> {
+        let caller = self.caller(&request)?;
+        let call = CoreRequest::CreateGang(request.into_inner());
+        let answer = self.core.request(caller, call).await?;
+        expect!(answer, Answer::Several(sandboxes) => v1::CreateGangResponse { sandboxes })
+    }
+
+    async fn list_projects(
+        &self,
+        request: Request<v1::ListProjectsRequest>,
+    ) -> Reply<v1::ListProjectsResponse> {
+        let answer = self.read(&request, CoreRequest::ListProjects).await?;
+        expect!(answer, Answer::Projects(projects) => v1::ListProjectsResponse { projects })
+    }
+
+    async fn list_offers(
+        &self,
+        request: Request<v1::ListOffersRequest>,
+    ) -> Reply<v1::ListOffersResponse> {
+        let answer =
+            self.call(&request, CoreRequest::ListOffers(request.get_ref().clone())).await?;
+        expect!(answer, Answer::Offers(offers) => v1::ListOffersResponse { offers })
+    }
+
+    async fn set_quota(&self, request: Request<v1::SetQuotaRequest>) -> Reply<v1::Project> {
+        let answer = self.call(&request, CoreRequest::SetQuota(request.get_ref().clone())).await?;
+        expect!(answer, Answer::Project(project) => project)
+    }
+
+    async fn get_resource(&self, request: Request<v1::ResourceId>) -> Reply<v1::Resource> {
+        let answer =
+            self.call(&request, CoreRequest::GetResource(request.get_ref().clone())).await?;
+        expect!(answer, Answer::Resource(resource) => *resource)
+    }
+
+    async fn list_resources(
+        &self,
+        request: Request<v1::ListResourcesRequest>,
+    ) -> Reply<v1::ListResourcesResponse> {
+        let answer =
+            self.call(&request, CoreRequest::ListResources(request.get_ref().kind())).await?;
+        expect!(answer, Answer::Resources(resources) => v1::ListResourcesResponse { resources })
+    }
+
+    async fn put_resource(&self, request: Request<v1::PutResourceRequest>) -> Reply<v1::Resource> {
+        let caller = self.caller(&request)?;
+        let put = self.sealed(&caller, request.into_inner()).await?;
+        let answer = self.core.request(caller, CoreRequest::PutResource(put)).await?;
+        expect!(answer, Answer::Resource(resource) => *resource)
+    }
+
+    async fn delete_resource(
+        &self,
+        request: Request<v1::DeleteResourceRequest>,
+    ) -> Reply<v1::DeleteResourceResponse> {
+        let answer =
+            self.call(&request, CoreRequest::DeleteResource(request.get_ref().clone())).await?;
+        expect!(answer, Answer::Done => v1::DeleteResourceResponse {})
+    }
+
+    async fn get_sandbox(&self, request: Request<v1::GetSandboxRequest>) -> Reply<v1::Sandbox> {
+        let answer =
+            self.read(&request, CoreRequest::GetSandbox(request.get_ref().clone())).await?;
+        expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
+    }
+
+    async fn list_sandboxes(
+        &self,
+        request: Request<v1::ListSandboxesRequest>,
+    ) -> Reply<v1::ListSandboxesResponse> {
+        let answer =
+            self.read(&request, CoreRequest::ListSandboxes(request.get_ref().clone())).await?;
+        expect!(answer, Answer::Sandboxes(page) => page)
+    }
+
+    type WatchSandboxStream = SandboxStream;
+
+    async fn watch_sandbox(
+        &self,
+        request: Request<v1::GetSandboxRequest>,
+    ) -> Reply<Self::WatchSandboxStream> {
+        let peer = self.peer(&request)?;
+        let caller = caller(&peer)?;
+        authorize_watch(&caller)?;
+        let mut watched = self.core.watch(caller, request.into_inner()).await?;
+        // An initial error fails the call instead of the stream.
+        let first = next_view(&mut watched).await;
+        if let Some(Err(error)) = first {
+            return Err(error);
+        }
+        Ok(Response::new(until_revoked(self.core.clone(), peer, views(first, watched))))
+    }
+
+    type WatchStream = EventStream;
+
+    async fn watch(&self, request: Request<v1::WatchRequest>) -> Reply<Self::WatchStream> {
+        let peer = self.peer(&request)?;
+        let caller = caller(&peer)?;
+        authorize_watch(&caller)?;
+        let after = request.get_ref().after_revision;
+        let mut events = self.core.watch_all(caller, after).await?;
+        // An initial error fails the call instead of the stream.
+        let first = events.recv().await.ok_or_else(watch_ended)??;
+        Ok(Response::new(until_revoked(self.core.clone(), peer, with_bookmarks(first, events))))
+    }
+
+    async fn set_desired(&self, request: Request<v1::SetDesiredRequest>) -> Reply<v1::Sandbox> {
+        let answer =
+            self.call(&request, CoreRequest::SetDesired(request.get_ref().clone())).await?;
+        expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
+    }
+
+    async fn fork_sandbox(
+        &self,
+        request: Request<v1::ForkSandboxRequest>,
+    ) -> Reply<v1::ForkSandboxResponse> {
+        let answer =
+            self.call(&request, CoreRequest::ForkSandbox(request.get_ref().clone())).await?;
+        expect!(answer, Answer::Several(sandboxes) => v1::ForkSandboxResponse { sandboxes })
+    }
+
+    async fn set_expiry(&self, request: Request<v1::SetExpiryRequest>) -> Reply<v1::Sandbox> {
+        let answer = self.call(&request, CoreRequest::SetExpiry(request.get_ref().clone())).await?;
+        expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
+    }
+
+    async fn set_allowance(&self, request: Request<v1::SetAllowanceRequest>) -> Reply<v1::Sandbox> {
+        let answer =
+            self.call(&request, CoreRequest::SetAllowance(request.get_ref().clone())).await?;
+        expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
+    }
+
+    async fn resize_sandbox(
+        &self,
+        request: Request<v1::ResizeSandboxRequest>,
+    ) -> Reply<v1::Sandbox> {
+        let answer =
+            self.call(&request, CoreRequest::ResizeSandbox(request.get_ref().clone())).await?;
+        expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
+    }
+
+    async fn issue_ticket(
+        &self,
+        request: Request<v1::IssueTicketRequest>,
+    ) -> Reply<v1::IssueTicketResponse> {
+        let peer = self.peer(&request)?;
+        let caller = caller(&peer)?;
+        let (Some(identity), Some(client_key)) = (&peer.identity, peer.spki_sha256) else {
+            return Err(Status::failed_precondition(
+                "a ticket is bound to a certificate: use mutual TLS, not the admin socket",
+            ));
+        };
+        let call = CoreRequest::IssueTicket(request.get_ref().clone());
+        let answer = self.core.request(caller, call).await?;
+        let Answer::Ticket { sandbox, node, keep } = answer else {
+            return Err(unexpected(&answer));
+        };
+        let life_end = SystemTime::now() + TICKET_LIFE_MAX;
+        // A ticket does not outlive the certificate it is bound to.
+        let end = peer.not_after.map_or(life_end, |not_after| not_after.min(life_end));
+        let not_after_unix_s = end.duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO).as_secs();
+        let random = random().map_err(|error| Status::internal(error.to_string()))?;
+        let ticket = v1::Ticket {
+            cluster_id: self.keys.member.cluster_id.clone(),
+            ticket_id: TicketId::from_parts(unix_ms(), random).to_vec(),
+            epoch: sandbox.as_ref().map_or(0, |sandbox| sandbox.epoch),
+            sandbox_id: sandbox.map(|sandbox| sandbox.id).unwrap_or_default(),
+            node_id: node.id.clone(),
+            client_key_sha256: client_key.to_vec(),
+            not_after_unix_s,
+            identity: identity.to_string(),
+            keep_sha256: keep.as_deref().map(keep_digest).unwrap_or_default(),
+        };
+        Ok(Response::new(v1::IssueTicketResponse {
+            ticket: self.rotation.current().tickets().sign(&ticket),
+            link_endpoint: node.link_endpoint,
+            node_name: node.name,
+            node_id: node.id,
+            expires_unix_s: not_after_unix_s,
+            keep: keep.unwrap_or_default(),
+        }))
+    }
+
     async fn create_run_set(&self, request: Request<v1::CreateRunSetRequest>) -> Reply<v1::RunSet> {
         let caller = self.caller(&request)?;
         let call = CoreRequest::CreateRunSet(request.into_inner());

@@ -28,7 +28,7 @@ fn issue(world: &mut World, by: &str, scope: TokenScope, ttl_s: u64) -> Result<S
 
 fn creation(world: &mut World, spec: v1::SandboxSpec) -> Request {
     let source = Some(v1::image_ref::Source::Local(v1::LocalImage::default()));
-    let shape = Some(v1::Shape { memory_mib: 256, disk_mib: 1024, cpus: 1 });
+    let shape = Some(v1::Shape { memory_mib: 256, disk_mib: 1024, ..Default::default() });
     let spec = Some(v1::SandboxSpec { image: Some(v1::ImageRef { source }), shape, ..spec });
     Request::CreateSandbox(v1::CreateSandboxRequest { idempotency_key: world.key(), spec })
 }
