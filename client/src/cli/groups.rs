@@ -11,11 +11,11 @@ const GROUPS: &[(&str, &[&str])] = &[
     (
         "Sandbox commands",
         &[
-            "attach", "start", "stop", "kill", "pause", "resume", "fork", "resize", "ttl",
+            "attach", "start", "stop", "kill", "pause", "resume", "fork", "fan", "resize", "ttl",
             "inspect", "stats", "top", "events", "why", "prune",
         ],
     ),
-    ("File and port commands", &["sync", "cp", "diff", "ports", "ssh-config", "service"]),
+    ("File and port commands", &["sync", "cp", "diff", "apply", "ports", "ssh-config", "service"]),
     ("Image commands", &["image", "images", "pull", "push", "save"]),
     ("Policy commands", &["policy", "approve", "secret"]),
     ("Cluster commands", &["up", "down", "login", "context", "status", "offer"]),

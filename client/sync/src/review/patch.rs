@@ -109,7 +109,7 @@ fn file(
         line(out, &hunk.header);
         for (sign, text) in hunk.lines {
             out.push(sign);
-            out.extend_from_slice(text);
+            out.extend_from_slice(&text);
             if !text.ends_with(b"\n") {
                 line(out, "\n\\ No newline at end of file");
             }

@@ -12,10 +12,10 @@ const STEPS_MAX: usize = 200_000_000;
 
 /// One hunk of a unified diff.
 #[derive(Debug)]
-pub(super) struct Hunk<'a> {
+pub(super) struct Hunk {
     pub(super) header: String,
     /// Each line after its sign. Only a file's last line may lack a newline.
-    pub(super) lines: Vec<(u8, &'a [u8])>,
+    pub(super) lines: Vec<(u8, Vec<u8>)>,
 }
 
 pub(super) fn is_text(bytes: &[u8]) -> bool {
@@ -43,7 +43,7 @@ fn is_affordable(old: &[u8], new: &[u8]) -> bool {
 }
 
 /// Returns the hunks that turn one text into another.
-pub(super) fn hunks<'a>(old: &'a [u8], new: &'a [u8]) -> Vec<Hunk<'a>> {
+pub(super) fn hunks(old: &[u8], new: &[u8]) -> Vec<Hunk> {
     if old == new {
         return Vec::new();
     }
@@ -52,13 +52,16 @@ pub(super) fn hunks<'a>(old: &'a [u8], new: &'a [u8]) -> Vec<Hunk<'a>> {
         let range = |count: usize| format!("{},{count}", count.min(1));
         let header = format!("@@ -{} +{} @@", range(old.len()), range(new.len()));
         let (removed, added) = (old.into_iter(), new.into_iter());
-        let lines = removed.map(|it| (b'-', it)).chain(added.map(|it| (b'+', it))).collect();
+        let lines = removed
+            .map(|it| (b'-', it.to_vec()))
+            .chain(added.map(|it| (b'+', it.to_vec())))
+            .collect();
         return vec![Hunk { header, lines }];
     }
-    let signed = |line: &Line<'a, [u8]>| match *line {
-        Line::Context(line) => (b' ', line),
-        Line::Delete(line) => (b'-', line),
-        Line::Insert(line) => (b'+', line),
+    let signed = |line: &Line<'_, [u8]>| match *line {
+        Line::Context(line) => (b' ', line.to_vec()),
+        Line::Delete(line) => (b'-', line.to_vec()),
+        Line::Insert(line) => (b'+', line.to_vec()),
     };
     let patch = diffy::create_patch_bytes(old, new);
     let hunks = patch.hunks().iter().map(|hunk| Hunk {

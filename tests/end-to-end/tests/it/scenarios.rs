@@ -54,6 +54,11 @@ fn a_container_runs_under_the_sandboxs_policy() {
 }
 
 #[test]
+fn private_copies_and_run_sets_are_reviewed_and_applied() {
+    run(&["test_review", "test_run_sets"]);
+}
+
+#[test]
 fn process_sandboxes_share_gpus() {
     run(&["test_gpus"]);
 }
