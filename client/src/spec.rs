@@ -167,6 +167,7 @@ impl SpecArgs {
             user,
             env,
             remove_on_exit: false,
+            remove_on_timeout: false,
             timeout_s: self.timeout_s(config)?,
             git: None,
             on_node_loss: self.on_node_loss(config)?.into(),

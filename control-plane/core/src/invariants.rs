@@ -90,7 +90,10 @@ fn timeouts_are_tracked(state: &State) -> Result<(), Violation> {
     for (id, record) in state.sandboxes.after(None) {
         let Some(sandbox) = &record.sandbox else { continue };
         let timeout_s = sandbox.spec.as_ref().map_or(0, |spec| spec.timeout_s);
-        let counts = timeout_s != 0 && sandbox.desired().is_up() && !has_ended(sandbox);
+        let is_leased = sandbox.spec.as_ref().is_some_and(|spec| spec.remove_on_timeout);
+        let is_up = sandbox.desired().is_up() && !has_ended(sandbox);
+        let is_kept = sandbox.desired() != towline_proto::v1::Desired::Deleted;
+        let counts = timeout_s != 0 && if is_leased { is_kept } else { is_up };
         if counts != (sandbox.expires_ms != 0) {
             return Err(Violation(format!(
                 "{id} has a timeout of {timeout_s} s, is wanted {:?}, and expires at {}",

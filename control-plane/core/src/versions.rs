@@ -137,6 +137,7 @@ fn of_spec(spec: &v1::SandboxSpec) -> Feature {
         private_folder,
         service,
         folder_from_image,
+        remove_on_timeout,
     } = spec;
     newest([
         newest(docker.iter().map(|v1::DockerSpec { disk_mib: _ }| Feature::Agents)),
@@ -145,7 +146,7 @@ fn of_spec(spec: &v1::SandboxSpec) -> Feature {
                 Feature::Agents
             },
         )),
-        Feature::Agents.when(*private_folder || *folder_from_image),
+        Feature::Agents.when(*private_folder || *folder_from_image || *remove_on_timeout),
         newest(image.iter().map(of_image_ref)),
         newest(shape.iter().map(
             |v1::Shape { cpus: _, memory_mib: _, disk_mib: _, processes_max: _ }| Feature::Base,

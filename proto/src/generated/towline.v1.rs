@@ -266,6 +266,10 @@ pub struct SandboxSpec {
     /// The folder starts with the image's files at its mount point, instead of empty.
     #[prost(bool, tag = "23")]
     pub folder_from_image: bool,
+    /// Remove the sandbox with its disk at its timeout, which then also runs while it is stopped. A
+    /// client that keeps setting the timeout holds a lease on the sandbox.
+    #[prost(bool, tag = "24")]
+    pub remove_on_timeout: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DockerSpec {

@@ -1,9 +1,10 @@
 //! Sandbox timeouts: a sandbox is stopped `SandboxSpec.timeout_s` after each start.
 //!
 //! Timeouts use replicated time, so all members stop the same sandboxes at the same log entry. The
-//! leader proposes an entry when the next timeout is due. A timeout never deletes a sandbox, and a
-//! pause does not suspend it. Invariant: `expires_ms` is set only while the desired state is
-//! running or paused and the sandbox has not exited.
+//! leader proposes an entry when the next timeout is due. A timeout deletes a sandbox only with
+//! `remove_on_timeout`, and a pause does not suspend it. Invariant: `expires_ms` is set only while
+//! the desired state is running or paused and the sandbox has not exited, or with
+//! `remove_on_timeout`, until the sandbox is deleted.
 
 use std::time::Duration;
 
@@ -41,14 +42,22 @@ impl Sandboxes {
 /// Returns the expiry of a sandbox whose timeout starts at `now_ms`, or 0 for none.
 pub(super) fn expiry(sandbox: &v1::Sandbox, now_ms: u64) -> u64 {
     let timeout_s = sandbox.spec.as_ref().map_or(0, |spec| spec.timeout_s);
-    if timeout_s == 0 || !sandbox.desired().is_up() || has_ended(sandbox) {
+    let counts = match is_leased(sandbox) {
+        true => sandbox.desired() != Desired::Deleted,
+        false => sandbox.desired().is_up() && !has_ended(sandbox),
+    };
+    if timeout_s == 0 || !counts {
         return 0;
     }
     now_ms.saturating_add(timeout_s.saturating_mul(1000))
 }
 
+fn is_leased(sandbox: &v1::Sandbox) -> bool {
+    sandbox.spec.as_ref().is_some_and(|spec| spec.remove_on_timeout)
+}
+
 impl State {
-    /// Stops every sandbox whose timeout has passed.
+    /// Stops or deletes every sandbox whose timeout has passed.
     pub(super) fn stop_expired(&mut self, changes: &mut Changes) {
         if is_planted(Planted::ExpirySkipped) {
             return;
@@ -60,7 +69,13 @@ impl State {
             let record = self.sandboxes.get(id).and_then(|record| record.sandbox.as_ref());
             let timeout_s = record.and_then(|s| s.spec.as_ref()).map_or(0, |spec| spec.timeout_s);
             let timeout = humantime::format_duration(Duration::from_secs(timeout_s));
-            self.update_desired(id, Desired::Stopped, &format!("timeout {timeout}"), changes);
+            let reason = format!("timeout {timeout}");
+            if record.is_some_and(is_leased) {
+                self.update_desired(id, Desired::Deleted, &reason, changes);
+                self.lose_if_declared(id, changes);
+            } else {
+                self.update_desired(id, Desired::Stopped, &reason, changes);
+            }
             // Stopping has removed the entry already. Removing it again guarantees that the loop
             // ends.
             self.sandboxes.by_expiry.remove(&(at, id));

@@ -53,6 +53,7 @@ impl State {
                 name,
                 // No client command is attached to a clone.
                 remove_on_exit: false,
+                remove_on_timeout: false,
                 ..origin.spec.clone().unwrap_or_default()
             };
             let new = NewSandbox {

@@ -22,6 +22,7 @@ pub(crate) fn template_of(source: &v1::Sandbox) -> SandboxSpec {
     SandboxSpec {
         name: String::new(),
         remove_on_exit: false,
+        remove_on_timeout: false,
         timeout_s: 0,
         gpu_idle_s: 0,
         on_node_loss: v1::OnNodeLoss::Wait.into(),
