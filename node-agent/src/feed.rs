@@ -1,5 +1,5 @@
-//! A sandbox's event log for its owner: egress decisions, starts and stops. It is stored in the
-//! sandbox's directory, is bounded in size and survives restarts of the node agent.
+//! A sandbox's event log for its owner: egress decisions, MCP calls, starts and stops. It is stored
+//! in the sandbox's directory, is bounded in size and survives restarts of the node agent.
 //!
 //! A guest can cause entries, so duplicates are counted instead of repeated and new entries are
 //! rate-limited (`coalesce`). An entry that cannot be written to disk is still delivered.
@@ -16,18 +16,20 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use towline_proto::ids::SandboxId;
-use towline_proto::v1::{EgressDecision, FeedEntry, feed_entry::What};
+use towline_proto::v1::{EgressDecision, FeedEntry, McpCall, feed_entry::What};
 
 use crate::store::Store;
 use coalesce::Coalescer;
 use file::FeedFile;
 
-pub(crate) use serve::serve;
+pub(crate) use serve::{add_mcp_call, serve};
 
 /// Maximum entries per sandbox in memory. The files hold about as many.
 const ENTRIES_MAX: usize = 1024;
 /// Maximum length of a note, in characters.
 const NOTE_MAX: usize = 300;
+/// Maximum length of each text of an MCP call, in characters. All four fit in one stored entry.
+const CALL_TEXT_MAX: usize = 240;
 /// Delay from the first duplicate until the count is emitted.
 const FLUSH_DELAY: Duration = Duration::from_secs(5);
 
@@ -47,6 +49,8 @@ struct State {
     coalescer: Coalescer,
     /// Allowed HTTP requests have a rate limit of their own, so that they crowd out no denial.
     requests: Coalescer,
+    /// The rate limits of denied and of allowed MCP calls.
+    calls: [Coalescer; 2],
     flush_due: bool,
     last_note: String,
 }
@@ -63,8 +67,9 @@ impl Feed {
             _ => None,
         };
         let last_note = entries.iter().rev().find_map(is_note).unwrap_or_default();
-        let (coalescer, requests) = Default::default();
-        let state = State { entries, file, coalescer, requests, flush_due: false, last_note };
+        let (coalescer, requests, calls) = Default::default();
+        let state =
+            State { entries, file, coalescer, requests, calls, flush_due: false, last_note };
         Arc::new(Self {
             state: Mutex::new(state),
             newest: watch::Sender::new(newest),
@@ -89,6 +94,19 @@ impl Feed {
         }
         let has_pending = state.coalescer.has_pending() || state.requests.has_pending();
         if has_pending && !std::mem::replace(&mut state.flush_due, true) {
+            tokio::spawn(flush_later(Arc::downgrade(self)));
+        }
+    }
+
+    /// Records a call through the MCP gateway.
+    fn mcp(self: &Arc<Self>, mut call: McpCall) {
+        for text in [&mut call.server, &mut call.tool, &mut call.rule, &mut call.error] {
+            *text = text.chars().filter(|c| !c.is_control()).take(CALL_TEXT_MAX).collect();
+        }
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        if state.calls[usize::from(call.allowed)].admit(self.start.elapsed()) {
+            self.append(&mut state, What::Mcp(call));
+        } else if !std::mem::replace(&mut state.flush_due, true) {
             tokio::spawn(flush_later(Arc::downgrade(self)));
         }
     }
@@ -122,6 +140,11 @@ impl Feed {
         }
         if suppressed_requests > 0 {
             let text = format!("{suppressed_requests} more requests were allowed than are listed");
+            self.append(&mut state, What::Note(text));
+        }
+        let calls = state.calls.each_mut().map(|limit| limit.flush(now).1);
+        for (count, verdict) in calls.into_iter().zip(["denied", "allowed"]).filter(|it| it.0 > 0) {
+            let text = format!("{count} more MCP calls were {verdict} than are listed");
             self.append(&mut state, What::Note(text));
         }
         if suppressed > 0 {

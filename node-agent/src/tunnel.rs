@@ -284,6 +284,15 @@ impl Tunnel {
                     ),
                 }
             }
+            (Some(Kind::McpCall(call)), TicketTarget::Sandbox(sandbox)) => {
+                match self.feeds.existing(sandbox) {
+                    Some(feed) => return feed::add_mcp_call(&feed, call.clone(), stream).await,
+                    None => Refused::new(
+                        StreamErrorCode::NotRunning,
+                        "the node does not have this sandbox",
+                    ),
+                }
+            }
             (Some(Kind::Save(save)), TicketTarget::Sandbox(sandbox)) => {
                 match self.source(sandbox, checked.epoch).await {
                     Ok(source) => {
@@ -361,6 +370,7 @@ impl Tunnel {
                     | Kind::Diff(_)
                     | Kind::Save(_)
                     | Kind::Feed(_)
+                    | Kind::McpCall(_)
                     | Kind::LocalImage(_),
                 ),
                 TicketTarget::Images,
@@ -371,7 +381,7 @@ impl Tunnel {
             (Some(Kind::Layer(_)), _) => {
                 Refused::new(StreamErrorCode::Unsupported, "only nodes open such streams")
             }
-            (None | Some(Kind::McpCall(_)), _) => Refused::new(
+            (None, _) => Refused::new(
                 StreamErrorCode::Unsupported,
                 "this node agent does not know this kind of stream; is it older than `tow`?",
             ),

@@ -344,6 +344,7 @@ fn is_continuation(request: &Request) -> bool {
         Request::Open(open) => match open.open.as_ref().and_then(|open| open.kind.as_ref()) {
             Some(Kind::Exec(exec)) => matches!(exec.how, Some(How::Resume(_))),
             Some(Kind::Log(log)) => log.wait,
+            Some(Kind::McpCall(_)) => true,
             Some(Kind::PortList(_) | Kind::Forward(_) | Kind::Tcp(_) | Kind::Feed(_)) => true,
             _ => false,
         },

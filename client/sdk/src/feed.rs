@@ -1,4 +1,5 @@
-//! The event feed that a node keeps for each sandbox: phase changes and egress decisions.
+//! The event feed that a node keeps for each sandbox: phase changes, egress decisions and MCP
+//! calls.
 
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -7,7 +8,7 @@ use towline_proto::frame::FrameKind;
 use towline_proto::v1::{self, FeedEntry, stream_open::Kind};
 
 use crate::Result;
-use crate::transport::{Transport, receive, stalled, unexpected};
+use crate::transport::{Transport, receive, receive_within, stalled, unexpected};
 
 /// Timeout for reading the stored entries, which the node has in memory.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
@@ -26,6 +27,13 @@ pub async fn read(transport: &impl Transport, after: u64) -> Result<Vec<FeedEntr
     let read = tokio::time::timeout(READ_TIMEOUT, reading).await;
     read.map_err(|_| stalled(OPERATION, READ_TIMEOUT))??;
     Ok(entries)
+}
+
+/// Adds a call through the MCP gateway to the feed.
+pub async fn add_mcp_call(transport: &impl Transport, call: v1::McpCall) -> Result<()> {
+    let mut stream = transport.open_stream(Kind::McpCall(call)).await?;
+    let frame = receive_within(&mut stream.reader, OPERATION, READ_TIMEOUT).await?;
+    if frame.is(FrameKind::FeedEnd) { Ok(()) } else { Err(unexpected(&frame, OPERATION)) }
 }
 
 /// Passes every stored and future entry to `on_entry` until it fails, reconnecting when needed.

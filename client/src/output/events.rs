@@ -72,8 +72,21 @@ pub fn line(entry: &FeedEntry) -> String {
             format!("{word}: {} by rule `{rule}`{}", what(decision), times(decision.count))
         }
         Some(What::Note(text)) => printable(text),
-        None | Some(What::Mcp(_)) => "unknown event from a newer version".into(),
+        Some(What::Mcp(call)) => mcp_line(call),
+        None => "unknown event from a newer version".into(),
     }
+}
+
+/// Formats a call through the MCP gateway as a line.
+pub(crate) fn mcp_line(call: &v1::McpCall) -> String {
+    let v1::McpCall { server, tool, allowed, rule, error, duration_ms } = call;
+    printable(&match (allowed, error.as_str()) {
+        (false, _) => format!("blocked: MCP call {server}/{tool} by rule `{rule}`"),
+        (true, "") => {
+            format!("allowed: MCP call {server}/{tool} by rule `{rule}`, {duration_ms} ms")
+        }
+        (true, _) => format!("failed: MCP call {server}/{tool} after {duration_ms} ms: {error}"),
+    })
 }
 
 /// Formats a held connection as a line, with the command that approves it.

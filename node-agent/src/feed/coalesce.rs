@@ -69,6 +69,13 @@ impl Coalescer {
         all
     }
 
+    /// Returns whether the rate limit admits an entry that is never merged. Counts it otherwise.
+    pub(super) fn admit(&mut self, now: Duration) -> bool {
+        let is_admitted = self.spend(now);
+        self.suppressed += u64::from(!is_admitted);
+        is_admitted
+    }
+
     /// Returns whether any count has not been emitted yet.
     pub(super) fn has_pending(&self) -> bool {
         self.suppressed > 0 || self.emitted.values().any(|emitted| emitted.since.count > 0)

@@ -5,12 +5,21 @@ use std::sync::Arc;
 
 use towline_link::stream::LinkStream;
 use towline_proto::frame::{Frame, FrameKind};
-use towline_proto::v1::{FeedEnd, FeedOpen};
+use towline_proto::v1::{FeedEnd, FeedOpen, McpCall};
 
 use super::Feed;
 
 /// Maximum entries copied out of the feed at once.
 const BATCH: usize = 128;
+
+/// Records a call that a client's gateway reports, and acknowledges it.
+pub(crate) async fn add_mcp_call(feed: &Arc<Feed>, call: McpCall, mut stream: LinkStream) {
+    feed.mcp(call);
+    let end = FeedEnd { last_sequence: *feed.newest.borrow() };
+    if stream.writer.send(&Frame::message(FrameKind::FeedEnd, &end)).await.is_ok() {
+        let _ = stream.writer.finish().await;
+    }
+}
 
 /// Serves a stream that began with `open`, until the client disconnects.
 pub(crate) async fn serve(feed: Arc<Feed>, open: FeedOpen, stream: LinkStream) {

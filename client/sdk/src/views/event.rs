@@ -43,6 +43,8 @@ pub enum EventKind {
     },
     /// An event that a newer node added.
     Unknown,
+    /// A call through the MCP gateway.
+    Mcp(McpCallView),
 }
 
 impl EventView {
@@ -65,9 +67,35 @@ impl From<&v1::FeedEntry> for EventView {
         let kind = match &entry.what {
             Some(What::Egress(decision)) => EventKind::Egress(decision.into()),
             Some(What::Note(text)) => EventKind::Note { text: text.clone() },
-            None | Some(What::Mcp(_)) => EventKind::Unknown,
+            Some(What::Mcp(call)) => EventKind::Mcp(call.into()),
+            None => EventKind::Unknown,
         };
         Self { schema: Self::SCHEMA, sequence: Some(entry.sequence), unix_ms: entry.unix_ms, kind }
+    }
+}
+
+/// A call through the MCP gateway, as the gateway reported it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+#[non_exhaustive]
+pub struct McpCallView {
+    /// The server's name in the catalog, or `gateway` for the gateway's own tools.
+    pub server: String,
+    /// The tool's name.
+    pub tool: String,
+    /// Whether the policy allowed the call.
+    pub allowed: bool,
+    /// The rule that decided.
+    pub rule: String,
+    /// The reason why an allowed call failed; may be empty.
+    pub error: String,
+    /// The time that the call took, including a start of the server.
+    pub duration_ms: u64,
+}
+
+impl From<&v1::McpCall> for McpCallView {
+    fn from(call: &v1::McpCall) -> Self {
+        let v1::McpCall { server, tool, allowed, rule, error, duration_ms } = call.clone();
+        Self { server, tool, allowed, rule, error, duration_ms }
     }
 }
 
