@@ -1,6 +1,8 @@
 //! A simulated client. It creates, pauses, forks, stops, starts and removes its own sandboxes,
 //! retries each request with its idempotency key, and records the acknowledged state.
 
+mod run_sets;
+
 use std::collections::BTreeMap;
 
 use towline_control_core::state::preemption::PREEMPTED_REASON;
@@ -9,12 +11,15 @@ use towline_proto::v1::{
     self, Desired, OnNodeLoss, Priority, get_sandbox_request::Which, image_ref::Source,
 };
 
+use self::run_sets::RunSets;
 use crate::policies::{POLICY, SECRET, put_policy, put_secret};
 use crate::rng::Rng;
 use crate::world::Setup;
 
 /// The image for sandboxes that run on remote nodes.
 const IMAGE: &str = "base";
+/// The mark of the operations on run sets and their sandboxes.
+const RUN_SET: &str = "run set";
 
 #[derive(Debug)]
 pub(crate) struct Client {
@@ -33,6 +38,8 @@ pub(crate) struct Client {
     pub(crate) acknowledged: BTreeMap<String, Known>,
     /// Marks of creations that were refused after an attempt with an unknown outcome.
     pub(crate) maybe: Vec<String>,
+    /// The client's run sets, if it uses any.
+    pub(crate) run_sets: Option<RunSets>,
 }
 
 #[derive(Debug, Clone)]
@@ -80,6 +87,7 @@ impl Client {
             has_secret: false,
             acknowledged: BTreeMap::new(),
             maybe: Vec::new(),
+            run_sets: setup.run_sets.then(RunSets::default),
         }
     }
 
@@ -109,7 +117,7 @@ impl Client {
         let mut key = self.name.clone().into_bytes();
         key.extend(self.operation.to_be_bytes());
         if self.on_other_machines && self.operation == 1 {
-            let digest = format!("sha256:{:064}", 1);
+            let digest = image_digest();
             let image = v1::Image { name: IMAGE.to_owned(), digest, ..Default::default() };
             let put =
                 v1::PutImageRequest { idempotency_key: key, image: Some(image), shared: false };
@@ -125,6 +133,15 @@ impl Client {
             .filter(|(_, known)| known.desired != Desired::Deleted)
             .map(|(mark, known)| (mark.clone(), known.id.clone()))
             .collect();
+        if let Some(sets) = &self.run_sets
+            && !live.is_empty()
+            && self.rng.percent(50)
+        {
+            let source = live[self.rng.index(live.len())].1.clone();
+            let name = format!("set-{}-{}", self.name, self.operation);
+            let request = sets.generate(&mut self.rng, key, name, source);
+            return Operation { request, mark: RUN_SET.to_owned(), unsure: false };
+        }
         if self.rng.percent(8) {
             let put = if self.rng.percent(50) { put_policy } else { put_secret };
             let request = put(key, &format!("{}-{}", self.name, self.operation));
@@ -250,6 +267,17 @@ impl Client {
     /// Handles a response. Returns `false` if the request must be retried.
     pub(crate) fn answered(&mut self, answer: &Result<Answer, Refusal>) -> Result<bool, String> {
         let Some(operation) = self.current.clone() else { return Ok(true) };
+        let is_final = |refusal: &Refusal| {
+            use RefusalKind::{NotLeader, Unavailable, Unknown};
+            !matches!(refusal.kind, NotLeader { .. } | Unavailable | Unknown)
+        };
+        if let Some(sets) = self.run_sets.as_mut().filter(|_| operation.mark == RUN_SET)
+            && answer.as_ref().err().is_none_or(is_final)
+        {
+            sets.answered(&operation.request, answer)?;
+            self.current = None;
+            return Ok(true);
+        }
         match answer {
             Ok(Answer::Sandbox(sandbox)) => {
                 let mark = mark_of(sandbox);
@@ -353,6 +381,10 @@ impl Client {
         }
         Ok(())
     }
+}
+
+fn image_digest() -> String {
+    format!("sha256:{:064}", 1)
 }
 
 /// Returns the mark that identifies the operation that created a sandbox.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use towline_control_core::{Answer, Caller, Input, Refusal, Request};
-use towline_node_core::Input as NodeInput;
+use towline_node_core::{Input as NodeInput, Run};
 use towline_proto::v1;
 
 /// A simulation event. `life` counts the restarts of a process, and an event for an earlier life is
@@ -43,6 +43,8 @@ pub(crate) enum Event {
     Beat { node: usize, life: u64 },
     /// A node's disk, VM or guest completes an operation.
     Done { node: usize, life: u64, input: Box<NodeInput> },
+    /// A job that a node agent watches is due to exit.
+    JobExits { node: usize, life: u64, run: Run, job: Vec<u8> },
     /// The watcher starts a new watch.
     Rewatch,
     /// Events reach the watcher.

@@ -33,6 +33,8 @@ pub(crate) struct Node {
     records: BTreeMap<SandboxId, Record>,
     /// Live VMs and their memory sizes.
     pub(crate) vms: BTreeMap<SandboxId, u64>,
+    /// The number of each sandbox's VMs so far.
+    boots: BTreeMap<SandboxId, u64>,
     /// Paused VMs.
     pub(crate) halted: BTreeSet<SandboxId>,
     /// Cloned VMs that have not received their new identity.
@@ -74,6 +76,7 @@ impl Node {
             session: None,
             records: BTreeMap::new(),
             vms: BTreeMap::new(),
+            boots: BTreeMap::new(),
             halted: BTreeSet::new(),
             unidentified_clones: BTreeSet::new(),
             forks: BTreeSet::new(),
@@ -224,6 +227,7 @@ impl Node {
                 }
                 let shape = assignment.spec.shape.unwrap_or_default();
                 self.vms.insert(sandbox, shape.memory_mib);
+                *self.boots.entry(sandbox).or_default() += 1;
                 self.started.insert(sandbox);
                 Some(started(sandbox, run, "cold"))
             }
@@ -271,6 +275,11 @@ impl Node {
             }
             Effect::Gate { .. } | Effect::Report { .. } | Effect::Offer { .. } => None,
         }
+    }
+
+    /// Returns the number of a sandbox's VM, if one is alive.
+    pub(crate) fn boot(&self, sandbox: SandboxId) -> Option<u64> {
+        self.boots.get(&sandbox).copied().filter(|_| self.vms.contains_key(&sandbox))
     }
 
     /// Terminates a sandbox's VM.

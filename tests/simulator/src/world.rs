@@ -3,6 +3,7 @@
 mod access;
 mod ending;
 mod faults;
+mod jobs;
 mod machines;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -62,6 +63,8 @@ pub struct Setup {
     pub ailing: bool,
     /// Whether clients also read from followers. Otherwise they are redirected to the leader.
     pub reads_anywhere: bool,
+    /// Whether clients also create, cancel and delete run sets. It needs `losses`.
+    pub run_sets: bool,
     /// The number of nodes.
     pub nodes: usize,
     /// The number of clients.
@@ -84,6 +87,7 @@ impl Setup {
             losses: false,
             ailing: false,
             reads_anywhere: false,
+            run_sets: false,
             nodes: 2,
             clients: 3,
             operations: 25,
@@ -112,12 +116,17 @@ impl Setup {
         Self { reads_anywhere: true, ..Self::new(seed, 3) }
     }
 
+    /// Returns a setup like [`Self::losing`], in which clients also use run sets.
+    pub fn fanning(seed: u64) -> Self {
+        Self { run_sets: true, ..Self::losing(seed) }
+    }
+
     /// Returns every setup for a seed.
-    pub fn all(seed: u64) -> [Self; 8] {
+    pub fn all(seed: u64) -> [Self; 9] {
         let [one, three, five] = [1, 3, 5].map(|members| Self::new(seed, members));
         let [few, more] = [3, 5].map(|members| Self::ailing(seed, members));
         let (changing, losing) = (Self::changing(seed), Self::losing(seed));
-        [one, three, five, changing, losing, few, more, Self::reading(seed)]
+        [one, three, five, changing, losing, few, more, Self::reading(seed), Self::fanning(seed)]
     }
 
     /// Returns the time at which fault injection ends.
@@ -136,7 +145,7 @@ impl Setup {
 }
 
 /// The statistics of a successful run.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct Report {
     /// A hash of all events in order.
     pub trace: u64,
@@ -156,6 +165,8 @@ pub struct Report {
     pub ailments: u64,
     /// The number of reads that followers served.
     pub read_elsewhere: u64,
+    /// The attempts of the run sets that remain.
+    pub attempts: Vec<v1::Attempt>,
 }
 
 /// A violation, with the information needed to replay it.
@@ -235,6 +246,8 @@ struct World {
     placed: BTreeMap<(Vec<u8>, u64), usize>,
     /// The latest access that each node has received, by sandbox and node.
     access: BTreeMap<(Vec<u8>, usize), v1::SandboxAccess>,
+    /// Every job that a node has started, by id.
+    jobs: BTreeMap<Vec<u8>, jobs::Started>,
 }
 
 /// Runs one setup to completion.
@@ -300,6 +313,7 @@ impl World {
             read_elsewhere: 0,
             placed: BTreeMap::new(),
             access: BTreeMap::new(),
+            jobs: BTreeMap::new(),
         }
     }
 
@@ -332,6 +346,7 @@ impl World {
             replaced: self.placed.keys().filter(|(_, epoch)| *epoch > 1).count(),
             ailments: self.ailments,
             read_elsewhere: self.read_elsewhere,
+            attempts: self.attempts(),
         }
     }
 
@@ -419,6 +434,7 @@ impl World {
                     self.node_input(node, *input)?;
                 }
             }
+            Event::JobExits { node, life, run, job } => self.job_exits(node, life, run, job)?,
             Event::Rewatch => self.rewatch()?,
             Event::WatchBatch { watch, events } => {
                 if self.watcher.watch == watch {
@@ -832,6 +848,8 @@ impl World {
                 self.send_to_member(session, Input::Observed(SessionId(session), batch));
             } else if let NodeEffect::Offer { session, sandbox } = effect {
                 self.send_to_member(session, Input::Forgotten(SessionId(session), sandbox));
+            } else if let NodeEffect::RunJob { sandbox, run, job, is_started } = effect {
+                self.run_job(node, sandbox, run, &job, is_started)?;
             } else if let Some(answer) = self.nodes[node].perform(effect) {
                 let at = self.now + self.rng.range(1, 60);
                 let life = self.nodes[node].life;
@@ -874,9 +892,10 @@ fn member_of(event: &Event, sessions: &BTreeMap<u64, Session>) -> Option<usize> 
 /// frozen.
 fn node_of(event: &Event, sessions: &BTreeMap<u64, Session>) -> Option<usize> {
     match event {
-        Event::Connect { node, .. } | Event::Beat { node, .. } | Event::Done { node, .. } => {
-            Some(*node)
-        }
+        Event::Connect { node, .. }
+        | Event::Beat { node, .. }
+        | Event::Done { node, .. }
+        | Event::JobExits { node, .. } => Some(*node),
         Event::ToNode { session } => sessions.get(session).map(|open| open.node),
         _ => None,
     }

@@ -2,6 +2,8 @@
 //! every planted bug must be caught. `TOWLINE_SIM_SEEDS` sets the number of seeds, and
 //! `TOWLINE_SIM_SEED` replays one.
 
+use std::collections::BTreeSet;
+
 use towline_control_core::planted::Planted::*;
 use towline_simulator::{Bug, Setup, run, run_day};
 
@@ -57,6 +59,17 @@ fn nodes_are_lost_and_nothing_runs_twice() {
         }
     }
     assert!(replaced > 0, "no sandbox was rescheduled");
+}
+
+#[test]
+fn run_sets_end_and_no_attempt_runs_twice() {
+    let play = |seed| run(Setup::fanning(seed)).unwrap_or_else(|it| panic!("run sets: {it}"));
+    let attempts: Vec<_> = (1..=seeds(8)).flat_map(|seed| play(seed).attempts).collect();
+    let states: BTreeSet<_> = attempts.iter().map(|it| it.state().as_str_name()).collect();
+    assert_eq!(states.len(), 5, "each final state occurs: {states:?}");
+    let checked = || attempts.iter().filter(|it| it.check_exit.is_some());
+    assert!(checked().any(|it| it.forked) && checked().any(|it| !it.forked), "{attempts:?}");
+    assert!(attempts.iter().any(|it| it.retries > 0 && it.command_exit.is_some()), "{attempts:?}");
 }
 
 #[test]
@@ -205,6 +218,7 @@ fn planted_bugs_of_leases_are_caught() {
         (Bug::Core(EpochKept), Setup::losing, 1, &["placed twice in one epoch"]),
         (Bug::Core(DrainUnbounded), Setup::losing, 2, &["leave drained nodes at once"]),
         (Bug::Core(MovedEarly), Setup::losing, 7, twice),
+        (Bug::Core(RetryUnproven), Setup::fanning, 1, &["runs twice"]),
     ]);
 }
 

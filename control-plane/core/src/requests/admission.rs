@@ -18,6 +18,8 @@ use crate::state::images::image_required;
 const CPUS_MAX: u32 = 1024;
 pub(super) const MEMORY_MIB: std::ops::RangeInclusive<u64> = 128..=(16 << 20);
 const DISK_MIB: std::ops::RangeInclusive<u64> = 256..=(64 << 20);
+/// Minimum size of Docker's data disk, and of the rest of the sandbox's disk.
+const DOCKER_DISK_MIB_MIN: u64 = 64;
 const PROCESSES: std::ops::RangeInclusive<u32> = 32..=4_000_000;
 /// Maximum length of a path in a spec.
 const PATH_MAX: usize = 4096;
@@ -219,7 +221,7 @@ fn check_docker(spec: &SandboxSpec) -> Result<(), Refusal> {
         let message = "a Docker daemon needs a kernel of its own: use VM isolation";
         return Err(Refusal::invalid(message).with_remedy(Remedy::UseVmIsolation));
     }
-    let least = *DISK_MIB.start();
+    let least = DOCKER_DISK_MIB_MIN;
     let disk_mib = complete(&spec.shape.unwrap_or_default(), 1).disk_mib;
     if docker.disk_mib == 0 || (least..=disk_mib.saturating_sub(least)).contains(&docker.disk_mib) {
         return Ok(());

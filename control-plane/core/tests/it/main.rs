@@ -16,6 +16,7 @@ mod newcomers;
 mod policies;
 mod pools;
 mod resources;
+mod run_sets;
 mod sandboxes;
 mod scoped_tokens;
 mod services;

@@ -34,7 +34,7 @@ fn could_leave(state: &State) -> Option<SandboxId> {
 }
 
 impl World {
-    fn leader(&self) -> Option<&ControlPlane> {
+    pub(super) fn leader(&self) -> Option<&ControlPlane> {
         let cores = self.members.iter().filter_map(|member| member.core.as_ref());
         let leaders = cores.filter(|core| core.leads());
         leaders.max_by_key(|core| core.term())
@@ -49,11 +49,13 @@ impl World {
         let Some(state) = self.leader().map(ControlPlane::state) else { return Ok(false) };
         let mut found: BTreeMap<String, &v1::Sandbox> = BTreeMap::new();
         for (_, record) in state.sandboxes.after(None) {
-            let Some(sandbox) = &record.sandbox else { continue };
+            let sandbox = record.sandbox.as_ref().filter(|sandbox| sandbox.run_set.is_empty());
+            let Some(sandbox) = sandbox else { continue };
             if found.insert(mark_of(sandbox), sandbox).is_some() {
                 return Err(format!("{} was created twice", mark_of(sandbox)));
             }
         }
+        self.check_run_sets(state)?;
         for client in &self.clients {
             for (mark, known) in &client.acknowledged {
                 let candidate = found.remove(mark);
@@ -102,6 +104,9 @@ impl World {
             }
         }
         let state = leader.state();
+        if let Some(set) = state.run_sets.iter().find(|set| !set.state().is_final()) {
+            return format!("a run set has not ended: {set:?}");
+        }
         if let Some((id, _)) = state.sandboxes.moving().next() {
             return format!("{id} is moving to another node");
         }

@@ -70,7 +70,12 @@ pub(super) fn next(attempt: &Attempt, seen: Option<Seen<'_>>, rules: &Rules) -> 
         return discard(ended(attempt, AttemptState::Cancelled, reason, rules));
     }
     if attempt.state() == AttemptState::Pending {
-        return Next::Launch;
+        return match seen {
+            // The previous try is being removed, and may still run.
+            Some(_) => Next::Wait,
+            None if attempt.sandbox_id.is_empty() => Next::Launch,
+            None => discard(attempt.clone()),
+        };
     }
     let Some(seen) = seen.filter(|seen| seen.sandbox.desired() != Desired::Deleted) else {
         return discard(ended(attempt, AttemptState::Cancelled, "its sandbox was removed", rules));
@@ -133,13 +138,13 @@ fn with_job(attempt: &Attempt, Seen { sandbox, phase }: Seen<'_>, rules: &Rules)
     if let Some(exit) = exit {
         return exited(attempt, exit, is_check, rules);
     }
-    let is_silent = phase == Phase::Unknown && is_planted(Planted::RetryUnproven);
-    if has_ended(sandbox) || status.is_some_and(|it| it.interrupted) || is_silent {
-        let cause = cause(sandbox);
-        return if is_check {
-            retry_check(attempt, &cause, rules)
-        } else {
-            retry(attempt, &cause, rules)
+    let is_over =
+        has_ended(sandbox) || phase == Phase::Unknown && is_planted(Planted::RetryUnproven);
+    if is_over || status.is_some_and(|it| it.interrupted) {
+        return match (is_check, is_over) {
+            (true, _) => retry_check(attempt, &cause(sandbox), rules),
+            (false, true) => retry(attempt, &cause(sandbox), rules),
+            (false, false) => retry_after_removal(attempt, rules),
         };
     }
     match attempt.state() {
@@ -197,6 +202,18 @@ fn retry(attempt: &Attempt, cause: &str, rules: &Rules) -> Next {
         since_ms: rules.now_ms,
         ..Attempt::default()
     })
+}
+
+/// Like `retry`, for a sandbox that is still up. The attempt names it until it is gone.
+fn retry_after_removal(attempt: &Attempt, rules: &Rules) -> Next {
+    let mut next = retry(attempt, "its command was interrupted", rules);
+    if let Next::Change(changed, _) = &mut next
+        && changed.state() == AttemptState::Pending
+    {
+        changed.sandbox_id.clone_from(&attempt.sandbox_id);
+        changed.node.clone_from(&attempt.node);
+    }
+    next
 }
 
 /// Runs the check again on the same disk, unless the attempt has no retries left.
