@@ -182,7 +182,7 @@ impl Cluster {
         let exit = Some(v1::ExitStatus { how: Some(How::Code(code)), ..Default::default() });
         let sandbox = self.sandbox_of(number);
         self.report(&sandbox, Phase::Running, v1::JobStatus { exit, ..Default::default() });
-        self.pass(1500);
+        self.pass(2000);
     }
 
     /// Lets the VM of an attempt die.
@@ -190,7 +190,7 @@ impl Cluster {
         let sandbox = self.sandbox_of(number);
         let status = v1::JobStatus { interrupted: true, ..Default::default() };
         self.report(&sandbox, Phase::Stopped, status);
-        self.pass(1500);
+        self.pass(2000);
     }
 
     /// Replaces the member with one that has only its log.
