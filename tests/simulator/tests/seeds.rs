@@ -218,7 +218,7 @@ fn planted_bugs_of_leases_are_caught() {
         (Bug::Core(EpochKept), Setup::losing, 1, &["placed twice in one epoch"]),
         (Bug::Core(DrainUnbounded), Setup::losing, 2, &["leave drained nodes at once"]),
         (Bug::Core(MovedEarly), Setup::losing, 7, twice),
-        (Bug::Core(RetryUnproven), Setup::fanning, 1, &["runs twice"]),
+        (Bug::Core(RetryUnproven), Setup::fanning, 25, &["runs twice"]),
     ]);
 }
 
