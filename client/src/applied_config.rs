@@ -77,7 +77,8 @@ pub(crate) async fn check(
         return Ok(());
     }
     let applied = stored.unwrap_or_else(|| assume(found, folder, now));
-    let spec = found.spec.clone().unwrap_or_default();
+    let mut spec = found.spec.clone().unwrap_or_default();
+    crate::devcontainer::remove_container_env(found, &mut spec.env)?;
     let no_flags = SpecArgs::default();
     let mismatches = edits::mismatches(&applied, now, &spec, run_flags.unwrap_or(&no_flags))?;
     let refused: Vec<&Mismatch> = mismatches.iter().filter(|it| !it.is_overridden).collect();

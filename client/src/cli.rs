@@ -84,6 +84,12 @@ pub enum Verb {
     /// Save a running sandbox as an image
     #[command(after_help = examples::SAVE)]
     Save(Box<commands::save::SaveArgs>),
+    /// Build an image from a Dockerfile, in a sandbox
+    #[command(after_help = examples::BUILD)]
+    Build(Box<commands::build::BuildArgs>),
+    /// Serve a sandbox's Docker daemon to this machine's Docker tools
+    #[command(after_help = examples::DOCKER)]
+    Docker(Box<commands::docker::DockerArgs>),
     /// List, publish and unpublish a sandbox's ports
     #[command(after_help = examples::PORTS)]
     Ports(commands::ports::PortsArgs),
@@ -196,7 +202,12 @@ impl Verb {
     pub fn carries_a_command(&self) -> bool {
         matches!(
             self,
-            Self::Run(_) | Self::Agent(_) | Self::Exec(_) | Self::Shell(_) | Self::Attach(_)
+            Self::Run(_)
+                | Self::Agent(_)
+                | Self::Exec(_)
+                | Self::Shell(_)
+                | Self::Attach(_)
+                | Self::Docker(_)
         )
     }
 
@@ -219,6 +230,7 @@ impl Verb {
             Self::Diff(args) => args.json,
             Self::Apply(args) => args.json,
             Self::Save(args) => args.json,
+            Self::Build(args) => args.json,
             Self::Ports(args) => args.json,
             Self::Logs(args) => args.json,
             Self::Why(args) => args.json,

@@ -7,14 +7,17 @@ pub mod apply;
 pub mod approve;
 pub mod attach;
 mod auto_remove;
+pub mod build;
 pub mod completions;
 pub mod context;
 pub mod cp;
 pub mod create;
 pub mod daemon;
 pub mod diff;
+pub mod docker;
 pub mod doctor;
 pub mod down;
+mod environment;
 pub mod events;
 pub mod exec;
 pub mod fan;
@@ -92,6 +95,8 @@ pub async fn run(cli: Cli, env: Env) -> Outcome {
         Verb::Diff(args) => Box::pin(diff::run(args, &env)).await,
         Verb::Apply(args) => Box::pin(apply::run(args, &env)).await,
         Verb::Save(args) => Box::pin(save::run(*args, &env)).await,
+        Verb::Build(args) => Box::pin(build::run(*args, &env)).await,
+        Verb::Docker(args) => Box::pin(docker::run(*args, &env)).await,
         Verb::Cp(args) => Box::pin(cp::run(args, &env)).await,
         Verb::Ports(args) => Box::pin(ports::run(args, &env)).await,
         Verb::SshConfig(args) => ssh_config::run(&args, &env),

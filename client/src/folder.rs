@@ -17,6 +17,7 @@ use towline_proto::v1;
 use towline_sdk::{small_file, suggest};
 
 use crate::error::Failure;
+pub use crate::recipe::BuildConfig;
 use crate::service::ServiceConfig;
 
 /// Name of the folder's configuration file.
@@ -43,6 +44,8 @@ pub struct ProjectFolder {
 pub struct FolderConfig {
     /// An imported image, or `local`.
     pub image: Option<String>,
+    /// The Dockerfile that produces the image instead.
+    pub build: Option<BuildConfig>,
     /// Name of the policy of new sandboxes.
     pub policy: Option<String>,
     /// Size of new sandboxes.
@@ -91,6 +94,7 @@ impl FolderConfig {
     fn too_long(&self) -> Option<&'static str> {
         let Self {
             image,
+            build: _,
             policy,
             shape: ShapeConfig { cpus: _, memory, disk },
             gpus,

@@ -133,7 +133,7 @@ fn priority(text: &str) -> Result<v1::Priority, String> {
     }
 }
 
-fn isolation(text: &str) -> Result<v1::Isolation, String> {
+pub(crate) fn isolation(text: &str) -> Result<v1::Isolation, String> {
     match text {
         "vm" => Ok(v1::Isolation::Vm),
         "process" => Ok(v1::Isolation::Process),

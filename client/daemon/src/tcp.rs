@@ -33,6 +33,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(2);
 pub enum Target {
     /// A port of the sandbox.
     Port(u16),
+    /// A Unix socket of the sandbox, by its absolute path.
+    Unix(Vec<u8>),
     /// A connection that a reverse forward has announced, identified by its id.
     Announced(Vec<u8>),
 }
@@ -258,6 +260,10 @@ impl<'a> Session<'a> {
             Target::Port(port) => {
                 let first = self.pipe.first(TCP_FIRST_BYTES_MAX).to_vec();
                 How::Connect(v1::TcpConnect { port: (*port).into(), first, ..Default::default() })
+            }
+            Target::Unix(path) => {
+                let first = self.pipe.first(TCP_FIRST_BYTES_MAX).to_vec();
+                How::Connect(v1::TcpConnect { port: 0, first, unix_path: path.clone() })
             }
             Target::Announced(id) => How::Accept(v1::TcpAccept { connection_id: id.clone() }),
         }

@@ -57,6 +57,13 @@ impl UserSpec {
         Some(v1::User { uid, gid, ..Default::default() })
     }
 
+    /// Returns the value of `SandboxSpec.user` that the guest agent looks up in the image: a name
+    /// whose only group is the invalid id. An older guest agent fails instead of running as root.
+    pub fn for_sandbox(&self) -> v1::User {
+        let (name, groups) = (self.0.clone(), vec![INVALID_ID]);
+        v1::User { name, uid: INVALID_ID, gid: INVALID_ID, groups, ..Default::default() }
+    }
+
     /// Returns the user for a guest agent that predates `user_spec`. A name gets a group that the
     /// kernel rejects, so that the request fails instead of running as somebody else.
     fn fallback(&self) -> v1::User {

@@ -57,6 +57,20 @@ Examples:
   # Tell its server to reload
   tow kill --signal HUP web";
 
+pub(super) const BUILD: &str = "\
+Examples:
+  # Build this directory's Dockerfile as the project's image app:1
+  tow build -t app:1 .
+  # Build one stage of another Dockerfile, with an argument
+  tow build -t app:test -f ci/Dockerfile --target test --build-arg PYTHON=3.12 .";
+
+pub(super) const DOCKER: &str = "\
+Examples:
+  # Serve the daemon of the sandbox named web as the Docker context tow-web
+  tow docker web
+  # Run local tests whose containers start in this folder's sandbox
+  tow docker -- pytest";
+
 pub(super) const CP: &str = "\
 Examples:
   # Copy a file into the sandbox named web

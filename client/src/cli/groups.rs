@@ -15,8 +15,11 @@ const GROUPS: &[(&str, &[&str])] = &[
             "inspect", "stats", "top", "events", "why", "prune",
         ],
     ),
-    ("File and port commands", &["sync", "cp", "diff", "apply", "ports", "ssh-config", "service"]),
-    ("Image commands", &["image", "images", "pull", "push", "save"]),
+    (
+        "File and port commands",
+        &["sync", "cp", "diff", "apply", "ports", "docker", "ssh-config", "service"],
+    ),
+    ("Image commands", &["image", "images", "pull", "push", "build", "save"]),
     ("Policy commands", &["policy", "approve", "secret"]),
     ("Cluster commands", &["up", "down", "login", "context", "status", "offer"]),
     (

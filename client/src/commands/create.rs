@@ -7,9 +7,11 @@ use clap::Args;
 use towline_proto::v1;
 use towline_sync::git;
 
+use super::environment::Environment;
 use super::queue::WaitArgs;
 use crate::cluster::{Cluster, Start};
 use crate::consent::Consent;
+use crate::devcontainer::{self, DevcontainerArgs, Lifecycle};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::folder::{FolderConfig, ProjectFolder};
@@ -26,6 +28,9 @@ pub struct CreateArgs {
     /// Sandbox spec flags.
     #[command(flatten)]
     pub spec: SpecArgs,
+    /// Devcontainer flags.
+    #[command(flatten)]
+    pub devcontainer: DevcontainerArgs,
     /// Port flags.
     #[command(flatten)]
     pub ports: PortArgs,
@@ -60,13 +65,14 @@ pub(super) async fn run(args: CreateArgs, env: &Env) -> Outcome {
         return Err(Failure::usage("`--volume` needs a project folder, which `-n` excludes").into());
     }
     let synced = folder.as_ref().map(|folder| args.synced.resolve(folder, &config)).transpose()?;
-    let mut spec = args.spec.to_spec(folder.as_ref(), &config)?;
+    let environment = Environment::new(&args.devcontainer, &args.spec, folder.as_ref(), &config)?;
+    let mut spec = environment.to_spec(folder.as_ref())?;
     spec.git = git::identity(folder.as_ref().map_or(Path::new("."), |f| &f.path)).await;
     let wanted = args.ports.wanted(&config)?;
     let check = |folder| Consent::check((folder, &config), &args.spec, &env.printer);
     let consent = folder.as_ref().map(check).transpose()?;
     let cluster = Cluster::open(env, Start::Always).await?;
-    args.wait.pull(&cluster, &spec, env).await?;
+    Box::pin(environment.provide_image(&cluster, &mut spec, args.wait, env)).await?;
     if args.count > 1 {
         if !wanted.is_empty() {
             let text = "cannot publish a local port to more than one sandbox";
@@ -80,6 +86,7 @@ pub(super) async fn run(args: CreateArgs, env: &Env) -> Outcome {
     }
     let mut created = args.wait.create(&cluster, spec.clone(), env).await?;
     consent.map(|consent| consent.store(&spec)).transpose()?;
+    environment.created(&created, env)?;
     access::review(&cluster, &created, &env.printer).await;
     if let Some(synced) = synced {
         applied_config::store(&created, &config)?;
@@ -92,6 +99,14 @@ pub(super) async fn run(args: CreateArgs, env: &Env) -> Outcome {
     created =
         Box::pin(crate::service::ensure_all(&cluster, created, &config.services, env)).await?;
     let guest = Guest::of(env, cluster, &created)?;
+    if let Some(folder) = folder.as_ref().filter(|_| devcontainer::made(&created) && !args.no_wait)
+    {
+        let _lease = Box::pin(crate::sync::before(&guest, &created, folder, env)).await?;
+        let lifecycle = Box::pin(Lifecycle::lock(&guest, &created, &env.printer)).await?;
+        Box::pin(lifecycle.run(&guest, &created, false, &env.printer)).await?;
+        Box::pin(crate::sync::after(&guest, &created, folder, env)).await?;
+    }
+    let wanted = devcontainer::with_ports(&created, &wanted)?;
     if let Some(folder) = folder.filter(|_| args.spec.private && !args.no_wait) {
         Box::pin(crate::sync::before(&guest, &created, &folder, env)).await?;
     }

@@ -160,6 +160,7 @@ pub(super) async fn apply_config(
     SyncFlags::default().resolve(folder, &config)?.apply(found)?;
     // Flags come later in the list and take precedence.
     start.env.splice(..0, [spec::host::for_command(found), config.variables()].concat());
+    crate::devcontainer::add_env(found, start)?;
     check(start)
 }
 

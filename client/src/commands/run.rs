@@ -22,12 +22,14 @@ use towline_sdk::user::UserSpec;
 use towline_sync::git;
 
 use super::auto_remove::{CLEANUP_TIMEOUT, Disposal, Reason};
+use super::environment::Environment;
 use super::exec::{check, finish, missing, report_failure_cause};
 use super::queue::WaitArgs;
 use super::sync_hooks;
 use crate::agent::{self, Launch};
 use crate::cluster::{Cluster, Start};
 use crate::consent::Consent;
+use crate::devcontainer::{self, DevcontainerArgs, Lifecycle};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::folder::{FolderConfig, ProjectFolder};
@@ -47,6 +49,9 @@ pub struct RunArgs {
     /// Sandbox spec flags.
     #[command(flatten)]
     pub spec: SpecArgs,
+    /// Devcontainer flags.
+    #[command(flatten)]
+    pub devcontainer: DevcontainerArgs,
     /// Terminal flags.
     #[command(flatten)]
     pub tty: TtyArgs,
@@ -103,6 +108,7 @@ struct RunPlan {
     args: SpecArgs,
     spec: v1::SandboxSpec,
     folder: Option<ProjectFolder>,
+    environment: Environment,
     config: FolderConfig,
     /// The folder that `config` came from, even if the sandbox is not bound to it.
     config_folder: Option<ProjectFolder>,
@@ -143,7 +149,9 @@ impl RunPlan {
         let folder = folder.filter(|_| !(args.no_sync && always_new));
         let synced = folder.as_ref().filter(|_| !args.no_sync);
         let synced = synced.map(|folder| args.synced.resolve(folder, &config)).transpose()?;
-        let mut spec = args.spec.to_spec(folder.as_ref(), &config)?;
+        let environment =
+            Environment::new(&args.devcontainer, &args.spec, config_folder.as_ref(), &config)?;
+        let mut spec = environment.to_spec(folder.as_ref())?;
         spec.remove_on_exit = args.rm;
         let mut env = config.variables();
         env.extend(args.env.collect()?);
@@ -186,6 +194,7 @@ impl RunPlan {
             folder,
             config,
             config_folder,
+            environment,
             agent: None,
         })
     }
@@ -253,12 +262,12 @@ pub(super) async fn run_with(args: RunArgs, agent: Option<Rc<Launch>>, env: &Env
 
 /// Returns whether the plan selects the local image, and reuses no sandbox of another image.
 async fn uses_local_image(plan: &RunPlan, env: &Env) -> bool {
-    if plan.spec.user.is_none() {
+    if super::image::pull::may_need(&plan.spec) {
         return false;
     }
     let Ok(cluster) = Cluster::open(env, Start::UnlessDown).await else { return true };
     let found = existing(&cluster, plan).await.ok().flatten();
-    found.and_then(|found| found.spec).is_none_or(|spec| spec.user.is_some())
+    found.and_then(|found| found.spec).is_none_or(|spec| !super::image::pull::may_need(&spec))
 }
 
 /// Returns the outcome of `--rm` that applies unless a final sync shows that all changes are
@@ -294,25 +303,29 @@ async fn run_in(
         let guest = Guest::of(env, cluster.clone(), &running)?;
         let synced = folder.map(|folder| (&running, folder));
         let kept = sync_hooks::sync_before(&guest, synced, env).await?;
+        let lifecycle = Box::pin(Lifecycle::lock(&guest, &running, &env.printer)).await?;
+        devcontainer::add_env(&running, &mut start)?;
+        let wanted = devcontainer::with_ports(&running, &plan.ports)?;
         if let Some(agent) = &plan.agent {
             Box::pin(agent.prepare((cluster, &running), &guest, &mut start, env)).await?;
         }
         // The ports of a foreground command are published only while it runs.
         let (leased, published) = match plan.start.detached {
-            true => (None, ports::publish(guest.daemon(), &running, &plan.ports, env).await?),
+            true => (None, ports::publish(guest.daemon(), &running, &wanted, env).await?),
             false => {
-                let leased = ports::lease(guest.daemon(), &running, &plan.ports, env).await?;
+                let leased = ports::lease(guest.daemon(), &running, &wanted, env).await?;
                 (Some(leased), Vec::new())
             }
         };
         let forwarding = plan.forward.start(&guest, &mut start, &env.printer).await?;
-        anyhow::Ok((running, guest, (kept, leased), published, forwarding))
+        anyhow::Ok((running, guest, (kept, leased, lifecycle), published, forwarding))
     };
-    let (running, guest, _leases, published, forwarding) = match signals.or(Box::pin(prepare)).await
-    {
-        Ok(prepared) => prepared?,
-        Err(signal) => return Ok((Ended::Signalled(signal), Vec::new())),
-    };
+    let (running, guest, (_kept, _leased, lifecycle), published, forwarding) =
+        match signals.or(Box::pin(prepare)).await {
+            Ok(prepared) => prepared?,
+            Err(signal) => return Ok((Ended::Signalled(signal), Vec::new())),
+        };
+    Box::pin(lifecycle.run(&guest, &running, false, &env.printer)).await?;
     let io = match plan.start.detached {
         true => tty::detached(),
         false => plan.tty.io(plan.start.terminal.is_some()),
@@ -396,9 +409,10 @@ async fn find_or_create(
     plan: &RunPlan,
     env: &Env,
 ) -> anyhow::Result<v1::Sandbox> {
-    // Pull before taking the lock: a pull can take long, and other runs would have to wait.
+    // Pull or build before taking the lock: that can take long, and other runs would have to wait.
+    let mut spec = plan.spec.clone();
     if super::image::pull::may_need(&plan.spec) && existing(cluster, plan).await?.is_none() {
-        plan.wait.pull(cluster, &plan.spec, env).await?;
+        Box::pin(plan.environment.provide_image(cluster, &mut spec, plan.wait, env)).await?;
     }
     let _lock = match &plan.folder {
         Some(folder) => Some(lock_folder(folder, plan.wait.timeout()).await?),
@@ -422,15 +436,17 @@ async fn find_or_create(
             Box::pin(applied_config::check(guest.daemon(), &found, file, Some(&plan.args), env))
                 .await?;
         }
+        Box::pin(plan.environment.check(cluster, &found, env)).await?;
         access::extend(cluster, &found, &plan.args.allow, &env.printer).await?;
         return Ok(found);
     }
     let folder = plan.folder.as_ref().map_or(Path::new("."), |folder| &folder.path);
-    let spec = v1::SandboxSpec { git: git::identity(folder).await, ..plan.spec.clone() };
+    let spec = v1::SandboxSpec { git: git::identity(folder).await, ..spec };
     let check = |folder| Consent::check((folder, &plan.config), &plan.args, &env.printer);
     let consent = plan.config_folder.as_ref().map(check).transpose()?;
     let created = plan.wait.create(cluster, spec, env).await?;
     consent.map(|consent| consent.store(&plan.spec)).transpose()?;
+    plan.environment.created(&created, env)?;
     plan.agent.iter().try_for_each(|agent| agent.claim(&created))?;
     if plan.folder.is_some() {
         applied_config::store(&created, &plan.config)?;
@@ -511,15 +527,23 @@ pub(super) async fn current_or_new(
     no_sync: bool,
     env: &Env,
 ) -> anyhow::Result<(Cluster, v1::Sandbox)> {
+    current_or_new_with(RunArgs { spec, no_sync, ..RunArgs::default() }, env).await
+}
+
+/// Like [`current_or_new`], with any flags of `tow run`.
+pub(super) async fn current_or_new_with(
+    args: RunArgs,
+    env: &Env,
+) -> anyhow::Result<(Cluster, v1::Sandbox)> {
     // Without a folder or a name, a new sandbox could not be found again.
-    if spec.name.is_none()
+    if args.spec.name.is_none()
         && let Err(error) = ProjectFolder::find(&std::env::current_dir()?, user::home().as_deref())
     {
         let hint = "change to a project folder; or use `tow shell NAME` for an existing sandbox, \
                     or `--no-sync --name NAME` for a new one";
         return Err(Failure::usage(error.to_string()).hint(hint).into());
     }
-    let plan = RunPlan::new(RunArgs { spec, no_sync, ..RunArgs::default() })?;
+    let plan = RunPlan::new(args)?;
     let cluster = Cluster::open(env, Start::Always).await?;
     let found = find_or_create(&cluster, &plan, env).await?;
     Ok((cluster, found))

@@ -7,9 +7,10 @@ use towline_sdk::ids;
 use towline_sdk::user::UserSpec;
 
 use super::exec::{apply_config, finish, start_and_follow};
-use super::run::current_or_new;
+use super::run::{RunArgs, current_or_new_with};
 use super::sync_hooks;
 use crate::cluster::{Cluster, Start};
+use crate::devcontainer::{self, DevcontainerArgs, Lifecycle};
 use crate::env::Env;
 use crate::error::{Failure, Outcome};
 use crate::folder::ProjectFolder;
@@ -27,6 +28,9 @@ pub struct ShellArgs {
     /// Sandbox spec flags.
     #[command(flatten)]
     pub spec: SpecArgs,
+    /// Devcontainer flags.
+    #[command(flatten)]
+    pub devcontainer: DevcontainerArgs,
     /// Terminal flags.
     #[command(flatten)]
     pub tty: TtyArgs,
@@ -57,8 +61,12 @@ pub(super) async fn run(args: ShellArgs, env: &Env) -> Outcome {
     args.forward.check().await?;
     let variables = args.env.collect()?;
     let (cluster, found) = match &args.name {
-        None => Box::pin(current_or_new(args.spec, args.no_sync, env)).await?,
-        Some(_) if args.spec != SpecArgs::default() => {
+        None => {
+            let ShellArgs { spec, devcontainer, no_sync, .. } = args;
+            let flags = RunArgs { spec, devcontainer, no_sync, ..RunArgs::default() };
+            Box::pin(current_or_new_with(flags, env)).await?
+        }
+        Some(_) if args.spec != SpecArgs::default() || args.devcontainer.devcontainer.is_some() => {
             let text = "flags that describe a new sandbox cannot be combined with NAME";
             return Err(Failure::usage(text).hint("`--name NAME` names a new sandbox").into());
         }
@@ -89,6 +97,11 @@ pub(super) async fn run(args: ShellArgs, env: &Env) -> Outcome {
     let folder = folder.filter(|_| !args.no_sync);
     let synced = folder.as_ref().map(|folder| (&found, folder));
     let _lease = sync_hooks::sync_before(&guest, synced, env).await?;
+    let lifecycle = Box::pin(Lifecycle::lock(&guest, &found, &env.printer)).await?;
+    let wanted = devcontainer::with_ports(&found, &[])?;
+    let _ports = ports::lease(guest.daemon(), &found, &wanted, env).await?;
+    Box::pin(lifecycle.run(&guest, &found, true, &env.printer)).await?;
+    devcontainer::add_env(&found, &mut start)?;
     let forwarding = args.forward.start(&guest, &mut start, &env.printer).await?;
     let exec_id = ids::exec_id();
     let follow = forwarding.during(start_and_follow(&guest, exec_id, start, io));

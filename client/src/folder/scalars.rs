@@ -44,7 +44,7 @@ fn convert<'a>(table: &mut DeTable<'a>, text: &'a str) {
             *value = Spanned::new(span, DeValue::Array(list));
         }
         match (key, value.get_mut()) {
-            ("shape", DeValue::Table(shape)) => convert(shape, text),
+            ("shape" | "build", DeValue::Table(inner)) => convert(inner, text),
             ("services", DeValue::Table(services)) => {
                 for (_, service) in services.iter_mut() {
                     if let DeValue::Table(service) = service.get_mut() {
@@ -52,7 +52,7 @@ fn convert<'a>(table: &mut DeTable<'a>, text: &'a str) {
                     }
                 }
             }
-            ("env", DeValue::Table(env)) => {
+            ("env" | "args", DeValue::Table(env)) => {
                 env.iter_mut().for_each(|(_, value)| to_string(value, text));
             }
             (_, DeValue::Array(list)) if LISTS.contains(&key) => {

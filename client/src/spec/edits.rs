@@ -12,7 +12,7 @@ use crate::folder::{FolderConfig, ShapeConfig};
 use crate::output::json;
 
 /// The control plane's default for `shape.disk`.
-const DISK_DEFAULT_MIB: u64 = 20 << 10;
+pub(crate) const DISK_DEFAULT_MIB: u64 = 20 << 10;
 
 /// An edit that a sandbox does not satisfy.
 #[derive(Debug, PartialEq, Eq)]
@@ -67,6 +67,7 @@ fn keys(
     // No `..`: a new key must be handled here. The ignored ones are applied with each command.
     let FolderConfig {
         image,
+        build: _,
         policy,
         shape: ShapeConfig { cpus, memory, disk },
         gpus,

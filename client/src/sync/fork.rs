@@ -21,9 +21,10 @@ use crate::tunnel::guest::Guest;
 use crate::{applied_config, review, sandbox};
 
 /// Files of a sandbox's or a volume's state directory that a fork inherits.
-const INHERITED: [&str; 6] = [
+const INHERITED: [&str; 7] = [
     SYNC_STATE,
     applied_config::FILE,
+    crate::devcontainer::RECORD,
     volumes::RECORD,
     settings::NO_DEPENDENCIES,
     towline_sync::DEPENDENCIES_MARKER,

@@ -35,6 +35,7 @@ mod state;
 mod trees;
 mod unlisted;
 mod upload;
+mod uploadable;
 mod withheld;
 
 #[cfg(test)]
@@ -58,6 +59,7 @@ pub use live::{OpenError, Opener, State, Stream, SyncHandle, SyncRequest, SyncSe
 pub use reasons::{Wait, conflict_reason};
 pub use report::Report;
 pub use restrictions::RestrictionSource;
+pub use uploadable::Uploadable;
 
 /// A callback that receives short progress messages.
 pub type Progress = Arc<dyn Fn(String) + Send + Sync>;

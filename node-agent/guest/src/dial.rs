@@ -9,11 +9,14 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::AsRawFd as _;
+use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use tokio::net::TcpStream;
+use rustix::fs::{Mode, OFlags, ResolveFlags};
+use tokio::net::{TcpStream, UnixStream};
 use tokio::time::{sleep, timeout};
 use towline_proto::v1::StreamErrorCode;
 
@@ -27,6 +30,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(120);
 const PORT_LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 /// Polling interval for a full queue; the kernel offers no notification.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Maximum path length, as in Linux.
+const PATH_MAX: usize = 4095;
 
 /// Serialises connection attempts per port.
 #[derive(Debug, Default)]
@@ -87,6 +93,42 @@ impl Dialler {
         locks.insert(port, Arc::downgrade(&port_lock));
         port_lock
     }
+}
+
+/// Connects to a Unix socket. Its path and symbolic links are resolved inside `root`.
+pub(crate) async fn dial_unix(root: PathBuf, path: Vec<u8>) -> Result<UnixStream, Refusal> {
+    if !path.starts_with(b"/") || path.len() > PATH_MAX || path.contains(&0) {
+        return Err(Refusal::invalid("a socket's path must be absolute, and at most 4095 bytes"));
+    }
+    let shown = String::from_utf8_lossy(&path).into_owned();
+    let connecting = async {
+        // The lookup may block on a remote image.
+        let socket = tokio::task::spawn_blocking(move || {
+            let flags = OFlags::PATH | OFlags::CLOEXEC;
+            let root = rustix::fs::open(&root, flags, Mode::empty())?;
+            let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
+            rustix::fs::openat2(&root, &path[..], flags, Mode::empty(), resolve)
+        });
+        let socket = socket.await??;
+        loop {
+            match UnixStream::connect(format!("/proc/self/fd/{}", socket.as_raw_fd())).await {
+                // The accept queue is full.
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    sleep(POLL_INTERVAL).await
+                }
+                connected => return connected,
+            }
+        }
+    };
+    let connected: io::Result<UnixStream> =
+        timeout(CONNECT_TIMEOUT, connecting).await.unwrap_or_else(|late| Err(late.into()));
+    connected.map_err(|error| match error.kind() {
+        io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => Refusal::new(
+            StreamErrorCode::ConnectionRefused,
+            format!("nothing in the sandbox listens on {shown}"),
+        ),
+        _ => Refusal::io(format!("cannot connect to {shown}"), &error),
+    })
 }
 
 /// Waits until the accept queue has room. Returns immediately if nothing is listening or the kernel

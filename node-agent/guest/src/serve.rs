@@ -58,7 +58,7 @@ impl Services {
         root: PathBuf,
     ) -> Self {
         let forwards = Arc::<Forwards>::default();
-        let tcp = TcpTable::new(Arc::clone(&forwards));
+        let tcp = TcpTable::with_root(Arc::clone(&forwards), root.clone());
         Self {
             execs,
             folder,

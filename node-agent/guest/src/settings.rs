@@ -40,6 +40,8 @@ pub struct Settings {
 impl Settings {
     /// Extracts the command defaults from a configuration.
     pub fn new(configure: &GuestConfigure, files: RootFiles) -> Self {
+        // A user whose only group is the invalid id is a name that replaces the image's user.
+        let named = configure.user.as_ref().filter(|user| user.groups == [u32::MAX]);
         Self {
             env: configure
                 .gpus
@@ -53,8 +55,8 @@ impl Settings {
             folder: configure.folder.clone(),
             entrypoint: configure.entrypoint.clone(),
             cmd: configure.cmd.clone(),
-            user: configure.user.clone(),
-            image_user: configure.image_user.clone(),
+            user: configure.user.clone().filter(|_| named.is_none()),
+            image_user: named.map_or(&configure.image_user, |user| &user.name).clone(),
             stop_signal: Some(configure.stop_signal).filter(|&signal| signal > 0),
             files,
             trust: crate::trust::Trust::new(&configure.ca_certificate),

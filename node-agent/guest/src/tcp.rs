@@ -1,10 +1,11 @@
 //! TCP connections forwarded from the client to a port in the sandbox. Each has an id that outlives
 //! the link, so a reconnecting client resumes with no loss or duplication.
 //!
-//! Only the sandbox's loopback is reachable. A detached connection is reset after a timeout. The
-//! number of connections and their total memory are limited.
+//! Only the sandbox's loopback and its Unix sockets are reachable. A detached connection is reset
+//! after a timeout. The number of connections and their total memory are limited.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use towline_streams::{
     Attachment, DetachReason, FrameReader, FrameWriter, MemoryBudget, Pipe, Socket,
 };
 
-use crate::dial::Dialler;
+use crate::dial::{Dialler, dial_unix};
 use crate::forward::{Forwards, Pending};
 use crate::refusal::Refusal;
 
@@ -38,6 +39,8 @@ pub struct TcpTable {
     memory: Arc<MemoryBudget>,
     forwards: Arc<Forwards>,
     dialler: Arc<Dialler>,
+    /// The guest agent's path to the workload's root.
+    root: PathBuf,
 }
 
 #[derive(Debug)]
@@ -59,8 +62,13 @@ impl Entry {
 impl TcpTable {
     /// Creates an empty table through which the connections announced by `forwards` can be claimed.
     pub fn new(forwards: Arc<Forwards>) -> Arc<Self> {
+        Self::with_root(forwards, "/".into())
+    }
+
+    /// Like [`Self::new`], with the paths of Unix sockets resolved inside `root`.
+    pub fn with_root(forwards: Arc<Forwards>, root: PathBuf) -> Arc<Self> {
         let (memory, dialler) = (MemoryBudget::new(BUFFERED_MAX), Arc::default());
-        Arc::new(Self { entries: Mutex::default(), memory, forwards, dialler })
+        Arc::new(Self { entries: Mutex::default(), memory, forwards, dialler, root })
     }
 
     /// Returns the number of connections.
@@ -259,9 +267,10 @@ fn find_or_create(
         Some(How::Resume(resume)) => Ok((table.find(&key)?, resume.received_offset)),
         Some(How::Connect(connect)) => {
             let port = u16::try_from(connect.port).ok().filter(|&port| port > 0);
-            let port = port.ok_or_else(|| {
-                Refusal::invalid(format!("invalid port {}; expected 1 to 65535", connect.port))
-            })?;
+            if port.is_none() && connect.unix_path.is_empty() {
+                let text = format!("invalid port {}; expected 1 to 65535", connect.port);
+                return Err(Refusal::invalid(text));
+            }
             if connect.first.len() > TCP_FIRST_BYTES_MAX {
                 return Err(Refusal::invalid("too many first bytes"));
             }
@@ -269,8 +278,13 @@ fn find_or_create(
             if is_new {
                 let first = entry.pipe.on_first(Bytes::from(connect.first));
                 first.map_err(|error| Refusal::invalid(error.to_string()))?;
-                let dialler = Arc::clone(&table.dialler);
-                table.spawn_local(key, &entry, async move { dialler.dial(port).await });
+                let (dialler, path) = (Arc::clone(&table.dialler), connect.unix_path);
+                match port.filter(|_| path.is_empty()) {
+                    Some(port) => {
+                        table.spawn_local(key, &entry, async move { dialler.dial(port).await })
+                    }
+                    None => table.spawn_local(key, &entry, dial_unix(table.root.clone(), path)),
+                }
             }
             Ok((entry, 0))
         }

@@ -11,7 +11,7 @@ mod unpack;
 
 use std::io;
 
-pub use pack::{pack, pack_restricted};
+pub use pack::{pack, pack_restricted, pack_selected};
 pub use resolve::{Base, Destination, Source, source_name};
 pub use unpack::{unpack, unpack_restricted};
 

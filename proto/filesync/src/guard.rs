@@ -95,6 +95,7 @@ const FILES: &[&str] = &[
     "mise.toml",
     ".pypirc",
     ".netrc",
+    ".devcontainer.json",
     ".towignore",
     "towline.toml",
     // Selects the interpreter of a virtualenv, and marks a dependency directory.

@@ -26,8 +26,25 @@ pub fn pack_restricted(
     to: impl Write,
     rules: &Restrictions,
 ) -> Result<Totals, CopyError> {
-    let rules = rules_at(&source.root, rules)?;
-    let mut packer = Packer { archive: Builder::new(to), totals: Totals::default(), rules };
+    pack_with(source, to, rules_at(&source.root, rules)?, &|_| true)
+}
+
+/// Like [`pack`], but skips each path for which `select` is false, with its content.
+pub fn pack_selected(
+    source: &Source,
+    to: impl Write,
+    select: &dyn Fn(&TreePath) -> bool,
+) -> Result<Totals, CopyError> {
+    pack_with(source, to, Restrictions::default(), select)
+}
+
+fn pack_with(
+    source: &Source,
+    to: impl Write,
+    rules: Restrictions,
+    select: &dyn Fn(&TreePath) -> bool,
+) -> Result<Totals, CopyError> {
+    let mut packer = Packer { archive: Builder::new(to), totals: Totals::default(), rules, select };
     match &source.name {
         Some(name) => {
             let path = TreePath::from_components(&[name]).map_err(|error| CopyError::Refused {
@@ -46,13 +63,14 @@ pub fn pack_restricted(
     Ok(totals)
 }
 
-struct Packer<W: Write> {
+struct Packer<'a, W: Write> {
+    select: &'a dyn Fn(&TreePath) -> bool,
     archive: Builder<W>,
     rules: Restrictions,
     totals: Totals,
 }
 
-impl<W: Write> Packer<W> {
+impl<W: Write> Packer<'_, W> {
     fn item(&mut self, root: &Root, path: &TreePath) -> Result<(), CopyError> {
         let name = path.as_bytes();
         if self.totals.files >= ENTRIES_MAX {
@@ -100,7 +118,7 @@ impl<W: Write> Packer<W> {
                 name: super::printable(&name),
                 why: format!("cannot be copied: {error}"),
             })?;
-            if self.rules.hides(&path) {
+            if self.rules.hides(&path) || !(self.select)(&path) {
                 self.totals.skipped += 1;
                 continue;
             }

@@ -1,0 +1,107 @@
+//! The builder's output on stderr, as plain lines. A Dockerfile's steps cannot control the terminal.
+
+use std::collections::VecDeque;
+use std::io::{self, Write as _};
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use tokio::io::AsyncWrite;
+
+/// Length at which a line is broken.
+const LINE_MAX: usize = 4096;
+/// Number of final lines that are kept for a failure.
+const TAIL_MAX: usize = 100;
+
+/// A writer that prints lines, or with `is_quiet` only keeps the last ones.
+#[derive(Debug, Default)]
+pub(super) struct Log {
+    is_quiet: bool,
+    line: Vec<u8>,
+    tail: VecDeque<String>,
+}
+
+impl Log {
+    pub(super) fn new(is_quiet: bool) -> Self {
+        Self { is_quiet, ..Self::default() }
+    }
+
+    /// Ends the log of a failed step, and prints the lines that were held back. Returns whether the
+    /// builder ran out of disk space.
+    pub(super) fn fail(mut self) -> bool {
+        self.end_line();
+        if self.is_quiet {
+            self.tail.iter().for_each(|line| print(line));
+        }
+        self.tail.iter().any(|line| line.to_lowercase().contains("no space left on device"))
+    }
+
+    fn end_line(&mut self) {
+        if self.line.is_empty() {
+            return;
+        }
+        let line = plain(&String::from_utf8_lossy(&std::mem::take(&mut self.line)));
+        if !self.is_quiet {
+            print(&line);
+        }
+        if self.tail.len() == TAIL_MAX {
+            self.tail.pop_front();
+        }
+        self.tail.push_back(line);
+    }
+}
+
+fn print(line: &str) {
+    // A failure to write to stderr cannot be reported anywhere.
+    let _ = writeln!(io::stderr().lock(), "{line}");
+}
+
+/// Removes colour sequences and control characters other than tabs.
+fn plain(line: &str) -> String {
+    let mut parts = line.split("\x1b[");
+    let first = parts.next().unwrap_or_default();
+    let rest = parts.map(|it| it.split_once(|c| ('@'..='~').contains(&c)).map_or("", |it| it.1));
+    let text = std::iter::once(first).chain(rest).flat_map(str::chars);
+    text.filter(|c| *c == '\t' || !c.is_control()).collect()
+}
+
+impl AsyncWrite for Log {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        for &byte in bytes {
+            self.line.push(byte);
+            if matches!(byte, b'\n' | b'\r') || self.line.len() >= LINE_MAX {
+                // The line feed of a CRLF would otherwise be an empty line.
+                self.line.retain(|byte| !matches!(byte, b'\n' | b'\r'));
+                self.end_line();
+            }
+        }
+        Poll::Ready(Ok(bytes.len()))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn lines_lose_their_control_sequences() {
+        let mut log = Log::new(true);
+        log.write_all(b"\x1b[1;31mred\x1b[0m\tx\r\n\x1b]0;title\x07\n").await.unwrap();
+        assert_eq!(log.tail, ["red\tx", "]0;title"]);
+        log.write_all(&[b'x'; LINE_MAX * (TAIL_MAX + 1)]).await.unwrap();
+        assert_eq!((log.tail.len(), log.tail[0].len()), (TAIL_MAX, LINE_MAX));
+    }
+}

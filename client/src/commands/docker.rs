@@ -1,0 +1,232 @@
+//! `tow docker`: serves a sandbox's Docker daemon on a private local socket.
+//!
+//! Connections are forwarded byte for byte, each direction until it is closed, so attached
+//! containers and BuildKit sessions work. Meanwhile the folder syncs, and ports are published.
+
+mod endpoint;
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::ffi::OsString;
+use std::io::IsTerminal as _;
+use std::os::unix::process::ExitStatusExt as _;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use clap::Args;
+use rustix::process::{Pid, Signal};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::task::JoinSet;
+use towline_daemon::tcp::{self, Target};
+use towline_proto::v1::{self, exit_status::How};
+use towline_sdk::{exec, human, ids};
+use towline_streams::MemoryBudget;
+
+use super::run::current_or_new;
+use super::sync_hooks;
+use crate::cluster::{Cluster, Start};
+use crate::env::Env;
+use crate::error::{self, Failure, Outcome};
+use crate::folder::{FolderConfig, ProjectFolder};
+use crate::ports::{self, AutoPublishArgs, PortArgs};
+use crate::sandbox;
+use crate::signal::Termination;
+use crate::spec::SpecArgs;
+use crate::tunnel::exec::Ended;
+use crate::tunnel::guest::Guest;
+use endpoint::Endpoint;
+
+/// The daemon's socket in the sandbox.
+const SOCKET: &str = "/var/run/docker.sock";
+/// Maximum number of concurrent connections. Further ones wait to be accepted.
+const CONNECTIONS_MAX: usize = 256;
+/// Maximum number of bytes buffered for all connections.
+const BUFFERED_MAX: usize = 16 << 20;
+/// Timeout for the daemon's first response.
+const PING_TIMEOUT: Duration = Duration::from_secs(60);
+/// Delay after a failed `accept`, such as for lack of descriptors.
+const ACCEPT_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Arguments of `tow docker`.
+#[derive(Debug, Args)]
+pub struct DockerArgs {
+    /// Sandbox spec flags.
+    #[command(flatten)]
+    pub spec: SpecArgs,
+    /// Port flags.
+    #[command(flatten)]
+    pub ports: PortArgs,
+    /// Automatic port forwarding flags.
+    #[command(flatten)]
+    pub appear: AutoPublishArgs,
+    /// Disable file sync
+    #[arg(long)]
+    pub no_sync: bool,
+    /// Name or ID of the sandbox [default: the current folder's, created if missing]
+    #[arg(id = "sandbox", value_name = "NAME")]
+    pub name: Option<String>,
+    /// Run this command on this machine with DOCKER_HOST set, and exit with it
+    #[arg(value_name = "CMD", last = true)]
+    pub command: Vec<OsString>,
+}
+
+pub(super) async fn run(args: DockerArgs, env: &Env) -> Outcome {
+    let wanted = args.ports.wanted(&FolderConfig::default())?;
+    let (cluster, found) = match &args.name {
+        None => {
+            Box::pin(current_or_new(SpecArgs { docker: true, ..args.spec }, args.no_sync, env))
+                .await?
+        }
+        Some(_) if args.spec != SpecArgs::default() => {
+            let text = "flags that describe a new sandbox cannot be combined with NAME";
+            return Err(Failure::usage(text).hint("`--name NAME` names a new sandbox").into());
+        }
+        Some(name) => {
+            let cluster = Cluster::open(env, Start::UnlessDown).await?;
+            let found = cluster.find_sandbox(name).await?.ok_or_else(|| {
+                Failure::new(format!("there is no sandbox `{}`", human::printable(name)))
+                    .hint("`tow ls` lists sandboxes; a command follows `--`, as in `tow docker -- docker ps`")
+            })?;
+            (cluster, found)
+        }
+    };
+    let found = sandbox::ensure_running(&cluster, found, &env.printer).await?;
+    let guest = Guest::of(env, cluster, &found)?;
+    Box::pin(wait_for_daemon(&guest, &found, env)).await?;
+    let folder = found.spec.as_ref().and_then(ProjectFolder::of_sandbox).filter(|_| !args.no_sync);
+    let synced = folder.as_ref().map(|folder| (&found, folder));
+    let _lease = sync_hooks::sync_before(&guest, synced, env).await?;
+    let _ports = ports::lease(guest.daemon(), &found, &wanted, env).await?;
+    let mut signals = Termination::listen().context("installing signal handlers")?;
+    let (endpoint, listener) = Endpoint::bind(&guest.name(), args.command.is_empty(), env.printer)?;
+    let work = async {
+        match args.command.split_first() {
+            Some((program, words)) => run_here(program, words, &endpoint, &mut signals).await,
+            None => {
+                endpoint.announce()?;
+                signals.next().await;
+                Ok(How::Code(0))
+            }
+        }
+    };
+    let serving = Box::pin(async {
+        tokio::select! {
+            how = work => how,
+            never = serve(listener, &guest, env) => match never {},
+        }
+    });
+    let appear = !args.appear.no_auto_publish;
+    let how =
+        Box::pin(ports::with_auto_publish(appear, &guest, env, BTreeSet::new(), serving)).await?;
+    drop((endpoint, signals));
+    let ended = Ended::Exited(v1::ExitStatus { how: Some(how), ..Default::default() });
+    Ok(Box::pin(sync_hooks::sync_after(&guest, synced, ended, env)).await?.exit())
+}
+
+/// Fails unless a daemon answers on the sandbox's socket.
+async fn wait_for_daemon(guest: &Guest<'_>, found: &v1::Sandbox, env: &Env) -> anyhow::Result<()> {
+    let _progress = env.printer.progress("waiting for the Docker daemon");
+    if found.spec.as_ref().is_some_and(|spec| spec.docker.is_some()) {
+        // The guest agent holds commands until the daemon is ready, or reports why it is not.
+        Box::pin(exec::output(guest, exec::command(["/bin/sh", "-c", ":"]))).await?;
+    }
+    let (mut ours, theirs) = UnixStream::pair()?;
+    ours.write_all(b"GET /_ping HTTP/1.0\r\n\r\n").await?;
+    let (opener, memory) = (guest.opener(), MemoryBudget::new(BUFFERED_MAX));
+    let target = Target::Unix(SOCKET.into());
+    let forwarding = Box::pin(tcp::forward(&opener, ids::random(), &target, theirs, &memory));
+    let ping = async { tokio::join!(forwarding, async move { ours.read_u8().await.is_ok() }) };
+    let why = match tokio::time::timeout(PING_TIMEOUT, ping).await {
+        Ok((_, true)) => return Ok(()),
+        Ok((ended, false)) => problem(ended).unwrap_or_else(|| "it closed the connection".into()),
+        Err(_) => format!("it did not answer within {}", human::duration(PING_TIMEOUT)),
+    };
+    let text = format!("cannot reach a Docker daemon in sandbox {}: {why}", guest.name());
+    Err(Failure::new(text).hint("`tow create --docker` creates a sandbox that runs one").into())
+}
+
+fn problem(ended: tcp::Ended) -> Option<String> {
+    match ended {
+        tcp::Ended::Closed => None,
+        tcp::Ended::Refused(error) => Some(human::excerpt(&error.message)),
+        tcp::Ended::Lost(why) => Some(human::excerpt(&why)),
+    }
+}
+
+/// Forwards connections until the future is dropped. A repeated failure is reported once.
+async fn serve(listener: UnixListener, guest: &Guest<'_>, env: &Env) -> Infallible {
+    let memory = MemoryBudget::new(BUFFERED_MAX);
+    let (mut connections, mut reported) = (JoinSet::new(), None);
+    loop {
+        tokio::select! {
+            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => {
+                let Ok((socket, _)) = accepted else {
+                    tokio::time::sleep(ACCEPT_INTERVAL).await;
+                    continue;
+                };
+                let (opener, memory) = (guest.opener(), std::sync::Arc::clone(&memory));
+                connections.spawn(async move {
+                    let target = Target::Unix(SOCKET.into());
+                    problem(Box::pin(tcp::forward(&opener, ids::random(), &target, socket, &memory)).await)
+                });
+            }
+            Some(Ok(problem)) = connections.join_next() => {
+                if let Some(why) = problem.as_ref().filter(|_| problem != reported) {
+                    env.printer.warning(format!("cannot reach the Docker daemon: {why}"));
+                }
+                reported = problem;
+            }
+        }
+    }
+}
+
+/// Runs a local command against the endpoint, and passes termination signals on to it.
+async fn run_here(
+    program: &OsString,
+    words: &[OsString],
+    endpoint: &Endpoint,
+    signals: &mut Termination,
+) -> anyhow::Result<How> {
+    let mut command = tokio::process::Command::new(program);
+    // Testcontainers mounts the socket into its cleanup container, by its path on the daemon's side.
+    command
+        .args(words)
+        .env("DOCKER_HOST", endpoint.url())
+        .env("TESTCONTAINERS_DOCKER_SOCKET_OVERRIDE", SOCKET);
+    for name in ["DOCKER_CONTEXT", "DOCKER_TLS", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH"] {
+        command.env_remove(name);
+    }
+    let mut child = command.spawn().map_err(|cause| {
+        let is_missing = cause.kind() == std::io::ErrorKind::NotFound;
+        let text = format!(
+            "could not run `{}` on this machine",
+            human::excerpt(&program.to_string_lossy())
+        );
+        Failure::new(text).because(cause).code(if is_missing {
+            error::NOT_FOUND
+        } else {
+            error::CANNOT_EXECUTE
+        })
+    })?;
+    let pid = child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
+    let has_terminal = std::io::stdin().is_terminal() || std::io::stderr().is_terminal();
+    loop {
+        match signals.or(child.wait()).await {
+            Ok(status) => {
+                let status = status.context("waiting for the command")?;
+                return Ok(status
+                    .signal()
+                    .map_or(How::Code(status.code().unwrap_or(1)), How::Signal));
+            }
+            // The terminal sends ctrl-c to the command too.
+            Err(number) if has_terminal && number == Signal::INT.as_raw() => {}
+            Err(number) => {
+                if let Some((pid, signal)) = pid.zip(Signal::from_named_raw(number)) {
+                    // It fails only if the command has exited.
+                    let _ = rustix::process::kill_process(pid, signal);
+                }
+            }
+        }
+    }
+}

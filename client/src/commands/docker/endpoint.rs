@@ -1,0 +1,126 @@
+//! The local socket of `tow docker`, and the Docker context that names it.
+//!
+//! The context is written in the format of Docker's context store, so Docker's CLI need not be
+//! installed.
+
+use std::fs::{self, File};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+use tokio::net::UnixListener;
+use towline_daemon::runtime_dir::RuntimeDir;
+use towline_sdk::{config, env_vars, small_file};
+
+use crate::error::Failure;
+use crate::output::Printer;
+use crate::{lock, user};
+
+/// The description of a context, by which Towline recognises its own.
+const DESCRIPTION: &str = "A Towline sandbox, while `tow docker` runs";
+
+/// A guard that removes the socket and the context.
+#[derive(Debug)]
+pub(super) struct Endpoint {
+    socket: PathBuf,
+    /// The context's name, and Docker's configuration directory.
+    context: Option<(String, PathBuf)>,
+    printer: Printer,
+    _lock: Option<File>,
+}
+
+impl Endpoint {
+    /// Binds a socket in the user's private runtime directory. A `stable` endpoint has the same path
+    /// each time, and a context.
+    pub(super) fn bind(
+        sandbox: &str,
+        stable: bool,
+        printer: Printer,
+    ) -> anyhow::Result<(Self, UnixListener)> {
+        let stem = match stable {
+            true => format!("docker-{}", &blake3::hash(sandbox.as_bytes()).to_hex()[..10]),
+            false => format!("docker-{}", std::process::id()),
+        };
+        let socket = RuntimeDir::discover()?.socket().with_file_name(format!("{stem}.sock"));
+        let busy = || {
+            Failure::new(format!("another `tow docker` is serving sandbox {sandbox}"))
+                .hint(format!("use DOCKER_HOST=unix://{}", socket.display()))
+        };
+        let lock = if stable { Some(lock::try_take(&stem)?.ok_or_else(busy)?) } else { None };
+        // A killed `tow` leaves its socket behind.
+        let _ = fs::remove_file(&socket);
+        let failed = || format!("could not listen on `{}`", socket.display());
+        let listener = UnixListener::bind(&socket).with_context(failed)?;
+        fs::set_permissions(&socket, fs::Permissions::from_mode(0o600)).with_context(failed)?;
+        let mut endpoint = Self { socket, context: None, printer, _lock: lock };
+        if stable && let Err(error) = endpoint.add_context(format!("tow-{sandbox}")) {
+            printer.warning(format!("no Docker context was created: {error:#}"));
+        }
+        Ok((endpoint, listener))
+    }
+
+    pub(super) fn url(&self) -> String {
+        format!("unix://{}", self.socket.display())
+    }
+
+    /// Prints the endpoint, which is ready for connections.
+    pub(super) fn announce(&self) -> std::io::Result<()> {
+        self.printer.answer(self.url())?;
+        let context =
+            self.context.as_ref().map(|(name, _)| format!(", or use `docker --context {name}`"));
+        self.printer.hint(format!(
+            "set DOCKER_HOST to this address{}; ctrl-c stops serving",
+            context.unwrap_or_default()
+        ));
+        Ok(())
+    }
+
+    fn add_context(&mut self, name: String) -> anyhow::Result<()> {
+        let docker = env_vars::get(env_vars::DOCKER_CONFIG).map(PathBuf::from);
+        let docker =
+            docker.or_else(|| Some(user::home()?.join(".docker"))).context("HOME is not set")?;
+        let path = context_directory(&docker, &name).join("meta.json");
+        let is_ours = |it: Value| it["Metadata"]["Description"] == DESCRIPTION;
+        anyhow::ensure!(
+            !path.exists() || read(&path).is_some_and(is_ours),
+            "`{name}` already exists"
+        );
+        let meta = json!({
+            "Name": name,
+            "Metadata": { "Description": DESCRIPTION },
+            "Endpoints": { "docker": { "Host": self.url(), "SkipTLSVerify": false } },
+        });
+        config::write_private(&path, meta.to_string().as_bytes())
+            .with_context(|| format!("could not write `{}`", path.display()))?;
+        self.context = Some((name, docker));
+        Ok(())
+    }
+}
+
+impl Drop for Endpoint {
+    fn drop(&mut self) {
+        // The next `tow docker` replaces whatever remains.
+        let _ = fs::remove_file(&self.socket);
+        let Some((name, docker)) = &self.context else { return };
+        // Docker's CLI fails if its current context does not exist.
+        if read(&docker.join("config.json")).is_some_and(|it| it["currentContext"] == name.as_str())
+        {
+            self.printer.hint(format!(
+                "{name} is still Docker's current context: `docker context use default`"
+            ));
+        } else {
+            let _ = fs::remove_dir_all(context_directory(docker, name));
+        }
+    }
+}
+
+fn context_directory(docker: &Path, name: &str) -> PathBuf {
+    let id: String = Sha256::digest(name).iter().map(|byte| format!("{byte:02x}")).collect();
+    docker.join("contexts/meta").join(id)
+}
+
+fn read(path: &Path) -> Option<Value> {
+    serde_json::from_str(&small_file::read_config(path).ok()?).ok()
+}
