@@ -23,6 +23,7 @@ pub mod error;
 pub mod folder;
 pub mod forward;
 mod hints;
+mod images;
 mod input;
 pub mod local_image;
 mod lock;

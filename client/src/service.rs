@@ -14,9 +14,9 @@ use towline_sdk::exec::{self, ExitStatus};
 use towline_sdk::{ErrorKind, Reason, human, ids, logs};
 
 use crate::cluster::Cluster;
-use crate::commands::image::pull;
 use crate::env::Env;
 use crate::error::Failure;
+use crate::images::pull;
 use crate::sandbox;
 use crate::tunnel::guest::{Guest, open_failed};
 pub use plan::ServiceConfig;

@@ -5,7 +5,6 @@
 //! `push` do the reverse.
 
 pub(super) mod export;
-pub(super) mod names;
 pub mod pull;
 pub mod push;
 pub(super) mod second_copy;
@@ -23,6 +22,7 @@ use towline_sdk::images::import::{self, Source};
 use crate::cluster::{self, Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
+pub(super) use crate::images::{describe, names};
 use crate::output::json;
 use crate::tunnel::guest::Guest;
 
@@ -171,17 +171,6 @@ pub(super) fn check_name(name: &str) -> anyhow::Result<()> {
         return Err(Failure::usage(text).hint("use a name such as debian:12 or team/web:2").into());
     }
     Ok(())
-}
-
-pub(super) fn describe(doing: &str, name: &str, step: &v1::ImageImportProgress) -> String {
-    let (name, stage) = (human::printable(name), human::printable(&step.stage));
-    match (step.done, step.total) {
-        (0, 0) => format!("{doing} {name}: {stage}"),
-        (done, 0) => format!("{doing} {name}: {stage} {}", human::bytes(done)),
-        (done, total) => {
-            format!("{doing} {name}: {stage} {} of {}", human::bytes(done), human::bytes(total))
-        }
-    }
 }
 
 pub(super) async fn list(env: &Env) -> anyhow::Result<(Cluster, Vec<v1::Image>)> {

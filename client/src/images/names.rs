@@ -12,10 +12,7 @@ use crate::env::Env;
 use crate::operator;
 
 /// Lists the images that the caller's project can use, or those of all projects.
-pub(in crate::commands) async fn list(
-    cluster: &Cluster,
-    all_projects: bool,
-) -> anyhow::Result<Vec<v1::Image>> {
+pub(crate) async fn list(cluster: &Cluster, all_projects: bool) -> anyhow::Result<Vec<v1::Image>> {
     match all_projects {
         true => Ok(operator::admin(cluster).await?.list_images().await?),
         false => Ok(cluster.list_images().await?),
@@ -23,7 +20,7 @@ pub(in crate::commands) async fn list(
 }
 
 /// Points a name at an image: in the caller's project, or for all projects if `shared`.
-pub(in crate::commands) async fn put(
+pub(crate) async fn put(
     cluster: &Cluster,
     (name, shared): (&str, bool),
     imported: &v1::ImageImported,
@@ -50,7 +47,7 @@ pub(in crate::commands) async fn put(
 
 /// Removes exactly this name, never one that it shadows. With `any_project`, the name may belong to
 /// another project.
-pub(in crate::commands) async fn delete(
+pub(crate) async fn delete(
     cluster: &Cluster,
     image: &v1::Image,
     any_project: bool,
@@ -64,7 +61,7 @@ pub(in crate::commands) async fn delete(
 /// Returns the names that `tow prune` considers. Shared names are included only for an operator
 /// with `all_projects`, or in an embedded cluster with a single project, where they are the
 /// owner's.
-pub(in crate::commands) async fn prunable(
+pub(crate) async fn prunable(
     cluster: &Cluster,
     all_projects: bool,
 ) -> anyhow::Result<Vec<v1::Image>> {
@@ -78,11 +75,11 @@ pub(in crate::commands) async fn prunable(
     Ok(images)
 }
 
-pub(super) fn is_shared(image: &v1::Image) -> bool {
+pub(crate) fn is_shared(image: &v1::Image) -> bool {
     image.project.is_empty()
 }
 
 /// Formats the owner of a name for tables and previews.
-pub(in crate::commands) fn owner(image: &v1::Image) -> String {
+pub(crate) fn owner(image: &v1::Image) -> String {
     if is_shared(image) { "(shared)".to_owned() } else { human::printable(&image.project) }
 }

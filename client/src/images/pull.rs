@@ -1,0 +1,79 @@
+//! Pulls from registries, with the user's credentials and progress on stderr.
+
+use oci_spec::distribution::Reference;
+use towline_proto::v1::{self, image_ref::Source};
+
+use super::names;
+use crate::cluster::Cluster;
+use crate::env::Env;
+use crate::error::Failure;
+use crate::registry_login;
+use crate::tunnel::guest::Guest;
+
+/// Returns the spec's OCI reference, or `None` for the local image.
+fn named(spec: &v1::SandboxSpec) -> Option<&str> {
+    match spec.image.as_ref()?.source.as_ref()? {
+        Source::Oci(name) => Some(name),
+        Source::Local(_) => None,
+    }
+}
+
+/// Returns whether the spec's image could need a pull.
+pub(crate) fn may_need(spec: &v1::SandboxSpec) -> bool {
+    named(spec).is_some()
+}
+
+/// Pulls a new sandbox's image unless the project can use it already.
+pub(crate) async fn ensure(
+    cluster: &Cluster,
+    spec: &v1::SandboxSpec,
+    env: &Env,
+) -> anyhow::Result<()> {
+    let Some(name) = named(spec) else { return Ok(()) };
+    let known = names::list(cluster, false).await?;
+    let latest = format!("{name}:latest");
+    let is_known =
+        |image: &v1::Image| image.name == name || image.name == latest || image.digest == name;
+    // A bare digest names no registry. The control plane reports it as missing.
+    if known.iter().any(is_known) || name.starts_with("sha256:") {
+        return Ok(());
+    }
+    env.printer.hint(format!("image {name} not found in the cluster; pulling it"));
+    let imported = fetch(name, false, cluster.context(), env).await?;
+    names::put(cluster, (name, false), &imported, env).await?;
+    Ok(())
+}
+
+pub(crate) async fn fetch(
+    name: &str,
+    insecure: bool,
+    context: &str,
+    env: &Env,
+) -> anyhow::Result<v1::ImageImported> {
+    let credentials = login(&reference(name)?, env).await;
+    let guest = Guest::image_store(env, context)?;
+    let progress = env.printer.progress(format!("pulling {name}"));
+    let show =
+        |step: &v1::ImageImportProgress| progress.set(super::describe("pulling", name, step));
+    let open = v1::ImagePullOpen { reference: name.to_owned(), credentials, insecure };
+    Ok(towline_sdk::images::pull(&guest, open, &show).await?)
+}
+
+/// Parses an image reference as Docker does.
+pub(crate) fn reference(name: &str) -> anyhow::Result<Reference> {
+    name.parse().map_err(|error| {
+        Failure::usage(format!("`{name}` is not an image reference: {error}"))
+            .hint("for example debian:12 or ghcr.io/owner/name:tag")
+            .into()
+    })
+}
+
+/// Returns the user's credentials for the image's registry, and warns about unreadable ones.
+pub(crate) async fn login(reference: &Reference, env: &Env) -> Option<v1::RegistryCredentials> {
+    let (credentials, warnings) =
+        registry_login::find(reference.registry(), reference.repository()).await;
+    for warning in warnings {
+        env.printer.warning(format!("{:#}", anyhow::Error::from(warning)));
+    }
+    credentials
+}
