@@ -4,6 +4,7 @@
 //! and each byte of input and output is delivered exactly once. [`ExecClient`] is the protocol's
 //! state machine, for callers that also need a terminal or signals.
 
+mod background;
 mod protocol;
 
 use std::time::Duration;
@@ -18,6 +19,7 @@ use towline_proto::limits::DATA_CHUNK_MAX;
 use towline_proto::v1::{self, StreamErrorCode, stream_open::Kind};
 use towline_streams::FrameWriter;
 
+pub use background::{follow, start_detached};
 pub use protocol::{Event, ExecClient, ExecMode, Outgoing, ProtocolError, Stream};
 
 use crate::network::ReconnectBackoff;
@@ -151,7 +153,7 @@ impl<I: AsyncRead + Unpin, O: AsyncWrite + Unpin, E: AsyncWrite + Unpin> Exec<I,
         Self { client, stdin, stdout, stderr, controls, output_budget: None, offline_since: None }
     }
 
-    async fn run(mut self, sandbox: &impl Transport) -> Result<ExitStatus> {
+    async fn run(&mut self, sandbox: &impl Transport) -> Result<ExitStatus> {
         let mut backoff = ReconnectBackoff::up_to(MAX_BACKOFF);
         loop {
             let began = Instant::now();

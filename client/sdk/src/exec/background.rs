@@ -1,0 +1,52 @@
+//! Commands that outlive a call: starting one in the background, and following or killing it later.
+
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::mpsc;
+use towline_proto::ids::ExecId;
+use towline_proto::v1::{self, stream_open::Kind};
+
+use super::{Control, Exec, ExecClient, ExecMode};
+use crate::transport::{Transport, receive_within, unexpected};
+use crate::{Result, ids};
+
+/// Timeout for a command to start. The guest may first have to fetch it from the local image.
+const START_TIMEOUT: Duration = Duration::from_secs(180);
+const OPERATION: &str = "start of the command";
+
+/// Starts a command without input. The sandbox keeps its output for [`follow`].
+pub async fn start_detached(sandbox: &impl Transport, command: v1::ExecStart) -> Result<ExecId> {
+    let command = v1::ExecStart { detached: true, stdin_closed: true, ..command };
+    let id = ids::exec_id();
+    let open = ExecClient::new(id.to_vec(), ExecMode::Start(command)).open();
+    let mut stream = sandbox.open_stream(Kind::Exec(open)).await?;
+    let frame = receive_within(&mut stream.reader, OPERATION, START_TIMEOUT).await?;
+    match frame.is(towline_proto::frame::FrameKind::Started) {
+        true => Ok(id),
+        false => Err(unexpected(&frame, OPERATION)),
+    }
+}
+
+/// Starts or attaches to the command of `client`, and streams its input and output until it exits.
+/// Kills its process group once `kill` completes. Dropping the future leaves the command running.
+pub async fn follow(
+    sandbox: &impl Transport,
+    mut client: ExecClient,
+    io: (impl AsyncRead + Unpin, impl AsyncWrite + Unpin, impl AsyncWrite + Unpin),
+    kill: impl Future<Output = ()>,
+) -> Result<v1::ExitStatus> {
+    client.identify(u64::from_le_bytes(ids::random()));
+    let (signals, controls) = mpsc::channel(1);
+    let mut exec = Exec { client, controls, ..Exec::new(Default::default(), io.0, io.1, io.2) };
+    let kill = async {
+        kill.await;
+        let _ = signals.send(Control::Signal(libc::SIGKILL)).await;
+        std::future::pending().await
+    };
+    tokio::select! {
+        exited = exec.run(sandbox) => exited?,
+        never = kill => never,
+    };
+    Ok(exec.client.exit().and_then(|exit| exit.status.clone()).unwrap_or_default())
+}
