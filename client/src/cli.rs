@@ -162,6 +162,9 @@ pub enum Verb {
     /// Manage credentials that sandboxes use without seeing them
     #[command(after_help = examples::SECRET)]
     Secret(commands::secret::SecretArgs),
+    /// Give coding agents sandboxes and tools over the Model Context Protocol
+    #[command(after_help = examples::MCP)]
+    Mcp(commands::mcp::McpArgs),
     /// Manage nodes
     #[command(subcommand)]
     Node(commands::node::NodeVerb),

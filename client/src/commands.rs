@@ -30,6 +30,7 @@ pub mod kill;
 pub mod login;
 pub mod logs;
 pub mod ls;
+pub mod mcp;
 pub mod member;
 pub mod node;
 pub mod offer;
@@ -121,6 +122,7 @@ pub async fn run(cli: Cli, env: Env) -> Outcome {
         Verb::Image(verb) => image::run(verb, &env).await,
         Verb::Policy(args) => Box::pin(policy::run(args, &env)).await,
         Verb::Approve(args) => Box::pin(approve::run(args, &env)).await,
+        Verb::Mcp(args) => Box::pin(mcp::run(args, &env)).await,
         Verb::Secret(args) => Box::pin(secret::run(args, &env)).await,
         Verb::Service(args) => Box::pin(service::run(args, &env)).await,
         Verb::Node(verb) => node::run(verb, &env).await,

@@ -27,6 +27,7 @@ mod images;
 mod input;
 pub mod local_image;
 mod lock;
+mod mcp;
 pub mod operator;
 pub mod output;
 pub mod parse;

@@ -1,1 +1,15 @@
 //! The MCP server and the MCP gateway.
+//!
+//! A [`transport`] passes requests to a [`handler`], which hands each tool call to the [`server`]
+//! or the gateway. Both reach sandboxes through a [`host`], which `tow` implements, and cap their
+//! results with [`output`]. [`install`] registers them with MCP clients.
+
+pub mod handler;
+pub mod host;
+pub mod install;
+pub mod output;
+pub mod server;
+pub mod transport;
+
+pub use rmcp;
+pub use tokio_util::sync::CancellationToken;

@@ -167,6 +167,13 @@ Examples:
   # As an operator, bound all policies of a project
   tow policy ceiling set ceiling.policy.toml --project ml";
 
+pub(super) const MCP: &str = "\
+Examples:
+  # Let Claude Code create sandboxes that reach only package registries and git hosts
+  tow mcp install claude -- --policy dev
+  # Let an agent use the sandbox named web and no other, over HTTP
+  tow mcp serve --listen 7412 --sandbox web --max-sandboxes 0";
+
 pub(super) const APPROVE: &str = "\
 Examples:
   # Approve the connection that the sandbox named web waits for

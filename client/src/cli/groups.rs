@@ -21,6 +21,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ),
     ("Image commands", &["image", "images", "pull", "push", "build", "save"]),
     ("Policy commands", &["policy", "approve", "secret"]),
+    ("Agent commands", &["mcp"]),
     ("Cluster commands", &["up", "down", "login", "context", "status", "offer"]),
     (
         "Administration commands",

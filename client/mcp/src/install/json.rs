@@ -1,0 +1,62 @@
+//! Edits a JSON configuration, which may have comments and trailing commas.
+
+use jsonc_parser::ParseOptions;
+use jsonc_parser::cst::{CstInputValue, CstObject, CstRootNode};
+use serde_json::Value;
+
+use super::{Entry, InstallError, URL_KEYS};
+
+/// Adds or updates the entry in the object `servers`. `has_type` means that it names its transport.
+pub(super) fn edit(
+    text: &str,
+    servers: &str,
+    has_type: bool,
+    entry: &Entry,
+) -> Result<(String, Vec<String>), InstallError> {
+    let options = ParseOptions {
+        allow_loose_object_property_names: false,
+        allow_missing_commas: false,
+        allow_single_quoted_strings: false,
+        ..ParseOptions::default()
+    };
+    let text = if text.trim().is_empty() { "{}\n" } else { text };
+    let root = CstRootNode::parse(text, &options).map_err(|it| InstallError::Syntax(it.into()))?;
+    let top = root.object_value_or_create();
+    let top = top.ok_or_else(|| InstallError::Type("the top level".into()))?;
+    let server = object(&object(&top, servers)?, &entry.name)?;
+    if URL_KEYS.iter().any(|key| server.get(key).is_some()) {
+        return Err(InstallError::Remote(entry.name.clone()));
+    }
+    if has_type {
+        set(&server, "type", "stdio");
+    }
+    set(&server, "command", entry.command.as_str());
+    let existing = server.get("args").filter(|_| entry.keep_args);
+    let args = match existing.and_then(|args| args.to_serde_value()) {
+        Some(args) => {
+            serde_json::from_value(args).map_err(|_| InstallError::Type("args".into()))?
+        }
+        None => entry.args.clone(),
+    };
+    set(&server, "args", args.clone());
+    for (name, value) in &entry.env {
+        let env = object(&server, "env")?;
+        if env.get(name).is_none() {
+            set(&env, name, value.as_str());
+        }
+    }
+    Ok((root.to_string(), args))
+}
+
+fn object(parent: &CstObject, key: &str) -> Result<CstObject, InstallError> {
+    parent.object_value_or_create(key).ok_or_else(|| InstallError::Type(key.into()))
+}
+
+/// Sets a member. An equal value keeps its formatting and comments.
+fn set(object: &CstObject, key: &str, value: impl Into<CstInputValue> + Into<Value> + Clone) {
+    match object.get(key) {
+        Some(member) if member.to_serde_value() == Some(Into::<Value>::into(value.clone())) => {}
+        Some(member) => member.set_value(Into::<CstInputValue>::into(value)),
+        None => drop(object.append(key, Into::<CstInputValue>::into(value))),
+    }
+}

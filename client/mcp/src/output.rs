@@ -1,0 +1,228 @@
+//! Caps output for a model's context, and keeps the rest as MCP resources.
+
+use std::collections::VecDeque;
+use std::io;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll};
+
+use tokio::io::AsyncWrite;
+
+/// Maximum bytes of output in the result of one call.
+pub const INLINE_MAX: usize = 16 << 10;
+/// The start of the URI of a stored output, which continues with its number.
+pub const URI_PREFIX: &str = "towline://output/";
+/// Bytes that are kept of the start of a stream, and of its end.
+const END_MAX: usize = 4 << 20;
+/// Maximum bytes and number of stored outputs. The oldest are dropped first.
+const STORED_BYTES_MAX: usize = 64 << 20;
+const STORED_MAX: usize = 256;
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// A writer that keeps the start and the end of a stream of any length. Clones share the content.
+#[derive(Debug, Clone, Default)]
+pub struct Capture(Arc<Mutex<Ends>>);
+
+#[derive(Debug, Default)]
+struct Ends {
+    head: Vec<u8>,
+    tail: VecDeque<u8>,
+    total: u64,
+}
+
+impl Capture {
+    /// Appends bytes.
+    pub fn push(&self, bytes: &[u8]) {
+        let mut ends = lock(&self.0);
+        ends.total += bytes.len() as u64;
+        let (head, rest) = bytes.split_at(bytes.len().min(END_MAX - ends.head.len()));
+        ends.head.extend_from_slice(head);
+        let rest = &rest[rest.len().saturating_sub(END_MAX)..];
+        let excess = (ends.tail.len() + rest.len()).saturating_sub(END_MAX);
+        ends.tail.drain(..excess);
+        ends.tail.extend(rest);
+    }
+
+    /// Returns the number of bytes written, including those that were dropped.
+    pub fn total(&self) -> u64 {
+        lock(&self.0).total
+    }
+
+    /// Returns the kept bytes, with a marker in place of the dropped ones.
+    pub fn bytes(&self) -> Vec<u8> {
+        let ends = lock(&self.0);
+        let marker = match ends.total - (ends.head.len() + ends.tail.len()) as u64 {
+            0 => String::new(),
+            dropped => format!("\n[{dropped} bytes were dropped; write such output to a file]\n"),
+        };
+        let (older, newer) = ends.tail.as_slices();
+        [ends.head.as_slice(), marker.as_bytes(), older, newer].concat()
+    }
+}
+
+impl AsyncWrite for Capture {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.push(bytes);
+        Poll::Ready(Ok(bytes.len()))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+}
+
+/// Output that fits a limit.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Capped {
+    /// The whole output, or its start and its end around a marker.
+    pub text: String,
+    /// The resource with the whole output, if `text` is not complete.
+    pub uri: Option<String>,
+}
+
+/// The error for a URI that names no stored output.
+#[derive(Debug, thiserror::Error)]
+#[error("there is no such output; only the latest {} MiB are kept", STORED_BYTES_MAX >> 20)]
+pub struct UnknownOutput;
+
+/// The outputs that did not fit a result. Clones share the content.
+#[derive(Debug, Clone, Default)]
+pub struct Outputs(Arc<Mutex<Store>>);
+
+#[derive(Debug, Default)]
+struct Store {
+    texts: VecDeque<(String, Arc<str>)>,
+    count: u64,
+}
+
+impl Outputs {
+    /// Returns the output as text of at most `limit` bytes, and stores it if it is longer.
+    pub fn cap(&self, bytes: &[u8], limit: usize) -> Capped {
+        self.cap_text(&String::from_utf8_lossy(bytes), bytes.len() as u64, limit)
+    }
+
+    /// Like [`Self::cap`], for a captured stream.
+    pub fn cap_capture(&self, capture: &Capture, limit: usize) -> Capped {
+        self.cap_text(&String::from_utf8_lossy(&capture.bytes()), capture.total(), limit)
+    }
+
+    /// Caps two streams to [`INLINE_MAX`] together. Each gets the room that the other leaves.
+    pub fn cap_both(&self, first: &Capture, second: &Capture) -> (Capped, Capped) {
+        let needed = usize::try_from(second.total()).unwrap_or(usize::MAX);
+        let first = self.cap_capture(first, INLINE_MAX - needed.min(INLINE_MAX / 2));
+        let second = self.cap_capture(second, INLINE_MAX - first.text.len());
+        (first, second)
+    }
+
+    fn cap_text(&self, text: &str, total: u64, limit: usize) -> Capped {
+        if text.len() <= limit {
+            return Capped { text: text.to_owned(), uri: None };
+        }
+        let uri = self.store(text);
+        let marker = format!("\n[truncated: {total} bytes in total; the rest is at {uri}]\n");
+        let half = limit.saturating_sub(marker.len()) / 2;
+        let head = &text[..text.floor_char_boundary(half)];
+        let tail = &text[text.ceil_char_boundary(text.len() - half)..];
+        Capped { text: [head, &marker, tail].concat(), uri: Some(uri) }
+    }
+
+    fn store(&self, text: &str) -> String {
+        let mut store = lock(&self.0);
+        store.count += 1;
+        let uri = format!("{URI_PREFIX}{}", store.count);
+        let mut bytes = text.len() + store.texts.iter().map(|(_, it)| it.len()).sum::<usize>();
+        while (bytes > STORED_BYTES_MAX || store.texts.len() >= STORED_MAX)
+            && let Some((_, oldest)) = store.texts.pop_front()
+        {
+            bytes -= oldest.len();
+        }
+        store.texts.push_back((uri.clone(), text.into()));
+        uri
+    }
+
+    /// Returns a stored output.
+    pub fn get(&self, uri: &str) -> Result<Arc<str>, UnknownOutput> {
+        let store = lock(&self.0);
+        let found = store.texts.iter().find(|(stored, _)| stored == uri);
+        found.map(|(_, text)| Arc::clone(text)).ok_or(UnknownOutput)
+    }
+
+    /// Returns the URI and the size of each stored output, oldest first.
+    pub fn list(&self) -> Vec<(String, usize)> {
+        lock(&self.0).texts.iter().map(|(uri, text)| (uri.clone(), text.len())).collect()
+    }
+}
+
+/// Returns at most `limit` bytes of a text from `offset`, and the offset of the rest if any remains.
+pub fn page(text: &str, offset: usize, limit: usize) -> (&str, Option<usize>) {
+    let start = text.floor_char_boundary(offset);
+    let end = text.floor_char_boundary(start.saturating_add(limit));
+    (&text[start..end], (end < text.len()).then_some(end))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn capture(bytes: &[u8]) -> Capture {
+        let capture = Capture::default();
+        bytes.chunks(100_000).for_each(|chunk| capture.push(chunk));
+        capture
+    }
+
+    #[test]
+    fn long_output_keeps_both_ends_and_is_stored_whole() {
+        let (outputs, text) = (Outputs::default(), format!("first{}last", "é".repeat(20_000)));
+        assert_eq!(outputs.cap(b"short", INLINE_MAX), Capped { text: "short".into(), uri: None });
+        let capped = outputs.cap(text.as_bytes(), INLINE_MAX);
+        assert!(capped.text.len() <= INLINE_MAX && !capped.text.contains('\u{fffd}'));
+        assert!(capped.text.starts_with("first") && capped.text.ends_with("last"));
+        assert_eq!(*outputs.get(&capped.uri.unwrap()).unwrap(), text);
+    }
+
+    #[test]
+    fn two_streams_share_the_limit_even_if_they_are_not_text() {
+        for sizes in [(0, 50_000), (50_000, 10), (8_000, 8_000), (50_000, 50_000)] {
+            let (first, second) = (capture(&vec![0xff; sizes.0]), capture(&vec![0xff; sizes.1]));
+            let (first, second) = Outputs::default().cap_both(&first, &second);
+            let size = first.text.len() + second.text.len();
+            assert!((INLINE_MAX - 16..=INLINE_MAX).contains(&size), "{sizes:?}: {size}");
+        }
+    }
+
+    #[test]
+    fn a_capture_drops_only_the_middle() {
+        let all = [&b"first"[..], &vec![b'x'; 2 * END_MAX], b"last"].concat();
+        let kept = String::from_utf8(capture(&all).bytes()).unwrap();
+        assert!(kept.starts_with("first") && kept.ends_with("last"));
+        assert_eq!(kept.find("\n[9 bytes were dropped"), Some(END_MAX));
+        assert_eq!(capture(&all[9..]).bytes(), all[9..]);
+    }
+
+    #[test]
+    fn the_oldest_outputs_are_dropped() {
+        let outputs = Outputs::default();
+        let uris: Vec<String> = (0..=STORED_MAX).map(|_| outputs.store("text")).collect();
+        assert!(outputs.get(&uris[0]).is_err() && outputs.get(&uris[1]).is_ok());
+        outputs.store(&"x".repeat(STORED_BYTES_MAX));
+        assert_eq!(outputs.list().len(), 1);
+    }
+
+    #[test]
+    fn pages_end_between_characters() {
+        assert_eq!(page("aéb", 0, 2), ("a", Some(1)));
+        assert_eq!(page("aéb", 1, 3), ("éb", None));
+        assert_eq!(page("aéb", usize::MAX, 3), ("", None));
+    }
+}

@@ -1,0 +1,265 @@
+//! `tow mcp serve`: tools with which an agent creates and drives sandboxes.
+//!
+//! The person who starts the server sets its [`Rights`]. No tool takes a policy, a secret, a local
+//! path or a local port, and a sandbox's name is looked up only among those that the agent created
+//! or was given.
+
+mod commands;
+mod error;
+mod files;
+mod lifecycle;
+mod results;
+mod rights;
+mod tools;
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use rmcp::model::CallToolResult;
+use towline_proto::ids::SandboxId;
+use towline_proto::v1::{self, Desired, Phase};
+use towline_sdk::sandboxes::{name, phase};
+use towline_sdk::{human, ids};
+
+use self::error::Error;
+pub use self::results::{Blocked, ChangedFile};
+pub use self::rights::Rights;
+use crate::handler::{self, Call, Calls, Handler, failure, success};
+use crate::host::{Host, HostError};
+use crate::output::Outputs;
+
+/// Timeout of a temporary sandbox without one. The server renews it, so it stops the sandboxes of a
+/// server that was killed.
+const LEASE_S: u64 = 3600;
+const RENEW_INTERVAL: Duration = Duration::from_secs(600);
+/// Timeout for removing a sandbox when the server exits.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The operations of the server that involve the user's machine.
+pub trait Workspace: Host {
+    /// Pulls or builds the image of a spec if it is missing. A build changes the image's name.
+    fn provide_image(
+        &self,
+        spec: &mut v1::SandboxSpec,
+    ) -> impl Future<Output = Result<(), HostError>>;
+
+    /// Uploads the folder to a new, running sandbox.
+    fn populate(&self, sandbox: &v1::Sandbox) -> impl Future<Output = Result<(), HostError>>;
+
+    /// Runs `work` between two sync barriers, if the sandbox syncs with the server's folder.
+    fn synced<T>(
+        &self,
+        sandbox: &v1::Sandbox,
+        work: impl Future<Output = T>,
+    ) -> impl Future<Output = Result<T, HostError>>;
+
+    /// Returns the variables that each command of the sandbox gets.
+    fn variables(&self, sandbox: &v1::Sandbox) -> Vec<Vec<u8>>;
+
+    /// Returns the connections in a feed that were blocked or wait for approval.
+    fn blocked(&self, entries: &[v1::FeedEntry]) -> Vec<Blocked>;
+
+    /// Returns the changed files of a sandbox's private folder, and their unified diff.
+    fn changes(
+        &self,
+        sandbox: &v1::Sandbox,
+    ) -> impl Future<Output = Result<(Vec<ChangedFile>, String), HostError>>;
+
+    /// Publishes a port on loopback until the workspace is dropped, and returns its address.
+    fn publish(
+        &self,
+        sandbox: &v1::Sandbox,
+        port: u16,
+    ) -> impl Future<Output = Result<String, HostError>>;
+
+    /// Forks a running sandbox. Does not wait until the copies run, and leaves none if it fails.
+    fn fork(
+        &self,
+        source: &v1::Sandbox,
+        count: u32,
+        name: String,
+    ) -> impl Future<Output = Result<Vec<v1::Sandbox>, HostError>>;
+
+    /// Removes a sandbox and the local state of its folder.
+    fn remove(&self, sandbox: &v1::Sandbox) -> impl Future<Output = Result<(), HostError>>;
+
+    /// Removes a temporary sandbox, or stops it if that would lose changes to its folder.
+    fn dispose(&self, sandbox: &v1::Sandbox) -> impl Future<Output = Result<(), HostError>>;
+}
+
+/// A sandbox that the agent may use.
+#[derive(Debug, Clone)]
+struct Entry {
+    id: Vec<u8>,
+    name: String,
+    /// Whether the agent created it. Otherwise it was given.
+    is_own: bool,
+    /// Whether a tool may start it: a given sandbox only if the agent stopped it.
+    may_start: bool,
+    /// The sequence number of the last reported event. `None` until a given sandbox is first used.
+    reported: Option<u64>,
+}
+
+/// The state of one `tow mcp serve`, which all of its clients share.
+#[derive(Debug)]
+pub struct Server<W> {
+    workspace: W,
+    rights: Rights,
+    outputs: Outputs,
+    entries: RefCell<Vec<Entry>>,
+    /// The number of sandboxes that are being created and have no entry yet.
+    reserved: Cell<usize>,
+    /// The image names that the agent has saved.
+    saved: RefCell<BTreeSet<String>>,
+}
+
+impl<W: Workspace> Server<W> {
+    /// Creates a server whose agent may also use the `given` sandboxes.
+    pub fn new(workspace: W, rights: Rights, given: &[v1::Sandbox]) -> Self {
+        let (outputs, entries, reserved, saved) = Default::default();
+        let server = Self { workspace, rights, outputs, entries, reserved, saved };
+        given.iter().for_each(|sandbox| server.register(sandbox, false));
+        server
+    }
+
+    /// Returns the handler for a transport, and the calls for [`Self::run`].
+    pub fn handler(&self) -> (Handler, Calls) {
+        handler::new("towline", tools::INSTRUCTIONS, tools::all(), self.outputs.clone())
+    }
+
+    /// Answers calls until the transport ends, then disposes of the agent's sandboxes. Returns the
+    /// name of each that could not be disposed of, with the cause.
+    pub async fn run(&self, calls: Calls) -> Vec<(String, HostError)> {
+        tokio::select! {
+            () = calls.answer(async |call| self.call(&call).await.unwrap_or_else(failure)) => {}
+            () = self.renew_leases(), if self.has_leases() => {}
+        }
+        let dispose = async |entry: Entry| {
+            let work = async {
+                match self.record(&entry).await? {
+                    Some(found) => Box::pin(self.workspace.dispose(&found)).await,
+                    None => Ok(()),
+                }
+            };
+            let result = tokio::time::timeout(CLOSE_TIMEOUT, work).await;
+            let error = result.unwrap_or_else(|elapsed| Err(elapsed.into())).err()?;
+            Some((entry.name, error))
+        };
+        let temporary = if self.rights.keep { Vec::new() } else { self.own_entries() };
+        join_all(temporary.into_iter().map(dispose)).await.into_iter().flatten().collect()
+    }
+
+    async fn call(&self, call: &Call) -> Result<CallToolResult, Error> {
+        let cancelled = &call.cancelled;
+        Ok(match call.name.as_str() {
+            // These tools clean up after a cancellation, or must not stop halfway.
+            tools::CREATE => success(&Box::pin(self.create(call.parse()?, cancelled)).await?),
+            tools::FORK => success(&Box::pin(self.fork(call.parse()?, cancelled)).await?),
+            tools::EXEC => success(&Box::pin(self.exec(call.parse()?, cancelled)).await?),
+            tools::WRITE => success(&Box::pin(self.write(call.parse()?)).await?),
+            tools::STOP => success(&Box::pin(self.stop(call.parse()?)).await?),
+            tools::DIFF => success(&Box::pin(self.diff(call.parse()?)).await?),
+            _ => {
+                let result = cancelled.run_until_cancelled(Box::pin(self.call_abortable(call)));
+                result.await.ok_or(Error::Cancelled)??
+            }
+        })
+    }
+
+    async fn call_abortable(&self, call: &Call) -> Result<CallToolResult, Error> {
+        Ok(match call.name.as_str() {
+            tools::LIST => success(&self.list(call.parse()?).await?),
+            tools::WAIT => success(&Box::pin(self.wait(call.parse()?)).await?),
+            tools::READ => success(&Box::pin(self.read(call.parse()?)).await?),
+            tools::PORT => success(&Box::pin(self.port(call.parse()?)).await?),
+            tools::SAVE => success(&Box::pin(self.save(call.parse()?)).await?),
+            other => failure(format!("there is no tool `{other}`")),
+        })
+    }
+
+    fn has_leases(&self) -> bool {
+        !self.rights.keep && self.rights.spec.timeout_s == 0
+    }
+
+    async fn renew_leases(&self) {
+        loop {
+            tokio::time::sleep(RENEW_INTERVAL).await;
+            for entry in self.own_entries() {
+                if let Err(error) = Box::pin(self.renew(&entry)).await {
+                    tracing::info!(%error, sandbox = entry.name, "could not renew the timeout");
+                }
+            }
+        }
+    }
+
+    /// Restarts a sandbox's timeout, unless a person has changed it.
+    async fn renew(&self, entry: &Entry) -> Result<(), Error> {
+        let is_leased = |spec: &v1::SandboxSpec| spec.timeout_s == LEASE_S;
+        if let Some(found) = self.record(entry).await?
+            && found.spec.as_ref().is_some_and(is_leased)
+            && found.desired() == Desired::Running
+        {
+            self.workspace.client().await?.set_ttl(&found, LEASE_S).await?;
+        }
+        Ok(())
+    }
+
+    fn register(&self, sandbox: &v1::Sandbox, is_own: bool) {
+        let (id, name) = (sandbox.id.clone(), name(sandbox));
+        let mut entries = self.entries.borrow_mut();
+        // A name is unique, so its previous sandbox was removed.
+        entries.retain(|entry| entry.name != name);
+        entries.push(Entry { id, name, is_own, may_start: is_own, reported: is_own.then_some(0) });
+    }
+
+    fn forget(&self, id: &[u8]) {
+        self.entries.borrow_mut().retain(|entry| entry.id != id);
+    }
+
+    fn update(&self, id: &[u8], change: impl FnOnce(&mut Entry)) {
+        if let Some(entry) = self.entries.borrow_mut().iter_mut().find(|entry| entry.id == id) {
+            change(entry);
+        }
+    }
+
+    fn own_entries(&self) -> Vec<Entry> {
+        self.entries.borrow().iter().filter(|entry| entry.is_own).cloned().collect()
+    }
+
+    /// Returns the current record of an entry, and forgets a sandbox that was removed.
+    async fn record(&self, entry: &Entry) -> Result<Option<v1::Sandbox>, Error> {
+        let found = self.workspace.client().await?.sandbox_by_id(&entry.id).await?;
+        let found = found.filter(|found| found.desired() != Desired::Deleted);
+        if found.is_none() {
+            self.forget(&entry.id);
+        }
+        Ok(found)
+    }
+
+    /// Returns the sandbox with this name or id, if the agent may use it. Every tool starts here.
+    async fn find(&self, text: &str) -> Result<(Entry, v1::Sandbox), Error> {
+        let is_meant = |it: &&Entry| it.name == text || ids::id_text::<SandboxId>(&it.id) == text;
+        let entry = self.entries.borrow().iter().find(is_meant).cloned();
+        let entry = entry.ok_or_else(|| Error::NotGiven(human::excerpt(text)))?;
+        let found = self.record(&entry).await?.ok_or_else(|| Error::Removed(entry.name.clone()))?;
+        Ok((entry, found))
+    }
+
+    /// Like [`Self::find`], and starts the sandbox unless a person has stopped or paused it.
+    async fn running(&self, text: &str) -> Result<(Entry, v1::Sandbox), Error> {
+        let (entry, found) = self.find(text).await?;
+        if found.desired() == Desired::Paused {
+            return Err(Error::Paused(entry.name));
+        }
+        let is_down = found.desired() != Desired::Running
+            || matches!(phase(&found), Phase::Stopping | Phase::Stopped | Phase::Failed);
+        if is_down && !entry.may_start {
+            return Err(Error::Stopped(entry.name));
+        }
+        let found = Box::pin(self.workspace.start(found)).await?;
+        self.update(&entry.id, |entry| entry.may_start = entry.is_own);
+        Ok((entry, found))
+    }
+}

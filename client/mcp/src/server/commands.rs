@@ -1,0 +1,309 @@
+//! The tools that run commands and wait for them.
+
+use std::future::pending;
+use std::io;
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use tokio::io::{AsyncWrite, empty, sink};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use towline_proto::frame::FrameKind;
+use towline_proto::ids::ExecId;
+use towline_proto::v1::{self, exit_status::How, stream_open::Kind};
+use towline_sdk::exec::{self, ExecClient, ExecMode};
+use towline_sdk::transport::Transport;
+use towline_sdk::user::UserSpec;
+use towline_sdk::{ErrorKind, feed, human, ids};
+
+use super::error::{Error, within};
+use super::results::{self, Awaited, Blocked};
+use super::{Entry, Server, Workspace, tools};
+use crate::output::Capture;
+
+const DEFAULT_TIMEOUT_S: u64 = 120;
+const TIMEOUT_MAX_S: u64 = 3600;
+/// Timeout for a killed command's exit status.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for reading the feed. A failure only delays its events until the next result.
+const FEED_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of blocked connections in a result. The latest are kept.
+const BLOCKED_MAX: usize = 20;
+/// Maximum bytes of a command's arguments and variables, which must fit one frame.
+const COMMAND_MAX: usize = 512 << 10;
+/// Maximum bytes of an awaited text.
+const TEXT_MAX: usize = 1024;
+
+/// The state of a command at the end of a call.
+#[derive(Debug, Default)]
+pub(super) struct Finished {
+    /// `None` if the command may still be running.
+    pub status: Option<v1::ExitStatus>,
+    pub stdout: Capture,
+    pub stderr: Capture,
+    pub was_killed: bool,
+}
+
+impl Finished {
+    pub(super) fn exit_code(&self) -> Option<i32> {
+        match self.status.as_ref()?.how? {
+            How::Code(code) => Some(code),
+            How::Signal(signal) => Some(signal.saturating_add(128)),
+        }
+    }
+}
+
+/// Runs a command to its end, and kills its process group if `stop` completes first.
+pub(super) async fn run(
+    transport: &impl Transport,
+    start: v1::ExecStart,
+    stdin: &[u8],
+    stop: impl Future<Output = ()>,
+) -> Result<Finished, Error> {
+    let (mut finished, kill) = (Finished::default(), CancellationToken::new());
+    let client = ExecClient::new(ids::exec_id().to_vec(), ExecMode::Start(start));
+    let io = (stdin, finished.stdout.clone(), finished.stderr.clone());
+    let mut following = Box::pin(exec::follow(transport, client, io, kill.cancelled()));
+    finished.status = tokio::select! {
+        status = &mut following => Some(status?),
+        () = stop => {
+            kill.cancel();
+            finished.was_killed = true;
+            timeout(KILL_TIMEOUT, following).await.ok().transpose()?
+        }
+    };
+    Ok(finished)
+}
+
+impl<W: Workspace> Server<W> {
+    pub(super) async fn exec(
+        &self,
+        request: tools::Exec,
+        cancelled: &CancellationToken,
+    ) -> Result<results::Exec, Error> {
+        let (mut start, limit) = (command(&request)?, duration(request.timeout_s)?);
+        let running = cancelled.run_until_cancelled(Box::pin(self.running(&request.sandbox)));
+        let (entry, found) = running.await.ok_or(Error::Cancelled)??;
+        start.env.splice(..0, self.workspace.variables(&found));
+        let transport = self.workspace.connect(&found).await?;
+        self.skip_earlier_events(&entry, &transport).await;
+        let work = Box::pin(async {
+            if cancelled.is_cancelled() {
+                return Err(Error::Cancelled);
+            }
+            if request.background {
+                let exec_id = exec::start_detached(&transport, start).await?;
+                return Ok((Finished::default(), Some(exec_id.to_string())));
+            }
+            let stop = async {
+                let _ = timeout(limit, cancelled.cancelled()).await;
+            };
+            let stdin = request.stdin.as_deref().unwrap_or_default().as_bytes();
+            Ok((run(&transport, start, stdin, stop).await?, None))
+        });
+        let (finished, exec_id) = Box::pin(self.workspace.synced(&found, work)).await??;
+        if cancelled.is_cancelled() {
+            return Err(Error::Cancelled);
+        }
+        let output = self.output(&finished, self.blocked(&found, &transport).await);
+        Ok(results::Exec { output, timed_out: finished.was_killed, exec_id })
+    }
+
+    pub(super) async fn wait(&self, request: tools::Wait) -> Result<results::Wait, Error> {
+        let limit = duration(request.timeout_s)?;
+        let client = request.exec_id.as_deref().map(|id| attach(id, false)).transpose()?;
+        if client.is_none() && (request.port.is_none() || request.text.is_some()) {
+            return Err(Error::Invalid("give `exec_id`, or only `port`"));
+        }
+        let text = request.text.as_deref().map(str::as_bytes);
+        if text.is_some_and(|text| text.is_empty() || text.len() > TEXT_MAX) {
+            return Err(Error::Invalid("`text` must have 1 to 1024 bytes"));
+        }
+        let (entry, found) = self.running(&request.sandbox).await?;
+        let transport = self.workspace.connect(&found).await?;
+        self.skip_earlier_events(&entry, &transport).await;
+        let (mut finished, seen) = (Finished::default(), CancellationToken::new());
+        let search = |to: &Capture| Search { to: to.clone(), text, end: Vec::new(), seen: &seen };
+        let io = (empty(), search(&finished.stdout), search(&finished.stderr));
+        let exit = async {
+            let Some(client) = client else { return pending().await };
+            exec::follow(&transport, client, io, pending()).await
+        };
+        let work = Box::pin(async {
+            Ok::<_, Error>(tokio::select! {
+                biased;
+                () = sleep(limit) => (Awaited::Timeout, None),
+                status = exit => (Awaited::Exit, Some(status?)),
+                () = seen.cancelled() => (Awaited::Text, None),
+                listens = listening(&transport, request.port) => (listens?, None),
+            })
+        });
+        let (event, status) = Box::pin(self.workspace.synced(&found, work)).await??;
+        finished.status = status;
+        let event = if seen.is_cancelled() { Awaited::Text } else { event };
+        let output = self.output(&finished, self.blocked(&found, &transport).await);
+        Ok(results::Wait { event, output })
+    }
+
+    /// Kills the process group of a background command, and waits until the command has exited.
+    pub(super) async fn kill(&self, found: &v1::Sandbox, exec_id: &str) -> Result<(), Error> {
+        let (client, transport) = (attach(exec_id, true)?, self.workspace.connect(found).await?);
+        let killing = exec::follow(&transport, client, (empty(), sink(), sink()), async {});
+        let text = "the command was killed, and has not exited yet";
+        let killed = timeout(KILL_TIMEOUT, killing).await;
+        killed.map_err(|_| towline_sdk::Error::new(ErrorKind::TimedOut, text))??;
+        Ok(())
+    }
+
+    fn output(&self, finished: &Finished, blocked: Vec<Blocked>) -> results::Output {
+        let (stdout, stderr) = self.outputs.cap_both(&finished.stdout, &finished.stderr);
+        let reason = finished.status.as_ref().map(|status| human::excerpt(&status.reason));
+        results::Output {
+            exit_code: finished.exit_code(),
+            reason: reason.filter(|reason| !reason.is_empty()),
+            stdout: stdout.text,
+            stderr: stderr.text,
+            stdout_uri: stdout.uri,
+            stderr_uri: stderr.uri,
+            blocked,
+        }
+    }
+
+    /// Skips the events of a given sandbox from before the agent's first command.
+    async fn skip_earlier_events(&self, entry: &Entry, transport: &impl Transport) {
+        if entry.reported.is_none() {
+            self.new_events(&entry.id, transport).await;
+        }
+    }
+
+    async fn new_events(&self, id: &[u8], transport: &impl Transport) -> Vec<v1::FeedEntry> {
+        let after = self.entries.borrow().iter().find(|it| it.id == id).and_then(|it| it.reported);
+        let read = timeout(FEED_TIMEOUT, Box::pin(feed::read(transport, after.unwrap_or(0))));
+        let Ok(Ok(events)) = read.await else { return Vec::new() };
+        let last = events.last().map_or(0, |event| event.sequence);
+        self.update(id, |entry| entry.reported = entry.reported.max(Some(last)));
+        events
+    }
+
+    async fn blocked(&self, found: &v1::Sandbox, transport: &impl Transport) -> Vec<Blocked> {
+        let mut all = self.workspace.blocked(&self.new_events(&found.id, transport).await);
+        all.split_off(all.len().saturating_sub(BLOCKED_MAX))
+    }
+}
+
+fn duration(seconds: Option<u64>) -> Result<Duration, Error> {
+    within("timeout_s", seconds.unwrap_or(DEFAULT_TIMEOUT_S), TIMEOUT_MAX_S)
+        .map(Duration::from_secs)
+}
+
+fn command(request: &tools::Exec) -> Result<v1::ExecStart, Error> {
+    let mut start = match (&request.command, &request.argv) {
+        (Some(script), None) => exec::command(["/bin/sh", "-c", script]),
+        (None, Some(argv)) if !argv.is_empty() => exec::command(argv.clone()),
+        _ => return Err(Error::Invalid("give either `command` or `argv`")),
+    };
+    if request.background && (request.stdin.is_some() || request.timeout_s.is_some()) {
+        return Err(Error::Invalid("a background command takes no `stdin` and no `timeout_s`"));
+    }
+    for (name, value) in request.env.iter().flatten() {
+        if name.is_empty() || name.contains('=') {
+            return Err(Error::Invalid("a name in `env` is empty or contains `=`"));
+        }
+        start.env.push(format!("{name}={value}").into_bytes());
+    }
+    start.cwd = request.cwd.clone().unwrap_or_default().into_bytes();
+    start.stdin_closed = request.stdin.is_none();
+    if let Some(user) = &request.user {
+        let user = user.parse::<UserSpec>();
+        user.map_err(|_| Error::Invalid("`user` is USER or USER:GROUP"))?.apply(&mut start);
+    }
+    let words = || start.argv.iter().chain(&start.env).chain([&start.cwd]);
+    if words().any(|word| word.contains(&0)) {
+        return Err(Error::Invalid("the command contains a NUL byte"));
+    }
+    if words().map(|word| word.len() + 8).sum::<usize>() > COMMAND_MAX {
+        return Err(Error::Invalid("the command is over 512 KiB; use `stdin` or sandbox_write"));
+    }
+    Ok(start)
+}
+
+/// Returns a client that follows a command's output from its start. Only an owner can send signals.
+fn attach(exec_id: &str, as_owner: bool) -> Result<ExecClient, Error> {
+    let invalid = |_| Error::Invalid("`exec_id` is not an id from sandbox_exec");
+    let exec_id = exec_id.parse::<ExecId>().map_err(invalid)?;
+    let resume = v1::ExecResume { take_stdin: as_owner, ..Default::default() };
+    Ok(ExecClient::new(exec_id.to_vec(), ExecMode::Attach(resume)))
+}
+
+/// Waits until a process listens on a port. Without a port, never returns.
+async fn listening(transport: &impl Transport, port: Option<u16>) -> Result<Awaited, Error> {
+    let Some(port) = port else { return pending().await };
+    let open = Kind::PortList(v1::PortListOpen { follow: true });
+    let mut stream = transport.open_stream(open).await?;
+    while let Ok(Some(frame)) = stream.reader.next().await
+        && frame.is(FrameKind::PortList)
+    {
+        let list: v1::PortList = frame.decode().map_err(towline_sdk::Error::from)?;
+        if list.ports.iter().any(|it| it.port == u32::from(port)) {
+            return Ok(Awaited::Port);
+        }
+    }
+    let text = "lost the connection to the sandbox; repeat the call";
+    Err(towline_sdk::Error::new(ErrorKind::Disconnected, text).into())
+}
+
+/// A writer that captures a stream, and cancels `seen` once the stream contains `text`.
+struct Search<'a> {
+    to: Capture,
+    text: Option<&'a [u8]>,
+    /// The last bytes, in which a match may begin.
+    end: Vec<u8>,
+    seen: &'a CancellationToken,
+}
+
+impl AsyncWrite for Search<'_> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        if let Some(text) = self.text {
+            self.end.extend_from_slice(bytes);
+            if memchr::memmem::find(&self.end, text).is_some() {
+                self.seen.cancel();
+            }
+            let searched = self.end.len().saturating_sub(text.len());
+            self.end.drain(..searched);
+        }
+        pin!(&mut self.to).poll_write(context, bytes)
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_text_is_found_across_writes() {
+        let (to, seen) = (Capture::default(), CancellationToken::new());
+        let mut search = Search { to, text: Some(b"ready"), end: Vec::new(), seen: &seen };
+        for part in ["server is r", "e", "ad"] {
+            search.write_all(part.as_bytes()).await.unwrap();
+            assert!(!seen.is_cancelled());
+        }
+        search.write_all(b"y\n").await.unwrap();
+        assert!(seen.is_cancelled());
+        assert_eq!(search.to.bytes(), b"server is ready\n");
+    }
+}

@@ -1,0 +1,217 @@
+//! The tools that create, list, fork, save, publish and stop sandboxes.
+
+use std::cell::Cell;
+
+use futures_util::future::{join_all, try_join_all};
+use tokio_util::sync::CancellationToken;
+use towline_proto::ids::SandboxId;
+use towline_proto::v1::{self, Desired, Phase};
+use towline_sdk::images::{self, SaveOutcome};
+use towline_sdk::sandboxes::{name, phase};
+use towline_sdk::{human, ids, views};
+
+use super::error::{Error, within};
+use super::{LEASE_S, Server, Workspace, results, rights, tools};
+
+/// Maximum number of images in a list.
+const IMAGES_MAX: usize = 100;
+/// Maximum number of copies in one fork, as in `tow fork`.
+const FORKS_MAX: u64 = 64;
+
+/// A claim on a part of the agent's number of sandboxes, which ends when it is dropped.
+struct Reservation<'a> {
+    reserved: &'a Cell<usize>,
+    count: usize,
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        self.reserved.set(self.reserved.get() - self.count);
+    }
+}
+
+impl<W: Workspace> Server<W> {
+    pub(super) async fn create(
+        &self,
+        request: tools::Create,
+        cancelled: &CancellationToken,
+    ) -> Result<results::Sandbox, Error> {
+        let prepare = Box::pin(async {
+            let images = self.workspace.client().await?.list_images().await?;
+            let mut spec = self.rights.spec_for(request, &images)?;
+            if self.has_leases() {
+                spec.timeout_s = LEASE_S;
+            }
+            let reservation = self.reserve(1).await?;
+            self.workspace.provide_image(&mut spec).await?;
+            Ok::<_, Error>((spec, reservation))
+        });
+        let (spec, reservation) =
+            cancelled.run_until_cancelled(prepare).await.ok_or(Error::Cancelled)??;
+        // Only the response names the sandbox, so this request is never abandoned.
+        let created = [Box::pin(self.workspace.create(spec)).await?];
+        let start = Box::pin(async {
+            let running = self.workspace.start(created[0].clone()).await?;
+            self.workspace.populate(&running).await?;
+            Ok::<_, Error>(view(&running, false))
+        });
+        self.adopt(&created, reservation, start, cancelled).await
+    }
+
+    pub(super) async fn fork(
+        &self,
+        request: tools::Fork,
+        cancelled: &CancellationToken,
+    ) -> Result<results::Fork, Error> {
+        let count = request.count.unwrap_or(1);
+        within("count", count.into(), FORKS_MAX)?;
+        let (_, source) = self.running(&request.sandbox).await?;
+        let reservation = self.reserve(count as usize).await?;
+        let name = request.name.unwrap_or_default();
+        let copies = Box::pin(self.workspace.fork(&source, count, name)).await?;
+        let start = async |copy: &v1::Sandbox| {
+            let running = Box::pin(self.workspace.start(copy.clone())).await?;
+            let has_timeout = running.spec.as_ref().is_some_and(|spec| spec.timeout_s != 0);
+            if self.has_leases() && !has_timeout {
+                self.workspace.client().await?.set_ttl(&running, LEASE_S).await?;
+            }
+            Ok::<_, Error>(view(&running, false))
+        };
+        let start = try_join_all(copies.iter().map(|copy| Box::pin(start(copy))));
+        let sandboxes = self.adopt(&copies, reservation, start, cancelled).await?;
+        Ok(results::Fork { sandboxes })
+    }
+
+    async fn reserve(&self, count: usize) -> Result<Reservation<'_>, Error> {
+        let max = self.rights.sandboxes_max;
+        let fits = || self.own_entries().len() + self.reserved.get() + count <= max;
+        if !fits() {
+            // A person may have removed some.
+            self.records().await?;
+        }
+        if !fits() {
+            return Err(Error::TooManySandboxes(max));
+        }
+        self.reserved.set(self.reserved.get() + count);
+        Ok(Reservation { reserved: &self.reserved, count })
+    }
+
+    /// Runs the start of new sandboxes, and removes them all if it fails or is cancelled.
+    async fn adopt<T>(
+        &self,
+        sandboxes: &[v1::Sandbox],
+        _reservation: Reservation<'_>,
+        start: impl Future<Output = Result<T, Error>>,
+        cancelled: &CancellationToken,
+    ) -> Result<T, Error> {
+        let started = cancelled.run_until_cancelled(start).await.unwrap_or(Err(Error::Cancelled));
+        let keep_or_remove = async |sandbox: &v1::Sandbox| {
+            // One that cannot be removed now is removed when the server exits.
+            if started.is_ok() || Box::pin(self.workspace.remove(sandbox)).await.is_err() {
+                self.register(sandbox, true);
+            }
+        };
+        join_all(sandboxes.iter().map(|sandbox| keep_or_remove(sandbox))).await;
+        started
+    }
+
+    async fn records(&self) -> Result<Vec<results::Sandbox>, Error> {
+        let (entries, mut all) = (self.entries.borrow().clone(), Vec::new());
+        for entry in entries {
+            all.extend(self.record(&entry).await?.map(|found| view(&found, !entry.is_own)));
+        }
+        Ok(all)
+    }
+
+    pub(super) async fn list(&self, _: tools::List) -> Result<results::List, Error> {
+        let default = views::image_name(&self.rights.spec);
+        let known = self.workspace.client().await?.list_images().await?;
+        let others = known.into_iter().map(|image| image.name).filter(|name| *name != default);
+        let images = [default.clone()].into_iter().chain(others).take(IMAGES_MAX).collect();
+        Ok(results::List { sandboxes: self.records().await?, images })
+    }
+
+    pub(super) async fn port(&self, request: tools::Port) -> Result<results::Port, Error> {
+        within("port", request.port.into(), u16::MAX.into())?;
+        let (_, found) = self.running(&request.sandbox).await?;
+        let address = self.workspace.publish(&found, request.port).await?;
+        Ok(results::Port { url: format!("http://{address}"), address })
+    }
+
+    pub(super) async fn save(&self, request: tools::Save) -> Result<results::Save, Error> {
+        let (_, found) = self.running(&request.sandbox).await?;
+        let client = self.workspace.client().await?;
+        let allowed_name = async || {
+            let images = client.list_images().await?;
+            rights::image_name(&request.name, &images, &self.saved.borrow())
+        };
+        allowed_name().await?;
+        let compression = v1::LayerCompression::Zstd.into();
+        let open = v1::SaveOpen { compression, ..Default::default() };
+        let saved = match images::save(&self.workspace.connect(&found).await?, open, &()).await? {
+            SaveOutcome::Saved(saved) => saved,
+            SaveOutcome::Secrets(secrets) => {
+                let place = |it: &v1::SecretFinding| {
+                    human::excerpt(&format!("{} ({})", String::from_utf8_lossy(&it.place), it.rule))
+                };
+                let places: Vec<String> = secrets.findings.iter().map(place).collect();
+                return Err(Error::Secrets(places.join(", ")));
+            }
+        };
+        // Somebody may have taken the name during the save.
+        let image = allowed_name().await?;
+        self.saved.borrow_mut().insert(image.clone());
+        let v1::Saved { digest, bytes, layers, .. } = saved;
+        client
+            .tag_image(&image, &v1::ImageImported { digest: digest.clone(), bytes, layers })
+            .await?;
+        Ok(results::Save { image, digest, bytes })
+    }
+
+    pub(super) async fn stop(&self, request: tools::Stop) -> Result<results::Stop, Error> {
+        let (entry, found) = self.find(&request.sandbox).await?;
+        let phase = match (request.remove, request.exec_id) {
+            (true, Some(_)) => return Err(Error::Invalid("give `remove` or `exec_id`, not both")),
+            (true, None) if !entry.is_own => return Err(Error::NotOwn(entry.name)),
+            (true, None) => {
+                Box::pin(self.workspace.remove(&found)).await?;
+                self.forget(&found.id);
+                "removed"
+            }
+            // A restart must not undo a person's pause.
+            _ if found.desired() == Desired::Paused => return Err(Error::Paused(entry.name)),
+            (false, Some(exec_id)) => {
+                Box::pin(self.kill(&found, &exec_id)).await?;
+                "running"
+            }
+            (false, None) => {
+                let is_down = |it| matches!(it, Phase::Stopped | Phase::Failed | Phase::Lost);
+                let was_up = found.desired() == Desired::Running && !is_down(phase(&found));
+                let client = self.workspace.client().await?;
+                let stopping = client.set_desired(&found, Desired::Stopped).await?;
+                self.update(&found.id, |entry| entry.may_start |= was_up);
+                if !is_down(phase(&stopping)) {
+                    Box::pin(client.wait_stopped(&stopping, &())).await?;
+                }
+                "stopped"
+            }
+        };
+        Ok(results::Stop { name: entry.name, phase })
+    }
+}
+
+fn view(sandbox: &v1::Sandbox, given: bool) -> results::Sandbox {
+    let spec = sandbox.spec.clone().unwrap_or_default();
+    let shape = spec.shape.unwrap_or_default();
+    results::Sandbox {
+        name: name(sandbox),
+        id: ids::id_text::<SandboxId>(&sandbox.id),
+        phase: views::phase(sandbox),
+        image: views::image_name(&spec),
+        policy: spec.policy,
+        cpus: shape.cpus,
+        memory_mib: shape.memory_mib,
+        folder: spec.folder.map(|folder| String::from_utf8_lossy(&folder.path).into_owned()),
+        given,
+    }
+}

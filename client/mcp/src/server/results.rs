@@ -1,0 +1,165 @@
+//! The results of tools. The comments on fields are the descriptions that a model reads.
+
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::tools::Encoding;
+
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct Sandbox {
+    /// The name, which other tools take as `sandbox`.
+    pub name: String,
+    pub id: String,
+    /// The state, such as running or stopped.
+    pub phase: String,
+    pub image: String,
+    /// The network policy, which only the user can change.
+    pub policy: String,
+    pub cpus: u32,
+    pub memory_mib: u64,
+    /// The path of the project folder in the sandbox.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub folder: Option<String>,
+    /// Whether the user gave this sandbox to you. Its folder may be synced with the user's.
+    pub given: bool,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct List {
+    pub sandboxes: Vec<Sandbox>,
+    /// The images for sandbox_create, the default first.
+    pub images: Vec<String>,
+}
+
+/// A connection that the network policy blocked, or that waits for the user's approval.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct Blocked {
+    /// The attempted lookup, connection or request.
+    pub attempt: String,
+    /// The rule that decided.
+    pub rule: String,
+    /// Whether it still waits for approval.
+    pub held: bool,
+    /// The command or step with which the user can allow it.
+    pub to_allow: String,
+}
+
+#[derive(Debug, Default, Serialize, JsonSchema)]
+pub(super) struct Output {
+    /// The exit code, or 128 plus the signal that ended the command. Absent while it runs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub exit_code: Option<i32>,
+    /// The reason why the command was killed, such as a lack of memory.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    pub stdout: String,
+    pub stderr: String,
+    /// The resource with the whole standard output, if it was truncated.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stdout_uri: Option<String>,
+    /// The resource with the whole standard error, if it was truncated.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stderr_uri: Option<String>,
+    /// The sandbox's connections that were blocked since the previous result.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub blocked: Vec<Blocked>,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct Exec {
+    #[serde(flatten)]
+    pub output: Output,
+    /// Whether the command was killed at its timeout.
+    pub timed_out: bool,
+    /// The id of a background command, for sandbox_wait and sandbox_stop.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub exec_id: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Awaited {
+    Exit,
+    Text,
+    Port,
+    Timeout,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct Wait {
+    /// The event that ended the wait.
+    pub event: Awaited,
+    #[serde(flatten)]
+    pub output: Output,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct Read {
+    pub content: String,
+    /// The encoding of `content`: base64 if these bytes are not UTF-8 text.
+    pub encoding: Encoding,
+    /// The size of the whole file in bytes.
+    pub size: u64,
+    /// The offset of the rest. Absent at the end of the file.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next_offset: Option<u64>,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct Write {
+    /// The number of bytes written.
+    pub bytes: u64,
+}
+
+/// A file that differs from the project folder or the image.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct ChangedFile {
+    /// The path, relative to the project folder if the sandbox has one.
+    pub path: String,
+    /// One of added, modified and deleted.
+    pub status: &'static str,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct Diff {
+    /// The first of the changed files.
+    pub files: Vec<ChangedFile>,
+    /// The number of all changed files.
+    pub total: u64,
+    /// The unified diff of the project folder.
+    pub diff: String,
+    /// The resource with the whole diff, if it was truncated.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub diff_uri: Option<String>,
+    /// The command with which the user applies the changes to the project folder.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub to_apply: Option<String>,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct Port {
+    /// HOST:PORT on the user's machine.
+    pub address: String,
+    /// The address as a URL, for a port that serves HTTP.
+    pub url: String,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct Save {
+    /// The full name, for sandbox_create.
+    pub image: String,
+    pub digest: String,
+    pub bytes: u64,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct Fork {
+    pub sandboxes: Vec<Sandbox>,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct Stop {
+    pub name: String,
+    /// The state of the sandbox: running, stopped or removed.
+    pub phase: &'static str,
+}

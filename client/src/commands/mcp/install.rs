@@ -1,0 +1,113 @@
+//! `tow mcp install`: adds the server or the gateway to the user's configuration of an MCP client.
+
+use anyhow::Context as _;
+use clap::{Args, ValueEnum};
+use towline_mcp::install::{self, Client, Entry};
+use towline_sdk::env_vars;
+
+use crate::cli;
+use crate::env::Env;
+use crate::error::{Exit, Failure, Outcome};
+
+/// The variables that locate the daemon and the user's contexts. Most clients do not pass them on.
+const LOCATIONS: [&str; 6] = [
+    env_vars::XDG_RUNTIME_DIR,
+    env_vars::XDG_CONFIG_HOME,
+    env_vars::XDG_DATA_HOME,
+    env_vars::XDG_STATE_HOME,
+    env_vars::XDG_CACHE_HOME,
+    env_vars::TOWLINE_CACHE,
+];
+
+/// Arguments of `tow mcp install`.
+#[derive(Debug, Args)]
+pub struct InstallArgs {
+    /// The MCP client
+    #[arg(value_enum, value_name = "CLIENT")]
+    pub client: ClientName,
+    /// Add `tow mcp gateway` instead of `tow mcp serve`
+    #[arg(long)]
+    pub gateway: bool,
+    /// Print the entry, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Flags of the server [default: those of an existing entry]
+    #[arg(last = true, value_name = "FLAGS")]
+    pub flags: Vec<String>,
+}
+
+/// The clients that `tow mcp install` knows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum ClientName {
+    /// Claude Code
+    Claude,
+    /// Cursor
+    Cursor,
+    /// Visual Studio Code
+    Vscode,
+    /// Codex
+    Codex,
+    /// Gemini CLI
+    Gemini,
+}
+
+pub(super) fn run(args: &InstallArgs, env: &Env) -> Outcome {
+    let client = match args.client {
+        ClientName::Claude => Client::Claude,
+        ClientName::Cursor => Client::Cursor,
+        ClientName::Vscode => Client::VsCode,
+        ClientName::Codex => Client::Codex,
+        ClientName::Gemini => Client::Gemini,
+    };
+    let (path, entry) = (client.path()?, entry(args, env)?);
+    let failed = || format!("`{}` was not changed", path.display());
+    let before = install::read(&path).with_context(failed)?;
+    let (after, words) = client.edit(&before, &entry).with_context(failed)?;
+    let (name, shown) = (&entry.name, path.display());
+    if args.dry_run {
+        // The rest of the file may hold the tokens of other servers.
+        let (alone, _) = client.edit("", &Entry { args: words, ..entry.clone() })?;
+        env.printer.answer(alone.trim())?;
+        let verb = if after == before { "is already" } else { "would be" };
+        env.printer.note(format!("this entry {verb} in `{shown}`"));
+    } else if after == before {
+        env.printer.answer(format!("{name} is already in `{shown}`"))?;
+    } else {
+        install::write(&path, &after).with_context(failed)?;
+        env.printer.answer(format!("installed {name} in `{shown}`"))?;
+        env.printer.hint("restart the client to load it");
+    }
+    Ok(Exit::OK)
+}
+
+fn entry(args: &InstallArgs, env: &Env) -> anyhow::Result<Entry> {
+    let (name, verb) =
+        if args.gateway { ("towline-gateway", "gateway") } else { ("towline", "serve") };
+    let has = |flag: &str| args.flags.iter().any(|word| word.split('=').next() == Some(flag));
+    if has("--listen") {
+        return Err(Failure::usage("a client that starts the server cannot use `--listen`").into());
+    }
+    let mut words = vec!["mcp".to_owned(), verb.to_owned()];
+    words.extend(env.context.iter().map(|context| format!("--context={context}")));
+    // Cursor starts a user's servers outside the project.
+    if args.client == ClientName::Cursor && !args.gateway && !has("--folder") && !has("--no-sync") {
+        words.push("--folder=${workspaceFolder}".to_owned());
+    }
+    words.extend(args.flags.iter().cloned());
+    cli::parse(["tow".into()].into_iter().chain(words.iter().map(Into::into))).map_err(
+        |error| {
+            let text = error.to_string();
+            let cause = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
+            Failure::usage(cause).hint(format!("`tow mcp {verb} --help` lists the flags"))
+        },
+    )?;
+    let tow = std::env::current_exe().context("finding the path of `tow`")?;
+    let variable = |name: &str| Some((name.to_owned(), env_vars::get(name)?.into_string().ok()?));
+    Ok(Entry {
+        name: name.to_owned(),
+        command: tow.to_str().context("the path of `tow` is not UTF-8")?.to_owned(),
+        args: words,
+        keep_args: args.flags.is_empty() && env.context.is_none(),
+        env: LOCATIONS.into_iter().filter_map(variable).collect(),
+    })
+}

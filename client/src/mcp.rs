@@ -1,0 +1,182 @@
+//! The side of `tow` that the MCP server and the gateway share: access to sandboxes, and the choice
+//! of a transport.
+
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use clap::Args;
+use tokio::net::TcpListener;
+use tokio::sync::OnceCell;
+use towline_mcp::CancellationToken;
+use towline_mcp::handler::Handler;
+use towline_mcp::host::{Host, HostError};
+use towline_mcp::transport::{self, Token};
+use towline_proto::v1;
+use towline_sdk::{Client, config, env_vars, small_file};
+
+use crate::cluster::{self, Cluster, Start};
+use crate::env::Env;
+use crate::error::{self, Failure};
+use crate::images::pull;
+use crate::signal::Termination;
+use crate::tunnel::guest::Guest;
+use crate::{access, sandbox};
+
+/// Reaches sandboxes as `tow`'s commands do.
+#[derive(Debug)]
+pub(crate) struct TowHost<'a> {
+    env: &'a Env,
+    cluster: OnceCell<Cluster>,
+}
+
+impl<'a> TowHost<'a> {
+    pub(crate) fn new(env: &'a Env) -> Self {
+        Self { env, cluster: OnceCell::new() }
+    }
+
+    /// Returns the cluster. The first call starts an embedded one, so a handshake never waits for it.
+    pub(crate) async fn cluster(&self) -> anyhow::Result<Cluster> {
+        if self.cluster.initialized() {
+            // Restarts a supervisor that died, and reports a later `tow down` at once.
+            Box::pin(cluster::ensure(self.env, Start::UnlessDown)).await?;
+        }
+        let open = || Box::pin(Cluster::open(self.env, Start::Always));
+        self.cluster.get_or_try_init(open).await.cloned()
+    }
+}
+
+impl<'a> Host for TowHost<'a> {
+    type Transport = Guest<'a>;
+
+    async fn client(&self) -> Result<Client, HostError> {
+        Ok(Client::clone(&*self.cluster().await.map_err(host_error)?))
+    }
+
+    async fn connect(&self, sandbox: &v1::Sandbox) -> Result<Guest<'a>, HostError> {
+        let cluster = match self.cluster.get() {
+            Some(cluster) => cluster.clone(),
+            None => self.cluster().await.map_err(host_error)?,
+        };
+        Guest::of(self.env, cluster, sandbox).map_err(host_error)
+    }
+
+    async fn create(&self, spec: v1::SandboxSpec) -> Result<v1::Sandbox, HostError> {
+        let create = Box::pin(async {
+            let cluster = self.cluster().await?;
+            pull::ensure(&cluster, &spec, self.env).await?;
+            let created = sandbox::create(&cluster, spec, &self.env.printer).await?;
+            access::review(&cluster, &created, &self.env.printer).await;
+            anyhow::Ok(created)
+        });
+        create.await.map_err(host_error)
+    }
+
+    async fn start(&self, sandbox: v1::Sandbox) -> Result<v1::Sandbox, HostError> {
+        let cluster = self.cluster().await.map_err(host_error)?;
+        let start = sandbox::ensure_running(&cluster, sandbox, &self.env.printer);
+        Box::pin(start).await.map_err(host_error)
+    }
+}
+
+/// Converts an error to one message with its causes and its hint.
+pub(crate) fn host_error(error: anyhow::Error) -> HostError {
+    let text = error::render(&error);
+    text.strip_prefix("error: ").unwrap_or(&text).into()
+}
+
+/// Flags that select the transport.
+#[derive(Debug, Clone, Args)]
+pub struct ListenArgs {
+    /// Serve HTTP on this loopback port instead of standard input and output; 0 selects a free one
+    #[arg(long, value_name = "[ADDRESS:]PORT", value_parser = loopback)]
+    pub listen: Option<SocketAddr>,
+    /// File with the bearer token for --listen, created if missing [default: mcp-token in the state
+    /// directory]
+    #[arg(long, value_name = "FILE", requires = "listen")]
+    pub token_file: Option<PathBuf>,
+}
+
+/// The error for a value of `--listen`.
+#[derive(Debug, thiserror::Error)]
+#[error("expected PORT, 127.0.0.1:PORT or [::1]:PORT; the server listens only on loopback")]
+struct NotLoopback;
+
+fn loopback(text: &str) -> Result<SocketAddr, NotLoopback> {
+    let port = text.strip_prefix("localhost:").unwrap_or(text).parse::<u16>();
+    let address = port.map(|port| (Ipv4Addr::LOCALHOST, port).into()).or_else(|_| text.parse());
+    let is_loopback =
+        |it: &SocketAddr| it.ip() == Ipv4Addr::LOCALHOST || it.ip() == Ipv6Addr::LOCALHOST;
+    address.ok().filter(is_loopback).ok_or(NotLoopback)
+}
+
+/// Serves `handler` until its client leaves or a signal arrives, and runs `answers` to its end.
+pub(crate) async fn serve<T>(
+    args: &ListenArgs,
+    handler: Handler,
+    answers: impl Future<Output = T>,
+    env: &Env,
+) -> anyhow::Result<T> {
+    let mut signals = Termination::listen().context("installing signal handlers")?;
+    let stop = CancellationToken::new();
+    let transport = Box::pin(async {
+        let Some(address) = args.listen else {
+            env.printer.hint("serving MCP on standard input; `tow mcp install` sets up a client");
+            return Ok(transport::stdio(handler, stop.clone()).await?);
+        };
+        let file = match &args.token_file {
+            Some(file) => std::path::absolute(file)?,
+            None => env_vars::state_dir()?.join("mcp-token"),
+        };
+        let token = token(&file)
+            .with_context(|| format!("could not use the token file `{}`", file.display()))?;
+        let listener = TcpListener::bind(address).await.map_err(|error| {
+            let failure = Failure::new(format!("could not listen on {address}"));
+            failure.hint("`--listen 0` selects a free port").because(error)
+        })?;
+        env.printer.answer(format!("http://{}{}", listener.local_addr()?, transport::PATH))?;
+        env.printer.note(format!("the bearer token is in `{}`", file.display()));
+        let listener = transport::without_delay(listener);
+        anyhow::Ok(transport::http(listener, handler, Some(token), stop.clone()).await?)
+    });
+    let mut both = Box::pin(async { tokio::join!(transport, answers) });
+    // Clients send SIGTERM soon after they close the input, so only a second signal ends the clean-up.
+    let (served, answered) = match signals.or(&mut both).await {
+        Ok(done) => done,
+        Err(_) => {
+            stop.cancel();
+            signals.or(both).await.map_err(|_| {
+                Failure::new("interrupted while cleaning up").hint("`tow ls` lists what remains")
+            })?
+        }
+    };
+    served.map(|()| answered)
+}
+
+/// Reads the token, or stores a new one if the file is missing.
+fn token(file: &Path) -> anyhow::Result<Token> {
+    match small_file::read_config(file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            let token = Token::generate();
+            config::write_private(file, format!("{}\n", token.expose()).as_bytes())?;
+            Ok(token)
+        }
+        text => Ok(Token::parse(&text?)?),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_loopback_is_accepted() {
+        for text in ["80", "localhost:80", "127.0.0.1:80", "[::1]:80"] {
+            assert_eq!(loopback(text).unwrap().port(), 80);
+        }
+        for text in ["", ":80", "0.0.0.0:80", "[::]:80", "192.0.2.1:80", "host.example:80"] {
+            assert!(loopback(text).is_err(), "{text}");
+        }
+    }
+}
