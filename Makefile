@@ -120,12 +120,12 @@ test-policies: tools test-guests ## Test policies and secrets with every client,
 test-containers: tools test-guests ## Test Docker, Compose, podman, builds and dev containers in microVMs (needs root)
 	@tests/setup/container-images.sh curl podman postgres >/dev/null
 	TOWLINE_LONG=1 /usr/bin/python3 tests/scenarios/run.py $(TARGET)/debug \
-	  test_containers
+	  test_containers test_review
 
 test-agents: tools test-guests ## Test real coding agents, MCP clients and servers, services and run sets (needs root)
 	@tests/setup/packages.sh services
 	TOWLINE_LONG=1 /usr/bin/python3 tests/scenarios/run.py $(TARGET)/debug \
-	  test_services
+	  test_services test_run_sets
 
 .PHONY: bench-containers
 bench-containers: release ## Benchmark the first container in a restarted sandbox (needs root)

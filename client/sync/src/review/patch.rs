@@ -84,7 +84,7 @@ fn file(
         (None, Some(new)) => line(out, &format!("new file mode {new}")),
         (Some(old), None) => line(out, &format!("deleted file mode {old}")),
         (Some(old), Some(new)) if old != new => {
-            line(out, &format!("old mode {old}\nnew mode {new}"))
+            line(out, &format!("old mode {old}\nnew mode {new}"));
         }
         (same, _) => mode = format!(" {}", same.unwrap_or_default()),
     }
