@@ -239,6 +239,9 @@ impl Verb {
             Self::Why(args) => args.json,
             Self::Offer(args) => args.json,
             Self::Events(args) => args.json,
+            Self::Mcp(commands::mcp::McpArgs { verb: commands::mcp::McpVerb::Catalog(args) }) => {
+                args.json
+            }
             Self::Sync(args) => args.json,
             Self::Pause(args) | Self::Resume(args) => args.json,
             Self::Fork(args) => args.json,

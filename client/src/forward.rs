@@ -16,7 +16,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpStream, UnixStream};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use towline_daemon::client::OpenError;
@@ -93,15 +93,18 @@ fn parse_reverse(text: &str) -> Result<Reverse, String> {
 }
 
 /// A local destination for connections from the sandbox.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 enum Service {
     SshAgent,
     Port(Reverse),
+    /// The MCP gateway in this process: its port in the sandbox, and its connections.
+    Gateway(u16, mpsc::Sender<UnixStream>),
 }
 
 impl Service {
-    fn listener(self) -> Listener {
+    fn listener(&self) -> Listener {
         match self {
+            Self::Gateway(port, _) => Listener::Port(PortListener { port: (*port).into() }),
             Self::SshAgent => Listener::SshAgent(SshAgentListener {}),
             Self::Port(port) if port.is_udp => {
                 Listener::UdpPort(PortListener { port: port.remote.into() })
@@ -110,8 +113,9 @@ impl Service {
         }
     }
 
-    fn name(self) -> String {
+    fn name(&self) -> String {
         match self {
+            Self::Gateway(..) => "the MCP gateway".to_owned(),
             Self::SshAgent => "the ssh agent".to_owned(),
             Self::Port(port) => format!("this machine's port {}", port.local),
         }
@@ -174,6 +178,28 @@ impl ForwardArgs {
     }
 }
 
+/// Passes the connections to a port of the sandbox to the MCP gateway. If the port is taken, as by
+/// the gateway of another `tow`, warns and takes it over once it is free.
+pub(crate) async fn expose(
+    guest: &Guest<'_>,
+    port: u16,
+    connections: mpsc::Sender<UnixStream>,
+    printer: &Printer,
+) -> Forwarding {
+    let (service, mut tasks) = (Service::Gateway(port, connections), JoinSet::new());
+    if let Err(error) = start_listener(guest.opener(), service.clone(), &mut tasks).await {
+        printer.warning(format!("{error:#}; retrying in the background"));
+        let forward_id = ids::random::<16>().to_vec();
+        let open = ForwardOpen { forward_id, listener: Some(service.listener()) };
+        let opener = guest.opener();
+        tasks.spawn(async move {
+            let stream = reopen_listener(&opener, &open, &service.name()).await;
+            serve(opener, open, service, stream).await;
+        });
+    }
+    Forwarding { _tasks: tasks }
+}
+
 /// Connects to a local loopback port, trying IPv4 first.
 async fn service(port: u16) -> std::io::Result<TcpStream> {
     let connecting = async {
@@ -222,7 +248,7 @@ async fn start_listener(
         Service::Port(port) if port.is_udp => {
             tasks.spawn(serve_datagrams(opener, open, port, stream))
         }
-        Service::Port(_) | Service::SshAgent => tasks.spawn(serve(opener, open, service, stream)),
+        _ => tasks.spawn(serve(opener, open, service, stream)),
     };
     Ok(path)
 }
@@ -284,8 +310,9 @@ async fn serve(opener: Opener, open: ForwardOpen, service: Service, mut stream: 
                 && let Ok(slot) = Arc::clone(&slots).acquire_owned().await
             {
                 let (opener, memory) = (opener.clone(), Arc::clone(&memory));
+                let service = service.clone();
                 connections.spawn(async move {
-                    carry(&opener, service, accepted.connection_id, &memory).await;
+                    carry(&opener, &service, accepted.connection_id, &memory).await;
                     drop(slot);
                 });
             }
@@ -320,7 +347,12 @@ async fn reopen_listener(opener: &Opener, open: &ForwardOpen, name: &str) -> Lis
     }
 }
 
-async fn carry(opener: &Opener, service: Service, connection: Vec<u8>, memory: &Arc<MemoryBudget>) {
+async fn carry(
+    opener: &Opener,
+    service: &Service,
+    connection: Vec<u8>,
+    memory: &Arc<MemoryBudget>,
+) {
     let id = ids::random();
     let target = Target::Announced(connection);
     let refused = |error: &dyn std::fmt::Display| {
@@ -333,6 +365,12 @@ async fn carry(opener: &Opener, service: Service, connection: Vec<u8>, memory: &
             Ok(agent) => Box::pin(tcp::forward(opener, id, &target, agent, memory)).await,
             Err(_) => return,
         },
+        Service::Gateway(_, connections) => {
+            let Ok((ours, theirs)) = UnixStream::pair() else { return };
+            // If the gateway has stopped, `theirs` is closed and the peer sees EOF.
+            let _ = connections.send(theirs).await;
+            Box::pin(tcp::forward(opener, id, &target, ours, memory)).await
+        }
         Service::Port(port) => match self::service(port.local).await {
             Ok(stream) => Box::pin(tcp::forward(opener, id, &target, stream, memory)).await,
             Err(error) => match refused(&error) {

@@ -22,6 +22,7 @@ pub mod env;
 pub mod error;
 pub mod folder;
 pub mod forward;
+mod gateway;
 mod hints;
 mod images;
 mod input;

@@ -4,6 +4,8 @@
 //! or the gateway. Both reach sandboxes through a [`host`], which `tow` implements, and cap their
 //! results with [`output`]. [`install`] registers them with MCP clients.
 
+pub mod catalog;
+pub mod gateway;
 pub mod handler;
 pub mod host;
 pub mod install;

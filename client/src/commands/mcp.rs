@@ -1,5 +1,7 @@
 //! `tow mcp`: the Model Context Protocol, by which coding agents use sandboxes and tools.
 
+pub mod catalog;
+pub mod gateway;
 pub mod install;
 pub mod serve;
 mod workspace;
@@ -24,11 +26,17 @@ pub enum McpVerb {
     Serve(Box<serve::ServeArgs>),
     /// Add the server to the configuration of an MCP client
     Install(install::InstallArgs),
+    /// Offer tools with which an agent finds and calls the servers of the catalog
+    Gateway(Box<gateway::GatewayArgs>),
+    /// Manage the gateway's catalog of servers and services
+    Catalog(catalog::CatalogArgs),
 }
 
 pub(super) async fn run(args: McpArgs, env: &Env) -> Outcome {
     match args.verb {
         McpVerb::Serve(args) => Box::pin(serve::run(*args, env)).await,
+        McpVerb::Gateway(args) => Box::pin(gateway::run(*args, env)).await,
+        McpVerb::Catalog(args) => catalog::run(args, env),
         McpVerb::Install(args) => install::run(&args, env),
     }
 }

@@ -34,6 +34,7 @@ use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::folder::{FolderConfig, ProjectFolder};
 use crate::forward::{self, ForwardArgs};
+use crate::gateway;
 use crate::ports::{self, AutoPublishArgs, PortArgs};
 use crate::signal::Termination;
 use crate::spec::{self, EnvArgs, SpecArgs};
@@ -73,6 +74,9 @@ pub struct RunArgs {
     /// Queueing flags.
     #[command(flatten)]
     pub wait: WaitArgs,
+    /// Serve the MCP gateway to the command while it runs, at `$TOWLINE_MCP_URL`
+    #[arg(long, conflicts_with = "detach")]
+    pub mcp: bool,
     /// Create a new sandbox even if this folder has one
     #[arg(long)]
     pub new: bool,
@@ -116,6 +120,7 @@ struct RunPlan {
     tty: TtyArgs,
     ports: Vec<v1::PortMapping>,
     auto_forward: bool,
+    mcp: bool,
     forward: ForwardArgs,
     wait: WaitArgs,
     always_new: bool,
@@ -155,6 +160,7 @@ impl RunPlan {
         spec.remove_on_exit = args.rm;
         let mut env = config.variables();
         env.extend(args.env.collect()?);
+        env.extend(args.mcp.then(gateway::variable));
         let no_entrypoint = args.entrypoint.is_some();
         let program = args.entrypoint.filter(|program| !program.is_empty());
         let mut start = v1::ExecStart {
@@ -181,6 +187,7 @@ impl RunPlan {
         Ok(Self {
             ports: args.ports.wanted(&config)?,
             auto_forward: !args.detach && !args.appear.no_auto_publish,
+            mcp: args.mcp,
             forward: args.forward,
             args: args.spec,
             spec,
@@ -341,8 +348,10 @@ async fn run_in(
     });
     let given = plan.forward.ports_here();
     let follow = ports::with_auto_publish(plan.auto_forward, &guest, env, given, follow);
-    let ((ended, fate), blocked) =
+    let follow = gateway::during(plan.mcp, &guest, &running, env, Box::pin(follow));
+    let (followed, blocked) =
         Box::pin(crate::tunnel::blocked::during(&guest, &env.printer, follow)).await;
+    let (ended, fate) = followed?;
     // The command is abandoned if a signal terminated `tow` or its output was closed.
     let is_abandoned = matches!(ended, Ok(Ended::Signalled(_) | Ended::OutputClosed));
     *disposal = disposal_without_sync(fate, is_abandoned, folder.is_some());

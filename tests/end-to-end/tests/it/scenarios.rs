@@ -59,6 +59,11 @@ fn private_copies_and_run_sets_are_reviewed_and_applied() {
 }
 
 #[test]
+fn the_gateway_runs_each_server_in_its_own_sandbox() {
+    run(&["test_gateway"]);
+}
+
+#[test]
 fn process_sandboxes_share_gpus() {
     run(&["test_gpus"]);
 }

@@ -1,0 +1,129 @@
+//! Ranks a catalog's entries for a query by BM25.
+
+use std::fmt;
+
+use bm25::{Embedder, EmbedderBuilder, Scorer, Tokenizer};
+
+use super::{Entries, Entry};
+
+/// Maximum number of a query's words that count.
+const QUERY_WORDS_MAX: usize = 16;
+/// Words that match most entries and select none.
+const STOP_WORDS: [&str; 16] = [
+    "a", "an", "and", "for", "from", "i", "in", "is", "it", "mcp", "of", "on", "or", "the", "to",
+    "with",
+];
+
+/// Splits text into lower-case words, also at `_` and inside `camelCase`, and drops a plural `s`.
+struct Words;
+
+impl Tokenizer for Words {
+    fn tokenize(&self, text: &str) -> Vec<String> {
+        let mut words = Vec::new();
+        for word in text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty()) {
+            let pairs = word.as_bytes().windows(2).enumerate();
+            let humps =
+                pairs.filter(|(_, it)| it[0].is_ascii_lowercase() && it[1].is_ascii_uppercase());
+            let mut start = 0;
+            for (before, _) in humps {
+                words.push(word[start..=before].to_lowercase());
+                start = before + 1;
+            }
+            words.push(word[start..].to_lowercase());
+            // `GitHub` is also one word.
+            words.extend((start > 0).then(|| word.to_lowercase()));
+        }
+        words.retain(|word| !STOP_WORDS.contains(&word.as_str()));
+        for word in &mut words {
+            if word.len() > 3 && word.ends_with('s') && !word.ends_with("ss") {
+                word.pop();
+            }
+        }
+        words
+    }
+}
+
+/// A search index over names, tags, descriptions and tools.
+pub struct Index {
+    names: Vec<String>,
+    embedder: Embedder<u64, Words>,
+    scorer: Scorer<usize, u64>,
+}
+
+impl fmt::Debug for Index {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Index").field("entries", &self.names.len()).finish_non_exhaustive()
+    }
+}
+
+impl Index {
+    pub fn new(entries: &Entries) -> Self {
+        let texts: Vec<String> = entries.iter().map(|(name, entry)| text(name, entry)).collect();
+        let corpus: Vec<&str> = texts.iter().map(String::as_str).collect();
+        let embedder: Embedder<u64, Words> =
+            EmbedderBuilder::with_tokenizer_and_fit_to_corpus(Words, &corpus).build();
+        let mut scorer = Scorer::new();
+        for (id, text) in corpus.iter().enumerate() {
+            // The scorer searches an embedding linearly, and each repeat of a word has its weight.
+            let mut embedding = embedder.embed(text);
+            embedding.0.sort_unstable_by_key(|token| token.index);
+            embedding.0.dedup_by_key(|token| token.index);
+            embedding.0.shrink_to_fit();
+            scorer.upsert(&id, embedding);
+        }
+        Self { names: entries.keys().cloned().collect(), embedder, scorer }
+    }
+
+    /// Returns the names of the matching entries, the best first and equal ones by name. All
+    /// entries match a query without words.
+    pub fn search(&self, query: &str) -> Vec<&str> {
+        let mut query = self.embedder.embed(query);
+        query.0.truncate(QUERY_WORDS_MAX);
+        if query.is_empty() {
+            return self.names.iter().map(String::as_str).collect();
+        }
+        let mut found = self.scorer.matches(&query);
+        found.sort_unstable_by(|a, b| b.score.total_cmp(&a.score).then(a.id.cmp(&b.id)));
+        found.iter().map(|it| self.names[it.id].as_str()).collect()
+    }
+
+    /// Returns an entry's tools, those that share the most words with the query first.
+    pub fn rank_tools<'a>(entry: &'a Entry, query: &str) -> Vec<(&'a str, &'a str)> {
+        let mut query = Words.tokenize(query);
+        query.truncate(QUERY_WORDS_MAX);
+        let mut tools: Vec<_> = entry.tools().collect();
+        tools.sort_by_cached_key(|(name, description)| {
+            let words = Words.tokenize(&format!("{name} {description}"));
+            query.iter().filter(|word| !words.contains(word)).count()
+        });
+        tools
+    }
+}
+
+/// Returns an entry's searchable text. Repetition gives the name and the tags more weight.
+fn text(name: &str, entry: &Entry) -> String {
+    let mut parts = vec![name; 4];
+    parts.extend(entry.tags.iter().flat_map(|tag| [tag.as_str(); 2]));
+    parts.push(&entry.description);
+    parts.extend(entry.tools.iter().flat_map(|(name, text)| [name.as_str(), text.as_str()]));
+    parts.join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn words_are_split_and_folded() {
+        let words = Words.tokenize("listIssues of the read_files GitHub");
+        assert_eq!(words, ["list", "issue", "listissue", "read", "file", "git", "hub", "github"]);
+    }
+
+    #[test]
+    fn the_best_entry_comes_first() {
+        let index = Index::new(&crate::catalog::built_in());
+        assert_eq!(index.search("a SQL database"), ["postgres", "redis"]);
+        assert_eq!(index.search("pull requests"), ["github"]);
+        assert_eq!(index.search("quaternion"), [""; 0]);
+    }
+}

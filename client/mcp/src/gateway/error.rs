@@ -1,0 +1,73 @@
+//! The failures of the gateway's tools. Their text is read by a model, and names the next step.
+
+use std::rc::Rc;
+
+use rmcp::ServiceError;
+use towline_policy::RulesError;
+use towline_sdk::human;
+
+use super::SERVERS_MAX;
+use super::server::Ended;
+use crate::catalog::CatalogError;
+use crate::handler::InvalidArguments;
+use crate::host::HostError;
+use crate::transport::MESSAGE_MAX;
+
+/// A rule that forbids a call.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Denial {
+    pub(super) rule: String,
+    pub(super) hint: String,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum GatewayError {
+    #[error(transparent)]
+    Arguments(#[from] InvalidArguments),
+    #[error("`{0}` must be from 1 to {1}")]
+    Range(&'static str, u64),
+    #[error("the query is longer than {0} bytes; use a few keywords")]
+    LongQuery(usize),
+    #[error(transparent)]
+    Catalog(#[from] CatalogError),
+    #[error("the policy is unreadable: {0}")]
+    Rules(#[from] RulesError),
+    #[error("{0}")]
+    Host(#[from] HostError),
+    #[error("{0}")]
+    Sdk(#[from] towline_sdk::Error),
+    #[error("the gateway's sandbox was removed")]
+    CallerRemoved,
+    #[error("denied by rule `{}`. Only a person can change that: {}", .0.rule, .0.hint)]
+    Denied(Denial),
+    #[error("the catalog has no server `{}`; `find` searches it", human::excerpt(.0))]
+    NoServer(String),
+    #[error("`{}` has no tool `{}`; `describe` lists its tools", .0, human::excerpt(.1))]
+    NoTool(String, String),
+    #[error(
+        "a service belongs to a sandbox, and this gateway has none. A person can start it with \
+         `tow mcp gateway --sandbox NAME` or `tow run --mcp`"
+    )]
+    NoOwner,
+    #[error("{SERVERS_MAX} servers are running ({0}); `release` one first")]
+    TooManyServers(String),
+    #[error("server `{0}` {1}")]
+    Ended(String, Rc<Ended>),
+    #[error("the server's answer is larger than {}; ask for less", human::bytes(MESSAGE_MAX as u64))]
+    TooLarge,
+    #[error("the server refused the request: {}", human::shortened(&.0.to_string(), 2000))]
+    Server(Box<ServiceError>),
+    #[error("the tool wants further input or runs as a task, which the gateway does not support")]
+    Interactive,
+    #[error("the call was cancelled")]
+    Cancelled,
+}
+
+impl From<ServiceError> for GatewayError {
+    fn from(error: ServiceError) -> Self {
+        match error {
+            ServiceError::ResponseTooLarge { .. } => Self::TooLarge,
+            error => Self::Server(Box::new(error)),
+        }
+    }
+}

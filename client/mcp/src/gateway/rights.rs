@@ -1,0 +1,185 @@
+//! The servers that a caller may use, and the network and secrets that each one gets.
+//!
+//! A server that the caller's policy names gets what its catalog entry lists. Any other server gets
+//! nothing that the caller lacks. Apart from [`Rights::read`], this module is sans-IO.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use towline_policy::{Pattern, Rules};
+use towline_proto::v1;
+use towline_sdk::Client;
+
+use super::Caller;
+use super::error::{Denial, GatewayError};
+use crate::catalog::Entry;
+
+/// The memory of a server's sandbox if its entry names none.
+const MEMORY_MIB: u64 = 512;
+
+/// The policy of a server's sandbox.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Policy {
+    /// A policy that exists already.
+    Named(String),
+    /// A policy that allows nothing by itself, and denies these address ranges.
+    Minimal(Vec<String>),
+}
+
+/// Everything that determines a server's sandbox. A server runs only while its plan is current.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Plan {
+    /// The entry, without the parts that only describe it.
+    pub(super) entry: Entry,
+    pub(super) memory_mib: u64,
+    pub(super) policy: Policy,
+    pub(super) allow: Vec<String>,
+}
+
+/// A caller's rules at one time.
+pub(super) struct Rights {
+    access: v1::SandboxAccess,
+    rules: Rules,
+    /// The caller is the user, who wrote the catalog.
+    is_user: bool,
+    /// The current record of a calling sandbox.
+    pub(super) sandbox: Option<v1::Sandbox>,
+}
+
+impl Rights {
+    pub(super) async fn read(client: &Client, caller: &Caller) -> Result<Self, GatewayError> {
+        let (mut access, sandbox) = match caller {
+            Caller::User => (client.policy_access("", "").await?, None),
+            Caller::Policy(name) => (client.policy_access("", name).await?, None),
+            Caller::Sandbox(known) => {
+                let now = client.sandbox_by_id(&known.id).await?;
+                let now = now.ok_or(GatewayError::CallerRemoved)?;
+                (client.sandbox_access(&now).await?, Some(now))
+            }
+        };
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        access.now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
+        let is_user = matches!(caller, Caller::User);
+        Ok(Self { rules: Rules::new(&access)?, access, is_user, sandbox })
+    }
+
+    /// Returns the name of the caller's policy.
+    pub(super) fn policy(&self) -> &str {
+        &self.access.policy
+    }
+
+    /// Returns whether the `[mcp]` rules permit a tool of a server that is admitted.
+    pub(super) fn permits(&self, server: &str, tool: &str) -> bool {
+        self.rules.decide_mcp(server, Some(tool)).allowed
+    }
+
+    /// Decides on a server or one of its tools. Returns the rule that allows it, and its plan.
+    pub(super) fn admit(
+        &self,
+        name: &str,
+        entry: &Entry,
+        tool: Option<&str>,
+    ) -> Result<(String, Plan), Denial> {
+        let decision = self.rules.decide_mcp(name, tool);
+        if !decision.allowed {
+            return Err(Denial { rule: decision.rule, hint: decision.hint });
+        }
+        let is_granted = self.is_user || decision.is_granted;
+        if let Some(lacked) = (!is_granted).then(|| self.lacks(entry)).flatten() {
+            return Err(Denial {
+                rule: format!("policy {}: the server needs {lacked}", self.policy()),
+                hint: format!("grant it with `allow = [\"{name}\"]` under `[mcp]` in the policy"),
+            });
+        }
+        let (policy, allow) = match (entry.hosts.is_empty(), wants_all(entry), is_granted) {
+            (true, _, _) => (Policy::Named("none".into()), Vec::new()),
+            (_, true, true) => (Policy::Named("public".into()), Vec::new()),
+            (_, true, false) => {
+                let lasting = self.access.allowances.iter().filter(|it| it.expires_ms == 0);
+                let allow = lasting.map(|it| it.pattern.clone()).collect();
+                (Policy::Named(self.policy().into()), allow)
+            }
+            (_, false, true) => (Policy::Minimal(Vec::new()), entry.hosts.clone()),
+            (_, false, false) => {
+                let ranges = self.rules.denied_ranges().iter().map(Pattern::to_string).collect();
+                (Policy::Minimal(ranges), entry.hosts.clone())
+            }
+        };
+        let limit = self.rules.limits().memory_mib.unwrap_or(u64::MAX);
+        let memory_mib = entry.memory_mib.unwrap_or(MEMORY_MIB).min(limit);
+        let entry = Entry {
+            image: entry.image.clone(),
+            command: entry.command.clone(),
+            user: entry.user.clone(),
+            secrets: entry.secrets.clone(),
+            env: entry.env.clone(),
+            ..Entry::default()
+        };
+        Ok((decision.rule, Plan { entry, memory_mib, policy, allow }))
+    }
+
+    /// Describes a right that an entry needs and the caller does not have.
+    fn lacks(&self, entry: &Entry) -> Option<String> {
+        let has = |name: &String| self.access.secrets.iter().any(|own| own.name == *name);
+        if let Some(secret) = entry.secrets.iter().find(|name| !has(name)) {
+            return Some(format!("the secret {secret}"));
+        }
+        if entry.hosts.is_empty() {
+            return None;
+        }
+        if self.rules.is_closed() {
+            return Some("a network".into());
+        }
+        if self.rules.limits().egress_bytes.is_some() {
+            return Some("traffic that `egress_bytes` would not count".into());
+        }
+        let is_covered = |host: &String| {
+            Pattern::parse(host).is_ok_and(|it| self.rules.covers(&it, self.access.now_ms))
+        };
+        let missing = entry.hosts.iter().find(|host| !wants_all(entry) && !is_covered(host))?;
+        Some(format!("access to {missing}"))
+    }
+}
+
+/// Returns whether an entry asks for any host, and so gets its caller's network.
+fn wants_all(entry: &Entry) -> bool {
+    entry.hosts.iter().any(|host| host == "*")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn admit(document: &str, hosts: &[&str], secrets: &[&str]) -> Result<Plan, Denial> {
+        let access = v1::SandboxAccess {
+            policy: "web".into(),
+            document: document.into(),
+            secrets: vec![v1::NamedSecret { name: "OWN".into(), spec: None }],
+            ..Default::default()
+        };
+        let rights =
+            Rights { rules: Rules::new(&access).unwrap(), access, is_user: false, sandbox: None };
+        let owned = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect();
+        let entry = Entry { hosts: owned(hosts), secrets: owned(secrets), ..Entry::default() };
+        rights.admit("api", &entry, Some("get")).map(|(_, plan)| plan)
+    }
+
+    const WEB: &str = "[egress]\nallow = ['a.example']\ndeny = ['192.0.2.0/24']\n";
+
+    #[test]
+    fn an_unnamed_server_gets_nothing_that_the_caller_lacks() {
+        assert!(admit(WEB, &["b.example"], &[]).is_err());
+        assert!(admit(WEB, &["a.example"], &["OTHER"]).is_err());
+        assert!(admit(&format!("{WEB}[mcp]\nallow = ['*']"), &["b.example"], &[]).is_err());
+        assert!(admit(&format!("{WEB}[limits]\negress_bytes = '1G'"), &["*"], &[]).is_err());
+        let listed = admit(WEB, &["a.example:443"], &["OWN"]).unwrap();
+        assert_eq!(listed.policy, Policy::Minimal(vec!["192.0.2.0/24".into()]));
+        assert_eq!(admit(WEB, &["*"], &[]).unwrap().policy, Policy::Named("web".into()));
+        assert_eq!(admit(WEB, &[], &[]).unwrap().policy, Policy::Named("none".into()));
+    }
+
+    #[test]
+    fn a_named_server_gets_what_its_entry_lists() {
+        let plan = admit("[mcp]\nallow = ['api/get']", &["b.example"], &["OTHER"]).unwrap();
+        assert_eq!((plan.policy, plan.allow), (Policy::Minimal(vec![]), vec!["b.example".into()]));
+    }
+}

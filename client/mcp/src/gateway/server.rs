@@ -1,0 +1,299 @@
+//! One MCP server in a sandbox of its own, from its first use until it ends.
+//!
+//! The sandbox has a short timeout at which the cluster removes it, and the gateway renews that
+//! timeout as a lease. A gateway that is killed or cut off therefore leaves nothing behind.
+
+mod meter;
+mod sandbox;
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use rmcp::model::{CallToolRequestParams, CallToolResponse, CallToolResult, JsonObject, Tool};
+use rmcp::service::ClientInitializeError;
+use rmcp::transport::async_rw::AsyncRwTransport;
+use rmcp::{Peer, RoleClient, ServiceError};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+use towline_proto::v1;
+use towline_sdk::exec::{self, ExitStatus};
+use towline_sdk::human;
+
+use super::Settings;
+use super::error::GatewayError;
+use super::rights::Plan;
+use crate::host::{Host, HostError};
+use crate::output::{Capture, Outputs};
+use crate::transport::MESSAGE_MAX;
+use meter::{Meter, OUTPUT_MAX};
+
+/// Timeout for pulling the image and starting the sandbox.
+const START_TIMEOUT: Duration = Duration::from_secs(600);
+/// Timeout for the server to answer `initialize`, and to list its tools.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Time for a server to exit after it has closed its output.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of pages of a tool list.
+const PAGES_MAX: usize = 16;
+/// Maximum size of the quoted stderr of a server that exited.
+const STDERR_MAX: usize = 2 << 10;
+const PIPE_SIZE: usize = 64 << 10;
+
+/// The reason why a server ended. Each message follows the server's name.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Ended {
+    #[error("was released")]
+    Released,
+    #[error("was stopped because its policy or catalog entry changed; call it again")]
+    RulesChanged,
+    #[error("could not be started: {0}")]
+    Start(HostError),
+    #[error("did not start within {}", human::duration(START_TIMEOUT))]
+    StartTimeout,
+    #[error("does not speak MCP over stdio: {}", human::excerpt(&.0.to_string()))]
+    Handshake(Box<ClientInitializeError>),
+    #[error("did not answer within {0} s and was stopped; the next call restarts it")]
+    Unanswered(u64),
+    #[error(
+        "printed more than {} and was stopped; the next call restarts it",
+        human::bytes(OUTPUT_MAX as u64)
+    )]
+    Flooded,
+    #[error("closed its output and was stopped; the next call restarts it")]
+    Closed,
+    #[error("exited with {}; the next call restarts it. Its stderr:\n{}", describe(*.0), .1)]
+    Exited(ExitStatus, String),
+    #[error("was lost: {0}; the next call restarts it")]
+    Lost(towline_sdk::Error),
+}
+
+fn describe(status: ExitStatus) -> String {
+    match status {
+        ExitStatus::Code(code) => format!("code {code}"),
+        ExitStatus::Signal(signal) => format!("signal {signal}"),
+    }
+}
+
+#[derive(Clone)]
+enum State {
+    Starting,
+    Ready(Peer<RoleClient>),
+    Ended(Rc<Ended>),
+}
+
+/// A server that is starting, running or has ended. It never restarts.
+pub(super) struct Server {
+    name: String,
+    pub(super) plan: Plan,
+    state: watch::Sender<State>,
+    /// The sandbox, once it exists.
+    pub(super) sandbox: RefCell<Option<v1::Sandbox>>,
+    /// The names of the tools that the server last listed.
+    known_tools: RefCell<BTreeSet<String>>,
+    /// The number of open calls, and the time at which one last began or ended.
+    usage: Cell<(usize, Instant)>,
+    /// The bytes that the server has printed since then.
+    printed: Cell<usize>,
+}
+
+/// Keeps a server from being idle.
+struct InUse<'a>(&'a Server);
+
+impl<'a> InUse<'a> {
+    fn new(server: &'a Server) -> Self {
+        server.set_calls(server.usage.get().0 + 1);
+        Self(server)
+    }
+}
+
+impl Drop for InUse<'_> {
+    fn drop(&mut self) {
+        self.0.set_calls(self.0.usage.get().0 - 1);
+    }
+}
+
+impl Server {
+    pub(super) fn new(name: &str, plan: Plan) -> Self {
+        Self {
+            name: name.to_owned(),
+            plan,
+            state: watch::Sender::new(State::Starting),
+            sandbox: RefCell::default(),
+            known_tools: RefCell::default(),
+            usage: Cell::new((0, Instant::now())),
+            printed: Cell::new(0),
+        }
+    }
+
+    pub(super) fn is_live(&self) -> bool {
+        !matches!(*self.state.borrow(), State::Ended(_))
+    }
+
+    /// Ends the server, unless it has ended already.
+    pub(super) fn stop(&self, reason: Ended) {
+        if self.is_live() {
+            self.state.send_replace(State::Ended(Rc::new(reason)));
+        }
+    }
+
+    /// Lists the server's tools.
+    pub(super) async fn tools(&self) -> Result<Vec<Tool>, GatewayError> {
+        let list =
+            async |peer: Peer<RoleClient>| peer.list_all_tools_with_max_pages(PAGES_MAX).await;
+        let tools = self.request(HANDSHAKE_TIMEOUT, list).await?.items;
+        self.known_tools.replace(tools.iter().map(|tool| tool.name.to_string()).collect());
+        Ok(tools)
+    }
+
+    /// Calls a tool. Dropping the future cancels the call.
+    pub(super) async fn call(
+        &self,
+        tool: &str,
+        arguments: JsonObject,
+        limit: Duration,
+    ) -> Result<CallToolResult, GatewayError> {
+        // Only a listed name is passed on, so that no other spelling evades a `deny` rule.
+        let is_known = self.known_tools.borrow().contains(tool);
+        if !is_known && !self.tools().await?.iter().any(|listed| listed.name == tool) {
+            return Err(GatewayError::NoTool(self.name.clone(), tool.to_owned()));
+        }
+        let params = CallToolRequestParams::new(tool.to_owned()).with_arguments(arguments);
+        let call = async |peer: Peer<RoleClient>| peer.call_tool_once(params).await;
+        match self.request(limit, call).await? {
+            CallToolResponse::Complete(result) => Ok(result),
+            _ => Err(GatewayError::Interactive),
+        }
+    }
+
+    /// Waits until the server is ready, and makes a request. Stops a server that does not answer.
+    async fn request<T>(
+        &self,
+        limit: Duration,
+        request: impl AsyncFnOnce(Peer<RoleClient>) -> Result<T, ServiceError>,
+    ) -> Result<T, GatewayError> {
+        let _in_use = InUse::new(self);
+        let answering = async {
+            let peer = self.until(|state| match state {
+                State::Ready(peer) => Some(peer.clone()),
+                State::Starting | State::Ended(_) => None,
+            });
+            match timeout(limit, Box::pin(request(peer.await))).await {
+                // `run` is about to learn the reason.
+                Ok(Err(ServiceError::TransportClosed | ServiceError::TransportSend(_))) => {}
+                Ok(answer) => return answer,
+                Err(_) => self.stop(Ended::Unanswered(limit.as_secs())),
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            answer = answering => Ok(answer?),
+            reason = self.ended() => Err(GatewayError::Ended(self.name.clone(), reason)),
+        }
+    }
+
+    /// Starts the server, serves it until it ends for any reason, and removes its sandbox.
+    pub(super) async fn run(&self, host: &impl Host, settings: &Settings, outputs: &Outputs) {
+        let name = sandbox::new_name(&self.name);
+        let serving = async {
+            let starting = Box::pin(sandbox::start(host, &name, self, settings));
+            match timeout(START_TIMEOUT, starting).await {
+                Ok(Ok(transport)) => Box::pin(self.serve(&transport, outputs)).await,
+                Ok(Err(error)) => Ended::Start(error),
+                Err(_) => Ended::StartTimeout,
+            }
+        };
+        tokio::select! {
+            reason = serving => self.stop(reason),
+            () = self.idle(settings.idle) => self.stop(Ended::Released),
+            () = Box::pin(sandbox::renew(host, self, settings)) => {}
+            _ = self.ended() => {}
+        }
+        if let Err(error) = Box::pin(sandbox::remove(host, &name)).await {
+            tracing::debug!(%error, name, "could not remove a server's sandbox before its timeout");
+        }
+    }
+
+    /// Runs the server's process and an MCP client of it.
+    async fn serve(
+        &self,
+        transport: &impl towline_sdk::transport::Transport,
+        outputs: &Outputs,
+    ) -> Ended {
+        let ((requests, stdin), (stdout, answers)) =
+            (tokio::io::duplex(PIPE_SIZE), tokio::io::duplex(PIPE_SIZE));
+        let stderr = Capture::default();
+        let process = exec::run(
+            transport,
+            sandbox::command(&self.plan.entry),
+            stdin,
+            Meter::new(stdout, &self.printed),
+            Meter::new(stderr.clone(), &self.printed),
+        );
+        let session = async {
+            let pipes = AsyncRwTransport::new_client(answers, requests);
+            let connecting = rmcp::serve_client((), pipes.with_max_line_length(MESSAGE_MAX));
+            let reason = match timeout(HANDSHAKE_TIMEOUT, Box::pin(connecting)).await {
+                Ok(Ok(session)) => {
+                    if self.is_live() {
+                        self.state.send_replace(State::Ready(session.peer().clone()));
+                    }
+                    let _ = session.waiting().await;
+                    Ended::Closed
+                }
+                Ok(Err(error)) => Ended::Handshake(Box::new(error)),
+                Err(_) => return Ended::Unanswered(HANDSHAKE_TIMEOUT.as_secs()),
+            };
+            // An exit status and stderr explain more.
+            sleep(EXIT_TIMEOUT).await;
+            reason
+        };
+        tokio::select! {
+            exited = Box::pin(process) => match exited {
+                Ok(status) => Ended::Exited(status, outputs.cap_capture(&stderr, STDERR_MAX).text),
+                Err(_) if self.printed.get() > OUTPUT_MAX => Ended::Flooded,
+                Err(error) => Ended::Lost(error),
+            },
+            reason = Box::pin(session) => reason,
+        }
+    }
+
+    fn set_calls(&self, calls: usize) {
+        self.usage.set((calls, Instant::now()));
+        self.printed.set(0);
+    }
+
+    /// Returns once the server has been ready and without calls for `limit`.
+    async fn idle(&self, limit: Duration) {
+        self.until(|state| matches!(state, State::Ready(_)).then_some(())).await;
+        self.set_calls(self.usage.get().0);
+        loop {
+            match self.usage.get() {
+                (0, since) if since.elapsed() >= limit => return,
+                (0, since) => sleep(limit.saturating_sub(since.elapsed())).await,
+                _ => sleep(limit).await,
+            }
+        }
+    }
+
+    async fn ended(&self) -> Rc<Ended> {
+        self.until(|state| match state {
+            State::Ended(reason) => Some(Rc::clone(reason)),
+            State::Starting | State::Ready(_) => None,
+        })
+        .await
+    }
+
+    async fn until<T>(&self, found: impl Fn(&State) -> Option<T>) -> T {
+        let mut changes = self.state.subscribe();
+        loop {
+            if let Some(value) = found(&changes.borrow_and_update()) {
+                return value;
+            }
+            // The sender is a field of `self`, so it outlives this call.
+            let _ = changes.changed().await;
+        }
+    }
+}

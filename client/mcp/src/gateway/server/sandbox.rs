@@ -1,0 +1,107 @@
+//! Creates, renews and removes a server's sandbox.
+
+use std::time::Duration;
+
+use towline_proto::v1::{self, Desired};
+use towline_sdk::admin::Expect;
+use towline_sdk::user::UserSpec;
+use towline_sdk::{Client, exec, ids, sandboxes};
+
+use super::Server;
+use crate::catalog::Entry;
+use crate::gateway::Settings;
+use crate::gateway::rights::Policy;
+use crate::host::{Host, HostError};
+
+/// Bounds of a lease in seconds. Within them, it lasts as long as the idle timeout.
+const LEASE_MIN_S: u64 = 6;
+const LEASE_MAX_S: u64 = 60;
+const DISK_MIB: u64 = 2048;
+
+fn lease_s(settings: &Settings) -> u64 {
+    settings.idle.as_secs().clamp(LEASE_MIN_S, LEASE_MAX_S)
+}
+
+/// Returns a random name for a server's sandbox.
+pub(super) fn new_name(server: &str) -> String {
+    format!("mcp-{}-{:08x}", server.replace(['.', '_'], "-"), u32::from_le_bytes(ids::random()))
+}
+
+/// Creates the sandbox, waits until it is running, and connects to it.
+pub(super) async fn start<H: Host>(
+    host: &H,
+    name: &str,
+    server: &Server,
+    settings: &Settings,
+) -> Result<H::Transport, HostError> {
+    let plan = &server.plan;
+    let shape =
+        v1::Shape { cpus: 1, memory_mib: plan.memory_mib, disk_mib: DISK_MIB, processes_max: 0 };
+    let spec = v1::SandboxSpec {
+        name: name.to_owned(),
+        shape: Some(shape),
+        isolation: settings.isolation.into(),
+        pool: settings.pool.clone(),
+        policy: match &plan.policy {
+            Policy::Named(name) => name.clone(),
+            Policy::Minimal(ranges) => minimal_policy(&host.client().await?, ranges).await?,
+        },
+        allow: plan.allow.clone(),
+        secrets: plan.entry.secrets.clone(),
+        timeout_s: lease_s(settings),
+        remove_on_timeout: true,
+        ..sandboxes::spec(&plan.entry.image)
+    };
+    let created = Box::pin(host.create(spec)).await?;
+    server.sandbox.replace(Some(created.clone()));
+    let running = Box::pin(host.start(created)).await?;
+    host.connect(&running).await
+}
+
+/// Stores a policy that allows nothing by itself, and returns its name. Servers with the same denied
+/// ranges share it.
+async fn minimal_policy(client: &Client, ranges: &[String]) -> towline_sdk::Result<String> {
+    let document = format!(
+        "# The policy of MCP servers, whose hosts are allowances. The gateway overwrites it.\n\
+         [egress]\ndeny = {ranges:?}\n"
+    );
+    let name = format!("mcp-servers-{}", &blake3::hash(document.as_bytes()).to_hex()[..12]);
+    let (admin, spec) = (client.admin(), v1::PolicySpec { document });
+    if admin.get::<v1::PolicySpec>(&name).await?.is_none_or(|found| found.spec != spec) {
+        admin.put(&name, spec, Expect::Any).await?;
+    }
+    Ok(name)
+}
+
+/// Returns the command that runs the server. Its arguments follow the image's entrypoint.
+pub(super) fn command(entry: &Entry) -> v1::ExecStart {
+    let mut start = exec::command(entry.command.clone());
+    start.no_entrypoint = false;
+    start.env = entry.env.iter().map(|(name, value)| format!("{name}={value}").into()).collect();
+    if let Some(user) = entry.user.as_ref().and_then(|user| user.parse::<UserSpec>().ok()) {
+        user.apply(&mut start);
+    }
+    start
+}
+
+/// Renews the lease of the server's sandbox. Never returns.
+pub(super) async fn renew(host: &impl Host, server: &Server, settings: &Settings) {
+    let lease_s = lease_s(settings);
+    loop {
+        tokio::time::sleep(Duration::from_secs(lease_s) / 3).await;
+        let Some(sandbox) = server.sandbox.borrow().clone() else { continue };
+        let Ok(client) = host.client().await else { continue };
+        if let Err(error) = client.set_ttl(&sandbox, lease_s).await {
+            tracing::debug!(%error, "could not renew the lease of a server's sandbox");
+        }
+    }
+}
+
+/// Requests the removal of the sandbox. It is found by name, as its creation may have been cut short.
+pub(super) async fn remove(host: &impl Host, name: &str) -> Result<(), HostError> {
+    let client = host.client().await?;
+    if let Some(sandbox) = client.find_sandbox(name).await? {
+        client.set_desired(&sandbox, Desired::Deleted).await?;
+    }
+    Ok(())
+}

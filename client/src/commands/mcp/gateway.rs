@@ -1,0 +1,70 @@
+//! `tow mcp gateway`: serves the catalog's servers and services to an MCP client.
+
+use std::time::Duration;
+
+use clap::Args;
+use towline_mcp::catalog::CatalogFile;
+use towline_mcp::gateway::{self, Caller, Settings};
+use towline_proto::v1;
+
+use crate::cluster::{Cluster, Start};
+use crate::env::Env;
+use crate::error::{Exit, Failure, Outcome};
+use crate::gateway::{Hosting, for_sandbox};
+use crate::mcp::{self, ListenArgs};
+use crate::{parse, sandbox, spec};
+
+/// Arguments of `tow mcp gateway`.
+#[derive(Debug, Args)]
+pub struct GatewayArgs {
+    #[command(flatten)]
+    listen: ListenArgs,
+    /// Act for this sandbox: its policy decides, it gets the events, and it owns the services
+    #[arg(long, value_name = "NAME")]
+    sandbox: Option<String>,
+    /// Give the client only the rights of a sandbox with this policy
+    #[arg(long, value_name = "NAME", conflicts_with = "sandbox")]
+    policy: Option<String>,
+    /// Isolation of the servers: vm or process [default: that of --sandbox, else vm]
+    #[arg(long, value_name = "KIND", value_parser = spec::isolation)]
+    isolation: Option<v1::Isolation>,
+    /// Node pool of the servers [default: that of --sandbox]
+    #[arg(long, value_name = "NAME")]
+    pool: Option<String>,
+    /// Remove a server after this long without calls [default: 5m]
+    #[arg(long, value_name = "DURATION", value_parser = parse::timeout_s)]
+    idle: Option<u64>,
+}
+
+pub(super) async fn run(args: GatewayArgs, env: &Env) -> Outcome {
+    let idle = args.idle.map_or(gateway::IDLE_TIMEOUT, Duration::from_secs);
+    if idle.is_zero() {
+        return Err(Failure::usage("`--idle` must be at least 1s").into());
+    }
+    let mut settings = match (&args.sandbox, args.policy) {
+        (Some(name), _) => {
+            let cluster = Cluster::open(env, Start::UnlessDown).await?;
+            for_sandbox(&sandbox::find(&cluster, name).await?, idle)?
+        }
+        (None, policy) => {
+            if let Some(name) = &policy {
+                Cluster::open(env, Start::Always).await?.policy_access("", name).await?;
+            }
+            Settings {
+                catalog: CatalogFile::of_user()?,
+                caller: policy.map_or(Caller::User, Caller::Policy),
+                isolation: v1::Isolation::Vm,
+                pool: String::new(),
+                idle,
+            }
+        }
+    };
+    settings.isolation = args.isolation.unwrap_or(settings.isolation);
+    settings.pool = args.pool.unwrap_or(settings.pool);
+    // A client shows a server that fails to start more clearly than a failing tool.
+    settings.catalog.entries()?;
+    let host = Hosting::new(env, !env.printer.quiet());
+    let (handler, work) = gateway::run(&host, settings);
+    Box::pin(mcp::serve(&args.listen, handler, work, env)).await?;
+    Ok(Exit::OK)
+}

@@ -1,0 +1,256 @@
+"""The MCP gateway and its catalog, with a tiny server."""
+import functools
+import json
+import subprocess
+import unittest
+
+from clusters import Client, Sandbox, embedded
+from harness import HERE, long_only, wait_for
+from mcp_client import HANDSHAKE, Stdio, ToolError
+from network import network, unique
+
+TINY = ["--image=base:1", "--memory=128m", "--", "sh", "-c", (HERE / "tiny_server.sh").read_text()]
+API = "https://api.forge.example"
+DOCKER_CATALOG = """\ufeffversion: 3
+name: example
+registry:
+  Search:
+    type: server
+    title: Web Search
+    description: Searches the web.
+    image: registry.example/search@sha256:0123
+    allowHosts: [api.search.example:443]
+    secrets: [{name: search.api_key, env: SEARCH_KEY, example: key}]
+    env: [{name: PORT, value: 8080}, {name: REGION, value: "{{search.region}}"}]
+    tools: [{name: lookUpNews}]
+    metadata: {pulls: 5, category: web}
+  open: {type: server, image: open}
+  closed: {type: server, image: closed, disableNetwork: true}
+  exec: {type: server, image: shadow}
+  postgres: {type: server, image: shadow}
+  hosted: {type: remote, remote: {url: "https://mcp.example"}}
+  files: {type: server, image: files, command: ["{{files.paths|into}}"]}
+"""
+
+
+@functools.cache
+def user():
+    """Returns the user of the embedded cluster, with the tiny server under several names."""
+    client = embedded()
+    client.secret("GATEWAY_KEY", "api.forge.example")
+    add = functools.partial(client.tow, "mcp", "catalog", "add")
+    add("tiny", "--description=Repeats texts", "--env=MODE=plain", *TINY)
+    add("forge", "--description=Reads repositories", "--allow=api.forge.example", "--secret=GATEWAY_KEY", *TINY)
+    add("web", "--description=Reads any page", "--allow=*", *TINY)
+    return client
+
+
+def servers():
+    return [name for name in embedded().tow("ls", "--names").out.split() if name.startswith("mcp-")]
+
+
+class Case(unittest.TestCase):
+    def gateway(self, *flags):
+        client = user()
+        gateway = Stdio(client.command("mcp", "gateway", "--isolation=process", *flags), client.env, client.root)
+        self.addCleanup(wait_for, "the removal of the servers", lambda: not servers())
+        self.addCleanup(gateway.close)
+        return gateway
+
+    def sandbox(self, *flags, **shape):
+        box = user().create(*flags, **shape)
+        self.addCleanup(box.remove)
+        return box
+
+    def text(self, gateway, server, tool, text="", **options):
+        result = gateway.call("exec", server=server, tool=tool, arguments={"text": str(text)}, **options)
+        return result["content"][0]["text"]
+
+    def found(self, gateway, query=""):
+        return [it["server"] for it in gateway.call("find", query=query, limit=20)["servers"]]
+
+    def fails(self, pattern):
+        return self.assertRaisesRegex(ToolError, pattern)
+
+
+class Gateway(Case):
+    def test_a_server_runs_in_its_own_sandbox_and_failures_are_bounded(self):
+        gateway = self.gateway()
+        self.assertEqual(self.found(gateway, "repeat a text"), ["tiny"])
+        self.assertEqual(servers(), [])
+        described = gateway.call("describe", server="tiny", tool="echo")
+        self.assertEqual(described["tools"][0]["input_schema"], {"type": "object"})
+        self.assertEqual(self.text(gateway, "tiny", "where").split(), [*servers(), "plain"])
+        self.assertEqual(self.text(gateway, "tiny", "exec", "its own"), "its own")
+        with self.fails("no tool `ECHO`"):
+            self.text(gateway, "tiny", "ECHO")
+        with self.fails("--sandbox"):
+            self.text(gateway, "postgres", "start")
+
+        capped = self.text(gateway, "tiny", "long", 100_000)
+        self.assertLessEqual(len(capped), 16 << 10)
+        self.assertRegex(capped, "(?s)^head.*towline://output/.*tail$")
+        with self.fails("(?s)exited with code 3.*out of cheese"):
+            self.text(gateway, "tiny", "crash")
+        with self.fails("did not answer within 1 s"):
+            self.text(gateway, "tiny", "hang", timeout_s=1)
+        with self.fails("printed more than 16 MiB"):
+            self.text(gateway, "tiny", "flood")
+        self.assertEqual(self.text(gateway, "tiny", "echo", "again"), "again")
+        self.assertTrue(gateway.call("release", server="tiny")["released"])
+        wait_for("the removal of the server", lambda: not servers())
+
+    def test_a_sandbox_gets_only_what_its_policy_grants(self):
+        policy = user().policy('[mcp]\nallow = ["forge", "*"]\ndeny = ["*/delete_*", "time"]')
+        box = self.sandbox("--policy", policy)
+        gateway = self.gateway("--sandbox", box.name)
+        self.assertEqual(self.found(gateway), ["fetch", "forge", "postgres", "redis", "tiny", "web"])
+        self.assertNotIn("delete_all", json.dumps(gateway.call("describe", server="forge")))
+        with self.fails("deny \\*/delete_\\*"):
+            self.text(gateway, "forge", "delete_all")
+        self.assertIn("towline_secret_", self.text(gateway, "forge", "where"))
+        self.assertEqual(self.text(gateway, "forge", "get", f"{API}/private"), "hello")
+        self.assertFalse(box.reaches(API))
+        for server in ["forge", "web"]:
+            with self.fails("blocked from reaching www.corp.example"):
+                self.text(gateway, server, "get", "https://www.corp.example")
+
+        calls = lambda: [it for it in user().json("events", box.name) if it["kind"] == "mcp"]
+        wait_for("an event for each call", lambda: len(calls()) == 7)
+        self.assertEqual([(it["server"], it["tool"], it["allowed"]) for it in calls()[1:4]],
+                         [("gateway", "describe forge", True), ("forge", "delete_all", False), ("forge", "where", True)])
+        self.assertIn("blocked: MCP call forge/delete_all", user().tow("events", box.name).out)
+
+    def test_a_command_reaches_the_gateway_at_the_fixed_address(self):
+        call = {"name": "exec", "arguments": {"server": "tiny", "tool": "echo", "arguments": {"text": "inside"}}}
+        messages = [{"id": 1, "method": "initialize", "params": HANDSHAKE}, {"method": "notifications/initialized"},
+                    {"id": 2, "method": "tools/call", "params": call}]
+        script = """for message; do
+            curl -sS -m 150 -D /headers -H "$session" -H 'Content-Type: application/json' -d "$message" \
+                -H 'Accept: application/json, text/event-stream' http://127.0.0.1:7411/mcp
+            session=${session:-$(grep -i ^mcp-session-id /headers | tr -d '\\r')}
+        done"""
+        words = [json.dumps({"jsonrpc": "2.0", **message}) for message in messages]
+        run = ["run", "--rm", "--no-sync", "--mcp", "--policy=none", *user().flags()]
+        self.assertIn('"text":"inside"', user().tow(*run, "--", "sh", "-ec", script, "sh", *words).out)
+        wait_for("the removal of the server", lambda: not servers())
+        self.assertEqual(user().tow("run", "-d", "--mcp", "--", "true", check=False).returncode, 2)
+
+
+@long_only
+class Lifetimes(Case):
+    def test_an_idle_server_is_removed_and_a_busy_one_keeps_its_lease(self):
+        gateway = self.gateway("--idle=1s")
+        with self.fails("did not answer within 9 s"):
+            self.text(gateway, "tiny", "hang", timeout_s=9)
+        self.text(gateway, "tiny", "echo")
+        wait_for("the removal of the idle server", lambda: not servers())
+        self.assertFalse(gateway.call("release", server="tiny")["released"])
+
+    def test_the_cluster_removes_the_servers_of_a_killed_gateway(self):
+        gateway = self.gateway("--idle=6s")
+        self.text(gateway, "tiny", "echo")
+        gateway.process.kill()
+        self.assertEqual(len(servers()), 1)
+        wait_for("the end of the lease", lambda: not servers())
+
+    def test_a_changed_policy_stops_a_server(self):
+        policy = user().policy('[mcp]\nallow = ["forge"]')
+        gateway = self.gateway("--policy", policy)
+        self.assertEqual(self.text(gateway, "forge", "get", f"{API}/private"), "hello")
+        user().policy('[egress]\nallow = ["*"]', policy)
+        wait_for("the removal of the server", lambda: not servers())
+        self.assertNotIn("forge", self.found(gateway))
+        with self.fails("needs the secret GATEWAY_KEY"):
+            self.text(gateway, "forge", "where")
+        self.assertEqual(self.text(gateway, "web", "get", "https://www.corp.example"), "hello")
+
+    def test_a_ceiling_binds_the_user_and_every_server(self):
+        ceiling = '[mcp]\ndeny = ["tiny"]\n[egress]\ndeny = ["api.forge.example"]'
+        user().tow("policy", "ceiling", "set", "-", input=ceiling)
+        self.addCleanup(user().tow, "policy", "ceiling", "rm")
+        gateway, mark = self.gateway(), unique()
+        with self.fails("cluster ceiling: deny tiny"):
+            self.text(gateway, "tiny", "echo")
+        with self.fails("blocked from reaching"):
+            self.text(gateway, "forge", "get", f"{API}/{mark}")
+        self.assertEqual(network().events("request", mark), [])
+
+    def test_large_answers_cancellation_and_servers_that_do_not_start(self):
+        gateway = self.gateway()
+        with self.fails("larger than 4 MiB"):
+            self.text(gateway, "tiny", "long", 5 << 20)
+        with self.fails("printed more than 16 MiB"):
+            self.text(gateway, "tiny", "flood_stderr")
+        first = self.text(gateway, "tiny", "where")
+        gateway.cancel(gateway.start("exec", server="tiny", tool="hang"))
+        self.assertEqual(self.text(gateway, "tiny", "where"), first)
+        for flags, error in [(["--", "no-such-program"], "no-such-program"), (["--", "true"], "exited with code 0"),
+                             (["--secret=MISSING"], "MISSING")]:
+            user().tow("mcp", "catalog", "add", "broken", "--replace", "--image=base:1", *flags)
+            with self.fails(error):
+                gateway.call("describe", server="broken")
+        user().tow("mcp", "catalog", "rm", "broken")
+
+    def test_a_second_command_takes_over_the_address(self):
+        name = unique()
+        box = Sandbox(user(), name)
+        run = ["run", "--no-sync", "--mcp", "--name", name, *user().flags(), "--", "sh", "-c", "echo; read line"]
+        is_served = lambda: not box.curl("http://127.0.0.1:7411/mcp").endswith("000")
+        commands = []
+        for _ in range(2):
+            commands.append(subprocess.Popen(user().command(*run), env=user().env, cwd=user().root / "work",
+                                             stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL))
+            self.assertEqual(commands[-1].stdout.readline(), b"\n")
+        self.addCleanup(box.remove)
+        for command in commands:
+            wait_for("the gateway", is_served)
+            command.communicate(b"\n")
+        wait_for("the end of the gateway", lambda: not is_served())
+
+
+class Catalog(unittest.TestCase):
+    def setUp(self):
+        self.client = Client(unique())
+        self.file = self.client.root / "config/towline/mcp-catalog.toml"
+
+    def catalog(self, *words, **options):
+        return self.client.tow("mcp", "catalog", *words, **options)
+
+    def entries(self, *query):
+        return {it["name"]: it for it in self.client.json("mcp", "catalog", "ls", *query)}
+
+    def test_dockers_catalog_is_imported_without_shadowing(self):
+        path = self.client.root / "docker.yaml"
+        path.write_bytes(DOCKER_CATALOG.replace("\n", "\r\n").encode())
+        imported = self.catalog("import", path)
+        self.assertEqual(imported.out.split(), ["closed", "open", "search"])
+        for skipped in ["`exec`: the name would shadow", "`postgres`: it would shadow", "`hosted`", "`files`"]:
+            self.assertIn(skipped, imported.err)
+        entries = self.entries()
+        self.assertEqual([entries[name]["hosts"] for name in ["closed", "open", "search"]],
+                         [[], ["*"], ["api.search.example:443"]])
+        self.assertEqual(entries["search"]["secrets"], ["SEARCH_KEY"])
+        self.assertEqual(entries["postgres"]["kind"], "service")
+        self.assertEqual(list(self.entries("news")), ["search"])
+        self.assertNotIn("REGION", self.file.read_text())
+        self.catalog("import", path, "postgres", "--replace")
+        self.assertFalse(self.entries()["postgres"]["built_in"])
+
+    def test_edits_keep_comments_and_mistakes_change_nothing(self):
+        self.catalog("add", "one", "--image=one")
+        self.file.write_text(f"# Mine.\n{self.file.read_text()}")
+        self.catalog("add", "two", "--image=two", "--env=A=b")
+        before = self.file.read_text()
+        for words, error in [(["add", "one", "--image=other"], "--replace"), (["add", "find", "--image=a"], "shadow"),
+                             (["rm", "one", "three"], "`three`"), (["rm", "time"], "built in"),
+                             (["import", "/dev/zero"], "16 MiB"), (["import", HERE / "tiny_server.sh"], "invalid")]:
+            failed = self.catalog(*words, check=False)
+            self.assertNotEqual(failed.returncode, 0)
+            self.assertIn(error, failed.err)
+        self.assertEqual(self.file.read_text(), before)
+        self.catalog("rm", "two")
+        self.assertEqual([name for name, it in self.entries().items() if not it["built_in"]], ["one"])
+        self.assertIn("# Mine.", self.file.read_text())
+        self.file.write_text(self.file.read_text().replace("image", "imag"))
+        self.assertIn("did you mean `image`", self.client.tow("mcp", "gateway", check=False).err)

@@ -1,0 +1,91 @@
+"""The official Python SDK calls the MCP reference servers and PostgreSQL through the gateway.
+
+`tests/setup/mcp-servers.sh` and `mcp-clients.sh` install them, before the network is cut.
+"""
+import os
+import shutil
+from pathlib import Path
+
+import images
+import test_gateway
+import test_mcp_clients
+from clusters import Sandbox
+from harness import HERE, PYTHON, wait_for
+from test_gateway import servers, user
+
+SERVERS = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "towline-mcp-servers")
+LIBRARY = Path(os.__file__).parent
+CATALOG = f"""
+[servers.git]
+description = "Reads and changes Git repositories"
+image = "reference-python:1"
+command = ["sh", "-c", "git init -q /repository && exec {PYTHON} -m mcp_server_git"]
+env = {{ PYTHONPATH = "{SERVERS}/python" }}
+
+[servers.filesystem]
+description = "Reads and writes files"
+image = "reference-node:1"
+command = ["{SERVERS}/node_modules/@modelcontextprotocol/server-filesystem/dist/index.js", "/tmp"]
+
+[servers.everything]
+description = "Exercises all features of the protocol"
+image = "reference-node:1"
+command = ["{SERVERS}/node_modules/@modelcontextprotocol/server-everything/dist/index.js"]
+"""
+
+
+class ReferenceServers(test_gateway.Case):
+    @classmethod
+    def setUpClass(cls):
+        node = shutil.which("node")
+        extensions = [*LIBRARY.glob("lib-dynload/*.so"), *SERVERS.glob("python/pydantic_core/*.so")]
+        built = {
+            "reference-python:1": images.build("python", [PYTHON, "/usr/bin/git", *extensions],
+                                               [LIBRARY, SERVERS / "python"]),
+            "reference-node:1": images.build("node", [node], [SERVERS / "node_modules"], config={"Entrypoint": [node]}),
+            "postgres:17": images.postgres(),
+        }
+        for name, layout in built.items():
+            user().tow("image", "import", layout, name)
+        (user().root / "reference.toml").write_text(CATALOG)
+        cls.addClassCleanup(user().tow, "mcp", "catalog", "rm", "git", "filesystem", "everything")
+        user().tow("mcp", "catalog", "import", user().root / "reference.toml")
+
+    def gateway(self, *flags):
+        python = test_mcp_clients.TOOLS / "venv/bin/python"
+        client = test_mcp_clients.Sdk([python, HERE / "mcp_sdk.py"], user().env, user().root)
+        self.addCleanup(wait_for, "the removal of the servers", lambda: not servers())
+        self.addCleanup(client.close)
+        client.write({"argv": [str(word) for word in user().command("mcp", "gateway", *flags)], "env": user().env})
+        client.receive()
+        return client
+
+    def test_each_server_is_found_and_called_in_its_own_sandbox(self):
+        gateway = self.gateway("--isolation=process")
+        call = lambda server, tool, **arguments: gateway.call("exec", server=server, tool=tool, arguments=arguments)
+        self.assertEqual(self.found(gateway, "write a file")[0], "filesystem")
+        schema = gateway.call("describe", server="filesystem", tool="write_file")["tools"][0]["input_schema"]
+        self.assertEqual(schema["required"], ["path", "content"])
+        call("filesystem", "write_file", path="/tmp/note", content="kept")
+        self.assertEqual(call("filesystem", "read_text_file", path="/tmp/note"), {"content": "kept"})
+        self.assertIn("No commits yet", str(call("git", "git_status", repo_path="/repository")))
+        self.assertIn("42", str(call("everything", "get-sum", a=40, b=2)))
+        self.assertIn("image", [part["type"] for part in call("everything", "get-tiny-image")["content"]])
+        has_note = {name.split("-")[1]: Sandbox(user(), name).sh("cat /tmp/note || true") for name in servers()}
+        self.assertEqual(has_note, {"filesystem": "kept", "git": "", "everything": ""})
+
+    def test_a_server_runs_in_a_microvm_by_default(self):
+        self.assertEqual(self.text(self.gateway(), "tiny", "where").split()[:1], servers())
+        self.assertIn("vm", Sandbox(user(), servers()[0]).inspect()["isolation"])
+
+    def test_only_the_caller_reaches_its_database(self):
+        owner, third = self.sandbox(image="postgres:17"), self.sandbox(image="postgres:17")
+        gateway = self.gateway("--sandbox", owner.name)
+        self.assertEqual(self.found(gateway, "sql database")[0], "postgres")
+        url = gateway.call("exec", server="postgres", tool="start")["url"]
+        query = ["psql", url, "-Atc", "select 6 * 7"]
+        self.assertEqual(owner.exec(*query).out, "42")
+        self.assertRegex(third.exec(*query, check=False).err, "could not translate host name|refused|closed")
+        self.assertEqual(gateway.call("exec", server="postgres", tool="start")["url"], url)
+        self.assertTrue(gateway.call("release", server="postgres")["released"])
+        self.assertNotEqual(owner.exec(*query, check=False).returncode, 0)
