@@ -124,8 +124,9 @@ test-containers: tools test-guests ## Test Docker, Compose, podman, builds and d
 
 test-agents: tools test-guests ## Test real coding agents, MCP clients and servers, services and run sets (needs root)
 	@tests/setup/packages.sh services
+	@tests/setup/mcp-clients.sh >/dev/null
 	TOWLINE_LONG=1 /usr/bin/python3 tests/scenarios/run.py $(TARGET)/debug \
-	  test_services test_run_sets
+	  test_mcp test_mcp_clients test_services test_run_sets
 
 .PHONY: bench-containers
 bench-containers: release ## Benchmark the first container in a restarted sandbox (needs root)
@@ -133,6 +134,12 @@ bench-containers: release ## Benchmark the first container in a restarted sandbo
 	@tests/setup/container-images.sh busybox docker >/dev/null
 	$(TARGET)/release/towline-node-agent prepare
 	/usr/bin/python3 benches/containers/start.py $(TARGET)/release $(ARGS)
+
+.PHONY: bench-mcp
+bench-mcp: release ## Benchmark sandbox_exec, a call through the MCP gateway, and find (needs root)
+	@tests/setup/packages.sh test
+	/usr/bin/python3 benches/mcp/serve.py $(TARGET)/release $(ARGS)
+	/usr/bin/python3 benches/mcp/gateway.py $(TARGET)/release $(ARGS)
 
 bench-policy: setup guest ## Benchmark policy decisions, splicing and TLS termination against mitmproxy (needs root)
 	@tests/setup/packages.sh bench-policy

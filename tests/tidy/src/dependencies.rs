@@ -73,6 +73,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         "client/sync",
         &["towline-sdk", "towline-streams", "towline-filesync", "towline-policy", "towline-proto"],
     ),
+    ("towline-mcp", "client/mcp", &["towline-sdk", "towline-policy", "towline-proto"]),
     ("towline-ssh", "client/ssh", &["towline-sdk", "towline-proto"]),
     (
         "towline-daemon",
@@ -97,6 +98,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         &[
             "towline-daemon",
             "towline-sync",
+            "towline-mcp",
             "towline-ssh",
             "towline-sdk",
             "towline-link",

@@ -34,6 +34,11 @@ fn changes_limits_and_file_rules_apply() {
 }
 
 #[test]
+fn an_agent_uses_sandboxes_over_mcp() {
+    run(&["test_mcp"]);
+}
+
+#[test]
 fn a_fleet_decides_alike_and_stores_no_value() {
     run(&["test_fleet"]);
 }
