@@ -6,8 +6,10 @@
 use std::cell::RefCell;
 use std::io::{self, Read as _};
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::Context as _;
+use towline_policy::Pattern;
 use towline_proto::v1::{self, CopyDirection, Desired};
 use towline_sdk::files::{self, ArchiveReader, ArchiveWriter, Totals};
 use towline_sdk::{config, env_vars, human};
@@ -27,19 +29,23 @@ use crate::tunnel::guest::Guest;
 const ARCHIVE_MAX: u64 = 4 << 30;
 /// Lifetime of the temporary sandbox, in case `tow` is killed.
 const INSTALL_TIMEOUT_S: u64 = 30 * 60;
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The installation of one agent.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Installer {
     /// Whether to ignore the cache and the sandbox's installation.
     is_update: bool,
+    /// The user's `--allow` and `--env`, which may select a mirror.
+    allow: Vec<Pattern>,
+    env: Vec<Vec<u8>>,
     /// The temporary sandbox, which must be removed even if the installation is interrupted.
     temporary: RefCell<Option<v1::Sandbox>>,
 }
 
 impl Installer {
-    pub(crate) fn new(is_update: bool) -> Self {
-        Self { is_update, ..Self::default() }
+    pub(crate) fn new(is_update: bool, allow: Vec<Pattern>, env: Vec<Vec<u8>>) -> Self {
+        Self { is_update, allow, env, temporary: RefCell::default() }
     }
 
     /// Gives a sandbox the installation, unless it has it.
@@ -90,7 +96,7 @@ impl Installer {
             image: Some(json::image(&like)),
             name: Some(super::sandbox_name(&format!("install-{agent}"))),
             policy: Some(super::default_policy(cluster).await?),
-            allow: install.hosts.clone(),
+            allow: [install.hosts.as_slice(), &self.allow].concat(),
             timeout: Some(INSTALL_TIMEOUT_S),
             ..SpecArgs::default()
         };
@@ -108,7 +114,7 @@ impl Installer {
         let running = sandbox::wait_running(cluster, &created, &env.printer).await?;
         let guest = Guest::of(env, cluster.clone(), &running)?;
         let progress = env.printer.progress(format!("installing {agent}"));
-        let home = Home::open(&guest, agent, None, Vec::new()).await?;
+        let home = Home::open(&guest, agent, None, self.env.clone()).await?;
         let prologue = r#"export PREFIX="$1"; mkdir -p "$PREFIX/bin"; cd "$PREFIX/.."; exec >&2"#;
         home.run(&format!("{prologue}\n{}", install.script)).await?;
         let prefix = home.directory().join(home::PREFIX);
@@ -135,9 +141,13 @@ impl Installer {
     /// Removes the temporary sandbox, if there is one.
     pub(crate) async fn clean_up(&self, cluster: &Cluster, env: &Env) {
         let Some(temporary) = self.temporary.borrow().clone() else { return };
-        if let Err(error) = cluster.set_desired(&temporary, Desired::Deleted).await {
+        let remove = async {
+            let removing = cluster.set_desired(&temporary, Desired::Deleted).await?;
+            sandbox::wait_gone(cluster, &removing, &env.printer).await
+        };
+        if !matches!(tokio::time::timeout(REMOVE_TIMEOUT, Box::pin(remove)).await, Ok(Ok(_))) {
             let name = sandbox::name(&temporary);
-            env.printer.warning(format!("could not remove {name}: {error}; run `tow rm {name}`"));
+            env.printer.warning(format!("sandbox {name} may be left; `tow rm {name}` removes it"));
         }
         self.temporary.replace(None);
     }

@@ -19,7 +19,7 @@ use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::folder::{self, ProjectFolder};
 use crate::ports::PortSpec;
-use crate::spec::SpecArgs;
+use crate::spec::{EnvArgs, SpecArgs};
 use crate::{sandbox, sync, user};
 
 /// Arguments of `tow agent`.
@@ -86,6 +86,9 @@ pub(super) async fn run(args: AgentArgs, env: &Env) -> Outcome {
             flags.spec.name.get_or_insert_with(|| agent::sandbox_name(name));
         }
     }
+    // An env file may be in the folder, and other folders share the installation.
+    let typed = EnvArgs { env: flags.env.env.clone(), ..EnvArgs::default() }.collect()?;
+    let installer = Installer::new(args.update, flags.spec.allow.clone(), typed);
     add_access(&mut flags, &agent, key, args.login);
     if flags.entrypoint.is_none() {
         flags.entrypoint = Some("sh".into());
@@ -93,7 +96,7 @@ pub(super) async fn run(args: AgentArgs, env: &Env) -> Outcome {
     }
     let launch = Rc::new(Launch {
         agent,
-        installer: (!args.no_install).then(|| Installer::new(args.update)),
+        installer: (!args.no_install).then_some(installer),
         copies_settings: !args.no_settings,
         user: flags.user.clone(),
         folder: path,
