@@ -14,12 +14,16 @@ NODE = "11.77.0.2"
 INSIDE, OUTSIDE, PRIVATE = SERVERS = ["11.77.0.1", "11.77.0.3", "10.77.0.1"]
 # The address of a fleet's members, in the servers' namespace.
 MEMBERS = "11.77.0.9"
+# The address of model_api.py, for `model.example` and all names outside `.example`.
+MODELS = "11.77.0.4"
 ECHO = 7777
 BUNDLE = "/etc/ssl/certs/ca-certificates.crt"
 NAMES = [f"DNS:{name}.example" for name in ["*.corp", "*.forge", "*.storage", "outside"]]
 
 
 def address_of(name):
+    if name.endswith("model.example") or not name.endswith(".example"):
+        return MODELS
     if name in ["hr.corp.example", "outside.example"]:
         return OUTSIDE
     return {"intranet.corp.example": PRIVATE, "loopback.corp.example": "127.0.0.1"}.get(name, INSIDE)
@@ -45,7 +49,7 @@ class Network:
         run("ip", "-batch", "-", input=(
             f"link add wire type veth peer name wire netns {self.holder.pid}\nlink set wire up\n"
             f"address add {NODE}/24 dev wire\nroute add {PRIVATE}/32 dev wire\n"))
-        addresses = "".join(f"address add {it}/24 dev wire\n" for it in [*SERVERS, MEMBERS])
+        addresses = "".join(f"address add {it}/24 dev wire\n" for it in [*SERVERS, MEMBERS, MODELS])
         run(*self.far, "ip", "-batch", "-", input=f"link set lo up\nlink set wire up\n{addresses}")
         self.replace("/etc/resolv.conf", f"nameserver {INSIDE}\n")
         self.replace("/etc/hosts", "127.0.0.1 localhost\n")
