@@ -36,6 +36,8 @@ curl -sSf -o "$PREFIX/bin/tool" https://registry.model.example/tool.tgz
 chmod +x "$PREFIX/bin/tool"
 '''
 """
+LIST_TOOLS = """curl -s "$TOWLINE_MCP_URL" -H 'Accept: application/json, text/event-stream' \
+  --json '{"jsonrpc": "2.0", "id": 1, "method": "tools/list"}'"""
 # A credential in a format that the scanner knows, and one that only its place reveals.
 TOKEN, PLAIN = "ghp" + "_R7tQ2mX9vB4nK8sL3wZ6yH1cF5jD0gA2eU7p", "swordfish"
 
@@ -117,7 +119,7 @@ class OwnAgent(Case):
         self.assertEqual(done.out, "<--yes><two words><$x>")
         self.assertIn("`~/.tool/settings.json` is copied without env, hook, servers", done.err)
         self.assertIn("`~/.tool/skills/a/run.sh` is not copied", done.err)
-        [sandbox] = wait_for("the installer's removal", lambda: len(self.names()) == 1 and self.names())
+        [sandbox] = self.names()
         copied = self.shell("tool", "cd ~/.tool; cat rules.md skills/a/* settings.json", "--name", sandbox)
         self.assertEqual(copied, 'Be brief.A skill.{\n  "theme": "dark"\n}')
         self.assert_key_stays_outside(sandbox)
@@ -128,12 +130,14 @@ class OwnAgent(Case):
         self.agent("tool", "--update")
         self.agent("tool")
         self.assertEqual((self.folder / "notes.txt").read_text(), "draft\nedited\nedited\n")
-        wait_for("one sandbox for the agent", lambda: len(self.names()) == 2)
+        self.assertEqual(len(self.names()), 2)
         self.tow("run", "--", "test", "-e", "/mine")
         self.assertIn("has no secret TOOL_KEY", self.agent("tool", "--name=own", check=False).err)
         status = "curl -s -o /dev/null -w '%{http_code} '"
         script = f"{status} http://registry.model.example; {status} http://login.corp.example; {status} http://outside.example"
         self.assertEqual(self.shell("tool", script), "403 403 403 ")
+        self.assertEqual(self.shell("tool", LIST_TOOLS + " | grep -c describe"), "1")
+        self.assertEqual(self.shell("tool", 'echo "<$TOWLINE_MCP_URL>"', "--no-mcp"), "<>")
         self.agent("tool", "--rm")
         self.assertEqual(len(self.events("download")), 1)
 
@@ -172,7 +176,7 @@ class OwnAgent(Case):
         done = self.agent("failing", check=False)
         self.assertEqual(done.returncode, 125)
         self.assertIn("no room", done.err)
-        wait_for("the installer's removal", lambda: len(self.names()) == 1)
+        self.assertEqual(len(self.names()), 1)
         self.assertEqual(list((self.client.root / "cache/agents").glob("failing*")), [])
 
 
@@ -202,7 +206,7 @@ class RealAgents(Case):
         done = self.tow("agent", name, *flags, "--private", "--name", name, "--", *arguments)
         self.assertIn(DONE, done.out, done.err)
         sent = "".join(event["path"] + event["body"] for event in self.events("model"))
-        for text in ["the-users-rule", "the-users-skill", "the-users-model"]:
+        for text in ["the-users-rule", "the-users-skill", "the-users-model", "towline"]:
             self.assertTrue(text in sent, f"the model did not get {text}")
         self.assert_key_stays_outside(name)
         self.review_and_apply(name)

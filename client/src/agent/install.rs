@@ -107,6 +107,7 @@ impl Installer {
             pool: like.pool,
             node_labels: like.node_labels,
             remove_on_exit: true,
+            remove_on_timeout: true,
             ..flags.to_spec(None, &FolderConfig::default())?
         };
         let created = sandbox::create(cluster, spec, &env.printer).await?;

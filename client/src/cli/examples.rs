@@ -17,6 +17,8 @@ pub(super) const AGENT: &str = "\
 Examples:
   # Start Claude Code, with access to this folder and its API only
   tow agent claude
+  # Work on a private copy of the folder, for `tow diff --folder` and `tow apply`
+  tow agent claude --private
   # Let Codex install packages too, and give it one task
   tow agent codex --policy dev -- exec 'fix the failing test'";
 

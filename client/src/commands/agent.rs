@@ -27,6 +27,7 @@ use crate::{sandbox, sync, user};
 #[command(mut_arg("command", |it| it.value_name("ARGS").help("Arguments for the agent")))]
 #[command(mut_arg("entrypoint", |it| it.help("Run this program instead of the agent")))]
 #[command(mut_arg("json", |it| it.help("Print the list of agents, or with -d the sandbox, as JSON")))]
+#[command(mut_arg("mcp", |it| it.hide(true)))]
 #[command(mut_arg("policy", |it| it.help(POLICY_HELP)))]
 pub struct AgentArgs {
     /// claude, codex, copilot, gemini, opencode or one of your own; without it, list the agents
@@ -44,6 +45,9 @@ pub struct AgentArgs {
     /// Do not copy your settings, instructions and skills
     #[arg(long)]
     no_settings: bool,
+    /// Do not give the agent the MCP gateway
+    #[arg(long, conflicts_with = "mcp")]
+    no_mcp: bool,
     /// Print the agent's data file
     #[arg(long, requires = "agent")]
     show: bool,
@@ -68,7 +72,7 @@ pub(super) async fn run(args: AgentArgs, env: &Env) -> Outcome {
     if args.login && agent.definition.login.is_none() {
         return Err(Failure::usage(format!("{name} has no login: its file lacks `[login]`")).into());
     }
-    let mut flags = args.run;
+    let mut flags = RunArgs { mcp: !args.no_mcp && !args.run.detach, ..args.run };
     let folder = if flags.no_sync { folder.ok() } else { Some(folder?) };
     let cluster = Cluster::open(env, Start::Always).await?;
     let found = existing(&cluster, &agent, &flags, folder.as_ref(), args.login).await?;
@@ -120,8 +124,8 @@ async fn existing(
     let folder = match (&flags.spec.name, folder) {
         _ if flags.new || flags.rm => return Ok(None),
         (Some(name), _) => return Ok(cluster.find_sandbox(name).await?),
-        (None, None) => return Ok(None),
-        (None, Some(folder)) => folder,
+        (None, Some(folder)) if !flags.spec.private => folder,
+        (None, _) => return Ok(None),
     };
     let is_suitable = |found: &v1::Sandbox| {
         run::usable(found)

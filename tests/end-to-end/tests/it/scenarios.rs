@@ -69,6 +69,11 @@ fn the_gateway_runs_each_server_in_its_own_sandbox() {
 }
 
 #[test]
+fn a_coding_agent_edits_without_seeing_its_key() {
+    run(&["test_agents"]);
+}
+
+#[test]
 fn process_sandboxes_share_gpus() {
     run(&["test_gpus"]);
 }
