@@ -129,9 +129,9 @@ impl Recipe {
         let left_out = left_out
             .filter(|path| !references.sources.is_empty() && !ignore.covers(path.as_path()));
         let left_out = left_out.collect();
-        let mut recipe = blake3::Hasher::new();
+        let (mut recipe, target) = (blake3::Hasher::new(), self.target.clone().unwrap_or_default());
         let args = self.args.iter().flat_map(|(name, value)| [name, value]);
-        for text in [&dockerfile, &self.target.clone().unwrap_or_default()].into_iter().chain(args)
+        for text in [&dockerfile, &target].into_iter().chain(args)
         {
             add(&mut recipe, text.as_bytes());
         }

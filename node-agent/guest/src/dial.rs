@@ -114,7 +114,7 @@ pub(crate) async fn dial_unix(root: PathBuf, path: Vec<u8>) -> Result<UnixStream
             match UnixStream::connect(format!("/proc/self/fd/{}", socket.as_raw_fd())).await {
                 // The accept queue is full.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    sleep(POLL_INTERVAL).await
+                    sleep(POLL_INTERVAL).await;
                 }
                 connected => return connected,
             }

@@ -281,7 +281,7 @@ fn find_or_create(
                 let (dialler, path) = (Arc::clone(&table.dialler), connect.unix_path);
                 match port.filter(|_| path.is_empty()) {
                     Some(port) => {
-                        table.spawn_local(key, &entry, async move { dialler.dial(port).await })
+                        table.spawn_local(key, &entry, async move { dialler.dial(port).await });
                     }
                     None => table.spawn_local(key, &entry, dial_unix(table.root.clone(), path)),
                 }
