@@ -131,8 +131,7 @@ impl Recipe {
         let left_out = left_out.collect();
         let (mut recipe, target) = (blake3::Hasher::new(), self.target.clone().unwrap_or_default());
         let args = self.args.iter().flat_map(|(name, value)| [name, value]);
-        for text in [&dockerfile, &target].into_iter().chain(args)
-        {
+        for text in [&dockerfile, &target].into_iter().chain(args) {
             add(&mut recipe, text.as_bytes());
         }
         Ok(Inputs {
