@@ -71,7 +71,7 @@ impl GatewayHost for Hosting<'_> {
         };
         let adding = async {
             let cluster = self.host.cluster().await?;
-            service::add(&cluster, owner, name, &config, self.env).await
+            Box::pin(service::add(&cluster, owner, name, &config, self.env)).await
         };
         Box::pin(adding).await.map_err(host_error)
     }

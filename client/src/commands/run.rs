@@ -226,7 +226,7 @@ fn as_image(word: &OsStr) -> Option<&str> {
 }
 
 pub(super) async fn run(args: RunArgs, env: &Env) -> Outcome {
-    run_with(args, None, env).await
+    Box::pin(run_with(args, None, env)).await
 }
 
 /// Like [`run`], and prepares the sandbox for a coding agent if one is given.
