@@ -7,18 +7,19 @@ import os
 import shlex
 import signal
 import subprocess
+import tomllib
 import unittest
 import urllib.request
 from pathlib import Path
 
 import harness
-import tomllib
 from clusters import Client, embedded
 from harness import long_only, run, wait_for
 from mcp_client import HANDSHAKE, Stdio, ToolError
 from network import unique
 
-TOOLS = [f"sandbox_{it}" for it in "create list exec wait read write diff port save fork stop".split()]
+TOOLS = [f"sandbox_{it}" for it in
+         ["create", "list", "exec", "wait", "read", "write", "diff", "port", "save", "fork", "stop"]]
 
 
 def command(*flags, **shape):
@@ -274,18 +275,19 @@ class Limits(Case):
         self.use_every_tool(self.serve(isolation="vm"))
 
 
-class Install(unittest.TestCase):
-    JSON = '\ufeff{\r\n  // mine\r\n  "%s": {\r\n    "other": {"env": {"KEY": "hidden"}} /* too */\r\n  }\r\n}\r\n'
-    TOML = '# mine\nmodel = "m"\n\n[mcp_servers.other] # too\nenv = { KEY = "hidden" }\n'
-    FILES = {"claude": ("home/.claude.json", "mcpServers"), "cursor": ("home/.cursor/mcp.json", "mcpServers"),
-             "vscode": ("config/Code/User/mcp.json", "servers"), "codex": ("home/.codex/config.toml", "mcp_servers"),
-             "gemini": ("home/.gemini/settings.json", "mcpServers")}
+JSON = '\ufeff{\r\n  // mine\r\n  "%s": {\r\n    "other": {"env": {"KEY": "hidden"}} /* too */\r\n  }\r\n}\r\n'
+TOML = '# mine\nmodel = "m"\n\n[mcp_servers.other] # too\nenv = { KEY = "hidden" }\n'
+FILES = {"claude": ("home/.claude.json", "mcpServers"), "cursor": ("home/.cursor/mcp.json", "mcpServers"),
+         "vscode": ("config/Code/User/mcp.json", "servers"), "codex": ("home/.codex/config.toml", "mcp_servers"),
+         "gemini": ("home/.gemini/settings.json", "mcpServers")}
 
+
+class Install(unittest.TestCase):
     def test_each_client_gets_a_working_entry_and_keeps_the_rest(self):
         user = Client("installer")
-        for name, (path, key) in self.FILES.items():
+        for name, (path, key) in FILES.items():
             path, real = user.root / path, user.root / f"dotfile-{name}"
-            before = (self.TOML if name == "codex" else self.JSON % key).encode()
+            before = (TOML if name == "codex" else JSON % key).encode()
             path.parent.mkdir(parents=True, exist_ok=True)
             path.symlink_to(real)
             real.write_bytes(before)

@@ -111,7 +111,7 @@ impl<W: Workspace> Server<W> {
                 self.register(sandbox, true);
             }
         };
-        join_all(sandboxes.iter().map(|sandbox| keep_or_remove(sandbox))).await;
+        join_all(sandboxes.iter().map(&keep_or_remove)).await;
         started
     }
 
