@@ -8,6 +8,7 @@ use towline_proto::limits::{ATTEMPTS_MAX, RUN_SET_BYTES_MAX, RUN_SET_NAME_MAX};
 use towline_proto::v1::{self, NodeFeature, RunSet, StopOn, command::What};
 
 use super::admission::{ENV_ENTRY_MAX, check_env, check_timeout, excerpt};
+use super::images::check_digest;
 use super::names;
 use super::writes::{idempotency_for, required_owner};
 use crate::control_plane::ControlPlane;
@@ -175,6 +176,9 @@ fn check_spec(spec: &v1::RunSetSpec) -> Result<(), Refusal> {
     }
     if StopOn::try_from(spec.stop_on).is_err() {
         return Err(Refusal::invalid("unknown stop condition: upgrade the control plane"));
+    }
+    if !spec.image_digest.is_empty() {
+        check_digest(&spec.image_digest)?;
     }
     check_timeout(spec.timeout_s)?;
     check_timeout(spec.wait_s)?;

@@ -84,6 +84,10 @@ impl State {
         let source = source.sandbox.clone().unwrap_or_default();
         check_not_deleted(source_id, &source)?;
         self.check_new_run_set(id, &source.project, &spec)?;
+        // Nodes report no uploads of operators, who may use any digest.
+        if !spec.image_digest.is_empty() && !create.owner.is_empty() {
+            self.images.check_named_or_uploaded(&source.project, &spec.image_digest)?;
+        }
         if spec.timeout_s == 0 {
             spec.timeout_s = source.spec.as_ref().map_or(0, |it| it.timeout_s);
         }
@@ -143,10 +147,7 @@ impl State {
             );
             return Err(Refusal::new(RefusalKind::AlreadyExists, message));
         }
-        match spec.image_digest.as_str() {
-            "" => Ok(()),
-            digest => self.images.check_named_or_uploaded(project, digest),
-        }
+        Ok(())
     }
 
     pub(super) fn step_run_set(

@@ -1,6 +1,6 @@
 //! The API of run sets, and the placement of sandboxes that need features of a node.
 
-use towline_control_core::{Answer, RefusalKind, Request};
+use towline_control_core::{Answer, RefusalKind, Request, Role};
 use towline_proto::v1::AttemptState::{Cancelled, Passed};
 use towline_proto::v1::{self, NodeFeature, RunSetSpec, RunSetState, SandboxSpec};
 
@@ -63,6 +63,18 @@ fn only_the_owner_and_operators_see_a_set() {
 }
 
 #[test]
+fn a_user_needs_to_have_saved_the_image_and_an_operator_does_not() {
+    let mut cluster = Cluster::new(&[4]);
+    let digest = format!("sha256:{:064}", 2);
+    let spec = RunSetSpec { image_digest: digest.clone(), ..cluster.spec(1) };
+    assert_eq!(cluster.try_fan("ada", spec.clone()).unwrap_err().kind, RefusalKind::NotFound);
+    cluster.try_fan("root", RunSetSpec { name: "other".into(), ..spec.clone() }).unwrap();
+    let upload = v1::RecordImageUploadRequest { user: "ada".into(), digest, bytes: 1 };
+    cluster.world.ask_as(Role::Node, "n", Request::RecordImageUpload(upload)).unwrap();
+    cluster.try_fan("ada", spec).unwrap();
+}
+
+#[test]
 fn revoking_the_owner_cancels_a_set() {
     let mut cluster = Cluster::new(&[4]);
     cluster.fan(cluster.spec(3));
@@ -91,7 +103,7 @@ fn invalid_sets_are_refused_and_create_nothing() {
     let cases = [
         (RunSetSpec { name: "a b".into(), ..spec.clone() }, "invalid run set name"),
         (RunSetSpec { name: "taken".into(), ..spec.clone() }, "sandbox name `taken-2`"),
-        (RunSetSpec { image_digest: "sha256:2".into(), ..spec.clone() }, "no image"),
+        (RunSetSpec { image_digest: "sha256:2".into(), ..spec.clone() }, "digest"),
         (RunSetSpec { check: vec![b"a\0".to_vec()], ..spec.clone() }, "of the check has a NUL"),
         (cluster.spec(0), "1 to 256 attempts"),
         (cluster.spec(257), "1 to 256 attempts"),
