@@ -28,29 +28,22 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Lines of a failed server's output that an error shows.
 const LOG_LINES: usize = 10;
 
-/// Returns the variables that an owner's commands get. Where two services set the same one, the
-/// earlier service wins.
-pub(crate) fn variables(owner: &v1::Sandbox) -> impl Iterator<Item = Vec<u8>> {
-    owner.services.iter().rev().flat_map(|it| &it.env).map(|it| it.clone().into_bytes())
-}
-
 /// Returns a service's URL, which is the value of its first variable.
 pub(crate) fn url(variables: &[String]) -> &str {
     variables.first().and_then(|it| it.split_once('=')).map_or("", |(_, url)| url)
 }
 
-/// Adds the missing services of `towline.toml` to a running sandbox, waits for all of its services,
-/// and returns its current record.
+/// Adds the missing services of `towline.toml` to a running sandbox, and waits for all of its services.
 pub(crate) async fn ensure_all(
     cluster: &Cluster,
-    owner: v1::Sandbox,
+    owner: &v1::Sandbox,
     wanted: &BTreeMap<String, ServiceConfig>,
     env: &Env,
-) -> anyhow::Result<v1::Sandbox> {
+) -> anyhow::Result<()> {
     for service in &owner.services {
         let found = find(cluster, service).await?;
         if let Some(config) = wanted.get(&service.name)
-            && differs(&config.to_spec(&service.name, &owner, "")?, &found)
+            && differs(&config.to_spec(&service.name, owner, "")?, &found)
         {
             let name = &service.name;
             env.printer.warning(format!(
@@ -61,14 +54,12 @@ pub(crate) async fn ensure_all(
         }
         until_ready(cluster, found, env).await?;
     }
-    let mut has_changed = false;
     for (name, config) in wanted {
         if owner.services.iter().all(|it| it.name != *name) {
-            Box::pin(add(cluster, &owner, name, config, env)).await?;
-            has_changed = true;
+            Box::pin(add(cluster, owner, name, config, env)).await?;
         }
     }
-    if has_changed { current(cluster, &owner).await } else { Ok(owner) }
+    Ok(())
 }
 
 /// Returns whether a service has another image, port or command than `wanted`.

@@ -464,7 +464,9 @@ impl Tunnel {
             Some(Kind::Files(files)) if files.chunks => self.chunks_of(sandbox, ticket),
             _ => None,
         };
-        let open = Frame::message(FrameKind::Open, &StreamOpen { ticket: Vec::new(), ..open });
+        open.ticket.clear();
+        self.guests.add_service_variables(sandbox, &mut open);
+        let open = Frame::message(FrameKind::Open, &open);
         let (from_laptop, rest, to_laptop) = stream.into_io();
         let guarded = pass.guard(to_laptop);
         let copy = async {

@@ -34,7 +34,7 @@ class Services(unittest.TestCase):
         client.tow("stop", owner.name)
         service.until_phase("stopped")
         client.tow("start", owner.name)
-        wait_for("the second start", lambda: owner.sh(f"{GET}/starts | wc -l") == "2")
+        self.assertEqual(owner.sh(f"{GET}/starts | wc -l"), "2")
         owner.remove()
         wait_for("the service's removal", lambda: service.name not in names(client))
 

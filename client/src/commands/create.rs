@@ -96,8 +96,7 @@ pub(super) async fn run(args: CreateArgs, env: &Env) -> Outcome {
         true => local_image::export(&cluster, from_ref(&created), &env.printer).await?,
         false => created = sandbox::wait_running(&cluster, &created, &env.printer).await?,
     }
-    created =
-        Box::pin(crate::service::ensure_all(&cluster, created, &config.services, env)).await?;
+    Box::pin(crate::service::ensure_all(&cluster, &created, &config.services, env)).await?;
     let guest = Guest::of(env, cluster, &created)?;
     if let Some(folder) = folder.as_ref().filter(|_| devcontainer::made(&created) && !args.no_wait)
     {

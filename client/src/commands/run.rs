@@ -303,9 +303,7 @@ async fn run_in(
     plan.synced.iter().try_for_each(|settings| settings.apply(&found))?;
     let prepare = async {
         let running = sandbox::ensure_running(cluster, found, &env.printer).await?;
-        let running =
-            Box::pin(crate::service::ensure_all(cluster, running, &plan.config.services, env))
-                .await?;
+        Box::pin(crate::service::ensure_all(cluster, &running, &plan.config.services, env)).await?;
         start.env.splice(..0, spec::host::for_command(&running));
         let guest = Guest::of(env, cluster.clone(), &running)?;
         let synced = folder.map(|folder| (&running, folder));

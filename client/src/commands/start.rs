@@ -24,6 +24,7 @@ pub(super) async fn run(args: StartArgs, env: &Env) -> Outcome {
     for name in &args.names {
         let found = sandbox::find(&cluster, name).await?;
         let running = sandbox::ensure_running(&cluster, found, &env.printer).await?;
+        Box::pin(crate::service::ensure_all(&cluster, &running, &Default::default(), env)).await?;
         match env.printer.json() {
             true => env.printer.object(&json::sandbox(&running))?,
             false => env.printer.answer(sandbox::name(&running))?,

@@ -51,13 +51,11 @@ pub(super) fn for_sandbox(folder: Option<&Path>) -> Vec<Vec<u8>> {
     variables(folder, &[VIRTUAL_ENV, CONDA_PREFIX])
 }
 
-/// Returns the variables for a command; those of the sandbox's services and, with the local
-/// image, those of this machine.
+/// Returns the variables for a command; none unless the sandbox has the local image.
 pub(crate) fn for_command(found: &v1::Sandbox) -> Vec<Vec<u8>> {
     let folder = found.spec.as_ref().and_then(|spec| spec.folder.as_ref());
     let folder = folder.map(|folder| Path::new(OsStr::from_bytes(&folder.path)));
-    let own = if is_local(found) { variables(folder, &[]) } else { Vec::new() };
-    own.into_iter().chain(crate::service::variables(found)).collect()
+    if is_local(found) { variables(folder, &[]) } else { Vec::new() }
 }
 
 fn variables(folder: Option<&Path>, except: &[&str]) -> Vec<Vec<u8>> {

@@ -6,14 +6,18 @@
 
 use std::sync::{Arc, PoisonError, Weak};
 
+use prost::Message as _;
 use rustix::rand::{GetRandomFlags, getrandom};
 use tokio::io::{AsyncRead, AsyncWrite};
 use towline_proto::frame::FrameKind;
+use towline_proto::ids::SandboxId;
+use towline_proto::limits::FRAME_BODY_MAX;
 use towline_proto::services;
+use towline_proto::v1::exec_open::How;
 use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{
-    EgressOpen, EgressOpened, EgressProtocol, LookupAnswer, StreamErrorCode, StreamOpen,
-    TcpConnect, TcpOpen, egress_open, tcp_open,
+    EgressOpen, EgressOpened, EgressProtocol, ExecOpen, LookupAnswer, ServiceSpec, StreamErrorCode,
+    StreamOpen, TcpConnect, TcpOpen, egress_open, tcp_open,
 };
 use towline_streams::{
     DetachReason, FrameReader, FrameWriter, MemoryBudget, MuxRecv, MuxSend, Pipe, Priority, Socket,
@@ -35,6 +39,31 @@ pub(crate) struct Siblings {
     memory: Arc<MemoryBudget>,
 }
 
+impl Guests {
+    /// Returns a sandbox's running services, oldest first.
+    fn services_of(&self, owner: SandboxId) -> Vec<Arc<Guest>> {
+        let guests = self.guests.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_owned = |it: &ServiceSpec| it.owner_id == owner.as_bytes();
+        guests.values().filter(|it| it.service.as_ref().is_some_and(is_owned)).cloned().collect()
+    }
+
+    /// Gives a new command the variables of its sandbox's services, if they fit. The command's own
+    /// take precedence, then those of the oldest service.
+    pub(crate) fn add_service_variables(&self, sandbox: SandboxId, open: &mut StreamOpen) {
+        let room = FRAME_BODY_MAX.saturating_sub(open.encoded_len());
+        let Some(Kind::Exec(ExecOpen { how: Some(How::Start(start)), .. })) = &mut open.kind else {
+            return;
+        };
+        let services = self.services_of(sandbox);
+        let all = services.iter().rev().flat_map(|it| &it.service).flat_map(|it| &it.owner_env);
+        let all: Vec<Vec<u8>> = all.map(|it| it.clone().into_bytes()).collect();
+        // The bound includes each variable's encoding, and longer lengths around them.
+        if all.iter().map(|it| it.len() + 16).sum::<usize>() <= room {
+            start.env.splice(..0, all);
+        }
+    }
+}
+
 impl Siblings {
     pub(crate) fn new(guests: &Arc<Guests>, egress: &Arc<SandboxEgress>) -> Self {
         let (guests, egress) = (Arc::downgrade(guests), Arc::clone(egress));
@@ -43,16 +72,9 @@ impl Siblings {
 
     /// Returns the running service with this host name.
     pub(super) fn find(&self, host: &str) -> Option<Arc<Guest>> {
-        let (name, owner) = (services::name_of_host(host)?, self.egress.sandbox());
-        let guests = self.guests.upgrade()?;
-        let guests = guests.guests.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_wanted = |guest: &&Arc<Guest>| {
-            guest
-                .service
-                .as_ref()
-                .is_some_and(|it| it.owner_id == owner.as_bytes() && it.name == name)
-        };
-        guests.values().find(is_wanted).cloned()
+        let name = services::name_of_host(host)?;
+        let mut all = self.guests.upgrade()?.services_of(self.egress.sandbox()).into_iter();
+        all.find(|guest| guest.service.as_ref().is_some_and(|it| it.name == name))
     }
 
     /// Returns the service that a connection is for.

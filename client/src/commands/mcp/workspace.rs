@@ -122,7 +122,7 @@ impl Workspace for TowWorkspace<'_> {
             project.settings.apply(sandbox)?;
             sync::before(&guest, sandbox, &project.folder, env).await?;
             let (cluster, services) = (self.host.cluster().await?, &project.config.services);
-            service::ensure_all(&cluster, sandbox.clone(), services, env).await.map(drop)
+            service::ensure_all(&cluster, sandbox, services, env).await
         })
         .await
     }
