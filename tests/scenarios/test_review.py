@@ -3,7 +3,9 @@ import json
 import os
 import random
 import shutil
+import tempfile
 import unittest
+from pathlib import Path
 
 from clusters import embedded
 from harness import long_only, run
@@ -27,7 +29,10 @@ class Project(unittest.TestCase):
 
     def folder(self, files, git=True, client=None):
         self.client = client or embedded()
-        self.root, self.name = self.client.root / "work" / unique(), unique()
+        # Images exclude /tmp, so a folder there cannot be saved.
+        parent = Path(tempfile.mkdtemp(prefix="tow-", dir="/var/tmp"))
+        self.addCleanup(shutil.rmtree, parent)
+        self.root, self.name = parent / "project", unique()
         self.write(files)
         if git:
             self.git("init", "-q", "-b", "main")

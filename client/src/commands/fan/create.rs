@@ -272,10 +272,15 @@ async fn save(
 ) -> anyhow::Result<String> {
     let allow =
         |path: &String| AllowedSecret { path: path.clone().into(), reason: "run set".into() };
+    let folder = source.spec.as_ref().and_then(|spec| spec.folder.as_ref());
+    anyhow::ensure!(
+        !folder.is_some_and(|folder| folder.path.starts_with(b"/tmp/")),
+        "its folder is in /tmp, which images exclude; move the folder elsewhere"
+    );
     let open = SaveOpen {
         keep_times: true,
         compression: LayerCompression::Zstd.into(),
-        with_folder: source.spec.as_ref().is_some_and(|spec| spec.folder.is_some()),
+        with_folder: folder.is_some(),
         allowed_secrets: args.allow_secret.iter().map(allow).collect(),
         ..SaveOpen::default()
     };
