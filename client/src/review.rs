@@ -129,12 +129,15 @@ pub(crate) async fn unsaved(
 ) -> anyhow::Result<Option<String>> {
     let Ok(review) = of(found) else { return Ok(None) };
     let changes = Box::pin(changes(cluster, found, env)).await?;
+    if let Some(path) = changes.oversized() {
+        return Ok(Some(format!("changes that are too large to apply, such as `{path}`")));
+    }
     if !review.is_unsaved(&changes) {
         let volumes = "volumes whose changes only `tow sync` brings back";
         return Ok(fork::has_writable_volumes(found)?.then(|| volumes.to_owned()));
     }
     Ok(Some(match changes.is_empty() {
-        true => "commits or large files that are not in the folder".to_owned(),
+        true => "commits that are not in the folder".to_owned(),
         false => format!("changes that were not applied ({})", output::summary(&changes)),
     }))
 }

@@ -131,9 +131,8 @@ impl Reason {
             }
             Self::Unapplied => ("it has the only copy of its changes", review::advice(name)),
         };
-        format!(
-            "sandbox {name} was not removed: {why}. {next}, `tow rm {name}` removes the sandbox"
-        )
+        let rm = if self == Self::Unapplied { "tow rm --force" } else { "tow rm" };
+        format!("sandbox {name} was not removed: {why}. {next}, `{rm} {name}` removes the sandbox")
     }
 }
 

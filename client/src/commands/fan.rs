@@ -20,6 +20,7 @@ use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::output::json;
 use crate::review;
+use crate::tunnel::guest::Guest;
 
 /// Arguments of `tow fan`.
 #[derive(Debug, Args)]
@@ -119,6 +120,11 @@ pub(super) async fn run(args: FanArgs, env: &Env) -> Outcome {
         FanVerb::Logs { attempt, follow } => {
             let (_, attempt) = attempt.find(&cluster).await?;
             let name = json::id_text::<SandboxId>(&attempt.sandbox_id);
+            let has_check = !attempt.check_id.is_empty() && !args.json;
+            let guest = Guest::named(env, &name).await?;
+            if has_check && logs::show_previous(&guest, &attempt.command_id).await? {
+                env.printer.note("the output of the check follows");
+            }
             let (tail, since, timestamps, blocked, json) = (None, None, false, false, args.json);
             let args = LogsArgs { follow, tail, since, timestamps, blocked, json, name };
             Box::pin(logs::run(args, env)).await

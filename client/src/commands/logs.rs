@@ -109,6 +109,16 @@ async fn show(args: &LogsArgs, guest: &Guest<'_>, env: &Env) -> anyhow::Result<(
     if follows { follow(guest, part, &mut view, env).await } else { Ok(()) }
 }
 
+/// Prints the output of the command before the sandbox's latest job, if it has this exec id. Returns
+/// whether it did.
+pub(super) async fn show_previous(guest: &Guest<'_>, exec_id: &[u8]) -> anyhow::Result<bool> {
+    let part = logs::read_previous(guest).await?;
+    if part.exec_id == exec_id {
+        View::new(0, false).print(&part.records)?;
+    }
+    Ok(part.exec_id == exec_id)
+}
+
 async fn stored(guest: &Guest<'_>) -> anyhow::Result<LogPart> {
     let name = guest.name();
     let part = logs::read_stored(guest).await;

@@ -115,14 +115,10 @@ fn time(attempt: &v1::Attempt) -> String {
 }
 
 fn details(attempt: &v1::Attempt) -> String {
-    let failure = attempt.command_exit.as_ref().filter(|it| it.how != Some(How::Code(0)));
-    let failure = failure.filter(|_| attempt.reason.is_empty());
-    let parts = [
-        failure.map(|status| format!("command: {}", exit(status))),
-        (!attempt.reason.is_empty()).then(|| attempt.reason.clone()),
-        (attempt.retries > 0).then(|| format!("retries: {}", attempt.retries)),
-    ];
-    parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
+    match attempt.retries {
+        0 => attempt.reason.clone(),
+        retries => format!("{} (retries: {retries})", attempt.reason).trim_start().to_owned(),
+    }
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY};
 use towline_filesync::{ContentId, Entry, Kind, TreePath};
 use towline_sdk::config::write_private;
 
+use super::base::is_branch;
 use super::{ReviewError, failed, text};
 
 /// The first bytes of a file of changes. They include the format's version.
@@ -154,6 +155,11 @@ impl Changes {
     /// Returns whether no file changed.
     pub fn is_empty(&self) -> bool {
         self.files.is_empty()
+    }
+
+    /// Returns a changed file that was skipped for its size, if there is one.
+    pub fn oversized(&self) -> Option<&TreePath> {
+        self.skipped.iter().find(|it| it.is_work && !is_branch(&it.path)).map(|it| &it.path)
     }
 
     /// Returns the numbers of added and removed lines.

@@ -1,9 +1,11 @@
 use std::collections::BTreeMap;
 use std::fs;
+use std::path::Path;
 
 use towline_filesync::restrictions::Restrictions;
 use towline_filesync::{Entry, Kind, TreePath};
 
+use super::base::Base;
 use super::changes::{Change, Changes, Mode, Version};
 use super::local::Local;
 use super::merge::{LocalFile, plan};
@@ -106,4 +108,31 @@ async fn an_edit_during_the_write_undoes_it() {
     let read = |name| fs::read_to_string(folder.join(name)).unwrap();
     assert_eq!([read("a"), read("gone/b"), read("z")], ["1", "2", "mine"]);
     assert!(!folder.join("new").exists());
+}
+
+#[tokio::test]
+async fn files_of_version_1_stay_readable() {
+    let golden = |name| Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
+    let stored = Changes::load(&golden("review-changes-1")).unwrap().unwrap();
+    assert_eq!(stored.encode(), fs::read(golden("review-changes-1")).unwrap());
+    let listed =
+        stored.files.iter().map(|it| (it.path.to_string(), it.status(), it.guarded.is_some()));
+    let expected =
+        [(".envrc", "added", true), ("data", "deleted", false), ("notes", "modified", false)];
+    assert_eq!(
+        Vec::from_iter(listed),
+        expected.map(|(name, how, held)| (name.to_owned(), how, held))
+    );
+
+    let base = Base::open(&golden("review-base-1")).unwrap();
+    let empty = tempfile::tempdir().unwrap();
+    let target = Target { folder: empty.path().to_owned(), state: empty.path().join("state") };
+    let versions = blocking(move || {
+        let local = Local::scan(&target, Restrictions::default()).unwrap();
+        base.versions(base.files.keys(), &local)
+    });
+    let versions = versions.await;
+    assert_eq!(versions.get(&path("notes")), file(Some("one\n")).as_ref());
+    assert_eq!(versions[&path("link")], Version::new(Mode::Symlink, &b"notes"[..]));
+    assert_eq!(versions[&path("data")].bytes, None, "binary content is not stored");
 }
