@@ -18,7 +18,9 @@ const CGROUPS: &str = "/run/towline/cgroup";
 /// The controllers that containers get if the kernel has them.
 const CONTROLLERS: [&str; 5] = ["cpu", "cpuset", "io", "memory", "pids"];
 /// An OCI image's /run is on the disk, where an engine would find the state of the last boot.
-const RUNTIME_FOLDERS: [&str; 7] = [
+/// containerd creates empty directories in /opt, which would count as the workload's changes.
+const RUNTIME_FOLDERS: [&str; 8] = [
+    "/opt/containerd",
     "/run/containerd",
     "/run/containers",
     "/run/crun",
