@@ -198,3 +198,26 @@ class Faults(Fan):
 
     def test_microvms_are_forked_until_their_node_is_full(self):
         self.assertEqual({it["forked"] for it in self.survive(2, "vm")}, {True, False})
+
+    def test_only_infrastructure_failures_are_retried(self):
+        self.source({"a": ""}, client=replicated(), isolation="process")
+        mark = unique()
+        starts = lambda: [len(network().events("request", f"{mark}-{number}.")) for number in range(1, 5)]
+        self.fan("-n", 4, "--detach", "--cmd", f"curl -sf https://www.corp.example/{mark}-$TOWLINE_ATTEMPT.; {GATE}")
+        wait_for("four attempts", lambda: starts() == [1] * 4, 120)
+        self.tow("stop", f"{self.name}-1")
+        self.tow("rm", "--force", f"{self.name}-2")
+        for node in ["n0", "n1"]:
+            self.client.servers[node].kill()
+            self.client.servers[node].wait()
+            self.client.start(node)
+        go = ["exec", "--no-sync", f"{self.name}-3", "--", "touch", "/tmp/go"]
+        wait_for("the node", lambda: self.states()[2] != "running" or not self.tow(*go, check=False).returncode)
+        wait_for("a pass", lambda: self.states() == ["cancelled", "cancelled", "passed", "running"])
+        drained = self.listed()["attempts"][3]["node"]
+        self.addCleanup(self.tow, "node", "uncordon", drained)
+        self.tow("node", "drain", drained, "--stop-after", "1s")
+        wait_for("the end", self.open_gates, 300)
+        last = self.listed()["attempts"][3]
+        self.assertEqual((starts(), last["state"], last["retries"]), ([1, 1, 1, 2], "passed", 1))
+        self.assertNotEqual(last["node"], drained)
