@@ -38,8 +38,8 @@ class Case(unittest.TestCase):
         (self.folder / "notes.txt").write_text("one\n")
         self.addCleanup(embedded().remove_all)
 
-    def serve(self, *flags, **shape):
-        server = Stdio(command(*flags, **shape), embedded().env, self.folder)
+    def serve(self, *flags):
+        server = Stdio(command(*flags), embedded().env, self.folder)
         self.addCleanup(server.close)
         return server
 
@@ -59,8 +59,8 @@ class Case(unittest.TestCase):
         with self.assertRaisesRegex(ToolError, text):
             client.call(tool, **arguments)
 
-    def use_every_tool(self, client):
-        """Returns the name of a fork that has changed `notes.txt`."""
+    def use_every_tool(self, client, isolation="process"):
+        """Returns the name of a sandbox that has changed `notes.txt`."""
         tools = client.request("tools/list", {})["tools"]
         self.assertEqual([tool["name"] for tool in tools], TOOLS)
         self.assertTrue(all(tool["outputSchema"]["properties"] for tool in tools))
@@ -96,27 +96,31 @@ class Case(unittest.TestCase):
         self.assertEqual(call("wait", exec_id=job)["exit_code"], 137)
 
         image = call("save", name=unique())["image"]
-        fork = call("fork")["sandboxes"][0]["name"]
-        self.assertEqual(call("diff", sandbox=fork)["diff"], diff["diff"])
-        self.assertEqual(call("stop", remove=True)["phase"], "removed")
+        changed = box
+        if isolation == "vm":
+            changed = call("fork")["sandboxes"][0]["name"]
+            self.assertEqual(call("diff", sandbox=changed)["diff"], diff["diff"])
+            self.assertEqual(call("stop", remove=True)["phase"], "removed")
+        else:
+            self.refused("VM isolation", client, "sandbox_fork", sandbox=box)
         box = client.call("sandbox_create", image=image, folder=False)["name"]
         self.assertEqual(call("read", path="/opt/-a b/$(c)"), {"content": "/wA=", "encoding": "base64", "size": 2})
         self.assertEqual(call("stop")["phase"], "stopped")
         listed = client.call("sandbox_list")
-        self.assertEqual({it["name"]: it["phase"] for it in listed["sandboxes"]}, {fork: "running", box: "stopped"})
+        self.assertEqual({it["name"]: it["phase"] for it in listed["sandboxes"]}, {changed: "running", box: "stopped"})
         self.assertIn(image, listed["images"])
         self.assertEqual((self.folder / "notes.txt").read_text(), "one\n")
-        return fork
+        return changed
 
 
 class Tools(Case):
     def test_every_tool_works_and_only_changes_outlive_the_server(self):
         server = self.serve()
-        fork = self.use_every_tool(server)
+        changed = self.use_every_tool(server)
         self.assertEqual(server.close(), 0)
-        self.assertEqual(names(), [fork])
-        self.assertIn(f"tow apply {fork}", server.log.read_text())
-        embedded().tow("apply", fork, cwd=self.folder)
+        self.assertEqual(names(), [changed])
+        self.assertIn(f"tow apply {changed}", server.log.read_text())
+        embedded().tow("apply", changed, cwd=self.folder)
         self.assertEqual((self.folder / "notes.txt").read_text(), "one\ntwo\n")
 
     def test_an_agent_has_only_the_rights_that_it_was_given(self):
@@ -249,7 +253,7 @@ class Limits(Case):
 
     def test_a_given_sandbox_syncs_and_obeys_its_owner(self):
         name = unique()
-        embedded().tow("create", "--name", name, *embedded().flags(), cwd=self.folder)
+        embedded().tow("create", "--name", name, *embedded().flags(isolation="vm"), cwd=self.folder)
         server = self.serve("--sandbox", name)
         echo = lambda: server.call("sandbox_exec", sandbox=name, command="echo more >>notes.txt")
         echo()
@@ -270,9 +274,6 @@ class Limits(Case):
                 server.call("sandbox_stop", sandbox=name)
             self.refused(step, server, "sandbox_exec", sandbox=name, command="true")
         self.assertEqual((server.close(), names()), (0, [name]))
-
-    def test_every_tool_works_in_microvms(self):
-        self.use_every_tool(self.serve(isolation="vm"))
 
 
 JSON = '\ufeff{\r\n  // mine\r\n  "%s": {\r\n    "other": {"env": {"KEY": "hidden"}} /* too */\r\n  }\r\n}\r\n'

@@ -31,18 +31,18 @@ class Sdk(Lines):
 
 class Clients(test_mcp.Case):
     def check(self, program, protocol):
-        for transport in ["stdio", "http"]:
+        for transport, isolation in [("stdio", "vm"), ("http", "process")]:
             with self.subTest(transport):
-                target = {"argv": [str(word) for word in command()], "env": embedded().env}
+                target = {"argv": [str(word) for word in command(isolation=isolation)], "env": embedded().env}
                 if transport == "http":
                     target = dict(zip(["url", "token"], self.listen(), strict=True))
                 client = Sdk(program, embedded().env, self.folder)
                 self.addCleanup(client.close)
                 client.write(target)
                 self.assertEqual(client.receive(), protocol)
-                fork = self.use_every_tool(client)
+                changed = self.use_every_tool(client, isolation)
                 self.refused("created or was given", client, "sandbox_stop", sandbox="another")
-                client.call("sandbox_stop", sandbox=fork, remove=True)
+                client.call("sandbox_stop", sandbox=changed, remove=True)
                 self.assertEqual(client.close(), 0)
                 if transport == "http":
                     self.http.terminate()
