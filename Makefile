@@ -120,14 +120,14 @@ test-policies: tools test-guests ## Test policies and secrets with every client,
 test-containers: tools test-guests ## Test Docker, Compose, podman, builds and dev containers in microVMs (needs root)
 	@tests/setup/container-images.sh curl podman postgres >/dev/null
 	TOWLINE_LONG=1 /usr/bin/python3 tests/scenarios/run.py $(TARGET)/debug \
-	  test_containers test_review
+	  test_containers test_review test_ssh
 
 test-agents: tools test-guests ## Test real coding agents, MCP clients and servers, services and run sets (needs root)
 	@tests/setup/packages.sh services
 	@tests/setup/agent-clis.sh >/dev/null
 	@tests/setup/mcp-clients.sh >/dev/null
 	TOWLINE_LONG=1 /usr/bin/python3 tests/scenarios/run.py $(TARGET)/debug \
-	  test_agents test_mcp test_mcp_clients test_services test_run_sets
+	  test_agents test_mcp test_mcp_clients test_services test_run_sets test_tokens
 
 .PHONY: bench-containers
 bench-containers: release ## Benchmark the first container in a restarted sandbox (needs root)

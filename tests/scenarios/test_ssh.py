@@ -172,6 +172,17 @@ class Long(Connected):
         self.assertIn("my-key", run(*command("ssh", "-A", host, "ssh-add -l"), env=env).out)
         self.assertEqual(run(*command("ssh", host, "echo $SSH_AUTH_SOCK"), env=env).out, "")
 
+    def test_a_unix_socket_is_forwarded_and_a_detached_process_stays(self):
+        sandbox, port = laptop().create(image="local"), free_port()
+        server = ("import socket; s = socket.create_server('/tmp/s', family=socket.AF_UNIX); print(flush=True); "
+                  "s.accept()[0].send(b'unix')")
+        openssh("ssh", f"{sandbox.name}.tow", f'nohup {harness.PYTHON} -c "{server}" >/tmp/up 2>&1 &')
+        ssh = self.start("-L", f"{port}:/tmp/s", f"{sandbox.name}.tow", "until grep -q '' /tmp/up; do :; done; echo; cat",
+                         stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        ssh.stdout.readline()
+        with socket.create_connection(("127.0.0.1", port), harness.TIMEOUT) as client:
+            self.assertEqual(client.recv(9), b"unix")
+
     def test_sftp_needs_nothing_from_the_image(self):
         sandbox = laptop().create(image="ssh:1")
         sandbox.sh("rm -rf /usr /lib /lib64 /root /etc/passwd /bin")

@@ -60,6 +60,27 @@ class Tokens(unittest.TestCase):
             self.assertIn("was revoked", stream.communicate(timeout=harness.TIMEOUT)[0].decode())
         self.assertIn("was revoked", job.refusal("ls"))
 
+    def test_a_holder_and_its_user_share_a_folder_on_one_machine(self):
+        user, name = embedded(), unique()
+        folder = user.root / "work" / name
+        folder.mkdir()
+        user.tow("create", "--name", name, *user.flags(), cwd=folder)
+        self.addCleanup(Sandbox(user, name).remove)
+        token = user.tow("token", "create", "--max-sandboxes=1", "--sandbox", name).out
+
+        def edit_and_read(env):
+            (folder / "file").write_text(text := unique())
+            self.assertEqual(harness.run(*user.command("exec", name, "cat", "file"), env=env, cwd=folder).out, text)
+
+        edit_and_read(user.env)
+        edit_and_read(user.env | {"TOWLINE_TOKEN": token})
+        # After a pause, the holder starts the session that the user then finds.
+        for verb in ["pause", "resume"]:
+            user.tow("sync", verb, cwd=folder)
+        edit_and_read(user.env | {"TOWLINE_TOKEN": token})
+        user.tow("token", "revoke", token)
+        edit_and_read(user.env)
+
     def test_a_malformed_token_does_not_fall_back_to_the_login(self):
         env = embedded().env | {"TOWLINE_TOKEN": "tow1.hunter2"}
         done = harness.run(*embedded().command("ls"), env=env, check=False)

@@ -3,6 +3,9 @@
 //! The first command in a sandbox starts its session, which lasts as long as the sandbox runs. If
 //! the daemon is killed, the commands that are still running restart their sessions in the next
 //! one.
+//!
+//! Two contexts can reach one sandbox, as a login and a scoped token do. They share its session,
+//! which has the credentials of the one that started it.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
@@ -188,7 +191,7 @@ impl Folders {
         let target = Target { folder: path(folder)?, state: path(wanted.state)? };
         let volume = volume.as_ref();
         if wanted.pause {
-            self.end_session(&scope, &target).await;
+            self.end_session(&target).await;
             return Ok(State::default());
         }
         if wanted.keep {
@@ -205,25 +208,30 @@ impl Folders {
             let _ = progress_tx.try_send(doing);
         });
         for _ in 0..BARRIER_ATTEMPTS_MAX {
+            let is_foreign = |it: &FolderSession| it.target == target && it.scope != scope;
+            let is_shared = self.sessions.lock().await.iter().any(is_foreign);
             if let Some(asker) = self.asker(&scope, &target, volume, false).await
                 && let Some(state) = asker.request(wish.clone(), progress.clone()).await
             {
-                if towline_sync::is_fork(target.sandbox_state()) {
+                // The other context's credentials may have ended.
+                let takes_over = is_shared && state.is_err();
+                if takes_over || towline_sync::is_fork(target.sandbox_state()) {
                     // The session ends when its last handle is dropped.
                     drop(asker);
-                    self.end_session(&scope, &target).await;
+                    self.end_session(&target).await;
                 }
-                return state.map_err(failure);
+                if !takes_over {
+                    return state.map_err(failure);
+                }
             }
         }
         Err(TransportError::transient("the sync session with the sandbox ended repeatedly"))
     }
 
     /// Ends a folder's session after the barriers in progress.
-    async fn end_session(&self, scope: &Scope, target: &Target) {
+    async fn end_session(&self, target: &Target) {
         let mut all = self.sessions.lock().await;
-        let matches =
-            |session: &FolderSession| session.scope == *scope && session.target == *target;
+        let matches = |session: &FolderSession| session.target == *target;
         let removed = all.iter().position(matches).map(|at| all.swap_remove(at));
         drop(all);
         if let Some(session) = removed {
@@ -244,9 +252,7 @@ impl Folders {
     ) -> Option<SyncHandle> {
         let mut all = self.sessions.lock().await;
         all.retain(|session| !session.live.has_ended());
-        if let Some(session) =
-            all.iter().find(|session| session.scope == *scope && session.target == *target)
-        {
+        if let Some(session) = all.iter().find(|session| session.target == *target) {
             return Some(session.live.handle());
         }
         // Pause and shutdown set their flag before ending sessions, so no new session escapes.
