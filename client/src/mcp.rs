@@ -141,14 +141,15 @@ pub(crate) async fn serve<T>(
         anyhow::Ok(transport::http(listener, handler, Some(token), stop.clone()).await?)
     });
     let mut both = Box::pin(async { tokio::join!(transport, answers) });
-    // Clients send SIGTERM soon after they close the input, so only a second signal ends the clean-up.
-    let (served, answered) = match signals.or(&mut both).await {
-        Ok(done) => done,
-        Err(_) => {
-            stop.cancel();
-            signals.or(both).await.map_err(|_| {
-                Failure::new("interrupted while cleaning up").hint("`tow ls` lists what remains")
-            })?
+    // Clients send several signals in a row, so only a further ctrl-c ends the clean-up.
+    let (served, answered) = loop {
+        match signals.or(&mut both).await {
+            Ok(done) => break done,
+            Err(libc::SIGINT) if stop.is_cancelled() => {
+                let failure = Failure::new("interrupted while cleaning up");
+                return Err(failure.hint("`tow ls` lists what remains").into());
+            }
+            Err(_) => stop.cancel(),
         }
     };
     served.map(|()| answered)

@@ -175,8 +175,8 @@ class Tools(Case):
         wait_for("the removal", lambda: names() == [box])
         server.start("sandbox_exec", sandbox=box, command="sleep 1000")
         wait_for("the command", sleeps)
-        server.process.terminate()
-        self.assertEqual((server.close(), names()), (0, []))
+        server.process.kill()
+        wait_for("the removal", lambda: not names())
 
     def test_http_needs_the_token_and_loopback_names(self):
         url, token = self.listen()
@@ -250,6 +250,17 @@ class Limits(Case):
             self.assertEqual(read, content)
         self.refused("not a regular file", server, "sandbox_read", sandbox=box, path="/dev/zero")
         self.assertIn({"path": "/file", "status": "added"}, server.call("sandbox_diff", sandbox=box)["files"])
+
+    def test_sandboxes_outlive_the_server_only_with_keep_or_unknown_changes(self):
+        temporary, kept = self.serve(), self.serve("--keep")
+        temporary.call("sandbox_create", name="moved")
+        temporary.call("sandbox_create", name="removed", folder=False)
+        kept.call("sandbox_create", name="kept")
+        self.folder.rename(self.folder.with_name(unique()))
+        temporary.process.terminate()
+        self.assertEqual((temporary.close(), kept.close()), (1, 0))
+        self.assertEqual({it["name"]: it["desired"] for it in embedded().json("ls")},
+                         {"moved": "stopped", "kept": "running"})
 
     def test_a_given_sandbox_syncs_and_obeys_its_owner(self):
         name = unique()

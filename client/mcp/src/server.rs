@@ -16,7 +16,6 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use rmcp::model::CallToolResult;
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::{self, Desired, Phase};
@@ -31,11 +30,9 @@ use crate::host::{Host, HostError};
 use crate::output::Outputs;
 
 /// Timeout of a temporary sandbox without one. The server renews it, so it stops the sandboxes of a
-/// server that was killed.
+/// machine that was turned off.
 const LEASE_S: u64 = 3600;
 const RENEW_INTERVAL: Duration = Duration::from_secs(600);
-/// Timeout for removing a sandbox when the server exits.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The operations of the server that involve the user's machine.
 pub trait Workspace: Host {
@@ -84,9 +81,6 @@ pub trait Workspace: Host {
 
     /// Removes a sandbox and the local state of its folder.
     fn remove(&self, sandbox: &v1::Sandbox) -> impl Future<Output = Result<(), HostError>>;
-
-    /// Removes a temporary sandbox, or stops it if that would lose changes to its folder.
-    fn dispose(&self, sandbox: &v1::Sandbox) -> impl Future<Output = Result<(), HostError>>;
 }
 
 /// A sandbox that the agent may use.
@@ -129,26 +123,17 @@ impl<W: Workspace> Server<W> {
         handler::new("towline", tools::INSTRUCTIONS, tools::all(), self.outputs.clone())
     }
 
-    /// Answers calls until the transport ends, then disposes of the agent's sandboxes. Returns the
-    /// name of each that could not be disposed of, with the cause.
-    pub async fn run(&self, calls: Calls) -> Vec<(String, HostError)> {
+    /// Answers calls until the transport ends.
+    pub async fn run(&self, calls: Calls) {
         tokio::select! {
             () = calls.answer(async |call| self.call(&call).await.unwrap_or_else(failure)) => {}
             () = self.renew_leases(), if self.has_leases() => {}
         }
-        let dispose = async |entry: Entry| {
-            let work = async {
-                match self.record(&entry).await? {
-                    Some(found) => Box::pin(self.workspace.dispose(&found)).await,
-                    None => Ok(()),
-                }
-            };
-            let result = tokio::time::timeout(CLOSE_TIMEOUT, work).await;
-            let error = result.unwrap_or_else(|elapsed| Err(elapsed.into())).err()?;
-            Some((entry.name, error))
-        };
-        let temporary = if self.rights.keep { Vec::new() } else { self.own_entries() };
-        join_all(temporary.into_iter().map(dispose)).await.into_iter().flatten().collect()
+    }
+
+    /// Returns the workspace, for disposing of the sandboxes that it created.
+    pub fn into_workspace(self) -> W {
+        self.workspace
     }
 
     async fn call(&self, call: &Call) -> Result<CallToolResult, Error> {

@@ -3,6 +3,7 @@
 pub mod catalog;
 pub mod gateway;
 pub mod install;
+mod reaper;
 pub mod serve;
 mod workspace;
 
@@ -30,6 +31,9 @@ pub enum McpVerb {
     Gateway(Box<gateway::GatewayArgs>),
     /// Manage the gateway's catalog of servers and services
     Catalog(catalog::CatalogArgs),
+    /// Dispose of the sandboxes on standard input once it ends; started by `tow mcp serve`
+    #[command(hide = true)]
+    Reap,
 }
 
 pub(super) async fn run(args: McpArgs, env: &Env) -> Outcome {
@@ -37,6 +41,7 @@ pub(super) async fn run(args: McpArgs, env: &Env) -> Outcome {
         McpVerb::Serve(args) => Box::pin(serve::run(*args, env)).await,
         McpVerb::Gateway(args) => Box::pin(gateway::run(*args, env)).await,
         McpVerb::Catalog(args) => catalog::run(args, env),
+        McpVerb::Reap => Box::pin(reaper::run(env)).await,
         McpVerb::Install(args) => install::run(&args, env),
     }
 }

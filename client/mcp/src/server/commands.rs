@@ -30,8 +30,8 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 const FEED_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of blocked connections in a result. The latest are kept.
 const BLOCKED_MAX: usize = 20;
-/// Maximum bytes of a command's arguments and variables, which must fit one frame.
-const COMMAND_MAX: usize = 512 << 10;
+/// Maximum bytes of a command's arguments and variables, which is Linux's limit on one argument.
+const COMMAND_MAX: usize = 128 << 10;
 /// Maximum bytes of an awaited text.
 const TEXT_MAX: usize = 1024;
 
@@ -223,7 +223,7 @@ fn command(request: &tools::Exec) -> Result<v1::ExecStart, Error> {
         return Err(Error::Invalid("the command contains a NUL byte"));
     }
     if words().map(|word| word.len() + 8).sum::<usize>() > COMMAND_MAX {
-        return Err(Error::Invalid("the command is over 512 KiB; use `stdin` or sandbox_write"));
+        return Err(Error::Invalid("the command is over 128 KiB; use `stdin` or sandbox_write"));
     }
     Ok(start)
 }

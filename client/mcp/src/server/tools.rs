@@ -36,8 +36,8 @@ pub(super) fn all() -> Vec<Tool> {
             CREATE,
             "Create a sandbox",
             "Creates an isolated Linux sandbox and waits until it runs. It gets a private copy of \
-             the project folder, so nothing in it changes the user's files. It ends with this \
-             server, except that changes to the folder are kept for the user to review.",
+             the project folder, so nothing in it changes the user's files. It normally ends with \
+             this server, except that changes to the folder are kept for the user to review.",
             Additive,
             false,
         ),

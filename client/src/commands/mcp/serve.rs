@@ -57,11 +57,12 @@ pub(super) async fn run(args: ServeArgs, env: &Env) -> Outcome {
     }
     let server = Server::new(workspace, rights, &given);
     let (handler, calls) = server.handler();
-    let remaining = mcp::serve(&args.listen, handler, Box::pin(server.run(calls)), env).await?;
-    for (name, error) in &remaining {
-        env.printer.warning(format!("sandbox {name} was not removed: {error}"));
-    }
-    Ok(if remaining.is_empty() { Exit::OK } else { Exit::NO })
+    mcp::serve(&args.listen, handler, Box::pin(server.run(calls)), env).await?;
+    let is_clean = match server.into_workspace().reaper.into_inner() {
+        Some(reaper) => reaper.finish().await?,
+        None => true,
+    };
+    Ok(if is_clean { Exit::OK } else { Exit::NO })
 }
 
 impl ServeArgs {
@@ -104,7 +105,7 @@ impl ServeArgs {
             anyhow::Ok(Project { folder, config, settings, consent: Cell::new(consent) })
         });
         let (project, image) = (project.transpose()?, rights.spec.image.clone());
-        let (host, ports) = (TowHost::new(env), Default::default());
-        Ok((rights, TowWorkspace { env, host, project, image, environment, ports }))
+        let (host, keep, (ports, reaper)) = (TowHost::new(env), self.keep, Default::default());
+        Ok((rights, TowWorkspace { env, host, project, image, environment, ports, keep, reaper }))
     }
 }

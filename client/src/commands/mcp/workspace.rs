@@ -9,6 +9,7 @@ use towline_mcp::server::{Blocked, ChangedFile, Workspace};
 use towline_proto::v1::{self, Desired};
 use towline_sdk::{Client, human};
 
+use super::reaper::Reaper;
 use crate::commands::environment::Environment;
 use crate::commands::queue::WaitArgs;
 use crate::consent::Consent;
@@ -45,9 +46,27 @@ pub(super) struct TowWorkspace<'a> {
     pub(super) environment: Environment,
     /// The leases of the published ports, each with its sandbox's id.
     pub(super) ports: RefCell<Vec<(Vec<u8>, ports::Leased)>>,
+    /// Whether new sandboxes outlive the server.
+    pub(super) keep: bool,
+    /// Started with the first temporary sandbox.
+    pub(super) reaper: RefCell<Option<Reaper>>,
 }
 
 impl TowWorkspace<'_> {
+    /// Hands new sandboxes to the reaper. If that fails, their timeout still stops them.
+    fn make_temporary(&self, sandboxes: &[v1::Sandbox]) {
+        let add = || {
+            let mut slot = self.reaper.borrow_mut();
+            let reaper = slot.take().map_or_else(|| Reaper::spawn(self.env), Ok)?;
+            anyhow::Ok(slot.insert(reaper).add(sandboxes)?)
+        };
+        if !self.keep
+            && let Err(error) = add()
+        {
+            self.env.printer.warning(format!("sandboxes will outlive this server: {error:#}"));
+        }
+    }
+
     /// Returns the project if the sandbox has its folder. No other folder is ever synced.
     fn project_of(&self, sandbox: &v1::Sandbox) -> Option<&Project> {
         let folder = sandbox.spec.as_ref()?.folder.as_ref()?;
@@ -83,7 +102,9 @@ impl<'a> Host for TowWorkspace<'a> {
     }
 
     async fn create(&self, spec: v1::SandboxSpec) -> Result<v1::Sandbox, HostError> {
-        self.host.create(spec).await
+        let created = self.host.create(spec).await?;
+        self.make_temporary(std::slice::from_ref(&created));
+        Ok(created)
     }
 
     async fn start(&self, sandbox: v1::Sandbox) -> Result<v1::Sandbox, HostError> {
@@ -213,6 +234,7 @@ impl Workspace for TowWorkspace<'_> {
                 None => Inheritance::read(source),
             }?;
             let copies = self.host.cluster().await?.fork_sandbox(source, count, name).await?;
+            self.make_temporary(&copies);
             let Some(folder) = source.spec.as_ref().and_then(ProjectFolder::of_sandbox) else {
                 return Ok(copies);
             };
@@ -230,23 +252,5 @@ impl Workspace for TowWorkspace<'_> {
 
     async fn remove(&self, sandbox: &v1::Sandbox) -> Result<(), HostError> {
         explained(self.delete(sandbox)).await
-    }
-
-    async fn dispose(&self, sandbox: &v1::Sandbox) -> Result<(), HostError> {
-        let (name, env) = (sandbox::name(sandbox), self.env);
-        explained(async {
-            let cluster = self.host.cluster().await?;
-            let unsaved = Box::pin(review::unsaved(&cluster, sandbox, env)).await;
-            if matches!(unsaved, Ok(None)) {
-                return self.delete(sandbox).await;
-            }
-            if sandbox.desired() == Desired::Running {
-                cluster.set_desired(sandbox, Desired::Stopped).await?;
-            }
-            let (work, advice) = (unsaved?.unwrap_or_default(), review::advice(&name));
-            env.printer.note(format!("sandbox {name} is kept, because it has {work}: {advice}"));
-            Ok(())
-        })
-        .await
     }
 }
