@@ -120,7 +120,7 @@ test-policies: tools test-guests ## Test policies and secrets with every client,
 test-containers: tools test-guests ## Test Docker, Compose, podman, builds and dev containers in microVMs (needs root)
 	@tests/setup/container-images.sh curl podman postgres >/dev/null
 	TOWLINE_LONG=1 /usr/bin/python3 tests/scenarios/run.py $(TARGET)/debug \
-	  test_containers test_review test_ssh
+	  test_containers test_review test_ssh test_builds test_devcontainers test_remote_docker
 
 test-agents: tools test-guests ## Test real coding agents, MCP clients and servers, services and run sets (needs root)
 	@tests/setup/packages.sh services

@@ -59,6 +59,11 @@ fn a_container_runs_under_the_sandboxs_policy() {
 }
 
 #[test]
+fn dockerfiles_devcontainers_and_the_docker_socket_work() {
+    run(&["test_builds", "test_devcontainers", "test_remote_docker"]);
+}
+
+#[test]
 fn private_copies_and_run_sets_are_reviewed_and_applied() {
     run(&["test_review", "test_run_sets"]);
 }
