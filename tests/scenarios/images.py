@@ -51,6 +51,7 @@ def build(name, programs=(), trees=(), files=None, config=None):
     layer = blob("layer.v1.tar", layer.getvalue())
     config = blob("config.v1+json", {
         "architecture": "amd64", "os": "linux", "config": {"Env": ["PATH=/bin:/usr/bin"]} | (config or {}),
+        "history": [{"created": "2020-01-01T00:00:00Z", "created_by": "images.py"}],
         "rootfs": {"type": "layers", "diff_ids": [layer["digest"]]}})
     manifest = blob("manifest.v1+json", {"schemaVersion": 2, "config": config, "layers": [layer]})
     (folder / "index.json").write_text(json.dumps({"schemaVersion": 2, "manifests": [manifest]}))

@@ -99,8 +99,9 @@ class Command(unittest.TestCase):
     @long_only
     def test_a_full_disk_names_the_builder(self):
         project = Project({"Dockerfile": "FROM tiny:1\nRUN cat /dev/zero >/big\n"})
-        failed = project.tow("build", "--isolation=process", "--disk=128m", "-t", unique(), check=False)
-        project.tow("rm", re.search(r"disk is full: `tow rm (\S+)`", failed.err)[1])
+        failed = project.tow("build", "--isolation=process", "--disk=256m", "-t", unique(), check=False)
+        self.assertIn("the builder's disk is full", failed.err)
+        project.tow("rm", re.search(r"`tow rm (\S+)`", failed.err)[1])
 
     @long_only
     def test_images_and_builders_stay_in_their_project(self):

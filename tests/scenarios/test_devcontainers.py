@@ -19,7 +19,8 @@ def setUpModule():
 
 
 def project_with(files=None, **keys):
-    text = "\ufeff// A comment.\r\n" + json.dumps({"image": "dev:1", **keys})[:-1] + ", /* more */ }"
+    keys = keys if "build" in keys else {"image": "dev:1", **keys}
+    text = "\ufeff// A comment.\r\n" + json.dumps(keys)[:-1] + ", /* more */ }"
     return Project({FILE: text, **(files or {})})
 
 

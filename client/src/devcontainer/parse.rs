@@ -206,7 +206,7 @@ fn ports(table: &mut Table<'_>) -> Result<Vec<(u16, u16)>, Invalid> {
                 Some(pair) if all.contains(&pair) => {}
                 Some(pair) => all.push(pair),
                 None if text.contains([':', '/']) => {
-                    table.unsupported.push(format!("{key}[{index}]"))
+                    table.unsupported.push(format!("{key}[{index}]"));
                 }
                 None => return Err(Invalid::Type(key.into(), expected)),
             }

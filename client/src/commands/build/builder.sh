@@ -10,7 +10,9 @@ if [ "$isolation" = vm ] && command -v docker >/dev/null && command -v dockerd >
 elif command -v buildah >/dev/null; then
     engine=buildah
     # Without a kernel of its own, a sandbox has no cgroups for containers and no nested overlays.
-    [ "$isolation" = vm ] || export BUILDAH_ISOLATION=chroot STORAGE_DRIVER=vfs
+    if [ "$isolation" != vm ]; then
+        buildah() { BUILDAH_ISOLATION=chroot command buildah --storage-driver=vfs "$@"; }
+    fi
 else
     echo "the builder's image needs buildah or, with VM isolation, docker and dockerd" >&2
     exit 1
@@ -33,7 +35,8 @@ load:docker)
     ;;
 load:buildah)
     cat >$work/image.tar
-    buildah tag "$(buildah pull --quiet docker-archive:$work/image.tar)" "$3"
+    id=$(buildah pull --quiet docker-archive:$work/image.tar)
+    buildah tag "$id" "$3"
     rm $work/image.tar
     echo "$2" >"$work/loaded/$1"
     ;;
@@ -43,7 +46,7 @@ build:docker)
     BUILDKIT_PROGRESS=plain exec docker build --force-rm -f $work/Dockerfile -t $result "$@" $work/context >&2
     ;;
 build:buildah)
-    exec buildah bud --pull=missing --layers --format docker --force-rm --ignorefile $work/Dockerfile.dockerignore \
+    buildah bud --pull=missing --layers --format docker --force-rm --ignorefile $work/Dockerfile.dockerignore \
         -f $work/Dockerfile -t $result "$@" $work/context >&2
     ;;
 save:docker)
