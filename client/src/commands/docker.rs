@@ -3,6 +3,7 @@
 //! Connections are forwarded byte for byte, each direction until it is closed, so attached
 //! containers and BuildKit sessions work. Meanwhile the folder syncs, and ports are published.
 
+pub(super) mod daemon;
 mod endpoint;
 
 use std::collections::BTreeSet;
@@ -15,12 +16,11 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::Args;
 use rustix::process::{Pid, Signal};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{UnixListener, UnixStream};
+use tokio::net::UnixListener;
 use tokio::task::JoinSet;
 use towline_daemon::tcp::{self, Target};
 use towline_proto::v1::{self, exit_status::How};
-use towline_sdk::{exec, human, ids};
+use towline_sdk::{human, ids};
 use towline_streams::MemoryBudget;
 
 use super::run::current_or_new;
@@ -35,16 +35,13 @@ use crate::signal::Termination;
 use crate::spec::SpecArgs;
 use crate::tunnel::exec::Ended;
 use crate::tunnel::guest::Guest;
+use daemon::{SOCKET, problem};
 use endpoint::Endpoint;
 
-/// The daemon's socket in the sandbox.
-const SOCKET: &str = "/var/run/docker.sock";
 /// Maximum number of concurrent connections. Further ones wait to be accepted.
 const CONNECTIONS_MAX: usize = 256;
 /// Maximum number of bytes buffered for all connections.
 const BUFFERED_MAX: usize = 16 << 20;
-/// Timeout for the daemon's first response.
-const PING_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay after a failed `accept`, such as for lack of descriptors.
 const ACCEPT_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -93,7 +90,7 @@ pub(super) async fn run(args: DockerArgs, env: &Env) -> Outcome {
     };
     let found = sandbox::ensure_running(&cluster, found, &env.printer).await?;
     let guest = Guest::of(env, cluster, &found)?;
-    Box::pin(wait_for_daemon(&guest, &found, env)).await?;
+    Box::pin(daemon::wait(&guest, &found, env)).await?;
     let folder = found.spec.as_ref().and_then(ProjectFolder::of_sandbox).filter(|_| !args.no_sync);
     let synced = folder.as_ref().map(|folder| (&found, folder));
     let _lease = sync_hooks::sync_before(&guest, synced, env).await?;
@@ -122,36 +119,6 @@ pub(super) async fn run(args: DockerArgs, env: &Env) -> Outcome {
     drop((endpoint, signals));
     let ended = Ended::Exited(v1::ExitStatus { how: Some(how), ..Default::default() });
     Ok(Box::pin(sync_hooks::sync_after(&guest, synced, ended, env)).await?.exit())
-}
-
-/// Fails unless a daemon answers on the sandbox's socket.
-async fn wait_for_daemon(guest: &Guest<'_>, found: &v1::Sandbox, env: &Env) -> anyhow::Result<()> {
-    let _progress = env.printer.progress("waiting for the Docker daemon");
-    if found.spec.as_ref().is_some_and(|spec| spec.docker.is_some()) {
-        // The guest agent holds commands until the daemon is ready, or reports why it is not.
-        Box::pin(exec::output(guest, exec::command(["/bin/sh", "-c", ":"]))).await?;
-    }
-    let (mut ours, theirs) = UnixStream::pair()?;
-    ours.write_all(b"GET /_ping HTTP/1.0\r\n\r\n").await?;
-    let (opener, memory) = (guest.opener(), MemoryBudget::new(BUFFERED_MAX));
-    let target = Target::Unix(SOCKET.into());
-    let forwarding = Box::pin(tcp::forward(&opener, ids::random(), &target, theirs, &memory));
-    let ping = async { tokio::join!(forwarding, async move { ours.read_u8().await.is_ok() }) };
-    let why = match tokio::time::timeout(PING_TIMEOUT, ping).await {
-        Ok((_, true)) => return Ok(()),
-        Ok((ended, false)) => problem(ended).unwrap_or_else(|| "it closed the connection".into()),
-        Err(_) => format!("it did not answer within {}", human::duration(PING_TIMEOUT)),
-    };
-    let text = format!("cannot reach a Docker daemon in sandbox {}: {why}", guest.name());
-    Err(Failure::new(text).hint("`tow create --docker` creates a sandbox that runs one").into())
-}
-
-fn problem(ended: tcp::Ended) -> Option<String> {
-    match ended {
-        tcp::Ended::Closed => None,
-        tcp::Ended::Refused(error) => Some(human::excerpt(&error.message)),
-        tcp::Ended::Lost(why) => Some(human::excerpt(&why)),
-    }
 }
 
 /// Forwards connections until the future is dropped. A repeated failure is reported once.

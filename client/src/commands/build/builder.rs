@@ -22,6 +22,7 @@ use towline_sdk::{config, env_vars, exec, files, sandboxes};
 use super::log::Log;
 use super::{Build, find, name_for};
 use crate::cluster::Cluster;
+use crate::commands::docker::daemon;
 use crate::commands::image::{describe, export};
 use crate::commands::queue::WaitArgs;
 use crate::env::Env;
@@ -72,6 +73,9 @@ pub(super) async fn build(
         let builder = Builder { cluster, guest, is_vm, root: "0".parse()?, env };
         builder.step(&["prepare"], build.inputs.dockerfile.as_bytes(), sink()).await?;
         is_usable = true;
+        if is_vm {
+            Box::pin(daemon::wait(&builder.guest, &running, env)).await?;
+        }
         Box::pin(builder.build(build, name)).await
     });
     let built = Termination::listen().context("installing signal handlers")?.or(work).await;
