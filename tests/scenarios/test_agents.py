@@ -2,6 +2,7 @@
 import functools
 import json
 import os
+import re
 import subprocess
 import tomllib
 import unittest
@@ -36,8 +37,8 @@ curl -sSf -o "$PREFIX/bin/tool" https://registry.model.example/tool.tgz
 chmod +x "$PREFIX/bin/tool"
 '''
 """
-LIST_TOOLS = """curl -s "$TOWLINE_MCP_URL" -H 'Accept: application/json, text/event-stream' \
-  --json '{"jsonrpc": "2.0", "id": 1, "method": "tools/list"}'"""
+INITIALIZE = json.dumps({"jsonrpc": "2.0", "id": 1, "method": "initialize", "params": {
+    "protocolVersion": "2025-06-18", "capabilities": {}, "clientInfo": {"name": "tool", "version": "1"}}})
 # A credential in a format that the scanner knows, and one that only its place reveals.
 TOKEN, PLAIN = "ghp" + "_R7tQ2mX9vB4nK8sL3wZ6yH1cF5jD0gA2eU7p", "swordfish"
 
@@ -136,7 +137,8 @@ class OwnAgent(Case):
         status = "curl -s -o /dev/null -w '%{http_code} '"
         script = f"{status} http://registry.model.example; {status} http://login.corp.example; {status} http://outside.example"
         self.assertEqual(self.shell("tool", script), "403 403 403 ")
-        self.assertEqual(self.shell("tool", LIST_TOOLS + " | grep -c describe"), "1")
+        ask = f"curl -s $TOWLINE_MCP_URL -H 'Accept: application/json, text/event-stream' --json '{INITIALIZE}'"
+        self.assertIn("serverInfo", self.shell("tool", ask))
         self.assertEqual(self.shell("tool", 'echo "<$TOWLINE_MCP_URL>"', "--no-mcp"), "<>")
         self.agent("tool", "--rm")
         self.assertEqual(len(self.events("download")), 1)
@@ -206,8 +208,9 @@ class RealAgents(Case):
         done = self.tow("agent", name, *flags, "--private", "--name", name, "--", *arguments)
         self.assertIn(DONE, done.out, done.err)
         sent = "".join(event["path"] + event["body"] for event in self.events("model"))
-        for text in ["the-users-rule", "the-users-skill", "the-users-model", "towline"]:
+        for text in ["the-users-rule", "the-users-skill", "the-users-model"]:
             self.assertTrue(text in sent, f"the model did not get {text}")
+        self.assertTrue(re.search("mcp_+towline|towline[-_]find", sent), "the model did not get the gateway's tools")
         self.assert_key_stays_outside(name)
         self.review_and_apply(name)
 
