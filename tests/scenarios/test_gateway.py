@@ -232,7 +232,7 @@ class Catalog(unittest.TestCase):
                          [[], ["*"], ["api.search.example:443"]])
         self.assertEqual(entries["search"]["secrets"], ["SEARCH_KEY"])
         self.assertEqual(entries["postgres"]["kind"], "service")
-        self.assertEqual(list(self.entries("news")), ["search"])
+        self.assertEqual(list(self.entries("look up")), ["search"])
         self.assertNotIn("REGION", self.file.read_text())
         self.catalog("import", path, "postgres", "--replace")
         self.assertFalse(self.entries()["postgres"]["built_in"])

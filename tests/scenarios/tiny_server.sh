@@ -17,7 +17,7 @@ call() {
   case $tool in
     echo | delete_all | exec) say "$value" ;;
     where) say "$(hostname) ${GATEWAY_KEY:-} ${MODE:-}" ;;
-    get) if body=$(curl -s -m 20 -H "Authorization: Bearer ${GATEWAY_KEY:-}" "$value"); then say "$body"; else say failed true; fi ;;
+    get) if body=$(curl -sf -m 20 -H "Authorization: Bearer ${GATEWAY_KEY:-}" "$value"); then say "$body"; else say failed true; fi ;;
     long) say "head$(letters "$value")tail" ;;
     flood) head -c 1073741824 /dev/zero ;;
     flood_stderr) head -c 1073741824 /dev/zero >&2 ;;
