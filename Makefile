@@ -126,8 +126,9 @@ test-agents: tools test-guests ## Test real coding agents, MCP clients and serve
 	@tests/setup/packages.sh services
 	@tests/setup/agent-clis.sh >/dev/null
 	@tests/setup/mcp-clients.sh >/dev/null
+	@tests/setup/mcp-servers.sh >/dev/null
 	TOWLINE_LONG=1 /usr/bin/python3 tests/scenarios/run.py $(TARGET)/debug \
-	  test_agents test_mcp test_mcp_clients test_services test_run_sets test_tokens
+	  test_agents test_mcp test_mcp_clients test_gateway test_gateway_servers test_services test_run_sets test_tokens
 
 .PHONY: bench-containers
 bench-containers: release ## Benchmark the first container in a restarted sandbox (needs root)

@@ -73,7 +73,7 @@ if [ ! -e /data/PG_VERSION ]; then
   echo "$POSTGRES_PASSWORD" >/run/postgresql/password
   initdb --no-sync --locale=C -A scram-sha-256 --pwfile=/run/postgresql/password -D /data
 fi
-exec postgres -D /data
+exec postgres -D /data -k /run/postgresql
 """
     files = {"/entrypoint": entrypoint,
              "/etc/passwd": "root:x:0:0::/:/bin/sh\npostgres:x:999:999::/:/bin/sh\n",

@@ -4,7 +4,7 @@ import json
 import subprocess
 import unittest
 
-from clusters import Client, Sandbox, embedded
+from clusters import Client, Sandbox, embedded, fleet
 from harness import HERE, long_only, wait_for
 from mcp_client import HANDSHAKE, Stdio, ToolError
 from network import network, unique
@@ -207,6 +207,22 @@ class Lifetimes(Case):
             wait_for("the gateway", is_served)
             command.communicate(b"\n")
         wait_for("the end of the gateway", lambda: not is_served())
+
+
+@long_only
+class Fleet(Case):
+    def test_a_server_has_only_its_own_projects_secrets(self):
+        owner, stranger = fleet().user(unique()), fleet().user(unique())
+        owner.secret("GATEWAY_KEY", "api.forge.example")
+        gateways = []
+        for client in [owner, stranger]:
+            client.tow("mcp", "catalog", "add", "forge", "--allow=api.forge.example", "--secret=GATEWAY_KEY", *TINY)
+            gateways.append(Stdio(client.command("mcp", "gateway", "--isolation=process"), client.env, client.root))
+            self.addCleanup(gateways[-1].close)
+        self.assertEqual(self.text(gateways[0], "forge", "get", f"{API}/private"), "hello")
+        with self.fails("GATEWAY_KEY"):
+            self.text(gateways[1], "forge", "get", f"{API}/private")
+        self.assertEqual(stranger.tow("ls", "--names").out, "")
 
 
 class Catalog(unittest.TestCase):

@@ -9,7 +9,7 @@ use towline_proto::v1;
 
 use crate::cluster::{Cluster, Start};
 use crate::env::Env;
-use crate::error::{Exit, Failure, Outcome};
+use crate::error::{Exit, Outcome};
 use crate::gateway::{Hosting, for_sandbox};
 use crate::mcp::{self, ListenArgs};
 use crate::{parse, sandbox, spec};
@@ -31,16 +31,17 @@ pub struct GatewayArgs {
     /// Node pool of the servers [default: that of --sandbox]
     #[arg(long, value_name = "NAME")]
     pool: Option<String>,
-    /// Remove a server after this long without calls [default: 5m]
+    /// Remove a server after this long without calls, or `never` [default: 5m]
     #[arg(long, value_name = "DURATION", value_parser = parse::timeout_s)]
     idle: Option<u64>,
 }
 
 pub(super) async fn run(args: GatewayArgs, env: &Env) -> Outcome {
-    let idle = args.idle.map_or(gateway::IDLE_TIMEOUT, Duration::from_secs);
-    if idle.is_zero() {
-        return Err(Failure::usage("`--idle` must be at least 1s").into());
-    }
+    let idle = match args.idle {
+        None => gateway::IDLE_TIMEOUT,
+        Some(0) => Duration::MAX,
+        Some(seconds) => Duration::from_secs(seconds),
+    };
     let mut settings = match (&args.sandbox, args.policy) {
         (Some(name), _) => {
             let cluster = Cluster::open(env, Start::UnlessDown).await?;
