@@ -173,7 +173,8 @@ class Faults(Fan):
         client = subprocess.Popen(self.client.command(*words), env=self.client.env, cwd=self.root)
         self.addCleanup(client.kill)
         nodes = lambda: {it["node"] for it in self.listed()["attempts"] if it["state"] == "running"}
-        wait_for("attempts on both nodes", lambda: len(nodes()) == 2, 300)
+        wait_for("attempts on both nodes", lambda: len(nodes()) == 2 or client.poll() is not None, 300)
+        self.assertIsNone(client.poll())
         client.kill()
         client.wait()
         self.addCleanup(self.client.start, self.client.kill_leader())
