@@ -11,7 +11,7 @@ from network import network, unique
 POLICY = f'[egress]\nallow = ["api.forge.example", "www.corp.example", "{REGISTRY}"]'
 PRIVATE = 'curl -sS -H "Authorization: Bearer $KEY" https://api.forge.example/private'
 # Prints one word for an allowed destination, and none for a denied one.
-FETCH = "wget -qO- -T20 http://www.corp.example/; wget -qO- -T20 http://outside.example/{}; true"
+FETCH = "wget -qO- http://www.corp.example/; wget -qO- http://outside.example/{}; true"
 
 
 def shape(image, disk="2g"):

@@ -40,11 +40,12 @@ add_basics() {
   chmod 1777 "$1/tmp"
 }
 
-# Does the work of the maintainer scripts of iptables and ca-certificates in the root in $1.
+# Does the work of the maintainer scripts of base-files, iptables and ca-certificates in the root in $1.
 configure() {
   for tool in iptables ip6tables; do
     for suffix in "" -save -restore; do ln -sf xtables-nft-multi "$1/usr/sbin/$tool$suffix"; done
   done
+  rm -rf "$1/var/run" && ln -s /run "$1/var/run"
   mkdir -p "$1/etc/ssl/certs"
   cat "$1"/usr/share/ca-certificates/mozilla/*.crt >"$1/etc/ssl/certs/ca-certificates.crt"
 }
@@ -94,6 +95,7 @@ build_postgres() {
   copy_programs "$work/full" "$root" $bin/postgres $bin/psql $bin/pg_isready
   (cd "$work/full" && cp -a --parents .$data ./usr/share/postgresql/17/timezonesets ./usr/share/zoneinfo/Etc "$root")
   add_basics "$root"
+  mkdir "$root/usr/lib/postgresql/17/lib"
   for program in postgres psql pg_isready; do ln -s "$bin/$program" "$root/usr/bin/"; done
   config='"User":"app","Cmd":["postgres","-D","'$data'"],"StopSignal":"SIGINT","Volumes":{"'$data'":{}}'
 }
