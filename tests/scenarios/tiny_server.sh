@@ -3,7 +3,8 @@
 
 # Sets `value` to the string that a key has in the request.
 field() {
-  value=${line#*\""$1"\":\"}
+  value=${line#*\""$1"\":}
+  value=${value#*\"}
   value=${value%%\"*}
 }
 reply() { printf '{"jsonrpc":"2.0","id":%s,"result":%s}\n' "$id" "$1"; }
