@@ -150,6 +150,7 @@ class Review(Project):
         # The sandbox's ignore rules expose no local file to the next sandbox.
         self.tow("run", "--rm", "--private", *self.client.flags(), "--", "test", "!", "-e", "local/token")
 
+    @long_only
     def test_a_private_sandbox_is_extra_and_outlives_rm_only_with_changes(self):
         self.folder({"a": "1"})
         names = lambda: {it["name"] for it in self.client.json("ls") if it["folder"] == str(self.root)}

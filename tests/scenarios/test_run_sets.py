@@ -71,6 +71,7 @@ class RunSets(Fan):
         self.tow("fan", "rm", self.name)
         self.assertEqual(self.sandboxes(), set())
 
+    @long_only
     def test_cancellation_leaves_no_sandbox(self):
         self.source({"a": ""})
         self.fan("-n", 3, "--parallel", 1, "--cmd", GATE, "--detach")
