@@ -64,6 +64,7 @@ pub(super) fn run(args: &InstallArgs, env: &Env) -> Outcome {
     let before = install::read(&path).with_context(failed)?;
     let (after, words) = client.edit(&before, &entry).with_context(failed)?;
     let (name, shown) = (&entry.name, path.display());
+    let line = towline_sdk::human::printable(&words.join(" "));
     if args.dry_run {
         // The rest of the file may hold the tokens of other servers.
         let (alone, _) = client.edit("", &Entry { args: words, ..entry.clone() })?;
@@ -71,10 +72,10 @@ pub(super) fn run(args: &InstallArgs, env: &Env) -> Outcome {
         let verb = if after == before { "is already" } else { "would be" };
         env.printer.note(format!("this entry {verb} in `{shown}`"));
     } else if after == before {
-        env.printer.answer(format!("{name} is already in `{shown}`"))?;
+        env.printer.answer(format!("{name} is already in `{shown}`: tow {line}"))?;
     } else {
         install::write(&path, &after).with_context(failed)?;
-        env.printer.answer(format!("installed {name} in `{shown}`"))?;
+        env.printer.answer(format!("installed {name} in `{shown}`: tow {line}"))?;
         env.printer.hint("restart the client to load it");
     }
     Ok(Exit::OK)
@@ -96,7 +97,9 @@ fn entry(args: &InstallArgs, env: &Env) -> anyhow::Result<Entry> {
     words.extend(args.flags.iter().cloned());
     cli::parse(["tow".into()].into_iter().chain(words.iter().map(Into::into))).map_err(
         |error| {
-            let text = error.to_string();
+            let is_help = !error.use_stderr();
+            let text =
+                if is_help { "these flags start no server".into() } else { error.to_string() };
             let cause = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
             Failure::usage(cause).hint(format!("`tow mcp {verb} --help` lists the flags"))
         },
