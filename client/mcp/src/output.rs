@@ -119,9 +119,11 @@ impl Outputs {
 
     /// Caps two streams to [`INLINE_MAX`] together. Each gets the room that the other leaves.
     pub fn cap_both(&self, first: &Capture, second: &Capture) -> (Capped, Capped) {
-        let needed = usize::try_from(second.total()).unwrap_or(usize::MAX);
-        let first = self.cap_capture(first, INLINE_MAX - needed.min(INLINE_MAX / 2));
-        let second = self.cap_capture(second, INLINE_MAX - first.text.len());
+        // Replacement characters make the text longer than the stream.
+        let bytes = second.bytes();
+        let text = String::from_utf8_lossy(&bytes);
+        let first = self.cap_capture(first, INLINE_MAX - text.len().min(INLINE_MAX / 2));
+        let second = self.cap_text(&text, second.total(), INLINE_MAX - first.text.len());
         (first, second)
     }
 
