@@ -161,6 +161,9 @@ async fn run_here(
         .args(words)
         .env("DOCKER_HOST", endpoint.url())
         .env("TESTCONTAINERS_DOCKER_SOCKET_OVERRIDE", SOCKET);
+    // If this machine is itself a container, Testcontainers would look for ports at Docker's bridge.
+    command.env("TESTCONTAINERS_HOST_OVERRIDE", "localhost");
+    command.env("TESTCONTAINERS_CONNECTION_MODE", "docker_host");
     for name in ["DOCKER_CONTEXT", "DOCKER_TLS", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH"] {
         command.env_remove(name);
     }
