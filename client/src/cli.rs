@@ -76,9 +76,9 @@ pub enum Verb {
     /// Copy files to and from a running sandbox
     #[command(after_help = examples::CP)]
     Cp(commands::cp::CpArgs),
-    /// Show a sandbox's file changes relative to its image, or to the project folder
+    /// Show a sandbox's changes to its image or to the project folder
     Diff(commands::diff::DiffArgs),
-    /// Merge the changes of a fork or a private sandbox into the project folder
+    /// Merge a fork's or private sandbox's changes into the folder
     #[command(after_help = examples::APPLY)]
     Apply(commands::apply::ApplyArgs),
     /// Save a running sandbox as an image
@@ -115,7 +115,7 @@ pub enum Verb {
     /// Clone a running sandbox, including its memory and disk
     #[command(after_help = examples::FORK)]
     Fork(commands::fork::ForkArgs),
-    /// Run several attempts at a task in copies of a sandbox, and compare them
+    /// Run and compare several attempts in copies of a sandbox
     #[command(after_help = examples::FAN)]
     Fan(Box<commands::fan::FanArgs>),
     /// Stop sandboxes, keeping their disks
