@@ -46,7 +46,7 @@ pub enum Verb {
     /// Run a command in this folder's sandbox
     #[command(after_help = examples::RUN)]
     Run(Box<commands::run::RunArgs>),
-    /// Run a coding agent, such as Claude Code or Codex, in a sandbox for this folder
+    /// Run a coding agent in a sandbox for this folder
     #[command(after_help = examples::AGENT)]
     Agent(Box<commands::agent::AgentArgs>),
     /// Create a sandbox and print its name
