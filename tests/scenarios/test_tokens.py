@@ -64,7 +64,7 @@ class Tokens(unittest.TestCase):
         user, name = embedded(), unique()
         folder = user.root / "work" / name
         folder.mkdir()
-        user.tow("create", "--name", name, *user.flags(), cwd=folder)
+        user.tow("run", "--name", name, *user.flags(), "--", "true", cwd=folder)
         self.addCleanup(Sandbox(user, name).remove)
         token = user.tow("token", "create", "--max-sandboxes=1", "--sandbox", name).out
 
