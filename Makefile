@@ -102,7 +102,7 @@ check: tools lint ## The inner loop: fmt, clippy and the tests that need no VM
 	$(call run_tests,check)
 
 test: ## Install test dependencies, lint, build and run every test (long ones in their short form)
-	@tests/setup/steps.sh tools lint docs test-build lint-terraform test-guests test-run
+	@tests/setup/steps.sh tools lint test-build lint-terraform test-guests test-run
 
 .PHONY: test-kernels
 test-kernels: tools test-guests ## Boot guests from Debian's kernels, repacked ones and a kernel archive

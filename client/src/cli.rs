@@ -156,13 +156,13 @@ pub enum Verb {
     /// Approve a connection that a policy's `ask` rule holds
     #[command(after_help = examples::APPROVE)]
     Approve(commands::approve::ApproveArgs),
-    /// Manage databases and other servers that only one sandbox can reach
+    /// Manage databases and other servers beside a sandbox
     #[command(after_help = examples::SERVICE)]
     Service(commands::service::ServiceArgs),
     /// Manage credentials that sandboxes use without seeing them
     #[command(after_help = examples::SECRET)]
     Secret(commands::secret::SecretArgs),
-    /// Give coding agents sandboxes and tools over the Model Context Protocol
+    /// Give coding agents sandboxes and tools over MCP
     #[command(after_help = examples::MCP)]
     Mcp(commands::mcp::McpArgs),
     /// Manage nodes
