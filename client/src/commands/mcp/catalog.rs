@@ -67,7 +67,7 @@ struct AddArgs {
     /// Add a service of this kind instead of a server: postgres or redis
     #[arg(long, value_name = "KIND")]
     service: Option<String>,
-    /// What it does, in the words that an agent would search for
+    /// Its purpose, in the words that an agent would search for
     #[arg(long, value_name = "TEXT")]
     description: Option<String>,
     /// Destination that the server may reach (repeatable) [default: no network]
