@@ -101,8 +101,13 @@ unit: tools test-guests
 check: tools lint ## The inner loop: fmt, clippy and the tests that need no VM
 	$(call run_tests,check)
 
-test: ## Install test dependencies, lint, build and run every test (long ones in their short form)
+test: ## Install test dependencies, lint, build and run the tests (long ones in their short form)
 	@tests/setup/steps.sh tools lint test-build lint-terraform test-guests test-run
+
+.PHONY: test-slow
+test-slow: tools test-guests ## Run the slow microVM tests that `make test` omits
+	cargo nextest run --workspace --locked --ignore-default-filter -E 'not default()'
+	@tests/setup/check-skips.sh $(REPORTS)/default/junit.xml
 
 .PHONY: test-kernels
 test-kernels: tools test-guests ## Boot guests from Debian's kernels, repacked ones and a kernel archive
