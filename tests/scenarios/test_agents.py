@@ -191,7 +191,7 @@ def node_image():
              "/etc/passwd": "root:x:0:0::/root:/bin/bash\n"}
     config = {"Env": ["PATH=/bin:/usr/bin", f"NODE_EXTRA_CA_CERTS={BUNDLE}"]}
     programs = ["/usr/bin/node", "/usr/bin/env", "/bin/bash", *libraries]
-    machine().tow("image", "import", images.build("node", programs, [npm.parents[1]], files, config), "node:1")
+    machine().tow("image", "import", images.build("agent-node", programs, [npm.parents[1]], files, config), "node:1")
 
 
 @long_only
