@@ -121,12 +121,12 @@ impl Setup {
         Self { run_sets: true, ..Self::losing(seed) }
     }
 
-    /// Returns every setup for a seed.
-    pub fn all(seed: u64) -> [Self; 9] {
+    /// Returns every setup without run sets, which [`Self::fanning`] adds.
+    pub fn all(seed: u64) -> [Self; 8] {
         let [one, three, five] = [1, 3, 5].map(|members| Self::new(seed, members));
         let [few, more] = [3, 5].map(|members| Self::ailing(seed, members));
         let (changing, losing) = (Self::changing(seed), Self::losing(seed));
-        [one, three, five, changing, losing, few, more, Self::reading(seed), Self::fanning(seed)]
+        [one, three, five, changing, losing, few, more, Self::reading(seed)]
     }
 
     /// Returns the time at which fault injection ends.

@@ -241,7 +241,7 @@ fn replay() {
     let seed =
         text.strip_prefix("0x").map_or_else(|| text.parse(), |hex| u64::from_str_radix(hex, 16));
     let seed = seed.expect("TOWLINE_SIM_SEED is a number");
-    for setup in Setup::all(seed) {
+    for setup in Setup::all(seed).into_iter().chain([Setup::fanning(seed)]) {
         match run(setup) {
             Ok(report) => println!("{setup:?}: {report:?}"),
             Err(failure) => panic!("{setup:?}: {failure}"),
