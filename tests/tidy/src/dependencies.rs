@@ -20,6 +20,9 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         "towline-control-plane",
         "control-plane",
         &[
+            "towline-attest",
+            "towline-audit",
+            "towline-http",
             "towline-control-core",
             "towline-link",
             "towline-rpc",
@@ -35,12 +38,28 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         &["towline-proto", "towline-filesync", "towline-streams"],
     ),
     ("towline-images", "node-agent/images", &["towline-proto", "towline-proxy"]),
+    ("towline-attest", "proto/attest", &["towline-proto"]),
+    ("towline-audit", "proto/audit", &["towline-proto"]),
+    (
+        "towline-scanner",
+        "node-agent/scanner",
+        &["towline-attest", "towline-images", "towline-proto"],
+    ),
+    ("towline-harden", "client/harden", &["towline-images", "towline-proto"]),
+    (
+        "towline-http",
+        "control-plane/http",
+        &["towline-console", "towline-sdk", "towline-rpc", "towline-policy", "towline-proto"],
+    ),
+    ("towline-console", "control-plane/console", &[]),
     ("towline-intercept", "node-agent/intercept", &[]),
     ("towline-node-helper", "node-agent/helper", &[]),
     (
         "towline-node-agent",
         "node-agent",
         &[
+            "towline-attest",
+            "towline-scanner",
             "towline-node-core",
             "towline-node-helper",
             "towline-filesync",
@@ -96,6 +115,9 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         "towline-client",
         "client",
         &[
+            "towline-attest",
+            "towline-audit",
+            "towline-harden",
             "towline-daemon",
             "towline-sync",
             "towline-mcp",

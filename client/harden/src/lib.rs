@@ -1,0 +1,1 @@
+//! Checks, hardens and rebases images.

@@ -1,0 +1,1 @@
+//! The HTTP/JSON API and single sign-on.

@@ -1,0 +1,1 @@
+//! Runs Syft and Grype, confined and without a network.

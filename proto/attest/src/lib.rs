@@ -1,0 +1,1 @@
+//! In-toto statements, DSSE bundles, signing keys and the patch clock.

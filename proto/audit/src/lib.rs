@@ -1,0 +1,1 @@
+//! The audit log's hash chain, checkpoints, export format and verification.
