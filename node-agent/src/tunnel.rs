@@ -349,7 +349,8 @@ impl Tunnel {
                     Kind::ImageImport(_)
                     | Kind::ImagePull(_)
                     | Kind::ImageExport(_)
-                    | Kind::ImagePush(_),
+                    | Kind::ImagePush(_)
+                    | Kind::Attestations(_),
                 ),
                 TicketTarget::Sandbox(_),
             ) => Refused::new(StreamErrorCode::Ticket, "this needs a ticket for images"),
@@ -381,7 +382,7 @@ impl Tunnel {
             (Some(Kind::Layer(_)), _) => {
                 Refused::new(StreamErrorCode::Unsupported, "only nodes open such streams")
             }
-            (None, _) => Refused::new(
+            (None | Some(Kind::Attestations(_)), _) => Refused::new(
                 StreamErrorCode::Unsupported,
                 "this node agent does not know this kind of stream; is it older than `tow`?",
             ),

@@ -141,6 +141,10 @@ pub enum FrameKind {
     Stats = 171,
     /// Empty: the signal was sent.
     Killed = 172,
+    /// `Attested`.
+    Attested = 180,
+    /// `ImageVerified`.
+    Verified = 181,
 }
 
 /// One frame.

@@ -5,6 +5,7 @@
 //! Nodes run transfers. Dropping a transfer's future cancels it, and repeating one is safe: an
 //! interrupted pull or push resumes with the blobs that are missing.
 
+mod attestations;
 pub mod export;
 pub mod import;
 mod names;
@@ -16,6 +17,8 @@ use towline_streams::FrameReader;
 
 use crate::transport::{Transport, receive};
 use crate::{Progress, Result};
+
+pub use attestations::{attest_image, read_attestation, verify_image, verify_remote_image};
 
 /// The result of saving a sandbox.
 #[derive(Debug)]

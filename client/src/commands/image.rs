@@ -254,7 +254,12 @@ async fn tag(args: TagArgs, env: &Env) -> Outcome {
     check_name(&args.name)?;
     let (cluster, images) = list(env).await?;
     let image = pick(&images, &args.image)?;
-    let same = v1::ImageImported { digest: image.digest.clone(), bytes: image.bytes, layers: 0 };
+    let same = v1::ImageImported {
+        digest: image.digest.clone(),
+        bytes: image.bytes,
+        layers: 0,
+        ..Default::default()
+    };
     let image = names::put(&cluster, (&args.name, args.shared), &same, env).await?;
     match env.printer.json() {
         true => env.printer.object(&json::image_record(&image))?,

@@ -131,8 +131,12 @@ pub(super) async fn run(args: SaveArgs, env: &Env) -> Outcome {
         }
     };
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let imported =
-        ImageImported { digest: saved.digest.clone(), bytes: saved.bytes, layers: saved.layers };
+    let imported = ImageImported {
+        digest: saved.digest.clone(),
+        bytes: saved.bytes,
+        layers: saved.layers,
+        ..Default::default()
+    };
     let image = image::names::put(&cluster, (&args.image, args.shared), &imported, env).await?;
     let copy = second_copy::wait(&cluster, &image, &found.node_id, env).await;
     if matches!(copy, SecondCopy::NoNode) && cluster.context() != EMBEDDED {
@@ -208,6 +212,8 @@ impl SaveArgs {
             Packing::Gzip => LayerCompression::Gzip,
         };
         Ok(SaveOpen {
+            attest: None,
+            git: None,
             timestamp_s: self.timestamp_s()?,
             keep_times: self.keep_times,
             compression: compression.into(),

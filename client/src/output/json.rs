@@ -185,6 +185,7 @@ mod tests {
             blobs_sent: 2,
             blobs_there: 3,
             blobs_mounted: 4,
+            attestations: 0,
         };
         let exported = super::image_exported(&image, super::Path::new("app.tar"), 5);
         insta::assert_json_snapshot!([exported, super::image_pushed("app:1", &pushed)]);

@@ -189,6 +189,7 @@ where
             | Kind::ImagePull(_)
             | Kind::ImageExport(_)
             | Kind::ImagePush(_)
+            | Kind::Attestations(_)
             | Kind::ImageCollect(_)
             | Kind::LocalImage(_)
             | Kind::Save(_)

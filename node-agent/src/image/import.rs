@@ -93,7 +93,8 @@ pub(crate) async fn serve(store: &Store, name: String, access: &ImageAccess, str
 /// Records the upload, sends the result and finishes the stream.
 pub(crate) async fn answer(mut stream: LinkStream, imported: &Imported, access: &ImageAccess) {
     let Imported { digest, bytes, layers } = *imported;
-    let imported = ImageImported { digest: digest.to_string(), bytes, layers };
+    let imported =
+        ImageImported { digest: digest.to_string(), bytes, layers, ..Default::default() };
     if let Err(refused) = access.record_upload(&imported.digest, bytes).await {
         return streams::refuse(&mut stream.writer, &refused).await;
     }

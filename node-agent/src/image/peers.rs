@@ -198,7 +198,8 @@ async fn from_node(
     let wanted = Some(&*ticket.node_name).filter(|name| !name.is_empty());
     let connection = link.connect(&ticket.link_endpoint, wanted).await?;
     let broke = |error: std::io::Error| FetchError::Stream(error.to_string());
-    let open = ImageExportOpen { digest: digest.to_string(), name: String::new() };
+    let open =
+        ImageExportOpen { digest: digest.to_string(), name: String::new(), ..Default::default() };
     let kind = Some(Kind::ImageExport(open));
     let mut stream = connection.open(Priority::of(kind.as_ref())).await.map_err(broke)?;
     let traceparent = trace::traceparent();

@@ -95,6 +95,7 @@ async fn answer(mut stream: LinkStream, pushed: Pushed) {
         blobs_sent: pushed.blobs_sent,
         blobs_there: pushed.blobs_there,
         blobs_mounted: pushed.blobs_mounted,
+        attestations: 0,
     };
     let frame = Frame::message(FrameKind::Pushed, &pushed);
     if stream.writer.send(&frame).await.is_err() || stream.writer.finish().await.is_err() {

@@ -462,7 +462,14 @@ async fn image_export_round_trips_and_checks_access() {
     let digest = layout.files().1.to_string();
     let export = |ticket: &Ticket, digest: &str| {
         let name = "tool:1".into();
-        open(ticket, Kind::ImageExport(ImageExportOpen { digest: digest.into(), name }))
+        open(
+            ticket,
+            Kind::ImageExport(ImageExportOpen {
+                digest: digest.into(),
+                name,
+                ..Default::default()
+            }),
+        )
     };
     let mut archive = layout.archive();
     for _ in 0..2 {

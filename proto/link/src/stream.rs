@@ -53,6 +53,7 @@ impl Priority {
                 | Kind::ImagePull(_)
                 | Kind::ImageExport(_)
                 | Kind::ImagePush(_)
+                | Kind::Attestations(_)
                 | Kind::Copy(_)
                 | Kind::Diff(_)
                 | Kind::Log(_)

@@ -163,7 +163,10 @@ impl<W: Workspace> Server<W> {
         self.saved.borrow_mut().insert(image.clone());
         let v1::Saved { digest, bytes, layers, .. } = saved;
         client
-            .tag_image(&image, &v1::ImageImported { digest: digest.clone(), bytes, layers })
+            .tag_image(
+                &image,
+                &v1::ImageImported { digest: digest.clone(), bytes, layers, ..Default::default() },
+            )
             .await?;
         Ok(results::Save { image, digest, bytes })
     }

@@ -151,7 +151,11 @@ pub async fn run(
     to: &Destination,
     progress: &impl Progress,
 ) -> Result<u64> {
-    let open = v1::ImageExportOpen { digest: digest.to_owned(), name: name.to_owned() };
+    let open = v1::ImageExportOpen {
+        digest: digest.to_owned(),
+        name: name.to_owned(),
+        ..Default::default()
+    };
     let opened = store.open_stream(Kind::ImageExport(open)).await?;
     // Keep the writer open: the node cancels the export when it closes.
     let (mut reader, _writer) = (opened.reader, opened.writer);
@@ -186,7 +190,11 @@ pub async fn run(
 /// Starts an export and cancels it after the first frame. A node checks that it has every blob
 /// before it sends anything.
 pub async fn probe(store: &impl Transport, digest: &str) -> Result<bool> {
-    let open = v1::ImageExportOpen { digest: digest.to_owned(), name: String::new() };
+    let open = v1::ImageExportOpen {
+        digest: digest.to_owned(),
+        name: String::new(),
+        ..Default::default()
+    };
     let mut opened = store.open_stream(Kind::ImageExport(open)).await?;
     match receive(&mut opened.reader, "export").await {
         Ok(_) => Ok(true),

@@ -214,7 +214,11 @@ async fn target(connector: &Connector, open: &OpenSandboxStream) -> Result<Targe
     }
     match kind {
         Some(
-            Kind::ImageImport(_) | Kind::ImagePull(_) | Kind::ImageExport(_) | Kind::ImagePush(_),
+            Kind::ImageImport(_)
+            | Kind::ImagePull(_)
+            | Kind::ImageExport(_)
+            | Kind::ImagePush(_)
+            | Kind::Attestations(_),
         ) => any_node(connector).await.map(Target::Images),
         _ => Err(TransportError::invalid("the request names neither a sandbox nor a node")),
     }
