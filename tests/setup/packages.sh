@@ -20,6 +20,8 @@ case "${1:-}" in
   machines) needed="$needed mmdebstrap:mmdebstrap systemd-nspawn:systemd-container ip:iproute2 pgrep:procps umoci:umoci git:git ssh-agent:openssh-client" ;;
   vfio) needed="$needed busybox:busybox-static cpio:cpio jq:jq setpriv:util-linux strip:binutils" ;;
   services) needed="$needed /usr/lib/postgresql/15/bin/postgres:postgresql-15 redis-server:redis-server" ;;
+  node) needed="$needed npm:npm" ;;
+  console) needed="$needed npm:npm chromium:chromium" ;;
   podman) needed="$needed podman:podman crun:crun" ;;
   bench) needed="$needed ssh:openssh-client sshd:openssh-server rsync:rsync unison:unison busybox:busybox-static ip:iproute2 skopeo:skopeo umoci:umoci zstd:zstd docker-registry:docker-registry buildah:buildah etcd:etcd-server" ;;
 esac
