@@ -66,6 +66,8 @@ pub enum Verb {
     Ps(commands::ps::PsArgs),
     /// Show the CPU, memory and disk usage of sandboxes
     Stats(commands::stats::StatsArgs),
+    /// Show resource usage by sandbox or project
+    Usage(commands::usage::UsageArgs),
     /// List the processes in a sandbox
     Top(commands::top::TopArgs),
     /// Show detailed information about sandboxes
@@ -224,6 +226,7 @@ impl Verb {
             Self::Ls(args) => args.json,
             Self::Ps(args) => args.json,
             Self::Stats(args) => args.json,
+            Self::Usage(args) => args.json,
             Self::Top(args) => args.json,
             Self::Kill(args) => args.json,
             Self::Images(args) => args.json,

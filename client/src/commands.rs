@@ -62,6 +62,7 @@ pub mod token;
 pub mod top;
 pub mod ttl;
 pub mod up;
+pub mod usage;
 pub mod version;
 pub mod why;
 
@@ -84,6 +85,7 @@ pub async fn run(cli: Cli, env: Env) -> Outcome {
         Verb::Attach(args) => Box::pin(attach::run(args, &env)).await,
         Verb::Ls(args) => ls::run(args, &env).await,
         Verb::Ps(args) => ps::run(args, cli.quiet, &env).await,
+        Verb::Usage(args) => Box::pin(usage::run(args, &env)).await,
         Verb::Stats(args) => Box::pin(stats::run(args, &env)).await,
         Verb::Top(args) => Box::pin(top::run(args, &env)).await,
         Verb::Kill(args) => Box::pin(kill::run(args, &env)).await,

@@ -11,6 +11,7 @@ mod replication;
 pub(crate) mod revoked;
 mod secrets;
 pub(crate) mod status;
+pub(crate) mod usage;
 
 use std::sync::Arc;
 
@@ -37,6 +38,7 @@ pub(crate) struct Service {
     pub(crate) health: Arc<Health>,
     /// The partial snapshot from another member.
     pub(crate) receiver: Arc<SnapshotReceiver>,
+    pub(crate) usage: Arc<usage::Reports>,
 }
 
 impl Service {
@@ -107,8 +109,8 @@ mod tests {
         let revocation = v1::Revocation { role, name, revoked_ms: 1_000_000, admitted_ms: 0 };
         let core = Handle::with_revocations(Revoked::new(&[revocation]));
         let rotation = Arc::new(Rotation::load("m1", Arc::clone(&keys)).unwrap());
-        let (secrets, health, receiver) = Default::default();
-        let service = Service { core, keys, rotation, secrets, health, receiver };
+        let (secrets, health, receiver, usage) = Default::default();
+        let service = Service { core, keys, rotation, secrets, health, receiver, usage };
         let identity = Identity::new("cluster_a", LinkRole::Operator, "ada").unwrap();
         let (identity, not_before) = (Some(identity), Some(UNIX_EPOCH));
         let ada = Peer { identity, not_before, ..Peer::default() };

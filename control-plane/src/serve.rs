@@ -119,6 +119,7 @@ pub async fn start(config: Config) -> Result<Running> {
         secrets,
         health,
         receiver: Arc::default(),
+        usage: Arc::default(),
     };
     for listener in [Listener::Tcp(tcp, tls), Listener::Unix(unix)] {
         let routes = routes(&service, probes.clone());

@@ -5,9 +5,9 @@
 //! values stay in memory. Plain `public` and `none` store nothing, like sandboxes that an older node
 //! agent started. Any other sandbox without readable rules may reach nothing.
 
-pub(crate) mod cpu;
 pub(crate) mod idle;
 pub(crate) mod meter;
+pub(crate) mod procfs;
 mod record;
 mod sandbox;
 

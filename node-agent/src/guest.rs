@@ -38,6 +38,7 @@ use crate::egress::SandboxEgress;
 use crate::error::chain;
 use crate::gates::Refused;
 use crate::streams;
+use crate::usage::Usage;
 use crate::vm::guest_link::{Control, GuestLink, GuestLinkError};
 use crate::vm::{Vm, VmExit};
 use local_image::LocalImage;
@@ -167,6 +168,7 @@ pub struct Guests {
     guests: Mutex<BTreeMap<SandboxId, Arc<Guest>>>,
     /// The supervisor tasks, aborted when the table is dropped.
     supervisors: Mutex<JoinSet<()>>,
+    pub(crate) usage: Arc<Usage>,
 }
 
 impl Guests {

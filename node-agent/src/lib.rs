@@ -12,7 +12,7 @@
 //! VMs keep running, and the next node agent adopts them.
 //!
 //! A module imports only modules after it in this order: [`doctor`], [`node`], [`sandbox`],
-//! [`tunnel`], [`image`], [`cluster`], [`config`], [`gpu`], [`guest`], [`egress`], [`access`],
+//! [`tunnel`], [`image`], [`cluster`], [`config`], [`gpu`], [`guest`], `usage`, [`egress`], [`access`],
 //! [`feed`], [`gpu_driver`], [`vm`], and then the single-file utilities. `tests/tidy` checks the
 //! order.
 
@@ -39,6 +39,7 @@ pub mod store;
 mod streams;
 mod traces;
 pub mod tunnel;
+mod usage;
 pub mod vm;
 
 #[doc(hidden)]

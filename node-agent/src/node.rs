@@ -125,6 +125,7 @@ pub async fn run(
         tunnel: Arc::clone(&tunnel),
         starts: executor.starts.clone(),
         gpus: executor.gpus.inventory(),
+        usage: Arc::clone(&executor.guests.usage),
     };
     let driver = Driver::new(Parts {
         core: NodeAgent::new(capacity)
@@ -165,6 +166,7 @@ pub async fn run(
         result = serve_metrics(&config, source) => result,
         result = join.run() => result.context("joining the cluster"),
         never = templates => match never {},
+        never = Arc::clone(&executor.guests.usage).monitor() => match never {},
         never = Arc::clone(&executor.gpus).monitor() => match never {},
     };
     // Unclaimed ready guests must not outlive the node agent.

@@ -36,6 +36,7 @@ pub mod session;
 pub mod small_file;
 pub mod suggest;
 pub mod transport;
+mod usage;
 pub mod user;
 pub mod views;
 mod watch;

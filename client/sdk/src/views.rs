@@ -12,6 +12,7 @@ mod policy;
 mod run_set;
 mod sandbox;
 mod scoped_token;
+mod usage;
 
 pub use cluster::{
     AccessView, AmountsView, ClusterView, MemberView, NewTokenView, ProjectView, TokenView,
@@ -31,6 +32,7 @@ pub use sandbox::{
     UsageView, UserView, desired, image_name, isolation, on_node_loss, phase, priority,
 };
 pub use scoped_token::ScopedTokenView;
+pub use usage::{ProjectUsageView, ResourceUsageView, SandboxUsageView, usage_by_project};
 
 /// Converts a protobuf enum name such as `PHASE_RUNNING` to `running`.
 fn enum_name(name: &str, prefix: &str) -> String {

@@ -246,6 +246,13 @@ impl ControlPlane for Service {
         expect!(answer, Answer::Sandboxes(page) => page)
     }
 
+    async fn list_usage(
+        &self,
+        request: Request<v1::ListUsageRequest>,
+    ) -> Reply<v1::ListUsageResponse> {
+        self.usage_page(self.caller(&request)?, request.into_inner()).await.map(Response::new)
+    }
+
     type WatchSandboxStream = SandboxStream;
 
     async fn watch_sandbox(

@@ -18,6 +18,7 @@ use tracing::{debug, info};
 use super::operator::internal;
 use super::secrets::unseal;
 use super::status::permission_denied;
+use super::usage::Reporter;
 use super::{Service, caller, peer, revoked};
 use crate::driver::Handle;
 use crate::rotation::Rotation;
@@ -51,9 +52,11 @@ impl NodeUplink for Service {
         let (id, directives) = self.core.open_session(node).await?;
         let core = self.core.clone();
         let until = remaining_validity(&peer);
+        let reporter = Reporter::new(&self.usage);
+        let usage = Arc::clone(&reporter);
         let reader = tokio::spawn(async move {
             tokio::select! {
-                () = read_reports(&core, id, reports, confirmation) => {}
+                () = read_reports(&core, id, reports, confirmation, &usage) => {}
                 () = tokio::time::sleep(until) => info!(session = id.0, "node certificate expired"),
                 () = core.wait_until_revoked(&peer) => info!(session = id.0, "node revoked"),
             }
@@ -70,6 +73,9 @@ impl NodeUplink for Service {
         let stream = items.map(move |item: Result<v1::NodeDirective, Status>| {
             let held = &guard;
             let mut directive = held.core.fill_revocations(item?);
+            if let Some(Directive::Registered(answer)) = &directive.directive {
+                reporter.registered(&answer.node_id);
+            }
             if let Some(Directive::Access(access)) = &mut directive.directive {
                 held.core.fill_access(access);
                 unseal(&sealer, access);
@@ -177,6 +183,7 @@ async fn read_reports(
     id: SessionId,
     mut reports: Streaming<v1::NodeReport>,
     confirmation: Confirmation,
+    usage: &Reporter,
 ) {
     loop {
         let report = match tokio::time::timeout(IDLE_TIMEOUT, reports.message()).await {
@@ -192,6 +199,10 @@ async fn read_reports(
             }
             Some(Report::Observed(batch)) => Input::Observed(id, batch),
             Some(Report::Forgotten(sandbox)) => Input::Forgotten(id, Box::new(sandbox)),
+            Some(Report::Usage(report)) => {
+                usage.report(report);
+                continue;
+            }
             Some(Report::Register(_)) | None => continue,
         };
         if core.report(input).await.is_err() {

@@ -19,7 +19,7 @@ use towline_proto::limits::{HEARTBEAT_INTERVAL, NODE_LEASE};
 use towline_proto::v1::node_directive::Directive;
 use towline_proto::v1::node_report::Report;
 use towline_proto::v1::{
-    Desired, Heartbeat, NodeDirective, NodeRegistered, NodeReport, RegisterNode,
+    Desired, Heartbeat, NodeDirective, NodeRegistered, NodeReport, RegisterNode, UsageReport,
 };
 use towline_rpc::grpc;
 use towline_rpc::identity::Role;
@@ -82,6 +82,8 @@ pub struct Uplink {
     pub traces: Arc<Traces>,
     /// Receives a sandbox's rules and secrets, before the core receives its input.
     pub access: Arc<Accesses>,
+    /// The usage of the running sandboxes. Each change is reported.
+    pub usage: watch::Receiver<UsageReport>,
 }
 
 /// Creates the report queue from the driver to the uplink.
@@ -185,6 +187,7 @@ impl Uplink {
         tracing::info!(endpoint, session, "registered with the control plane");
         let generation = self.registered.borrow().as_ref().map_or(0, |it| it.key_generation);
         let mut rotation = Box::pin(self.membership.follow_rotation(endpoint, generation).fuse());
+        let mut usage = self.usage.clone();
         let mut beat = interval(HEARTBEAT_INTERVAL);
         beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // The send time of the latest acknowledged heartbeat.
@@ -200,6 +203,11 @@ impl Uplink {
                 }
                 () = &mut rotation => {}
                 Ok(()) = register.changed() => return Err(SessionError::Outdated),
+                Ok(()) = usage.changed() => {
+                    let report = Report::Usage(usage.borrow_and_update().clone());
+                    // Drop the report if the queue is full: the next one replaces it.
+                    let _ = up.try_send(NodeReport { report: Some(report) });
+                }
                 _ = beat.tick() => {
                     if boottime().saturating_sub(answered) > IDLE_TIMEOUT {
                         return Err(SessionError::Unanswered);

@@ -8,8 +8,8 @@ use tokio::time::sleep;
 use towline_node_core::Input;
 
 use super::GuestSupervisor;
-use crate::access::cpu::cpu_time;
 use crate::access::idle::{IdleTimer, Sample};
+use crate::access::procfs;
 use crate::crashes;
 use crate::host::boottime;
 
@@ -65,13 +65,14 @@ impl GuestSupervisor {
     /// Takes a sample. A sandbox whose CPU time is unreadable counts as busy.
     async fn is_idle(&self, timer: &mut Option<IdleTimer>, limit: Duration) -> bool {
         let (pid, is_process) = (self.vm.identity().pid, self.vm.is_process_sandbox());
-        let Ok(Some(cpu)) = crashes::spawn_blocking(move || cpu_time(pid, is_process)).await else {
+        let Ok(Some(used)) = crashes::spawn_blocking(move || procfs::used(pid, is_process)).await
+        else {
             *timer = None;
             return false;
         };
         let access = self.served.egress.access();
         let bytes = access.egress.bytes().wrapping_add(access.clients.bytes());
-        let sample = Sample { at: boottime(), bytes, cpu };
+        let sample = Sample { at: boottime(), bytes, cpu: used.cpu };
         timer.get_or_insert_with(|| IdleTimer::new(sample)).is_idle(sample, limit)
     }
 }

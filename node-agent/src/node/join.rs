@@ -74,6 +74,7 @@ impl Join<'_> {
             revoked: tunnel.revoked(),
             traces: Arc::clone(&executor.traces),
             access: Arc::clone(&executor.access),
+            usage: executor.guests.usage.reports(),
         };
         tokio::select! {
             () = Box::pin(uplink.run(outgoing)) => {}

@@ -16,6 +16,7 @@ use crate::gpu::Inventory;
 use crate::host::boottime;
 use crate::sandbox::driver::StatsRequest;
 use crate::tunnel::Tunnel;
+use crate::usage::Usage;
 
 /// The sources of the node's metrics.
 #[derive(Debug, Clone)]
@@ -24,6 +25,7 @@ pub(crate) struct MetricsSource {
     pub(crate) tunnel: Arc<Tunnel>,
     pub(crate) starts: Outcomes,
     pub(crate) gpus: watch::Receiver<Inventory>,
+    pub(crate) usage: Arc<Usage>,
 }
 
 /// Returns the histograms of VM start durations, by start method or failure.
@@ -76,6 +78,7 @@ impl MetricsSource {
         let counts = [("healthy", healthy), ("unhealthy", unhealthy)];
         let counts = counts.map(|(state, gpus)| (state.to_owned(), gpus.len() as u64));
         named.gauge_family("node_gpus", "GPUs of the node, by health", "state", counts);
+        self.usage.add_metrics(&mut named);
         Ok(Report { unwell, figures: named })
     }
 }

@@ -220,6 +220,7 @@ impl EffectExecutor {
     /// at the core's deadline.
     pub fn stop(&self, sandbox: SandboxId, grace: Duration) {
         let Some(guest) = self.guests.get(sandbox) else { return };
+        drop(self.guests.usage.settle(sandbox));
         let grace_ms = u32::try_from(grace.as_millis()).unwrap_or(u32::MAX);
         let command = Some(guest_command::Command::Shutdown(Shutdown { grace_ms }));
         if !guest.command(GuestCommand { command }) {
@@ -259,6 +260,8 @@ impl EffectExecutor {
 
     async fn remove(&self, sandbox: SandboxId) -> Result<u64, TeardownError> {
         if let Some(guest) = self.guests.get(sandbox) {
+            // A failed measurement must not prevent the removal.
+            let _ = self.guests.usage.settle(sandbox).await;
             guest.vm.kill()?;
         }
         self.end_vm(sandbox).await?;

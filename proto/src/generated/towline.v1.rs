@@ -1440,6 +1440,67 @@ impl AttemptState {
         }
     }
 }
+/// The usage of one sandbox. Totals count from its latest start.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SandboxUsage {
+    #[prost(bytes = "vec", tag = "1")]
+    pub sandbox_id: ::prost::alloc::vec::Vec<u8>,
+    /// The time of the measurement, on the node's clock.
+    #[prost(uint64, tag = "2")]
+    pub unix_ms: u64,
+    /// Total CPU time, including that of the VMM.
+    #[prost(uint64, tag = "3")]
+    pub cpu_ms: u64,
+    /// CPU use since the previous measurement, in thousandths of a CPU.
+    #[prost(uint64, tag = "4")]
+    pub cpu_milli: u64,
+    /// Resident memory on the node.
+    #[prost(uint64, tag = "5")]
+    pub memory_bytes: u64,
+    /// Space that the writable disk takes on the node.
+    #[prost(uint64, tag = "6")]
+    pub disk_bytes: u64,
+    /// Total bytes of outbound connections, in both directions.
+    #[prost(uint64, tag = "7")]
+    pub network_bytes: u64,
+    /// Allocated GPUs, in thousandths of a GPU.
+    #[prost(uint64, tag = "8")]
+    pub gpus_milli: u64,
+}
+/// The usage of all of a node's running sandboxes, replacing its previous report.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UsageReport {
+    #[prost(message, repeated, tag = "1")]
+    pub sandboxes: ::prost::alloc::vec::Vec<SandboxUsage>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListUsageRequest {
+    /// `next_page` of the previous response.
+    #[prost(bytes = "vec", tag = "1")]
+    pub page: ::prost::alloc::vec::Vec<u8>,
+    /// If not empty, only this sandbox is listed.
+    #[prost(bytes = "vec", tag = "2")]
+    pub sandbox_id: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListUsageResponse {
+    /// May be empty although there is a next page.
+    #[prost(message, repeated, tag = "1")]
+    pub rows: ::prost::alloc::vec::Vec<UsageRow>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub next_page: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UsageRow {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub project: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub owner: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "4")]
+    pub usage: ::core::option::Option<SandboxUsage>,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EnrollRequest {
     #[prost(string, tag = "1")]
@@ -5194,7 +5255,7 @@ impl FilesOutcome {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeReport {
-    #[prost(oneof = "node_report::Report", tags = "1, 2, 3, 4")]
+    #[prost(oneof = "node_report::Report", tags = "1, 2, 3, 4, 95")]
     pub report: ::core::option::Option<node_report::Report>,
 }
 /// Nested message and enum types in `NodeReport`.
@@ -5209,6 +5270,8 @@ pub mod node_report {
         Observed(super::ObservedBatch),
         #[prost(message, tag = "4")]
         Forgotten(super::ForgottenSandbox),
+        #[prost(message, tag = "95")]
+        Usage(super::UsageReport),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -4,6 +4,7 @@
 //! Each process defines its own metrics. Values are collected on every scrape; only histograms are
 //! stored between scrapes.
 
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use axum::http::StatusCode;
@@ -135,6 +136,15 @@ fn unavailable(why: &str) -> ErrorResponse {
     (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n"))
 }
 
+/// The type of a metric.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// A value that can rise and fall.
+    Gauge,
+    /// A total. Its name gets the suffix `_total`.
+    Counter,
+}
+
 /// A set of metrics. Every name gets the prefix `towline_`.
 #[derive(Debug)]
 pub struct Metrics(Registry);
@@ -182,6 +192,28 @@ impl Metrics {
             family.get_or_create(&[(label, label_value)]).inc_by(value);
         }
         self.0.register(name, help, family);
+    }
+
+    /// Adds a metric whose series have any number of labels.
+    pub fn family(
+        &mut self,
+        name: &str,
+        help: &str,
+        kind: Kind,
+        series: impl IntoIterator<Item = (Vec<(&'static str, String)>, f64)>,
+    ) {
+        let gauges: Family<Vec<(&str, String)>, Gauge<f64, AtomicU64>> = Family::default();
+        let counters: Family<Vec<(&str, String)>, Counter<f64, AtomicU64>> = Family::default();
+        for (labels, value) in series {
+            match kind {
+                Kind::Gauge => gauges.get_or_create(&labels).set(value),
+                Kind::Counter => counters.get_or_create(&labels).inc_by(value),
+            };
+        }
+        match kind {
+            Kind::Gauge => self.0.register(name, help, gauges),
+            Kind::Counter => self.0.register(name, help, counters),
+        }
     }
 
     /// Adds a duration histogram. The name gets the suffix `_seconds`.

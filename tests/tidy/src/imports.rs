@@ -44,6 +44,7 @@ const NODE_AGENT_LAYERS: &[&str] = &[
     "config",
     "gpu",
     "guest",
+    "usage",
     "egress",
     "access",
     "feed",

@@ -27,6 +27,7 @@ use crate::image::Image;
 use crate::sandbox::guest_config::{guest_configure, random, unix_ns};
 use crate::sandbox::ready::ReadyGuest;
 use crate::store::State;
+use crate::usage::Probe;
 use crate::vm::guest_link::GuestLink;
 use crate::vm::{BootFiles, Hypervisor, Vm, VmSpec};
 
@@ -294,6 +295,7 @@ impl EffectExecutor {
             }
         };
         let supervisor = self.supervisor(run, assignment, &vm, secret, image.as_ref());
+        self.guests.usage.adopted(assignment.sandbox);
         self.adopt_guest(supervisor, assignment, image.as_ref(), ADOPT_TIMEOUT, None).await?;
         Ok(StartedBy::Adopted)
     }
@@ -307,6 +309,12 @@ impl EffectExecutor {
         image: Option<&Image>,
     ) -> GuestSupervisor {
         let sandbox = assignment.sandbox;
+        let probe = Probe {
+            vm: Arc::downgrade(vm),
+            network: Arc::clone(&self.access.of(sandbox).egress),
+            disk: self.store.sandbox(sandbox).upper(),
+        };
+        self.guests.usage.track(assignment, probe);
         let egress = self.egress.with_access(
             sandbox,
             &assignment.spec.name,

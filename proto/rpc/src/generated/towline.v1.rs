@@ -1576,6 +1576,31 @@ pub mod control_plane_client {
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "SetQuota"));
             self.inner.unary(req, path, codec).await
         }
+        /// Lists the usage of the running sandboxes that the caller may list.
+        pub async fn list_usage(
+            &mut self,
+            request: impl tonic::IntoRequest<::towline_proto::v1::ListUsageRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::ListUsageResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ListUsage",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListUsage"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Returns a project, quota, user, pool, node, join token, image name or sandbox.
         pub async fn get_resource(
             &mut self,
@@ -2119,6 +2144,14 @@ pub mod control_plane_server {
             request: tonic::Request<::towline_proto::v1::SetQuotaRequest>,
         ) -> std::result::Result<
             tonic::Response<::towline_proto::v1::Project>,
+            tonic::Status,
+        >;
+        /// Lists the usage of the running sandboxes that the caller may list.
+        async fn list_usage(
+            &self,
+            request: tonic::Request<::towline_proto::v1::ListUsageRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::ListUsageResponse>,
             tonic::Status,
         >;
         /// Returns a project, quota, user, pool, node, join token, image name or sandbox.
@@ -4471,6 +4504,53 @@ pub mod control_plane_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SetQuotaSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/towline.v1.ControlPlane/ListUsage" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListUsageSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::ListUsageRequest>
+                    for ListUsageSvc<T> {
+                        type Response = ::towline_proto::v1::ListUsageResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ListUsageRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::list_usage(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListUsageSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

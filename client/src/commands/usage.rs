@@ -1,0 +1,82 @@
+//! `tow usage`: shows the resource usage of running sandboxes, as their nodes measure it.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use serde::Serialize;
+use towline_sdk::views::{ResourceUsageView, SandboxUsageView, usage_by_project};
+use towline_sdk::{gpus, human};
+
+use crate::cluster::{Cluster, Start};
+use crate::env::Env;
+use crate::error::{Exit, Outcome};
+
+const FIGURES: [&str; 6] = ["CPUS", "CPU TIME", "MEMORY", "DISK", "NETWORK", "GPUS"];
+
+/// Arguments of `tow usage`.
+#[derive(Debug, Args)]
+pub struct UsageArgs {
+    /// Show one row per sandbox or per project
+    #[arg(long, value_enum, default_value_t = Grouping::Sandbox)]
+    by: Grouping,
+    /// Show only this project; operators see all projects by default
+    #[arg(long, value_name = "PROJECT")]
+    project: Option<String>,
+    /// Print one JSON object per row
+    #[arg(long)]
+    pub json: bool,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Grouping {
+    Sandbox,
+    Project,
+}
+
+pub(super) async fn run(args: UsageArgs, env: &Env) -> Outcome {
+    let cluster = Cluster::open(env, Start::UnlessDown).await?;
+    let mut rows = cluster.usage(None).await?;
+    rows.retain(|row| args.project.as_ref().is_none_or(|project| *project == row.project));
+    match args.by {
+        Grouping::Sandbox => {
+            let mut views: Vec<SandboxUsageView> = rows.iter().map(Into::into).collect();
+            views.sort_by_key(|view| Reverse(view.usage.cpu_ms));
+            print(env, ["NAME", "PROJECT"], &views, |it| {
+                ([it.name.clone(), it.project.clone()], it.usage)
+            })
+        }
+        Grouping::Project => print(env, ["PROJECT", "SANDBOXES"], &usage_by_project(&rows), |it| {
+            ([it.project.clone(), it.sandboxes.to_string()], it.usage)
+        }),
+    }
+}
+
+fn print<V: Serialize>(
+    env: &Env,
+    heading: [&str; 2],
+    views: &[V],
+    parts: fn(&V) -> ([String; 2], ResourceUsageView),
+) -> Outcome {
+    if env.printer.json() {
+        views.iter().try_for_each(|view| env.printer.view(view))?;
+        return Ok(Exit::OK);
+    }
+    let mut rows = vec![heading.into_iter().chain(FIGURES).map(str::to_owned).collect()];
+    rows.extend(views.iter().map(parts).map(|(names, usage)| {
+        names.iter().map(|name| human::printable(name)).chain(cells(usage)).collect::<Vec<_>>()
+    }));
+    human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;
+    Ok(Exit::OK)
+}
+
+fn cells(usage: ResourceUsageView) -> [String; FIGURES.len()] {
+    [
+        format!("{:.2}", usage.cpu_milli as f64 / 1000.0),
+        human::duration(Duration::from_millis(usage.cpu_ms)),
+        human::bytes(usage.memory_bytes),
+        human::bytes(usage.disk_bytes),
+        human::bytes(usage.network_bytes),
+        gpus::amount(usage.gpus_milli),
+    ]
+}
