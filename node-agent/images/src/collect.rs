@@ -13,6 +13,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::Digest;
+use crate::artifact;
 use crate::document;
 use crate::error::ImageError;
 use crate::prepare::disks_of;
@@ -36,8 +37,8 @@ struct Needed {
     layers: BTreeSet<Digest>,
 }
 
-/// Removes all images except those in `keep` and those recorded within `grace`, and the files that
-/// only the removed images referenced.
+/// Removes all images and artifacts except those in `keep` and those recorded within `grace`, and
+/// the files that only the removed ones referenced.
 pub fn collect(
     store: &Store,
     keep: &BTreeSet<Digest>,
@@ -54,6 +55,7 @@ pub fn collect(
             unwanted.push(path);
         }
     }
+    needed.add_artifacts(store, keep, grace)?;
     let mut collected = Collected::default();
     for path in unwanted {
         collected.images += u64::from(remove(&path)?.is_some());
@@ -64,6 +66,9 @@ pub fn collect(
     })?;
     sweep(&store.blobs_dir(), grace, &mut collected, |name| {
         Digest::from_hex(name).is_ok_and(|blob| !needed.blobs.contains(&blob))
+    })?;
+    sweep(&store.origins_dir(), grace, &mut Collected::default(), |name| {
+        layer_of(name).is_some_and(|image| !needed.blobs.contains(&image))
     })?;
     if store.proofs_dir().exists() {
         // Proofs are empty files, so they are not counted.
@@ -80,6 +85,30 @@ pub fn collect(
 }
 
 impl Needed {
+    /// Removes the records of unwanted artifacts, and adds the blobs of the others.
+    fn add_artifacts(
+        &mut self,
+        store: &Store,
+        keep: &BTreeSet<Digest>,
+        grace: Duration,
+    ) -> Result<(), ImageError> {
+        let dir = store.artifacts_dir();
+        let of_name = |name: &str| Digest::from_hex(name).ok();
+        sweep(&dir, grace, &mut Collected::default(), |name| {
+            of_name(name).is_some_and(|digest| !keep.contains(&digest))
+        })?;
+        let records = fs::read_dir(&dir).map_err(|e| ImageError::io("read", &dir, e))?;
+        for digest in records.flatten().filter_map(|entry| of_name(entry.file_name().to_str()?)) {
+            match artifact::blobs(store, &digest) {
+                Ok(blobs) => self.blobs.extend(blobs.iter().map(|blob| blob.digest)),
+                // A release without artifacts removes their blobs. The node fetches them again.
+                Err(ImageError::LostBlob { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
     fn add(&mut self, store: &Store, digest: &Digest) -> Result<(), ImageError> {
         let manifest = read_document(&store.blob(digest), digest, "manifest")?;
         let manifest = document::manifest(&manifest)?;

@@ -30,6 +30,7 @@ pub struct ImageConfig {
 /// The two media types of an image manifest.
 const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const DOCKER_MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+json";
+const DOCKER_CONFIG: &str = "application/vnd.docker.container.image.v1+json";
 
 /// A manifest's descriptor of a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -96,6 +97,8 @@ pub(crate) struct Index {
     /// Best match first: the exact platform, then a variant of it, then no platform.
     pub(crate) manifests: Vec<Digest>,
     pub(crate) indexes: Vec<Digest>,
+    /// The manifests that are not images, with their artifact types.
+    pub(crate) artifacts: Vec<(Digest, String)>,
     /// The other platforms in the index, for the error message.
     pub(crate) others: Vec<String>,
 }
@@ -107,6 +110,14 @@ pub(crate) fn index(bytes: &[u8]) -> Result<Index, ImageError> {
     let mut ours = Vec::new();
     for descriptor in index.manifests().iter().take(limits::BLOBS_MAX) {
         let digest = blob(descriptor, "index")?.digest;
+        // oras gives an image the type of its config.
+        let is_image =
+            |it: &String| *it == MediaType::ImageConfig.to_string() || it == DOCKER_CONFIG;
+        let artifact_type = descriptor.artifact_type().as_ref().map(ToString::to_string);
+        if let Some(artifact_type) = artifact_type.filter(|it| !is_image(it)) {
+            found.artifacts.push((digest, artifact_type));
+            continue;
+        }
         match descriptor.media_type() {
             MediaType::ImageIndex => found.indexes.push(digest),
             MediaType::Other(other) if other.contains("manifest.list") => {
@@ -139,7 +150,7 @@ pub(crate) fn manifest(bytes: &[u8]) -> Result<Manifest, ImageError> {
     }
     match manifest.config().media_type() {
         MediaType::ImageConfig => {}
-        MediaType::Other(other) if other == "application/vnd.docker.container.image.v1+json" => {}
+        MediaType::Other(other) if other == DOCKER_CONFIG => {}
         other => {
             let why = format!("it is not a container image: its config type is `{other}`");
             return Err(ImageError::document("manifest", why));

@@ -12,6 +12,7 @@ use std::io::{self, Read, Write};
 use serde_json::json;
 
 use crate::Digest;
+use crate::artifact::{self, Descriptor};
 use crate::digest::Hashing;
 use crate::document::{self, Blob, Manifest};
 use crate::error::ImageError;
@@ -98,6 +99,17 @@ pub fn export(
     out: impl Write,
     progress: OnProgress<'_>,
 ) -> Result<u64, ImageError> {
+    export_with_referrers(store, (digest, &[]), name, out, progress)
+}
+
+/// Like [`export`], and lists the image's attestations after it in the layout's index.
+pub fn export_with_referrers(
+    store: &Store,
+    (digest, referrers): (&Digest, &[Descriptor]),
+    name: &str,
+    out: impl Write,
+    progress: OnProgress<'_>,
+) -> Result<u64, ImageError> {
     // The guard blocks garbage collection until the export ends.
     let _gc_guard = store.scratch()?;
     let image = Stored::open(store, digest)?;
@@ -105,6 +117,20 @@ pub fn export(
     let mut blobs = image.layers();
     blobs.push((image.manifest.config, CONFIG.into()));
     blobs.push((of_manifest, "the manifest".into()));
+    for referrer in referrers {
+        blobs.extend(artifact::described(artifact::blobs(store, &referrer.digest)?));
+    }
+    write_archive(store, &documents(&image, name, referrers), blobs, out, progress)
+}
+
+/// Writes an archive of files, and of blobs with their descriptions. Returns its size.
+pub(crate) fn write_archive(
+    store: &Store,
+    files: &[(&str, Vec<u8>)],
+    mut blobs: Vec<(Blob, String)>,
+    out: impl Write,
+    progress: OnProgress<'_>,
+) -> Result<u64, ImageError> {
     blobs.sort_by_key(|(blob, _)| blob.digest);
     blobs.dedup_by_key(|(blob, _)| blob.digest);
     // Report missing blobs before writing any output.
@@ -114,7 +140,7 @@ pub fn export(
     let total = blobs.iter().map(|(blob, _)| blob.size).sum();
     let mut counted = Counting { inner: out, bytes: 0 };
     let mut tar = Writer::new(&mut counted);
-    for (path, bytes) in documents(&image, name) {
+    for (path, bytes) in files {
         entry(&mut tar, path, bytes.len() as u64, &mut &bytes[..]).map_err(ImageError::Output)?;
     }
     let mut done = 0;
@@ -166,7 +192,7 @@ fn entry<W: Write>(
 }
 
 /// Returns the metadata files of the OCI layout and of Docker's format, with their paths.
-fn documents(image: &Stored, name: &str) -> [(&'static str, Vec<u8>); 3] {
+fn documents(image: &Stored, name: &str, referrers: &[Descriptor]) -> [(&'static str, Vec<u8>); 3] {
     let blob = |digest: &Digest| format!("blobs/sha256/{}", digest.hex());
     let mut descriptor = json!({
         "mediaType": image.media_type,
@@ -185,10 +211,17 @@ fn documents(image: &Stored, name: &str) -> [(&'static str, Vec<u8>); 3] {
         .map(|(key, value)| (key.to_owned(), json!(value)))
         .collect();
     }
+    let mut manifests = vec![descriptor];
+    for referrer in referrers {
+        // BuildKit marks its attestations so, and importers know to skip them.
+        let mut referrer = json!(referrer);
+        referrer["platform"] = json!({ "os": "unknown", "architecture": "unknown" });
+        manifests.push(referrer);
+    }
     let index = json!({
         "schemaVersion": 2,
         "mediaType": "application/vnd.oci.image.index.v1+json",
-        "manifests": [descriptor],
+        "manifests": manifests,
     });
     let docker = json!([{
         "Config": blob(&image.manifest.config.digest),

@@ -10,12 +10,14 @@ use std::path::{Path, PathBuf};
 
 use self::docker::Docker;
 use crate::Digest;
+use crate::artifact::Descriptor;
 use crate::document::{self, Blob};
 use crate::error::ImageError;
 use crate::layer::compression::{self, LimitExceeded};
 use crate::layer::normalize::describe_entry;
 use crate::limits;
 use crate::prepare::build_disks;
+use crate::referrers;
 use crate::store::{OnProgress, Progress, Scratch, Store, StoredImage, copy_blob, read_document};
 use crate::tar::{Reader, TarError, Type};
 
@@ -40,6 +42,16 @@ pub fn import(
     archive: impl Read,
     progress: OnProgress<'_>,
 ) -> Result<Imported, ImageError> {
+    import_with_referrers(store, archive, progress).map(|(imported, _)| imported)
+}
+
+/// Like [`import()`], but also returns the attestations that the archive has for the image. Their
+/// blobs are in the store.
+pub fn import_with_referrers(
+    store: &Store,
+    archive: impl Read,
+    progress: OnProgress<'_>,
+) -> Result<(Imported, Vec<Descriptor>), ImageError> {
     let mut staged = Staged::new(store)?;
     let input = compression::unpack(archive, limits::IMAGE_BYTES_MAX).map_err(ImageError::Input)?;
     staged.read_archive(input, progress)?;
@@ -62,7 +74,7 @@ pub fn import_layout(
         }
     }
     staged.dir = Some(dir.join("blobs/sha256"));
-    staged.finish(progress)
+    staged.finish(progress).map(|(imported, _)| imported)
 }
 
 /// Blobs staged in a scratch directory until the image is complete.
@@ -73,6 +85,8 @@ struct Staged<'s> {
     index: Option<Vec<u8>>,
     layout: Option<Vec<u8>>,
     docker: Docker,
+    /// The index's manifests that are not images, with their artifact types.
+    artifacts: Vec<(Digest, String)>,
     /// Directory from which blobs are copied on demand.
     dir: Option<PathBuf>,
 }
@@ -86,6 +100,7 @@ impl<'s> Staged<'s> {
             index: None,
             layout: None,
             docker: Docker::default(),
+            artifacts: Vec::new(),
             dir: None,
         })
     }
@@ -286,9 +301,32 @@ impl<'s> Staged<'s> {
         Ok(())
     }
 
+    /// Stages the attestations of an image. Returns them, and the digests of all their blobs.
+    fn referrers(&mut self, image: &Digest) -> Result<(Vec<Descriptor>, Vec<Digest>), ImageError> {
+        let (mut found, mut digests) = (Vec::new(), Vec::new());
+        for (digest, listed_type) in std::mem::take(&mut self.artifacts) {
+            self.require(digest, "attestation")?;
+            let bytes = self.read(&digest, "attestation")?;
+            let Some((referrer, blobs)) = referrers::parse(&bytes, Some(&listed_type), image)?
+            else {
+                continue;
+            };
+            for blob in &blobs {
+                self.require_sized(blob.blob(), "attestation")?;
+            }
+            digests.extend(blobs.iter().map(|blob| blob.digest).chain([digest]));
+            found.push(referrer);
+        }
+        Ok((found, digests))
+    }
+
     /// Selects the image, stages its blobs, builds its layer disks and records it.
-    fn finish(mut self, progress: OnProgress<'_>) -> Result<Imported, ImageError> {
+    fn finish(
+        mut self,
+        progress: OnProgress<'_>,
+    ) -> Result<(Imported, Vec<Descriptor>), ImageError> {
         let digest = self.choose()?;
+        let (referrers, of_referrers) = self.referrers(&digest)?;
         let manifest = document::manifest(&self.read(&digest, "manifest")?)?;
         self.require_sized(manifest.config, "config")?;
         let config = document::config(&self.read(&manifest.config.digest, "config")?)?;
@@ -300,11 +338,13 @@ impl<'s> Staged<'s> {
         for blob in [&manifest.config].into_iter().chain(&manifest.layers) {
             self.publish(blob.digest)?;
         }
-        self.publish(digest)?;
+        for blob in of_referrers.into_iter().chain([digest]) {
+            self.publish(blob)?;
+        }
         let bytes = manifest.layers.iter().map(|layer| layer.size).sum();
         let layers = u32::try_from(manifest.layers.len()).unwrap_or(u32::MAX);
         self.store.record(&StoredImage { digest, bytes, layers })?;
-        Ok(Imported { digest, bytes, layers })
+        Ok((Imported { digest, bytes, layers }, referrers))
     }
 
     /// Follows the index to the single image for this platform.
@@ -323,6 +363,7 @@ impl<'s> Staged<'s> {
         while let Some((index, depth)) = indexes.pop() {
             manifests.extend(index.manifests);
             others.extend(index.others);
+            self.artifacts.extend(index.artifacts);
             for digest in index.indexes {
                 if depth >= INDEX_DEPTH_MAX || indexes.len() >= limits::BLOBS_MAX {
                     return Err(ImageError::document("index", "indexes are nested too deeply"));
@@ -371,7 +412,7 @@ impl<'s> Staged<'s> {
 
 const ARCHIVE: &str = "the archive";
 
-fn damaged(error: TarError) -> ImageError {
+pub(crate) fn damaged(error: TarError) -> ImageError {
     match error {
         TarError::Input(error) => input_error(error),
         TarError::Bad(why) => ImageError::BadArchive { archive: ARCHIVE.into(), why },

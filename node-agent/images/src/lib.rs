@@ -9,6 +9,7 @@
 //! registry responses, guest requests) is bounded and validated, and is never unpacked onto the
 //! host.
 
+pub mod artifact;
 mod collect;
 #[doc(hidden)]
 mod compat;
@@ -24,6 +25,7 @@ mod layer;
 pub mod limits;
 pub mod local;
 mod prepare;
+pub mod referrers;
 pub mod registry;
 pub mod save;
 pub mod secrets;
@@ -35,7 +37,7 @@ pub use collect::{Collected, collect};
 pub use digest::Digest;
 pub use document::ImageConfig;
 pub use error::ImageError;
-pub use export::export;
-pub use import::{Imported, import, import_layout};
+pub use export::{export, export_with_referrers};
+pub use import::{Imported, import, import_layout, import_with_referrers};
 pub use prepare::{Prepared, prepare};
 pub use store::{OnProgress, Progress, Store, StoredImage};

@@ -1,5 +1,5 @@
 //! The content-addressed image store:
-//! `<cache>/images/{blobs/sha256,partial,layers,images,proofs,locks,tmp}`.
+//! `<cache>/images/{blobs/sha256,partial,layers,images,artifacts,origins,proofs,locks,tmp}`.
 //!
 //! Files are published atomically (written in `tmp`, synced and renamed), so any file under its
 //! final name is complete. Interrupted work leaves files only in `tmp`, which the next
@@ -71,7 +71,9 @@ impl Store {
     /// imports.
     pub fn open(cache: &Path) -> Result<Store, ImageError> {
         let root = cache.join("images");
-        for dir in ["blobs/sha256", "partial", "layers", "images", "locks", "tmp"] {
+        for dir in
+            ["blobs/sha256", "partial", "layers", "images", "artifacts", "origins", "locks", "tmp"]
+        {
             let dir = root.join(dir);
             fs::DirBuilder::new()
                 .recursive(true)
@@ -117,6 +119,28 @@ impl Store {
 
     pub(crate) fn layers_dir(&self) -> PathBuf {
         self.root.join("layers")
+    }
+
+    pub(crate) fn artifacts_dir(&self) -> PathBuf {
+        self.root.join("artifacts")
+    }
+
+    pub(crate) fn origins_dir(&self) -> PathBuf {
+        self.root.join("origins")
+    }
+
+    /// Stores how a project has created an image, for as long as the image is in the store.
+    pub fn set_origin(&self, image: &Digest, project: &str, json: &[u8]) -> Result<(), ImageError> {
+        self.publish(&self.origin_path(image, project), |file| file.write_all(json))
+    }
+
+    /// Returns the bytes of [`Store::set_origin`].
+    pub fn origin(&self, image: &Digest, project: &str) -> Option<Vec<u8>> {
+        fs::read(self.origin_path(image, project)).ok()
+    }
+
+    fn origin_path(&self, image: &Digest, project: &str) -> PathBuf {
+        self.origins_dir().join(format!("{}.{}", image.hex(), Digest::of(project.as_bytes()).hex()))
     }
 
     pub(crate) fn proofs_dir(&self) -> PathBuf {
@@ -224,7 +248,7 @@ impl Store {
         self.sync_parent(to)
     }
 
-    fn sync_parent(&self, path: &Path) -> Result<(), ImageError> {
+    pub(crate) fn sync_parent(&self, path: &Path) -> Result<(), ImageError> {
         let dir = path.parent().unwrap_or(&self.root);
         File::open(dir).and_then(|dir| dir.sync_all()).map_err(|e| ImageError::io("sync", dir, e))
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tonic::transport::Channel;
-use towline_images::{Digest, Progress, Store, import};
+use towline_images::{Digest, Progress, Store, artifact, import};
 use towline_link::endpoint::LinkClient;
 use towline_link::stream::{LinkStream, Priority};
 use towline_node_core::Failure;
@@ -51,6 +51,24 @@ pub struct Peers {
     fetching: Mutex<BTreeMap<Digest, Weak<tokio::sync::Mutex<()>>>>,
 }
 
+/// An image or an artifact to fetch.
+#[derive(Debug, Clone, Copy)]
+struct Wanted {
+    digest: Digest,
+    is_artifact: bool,
+    /// The image whose holders are tried first.
+    near: Digest,
+}
+
+impl Wanted {
+    fn is_in(self, store: &Store) -> bool {
+        match self.is_artifact {
+            true => artifact::has(store, &self.digest),
+            false => store.has_image(&self.digest),
+        }
+    }
+}
+
 /// An error in fetching an image from one node.
 #[derive(Debug, thiserror::Error)]
 enum FetchError {
@@ -80,35 +98,61 @@ impl Peers {
         digest: Digest,
         on_progress: impl Fn(String),
     ) -> Result<(), Failure> {
-        if store.has_image(&digest) {
+        self.fetch_any(store, Wanted { digest, is_artifact: false, near: digest }, on_progress)
+            .await
+    }
+
+    /// Fetches an artifact into the store if it is missing. The holders of the image `near` are
+    /// tried first.
+    pub(crate) async fn fetch_artifact(
+        &self,
+        store: &Store,
+        digest: Digest,
+        near: Digest,
+    ) -> Result<(), Failure> {
+        Box::pin(self.fetch_any(store, Wanted { digest, is_artifact: true, near }, |_| {})).await
+    }
+
+    async fn fetch_any(
+        &self,
+        store: &Store,
+        wanted: Wanted,
+        on_progress: impl Fn(String),
+    ) -> Result<(), Failure> {
+        if wanted.is_in(store) {
             return Ok(());
         }
+        let digest = wanted.digest;
+        let (what, advice) = match wanted.is_artifact {
+            true => ("artifact", "`tow node ls` shows whether a node is down"),
+            false => ("image", "run `tow image pull` or `tow image import` again"),
+        };
         let fetch_lock = self.fetch_lock(digest);
         let _guard = fetch_lock.lock().await;
         let transient = |reason: String| Failure { reason, transient: true };
         let membership = self.membership().await.ok_or_else(|| {
             transient(format!(
-                "the image {digest} is not on this node, and this node has no certificate"
+                "the {what} {digest} is not on this node, and this node has no certificate"
             ))
         })?;
         let mut not_nodes = Vec::new();
         let mut last = String::new();
-        while !store.has_image(&digest) {
-            let ticket = self.ticket(&digest, &not_nodes).await.map_err(|error| {
+        while !wanted.is_in(store) {
+            let ticket = self.ticket(&wanted.near, &not_nodes).await.map_err(|error| {
                 let why = if last.is_empty() { String::new() } else { format!(" ({last})") };
                 let reason = format!(
-                    "the image {digest} is not on this node, and no other node provides it: {error}{why}; \
-                     run `tow image pull` or `tow image import` again"
+                    "the {what} {digest} is not on this node, and no other node provides it: {error}{why}; \
+                     {advice}"
                 );
                 Failure { reason, transient: error.may_retry() }
             })?;
-            let fetched = from_node(store, &membership, &digest, &ticket, &on_progress).await;
+            let fetched = from_node(store, &membership, wanted, &ticket, &on_progress).await;
             let Err(error) = fetched else { continue };
             last = format!("{}: {}", ticket.link_endpoint, chain(&error));
             tracing::info!(%digest, reason = last, "could not fetch the image from another node");
             not_nodes.push(ticket.node_id);
             if not_nodes.len() >= PEERS_MAX {
-                return Err(transient(format!("no node provides the image {digest}: {last}")));
+                return Err(transient(format!("no node provides the {what} {digest}: {last}")));
             }
         }
         Ok(())
@@ -190,7 +234,7 @@ impl Peers {
 async fn from_node(
     store: &Store,
     membership: &Membership,
-    digest: &Digest,
+    Wanted { digest, is_artifact, .. }: Wanted,
     ticket: &IssueTicketResponse,
     on_progress: &impl Fn(String),
 ) -> Result<(), FetchError> {
@@ -199,7 +243,7 @@ async fn from_node(
     let connection = link.connect(&ticket.link_endpoint, wanted).await?;
     let broke = |error: std::io::Error| FetchError::Stream(error.to_string());
     let open =
-        ImageExportOpen { digest: digest.to_string(), name: String::new(), ..Default::default() };
+        ImageExportOpen { digest: digest.to_string(), artifact: is_artifact, ..Default::default() };
     let kind = Some(Kind::ImageExport(open));
     let mut stream = connection.open(Priority::of(kind.as_ref())).await.map_err(broke)?;
     let traceparent = trace::traceparent();
@@ -213,7 +257,10 @@ async fn from_node(
         let mut on_progress = |step: Progress| {
             progress.send_replace(Some(step));
         };
-        import(&into, archive, &mut on_progress)
+        match is_artifact {
+            true => artifact::import(&into, &digest, archive).map(|()| digest),
+            false => import(&into, archive, &mut on_progress).map(|imported| imported.digest),
+        }
     });
     let receiving = receive(stream, pieces);
     tokio::pin!(receiving);
@@ -231,8 +278,8 @@ async fn from_node(
     link.close().await;
     // A transfer error explains more than the importer's error about a truncated archive.
     received?;
-    match imported?.digest {
-        got if got == *digest => Ok(()),
+    match imported? {
+        got if got == digest => Ok(()),
         other => Err(FetchError::WrongDigest(other)),
     }
 }

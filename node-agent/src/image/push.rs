@@ -106,6 +106,7 @@ async fn answer(mut stream: LinkStream, pushed: Pushed) {
 fn code(error: &PushError) -> StreamErrorCode {
     match error {
         PushError::Registry(error) => pull::code(error),
+        PushError::Attestations(error) => code(error),
         // Avoid `NotFound`, which would make the client try another node.
         PushError::NoRepository { .. } | PushError::Unauthorized { .. } => {
             StreamErrorCode::Unauthorized

@@ -156,11 +156,33 @@ pub async fn run(
         name: name.to_owned(),
         ..Default::default()
     };
+    write(store, open, to, progress).await
+}
+
+/// Like [`run`], and includes the image's attestations.
+pub async fn run_with_attestations(
+    store: &impl Transport,
+    digest: &str,
+    name: &str,
+    to: &Destination,
+    progress: &impl Progress,
+) -> Result<u64> {
+    let (digest, name) = (digest.to_owned(), name.to_owned());
+    let open = v1::ImageExportOpen { digest, name, attestations: true, artifact: false };
+    write(store, open, to, progress).await
+}
+
+async fn write(
+    store: &impl Transport,
+    open: v1::ImageExportOpen,
+    to: &Destination,
+    progress: &impl Progress,
+) -> Result<u64> {
+    let (to, digest) = (to.clone(), open.digest.clone());
     let opened = store.open_stream(Kind::ImageExport(open)).await?;
     // Keep the writer open: the node cancels the export when it closes.
     let (mut reader, _writer) = (opened.reader, opened.writer);
     let (chunks, mut archive) = archive_reader();
-    let (to, digest) = (to.clone(), digest.to_owned());
     let writing = spawn_blocking(move || to.write(&mut archive, &digest));
     let ended = loop {
         let frame = match receive_within(&mut reader, "export", IDLE_TIMEOUT).await {

@@ -24,12 +24,15 @@ use super::error::PullError;
 use super::manifest::{self, Resolved};
 use super::progress::TransferProgress;
 use super::reference::Reference;
+use super::referrers;
 use super::retry::RetryPolicy;
 use super::session::{Options, Session};
+use crate::artifact::Descriptor;
 use crate::document::{self, Blob, Config};
 use crate::error::ImageError;
 use crate::prepare::{Blobs, build_disks};
-use crate::store::read_document;
+use crate::referrers::Signed;
+use crate::store::{Scratch, read_document};
 use crate::{Digest, Imported, Progress, Store, StoredImage, limits};
 
 /// Maximum number of concurrent layer downloads per image.
@@ -47,6 +50,10 @@ pub struct PullRequest {
     /// Whether plain HTTP, or an untrusted certificate, is allowed.
     pub insecure: bool,
 }
+
+/// The attestations of a pulled image, whose blobs are in the store, or the reason why they could
+/// not be pulled.
+pub type PulledReferrers = Result<Vec<Descriptor>, PullError>;
 
 /// Pulls images into a store.
 #[derive(Debug, Clone)]
@@ -68,14 +75,65 @@ impl Puller {
         request: PullRequest,
         progress: &watch::Sender<Option<Progress>>,
     ) -> Result<Imported, PullError> {
+        let (session, reference, _gc_guard) = self.open(request, progress).await?;
+        self.image(&session, &reference, progress).await
+    }
+
+    /// Like [`Puller::pull`], and also pulls the image's attestations.
+    pub async fn pull_with_referrers(
+        &self,
+        request: PullRequest,
+        progress: &watch::Sender<Option<Progress>>,
+    ) -> Result<(Imported, PulledReferrers), PullError> {
+        let (session, reference, _gc_guard) = self.open(request, progress).await?;
+        let imported = self.image(&session, &reference, progress).await?;
+        set_stage(progress, "looking for attestations".into());
+        let referrers = Box::pin(referrers::pull(&session, &self.store, &imported.digest)).await;
+        Ok((imported, referrers))
+    }
+
+    /// Downloads an image and its attestations into a temporary store, which verifies the digest of
+    /// every byte that the registry serves. Returns the image's digest and its attestations.
+    pub async fn inspect(
+        &self,
+        request: PullRequest,
+        progress: &watch::Sender<Option<Progress>>,
+    ) -> Result<(Digest, Vec<Signed>), PullError> {
+        let (session, reference, scratch) = self.open(request, progress).await?;
+        let store = Store::open(&scratch.path("inspected"))?;
+        let resolved = manifest::resolve(&session, &store, &reference).await?;
+        self.check(&resolved)?;
+        let parts = [&[resolved.manifest.config][..], &resolved.manifest.layers[..]].concat();
+        let transfer = TransferProgress::new(parts.iter().map(|part| part.size));
+        let download = async {
+            for (number, part) in parts.iter().enumerate() {
+                let what =
+                    if number == 0 { "the config".into() } else { format!("layer {number}") };
+                blob::fetch(&session, &store, *part, &what, transfer.layer(number)).await?;
+            }
+            referrers::pull(&session, &store, &resolved.digest).await
+        };
+        let found = reporting(Box::pin(download), &transfer, progress).await?;
+        let read = spawn_blocking(move || {
+            let _scratch = scratch;
+            let read = found.iter().map(|referrer| crate::referrers::read(&store, referrer));
+            read.collect::<Result<Vec<_>, _>>()
+        });
+        Ok((resolved.digest, read.await.map_err(|_| PullError::Interrupted)??.concat()))
+    }
+
+    /// Connects to the registry. The scratch directory blocks garbage collection, so blobs that a
+    /// pull finds in the store remain.
+    async fn open(
+        &self,
+        request: PullRequest,
+        progress: &watch::Sender<Option<Progress>>,
+    ) -> Result<(Session, Reference, Scratch), PullError> {
         let reference = Reference::parse(&request.reference)?;
-        let set_stage =
-            |stage: String| progress.send_replace(Some(Progress { stage, done: 0, total: 0 }));
-        set_stage(format!("connecting to {}", reference.registry));
-        // The guard blocks garbage collection, so blobs that this pull finds in the store remain.
+        set_stage(progress, format!("connecting to {}", reference.registry));
         let store = self.store.clone();
-        let gc_guard = spawn_blocking(move || store.scratch());
-        let _gc_guard = gc_guard.await.map_err(|_| PullError::Interrupted)??;
+        let scratch = spawn_blocking(move || store.scratch());
+        let scratch = scratch.await.map_err(|_| PullError::Interrupted)??;
         let options = Options {
             credentials: request.credentials,
             insecure: request.insecure,
@@ -84,28 +142,28 @@ impl Puller {
             scopes: vec![format!("repository:{}:pull", reference.repository)],
         };
         let session = Session::open(&reference, options).await?;
-        let resolved = manifest::resolve(&session, &self.store, &reference).await?;
+        Ok((session, reference, scratch))
+    }
+
+    async fn image(
+        &self,
+        session: &Session,
+        reference: &Reference,
+        progress: &watch::Sender<Option<Progress>>,
+    ) -> Result<Imported, PullError> {
+        let resolved = manifest::resolve(session, &self.store, reference).await?;
         self.check(&resolved)?;
         let of_config = resolved.manifest.config;
         let unreported = TransferProgress::new([of_config.size]);
-        blob::fetch(&session, &self.store, of_config, "the config", unreported.layer(0)).await?;
+        blob::fetch(session, &self.store, of_config, "the config", unreported.layer(0)).await?;
         let config =
             read_document(&self.store.blob(&of_config.digest), &of_config.digest, "config")?;
         let config = document::config(&config)?;
         let transfer = Arc::new(TransferProgress::new(
             resolved.manifest.layers.iter().map(|layer| layer.size),
         ));
-        let work = self.layers(&session, &resolved, config, &transfer);
-        let report = async {
-            loop {
-                progress.send_replace(Some(transfer.progress()));
-                tokio::time::sleep(REPORT_INTERVAL).await;
-            }
-        };
-        tokio::select! {
-            done = work => done?,
-            () = report => {}
-        }
+        let work = self.layers(session, &resolved, config, &transfer);
+        reporting(Box::pin(work), &transfer, progress).await?;
         self.record(resolved).await
     }
 
@@ -188,6 +246,24 @@ impl Puller {
             Ok::<_, ImageError>(Imported { digest, bytes, layers })
         };
         Ok(spawn_blocking(record).await.map_err(|_| PullError::Interrupted)??)
+    }
+}
+
+fn set_stage(progress: &watch::Sender<Option<Progress>>, stage: String) {
+    progress.send_replace(Some(Progress { stage, done: 0, total: 0 }));
+}
+
+/// Runs `work`, and reports the transfer's progress meanwhile.
+async fn reporting<T>(
+    mut work: impl Future<Output = T> + Unpin,
+    transfer: &TransferProgress,
+    progress: &watch::Sender<Option<Progress>>,
+) -> T {
+    loop {
+        progress.send_replace(Some(transfer.progress()));
+        if let Ok(done) = tokio::time::timeout(REPORT_INTERVAL, &mut work).await {
+            return done;
+        }
     }
 }
 

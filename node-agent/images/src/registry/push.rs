@@ -1,7 +1,8 @@
-//! Pushes an image: layers, config, and finally the manifest.
+//! Pushes an image: layers, config, attestations, and finally the tag.
 //!
-//! A tag therefore never refers to an incomplete image. A cancelled push leaves complete blobs,
-//! which the next push reuses. A few layers are uploaded concurrently, as in a pull.
+//! A tag therefore never refers to an incomplete image, or to one that lacks its attestations. A
+//! cancelled push leaves complete blobs, which the next push reuses. A few layers are uploaded
+//! concurrently, as in a pull.
 
 use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -21,9 +22,11 @@ use super::manifest::CONTENT_DIGEST;
 use super::progress::TransferProgress;
 use super::push_error::PushError;
 use super::reference::{Reference, Version};
+use super::referrers;
 use super::retry::RetryPolicy;
 use super::session::{Body, Options, RegistryRequest, Session};
 use super::upload::{Mounts, Outcome, upload};
+use crate::artifact::Descriptor;
 use crate::document::Blob;
 use crate::export::{CONFIG, Stored, open_blob};
 use crate::{Digest, ImageError, Progress, Store};
@@ -86,7 +89,17 @@ impl Pusher {
         request: PushRequest,
         progress: &watch::Sender<Option<Progress>>,
     ) -> Result<Pushed, PushError> {
-        self.push_image(request, progress, None).await
+        self.push_image(request, &[], progress, None).await
+    }
+
+    /// Like [`Pusher::push`], and attaches attestations whose blobs are in the store.
+    pub async fn push_with_referrers(
+        &self,
+        request: PushRequest,
+        referrers: &[Descriptor],
+        progress: &watch::Sender<Option<Progress>>,
+    ) -> Result<Pushed, PushError> {
+        self.push_image(request, referrers, progress, None).await
     }
 
     /// Like [`Pusher::push`], but uploads large blobs in chunks of `chunk_size` bytes, not whole.
@@ -96,12 +109,13 @@ impl Pusher {
         progress: &watch::Sender<Option<Progress>>,
         chunk_size: NonZeroU64,
     ) -> Result<Pushed, PushError> {
-        self.push_image(request, progress, Some(chunk_size)).await
+        self.push_image(request, &[], progress, Some(chunk_size)).await
     }
 
     async fn push_image(
         &self,
         request: PushRequest,
+        referrers: &[Descriptor],
         progress: &watch::Sender<Option<Progress>>,
         chunk_size: Option<NonZeroU64>,
     ) -> Result<Pushed, PushError> {
@@ -146,6 +160,12 @@ impl Pusher {
         };
         let sent = push.blobs(&image, &Mounts::new(from), progress).await;
         sent.map_err(|error| PushError::of(&to, error))?;
+        if !referrers.is_empty() {
+            set_stage("uploading attestations".into());
+            push.manifest(&image, &digest.to_string(), &to).await?;
+            let sent = Box::pin(referrers::push(&session, &self.store, &digest, referrers)).await;
+            sent.map_err(|error| PushError::Attestations(Box::new(PushError::of(&to, error))))?;
+        }
         set_stage("uploading the manifest".into());
         push.manifest(&image, &version, &to).await?;
         Ok(push.counters.pushed(digest, to.to_string()))

@@ -45,6 +45,9 @@ pub enum PushError {
         /// The digest that the registry reported.
         found: String,
     },
+    /// The image was uploaded, but not all of its attestations.
+    #[error("the image's attestations were not pushed, so its tag was not set (push it again)")]
+    Attestations(#[source] Box<PushError>),
     /// The target reference contains the digest of another image.
     #[error("an image cannot be pushed as {named}: its digest is {digest}; push it under a tag")]
     NamedByDigest {

@@ -24,8 +24,9 @@ macro_rules! ensure {
 
 /// Maximum size in bytes of a JSON document.
 const DOCUMENT_MAX: u64 = 4 << 20;
-/// Maximum number of files in an archive. An image has at most 128 layers.
-const FILES_MAX: usize = 256;
+/// Maximum number of files in an archive. An image has at most 128 layers, and its attestations
+/// 256 blobs.
+const FILES_MAX: usize = 512;
 
 /// The kind of an archive entry, as determined by its name.
 enum Name<'n> {
@@ -93,11 +94,18 @@ pub(super) fn check(archive: impl Read, digest: &str, folder: Option<&Path>) -> 
     }
     ensure!(layout, "missing `oci-layout`");
     let index: Index = parse(&index.ok_or_else(|| invalid("missing `index.json`"))?)?;
-    let named = matches!(&index.manifests[..], [only] if only.digest == digest);
+    // Only attestations may follow the image.
+    let is_artifact = |entry: &Descriptor| entry.artifact_type.is_some();
+    let named = matches!(
+        &index.manifests[..],
+        [first, rest @ ..] if first.digest == digest && rest.iter().all(is_artifact)
+    );
     ensure!(named, "the index does not name {digest}");
     let manifest = manifest.ok_or_else(|| invalid(&format!("missing {digest}")))?;
     let manifest: Manifest = parse(&manifest)?;
-    for part in std::iter::once(&manifest.config).chain(&manifest.layers) {
+    for part in
+        std::iter::once(&manifest.config).chain(&manifest.layers).chain(&index.manifests[1..])
+    {
         let path = format!("blobs/{}", part.digest.replacen(':', "/", 1));
         ensure!(sizes.get(&path) == Some(&part.size), "missing {}", part.digest);
     }
@@ -135,6 +143,8 @@ struct Manifest {
 struct Descriptor {
     digest: String,
     size: u64,
+    #[serde(rename = "artifactType")]
+    artifact_type: Option<String>,
 }
 
 /// Hashes an entry and writes it to `to`, if given. Returns its contents (empty unless `keep` is
