@@ -4,6 +4,7 @@
 mod decisions;
 mod etcd;
 mod failover;
+mod fill;
 mod gpus;
 mod hollow;
 mod load;
@@ -22,6 +23,7 @@ use towline_end_to_end::{Cluster, Fleet, On};
 use towline_proto::v1;
 use towline_rpc::grpc::{self, ControlPlaneClient};
 
+pub(crate) use self::fill::fill;
 use crate::{Row, report};
 
 const MEMBERS: [&str; 3] = ["m1", "m2", "m3"];

@@ -59,7 +59,10 @@ struct Args {
     /// Run only the control plane benchmarks, against etcd
     #[arg(long)]
     control: bool,
-    /// Options for `--control`.
+    /// Only fill a cluster with hollow nodes and sandboxes, through its leader's admin socket
+    #[arg(long, value_name = "SOCKET")]
+    fill: Option<PathBuf>,
+    /// Options for `--control` and `--fill`.
     #[command(flatten)]
     control_args: control::ControlArgs,
     /// Run only the link benchmarks (files, ports, keystrokes), against rsync and ssh
@@ -108,6 +111,9 @@ fn main() -> anyhow::Result<()> {
         println!("{}", table(&rows, Some("Cloud Hypervisor under an emulated KVM")));
         println!("Warm, ready and their cold starts: {}", Goals::NESTED.shape.join(" "));
         return Ok(());
+    }
+    if let Some(socket) = &args.fill {
+        return control::fill(socket, &args.control_args);
     }
     if args.control {
         let rows = control::measure(&bin_dir, &args.control_args)?;

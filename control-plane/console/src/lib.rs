@@ -12,8 +12,8 @@ pub const BUNDLE_VARIABLE: &str = "TOWLINE_CONSOLE_BUNDLE";
 
 /// The `Content-Security-Policy` of the files. It allows no inline script and no other origin.
 pub const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; \
-    style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'self'; \
-    frame-ancestors 'none'; require-trusted-types-for 'script'";
+    style-src 'self'; img-src 'self'; font-src 'self'; connect-src 'self'; base-uri 'none'; \
+    form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
 const PAGE: &str = "index.html";
 
@@ -28,6 +28,8 @@ const FILES: &[(&str, &str, &[u8])] = bundle! {
     "console.js": "text/javascript; charset=utf-8",
     "console.css": "text/css; charset=utf-8",
     "icon.svg": "image/svg+xml",
+    "inter.woff2": "font/woff2",
+    "licenses.txt": "text/plain; charset=utf-8",
 };
 
 /// A file of the console.
