@@ -157,7 +157,7 @@ impl Feed {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let sequence = *self.newest.borrow() + 1;
         let unix_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
-        let entry = FeedEntry { sequence, unix_ms, what: Some(what) };
+        let entry = FeedEntry { sequence, unix_ms, what: Some(what), ..FeedEntry::default() };
         state.file.append(&entry);
         if state.entries.len() >= ENTRIES_MAX {
             state.entries.pop_front();

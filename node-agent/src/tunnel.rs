@@ -277,7 +277,7 @@ impl Tunnel {
             (Some(Kind::Feed(open)), TicketTarget::Sandbox(sandbox)) => {
                 // Serve the feed in any phase: it explains why a sandbox is not running.
                 match self.feeds.existing(sandbox) {
-                    Some(feed) => return feed::serve(feed, *open, stream).await,
+                    Some(feed) => return feed::serve(feed, open.clone(), stream).await,
                     None => Refused::new(
                         StreamErrorCode::NotRunning,
                         "the node does not have this sandbox (yet)",
@@ -379,7 +379,10 @@ impl Tunnel {
             (Some(Kind::Control(_) | Kind::Fuse(_) | Kind::Egress(_) | Kind::Lookup(_)), _) => {
                 Refused::new(StreamErrorCode::Unsupported, "only guests open such streams")
             }
-            (Some(Kind::Layer(_)), _) => {
+            (Some(Kind::RemovedSandboxes(_) | Kind::RemovedFeed(_)), _) => {
+                Refused::new(StreamErrorCode::NotFound, "this node keeps no removed sandboxes")
+            }
+            (Some(Kind::Layer(_) | Kind::GuestEvents(_)), _) => {
                 Refused::new(StreamErrorCode::Unsupported, "only nodes open such streams")
             }
             (None | Some(Kind::Attestations(_)), _) => Refused::new(

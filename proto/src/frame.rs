@@ -141,6 +141,10 @@ pub enum FrameKind {
     Stats = 171,
     /// Empty: the signal was sent.
     Killed = 172,
+    /// `GuestEvents`.
+    GuestEvents = 210,
+    /// `RemovedSandboxes`.
+    RemovedSandboxes = 211,
     /// `Attested`.
     Attested = 180,
     /// `ImageVerified`.

@@ -14,6 +14,7 @@ pub mod command_log;
 mod compat;
 mod desired;
 pub mod durable;
+pub mod events;
 pub mod frame;
 pub mod ids;
 pub mod labels;

@@ -18,7 +18,7 @@ pub use cluster::{
     AccessView, AmountsView, ClusterView, MemberView, NewTokenView, ProjectView, TokenView,
     token_role,
 };
-pub use event::{EgressView, EventKind, EventView, McpCallView};
+pub use event::{AttributeView, EgressView, EventKind, EventView, McpCallView};
 pub use gpus::{FreeGpusView, GpuPartView, GpuRequestView, GpuUsageView};
 pub use keys::KeysView;
 pub use node::{

@@ -77,7 +77,7 @@ mod tests {
         let entry = |target: &str, held| {
             let target = target.into();
             let decision = EgressDecision { target, port: 443, held, ..Default::default() };
-            FeedEntry { sequence: 1, unix_ms: 1000, what: Some(What::Egress(decision)) }
+            FeedEntry { sequence: 1, unix_ms: 1000, what: Some(What::Egress(decision)), source: 0 }
         };
         let mut entries =
             vec![entry("a.example", true), entry("*", true), entry("b.example", true)];

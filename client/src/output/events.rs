@@ -4,7 +4,8 @@
 //! replaced.
 
 use serde_json::Value;
-use towline_proto::v1::{self, EgressDecision, EgressProtocol, FeedEntry, feed_entry::What};
+use towline_proto::events;
+use towline_proto::v1::{self, EgressDecision, FeedEntry, feed_entry::What};
 use towline_sdk::human::{self, printable};
 use towline_sdk::views::{EgressView, EventView};
 
@@ -40,59 +41,28 @@ pub(crate) fn egress(entry: &FeedEntry) -> Option<&EgressDecision> {
 /// Describes the attempted operation, such as `connect to mirror.example:443 (10.0.0.1)` or
 /// `GET api.example:443/user`.
 pub fn what(decision: &EgressDecision) -> String {
-    let target = match decision.target.contains(':') {
-        true => format!("[{}]", printable(&decision.target)),
-        false => printable(&decision.target),
-    };
-    let (port, path) = (decision.port, human::excerpt(&decision.path));
-    match (printable(&decision.method).as_str(), printable(&decision.secret).as_str()) {
-        ("", "") => {}
-        (method, "") => return format!("{method} {target}:{port}{path}"),
-        (_, secret) => return format!("use the secret {secret} at {target}:{port}{path}"),
-    }
-    let verb = match decision.protocol() {
-        EgressProtocol::Tcp => "connect to",
-        EgressProtocol::Udp => "send to",
-        EgressProtocol::Unspecified => return format!("look up {target}"),
-    };
-    let address = match decision.address.as_str() {
-        "" => String::new(),
-        address => format!(" ({})", printable(address)),
-    };
-    format!("{verb} {target}:{}{address}", decision.port)
+    printable(&events::operation(decision))
 }
 
-/// Formats an entry as one line, without its timestamp.
+/// Formats an entry as one line, without its timestamp. An entry from inside the sandbox starts with
+/// its source, so that it cannot pass for one of the node.
 pub fn line(entry: &FeedEntry) -> String {
-    match &entry.what {
-        Some(What::Egress(decision)) if decision.held => held_line(decision),
-        Some(What::Egress(decision)) => {
-            let word = if decision.allowed { "allowed" } else { "blocked" };
-            let rule = printable(&decision.rule);
-            format!("{word}: {} by rule `{rule}`{}", what(decision), times(decision.count))
-        }
-        Some(What::Note(text)) => printable(text),
-        Some(What::Mcp(call)) => mcp_line(call),
-        None => "unknown event from a newer version".into(),
+    let summary = printable(&events::summary(entry));
+    match events::source_name(entry) {
+        "node" | "client" => summary,
+        source => format!("[{source}] {summary}"),
     }
 }
 
 /// Formats a call through the MCP gateway as a line.
 pub(crate) fn mcp_line(call: &v1::McpCall) -> String {
-    let v1::McpCall { server, tool, allowed, rule, error, duration_ms } = call;
-    printable(&match (allowed, error.as_str()) {
-        (false, _) => format!("blocked: MCP call {server}/{tool} by rule `{rule}`"),
-        (true, "") => {
-            format!("allowed: MCP call {server}/{tool} by rule `{rule}`, {duration_ms} ms")
-        }
-        (true, _) => format!("failed: MCP call {server}/{tool} after {duration_ms} ms: {error}"),
-    })
+    line(&FeedEntry { what: Some(What::Mcp(call.clone())), ..FeedEntry::default() })
 }
 
 /// Formats a held connection as a line, with the command that approves it.
 pub(crate) fn held_line(decision: &EgressDecision) -> String {
-    let (rule, hint) = (printable(&decision.rule), printable(&decision.hint));
-    format!("held: {} by rule `{rule}`; {hint}", what(decision))
+    let held = EgressDecision { held: true, ..decision.clone() };
+    line(&FeedEntry { what: Some(What::Egress(held)), ..FeedEntry::default() })
 }
 
 /// Returns the connections that still wait for approval, oldest first.
@@ -161,6 +131,8 @@ pub fn ago(unix_ms: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use towline_proto::v1::EgressProtocol;
+
     use super::*;
 
     fn blocked_entry(sequence: u64, target: &str, count: u32) -> FeedEntry {
@@ -175,7 +147,7 @@ mod tests {
             count,
             ..Default::default()
         };
-        FeedEntry { sequence, unix_ms: sequence, what: Some(What::Egress(decision)) }
+        FeedEntry { sequence, unix_ms: sequence, what: Some(What::Egress(decision)), source: 0 }
     }
 
     #[test]
@@ -206,7 +178,7 @@ mod tests {
         let with = |change: fn(&mut EgressDecision)| {
             let mut decision = egress(&blocked_entry(1, "a.example", 1)).unwrap().clone();
             change(&mut decision);
-            FeedEntry { sequence: 1, unix_ms: 1, what: Some(What::Egress(decision)) }
+            FeedEntry { sequence: 1, unix_ms: 1, what: Some(What::Egress(decision)), source: 0 }
         };
         let entries = [
             with(|it| (it.method, it.path) = ("PUT".into(), "/x".into())),
@@ -227,7 +199,12 @@ mod tests {
     /// The JSON format is a public interface: a changed snapshot is a breaking change.
     #[test]
     fn events_are_printed_as_reviewed() {
-        let note = FeedEntry { sequence: 2, unix_ms: 5, what: Some(What::Note("running".into())) };
+        let note = FeedEntry {
+            sequence: 2,
+            unix_ms: 5,
+            what: Some(What::Note("running".into())),
+            source: 0,
+        };
         let observed = v1::Observed {
             phase: v1::Phase::Stopped.into(),
             reason: "host restarted".into(),

@@ -196,6 +196,9 @@ where
             | Kind::Egress(_)
             | Kind::Lookup(_)
             | Kind::McpCall(_)
+            | Kind::GuestEvents(_)
+            | Kind::RemovedSandboxes(_)
+            | Kind::RemovedFeed(_)
             | Kind::Feed(_),
         ) => Refusal::new(StreamErrorCode::Unsupported, "the guest does not serve this stream"),
         Err(refusal) => refusal,

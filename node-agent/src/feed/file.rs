@@ -136,7 +136,7 @@ mod tests {
     use towline_proto::v1::feed_entry::What;
 
     fn entry(sequence: u64, text: &str) -> FeedEntry {
-        FeedEntry { sequence, unix_ms: 1, what: Some(What::Note(text.into())) }
+        FeedEntry { sequence, unix_ms: 1, what: Some(What::Note(text.into())), source: 0 }
     }
 
     #[test]

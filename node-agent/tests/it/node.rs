@@ -664,7 +664,7 @@ async fn egress_follows_policy_and_blocks_appear_in_the_feed() {
 async fn feed(node: &TestNode, n: u8) -> Vec<String> {
     let laptop = node.laptop().await;
     let ticket = node.control.signer.sign(&node.ticket(&laptop, n));
-    let kind = Some(Kind::Feed(FeedOpen { after_sequence: 0, follow: false }));
+    let kind = Some(Kind::Feed(FeedOpen::default()));
     let mut stream = laptop.open(&StreamOpen { ticket, kind, ..Default::default() }).await;
     let mut all = Vec::new();
     loop {
@@ -681,6 +681,7 @@ async fn feed(node: &TestNode, n: u8) -> Vec<String> {
             feed_entry::What::Egress(d) => {
                 format!("{}:{} {} {}", d.target, d.port, d.address, d.rule)
             }
+            other => panic!("a reader that names no kinds was sent {other:?}"),
         });
     }
 }

@@ -57,6 +57,8 @@ impl Priority {
                 | Kind::Copy(_)
                 | Kind::Diff(_)
                 | Kind::Log(_)
+                | Kind::GuestEvents(_)
+                | Kind::RemovedFeed(_)
                 | Kind::Save(_)
                 | Kind::Layer(_),
             ) => Self::Bulk,
@@ -74,6 +76,7 @@ impl Priority {
                 | Kind::Stats(_)
                 | Kind::Kill(_)
                 | Kind::McpCall(_)
+                | Kind::RemovedSandboxes(_)
                 | Kind::PortList(_)
                 | Kind::Forward(_),
             )

@@ -1039,6 +1039,8 @@ pub enum NodeFeature {
     Services = 2,
     /// `Sandbox.job` and `SandboxSpec.folder_from_image`.
     Jobs = 3,
+    /// The `\[[on_event]\]` rules of policies.
+    EventRules = 80,
 }
 impl NodeFeature {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1051,6 +1053,7 @@ impl NodeFeature {
             Self::Docker => "NODE_FEATURE_DOCKER",
             Self::Services => "NODE_FEATURE_SERVICES",
             Self::Jobs => "NODE_FEATURE_JOBS",
+            Self::EventRules => "NODE_FEATURE_EVENT_RULES",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1060,6 +1063,7 @@ impl NodeFeature {
             "NODE_FEATURE_DOCKER" => Some(Self::Docker),
             "NODE_FEATURE_SERVICES" => Some(Self::Services),
             "NODE_FEATURE_JOBS" => Some(Self::Jobs),
+            "NODE_FEATURE_EVENT_RULES" => Some(Self::EventRules),
             _ => None,
         }
     }
@@ -2749,6 +2753,386 @@ impl MemberChange {
         }
     }
 }
+/// The start of a command, which the node sees, or its exit, which the guest reports.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CommandEvent {
+    #[prost(bytes = "vec", tag = "1")]
+    pub exec_id: ::prost::alloc::vec::Vec<u8>,
+    /// At the start, as requested: empty for the image's command.
+    #[prost(bytes = "vec", repeated, tag = "2")]
+    pub argv: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// Bytes of `argv` were cut off.
+    #[prost(bool, tag = "3")]
+    pub truncated: bool,
+    /// The user in the sandbox. Empty at the start: the sandbox's user.
+    #[prost(string, tag = "4")]
+    pub user: ::prost::alloc::string::String,
+    /// The name of the user or token that started it. Empty: the node did.
+    #[prost(string, tag = "5")]
+    pub client: ::prost::alloc::string::String,
+    /// W3C `traceparent` of the client's span. Usually empty.
+    #[prost(string, tag = "6")]
+    pub traceparent: ::prost::alloc::string::String,
+    /// Present at the exit.
+    #[prost(message, optional, tag = "7")]
+    pub exit: ::core::option::Option<ExitStatus>,
+    #[prost(uint64, tag = "8")]
+    pub duration_ms: u64,
+}
+/// A process executed a program, or exited. Process ids are those in the sandbox.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProcessEvent {
+    #[prost(uint32, tag = "1")]
+    pub pid: u32,
+    /// The nearest ancestor that has an event. 0: the process is a command.
+    #[prost(uint32, tag = "2")]
+    pub parent_pid: u32,
+    /// The command that it descends from. May be empty.
+    #[prost(bytes = "vec", tag = "3")]
+    pub exec_id: ::prost::alloc::vec::Vec<u8>,
+    /// Empty at the exit.
+    #[prost(bytes = "vec", repeated, tag = "4")]
+    pub argv: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    #[prost(bool, tag = "5")]
+    pub truncated: bool,
+    #[prost(bytes = "vec", tag = "6")]
+    pub executable: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "7")]
+    pub cwd: ::prost::alloc::vec::Vec<u8>,
+    #[prost(uint32, tag = "8")]
+    pub uid: u32,
+    /// Present at the exit.
+    #[prost(message, optional, tag = "9")]
+    pub exit: ::core::option::Option<ExitStatus>,
+    #[prost(uint64, tag = "10")]
+    pub duration_ms: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FileEvent {
+    #[prost(enumeration = "FileAction", tag = "1")]
+    pub action: i32,
+    /// The path as the process sees it; after a rename, the new one.
+    #[prost(bytes = "vec", tag = "2")]
+    pub path: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "3")]
+    pub old_path: ::prost::alloc::vec::Vec<u8>,
+    #[prost(uint32, tag = "4")]
+    pub pid: u32,
+    /// Number of identical events since the previous entry.
+    #[prost(uint32, tag = "5")]
+    pub count: u32,
+}
+/// A process began a TCP connection. The node's decision is an entry of its own.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConnectEvent {
+    /// The host name or address that the process used.
+    #[prost(string, tag = "1")]
+    pub target: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub port: u32,
+    #[prost(uint32, tag = "3")]
+    pub pid: u32,
+    #[prost(uint32, tag = "4")]
+    pub count: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PortEvent {
+    #[prost(enumeration = "PortAction", tag = "1")]
+    pub action: i32,
+    #[prost(uint32, tag = "2")]
+    pub port: u32,
+    #[prost(bool, tag = "3")]
+    pub udp: bool,
+    /// The name of a Unix socket, instead of `port`.
+    #[prost(bytes = "vec", tag = "4")]
+    pub socket: ::prost::alloc::vec::Vec<u8>,
+    #[prost(uint32, tag = "5")]
+    pub pid: u32,
+    /// As in `CommandEvent`.
+    #[prost(string, tag = "6")]
+    pub client: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "7")]
+    pub count: u32,
+}
+/// Files that folder sync or a copy moved.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SyncEvent {
+    /// From the client to the sandbox.
+    #[prost(bool, tag = "1")]
+    pub upload: bool,
+    /// A copy (`tow cp`), which has no counts.
+    #[prost(bool, tag = "2")]
+    pub copy: bool,
+    /// The path of the copy, or the mount point of the folder.
+    #[prost(bytes = "vec", tag = "3")]
+    pub path: ::prost::alloc::vec::Vec<u8>,
+    #[prost(uint64, tag = "4")]
+    pub files: u64,
+    #[prost(uint64, tag = "5")]
+    pub bytes: u64,
+    /// As in `CommandEvent`. Only for a copy.
+    #[prost(string, tag = "6")]
+    pub client: ::prost::alloc::string::String,
+}
+/// A log record or span that a program in the sandbox sent over OTLP.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AgentEvent {
+    /// Its `service.name`.
+    #[prost(string, tag = "1")]
+    pub service: ::prost::alloc::string::String,
+    /// The name of the event or span.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub body: ::prost::alloc::string::String,
+    #[prost(btree_map = "string, string", tag = "4")]
+    pub attributes: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// Present for a span.
+    #[prost(uint64, optional, tag = "5")]
+    pub duration_ms: ::core::option::Option<u64>,
+}
+/// A rule of a policy matched.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AlertEvent {
+    /// The document and the rule's name: `policy ci: no-etc`.
+    #[prost(string, tag = "1")]
+    pub rule: ::prost::alloc::string::String,
+    /// `alert`, `pause` or `stop`.
+    #[prost(string, tag = "2")]
+    pub action: ::prost::alloc::string::String,
+    /// A description of the event that matched.
+    #[prost(string, tag = "3")]
+    pub cause: ::prost::alloc::string::String,
+}
+/// Events that are missing from the feed.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DroppedEvents {
+    /// Unspecified: they may be of any kind.
+    #[prost(enumeration = "FeedKind", tag = "1")]
+    pub kind: i32,
+    #[prost(uint64, tag = "2")]
+    pub count: u64,
+    /// `rate limit`, `guest buffer full` or `size limit`.
+    #[prost(string, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
+}
+/// ---- guest events (node to guest) ----
+/// Answered by one GUEST_EVENTS frame.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GuestEventsOpen {
+    /// The highest number that the node has received. The guest discards events up to it.
+    #[prost(uint64, tag = "1")]
+    pub received: u64,
+    /// Wait until there is an event.
+    #[prost(bool, tag = "2")]
+    pub wait: bool,
+}
+/// ---- removed sandboxes (client to node, with a ticket for the node) ----
+/// Answered by one REMOVED_SANDBOXES frame: those of the caller, or all for an operator.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemovedSandboxesOpen {
+    /// A name, `PROJECT/NAME` or an id. Empty: any.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Only sandboxes of this folder on the client. Empty: any.
+    #[prost(bytes = "vec", tag = "2")]
+    pub folder: ::prost::alloc::vec::Vec<u8>,
+}
+/// Newest first, at most 1,000.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RemovedSandboxes {
+    #[prost(message, repeated, tag = "1")]
+    pub sandboxes: ::prost::alloc::vec::Vec<RemovedSandbox>,
+}
+/// A removed sandbox whose feed a node still has.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemovedSandbox {
+    #[prost(bytes = "vec", tag = "1")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub project: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub owner: ::prost::alloc::string::String,
+    #[prost(bytes = "vec", tag = "5")]
+    pub folder: ::prost::alloc::vec::Vec<u8>,
+    #[prost(uint64, tag = "6")]
+    pub removed_ms: u64,
+}
+/// The party that an entry's content comes from. Only the node sets it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum FeedSource {
+    /// An entry of an older node agent: `CLIENT` for an MCP call, otherwise `NODE`.
+    Unspecified = 0,
+    /// The node saw it. Nothing in the sandbox can forge or hide it.
+    Node = 1,
+    /// The guest agent reported it. Root in the sandbox can forge or hide it.
+    Guest = 2,
+    /// A program in the sandbox sent it as OTLP telemetry.
+    Agent = 3,
+    /// A client with a ticket reported it.
+    Client = 4,
+}
+impl FeedSource {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "FEED_SOURCE_UNSPECIFIED",
+            Self::Node => "FEED_SOURCE_NODE",
+            Self::Guest => "FEED_SOURCE_GUEST",
+            Self::Agent => "FEED_SOURCE_AGENT",
+            Self::Client => "FEED_SOURCE_CLIENT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "FEED_SOURCE_UNSPECIFIED" => Some(Self::Unspecified),
+            "FEED_SOURCE_NODE" => Some(Self::Node),
+            "FEED_SOURCE_GUEST" => Some(Self::Guest),
+            "FEED_SOURCE_AGENT" => Some(Self::Agent),
+            "FEED_SOURCE_CLIENT" => Some(Self::Client),
+            _ => None,
+        }
+    }
+}
+/// The groups of events that a reader can select.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum FeedKind {
+    Unspecified = 0,
+    Exec = 1,
+    Process = 2,
+    File = 3,
+    Net = 4,
+    Secret = 5,
+    Port = 6,
+    Sync = 7,
+    Mcp = 8,
+    Agent = 9,
+    Alert = 10,
+    Note = 11,
+}
+impl FeedKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "FEED_KIND_UNSPECIFIED",
+            Self::Exec => "FEED_KIND_EXEC",
+            Self::Process => "FEED_KIND_PROCESS",
+            Self::File => "FEED_KIND_FILE",
+            Self::Net => "FEED_KIND_NET",
+            Self::Secret => "FEED_KIND_SECRET",
+            Self::Port => "FEED_KIND_PORT",
+            Self::Sync => "FEED_KIND_SYNC",
+            Self::Mcp => "FEED_KIND_MCP",
+            Self::Agent => "FEED_KIND_AGENT",
+            Self::Alert => "FEED_KIND_ALERT",
+            Self::Note => "FEED_KIND_NOTE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "FEED_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "FEED_KIND_EXEC" => Some(Self::Exec),
+            "FEED_KIND_PROCESS" => Some(Self::Process),
+            "FEED_KIND_FILE" => Some(Self::File),
+            "FEED_KIND_NET" => Some(Self::Net),
+            "FEED_KIND_SECRET" => Some(Self::Secret),
+            "FEED_KIND_PORT" => Some(Self::Port),
+            "FEED_KIND_SYNC" => Some(Self::Sync),
+            "FEED_KIND_MCP" => Some(Self::Mcp),
+            "FEED_KIND_AGENT" => Some(Self::Agent),
+            "FEED_KIND_ALERT" => Some(Self::Alert),
+            "FEED_KIND_NOTE" => Some(Self::Note),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum FileAction {
+    Unspecified = 0,
+    /// Opened for writing, or truncated.
+    Write = 1,
+    Delete = 2,
+    Rename = 3,
+    /// A symbolic or hard link was created.
+    Link = 4,
+}
+impl FileAction {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "FILE_ACTION_UNSPECIFIED",
+            Self::Write => "FILE_ACTION_WRITE",
+            Self::Delete => "FILE_ACTION_DELETE",
+            Self::Rename => "FILE_ACTION_RENAME",
+            Self::Link => "FILE_ACTION_LINK",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "FILE_ACTION_UNSPECIFIED" => Some(Self::Unspecified),
+            "FILE_ACTION_WRITE" => Some(Self::Write),
+            "FILE_ACTION_DELETE" => Some(Self::Delete),
+            "FILE_ACTION_RENAME" => Some(Self::Rename),
+            "FILE_ACTION_LINK" => Some(Self::Link),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum PortAction {
+    Unspecified = 0,
+    /// A process began to listen.
+    Listen = 1,
+    /// A client connected to the port, or sent to it.
+    Connect = 2,
+    /// A client forwards the port to its own machine.
+    Forward = 3,
+}
+impl PortAction {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "PORT_ACTION_UNSPECIFIED",
+            Self::Listen => "PORT_ACTION_LISTEN",
+            Self::Connect => "PORT_ACTION_CONNECT",
+            Self::Forward => "PORT_ACTION_FORWARD",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "PORT_ACTION_UNSPECIFIED" => Some(Self::Unspecified),
+            "PORT_ACTION_LISTEN" => Some(Self::Listen),
+            "PORT_ACTION_CONNECT" => Some(Self::Connect),
+            "PORT_ACTION_FORWARD" => Some(Self::Forward),
+            _ => None,
+        }
+    }
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StreamOpen {
     /// Over QUIC: an encoded SignedTicket. Removed by the node before the guest sees it.
@@ -2759,7 +3143,7 @@ pub struct StreamOpen {
     pub traceparent: ::prost::alloc::string::String,
     #[prost(
         oneof = "stream_open::Kind",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 24, 30, 31, 50, 51, 52, 53, 60"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 24, 30, 31, 50, 51, 52, 53, 80, 81, 82, 60"
     )]
     pub kind: ::core::option::Option<stream_open::Kind>,
 }
@@ -2846,6 +3230,15 @@ pub mod stream_open {
         /// Client to node: adds an entry to a sandbox's event log. Answered by FEED_END.
         #[prost(message, tag = "53")]
         McpCall(super::McpCall),
+        /// Node to guest: the events that the guest has observed.
+        #[prost(message, tag = "80")]
+        GuestEvents(super::GuestEventsOpen),
+        /// Client to node: lists the removed sandboxes whose feeds it still has.
+        #[prost(message, tag = "81")]
+        RemovedSandboxes(super::RemovedSandboxesOpen),
+        /// Client to node: the feed of a removed sandbox.
+        #[prost(message, tag = "82")]
+        RemovedFeed(super::RemovedFeedOpen),
         /// Client to node: attaches, verifies or reads an image's attestations.
         #[prost(message, tag = "60")]
         Attestations(super::AttestationsOpen),
@@ -3702,27 +4095,61 @@ pub struct DnsRecord {
 }
 /// ---- feed (client to node) ----
 /// Answered by FEED_ENTRY frames. Without `follow`, FEED_END comes after the existing entries.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FeedOpen {
     /// Send only entries with a greater sequence number.
     #[prost(uint64, tag = "1")]
     pub after_sequence: u64,
     #[prost(bool, tag = "2")]
     pub follow: bool,
+    /// The kinds to send. Empty: only decisions, notes and MCP calls, as older clients expect.
+    #[prost(enumeration = "FeedKind", repeated, tag = "80")]
+    pub kinds: ::prost::alloc::vec::Vec<i32>,
+    /// Send only entries from this time on.
+    #[prost(uint64, tag = "81")]
+    pub since_unix_ms: u64,
+    /// Of the stored entries, send only this many of the newest. 0: all.
+    #[prost(uint32, tag = "82")]
+    pub last: u32,
 }
+/// Answered like `FeedOpen`, which cannot follow.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemovedFeedOpen {
+    #[prost(bytes = "vec", tag = "1")]
+    pub sandbox_id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(message, optional, tag = "2")]
+    pub feed: ::core::option::Option<FeedOpen>,
+}
+/// The guest's events, oldest first. Their `sequence` is the guest's own number, and their `unix_ms`
+/// is on the clock of `now_ms`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GuestEvents {
+    #[prost(message, repeated, tag = "1")]
+    pub entries: ::prost::alloc::vec::Vec<FeedEntry>,
+    #[prost(uint64, tag = "2")]
+    pub now_ms: u64,
+    /// More events are waiting.
+    #[prost(bool, tag = "3")]
+    pub more: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FeedEntry {
     /// Increases within a sandbox. A gap means that older entries were dropped.
     #[prost(uint64, tag = "1")]
     pub sequence: u64,
     #[prost(uint64, tag = "2")]
     pub unix_ms: u64,
-    #[prost(oneof = "feed_entry::What", tags = "3, 4, 5")]
+    #[prost(enumeration = "FeedSource", tag = "15")]
+    pub source: i32,
+    #[prost(
+        oneof = "feed_entry::What",
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14"
+    )]
     pub what: ::core::option::Option<feed_entry::What>,
 }
 /// Nested message and enum types in `FeedEntry`.
 pub mod feed_entry {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum What {
         #[prost(message, tag = "3")]
         Egress(super::EgressDecision),
@@ -3730,6 +4157,24 @@ pub mod feed_entry {
         Note(::prost::alloc::string::String),
         #[prost(message, tag = "5")]
         Mcp(super::McpCall),
+        #[prost(message, tag = "6")]
+        Command(super::CommandEvent),
+        #[prost(message, tag = "7")]
+        Process(super::ProcessEvent),
+        #[prost(message, tag = "8")]
+        File(super::FileEvent),
+        #[prost(message, tag = "9")]
+        Connect(super::ConnectEvent),
+        #[prost(message, tag = "10")]
+        Port(super::PortEvent),
+        #[prost(message, tag = "11")]
+        Sync(super::SyncEvent),
+        #[prost(message, tag = "12")]
+        Agent(super::AgentEvent),
+        #[prost(message, tag = "13")]
+        Alert(super::AlertEvent),
+        #[prost(message, tag = "14")]
+        Dropped(super::DroppedEvents),
     }
 }
 /// A call through the MCP gateway, as reported by the gateway.

@@ -1,7 +1,10 @@
 //! Views of sandbox events.
 
+use std::collections::BTreeMap;
+
 use schemars::JsonSchema;
 use serde::Serialize;
+use towline_proto::events::{self, Value};
 use towline_proto::v1::{self, EgressProtocol, feed_entry::What};
 
 /// An entry of a node's event feed, or a phase change that the control plane committed.
@@ -18,6 +21,39 @@ pub struct EventView {
     /// The kind of event and its fields.
     #[serde(flatten)]
     pub kind: EventKind,
+    /// The event's name, such as `process.start` or `file.write`.
+    pub name: &'static str,
+    /// The party that reported it: `node`, `guest`, `agent`, `client` or `control-plane`.
+    pub source: &'static str,
+    /// A description in one line, without control characters.
+    pub summary: String,
+    /// The details, under OpenTelemetry's attribute names where it has them.
+    pub attributes: BTreeMap<String, AttributeView>,
+}
+
+/// The value of an attribute.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(untagged)]
+pub enum AttributeView {
+    /// A text.
+    Text(String),
+    /// A whole number.
+    Integer(i64),
+    /// A flag.
+    Flag(bool),
+    /// A list of texts.
+    List(Vec<String>),
+}
+
+impl From<Value> for AttributeView {
+    fn from(value: Value) -> Self {
+        match value {
+            Value::Text(text) => Self::Text(text),
+            Value::Integer(number) => Self::Integer(number),
+            Value::Flag(flag) => Self::Flag(flag),
+            Value::List(list) => Self::List(list),
+        }
+    }
 }
 
 /// The payload of an event.
@@ -45,6 +81,24 @@ pub enum EventKind {
     Unknown,
     /// A call through the MCP gateway.
     Mcp(McpCallView),
+    /// The start or exit of a command.
+    Exec,
+    /// The start or exit of a process.
+    Process,
+    /// A change of a file.
+    File,
+    /// A connection that a process began.
+    Connect,
+    /// A listener, or a client's use of a port.
+    Port,
+    /// Files that sync or a copy moved.
+    Sync,
+    /// Telemetry of a program in the sandbox.
+    Agent,
+    /// A match of a policy's rule on events.
+    Alert,
+    /// A count of events that are missing.
+    Dropped,
 }
 
 impl EventView {
@@ -58,7 +112,16 @@ impl EventView {
             desired: super::desired(sandbox),
             reason: reason.unwrap_or_default(),
         };
-        Self { schema: Self::SCHEMA, sequence: None, unix_ms: sandbox.since_ms, kind }
+        Self {
+            schema: Self::SCHEMA,
+            sequence: None,
+            unix_ms: sandbox.since_ms,
+            kind,
+            name: "sandbox.phase",
+            source: "control-plane",
+            summary: format!("phase {}", super::phase(sandbox)),
+            attributes: BTreeMap::new(),
+        }
     }
 }
 
@@ -68,9 +131,28 @@ impl From<&v1::FeedEntry> for EventView {
             Some(What::Egress(decision)) => EventKind::Egress(decision.into()),
             Some(What::Note(text)) => EventKind::Note { text: text.clone() },
             Some(What::Mcp(call)) => EventKind::Mcp(call.into()),
+            Some(What::Command(_)) => EventKind::Exec,
+            Some(What::Process(_)) => EventKind::Process,
+            Some(What::File(_)) => EventKind::File,
+            Some(What::Connect(_)) => EventKind::Connect,
+            Some(What::Port(_)) => EventKind::Port,
+            Some(What::Sync(_)) => EventKind::Sync,
+            Some(What::Agent(_)) => EventKind::Agent,
+            Some(What::Alert(_)) => EventKind::Alert,
+            Some(What::Dropped(_)) => EventKind::Dropped,
             None => EventKind::Unknown,
         };
-        Self { schema: Self::SCHEMA, sequence: Some(entry.sequence), unix_ms: entry.unix_ms, kind }
+        let attributes = events::attributes(entry).into_iter();
+        Self {
+            schema: Self::SCHEMA,
+            sequence: Some(entry.sequence),
+            unix_ms: entry.unix_ms,
+            kind,
+            name: events::name(entry),
+            source: events::source_name(entry),
+            summary: crate::human::printable(&events::summary(entry)),
+            attributes: attributes.map(|(name, value)| (name.into_owned(), value.into())).collect(),
+        }
     }
 }
 
