@@ -10,6 +10,7 @@ mod document;
 pub(crate) mod entry;
 mod layer;
 mod scan;
+mod scan_thread;
 
 use std::fmt;
 use std::io::Write as _;
@@ -25,6 +26,7 @@ use document::Documents;
 use entry::Order;
 use layer::Writer;
 use scan::Scan;
+use scan_thread::ScanThread;
 
 /// Parameters of a save.
 #[derive(Debug, Clone)]
@@ -165,7 +167,7 @@ pub struct Save {
     layer: Option<Writer>,
     /// Path of the current file.
     path: Vec<u8>,
-    scan: Scan,
+    scan: ScanThread,
     /// Scratch directory. It also blocks garbage collection until the image is recorded.
     scratch: Scratch,
 }
@@ -201,7 +203,8 @@ impl Save {
         };
         let store = store.clone();
         let (order, layer, path) = (Order::default(), None, Vec::new());
-        let scan = Scan::new(request.allowed.clone());
+        let scan = ScanThread::spawn(Scan::new(request.allowed.clone()))
+            .map_err(|error| ImageError::io("scan", &scratch.path("layer"), error))?;
         Ok(Self { store, request, base, created_s, order, layer, path, scan, scratch })
     }
 
@@ -251,7 +254,7 @@ impl Save {
     pub fn finish(mut self) -> Result<SavedImage, SaveError> {
         let layer = self.layer.take().map(Writer::finish).transpose()?;
         let settings = &self.request.settings;
-        let allowed = std::mem::take(&mut self.scan).finish(settings)?;
+        let allowed = self.scan.join().finish(settings)?;
         let mut documents = self.base.clone();
         let set = documents.set(settings)?;
         let same_layers = match &layer {
@@ -260,7 +263,7 @@ impl Save {
             Some(layer) => self.request.squash && documents.has_only_layer(&layer.digest),
         };
         if same_layers && !set && settings.message.is_empty() {
-            return self.unchanged();
+            return unchanged(&self.store, self.request.base);
         }
         if self.request.squash {
             documents.squash()?;
@@ -278,7 +281,7 @@ impl Save {
             (unpacked, layer_bytes) = (layer.unpacked, layer.bytes);
             self.store.publish_file(&layer.path, &self.store.blob(&layer.digest))?;
         }
-        let digest = self.publish(&config).and_then(|_| self.publish(&manifest))?;
+        let digest = publish(&self.store, &config).and_then(|_| publish(&self.store, &manifest))?;
         let image = StoredImage {
             digest,
             bytes: checked.layers.iter().map(|layer| layer.size).sum(),
@@ -287,20 +290,19 @@ impl Save {
         self.store.record(&image)?;
         Ok(SavedImage { image, entries, layer_bytes, layer_unpacked_bytes: unpacked, allowed })
     }
+}
 
-    /// Returns the base image as the result of a save that changed nothing.
-    fn unchanged(&self) -> Result<SavedImage, SaveError> {
-        let digest = self.request.base;
-        let image = self.store.list()?.into_iter().find(|image| image.digest == digest);
-        let image = image.ok_or(SaveError::NoBase { base: digest })?;
-        let (entries, layer_bytes, layer_unpacked_bytes) = (0, 0, 0);
-        let allowed = Vec::new();
-        Ok(SavedImage { image, entries, layer_bytes, layer_unpacked_bytes, allowed })
-    }
+/// Returns the base image as the result of a save that changed nothing.
+fn unchanged(store: &Store, digest: Digest) -> Result<SavedImage, SaveError> {
+    let image = store.list()?.into_iter().find(|image| image.digest == digest);
+    let image = image.ok_or(SaveError::NoBase { base: digest })?;
+    let (entries, layer_bytes, layer_unpacked_bytes) = (0, 0, 0);
+    let allowed = Vec::new();
+    Ok(SavedImage { image, entries, layer_bytes, layer_unpacked_bytes, allowed })
+}
 
-    fn publish(&self, bytes: &[u8]) -> Result<Digest, ImageError> {
-        let digest = Digest::of(bytes);
-        self.store.publish(&self.store.blob(&digest), |file| file.write_all(bytes))?;
-        Ok(digest)
-    }
+fn publish(store: &Store, bytes: &[u8]) -> Result<Digest, ImageError> {
+    let digest = Digest::of(bytes);
+    store.publish(&store.blob(&digest), |file| file.write_all(bytes))?;
+    Ok(digest)
 }

@@ -5,7 +5,6 @@ use serde_json::{Value, json};
 
 use super::{Allowed, SaveError, SaveRequest, Settings};
 use crate::secrets::{FileScan, Finding, scan_text};
-use crate::tar::{Header, Type};
 
 /// Maximum number of findings reported. Further ones appear once these are resolved.
 const FINDINGS_MAX: usize = 500;
@@ -26,12 +25,10 @@ impl Scan {
         Self { allowed, ..Self::default() }
     }
 
-    /// Starts an entry. The previous entry's content is complete.
-    pub(super) fn entry(&mut self, header: &Header) {
+    /// Starts a file. The previous file's content is complete.
+    pub(super) fn file(&mut self, path: &[u8]) {
         self.end_of_file();
-        if header.kind == Type::Regular && header.size > 0 {
-            self.file = Some(FileScan::new(&[b"/", &header.path[..]].concat()));
-        }
+        self.file = Some(FileScan::new(path));
     }
 
     pub(super) fn data(&mut self, bytes: &[u8]) {
