@@ -1,15 +1,18 @@
 //! Secret scanner for saved images. It scans the files that a sandbox changed and the text of the
 //! image's config and history.
 //!
-//! In reading order: [`scan`] splits a streamed file into windows and counts lines, [`engine`]
-//! finds candidate positions by keyword, [`formats`] matches secrets with a recognisable format,
-//! [`assignment`] matches `password = ...`, [`names`] classifies files by path, and [`value`]
-//! distinguishes secrets from placeholders. The scanner does no I/O. A finding has only a location
-//! and a rule: the secret itself never leaves this module.
+//! In reading order: [`scan`] splits a streamed file into windows and counts lines, [`encoded`]
+//! decodes base64 and the like, [`engine`] finds candidate positions by keyword, [`formats`]
+//! matches secrets with a recognisable format, [`assignment`] matches `password = ...`, [`names`]
+//! classifies files by path, and [`value`] distinguishes secrets from placeholders. The scanner
+//! does no I/O. A finding has only a location and a rule: the secret itself never leaves this
+//! module.
 
 mod assignment;
+mod encoded;
 mod engine;
 mod formats;
+mod keywords;
 mod names;
 mod scan;
 #[cfg(test)]

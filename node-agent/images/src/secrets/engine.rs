@@ -1,15 +1,14 @@
 //! Searches a window for the keywords of all rules, and runs the corresponding rule at each match.
 //!
-//! Keywords are rare in ordinary data, so the search dominates the cost. It uses one Aho-Corasick
-//! automaton for all keywords.
+//! Keywords are rare in ordinary data, so the search dominates the cost.
 
 use std::ops::Range;
 use std::sync::{LazyLock, OnceLock};
 
-use aho_corasick::{AhoCorasick, AhoCorasickKind, Input};
 use regex::bytes::{Regex, RegexBuilder};
 
 use super::formats::{self, Format};
+use super::keywords::Keywords;
 use super::names::Kind;
 use super::{Rule, assignment};
 
@@ -41,13 +40,12 @@ enum Matcher {
 }
 
 struct Engine {
-    words: AhoCorasick,
+    words: Keywords,
     /// Indexed by keyword.
     matchers: Vec<Matcher>,
     formats: Vec<&'static Format>,
     /// Indexed by format. Compiled lazily, because most files need few patterns.
     patterns: Vec<OnceLock<Regex>>,
-    longest: usize,
 }
 
 static ENGINE: LazyLock<Engine> = LazyLock::new(Engine::new);
@@ -55,24 +53,17 @@ static ENGINE: LazyLock<Engine> = LazyLock::new(Engine::new);
 /// Returns the matches whose keywords start in `range` of the window, in order of position.
 pub(super) fn search(window: &[u8], range: Range<usize>, kind: Kind) -> Vec<(usize, Rule)> {
     let engine = &*ENGINE;
-    // A keyword that starts in the range may end after it.
-    let end = window.len().min(range.end + engine.longest);
-    let input = Input::new(window).span(range.start..end);
     let mut found = Vec::new();
-    for word in engine.words.find_overlapping_iter(input) {
-        if word.start() >= range.end {
-            continue;
-        }
-        let start = word.start().saturating_sub(BEFORE);
-        let near = &window[start..window.len().min(word.start() + AFTER)];
-        let at = word.start() - start..word.end() - start;
-        let rule = match engine.matchers[word.pattern().as_usize()] {
+    engine.words.find(window, range, |number, word| {
+        let start = word.start.saturating_sub(BEFORE);
+        let near = &window[start..window.len().min(word.start + AFTER)];
+        let at = word.start - start..word.end - start;
+        let rule = match engine.matchers[number] {
             Matcher::Format(number) => engine.check_at(number, near, at.start),
             Matcher::Assignment => assignment::check_at(near, at, kind),
         };
-        found.extend(rule.map(|rule| (word.start(), rule)));
-    }
-    found.sort_by_key(|(at, _)| *at);
+        found.extend(rule.map(|rule| (word.start, rule)));
+    });
     found
 }
 
@@ -84,14 +75,8 @@ impl Engine {
         });
         let of_assignments = assignment::words().map(|word| (word, Matcher::Assignment));
         let (words, matchers): (Vec<&str>, Vec<Matcher>) = of_formats.chain(of_assignments).unzip();
-        let longest = words.iter().map(|word| word.len()).max().unwrap_or(0);
         let patterns = formats.iter().map(|_| OnceLock::new()).collect();
-        let words = AhoCorasick::builder()
-            .ascii_case_insensitive(true)
-            .kind(Some(AhoCorasickKind::DFA))
-            .build(words)
-            .expect("a few hundred short keywords fit in an automaton");
-        Self { words, matchers, formats, patterns, longest }
+        Self { words: Keywords::new(words), matchers, formats, patterns }
     }
 
     /// Returns the format's rule if the keyword at `at` is part of a match.

@@ -6,6 +6,7 @@
 
 use std::fmt;
 
+use super::encoded::{self, Decoded, Decoder};
 use super::engine::{self, AFTER, BEFORE};
 use super::names::{self, Kind};
 use super::{FINDINGS_MAX, Finding, Rule, assignment};
@@ -27,6 +28,11 @@ pub struct FileScan {
     /// Whether the file has any byte other than whitespace and NUL.
     has_content: bool,
     found: Vec<(u64, Rule)>,
+    /// The first two bytes, which may be a byte order mark.
+    head: Vec<u8>,
+    decoder: Decoder,
+    /// The findings in encoded values.
+    decoded: Vec<(u64, Rule)>,
 }
 
 impl FileScan {
@@ -50,6 +56,9 @@ impl FileScan {
             lines_before: 0,
             has_content: false,
             found: Vec::new(),
+            head: Vec::new(),
+            decoder: Decoder::new(encoded::LEVELS),
+            decoded: Vec::new(),
         }
     }
 
@@ -57,10 +66,24 @@ impl FileScan {
     pub fn data(&mut self, bytes: &[u8]) {
         self.has_content =
             self.has_content || bytes.iter().any(|b| *b != 0 && !b.is_ascii_whitespace());
+        let (head, rest) = bytes.split_at(bytes.len().min(2 - self.head.len()));
+        self.head.extend(head);
+        self.text(head);
+        match self.head[..] {
+            // Secrets are ASCII, so UTF-16 without its zero bytes shows them.
+            [0xff, 0xfe] | [0xfe, 0xff] => {
+                self.text(&rest.iter().copied().filter(|byte| *byte != 0).collect::<Vec<_>>());
+            }
+            _ => self.text(rest),
+        }
+    }
+
+    fn text(&mut self, bytes: &[u8]) {
         for piece in bytes.chunks(self.window) {
             if self.is_full() {
                 return;
             }
+            self.decoder.data(piece, &mut |value| scan_decoded(value, &mut self.decoded));
             self.buffer.extend_from_slice(piece);
             while self.buffer.len() >= self.searched + self.window + AFTER {
                 self.search(self.searched + self.window);
@@ -79,7 +102,7 @@ impl FileScan {
 
     /// Finishes the scan and returns the findings, sorted by line.
     pub fn finish(mut self) -> Vec<Finding> {
-        self.search(self.buffer.len());
+        self.search_rest();
         if let Kind::Whole(rule) = self.kind
             && self.has_content
         {
@@ -92,6 +115,16 @@ impl FileScan {
         let finding =
             |(line, rule): (u64, Rule)| Finding { path: path.clone(), line, rule: rule.id };
         self.found.into_iter().map(finding).collect()
+    }
+
+    fn search_rest(&mut self) {
+        self.search(self.buffer.len());
+        self.decoder.finish(&mut |value| scan_decoded(value, &mut self.decoded));
+        for finding in std::mem::take(&mut self.decoded) {
+            if !self.is_full() && !self.found.contains(&finding) {
+                self.found.push(finding);
+            }
+        }
     }
 
     fn is_full(&self) -> bool {
@@ -131,6 +164,22 @@ impl FileScan {
             .map(|(line, _)| *line)
             .collect();
         self.found.retain(|(line, rule)| *rule != assignment::RULE || !explained.contains(line));
+    }
+}
+
+/// Scans a decoded value, and adds its findings under the line on which the value starts.
+fn scan_decoded(value: Decoded, found: &mut Vec<(u64, Rule)>) {
+    if found.len() >= FINDINGS_MAX {
+        return;
+    }
+    let decoder = Decoder::new(value.levels);
+    let mut scan = FileScan { decoder, ..FileScan::with(b"", Kind::Plain, WINDOW) };
+    scan.data(&value.text);
+    scan.search_rest();
+    for (_, rule) in scan.found {
+        if !found.contains(&(value.line, rule)) {
+            found.push((value.line, rule));
+        }
     }
 }
 

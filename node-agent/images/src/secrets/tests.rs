@@ -1,5 +1,6 @@
 //! Tests of the scanner: detection, false positives and independence of chunking.
 
+mod encoded;
 mod lookalikes;
 mod planted;
 mod random;

@@ -1,0 +1,83 @@
+//! Case-insensitive search for several hundred short keywords.
+//!
+//! A table of three-byte prefixes rejects nearly every position with one lookup. Unlike the steps of
+//! an automaton, the lookups do not depend on each other, so the processor overlaps them.
+
+use std::ops::Range;
+
+pub(super) struct Keywords {
+    words: Vec<&'static str>,
+    /// For each prefix's hash, an index into `groups`. Group 0 is empty.
+    table: Box<[u16; 1 << 16]>,
+    /// Indexes into `words`.
+    groups: Vec<Vec<usize>>,
+}
+
+impl Keywords {
+    /// Builds the table. Each word has at least two bytes.
+    pub(super) fn new(words: Vec<&'static str>) -> Self {
+        let table = vec![0; 1 << 16].try_into().expect("the length is that of the array");
+        let mut keywords = Self { words: words.clone(), table, groups: vec![Vec::new()] };
+        for (number, word) in words.into_iter().map(str::as_bytes).enumerate() {
+            for third in word.get(2).map_or(0..=u8::MAX, |third| *third..=*third) {
+                keywords.add(hash([word[0], word[1], third]), number);
+            }
+        }
+        keywords
+    }
+
+    fn add(&mut self, hash: usize, word: usize) {
+        if self.table[hash] == 0 {
+            self.table[hash] = u16::try_from(self.groups.len()).expect("there are few keywords");
+            self.groups.push(Vec::new());
+        }
+        let group = &mut self.groups[usize::from(self.table[hash])];
+        if !group.contains(&word) {
+            group.push(word);
+        }
+    }
+
+    /// Calls `found` with the index and position of each word that starts in `range`, in order.
+    /// A word that starts in the last two bytes of `text` is not found.
+    pub(super) fn find(
+        &self,
+        text: &[u8],
+        range: Range<usize>,
+        mut found: impl FnMut(usize, Range<usize>),
+    ) {
+        let prefixes = text[range.start..text.len().min(range.end + 2)].array_windows();
+        for (offset, prefix) in prefixes.enumerate() {
+            let group = self.table[hash(*prefix)];
+            if group == 0 {
+                continue;
+            }
+            for &number in &self.groups[usize::from(group)] {
+                let word = self.words[number].as_bytes();
+                let at = range.start + offset..range.start + offset + word.len();
+                if text.get(at.clone()).is_some_and(|text| text.eq_ignore_ascii_case(word)) {
+                    found(number, at);
+                }
+            }
+        }
+    }
+}
+
+/// Returns a 16-bit hash that ignores the case of letters.
+#[inline]
+fn hash([first, second, third]: [u8; 3]) -> usize {
+    let folded = u32::from_le_bytes([first, second, third, 0]) | 0x0020_2020;
+    (folded.wrapping_mul(0x9E37_79B1) >> 16) as usize
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn finds_overlapping_words_that_start_in_the_range() {
+        let keywords = Keywords::new(vec!["SK", "sk-", "key", "_key"]);
+        let mut found = Vec::new();
+        keywords.find(b"key Sk-1 a_KEY key", 1..12, |word, at| found.push((word, at)));
+        assert_eq!(found, [(0, 4..6), (1, 4..7), (3, 10..14), (2, 11..14)]);
+    }
+}
