@@ -10,7 +10,6 @@ mod settings;
 
 use std::time::Duration;
 
-use opentelemetry::logs::LoggerProvider;
 use opentelemetry_otlp::RetryPolicy;
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
@@ -19,7 +18,6 @@ use tracing_subscriber::{EnvFilter, Layer, Registry};
 
 use crate::trace;
 use exporter::Exporter;
-use records::OtlpLayer;
 use settings::Settings;
 
 /// Environment variable with the log filter, such as `debug` or `towline_link=trace,info`.
@@ -63,7 +61,7 @@ fn init_with(service: &str, default: &str, retry: &RetryPolicy) -> Telemetry {
     };
     let mut outputs = vec![lines(format == "json", colour, std::io::stderr)];
     if let Some(logs) = exporter.as_ref().and_then(|exporter| exporter.logs.as_ref()) {
-        outputs.push(OtlpLayer::new(logs.logger("towline")).boxed());
+        outputs.push(records::layer(logs));
     }
     if let Some(spans) = exporter.as_ref().and_then(|exporter| exporter.spans.as_ref()) {
         trace::record(spans);
