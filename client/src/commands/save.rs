@@ -212,7 +212,6 @@ impl SaveArgs {
             Packing::Gzip => LayerCompression::Gzip,
         };
         Ok(SaveOpen {
-            attest: None,
             git: None,
             timestamp_s: self.timestamp_s()?,
             keep_times: self.keep_times,

@@ -343,7 +343,6 @@ fn saved(image: &SavedImage, done: &LayerDone) -> Saved {
         volatile: done.volatile,
         one_instant: done.one_instant,
         allowed: image.allowed.iter().map(finding).collect(),
-        attested: None,
     }
 }
 

@@ -18,6 +18,9 @@ pub struct AttestImage {
     pub resign: bool,
     #[prost(message, repeated, tag = "5")]
     pub results: ::prost::alloc::vec::Vec<ClientResult>,
+    /// Discard all attestations that the image has.
+    #[prost(bool, tag = "6")]
+    pub replace: bool,
 }
 /// A result that only the client has seen. The statement says so.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3945,11 +3948,8 @@ pub struct SaveOpen {
     /// Include the project folder at its mount point.
     #[prost(bool, tag = "7")]
     pub with_folder: bool,
-    /// Attestations to attach to the new image.
-    #[prost(message, optional, tag = "60")]
-    pub attest: ::core::option::Option<AttestImage>,
     /// For the image's provenance.
-    #[prost(message, optional, tag = "61")]
+    #[prost(message, optional, tag = "60")]
     pub git: ::core::option::Option<GitState>,
 }
 /// Overrides of the base image's configuration. Absent or empty fields are inherited.
@@ -4011,9 +4011,6 @@ pub struct Saved {
     /// Findings that the request allowed.
     #[prost(message, repeated, tag = "10")]
     pub allowed: ::prost::alloc::vec::Vec<SecretFinding>,
-    /// Absent if none were requested, or if the node agent cannot attest.
-    #[prost(message, optional, tag = "60")]
-    pub attested: ::core::option::Option<Attested>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SecretFinding {
