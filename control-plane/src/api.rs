@@ -10,6 +10,7 @@ pub(crate) mod operator;
 mod replication;
 pub(crate) mod revoked;
 mod secrets;
+mod signing;
 pub(crate) mod status;
 pub(crate) mod usage;
 

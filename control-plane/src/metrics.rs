@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use tokio::net::TcpListener;
-use towline_control_core::{Metrics, Resources};
+use towline_control_core::{ImageCounts, Metrics, Resources};
 use towline_proto::v1;
 use towline_telemetry::metrics::{self, Histogram, Outcomes, Report, histogram, resources};
 
@@ -55,6 +55,20 @@ async fn condition(health: &Health) -> Result<Report, String> {
     let figures = core.metrics().await.map_err(|status| status.message().to_owned())?;
     let unwell = (!figures.has_leader).then(|| "no leader".to_owned());
     Ok(Report { unwell, figures: named(&figures, core.durations()) })
+}
+
+fn image_gauges(all: &mut metrics::Metrics, images: &ImageCounts) {
+    all.gauge("images_overdue", "Images in use that have an overdue finding", images.overdue);
+    let findings = ["critical", "high", "medium", "low"]
+        .map(|it| (it.to_owned(), images.overdue_findings.get(it).copied().unwrap_or(0)));
+    all.gauge_family("findings_overdue", "Overdue findings of images in use", "severity", findings);
+    let help = "Running sandboxes whose image has an overdue finding";
+    all.gauge("sandboxes_overdue", help, images.overdue_sandboxes);
+    let help = "Images in use whose scan is missing, stale or failed";
+    all.gauge("images_unscanned", help, images.unscanned);
+    if let Some(age_s) = images.database_age_s {
+        all.gauge("scan_database_age_seconds", "Age of the vulnerability database", age_s);
+    }
 }
 
 fn named(figures: &Metrics, durations: &Durations) -> metrics::Metrics {
@@ -111,6 +125,9 @@ fn named(figures: &Metrics, durations: &Durations) -> metrics::Metrics {
         per_pool("pool_waiting_sandboxes", "Sandboxes that wait for room in a pool", |it| {
             it.waiting.into()
         });
+    }
+    if let Some(images) = &figures.images {
+        image_gauges(&mut all, images);
     }
     all.outcomes("request", "Request latency", &durations.requests);
     all.durations("log_sync", "Log sync latency", &durations.syncs);

@@ -15,6 +15,7 @@ pub mod peers;
 pub(crate) mod pull;
 pub(crate) mod push;
 pub(crate) mod save;
+mod trust;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -35,6 +35,7 @@ pub mod scoped;
 pub mod session;
 pub mod small_file;
 pub mod suggest;
+mod supply_chain;
 pub mod transport;
 mod usage;
 pub mod user;

@@ -24,10 +24,12 @@ use crate::raft::snapshot;
 use crate::random::{IdSource, mix};
 use crate::refusal::{Refusal, RefusalKind};
 use crate::requests::admission::check_spec;
+use crate::requests::document_features::DocumentFeatures;
 use crate::requests::follower_reads::FollowerReads;
 use crate::scheduler::autoscale::Autoscaler;
 use crate::scheduler::fragmentation::Demand;
 use crate::scheduler::image_placement;
+use crate::scheduler::image_review::ImageReview;
 use crate::scheduler::liveness::{LEASE_MS, Liveness};
 use crate::scheduler::placement::{Placement, Requirements, View, place};
 use crate::scheduler::preempt::PendingPreemption;
@@ -107,10 +109,12 @@ pub struct ControlPlane {
     image_placement_stale: bool,
     /// The nodes assigned to each image, by manifest digest.
     pub(crate) near: BTreeMap<String, Vec<NodeId>>,
+    pub(crate) image_review: ImageReview,
     /// Nodes whose registration was stripped for an older member, with the version at that time.
     pub(crate) stripped: BTreeMap<String, u32>,
     /// The memory limit of each policy and ceiling that was parsed since its last change.
     pub(crate) memory_limits: BTreeMap<(String, String), Option<u64>>,
+    pub(crate) document_features: DocumentFeatures,
     pub(crate) liveness: Liveness,
     /// Sandboxes with a pending rescheduling proposal, by their current node.
     pub(crate) replacing: BTreeMap<NodeId, BTreeSet<SandboxId>>,
@@ -212,6 +216,7 @@ impl ControlPlane {
             clocks: Clocks::default(),
             ticks: 0,
             replica,
+            document_features: DocumentFeatures::new(&state),
             state,
             applied: base.0,
             ids,
@@ -226,6 +231,7 @@ impl ControlPlane {
             watch_cache,
             image_placement_stale: true,
             near: BTreeMap::new(),
+            image_review: ImageReview::default(),
             stripped: BTreeMap::new(),
             memory_limits: BTreeMap::new(),
             liveness: Liveness::default(),
@@ -396,11 +402,12 @@ impl ControlPlane {
         self.record_peer_versions();
         self.reregister_stripped(effects);
         if self.ticks.is_multiple_of(IMAGE_PLACEMENT_INTERVAL_TICKS)
-            && std::mem::take(&mut self.image_placement_stale)
+            && (std::mem::take(&mut self.image_placement_stale) || self.is_image_review_due())
         {
             let holders = image_placement::holders(&self.state);
             self.near = image_placement::by_digest(&holders);
             effects.extend(self.sessions.hold(&holders));
+            self.review_images(effects);
         }
         self.autoscale();
         self.reconcile_members();

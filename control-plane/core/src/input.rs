@@ -5,6 +5,7 @@ use towline_proto::v1;
 
 use crate::raft::snapshot::Unencoded;
 use crate::refusal::Refusal;
+use crate::requests::supply_chain::{SupplyChainAnswer, SupplyChainRequest};
 
 /// The driver's clocks, sampled once per input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -96,6 +97,8 @@ pub enum Request {
     RecordImageUpload(v1::RecordImageUploadRequest),
     /// Checks, on behalf of a node, that a user is authorized to read an image.
     AuthorizeImageRead(v1::AuthorizeImageReadRequest),
+    /// Reads or changes signing keys, attestations or scans.
+    SupplyChain(SupplyChainRequest),
     /// Deletes an image name.
     DeleteImage(v1::DeleteImageRequest),
     /// Lists all nodes.
@@ -216,6 +219,8 @@ pub enum Answer {
     Image(v1::Image),
     /// A list of images.
     Images(Vec<v1::Image>),
+    /// Signing keys, attestations or scans.
+    SupplyChain(SupplyChainAnswer),
     /// All nodes.
     Nodes(Vec<v1::Node>),
     /// One node.

@@ -31,7 +31,20 @@ pub fn check(state: &State) -> Result<(), Violation> {
     pools_are_consistent(state)?;
     policies_are_consistent(state)?;
     run_sets_are_consistent(state)?;
+    projects_have_one_current_key(state)?;
     nothing_is_oversold(state)
+}
+
+fn projects_have_one_current_key(state: &State) -> Result<(), Violation> {
+    let mut keys = state.supply_chain.key_lists().flat_map(|keys| keys.iter().enumerate());
+    let is_wrong = |(age, key): &(usize, &towline_proto::v1::SigningKey)| match age {
+        0 => key.retired_ms != 0,
+        _ => key.retired_ms == 0 || !key.sealed.is_empty(),
+    };
+    match keys.find(is_wrong) {
+        Some((_, key)) => Err(Violation(format!("key {} is out of order", key.id))),
+        None => Ok(()),
+    }
 }
 
 fn run_sets_are_consistent(state: &State) -> Result<(), Violation> {

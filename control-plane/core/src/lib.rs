@@ -32,6 +32,8 @@ pub use control_plane::{Config, ControlPlane, Recovered};
 pub use input::{Answer, Caller, Effect, Input, Now, Request, RequestId, Role, SessionId, WatchId};
 pub use metrics::{Metrics, MetricsSnapshot};
 pub use refusal::{Refusal, RefusalKind};
+pub use requests::supply_chain::{SupplyChainAnswer, SupplyChainRequest};
 pub use scheduler::autoscale::ScaledPool;
+pub use scheduler::image_review::ImageCounts;
 pub use scheduler::resources::Resources;
 pub use state::State;

@@ -8,6 +8,7 @@ use towline_proto::v1;
 use crate::control_plane::ControlPlane;
 use crate::scheduler::autoscale::ScaledPool;
 use crate::scheduler::gpus::Gpus;
+use crate::scheduler::image_review::ImageCounts;
 use crate::scheduler::resources::Resources;
 use crate::state::nodes::{limits_of, reserved_of};
 use crate::state::sandboxes::phase_name;
@@ -43,6 +44,8 @@ pub struct Metrics {
     pub sandboxes: BTreeMap<String, u64>,
     /// The autoscaled pools. Only the leader reports them.
     pub pools: Vec<ScaledPool>,
+    /// The overdue and unscanned images. Only the leader reports them.
+    pub images: Option<ImageCounts>,
 }
 
 /// A point-in-time copy from which metrics can be computed on another thread.
@@ -65,6 +68,7 @@ impl ControlPlane {
             applied: status.applied_index,
             members: self.members(),
             pools: self.scaled_pools(),
+            images: self.image_review.counts.clone().filter(|_| self.leads()),
             ..Metrics::default()
         };
         let state = self.state();

@@ -6,6 +6,7 @@
 mod access;
 pub(crate) mod admission;
 mod authorize;
+pub(crate) mod document_features;
 mod enrollment;
 pub(crate) mod follower_reads;
 mod images;
@@ -18,6 +19,7 @@ mod resources;
 mod roles;
 mod run_sets;
 pub(crate) mod scoped;
+pub(crate) mod supply_chain;
 pub(crate) mod writes;
 
 use towline_proto::v1::{self, command::What};
@@ -97,6 +99,7 @@ impl ControlPlane {
             Request::PutImage(put) => self.put_image(id, &caller, &put),
             Request::DeleteImage(delete) => self.delete_image(id, &caller, delete),
             Request::RecordImageUpload(upload) => self.record_image_upload(id, upload),
+            Request::SupplyChain(request) => self.supply_chain_request(id, caller, request),
             Request::CreateToken { request, id: token, secret_sha256 } => {
                 self.create_token(id, &caller, &request, token, secret_sha256)
             }

@@ -12,6 +12,7 @@ pub(crate) mod features;
 pub mod fragmentation;
 pub mod gpus;
 pub(crate) mod image_placement;
+pub(crate) mod image_review;
 pub(crate) mod liveness;
 pub mod placement;
 mod pool_size;

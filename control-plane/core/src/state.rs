@@ -31,6 +31,7 @@ pub mod run_sets;
 pub mod sandboxes;
 pub mod scoped_tokens;
 pub(crate) mod services;
+pub mod supply_chain;
 pub mod table;
 pub mod tokens;
 mod users;
@@ -73,6 +74,8 @@ pub struct State {
     pub revoked: access::Revoked,
     /// Imported images.
     pub images: images::Images,
+    /// Signing keys, attestations and scans.
+    pub supply_chain: supply_chain::SupplyChain,
     /// Stored responses for idempotent retries.
     pub dedup: dedup::Dedup,
     /// Members of the control plane.
@@ -141,6 +144,8 @@ pub struct Changes {
     pub left: Vec<v1::Sandbox>,
     /// Fenced nodes, whose reports are ignored until they register again.
     pub fenced: BTreeSet<NodeId>,
+    /// New and newly overdue findings.
+    pub image_events: Vec<v1::ImageEvent>,
     /// Whether an identity was revoked.
     pub revoked: bool,
     /// Whether a user may have lost the operator role.
@@ -199,6 +204,7 @@ impl State {
             Some(What::PutProjectImage(put)) => self.put_project_image(put),
             Some(What::DeleteProjectImage(it)) => self.delete_image(&it.project, &it.name),
             Some(What::RecordImageUpload(upload)) => Ok(self.record_image_upload(upload)),
+            Some(What::SupplyChain(command)) => self.apply_supply_chain(command, changes),
             Some(What::CreateToken(token)) => {
                 let id = self.tokens.create(token)?;
                 self.projects.ensure(&token.project, self.now_ms);

@@ -12,6 +12,7 @@ mod commands;
 mod negotiation;
 mod records;
 mod run_sets;
+mod supply_chain;
 
 pub(crate) use commands::of_command;
 pub(crate) use records::{of_dedup_record, of_node_record, of_sandbox_record, of_snapshot};
@@ -59,6 +60,8 @@ pub(crate) enum Feature {
     Policies,
     /// Docker, private folders, services, jobs, run sets and scoped tokens.
     Agents,
+    /// Signing keys, attestations, scans and the audit log.
+    SupplyChain,
 }
 
 /// One row of the version table.
@@ -72,7 +75,7 @@ pub(crate) struct Versions {
 
 impl Feature {
     /// The newest feature of this build.
-    pub(crate) const LATEST: Self = Self::Agents;
+    pub(crate) const LATEST: Self = Self::SupplyChain;
 
     /// The version table. Released rows never change.
     pub(crate) const fn versions(self) -> Versions {
@@ -95,6 +98,7 @@ impl Feature {
             Self::Gpus => (16, 15),
             Self::Policies => (17, 16),
             Self::Agents => (18, 17),
+            Self::SupplyChain => (19, 18),
         };
         Versions { command, snapshot }
     }

@@ -8,6 +8,7 @@ use futures_util::Stream;
 use tokio::sync::{mpsc, watch};
 use tonic::{Code, Request, Response, Status};
 use towline_control_core::{Answer, Caller, Request as CoreRequest};
+use towline_control_core::{SupplyChainAnswer, SupplyChainRequest};
 use towline_proto::ids::TicketId;
 use towline_proto::limits::TICKET_LIFE_MAX;
 use towline_proto::v1::{self, create_outcome::Outcome};
@@ -436,6 +437,84 @@ impl ControlPlane for Service {
         let answer =
             self.call(&request, CoreRequest::AuthorizeImageRead(request.get_ref().clone())).await?;
         expect!(answer, Answer::Done => v1::AuthorizeImageReadResponse {})
+    }
+
+    async fn list_signing_keys(
+        &self,
+        request: Request<v1::ListSigningKeysRequest>,
+    ) -> Reply<v1::SigningKeys> {
+        let caller = self.caller(&request)?;
+        self.signing_keys(&caller, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn rotate_signing_key(
+        &self,
+        request: Request<v1::RotateSigningKeyRequest>,
+    ) -> Reply<v1::SigningKeys> {
+        let caller = self.caller(&request)?;
+        self.rotate_key(&caller, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn sign_statement(
+        &self,
+        request: Request<tonic::Streaming<v1::SignStatementRequest>>,
+    ) -> Reply<v1::SignStatementResponse> {
+        let caller = self.caller(&request)?;
+        self.sign(&caller, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn set_attestations(
+        &self,
+        request: Request<v1::SetAttestationsRequest>,
+    ) -> Reply<v1::SetAttestationsResponse> {
+        let set = SupplyChainRequest::SetAttestations(request.get_ref().clone());
+        let answer = self.call(&request, CoreRequest::SupplyChain(set)).await?;
+        expect!(answer, Answer::Done => v1::SetAttestationsResponse {})
+    }
+
+    async fn get_image_trust(
+        &self,
+        request: Request<v1::GetImageTrustRequest>,
+    ) -> Reply<v1::GetImageTrustResponse> {
+        let get = SupplyChainRequest::GetImage(request.get_ref().clone());
+        let answer = self.call(&request, CoreRequest::SupplyChain(get)).await?;
+        expect!(answer, Answer::SupplyChain(SupplyChainAnswer::Image(image)) => *image)
+    }
+
+    async fn list_image_trust(
+        &self,
+        request: Request<v1::ListImageTrustRequest>,
+    ) -> Reply<v1::ListImageTrustResponse> {
+        let list = SupplyChainRequest::ListImages(request.get_ref().clone());
+        let answer = self.call(&request, CoreRequest::SupplyChain(list)).await?;
+        expect!(answer, Answer::SupplyChain(SupplyChainAnswer::Images(page)) => page)
+    }
+
+    async fn get_scan_database(
+        &self,
+        request: Request<v1::GetScanDatabaseRequest>,
+    ) -> Reply<v1::ScanDatabaseStatus> {
+        let get = CoreRequest::SupplyChain(SupplyChainRequest::GetDatabase);
+        let answer = self.call(&request, get).await?;
+        expect!(answer, Answer::SupplyChain(SupplyChainAnswer::Database(status)) => status)
+    }
+
+    async fn set_scan_database(
+        &self,
+        request: Request<v1::SetScanDatabaseRequest>,
+    ) -> Reply<v1::ScanDatabaseStatus> {
+        let set = SupplyChainRequest::SetDatabase(request.get_ref().clone());
+        self.call(&request, CoreRequest::SupplyChain(set)).await?;
+        self.get_scan_database(request.map(|_| v1::GetScanDatabaseRequest {})).await
+    }
+
+    async fn report_scan(
+        &self,
+        request: Request<v1::ReportScanRequest>,
+    ) -> Reply<v1::ReportScanResponse> {
+        let caller = self.caller(&request)?;
+        let report = CoreRequest::SupplyChain(SupplyChainRequest::ReportScan(request.into_inner()));
+        expect!(self.core.request(caller, report).await?, Answer::Done => v1::ReportScanResponse {})
     }
 
     async fn list_nodes(

@@ -74,6 +74,8 @@ pub struct Uplink {
     pub inputs: mpsc::Sender<Input>,
     /// Publishes the images that this node must replicate.
     pub held_images: watch::Sender<Vec<String>>,
+    /// Publishes the images that this node must scan, and the attestations that it must replicate.
+    pub image_duties: watch::Sender<towline_proto::v1::ImageDuties>,
     /// Publishes the registration response, before the core receives its input.
     pub registered: watch::Sender<Option<NodeRegistered>>,
     /// Publishes the revoked identities.
@@ -82,6 +84,8 @@ pub struct Uplink {
     pub traces: Arc<Traces>,
     /// Receives a sandbox's rules and secrets, before the core receives its input.
     pub access: Arc<Accesses>,
+    /// Receives the events of the sandboxes' images.
+    pub feeds: Arc<crate::feed::Feeds>,
     /// The usage of the running sandboxes. Each change is reported.
     pub usage: watch::Receiver<UsageReport>,
 }
@@ -302,6 +306,14 @@ impl Uplink {
             }
             Some(Directive::HeldImages(held)) => {
                 self.held_images.send_replace(held.digests);
+                Ok(())
+            }
+            Some(Directive::ImageDuties(duties)) => {
+                self.image_duties.send_replace(duties);
+                Ok(())
+            }
+            Some(Directive::ImageEvent(event)) => {
+                super::image_events::record(&self.feeds, &event);
                 Ok(())
             }
             Some(Directive::Revoked(revoked)) => {

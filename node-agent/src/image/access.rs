@@ -19,7 +19,8 @@ use crate::image::peers::Peers;
 /// The rights of one stream's caller.
 #[derive(Debug)]
 pub(crate) struct ImageAccess {
-    cluster: Arc<Peers>,
+    pub(super) cluster: Arc<Peers>,
+    pub(super) actor: towline_proto::v1::ImageActor,
     /// `None` if the caller may read every image.
     user: Option<String>,
 }
@@ -30,7 +31,9 @@ impl ImageAccess {
             Role::Operator | Role::Node => None,
             Role::User | Role::Member => Some(caller.name().to_owned()),
         };
-        Self { cluster: Arc::clone(cluster), user }
+        let (name, operator) = (caller.name().to_owned(), caller.role() == Role::Operator);
+        let actor = towline_proto::v1::ImageActor { name, operator };
+        Self { cluster: Arc::clone(cluster), actor, user }
     }
 
     /// Returns the handle through which the caller adds images to the store.
@@ -71,7 +74,7 @@ fn if_known<T>(answer: Result<Response<T>, Status>) -> Result<Response<()>, Stat
     }
 }
 
-fn refused(error: RpcError) -> Refused {
+pub(super) fn refused(error: RpcError) -> Refused {
     match error {
         RpcError::NotFound(reason) => Refused::new(StreamErrorCode::NotFound, reason),
         RpcError::Refused { reason } => Refused::new(StreamErrorCode::Unsupported, reason),

@@ -47,6 +47,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct Peers {
     membership: watch::Sender<Option<Membership>>,
     members: Mutex<Option<Members>>,
+    pub(crate) duties: watch::Sender<towline_proto::v1::ImageDuties>,
     /// One lock per image being fetched, alive while any task wants that image.
     fetching: Mutex<BTreeMap<Digest, Weak<tokio::sync::Mutex<()>>>>,
 }

@@ -70,6 +70,8 @@ impl Join<'_> {
             register: register.subscribe(),
             inputs: executor.inputs.clone(),
             held_images,
+            image_duties: executor.neighbours.duties.clone(),
+            feeds: Arc::clone(&executor.feeds),
             registered,
             revoked: tunnel.revoked(),
             traces: Arc::clone(&executor.traces),

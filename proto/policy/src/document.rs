@@ -4,9 +4,11 @@
 
 use serde::Deserialize;
 use toml::Spanned;
+use towline_proto::v1::NodeFeature;
 
 use crate::files::{self, FileError, Files};
 use crate::http::{self, HttpError, HttpRule, PathPattern};
+use crate::images::{ImageRules, ImagesError, ImagesText};
 use crate::layer::Layer;
 use crate::limits::{self, LimitError, Limits};
 use crate::mcp::{self, McpPattern, McpPatternError, McpRules};
@@ -24,6 +26,10 @@ pub struct Document {
     pub files: Files,
     /// The limits.
     pub limits: Limits,
+    /// The image rules.
+    pub images: ImageRules,
+    /// The features without which a node agent cannot read the document.
+    pub node_features: Vec<NodeFeature>,
     pub(crate) egress: Layer,
     pub(crate) mcp: McpRules,
     /// The document has an `allow`, `ask` or `http` key. A ceiling without one only denies.
@@ -78,6 +84,8 @@ enum Problem {
     #[error(transparent)]
     Limit(#[from] LimitError),
     #[error(transparent)]
+    Images(ImagesError),
+    #[error(transparent)]
     Mcp(#[from] McpPatternError),
 }
 
@@ -90,6 +98,7 @@ type Text = Spanned<String>;
 struct DocumentText {
     egress: EgressText,
     files: FilesText,
+    images: Option<ImagesText>,
     limits: LimitsText,
     mcp: McpText,
 }
@@ -157,7 +166,7 @@ impl Document {
         if text.len() > DOCUMENT_MAX {
             return Err((DOCUMENT_MAX, Problem::Large));
         }
-        let DocumentText { egress, files, limits, mcp } =
+        let DocumentText { egress, files, images, limits, mcp } =
             toml::from_str(text).map_err(|error| {
                 (error.span().map_or(0, |span| span.start), explain(error.message()))
             })?;
@@ -180,6 +189,10 @@ impl Document {
                 || egress.http.is_some(),
             ..Self::default()
         };
+        if let Some(images) = images {
+            document.images = images.build().map_err(|(at, error)| (at, Problem::Images(error)))?;
+            document.node_features.push(NodeFeature::ImageAdmission);
+        }
         for text in egress.allow.iter().flatten() {
             document.rule(text)?.allow = true;
         }

@@ -6,6 +6,7 @@
 //! - [`Document`]: a policy or a ceiling, with its [`Files`] and [`Limits`].
 //! - [`Rules`]: all documents and allowances of one sandbox. [`Rules::decide`] returns a
 //!   [`Decision`], and [`Rules::decide_mcp`] an [`McpDecision`].
+//! - [`ImageRules`] and [`PatchClock`]: the conditions for a sandbox's image, and their deadlines.
 //! - [`placeholder`] and [`check_secret`]: the syntax of secrets.
 //! - [`suggest()`]: a draft policy from past decisions.
 //!
@@ -17,9 +18,11 @@ mod document;
 mod files;
 mod host;
 mod http;
+mod images;
 mod layer;
 mod limits;
 mod mcp;
+mod patch_clock;
 mod pattern;
 mod rules;
 mod secret;
@@ -30,8 +33,10 @@ pub use decision::{Decision, Inspect, Origin, Request, Verdict};
 pub use document::{DOCUMENT_MAX, Document, DocumentError, RULES_MAX};
 pub use files::Files;
 pub use host::{Host, HostError, carried_addresses};
+pub use images::{ImageRules, Requirement, Signer};
 pub use limits::Limits;
 pub use mcp::McpDecision;
+pub use patch_clock::{PatchClock, describe_finding, severity_name};
 pub use pattern::{Pattern, PatternError};
 pub use rules::{Rules, RulesError};
 pub use secret::{

@@ -8,6 +8,7 @@
 //! Dialling an address would evade the rules for its name. Where names are restricted, `*` in
 //! `allow` therefore matches only names.
 
+mod admission;
 mod gateway;
 
 use std::collections::BTreeSet;

@@ -1042,6 +1042,8 @@ pub enum NodeFeature {
     Services = 2,
     /// `Sandbox.job` and `SandboxSpec.folder_from_image`.
     Jobs = 3,
+    /// The `\[images\]` section of policies and ceilings.
+    ImageAdmission = 65,
     /// The `\[[on_event]\]` rules of policies.
     EventRules = 80,
 }
@@ -1056,6 +1058,7 @@ impl NodeFeature {
             Self::Docker => "NODE_FEATURE_DOCKER",
             Self::Services => "NODE_FEATURE_SERVICES",
             Self::Jobs => "NODE_FEATURE_JOBS",
+            Self::ImageAdmission => "NODE_FEATURE_IMAGE_ADMISSION",
             Self::EventRules => "NODE_FEATURE_EVENT_RULES",
         }
     }
@@ -1066,6 +1069,7 @@ impl NodeFeature {
             "NODE_FEATURE_DOCKER" => Some(Self::Docker),
             "NODE_FEATURE_SERVICES" => Some(Self::Services),
             "NODE_FEATURE_JOBS" => Some(Self::Jobs),
+            "NODE_FEATURE_IMAGE_ADMISSION" => Some(Self::ImageAdmission),
             "NODE_FEATURE_EVENT_RULES" => Some(Self::EventRules),
             _ => None,
         }
@@ -1443,6 +1447,528 @@ impl AttemptState {
             "ATTEMPT_STATE_TIMED_OUT" => Some(Self::TimedOut),
             "ATTEMPT_STATE_CANCELLED" => Some(Self::Cancelled),
             "ATTEMPT_STATE_ERROR" => Some(Self::Error),
+            _ => None,
+        }
+    }
+}
+/// A project's ECDSA P-256 key.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SigningKey {
+    #[prost(string, tag = "1")]
+    pub project: ::prost::alloc::string::String,
+    /// `sha256:` and the digest of `public_der`.
+    #[prost(string, tag = "2")]
+    pub id: ::prost::alloc::string::String,
+    /// The SubjectPublicKeyInfo.
+    #[prost(bytes = "vec", tag = "3")]
+    pub public_der: ::prost::alloc::vec::Vec<u8>,
+    #[prost(uint64, tag = "4")]
+    pub created_ms: u64,
+    /// 0: the key is the project's current one.
+    #[prost(uint64, tag = "5")]
+    pub retired_ms: u64,
+    /// The encrypted private key, until it is retired. Never in a response.
+    #[prost(bytes = "vec", tag = "6")]
+    pub sealed: ::prost::alloc::vec::Vec<u8>,
+}
+/// The vulnerability database that all nodes scan with.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ScanDatabase {
+    /// The manifest digest of its artifact in the nodes' image stores.
+    #[prost(string, tag = "1")]
+    pub digest: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub built_ms: u64,
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
+    /// The version of its format.
+    #[prost(string, tag = "4")]
+    pub schema: ::prost::alloc::string::String,
+    /// Replicated time; ignored in requests.
+    #[prost(uint64, tag = "5")]
+    pub imported_ms: u64,
+}
+/// An advisory that applies to a package of an image. Its id and package identify it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ImageFinding {
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    #[prost(enumeration = "VulnerabilitySeverity", tag = "2")]
+    pub severity: i32,
+    #[prost(string, tag = "3")]
+    pub package: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub version: ::prost::alloc::string::String,
+    /// Empty: there is no fix.
+    #[prost(string, tag = "5")]
+    pub fixed_in: ::prost::alloc::string::String,
+    /// The control plane sets the fields below. The time at which the finding first appeared in any of
+    /// the project's images.
+    #[prost(uint64, tag = "6")]
+    pub first_seen_ms: u64,
+    /// The deadline has passed. In a record: the event for that was raised.
+    #[prost(bool, tag = "7")]
+    pub overdue: bool,
+    /// Responses only: the deadline. 0: there is none.
+    #[prost(uint64, tag = "8")]
+    pub due_ms: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FindingCounts {
+    #[prost(uint32, tag = "1")]
+    pub critical: u32,
+    #[prost(uint32, tag = "2")]
+    pub high: u32,
+    #[prost(uint32, tag = "3")]
+    pub medium: u32,
+    #[prost(uint32, tag = "4")]
+    pub low: u32,
+    /// Negligible, or without a severity.
+    #[prost(uint32, tag = "5")]
+    pub other: u32,
+}
+/// The latest successful scan of an image.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ScanRecord {
+    /// `ScanDatabase.digest` and `built_ms`.
+    #[prost(string, tag = "1")]
+    pub database: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub database_built_ms: u64,
+    #[prost(uint64, tag = "3")]
+    pub scanned_ms: u64,
+    /// The most severe findings, most severe first.
+    #[prost(message, repeated, tag = "4")]
+    pub findings: ::prost::alloc::vec::Vec<ImageFinding>,
+    /// All findings, including those left out of `findings`.
+    #[prost(message, optional, tag = "5")]
+    pub counts: ::core::option::Option<FindingCounts>,
+}
+/// A scan that failed after the latest successful one.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ScanFailure {
+    #[prost(string, tag = "1")]
+    pub database: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub failed_ms: u64,
+    #[prost(string, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
+}
+/// The replicated record of an image in one project.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ImageTrustRecord {
+    #[prost(string, tag = "1")]
+    pub project: ::prost::alloc::string::String,
+    /// The image's manifest digest.
+    #[prost(string, tag = "2")]
+    pub digest: ::prost::alloc::string::String,
+    /// The digest of the OCI index that lists its attestations. Empty: it has none.
+    #[prost(string, tag = "3")]
+    pub attestations: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "4")]
+    pub scan: ::core::option::Option<ScanRecord>,
+    #[prost(message, optional, tag = "5")]
+    pub failure: ::core::option::Option<ScanFailure>,
+    #[prost(uint64, tag = "6")]
+    pub updated_ms: u64,
+}
+/// An image with its attestations and findings, as one project sees it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ImageTrust {
+    #[prost(string, tag = "1")]
+    pub project: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub digest: ::prost::alloc::string::String,
+    /// Empty: only sandboxes still use the image.
+    #[prost(string, repeated, tag = "3")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// As in `ImageTrustRecord`: the project's own, or else those of the shared image.
+    #[prost(string, tag = "4")]
+    pub attestations: ::prost::alloc::string::String,
+    /// In a list, `findings` has only the ten most severe overdue ones.
+    #[prost(message, optional, tag = "5")]
+    pub scan: ::core::option::Option<ScanRecord>,
+    #[prost(message, optional, tag = "6")]
+    pub failure: ::core::option::Option<ScanFailure>,
+    #[prost(enumeration = "ScanState", tag = "7")]
+    pub scan_state: i32,
+    /// The number of overdue findings.
+    #[prost(uint32, tag = "8")]
+    pub overdue: u32,
+    /// The first 100 running sandboxes of the image that the caller may see.
+    #[prost(message, repeated, tag = "9")]
+    pub sandboxes: ::prost::alloc::vec::Vec<ImageUse>,
+    /// The number of its running sandboxes in the project or, for an operator and a shared image, in all.
+    #[prost(uint32, tag = "10")]
+    pub running: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ImageUse {
+    #[prost(bytes = "vec", tag = "1")]
+    pub sandbox_id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub project: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub owner: ::prost::alloc::string::String,
+}
+/// The person for whom a node acts, from the ticket. Changes apply to the person's project or, for an
+/// operator and an image with a shared name, to the shared image.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ImageActor {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(bool, tag = "2")]
+    pub operator: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListSigningKeysRequest {
+    /// Absent: the caller's project. Everyone may read the shared key, and operators every project's.
+    #[prost(string, optional, tag = "1")]
+    pub project: ::core::option::Option<::prost::alloc::string::String>,
+    /// Create the first key if there is none.
+    #[prost(bool, tag = "2")]
+    pub create: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RotateSigningKeyRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
+    /// Absent: the caller's project. Only operators may give another.
+    #[prost(string, optional, tag = "2")]
+    pub project: ::core::option::Option<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SigningKeys {
+    #[prost(string, tag = "1")]
+    pub project: ::prost::alloc::string::String,
+    /// The current key, followed by the retired ones, newest first.
+    #[prost(message, repeated, tag = "2")]
+    pub keys: ::prost::alloc::vec::Vec<SigningKey>,
+}
+/// A part of a request. Only the first has `actor` and `digest`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SignStatementRequest {
+    #[prost(message, optional, tag = "1")]
+    pub actor: ::core::option::Option<ImageActor>,
+    /// The manifest digest of the statement's subject.
+    #[prost(string, tag = "2")]
+    pub digest: ::prost::alloc::string::String,
+    /// The next bytes of the in-toto statement, which has at most 16 MiB.
+    #[prost(bytes = "vec", tag = "3")]
+    pub statement: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SignStatementResponse {
+    /// The ASN.1 ECDSA signature of the statement's DSSE pre-authentication encoding.
+    #[prost(bytes = "vec", tag = "1")]
+    pub signature: ::prost::alloc::vec::Vec<u8>,
+    #[prost(message, optional, tag = "2")]
+    pub key: ::core::option::Option<SigningKey>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetAttestationsRequest {
+    #[prost(message, optional, tag = "1")]
+    pub actor: ::core::option::Option<ImageActor>,
+    #[prost(string, tag = "2")]
+    pub digest: ::prost::alloc::string::String,
+    /// The new index.
+    #[prost(string, tag = "3")]
+    pub attestations: ::prost::alloc::string::String,
+    /// The `ImageTrust.attestations` that it replaces. If that has changed, the call is refused.
+    #[prost(string, tag = "4")]
+    pub expect: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetAttestationsResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetImageTrustRequest {
+    /// A name or a manifest digest.
+    #[prost(string, tag = "1")]
+    pub image: ::prost::alloc::string::String,
+    /// Nodes only.
+    #[prost(message, optional, tag = "2")]
+    pub actor: ::core::option::Option<ImageActor>,
+    /// Operators and nodes only: the project, in place of the caller's or the actor's.
+    #[prost(string, optional, tag = "3")]
+    pub project: ::core::option::Option<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetImageTrustResponse {
+    #[prost(message, optional, tag = "1")]
+    pub image: ::core::option::Option<ImageTrust>,
+    /// The keys of the project and of shared images, including retired ones.
+    #[prost(message, repeated, tag = "2")]
+    pub keys: ::prost::alloc::vec::Vec<SigningKey>,
+    #[prost(message, optional, tag = "3")]
+    pub database: ::core::option::Option<ScanDatabase>,
+    /// The cluster's time.
+    #[prost(uint64, tag = "4")]
+    pub now_ms: u64,
+}
+/// Lists the images that have a name or a sandbox in the caller's project, and the shared ones.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListImageTrustRequest {
+    /// Operators only.
+    #[prost(bool, tag = "1")]
+    pub all_projects: bool,
+    #[prost(bool, tag = "2")]
+    pub overdue_only: bool,
+    /// `next_page` of the previous response.
+    #[prost(string, tag = "3")]
+    pub page: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListImageTrustResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub images: ::prost::alloc::vec::Vec<ImageTrust>,
+    #[prost(string, tag = "2")]
+    pub next_page: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "3")]
+    pub database: ::core::option::Option<ScanDatabase>,
+    #[prost(uint64, tag = "4")]
+    pub now_ms: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetScanDatabaseRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetScanDatabaseRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
+    #[prost(message, optional, tag = "2")]
+    pub database: ::core::option::Option<ScanDatabase>,
+    /// Accept a database that was built before the current one.
+    #[prost(bool, tag = "3")]
+    pub allow_older: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ScanDatabaseStatus {
+    #[prost(message, optional, tag = "1")]
+    pub database: ::core::option::Option<ScanDatabase>,
+    /// The database is older than the caller's project accepts.
+    #[prost(bool, tag = "2")]
+    pub stale: bool,
+    #[prost(uint64, tag = "3")]
+    pub now_ms: u64,
+}
+/// The result of a scan. The control plane counts all findings, and keeps the most severe.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReportScanRequest {
+    #[prost(string, tag = "1")]
+    pub digest: ::prost::alloc::string::String,
+    /// The digest of the database. Unless it is the current one, the call fails with FAILED_PRECONDITION.
+    #[prost(string, tag = "2")]
+    pub database: ::prost::alloc::string::String,
+    /// At most 20,000.
+    #[prost(message, repeated, tag = "3")]
+    pub findings: ::prost::alloc::vec::Vec<ImageFinding>,
+    /// The reason why the scan failed. Empty: it succeeded.
+    #[prost(string, tag = "4")]
+    pub error: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportScanResponse {}
+/// A node's background work on images, replacing the previous message.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ImageDuties {
+    #[prost(message, optional, tag = "1")]
+    pub database: ::core::option::Option<ScanDatabase>,
+    /// The images to scan with `database`, if the node has them.
+    #[prost(string, repeated, tag = "2")]
+    pub scan: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The attestation indexes that the node must store.
+    #[prost(string, repeated, tag = "3")]
+    pub attestations: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// New or newly overdue findings of an image.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ImageEvent {
+    #[prost(string, tag = "1")]
+    pub project: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub digest: ::prost::alloc::string::String,
+    /// One of the image's names, if it has any.
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    /// False: the findings are new.
+    #[prost(bool, tag = "4")]
+    pub overdue: bool,
+    /// The five most severe of `count` findings.
+    #[prost(message, repeated, tag = "5")]
+    pub findings: ::prost::alloc::vec::Vec<ImageFinding>,
+    #[prost(uint32, tag = "6")]
+    pub count: u32,
+    /// Directives only: the node's running sandboxes of the image.
+    #[prost(bytes = "vec", repeated, tag = "7")]
+    pub sandbox_ids: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SupplyChainSnapshot {
+    /// In order of project, each project's newest first.
+    #[prost(message, repeated, tag = "1")]
+    pub keys: ::prost::alloc::vec::Vec<SigningKey>,
+    #[prost(message, optional, tag = "2")]
+    pub database: ::core::option::Option<ScanDatabase>,
+    #[prost(message, repeated, tag = "3")]
+    pub images: ::prost::alloc::vec::Vec<ImageTrustRecord>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SupplyChainCommand {
+    #[prost(oneof = "supply_chain_command::What", tags = "1, 2, 3, 4, 5, 6")]
+    pub what: ::core::option::Option<supply_chain_command::What>,
+}
+/// Nested message and enum types in `SupplyChainCommand`.
+pub mod supply_chain_command {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum What {
+        #[prost(message, tag = "1")]
+        AddKey(super::AddSigningKeyCommand),
+        #[prost(message, tag = "2")]
+        SetAttestations(super::SetAttestationsCommand),
+        #[prost(message, tag = "3")]
+        SetDatabase(super::SetScanDatabaseCommand),
+        #[prost(message, tag = "4")]
+        RecordScan(super::RecordScanCommand),
+        #[prost(message, tag = "5")]
+        MarkOverdue(super::MarkOverdueCommand),
+        /// Removes the records of images that have no name, upload or sandbox.
+        #[prost(bool, tag = "6")]
+        RemoveUnused(bool),
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddSigningKeyCommand {
+    #[prost(message, optional, tag = "1")]
+    pub key: ::core::option::Option<SigningKey>,
+    /// Retire the current key. Otherwise the command does nothing if there is one.
+    #[prost(bool, tag = "2")]
+    pub rotate: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetAttestationsCommand {
+    /// The project whose record changes.
+    #[prost(string, tag = "1")]
+    pub project: ::prost::alloc::string::String,
+    /// The actor's project, in which `expect` was read.
+    #[prost(string, tag = "2")]
+    pub actor_project: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub actor: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub digest: ::prost::alloc::string::String,
+    #[prost(string, tag = "5")]
+    pub attestations: ::prost::alloc::string::String,
+    #[prost(string, tag = "6")]
+    pub expect: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetScanDatabaseCommand {
+    #[prost(message, optional, tag = "1")]
+    pub database: ::core::option::Option<ScanDatabase>,
+    #[prost(bool, tag = "2")]
+    pub allow_older: bool,
+}
+/// As in `ReportScanRequest`, with only the findings that are kept.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RecordScanCommand {
+    #[prost(string, tag = "1")]
+    pub digest: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub database: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "3")]
+    pub findings: ::prost::alloc::vec::Vec<ImageFinding>,
+    #[prost(message, optional, tag = "4")]
+    pub counts: ::core::option::Option<FindingCounts>,
+    #[prost(string, tag = "5")]
+    pub error: ::prost::alloc::string::String,
+}
+/// Raises the event for findings whose deadline has passed.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MarkOverdueCommand {
+    #[prost(string, tag = "1")]
+    pub project: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub digest: ::prost::alloc::string::String,
+    /// Only their ids and packages.
+    #[prost(message, repeated, tag = "3")]
+    pub findings: ::prost::alloc::vec::Vec<ImageFinding>,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum VulnerabilitySeverity {
+    /// The advisory states no severity.
+    Unspecified = 0,
+    Negligible = 1,
+    Low = 2,
+    Medium = 3,
+    High = 4,
+    Critical = 5,
+}
+impl VulnerabilitySeverity {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "VULNERABILITY_SEVERITY_UNSPECIFIED",
+            Self::Negligible => "VULNERABILITY_SEVERITY_NEGLIGIBLE",
+            Self::Low => "VULNERABILITY_SEVERITY_LOW",
+            Self::Medium => "VULNERABILITY_SEVERITY_MEDIUM",
+            Self::High => "VULNERABILITY_SEVERITY_HIGH",
+            Self::Critical => "VULNERABILITY_SEVERITY_CRITICAL",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "VULNERABILITY_SEVERITY_UNSPECIFIED" => Some(Self::Unspecified),
+            "VULNERABILITY_SEVERITY_NEGLIGIBLE" => Some(Self::Negligible),
+            "VULNERABILITY_SEVERITY_LOW" => Some(Self::Low),
+            "VULNERABILITY_SEVERITY_MEDIUM" => Some(Self::Medium),
+            "VULNERABILITY_SEVERITY_HIGH" => Some(Self::High),
+            "VULNERABILITY_SEVERITY_CRITICAL" => Some(Self::Critical),
+            _ => None,
+        }
+    }
+}
+/// The value of an image's scan. Only `CURRENT` and `OUTDATED` can show that it has no findings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ScanState {
+    /// The image was never scanned.
+    Unspecified = 0,
+    Current = 1,
+    /// The cluster has a newer database, and a rescan is due.
+    Outdated = 2,
+    /// The database of the scan is too old.
+    Stale = 3,
+    /// The latest scan failed.
+    Failed = 4,
+}
+impl ScanState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "SCAN_STATE_UNSPECIFIED",
+            Self::Current => "SCAN_STATE_CURRENT",
+            Self::Outdated => "SCAN_STATE_OUTDATED",
+            Self::Stale => "SCAN_STATE_STALE",
+            Self::Failed => "SCAN_STATE_FAILED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SCAN_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "SCAN_STATE_CURRENT" => Some(Self::Current),
+            "SCAN_STATE_OUTDATED" => Some(Self::Outdated),
+            "SCAN_STATE_STALE" => Some(Self::Stale),
+            "SCAN_STATE_FAILED" => Some(Self::Failed),
             _ => None,
         }
     }
@@ -5782,7 +6308,10 @@ pub struct NodeDirective {
     /// With `desired`: W3C `traceparent` of the request that caused the change. Usually empty.
     #[prost(string, tag = "15")]
     pub traceparent: ::prost::alloc::string::String,
-    #[prost(oneof = "node_directive::Directive", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
+    #[prost(
+        oneof = "node_directive::Directive",
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 65, 66"
+    )]
     pub directive: ::core::option::Option<node_directive::Directive>,
 }
 /// Nested message and enum types in `NodeDirective`.
@@ -5809,6 +6338,10 @@ pub mod node_directive {
         /// Precedes each `desired` of a sandbox, and is repeated whenever it changes.
         #[prost(message, tag = "9")]
         Access(super::SandboxAccess),
+        #[prost(message, tag = "65")]
+        ImageDuties(super::ImageDuties),
+        #[prost(message, tag = "66")]
+        ImageEvent(super::ImageEvent),
     }
 }
 /// The complete revocation list, replacing the previous one. The node closes the links of revoked
@@ -6098,6 +6631,8 @@ pub struct StateSnapshot {
     pub secrets: ::prost::alloc::vec::Vec<SecretRecord>,
     #[prost(message, repeated, tag = "60")]
     pub scoped_tokens: ::prost::alloc::vec::Vec<ScopedTokenRecord>,
+    #[prost(message, optional, tag = "65")]
+    pub supply_chain: ::core::option::Option<SupplyChainSnapshot>,
     #[prost(message, repeated, tag = "70")]
     pub run_sets: ::prost::alloc::vec::Vec<RunSetRecord>,
 }
@@ -6312,7 +6847,7 @@ pub struct Command {
     pub idempotency: ::core::option::Option<Idempotency>,
     #[prost(
         oneof = "command::What",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 50, 51, 60, 61, 70, 71, 72"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 50, 51, 60, 61, 70, 71, 72, 65"
     )]
     pub what: ::core::option::Option<command::What>,
 }
@@ -6423,6 +6958,9 @@ pub mod command {
         StepRunSet(super::StepRunSetCommand),
         #[prost(message, tag = "72")]
         EndRunSet(super::EndRunSetCommand),
+        /// From version 19 on.
+        #[prost(message, tag = "65")]
+        SupplyChain(super::SupplyChainCommand),
     }
 }
 /// Creates a run set, and forks its base if that is possible.

@@ -13,6 +13,7 @@ use crate::raft::replica::Committed;
 use crate::raft::snapshot::{self, Frozen, Unencoded};
 use crate::random::mix;
 use crate::refusal::Refusal;
+use crate::requests::document_features::DocumentFeatures;
 use crate::scheduler::ranking::Ranking;
 use crate::state::ApplyResult;
 use crate::watch::node_sessions::{Session, directive, must_reset};
@@ -72,6 +73,7 @@ impl ControlPlane {
         self.revocations_changed = true;
         self.ranking = Ranking::default();
         self.memory_limits.clear();
+        self.document_features = DocumentFeatures::new(&self.state);
         self.applied = record.index;
         self.saved = record.index;
         Ok(())
@@ -95,6 +97,7 @@ impl ControlPlane {
         self.revocations_changed |= changes.revoked;
         for key in &changes.policies {
             self.memory_limits.remove(key);
+            self.document_features.update(&self.state, key);
         }
         self.applied = entry.index;
         match waiters {
@@ -120,6 +123,7 @@ impl ControlPlane {
         }
         effects.extend(self.sessions.notify_access(&self.state, &changes));
         effects.extend(self.sessions.notify(&self.state, &changes));
+        self.notify_image_events(&changes, effects);
         effects.extend(self.watches.notify(&self.state, &changes));
         effects.extend(self.watch_cache.notify(&self.state, &changes));
         Ok(())
@@ -289,6 +293,7 @@ fn affects_image_placement(command: &v1::Command) -> bool {
                 | What::DeleteImage(_)
                 | What::PutProjectImage(_)
                 | What::DeleteProjectImage(_)
+                | What::SupplyChain(_)
                 | What::RegisterNode(_)
                 | What::SetNodeState(_)
                 | What::DeclareNodeLost(_)

@@ -15,6 +15,7 @@ use crate::refusal::Refusal;
 use crate::state::State;
 use crate::state::dedup::Key;
 use crate::state::policies::{Policies, key};
+use crate::state::supply_chain::SupplyChain;
 use crate::state::table::Table;
 use crate::state::tokens::token_id;
 use crate::versions::{self, Feature};
@@ -39,6 +40,7 @@ pub struct Frozen {
     nodes: Table<NodeId, NodeRecord>,
     dedup: Table<Key, DedupRecord>,
     policies: Policies,
+    supply_chain: SupplyChain,
     run_sets: Table<RunSetId, RunSetRecord>,
 }
 
@@ -94,7 +96,8 @@ impl Frozen {
         };
         let (sandboxes, nodes) = (state.sandboxes.by_id.clone(), state.nodes.by_id.clone());
         let (policies, run_sets) = (state.policies.clone(), state.run_sets.by_id.clone());
-        Self { small, sandboxes, nodes, dedup, policies, run_sets }
+        let supply_chain = state.supply_chain.clone();
+        Self { small, sandboxes, nodes, dedup, policies, supply_chain, run_sets }
     }
 
     /// Encodes the state. Protobuf allows the fields of a message to be appended separately.
@@ -103,6 +106,7 @@ impl Frozen {
         whole.policies = self.policies.documents.values().cloned().collect();
         whole.secrets = self.policies.secrets.values().cloned().collect();
         whole.run_sets = self.run_sets.values().cloned().collect();
+        whole.supply_chain = self.supply_chain.to_snapshot();
         whole.version = self.version(&whole);
         let mut bytes = whole.encode_to_vec();
         self.sandboxes.values().for_each(|it| message::encode(SANDBOXES, it, &mut bytes));
@@ -113,7 +117,8 @@ impl Frozen {
 
     /// Returns the oldest format that can represent the state.
     fn version(&self, whole: &StateSnapshot) -> u32 {
-        let Self { small: _, policies: _, run_sets: _, sandboxes, nodes, dedup } = self;
+        let Self { small: _, policies: _, supply_chain: _, run_sets: _, sandboxes, nodes, dedup } =
+            self;
         let features = std::iter::once(versions::of_snapshot(whole))
             .chain(sandboxes.values().map(versions::of_sandbox_record))
             .chain(nodes.values().map(versions::of_node_record))
@@ -165,6 +170,7 @@ fn from_message(snapshot: StateSnapshot, records: &[Encoded<'_>]) -> Result<Stat
         now_ms: snapshot.now_ms,
         forgotten: snapshot.forgotten,
         key_ring: snapshot.key_ring,
+        supply_chain: SupplyChain::from_snapshot(snapshot.supply_chain.unwrap_or_default()),
         ..State::default()
     };
     for (field, bytes) in records {

@@ -6,6 +6,7 @@
 use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, ResourceKind};
 
+use super::supply_chain::SupplyChainRequest;
 use crate::input::{Caller, Request, Role};
 use crate::refusal::Refusal;
 
@@ -16,6 +17,8 @@ enum Allowed {
     Anyone,
     /// Users and operators.
     People,
+    /// Users, operators and nodes.
+    PeopleAndNodes,
     Operators,
     Nodes,
     Members,
@@ -26,6 +29,7 @@ pub(crate) fn authorize(caller: &Caller, request: &Request) -> Result<(), Refusa
     let permitted = match allowed(request) {
         Allowed::Anyone => true,
         Allowed::People => matches!(caller.role, Role::User | Role::Operator),
+        Allowed::PeopleAndNodes => matches!(caller.role, Role::User | Role::Operator | Role::Node),
         Allowed::Operators => caller.role == Role::Operator,
         Allowed::Nodes => caller.role == Role::Node,
         Allowed::Members => caller.role == Role::Member,
@@ -55,6 +59,7 @@ fn allowed(request: &Request) -> Allowed {
         Request::RecordImageUpload(_) | Request::AuthorizeImageRead(_) => Allowed::Nodes,
         Request::DrainSelf(_) => Allowed::Nodes,
         Request::AddMember { .. } => Allowed::Members,
+        Request::SupplyChain(request) => may_use_supply_chain(request),
 
         Request::GetResource(id) => may_read(id.kind()),
         Request::ListResources(kind) => may_read(*kind),
@@ -113,6 +118,22 @@ fn allowed(request: &Request) -> Allowed {
         | Request::SetQuota(_)
         | Request::RemoveNode(_)
         | Request::DeclareNodeLost(_) => Allowed::Operators,
+    }
+}
+
+fn may_use_supply_chain(request: &SupplyChainRequest) -> Allowed {
+    match request {
+        SupplyChainRequest::ListImages(list) if list.all_projects => Allowed::Operators,
+        SupplyChainRequest::SetDatabase(_) => Allowed::Operators,
+        SupplyChainRequest::ListKeys(_)
+        | SupplyChainRequest::RotateKey(..)
+        | SupplyChainRequest::ListImages(_) => Allowed::People,
+        SupplyChainRequest::AddFirstKey(_)
+        | SupplyChainRequest::GetImage(_)
+        | SupplyChainRequest::GetDatabase => Allowed::PeopleAndNodes,
+        SupplyChainRequest::KeyFor(..)
+        | SupplyChainRequest::SetAttestations(_)
+        | SupplyChainRequest::ReportScan(_) => Allowed::Nodes,
     }
 }
 

@@ -156,8 +156,15 @@ impl ControlPlane {
         self.check_memory(project, &spec.policy, spec.shape.unwrap_or_default().memory_mib)
     }
 
-    /// Adds the requirement that a project's ceilings impose on nodes.
-    pub(crate) fn under_ceiling(&self, project: &str, mut want: Requirements) -> Requirements {
+    /// Adds the requirements that a sandbox's policy and ceilings impose on nodes.
+    pub(crate) fn under_policy(
+        &self,
+        project: &str,
+        spec: Option<&v1::SandboxSpec>,
+        mut want: Requirements,
+    ) -> Requirements {
+        let policy = spec.map_or("", |spec| spec.policy.as_str());
+        want.features.extend(self.document_features.of(project, policy));
         want.enforces_policies |= self.state.policies.has_ceiling(project);
         want
     }
@@ -185,6 +192,7 @@ impl ControlPlane {
                 spec.name
             )));
         }
+        self.check_node_of(sandbox, &self.document_features.of(&sandbox.project, &spec.policy))?;
         let memory_mib = spec.shape.unwrap_or_default().memory_mib;
         self.check_memory_of(id, owner, memory_mib)
     }

@@ -58,6 +58,7 @@ impl ControlPlane {
             Request::ListImages => Ok(self.list_images(caller, false)),
             Request::ListAllImages => Ok(self.list_images(caller, true)),
             Request::AuthorizeImageRead(read) => self.authorize_image_read(read),
+            Request::SupplyChain(read) => self.read_supply_chain(caller, read),
             Request::ListNodes => {
                 let nodes = self.state.nodes.iter().filter_map(|(_, record)| record.node.clone());
                 Ok(Answer::Nodes(nodes.collect()))
@@ -141,7 +142,7 @@ impl ControlPlane {
         self.limit_default_memory(&caller.name, spec);
         let want = check_spec(spec)?;
         self.check_new(&caller.name, spec)?;
-        Ok(self.under_ceiling(self.state.projects.of_user(&caller.name), want))
+        Ok(self.under_policy(self.state.projects.of_user(&caller.name), Some(spec), want))
     }
 
     pub(crate) fn status(&self) -> v1::ClusterStatus {
@@ -290,6 +291,7 @@ fn used_images(state: &State) -> Result<Vec<String>, Refusal> {
     let used = state.sandboxes.after(None).map(|(_, record)| record.image_digest.clone());
     let sets = state.run_sets.iter().filter(|set| !set.state().is_final());
     let used = used.chain(sets.map(|set| image_of(set).to_owned()));
+    let used = used.chain(state.supply_chain.artifacts());
     let keep: BTreeSet<String> = named.chain(used).filter(|digest| !digest.is_empty()).collect();
     if keep.len() > KEEP_MAX {
         return Err(Refusal::unavailable(format!(

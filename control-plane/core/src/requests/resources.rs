@@ -103,6 +103,9 @@ impl ControlPlane {
             Refusal::invalid("the spec is missing, or is of another kind than the id")
         })?;
         check_spec(&id.name, &mut spec)?;
+        if let Kind::Policy(document) | Kind::Ceiling(document) = &spec {
+            self.check_document_features(&id, document)?;
+        }
         match (&spec, self.state.resource(caller, &id).map(|it| it.status)) {
             // Existing names are not checked, because implicit ones follow laxer rules.
             (Kind::Project(_) | Kind::Pool(_) | Kind::User(_), Err(_)) => check_new_name(&id)?,

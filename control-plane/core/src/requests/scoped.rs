@@ -105,6 +105,7 @@ fn reads_project(request: &Request) -> bool {
     match request {
         Request::GetResource(id) => is_shared(id.kind()),
         Request::ListResources(kind) => is_shared(*kind),
+        Request::SupplyChain(request) => request.reads_project(),
         _ => matches!(
             request,
             Request::ListImages

@@ -114,7 +114,7 @@ impl ControlPlane {
         if !repeated {
             self.check_new(&creation.key.caller, &spec)?;
             let project = self.state.projects.of_user(&creation.key.caller);
-            want = self.under_ceiling(project, want);
+            want = self.under_policy(project, Some(&spec), want);
             want.near = self.near(&self.state.images.resolve(project, spec.image.as_ref())?);
             // Prefer a node on the client's own machine. Export the local system to a remote node
             // only if none has capacity.

@@ -64,7 +64,7 @@ impl ControlPlane {
             }
             let near = self.near(&record.image_digest);
             let want = Requirements { near, ..Requirements::of_placed(sandbox.spec.as_ref()) };
-            let want = self.under_ceiling(&sandbox.project, want);
+            let want = self.under_policy(&sandbox.project, sandbox.spec.as_ref(), want);
             let Some(placed) = self.find_placement(&want) else {
                 return false;
             };

@@ -26,6 +26,7 @@ pub(crate) fn name(feature: NodeFeature) -> &'static str {
         NodeFeature::Docker => "Docker",
         NodeFeature::Services => "services",
         NodeFeature::Jobs => "run sets",
+        NodeFeature::ImageAdmission => "the `[images]` section of a policy or ceiling",
         NodeFeature::EventRules => "a policy's rules on events",
     }
 }

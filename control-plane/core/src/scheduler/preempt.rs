@@ -58,7 +58,7 @@ impl ControlPlane {
         };
         let full = self.waiting.len() >= WAITING_MAX || self.cluster_version() < SCHEDULING;
         let project = self.state.projects.of_user(&creation.key.caller);
-        let want = self.under_ceiling(project, Requirements::new(spec));
+        let want = self.under_policy(project, Some(spec), Requirements::new(spec));
         let Some((room, stopped)) = (!full)
             .then(|| self.select_victims(&want, &creation.key.caller, spec.priority()))
             .flatten()

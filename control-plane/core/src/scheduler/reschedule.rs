@@ -49,7 +49,7 @@ impl ControlPlane {
         }
         let near = self.near(&record.image_digest);
         let want = Requirements { near, ..Requirements::of_placed(sandbox.spec.as_ref()) };
-        let want = self.under_ceiling(&sandbox.project, want);
+        let want = self.under_policy(&sandbox.project, sandbox.spec.as_ref(), want);
         let expect_epoch = sandbox.epoch;
         // A sandbox that was already moving has a reservation on its target.
         let is_ready = |to: &NodeId| self.state.nodes.get(*to).is_some_and(is_ready);

@@ -80,7 +80,7 @@ impl Images {
     }
 
     /// Refuses a digest that the project can neither use nor name.
-    pub(super) fn check_named_or_uploaded(
+    pub(crate) fn check_named_or_uploaded(
         &self,
         project: &str,
         digest: &str,

@@ -35,7 +35,7 @@ pub(crate) fn layers(project: &str, policy: &str) -> [Key; 3] {
     [Key::default(), key(project, ""), key(project, policy)]
 }
 
-fn key_of(id: &ResourceId) -> Key {
+pub(crate) fn key_of(id: &ResourceId) -> Key {
     match id.kind() {
         ResourceKind::Ceiling if id.name == CLUSTER => Key::default(),
         ResourceKind::Ceiling => key(&id.name, ""),

@@ -38,7 +38,7 @@ impl Projects {
     }
 
     /// Refuses a project that does not exist.
-    pub(super) fn check_exists(&self, name: &str) -> Result<(), Refusal> {
+    pub(crate) fn check_exists(&self, name: &str) -> Result<(), Refusal> {
         if self.by_name.contains_key(name) {
             return Ok(());
         }
@@ -130,6 +130,7 @@ impl State {
         // A later project of this name inherits neither revoked users nor access to uploads.
         self.projects.users.retain(|_, project| project != name);
         self.images.remove_uploads(name);
+        self.supply_chain.remove_project(name);
         self.policies.documents.remove(&key(name, ""));
         changes.policies.insert(key(name, ""));
         self.projects.by_name.remove(name);

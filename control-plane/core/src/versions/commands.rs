@@ -43,6 +43,7 @@ pub(crate) fn of_command(command: &v1::Command) -> Feature {
             Feature::ProjectImages
         }
         What::RecordImageUpload(upload) => of_image_upload(upload),
+        What::SupplyChain(command) => super::supply_chain::of_command(command),
         What::CreateToken(token) => of_token(token),
         What::CreateScopedToken(token) => of_scoped_token(token),
         What::RevokeScopedToken(_)

@@ -32,10 +32,12 @@ pub(crate) fn of_snapshot(snapshot: &v1::StateSnapshot) -> Feature {
         policies,
         secrets,
         scoped_tokens,
+        supply_chain,
         run_sets,
     } = snapshot;
     newest([
         newest(scoped_tokens.iter().map(of_scoped_token)),
+        newest(supply_chain.iter().map(super::supply_chain::of_snapshot)),
         newest(run_sets.iter().map(run_sets::of_record)),
         newest(policies.iter().map(of_policy_record)),
         newest(secrets.iter().map(of_secret_record)),

@@ -37,6 +37,10 @@ impl Sessions {
         self.by_id.get(&id).copied()
     }
 
+    pub(crate) fn by_node(&self) -> &BTreeMap<NodeId, SessionId> {
+        &self.by_node
+    }
+
     /// Opens a session after its registration was applied, and sends the node its epoch and desired
     /// state.
     pub(crate) fn open(&mut self, id: SessionId, session: Session, state: &State) -> Vec<Effect> {

@@ -1274,6 +1274,233 @@ pub mod control_plane_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// Lists the public signing keys of a project.
+        pub async fn list_signing_keys(
+            &mut self,
+            request: impl tonic::IntoRequest<::towline_proto::v1::ListSigningKeysRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::SigningKeys>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ListSigningKeys",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListSigningKeys"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Replaces a project's signing key. Signatures of the previous one are no longer trusted.
+        pub async fn rotate_signing_key(
+            &mut self,
+            request: impl tonic::IntoRequest<
+                ::towline_proto::v1::RotateSigningKeyRequest,
+            >,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::SigningKeys>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/RotateSigningKey",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "RotateSigningKey"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Nodes only: signs a statement about an image for a person.
+        pub async fn sign_statement(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<
+                Message = ::towline_proto::v1::SignStatementRequest,
+            >,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::SignStatementResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/SignStatement",
+            );
+            let mut req = request.into_streaming_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "SignStatement"));
+            self.inner.client_streaming(req, path, codec).await
+        }
+        /// Nodes only: replaces the index of an image's attestations for a person.
+        pub async fn set_attestations(
+            &mut self,
+            request: impl tonic::IntoRequest<::towline_proto::v1::SetAttestationsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::SetAttestationsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/SetAttestations",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "SetAttestations"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns an image's attestation index and findings, and the keys to verify it with.
+        pub async fn get_image_trust(
+            &mut self,
+            request: impl tonic::IntoRequest<::towline_proto::v1::GetImageTrustRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::GetImageTrustResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/GetImageTrust",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "GetImageTrust"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn list_image_trust(
+            &mut self,
+            request: impl tonic::IntoRequest<::towline_proto::v1::ListImageTrustRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::ListImageTrustResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ListImageTrust",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListImageTrust"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn get_scan_database(
+            &mut self,
+            request: impl tonic::IntoRequest<::towline_proto::v1::GetScanDatabaseRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::ScanDatabaseStatus>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/GetScanDatabase",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "GetScanDatabase"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Operators only: replaces the vulnerability database, with which the nodes then rescan all images.
+        pub async fn set_scan_database(
+            &mut self,
+            request: impl tonic::IntoRequest<::towline_proto::v1::SetScanDatabaseRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::ScanDatabaseStatus>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/SetScanDatabase",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "SetScanDatabase"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Nodes only.
+        pub async fn report_scan(
+            &mut self,
+            request: impl tonic::IntoRequest<::towline_proto::v1::ReportScanRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::ReportScanResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ReportScan",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "ReportScan"));
+            self.inner.unary(req, path, codec).await
+        }
         pub async fn list_nodes(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::ListNodesRequest>,
@@ -2050,6 +2277,78 @@ pub mod control_plane_server {
             request: tonic::Request<::towline_proto::v1::AuthorizeImageReadRequest>,
         ) -> std::result::Result<
             tonic::Response<::towline_proto::v1::AuthorizeImageReadResponse>,
+            tonic::Status,
+        >;
+        /// Lists the public signing keys of a project.
+        async fn list_signing_keys(
+            &self,
+            request: tonic::Request<::towline_proto::v1::ListSigningKeysRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::SigningKeys>,
+            tonic::Status,
+        >;
+        /// Replaces a project's signing key. Signatures of the previous one are no longer trusted.
+        async fn rotate_signing_key(
+            &self,
+            request: tonic::Request<::towline_proto::v1::RotateSigningKeyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::SigningKeys>,
+            tonic::Status,
+        >;
+        /// Nodes only: signs a statement about an image for a person.
+        async fn sign_statement(
+            &self,
+            request: tonic::Request<
+                tonic::Streaming<::towline_proto::v1::SignStatementRequest>,
+            >,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::SignStatementResponse>,
+            tonic::Status,
+        >;
+        /// Nodes only: replaces the index of an image's attestations for a person.
+        async fn set_attestations(
+            &self,
+            request: tonic::Request<::towline_proto::v1::SetAttestationsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::SetAttestationsResponse>,
+            tonic::Status,
+        >;
+        /// Returns an image's attestation index and findings, and the keys to verify it with.
+        async fn get_image_trust(
+            &self,
+            request: tonic::Request<::towline_proto::v1::GetImageTrustRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::GetImageTrustResponse>,
+            tonic::Status,
+        >;
+        async fn list_image_trust(
+            &self,
+            request: tonic::Request<::towline_proto::v1::ListImageTrustRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::ListImageTrustResponse>,
+            tonic::Status,
+        >;
+        async fn get_scan_database(
+            &self,
+            request: tonic::Request<::towline_proto::v1::GetScanDatabaseRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::ScanDatabaseStatus>,
+            tonic::Status,
+        >;
+        /// Operators only: replaces the vulnerability database, with which the nodes then rescan all images.
+        async fn set_scan_database(
+            &self,
+            request: tonic::Request<::towline_proto::v1::SetScanDatabaseRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::ScanDatabaseStatus>,
+            tonic::Status,
+        >;
+        /// Nodes only.
+        async fn report_scan(
+            &self,
+            request: tonic::Request<::towline_proto::v1::ReportScanRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::ReportScanResponse>,
             tonic::Status,
         >;
         async fn list_nodes(
@@ -3935,6 +4234,441 @@ pub mod control_plane_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AuthorizeImageReadSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/towline.v1.ControlPlane/ListSigningKeys" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListSigningKeysSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::ListSigningKeysRequest,
+                    > for ListSigningKeysSvc<T> {
+                        type Response = ::towline_proto::v1::SigningKeys;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ListSigningKeysRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::list_signing_keys(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListSigningKeysSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/towline.v1.ControlPlane/RotateSigningKey" => {
+                    #[allow(non_camel_case_types)]
+                    struct RotateSigningKeySvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::RotateSigningKeyRequest,
+                    > for RotateSigningKeySvc<T> {
+                        type Response = ::towline_proto::v1::SigningKeys;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::RotateSigningKeyRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::rotate_signing_key(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RotateSigningKeySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/towline.v1.ControlPlane/SignStatement" => {
+                    #[allow(non_camel_case_types)]
+                    struct SignStatementSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::ClientStreamingService<
+                        ::towline_proto::v1::SignStatementRequest,
+                    > for SignStatementSvc<T> {
+                        type Response = ::towline_proto::v1::SignStatementResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                tonic::Streaming<::towline_proto::v1::SignStatementRequest>,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::sign_statement(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SignStatementSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.client_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/towline.v1.ControlPlane/SetAttestations" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetAttestationsSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::SetAttestationsRequest,
+                    > for SetAttestationsSvc<T> {
+                        type Response = ::towline_proto::v1::SetAttestationsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::SetAttestationsRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::set_attestations(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetAttestationsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/towline.v1.ControlPlane/GetImageTrust" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetImageTrustSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::GetImageTrustRequest,
+                    > for GetImageTrustSvc<T> {
+                        type Response = ::towline_proto::v1::GetImageTrustResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::GetImageTrustRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::get_image_trust(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetImageTrustSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/towline.v1.ControlPlane/ListImageTrust" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListImageTrustSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::ListImageTrustRequest,
+                    > for ListImageTrustSvc<T> {
+                        type Response = ::towline_proto::v1::ListImageTrustResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ListImageTrustRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::list_image_trust(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListImageTrustSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/towline.v1.ControlPlane/GetScanDatabase" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetScanDatabaseSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::GetScanDatabaseRequest,
+                    > for GetScanDatabaseSvc<T> {
+                        type Response = ::towline_proto::v1::ScanDatabaseStatus;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::GetScanDatabaseRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::get_scan_database(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetScanDatabaseSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/towline.v1.ControlPlane/SetScanDatabase" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetScanDatabaseSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::SetScanDatabaseRequest,
+                    > for SetScanDatabaseSvc<T> {
+                        type Response = ::towline_proto::v1::ScanDatabaseStatus;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::SetScanDatabaseRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::set_scan_database(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetScanDatabaseSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/towline.v1.ControlPlane/ReportScan" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReportScanSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::ReportScanRequest>
+                    for ReportScanSvc<T> {
+                        type Response = ::towline_proto::v1::ReportScanResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ReportScanRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::report_scan(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReportScanSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -116,7 +116,7 @@ impl ControlPlane {
         // A fork stays on the node that has its local image, and a copy has none.
         let mut want = Requirements { local_image: false, ..Requirements::new(spec) };
         want.features.push(NodeFeature::Jobs);
-        self.under_ceiling(project, want)
+        self.under_policy(project, Some(spec), want)
     }
 
     /// Refuses to start a stopped sandbox again, if a client's request would be refused.

@@ -1,0 +1,73 @@
+//! Signing keys, the vulnerability database, and the attestations and findings of images.
+//!
+//! The empty project stands for the shared images.
+
+use towline_proto::v1;
+
+use crate::rpc::call;
+use crate::session::new_key;
+use crate::{Admin, Client, Result};
+
+impl Client {
+    /// Returns the attestation index, the findings and the trusted keys for an image's name or digest.
+    pub async fn image_trust(&self, image: &str) -> Result<v1::GetImageTrustResponse> {
+        let request = v1::GetImageTrustRequest { image: image.to_owned(), ..Default::default() };
+        call!(self.control_plane(), get_image_trust, request).await
+    }
+
+    /// Lists the images that have a name or a sandbox, with their overdue findings. Only operators
+    /// may ask for all projects.
+    pub async fn list_image_trust(
+        &self,
+        all_projects: bool,
+        overdue_only: bool,
+    ) -> Result<v1::ListImageTrustResponse> {
+        let (mut images, mut page) = (Vec::new(), String::new());
+        loop {
+            let request = v1::ListImageTrustRequest { all_projects, overdue_only, page };
+            let mut response = call!(self.control_plane(), list_image_trust, request).await?;
+            images.append(&mut response.images);
+            if response.next_page.is_empty() {
+                return Ok(v1::ListImageTrustResponse { images, ..response });
+            }
+            page = response.next_page;
+        }
+    }
+
+    /// Returns the public signing keys of a project, by default the caller's. With `create`, a
+    /// project without a key gets its first.
+    pub async fn signing_keys(
+        &self,
+        project: Option<&str>,
+        create: bool,
+    ) -> Result<v1::SigningKeys> {
+        let request = v1::ListSigningKeysRequest { project: project.map(str::to_owned), create };
+        call!(self.control_plane(), list_signing_keys, request).await
+    }
+
+    /// Replaces the signing key of a project, by default the caller's. Signatures of the previous
+    /// key are no longer trusted.
+    pub async fn rotate_signing_key(&self, project: Option<&str>) -> Result<v1::SigningKeys> {
+        let project = project.map(str::to_owned);
+        let request = v1::RotateSigningKeyRequest { idempotency_key: new_key(), project };
+        call!(self.control_plane(), rotate_signing_key, request).await
+    }
+
+    /// Returns the cluster's vulnerability database.
+    pub async fn scan_database(&self) -> Result<v1::ScanDatabaseStatus> {
+        call!(self.control_plane(), get_scan_database, v1::GetScanDatabaseRequest {}).await
+    }
+}
+
+impl Admin {
+    /// Makes a database in a node's store the cluster's. The nodes then rescan all images.
+    pub async fn set_scan_database(
+        &self,
+        database: v1::ScanDatabase,
+        allow_older: bool,
+    ) -> Result<v1::ScanDatabaseStatus> {
+        let (idempotency_key, database) = (new_key(), Some(database));
+        let request = v1::SetScanDatabaseRequest { idempotency_key, database, allow_older };
+        call!(self.control_plane(), set_scan_database, request).await
+    }
+}

@@ -1,0 +1,95 @@
+//! The node features that policies and ceilings need. A node agent that does not know a section of a
+//! document cannot enforce it.
+
+use std::collections::BTreeMap;
+
+use towline_policy::Document;
+use towline_proto::v1::{self, NodeFeature};
+
+use crate::control_plane::ControlPlane;
+use crate::refusal::Refusal;
+use crate::scheduler::features;
+use crate::state::State;
+use crate::state::nodes::is_declared_lost;
+use crate::state::policies::{Key, key_of, layers};
+use crate::state::sandboxes::node_id;
+use crate::versions::Feature;
+
+/// The features of each stored document that needs any.
+#[derive(Debug, Default)]
+pub(crate) struct DocumentFeatures(BTreeMap<Key, Vec<NodeFeature>>);
+
+fn needed_by(document: &str) -> Vec<NodeFeature> {
+    Document::parse(document).map(|document| document.node_features).unwrap_or_default()
+}
+
+impl DocumentFeatures {
+    pub(crate) fn new(state: &State) -> Self {
+        let mut all = Self::default();
+        state.policies.documents.iter().for_each(|(key, _)| all.update(state, key));
+        all
+    }
+
+    /// Reads a document again after a change.
+    pub(crate) fn update(&mut self, state: &State, key: &Key) {
+        self.0.remove(key);
+        let needed = needed_by(state.policies.document(key));
+        if !needed.is_empty() {
+            self.0.insert(key.clone(), needed);
+        }
+    }
+
+    /// Returns the features that a sandbox with this policy needs.
+    pub(crate) fn of(&self, project: &str, policy: &str) -> Vec<NodeFeature> {
+        if self.0.is_empty() {
+            return Vec::new();
+        }
+        layers(project, policy)
+            .iter()
+            .filter_map(|key| self.0.get(key))
+            .flatten()
+            .copied()
+            .collect()
+    }
+}
+
+impl ControlPlane {
+    /// Refuses a document that another member, or the node of a running sandbox under it, could not
+    /// read.
+    pub(super) fn check_document_features(
+        &self,
+        id: &v1::ResourceId,
+        spec: &v1::PolicySpec,
+    ) -> Result<(), Refusal> {
+        let needed = needed_by(&spec.document);
+        if needed.is_empty() {
+            return Ok(());
+        }
+        if self.cluster_version() < Feature::SupplyChain.versions().command {
+            return Err(self.version_skew());
+        }
+        let (sandboxes, key) = (&self.state.sandboxes, key_of(id));
+        let records = sandboxes.references.under(&key).filter_map(|id| sandboxes.get(id));
+        let mut running = records.filter(|it| it.computing).filter_map(|it| it.sandbox.as_ref());
+        running.try_for_each(|sandbox| self.check_node_of(sandbox, &needed))
+    }
+
+    /// Refuses if a sandbox's node lacks one of these features.
+    pub(super) fn check_node_of(
+        &self,
+        sandbox: &v1::Sandbox,
+        needed: &[NodeFeature],
+    ) -> Result<(), Refusal> {
+        let record = node_id(&sandbox.node_id).ok().and_then(|id| self.state.nodes.get(id));
+        let record = record.filter(|record| !is_declared_lost(record));
+        let Some(node) = record.and_then(|record| record.node.as_ref()) else { return Ok(()) };
+        let Some(feature) = features::missing(node, needed) else { return Ok(()) };
+        Err(Refusal::precondition(format!(
+            "node `{}`, which has the sandbox `{}`, does not support {}: upgrade its node agent, or \
+             remove the sandbox",
+            node.name,
+            sandbox.spec.as_ref().map_or("", |spec| spec.name.as_str()),
+            features::name(feature)
+        )))
+    }
+}

@@ -1,0 +1,239 @@
+//! Requests for signing keys, attestations, the vulnerability database and scans.
+
+mod findings;
+pub(crate) mod views;
+
+use towline_proto::v1::supply_chain_command::What;
+use towline_proto::v1::{self, Idempotency};
+
+use super::images::check_digest;
+use super::writes::idempotency_for;
+use crate::control_plane::{ControlPlane, Read};
+use crate::input::{Answer, Caller, Request, RequestId, Role};
+use crate::refusal::Refusal;
+use crate::state::images::SHARED;
+use crate::state::scoped_tokens::ended;
+
+/// Maximum length of a database's format version.
+const SCHEMA_MAX: usize = 64;
+/// The time by which a database's build may be ahead of the cluster's clock.
+const BUILT_AHEAD_MAX_MS: u64 = 24 * 3600 * 1000;
+
+/// A request about the supply chain.
+#[derive(Debug, Clone, PartialEq)]
+pub enum SupplyChainRequest {
+    /// Lists the keys of a project, by default the caller's, without their private parts.
+    ListKeys(Option<String>),
+    /// Reads the key with which a node signs for a person, with its sealed private part.
+    KeyFor(v1::ImageActor, String),
+    /// Adds a key that the driver generated, unless its project has one.
+    AddFirstKey(v1::SigningKey),
+    /// Replaces a project's key with one that the driver generated.
+    RotateKey(v1::RotateSigningKeyRequest, v1::SigningKey),
+    /// Replaces the attestation index of an image.
+    SetAttestations(v1::SetAttestationsRequest),
+    /// Gets an image's attestations and findings.
+    GetImage(v1::GetImageTrustRequest),
+    /// Lists one page of images with their overdue findings.
+    ListImages(v1::ListImageTrustRequest),
+    /// Gets the vulnerability database.
+    GetDatabase,
+    /// Replaces the vulnerability database.
+    SetDatabase(v1::SetScanDatabaseRequest),
+    /// Records a node's scan of an image.
+    ReportScan(v1::ReportScanRequest),
+}
+
+/// The response to a [`SupplyChainRequest`] that reads.
+#[derive(Debug, Clone, PartialEq)]
+pub enum SupplyChainAnswer {
+    /// The keys of one project.
+    Keys(v1::SigningKeys),
+    /// One image.
+    Image(Box<v1::GetImageTrustResponse>),
+    /// One page of images.
+    Images(v1::ListImageTrustResponse),
+    /// The vulnerability database.
+    Database(v1::ScanDatabaseStatus),
+}
+
+impl SupplyChainRequest {
+    /// Returns whether the request reads what all users of a project can see.
+    pub(crate) fn reads_project(&self) -> bool {
+        matches!(
+            self,
+            Self::ListKeys(_) | Self::GetImage(_) | Self::ListImages(_) | Self::GetDatabase
+        )
+    }
+}
+
+pub(crate) fn command(what: What) -> v1::command::What {
+    v1::command::What::SupplyChain(v1::SupplyChainCommand { what: Some(what) })
+}
+
+impl ControlPlane {
+    pub(super) fn supply_chain_request(
+        &mut self,
+        id: RequestId,
+        caller: Caller,
+        request: SupplyChainRequest,
+    ) -> Result<(), Refusal> {
+        let (key, what): (Option<Idempotency>, What) = match request {
+            SupplyChainRequest::AddFirstKey(key) => {
+                self.readable_keys(&caller, Some(&key.project))?;
+                (None, What::AddKey(v1::AddSigningKeyCommand { key: Some(key), rotate: false }))
+            }
+            SupplyChainRequest::RotateKey(rotate, key) => {
+                self.chosen_project(&caller, Some(&key.project))?;
+                let add = v1::AddSigningKeyCommand { key: Some(key), rotate: true };
+                (
+                    Some(idempotency_for(&caller, &rotate.idempotency_key, &rotate)?),
+                    What::AddKey(add),
+                )
+            }
+            SupplyChainRequest::SetAttestations(set) => (None, self.attestations_command(set)?),
+            SupplyChainRequest::SetDatabase(set) => {
+                let key = idempotency_for(&caller, &set.idempotency_key, &set)?;
+                self.check_database(&set.database.clone().unwrap_or_default())?;
+                let v1::SetScanDatabaseRequest { database, allow_older, .. } = set;
+                (Some(key), What::SetDatabase(v1::SetScanDatabaseCommand { database, allow_older }))
+            }
+            SupplyChainRequest::ReportScan(report) => {
+                (None, What::RecordScan(findings::bounded(report)?))
+            }
+            read @ (SupplyChainRequest::ListKeys(_)
+            | SupplyChainRequest::KeyFor(..)
+            | SupplyChainRequest::GetImage(_)
+            | SupplyChainRequest::ListImages(_)
+            | SupplyChainRequest::GetDatabase) => {
+                let read = Box::new(Request::SupplyChain(read));
+                self.reads.fresh.push(Read::Request(id, caller, read));
+                return Ok(());
+            }
+        };
+        self.queue_proposal(id, key, command(what));
+        Ok(())
+    }
+
+    pub(super) fn read_supply_chain(
+        &self,
+        caller: &Caller,
+        request: &SupplyChainRequest,
+    ) -> Result<Answer, Refusal> {
+        let answer = match request {
+            SupplyChainRequest::ListKeys(project) => {
+                let project = self.readable_keys(caller, project.as_deref())?.to_owned();
+                let keys = self.public_keys(&project).collect();
+                SupplyChainAnswer::Keys(v1::SigningKeys { project, keys })
+            }
+            SupplyChainRequest::KeyFor(actor, digest) => {
+                let project = self.attesting_project(actor, digest)?.to_owned();
+                let keys = self.state.supply_chain.keys_of(&project).iter().take(1).cloned();
+                SupplyChainAnswer::Keys(v1::SigningKeys { keys: keys.collect(), project })
+            }
+            SupplyChainRequest::GetImage(get) => {
+                SupplyChainAnswer::Image(Box::new(self.image_trust(caller, get)?))
+            }
+            SupplyChainRequest::ListImages(list) => {
+                SupplyChainAnswer::Images(self.list_image_trust(caller, list))
+            }
+            SupplyChainRequest::GetDatabase => {
+                SupplyChainAnswer::Database(self.database_status(caller))
+            }
+            SupplyChainRequest::AddFirstKey(_)
+            | SupplyChainRequest::RotateKey(..)
+            | SupplyChainRequest::SetAttestations(_)
+            | SupplyChainRequest::SetDatabase(_)
+            | SupplyChainRequest::ReportScan(_) => {
+                return Err(Refusal::invalid("a write was routed as a read"));
+            }
+        };
+        Ok(Answer::SupplyChain(answer))
+    }
+
+    fn public_keys(&self, project: &str) -> impl Iterator<Item = v1::SigningKey> {
+        let keys = self.state.supply_chain.keys_of(project).iter();
+        keys.map(|key| v1::SigningKey { sealed: Vec::new(), ..key.clone() })
+    }
+
+    /// Returns the caller's project, or another one that an operator or a node asks for.
+    fn chosen_project<'a>(
+        &'a self,
+        caller: &Caller,
+        wanted: Option<&'a str>,
+    ) -> Result<&'a str, Refusal> {
+        let own = self.state.projects.of_user(&caller.name);
+        match wanted.unwrap_or(own) {
+            project if project != own && caller.role == Role::User => Err(Refusal::forbidden(
+                "only an operator may do this for another project, or for shared images",
+            )),
+            SHARED => Ok(SHARED),
+            project => self.state.projects.check_exists(project).map(|()| project),
+        }
+    }
+
+    /// Returns the project whose public keys a caller asks for. Everyone may read the shared ones.
+    fn readable_keys<'a>(
+        &'a self,
+        caller: &Caller,
+        wanted: Option<&'a str>,
+    ) -> Result<&'a str, Refusal> {
+        if wanted == Some(SHARED) { Ok(SHARED) } else { self.chosen_project(caller, wanted) }
+    }
+
+    /// Returns the person for whom a node acts, with the current role, and the person's project.
+    fn acting(&self, actor: &v1::ImageActor) -> Result<(Caller, &str), Refusal> {
+        let role = if actor.operator { Role::Operator } else { Role::User };
+        let person = self.state.with_assigned_role(Caller { role, name: actor.name.clone() });
+        self.check_holder(&person)?;
+        match self.state.project_of(&actor.name) {
+            SHARED => Err(ended()),
+            project => Ok((person, project)),
+        }
+    }
+
+    /// Returns the project whose key and record a person's attestation of an image uses.
+    fn attesting_project(&self, actor: &v1::ImageActor, digest: &str) -> Result<&str, Refusal> {
+        check_digest(digest)?;
+        let (person, project) = self.acting(actor)?;
+        let images = &self.state.images;
+        match person.role {
+            Role::Operator if images.by_digest(SHARED, digest).is_ok() => Ok(SHARED),
+            Role::Operator => Ok(project),
+            _ => images.check_named_or_uploaded(project, digest).map(|()| project),
+        }
+    }
+
+    fn attestations_command(&self, set: v1::SetAttestationsRequest) -> Result<What, Refusal> {
+        let v1::SetAttestationsRequest { actor, digest, attestations, expect } = set;
+        let actor = actor.unwrap_or_default();
+        check_digest(&attestations)?;
+        if !expect.is_empty() {
+            check_digest(&expect)?;
+        }
+        Ok(What::SetAttestations(v1::SetAttestationsCommand {
+            project: self.attesting_project(&actor, &digest)?.to_owned(),
+            actor_project: self.acting(&actor)?.1.to_owned(),
+            actor: actor.name,
+            digest,
+            attestations,
+            expect,
+        }))
+    }
+
+    fn check_database(&self, database: &v1::ScanDatabase) -> Result<(), Refusal> {
+        check_digest(&database.digest)?;
+        if database.schema.len() > SCHEMA_MAX || database.schema.chars().any(char::is_control) {
+            return Err(Refusal::invalid(format!(
+                "a database's format version has at most {SCHEMA_MAX} plain characters"
+            )));
+        }
+        if database.built_ms > self.time_ms().saturating_add(BUILT_AHEAD_MAX_MS) {
+            return Err(Refusal::invalid(
+                "the database's build time is in the future, so it would never be stale: check the \
+                 cluster's clocks, or import another",
+            ));
+        }
+        Ok(())
+    }
+}

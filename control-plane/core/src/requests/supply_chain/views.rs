@@ -1,0 +1,182 @@
+//! Images with their attestations, findings and deadlines, as one caller sees them.
+
+use std::collections::BTreeMap;
+
+use towline_policy::{Document, PatchClock};
+use towline_proto::v1::{self, image_ref::Source};
+
+use crate::control_plane::ControlPlane;
+use crate::input::{Caller, Role};
+use crate::refusal::Refusal;
+use crate::state::State;
+use crate::state::images::SHARED;
+use crate::state::policies::key;
+use crate::state::supply_chain::usage::Uses;
+
+/// Maximum number of images per page.
+const PAGE_MAX: usize = 200;
+/// Maximum number of overdue findings of an image in a list.
+const LISTED_FINDINGS_MAX: usize = 10;
+/// Maximum number of names, and of sandboxes, in an image's view.
+const USES_MAX: usize = 100;
+
+/// The patch clocks of projects, which their ceilings set. Each ceiling is parsed once.
+pub(crate) struct Clocks<'a> {
+    state: &'a State,
+    cluster: PatchClock,
+    by_project: BTreeMap<String, PatchClock>,
+}
+
+impl<'a> Clocks<'a> {
+    pub(crate) fn new(state: &'a State) -> Self {
+        Self { state, cluster: ceiling_clock(state, SHARED), by_project: BTreeMap::new() }
+    }
+
+    pub(crate) fn of(&mut self, project: &str) -> &PatchClock {
+        if project == SHARED {
+            return &self.cluster;
+        }
+        self.by_project.entry(project.to_owned()).or_insert_with(|| {
+            let mut clock = ceiling_clock(self.state, project);
+            clock.merge(&self.cluster);
+            clock
+        })
+    }
+}
+
+fn ceiling_clock(state: &State, project: &str) -> PatchClock {
+    let parsed = Document::parse(state.policies.document(&key(project, "")));
+    parsed.map(|document| document.images.clock).unwrap_or_default()
+}
+
+/// Returns an image's records in a project, with the deadlines of `clock` and without its uses.
+pub(crate) fn view(
+    state: &State,
+    (project, digest): (&str, &str),
+    clock: &PatchClock,
+    now_ms: u64,
+) -> v1::ImageTrust {
+    let tables = &state.supply_chain;
+    let records = [SHARED, project].into_iter().filter_map(|it| tables.record(it, digest));
+    // Of equally recent records, the project's own is the last.
+    let latest = records.max_by_key(|record| {
+        (record.scan.as_ref().map(|scan| scan.scanned_ms), record.failure.is_some())
+    });
+    let mut image = v1::ImageTrust {
+        project: project.to_owned(),
+        digest: digest.to_owned(),
+        attestations: tables.attestations(project, digest).to_owned(),
+        scan: latest.and_then(|record| record.scan.clone()),
+        failure: latest.and_then(|record| record.failure.clone()),
+        ..v1::ImageTrust::default()
+    };
+    for finding in image.scan.iter_mut().flat_map(|scan| &mut scan.findings) {
+        finding.due_ms = clock.due_ms(finding).unwrap_or(0);
+        finding.overdue = clock.is_overdue(finding, now_ms);
+        image.overdue += u32::from(finding.overdue);
+    }
+    image.set_scan_state(clock.scan_state(&image, tables.database.as_ref(), now_ms));
+    image
+}
+
+/// Adds the names of an image, and its running sandboxes as far as the caller may know of them.
+fn add_uses(image: &mut v1::ImageTrust, uses: &Uses<'_>, caller: &Caller, own: &str) {
+    let is_operator = caller.role == Role::Operator;
+    image.names.extend(uses.names.iter().take(USES_MAX).map(|name| (*name).to_owned()));
+    for sandbox in uses.running.iter().filter(|it| is_operator || it.project == own) {
+        image.running += 1;
+        if (is_operator || sandbox.owner == caller.name) && image.sandboxes.len() < USES_MAX {
+            image.sandboxes.push(v1::ImageUse {
+                sandbox_id: sandbox.id.clone(),
+                name: sandbox.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default(),
+                project: sandbox.project.clone(),
+                owner: sandbox.owner.clone(),
+            });
+        }
+    }
+}
+
+impl ControlPlane {
+    pub(super) fn image_trust(
+        &self,
+        caller: &Caller,
+        get: &v1::GetImageTrustRequest,
+    ) -> Result<v1::GetImageTrustResponse, Refusal> {
+        let (state, now_ms) = (&self.state, self.time_ms());
+        let (caller, project) = match get.actor.as_ref().filter(|_| caller.role == Role::Node) {
+            Some(actor) => self.acting(actor)?,
+            None => (caller.clone(), self.chosen_project(caller, get.project.as_deref())?),
+        };
+        let reference = v1::ImageRef { source: Some(Source::Oci(get.image.clone())) };
+        let resolved = state.images.resolve(project, Some(&reference));
+        let digest = resolved.as_ref().unwrap_or(&get.image).clone();
+        // A node needs no uses, and finding them takes a pass over all sandboxes.
+        let usage = match caller.role {
+            Role::Node => BTreeMap::new(),
+            _ => state.image_usage(Some(&digest)),
+        };
+        let uses = || {
+            let of_project = usage.iter().filter(|((it, _), _)| [project, SHARED].contains(it));
+            of_project.map(|(_, uses)| uses)
+        };
+        if let Err(unnamed) = resolved {
+            let is_known = caller.role != Role::User
+                || state.images.check_named_or_uploaded(project, &digest).is_ok()
+                || uses().flat_map(|uses| &uses.running).any(|it| it.project == project);
+            if !is_known || super::check_digest(&digest).is_err() {
+                return Err(unnamed);
+            }
+        }
+        let mut image = view(state, (project, &digest), Clocks::new(state).of(project), now_ms);
+        uses().for_each(|uses| add_uses(&mut image, uses, &caller, project));
+        let mut keys: Vec<_> = self.public_keys(project).collect();
+        keys.extend(self.public_keys(SHARED).filter(|_| project != SHARED));
+        let database = state.supply_chain.database.clone();
+        Ok(v1::GetImageTrustResponse { image: Some(image), keys, database, now_ms })
+    }
+
+    pub(super) fn list_image_trust(
+        &self,
+        caller: &Caller,
+        list: &v1::ListImageTrustRequest,
+    ) -> v1::ListImageTrustResponse {
+        let (state, now_ms) = (&self.state, self.time_ms());
+        let own = state.projects.of_user(&caller.name);
+        let database = state.supply_chain.database.clone();
+        let mut response = v1::ListImageTrustResponse { database, now_ms, ..Default::default() };
+        // A digest has no `/`.
+        let first = list.page.rsplit_once('/').unwrap_or_default();
+        let mut clocks = Clocks::new(state);
+        for ((project, digest), uses) in state.image_usage(None) {
+            let is_visible = list.all_projects || project == own || project == SHARED;
+            if !is_visible || (project, digest) < first {
+                continue;
+            }
+            if response.images.len() == PAGE_MAX {
+                response.next_page = format!("{project}/{digest}");
+                break;
+            }
+            let clock = clocks.of(if list.all_projects { project } else { own });
+            let mut image = view(state, (project, digest), clock, now_ms);
+            add_uses(&mut image, &uses, caller, own);
+            if let Some(scan) = &mut image.scan {
+                scan.findings.retain(|finding| finding.overdue);
+                scan.findings.truncate(LISTED_FINDINGS_MAX);
+            }
+            let is_used = project != SHARED || !image.names.is_empty() || image.running > 0;
+            if is_used && (image.overdue > 0 || !list.overdue_only) {
+                response.images.push(image);
+            }
+        }
+        response
+    }
+
+    pub(super) fn database_status(&self, caller: &Caller) -> v1::ScanDatabaseStatus {
+        let (database, now_ms) = (self.state.supply_chain.database.clone(), self.time_ms());
+        let own = self.state.projects.of_user(&caller.name);
+        let mut clocks = Clocks::new(&self.state);
+        let clock = clocks.of(if caller.role == Role::Node { SHARED } else { own });
+        let stale = database.as_ref().is_some_and(|it| clock.is_stale(it.built_ms, now_ms));
+        v1::ScanDatabaseStatus { database, stale, now_ms }
+    }
+}

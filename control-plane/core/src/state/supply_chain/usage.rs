@@ -1,0 +1,75 @@
+//! The names and sandboxes of each image, from which its record's lifetime and events follow.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use towline_proto::v1::{self, Desired};
+
+use crate::state::State;
+use crate::state::images::SHARED;
+use crate::state::policies::{Key, key};
+use crate::state::run_sets::image_of;
+
+/// Period after its last change in which the record of an unused image is kept. An image is attested
+/// before it is named.
+const GRACE_MS: u64 = 3600 * 1000;
+
+/// The uses of an image in one project, or under shared names.
+#[derive(Debug, Default)]
+pub(crate) struct Uses<'a> {
+    pub(crate) names: Vec<&'a str>,
+    /// The sandboxes that may be running.
+    pub(crate) running: Vec<&'a v1::Sandbox>,
+    /// The ids of the nodes of all sandboxes.
+    pub(crate) nodes: BTreeSet<&'a [u8]>,
+}
+
+/// The images in use, by project and digest.
+pub(crate) type Usage<'a> = BTreeMap<(&'a str, &'a str), Uses<'a>>;
+
+impl State {
+    /// Returns the uses of one image, or of all. A sandbox counts for its project, unless the
+    /// project has the image only from a shared name.
+    pub(crate) fn image_usage(&self, only: Option<&str>) -> Usage<'_> {
+        let is_wanted = |digest: &str| only.map_or(!digest.is_empty(), |only| only == digest);
+        let mut usage = Usage::new();
+        for image in self.images.iter().filter(|image| is_wanted(&image.digest)) {
+            let uses = usage.entry((image.project.as_str(), image.digest.as_str())).or_default();
+            uses.names.push(&image.name);
+        }
+        for (_, record) in self.sandboxes.after(None) {
+            let digest = record.image_digest.as_str();
+            let Some(sandbox) = record.sandbox.as_ref().filter(|_| is_wanted(digest)) else {
+                continue;
+            };
+            let own = sandbox.project.as_str();
+            let is_in_use = |project: &&str| usage.contains_key(&(*project, digest));
+            let has_record = |project: &&str| self.supply_chain.record(project, digest).is_some();
+            let project = [own, SHARED].into_iter().find(is_in_use);
+            let project = project.or_else(|| [own, SHARED].into_iter().find(has_record));
+            let uses = usage.entry((project.unwrap_or(own), digest)).or_default();
+            uses.nodes.insert(&sandbox.node_id);
+            if record.computing && sandbox.desired() != Desired::Deleted {
+                uses.running.push(sandbox);
+            }
+        }
+        usage
+    }
+
+    /// Returns the keys of the records that nothing needs any more.
+    pub(crate) fn unused_records(&self, usage: &Usage<'_>, now_ms: u64) -> Vec<Key> {
+        let digests: BTreeSet<&str> = usage.keys().map(|(_, digest)| *digest).collect();
+        let sets = self.run_sets.iter().filter(|set| !set.state().is_final());
+        let mut expected: BTreeSet<&str> = sets.map(image_of).collect();
+        expected.extend(self.images.uploads().map(|upload| upload.digest.as_str()));
+        let is_needed = |record: &v1::ImageTrustRecord| {
+            let (project, digest) = (record.project.as_str(), record.digest.as_str());
+            now_ms < record.updated_ms.saturating_add(GRACE_MS)
+                || expected.contains(digest)
+                || usage.contains_key(&(project, digest))
+                || usage.contains_key(&(SHARED, digest))
+                || project == SHARED && digests.contains(digest)
+        };
+        let unused = self.supply_chain.records().filter(|record| !is_needed(record));
+        unused.map(|record| key(&record.project, &record.digest)).collect()
+    }
+}

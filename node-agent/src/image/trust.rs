@@ -1,0 +1,96 @@
+//! The node's calls to the control plane about signatures, attestations and scans.
+
+use tokio::sync::watch;
+use towline_proto::v1;
+use towline_rpc::grpc;
+use towline_rpc::status::RpcError;
+
+use crate::gates::Refused;
+use crate::image::access::{ImageAccess, refused};
+use crate::image::peers::Peers;
+
+/// Size of the parts in which a statement is sent.
+const PART_BYTES: usize = 1 << 20;
+
+impl Peers {
+    /// Returns this node's background work on images, which the control plane assigns.
+    pub fn duties(&self) -> watch::Receiver<v1::ImageDuties> {
+        self.duties.subscribe()
+    }
+
+    /// Reports the result of a scan.
+    pub async fn report_scan(&self, report: v1::ReportScanRequest) -> Result<(), RpcError> {
+        let call = |channel| {
+            let report = report.clone();
+            async move { grpc::control_plane(channel).report_scan(report).await }
+        };
+        Box::pin(self.call_control_plane(call)).await.map(drop)
+    }
+
+    /// Returns an image's records and the keys to verify its attestations with.
+    pub async fn image_trust(
+        &self,
+        request: v1::GetImageTrustRequest,
+    ) -> Result<v1::GetImageTrustResponse, RpcError> {
+        let call = |channel| {
+            let request = request.clone();
+            async move { grpc::control_plane(channel).get_image_trust(request).await }
+        };
+        Box::pin(self.call_control_plane(call)).await
+    }
+}
+
+#[allow(dead_code, reason = "attestations are being added")]
+impl ImageAccess {
+    /// Returns an image's records in the caller's project.
+    pub(crate) async fn trust(&self, digest: &str) -> Result<v1::GetImageTrustResponse, Refused> {
+        let (image, actor) = (digest.to_owned(), Some(self.actor.clone()));
+        let request = v1::GetImageTrustRequest { image, actor, project: None };
+        self.cluster.image_trust(request).await.map_err(refused)
+    }
+
+    /// Has a statement about an image signed with the key of the caller's project.
+    pub(crate) async fn sign(
+        &self,
+        digest: &str,
+        statement: &[u8],
+    ) -> Result<v1::SignStatementResponse, Refused> {
+        let call = |channel| {
+            let (actor, digest) = (Some(self.actor.clone()), digest.to_owned());
+            let mut parts = vec![v1::SignStatementRequest { actor, digest, statement: Vec::new() }];
+            for part in statement.chunks(PART_BYTES) {
+                let statement = part.to_vec();
+                parts.push(v1::SignStatementRequest { statement, ..Default::default() });
+            }
+            async move { grpc::control_plane(channel).sign_statement(tokio_stream::iter(parts)).await }
+        };
+        Box::pin(self.cluster.call_control_plane(call)).await.map_err(refused)
+    }
+
+    /// Replaces an image's attestation index. Returns `false` if the index is no longer `expect`.
+    pub(crate) async fn set_attestations(
+        &self,
+        digest: &str,
+        index: &str,
+        expect: &str,
+    ) -> Result<bool, Refused> {
+        let request = v1::SetAttestationsRequest {
+            actor: Some(self.actor.clone()),
+            digest: digest.to_owned(),
+            attestations: index.to_owned(),
+            expect: expect.to_owned(),
+        };
+        let call = |channel| {
+            let request = request.clone();
+            async move { grpc::control_plane(channel).set_attestations(request).await }
+        };
+        match Box::pin(self.cluster.call_control_plane(call)).await {
+            Ok(_) => Ok(true),
+            Err(error @ RpcError::Refused { .. }) => {
+                let current = self.trust(digest).await?.image.unwrap_or_default().attestations;
+                if current == expect { Err(refused(error)) } else { Ok(false) }
+            }
+            Err(error) => Err(refused(error)),
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! The patch clock: the time that an image may keep a finding, counted from its first appearance.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use towline_proto::v1::{self, ImageFinding, ScanState, VulnerabilitySeverity as Severity};
+
+const DAY: Duration = Duration::from_secs(24 * 3600);
+/// The default age at which a vulnerability database is stale, in days.
+const DATABASE_DAYS: u32 = 14;
+
+/// The settings of the patch clock. An absent one has its default.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PatchClock {
+    pub(crate) deadlines: BTreeMap<Severity, Duration>,
+    pub(crate) database_max_age: Option<Duration>,
+    /// The ids of advisories that have no deadline.
+    pub(crate) ignore: BTreeSet<String>,
+    /// Findings without a fix have no deadline.
+    pub(crate) ignore_unfixed: bool,
+}
+
+impl PatchClock {
+    /// Adds another document's settings: the shorter of two times applies, and all exceptions do.
+    pub fn merge(&mut self, other: &Self) {
+        for (severity, deadline) in &other.deadlines {
+            let own = self.deadlines.entry(*severity).or_insert(*deadline);
+            *own = (*own).min(*deadline);
+        }
+        self.database_max_age =
+            self.database_max_age.into_iter().chain(other.database_max_age).min();
+        self.ignore.extend(other.ignore.iter().cloned());
+        self.ignore_unfixed |= other.ignore_unfixed;
+    }
+
+    /// Returns the time that is allowed for a finding of this severity, unless it is unlimited.
+    pub fn deadline(&self, severity: Severity) -> Option<Duration> {
+        let days = match severity {
+            Severity::Critical => 7,
+            Severity::High => 30,
+            Severity::Medium => 90,
+            Severity::Low => 180,
+            Severity::Negligible | Severity::Unspecified => return None,
+        };
+        Some(self.deadlines.get(&severity).copied().unwrap_or(DAY * days))
+    }
+
+    /// Returns the time from which a finding is overdue, if it has a deadline.
+    pub fn due_ms(&self, finding: &ImageFinding) -> Option<u64> {
+        let is_ignored =
+            self.ignore.contains(&finding.id) || self.ignore_unfixed && finding.fixed_in.is_empty();
+        let deadline = self.deadline(finding.severity()).filter(|_| !is_ignored)?;
+        Some(finding.first_seen_ms.saturating_add(millis(deadline)))
+    }
+
+    /// Returns whether a finding's deadline has passed.
+    pub fn is_overdue(&self, finding: &ImageFinding, now_ms: u64) -> bool {
+        self.due_ms(finding).is_some_and(|due_ms| due_ms <= now_ms)
+    }
+
+    /// Returns the age beyond which a vulnerability database is stale.
+    pub fn database_max_age(&self) -> Duration {
+        self.database_max_age.unwrap_or(DAY * DATABASE_DAYS)
+    }
+
+    /// Returns whether a database that was built at `built_ms` is stale.
+    pub fn is_stale(&self, built_ms: u64, now_ms: u64) -> bool {
+        now_ms.saturating_sub(built_ms) > millis(self.database_max_age())
+    }
+
+    /// Returns the value of an image's scan, given the cluster's current database.
+    pub fn scan_state(
+        &self,
+        image: &v1::ImageTrust,
+        database: Option<&v1::ScanDatabase>,
+        now_ms: u64,
+    ) -> ScanState {
+        let is_current =
+            |scan: &v1::ScanRecord| database.is_some_and(|it| it.digest == scan.database);
+        match (&image.scan, &image.failure) {
+            (Some(scan), _)
+                if is_current(scan) && !self.is_stale(scan.database_built_ms, now_ms) =>
+            {
+                ScanState::Current
+            }
+            (_, Some(_)) => ScanState::Failed,
+            (None, None) => ScanState::Unspecified,
+            (Some(scan), None) if self.is_stale(scan.database_built_ms, now_ms) => ScanState::Stale,
+            (Some(_), None) => ScanState::Outdated,
+        }
+    }
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Returns a severity's name, such as `critical`.
+pub fn severity_name(severity: Severity) -> &'static str {
+    match severity {
+        Severity::Critical => "critical",
+        Severity::High => "high",
+        Severity::Medium => "medium",
+        Severity::Low => "low",
+        Severity::Negligible => "negligible",
+        Severity::Unspecified => "unknown",
+    }
+}
+
+/// Describes a finding: `CVE-2030-1 (critical) in openssl 3.0.1, fixed in 3.0.2`.
+pub fn describe_finding(finding: &ImageFinding) -> String {
+    let ImageFinding { id, package, version, fixed_in, .. } = finding;
+    let fix = if fixed_in.is_empty() { "no fix".into() } else { format!("fixed in {fixed_in}") };
+    format!("{id} ({}) in {package} {version}, {fix}", severity_name(finding.severity()))
+}
