@@ -61,6 +61,7 @@ pub(crate) fn advice(remedy: &Remedy) -> String {
         Remedy::RemoveLabels { node } => format!("run `tow node label {} KEY-`", quote(node)),
         Remedy::RemoveMember { member } => format!("run `tow member remove {}`", quote(member)),
         Remedy::LogIn => "run `tow login` with a join token".into(),
+        Remedy::SignOn => "run `tow login --sso URL` with the address of the web console".into(),
         Remedy::CreateToken => "an operator can run `tow token create`".into(),
         Remedy::CreateUserToken { user } => format!(
             "an operator can run `tow token create --name {}`; use the token with `tow login`",

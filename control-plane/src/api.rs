@@ -1,6 +1,7 @@
 //! The gRPC services. A handler authenticates the caller, sends one input to the core and returns
 //! its response.
 
+mod audit;
 pub(crate) mod bootstrap;
 pub(crate) mod client;
 mod drain;

@@ -4,12 +4,13 @@
 //! The driver makes no decisions. Invariant: the core emits an effect that depends on a write only
 //! after the driver has reported that write as complete.
 
+mod audit;
 mod lifecycle;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use towline_control_core::state::policies::Policies;
 use towline_control_core::{
     Answer, Caller, ControlPlane, Effect, Input, Metrics, Now, Refusal, Request, RequestId,
@@ -98,6 +99,7 @@ pub struct Handle {
     revocations: watch::Receiver<Vec<v1::Revocation>>,
     policies: watch::Receiver<Policies>,
     key_ring: watch::Receiver<v1::KeyRing>,
+    unrecorded: broadcast::Sender<v1::AuditEvent>,
 }
 
 impl Handle {
@@ -281,6 +283,7 @@ impl Handle {
             revocations: watch::channel(Vec::new()).1,
             policies: watch::channel(Policies::default()).1,
             key_ring: watch::channel(v1::KeyRing::default()).1,
+            unrecorded: audit::channel(),
         }
     }
 }
@@ -311,6 +314,8 @@ pub struct Driver {
     key_generation: u64,
     /// The latest applied key ring.
     key_ring: watch::Sender<v1::KeyRing>,
+    /// The events for the audit log that are on their way to the leader.
+    unrecorded: broadcast::Sender<v1::AuditEvent>,
     members: watch::Sender<Vec<v1::MemberRecord>>,
     /// The ids of removed members.
     removed: watch::Sender<BTreeSet<u64>>,
@@ -355,6 +360,7 @@ impl Driver {
             ticket_keys,
             key_generation: 0,
             key_ring: watch::Sender::default(),
+            unrecorded: audit::channel(),
             members,
             removed,
             revoked,
@@ -379,6 +385,7 @@ impl Driver {
             revocations: revocation_list,
             policies: driver.policies.subscribe(),
             key_ring: driver.key_ring.subscribe(),
+            unrecorded: driver.unrecorded.clone(),
         };
         (driver, handle)
     }
@@ -441,6 +448,9 @@ impl Driver {
         let effects = self.core.step(Now { mono_ms, unix_ms: unix_ms() }, input);
         for effect in effects {
             self.perform(effect, peers)?;
+        }
+        for event in self.core.take_unrecorded() {
+            let _ = self.unrecorded.send(event);
         }
         let published = self.key_ring.borrow().generation;
         if let Some(ring) =

@@ -174,6 +174,13 @@ impl Keys {
         Ok(Sealer::new(cipher.as_ref(), derive(b"towline secret nonces").as_ref())?)
     }
 
+    /// Returns the signer of the audit log's checkpoints. Its key derives from the token key, so
+    /// exports stay verifiable after a rotation.
+    pub(crate) fn audit_signer(&self) -> Result<towline_audit::Signer> {
+        let seed = hmac::sign(&self.token_key, b"towline audit checkpoints");
+        Ok(towline_audit::Signer::from_seed(seed.as_ref())?)
+    }
+
     /// Returns the directory that holds the keys.
     pub fn dir(&self) -> &Path {
         &self.dir

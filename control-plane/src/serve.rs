@@ -121,6 +121,7 @@ pub async fn start(config: Config) -> Result<Running> {
         receiver: Arc::default(),
         usage: Arc::default(),
     };
+    tasks.spawn(forward_audit(service.clone(), stopped.clone()));
     for listener in [Listener::Tcp(tcp, tls), Listener::Unix(unix)] {
         let routes = routes(&service, probes.clone());
         tasks.spawn(serve(listener, ca.clone(), routes, stopped.clone()));
@@ -208,8 +209,9 @@ fn open_core(config: &Config, keys: &Keys, address: &str) -> Result<(Driver, Han
         seed: [u64::from_le_bytes(low.try_into()?), u64::from_le_bytes(high.try_into()?)],
         snapshot_entries: SNAPSHOT_ENTRIES,
     };
-    let core = ControlPlane::new(core_config, recovered)
+    let mut core = ControlPlane::new(core_config, recovered)
         .map_err(|reason| anyhow::anyhow!("starting from the log: {reason}"))?;
+    core.audit_new_cluster();
     // Bounded by the writes in flight: the log thread reports at most once per write.
     let (report, written) = mpsc::unbounded_channel();
     let durations = Durations::default();
@@ -265,6 +267,13 @@ async fn serve(
 
 async fn until(mut stopped: watch::Receiver<bool>) {
     let _ = stopped.wait_for(|stopped| *stopped).await;
+}
+
+async fn forward_audit(service: Service, stopped: watch::Receiver<bool>) -> Result<()> {
+    tokio::select! {
+        () = until(stopped) => Ok(()),
+        () = service.forward_audit() => Ok(()),
+    }
 }
 
 /// Periodically drops a partial snapshot that its sender has abandoned.

@@ -233,6 +233,9 @@ impl Tunnel {
                     "a node's ticket only permits fetching images",
                 )
             }
+            (kind, _) if !checked.permits(kind.as_ref()) => {
+                Refused::new(StreamErrorCode::Ticket, "the ticket is for another kind of stream")
+            }
             (Some(Kind::Ping(ping)), _) if !ping.guest => {
                 let pong = Frame::raw(FrameKind::Pong, &b""[..]);
                 if stream.writer.send(&pong).await.is_ok() {

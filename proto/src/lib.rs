@@ -21,6 +21,7 @@ pub mod labels;
 pub mod limits;
 pub mod mux;
 pub mod process;
+pub mod purpose;
 pub mod reason;
 pub mod remedy;
 mod run_sets;

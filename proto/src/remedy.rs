@@ -168,6 +168,8 @@ remedies! {
 
     /// Enroll with a join token.
     LogIn = "LOG_IN",
+    /// Authenticate with the identity provider again.
+    SignOn = "SIGN_ON",
     /// Get a new join token from an operator.
     CreateToken = "CREATE_TOKEN",
     /// Get a join token that is issued for this user, and enroll with it.

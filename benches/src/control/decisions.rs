@@ -113,7 +113,7 @@ fn cluster(nodes: usize) -> State {
     };
     let mut state = State::default();
     let commands = (0..nodes).map(node).collect();
-    state.apply(&CommandBatch { version: 1, now_ms: 1, commands });
+    state.apply(&CommandBatch { version: 1, now_ms: 1, commands, audit: vec![] });
     state
 }
 

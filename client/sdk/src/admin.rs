@@ -1,6 +1,7 @@
 //! Cluster administration: nodes, members, join tokens, access, quotas and the declarative API.
 
 mod access;
+mod audit;
 mod keys;
 mod members;
 mod nodes;

@@ -3,6 +3,7 @@
 //! A top-level view has a `schema` field that names its kind and version. Within a version, fields
 //! are added but never changed. Bytes that are not UTF-8 become replacement characters.
 
+mod audit;
 mod cluster;
 mod event;
 mod gpus;
@@ -14,6 +15,7 @@ mod sandbox;
 mod scoped_token;
 mod usage;
 
+pub use audit::{AuditEntryView, AuditStatusView};
 pub use cluster::{
     AccessView, AmountsView, ClusterView, MemberView, NewTokenView, ProjectView, TokenView,
     token_role,

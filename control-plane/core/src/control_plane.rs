@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::v1::{self, Command, command::What, node_directive::Directive};
 
+use crate::audit::Auditor;
 use crate::input::{Caller, Effect, Input, Now, Request, RequestId, SessionId, WatchId};
 use crate::planted::{Planted, is_planted};
 use crate::raft::clocks::Clocks;
@@ -125,6 +126,7 @@ pub struct ControlPlane {
     /// Whether the last scan found a drained node, or nodes have changed since.
     pub(crate) may_drain: bool,
     pub(crate) autoscaler: Autoscaler,
+    pub(crate) auditor: Auditor,
     pub(crate) run_sets: run_sets::Controller,
     /// The roles in the certificates that users have presented to this member.
     pub(crate) seen_roles: BTreeMap<String, v1::TokenRole>,
@@ -240,6 +242,7 @@ impl ControlPlane {
             evicting: BTreeMap::new(),
             may_drain: true,
             autoscaler: Autoscaler::default(),
+            auditor: Auditor::default(),
             run_sets: run_sets::Controller::default(),
             seen_roles: BTreeMap::new(),
             led: false,
@@ -278,11 +281,13 @@ impl ControlPlane {
                     self.request(id, caller, request, &mut effects);
                 }
             }
+            self.audit_answers(&mut effects);
             if self.pending.is_empty() && self.reads.fresh.is_empty() && !self.init_due() {
                 break;
             }
         }
         self.serve_follower_reads(&mut effects);
+        self.audit_answers(&mut effects);
         self.publish_members(&mut effects);
         self.publish_revocations(&mut effects);
         self.stamp_messages(&mut effects);
@@ -380,6 +385,7 @@ impl ControlPlane {
         self.ticks += 1;
         self.replica.tick();
         self.retry_follower_reads(effects);
+        self.audit_tick();
         if !self.replica.leads() {
             return;
         }
@@ -589,12 +595,13 @@ impl ControlPlane {
             self.init_proposed = true;
             let name = self.config.cluster_id.clone();
             self.pending.insert(0, (Waiter::Internal, internal(What::InitCluster(name))));
+            self.start_audit();
         }
         let mut waiters = Vec::new();
         let mut commands = Vec::new();
         let (mut bytes, floor) = (0, self.cluster_version());
         for (waiter, command) in std::mem::take(&mut self.pending) {
-            if command::version_of(&command) > floor {
+            if command::version_of(&command) > floor && !self.is_audit_record(&command) {
                 let version_skew = self.version_skew();
                 self.fail(waiter, &version_skew, effects);
                 continue;
@@ -635,9 +642,10 @@ impl ControlPlane {
     }
 
     fn propose(&mut self, waiters: Vec<Waiter>, commands: Vec<Command>, effects: &mut Vec<Effect>) {
+        let notes = self.audit_notes(&waiters, &commands);
         let refusal = match self.redirect_to_leader() {
             Some(refusal) => refusal,
-            None => match self.replica.propose(command::encode(self.time_ms(), commands)) {
+            None => match self.replica.propose(command::encode_audited(self.time_ms(), commands, notes)) {
                 Ok(place) => return self.proposals.add(place, waiters),
                 Err(_) => Refusal::unavailable(
                     "the control plane has too much uncommitted work: try again shortly",
@@ -651,7 +659,9 @@ impl ControlPlane {
 
     fn fail(&mut self, waiter: Waiter, refusal: &Refusal, effects: &mut Vec<Effect>) {
         match waiter {
-            Waiter::Request(id) => effects.push(Effect::Answer(id, Err(refusal.clone()))),
+            Waiter::Request(id) | Waiter::Withheld(id, _) => {
+                effects.push(Effect::Answer(id, Err(refusal.clone())));
+            }
             Waiter::Create(creation) => {
                 self.proposals.end(&creation);
                 effects.push(Effect::Answer(creation.request_id, Err(refusal.clone())));

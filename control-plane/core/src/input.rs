@@ -180,6 +180,21 @@ pub enum Request {
     ListAccess,
     /// Revokes an identity.
     RevokeAccess(v1::RevokeAccessRequest),
+    /// Lists one page of the audit log.
+    ListAudit(v1::ListAuditRequest),
+    /// Enables the audit log, or changes its limits.
+    ConfigureAudit(v1::ConfigureAuditRequest),
+    /// Records an event that a member has seen.
+    RecordAudit(v1::AuditEvent),
+    /// Admits a user whom a member has authenticated.
+    SignOn {
+        /// The member's request.
+        request: v1::SignOnRequest,
+        /// The id of the join token, if one is wanted.
+        id: TokenId,
+        /// The digest of its secret.
+        secret_sha256: Vec<u8>,
+    },
     /// Enrolls an identity with a join token.
     UseToken {
         /// The token and the name to enroll.
@@ -247,6 +262,8 @@ pub enum Answer {
     ScopedTokens(Vec<v1::ScopedToken>),
     /// Enrolled and revoked identities.
     Access(Vec<v1::Access>),
+    /// One page of the audit log. The driver fills in the public key and the signature.
+    Audit(Box<v1::ListAuditResponse>),
     /// All members.
     Members(Vec<v1::Member>),
     /// A member, after its change was accepted.

@@ -17,6 +17,7 @@ pub mod refusal;
 pub mod scheduler;
 pub mod state;
 
+mod audit;
 #[doc(hidden)]
 mod compat;
 mod control_plane;

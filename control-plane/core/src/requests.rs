@@ -20,12 +20,13 @@ mod roles;
 mod run_sets;
 pub(crate) mod scoped;
 pub(crate) mod supply_chain;
+mod sign_on;
 pub(crate) mod writes;
 
 use towline_proto::v1::{self, command::What};
 
 use crate::control_plane::{ControlPlane, Read};
-use crate::input::{Caller, Effect, Request, RequestId};
+use crate::input::{Answer, Caller, Effect, Request, RequestId};
 use crate::raft::proposals::IN_FLIGHT_MAX;
 use crate::refusal::Refusal;
 use crate::state::labels;
@@ -41,6 +42,7 @@ impl ControlPlane {
         request: Request,
         effects: &mut Vec<Effect>,
     ) {
+        self.open_audit(id, &caller, &request);
         if let Err(refusal) = self.admit(id, caller, request, effects) {
             effects.push(Effect::Answer(id, Err(refusal)));
         }
@@ -68,6 +70,7 @@ impl ControlPlane {
             self.early.push((id, caller, request));
             return Ok(());
         }
+        self.check_signed_on(&caller)?;
         let Some((caller, request)) = self.narrow(id, caller, request)? else { return Ok(()) };
         self.check_enrollment(&caller)?;
         match request {
@@ -140,6 +143,15 @@ impl ControlPlane {
             }
             Request::DrainNodes(drain) => self.drain_nodes(id, &caller, drain),
             Request::DrainSelf(drain) => self.drain_self(id, &caller, &drain),
+            Request::ConfigureAudit(configure) => self.configure_audit(id, &caller, &configure),
+            Request::RecordAudit(event) => {
+                self.record(event);
+                effects.push(Effect::Answer(id, Ok(Answer::Done)));
+                Ok(())
+            }
+            Request::SignOn { request, id: token, secret_sha256 } => {
+                self.sign_on(id, &caller, request, (token, secret_sha256))
+            }
             Request::SetKeyRing(ring) => {
                 self.queue_proposal(id, None, What::SetKeyRing(ring));
                 Ok(())
@@ -166,6 +178,7 @@ impl ControlPlane {
             | Request::ListTokens
             | Request::ListScopedTokens
             | Request::ListAccess
+            | Request::ListAudit(_)
             | Request::ClusterStatus) => {
                 self.reads.fresh.push(Read::Request(id, caller, Box::new(read)));
                 Ok(())

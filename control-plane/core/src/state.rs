@@ -7,6 +7,7 @@
 
 pub mod access;
 pub(crate) mod allowances;
+pub mod audit;
 pub mod dedup;
 pub mod draining;
 pub mod expiry;
@@ -32,11 +33,12 @@ pub mod sandboxes;
 pub mod scoped_tokens;
 pub(crate) mod services;
 pub mod supply_chain;
+mod sign_ons;
 pub mod table;
 pub mod tokens;
 mod users;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use towline_proto::ids::{NodeId, SandboxId, TokenId};
 use towline_proto::v1::{self, Command, CommandBatch, command::What};
@@ -72,6 +74,10 @@ pub struct State {
     pub scoped_tokens: scoped_tokens::ScopedTokens,
     /// Revoked identities.
     pub revoked: access::Revoked,
+    /// The users who sign on through an identity provider, by name.
+    pub sign_ons: BTreeMap<String, v1::SignOnRecord>,
+    /// The audit log.
+    pub audit: audit::AuditLog,
     /// Imported images.
     pub images: images::Images,
     /// Signing keys, attestations and scans.
@@ -162,8 +168,13 @@ impl State {
         self.scoped_tokens.expire(self.now_ms, &mut changes);
         self.images.expire_uploads(self.now_ms);
         self.stop_expired(&mut changes);
-        let results =
-            batch.commands.iter().map(|command| self.apply_once(command, &mut changes)).collect();
+        let mut notes = batch.audit.iter().peekable();
+        let apply = |(command, position): (&Command, u32)| {
+            let note = notes.next_if(|note| note.command == position);
+            self.apply_audited(command, note.and_then(|note| note.event.as_ref()), &mut changes)
+        };
+        let results = batch.commands.iter().zip(0..).map(apply).collect();
+        self.audit.trim(self.now_ms);
         self.reconcile_services(&mut changes);
         (results, changes)
     }
@@ -237,6 +248,9 @@ impl State {
             Some(What::SetKeyRing(ring)) => self.set_key_ring(ring),
             Some(What::InitCluster(id)) => self.init_cluster(id),
             Some(What::AdvanceTime(_)) => Ok(ApplyResult::Nothing),
+            Some(What::Audit(event)) => Ok(self.audit.append(event.clone(), self.now_ms)),
+            Some(What::ConfigureAudit(settings)) => Ok(self.audit.configure(*settings)),
+            Some(What::SignOn(sign_on)) => self.sign_on(sign_on, changes),
             Some(What::SetAllowance(set)) => self.set_allowance(set, changes),
             Some(What::CreateScopedToken(record)) => self.create_scoped_token(record),
             Some(What::RevokeScopedToken(id)) => self.revoke_scoped_token(id, changes),

@@ -8,12 +8,14 @@
 //! give it a row in [`Feature::versions`], move [`Feature::LATEST`], and add a golden snapshot to
 //! the tests. A field bound to `_` needs no newer version than the message that contains it.
 
+mod audit;
 mod commands;
 mod negotiation;
 mod records;
 mod run_sets;
 mod supply_chain;
 
+pub(crate) use audit::of_note;
 pub(crate) use commands::of_command;
 pub(crate) use records::{of_dedup_record, of_node_record, of_sandbox_record, of_snapshot};
 use towline_proto::v1::{self, Desired, OnNodeLoss, Phase, Priority, TokenRole};

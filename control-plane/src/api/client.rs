@@ -16,7 +16,7 @@ use towline_rpc::grpc::ControlPlane;
 use towline_rpc::identity::check_name;
 use towline_rpc::ticket::keep_digest;
 
-use super::revoked::until_revoked;
+use super::revoked::{is_holder, until_revoked};
 use super::status::{permission_denied, refused, unavailable};
 use super::{Service, caller};
 use crate::driver::WatchState;
@@ -341,7 +341,12 @@ impl ControlPlane for Service {
         let end = peer.not_after.map_or(life_end, |not_after| not_after.min(life_end));
         let not_after_unix_s = end.duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO).as_secs();
         let random = random().map_err(|error| Status::internal(error.to_string()))?;
+        // The audit log names the purpose of an operator's access, so the node must enforce it.
+        let is_foreign = !is_holder(identity)
+            && sandbox.as_ref().is_some_and(|sandbox| sandbox.owner != identity.name());
+        let purpose = if is_foreign { request.into_inner().purpose } else { String::new() };
         let ticket = v1::Ticket {
+            purpose,
             cluster_id: self.keys.member.cluster_id.clone(),
             ticket_id: TicketId::from_parts(unix_ms(), random).to_vec(),
             epoch: sandbox.as_ref().map_or(0, |sandbox| sandbox.epoch),
@@ -354,6 +359,7 @@ impl ControlPlane for Service {
         };
         Ok(Response::new(v1::IssueTicketResponse {
             ticket: self.rotation.current().tickets().sign(&ticket),
+            restricted: !ticket.purpose.is_empty(),
             link_endpoint: node.link_endpoint,
             node_name: node.name,
             node_id: node.id,
@@ -585,6 +591,32 @@ impl ControlPlane for Service {
 
     async fn rotate_keys(&self, request: Request<v1::RotateKeysRequest>) -> Reply<v1::KeyStatus> {
         self.rotate(self.caller(&request)?, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn sign_on(&self, request: Request<v1::SignOnRequest>) -> Reply<v1::SignOnResponse> {
+        self.admit_signed_on(self.caller(&request)?, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn list_audit(
+        &self,
+        request: Request<v1::ListAuditRequest>,
+    ) -> Reply<v1::ListAuditResponse> {
+        self.audit_page(self.caller(&request)?, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn configure_audit(
+        &self,
+        request: Request<v1::ConfigureAuditRequest>,
+    ) -> Reply<v1::ConfigureAuditResponse> {
+        let answer =
+            self.call(&request, CoreRequest::ConfigureAudit(request.get_ref().clone())).await?;
+        expect!(answer, Answer::Done => v1::ConfigureAuditResponse {})
+    }
+
+    async fn record_audit(&self, request: Request<v1::AuditEvent>) -> Reply<v1::RecordAuditResponse> {
+        let answer =
+            self.call(&request, CoreRequest::RecordAudit(request.get_ref().clone())).await?;
+        expect!(answer, Answer::Done => v1::RecordAuditResponse {})
     }
 
     async fn list_members(

@@ -34,7 +34,11 @@ impl Interceptor for RevocationInterceptor {
 /// Refuses a revoked peer.
 pub(super) fn check(core: &Handle, peer: &Peer) -> Result<(), Status> {
     match core.is_revoked(peer) {
-        true => Err(refusal(peer)),
+        true => {
+            let name = peer.identity.as_ref().map_or("", Identity::name);
+            core.record_refused_login(name, "with a revoked certificate");
+            Err(refusal(peer))
+        }
         false => Ok(()),
     }
 }

@@ -125,6 +125,15 @@ pub struct CheckedTicket {
     pub not_after_unix_s: u64,
     /// For image garbage collection, the [`keep_digest`] of the images to retain. Otherwise empty.
     pub keep_sha256: Vec<u8>,
+    /// The only [purpose](towline_proto::purpose) of streams that the ticket opens. Empty: any.
+    pub purpose: String,
+}
+
+impl CheckedTicket {
+    /// Returns whether the ticket's purpose covers a stream of this kind.
+    pub fn permits(&self, kind: Option<&towline_proto::v1::stream_open::Kind>) -> bool {
+        self.purpose.is_empty() || self.purpose == towline_proto::purpose::of(kind)
+    }
 }
 
 /// Returns the digest by which a ticket refers to a list of images to retain.
@@ -195,6 +204,7 @@ impl TicketVerifier {
             identity,
             not_after_unix_s: ticket.not_after_unix_s,
             keep_sha256: ticket.keep_sha256,
+            purpose: ticket.purpose,
         })
     }
 
@@ -251,6 +261,7 @@ mod tests {
             client_key_sha256: CLIENT.to_vec(),
             not_after_unix_s: NOW + 600,
             identity: "spiffe://cluster_a/user/ada".into(),
+            purpose: String::new(),
             keep_sha256: Vec::new(),
         }
     }

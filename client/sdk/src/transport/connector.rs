@@ -26,7 +26,7 @@ use towline_telemetry::trace;
 use super::copy::{copy_both, is_disconnected};
 use super::error::TransportError;
 use super::links::{LinkLease, Links};
-use super::tickets::{INTERACTIVE_RETRIES, Target, Ticket, Tickets};
+use super::tickets::{INTERACTIVE_RETRIES, Purpose, Target, Ticket, Tickets};
 use crate::network;
 use crate::session::Session;
 
@@ -270,7 +270,8 @@ async fn dial(
     open: &StreamOpen,
     refresh: bool,
 ) -> Result<Dialled, TransportError> {
-    let cached = if refresh { None } else { connector.tickets.cached(target) };
+    let purpose = towline_proto::purpose::of(open.kind.as_ref());
+    let cached = if refresh { None } else { connector.tickets.cached(target, purpose) };
     if let Some(ticket) = &cached
         && let Some(lease) = connector.links.existing(ticket.node, &ticket.endpoint).await
     {
@@ -279,7 +280,7 @@ async fn dial(
             Err(error) => tracing::debug!(%error, ?target, "cached connection is unusable"),
         }
     }
-    let (lease, ticket) = Box::pin(connect(connector, target, cached)).await?;
+    let (lease, ticket) = Box::pin(connect(connector, target, purpose, cached)).await?;
     send_open(lease, &ticket, open).await
 }
 
@@ -290,14 +291,15 @@ async fn dial(
 async fn connect(
     connector: &Connector,
     target: Target,
+    purpose: Purpose,
     cached: Option<Ticket>,
 ) -> Result<(LinkLease, Ticket), TransportError> {
     let link = |ticket: Ticket| async move {
         let lease = connector.links.get(ticket.node, &ticket.endpoint, &ticket.name).await?;
         Ok::<_, TransportError>((lease, ticket))
     };
-    let fetch = || network::race_on_change(move || connector.tickets.fetch(target));
-    let Some(last) = connector.tickets.last(target) else { return link(fetch().await?).await };
+    let fetch = || network::race_on_change(move || connector.tickets.fetch(target, purpose));
+    let Some(last) = connector.tickets.last(target, purpose) else { return link(fetch().await?).await };
     let mut fetching = pin!(fetch());
     let mut fallback = Box::pin(async {
         network::pause(HEDGE_DELAY).await;

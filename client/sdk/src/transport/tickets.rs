@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use towline_proto::ids::{NodeId, SandboxId};
+use towline_proto::purpose::is_recorded_each_time;
 use towline_proto::v1::{IssueTicketRequest, StreamErrorCode};
 use towline_rpc::retry::RetryPolicy;
 
@@ -23,6 +24,11 @@ pub const INTERACTIVE_RETRIES: RetryPolicy = RetryPolicy {
     longest: Duration::from_millis(500),
     deadline: Duration::from_secs(4),
 };
+
+/// The purpose of a stream, by which a restricted ticket is cached.
+pub(super) type Purpose = &'static str;
+/// The cache key of a ticket that opens every kind of stream.
+const ANY: Purpose = "";
 
 /// The destination of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -52,11 +58,11 @@ impl Ticket {
     }
 }
 
-/// The most recent ticket for each target.
+/// The most recent ticket for each target and purpose.
 #[derive(Debug)]
 pub(super) struct Tickets {
     session: Arc<Session>,
-    cached: Mutex<HashMap<Target, Ticket>>,
+    cached: Mutex<HashMap<(Target, Purpose), Ticket>>,
 }
 
 impl Tickets {
@@ -65,13 +71,12 @@ impl Tickets {
     }
 
     /// Returns the cached ticket if it is still usable, and renews it if it expires soon.
-    pub(super) fn cached(self: &Arc<Self>, target: Target) -> Option<Ticket> {
-        let ticket =
-            self.lock().get(&target).filter(|t| t.remaining_s() > MIN_REMAINING_S).cloned()?;
+    pub(super) fn cached(self: &Arc<Self>, target: Target, purpose: Purpose) -> Option<Ticket> {
+        let ticket = self.last(target, purpose).filter(|t| t.remaining_s() > MIN_REMAINING_S)?;
         if ticket.remaining_s() < RENEW_BEFORE_S {
             let tickets = Arc::clone(self);
             tokio::spawn(async move {
-                if let Err(error) = tickets.fetch(target).await {
+                if let Err(error) = tickets.fetch(target, purpose).await {
                     tracing::debug!(%error, ?target, "ticket not renewed");
                 }
             });
@@ -80,13 +85,18 @@ impl Tickets {
     }
 
     /// Returns the cached ticket even if it has expired, for the target's last known address.
-    pub(super) fn last(&self, target: Target) -> Option<Ticket> {
-        self.lock().get(&target).cloned()
+    pub(super) fn last(&self, target: Target, purpose: Purpose) -> Option<Ticket> {
+        let cached = self.lock();
+        cached.get(&(target, ANY)).or_else(|| cached.get(&(target, purpose))).cloned()
     }
 
     /// Fetches a new ticket from the control plane and caches it.
-    pub(super) async fn fetch(&self, target: Target) -> Result<Ticket, TransportError> {
-        let request = match target {
+    pub(super) async fn fetch(
+        &self,
+        target: Target,
+        purpose: Purpose,
+    ) -> Result<Ticket, TransportError> {
+        let mut request = match target {
             Target::Sandbox(id) => {
                 IssueTicketRequest { sandbox_id: id.to_vec(), ..Default::default() }
             }
@@ -94,6 +104,7 @@ impl Tickets {
                 IssueTicketRequest { node_id: node.to_vec(), ..Default::default() }
             }
         };
+        purpose.clone_into(&mut request.purpose);
         let answer = self
             .session
             .call_within(INTERACTIVE_RETRIES, |mut client| {
@@ -130,15 +141,17 @@ impl Tickets {
         if cached.len() >= TICKETS_MAX {
             cached.clear();
         }
-        cached.insert(target, ticket.clone());
+        if !(answer.restricted && is_recorded_each_time(purpose)) {
+            cached.insert((target, if answer.restricted { purpose } else { ANY }), ticket.clone());
+        }
         Ok(ticket)
     }
 
     pub(super) fn forget(&self, target: Target) {
-        self.lock().remove(&target);
+        self.lock().retain(|(cached, _), _| *cached != target);
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<Target, Ticket>> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<(Target, Purpose), Ticket>> {
         self.cached.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -375,6 +375,7 @@ impl FakeControlPlane for ScriptedControlPlane {
         let expires_unix_s = now_s() + 600;
         let ticket = Ticket {
             keep_sha256: Vec::new(),
+            purpose: String::new(),
             cluster_id: CLUSTER.into(),
             ticket_id: vec![9; 16],
             sandbox_id: request.sandbox_id,
@@ -386,6 +387,7 @@ impl FakeControlPlane for ScriptedControlPlane {
         };
         self.world.tickets_issued.fetch_add(1, Ordering::Relaxed);
         Ok(tonic::Response::new(IssueTicketResponse {
+            restricted: false,
             node_name: String::new(),
             keep: Vec::new(),
             ticket: self.signer.sign(&ticket),

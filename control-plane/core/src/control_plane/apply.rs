@@ -143,6 +143,7 @@ impl ControlPlane {
     ) {
         match waiter {
             Waiter::Request(id) => effects.push(Effect::Answer(id, result.map(to_answer))),
+            Waiter::Withheld(id, answer) => effects.push(Effect::Answer(id, result.map(|_| *answer))),
             Waiter::Create(creation) => {
                 self.proposals.end(&creation);
                 let id = creation.request_id;
@@ -254,7 +255,7 @@ impl ControlPlane {
         let bytes_due = self.replica.log_bytes() >= SNAPSHOT_BYTES
             && entries >= self.config.snapshot_entries / 10;
         let due = entries >= self.config.snapshot_entries || bytes_due;
-        let records = self.state.sandboxes.len() + self.state.dedup.by_key.len();
+        let records = self.state.sandboxes.len() + self.state.dedup.by_key.len() + self.state.audit.count();
         let worth = snapshot_threshold_bytes(records, mix(self.config.member) ^ self.saved);
         if !due || self.saving.is_some() || self.replica.log_bytes() < worth {
             return;
@@ -280,6 +281,7 @@ fn affects_only_sandboxes(command: &v1::Command) -> bool {
                 | What::ReportObserved(_)
                 | What::SetDesired(_)
                 | What::StepRunSet(_)
+                | What::Audit(_)
         )
     )
 }

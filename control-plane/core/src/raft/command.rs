@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use prost::Message;
 use towline_proto::v1::{
-    Command, CommandBatch, Observed, OnNodeLoss, Phase, SandboxSpec, command::What,
+    AuditNote, Command, CommandBatch, Observed, OnNodeLoss, Phase, SandboxSpec, command::What,
 };
 
 use crate::versions::{self, Feature};
@@ -77,8 +77,14 @@ pub enum Halt {
 
 /// Encodes commands as the data of one log entry.
 pub fn encode(now_ms: u64, commands: Vec<Command>) -> Bytes {
-    let version = commands.iter().map(version_of).max().unwrap_or(1);
-    CommandBatch { version, now_ms, commands }.encode_to_vec().into()
+    encode_audited(now_ms, commands, Vec::new())
+}
+
+/// Like [`encode`], with the events that the commands add to the audit log.
+pub(crate) fn encode_audited(now_ms: u64, commands: Vec<Command>, audit: Vec<AuditNote>) -> Bytes {
+    let notes = audit.iter().map(|note| versions::of_note(note).versions().command);
+    let version = commands.iter().map(version_of).chain(notes).max().unwrap_or(1);
+    CommandBatch { version, now_ms, commands, audit }.encode_to_vec().into()
 }
 
 /// Returns the oldest version that can represent a command.
@@ -138,7 +144,7 @@ mod tests {
 
     #[test]
     fn an_unknown_version_halts() {
-        let newer = CommandBatch { version: VERSION + 1, now_ms: 1, commands: vec![] };
+        let newer = CommandBatch { version: VERSION + 1, now_ms: 1, ..Default::default() };
         assert_eq!(
             decode(7, &newer.encode_to_vec()),
             Err(Halt::Version { index: 7, version: VERSION + 1 })
@@ -211,7 +217,7 @@ mod tests {
         };
         let seen = |version| {
             let commands = vec![internal(What::ReportObserved(report.clone()))];
-            let batch = CommandBatch { version, now_ms: 1, commands };
+            let batch = CommandBatch { version, now_ms: 1, commands, audit: vec![] };
             match decode(1, &batch.encode_to_vec()).unwrap().commands.remove(0).what {
                 Some(What::ReportObserved(report)) => report.observed.len(),
                 other => panic!("{other:?}"),
@@ -226,6 +232,7 @@ mod tests {
             version: VERSION,
             now_ms: 1,
             commands: vec![Command { idempotency: None, what: None }],
+            audit: vec![],
         };
         assert_eq!(decode(3, &batch.encode_to_vec()), Err(Halt::Command { index: 3 }));
     }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use towline_proto::ids::{NodeId, RunSetId, SandboxId};
 use towline_proto::v1;
 
-use crate::input::{RequestId, SessionId};
+use crate::input::{Answer, RequestId, SessionId};
 use crate::refusal::{Refusal, RefusalKind};
 use crate::scheduler::resources::Resources;
 
@@ -18,6 +18,8 @@ pub(crate) const IN_FLIGHT_MAX: usize = 50_000;
 pub(crate) enum Waiter {
     /// A client request.
     Request(RequestId),
+    /// A client request whose answer waits for its entry in the audit log.
+    Withheld(RequestId, Box<Answer>),
     /// A creation, which is placed again if it lost a race.
     Create(Box<Creation>),
     /// A node's report, with its sequence number.

@@ -13,6 +13,7 @@ use crate::planted::{Planted, is_planted};
 use crate::raft::command::Halt;
 use crate::refusal::Refusal;
 use crate::state::State;
+use crate::state::audit::AuditLog;
 use crate::state::dedup::Key;
 use crate::state::policies::{Policies, key};
 use crate::state::supply_chain::SupplyChain;
@@ -41,6 +42,7 @@ pub struct Frozen {
     dedup: Table<Key, DedupRecord>,
     policies: Policies,
     supply_chain: SupplyChain,
+    audit: AuditLog,
     run_sets: Table<RunSetId, RunSetRecord>,
 }
 
@@ -88,6 +90,7 @@ impl Frozen {
             image_uploads: state.images.uploads().cloned().collect(),
             pools: state.pools.by_name.values().cloned().collect(),
             roles: state.projects.roles.values().cloned().collect(),
+            sign_ons: state.sign_ons.values().cloned().collect(),
             ..StateSnapshot::default()
         };
         let dedup = match is_planted(Planted::SnapshotPartial) {
@@ -97,7 +100,7 @@ impl Frozen {
         let (sandboxes, nodes) = (state.sandboxes.by_id.clone(), state.nodes.by_id.clone());
         let (policies, run_sets) = (state.policies.clone(), state.run_sets.by_id.clone());
         let supply_chain = state.supply_chain.clone();
-        Self { small, sandboxes, nodes, dedup, policies, supply_chain, run_sets }
+        Self { small, audit: state.audit.clone(), sandboxes, nodes, dedup, policies, supply_chain, run_sets }
     }
 
     /// Encodes the state. Protobuf allows the fields of a message to be appended separately.
@@ -107,6 +110,7 @@ impl Frozen {
         whole.secrets = self.policies.secrets.values().cloned().collect();
         whole.run_sets = self.run_sets.values().cloned().collect();
         whole.supply_chain = self.supply_chain.to_snapshot();
+        whole.audit = self.audit.to_record();
         whole.version = self.version(&whole);
         let mut bytes = whole.encode_to_vec();
         self.sandboxes.values().for_each(|it| message::encode(SANDBOXES, it, &mut bytes));
@@ -117,7 +121,7 @@ impl Frozen {
 
     /// Returns the oldest format that can represent the state.
     fn version(&self, whole: &StateSnapshot) -> u32 {
-        let Self { small: _, policies: _, supply_chain: _, run_sets: _, sandboxes, nodes, dedup } =
+        let Self { small: _, audit: _, policies: _, supply_chain: _, run_sets: _, sandboxes, nodes, dedup } =
             self;
         let features = std::iter::once(versions::of_snapshot(whole))
             .chain(sandboxes.values().map(versions::of_sandbox_record))
@@ -171,6 +175,8 @@ fn from_message(snapshot: StateSnapshot, records: &[Encoded<'_>]) -> Result<Stat
         forgotten: snapshot.forgotten,
         key_ring: snapshot.key_ring,
         supply_chain: SupplyChain::from_snapshot(snapshot.supply_chain.unwrap_or_default()),
+        audit: snapshot.audit.map(AuditLog::from_record).transpose()?.unwrap_or_default(),
+        sign_ons: snapshot.sign_ons.into_iter().map(|it| (it.user.clone(), it)).collect(),
         ..State::default()
     };
     for (field, bytes) in records {

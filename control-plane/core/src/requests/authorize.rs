@@ -60,6 +60,9 @@ fn allowed(request: &Request) -> Allowed {
         Request::DrainSelf(_) => Allowed::Nodes,
         Request::AddMember { .. } => Allowed::Members,
         Request::SupplyChain(request) => may_use_supply_chain(request),
+        Request::RecordAudit(_) | Request::SignOn { .. } => Allowed::Members,
+        Request::ListAudit(list) if !list.checkpoint => Allowed::People,
+        Request::ListAudit(_) | Request::ConfigureAudit(_) => Allowed::Operators,
 
         Request::GetResource(id) => may_read(id.kind()),
         Request::ListResources(kind) => may_read(*kind),

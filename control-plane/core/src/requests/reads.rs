@@ -32,6 +32,7 @@ impl ControlPlane {
     pub(crate) fn answer(&mut self, caller: &Caller, request: &Request) -> Result<Answer, Refusal> {
         // A follower may have applied a change of role since it admitted the request.
         let caller = &self.state.with_assigned_role(caller.clone());
+        self.check_signed_on(caller)?;
         match self.answer_holder(caller, request)? {
             Some(answer) => Ok(answer),
             None => self.answer_as(caller, request),
@@ -96,6 +97,7 @@ impl ControlPlane {
             Request::ListTokens => Ok(Answer::Tokens(self.tokens())),
             Request::ListScopedTokens => Ok(self.list_scoped_tokens(caller)),
             Request::ListAccess => Ok(Answer::Access(self.access())),
+            Request::ListAudit(request) => Ok(self.list_audit(caller, request)),
             Request::ClusterStatus => Ok(Answer::Status(self.status())),
             Request::CreateSandbox(_)
             | Request::CreateGang(_)
@@ -126,6 +128,9 @@ impl ControlPlane {
             | Request::DrainNodes(_)
             | Request::DrainSelf(_)
             | Request::SetKeyRing(_)
+            | Request::ConfigureAudit(_)
+            | Request::RecordAudit(_)
+            | Request::SignOn { .. }
             | Request::AddMember { .. }
             | Request::ChangeMember(_) => {
                 Err(Refusal::invalid("a write was routed as a read").with_reason(Reason::Internal))

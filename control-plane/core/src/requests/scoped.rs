@@ -132,8 +132,9 @@ impl ControlPlane {
         self.state.scoped_tokens.valid(id, self.time_ms()).ok_or_else(ended)
     }
 
-    /// Refuses the holder of a token that has ended.
+    /// Refuses the holder of a token that has ended, and a user whose single sign-on has.
     pub(crate) fn check_holder(&self, caller: &Caller) -> Result<(), Refusal> {
+        self.check_signed_on(caller)?;
         held_by(caller).map_or(Ok(()), |id| self.valid_token(id).map(drop))
     }
 

@@ -92,6 +92,7 @@ impl State {
             .retain(|_, token| token.name != name || canonical_role(token.role()) != role);
         if role == TokenRole::User {
             self.projects.roles.remove(&name);
+            self.end_sign_on(&name);
         }
         self.revoked.insert(Revocation { role: role.into(), name, revoked_ms, admitted_ms: 0 });
         self.revision += 1;

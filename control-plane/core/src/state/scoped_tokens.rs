@@ -194,8 +194,9 @@ impl State {
             }
             _ => {}
         }
-        if let Some(What::RevokeIdentity(_) | What::UseToken(_) | What::ChangeResource(_)) =
-            command.what
+        if let Some(
+            What::RevokeIdentity(_) | What::UseToken(_) | What::ChangeResource(_) | What::SignOn(_),
+        ) = command.what
         {
             self.end_orphaned_tokens(changes);
         }

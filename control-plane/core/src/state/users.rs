@@ -108,6 +108,7 @@ impl State {
         let revoke = v1::RevokeIdentityCommand { role: TokenRole::User.into(), name: name.into() };
         self.revoke_identity(&revoke, changes)?;
         self.projects.users.remove(name);
+        self.sign_ons.remove(name);
         Ok(())
     }
 

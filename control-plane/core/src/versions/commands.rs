@@ -83,6 +83,9 @@ pub(crate) fn of_command(command: &v1::Command) -> Feature {
             by_node,
         }) => Feature::Drains.max(Feature::Lifecycle.when(*by_node)),
         What::SetKeyRing(ring) => of_key_ring(ring),
+        What::Audit(event) => super::audit::of_event(event),
+        What::ConfigureAudit(settings) => super::audit::of_settings(settings),
+        What::SignOn(sign_on) => super::audit::of_sign_on(sign_on),
         What::LeaveNode(v1::LeaveNodeCommand { id: _, expect_epoch: _, node_id: _ }) => {
             Feature::Drains
         }

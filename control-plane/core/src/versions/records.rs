@@ -26,6 +26,8 @@ pub(crate) fn of_snapshot(snapshot: &v1::StateSnapshot) -> Feature {
         forgotten,
         key_ring,
         revoked,
+        audit,
+        sign_ons,
         image_uploads,
         pools,
         roles,
@@ -52,6 +54,8 @@ pub(crate) fn of_snapshot(snapshot: &v1::StateSnapshot) -> Feature {
         newest(key_ring.iter().map(of_key_ring)),
         newest(forgotten.iter().map(|v1::Forgotten { from_ms: _, until_ms: _ }| Feature::Recovery)),
         newest(revoked.iter().map(of_revocation)),
+        newest(audit.iter().map(super::audit::of_record)),
+        newest(sign_ons.iter().map(super::audit::of_sign_on_record)),
         newest(image_uploads.iter().map(of_image_upload)),
         newest(pools.iter().map(of_pool_record)),
         newest(

@@ -205,6 +205,7 @@ impl TestNode {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
         Ticket {
             keep_sha256: Vec::new(),
+            purpose: String::new(),
             cluster_id: CLUSTER.into(),
             ticket_id: vec![1; 16],
             sandbox_id: sandbox(n).to_vec(),

@@ -1,0 +1,258 @@
+//! Decides which events enter the audit log, and when.
+//!
+//! Each request is described when it arrives, and its answer decides what is recorded:
+//!
+//! - A change is recorded by the log entry that makes it.
+//! - A ticket for another user's sandbox is committed before it is issued. Other tickets are issued
+//!   at once, and recorded alongside.
+//! - A refusal is recorded afterwards, within its caller's budget.
+
+mod budget;
+mod describe;
+mod list;
+
+use std::collections::BTreeMap;
+
+use towline_proto::v1::{self, AuditEvent, AuditSettings, Command, command::What};
+
+use crate::control_plane::ControlPlane;
+use crate::input::{Answer, Caller, Effect, Request, RequestId};
+use crate::raft::command::internal;
+use crate::raft::proposals::Waiter;
+use crate::refusal::{Refusal, RefusalKind};
+use crate::requests::writes::idempotency_for;
+use crate::state::audit::on_sandbox;
+use budget::Budgets;
+use describe::{Described, Recorded};
+
+const DAY_S: u64 = 24 * 3600;
+const DEFAULT_SETTINGS: AuditSettings =
+    AuditSettings { retention_s: 90 * DAY_S, entries_max: 100_000 };
+/// The range of the settings. The lower bounds keep an operator from emptying the log at once.
+const RETENTION_DAYS: std::ops::RangeInclusive<u64> = 1..=3650;
+const ENTRIES: std::ops::RangeInclusive<u64> = 1000..=1_000_000;
+/// Maximum bytes of an event's detail, and of each of its other fields.
+const DETAIL_MAX: usize = 512;
+const FIELD_MAX: usize = 128;
+/// Ticks after which the description of a request that was never answered is dropped.
+const OPEN_TIMEOUT_TICKS: u64 = 3000;
+/// Maximum number of events that wait for the driver to send them to the leader.
+const OUTBOX_MAX: usize = 1024;
+
+/// One member's soft state of the audit log.
+#[derive(Debug, Default)]
+pub(crate) struct Auditor {
+    audits_new_cluster: bool,
+    /// The unanswered requests, with the tick of their arrival.
+    open: BTreeMap<RequestId, (Described, u64)>,
+    budgets: Budgets,
+    outbox: Vec<AuditEvent>,
+}
+
+/// Returns an event that the control plane has caused itself.
+pub(crate) fn system_event(action: &str, target: &str) -> AuditEvent {
+    let (action, target) = (action.to_owned(), target.to_owned());
+    AuditEvent { role: describe::SYSTEM.to_owned(), action, target, ..AuditEvent::default() }
+}
+
+impl ControlPlane {
+    /// Enables the audit log if this member founds the cluster. An existing cluster enables it only
+    /// on request, because its members cannot be downgraded afterwards.
+    pub fn audit_new_cluster(&mut self) {
+        self.auditor.audits_new_cluster = true;
+    }
+
+    /// Removes the events that this member has seen as a follower. The driver sends each to the
+    /// leader, as [`Request::RecordAudit`].
+    pub fn take_unrecorded(&mut self) -> Vec<AuditEvent> {
+        std::mem::take(&mut self.auditor.outbox)
+    }
+
+    fn audits(&self) -> bool {
+        self.state.audit.settings().is_some()
+            || (self.auditor.audits_new_cluster && self.state.cluster_id.is_empty())
+    }
+
+    /// Queues the start of the log ahead of a new cluster's other commands.
+    pub(crate) fn start_audit(&mut self) {
+        if self.auditor.audits_new_cluster {
+            let start = internal(What::ConfigureAudit(DEFAULT_SETTINGS));
+            self.pending.insert(0, (Waiter::Internal, start));
+        }
+    }
+
+    /// Returns whether a command needs no check of the members' versions. Once the log is enabled,
+    /// every member must support it, even one that is joining and has not reported its version.
+    pub(crate) fn is_audit_record(&self, command: &Command) -> bool {
+        matches!(command.what, Some(What::Audit(_))) && self.audits()
+    }
+
+    /// Records an event that no command carries. Does nothing unless the log is enabled.
+    pub(crate) fn record(&mut self, event: AuditEvent) {
+        if !self.audits() {
+            return;
+        }
+        let event = bounded(event);
+        if !self.replica.leads() {
+            if self.auditor.outbox.len() < OUTBOX_MAX {
+                self.auditor.outbox.push(event);
+            }
+        } else if event.refusal.is_empty() || self.auditor.budgets.spend(&event, self.ticks) {
+            self.pending.push((Waiter::Internal, internal(What::Audit(event))));
+        }
+    }
+
+    /// Remembers the description of a request until it is answered.
+    pub(crate) fn open_audit(&mut self, id: RequestId, caller: &Caller, request: &Request) {
+        if !self.audits() && !matches!(request, Request::ConfigureAudit(_)) {
+            return;
+        }
+        if let Some(mut described) = describe::of_request(&self.state, caller, request) {
+            described.event = bounded(described.event);
+            self.auditor.open.insert(id, (described, self.ticks));
+        }
+    }
+
+    /// Returns the events to record for those commands of a batch that succeed.
+    pub(crate) fn audit_notes(
+        &mut self,
+        waiters: &[Waiter],
+        commands: &[Command],
+    ) -> Vec<v1::AuditNote> {
+        let (audits, mut notes) = (self.audits(), Vec::new());
+        for ((waiter, command), position) in waiters.iter().zip(commands).zip(0..) {
+            let event = match waiter {
+                Waiter::Request(id) => self.auditor.attach(*id),
+                Waiter::Create(creation) => self.auditor.attach(creation.request_id),
+                _ if audits => describe::of_command(&self.state, command).map(bounded),
+                _ => None,
+            };
+            if event.is_some() {
+                notes.push(v1::AuditNote { command: position, event });
+            }
+        }
+        notes
+    }
+
+    /// Records the outcomes of the answers among `effects`, and withholds those that must wait for
+    /// their record.
+    pub(crate) fn audit_answers(&mut self, effects: &mut Vec<Effect>) {
+        if self.auditor.open.is_empty() {
+            return;
+        }
+        effects.retain(|effect| {
+            let Effect::Answer(id, answer) = effect else { return true };
+            let Some((described, _)) = self.auditor.open.remove(id) else { return true };
+            match (answer, described.recorded) {
+                (Ok(answer @ Answer::Ticket { sandbox: Some(sandbox), .. }), _) => {
+                    let event = on_sandbox(described.event, sandbox);
+                    if event.owner != event.actor && event.owner != event.on_behalf_of {
+                        let waiter = Waiter::Withheld(*id, Box::new(answer.clone()));
+                        self.pending.push((waiter, internal(What::Audit(event))));
+                        return false;
+                    }
+                    self.record(event);
+                }
+                (Ok(_), Recorded::Always) => self.record(described.event),
+                (Ok(_), Recorded::IfRefused | Recorded::IfDenied) => {}
+                (Err(refusal), recorded) if is_recorded(refusal, recorded) => {
+                    self.record(describe::refused(described.event, refusal));
+                }
+                (Err(_), _) => {}
+            }
+            true
+        });
+    }
+
+    /// Records the summaries of exhausted budgets, and forgets abandoned requests.
+    pub(crate) fn audit_tick(&mut self) {
+        let ticks = self.ticks;
+        for summary in self.auditor.budgets.take_summaries(ticks) {
+            match self.replica.leads() {
+                true => self.pending.push((Waiter::Internal, internal(What::Audit(summary)))),
+                false => self.record(summary),
+            }
+        }
+        if ticks.is_multiple_of(OPEN_TIMEOUT_TICKS) {
+            self.auditor.open.retain(|_, (_, since)| ticks - *since < OPEN_TIMEOUT_TICKS);
+        }
+    }
+
+    pub(crate) fn configure_audit(
+        &mut self,
+        id: RequestId,
+        caller: &Caller,
+        request: &v1::ConfigureAuditRequest,
+    ) -> Result<(), Refusal> {
+        let key = idempotency_for(caller, &request.idempotency_key, request)?;
+        let current = self.state.audit.settings().unwrap_or(DEFAULT_SETTINGS);
+        let wanted = request.settings.unwrap_or_default();
+        let or = |wanted, current| if wanted == 0 { current } else { wanted };
+        let retention_s = or(wanted.retention_s, current.retention_s);
+        let entries_max = or(wanted.entries_max, current.entries_max);
+        if !RETENTION_DAYS.contains(&(retention_s / DAY_S)) || !ENTRIES.contains(&entries_max) {
+            return Err(Refusal::invalid(format!(
+                "the audit log retains {} to {} entries, for {} to {} days: choose such limits",
+                ENTRIES.start(),
+                ENTRIES.end(),
+                RETENTION_DAYS.start(),
+                RETENTION_DAYS.end()
+            )));
+        }
+        let settings = AuditSettings { retention_s, entries_max };
+        self.queue_proposal(id, Some(key), What::ConfigureAudit(settings));
+        Ok(())
+    }
+}
+
+impl Auditor {
+    /// Returns the event of a request whose command is being proposed. From then on, only a refusal
+    /// needs a record of its own.
+    fn attach(&mut self, id: RequestId) -> Option<AuditEvent> {
+        let (described, _) = self.open.get_mut(&id)?;
+        if described.recorded == Recorded::IfDenied {
+            return None;
+        }
+        described.recorded = Recorded::IfRefused;
+        Some(described.event.clone())
+    }
+}
+
+fn is_recorded(refusal: &Refusal, recorded: Recorded) -> bool {
+    match refusal.kind {
+        RefusalKind::Denied => true,
+        RefusalKind::Invalid
+        | RefusalKind::NotFound
+        | RefusalKind::AlreadyExists
+        | RefusalKind::Precondition
+        | RefusalKind::Exhausted => recorded != Recorded::IfDenied,
+        // The caller repeats the request.
+        RefusalKind::NotLeader { .. }
+        | RefusalKind::Unavailable
+        | RefusalKind::Unknown
+        | RefusalKind::Raced => false,
+    }
+}
+
+/// Shortens the fields of an event to their limits.
+fn bounded(mut event: AuditEvent) -> AuditEvent {
+    let AuditEvent {
+        actor,
+        role,
+        on_behalf_of,
+        action,
+        target,
+        target_id,
+        project,
+        owner,
+        detail,
+        refusal,
+        count: _,
+    } = &mut event;
+    let fields = [actor, role, on_behalf_of, action, target, target_id, project, owner, refusal];
+    let limits = fields.into_iter().map(|text| (text, FIELD_MAX)).chain([(detail, DETAIL_MAX)]);
+    for (text, max) in limits.filter(|(text, max)| text.len() > *max) {
+        *text = format!("{}…", &text[..text.floor_char_boundary(max - '…'.len_utf8())]);
+    }
+    event
+}

@@ -1,0 +1,349 @@
+//! The event that each request and each of the leader's own commands stands for.
+//!
+//! The matches have no wildcard, so a new request or command does not compile until it is
+//! described. An event never has a secret, a token's digest, or a sandbox's environment or command.
+
+mod details;
+
+use towline_proto::ids::{NodeId, RunSetId, SandboxId, TokenId};
+use towline_proto::v1::{self, AuditEvent, Desired, command::What};
+
+use super::system_event;
+use crate::input::{Caller, Request, Role};
+use crate::refusal::{Refusal, RefusalKind};
+use crate::requests::reads::{can_see, find};
+use crate::requests::scoped::{held_by, user_of};
+use crate::state::State;
+use crate::state::audit::{id_text, on_sandbox};
+use crate::state::scoped_tokens::holder;
+use details::word;
+
+/// The roles of the control plane itself, and of a caller without a valid certificate.
+pub(super) const SYSTEM: &str = "system";
+pub(super) const ANONYMOUS: &str = "anonymous";
+
+/// The event of a request that has not been answered yet.
+#[derive(Debug)]
+pub(super) struct Described {
+    pub(super) event: AuditEvent,
+    pub(super) recorded: Recorded,
+}
+
+/// The answers for which an event is recorded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Recorded {
+    Always,
+    IfRefused,
+    /// Only a refusal for lack of permission.
+    IfDenied,
+}
+
+/// Describes a request, or returns `None` if no answer to it is recorded.
+pub(super) fn of_request(state: &State, caller: &Caller, request: &Request) -> Option<Described> {
+    let event = |action: &str, target: &str, detail: String| AuditEvent {
+        action: action.to_owned(),
+        target: target.to_owned(),
+        detail,
+        ..by(state, caller)
+    };
+    let change = |action: &str, target: &str| event(action, target, String::new());
+    let sandbox = |action, id: &[u8], detail| on_id(state, event(action, "", detail), id);
+    let with_id = |action, target_id| AuditEvent { target_id, ..change(action, "") };
+    let only = |recorded, event| Some(Described { event, recorded });
+    let read = |subject: &str| only(Recorded::IfDenied, change(&format!("{subject}.read"), ""));
+    let event = match request {
+        Request::CreateSandbox(it) => {
+            let name = it.spec.as_ref().map_or("", |spec| &spec.name);
+            event("sandbox.create", name, it.spec.as_ref().map(details::spec).unwrap_or_default())
+        }
+        Request::CreateGang(it) => event("sandbox.create", "", details::gang(&it.specs)),
+        Request::SetDesired(it) => sandbox(desired_action(it.desired()), &it.id, String::new()),
+        Request::ForkSandbox(it) => {
+            let source = sandbox("sandbox.fork", &it.id, String::new());
+            AuditEvent { detail: format!("of {}", source.target), ..source }
+        }
+        Request::SetExpiry(it) if renews_lease(state, it) => return read("sandbox"),
+        Request::SetExpiry(it) => sandbox("sandbox.timeout", &it.id, details::duration(it.ttl_s)),
+        Request::SetAllowance(it) if it.remove => {
+            sandbox("sandbox.disallow", &it.id, it.pattern.clone())
+        }
+        Request::SetAllowance(it) => sandbox("sandbox.allow", &it.id, details::allowance(it)),
+        Request::ResizeSandbox(it) => sandbox("sandbox.resize", &it.id, details::resize(it)),
+        // Nodes copy images among themselves.
+        Request::IssueTicket(it) if !it.image_digest.is_empty() => return read("image"),
+        Request::IssueTicket(it) if it.sandbox_id.is_empty() => {
+            let purpose = if it.collect { "prune" } else { details::purpose(it) };
+            event("image-store.enter", &node_name(state, &it.node_id), purpose.to_owned())
+        }
+        Request::IssueTicket(it) => {
+            sandbox("sandbox.enter", &it.sandbox_id, details::purpose(it).to_owned())
+        }
+        Request::GetSandbox(which) => {
+            let Some(hidden) = hidden_sandbox(state, caller, which) else { return read("sandbox") };
+            return only(Recorded::IfRefused, on_sandbox(change("sandbox.read", ""), hidden));
+        }
+        Request::CreateRunSet(it) => {
+            change("run-set.create", it.spec.as_ref().map_or("", |spec| &spec.name))
+        }
+        Request::CancelRunSet(it) => with_id("run-set.cancel", id_text::<RunSetId>(&it.id)),
+        Request::DeleteRunSet(it) => with_id("run-set.delete", id_text::<RunSetId>(&it.id)),
+        Request::PutImage(it) => {
+            let image = it.image.clone().unwrap_or_default();
+            event(if it.shared { "image.share" } else { "image.put" }, &image.name, image.digest)
+        }
+        Request::DeleteImage(it) => {
+            in_project(change("image.delete", &it.name), it.project.as_deref().unwrap_or_default())
+        }
+        Request::RecordImageUpload(it) => {
+            for_user(state, change("image.upload", &it.digest), &it.user)
+        }
+        Request::AuthorizeImageRead(it) => {
+            for_user(state, change("image.export", &it.digest), &it.user)
+        }
+        Request::CordonNode(it) if it.cordoned => change("node.cordon", &it.name),
+        Request::CordonNode(it) => change("node.uncordon", &it.name),
+        Request::LabelNode(it) => event("node.label", &it.name, details::labels(it)),
+        Request::DeclareNodeLost(it) => change("node.lost", &it.name),
+        Request::RemoveNode(it) => change("node.remove", &it.name),
+        Request::DrainNodes(it) => match it.names.as_slice() {
+            [] => change("pool.drain", &it.pool),
+            [name] => change("node.drain", name),
+            names => event("node.drain", "", names.join(" ")),
+        },
+        Request::DrainSelf(it) => event("node.drain", &caller.name, word(it.action().as_str_name())),
+        Request::SetKeyRing(it) => event("keys.rotate", "", word(it.phase().as_str_name())),
+        Request::SetQuota(it) => {
+            let quota = details::amounts(&it.quota.unwrap_or_default());
+            in_project(event("quota.put", &it.project, quota), &it.project)
+        }
+        Request::PutResource(it) => {
+            let spec = it.spec.as_ref().and_then(|spec| spec.kind.as_ref());
+            let detail = spec.map(details::resource).unwrap_or_default();
+            on_resource(state, caller, event("put", "", detail), it.id.as_ref()?)
+        }
+        Request::DeleteResource(it) => {
+            on_resource(state, caller, change("delete", ""), it.id.as_ref()?)
+        }
+        Request::ChangeMember(it) => event("member.change", &it.name, word(it.change().as_str_name())),
+        Request::AddMember { name, request } => event("member.join", name, request.address.clone()),
+        Request::CreateToken { request: it, .. } => {
+            in_project(event("token.create", &it.name, details::token(it)), &it.project)
+        }
+        Request::RevokeToken(it) => with_id("token.revoke", id_text::<TokenId>(&it.token_id)),
+        Request::CreateScopedToken { request: it, .. } => AuditEvent {
+            owner: it.user.clone(),
+            ..event("scoped-token.create", &it.description, details::scoped_token(it))
+        },
+        Request::RevokeScopedToken(it) => {
+            with_id("scoped-token.revoke", id_text::<TokenId>(&it.token_id))
+        }
+        Request::RevokeAccess(it) => event("access.revoke", &it.name, word(it.role().as_str_name())),
+        Request::UseToken { used, .. } => enrollment(state, used),
+        Request::SignOn { request: it, .. } => AuditEvent {
+            actor: it.user.clone(),
+            role: if it.is_operator { "operator" } else { "user" }.to_owned(),
+            project: it.project.clone(),
+            ..event("login", &it.user, format!("single sign-on as {} at {}", it.subject, it.issuer))
+        },
+        Request::ConfigureAudit(it) => {
+            event("audit.configure", "", details::settings(it.settings.unwrap_or_default()))
+        }
+        Request::ListAudit(it) if it.checkpoint => change("audit.checkpoint", ""),
+        Request::ListAudit(_) | Request::RecordAudit(_) => return read("audit"),
+        Request::ListSandboxes(_) | Request::ExplainPlacement(_) | Request::ListOffers(_) => {
+            return read("sandbox");
+        }
+        Request::GetRunSet(_) | Request::ListRunSets(_) => return read("run-set"),
+        Request::ListImages | Request::ListAllImages => return read("image"),
+        Request::ListNodes | Request::GetNode(_) => return read("node"),
+        Request::ListProjects | Request::GetOwnProject => return read("project"),
+        Request::GetResource(id) => return read(&word(id.kind().as_str_name())),
+        Request::ListResources(kind) => return read(&word(kind.as_str_name())),
+        Request::ClusterStatus | Request::ListMembers => return read("member"),
+        Request::ListTokens | Request::ListScopedTokens => return read("token"),
+        Request::ListAccess => return read("access"),
+    };
+    only(Recorded::Always, event)
+}
+
+/// Describes a command that the leader has decided on by itself, if it is recorded.
+pub(super) fn of_command(state: &State, command: &v1::Command) -> Option<AuditEvent> {
+    let sandbox = |action, id: &[u8]| on_id(state, system_event(action, ""), id);
+    let moved = |action, id, node| AuditEvent { detail: node_name(state, node), ..sandbox(action, id) };
+    Some(match command.what.as_ref()? {
+        What::InitCluster(id) => system_event("cluster.create", id),
+        What::ReplaceSandbox(it) => moved("sandbox.reschedule", &it.id, &it.node_id),
+        What::LeaveNode(it) => moved("sandbox.evict", &it.id, &it.node_id),
+        What::PreemptSandbox(it) => sandbox("sandbox.preempt", &it.id),
+        What::AdoptSandbox(it) => {
+            sandbox("sandbox.adopt", &it.sandbox.as_ref()?.desired.as_ref()?.sandbox_id)
+        }
+        What::SetDesired(it) => sandbox(desired_action(it.desired()), &it.id),
+        What::ScalePool(it) => AuditEvent {
+            detail: format!("to {} nodes", it.desired_size),
+            ..system_event("pool.scale", &it.name)
+        },
+        What::SetMember(it) if it.wanted != 0 => AuditEvent {
+            detail: word(it.wanted().as_str_name()),
+            ..system_event("member.change", &it.name)
+        },
+        // Observations, and steps of something that has an entry already.
+        What::RegisterNode(_)
+        | What::ReportObserved(_)
+        | What::SetNodeState(_)
+        | What::SetMember(_)
+        | What::AdvanceTime(_)
+        | What::StepRunSet(_)
+        | What::RecordRole(_)
+        | What::CreateToken(_)
+        | What::UseToken(_)
+        | What::RevokeToken(_)
+        | What::Audit(_)
+        // Only requests cause these.
+        | What::CreateSandbox(_)
+        | What::CreateGang(_)
+        | What::ForkSandbox(_)
+        | What::SetExpiry(_)
+        | What::ResizeSandbox(_)
+        | What::SetAllowance(_)
+        | What::PutImage(_)
+        | What::DeleteImage(_)
+        | What::PutProjectImage(_)
+        | What::DeleteProjectImage(_)
+        | What::RecordImageUpload(_)
+        | What::AddMember(_)
+        | What::CordonNode(_)
+        | What::LabelNode(_)
+        | What::DeclareNodeLost(_)
+        | What::RemoveNode(_)
+        | What::DrainNodes(_)
+        | What::SetQuota(_)
+        | What::RevokeIdentity(_)
+        | What::ChangeResource(_)
+        | What::SetKeyRing(_)
+        | What::CreateScopedToken(_)
+        | What::RevokeScopedToken(_)
+        | What::CreateRunSet(_)
+        | What::EndRunSet(_)
+        | What::ConfigureAudit(_)
+        | What::SignOn(_) => return None,
+    })
+}
+
+/// Marks an event as refused. Only a denial's message is kept: others may quote a caller's input.
+pub(super) fn refused(mut event: AuditEvent, refusal: &Refusal) -> AuditEvent {
+    refusal.reason.as_str().clone_into(&mut event.refusal);
+    if event.action == "login" {
+        (event.actor, event.role) = (String::new(), ANONYMOUS.to_owned());
+    }
+    if refusal.kind == RefusalKind::Denied {
+        let separator = if event.detail.is_empty() { "" } else { "; " };
+        event.detail = format!("{}{separator}{}", event.detail, refusal.message);
+    }
+    event
+}
+
+/// Returns an event whose actor is the caller.
+fn by(state: &State, caller: &Caller) -> AuditEvent {
+    let event = AuditEvent { actor: caller.name.clone(), ..AuditEvent::default() };
+    let role = match state.with_assigned_role(caller.clone()).role {
+        Role::Stranger => ANONYMOUS,
+        _ if caller.name.is_empty() => SYSTEM,
+        _ if held_by(caller).is_some() => {
+            let event = AuditEvent { role: "token".to_owned(), ..event };
+            return for_user(state, event, &user_of(state, caller).name);
+        }
+        Role::User => "user",
+        Role::Operator => "operator",
+        Role::Node => "node",
+        Role::Member => "member",
+    };
+    let is_person = matches!(role, "user" | "operator");
+    let project = if is_person { state.project_of(&caller.name) } else { "" };
+    AuditEvent { role: role.to_owned(), project: project.to_owned(), ..event }
+}
+
+fn for_user(state: &State, event: AuditEvent, user: &str) -> AuditEvent {
+    let project = state.project_of(user).to_owned();
+    AuditEvent { on_behalf_of: user.to_owned(), project, ..event }
+}
+
+/// Replaces the caller's project with the one that a request names, if it names one.
+fn in_project(event: AuditEvent, project: &str) -> AuditEvent {
+    match project {
+        "" => event,
+        project => AuditEvent { project: project.to_owned(), ..event },
+    }
+}
+
+/// Describes an enrollment as if it succeeds.
+fn enrollment(state: &State, used: &v1::UseTokenCommand) -> AuditEvent {
+    let (actor, target) = (used.name.clone(), used.name.clone());
+    let event = match holder(&used.name) {
+        Some(_) => by(state, &Caller { role: Role::User, name: actor }),
+        None => {
+            let token = state.tokens.valid_for(used, state.now_ms).cloned().unwrap_or_default();
+            let role = word(token.role().as_str_name());
+            AuditEvent { actor, role, project: token.project, ..AuditEvent::default() }
+        }
+    };
+    let detail = format!("with {}", id_text::<TokenId>(&used.id));
+    AuditEvent { action: "login".to_owned(), target, detail, ..event }
+}
+
+/// Makes a resource the target of an event whose action is only a verb.
+fn on_resource(state: &State, caller: &Caller, event: AuditEvent, id: &v1::ResourceId) -> AuditEvent {
+    let action = format!("{}.{}", word(id.kind().as_str_name()), event.action);
+    let event = in_project(AuditEvent { action, target: id.name.clone(), ..event }, &id.project);
+    match id.kind() {
+        v1::ResourceKind::User => AuditEvent { owner: id.name.clone(), ..event },
+        v1::ResourceKind::Sandbox => match state.resource(caller, id).map(|it| it.status) {
+            Ok(Some(v1::resource::Status::Sandbox(sandbox))) => on_sandbox(event, &sandbox),
+            _ => event,
+        },
+        _ => event,
+    }
+}
+
+fn sandbox_of<'a>(state: &'a State, id: &[u8]) -> Option<&'a v1::Sandbox> {
+    state.sandboxes.get(SandboxId::try_from(id).ok()?)?.sandbox.as_ref()
+}
+
+/// Makes the sandbox with this id the target of an event.
+fn on_id(state: &State, event: AuditEvent, id: &[u8]) -> AuditEvent {
+    match sandbox_of(state, id) {
+        Some(sandbox) => on_sandbox(event, sandbox),
+        None => AuditEvent { target_id: id_text::<SandboxId>(id), ..event },
+    }
+}
+
+/// Returns the sandbox that a caller asks for, if it belongs to another user.
+fn hidden_sandbox<'a>(
+    state: &'a State,
+    caller: &Caller,
+    which: &v1::GetSandboxRequest,
+) -> Option<&'a v1::Sandbox> {
+    let user = user_of(state, caller);
+    let (_, record) = find(state, &Caller { role: Role::Operator, ..user.clone() }, which).ok()?;
+    record.sandbox.as_ref().filter(|_| !can_see(&user, record))
+}
+
+/// Returns whether a request only keeps a leased sandbox alive, which its client does continually.
+fn renews_lease(state: &State, request: &v1::SetExpiryRequest) -> bool {
+    let spec = sandbox_of(state, &request.id).and_then(|sandbox| sandbox.spec.as_ref());
+    spec.is_some_and(|spec| spec.remove_on_timeout && spec.timeout_s == request.ttl_s)
+}
+
+fn node_name(state: &State, id: &[u8]) -> String {
+    let record = NodeId::try_from(id).ok().and_then(|id| state.nodes.get(id));
+    record.and_then(|it| it.node.as_ref()).map(|node| node.name.clone()).unwrap_or_default()
+}
+
+fn desired_action(desired: Desired) -> &'static str {
+    match desired {
+        Desired::Running | Desired::Unspecified => "sandbox.start",
+        Desired::Paused => "sandbox.pause",
+        Desired::Stopped => "sandbox.stop",
+        Desired::Deleted => "sandbox.delete",
+    }
+}

@@ -1,0 +1,149 @@
+//! The `detail` of events: the arguments of a request, as `key=value` words.
+
+use std::time::Duration;
+
+use towline_audit::{hex, sha256};
+use towline_proto::v1::{self, image_ref::Source, resource_spec::Kind};
+
+use crate::audit::DAY_S;
+
+/// Returns the last word of a protobuf enum value, such as `user` for `TOKEN_ROLE_USER`.
+pub(super) fn word(name: &str) -> String {
+    name.rsplit('_').next().unwrap_or_default().to_ascii_lowercase()
+}
+
+/// Joins the pairs whose value is set.
+fn pairs<const N: usize>(all: [(&str, String); N]) -> String {
+    let set = all.into_iter().filter(|(_, value)| !matches!(&**value, "" | "unspecified"));
+    set.map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(" ")
+}
+
+/// Formats a number for which 0 means unset.
+fn number(value: impl Into<u64>) -> String {
+    Some(value.into()).filter(|value| *value != 0).map(|it| it.to_string()).unwrap_or_default()
+}
+
+pub(super) fn duration(seconds: u64) -> String {
+    match seconds {
+        0 => String::new(),
+        _ if seconds.is_multiple_of(DAY_S) => {
+            format!("{}d", seconds / DAY_S)
+        }
+        _ => humantime::format_duration(Duration::from_secs(seconds)).to_string().replace(' ', ""),
+    }
+}
+
+/// Returns the purpose of a ticket. A client that names none gets a ticket for every purpose.
+pub(super) fn purpose(request: &v1::IssueTicketRequest) -> &str {
+    if request.purpose.is_empty() { "any" } else { &request.purpose }
+}
+
+pub(super) fn spec(spec: &v1::SandboxSpec) -> String {
+    let image = match spec.image.as_ref().and_then(|image| image.source.as_ref()) {
+        Some(Source::Oci(name)) => name.as_str(),
+        Some(Source::Local(_)) => "local",
+        None => "",
+    };
+    pairs([
+        ("image", image.to_owned()),
+        ("policy", spec.policy.clone()),
+        ("secrets", spec.secrets.join(",")),
+        ("allow", spec.allow.join(",")),
+    ])
+}
+
+pub(super) fn gang(specs: &[v1::SandboxSpec]) -> String {
+    let mut all: Vec<String> = specs.iter().map(spec).collect();
+    all.dedup();
+    format!("gang of {}: {}", specs.len(), all.join("; "))
+}
+
+pub(super) fn allowance(request: &v1::SetAllowanceRequest) -> String {
+    pairs([("destination", request.pattern.clone()), ("for", duration(request.ttl_s))])
+}
+
+pub(super) fn resize(request: &v1::ResizeSandboxRequest) -> String {
+    let gpus = request.gpus.as_ref().map(|gpus| match (gpus.all, gpus.share_milli) {
+        (true, _) => "all".to_owned(),
+        (false, 0) => gpus.count.to_string(),
+        (false, share) => format!("{share}m"),
+    });
+    pairs([
+        ("cpus", number(request.cpus)),
+        ("memory_mib", number(request.memory_mib)),
+        ("gpus", gpus.unwrap_or_default()),
+    ])
+}
+
+pub(super) fn labels(request: &v1::LabelNodeRequest) -> String {
+    pairs([("set", request.labels.join(",")), ("remove", request.removed_keys.join(","))])
+}
+
+pub(super) fn amounts(quota: &v1::Amounts) -> String {
+    let limit = |limit: Option<u64>| match limit {
+        None => String::new(),
+        Some(u64::MAX) => "unlimited".to_owned(),
+        Some(limit) => limit.to_string(),
+    };
+    pairs([
+        ("sandboxes", limit(quota.sandboxes)),
+        ("cpus", limit(quota.cpus)),
+        ("memory_mib", limit(quota.memory_mib)),
+        ("disk_mib", limit(quota.disk_mib)),
+        ("gpus_milli", limit(quota.gpus_milli)),
+    ])
+}
+
+pub(super) fn token(request: &v1::CreateTokenRequest) -> String {
+    pairs([
+        ("role", word(request.role().as_str_name())),
+        ("uses", number(request.uses_max)),
+        ("for", duration(request.ttl_s)),
+    ])
+}
+
+pub(super) fn scoped_token(request: &v1::CreateScopedTokenRequest) -> String {
+    let scope = request.scope.clone().unwrap_or_default();
+    let verbs: Vec<String> = scope.verbs().map(|verb| word(verb.as_str_name())).collect();
+    pairs([
+        ("user", request.user.clone()),
+        ("verbs", verbs.join(",")),
+        ("for", duration(request.ttl_s)),
+        ("policy", scope.policy),
+        ("secrets", scope.secrets.join(",")),
+        ("allow", scope.allow.join(",")),
+    ])
+}
+
+pub(super) fn settings(settings: v1::AuditSettings) -> String {
+    pairs([("retention", duration(settings.retention_s)), ("entries", number(settings.entries_max))])
+}
+
+pub(super) fn resource(spec: &Kind) -> String {
+    match spec {
+        Kind::Project(_) | Kind::Token(_) => String::new(),
+        Kind::Quota(quota) => amounts(quota),
+        Kind::User(user) => {
+            pairs([("project", user.project.clone()), ("role", word(user.role().as_str_name()))])
+        }
+        Kind::Pool(pool) => pairs([
+            ("min", number(pool.min_size)),
+            ("max", number(pool.max_size.unwrap_or_default())),
+            ("labels", pool.labels.join(",")),
+        ]),
+        Kind::Node(node) => {
+            pairs([("cordoned", node.cordoned.to_string()), ("labels", node.labels.join(","))])
+        }
+        Kind::Image(image) => image.digest.clone(),
+        Kind::Sandbox(sandbox) => pairs([
+            ("desired", word(sandbox.desired().as_str_name())),
+            ("cpus", number(sandbox.cpus)),
+            ("memory_mib", number(sandbox.memory_mib)),
+            ("timeout", duration(sandbox.timeout_s)),
+        ]),
+        Kind::Policy(policy) | Kind::Ceiling(policy) => {
+            format!("sha256:{}", hex(&sha256(policy.document.as_bytes())))
+        }
+        Kind::Secret(secret) => pairs([("hosts", secret.hosts.join(","))]),
+    }
+}

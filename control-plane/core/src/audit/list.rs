@@ -1,0 +1,85 @@
+//! Reads the audit log.
+
+use towline_proto::v1::{self, AuditEntry, AuditEvent, ListAuditRequest};
+
+use super::describe::SYSTEM;
+use crate::control_plane::ControlPlane;
+use crate::input::{Answer, Caller, Role};
+
+/// Maximum number of entries in a page, and of those that are examined for it.
+const PAGE_MAX: usize = 1000;
+const SCAN_MAX: usize = 20_000;
+
+impl ControlPlane {
+    /// Returns a page of the entries that the caller may see. The driver signs the checkpoint.
+    pub(crate) fn list_audit(&self, caller: &Caller, request: &ListAuditRequest) -> Answer {
+        let log = &self.state.audit;
+        let retained = log.retained();
+        let start = request.after_sequence.saturating_add(1).clamp(retained.start, retained.end);
+        let end = match request.before_sequence {
+            0 => retained.end,
+            before => before.min(retained.end),
+        };
+        let limit = match request.limit as usize {
+            0 => PAGE_MAX,
+            limit => limit.min(PAGE_MAX),
+        };
+        let project = self.state.project_of(&caller.name);
+        let (mut left, mut entries, mut last) = (start..end, Vec::new(), 0);
+        for _ in 0..SCAN_MAX {
+            let next = if request.newest_first { left.next_back() } else { left.next() };
+            let Some(entry) = next.and_then(|sequence| log.get(sequence)) else { break };
+            last = entry.sequence;
+            let is_wanted = |event| may_see(caller, project, event) && passes(request, entry, event);
+            if entry.event.as_ref().is_some_and(is_wanted) {
+                entries.push(entry.clone());
+            }
+            if entries.len() == limit {
+                break;
+            }
+        }
+        let enabled = log.settings().is_some();
+        let checkpoint = (request.checkpoint && enabled).then(|| v1::AuditCheckpoint {
+            cluster_id: self.state.cluster_id.clone(),
+            time_ms: self.time_ms(),
+            first_sequence: start,
+            last_sequence: retained.end - 1,
+            previous_hash: log.hash_at(start - 1).to_vec(),
+            last_hash: log.hash_at(retained.end - 1).to_vec(),
+            signature: Vec::new(),
+        });
+        let status = v1::AuditStatus {
+            enabled,
+            settings: log.settings(),
+            first_sequence: retained.start,
+            last_sequence: retained.end - 1,
+            public_key: Vec::new(),
+        };
+        Answer::Audit(Box::new(v1::ListAuditResponse {
+            entries,
+            next_sequence: if left.is_empty() { 0 } else { last },
+            status: Some(status),
+            checkpoint,
+        }))
+    }
+}
+
+/// Users see what they did, what was done to their objects, and the control plane's events about
+/// their project. They see no refusals, which can name objects that are hidden from them.
+fn may_see(caller: &Caller, project: &str, event: &AuditEvent) -> bool {
+    let is_actor = event.actor == caller.name && matches!(&*event.role, "user" | "operator");
+    let is_theirs = event.on_behalf_of == caller.name || event.owner == caller.name;
+    let is_news = event.role == SYSTEM && event.owner.is_empty() && event.project == project;
+    caller.role == Role::Operator || (event.refusal.is_empty() && (is_actor || is_theirs || is_news))
+}
+
+fn passes(filter: &ListAuditRequest, entry: &AuditEntry, event: &AuditEvent) -> bool {
+    let is_one_of =
+        |wanted: &String, values: [&String; 2]| wanted.is_empty() || values.contains(&wanted);
+    let rest = event.action.strip_prefix(&filter.action);
+    entry.time_ms >= filter.since_ms
+        && (!filter.refused_only || !event.refusal.is_empty())
+        && is_one_of(&filter.actor, [&event.actor, &event.on_behalf_of])
+        && is_one_of(&filter.target, [&event.target, &event.target_id])
+        && (filter.action.is_empty() || rest.is_some_and(|it| it.is_empty() || it.starts_with('.')))
+}
