@@ -204,7 +204,12 @@ fn fill(nodes: &[v1::RegisterNode], times: usize, tasks: &[Task], seed: u64) -> 
     let commands = copies.enumerate().map(|(number, (copy, node))| {
         register(number, v1::RegisterNode { name: format!("{copy}-{}", node.name), ..node.clone() })
     });
-    state.apply(&CommandBatch { version: 9, now_ms: 1, commands: commands.collect(), audit: vec![] });
+    state.apply(&CommandBatch {
+        version: 9,
+        now_ms: 1,
+        commands: commands.collect(),
+        audit: vec![],
+    });
     let total = nodes.iter().map(|node| node.gpus.len() as u64 * 1000).sum::<u64>() * times as u64;
     let (mut ranking, mut demand, mut reserved) =
         (Ranking::default(), Demand::default(), BTreeMap::<_, Resources>::new());

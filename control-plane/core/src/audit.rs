@@ -102,6 +102,14 @@ impl ControlPlane {
         }
     }
 
+    /// Records the findings that applying an entry has raised. Every member sees them, and only the
+    /// leader records them. It skips those of a log that it replays after a restart.
+    pub(crate) fn record_findings(&mut self, events: &[v1::ImageEvent]) {
+        if self.ready {
+            events.iter().for_each(|it| self.record(describe::supply_chain::of_findings(it)));
+        }
+    }
+
     /// Remembers the description of a request until it is answered.
     pub(crate) fn open_audit(&mut self, id: RequestId, caller: &Caller, request: &Request) {
         if !self.audits() && !matches!(request, Request::ConfigureAudit(_)) {

@@ -645,12 +645,15 @@ impl ControlPlane {
         let notes = self.audit_notes(&waiters, &commands);
         let refusal = match self.redirect_to_leader() {
             Some(refusal) => refusal,
-            None => match self.replica.propose(command::encode_audited(self.time_ms(), commands, notes)) {
-                Ok(place) => return self.proposals.add(place, waiters),
-                Err(_) => Refusal::unavailable(
-                    "the control plane has too much uncommitted work: try again shortly",
-                ),
-            },
+            None => {
+                match self.replica.propose(command::encode_audited(self.time_ms(), commands, notes))
+                {
+                    Ok(place) => return self.proposals.add(place, waiters),
+                    Err(_) => Refusal::unavailable(
+                        "the control plane has too much uncommitted work: try again shortly",
+                    ),
+                }
+            }
         };
         for waiter in waiters {
             self.fail(waiter, &refusal, effects);

@@ -19,8 +19,8 @@ mod resources;
 mod roles;
 mod run_sets;
 pub(crate) mod scoped;
-pub(crate) mod supply_chain;
 mod sign_on;
+pub(crate) mod supply_chain;
 pub(crate) mod writes;
 
 use towline_proto::v1::{self, command::What};

@@ -613,7 +613,10 @@ impl ControlPlane for Service {
         expect!(answer, Answer::Done => v1::ConfigureAuditResponse {})
     }
 
-    async fn record_audit(&self, request: Request<v1::AuditEvent>) -> Reply<v1::RecordAuditResponse> {
+    async fn record_audit(
+        &self,
+        request: Request<v1::AuditEvent>,
+    ) -> Reply<v1::RecordAuditResponse> {
         let answer =
             self.call(&request, CoreRequest::RecordAudit(request.get_ref().clone())).await?;
         expect!(answer, Answer::Done => v1::RecordAuditResponse {})

@@ -152,6 +152,221 @@ impl AttestationVerdict {
         }
     }
 }
+/// Who did what to which object. All text is for display, and may contain a caller's input.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AuditEvent {
+    /// The name in the caller's certificate. Empty for the roles `anonymous` and `system`.
+    #[prost(string, tag = "1")]
+    pub actor: ::prost::alloc::string::String,
+    /// `user`, `operator`, `token`, `node`, `member`, `anonymous` or `system`.
+    #[prost(string, tag = "2")]
+    pub role: ::prost::alloc::string::String,
+    /// The user for whom a scoped token's holder or a node acts.
+    #[prost(string, tag = "3")]
+    pub on_behalf_of: ::prost::alloc::string::String,
+    /// Such as `sandbox.create`.
+    #[prost(string, tag = "4")]
+    pub action: ::prost::alloc::string::String,
+    /// The object's name, and its id if it has one.
+    #[prost(string, tag = "5")]
+    pub target: ::prost::alloc::string::String,
+    #[prost(string, tag = "6")]
+    pub target_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "7")]
+    pub project: ::prost::alloc::string::String,
+    /// The user who owns the object.
+    #[prost(string, tag = "8")]
+    pub owner: ::prost::alloc::string::String,
+    #[prost(string, tag = "9")]
+    pub detail: ::prost::alloc::string::String,
+    /// The reason for a refusal, such as `FORBIDDEN`. Empty: the action was carried out.
+    #[prost(string, tag = "10")]
+    pub refusal: ::prost::alloc::string::String,
+    /// The number of refusals that the event summarises. 0: it is not a summary.
+    #[prost(uint32, tag = "11")]
+    pub count: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AuditEntry {
+    /// Starts at 1, and has no gaps.
+    #[prost(uint64, tag = "1")]
+    pub sequence: u64,
+    /// Replicated time.
+    #[prost(uint64, tag = "2")]
+    pub time_ms: u64,
+    #[prost(message, optional, tag = "3")]
+    pub event: ::core::option::Option<AuditEvent>,
+    /// SHA-256 over the previous entry's hash and this entry's other fields.
+    #[prost(bytes = "vec", tag = "4")]
+    pub hash: ::prost::alloc::vec::Vec<u8>,
+}
+/// A signed statement of a range of entries.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AuditCheckpoint {
+    #[prost(string, tag = "1")]
+    pub cluster_id: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub time_ms: u64,
+    /// The range is empty if `first_sequence` exceeds `last_sequence`.
+    #[prost(uint64, tag = "3")]
+    pub first_sequence: u64,
+    #[prost(uint64, tag = "4")]
+    pub last_sequence: u64,
+    /// The hashes of the entry before the range, and of the last entry.
+    #[prost(bytes = "vec", tag = "5")]
+    pub previous_hash: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "6")]
+    pub last_hash: ::prost::alloc::vec::Vec<u8>,
+    /// Ed25519.
+    #[prost(bytes = "vec", tag = "7")]
+    pub signature: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AuditSettings {
+    /// Entries are dropped at this age, or when there are more than `entries_max`.
+    #[prost(uint64, tag = "1")]
+    pub retention_s: u64,
+    #[prost(uint64, tag = "2")]
+    pub entries_max: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AuditStatus {
+    #[prost(bool, tag = "1")]
+    pub enabled: bool,
+    #[prost(message, optional, tag = "2")]
+    pub settings: ::core::option::Option<AuditSettings>,
+    /// The range of the retained entries.
+    #[prost(uint64, tag = "3")]
+    pub first_sequence: u64,
+    #[prost(uint64, tag = "4")]
+    pub last_sequence: u64,
+    /// The Ed25519 key that verifies checkpoints.
+    #[prost(bytes = "vec", tag = "5")]
+    pub public_key: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListAuditRequest {
+    /// Exclusive bounds. 0: none.
+    #[prost(uint64, tag = "1")]
+    pub after_sequence: u64,
+    #[prost(uint64, tag = "2")]
+    pub before_sequence: u64,
+    #[prost(bool, tag = "3")]
+    pub newest_first: bool,
+    /// Page size, at most 1000. 0: 1000.
+    #[prost(uint32, tag = "4")]
+    pub limit: u32,
+    /// Matches `actor` or `on_behalf_of`.
+    #[prost(string, tag = "5")]
+    pub actor: ::prost::alloc::string::String,
+    /// An action, or its first part, such as `sandbox`.
+    #[prost(string, tag = "6")]
+    pub action: ::prost::alloc::string::String,
+    /// Matches `target` or `target_id`.
+    #[prost(string, tag = "7")]
+    pub target: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "8")]
+    pub since_ms: u64,
+    #[prost(bool, tag = "9")]
+    pub refused_only: bool,
+    /// Operators only: also return a checkpoint of all retained entries after `after_sequence`.
+    #[prost(bool, tag = "10")]
+    pub checkpoint: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListAuditResponse {
+    /// A page may be short or empty although more entries match.
+    #[prost(message, repeated, tag = "1")]
+    pub entries: ::prost::alloc::vec::Vec<AuditEntry>,
+    /// The next page's `before_sequence` with `newest_first`, else its `after_sequence`. 0: no more.
+    #[prost(uint64, tag = "2")]
+    pub next_sequence: u64,
+    #[prost(message, optional, tag = "3")]
+    pub status: ::core::option::Option<AuditStatus>,
+    #[prost(message, optional, tag = "4")]
+    pub checkpoint: ::core::option::Option<AuditCheckpoint>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConfigureAuditRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
+    /// A field that is 0 keeps its value, or gets the default.
+    #[prost(message, optional, tag = "2")]
+    pub settings: ::core::option::Option<AuditSettings>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConfigureAuditResponse {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordAuditResponse {}
+/// The event that is recorded if one command of a batch succeeds.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AuditNote {
+    /// The command's position in the batch.
+    #[prost(uint32, tag = "1")]
+    pub command: u32,
+    #[prost(message, optional, tag = "2")]
+    pub event: ::core::option::Option<AuditEvent>,
+}
+/// The audit log in a snapshot.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AuditRecord {
+    #[prost(message, optional, tag = "1")]
+    pub settings: ::core::option::Option<AuditSettings>,
+    /// The sequence number and the hash of the newest dropped entry.
+    #[prost(uint64, tag = "2")]
+    pub dropped_sequence: u64,
+    #[prost(bytes = "vec", tag = "3")]
+    pub dropped_hash: ::prost::alloc::vec::Vec<u8>,
+    #[prost(message, repeated, tag = "4")]
+    pub entries: ::prost::alloc::vec::Vec<AuditEntry>,
+}
+/// A user whom an identity provider has authenticated.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SignOnRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
+    #[prost(string, tag = "2")]
+    pub user: ::prost::alloc::string::String,
+    /// The provider's `iss` and `sub`. The first sign-on binds the user's name to them.
+    #[prost(string, tag = "3")]
+    pub issuer: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub subject: ::prost::alloc::string::String,
+    #[prost(string, tag = "5")]
+    pub project: ::prost::alloc::string::String,
+    #[prost(bool, tag = "6")]
+    pub is_operator: bool,
+    /// The user must sign on again after this many seconds.
+    #[prost(uint64, tag = "7")]
+    pub session_s: u64,
+    /// Also bind the name of an existing user who has enrolled with a join token.
+    #[prost(bool, tag = "8")]
+    pub adopt: bool,
+    /// Create a join token for the user, with one use.
+    #[prost(bool, tag = "9")]
+    pub wants_token: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SignOnResponse {
+    /// With `wants_token`: as in `CreateTokenResponse`.
+    #[prost(string, tag = "1")]
+    pub token: ::prost::alloc::string::String,
+    /// `host:port` of the members.
+    #[prost(string, repeated, tag = "2")]
+    pub members: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SignOnRecord {
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub issuer: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub subject: ::prost::alloc::string::String,
+    /// The end of the user's session. 0: the user was revoked since.
+    #[prost(uint64, tag = "4")]
+    pub expires_ms: u64,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IdentifyRequest {
     /// The id that is derived from the secret.
@@ -2468,6 +2683,9 @@ pub struct IssueTicketRequest {
     /// Nodes already found not to have the image.
     #[prost(bytes = "vec", repeated, tag = "5")]
     pub not_nodes: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// The purpose of the stream that the ticket is for, such as `exec`. Empty: any.
+    #[prost(string, tag = "85")]
+    pub purpose: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IssueTicketResponse {
@@ -2487,6 +2705,9 @@ pub struct IssueTicketResponse {
     /// The name in the node's certificate, which the client must verify.
     #[prost(string, tag = "6")]
     pub node_name: ::prost::alloc::string::String,
+    /// The ticket opens only streams of the requested purpose, as one for another user's sandbox does.
+    #[prost(bool, tag = "85")]
+    pub restricted: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Image {
@@ -3042,6 +3263,9 @@ pub struct Ticket {
     /// If present, the ticket only allows removing all images except those in a list with this digest.
     #[prost(bytes = "vec", tag = "9")]
     pub keep_sha256: ::prost::alloc::vec::Vec<u8>,
+    /// If present, the ticket only opens streams of this purpose.
+    #[prost(string, tag = "85")]
+    pub purpose: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -6629,6 +6853,11 @@ pub struct StateSnapshot {
     pub policies: ::prost::alloc::vec::Vec<PolicyRecord>,
     #[prost(message, repeated, tag = "23")]
     pub secrets: ::prost::alloc::vec::Vec<SecretRecord>,
+    /// Absent until the audit log is enabled.
+    #[prost(message, optional, tag = "85")]
+    pub audit: ::core::option::Option<AuditRecord>,
+    #[prost(message, repeated, tag = "86")]
+    pub sign_ons: ::prost::alloc::vec::Vec<SignOnRecord>,
     #[prost(message, repeated, tag = "60")]
     pub scoped_tokens: ::prost::alloc::vec::Vec<ScopedTokenRecord>,
     #[prost(message, optional, tag = "65")]
@@ -6839,6 +7068,9 @@ pub struct CommandBatch {
     pub now_ms: u64,
     #[prost(message, repeated, tag = "3")]
     pub commands: ::prost::alloc::vec::Vec<Command>,
+    /// From version 19 on, in the order of their commands.
+    #[prost(message, repeated, tag = "85")]
+    pub audit: ::prost::alloc::vec::Vec<AuditNote>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Command {
@@ -6847,7 +7079,7 @@ pub struct Command {
     pub idempotency: ::core::option::Option<Idempotency>,
     #[prost(
         oneof = "command::What",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 50, 51, 60, 61, 70, 71, 72, 65"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 50, 51, 60, 61, 70, 71, 72, 65, 85, 86, 87"
     )]
     pub what: ::core::option::Option<command::What>,
 }
@@ -6961,7 +7193,26 @@ pub mod command {
         /// From version 19 on.
         #[prost(message, tag = "65")]
         SupplyChain(super::SupplyChainCommand),
+        /// From version 19 on. `audit` records an event that changes nothing else.
+        #[prost(message, tag = "85")]
+        Audit(super::AuditEvent),
+        #[prost(message, tag = "86")]
+        ConfigureAudit(super::AuditSettings),
+        #[prost(message, tag = "87")]
+        SignOn(super::SignOnCommand),
     }
+}
+/// As in `SignOnRequest`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SignOnCommand {
+    #[prost(message, optional, tag = "1")]
+    pub record: ::core::option::Option<SignOnRecord>,
+    #[prost(message, optional, tag = "2")]
+    pub spec: ::core::option::Option<UserSpec>,
+    #[prost(bool, tag = "3")]
+    pub adopt: bool,
+    #[prost(message, optional, tag = "4")]
+    pub token: ::core::option::Option<TokenRecord>,
 }
 /// Creates a run set, and forks its base if that is possible.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -15,7 +15,11 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         "proto/link",
         &["towline-proto", "towline-proxy", "towline-rpc", "towline-streams", "towline-telemetry"],
     ),
-    ("towline-control-core", "control-plane/core", &["towline-audit", "towline-policy", "towline-proto"]),
+    (
+        "towline-control-core",
+        "control-plane/core",
+        &["towline-audit", "towline-policy", "towline-proto"],
+    ),
     (
         "towline-control-plane",
         "control-plane",

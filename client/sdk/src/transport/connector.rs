@@ -299,7 +299,9 @@ async fn connect(
         Ok::<_, TransportError>((lease, ticket))
     };
     let fetch = || network::race_on_change(move || connector.tickets.fetch(target, purpose));
-    let Some(last) = connector.tickets.last(target, purpose) else { return link(fetch().await?).await };
+    let Some(last) = connector.tickets.last(target, purpose) else {
+        return link(fetch().await?).await;
+    };
     let mut fetching = pin!(fetch());
     let mut fallback = Box::pin(async {
         network::pause(HEDGE_DELAY).await;

@@ -4,6 +4,7 @@
 //! described. An event never has a secret, a token's digest, or a sandbox's environment or command.
 
 mod details;
+pub(super) mod supply_chain;
 
 use towline_proto::ids::{NodeId, RunSetId, SandboxId, TokenId};
 use towline_proto::v1::{self, AuditEvent, Desired, command::What};
@@ -110,7 +111,9 @@ pub(super) fn of_request(state: &State, caller: &Caller, request: &Request) -> O
             [name] => change("node.drain", name),
             names => event("node.drain", "", names.join(" ")),
         },
-        Request::DrainSelf(it) => event("node.drain", &caller.name, word(it.action().as_str_name())),
+        Request::DrainSelf(it) => {
+            event("node.drain", &caller.name, word(it.action().as_str_name()))
+        }
         Request::SetKeyRing(it) => event("keys.rotate", "", word(it.phase().as_str_name())),
         Request::SetQuota(it) => {
             let quota = details::amounts(&it.quota.unwrap_or_default());
@@ -124,7 +127,9 @@ pub(super) fn of_request(state: &State, caller: &Caller, request: &Request) -> O
         Request::DeleteResource(it) => {
             on_resource(state, caller, change("delete", ""), it.id.as_ref()?)
         }
-        Request::ChangeMember(it) => event("member.change", &it.name, word(it.change().as_str_name())),
+        Request::ChangeMember(it) => {
+            event("member.change", &it.name, word(it.change().as_str_name()))
+        }
         Request::AddMember { name, request } => event("member.join", name, request.address.clone()),
         Request::CreateToken { request: it, .. } => {
             in_project(event("token.create", &it.name, details::token(it)), &it.project)
@@ -137,7 +142,9 @@ pub(super) fn of_request(state: &State, caller: &Caller, request: &Request) -> O
         Request::RevokeScopedToken(it) => {
             with_id("scoped-token.revoke", id_text::<TokenId>(&it.token_id))
         }
-        Request::RevokeAccess(it) => event("access.revoke", &it.name, word(it.role().as_str_name())),
+        Request::RevokeAccess(it) => {
+            event("access.revoke", &it.name, word(it.role().as_str_name()))
+        }
         Request::UseToken { used, .. } => enrollment(state, used),
         Request::SignOn { request: it, .. } => AuditEvent {
             actor: it.user.clone(),
@@ -145,6 +152,9 @@ pub(super) fn of_request(state: &State, caller: &Caller, request: &Request) -> O
             project: it.project.clone(),
             ..event("login", &it.user, format!("single sign-on as {} at {}", it.subject, it.issuer))
         },
+        Request::SupplyChain(it) => {
+            return Some(supply_chain::of_request(state, by(state, caller), it));
+        }
         Request::ConfigureAudit(it) => {
             event("audit.configure", "", details::settings(it.settings.unwrap_or_default()))
         }
@@ -169,7 +179,8 @@ pub(super) fn of_request(state: &State, caller: &Caller, request: &Request) -> O
 /// Describes a command that the leader has decided on by itself, if it is recorded.
 pub(super) fn of_command(state: &State, command: &v1::Command) -> Option<AuditEvent> {
     let sandbox = |action, id: &[u8]| on_id(state, system_event(action, ""), id);
-    let moved = |action, id, node| AuditEvent { detail: node_name(state, node), ..sandbox(action, id) };
+    let moved =
+        |action, id, node| AuditEvent { detail: node_name(state, node), ..sandbox(action, id) };
     Some(match command.what.as_ref()? {
         What::InitCluster(id) => system_event("cluster.create", id),
         What::ReplaceSandbox(it) => moved("sandbox.reschedule", &it.id, &it.node_id),
@@ -199,6 +210,7 @@ pub(super) fn of_command(state: &State, command: &v1::Command) -> Option<AuditEv
         | What::UseToken(_)
         | What::RevokeToken(_)
         | What::Audit(_)
+        | What::SupplyChain(_)
         // Only requests cause these.
         | What::CreateSandbox(_)
         | What::CreateGang(_)
@@ -292,7 +304,12 @@ fn enrollment(state: &State, used: &v1::UseTokenCommand) -> AuditEvent {
 }
 
 /// Makes a resource the target of an event whose action is only a verb.
-fn on_resource(state: &State, caller: &Caller, event: AuditEvent, id: &v1::ResourceId) -> AuditEvent {
+fn on_resource(
+    state: &State,
+    caller: &Caller,
+    event: AuditEvent,
+    id: &v1::ResourceId,
+) -> AuditEvent {
     let action = format!("{}.{}", word(id.kind().as_str_name()), event.action);
     let event = in_project(AuditEvent { action, target: id.name.clone(), ..event }, &id.project);
     match id.kind() {

@@ -30,7 +30,8 @@ impl ControlPlane {
             let next = if request.newest_first { left.next_back() } else { left.next() };
             let Some(entry) = next.and_then(|sequence| log.get(sequence)) else { break };
             last = entry.sequence;
-            let is_wanted = |event| may_see(caller, project, event) && passes(request, entry, event);
+            let is_wanted =
+                |event| may_see(caller, project, event) && passes(request, entry, event);
             if entry.event.as_ref().is_some_and(is_wanted) {
                 entries.push(entry.clone());
             }
@@ -70,7 +71,8 @@ fn may_see(caller: &Caller, project: &str, event: &AuditEvent) -> bool {
     let is_actor = event.actor == caller.name && matches!(&*event.role, "user" | "operator");
     let is_theirs = event.on_behalf_of == caller.name || event.owner == caller.name;
     let is_news = event.role == SYSTEM && event.owner.is_empty() && event.project == project;
-    caller.role == Role::Operator || (event.refusal.is_empty() && (is_actor || is_theirs || is_news))
+    caller.role == Role::Operator
+        || (event.refusal.is_empty() && (is_actor || is_theirs || is_news))
 }
 
 fn passes(filter: &ListAuditRequest, entry: &AuditEntry, event: &AuditEvent) -> bool {

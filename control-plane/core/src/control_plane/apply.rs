@@ -124,6 +124,7 @@ impl ControlPlane {
         effects.extend(self.sessions.notify_access(&self.state, &changes));
         effects.extend(self.sessions.notify(&self.state, &changes));
         self.notify_image_events(&changes, effects);
+        self.record_findings(&changes.image_events);
         effects.extend(self.watches.notify(&self.state, &changes));
         effects.extend(self.watch_cache.notify(&self.state, &changes));
         Ok(())
@@ -143,7 +144,9 @@ impl ControlPlane {
     ) {
         match waiter {
             Waiter::Request(id) => effects.push(Effect::Answer(id, result.map(to_answer))),
-            Waiter::Withheld(id, answer) => effects.push(Effect::Answer(id, result.map(|_| *answer))),
+            Waiter::Withheld(id, answer) => {
+                effects.push(Effect::Answer(id, result.map(|_| *answer)))
+            }
             Waiter::Create(creation) => {
                 self.proposals.end(&creation);
                 let id = creation.request_id;
@@ -255,7 +258,8 @@ impl ControlPlane {
         let bytes_due = self.replica.log_bytes() >= SNAPSHOT_BYTES
             && entries >= self.config.snapshot_entries / 10;
         let due = entries >= self.config.snapshot_entries || bytes_due;
-        let records = self.state.sandboxes.len() + self.state.dedup.by_key.len() + self.state.audit.count();
+        let records =
+            self.state.sandboxes.len() + self.state.dedup.by_key.len() + self.state.audit.count();
         let worth = snapshot_threshold_bytes(records, mix(self.config.member) ^ self.saved);
         if !due || self.saving.is_some() || self.replica.log_bytes() < worth {
             return;

@@ -100,7 +100,16 @@ impl Frozen {
         let (sandboxes, nodes) = (state.sandboxes.by_id.clone(), state.nodes.by_id.clone());
         let (policies, run_sets) = (state.policies.clone(), state.run_sets.by_id.clone());
         let supply_chain = state.supply_chain.clone();
-        Self { small, audit: state.audit.clone(), sandboxes, nodes, dedup, policies, supply_chain, run_sets }
+        Self {
+            small,
+            audit: state.audit.clone(),
+            sandboxes,
+            nodes,
+            dedup,
+            policies,
+            supply_chain,
+            run_sets,
+        }
     }
 
     /// Encodes the state. Protobuf allows the fields of a message to be appended separately.
@@ -121,8 +130,16 @@ impl Frozen {
 
     /// Returns the oldest format that can represent the state.
     fn version(&self, whole: &StateSnapshot) -> u32 {
-        let Self { small: _, audit: _, policies: _, supply_chain: _, run_sets: _, sandboxes, nodes, dedup } =
-            self;
+        let Self {
+            small: _,
+            audit: _,
+            policies: _,
+            supply_chain: _,
+            run_sets: _,
+            sandboxes,
+            nodes,
+            dedup,
+        } = self;
         let features = std::iter::once(versions::of_snapshot(whole))
             .chain(sandboxes.values().map(versions::of_sandbox_record))
             .chain(nodes.values().map(versions::of_node_record))

@@ -49,7 +49,8 @@ impl Cluster {
 
     fn apply_at(&mut self, now_ms: u64, what: What) -> Result<Changes, Refusal> {
         let commands = vec![Command { idempotency: None, what: Some(what) }];
-        let (mut results, changes) = self.0.apply(&CommandBatch { version: 7, now_ms, commands, audit: vec![] });
+        let (mut results, changes) =
+            self.0.apply(&CommandBatch { version: 7, now_ms, commands, audit: vec![] });
         invariants::check(&self.0).unwrap();
         results.remove(0).map(|_| changes)
     }

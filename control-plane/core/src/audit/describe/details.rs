@@ -116,7 +116,10 @@ pub(super) fn scoped_token(request: &v1::CreateScopedTokenRequest) -> String {
 }
 
 pub(super) fn settings(settings: v1::AuditSettings) -> String {
-    pairs([("retention", duration(settings.retention_s)), ("entries", number(settings.entries_max))])
+    pairs([
+        ("retention", duration(settings.retention_s)),
+        ("entries", number(settings.entries_max)),
+    ])
 }
 
 pub(super) fn resource(spec: &Kind) -> String {
