@@ -202,7 +202,9 @@ impl SandboxEgress {
         self.gates.enter_running(self.sandbox)?;
         let (protocol, target, port) = parse_open(open)?;
         let permit = self.permit(protocol)?;
-        self.feed.egress(connection::entry(protocol, &target, port, true, "service"));
+        let entry = connection::entry(protocol, &target, port, true, "service");
+        self.access.history.decided(&entry);
+        self.feed.egress(entry);
         Ok(permit)
     }
 

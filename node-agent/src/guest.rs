@@ -83,6 +83,8 @@ pub struct Guest {
     frozen: watch::Sender<Option<Frozen>>,
     /// Counts the bytes of clients' streams that show that the sandbox is in use.
     pub(crate) activity: Arc<Meter>,
+    /// The sandbox's rules and history.
+    pub(crate) access: Arc<crate::access::Access>,
     /// Set if the sandbox is a service.
     service: Option<ServiceSpec>,
 }
@@ -245,6 +247,7 @@ pub fn supervise(
         commands,
         frozen: supervisor.frozen.clone(),
         service: supervisor.service.clone(),
+        access: Arc::clone(supervisor.served.egress.access()),
         activity: Arc::clone(&supervisor.served.egress.access().clients),
     });
     guests.put(Arc::clone(&guest));
@@ -473,7 +476,10 @@ impl GuestSupervisor {
         let (sandbox, run) = (self.sandbox, self.run);
         loop {
             let event = match events.next().await {
-                Ok(Some(frame)) => parse_event(&frame),
+                Ok(Some(frame)) => {
+                    commands::note_exit(&self.served.egress.access().history, &frame);
+                    parse_event(&frame)
+                }
                 Ok(None) | Err(_) => return,
             };
             let input = match event {

@@ -9,9 +9,11 @@
 //! was created with, whatever happens to the host's files or the cache.
 
 pub(crate) mod access;
+pub(crate) mod attestations;
 pub(crate) mod export;
 pub(crate) mod import;
 pub mod peers;
+pub(crate) mod provenance;
 pub(crate) mod pull;
 pub(crate) mod push;
 pub(crate) mod save;

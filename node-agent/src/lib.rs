@@ -30,6 +30,7 @@ pub mod gates;
 pub mod gpu;
 pub mod gpu_driver;
 pub mod guest;
+mod history;
 pub mod host;
 pub mod image;
 pub mod memory;

@@ -8,6 +8,7 @@
 //! - `vm/`: the VMM's directory, or a symlink to `ready/<name>/vm` if it took a ready guest.
 //! - `upper.img`: its writable disk.
 //! - `feed`: its event log (see `feed.rs`).
+//! - `history`: its commands and hosts since its creation (see `history.rs`).
 //! - `log`: the newest output of its main command (see `guest/log.rs`).
 //! - `log.previous`: that output before its latest job.
 //! - `local.manifest`: the manifest of its local image, if it has one.
@@ -230,6 +231,11 @@ impl SandboxDir {
     /// Returns the directory of the sandbox's feed.
     pub fn feed(&self) -> PathBuf {
         self.root.clone()
+    }
+
+    /// Returns the path of the sandbox's history.
+    pub(crate) fn history(&self) -> PathBuf {
+        self.root.join("history")
     }
 
     /// Returns the path of the main command's log.

@@ -37,6 +37,7 @@ use crate::gates::{Gates, Refused};
 use crate::guest::{Guests, log};
 use crate::image::Images;
 use crate::image::access::ImageAccess;
+use crate::image::attestations::Attestations;
 use crate::image::export;
 use crate::image::import;
 use crate::image::peers::Peers;
@@ -85,6 +86,7 @@ pub struct Tunnel {
     chunks: Option<Chunks>,
     exports: Semaphore,
     pushes: Pushes,
+    attestations: Attestations,
     peers: Arc<Peers>,
 }
 
@@ -105,6 +107,7 @@ impl Tunnel {
         let saves = Saves::new(images.store().clone());
         let authority = watch::Sender::default();
         Arc::new(Self {
+            attestations: Attestations::new(Arc::clone(&images)),
             gates,
             guests,
             images,
@@ -324,13 +327,17 @@ impl Tunnel {
                     return streams::refuse(&mut stream.writer, &refused).await;
                 }
                 let Ok(_permit) = self.exports.acquire().await else { return };
-                return export::serve(self.images.store().clone(), open, stream).await;
+                return export::serve(self.images.store().clone(), open, &access(), stream).await;
             }
             (Some(Kind::ImagePush(push)), TicketTarget::Images) => {
                 if let Err(refused) = access().authorize_read(&push.digest).await {
                     return streams::refuse(&mut stream.writer, &refused).await;
                 }
-                return Box::pin(self.pushes.serve(push.clone(), stream)).await;
+                return Box::pin(self.pushes.serve(push.clone(), &access(), stream)).await;
+            }
+            (Some(Kind::Attestations(open)), TicketTarget::Images) => {
+                let (open, access) = (open.clone(), access());
+                return Box::pin(self.attestations.serve(open, &access, &self.pulls, stream)).await;
             }
             (Some(Kind::ImageCollect(open)), TicketTarget::Images) => {
                 match self.collect(&checked.keep_sha256, open.keep.clone()).await {
@@ -388,7 +395,7 @@ impl Tunnel {
             (Some(Kind::Layer(_) | Kind::GuestEvents(_)), _) => {
                 Refused::new(StreamErrorCode::Unsupported, "only nodes open such streams")
             }
-            (None | Some(Kind::Attestations(_)), _) => Refused::new(
+            (None, _) => Refused::new(
                 StreamErrorCode::Unsupported,
                 "this node agent does not know this kind of stream; is it older than `tow`?",
             ),
@@ -427,8 +434,9 @@ impl Tunnel {
             Refused::new(StreamErrorCode::Internal, "the node does not know the sandbox's image")
         })?;
         let priority = Priority::of(Some(&Kind::Layer(LayerOpen::default()))).on_guest_link();
+        let origin = (record.assignment.project.clone(), Arc::clone(&guest));
         let guest = guest.open(priority).await?;
-        Ok(save::Source { base, base_name: name.clone(), guest, pass })
+        Ok(save::Source { base, base_name: name.clone(), guest, pass, origin })
     }
 
     /// Splices a client's stream to the guest, until both directions end or the pass is revoked.
@@ -453,6 +461,9 @@ impl Tunnel {
             Ok((send, recv)) => (stalled.bound(send), recv),
             Err(refused) => return Err((refused, stream)),
         };
+        if let Some(kind) = &open.kind {
+            guest.access.history.opened(kind);
+        }
         // Clients poll with the other kinds, also when nobody uses the sandbox.
         let activity = match open.kind {
             Some(

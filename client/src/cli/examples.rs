@@ -103,7 +103,9 @@ Examples:
   tow save web web-base:v1
   tow create --image web-base:v1
   # Include the synced folder in the image
-  tow save --with-folder web web-app:v1";
+  tow save --with-folder web web-app:v1
+  # Sign the image, and attach its SBOM and provenance
+  tow save --attest web web-app:v1";
 
 pub(super) const APPLY: &str = "\
 Examples:
@@ -137,6 +139,11 @@ Examples:
   tow image pull debian:12
   # Import an archive written by `docker save`
   tow image import app.tar app:v1
+  # Sign an image, check it, and print what it contains and how it was created
+  tow image attest app:v1
+  tow image verify app:v1
+  tow image sbom app:v1 --format spdx
+  tow image provenance app:v1
   # List images
   tow image ls";
 

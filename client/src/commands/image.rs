@@ -4,10 +4,12 @@
 //! The node verifies the image, and the name is then recorded in the control plane. `export` and
 //! `push` do the reverse.
 
+pub(super) mod attest;
 pub(super) mod export;
 pub mod pull;
 pub mod push;
 pub(super) mod second_copy;
+mod verify;
 
 use std::path::PathBuf;
 
@@ -45,6 +47,14 @@ pub enum ImageVerb {
     Tag(TagArgs),
     /// Remove images; existing sandboxes are not affected
     Rm(ImageNamesArgs),
+    /// Sign an image, and attach its SBOM and provenance
+    Attest(attest::AttestArgs),
+    /// Print an image's software bill of materials
+    Sbom(attest::SbomArgs),
+    /// Print how an image was created
+    Provenance(attest::ProvenanceArgs),
+    /// Check an image's content and signatures
+    Verify(verify::VerifyArgs),
 }
 
 /// Arguments of `tow image import`.
@@ -125,6 +135,10 @@ impl ImageVerb {
             Self::Push(args) => args.json,
             Self::Export(args) => args.json,
             Self::Tag(args) => args.json,
+            Self::Attest(args) => args.json,
+            Self::Sbom(args) => args.json,
+            Self::Provenance(args) => args.json,
+            Self::Verify(args) => args.json,
             Self::Ls(args) => args.json,
             Self::Inspect(args) | Self::Rm(args) => args.json,
         }
@@ -138,6 +152,10 @@ pub(super) async fn run(verb: ImageVerb, env: &Env) -> Outcome {
         ImageVerb::Push(args) => push::run(args, env).await,
         ImageVerb::Export(args) => export::run(args, env).await,
         ImageVerb::Tag(args) => tag(args, env).await,
+        ImageVerb::Attest(args) => Box::pin(attest::run(args, env)).await,
+        ImageVerb::Sbom(args) => Box::pin(attest::sbom(args, env)).await,
+        ImageVerb::Provenance(args) => Box::pin(attest::provenance(args, env)).await,
+        ImageVerb::Verify(args) => Box::pin(verify::run(args, env)).await,
         ImageVerb::Ls(args) => ls(args, env).await,
         ImageVerb::Inspect(args) => inspect(args, env).await,
         ImageVerb::Rm(args) => rm(args, env).await,

@@ -15,6 +15,7 @@ use towline_sdk::images::export::Destination;
 use towline_sdk::{env_vars, human};
 
 use super::image;
+use super::image::attest::{self, AttestedView};
 use super::image::second_copy::{self, SecondCopy};
 use crate::cluster::{Cluster, Start};
 use crate::env::Env;
@@ -78,6 +79,9 @@ pub struct SaveArgs {
     /// Justification for --allow-secret, recorded in the image
     #[arg(long, value_name = "TEXT", requires = "allow_secret")]
     pub reason: Option<String>,
+    /// Sign the image, and attach its SBOM and provenance
+    #[arg(long)]
+    pub attest: bool,
     /// Also export the image: to an archive if PATH ends in .tar, otherwise to a new directory
     #[arg(long, value_name = "PATH")]
     pub output: Option<PathBuf>,
@@ -103,7 +107,7 @@ pub enum Packing {
 
 pub(super) async fn run(args: SaveArgs, env: &Env) -> Outcome {
     image::check_name(&args.image)?;
-    let open = args.open()?;
+    let mut open = args.open()?;
     // Validate the destinations before creating the image.
     let output = args.output.as_deref().map(destination).transpose()?;
     let registry = match args.push {
@@ -115,8 +119,11 @@ pub(super) async fn run(args: SaveArgs, env: &Env) -> Outcome {
     sandbox::must_run(&found, "saved")?;
     let guest = Guest::of(env, cluster, &found)?;
     let folder = found.spec.as_ref().and_then(ProjectFolder::of_sandbox);
-    if let Some(folder) = folder.filter(|_| args.with_folder) {
-        sync::before(&guest, &found, &folder, env).await?;
+    if let Some(folder) = folder {
+        if args.with_folder {
+            sync::before(&guest, &found, &folder, env).await?;
+        }
+        open.git = towline_sync::git::state(&folder.path).await;
     }
     let progress = env.printer.progress(format!("saving {}", args.name));
     let show = |step: &v1::ImageImportProgress| {
@@ -137,7 +144,8 @@ pub(super) async fn run(args: SaveArgs, env: &Env) -> Outcome {
         layers: saved.layers,
         ..Default::default()
     };
-    let image = image::names::put(&cluster, (&args.image, args.shared), &imported, env).await?;
+    let named = Box::pin(name_and_attest(&cluster, &args, &imported, &found.node_id, env));
+    let (image, attested) = named.await?;
     let copy = second_copy::wait(&cluster, &image, &found.node_id, env).await;
     if matches!(copy, SecondCopy::NoNode) && cluster.context() != EMBEDDED {
         env.printer.warning(format!(
@@ -154,14 +162,21 @@ pub(super) async fn run(args: SaveArgs, env: &Env) -> Outcome {
     match env.printer.json() {
         true => {
             let second_copy = Some(matches!(copy, SecondCopy::Confirmed));
-            env.printer.view(&SavedView { second_copy, ..view(&found, &args.image, &saved) })?;
+            let attestations = attested.as_ref().map(AttestedView::from);
+            let view = view(&found, &args.image, &saved);
+            env.printer.view(&SavedView { second_copy, attestations, ..view })?;
         }
         false => env.printer.answer(&saved.digest)?,
     }
     env.printer.hint(summary(&args.image, args.squash, &saved));
+    if let Some(attested) = &attested {
+        env.printer.hint(attest::summary(attested));
+    }
     let saved_anyway = || format!("{} was saved anyway; `tow image ls` lists it", args.image);
     if let Some(output) = output {
-        image::export::write(&cluster, &image, &output, env).await.with_context(saved_anyway)?;
+        image::export::write(&cluster, &image, (&output, true), env)
+            .await
+            .with_context(saved_anyway)?;
     }
     if let Some(registry) = registry {
         let (_, images) = image::list(env).await?;
@@ -176,6 +191,38 @@ pub(super) async fn run(args: SaveArgs, env: &Env) -> Outcome {
         return Err(Failure::new(text).hint(hint).into());
     }
     Ok(Exit::OK)
+}
+
+/// Names a saved image and, with `--attest`, attests it on its node.
+///
+/// A project's name is set last, so that it never points to an unsigned image. A shared name comes
+/// first, because it decides which key signs. If attesting fails, the image is still named.
+async fn name_and_attest(
+    cluster: &Cluster,
+    args: &SaveArgs,
+    saved: &ImageImported,
+    node: &[u8],
+    env: &Env,
+) -> anyhow::Result<(v1::Image, Option<v1::Attested>)> {
+    let name = || image::names::put(cluster, (&args.image, args.shared), saved, env);
+    if !args.attest {
+        return Ok((name().await?, None));
+    }
+    let request = v1::AttestImage {
+        name: args.image.clone(),
+        sbom: true,
+        provenance: true,
+        ..Default::default()
+    };
+    let attach = || attest::attach(cluster, &saved.digest, Some(node), &request, env);
+    let (image, attested) = if args.shared {
+        (name().await?, attach().await)
+    } else {
+        let attested = attach().await;
+        (name().await?, attested)
+    };
+    let failed = || format!("{0} is saved, but `tow image attest {0}` must sign it", args.image);
+    Ok((image, Some(attested.with_context(failed)?)))
 }
 
 fn destination(path: &Path) -> anyhow::Result<Destination> {
@@ -330,6 +377,8 @@ struct SavedView<'a> {
     one_instant: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     second_copy: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    attestations: Option<AttestedView<'a>>,
 }
 
 fn view<'a>(found: &v1::Sandbox, name: &'a str, saved: &'a Saved) -> SavedView<'a> {
@@ -346,6 +395,7 @@ fn view<'a>(found: &v1::Sandbox, name: &'a str, saved: &'a Saved) -> SavedView<'
         volatile_left_out: saved.volatile,
         one_instant: saved.one_instant,
         second_copy: None,
+        attestations: None,
     }
 }
 

@@ -26,6 +26,10 @@ pub(crate) async fn put(
     imported: &v1::ImageImported,
     env: &Env,
 ) -> anyhow::Result<v1::Image> {
+    if !imported.attestations_problem.is_empty() {
+        let why = human::printable(&imported.attestations_problem);
+        env.printer.warning(format!("{name} came without its attestations: {why}"));
+    }
     let visible = cluster.list_images().await?.into_iter().find(|image| image.name == name);
     // The owner of an embedded cluster updates a shared name in place, as every operator does.
     let embedded = cluster.context() == EMBEDDED;

@@ -100,6 +100,8 @@ pub fn image_pushed(name: &str, pushed: &v1::ImagePushed) -> Value {
         blobs_sent: u32,
         blobs_there: u32,
         blobs_mounted: u32,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        attestations: Option<u32>,
     }
     value(Pushed {
         name,
@@ -109,6 +111,7 @@ pub fn image_pushed(name: &str, pushed: &v1::ImagePushed) -> Value {
         blobs_sent: pushed.blobs_sent,
         blobs_there: pushed.blobs_there,
         blobs_mounted: pushed.blobs_mounted,
+        attestations: Some(pushed.attestations).filter(|count| *count > 0),
     })
 }
 

@@ -10,7 +10,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use tokio::process::Command;
-use towline_proto::v1::GitIdentity;
+use towline_proto::v1::{GitIdentity, GitState};
 
 pub use notices::notices;
 
@@ -29,6 +29,21 @@ pub async fn identity(folder: &Path) -> Option<GitIdentity> {
         .kill_on_drop(true);
     let output = tokio::time::timeout(GIT_TIMEOUT, git.output()).await.ok()?.ok()?;
     read(&output.stdout)
+}
+
+/// Returns the commit of the repository that a folder is part of; `None` if there is none, or if git
+/// is absent or slow.
+pub async fn state(folder: &Path) -> Option<GitState> {
+    let worktree = worktree::Worktree::around(folder).ok()?.filter(|it| it.config().exists())?;
+    let mut git = command::git(&worktree.git_directory, &worktree.top);
+    // Git would run the programs that a submodule configures, and a sandbox can create one.
+    git.args(["--no-optional-locks", "status", "--porcelain=v2", "--branch", "--no-ahead-behind"]);
+    git.arg("--ignore-submodules=all");
+    let output = tokio::time::timeout(GIT_TIMEOUT, command::output(git, b"")).await.ok()?.ok()?;
+    let output = String::from_utf8_lossy(&output);
+    let commit = output.lines().find_map(|line| line.strip_prefix("# branch.oid "))?;
+    let dirty = output.lines().any(|line| !line.starts_with('#'));
+    (commit != "(initial)").then(|| GitState { commit: commit.to_owned(), dirty })
 }
 
 /// Parses records of `key LF value NUL`. The last value of a key wins.

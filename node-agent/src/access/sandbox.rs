@@ -21,6 +21,7 @@ use super::meter::Meter;
 use super::record::{Record, millis};
 use crate::crashes;
 use crate::error::{chain, permanent, transient};
+use crate::history::History;
 use crate::host::{boot_id, boottime};
 use crate::store::{SandboxDir, StoreError};
 
@@ -47,6 +48,13 @@ pub(crate) struct Current {
 impl Current {
     fn unknown(record: Option<Record>) -> Self {
         Self { record, rules: Rules::closed(), secrets: Arc::default(), is_unknown: true }
+    }
+
+    /// Returns the directive that the rules come from, without the values of secrets.
+    pub(crate) fn directive(&self) -> Option<SandboxAccess> {
+        let mut access = self.record.as_ref()?.on_boot_clock();
+        access.secrets.iter_mut().for_each(|secret| secret.spec = None);
+        Some(access)
     }
 
     fn of(sandbox: SandboxId, record: Record) -> Self {
@@ -105,11 +113,14 @@ pub(crate) struct Access {
     pub(crate) egress: Arc<Meter>,
     /// Bytes of clients' streams that show that the sandbox is in use.
     pub(crate) clients: Arc<Meter>,
+    /// The record of the commands and connections that were let through.
+    pub(crate) history: History,
 }
 
 impl Access {
     fn new(sandbox: SandboxId, dir: Option<SandboxDir>) -> Arc<Self> {
         Arc::new(Self {
+            history: History::new(dir.as_ref().map(SandboxDir::history).unwrap_or_default()),
             sandbox,
             dir,
             current: watch::Sender::new(Arc::new(Current::unknown(None))),

@@ -166,6 +166,7 @@ impl Connection {
         let record = |address: Option<IpAddr>, entry: EgressDecision| {
             let address = address.filter(|_| matches!(target, Target::Name(_)));
             let address = address.map(|address| address.to_string()).unwrap_or_default();
+            egress.access.history.decided(&entry);
             egress.feed.egress(EgressDecision { address, ..entry });
         };
         match chosen {

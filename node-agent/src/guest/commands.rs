@@ -2,18 +2,29 @@
 
 use std::time::Duration;
 
-use tokio::time::sleep;
-use towline_proto::frame::FrameKind;
+use tokio::time::{sleep, timeout};
+use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{
-    ExecList, ExecListOpen, ExecOpen, ExecStart, ExitStatus, Job, JobStatus, StreamError,
-    StreamErrorCode, exec_open, exit_status,
+    ExecList, ExecListOpen, ExecOpen, ExecStart, ExitStatus, GuestEvent, Job, JobStatus,
+    StreamError, StreamErrorCode, exec_open, exit_status, guest_event,
 };
 
 use super::{Guest, sanitize};
+use crate::history::{Entry, History};
 
 /// Interval between requests to a guest. A list is cheaper than following a command's output.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Timeout for the list of commands before a save.
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Adds a frame of the guest's control stream to the history, if it reports a command's end.
+pub(super) fn note_exit(history: &History, frame: &Frame) {
+    if let Ok(GuestEvent { event: Some(guest_event::Event::ExecEnded(ended)) }) = frame.decode() {
+        history.exited(&ended.exec_id, &ended.status.unwrap_or_default());
+    }
+}
 
 impl Guest {
     /// Runs a job to its end. With `is_started`, an earlier node agent may have started it.
@@ -33,6 +44,7 @@ impl Guest {
     pub(crate) async fn start_main(&self, id: &[u8], start: ExecStart) -> Result<(), ExitStatus> {
         let start = ExecStart { detached: true, main: true, stdin_closed: true, ..start };
         let open = ExecOpen { exec_id: id.to_vec(), how: Some(exec_open::How::Start(start)) };
+        self.access.history.opened(&Kind::Exec(open.clone()));
         loop {
             match self.request(Kind::Exec(open.clone())).await {
                 Some(frame) if frame.is(FrameKind::Error) => {
@@ -45,6 +57,21 @@ impl Guest {
                 None => sleep(POLL_INTERVAL).await,
             }
         }
+    }
+
+    /// Returns the sandbox's history, with the exits whose events are still on their way.
+    pub(crate) async fn history(&self) -> Vec<Entry> {
+        let history = &self.access.history;
+        if history.has_running()
+            && let Ok(Some(frame)) =
+                timeout(LIST_TIMEOUT, self.request(Kind::ExecList(ExecListOpen {}))).await
+            && frame.is(FrameKind::ExecList)
+        {
+            for exec in frame.decode::<ExecList>().unwrap_or_default().execs {
+                history.exited(&exec.exec_id, &exec.exited.unwrap_or_default());
+            }
+        }
+        history.entries()
     }
 
     /// Waits for a command's exit. Returns `None` if the guest does not know the command.

@@ -6,7 +6,8 @@
 
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use towline_images::{Digest, ImageError, Progress, Store, export};
+use towline_images::artifact::{self, Descriptor};
+use towline_images::{Digest, ImageError, Progress, Store, export_with_referrers};
 use towline_link::stream::LinkStream;
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::v1::{ImageExportOpen, ImageImportProgress, StreamErrorCode};
@@ -14,27 +15,47 @@ use towline_streams::archive_writer;
 
 use crate::error::chain;
 use crate::gates::Refused;
-use crate::image::pull;
+use crate::image::access::ImageAccess;
+use crate::image::{attestations, pull};
 use crate::streams;
 
+/// Returns the digest to export, and the attestations to include.
+async fn subject(
+    store: &Store,
+    open: &ImageExportOpen,
+    access: &ImageAccess,
+) -> Result<(Digest, Vec<Descriptor>), Refused> {
+    let digest = attestations::digest(&open.digest)?;
+    match open.attestations {
+        true => Ok((digest, attestations::list(access, store, digest).await?)),
+        false => Ok((digest, Vec::new())),
+    }
+}
+
 /// Serves one export.
-pub(crate) async fn serve(store: Store, open: &ImageExportOpen, stream: LinkStream) {
+pub(crate) async fn serve(
+    store: Store,
+    open: &ImageExportOpen,
+    access: &ImageAccess,
+    stream: LinkStream,
+) {
     let LinkStream { mut reader, mut writer } = stream;
-    let digest: Digest = match open.digest.parse() {
-        Ok(digest) => digest,
-        Err(error) => {
-            let refused = Refused::new(StreamErrorCode::Invalid, format!("{error}"));
-            return streams::refuse(&mut writer, &refused).await;
-        }
+    let (digest, referrers) = match Box::pin(subject(&store, open, access)).await {
+        Ok(subject) => subject,
+        Err(refused) => return streams::refuse(&mut writer, &refused).await,
     };
-    let name = open.name.clone();
+    let (name, is_artifact) = (open.name.clone(), open.artifact);
     let (mut archive, mut pieces) = archive_writer();
     let (progress, mut updates) = watch::channel(None);
     let exporting = spawn_blocking(move || {
         let mut on_progress = |step: Progress| {
             progress.send_replace(Some(step));
         };
-        let bytes = export(&store, &digest, &name, &mut archive, &mut on_progress)?;
+        let image = (&digest, &referrers[..]);
+        let bytes = match is_artifact {
+            true => artifact::export(&store, &digest, &mut archive, &mut on_progress)?,
+            false => export_with_referrers(&store, image, &name, &mut archive, &mut on_progress)?,
+        };
         archive.finish().map_err(ImageError::Output)?;
         Ok::<_, ImageError>(bytes)
     });

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use tokio::sync::{mpsc, watch};
+use towline_images::artifact::Descriptor;
 use towline_images::{Imported, Progress, Store};
 use towline_link::stream::LinkStream;
 use towline_proto::frame::{Frame, FrameKind};
@@ -16,7 +17,7 @@ use towline_proto::v1::{ImageImportProgress, ImageImported, StreamErrorCode};
 use crate::error::chain;
 use crate::gates::Refused;
 use crate::image::access::ImageAccess;
-use crate::image::pull;
+use crate::image::{attestations, pull};
 use crate::streams;
 
 /// Capacity of the importer's queue, in frames of up to 1 MiB.
@@ -26,7 +27,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Serves one import.
 pub(crate) async fn serve(store: &Store, name: String, access: &ImageAccess, stream: LinkStream) {
-    let store = access.store(store);
+    let into = access.store(store);
     let LinkStream { mut reader, mut writer } = stream;
     let (data, archive) = mpsc::channel(QUEUE_CAPACITY);
     let (progress, mut updates) = watch::channel(None);
@@ -34,7 +35,7 @@ pub(crate) async fn serve(store: &Store, name: String, access: &ImageAccess, str
         let mut on_progress = |step: Progress| {
             progress.send_replace(Some(step));
         };
-        towline_images::import(&store, Archive::new(archive), &mut on_progress)
+        towline_images::import_with_referrers(&into, Archive::new(archive), &mut on_progress)
     });
     let feed = async move {
         loop {
@@ -72,10 +73,10 @@ pub(crate) async fn serve(store: &Store, name: String, access: &ImageAccess, str
     let result = import.await;
     let mut stream = LinkStream { reader, writer };
     match result {
-        Ok(Ok(imported)) => {
+        Ok(Ok((imported, referrers))) => {
             let Imported { digest, bytes, layers } = imported;
             tracing::info!(name, %digest, bytes, layers, "image imported");
-            answer(stream, &imported, access).await;
+            Box::pin(answer(stream, (&imported, Ok(referrers)), store, access)).await;
         }
         Ok(Err(error)) => {
             let reason = chain(&error);
@@ -90,13 +91,30 @@ pub(crate) async fn serve(store: &Store, name: String, access: &ImageAccess, str
     }
 }
 
-/// Records the upload, sends the result and finishes the stream.
-pub(crate) async fn answer(mut stream: LinkStream, imported: &Imported, access: &ImageAccess) {
+/// Records the upload and its attestations, sends the result and finishes the stream. A problem with
+/// the attestations does not fail the transfer: the image then counts as unsigned.
+pub(crate) async fn answer(
+    mut stream: LinkStream,
+    (imported, referrers): (&Imported, Result<Vec<Descriptor>, String>),
+    store: &Store,
+    access: &ImageAccess,
+) {
     let Imported { digest, bytes, layers } = *imported;
-    let imported =
+    let mut imported =
         ImageImported { digest: digest.to_string(), bytes, layers, ..Default::default() };
     if let Err(refused) = access.record_upload(&imported.digest, bytes).await {
         return streams::refuse(&mut stream.writer, &refused).await;
+    }
+    match referrers {
+        Ok(referrers) if referrers.is_empty() => {}
+        Ok(referrers) => {
+            let count = u32::try_from(referrers.len()).unwrap_or(u32::MAX);
+            match attestations::merge(access, store, digest, referrers).await {
+                Ok(()) => imported.attestations = count,
+                Err(refused) => imported.attestations_problem = refused.message,
+            }
+        }
+        Err(problem) => imported.attestations_problem = problem,
     }
     let frame = Frame::message(FrameKind::Imported, &imported);
     if stream.writer.send(&frame).await.is_err() || stream.writer.finish().await.is_err() {

@@ -38,7 +38,7 @@ const PEERS_MAX: usize = 16;
 /// Time allowed for a newly started node to obtain its certificate.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay before retrying images that could not be replicated.
-const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// Time without data after which the sending node counts as gone.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 

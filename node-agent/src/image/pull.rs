@@ -7,8 +7,9 @@
 use std::sync::Arc;
 
 use tokio::sync::{Semaphore, watch};
+use towline_images::referrers::Signed;
 use towline_images::registry::{Credentials, PullError, PullRequest, Puller, RetryPolicy};
-use towline_images::{ImageError, Progress};
+use towline_images::{Digest, ImageError, Progress};
 use towline_link::stream::{LinkSend, LinkStream};
 use towline_proto::frame::FrameKind;
 use towline_proto::v1::{ImageImportProgress, ImagePullOpen, RegistryCredentials, StreamErrorCode};
@@ -40,6 +41,17 @@ impl Pulls {
         Pulls { puller, slots: Semaphore::new(PULLS_MAX) }
     }
 
+    /// Downloads an image and its attestations without keeping them, and returns its digest and the
+    /// attestations.
+    pub(crate) async fn inspect(
+        &self,
+        open: ImagePullOpen,
+        progress: &watch::Sender<Option<Progress>>,
+    ) -> Result<(Digest, Vec<Signed>), Refused> {
+        let inspected = self.puller.inspect(request(open)?, progress).await;
+        inspected.map_err(|error| Refused::new(code(&error), chain(&error)))
+    }
+
     /// Serves one pull.
     pub(crate) async fn serve(
         &self,
@@ -49,19 +61,17 @@ impl Pulls {
     ) {
         let LinkStream { mut reader, mut writer } = stream;
         let reference = open.reference.clone();
-        let credentials = match open.credentials.map(validate).transpose() {
-            Ok(credentials) => credentials.flatten(),
+        let request = match request(open) {
+            Ok(request) => request,
             Err(refused) => return streams::refuse(&mut writer, &refused).await,
         };
-        let request =
-            PullRequest { reference: open.reference, credentials, insecure: open.insecure };
         let (progress, mut updates) = watch::channel(None);
         let pull = async move {
             let waiting = Progress { stage: "waiting for other pulls".into(), done: 0, total: 0 };
             progress.send_replace(Some(waiting));
             let _permit = self.slots.acquire().await;
             let puller = Puller { store: access.store(&self.puller.store), ..self.puller.clone() };
-            puller.pull(request, &progress).await
+            Box::pin(puller.pull_with_referrers(request, &progress)).await
         };
         // Reporting ends when the pull drops the progress sender, so no frame is cut short.
         let work = async { tokio::join!(pull, report(&mut updates, &mut writer)) };
@@ -75,9 +85,10 @@ impl Pulls {
         };
         let stream = LinkStream { reader, writer };
         match result {
-            Ok(imported) => {
+            Ok((imported, referrers)) => {
                 tracing::info!(reference, digest = %imported.digest, "image pulled");
-                import::answer(stream, &imported, access).await;
+                let pulled = (&imported, referrers.map_err(|error| chain(&error)));
+                Box::pin(import::answer(stream, pulled, &self.puller.store, access)).await;
             }
             Err(error) => {
                 let mut stream = stream;
@@ -87,6 +98,11 @@ impl Pulls {
             }
         }
     }
+}
+
+fn request(open: ImagePullOpen) -> Result<PullRequest, Refused> {
+    let credentials = open.credentials.map(validate).transpose()?.flatten();
+    Ok(PullRequest { reference: open.reference, credentials, insecure: open.insecure })
 }
 
 /// Sends each progress update, until the sender is dropped or a write fails.

@@ -15,7 +15,8 @@ use towline_proto::v1::{ImagePushOpen, ImagePushed, StreamErrorCode};
 use crate::error::chain;
 use crate::gates::Refused;
 use crate::image::Images;
-use crate::image::pull;
+use crate::image::access::ImageAccess;
+use crate::image::{attestations, pull};
 use crate::streams;
 
 /// Maximum concurrent pushes across all clients; further ones wait.
@@ -36,20 +37,31 @@ impl Pushes {
     }
 
     /// Serves one push.
-    pub(crate) async fn serve(&self, open: ImagePushOpen, stream: LinkStream) {
+    pub(crate) async fn serve(
+        &self,
+        open: ImagePushOpen,
+        access: &ImageAccess,
+        stream: LinkStream,
+    ) {
         let LinkStream { mut reader, mut writer } = stream;
         let reference = open.reference.clone();
         let request = match validate(open) {
             Ok(request) => request,
             Err(refused) => return streams::refuse(&mut writer, &refused).await,
         };
+        let listing = attestations::list(access, &self.pusher.store, request.digest);
+        let referrers = match Box::pin(listing).await {
+            Ok(referrers) => referrers,
+            Err(refused) => return streams::refuse(&mut writer, &refused).await,
+        };
+        let attestations = u32::try_from(referrers.len()).unwrap_or(u32::MAX);
         let (progress, mut updates) = watch::channel(None);
         // Boxed because this future is far larger than those of other streams.
         let push = Box::pin(async move {
             let waiting = Progress { stage: "waiting for other pushes".into(), done: 0, total: 0 };
             progress.send_replace(Some(waiting));
             let _permit = self.slots.acquire().await;
-            self.pusher.push(request, &progress).await
+            self.pusher.push_with_referrers(request, &referrers, &progress).await
         });
         // Reporting ends when the push drops the progress sender, so no frame is cut short.
         let work = async { tokio::join!(push, pull::report(&mut updates, &mut writer)) };
@@ -64,7 +76,7 @@ impl Pushes {
         match result {
             Ok(pushed) => {
                 tracing::info!(reference, digest = %pushed.digest, "image pushed");
-                answer(LinkStream { reader, writer }, pushed).await;
+                answer(LinkStream { reader, writer }, pushed, attestations).await;
             }
             Err(error) => {
                 let reason = chain(&error);
@@ -87,7 +99,7 @@ fn validate(open: ImagePushOpen) -> Result<PushRequest, Refused> {
     })
 }
 
-async fn answer(mut stream: LinkStream, pushed: Pushed) {
+async fn answer(mut stream: LinkStream, pushed: Pushed, attestations: u32) {
     let pushed = ImagePushed {
         digest: pushed.digest.to_string(),
         reference: pushed.reference,
@@ -95,7 +107,7 @@ async fn answer(mut stream: LinkStream, pushed: Pushed) {
         blobs_sent: pushed.blobs_sent,
         blobs_there: pushed.blobs_there,
         blobs_mounted: pushed.blobs_mounted,
-        attestations: 0,
+        attestations,
     };
     let frame = Frame::message(FrameKind::Pushed, &pushed);
     if stream.writer.send(&frame).await.is_err() || stream.writer.finish().await.is_err() {

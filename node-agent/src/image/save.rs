@@ -4,6 +4,7 @@
 //! The guest streams its changes, and a blocking thread writes them, through a short queue. If the
 //! client or the guest disconnects, no image is created. The sandbox keeps running in every case.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, mpsc};
@@ -25,7 +26,10 @@ use towline_streams::{FrameReader, FrameWriter, MuxRecv, MuxSend};
 
 use crate::error::chain;
 use crate::gates::{Pass, Refused};
+use crate::guest::Guest;
 use crate::image::access::ImageAccess;
+use crate::image::attestations;
+use crate::image::provenance::{self, Origin};
 use crate::image::pull::image_code;
 use crate::streams;
 
@@ -58,6 +62,8 @@ pub(crate) struct Source {
     pub(crate) guest: (MuxSend, MuxRecv),
     /// The permission for its streams, revoked when it stops.
     pub(crate) pass: Pass,
+    /// Its project, and its guest, for the provenance.
+    pub(crate) origin: (String, Arc<Guest>),
 }
 
 impl Saves {
@@ -74,12 +80,23 @@ impl Saves {
         stream: LinkStream,
     ) {
         let LinkStream { mut reader, mut writer } = stream;
-        let Source { base, base_name, guest, pass } = source;
+        let Source { base, base_name, guest, pass, origin: (project, running) } = source;
         let work = async {
             let layer = LayerOpen { whole: open.squash, with_folder: open.with_folder };
-            let request = request(open, base, base_name)?;
+            let request = request(open.clone(), base, base_name.clone())?;
             let _permit = self.slots.acquire().await;
-            self.save(request, layer, guest, &mut writer).await
+            let outcome = self.save(request, layer, guest, &mut writer).await?;
+            if let Outcome::Saved(saved) = &outcome {
+                // The history is read last, so it has every command that the image can reflect.
+                let (sandbox, history) = (running.sandbox.to_string(), running.history().await);
+                let rules = running.access.current().directive();
+                let origin = Origin { sandbox, base, base_name, access: rules, history };
+                // An operator attests in a project of their own, whichever the sandbox has.
+                let mut owners = vec![project];
+                owners.extend(access.actor.operator.then(String::new));
+                self.record_origin(origin, open, saved.clone(), owners).await?;
+            }
+            Ok::<_, Refused>(outcome)
         };
         let result = tokio::select! {
             result = work => result,
@@ -117,6 +134,23 @@ impl Saves {
         if writer.send(&frame).await.is_err() || writer.finish().await.is_err() {
             streams::cancel(LinkStream { reader, writer });
         }
+    }
+
+    /// Stores the image's provenance, which a later request may have signed.
+    async fn record_origin(
+        &self,
+        origin: Origin,
+        open: SaveOpen,
+        saved: Saved,
+        owners: Vec<String>,
+    ) -> Result<(), Refused> {
+        let image = attestations::digest(&saved.digest)?;
+        attestations::blocking(&self.store, move |store| {
+            let now = jiff::Timestamp::now();
+            let json = provenance::predicate(&origin, &open, &saved, now).to_string();
+            owners.iter().try_for_each(|owner| store.set_origin(&image, owner, json.as_bytes()))
+        })
+        .await
     }
 
     async fn save(

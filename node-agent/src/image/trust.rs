@@ -40,7 +40,6 @@ impl Peers {
     }
 }
 
-#[allow(dead_code, reason = "attestations are being added")]
 impl ImageAccess {
     /// Returns an image's records in the caller's project.
     pub(crate) async fn trust(&self, digest: &str) -> Result<v1::GetImageTrustResponse, Refused> {

@@ -19,6 +19,7 @@ use crate::cluster::uplink::{Outgoing, Uplink};
 use crate::config::{Config, RelayChoice};
 use crate::error::chain;
 use crate::host;
+use crate::image::attestations;
 use crate::sandbox::executor::EffectExecutor;
 use crate::store::Store;
 use crate::tunnel::Tunnel;
@@ -84,6 +85,7 @@ impl Join<'_> {
             () = renewal => {}
             () = report_gpus => {}
             never = Box::pin(spot::watch(config.spot_notice.as_ref(), drain)) => match never {},
+            () = Box::pin(attestations::replicate(&executor.neighbours, executor.images.store())) => {}
             () = executor.neighbours.replicate(executor.images.store(), to_hold) => {}
         }
         Ok(())

@@ -60,6 +60,7 @@ const METADATA: &str = "moment";
 const SAVED: &str = "saved";
 const BOOT_FILES: &str = "boot.json";
 const MANIFEST: &str = "local.manifest";
+const HISTORY: &str = "history";
 /// Prefix of incomplete snapshots, which `cleanup` removes after a crash.
 const TEMP_PREFIX: &str = ".new-";
 /// Timeout for pausing the source's VM.
@@ -94,6 +95,8 @@ impl ForkSnapshot {
     pub fn copy_disk_to(&self, to: &SandboxDir) -> Result<(), Failure> {
         space::check(&self.dir, 0, &self.dir.join(UPPER))?;
         disks::replace(&self.dir.join(UPPER), &to.upper()).map_err(disk_failure)?;
+        // Without this file, the fork's provenance says that it is incomplete.
+        let _ = fs::copy(self.dir.join(HISTORY), to.history());
         for (name, own) in [(MANIFEST, to.local_manifest()), (AUTHORITY, to.authority())] {
             let saved = self.dir.join(name);
             if saved.exists() && !own.exists() {
@@ -344,6 +347,9 @@ impl Source {
         let (from, to) = (self.dir.clone(), to.to_owned());
         let copied = tokio::task::spawn_blocking(move || {
             disks::replace(&from.upper(), &to.join(UPPER)).map_err(disk_failure)?;
+            if from.history().exists() {
+                fs::copy(from.history(), to.join(HISTORY)).map_err(|error| save_failure(&error))?;
+            }
             if from.boot_files().exists() {
                 fs::copy(from.boot_files(), to.join(BOOT_FILES))
                     .map_err(|error| save_failure(&error))?;

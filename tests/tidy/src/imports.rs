@@ -48,6 +48,7 @@ const NODE_AGENT_LAYERS: &[&str] = &[
     "egress",
     "access",
     "feed",
+    "history",
     "gpu_driver",
     "vm",
     "streams",

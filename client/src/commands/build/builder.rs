@@ -222,8 +222,13 @@ impl Builder<'_> {
         let folder = tempfile::Builder::new().prefix(".build-").tempdir_in(cache)?;
         let path = folder.path().join("image.tar");
         let renamed = v1::Image { name: name.to_owned(), ..image.clone() };
-        export::write(self.cluster, &renamed, &Destination::Archive(path.clone()), self.env)
-            .await?;
+        export::write(
+            self.cluster,
+            &renamed,
+            (&Destination::Archive(path.clone()), false),
+            self.env,
+        )
+        .await?;
         let archive = tokio::fs::File::open(&path).await?;
         drop(folder);
         let _progress = self.env.printer.progress(format!("loading {name}"));

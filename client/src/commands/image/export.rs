@@ -19,6 +19,9 @@ pub struct ExportArgs {
     pub name: String,
     /// Output: a path ending in .tar for an archive, - for stdout, otherwise a new directory
     pub path: PathBuf,
+    /// Leave out the image's attestations, for tools that expect a single manifest
+    #[arg(long)]
+    pub no_attestations: bool,
     /// Print JSON
     #[arg(long)]
     pub json: bool,
@@ -28,13 +31,17 @@ pub struct ExportArgs {
 pub(in crate::commands) async fn write(
     cluster: &Cluster,
     image: &v1::Image,
-    to: &Destination,
+    (to, with_attestations): (&Destination, bool),
     env: &Env,
 ) -> anyhow::Result<u64> {
     let progress = env.printer.progress(format!("exporting {}", image.name));
     let show = |step: &_| progress.set(super::describe("exporting", &image.name, step));
     super::on_node_with_image(cluster, env, async |guest| {
-        Ok(export::run(guest, &image.digest, &image.name, to, &show).await?)
+        let (digest, name) = (&image.digest, &image.name);
+        Ok(match with_attestations {
+            true => export::run_with_attestations(guest, digest, name, to, &show).await?,
+            false => export::run(guest, digest, name, to, &show).await?,
+        })
     })
     .await
 }
@@ -47,7 +54,7 @@ pub(super) async fn run(args: ExportArgs, env: &Env) -> Outcome {
     let to = Destination::at(&args.path)?;
     let (cluster, images) = super::list(env).await?;
     let image = super::pick(&images, &args.name)?;
-    let bytes = write(&cluster, image, &to, env).await?;
+    let bytes = write(&cluster, image, (&to, !args.no_attestations), env).await?;
     let shown = args.path.display();
     match (to, env.printer.json()) {
         (Destination::Stdout, _) => {}

@@ -65,18 +65,31 @@ pub(in crate::commands) async fn send(
     };
     let progress = env.printer.progress(format!("pushing {target}"));
     let show = |step: &_| progress.set(super::describe("pushing", target, step));
-    super::on_node_with_image(cluster, env, async |guest| {
+    let pushed = super::on_node_with_image(cluster, env, async |guest| {
         Ok(towline_sdk::images::push(guest, open.clone(), &show).await?)
     })
-    .await
+    .await?;
+    drop(progress);
+    if pushed.attestations == 0
+        && let Ok(trust) = cluster.image_trust(&image.digest).await
+        && trust.image.is_some_and(|image| !image.attestations.is_empty())
+    {
+        env.printer.warning("the attestations were not pushed: upgrade the node, and push again");
+    }
+    Ok(pushed)
 }
 
 pub(in crate::commands) fn summary(pushed: &v1::ImagePushed) -> String {
     let (present, mounted) = (pushed.blobs_there, pushed.blobs_mounted);
     let sent = human::bytes(pushed.bytes_sent);
     let reference = human::printable(&pushed.reference);
+    let attestations = match pushed.attestations {
+        0 => String::new(),
+        1 => ", 1 attestation".into(),
+        count => format!(", {count} attestations"),
+    };
     format!(
-        "pushed {reference}: {} blobs uploaded ({sent}), {present} already present, {mounted} mounted",
+        "pushed {reference}: {} blobs uploaded ({sent}), {present} already present, {mounted} mounted{attestations}",
         pushed.blobs_sent
     )
 }

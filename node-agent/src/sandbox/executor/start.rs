@@ -127,6 +127,7 @@ impl EffectExecutor {
         self.access.of(assignment.sandbox).start(assignment).await?;
         let (image, spec) = self.spec(assignment, Some(secret)).await?;
         let driver = self.driver(assignment)?;
+        self.record_start(assignment, driver.as_ref(), first);
         let memory = self.ready.wait_for_memory().await;
         memory.map_err(|reason| Failure { reason, transient: true })?;
         if let Some(fork) = assignment.pending_fork() {
@@ -204,6 +205,19 @@ impl EffectExecutor {
             self.templates.request(spec.shape());
         }
         Ok(StartedBy::Boot)
+    }
+
+    /// Adds a start to the sandbox's history.
+    fn record_start(&self, assignment: &Assignment, driver: &dyn Hypervisor, first: bool) {
+        let (capabilities, fork) = (driver.capabilities(), assignment.pending_fork());
+        let start = crate::history::Start {
+            sandbox: assignment.sandbox.to_string(),
+            forked_from: fork.map(|fork| fork.source.to_string()),
+            vmm: (capabilities.driver.to_owned(), capabilities.version.clone()),
+            kernel: driver.kernel_release().map(str::to_owned),
+            boot_id: crate::host::boot_id(),
+        };
+        self.access.of(assignment.sandbox).history.started(first && fork.is_none(), start);
     }
 
     /// Records the kernel with which a sandbox is about to start, for its clones.

@@ -1,0 +1,237 @@
+//! `tow image verify`: checks an image's content, and the signatures of its attestations.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use serde::Serialize;
+use towline_attest::{PublicKey, predicate};
+use towline_proto::v1::{self, AttestationVerdict, CheckedAttestation};
+use towline_sdk::human;
+use towline_sdk::images::{verify_image, verify_remote_image};
+
+use super::{describe, list, on_node_with_image, pick, pull, short};
+use crate::cluster::{Cluster, Start};
+use crate::env::Env;
+use crate::error::{Exit, Failure, Outcome};
+use crate::input;
+use crate::tunnel::guest::Guest;
+
+/// Maximum size of a file of public keys, in bytes.
+const KEY_FILE_MAX: usize = 64 << 10;
+/// Maximum number of the project's keys, and of the shared ones, that are sent to a node.
+const KEYS_MAX: usize = 16;
+
+/// Arguments of `tow image verify`.
+#[derive(Debug, Args)]
+pub struct VerifyArgs {
+    /// Name or digest of the image, or its reference with --remote
+    pub name: String,
+    /// Trust only the public keys in this PEM file [default: the project's current key]
+    #[arg(long, value_name = "FILE")]
+    pub key: Vec<PathBuf>,
+    /// Fail unless this attestation is among the valid ones
+    #[arg(long, value_enum, value_name = "KIND", value_delimiter = ',')]
+    pub require: Vec<Required>,
+    /// Verify the image in its registry instead of the cluster's copy
+    #[arg(long)]
+    pub remote: bool,
+    /// Allow plain HTTP or an untrusted certificate for --remote
+    #[arg(long, requires = "remote")]
+    pub insecure: bool,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// The values of `--require`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum Required {
+    /// An SBOM in either format
+    Sbom,
+    /// SLSA provenance
+    Provenance,
+}
+
+pub(super) async fn run(args: VerifyArgs, env: &Env) -> Outcome {
+    let keys = args.key.iter().map(|path| {
+        let invalid =
+            |why: String| Failure::usage(format!("cannot use `{}`: {why}", path.display()));
+        let text = input::read(path, KEY_FILE_MAX).map_err(|error| invalid(error.to_string()))?;
+        PublicKey::all_from_pem(&text).map_err(|error| invalid(error.to_string()))
+    });
+    let keys = keys.collect::<Result<Vec<_>, _>>()?.concat();
+    let request = v1::VerifyImage { keys: keys.iter().map(PublicKey::to_der).collect() };
+    let name = human::printable(&args.name);
+    let progress = env.printer.progress(format!("verifying {name}"));
+    let show = |step: &v1::ImageImportProgress| progress.set(describe("verifying", &name, step));
+    let verified = if args.remote {
+        remote(&args, request, &show, env).await?
+    } else {
+        let (cluster, images) = list(env).await?;
+        let image = pick(&images, &args.name)?;
+        on_node_with_image(&cluster, env, async |guest| {
+            Ok(verify_image(guest, &image.digest, request.clone(), &show).await?)
+        })
+        .await?
+    };
+    drop(progress);
+    let problem = problem(&verified.attestations, &args.require);
+    print(&args.name, &verified, problem.as_ref().map(|(why, _)| &why[..]), env)?;
+    match problem {
+        Some((why, hint)) => {
+            Err(Failure::new(format!("{name} is not verified: {why}")).hint(hint).code(1).into())
+        }
+        None => {
+            env.printer.hint(format!("{name} is verified: {}", human::printable(&verified.digest)));
+            Ok(Exit::OK)
+        }
+    }
+}
+
+/// Verifies an image in a registry, by default against the project's and the shared keys.
+async fn remote(
+    args: &VerifyArgs,
+    mut request: v1::VerifyImage,
+    show: &impl towline_sdk::Progress,
+    env: &Env,
+) -> anyhow::Result<v1::ImageVerified> {
+    let reference = pull::reference(&args.name)?;
+    let cluster = Cluster::open(env, Start::UnlessDown).await?;
+    let mut retired = Vec::new();
+    if request.keys.is_empty() {
+        for project in [None, Some("")] {
+            let keys = cluster.signing_keys(project, false).await?.keys;
+            for key in keys.into_iter().take(KEYS_MAX) {
+                retired.extend((key.retired_ms != 0).then(|| format!("sha256:{}", key.id)));
+                request.keys.push(key.public_der);
+            }
+        }
+    }
+    let credentials = pull::login(&reference, env).await;
+    let image =
+        v1::ImagePullOpen { reference: args.name.clone(), credentials, insecure: args.insecure };
+    let guest = Guest::image_store(env, cluster.context())?;
+    let mut verified = verify_remote_image(&guest, image, request, show).await?;
+    for checked in &mut verified.attestations {
+        if checked.verdict() == AttestationVerdict::Valid && retired.contains(&checked.key_id) {
+            checked.set_verdict(AttestationVerdict::RetiredKey);
+        }
+    }
+    Ok(verified)
+}
+
+/// Returns the reason why an image is not verified, with the next step.
+fn problem(
+    checked: &[CheckedAttestation],
+    required: &[Required],
+) -> Option<(String, &'static str)> {
+    let with = |verdict| checked.iter().filter(move |it| it.verdict() == verdict);
+    if let Some(invalid) = with(AttestationVerdict::Invalid).next() {
+        let why =
+            format!("its {} is invalid: {}", kind(invalid), human::printable(&invalid.problem));
+        return Some((why, "do not use this copy; get the image from its publisher again"));
+    }
+    if with(AttestationVerdict::Valid).next().is_none() {
+        let (why, hint) = if checked.is_empty() {
+            ("it has no signature", "`tow image attest` signs an image that you trust")
+        } else if with(AttestationVerdict::RetiredKey).next().is_some() {
+            ("its key was retired", "`tow image attest --resign` signs it with the current key")
+        } else {
+            ("no trusted key has signed it", "`--key FILE` trusts its signer's public key")
+        };
+        return Some((why.to_owned(), hint));
+    }
+    let has =
+        |is: fn(&str) -> bool| with(AttestationVerdict::Valid).any(|it| is(&it.predicate_type));
+    let missing = required.iter().find_map(|required| match required {
+        Required::Sbom => (!has(predicate::is_sbom)).then_some("SBOM"),
+        Required::Provenance => (!has(|it| it == predicate::PROVENANCE)).then_some("provenance"),
+    });
+    missing.map(|what| (format!("it has no valid {what}"), "`tow image attest` attaches one"))
+}
+
+fn kind(checked: &CheckedAttestation) -> String {
+    match checked.predicate_type.as_str() {
+        "" => "attestation".to_owned(),
+        predicate_type => human::printable(predicate::name(predicate_type)),
+    }
+}
+
+fn verdict(checked: &CheckedAttestation) -> &'static str {
+    match checked.verdict() {
+        AttestationVerdict::Valid => "valid",
+        AttestationVerdict::RetiredKey => "retired-key",
+        AttestationVerdict::UnknownKey | AttestationVerdict::Unspecified => "unknown-key",
+        AttestationVerdict::Invalid => "invalid",
+    }
+}
+
+fn print(
+    name: &str,
+    verified: &v1::ImageVerified,
+    problem: Option<&str>,
+    env: &Env,
+) -> std::io::Result<()> {
+    #[derive(Serialize)]
+    #[serde(tag = "schema", rename = "towline.verified-image/1")]
+    struct View<'a> {
+        name: &'a str,
+        digest: &'a str,
+        verified: bool,
+        problem: Option<&'a str>,
+        attestations: Vec<Row<'a>>,
+    }
+    #[derive(Serialize)]
+    struct Row<'a> {
+        predicate_type: &'a str,
+        key: &'a str,
+        result: &'static str,
+    }
+    let (digest, all) = (&verified.digest[..], &verified.attestations);
+    if env.printer.json() {
+        let rows = all.iter().map(|it| Row {
+            predicate_type: &it.predicate_type,
+            key: &it.key_id,
+            result: verdict(it),
+        });
+        let (verified, attestations) = (problem.is_none(), rows.collect());
+        return env.printer.view(&View { name, digest, verified, problem, attestations });
+    }
+    if all.is_empty() {
+        return Ok(());
+    }
+    let mut rows = vec![["ATTESTATION", "KEY", "RESULT"].map(str::to_owned).to_vec()];
+    rows.extend(all.iter().map(|it| {
+        let key = if it.key_id.is_empty() { "-".into() } else { short(&it.key_id) };
+        vec![kind(it), human::printable(&key), verdict(it).to_owned()]
+    }));
+    human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))
+}
+
+#[cfg(test)]
+mod tests {
+    use AttestationVerdict::{Invalid, RetiredKey, UnknownKey, Valid};
+
+    use super::*;
+
+    fn passes(all: &[(&str, AttestationVerdict)], required: &[Required]) -> bool {
+        let checked = all.iter().map(|&(predicate_type, verdict)| CheckedAttestation {
+            predicate_type: predicate_type.into(),
+            verdict: verdict.into(),
+            ..Default::default()
+        });
+        problem(&checked.collect::<Vec<_>>(), required).is_none()
+    }
+
+    #[test]
+    fn an_image_needs_one_valid_attestation_and_no_invalid_one() {
+        let signed = (predicate::SIGNATURE, Valid);
+        assert!(passes(&[signed, (predicate::SPDX, UnknownKey)], &[]));
+        assert!(!passes(&[signed, (predicate::SPDX, UnknownKey)], &[Required::Sbom]));
+        assert!(passes(&[(predicate::SPDX, Valid)], &[Required::Sbom]));
+        assert!(!passes(&[signed], &[Required::Provenance]));
+        assert!(!passes(&[signed, ("", Invalid)], &[]));
+        assert!(!passes(&[(predicate::SIGNATURE, RetiredKey)], &[]));
+        assert!(!passes(&[], &[]));
+    }
+}

@@ -1,0 +1,193 @@
+//! Builds an image's statements, has the control plane sign them, and attaches them.
+//!
+//! The control plane signs any statement that a node sends. Only this module builds them, so a
+//! client cannot obtain a signature for a provenance or an SBOM of its own making.
+
+use serde_json::{Value, json};
+use towline_attest::{Bundle, PublicKey, STATEMENT_MAX, Statement, Verdict, check, predicate};
+use towline_images::artifact::Writer;
+use towline_images::{Digest, referrers};
+use towline_proto::v1::{
+    AttestImage, Attested, ClientResult, ClientResultKind, SigningKey, StreamErrorCode,
+};
+
+use super::verify::trusted;
+use super::{Change, Recorded, blocking, parse, read, update};
+use crate::gates::Refused;
+use crate::image::Images;
+use crate::image::access::ImageAccess;
+
+/// Maximum size of a client's result, in bytes.
+const RESULT_MAX: usize = 256 << 10;
+/// Maximum number of a client's results in one request.
+const RESULTS_MAX: usize = 2;
+/// Maximum length of an image's name.
+const NAME_MAX: usize = 1024;
+
+/// One request to attest an image.
+pub(super) struct Attest<'a> {
+    pub(super) images: &'a Images,
+    pub(super) access: &'a ImageAccess,
+    pub(super) image: Digest,
+    pub(super) on_stage: &'a (dyn Fn(&str) + Sync),
+}
+
+/// A signed statement.
+struct New {
+    predicate_type: String,
+    key_id: String,
+    bundle: Vec<u8>,
+}
+
+impl Attest<'_> {
+    pub(super) async fn run(&self, request: AttestImage) -> Result<Attested, Refused> {
+        let mut predicates = self.results(&request)?;
+        let digest = self.image.to_string();
+        let statement = |kind: &str, value: &Value| {
+            (kind.to_owned(), Statement::encode(&request.name, &digest, kind, value))
+        };
+        (self.on_stage)("signing");
+        // The first signature tells in which project the image is attested.
+        let (signature, key) = self.sign(statement(predicate::SIGNATURE, &json!({}))).await?;
+        if request.provenance {
+            predicates.push((predicate::PROVENANCE, self.provenance(&key.project).await?));
+        }
+        let mut omitted = Vec::new();
+        if request.sbom {
+            omitted.push("the SBOM was left out: this node has no scanner".to_owned());
+        }
+        (self.on_stage)("signing");
+        let mut statements: Vec<_> =
+            predicates.into_iter().map(|(kind, value)| statement(kind, &value)).collect();
+        let mut recorded = Recorded::of(self.access, self.image).await?;
+        recorded.keys.retain(|other| other.project == key.project);
+        if request.resign {
+            for (kind, statement) in self.retired(&recorded).await? {
+                if kind != predicate::SIGNATURE && statements.iter().all(|new| new.0 != kind) {
+                    statements.push((kind, statement));
+                }
+            }
+        }
+        let mut signed = vec![signature];
+        for statement in statements {
+            signed.push(self.sign(statement).await?.0);
+        }
+        let attested = Attested {
+            key_id: signed[0].key_id.clone(),
+            predicate_types: signed.iter().map(|new| new.predicate_type.clone()).collect(),
+            omitted,
+        };
+        self.attach(signed, &recorded.keys, request.replace).await?;
+        Ok(attested)
+    }
+
+    /// Validates the request, and labels the client's results as such.
+    fn results(&self, request: &AttestImage) -> Result<Vec<(&'static str, Value)>, Refused> {
+        let invalid = |why: &str| Refused::new(StreamErrorCode::Invalid, why);
+        if request.name.len() > NAME_MAX {
+            return Err(invalid("the image's name is too long"));
+        }
+        let results = &request.results;
+        if results.len() > RESULTS_MAX || results.iter().any(|it| it.json.len() > RESULT_MAX) {
+            let kib = RESULT_MAX >> 10;
+            let why = format!("an attestation is limited to {RESULTS_MAX} results of {kib} KiB");
+            return Err(Refused::new(StreamErrorCode::Limit, why));
+        }
+        let label = |result: &ClientResult| {
+            let kind = match result.kind() {
+                ClientResultKind::Hardening => predicate::HARDENING,
+                ClientResultKind::Rebase => predicate::REBASE,
+                ClientResultKind::Unspecified => return Err(invalid("unknown kind of result")),
+            };
+            let value = serde_json::from_str(&result.json).ok().filter(Value::is_object);
+            let value = value.ok_or_else(|| invalid("a result must be a JSON object"))?;
+            Ok((
+                kind,
+                json!({ "reportedBy": "client", "user": self.access.actor.name, "result": value }),
+            ))
+        };
+        results.iter().map(label).collect()
+    }
+
+    /// Returns the provenance that this node recorded when the project saved the image.
+    async fn provenance(&self, project: &str) -> Result<Value, Refused> {
+        let (image, mut owners) = (self.image, vec![project.to_owned()]);
+        // An operator may have saved another project's sandbox.
+        owners.extend(self.access.actor.operator.then(String::new));
+        let stored = blocking(self.images.store(), move |store| {
+            Ok(owners.iter().find_map(|owner| store.origin(&image, owner)))
+        });
+        stored.await?.and_then(|bytes| serde_json::from_slice(&bytes).ok()).ok_or_else(|| {
+            Refused::new(StreamErrorCode::NotFound, "this node did not save the image")
+        })
+    }
+
+    /// Returns the types and statements that the project's retired keys have signed, newest first.
+    async fn retired(&self, recorded: &Recorded) -> Result<Vec<(String, Vec<u8>)>, Refused> {
+        let store = self.images.store();
+        let listed = recorded.referrers(self.access, store, self.image).await?;
+        let (image, keys) = (self.image.to_string(), trusted(&recorded.keys));
+        blocking(store, move |store| {
+            let bundles: Vec<Bundle> = read(store, &listed)?.iter().flat_map(parse).collect();
+            let verdicts: Vec<_> =
+                bundles.iter().map(|it| (it, check(it, &image, &keys))).collect();
+            let is_current = |kind: &str| {
+                let mut valid = verdicts.iter().filter(|it| matches!(it.1, Verdict::Valid(_)));
+                valid.any(|(bundle, _)| bundle.predicate_type() == kind)
+            };
+            let retired = verdicts.iter().rev().filter(|(bundle, verdict)| {
+                matches!(verdict, Verdict::Retired(_)) && !is_current(bundle.predicate_type())
+            });
+            let statement = |(bundle, _): &(&Bundle, Verdict)| {
+                Some((bundle.predicate_type().to_owned(), bundle.statement()?.to_vec()))
+            };
+            Ok(retired.filter_map(statement).collect())
+        })
+        .await
+    }
+
+    async fn sign(
+        &self,
+        (predicate_type, statement): (String, Vec<u8>),
+    ) -> Result<(New, SigningKey), Refused> {
+        if statement.len() > STATEMENT_MAX {
+            let (name, mib) = (predicate::name(&predicate_type), STATEMENT_MAX >> 20);
+            let why = format!("the {name} exceeds the limit of {mib} MiB");
+            return Err(Refused::new(StreamErrorCode::Limit, why));
+        }
+        let signed = self.access.sign(&self.image.to_string(), &statement).await?;
+        let key = signed.key.unwrap_or_default();
+        let public = PublicKey::from_der(&key.public_der).map_err(|error| {
+            Refused::new(StreamErrorCode::Internal, format!("the project's key is {error}"))
+        })?;
+        let bundle = Bundle::encode(&statement, &signed.signature, &public);
+        Ok((New { predicate_type, key_id: public.id(), bundle }, key))
+    }
+
+    /// Stores the bundles in place of those of the same types that one of `own` has signed.
+    async fn attach(
+        &self,
+        signed: Vec<New>,
+        own: &[SigningKey],
+        replace: bool,
+    ) -> Result<(), Refused> {
+        let ids: Vec<_> = trusted(own).iter().map(|trusted| trusted.key.id()).collect();
+        let of_type = |new: &New| -> Vec<_> {
+            ids.iter().map(|id| (new.predicate_type.clone(), id.clone())).collect()
+        };
+        let superseded = signed.iter().flat_map(of_type).collect();
+        let (store, image) = (self.images.store(), self.image);
+        let stored = blocking(store, move |store| {
+            let mut writer = Writer::new(store)?;
+            let mut added = Vec::new();
+            for New { predicate_type, key_id, bundle } in &signed {
+                let label = (predicate_type.as_str(), key_id.as_str());
+                added.push(referrers::add_bundle((store, &mut writer), &image, label, bundle)?);
+            }
+            Ok((added, writer))
+        });
+        // The writer blocks garbage collection until the index leads to its blobs.
+        let (added, _writer) = stored.await?;
+        update(self.access, store, image, &Change { added, superseded, replace }).await
+    }
+}
