@@ -1,6 +1,6 @@
 //! The role-by-request matrix.
 
-use towline_control_core::{RefusalKind, Request, Role};
+use towline_control_core::{RefusalKind, Request, Role, SupplyChainRequest};
 use towline_proto::ids::TokenId;
 use towline_proto::v1;
 
@@ -46,6 +46,7 @@ fn rows() -> Vec<(Request, &'static [Role])> {
         ListImages => PEOPLE,
         DeleteImage(empty()) => PEOPLE,
         ListAllImages => OPERATORS,
+        SupplyChain(SupplyChainRequest::ListKeys(None)) => PEOPLE,
         RecordImageUpload(empty()) => [Role::Node].as_slice(),
         AuthorizeImageRead(empty()) => [Role::Node].as_slice(),
         ListNodes => PEOPLE,
