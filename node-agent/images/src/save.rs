@@ -204,7 +204,7 @@ impl Save {
         let store = store.clone();
         let (order, layer, path) = (Order::default(), None, Vec::new());
         let scan = ScanThread::spawn(Scan::new(request.allowed.clone()))
-            .map_err(|error| ImageError::io("scan", &scratch.path("layer"), error))?;
+            .map_err(|error| ImageError::io("scan", scratch.path("layer"), error))?;
         Ok(Self { store, request, base, created_s, order, layer, path, scan, scratch })
     }
 

@@ -3,6 +3,8 @@
 //! If `OTEL_EXPORTER_OTLP_ENDPOINT` or a signal's own endpoint is set, log records and [`trace`]
 //! spans are also exported to that OTLP collector. Otherwise no exporter is created.
 
+mod backlog;
+pub mod events;
 mod exporter;
 mod http;
 mod records;

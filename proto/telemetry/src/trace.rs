@@ -28,6 +28,11 @@ pub fn record(by: &SdkTracerProvider) {
     let _ = TRACER.set(by.tracer("towline"));
 }
 
+#[cfg(feature = "logging")]
+pub(crate) fn tracer() -> Option<&'static SdkTracer> {
+    TRACER.get()
+}
+
 /// Returns whether spans are being recorded.
 pub fn is_recorded() -> bool {
     TRACER.get().is_some()
@@ -111,7 +116,7 @@ impl Drop for Span {
 }
 
 /// Parses a remote span's `traceparent`.
-fn parse_traceparent(traceparent: &str) -> Context {
+pub(crate) fn parse_traceparent(traceparent: &str) -> Context {
     if traceparent.len() > TRACEPARENT_MAX {
         return Context::new();
     }

@@ -9,13 +9,14 @@ use opentelemetry::KeyValue;
 use opentelemetry_otlp::{RetryPolicy, WithTonicConfig};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
-use opentelemetry_sdk::logs::SdkLoggerProvider;
+use opentelemetry_sdk::logs::{BatchConfigBuilder, BatchLogProcessor, LogExporter, SdkLoggerProvider};
 use opentelemetry_sdk::trace::SdkTracerProvider;
 use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::runtime::Runtime;
 use tonic::transport::ClientTlsConfig;
 
+use super::backlog::{Accounted, Backlog, RECORDS_MAX};
 use super::http::HttpExporter;
 use super::settings::{Collector, Settings, Signal};
 
@@ -50,6 +51,27 @@ impl Exporter {
     ) -> Built<Option<Self>> {
         let (traces, logs) =
             (settings.collector(Signal::Traces)?, settings.collector(Signal::Logs)?);
+        Self::build(service, retry, settings, [traces, logs], None)
+    }
+
+    /// Like [`Self::start`], for log records only, which `backlog` admits.
+    pub(super) fn start_for_events(
+        service: &str,
+        retry: &RetryPolicy,
+        settings: &Settings<impl Fn(&str) -> Option<String>>,
+        backlog: &Arc<Backlog>,
+    ) -> Built<Option<Self>> {
+        let logs = settings.collector(Signal::Logs)?;
+        Self::build(service, retry, settings, [None, logs], Some(backlog))
+    }
+
+    fn build(
+        service: &str,
+        retry: &RetryPolicy,
+        settings: &Settings<impl Fn(&str) -> Option<String>>,
+        [traces, logs]: [Option<Collector>; 2],
+        backlog: Option<&Arc<Backlog>>,
+    ) -> Built<Option<Self>> {
         if traces.is_none() && logs.is_none() {
             return Ok(None);
         }
@@ -77,17 +99,15 @@ impl Exporter {
             exporter.spans = Some(provider.build());
         }
         if let Some(collector) = logs {
-            let provider = SdkLoggerProvider::builder().with_resource(resource);
-            let provider = match collector {
-                Collector::Http(url) => {
-                    provider.with_batch_exporter(http(&url, Signal::Logs, settings)?)
-                }
+            let batches = match collector {
+                Collector::Http(url) => log_batches(http(&url, Signal::Logs, settings)?, backlog),
                 Collector::Grpc { tls } => {
                     let builder = opentelemetry_otlp::LogExporter::builder().with_tonic();
                     let roots = tls.then(|| roots(Signal::Logs, settings));
-                    provider.with_batch_exporter(grpc(builder, retry, roots).build()?)
+                    log_batches(grpc(builder, retry, roots).build()?, backlog)
                 }
             };
+            let provider = SdkLoggerProvider::builder().with_resource(resource).with_log_processor(batches);
             exporter.logs = Some(provider.build());
         }
         Ok(Some(exporter))
@@ -101,6 +121,13 @@ impl Exporter {
         let logs = self.logs.as_ref().map_or(Ok(()), |it| it.shutdown_with_timeout(left()));
         spans.and(logs)
     }
+}
+
+fn log_batches(exporter: impl LogExporter + 'static, backlog: Option<&Arc<Backlog>>) -> BatchLogProcessor {
+    let Some(backlog) = backlog else { return BatchLogProcessor::builder(exporter).build() };
+    let config = BatchConfigBuilder::default().with_max_queue_size(2 * RECORDS_MAX).build();
+    let exporter = Accounted(exporter, Arc::clone(backlog));
+    BatchLogProcessor::builder(exporter).with_batch_config(config).build()
 }
 
 /// Describes this process. `towline.component` tells processes apart that share a service name.
