@@ -55,6 +55,7 @@ for component; do
       unit towline-control-plane
       users towline-control-plane
       example control-plane
+      for name in alerts.yml grafana-dashboard.json; do put "share/towline/monitoring/$name" <"$here/monitoring/$name"; done
       ;;
     node)
       for name in node-agent node-helper; do

@@ -78,10 +78,11 @@ class Client:
 
 
 class Embedded(Client):
-    """An embedded cluster, with more keys for its node in `node`."""
+    """An embedded cluster, with more keys for its node in `node` and more variables in `env`."""
 
-    def __init__(self, name="embedded", node=""):
+    def __init__(self, name="embedded", node="", env=()):
         super().__init__(name)
+        self.env.update(env)
         network()
         (self.root / "config/towline").mkdir()
         (self.root / "config/towline/node-agent.toml").write_text(CAPACITY + node)

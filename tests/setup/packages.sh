@@ -22,6 +22,7 @@ case "${1:-}" in
   services) needed="$needed /usr/lib/postgresql/15/bin/postgres:postgresql-15 redis-server:redis-server" ;;
   node) needed="$needed npm:npm" ;;
   console) needed="$needed npm:npm chromium:chromium" ;;
+  monitoring) needed="$needed promtool:prometheus" ;;
   podman) needed="$needed podman:podman crun:crun" ;;
   bench) needed="$needed ssh:openssh-client sshd:openssh-server rsync:rsync unison:unison busybox:busybox-static ip:iproute2 skopeo:skopeo umoci:umoci zstd:zstd docker-registry:docker-registry buildah:buildah etcd:etcd-server" ;;
 esac
