@@ -18,7 +18,7 @@ mod start;
 mod stop;
 mod supervisor;
 
-pub(crate) use configs::configured_kernel;
+pub(crate) use configs::{configured_kernel, configured_scanners};
 pub use enroll::renew_user;
 pub use health::{Health, health};
 pub(crate) use layout::INSTALL_HINT;

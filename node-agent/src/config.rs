@@ -25,6 +25,7 @@ use crate::vm::qemu::AccelChoice;
 
 pub use relay::RelayChoice;
 pub use spot::{Cloud, SpotNotice};
+pub use towline_scanner::Settings as ScannerSettings;
 
 /// Environment variable with the path of the static guest agent, if the file sets none.
 pub const GUEST_AGENT_VARIABLE: &str = "TOWLINE_GUEST_AGENT";
@@ -34,6 +35,8 @@ pub const HELPER_VARIABLE: &str = "TOWLINE_HELPER";
 const LEASE_S: std::ops::RangeInclusive<u64> = 10..=3600;
 /// Allowed intervals between health checks of a guest.
 const GUEST_PING_S: std::ops::RangeInclusive<u64> = 1..=3600;
+/// Allowed time limits for one run of Syft or Grype.
+const SCAN_TIMEOUT_S: std::ops::RangeInclusive<u64> = 1..=3600;
 /// Maximum number of ready guests per image and shape.
 const READY_GUESTS_MAX: usize = 64;
 /// Default size of the chunk store.
@@ -68,6 +71,9 @@ const KEYS: &[&str] = &[
     "accel",
     "vmm",
     "cloud_hypervisor",
+    "syft",
+    "grype",
+    "scan_timeout_s",
     "landlock",
     "helper",
     "lease_s",
@@ -203,6 +209,8 @@ pub struct Config {
     pub vmm: VmmChoice,
     /// Path of the Cloud Hypervisor executable.
     pub cloud_hypervisor: Option<PathBuf>,
+    /// The paths of Syft and Grype, and their time limit.
+    pub scanner: ScannerSettings,
     /// Whether to refuse to run VMs unless landlock can fully confine the VMM (ABI 3).
     pub landlock_required: bool,
     /// Socket of the helper, which starts VMMs. Without a helper they run as this user.
@@ -283,6 +291,9 @@ struct File {
     accel: Option<String>,
     vmm: Option<String>,
     cloud_hypervisor: Option<PathBuf>,
+    syft: Option<PathBuf>,
+    grype: Option<PathBuf>,
+    scan_timeout_s: Option<u64>,
     landlock: Option<String>,
     helper: Option<PathBuf>,
     lease_s: Option<u64>,
@@ -389,6 +400,11 @@ impl Config {
                 }
             },
             cloud_hypervisor: file.cloud_hypervisor.or_else(cloud_hypervisor::find_program),
+            scanner: ScannerSettings {
+                syft: file.syft.map(|syft| dir.join(syft)),
+                grype: file.grype.map(|grype| dir.join(grype)),
+                timeout: scan_timeout(file.scan_timeout_s).map_err(invalid)?,
+            },
             landlock_required: match file.landlock.as_deref() {
                 None | Some("auto") => false,
                 Some("required") => true,
@@ -437,6 +453,15 @@ fn ready_guests(file: &File) -> Result<usize, ValueError> {
 /// Returns the helper socket from the environment, for clusters that `tow up` configures.
 fn helper_of_environment() -> Option<PathBuf> {
     Some(std::env::var_os(HELPER_VARIABLE).filter(|path| !path.is_empty())?.into())
+}
+
+fn scan_timeout(seconds: Option<u64>) -> Result<Duration, ValueError> {
+    match seconds {
+        Some(given) if !SCAN_TIMEOUT_S.contains(&given) => {
+            Err(ValueError::OutOfRange { key: "scan_timeout_s", given, range: SCAN_TIMEOUT_S })
+        }
+        _ => Ok(seconds.map_or(towline_scanner::DEFAULT_TIMEOUT, Duration::from_secs)),
+    }
 }
 
 fn guest_ping(seconds: Option<u64>) -> Result<Option<Duration>, ValueError> {

@@ -5,6 +5,7 @@
 
 mod gpus;
 mod kernel;
+mod scanners;
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -22,6 +23,7 @@ use crate::vm::disks;
 use crate::vm::{cloud_hypervisor, confine, qemu};
 
 pub use kernel::guest_kernel;
+pub use scanners::scanners;
 
 /// Programs that the node agent runs: name, package, and the effect of its absence.
 const PROGRAMS: &[(&str, Package, &str)] = &[
@@ -130,6 +132,11 @@ pub async fn check(config: Option<&Config>) -> Vec<Check> {
                 "towline-node-agent --config FILE doctor",
             ));
         }
+    }
+    if let Some(cache) = config.map(|config| config.cache_dir.clone()).or_else(cache_of_environment)
+    {
+        let settings = config.map(|config| config.scanner.clone()).unwrap_or_default();
+        checks.extend(scanners(&settings, &cache).await);
     }
     checks.extend(gpus::check(config));
     checks

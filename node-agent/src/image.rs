@@ -17,6 +17,7 @@ pub(crate) mod provenance;
 pub(crate) mod pull;
 pub(crate) mod push;
 pub(crate) mod save;
+pub(crate) mod scans;
 mod trust;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,6 +35,7 @@ use towline_images::{Collected, Digest, ImageConfig, ImageError, Store, collect,
 use towline_node_core::{Assignment, Failure};
 use towline_proto::v1::StreamErrorCode;
 use towline_proto::v1::image_ref::Source;
+use towline_scanner::{Scanner, Settings};
 
 use crate::error::{chain, permanent};
 use crate::gates::Refused;
@@ -80,6 +82,7 @@ pub struct Images {
     /// A lock file that every node agent using the cache holds in shared mode.
     users: fs::File,
     scan_lock: ScanLock,
+    scanner: Scanner,
 }
 
 const SCANNING: &str = "looking at this machine's own system";
@@ -150,6 +153,7 @@ impl Images {
         let remote_cache =
             Arc::new(BlockCache::new(cache.join("images/laptops"), remote_cache_max(&cache)));
         Ok(Self {
+            scanner: Scanner::new(&Settings::default(), cache.join("images/scanner"), &cache),
             store,
             cache,
             root,
@@ -161,6 +165,16 @@ impl Images {
             users,
             scan_lock,
         })
+    }
+
+    /// Configures Syft and Grype, which keep their files in the node's `data_dir`.
+    pub(crate) fn with_scanner(self, settings: &Settings, data_dir: &Path) -> Self {
+        Self { scanner: Scanner::new(settings, data_dir.join("scanner"), &self.cache), ..self }
+    }
+
+    /// Returns the runner of Syft and Grype.
+    pub fn scanner(&self) -> &Scanner {
+        &self.scanner
     }
 
     /// Returns the OCI image store.

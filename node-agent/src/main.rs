@@ -9,7 +9,7 @@ use anyhow::Context;
 use clap::{Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
 use towline_node_agent::cluster::drain;
-use towline_node_agent::config::{Config, cache_of_environment};
+use towline_node_agent::config::{Config, ScannerSettings, cache_of_environment};
 use towline_node_agent::doctor::{self, Check, Grade};
 use towline_node_agent::vm::kernel;
 use towline_node_agent::{gpu_driver, memory, prepare, start};
@@ -34,6 +34,16 @@ enum Verb {
     /// missing
     Doctor {
         /// Print one JSON object per check
+        #[arg(long)]
+        json: bool,
+    },
+    /// Run only the checks of Syft and Grype, for `tow doctor`
+    #[command(hide = true)]
+    Scanners {
+        #[arg(long)]
+        syft: Option<PathBuf>,
+        #[arg(long)]
+        grype: Option<PathBuf>,
         #[arg(long)]
         json: bool,
     },
@@ -142,6 +152,11 @@ async fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
             show(&checks, json);
             let missing = checks.iter().any(|check| check.grade == Grade::Missing);
             return Ok(if missing { ExitCode::FAILURE } else { ExitCode::SUCCESS });
+        }
+        Some(Verb::Scanners { syft, grype, json }) => {
+            let settings = ScannerSettings { syft, grype, ..Default::default() };
+            show(&doctor::scanners(&settings, &cache_dir(config.as_ref())?).await, json);
+            Ok(())
         }
         Some(Verb::Drain { stop_after, timeout }) => {
             let config = config.context("--config FILE is missing")?;

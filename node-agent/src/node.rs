@@ -194,6 +194,7 @@ fn executor(
         false => PrivateRegistries::Only(config.private_registries.clone()),
     };
     let images = Images::open(&config.cache_dir, root, config.embedded, private)?;
+    let images = images.with_scanner(&config.scanner, &config.data_dir);
     let kernel = hypervisors.get(Isolation::Vm).and_then(|vms| vms.kernel_release());
     let kernel = kernel.unwrap_or_default().to_owned();
     let gpus = Gpus::new(config.gpus.clone(), config.helper.as_deref(), &config.data_dir, kernel);

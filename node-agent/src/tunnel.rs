@@ -339,6 +339,11 @@ impl Tunnel {
                 let (open, access) = (open.clone(), access());
                 return Box::pin(self.attestations.serve(open, &access, &self.pulls, stream)).await;
             }
+            (Some(Kind::Scan(open)), TicketTarget::Images) => {
+                let (images, peers, caller) = (&self.images, &self.peers, &checked.identity);
+                return Box::pin(crate::image::scans::serve(images, peers, caller, open, stream))
+                    .await;
+            }
             (Some(Kind::ImageCollect(open)), TicketTarget::Images) => {
                 match self.collect(&checked.keep_sha256, open.keep.clone()).await {
                     Ok(collected) => {
@@ -357,6 +362,7 @@ impl Tunnel {
             (
                 Some(
                     Kind::ImageImport(_)
+                    | Kind::Scan(_)
                     | Kind::ImagePull(_)
                     | Kind::ImageExport(_)
                     | Kind::ImagePush(_)

@@ -149,6 +149,12 @@ pub enum FrameKind {
     Attested = 180,
     /// `ImageVerified`.
     Verified = 181,
+    /// `ScanMatches`.
+    ScanMatches = 190,
+    /// `Scanned`.
+    Scanned = 191,
+    /// `ScanDatabase`.
+    ScanDatabaseImported = 192,
 }
 
 /// One frame.

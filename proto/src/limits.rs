@@ -111,3 +111,6 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 pub const CPUS_DEFAULT: u32 = 4;
 /// Default memory of a sandbox.
 pub const MEMORY_DEFAULT_MIB: u64 = 2048;
+
+/// Size of a vulnerability database as it is imported.
+pub const SCAN_DATABASE_MAX: u64 = 4 << 30;

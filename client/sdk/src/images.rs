@@ -9,6 +9,7 @@ mod attestations;
 pub mod export;
 pub mod import;
 mod names;
+pub mod scan;
 
 use tokio::net::unix::OwnedReadHalf;
 use towline_proto::frame::{Frame, FrameKind};

@@ -144,6 +144,9 @@ Examples:
   tow image verify app:v1
   tow image sbom app:v1 --format spdx
   tow image provenance app:v1
+  # Import a vulnerability database, then fail if an image has serious findings
+  tow image db import vulnerability-db.tar.zst
+  tow image scan app:v1 --fail-on high
   # List images
   tow image ls";
 

@@ -5,6 +5,7 @@
 
 mod fix;
 mod kernel;
+mod scanners;
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -157,6 +158,7 @@ async fn check_all(layout: &Layout) -> Vec<Check> {
     checks.extend(["towline-control-plane", "towline-node-agent"].map(binary));
     checks.push(guest_agent());
     checks.push(kernel::guest_kernel(layout).await);
+    checks.extend(scanners::check(layout).await);
     checks.push(kvm());
     checks.push(disk(layout));
     checks.push(memory());

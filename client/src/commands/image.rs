@@ -5,9 +5,11 @@
 //! `push` do the reverse.
 
 pub(super) mod attest;
+mod database;
 pub(super) mod export;
 pub mod pull;
 pub mod push;
+mod scan;
 pub(super) mod second_copy;
 mod verify;
 
@@ -43,6 +45,11 @@ pub enum ImageVerb {
     Ls(ImageLsArgs),
     /// Show detailed information on images
     Inspect(ImageNamesArgs),
+    /// List an image's known vulnerabilities
+    Scan(scan::ScanArgs),
+    /// Import or show the vulnerability database
+    #[command(subcommand)]
+    Db(database::DatabaseVerb),
     /// Add a name to an image
     Tag(TagArgs),
     /// Remove images; existing sandboxes are not affected
@@ -134,6 +141,8 @@ impl ImageVerb {
             Self::Import(args) => args.json,
             Self::Push(args) => args.json,
             Self::Export(args) => args.json,
+            Self::Scan(args) => args.json(),
+            Self::Db(verb) => verb.json(),
             Self::Tag(args) => args.json,
             Self::Attest(args) => args.json,
             Self::Sbom(args) => args.json,
@@ -151,6 +160,8 @@ pub(super) async fn run(verb: ImageVerb, env: &Env) -> Outcome {
         ImageVerb::Import(args) => import(args, env).await,
         ImageVerb::Push(args) => push::run(args, env).await,
         ImageVerb::Export(args) => export::run(args, env).await,
+        ImageVerb::Scan(args) => Box::pin(scan::run(args, env)).await,
+        ImageVerb::Db(verb) => Box::pin(database::run(verb, env)).await,
         ImageVerb::Tag(args) => tag(args, env).await,
         ImageVerb::Attest(args) => Box::pin(attest::run(args, env)).await,
         ImageVerb::Sbom(args) => Box::pin(attest::sbom(args, env)).await,

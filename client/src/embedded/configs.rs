@@ -44,6 +44,12 @@ struct NodeConfig {
     guest_agent: Option<PathBuf>,
     #[serde(skip_serializing_if = "Option::is_none")]
     kernel: Option<PathBuf>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    syft: Option<PathBuf>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    grype: Option<PathBuf>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    scan_timeout_s: Option<u64>,
     #[serde(flatten)]
     resources: Resources,
     // TOML tables must follow all plain values.
@@ -83,6 +89,9 @@ struct UserNodeConfig {
     ready_guests: Option<u32>,
     guest_ping_s: Option<u64>,
     kernel: Option<PathBuf>,
+    syft: Option<PathBuf>,
+    grype: Option<PathBuf>,
+    scan_timeout_s: Option<u64>,
     /// Passed through unchanged; the node agent validates it.
     #[serde(default)]
     egress: toml::Table,
@@ -106,6 +115,7 @@ pub(super) fn write(layout: &Layout) -> anyhow::Result<SocketAddr> {
         ),
     };
     let user = user_node_config(layout)?;
+    let [syft, grype] = configured_scanners(layout)?;
     let node = NodeConfig {
         name: NODE.to_owned(),
         data_dir: layout.node(),
@@ -120,6 +130,9 @@ pub(super) fn write(layout: &Layout) -> anyhow::Result<SocketAddr> {
         guest_ping_s: user.guest_ping_s,
         guest_agent: env_vars::get(env_vars::TOWLINE_GUEST_AGENT).map(PathBuf::from),
         kernel: configured_kernel(layout)?,
+        syft,
+        grype,
+        scan_timeout_s: user.scan_timeout_s,
         resources: Resources {
             cpus: user.cpus,
             memory_mib: user.memory_mib,
@@ -140,6 +153,12 @@ pub(super) fn write(layout: &Layout) -> anyhow::Result<SocketAddr> {
 pub(crate) fn configured_kernel(layout: &Layout) -> anyhow::Result<Option<PathBuf>> {
     let dir = layout.user_node_config().with_file_name("");
     Ok(user_node_config(layout)?.kernel.map(|kernel| dir.join(kernel)))
+}
+
+/// Like [`configured_kernel`], for Syft and Grype.
+pub(crate) fn configured_scanners(layout: &Layout) -> anyhow::Result<[Option<PathBuf>; 2]> {
+    let (dir, user) = (layout.user_node_config().with_file_name(""), user_node_config(layout)?);
+    Ok([user.syft, user.grype].map(|path| path.map(|path| dir.join(path))))
 }
 
 fn user_node_config(layout: &Layout) -> anyhow::Result<UserNodeConfig> {

@@ -190,6 +190,7 @@ where
             | Kind::ImageExport(_)
             | Kind::ImagePush(_)
             | Kind::Attestations(_)
+            | Kind::Scan(_)
             | Kind::ImageCollect(_)
             | Kind::LocalImage(_)
             | Kind::Save(_)

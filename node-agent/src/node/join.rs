@@ -20,6 +20,7 @@ use crate::config::{Config, RelayChoice};
 use crate::error::chain;
 use crate::host;
 use crate::image::attestations;
+use crate::image::scans::rescan_forever;
 use crate::sandbox::executor::EffectExecutor;
 use crate::store::Store;
 use crate::tunnel::Tunnel;
@@ -84,6 +85,7 @@ impl Join<'_> {
             () = Arc::clone(tunnel).serve(Arc::clone(&server)) => {}
             () = renewal => {}
             () = report_gpus => {}
+            never = Box::pin(rescan_forever(&executor.images, &executor.neighbours)) => match never {},
             never = Box::pin(spot::watch(config.spot_notice.as_ref(), drain)) => match never {},
             () = Box::pin(attestations::replicate(&executor.neighbours, executor.images.store())) => {}
             () = executor.neighbours.replicate(executor.images.store(), to_hold) => {}

@@ -51,6 +51,7 @@ impl Priority {
             Some(
                 Kind::ImageImport(_)
                 | Kind::ImagePull(_)
+                | Kind::Scan(_)
                 | Kind::ImageExport(_)
                 | Kind::ImagePush(_)
                 | Kind::Attestations(_)

@@ -3506,6 +3506,82 @@ impl MemberChange {
         }
     }
 }
+/// A node that lacks Syft or Grype fails with UNSUPPORTED, and the client may try another.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ScanOpen {
+    #[prost(oneof = "scan_open::Action", tags = "1, 2")]
+    pub action: ::core::option::Option<scan_open::Action>,
+}
+/// Nested message and enum types in `ScanOpen`.
+pub mod scan_open {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Action {
+        /// Scans the image with this manifest digest, using the cluster's database. Answered by
+        /// IMPORT_PROGRESS frames, SCAN_MATCHES frames and SCANNED.
+        #[prost(string, tag = "1")]
+        Image(::prost::alloc::string::String),
+        #[prost(message, tag = "2")]
+        ImportDatabase(super::ImportScanDatabase),
+    }
+}
+/// Stores the Grype database that follows in IMPORT_DATA frames. Answered by IMPORT_PROGRESS frames
+/// and SCAN_DATABASE_IMPORTED. The cluster uses it only after `SetScanDatabase`.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ImportScanDatabase {}
+/// An advisory that applies to one copy of a package.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ScanMatch {
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// Other ids of the same vulnerability.
+    #[prost(string, repeated, tag = "2")]
+    pub aliases: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(enumeration = "VulnerabilitySeverity", tag = "3")]
+    pub severity: i32,
+    #[prost(string, tag = "4")]
+    pub description: ::prost::alloc::string::String,
+    #[prost(string, tag = "5")]
+    pub url: ::prost::alloc::string::String,
+    #[prost(string, tag = "6")]
+    pub package: ::prost::alloc::string::String,
+    #[prost(string, tag = "7")]
+    pub version: ::prost::alloc::string::String,
+    /// Syft's type of package, such as `deb`, `python` or `npm`.
+    #[prost(string, tag = "8")]
+    pub package_type: ::prost::alloc::string::String,
+    #[prost(string, tag = "9")]
+    pub purl: ::prost::alloc::string::String,
+    /// The file in the image that describes the package.
+    #[prost(string, tag = "10")]
+    pub path: ::prost::alloc::string::String,
+    /// Empty: there is no fix.
+    #[prost(string, tag = "11")]
+    pub fixed_in: ::prost::alloc::string::String,
+}
+/// The next matches, most severe first.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ScanMatches {
+    #[prost(message, repeated, tag = "1")]
+    pub matches: ::prost::alloc::vec::Vec<ScanMatch>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Scanned {
+    #[prost(message, optional, tag = "1")]
+    pub database: ::core::option::Option<ScanDatabase>,
+    #[prost(string, tag = "2")]
+    pub syft_version: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub grype_version: ::prost::alloc::string::String,
+    /// The number of packages that were found.
+    #[prost(uint32, tag = "4")]
+    pub packages: u32,
+    /// The distribution and its version, such as `debian 12`. Empty: unknown.
+    #[prost(string, tag = "5")]
+    pub distribution: ::prost::alloc::string::String,
+    /// The number of a distribution's packages that could not be matched, because it is unknown.
+    #[prost(uint32, tag = "6")]
+    pub unmatched_packages: u32,
+}
 /// The start of a command, which the node sees, or its exit, which the guest reports.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CommandEvent {
@@ -3896,7 +3972,7 @@ pub struct StreamOpen {
     pub traceparent: ::prost::alloc::string::String,
     #[prost(
         oneof = "stream_open::Kind",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 24, 30, 31, 50, 51, 52, 53, 80, 81, 82, 60"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 24, 30, 31, 50, 51, 52, 53, 80, 81, 82, 60, 70"
     )]
     pub kind: ::core::option::Option<stream_open::Kind>,
 }
@@ -3995,6 +4071,9 @@ pub mod stream_open {
         /// Client to node: attaches, verifies or reads an image's attestations.
         #[prost(message, tag = "60")]
         Attestations(super::AttestationsOpen),
+        /// Client to node: scans an image, or imports the vulnerability database.
+        #[prost(message, tag = "70")]
+        Scan(super::ScanOpen),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -47,7 +47,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
     (
         "towline-scanner",
         "node-agent/scanner",
-        &["towline-attest", "towline-images", "towline-proto"],
+        &["towline-images", "towline-node-helper", "towline-proto"],
     ),
     ("towline-harden", "client/harden", &["towline-images", "towline-proto"]),
     (

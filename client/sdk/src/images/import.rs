@@ -135,6 +135,18 @@ pub async fn run(
     progress: &impl Progress,
 ) -> Result<v1::ImageImported> {
     let open = Kind::ImageImport(v1::ImageImportOpen { name: name.to_owned() });
+    Ok(upload(store, open, (source, "image"), FrameKind::Imported, progress).await?.decode()?)
+}
+
+/// Sends `source` in IMPORT_DATA frames and returns the frame of the kind `answer`. Errors call the
+/// source `what`.
+pub(super) async fn upload(
+    store: &impl Transport,
+    open: Kind,
+    (source, what): (Source, &str),
+    answer: FrameKind,
+    progress: &impl Progress,
+) -> Result<Frame> {
     let opened = store.open_stream(open).await?;
     let (mut reader, mut writer) = (opened.reader, opened.writer);
     let (queue, mut chunks) = mpsc::channel(QUEUE_CAPACITY);
@@ -156,13 +168,13 @@ pub async fn run(
                 let frame = frame?;
                 if frame.is(FrameKind::ImportProgress) {
                     progress.image(&frame.decode()?);
-                } else if frame.is(FrameKind::Imported) {
-                    return Ok(frame.decode()?);
+                } else if frame.is(answer) {
+                    return Ok(frame);
                 }
             }
             sent = &mut sending, if !is_sent => match sent {
                 Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-                    return Err(Error::io("could not read the image", error));
+                    return Err(Error::io(format!("could not read the {what}"), error));
                 }
                 // After a broken pipe, keep reading: the node's refusal is the better error.
                 _ => is_sent = true,

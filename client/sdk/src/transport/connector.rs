@@ -218,6 +218,7 @@ async fn target(connector: &Connector, open: &OpenSandboxStream) -> Result<Targe
             | Kind::ImagePull(_)
             | Kind::ImageExport(_)
             | Kind::ImagePush(_)
+            | Kind::Scan(_)
             | Kind::Attestations(_),
         ) => any_node(connector).await.map(Target::Images),
         _ => Err(TransportError::invalid("the request names neither a sandbox nor a node")),

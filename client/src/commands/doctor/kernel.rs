@@ -1,6 +1,7 @@
 //! The checks of the architecture and the guest kernel. The node agent chooses the kernel, so it is
 //! the one that is asked.
 
+use std::ffi::OsString;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -16,10 +17,10 @@ use crate::embedded::{self, Layout};
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Deserialize)]
-struct Answer {
-    grade: Grade,
-    found: String,
-    todo: String,
+pub(super) struct Answer {
+    pub(super) grade: Grade,
+    pub(super) found: String,
+    pub(super) todo: String,
 }
 
 pub(super) fn architecture() -> Check {
@@ -35,7 +36,12 @@ pub(super) fn architecture() -> Check {
 
 pub(super) async fn guest_kernel(layout: &Layout) -> Check {
     const NAME: &str = "guest kernel";
-    match ask(layout).await {
+    let answer = async {
+        let mut args = Vec::from(["kernel", "check", "--json", "--"].map(OsString::from));
+        args.extend(embedded::configured_kernel(layout)?.map(OsString::from));
+        ask(layout, args).await?.pop().context("the node agent printed no check")
+    };
+    match answer.await {
         Ok(Answer { grade, found, todo }) => Check { name: NAME, grade, found, todo, fix: None },
         Err(error) => {
             Check::missing(NAME, format!("not checked: {error:#}"), "fix that, and check again")
@@ -43,14 +49,17 @@ pub(super) async fn guest_kernel(layout: &Layout) -> Check {
     }
 }
 
-async fn ask(layout: &Layout) -> anyhow::Result<Answer> {
+/// Runs the node agent, and returns the checks that it prints.
+pub(super) async fn ask(layout: &Layout, args: Vec<OsString>) -> anyhow::Result<Vec<Answer>> {
     let mut command = tokio::process::Command::new(Layout::binary("towline-node-agent")?);
-    command.args(["kernel", "check", "--json", "--"]).args(embedded::configured_kernel(layout)?);
+    command.args(args);
     command.env(env_vars::TOWLINE_CACHE, &layout.cache).stdin(Stdio::null()).kill_on_drop(true);
     let output = tokio::time::timeout(ANSWER_TIMEOUT, command.output()).await;
     let output = output.context("the node agent did not answer")?;
     let output = output.context("could not run the node agent")?;
-    serde_json::from_slice(&output.stdout).ok().with_context(|| {
+    let answers = serde_json::Deserializer::from_slice(&output.stdout).into_iter::<Answer>();
+    let answers = answers.collect::<Result<Vec<_>, _>>().ok();
+    answers.filter(|answers| !answers.is_empty()).with_context(|| {
         let errors = String::from_utf8_lossy(&output.stderr);
         let first = errors.lines().next().unwrap_or_default();
         format!("the node agent failed ({}): {first}", output.status)

@@ -1,0 +1,36 @@
+//! The checks of Syft and Grype. The node agent searches for them, so it is the one that is asked.
+
+use std::ffi::OsString;
+
+use super::Check;
+use super::kernel::{Answer, ask};
+use crate::embedded::{self, Layout};
+
+const NAMES: [&str; 2] = ["syft", "grype"];
+
+pub(super) async fn check(layout: &Layout) -> Vec<Check> {
+    let answers = async {
+        let mut args = vec![OsString::from("scanners"), "--json".into()];
+        for (name, path) in NAMES.iter().zip(embedded::configured_scanners(layout)?) {
+            if let Some(path) = path {
+                args.extend([OsString::from(format!("--{name}")), path.into_os_string()]);
+            }
+        }
+        ask(layout, args).await
+    };
+    match answers.await {
+        Ok(answers) => {
+            let check = |(name, Answer { grade, found, todo })| Check {
+                name,
+                grade,
+                found,
+                todo,
+                fix: None,
+            };
+            NAMES.into_iter().zip(answers).map(check).collect()
+        }
+        Err(error) => {
+            NAMES.map(|name| Check::note(name, format!("not checked: {error:#}"), "")).into()
+        }
+    }
+}

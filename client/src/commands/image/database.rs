@@ -1,0 +1,164 @@
+//! `tow image db`: imports and shows the cluster's vulnerability database.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use serde::Serialize;
+use towline_proto::limits::SCAN_DATABASE_MAX;
+use towline_proto::v1;
+use towline_sdk::config::EMBEDDED;
+use towline_sdk::human;
+use towline_sdk::images::scan;
+
+use super::scan::on_scanning_node;
+use crate::cluster::{Cluster, Start};
+use crate::env::Env;
+use crate::error::{Exit, Failure, Outcome};
+use crate::operator;
+use crate::output::time;
+
+/// The next step when the database is missing or stale.
+pub(super) const IMPORT_HINT: &str = "an operator imports a current Grype database with `tow image \
+                                      db import FILE`; `grype db list` shows where to download one";
+
+/// Subcommands of `tow image db`.
+#[derive(Debug, Subcommand)]
+pub enum DatabaseVerb {
+    /// Import a Grype database and rescan images (operators only)
+    Import(DatabaseImportArgs),
+    /// Show the database; exit with 1 if it is missing or stale
+    Status {
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+}
+
+/// Arguments of `tow image db import`.
+#[derive(Debug, Args)]
+pub struct DatabaseImportArgs {
+    /// A database archive, or a vulnerability.db
+    pub file: PathBuf,
+    /// Accept a database that is older than the current one
+    #[arg(long)]
+    pub allow_older: bool,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(tag = "schema", rename = "towline.vulnerability-database/1")]
+pub(super) struct DatabaseView<'a> {
+    digest: &'a str,
+    built_ms: u64,
+    imported_ms: u64,
+    bytes: u64,
+    format: &'a str,
+    stale: bool,
+}
+
+impl<'a> DatabaseView<'a> {
+    pub(super) fn new(database: &'a v1::ScanDatabase, stale: bool) -> Self {
+        let v1::ScanDatabase { digest, built_ms, bytes, schema, imported_ms } = database;
+        let (built_ms, imported_ms, bytes) = (*built_ms, *imported_ms, *bytes);
+        Self { digest, built_ms, imported_ms, bytes, format: schema, stale }
+    }
+}
+
+impl DatabaseVerb {
+    pub(super) fn json(&self) -> bool {
+        match self {
+            Self::Import(args) => args.json,
+            Self::Status { json } => *json,
+        }
+    }
+}
+
+pub(super) async fn run(verb: DatabaseVerb, env: &Env) -> Outcome {
+    match verb {
+        DatabaseVerb::Import(args) => import(&args, env).await,
+        DatabaseVerb::Status { .. } => {
+            let stale = show(&Cluster::open(env, Start::UnlessDown).await?, env).await?;
+            Ok(if stale { Exit::NO } else { Exit::OK })
+        }
+    }
+}
+
+/// Returns the cluster's database and whether it is stale. Fails if there is none.
+pub(super) async fn current(cluster: &Cluster) -> anyhow::Result<(v1::ScanDatabase, bool)> {
+    let status = cluster.scan_database().await?;
+    let missing = || Failure::new("the cluster has no vulnerability database").hint(IMPORT_HINT);
+    Ok((status.database.ok_or_else(missing)?, status.stale))
+}
+
+pub(super) fn describe_stale(database: &v1::ScanDatabase) -> String {
+    let age = human::age(database.built_ms);
+    format!("the vulnerability database is stale: it was built {age} ago")
+}
+
+async fn import(args: &DatabaseImportArgs, env: &Env) -> Outcome {
+    let path = &args.file;
+    open(path)?;
+    let cluster = Cluster::open(env, Start::Always).await?;
+    if cluster.context() != EMBEDDED && !cluster.is_operator() {
+        return Err(Failure::new("only an operator may import a vulnerability database").into());
+    }
+    let progress = env.printer.progress("importing the database");
+    let on_step = |step: &_| progress.set(super::describe("importing", "the database", step));
+    let imported = on_scanning_node(&cluster, &[], env, async |guest| {
+        Ok(scan::import_database(guest, open(path)?, &on_step).await?)
+    });
+    let database = imported.await?;
+    drop(progress);
+    let current = cluster.scan_database().await?.database.unwrap_or_default();
+    if database.built_ms < current.built_ms && !args.allow_older {
+        let [new, current] = [database.built_ms, current.built_ms].map(time::local);
+        let text = format!("this database was built on {new}, before the cluster's ({current})");
+        return Err(Failure::new(text).hint("--allow-older imports it anyway").into());
+    }
+    operator::admin(&cluster).await?.set_scan_database(database, args.allow_older).await?;
+    show(&cluster, env).await?;
+    env.printer.hint("nodes now rescan their images; `tow image ls --overdue` shows what is late");
+    Ok(Exit::OK)
+}
+
+/// Opens a regular file within the size limit.
+fn open(path: &Path) -> anyhow::Result<File> {
+    let shown = human::printable(&path.to_string_lossy());
+    let unreadable = |error| Failure::new(format!("could not read `{shown}`")).because(error);
+    let meta = fs::metadata(path).map_err(unreadable)?;
+    if !meta.is_file() {
+        let failure = Failure::usage(format!("`{shown}` is not a file"));
+        return Err(failure.hint("specify a Grype database archive or a vulnerability.db").into());
+    }
+    if meta.len() > SCAN_DATABASE_MAX {
+        let limit = human::bytes(SCAN_DATABASE_MAX);
+        return Err(Failure::usage(format!("`{shown}` is larger than the limit of {limit}")).into());
+    }
+    Ok(File::open(path).map_err(unreadable)?)
+}
+
+/// Prints the current database, and returns whether it is stale.
+async fn show(cluster: &Cluster, env: &Env) -> anyhow::Result<bool> {
+    let (database, stale) = current(cluster).await?;
+    if env.printer.json() {
+        env.printer.view(&DatabaseView::new(&database, stale))?;
+    } else {
+        let when = |ms| format!("{} ({} ago)", time::local(ms), human::age(ms));
+        let rows = [
+            ("digest", database.digest.clone()),
+            ("format", database.schema.clone()),
+            ("size", human::bytes(database.bytes)),
+            ("built", when(database.built_ms)),
+            ("imported", when(database.imported_ms)),
+        ];
+        let rows = rows.map(|(name, value)| vec![name.to_owned(), value]);
+        human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;
+    }
+    if stale {
+        env.printer.warning(describe_stale(&database));
+    }
+    Ok(stale)
+}

@@ -1,0 +1,170 @@
+//! Matches a catalogue against a database with Grype, and bounds the result.
+
+use std::cmp::Reverse;
+use std::fs;
+
+use serde::Deserialize;
+use towline_images::{Digest, Store};
+use towline_proto::v1::{self, VulnerabilitySeverity};
+
+use crate::error::excerpt;
+use crate::job::{Job, Run, parse};
+use crate::{Program, Report, ScanError, catalog, database};
+
+/// Maximum number of matches of an image, as in a report to the control plane.
+const MATCHES_MAX: usize = 20_000;
+const ALIASES_MAX: usize = 8;
+/// Maximum length of an id, a name or a version, in characters.
+const NAME_MAX: usize = 200;
+/// Maximum length of any other text, in characters.
+const TEXT_MAX: usize = 1000;
+/// The start of Grype's message about a damaged database.
+const UNUSABLE_DATABASE: &str = "failed to load vulnerability db";
+
+#[derive(Deserialize)]
+struct Output {
+    matches: Vec<Match>,
+}
+
+#[derive(Deserialize)]
+struct Match {
+    vulnerability: Vulnerability,
+    #[serde(rename = "relatedVulnerabilities")]
+    related: Option<Vec<Vulnerability>>,
+    artifact: Artifact,
+}
+
+#[derive(Deserialize)]
+struct Vulnerability {
+    id: String,
+    #[serde(default)]
+    severity: String,
+    #[serde(default)]
+    description: String,
+    #[serde(default, rename = "dataSource")]
+    url: String,
+    fix: Option<Fix>,
+}
+
+#[derive(Deserialize)]
+struct Fix {
+    versions: Option<Vec<String>>,
+}
+
+#[derive(Deserialize)]
+struct Artifact {
+    name: String,
+    version: String,
+    #[serde(rename = "type")]
+    kind: String,
+    #[serde(default)]
+    purl: String,
+    locations: Option<Vec<Location>>,
+}
+
+#[derive(Deserialize)]
+struct Location {
+    path: String,
+}
+
+pub(crate) fn scan(
+    job: &Job<'_>,
+    store: &Store,
+    image: &Digest,
+    database: v1::ScanDatabase,
+) -> Result<Report, ScanError> {
+    let (syft, grype) = (job.find(Program::Syft)?, job.find(Program::Grype)?);
+    let (catalog, file) = catalog::cached(job, &syft, store, image)?;
+    let unpacked = database::unpacked(job, &grype, store, &database)?;
+    job.stage("matching advisories");
+    let source = format!("sbom:{}", file.display());
+    let args = [source.as_str(), "--output=json"];
+    let run = Run { args: &args, read: Some(&file), database: Some(&unpacked), results: &[] };
+    let output = job.run(&grype, &run).inspect_err(|error| {
+        // The next scan unpacks the database again.
+        if error.to_string().contains(UNUSABLE_DATABASE) {
+            let _lock = job.cache().lock_databases();
+            let _ = fs::remove_dir_all(&unpacked);
+        }
+    })?;
+    let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+    let scanned = v1::Scanned {
+        database: Some(database),
+        syft_version: syft.version,
+        grype_version: grype.version,
+        packages: count(catalog.packages()),
+        distribution: catalog.distribution(),
+        unmatched_packages: count(catalog.unmatched()),
+    };
+    Ok(Report { matches: sorted(parse(Program::Grype, &output)?)?, scanned })
+}
+
+fn sorted(output: Output) -> Result<Vec<v1::ScanMatch>, ScanError> {
+    if output.matches.len() > MATCHES_MAX {
+        let what = "the number of findings".into();
+        return Err(ScanError::Limit { what, limit: MATCHES_MAX.to_string() });
+    }
+    let mut matches: Vec<_> = output.matches.into_iter().map(convert).collect();
+    matches.sort_by_cached_key(|it| {
+        (Reverse(it.severity), [&it.id, &it.package, &it.version, &it.path].map(String::clone))
+    });
+    matches.dedup();
+    Ok(matches)
+}
+
+fn convert(Match { vulnerability, related, artifact }: Match) -> v1::ScanMatch {
+    let related = related.unwrap_or_default();
+    let aliases = related.iter().filter(|other| other.id != vulnerability.id);
+    // A distribution's advisory often leaves the description to the CVE record.
+    let mut descriptions = [&vulnerability].into_iter().chain(&related).map(|it| &it.description);
+    let description = descriptions.find(|text| !text.is_empty());
+    let fixed_in = vulnerability.fix.as_ref().and_then(|fix| fix.versions.as_ref());
+    let path = artifact.locations.iter().flatten().next();
+    v1::ScanMatch {
+        id: excerpt(&vulnerability.id, NAME_MAX),
+        aliases: aliases.take(ALIASES_MAX).map(|other| excerpt(&other.id, NAME_MAX)).collect(),
+        severity: severity(&vulnerability.severity).into(),
+        description: description.map(|text| excerpt(text, TEXT_MAX)).unwrap_or_default(),
+        url: excerpt(&vulnerability.url, TEXT_MAX),
+        package: excerpt(&artifact.name, NAME_MAX),
+        version: excerpt(&artifact.version, NAME_MAX),
+        package_type: excerpt(&artifact.kind, NAME_MAX),
+        purl: excerpt(&artifact.purl, TEXT_MAX),
+        path: path.map(|location| excerpt(&location.path, TEXT_MAX)).unwrap_or_default(),
+        fixed_in: fixed_in.map(|all| excerpt(&all.join(", "), NAME_MAX)).unwrap_or_default(),
+    }
+}
+
+fn severity(name: &str) -> VulnerabilitySeverity {
+    let name = format!("VULNERABILITY_SEVERITY_{}", name.to_ascii_uppercase());
+    VulnerabilitySeverity::from_str_name(&name).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn matches_are_sorted_and_hold_no_control_characters() {
+        let one = |id: &str, severity: &str| {
+            json!({
+                "vulnerability": {"id": id, "severity": severity, "fix": {"versions": null}},
+                "relatedVulnerabilities": [{"id": "CVE-2099-1", "description": "flaw"}],
+                "artifact": {"name": "a\u{1b}[2J", "version": "1", "type": "npm", "locations": null},
+            })
+        };
+        let output =
+            json!({"matches": [one("A", "Unknown"), one("B", "Low"), one("C", "Critical")]});
+        let matches = sorted(serde_json::from_value(output).unwrap()).unwrap();
+        assert_eq!(matches.iter().map(|it| it.id.as_str()).collect::<Vec<_>>(), ["C", "B", "A"]);
+        assert_eq!((&*matches[0].package, &*matches[0].description), ("a [2J", "flaw"));
+        assert_eq!(matches[0].aliases, ["CVE-2099-1"]);
+    }
+
+    #[test]
+    fn output_without_a_list_of_matches_is_not_a_clean_scan() {
+        assert!(serde_json::from_str::<Output>("{}").is_err());
+    }
+}
