@@ -2,11 +2,12 @@
 rule_files: [../../packaging/monitoring/alerts.yml]
 tests:
   - name: only the leader's view of the cluster counts
+    interval: 1m
     input_series:
-      - {series: 'towline_leader{instance="a"}', values: 1x20 0x10}
-      - {series: 'towline_leader{instance="b"}', values: 0x31}
-      - {series: 'towline_nodes{instance="a", state="suspect"}', values: 2x31}
-      - {series: 'towline_nodes{instance="b", state="suspect"}', values: 2x31}
+      - {series: 'towline_leader{instance="a"}', values: 1+0x20 0+0x10}
+      - {series: 'towline_leader{instance="b"}', values: 0+0x31}
+      - {series: 'towline_nodes{instance="a", state="suspect"}', values: 2+0x31}
+      - {series: 'towline_nodes{instance="b", state="suspect"}', values: 2+0x31}
     alert_rule_test:
       - {eval_time: 10m, alertname: TowlineNoLeader, exp_alerts: []}
       - eval_time: 10m
@@ -21,11 +22,12 @@ tests:
             exp_annotations:
               summary: The control plane has no leader, so no sandbox can be created or started.
   - name: a cluster without GPUs or a vulnerability database is quiet
+    interval: 1m
     input_series:
-      - {series: 'towline_leader{instance="a"}', values: 1x90}
-      - {series: 'towline_offered{instance="a", resource="gpu_thousandths"}', values: 0x90}
-      - {series: 'towline_reserved{instance="a", resource="gpu_thousandths"}', values: 0x90}
-      - {series: 'towline_images_unscanned{instance="a"}', values: 3x90}
+      - {series: 'towline_leader{instance="a"}', values: 1+0x90}
+      - {series: 'towline_offered{instance="a", resource="gpu_thousandths"}', values: 0+0x90}
+      - {series: 'towline_reserved{instance="a", resource="gpu_thousandths"}', values: 0+0x90}
+      - {series: 'towline_images_unscanned{instance="a"}', values: 3+0x90}
     alert_rule_test:
       - {eval_time: 90m, alertname: TowlineCapacityLow, exp_alerts: []}
       - {eval_time: 90m, alertname: TowlineImagesUnscanned, exp_alerts: []}
