@@ -118,6 +118,7 @@ pub async fn start(config: Config) -> Result<Running> {
         rotation: Arc::clone(&rotation),
         secrets,
         health,
+        http_url: None,
         receiver: Arc::default(),
         usage: Arc::default(),
     };

@@ -114,3 +114,7 @@ pub const MEMORY_DEFAULT_MIB: u64 = 2048;
 
 /// Size of a vulnerability database as it is imported.
 pub const SCAN_DATABASE_MAX: u64 = 4 << 30;
+/// Lifetime of a one-time link to the console.
+pub const LINK_LIFE: Duration = Duration::from_secs(5 * 60);
+/// Lifetime of a session of the HTTP API.
+pub const SESSION_LIFE: Duration = Duration::from_secs(12 * 3600);

@@ -176,6 +176,21 @@ pub enum Request {
     RevokeScopedToken(v1::RevokeTokenRequest),
     /// Lists the valid scoped tokens that the caller manages.
     ListScopedTokens,
+    /// Creates a session or a one-time link for the HTTP API.
+    CreateSession {
+        /// The caller's request.
+        request: v1::CreateSessionRequest,
+        /// Whether the caller's certificate is an operator's.
+        operator: bool,
+        /// The issue time of the caller's certificate.
+        issued_ms: u64,
+    },
+    /// Ends one of the caller's sessions or links.
+    DeleteSession(v1::DeleteSessionRequest),
+    /// Looks up a session or link by the digest of its secret.
+    GetSession(Vec<u8>),
+    /// Takes a copy of the nodes and of the caller's sandboxes.
+    GetInventory,
     /// Lists enrolled and revoked identities.
     ListAccess,
     /// Revokes an identity.
@@ -260,6 +275,10 @@ pub enum Answer {
     Tokens(Vec<v1::Token>),
     /// A list of scoped tokens.
     ScopedTokens(Vec<v1::ScopedToken>),
+    /// A session or link of the HTTP API.
+    Session(v1::SessionRecord),
+    /// The nodes and the caller's sandboxes.
+    Inventory(Box<crate::Inventory>),
     /// Enrolled and revoked identities.
     Access(Vec<v1::Access>),
     /// One page of the audit log. The driver fills in the public key and the signature.

@@ -21,6 +21,7 @@ mod audit;
 #[doc(hidden)]
 mod compat;
 mod control_plane;
+mod inventory;
 mod metrics;
 mod random;
 mod requests;
@@ -31,6 +32,7 @@ mod watch;
 pub use compat::*;
 pub use control_plane::{Config, ControlPlane, Recovered};
 pub use input::{Answer, Caller, Effect, Input, Now, Request, RequestId, Role, SessionId, WatchId};
+pub use inventory::Inventory;
 pub use metrics::{Metrics, MetricsSnapshot};
 pub use refusal::{Refusal, RefusalKind};
 pub use requests::supply_chain::{SupplyChainAnswer, SupplyChainRequest};

@@ -21,6 +21,7 @@ mod run_sets;
 pub(crate) mod scoped;
 mod sign_on;
 pub(crate) mod supply_chain;
+mod sessions;
 pub(crate) mod writes;
 
 use towline_proto::v1::{self, command::What};
@@ -115,6 +116,10 @@ impl ControlPlane {
                 self.create_scoped_token(id, &caller, None, request, (token, secret_sha256))
             }
             Request::RevokeScopedToken(revoke) => self.revoke_scoped_token(id, &caller, revoke),
+            Request::CreateSession { request, operator, issued_ms } => {
+                self.create_session(id, &caller, request, (operator, issued_ms))
+            }
+            Request::DeleteSession(delete) => self.delete_session(id, &caller, delete),
             Request::RevokeAccess(revoke) => self.revoke_access(id, &caller, revoke),
             Request::UseToken { used, key_sha256, is_back } => {
                 self.use_token(id, used, &key_sha256, is_back)
@@ -177,6 +182,8 @@ impl ControlPlane {
             | Request::ListMembers
             | Request::ListTokens
             | Request::ListScopedTokens
+            | Request::GetSession(_)
+            | Request::GetInventory
             | Request::ListAccess
             | Request::ListAudit(_)
             | Request::ClusterStatus) => {

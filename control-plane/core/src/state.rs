@@ -34,6 +34,7 @@ pub mod scoped_tokens;
 pub(crate) mod services;
 mod sign_ons;
 pub mod supply_chain;
+pub mod sessions;
 pub mod table;
 pub mod tokens;
 mod users;
@@ -72,6 +73,8 @@ pub struct State {
     pub tokens: tokens::Tokens,
     /// Scoped tokens.
     pub scoped_tokens: scoped_tokens::ScopedTokens,
+    /// Sessions and one-time links of the HTTP API.
+    pub sessions: sessions::Sessions,
     /// Revoked identities.
     pub revoked: access::Revoked,
     /// The users who sign on through an identity provider, by name.
@@ -252,6 +255,7 @@ impl State {
             Some(What::ConfigureAudit(settings)) => Ok(self.audit.configure(*settings)),
             Some(What::SignOn(sign_on)) => self.sign_on(sign_on, changes),
             Some(What::SetAllowance(set)) => self.set_allowance(set, changes),
+            Some(What::ChangeSession(change)) => self.change_session(change),
             Some(What::CreateScopedToken(record)) => self.create_scoped_token(record),
             Some(What::RevokeScopedToken(id)) => self.revoke_scoped_token(id, changes),
             Some(What::CreateRunSet(create)) => self.create_run_set(create, changes),
@@ -287,9 +291,14 @@ impl State {
     /// Returns the sandbox as the API shows it. An active sandbox on an unresponsive node has phase
     /// `unknown`.
     pub fn view(&self, record: &v1::SandboxRecord) -> v1::Sandbox {
+        view_of(&self.nodes.by_id, record)
+    }
+}
+
+/// Like [`State::view`], for a copy of the node table.
+pub(crate) fn view_of(nodes: &table::Table<NodeId, v1::NodeRecord>, record: &v1::SandboxRecord) -> v1::Sandbox {
         let mut sandbox = record.sandbox.clone().unwrap_or_default();
-        let node =
-            NodeId::try_from(sandbox.node_id.as_slice()).ok().and_then(|id| self.nodes.get(id));
+        let node = NodeId::try_from(sandbox.node_id.as_slice()).ok().and_then(|id| nodes.get(&id));
         let Some(node) = node else { return sandbox };
         if draining::move_target(record).is_some() {
             let name = node.node.as_ref().map_or("", |node| node.name.as_str());
@@ -312,7 +321,6 @@ impl State {
         observed.set_phase(v1::Phase::Unknown);
         sandbox.since_ms = sandbox.since_ms.max(node.since_ms);
         sandbox
-    }
 }
 
 /// Returns the phase that the API shows, which is `unknown` if the sandbox's node is unresponsive.

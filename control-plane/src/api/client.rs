@@ -112,6 +112,32 @@ impl ControlPlane for Service {
         expect!(answer, Answer::ScopedTokens(tokens) => v1::ListScopedTokensResponse { tokens })
     }
 
+    async fn get_http_url(
+        &self,
+        request: Request<v1::GetHttpUrlRequest>,
+    ) -> Reply<v1::GetHttpUrlResponse> {
+        let url = self.find_http_url(&self.caller(&request)?).await?;
+        Ok(Response::new(v1::GetHttpUrlResponse { url }))
+    }
+
+    async fn create_session(
+        &self,
+        request: Request<v1::CreateSessionRequest>,
+    ) -> Reply<v1::CreateSessionResponse> {
+        let peer = self.peer(&request)?;
+        self.new_session(&peer, request.into_inner()).await?;
+        Ok(Response::new(v1::CreateSessionResponse {}))
+    }
+
+    async fn delete_session(
+        &self,
+        request: Request<v1::DeleteSessionRequest>,
+    ) -> Reply<v1::DeleteSessionResponse> {
+        let answer =
+            self.call(&request, CoreRequest::DeleteSession(request.get_ref().clone())).await?;
+        expect!(answer, Answer::Done => v1::DeleteSessionResponse {})
+    }
+
     async fn list_access(
         &self,
         request: Request<v1::ListAccessRequest>,

@@ -2249,6 +2249,68 @@ pub struct UsageRow {
     #[prost(message, optional, tag = "4")]
     pub usage: ::core::option::Option<SandboxUsage>,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetHttpUrlRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetHttpUrlResponse {
+    /// The base URL, without a trailing slash. Empty: no member that responds serves HTTP.
+    #[prost(string, tag = "1")]
+    pub url: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CreateSessionRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub secret_sha256: ::prost::alloc::vec::Vec<u8>,
+    /// Create a one-time link, whose secret can only be exchanged for a session.
+    #[prost(bool, tag = "3")]
+    pub link: bool,
+    /// The digest of a link of the caller, which this session uses up. Empty: none.
+    #[prost(bytes = "vec", tag = "4")]
+    pub link_sha256: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CreateSessionResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteSessionRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub secret_sha256: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteSessionResponse {}
+/// The replicated record of a session or a one-time link.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SessionRecord {
+    #[prost(bytes = "vec", tag = "1")]
+    pub secret_sha256: ::prost::alloc::vec::Vec<u8>,
+    #[prost(string, tag = "2")]
+    pub user: ::prost::alloc::string::String,
+    /// The role and the issue time of the certificate that created it. A session has the rights of
+    /// that certificate, and is revoked with it.
+    #[prost(bool, tag = "3")]
+    pub operator: bool,
+    #[prost(uint64, tag = "4")]
+    pub issued_ms: u64,
+    /// Replicated time.
+    #[prost(uint64, tag = "5")]
+    pub expires_ms: u64,
+    #[prost(bool, tag = "6")]
+    pub link: bool,
+}
+/// Ends a session or link of a user, creates one, or does both atomically.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeSessionCommand {
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    /// Empty: nothing ends.
+    #[prost(bytes = "vec", tag = "2")]
+    pub ended_sha256: ::prost::alloc::vec::Vec<u8>,
+    #[prost(message, optional, tag = "3")]
+    pub created: ::core::option::Option<SessionRecord>,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EnrollRequest {
     #[prost(string, tag = "1")]
@@ -6937,6 +6999,8 @@ pub struct StateSnapshot {
     pub audit: ::core::option::Option<AuditRecord>,
     #[prost(message, repeated, tag = "86")]
     pub sign_ons: ::prost::alloc::vec::Vec<SignOnRecord>,
+    #[prost(message, repeated, tag = "90")]
+    pub sessions: ::prost::alloc::vec::Vec<SessionRecord>,
     #[prost(message, repeated, tag = "60")]
     pub scoped_tokens: ::prost::alloc::vec::Vec<ScopedTokenRecord>,
     #[prost(message, optional, tag = "65")]
@@ -7158,7 +7222,7 @@ pub struct Command {
     pub idempotency: ::core::option::Option<Idempotency>,
     #[prost(
         oneof = "command::What",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 50, 51, 60, 61, 70, 71, 72, 65, 85, 86, 87"
+        tags = "2, 3, 90, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 50, 51, 60, 61, 70, 71, 72, 65, 85, 86, 87"
     )]
     pub what: ::core::option::Option<command::What>,
 }
@@ -7170,6 +7234,8 @@ pub mod command {
         CreateSandbox(super::CreateSandboxCommand),
         #[prost(message, tag = "3")]
         SetDesired(super::SetDesiredCommand),
+        #[prost(message, tag = "90")]
+        ChangeSession(super::ChangeSessionCommand),
         #[prost(message, tag = "4")]
         RegisterNode(super::RegisterNodeCommand),
         #[prost(message, tag = "5")]

@@ -172,6 +172,17 @@ pub(super) fn of_request(state: &State, caller: &Caller, request: &Request) -> O
         Request::ClusterStatus | Request::ListMembers => return read("member"),
         Request::ListTokens | Request::ListScopedTokens => return read("token"),
         Request::ListAccess => return read("access"),
+        Request::CreateSession { request: it, .. } if it.link => {
+            change("session.link", &caller.name)
+        }
+        Request::CreateSession { request: it, .. } => {
+            let detail = if it.link_sha256.is_empty() { "bearer token" } else { "console link" };
+            event("login", &caller.name, detail.to_owned())
+        }
+        Request::DeleteSession(_) => change("logout", &caller.name),
+        Request::GetInventory => return read("sandbox"),
+        // The HTTP API records refused logins itself.
+        Request::GetSession(_) => return None,
     };
     only(Recorded::Always, event)
 }
@@ -237,6 +248,7 @@ pub(super) fn of_command(state: &State, command: &v1::Command) -> Option<AuditEv
         | What::RevokeScopedToken(_)
         | What::CreateRunSet(_)
         | What::EndRunSet(_)
+        | What::ChangeSession(_)
         | What::ConfigureAudit(_)
         | What::SignOn(_) => return None,
     })

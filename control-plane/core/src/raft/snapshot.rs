@@ -76,6 +76,7 @@ impl Frozen {
             projects: state.projects.by_name.values().cloned().collect(),
             tokens: state.tokens.by_id.values().cloned().collect(),
             scoped_tokens: state.scoped_tokens.records().cloned().collect(),
+            sessions: state.sessions.records().cloned().collect(),
             images: state.images.iter().cloned().collect(),
             users: users
                 .map(|(user, project)| MembershipRecord {
@@ -226,6 +227,7 @@ fn from_message(snapshot: StateSnapshot, records: &[Encoded<'_>]) -> Result<Stat
         snapshot.roles.into_iter().map(|role| (role.user.clone(), role)).collect();
     state.pools.by_name =
         snapshot.pools.into_iter().map(|pool| (pool.name.clone(), pool)).collect();
+    snapshot.sessions.into_iter().for_each(|session| state.sessions.insert(session));
     snapshot.images.into_iter().for_each(|image| state.images.insert(image));
     snapshot.image_uploads.into_iter().for_each(|upload| state.images.insert_upload(upload));
     state.members.by_id = snapshot.members.into_iter().map(|member| (member.id, member)).collect();

@@ -58,11 +58,11 @@ fn allowed(request: &Request) -> Allowed {
         Request::IssueTicket(ticket) if !ticket.image_digest.is_empty() => Allowed::Nodes,
         Request::RecordImageUpload(_) | Request::AuthorizeImageRead(_) => Allowed::Nodes,
         Request::DrainSelf(_) => Allowed::Nodes,
-        Request::AddMember { .. } => Allowed::Members,
         Request::SupplyChain(request) => may_use_supply_chain(request),
         Request::RecordAudit(_) | Request::SignOn { .. } => Allowed::Members,
         Request::ListAudit(list) if !list.checkpoint => Allowed::People,
         Request::ListAudit(_) | Request::ConfigureAudit(_) => Allowed::Operators,
+        Request::AddMember { .. } | Request::GetSession(_) => Allowed::Members,
 
         Request::GetResource(id) => may_read(id.kind()),
         Request::ListResources(kind) => may_read(*kind),
@@ -105,6 +105,9 @@ fn allowed(request: &Request) -> Allowed {
         | Request::CreateScopedToken { .. }
         | Request::RevokeScopedToken(_)
         | Request::ListScopedTokens
+        | Request::CreateSession { .. }
+        | Request::DeleteSession(_)
+        | Request::GetInventory
         | Request::ClusterStatus
         | Request::ListMembers => Allowed::People,
         Request::CreateToken { .. }

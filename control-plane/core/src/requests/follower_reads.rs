@@ -179,6 +179,8 @@ fn is_follower_readable(request: &Request) -> bool {
             | Request::ListImages
             | Request::ListAllImages
             | Request::ListNodes
+            | Request::GetSession(_)
+            | Request::GetInventory
             | Request::ListProjects
             | Request::ListScopedTokens
     )

@@ -96,6 +96,12 @@ impl ControlPlane {
             Request::ListMembers => Ok(Answer::Members(self.members())),
             Request::ListTokens => Ok(Answer::Tokens(self.tokens())),
             Request::ListScopedTokens => Ok(self.list_scoped_tokens(caller)),
+            Request::GetSession(digest) => {
+                self.state.sessions.valid(digest, self.time_ms()).cloned().map(Answer::Session)
+            }
+            Request::GetInventory => {
+                Ok(Answer::Inventory(Box::new(crate::Inventory::of(&self.state, caller))))
+            }
             Request::ListAccess => Ok(Answer::Access(self.access())),
             Request::ListAudit(request) => Ok(self.list_audit(caller, request)),
             Request::ClusterStatus => Ok(Answer::Status(self.status())),
@@ -119,6 +125,8 @@ impl ControlPlane {
             | Request::RevokeToken(_)
             | Request::CreateScopedToken { .. }
             | Request::RevokeScopedToken(_)
+            | Request::CreateSession { .. }
+            | Request::DeleteSession(_)
             | Request::RevokeAccess(_)
             | Request::UseToken { .. }
             | Request::CordonNode(_)

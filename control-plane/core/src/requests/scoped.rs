@@ -93,6 +93,7 @@ fn is_read(request: &Request) -> bool {
             Request::GetSandbox(_)
                 | Request::ListSandboxes(_)
                 | Request::IssueTicket(_)
+                | Request::GetInventory
                 | Request::ListScopedTokens
         )
 }
@@ -245,6 +246,7 @@ impl ControlPlane {
         let scope = scope_of(self.valid_token(id)?);
         match request {
             Request::GetSandbox(_) | Request::ListSandboxes(_) | Request::ListScopedTokens => {}
+            Request::GetInventory => {}
             Request::IssueTicket(it) if it.collect || !it.image_digest.is_empty() => {
                 return Err(outside_scope());
             }

@@ -106,9 +106,14 @@ impl ScopedTokens {
 
     /// Returns whether a sandbox was given to a token, or created with it.
     pub(crate) fn covers(&self, id: TokenId, sandbox: &[u8]) -> bool {
-        self.get(id).is_some_and(|token| {
+        self.covered(id).any(|it| it == sandbox)
+    }
+
+    /// Iterates over the ids of the sandboxes that a token's holder may use.
+    pub(crate) fn covered(&self, id: TokenId) -> impl Iterator<Item = &Vec<u8>> {
+        self.get(id).into_iter().flat_map(|token| {
             let given = token.scope.iter().flat_map(|scope| &scope.sandbox_ids);
-            given.chain(&token.created_ids).any(|it| it == sandbox)
+            given.chain(&token.created_ids)
         })
     }
 

@@ -45,6 +45,9 @@ pub(crate) fn of_command(command: &v1::Command) -> Feature {
         What::RecordImageUpload(upload) => of_image_upload(upload),
         What::SupplyChain(command) => super::supply_chain::of_command(command),
         What::CreateToken(token) => of_token(token),
+        What::ChangeSession(v1::ChangeSessionCommand { user: _, ended_sha256: _, created }) => {
+            Feature::SupplyChain.max(newest(created.iter().map(super::records::of_session)))
+        }
         What::CreateScopedToken(token) => of_scoped_token(token),
         What::RevokeScopedToken(_)
         | What::EndRunSet(v1::EndRunSetCommand { id: _, owner: _, delete: _ }) => Feature::Agents,

@@ -28,6 +28,7 @@ pub(crate) fn of_snapshot(snapshot: &v1::StateSnapshot) -> Feature {
         revoked,
         audit,
         sign_ons,
+        sessions,
         image_uploads,
         pools,
         roles,
@@ -47,6 +48,7 @@ pub(crate) fn of_snapshot(snapshot: &v1::StateSnapshot) -> Feature {
         newest(nodes.iter().map(of_node_record)),
         newest(projects.iter().map(of_project_record)),
         newest(tokens.iter().map(of_token)),
+        newest(sessions.iter().map(of_session)),
         newest(images.iter().map(of_image)),
         newest(dedup.iter().map(of_dedup_record)),
         newest(users.iter().map(|v1::MembershipRecord { user: _, project: _ }| Feature::Base)),
@@ -225,6 +227,11 @@ Status::User(v1::UserStatus { role: _ })
 });
     let parts = id.iter().map(of_resource_id).chain(spec.iter().map(of_resource_spec));
     Feature::Resources.max(newest(parts.chain(status)))
+}
+
+pub(super) fn of_session(session: &v1::SessionRecord) -> Feature {
+    let v1::SessionRecord { secret_sha256: _, user: _, operator: _, issued_ms: _, expires_ms: _, link: _ } = session;
+    Feature::SupplyChain
 }
 
 fn of_gpu_part(part: &v1::GpuPart) -> Feature {

@@ -599,6 +599,81 @@ pub mod control_plane_client {
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListScopedTokens"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns the address of the HTTP API and the console.
+        pub async fn get_http_url(
+            &mut self,
+            request: impl tonic::IntoRequest<::towline_proto::v1::GetHttpUrlRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::GetHttpUrlResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/GetHttpUrl",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "GetHttpUrl"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Creates a bearer token or a one-time link for the HTTP API, with the caller's rights.
+        pub async fn create_session(
+            &mut self,
+            request: impl tonic::IntoRequest<::towline_proto::v1::CreateSessionRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::CreateSessionResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/CreateSession",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "CreateSession"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Ends one of the caller's sessions or links.
+        pub async fn delete_session(
+            &mut self,
+            request: impl tonic::IntoRequest<::towline_proto::v1::DeleteSessionRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::DeleteSessionResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/DeleteSession",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "DeleteSession"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Lists the users and nodes that have enrolled or been revoked.
         pub async fn list_access(
             &mut self,
@@ -2157,6 +2232,30 @@ pub mod control_plane_server {
             tonic::Response<::towline_proto::v1::ListScopedTokensResponse>,
             tonic::Status,
         >;
+        /// Returns the address of the HTTP API and the console.
+        async fn get_http_url(
+            &self,
+            request: tonic::Request<::towline_proto::v1::GetHttpUrlRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::GetHttpUrlResponse>,
+            tonic::Status,
+        >;
+        /// Creates a bearer token or a one-time link for the HTTP API, with the caller's rights.
+        async fn create_session(
+            &self,
+            request: tonic::Request<::towline_proto::v1::CreateSessionRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::CreateSessionResponse>,
+            tonic::Status,
+        >;
+        /// Ends one of the caller's sessions or links.
+        async fn delete_session(
+            &self,
+            request: tonic::Request<::towline_proto::v1::DeleteSessionRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::DeleteSessionResponse>,
+            tonic::Status,
+        >;
         /// Lists the users and nodes that have enrolled or been revoked.
         async fn list_access(
             &self,
@@ -3079,6 +3178,149 @@ pub mod control_plane_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListScopedTokensSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/towline.v1.ControlPlane/GetHttpUrl" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetHttpUrlSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<::towline_proto::v1::GetHttpUrlRequest>
+                    for GetHttpUrlSvc<T> {
+                        type Response = ::towline_proto::v1::GetHttpUrlResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::GetHttpUrlRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::get_http_url(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetHttpUrlSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/towline.v1.ControlPlane/CreateSession" => {
+                    #[allow(non_camel_case_types)]
+                    struct CreateSessionSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::CreateSessionRequest,
+                    > for CreateSessionSvc<T> {
+                        type Response = ::towline_proto::v1::CreateSessionResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::CreateSessionRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::create_session(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CreateSessionSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/towline.v1.ControlPlane/DeleteSession" => {
+                    #[allow(non_camel_case_types)]
+                    struct DeleteSessionSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::DeleteSessionRequest,
+                    > for DeleteSessionSvc<T> {
+                        type Response = ::towline_proto::v1::DeleteSessionResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::DeleteSessionRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::delete_session(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DeleteSessionSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

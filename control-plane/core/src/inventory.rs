@@ -1,0 +1,87 @@
+//! The nodes and sandboxes that one caller may see, for searches and totals on another thread.
+
+use std::collections::BTreeSet;
+
+use towline_proto::ids::{NodeId, SandboxId};
+use towline_proto::v1;
+
+use crate::input::{Caller, Role};
+use crate::requests::reads::can_see;
+use crate::requests::scoped::{held_by, user_of};
+use crate::state::policies::{Policies, layers};
+use crate::state::table::Table;
+use crate::state::{State, view_of, visible_phase};
+
+/// A point-in-time copy of the state. It is cheap to take, even of a large state.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Inventory {
+    /// The revision of the state.
+    pub revision: u64,
+    /// The user for whom the caller acts, with the role that applies now.
+    pub user: Caller,
+    /// The caller's project.
+    pub project: String,
+    /// The sandboxes of the caller's scoped token, if it holds one.
+    scope: Option<BTreeSet<Vec<u8>>>,
+    nodes: Table<NodeId, v1::NodeRecord>,
+    sandboxes: Table<SandboxId, v1::SandboxRecord>,
+    policies: Policies,
+}
+
+impl Inventory {
+    /// Takes a copy for a caller that is authorized to list nodes and sandboxes.
+    pub fn of(state: &State, caller: &Caller) -> Self {
+        let covered = |id| state.scoped_tokens.covered(id).cloned().collect();
+        Self {
+            revision: state.revision,
+            user: user_of(state, caller),
+            project: state.project_of(&caller.name).to_owned(),
+            scope: held_by(caller).map(covered),
+            nodes: state.nodes.by_id.clone(),
+            sandboxes: state.sandboxes.by_id.clone(),
+            policies: state.policies.clone(),
+        }
+    }
+
+    /// Returns whether the caller is an operator.
+    pub fn is_operator(&self) -> bool {
+        self.user.role == Role::Operator
+    }
+
+    /// Iterates over the nodes.
+    pub fn nodes(&self) -> impl Iterator<Item = &v1::Node> {
+        self.nodes.values().filter_map(|record| record.node.as_ref())
+    }
+
+    /// Looks up a node by the wire form of its id.
+    pub fn node(&self, id: &[u8]) -> Option<&v1::Node> {
+        self.nodes.get(&NodeId::try_from(id).ok()?)?.node.as_ref()
+    }
+
+    /// Iterates over the records of the caller's sandboxes, oldest first.
+    pub fn sandboxes(&self) -> impl Iterator<Item = (&v1::SandboxRecord, &v1::Sandbox)> {
+        self.sandboxes.values().filter_map(|record| {
+            let sandbox = record.sandbox.as_ref()?;
+            let is_visible = match &self.scope {
+                Some(scope) => scope.contains(&sandbox.id),
+                None => can_see(&self.user, record),
+            };
+            is_visible.then_some((record, sandbox))
+        })
+    }
+
+    /// Returns the phase that the API shows for a record.
+    pub fn phase(&self, record: &v1::SandboxRecord) -> v1::Phase {
+        visible_phase(&self.nodes, record)
+    }
+
+    /// Returns the sandbox as the API shows it.
+    pub fn view(&self, record: &v1::SandboxRecord) -> v1::Sandbox {
+        view_of(&self.nodes, record)
+    }
+
+    /// Returns the documents of both ceilings and of a policy. Those that are not stored are empty.
+    pub fn documents(&self, project: &str, policy: &str) -> [&str; 3] {
+        layers(project, policy).map(|key| self.policies.document(&key))
+    }
+}
