@@ -79,6 +79,7 @@ deny: ## Check the licences, sources and advisories of dependencies (needs cargo
 tools:
 	@tests/setup/packages.sh test
 	@tests/setup/tools.sh
+	@tests/setup/otlp-receiver.sh >/dev/null
 	@tests/setup/terraform.sh >/dev/null || ! command -v micromamba >/dev/null
 	@[ "$$(id -u)" != 0 ] || tests/setup/container-images.sh busybox docker >/dev/null
 
@@ -134,6 +135,18 @@ test-agents: tools test-guests ## Test real coding agents, MCP clients and serve
 	@tests/setup/mcp-servers.sh >/dev/null
 	TOWLINE_LONG=1 /usr/bin/python3 tests/scenarios/run.py $(TARGET)/debug \
 	  test_agents test_mcp test_mcp_clients test_gateway test_gateway_servers test_services test_run_sets test_tokens
+
+.PHONY: test-supply-chain test-observability
+test-supply-chain: tools test-guests ## Test attestations, scans, hardening and admission with Syft, Grype and cosign (needs root)
+	@tests/setup/supply-chain.sh >/dev/null
+	TOWLINE_LONG=1 /usr/bin/python3 tests/scenarios/run.py $(TARGET)/debug \
+	  test_attestations test_scans test_hardening test_admission
+
+test-observability: tools test-guests ## Test events, the audit log, monitoring, the HTTP API and single sign-on (needs root)
+	@tests/setup/packages.sh monitoring
+	@tests/setup/console.sh >/dev/null
+	TOWLINE_LONG=1 /usr/bin/python3 tests/scenarios/run.py $(TARGET)/debug \
+	  test_events test_audit test_monitoring test_http test_sso
 
 .PHONY: bench-containers
 bench-containers: release ## Benchmark the first container in a restarted sandbox (needs root)
