@@ -11,8 +11,8 @@ pub(crate) mod operator;
 mod replication;
 pub(crate) mod revoked;
 mod secrets;
-mod signing;
 mod sessions;
+mod signing;
 pub(crate) mod status;
 pub(crate) mod usage;
 
@@ -115,7 +115,8 @@ mod tests {
         let core = Handle::with_revocations(Revoked::new(&[revocation]));
         let rotation = Arc::new(Rotation::load("m1", Arc::clone(&keys)).unwrap());
         let (secrets, health, receiver, usage) = Default::default();
-        let service = Service { core, keys, rotation, secrets, health, http_url: None, receiver, usage };
+        let service =
+            Service { core, keys, rotation, secrets, health, http_url: None, receiver, usage };
         let identity = Identity::new("cluster_a", LinkRole::Operator, "ada").unwrap();
         let (identity, not_before) = (Some(identity), Some(UNIX_EPOCH));
         let ada = Peer { identity, not_before, ..Peer::default() };

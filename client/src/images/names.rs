@@ -41,6 +41,11 @@ pub(crate) async fn put(
     if is_shared(&image) && !shared && !embedded {
         env.printer.warning(format!("{name} is a shared name: every project can use this image"));
     }
+    if shared && imported.attestations > 0 {
+        env.printer.warning(format!(
+            "other projects see the attestations of {name} only after `tow image attest {name}`"
+        ));
+    }
     if shared && visible.is_some_and(|own| !is_shared(&own)) {
         env.printer.warning(format!(
             "your project's own {name} shadows the shared one: `tow image rm {name}` removes it"

@@ -19,9 +19,9 @@ mod resources;
 mod roles;
 mod run_sets;
 pub(crate) mod scoped;
+mod sessions;
 mod sign_on;
 pub(crate) mod supply_chain;
-mod sessions;
 pub(crate) mod writes;
 
 use towline_proto::v1::{self, command::What};

@@ -32,9 +32,9 @@ pub mod run_sets;
 pub mod sandboxes;
 pub mod scoped_tokens;
 pub(crate) mod services;
+pub mod sessions;
 mod sign_ons;
 pub mod supply_chain;
-pub mod sessions;
 pub mod table;
 pub mod tokens;
 mod users;
@@ -296,31 +296,34 @@ impl State {
 }
 
 /// Like [`State::view`], for a copy of the node table.
-pub(crate) fn view_of(nodes: &table::Table<NodeId, v1::NodeRecord>, record: &v1::SandboxRecord) -> v1::Sandbox {
-        let mut sandbox = record.sandbox.clone().unwrap_or_default();
-        let node = NodeId::try_from(sandbox.node_id.as_slice()).ok().and_then(|id| nodes.get(&id));
-        let Some(node) = node else { return sandbox };
-        if draining::move_target(record).is_some() {
-            let name = node.node.as_ref().map_or("", |node| node.name.as_str());
-            sandbox.observed.get_or_insert_default().reason =
-                format!("it goes on elsewhere: node `{name}` is drained");
-        }
-        if !nodes::is_silent(node) || !sandboxes::is_active(&sandbox) {
-            return sandbox;
-        }
+pub(crate) fn view_of(
+    nodes: &table::Table<NodeId, v1::NodeRecord>,
+    record: &v1::SandboxRecord,
+) -> v1::Sandbox {
+    let mut sandbox = record.sandbox.clone().unwrap_or_default();
+    let node = NodeId::try_from(sandbox.node_id.as_slice()).ok().and_then(|id| nodes.get(&id));
+    let Some(node) = node else { return sandbox };
+    if draining::move_target(record).is_some() {
         let name = node.node.as_ref().map_or("", |node| node.name.as_str());
-        let observed = sandbox.observed.get_or_insert_default();
-        let waits = match replacing::may_be_replaced(record) {
-            true => ", and it is started anew on another one if that lasts",
-            false => "",
-        };
-        observed.reason = format!(
-            "node `{name}` is silent; it last said {}{waits}",
-            sandboxes::phase_name(observed.phase())
-        );
-        observed.set_phase(v1::Phase::Unknown);
-        sandbox.since_ms = sandbox.since_ms.max(node.since_ms);
-        sandbox
+        sandbox.observed.get_or_insert_default().reason =
+            format!("it goes on elsewhere: node `{name}` is drained");
+    }
+    if !nodes::is_silent(node) || !sandboxes::is_active(&sandbox) {
+        return sandbox;
+    }
+    let name = node.node.as_ref().map_or("", |node| node.name.as_str());
+    let observed = sandbox.observed.get_or_insert_default();
+    let waits = match replacing::may_be_replaced(record) {
+        true => ", and it is started anew on another one if that lasts",
+        false => "",
+    };
+    observed.reason = format!(
+        "node `{name}` is silent; it last said {}{waits}",
+        sandboxes::phase_name(observed.phase())
+    );
+    observed.set_phase(v1::Phase::Unknown);
+    sandbox.since_ms = sandbox.since_ms.max(node.since_ms);
+    sandbox
 }
 
 /// Returns the phase that the API shows, which is `unknown` if the sandbox's node is unresponsive.

@@ -230,7 +230,14 @@ Status::User(v1::UserStatus { role: _ })
 }
 
 pub(super) fn of_session(session: &v1::SessionRecord) -> Feature {
-    let v1::SessionRecord { secret_sha256: _, user: _, operator: _, issued_ms: _, expires_ms: _, link: _ } = session;
+    let v1::SessionRecord {
+        secret_sha256: _,
+        user: _,
+        operator: _,
+        issued_ms: _,
+        expires_ms: _,
+        link: _,
+    } = session;
     Feature::SupplyChain
 }
 

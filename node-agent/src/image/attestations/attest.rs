@@ -13,6 +13,7 @@ use towline_proto::v1::{
 
 use super::verify::trusted;
 use super::{Change, Recorded, blocking, parse, read, update};
+use crate::error::chain;
 use crate::gates::Refused;
 use crate::image::Images;
 use crate::image::access::ImageAccess;
@@ -54,7 +55,18 @@ impl Attest<'_> {
         }
         let mut omitted = Vec::new();
         if request.sbom {
-            omitted.push("the SBOM was left out: this node has no scanner".to_owned());
+            let (scanner, store) = (self.images.scanner(), self.images.store());
+            match scanner.sbom(store, self.image, &request.name, self.on_stage).await {
+                Ok(sbom) => predicates
+                    .extend([(predicate::CYCLONEDX, sbom.cyclonedx), (predicate::SPDX, sbom.spdx)]),
+                Err(error) if error.is_unavailable() => {
+                    omitted.push(format!("the SBOM was left out: {}", chain(&error)));
+                }
+                Err(error) => {
+                    let why = format!("could not create the SBOM: {}", chain(&error));
+                    return Err(Refused::new(StreamErrorCode::Internal, why));
+                }
+            }
         }
         (self.on_stage)("signing");
         let mut statements: Vec<_> =

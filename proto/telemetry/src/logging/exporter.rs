@@ -9,7 +9,9 @@ use opentelemetry::KeyValue;
 use opentelemetry_otlp::{RetryPolicy, WithTonicConfig};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
-use opentelemetry_sdk::logs::{BatchConfigBuilder, BatchLogProcessor, LogExporter, SdkLoggerProvider};
+use opentelemetry_sdk::logs::{
+    BatchConfigBuilder, BatchLogProcessor, LogExporter, SdkLoggerProvider,
+};
 use opentelemetry_sdk::trace::SdkTracerProvider;
 use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
 use rustls::{ClientConfig, RootCertStore};
@@ -107,7 +109,8 @@ impl Exporter {
                     log_batches(grpc(builder, retry, roots).build()?, backlog)
                 }
             };
-            let provider = SdkLoggerProvider::builder().with_resource(resource).with_log_processor(batches);
+            let provider =
+                SdkLoggerProvider::builder().with_resource(resource).with_log_processor(batches);
             exporter.logs = Some(provider.build());
         }
         Ok(Some(exporter))
@@ -123,7 +126,10 @@ impl Exporter {
     }
 }
 
-fn log_batches(exporter: impl LogExporter + 'static, backlog: Option<&Arc<Backlog>>) -> BatchLogProcessor {
+fn log_batches(
+    exporter: impl LogExporter + 'static,
+    backlog: Option<&Arc<Backlog>>,
+) -> BatchLogProcessor {
     let Some(backlog) = backlog else { return BatchLogProcessor::builder(exporter).build() };
     let config = BatchConfigBuilder::default().with_max_queue_size(2 * RECORDS_MAX).build();
     let exporter = Accounted(exporter, Arc::clone(backlog));
