@@ -194,6 +194,9 @@ pub enum Verb {
     /// Log in to a cluster with a join token
     #[command(after_help = examples::LOGIN)]
     Login(commands::login::LoginArgs),
+    /// Open the web console
+    #[command(after_help = examples::CONSOLE)]
+    Console(commands::console::ConsoleArgs),
     /// Manage contexts (the clusters known to this machine)
     #[command(subcommand)]
     Context(commands::context::ContextVerb),
@@ -220,6 +223,7 @@ impl Verb {
     pub fn json(&self) -> bool {
         match self {
             Self::Status(args) => args.json,
+            Self::Console(args) => args.json,
             Self::Run(args) => args.json,
             Self::Agent(args) => args.run.json,
             Self::Create(args) => args.json,

@@ -9,6 +9,7 @@ pub mod attach;
 mod auto_remove;
 pub mod build;
 pub mod completions;
+pub mod console;
 pub mod context;
 pub mod cp;
 pub mod create;
@@ -77,6 +78,7 @@ pub async fn run(cli: Cli, env: Env) -> Outcome {
         Verb::Up(args) => up::run(args, &env).await,
         Verb::Down(args) => down::run(args, &env).await,
         Verb::Status(args) => status::run(args, &env).await,
+        Verb::Console(args) => Box::pin(console::run(args, &env)).await,
         Verb::Run(args) => Box::pin(run::run(*args, &env)).await,
         Verb::Agent(args) => Box::pin(agent::run(*args, &env)).await,
         Verb::Create(args) => Box::pin(create::run(*args, &env)).await,

@@ -10,6 +10,7 @@ mod access;
 mod advice;
 mod agent;
 mod applied_config;
+mod browser;
 pub mod cli;
 pub mod cluster;
 pub mod commands;

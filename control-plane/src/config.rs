@@ -58,6 +58,9 @@ pub struct Config {
     /// The file with the secrets that admit operators, one per line.
     #[serde(default)]
     pub operator_secret_file: Option<PathBuf>,
+    /// The HTTP API and the console. Disabled by default.
+    #[serde(default)]
+    pub http: Option<towline_http::Config>,
 }
 
 impl Config {
@@ -97,6 +100,7 @@ impl Config {
         if !self.initial_members.is_empty() {
             self.check_initial_members()?;
         }
+        self.http.as_ref().map_or(Ok(()), towline_http::Config::check)?;
         towline_rpc::identity::check_name(&self.member_name).context("in member_name")
     }
 

@@ -12,6 +12,7 @@ pub mod config;
 pub mod disk;
 pub mod driver;
 mod health;
+mod http;
 mod join;
 pub mod keys;
 pub mod log_store;

@@ -72,6 +72,7 @@ pub async fn start(config: Config) -> Result<Running> {
         .with_context(|| format!("listening on {} (is it in use?)", config.listen))?;
     let address = tcp.local_addr()?;
     let advertise = config.advertise.clone().unwrap_or_else(|| address.to_string());
+    let http = crate::http::bind(&config).await?;
     let (stop, stopped) = watch::channel(false);
     let mut tasks = JoinSet::new();
     let health = Arc::new(Health::default());
@@ -97,7 +98,7 @@ pub async fn start(config: Config) -> Result<Running> {
     let tls = server_config(store, ca, ClientAuth::Optional, &[ALPN_H2])?;
     let own = LocalMember {
         id: keys.member.member,
-        address: advertise,
+        address: advertise.clone(),
         store: store.clone(),
         ca: ca.clone(),
     };
@@ -118,7 +119,7 @@ pub async fn start(config: Config) -> Result<Running> {
         rotation: Arc::clone(&rotation),
         secrets,
         health,
-        http_url: None,
+        http_url: http.as_ref().map(|server| server.url().to_owned()),
         receiver: Arc::default(),
         usage: Arc::default(),
     };
@@ -126,6 +127,9 @@ pub async fn start(config: Config) -> Result<Running> {
     for listener in [Listener::Tcp(tcp, tls), Listener::Unix(unix)] {
         let routes = routes(&service, probes.clone());
         tasks.spawn(serve(listener, ca.clone(), routes, stopped.clone()));
+    }
+    if let Some(server) = http {
+        tasks.spawn(crate::http::serve(server, service.clone(), advertise, until(stopped.clone())));
     }
     tasks.spawn(drop_idle(service.receiver, stopped.clone()));
     if !config.autoscale_hook.is_empty() {

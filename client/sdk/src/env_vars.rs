@@ -50,6 +50,8 @@ pub const REGISTRY_AUTH_FILE: &str = "REGISTRY_AUTH_FILE";
 pub const SOURCE_DATE_EPOCH: &str = "SOURCE_DATE_EPOCH";
 /// The W3C `traceparent` of the span under which `tow` records its own spans.
 pub const TRACEPARENT: &str = "TRACEPARENT";
+/// The program that opens links. Defaults to `xdg-open`.
+pub const BROWSER: &str = "BROWSER";
 /// Disables colour if set and not empty (no-color.org).
 pub const NO_COLOR: &str = "NO_COLOR";
 

@@ -108,6 +108,8 @@ pub struct Session {
     budget: RetryBudget,
     /// The newest key generation that a member has announced.
     announced: AtomicU64,
+    /// Whether the credentials are in the context's files. Otherwise they are never renewed.
+    is_stored: bool,
 }
 
 impl Session {
@@ -166,7 +168,34 @@ impl Session {
             channels,
             budget: RetryBudget::default(),
             announced: AtomicU64::new(0),
+            is_stored: true,
         })
+    }
+
+    /// Opens a session whose credentials are only in memory, and are never renewed. It calls the
+    /// first of `members` (`host:port`) first.
+    pub fn in_memory(
+        certificate_pem: &str,
+        key_pem: &str,
+        ca: CaCertificate,
+        members: Vec<String>,
+    ) -> Result<Self, SessionError> {
+        let name = ca.cluster().to_owned();
+        let tls = |source| SessionError::Tls { context: name.clone(), source };
+        let store = CertStore::new(certificate_pem, key_pem, &ca).map_err(tls)?;
+        let trust = Trust::Ca(ca.clone());
+        let config =
+            tls::client_config(Some(&store), trust, Role::Member, &[ALPN_H2]).map_err(tls)?;
+        let context = Context {
+            endpoint: members.first().cloned().unwrap_or_default(),
+            ca_file: PathBuf::new(),
+            cert_file: PathBuf::new(),
+            key_file: PathBuf::new(),
+            cluster_id: name.clone(),
+        };
+        let channels = Channels::new(Members::new(&context.endpoint, members), config)?;
+        let (budget, announced) = Default::default();
+        Ok(Self { name, context, ca, store, channels, budget, announced, is_stored: false })
     }
 
     /// Returns the name of the context.
@@ -235,8 +264,8 @@ impl Session {
     }
 
     fn is_renewal_due(&self) -> bool {
-        self.store.wants_renewal(SystemTime::now())
-            || self.announced.load(Ordering::Relaxed) > self.ca.generation()
+        let has_new_keys = self.announced.load(Ordering::Relaxed) > self.ca.generation();
+        self.is_stored && (self.store.wants_renewal(SystemTime::now()) || has_new_keys)
     }
 
     /// Streams the current state of a sandbox and every later change. Does not reconnect.

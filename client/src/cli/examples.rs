@@ -186,6 +186,15 @@ Examples:
   # Let an agent use the sandbox named web and no other, over HTTP
   tow mcp serve --listen 7412 --sandbox web --max-sandboxes 0";
 
+pub(super) const CONSOLE: &str = "\
+Examples:
+  # Open the console in a browser, logged in
+  tow console
+  # Print the one-time link, for a browser on another machine
+  tow console --print-url
+  # Get a bearer token for the HTTP API
+  tow console --print-token";
+
 pub(super) const APPROVE: &str = "\
 Examples:
   # Approve the connection that the sandbox named web waits for

@@ -22,7 +22,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Image commands", &["image", "images", "pull", "push", "build", "save"]),
     ("Policy commands", &["policy", "approve", "secret"]),
     ("Agent commands", &["mcp"]),
-    ("Cluster commands", &["up", "down", "login", "context", "status", "offer"]),
+    ("Cluster commands", &["up", "down", "login", "context", "status", "console", "offer"]),
     (
         "Administration commands",
         &["node", "pool", "project", "quota", "member", "keys", "token", "access"],

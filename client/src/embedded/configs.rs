@@ -24,6 +24,13 @@ struct MemberConfig {
     data_dir: PathBuf,
     listen: SocketAddr,
     member_name: String,
+    #[serde(skip_deserializing)]
+    http: Option<HttpConfig>,
+}
+
+#[derive(Debug, Serialize)]
+struct HttpConfig {
+    listen: SocketAddr,
 }
 
 #[derive(Debug, Serialize)]
@@ -103,7 +110,9 @@ struct UserNodeConfig {
 pub(super) fn write(layout: &Layout) -> anyhow::Result<SocketAddr> {
     let listen =
         previous_address(layout).filter(|address| is_free(*address)).map_or_else(free_port, Ok)?;
-    let member = MemberConfig { data_dir: layout.member(), listen, member_name: MEMBER.to_owned() };
+    let http = Some(HttpConfig { listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)) });
+    let member =
+        MemberConfig { data_dir: layout.member(), listen, member_name: MEMBER.to_owned(), http };
     let accel = env_vars::get(env_vars::TOWLINE_ACCEL);
     let isolation_process = match env_vars::get(env_vars::TOWLINE_ISOLATION_PROCESS) {
         Some(value) if value == "1" => true,

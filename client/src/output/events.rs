@@ -6,14 +6,12 @@
 use serde_json::Value;
 use towline_proto::events;
 use towline_proto::v1::{self, EgressDecision, FeedEntry, feed_entry::What};
+pub use towline_sdk::connections::blocked;
+pub(crate) use towline_sdk::connections::held;
 use towline_sdk::human::{self, printable};
 use towline_sdk::views::{EgressView, EventView};
 
 use super::json;
-
-/// Age after which a held connection without an outcome no longer waits. A node holds one for a
-/// minute, and its clock may differ from this machine's.
-const HELD_MAX_MS: u64 = 180_000;
 
 /// Returns an entry as `tow events --json` and `tow logs --json` print it.
 pub fn entry(entry: &FeedEntry) -> Value {
@@ -65,44 +63,8 @@ pub(crate) fn held_line(decision: &EgressDecision) -> String {
     line(&FeedEntry { what: Some(What::Egress(held)), ..FeedEntry::default() })
 }
 
-/// Returns the connections that still wait for approval, oldest first.
-pub(crate) fn held(entries: &[FeedEntry], now_ms: u64) -> Vec<(u64, EgressDecision)> {
-    let mut all: Vec<(u64, EgressDecision)> = Vec::new();
-    for entry in entries {
-        let Some(decision) = egress(entry) else { continue };
-        all.retain(|(_, other)| (&other.target, other.port) != (&decision.target, decision.port));
-        if decision.held && now_ms.saturating_sub(entry.unix_ms) < HELD_MAX_MS {
-            all.push((entry.unix_ms, decision.clone()));
-        }
-    }
-    all
-}
-
 fn times(count: u32) -> String {
     if count > 1 { format!(", {count} times") } else { String::new() }
-}
-
-/// Returns the blocked connections with duplicates merged, ordered by their latest occurrence.
-pub fn blocked(entries: &[FeedEntry]) -> Vec<(u64, EgressDecision)> {
-    let mut all: Vec<(u64, EgressDecision)> = Vec::new();
-    for entry in entries {
-        let Some(What::Egress(decision)) = &entry.what else { continue };
-        if decision.allowed || decision.held {
-            continue;
-        }
-        let same = |other: &EgressDecision| {
-            (other.protocol, &other.target, other.port, &other.rule)
-                == (decision.protocol, &decision.target, decision.port, &decision.rule)
-                && (&other.method, &other.path, &other.secret)
-                    == (&decision.method, &decision.path, &decision.secret)
-        };
-        let mut decision = decision.clone();
-        if let Some(at) = all.iter().position(|(_, other)| same(other)) {
-            decision.count = decision.count.saturating_add(all.remove(at).1.count);
-        }
-        all.push((entry.unix_ms, decision));
-    }
-    all
 }
 
 /// Formats each distinct blocked connection as a line, with a hint on allowing it.

@@ -179,7 +179,7 @@ impl Service {
     }
 
     /// Issues a certificate that is dated `issued` and expires one lifetime from now.
-    fn certify(
+    pub(crate) fn certify(
         &self,
         identity: &Identity,
         csr_pem: &str,

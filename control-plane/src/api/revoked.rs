@@ -32,7 +32,7 @@ impl Interceptor for RevocationInterceptor {
 }
 
 /// Refuses a revoked peer.
-pub(super) fn check(core: &Handle, peer: &Peer) -> Result<(), Status> {
+pub(crate) fn check(core: &Handle, peer: &Peer) -> Result<(), Status> {
     match core.is_revoked(peer) {
         true => {
             let name = peer.identity.as_ref().map_or("", Identity::name);

@@ -36,6 +36,7 @@ pub struct Document {
     pub(crate) lists_destinations: bool,
     /// A name has a `deny`, `ask` or `http` rule, which dialling its address would evade.
     pub(crate) restricts_names: bool,
+    asks: bool,
     rule_count: usize,
 }
 
@@ -157,6 +158,11 @@ impl Document {
         })
     }
 
+    /// Returns whether the document has an `ask` rule.
+    pub fn asks(&self) -> bool {
+        self.asks
+    }
+
     /// Returns the number of `[egress]` rules.
     pub fn rule_count(&self) -> usize {
         self.rule_count
@@ -201,6 +207,7 @@ impl Document {
         }
         for text in egress.ask.iter().flatten() {
             document.rule(text)?.ask = true;
+            document.asks = true;
         }
         for text in egress.http.iter().flatten() {
             document.rule(&text.host)?.http.insert(http_rule(text)?);

@@ -43,6 +43,12 @@ impl Peer {
         Ok(peer)
     }
 
+    /// Returns the holder of a certificate with this issue time, for checking revocations.
+    pub fn issued_to(identity: Identity, issued: SystemTime) -> Self {
+        let not_before = issued.checked_sub(CLOCK_SKEW);
+        Self { identity: Some(identity), not_before, ..Self::default() }
+    }
+
     /// Returns the time at which the certificate was issued.
     pub fn issued_at(&self) -> Option<SystemTime> {
         self.not_before.map(|not_before| not_before + CLOCK_SKEW)

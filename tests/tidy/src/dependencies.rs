@@ -53,7 +53,14 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
     (
         "towline-http",
         "control-plane/http",
-        &["towline-console", "towline-sdk", "towline-rpc", "towline-policy", "towline-proto"],
+        &[
+            "towline-console",
+            "towline-control-core",
+            "towline-sdk",
+            "towline-rpc",
+            "towline-policy",
+            "towline-proto",
+        ],
     ),
     ("towline-console", "control-plane/console", &[]),
     ("towline-intercept", "node-agent/intercept", &[]),

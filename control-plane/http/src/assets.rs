@@ -1,0 +1,35 @@
+//! Serves the console's files, for every path that has no route.
+
+use axum::response::{IntoResponse as _, Response};
+use http::{HeaderMap, HeaderName, Method, StatusCode, Uri, header};
+
+use crate::error::ApiError;
+
+pub(crate) async fn serve(
+    method: Method,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    let path = uri.path();
+    let is_read = matches!(method, Method::GET | Method::HEAD);
+    let is_reserved = path.starts_with("/api/") || path.starts_with("/auth/");
+    let file = towline_console::file(path).filter(|_| is_read && !is_reserved);
+    let file = file.ok_or_else(|| ApiError::missing("route", &format!("{method} {path}")))?;
+    let has = |name: HeaderName, part: &str| {
+        headers.get(name).and_then(|it| it.to_str().ok()).is_some_and(|it| it.contains(part))
+    };
+    let etag = file.etag();
+    let common = [
+        (header::CONTENT_TYPE, file.content_type),
+        (header::CACHE_CONTROL, "no-cache"),
+        (header::VARY, "Accept-Encoding"),
+        (header::ETAG, etag.as_str()),
+    ];
+    Ok(if has(header::IF_NONE_MATCH, &etag) {
+        (StatusCode::NOT_MODIFIED, common).into_response()
+    } else if has(header::ACCEPT_ENCODING, "gzip") {
+        (common, [(header::CONTENT_ENCODING, "gzip")], file.gzip).into_response()
+    } else {
+        (common, file.decompress().map_err(ApiError::internal)?).into_response()
+    })
+}

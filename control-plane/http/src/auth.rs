@@ -1,0 +1,164 @@
+//! Authentication by bearer token: the secret of a session, or a scoped token.
+//!
+//! There are no cookies. Browsers send those to every port of a host, and so to the ports that
+//! sandboxes publish on the same machine.
+
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use axum::extract::FromRequestParts;
+use http::header::AUTHORIZATION;
+use http::request::Parts;
+use towline_control_core::{Answer, Caller, Inventory, Request, Role};
+use towline_proto::v1;
+use towline_rpc::enroll::{EnrollError, JoinToken, enroll_at_leader};
+use towline_rpc::identity::{Identity, Role as LinkRole};
+use towline_rpc::peer::Peer;
+use towline_sdk::{Client, Reason, sessions};
+
+use crate::backend::Credential;
+use crate::error::ApiError;
+use crate::gateway::Gateway;
+
+/// The authenticated sender of a request.
+#[derive(Debug, Clone)]
+pub(crate) struct User {
+    /// A client with the user's rights.
+    pub(crate) client: Client,
+    /// The user's session; `None` for a scoped token.
+    pub(crate) session: Option<v1::SessionRecord>,
+    pub(crate) gateway: Arc<Gateway>,
+    credential: Credential,
+}
+
+impl FromRequestParts<Arc<Gateway>> for User {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(
+        parts: &mut Parts,
+        gateway: &Arc<Gateway>,
+    ) -> Result<Self, ApiError> {
+        let header = parts.headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok());
+        let bearer = header.and_then(|text| text.split_once(' '));
+        let Some((_, token)) = bearer.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
+        else {
+            return Err(refused("send a token in the header `Authorization: Bearer TOKEN`"));
+        };
+        Box::pin(authenticate(gateway, token.trim())).await
+    }
+}
+
+async fn authenticate(gateway: &Arc<Gateway>, token: &str) -> Result<User, ApiError> {
+    let digest = sessions::digest(token);
+    let session = match token.starts_with(sessions::PREFIX) {
+        true => Some(find_session(gateway, digest.clone()).await?),
+        false => None,
+    };
+    if session.as_ref().is_some_and(|session| session.link) {
+        return Err(refused("this is the code of a link: exchange it at POST /api/v1/session"));
+    }
+    let (client, credential) = match gateway.cached(&digest) {
+        Some(cached) => cached,
+        None => {
+            let (client, credential) = match &session {
+                Some(session) => connect(gateway, session)?,
+                None => Box::pin(enroll(gateway, token)).await?,
+            };
+            gateway.cache(digest, client.clone(), credential.clone());
+            (client, credential)
+        }
+    };
+    gateway.backend.check(&credential)?;
+    Ok(User { client, session, gateway: Arc::clone(gateway), credential })
+}
+
+/// Looks up a valid session or link.
+pub(crate) async fn find_session(
+    gateway: &Gateway,
+    digest: Vec<u8>,
+) -> Result<v1::SessionRecord, ApiError> {
+    let member = Caller { role: Role::Member, name: String::new() };
+    match gateway.read(member, Request::GetSession(digest)).await? {
+        Answer::Session(session) => Ok(session),
+        _ => Err(ApiError::internal("the core did not return a session")),
+    }
+}
+
+/// Returns a client with the rights of the certificate that created a session or link.
+pub(crate) fn connect(
+    gateway: &Gateway,
+    session: &v1::SessionRecord,
+) -> Result<(Client, Credential), ApiError> {
+    let role = if session.operator { LinkRole::Operator } else { LinkRole::User };
+    let identity = Identity::new(gateway.backend.ca().cluster(), role, &session.user);
+    let credential = Credential {
+        identity: identity.map_err(ApiError::internal)?,
+        issued: UNIX_EPOCH + Duration::from_millis(session.issued_ms),
+    };
+    gateway.backend.check(&credential)?;
+    Ok((gateway.client_for(&credential)?, credential))
+}
+
+/// Exchanges a scoped token for a certificate, as its holder would. The addresses in the token are
+/// ignored, and the reserved name keeps a join token from being used.
+async fn enroll(gateway: &Gateway, text: &str) -> Result<(Client, Credential), ApiError> {
+    let token = text.split('@').next().and_then(|it| it.parse::<JoinToken>().ok());
+    let Some(token) = token.filter(|token| !token.is_secret()) else {
+        return Err(refused("the bearer token is neither a session's token nor a scoped token"));
+    };
+    let members = gateway.backend.members();
+    let enrolled = enroll_at_leader(&members, &token, &token.id.to_string()).await;
+    let (_, enrolled) = enrolled.map_err(|error| match error {
+        EnrollError::Refused(error) if error.may_retry() => {
+            ApiError::new(Reason::Unavailable, error.to_string())
+        }
+        _ => refused("the scoped token has ended or is not of this cluster: ask for a new one"),
+    })?;
+    let client = gateway.client_with(&enrolled.certificate_pem, &enrolled.key_pem)?;
+    let peer =
+        Peer { not_before: Some(client.session().store().info().not_before), ..Peer::default() };
+    let issued = peer.issued_at().unwrap_or(UNIX_EPOCH);
+    Ok((client, Credential { identity: enrolled.identity, issued }))
+}
+
+fn refused(message: &str) -> ApiError {
+    ApiError::new(Reason::NotLoggedIn, message)
+}
+
+impl User {
+    /// Returns the name in the user's certificate.
+    pub(crate) fn name(&self) -> &str {
+        self.credential.identity.name()
+    }
+
+    /// Returns the nodes and the user's sandboxes.
+    pub(crate) async fn inventory(&self) -> Result<Box<Inventory>, ApiError> {
+        let is_operator = self.credential.identity.role() == LinkRole::Operator;
+        let role = if is_operator { Role::Operator } else { Role::User };
+        let caller = Caller { role, name: self.name().to_owned() };
+        let answer = self.gateway.read(caller, Request::GetInventory).await?;
+        // The read may have waited for the entry that revokes the user.
+        self.gateway.backend.check(&self.credential)?;
+        match answer {
+            Answer::Inventory(inventory) => Ok(inventory),
+            _ => Err(ApiError::internal("the core did not return an inventory")),
+        }
+    }
+
+    /// Runs a scan of the user's inventory on another thread.
+    pub(crate) async fn scan<T: Send + 'static>(
+        &self,
+        scan: impl FnOnce(&Inventory) -> T + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let inventory = self.inventory().await?;
+        self.gateway.scan(move || scan(&inventory)).await
+    }
+
+    /// Fails if the user's session has ended since the request began.
+    pub(crate) async fn check_session(&self) -> Result<(), ApiError> {
+        if let Some(session) = &self.session {
+            find_session(&self.gateway, session.secret_sha256.clone()).await?;
+        }
+        Ok(self.gateway.backend.check(&self.credential)?)
+    }
+}

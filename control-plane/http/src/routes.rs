@@ -1,0 +1,32 @@
+//! The handlers, one module per subject. Paths are relative to `/api/v1`.
+
+pub(crate) mod audit;
+pub(crate) mod connections;
+pub(crate) mod events;
+pub(crate) mod exec;
+pub(crate) mod nodes;
+pub(crate) mod reports;
+mod run_sets;
+pub(crate) mod sandboxes;
+pub(crate) mod session;
+
+use std::sync::Arc;
+
+use utoipa_axum::router::OpenApiRouter;
+
+use crate::gateway::Gateway;
+
+/// Routes and their OpenAPI operations.
+type Routes = OpenApiRouter<Arc<Gateway>>;
+
+pub(crate) fn all() -> Routes {
+    session::router()
+        .merge(nodes::router())
+        .merge(sandboxes::router())
+        .merge(exec::router())
+        .merge(events::router())
+        .merge(connections::router())
+        .merge(run_sets::router())
+        .merge(reports::router())
+        .merge(audit::router())
+}

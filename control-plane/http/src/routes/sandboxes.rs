@@ -1,0 +1,300 @@
+//! Finding sandboxes, and their lifecycle. A change returns once it is committed, before the node
+//! has acted on it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{FromRequestParts, Path, Query};
+use http::StatusCode;
+use http::request::Parts;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use towline_control_core::Inventory;
+use towline_proto::ids::SandboxId;
+use towline_proto::v1::{self, Desired, Phase, image_ref::Source};
+use towline_sdk::ids::id_text;
+use towline_sdk::views::SandboxView;
+use utoipa::IntoParams;
+use utoipa_axum::routes;
+
+use super::Routes;
+use crate::auth::User;
+use crate::error::{ApiError, Reply};
+use crate::gateway::Gateway;
+use crate::openapi as doc;
+use crate::page::{self, List, Page};
+use crate::search::{Search, contains, passes};
+
+pub(super) fn router() -> Routes {
+    Routes::new()
+        .routes(routes!(list_sandboxes, create_sandbox))
+        .routes(routes!(get_sandbox, delete_sandbox))
+        .routes(routes!(start_sandbox))
+        .routes(routes!(stop_sandbox))
+        .routes(routes!(pause_sandbox))
+        .routes(routes!(fork_sandbox))
+}
+
+/// A sandbox with the names of its node and its run set.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct SandboxItem {
+    #[serde(flatten)]
+    sandbox: SandboxView,
+    /// The name of its node; empty if the node was removed.
+    node_name: String,
+    /// The name of the run set that created it; may be empty.
+    run_set: String,
+}
+
+impl SandboxItem {
+    fn new(sandbox: &v1::Sandbox, inventory: &Inventory) -> Self {
+        let node_name = inventory.node(&sandbox.node_id).map(|node| node.name.clone());
+        let (node_name, run_set) = (node_name.unwrap_or_default(), sandbox.run_set.clone());
+        Self { sandbox: sandbox.into(), node_name, run_set }
+    }
+
+    pub(super) async fn reply(user: &User, sandbox: &v1::Sandbox) -> Reply<Self> {
+        Ok(Json(Self::new(sandbox, &*user.inventory().await?)))
+    }
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+pub(super) struct SandboxPath {
+    /// The id, the name in the caller's project, or `PROJECT/NAME`.
+    sandbox: String,
+}
+
+/// The caller, and the sandbox that the path names. Another user's sandbox is reported as missing.
+pub(super) struct Found(pub(super) User, pub(super) Box<v1::Sandbox>);
+
+impl FromRequestParts<Arc<Gateway>> for Found {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(
+        parts: &mut Parts,
+        gateway: &Arc<Gateway>,
+    ) -> Result<Self, ApiError> {
+        let user = User::from_request_parts(parts, gateway).await?;
+        let path = Path::<SandboxPath>::from_request_parts(parts, gateway).await;
+        let Path(path) = path.map_err(|error| ApiError::invalid(error.body_text()))?;
+        let sandbox = find(&user, &path.sandbox).await?;
+        Ok(Self(user, Box::new(sandbox)))
+    }
+}
+
+pub(super) async fn find(user: &User, name: &str) -> Result<v1::Sandbox, ApiError> {
+    user.client.find_sandbox(name).await?.ok_or_else(|| ApiError::missing("sandbox", name))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct SandboxQuery {
+    /// Words that must all be part of the name, project, owner or image, or start the id.
+    q: Option<String>,
+    /// The observed phase, such as `running`.
+    phase: Option<String>,
+    project: Option<String>,
+    owner: Option<String>,
+    /// The name of the node.
+    node: Option<String>,
+    /// The name of the run set.
+    run_set: Option<String>,
+    /// The size of the page: 50 by default, at most 500.
+    limit: Option<usize>,
+    /// The `next` of the previous page.
+    after: Option<String>,
+}
+
+fn parse_phase(name: &str) -> Result<Phase, ApiError> {
+    Phase::from_str_name(&format!("PHASE_{}", name.to_ascii_uppercase()))
+        .ok_or_else(|| ApiError::invalid("`phase` must be a phase, such as `running` or `stopped`"))
+}
+
+fn has_word(sandbox: &v1::Sandbox, word: &str) -> bool {
+    let spec = sandbox.spec.as_ref();
+    let name = spec.map_or("", |spec| spec.name.as_str());
+    let image = match spec.and_then(|spec| spec.image.as_ref()?.source.as_ref()) {
+        Some(Source::Oci(reference)) => reference.as_str(),
+        Some(Source::Local(_)) => "local",
+        None => "",
+    };
+    contains([name, sandbox.project.as_str(), sandbox.owner.as_str(), image], word)
+        || word.starts_with("sbx_") && contains([id_text::<SandboxId>(&sandbox.id).as_str()], word)
+}
+
+/// Lists the caller's sandboxes, or all of them for an operator, newest first.
+#[utoipa::path(get, path = "/sandboxes", tag = "Sandboxes", params(SandboxQuery),
+    responses((status = 200, description = "The matching sandboxes.", body = doc::Sandboxes)))]
+async fn list_sandboxes(user: User, Query(query): Query<SandboxQuery>) -> Reply<Page<SandboxItem>> {
+    let (search, limit) = (Search::parse(query.q.as_deref())?, page::limit(query.limit)?);
+    let phase = query.phase.as_deref().map(parse_phase).transpose()?;
+    let after = page::cursor::<SandboxId>(query.after.as_deref())?.map(|id| id.to_vec());
+    let page = user.scan(move |inventory| {
+        let named = |name: &String| inventory.nodes().find(|node| node.name == *name);
+        let node = query.node.as_ref().map(named);
+        let selected = inventory.sandboxes().filter(|(record, sandbox)| {
+            passes(query.project.as_ref(), &sandbox.project)
+                && passes(query.owner.as_ref(), &sandbox.owner)
+                && passes(query.run_set.as_ref(), &sandbox.run_set)
+                && node.is_none_or(|node| node.is_some_and(|node| node.id == sandbox.node_id))
+                && search.matches(|word| has_word(sandbox, word))
+                && phase.is_none_or(|phase| phase == inventory.phase(record))
+        });
+        let mut matches: Vec<_> = selected.collect();
+        matches.reverse();
+        Page::of(
+            &matches,
+            limit,
+            |(_, sandbox)| after.as_ref().is_some_and(|after| sandbox.id >= *after),
+            |(_, sandbox)| id_text::<SandboxId>(&sandbox.id),
+            |(record, _)| SandboxItem::new(&inventory.view(record), inventory),
+        )
+    });
+    page.await.map(Json)
+}
+
+/// A new sandbox. An absent field has the cluster's default.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct CreateRequest {
+    /// The name or digest of an image that the cluster has.
+    image: String,
+    name: Option<String>,
+    cpus: Option<u32>,
+    memory_mib: Option<u64>,
+    disk_mib: Option<u64>,
+    /// The number of whole GPUs.
+    gpus: Option<u32>,
+    isolation: Option<Isolation>,
+    pool: Option<String>,
+    /// The name of a policy.
+    policy: Option<String>,
+    /// Destinations in addition to the policy's.
+    allow: Option<Vec<String>>,
+    /// The names of the secrets that the sandbox may use.
+    secrets: Option<Vec<String>>,
+    /// Environment variables of all commands.
+    env: Option<BTreeMap<String, String>>,
+    /// Seconds after each start at which the sandbox is stopped.
+    timeout_s: Option<u64>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+enum Isolation {
+    Vm,
+    Process,
+}
+
+impl From<CreateRequest> for v1::SandboxSpec {
+    fn from(request: CreateRequest) -> Self {
+        let isolation = match request.isolation {
+            Some(Isolation::Process) => v1::Isolation::Process,
+            Some(Isolation::Vm) | None => v1::Isolation::Vm,
+        };
+        let env = request.env.into_iter().flatten();
+        let gpus = request.gpus.filter(|count| *count != 0);
+        Self {
+            name: request.name.unwrap_or_default(),
+            shape: Some(v1::Shape {
+                cpus: request.cpus.unwrap_or_default(),
+                memory_mib: request.memory_mib.unwrap_or_default(),
+                disk_mib: request.disk_mib.unwrap_or_default(),
+                processes_max: 0,
+            }),
+            gpus: gpus.map(|count| v1::GpuRequest { count, ..Default::default() }),
+            isolation: isolation.into(),
+            pool: request.pool.unwrap_or_default(),
+            policy: request.policy.unwrap_or_default(),
+            allow: request.allow.unwrap_or_default(),
+            secrets: request.secrets.unwrap_or_default(),
+            env: env.map(|(name, value)| format!("{name}={value}").into_bytes()).collect(),
+            timeout_s: request.timeout_s.unwrap_or_default(),
+            ..towline_sdk::sandboxes::spec(&request.image)
+        }
+    }
+}
+
+/// Creates a sandbox, which then starts.
+#[utoipa::path(post, path = "/sandboxes", tag = "Sandboxes", request_body = doc::CreateRequest,
+    responses((status = 201, description = "The sandbox.", body = doc::Sandbox)))]
+async fn create_sandbox(
+    user: User,
+    Json(request): Json<CreateRequest>,
+) -> Result<(StatusCode, Json<SandboxItem>), ApiError> {
+    let sandbox = user.client.create_sandbox(request.into()).await?;
+    Ok((StatusCode::CREATED, SandboxItem::reply(&user, &sandbox).await?))
+}
+
+/// Returns a sandbox.
+#[utoipa::path(get, path = "/sandboxes/{sandbox}", tag = "Sandboxes", params(SandboxPath),
+    responses((status = 200, description = "The sandbox.", body = doc::Sandbox)))]
+async fn get_sandbox(Found(user, sandbox): Found) -> Reply<SandboxItem> {
+    SandboxItem::reply(&user, &sandbox).await
+}
+
+async fn set_desired(Found(user, sandbox): Found, desired: Desired) -> Reply<SandboxItem> {
+    let changed = user.client.set_desired(&sandbox, desired).await?;
+    SandboxItem::reply(&user, &changed).await
+}
+
+/// Deletes a sandbox with its disk, including changes that were not synced.
+#[utoipa::path(delete, path = "/sandboxes/{sandbox}", tag = "Sandboxes", params(SandboxPath),
+    responses((status = 200, description = "The sandbox.", body = doc::Sandbox)))]
+async fn delete_sandbox(found: Found) -> Reply<SandboxItem> {
+    set_desired(found, Desired::Deleted).await
+}
+
+/// Starts a stopped sandbox, or resumes a paused one.
+#[utoipa::path(post, path = "/sandboxes/{sandbox}/start", tag = "Sandboxes", params(SandboxPath),
+    responses((status = 200, description = "The sandbox.", body = doc::Sandbox)))]
+async fn start_sandbox(found: Found) -> Reply<SandboxItem> {
+    let Found(user, sandbox) = &found;
+    // A sandbox that a policy's rule has paused stays so until its desired state changes.
+    let is_paused = towline_sdk::sandboxes::phase(sandbox) == Phase::Paused;
+    if is_paused && sandbox.desired() == Desired::Running {
+        user.client.set_desired(sandbox, Desired::Paused).await?;
+    }
+    set_desired(found, Desired::Running).await
+}
+
+/// Stops a sandbox, and keeps its disk.
+#[utoipa::path(post, path = "/sandboxes/{sandbox}/stop", tag = "Sandboxes", params(SandboxPath),
+    responses((status = 200, description = "The sandbox.", body = doc::Sandbox)))]
+async fn stop_sandbox(found: Found) -> Reply<SandboxItem> {
+    set_desired(found, Desired::Stopped).await
+}
+
+/// Pauses a sandbox, and keeps its memory.
+#[utoipa::path(post, path = "/sandboxes/{sandbox}/pause", tag = "Sandboxes", params(SandboxPath),
+    responses((status = 200, description = "The sandbox.", body = doc::Sandbox)))]
+async fn pause_sandbox(found: Found) -> Reply<SandboxItem> {
+    set_desired(found, Desired::Paused).await
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ForkRequest {
+    /// The number of clones: 1 by default, at most 64.
+    count: Option<u32>,
+    /// The name of a single clone, or the prefix of several; generated by default.
+    name: Option<String>,
+}
+
+/// Clones the memory and disk of a running sandbox.
+#[utoipa::path(post, path = "/sandboxes/{sandbox}/fork", tag = "Sandboxes", params(SandboxPath),
+    request_body = Option<doc::ForkRequest>,
+    responses((status = 200, description = "The clones.", body = doc::SandboxList)))]
+async fn fork_sandbox(
+    Found(user, sandbox): Found,
+    request: Option<Json<ForkRequest>>,
+) -> Reply<List<SandboxItem>> {
+    let Json(ForkRequest { count, name }) = request.unwrap_or_default();
+    let (count, name) = (count.unwrap_or(1), name.unwrap_or_default());
+    let clones = user.client.fork_sandbox(&sandbox, count, name).await?;
+    let inventory = user.inventory().await?;
+    Ok(Json(clones.iter().map(|clone| SandboxItem::new(clone, &inventory)).collect()))
+}
