@@ -182,6 +182,9 @@ pub enum Verb {
     /// Manage control plane members
     #[command(subcommand)]
     Member(commands::member::MemberVerb),
+    /// Export or rotate the key that signs the project's images
+    #[command(subcommand, after_help = examples::KEY)]
+    Key(commands::key::KeyVerb),
     /// Rotate the cluster's CA and ticket key
     #[command(subcommand)]
     Keys(commands::keys::KeysVerb),
@@ -271,6 +274,7 @@ impl Verb {
             Self::Project(verb) => verb.json(),
             Self::Quota(verb) => verb.json(),
             Self::Member(verb) => verb.json(),
+            Self::Key(verb) => verb.json(),
             Self::Keys(verb) => verb.json(),
             Self::Token(verb) => verb.json(),
             Self::Access(verb) => verb.json(),

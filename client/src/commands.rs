@@ -26,6 +26,7 @@ pub mod fork;
 pub mod help;
 pub mod image;
 pub mod inspect;
+pub mod key;
 pub mod keys;
 pub mod kill;
 pub mod login;
@@ -134,6 +135,7 @@ pub async fn run(cli: Cli, env: Env) -> Outcome {
         Verb::Project(verb) => project::run(verb, &env).await,
         Verb::Quota(verb) => quota::run(verb, &env).await,
         Verb::Member(verb) => member::run(verb, &env).await,
+        Verb::Key(verb) => Box::pin(key::run(verb, &env)).await,
         Verb::Keys(verb) => Box::pin(keys::run(verb, &env)).await,
         Verb::Token(verb) => token::run(verb, &env).await,
         Verb::Access(verb) => access::run(verb, &env).await,

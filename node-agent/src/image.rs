@@ -9,6 +9,7 @@
 //! was created with, whatever happens to the host's files or the cache.
 
 pub(crate) mod access;
+pub(crate) mod admission;
 pub(crate) mod attestations;
 pub(crate) mod export;
 pub(crate) mod import;
@@ -82,6 +83,8 @@ pub struct Images {
     /// A lock file that every node agent using the cache holds in shared mode.
     users: fs::File,
     scan_lock: ScanLock,
+    /// Held while admission scans an image, so that sandboxes which start together share the scan.
+    admission_scans: tokio::sync::Mutex<()>,
     scanner: Scanner,
 }
 
@@ -164,6 +167,7 @@ impl Images {
             remote_cache,
             users,
             scan_lock,
+            admission_scans: tokio::sync::Mutex::default(),
         })
     }
 

@@ -13,6 +13,7 @@ mod policy;
 mod run_set;
 mod sandbox;
 mod scoped_token;
+mod supply_chain;
 mod usage;
 
 pub use audit::{AuditEntryView, AuditStatusView};
@@ -34,6 +35,9 @@ pub use sandbox::{
     UsageView, UserView, desired, image_name, isolation, on_node_loss, phase, priority,
 };
 pub use scoped_token::ScopedTokenView;
+pub use supply_chain::{
+    FindingCountsView, FindingView, ImageTrustView, ImageUseView, SigningKeyView, is_scanned,
+};
 pub use usage::{ProjectUsageView, ResourceUsageView, SandboxUsageView, usage_by_project};
 
 /// Converts a protobuf enum name such as `PHASE_RUNNING` to `running`.

@@ -150,6 +150,14 @@ Examples:
   # List images
   tow image ls";
 
+pub(super) const KEY: &str = "\
+Examples:
+  # Print the public key, for cosign or another cluster's policy
+  tow key export
+  # Replace the key, and sign an image with the new one
+  tow key rotate
+  tow image attest --resign app:v1";
+
 pub(super) const PROJECT: &str = "\
 Examples:
   # Create a project with a quota, and let a user join it

@@ -19,7 +19,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         "File and port commands",
         &["sync", "cp", "diff", "apply", "ports", "docker", "ssh-config", "service"],
     ),
-    ("Image commands", &["image", "images", "pull", "push", "build", "save"]),
+    ("Image commands", &["image", "images", "pull", "push", "build", "save", "key"]),
     ("Policy commands", &["policy", "approve", "secret"]),
     ("Agent commands", &["mcp"]),
     ("Cluster commands", &["up", "down", "login", "context", "status", "console", "offer"]),

@@ -7,6 +7,7 @@
 pub(super) mod attest;
 mod database;
 pub(super) mod export;
+mod overdue;
 pub mod pull;
 pub mod push;
 mod scan;
@@ -85,6 +86,9 @@ pub struct ImageLsArgs {
     /// List the images of every project (operators only)
     #[arg(long)]
     pub all_projects: bool,
+    /// List the images with vulnerabilities past their deadline, and their running sandboxes
+    #[arg(long)]
+    pub overdue: bool,
     /// Print one JSON object per image
     #[arg(long)]
     pub json: bool,
@@ -230,6 +234,9 @@ async fn on_node_with_image<T>(
 }
 
 async fn ls(args: ImageLsArgs, env: &Env) -> Outcome {
+    if args.overdue {
+        return overdue::run(args.all_projects, env).await;
+    }
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let images = names::list(&cluster, args.all_projects).await?;
     if env.printer.json() {

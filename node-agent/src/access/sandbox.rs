@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use towline_intercept::{Authority, AuthorityError, Roots, Secret, Secrets, Transport};
 use towline_node_core::{Assignment, Failure};
-use towline_policy::Rules;
+use towline_policy::{ImageRules, Rules};
 use towline_proto::ids::SandboxId;
 use towline_proto::limits::FRAME_BODY_MAX;
 use towline_proto::v1::{GuestConfigure, NamedSecret, SandboxAccess, SandboxSpec};
@@ -286,14 +286,27 @@ impl Access {
         file.write_all(format!("{:020}", self.egress.bytes()).as_bytes())
     }
 
+    /// Waits for the sandbox's rules, and reads them.
+    async fn once_received<T>(&self, read: impl Fn(&Current) -> T) -> Result<T, Failure> {
+        let known = self.until(|current| current.record.is_some().then(|| read(current)));
+        timeout(RULES_TIMEOUT, known).await.map_err(|_| Failure {
+            reason: "the node has not received the sandbox's policy from the control plane".into(),
+            transient: true,
+        })
+    }
+
+    /// Returns the requirements for the sandbox's image. Fails if they cannot be known.
+    pub(crate) async fn image_rules(&self) -> Result<Vec<(String, ImageRules)>, Failure> {
+        let read = |current: &Current| (!current.is_unknown).then(|| current.rules.image_rules());
+        self.once_received(read).await?.ok_or_else(|| {
+            permanent("its node cannot read its policy or a ceiling: upgrade the node agent".into())
+        })
+    }
+
     /// Prepares a start: checks the memory limit, stores the rules, resets the count of bytes and
     /// provides the CA.
     pub(crate) async fn start(self: &Arc<Self>, assignment: &Assignment) -> Result<(), Failure> {
-        let known = self.until(|current| current.record.is_some().then(|| current.rules.limits()));
-        let limits = timeout(RULES_TIMEOUT, known).await.map_err(|_| Failure {
-            reason: "the node has not received the sandbox's policy from the control plane".into(),
-            transient: true,
-        })?;
+        let limits = self.once_received(|current| current.rules.limits()).await?;
         let memory_mib = assignment.spec.shape.unwrap_or_default().memory_mib;
         if let Some(limit) = limits.memory_mib.filter(|limit| memory_mib > *limit) {
             return Err(permanent(format!(

@@ -69,7 +69,6 @@ pub(crate) async fn list(
 }
 
 /// Returns the readable bundles of an index, and fetches them from another node if necessary.
-#[allow(dead_code, reason = "admission is being added")]
 pub(crate) async fn load(
     peers: &Peers,
     store: &Store,

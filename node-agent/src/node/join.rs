@@ -115,9 +115,14 @@ fn registration(
         labels: config.labels.clone(),
         keeps_leases: true,
         enforces_policies: true,
-        features: [NodeFeature::Docker, NodeFeature::Services, NodeFeature::Jobs]
-            .map(Into::into)
-            .to_vec(),
+        features: [
+            NodeFeature::Docker,
+            NodeFeature::Services,
+            NodeFeature::Jobs,
+            NodeFeature::ImageAdmission,
+        ]
+        .map(Into::into)
+        .to_vec(),
         gpus: executor.gpus.inventory().borrow().gpus.clone(),
     })
 }

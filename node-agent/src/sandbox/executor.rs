@@ -4,6 +4,7 @@
 //! A run is reported as over only when none of its processes is alive. Every path derives from the
 //! sandbox's id, so all effects are idempotent.
 
+mod admission;
 mod clones;
 mod commands;
 mod gpus;

@@ -22,17 +22,7 @@ impl EffectExecutor {
     pub async fn prepare(self: Arc<Self>, run: Run, assignment: Assignment) {
         let sandbox = assignment.sandbox;
         let step = Arc::new(self.traces.step("sandbox prepare", sandbox));
-        let result = match self.driver(&assignment) {
-            Err(refusal) => Err(refusal),
-            Ok(driver) => match self.prepare_fork(run, &assignment, driver).await {
-                Err(refusal) => Err(refusal),
-                Ok(snapshot) => match self.fetch_image(run, &assignment, &step).await {
-                    Err(refusal) => Err(refusal),
-                    Ok(()) => self.prepare_blocking(run, assignment, snapshot, &step).await,
-                },
-            },
-        };
-        let input = match result {
+        let input = match self.prepare_steps(run, assignment, &step).await {
             Ok(image_digest) => Input::Prepared { sandbox, run, image_digest },
             Err(failure) => {
                 step.set_error(&failure.reason);
@@ -41,6 +31,20 @@ impl EffectExecutor {
             }
         };
         self.notify(input).await;
+    }
+
+    /// Returns the digest of the prepared image.
+    async fn prepare_steps(
+        self: &Arc<Self>,
+        run: Run,
+        assignment: Assignment,
+        step: &Arc<Span>,
+    ) -> Result<String, Failure> {
+        let driver = self.driver(&assignment)?;
+        self.admit(run, &assignment).await?;
+        let snapshot = self.prepare_fork(run, &assignment, driver).await?;
+        self.fetch_image(run, &assignment, step).await?;
+        self.prepare_blocking(run, assignment, snapshot, step).await
     }
 
     /// Fetches the sandbox's image from another node if it is missing. For a remote image, fetches
