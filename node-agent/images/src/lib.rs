@@ -28,6 +28,7 @@ pub mod local;
 mod prepare;
 pub mod referrers;
 pub mod registry;
+pub mod rootfs;
 pub mod save;
 pub mod secrets;
 mod store;

@@ -6,7 +6,7 @@
 //! timestamps are clamped, and nothing depends on the node, the current time or the image's name.
 //! No part of the image is published to the store until all of it is complete.
 
-mod document;
+pub(crate) mod document;
 pub(crate) mod entry;
 mod layer;
 mod scan;

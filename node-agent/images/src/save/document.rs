@@ -214,7 +214,7 @@ fn list<'a>(
 }
 
 /// Maps a Docker layer media type to its OCI equivalent.
-fn oci_layer(kind: &str) -> Option<String> {
+pub fn oci_layer(kind: &str) -> Option<String> {
     let rest = kind.strip_prefix("application/vnd.docker.image.rootfs.")?;
     match rest {
         "diff.tar" => Some(LAYER.into()),
