@@ -9,6 +9,13 @@ pub const SFTP_SERVER: &str = "sftp-server";
 /// announces the connection, and a second one the end of the peer's data.
 pub const CONNECT: &str = "connect";
 
+/// Runs `PROGRAM [ARG]...`, and logs each path that it or a descendant looks up. It exits as the
+/// program does, and ends the remaining descendants.
+pub const TRACE: &str = "trace";
+
+/// Prints the absolute paths that all runs of [`TRACE`] have logged, each followed by a NUL byte.
+pub const TRACE_LOG: &str = "trace-log";
+
 /// Returns the `argv[0]` of a built-in program. A guest agent that predates the program reports
 /// this name as a missing command.
 pub fn program_name(builtin: &str) -> String {

@@ -5,18 +5,24 @@
 
 mod connect;
 mod sftp;
+mod trace;
 
 use std::ffi::{CString, OsStr, OsString};
 use std::io::{self, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::process::ExitCode;
 
-use towline_proto::builtin::{CONNECT, SFTP_SERVER, program_name};
+use towline_proto::builtin::{CONNECT, SFTP_SERVER, TRACE, TRACE_LOG, program_name};
 
 /// A built-in program, which takes its arguments without `argv[0]`.
 type Program = fn(&[OsString]) -> io::Result<()>;
 
-const PROGRAMS: [(&str, Program); 2] = [(SFTP_SERVER, sftp::run), (CONNECT, connect::run)];
+const PROGRAMS: &[(&str, Program)] = &[
+    (SFTP_SERVER, sftp::run),
+    (CONNECT, connect::run),
+    (TRACE, trace::run),
+    (TRACE_LOG, trace::print_log),
+];
 
 /// Returns whether this guest agent has the named program.
 pub(crate) fn exists(builtin: &str) -> bool {
