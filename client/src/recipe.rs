@@ -4,6 +4,7 @@
 //! this machine: the build context has only the files that sync would upload.
 
 mod dockerfile;
+pub(crate) mod migration;
 mod patterns;
 
 use std::collections::BTreeMap;
@@ -25,7 +26,7 @@ use dockerfile::References;
 use patterns::Patterns;
 
 /// Maximum size of a Dockerfile and of its ignore file.
-const TEXT_MAX: usize = 256 << 10;
+pub(crate) const TEXT_MAX: usize = 256 << 10;
 
 /// The `[build]` table: the Dockerfile that produces the image of new sandboxes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -147,6 +147,10 @@ Examples:
   # Import a vulnerability database, then fail if an image has serious findings
   tow image db import vulnerability-db.tar.zst
   tow image scan app:v1 --fail-on high
+  # Reduce an image to the files that its test uses
+  tow image harden app:v1 app:v1-min --test /app/selftest
+  # Move a saved image to a patched base
+  tow image rebase app:v1 app:v2 --onto debian:12 --test /app/selftest
   # List images
   tow image ls";
 

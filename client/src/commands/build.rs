@@ -4,7 +4,7 @@
 //! `builder.sh` drives its Docker or Buildah.
 
 mod builder;
-mod log;
+pub(super) mod log;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -169,7 +169,7 @@ pub(super) fn name_for(folder: &Path, identity: &[&[u8]]) -> String {
     format!("{name}-{}", &hash.finalize().to_hex()[..10]).trim_start_matches('-').to_owned()
 }
 
-fn build_args(words: &[OsString]) -> Result<BTreeMap<String, String>, Failure> {
+pub(super) fn build_args(words: &[OsString]) -> Result<BTreeMap<String, String>, Failure> {
     let mut args = BTreeMap::new();
     for word in words {
         let pair = parse::env(word, |name| std::env::var_os(name)).map_err(Failure::usage)?;

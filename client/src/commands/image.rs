@@ -5,13 +5,19 @@
 //! `push` do the reverse.
 
 pub(super) mod attest;
+mod check;
 mod database;
 pub(super) mod export;
+mod harden;
+mod migrate;
 mod overdue;
 pub mod pull;
 pub mod push;
+mod rebase;
 mod scan;
 pub(super) mod second_copy;
+mod trial;
+mod unpacked;
 mod verify;
 
 use std::path::PathBuf;
@@ -63,6 +69,14 @@ pub enum ImageVerb {
     Provenance(attest::ProvenanceArgs),
     /// Check an image's content and signatures
     Verify(verify::VerifyArgs),
+    /// Report root, setuid files, shells, secrets and other risks
+    Check(check::CheckArgs),
+    /// Remove the files that a test does not use, and drop root
+    Harden(Box<harden::HardenArgs>),
+    /// Move an image's saved layers to another base, and test it
+    Rebase(Box<rebase::RebaseArgs>),
+    /// Print a patch that moves a Dockerfile to another base
+    Migrate(Box<migrate::MigrateArgs>),
 }
 
 /// Arguments of `tow image import`.
@@ -152,6 +166,10 @@ impl ImageVerb {
             Self::Sbom(args) => args.json,
             Self::Provenance(args) => args.json,
             Self::Verify(args) => args.json,
+            Self::Check(args) => args.json,
+            Self::Harden(args) => args.json,
+            Self::Rebase(args) => args.json,
+            Self::Migrate(args) => args.json,
             Self::Ls(args) => args.json,
             Self::Inspect(args) | Self::Rm(args) => args.json,
         }
@@ -171,6 +189,10 @@ pub(super) async fn run(verb: ImageVerb, env: &Env) -> Outcome {
         ImageVerb::Sbom(args) => Box::pin(attest::sbom(args, env)).await,
         ImageVerb::Provenance(args) => Box::pin(attest::provenance(args, env)).await,
         ImageVerb::Verify(args) => Box::pin(verify::run(args, env)).await,
+        ImageVerb::Check(args) => Box::pin(check::run(args, env)).await,
+        ImageVerb::Harden(args) => Box::pin(harden::run(*args, env)).await,
+        ImageVerb::Rebase(args) => Box::pin(rebase::run(*args, env)).await,
+        ImageVerb::Migrate(args) => Box::pin(migrate::run(*args, env)).await,
         ImageVerb::Ls(args) => ls(args, env).await,
         ImageVerb::Inspect(args) => inspect(args, env).await,
         ImageVerb::Rm(args) => rm(args, env).await,

@@ -17,28 +17,56 @@ pub(super) struct References {
     pub(super) sources: Vec<String>,
 }
 
+/// An instruction, with its continued lines joined.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Instruction {
+    /// The numbers of its first and last line, from 1.
+    pub(super) line: usize,
+    pub(super) last_line: usize,
+    /// The keyword in upper case.
+    pub(super) verb: String,
+    pub(super) rest: String,
+}
+
+impl Instruction {
+    /// Returns the leading flags and the other words.
+    pub(super) fn words(&self) -> (Vec<&str>, Vec<&str>) {
+        let mut flags: Vec<&str> = self.rest.split_whitespace().collect();
+        let words = flags.split_off(flags.iter().take_while(|it| it.starts_with("--")).count());
+        (flags, words)
+    }
+
+    /// Returns the value of a flag, such as `--from=`.
+    pub(super) fn flag(&self, prefix: &str) -> Option<&str> {
+        self.words().0.into_iter().find_map(|it| it.strip_prefix(prefix))
+    }
+}
+
+/// Returns the values of the arguments that are declared before the first stage.
+pub(super) fn globals(
+    all: &[Instruction],
+    args: &BTreeMap<String, String>,
+) -> BTreeMap<String, String> {
+    let mut globals = BTreeMap::new();
+    let declarations = all.iter().take_while(|it| it.verb != "FROM").filter(|it| it.verb == "ARG");
+    for word in declarations.flat_map(|it| it.words().1) {
+        let (name, default) = word.split_once('=').unwrap_or((word, ""));
+        let value = args.get(name).cloned().unwrap_or_else(|| expand(default, &globals));
+        globals.insert(name.to_owned(), value);
+    }
+    globals
+}
+
 pub(super) fn references(text: &str, args: &BTreeMap<String, String>) -> References {
-    let (mut found, mut globals) = (References::default(), BTreeMap::new());
-    let (mut stages, mut in_stage) = (BTreeSet::from(["scratch".to_owned()]), false);
-    for line in instructions(text) {
-        let (verb, rest) = line.trim().split_once(char::is_whitespace).unwrap_or_default();
-        let words: Vec<&str> = rest.split_whitespace().collect();
-        let (flags, words) =
-            words.split_at(words.iter().take_while(|it| it.starts_with("--")).count());
-        let mut images = Vec::new();
-        match verb.to_ascii_uppercase().as_str() {
-            "ARG" if !in_stage => {
-                for word in words {
-                    let (name, default) = word.split_once('=').unwrap_or((word, ""));
-                    let value =
-                        args.get(name).cloned().unwrap_or_else(|| expand(default, &globals));
-                    globals.insert(name.to_owned(), value);
-                }
-            }
+    let (mut found, all) = (References::default(), instructions(text));
+    let (mut stages, globals) = (BTreeSet::from(["scratch".to_owned()]), globals(&all, args));
+    for instruction in &all {
+        let ((flags, words), mut images) = (instruction.words(), Vec::new());
+        match instruction.verb.as_str() {
             "FROM" => images.extend(words.first().copied()),
-            "COPY" | "ADD" => match flags.iter().find_map(|it| it.strip_prefix("--from=")) {
+            "COPY" | "ADD" => match instruction.flag("--from=") {
                 Some(image) => images.push(image),
-                None => found.sources.extend(sources(words)),
+                None => found.sources.extend(sources(&words)),
             },
             "RUN" => {
                 for mount in flags.iter().filter_map(|it| it.strip_prefix("--mount=")) {
@@ -57,35 +85,60 @@ pub(super) fn references(text: &str, args: &BTreeMap<String, String>) -> Referen
         }
         let images = images.into_iter().map(|image| expand(image, &globals));
         found.images.extend(images.filter(|it| !stages.contains(&it.to_ascii_lowercase())));
-        if verb.eq_ignore_ascii_case("FROM") {
-            in_stage = true;
+        if instruction.verb == "FROM" {
             stages.extend(words.get(2).map(|name| name.to_ascii_lowercase()));
         }
     }
     found
 }
 
-/// Joins continued lines and drops comments.
-fn instructions(text: &str) -> Vec<String> {
+/// Joins continued lines, and drops comments and the bodies of here-documents.
+pub(super) fn instructions(text: &str) -> Vec<Instruction> {
     let mut directives = text.lines().take_while(|line| line.starts_with('#'));
     let has_backtick =
         directives.any(|line| line.replace(' ', "").eq_ignore_ascii_case("#escape=`"));
-    let mut all = vec![String::new()];
-    for line in text.lines().map(str::trim_end) {
-        if line.is_empty() || line.trim_start().starts_with('#') {
+    let (mut all, mut joined, mut first) = (Vec::new(), String::new(), None);
+    // A final empty instruction ends one whose last line is continued.
+    let mut lines = (1..).zip(text.lines().map(str::trim_end).chain([" "]));
+    while let Some((last_line, text)) = lines.next() {
+        if text.is_empty() || text.trim_start().starts_with('#') {
             continue;
         }
-        let continued = line.strip_suffix(if has_backtick { '`' } else { '\\' });
-        if let Some(last) = all.last_mut() {
-            last.push_str(continued.unwrap_or(line));
+        let continued = text.strip_suffix(if has_backtick { '`' } else { '\\' });
+        joined.push_str(continued.unwrap_or(text));
+        let line = *first.get_or_insert(last_line);
+        if continued.is_some() {
+            continue;
         }
-        all.extend(continued.is_none().then(String::new));
+        let (verb, rest) = joined.trim().split_once(char::is_whitespace).unwrap_or_default();
+        for end in rest.split_whitespace().filter_map(here_document) {
+            // Without its end, the word was something else, such as a shift.
+            let mut ahead = lines.clone();
+            if ahead.any(|(_, text)| text.trim_start() == end) {
+                lines = ahead;
+            } else {
+                break;
+            }
+        }
+        all.push(Instruction {
+            line,
+            last_line,
+            verb: verb.to_ascii_uppercase(),
+            rest: rest.into(),
+        });
+        (joined, first) = (String::new(), None);
     }
     all
 }
 
+/// Returns the delimiter of a word such as `<<-"EOF"`.
+fn here_document(word: &str) -> Option<&str> {
+    let name = word.strip_prefix("<<")?.trim_start_matches('-').trim_matches(['"', '\'']);
+    name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_').then_some(name)
+}
+
 /// Returns the sources among the arguments of `COPY`, in shell or JSON form.
-fn sources(words: &[&str]) -> Vec<String> {
+pub(super) fn sources(words: &[&str]) -> Vec<String> {
     let mut paths: Vec<String> = serde_json::from_str(&words.join(" "))
         .unwrap_or_else(|_| words.iter().map(|word| (*word).to_owned()).collect());
     paths.pop();
@@ -102,7 +155,7 @@ fn source(path: &str) -> String {
 }
 
 /// Replaces `$NAME`, `${NAME}` and `${NAME:-DEFAULT}`, and removes quotes.
-fn expand(word: &str, values: &BTreeMap<String, String>) -> String {
+pub(super) fn expand(word: &str, values: &BTreeMap<String, String>) -> String {
     let word = word.replace(['"', '\''], "");
     let (mut text, mut rest) = (String::new(), word.as_str());
     while let Some((before, after)) = rest.split_once('$').filter(|_| text.len() < WORD_MAX) {

@@ -49,7 +49,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         "node-agent/scanner",
         &["towline-images", "towline-node-helper", "towline-proto"],
     ),
-    ("towline-harden", "client/harden", &["towline-images", "towline-proto"]),
+    ("towline-harden", "client/harden", &["towline-images"]),
     (
         "towline-http",
         "control-plane/http",

@@ -14,20 +14,20 @@ const TAIL_MAX: usize = 100;
 
 /// A writer that prints lines, or with `is_quiet` only keeps the last ones.
 #[derive(Debug, Default)]
-pub(super) struct Log {
+pub(in crate::commands) struct Log {
     is_quiet: bool,
     line: Vec<u8>,
     tail: VecDeque<String>,
 }
 
 impl Log {
-    pub(super) fn new(is_quiet: bool) -> Self {
+    pub(in crate::commands) fn new(is_quiet: bool) -> Self {
         Self { is_quiet, ..Self::default() }
     }
 
     /// Ends the log of a failed step, and prints the lines that were held back. Returns whether the
     /// builder ran out of disk space.
-    pub(super) fn fail(mut self) -> bool {
+    pub(in crate::commands) fn fail(mut self) -> bool {
         self.end_line();
         if self.is_quiet {
             self.tail.iter().for_each(|line| print(line));

@@ -1,0 +1,71 @@
+//! Finds installed Python and npm packages.
+
+use std::path::{Path, PathBuf};
+
+use towline_images::rootfs::Files;
+
+use super::{Key, Manager, Package, Packages, existing};
+use crate::{Result, file_name, shown, text};
+
+pub(super) fn read(files: &Files, packages: &mut Packages) -> Result<()> {
+    for (path, _) in files.iter() {
+        let (name, Some(parent)) = (file_name(path), path.parent()) else { continue };
+        if let Some(stem) = name.strip_suffix(".dist-info").or(name.strip_suffix(".egg-info")) {
+            let (name, version) = stem.split_once('-').unwrap_or((stem, ""));
+            let name = name.to_lowercase().replace('.', "_");
+            let package = packages.entry(Key { manager: Manager::Pip, name, scope: shown(parent) });
+            let package = package.or_default();
+            package.version = version.split('-').next().unwrap_or_default().into();
+            package.files.extend(python_files(files, parent, path)?);
+            package.metadata.push(path.clone());
+            package.metadata.extend(files.beneath(path).map(|(path, _)| path.clone()));
+        } else if name == "package.json" {
+            packages.extend(npm_package(files, parent)?);
+        }
+    }
+    Ok(())
+}
+
+/// Returns the files of a distribution. Debian omits `RECORD`, so the modules are then inferred.
+fn python_files(files: &Files, site: &Path, info: &Path) -> Result<Vec<PathBuf>> {
+    let record = text(files, info.join("RECORD"))?;
+    if !record.is_empty() {
+        let paths = record.lines().filter_map(|line| line.rsplitn(3, ',').nth(2));
+        return Ok(paths
+            .filter_map(|path| existing(files, &site.join(path.trim_matches('"'))))
+            .collect());
+    }
+    let (modules, own) = (text(files, info.join("top_level.txt"))?, file_name(info).to_lowercase());
+    let mut found = Vec::new();
+    for module in modules.lines().chain(own.split(['-', '.']).next()).filter(|it| is_module(it)) {
+        found.extend(existing(files, &site.join(format!("{module}.py"))));
+        found.extend(files_beneath(files, &site.join(module)));
+    }
+    Ok(found)
+}
+
+fn is_module(name: &str) -> bool {
+    !name.is_empty() && name.chars().all(|c| c.is_alphanumeric() || c == '_')
+}
+
+fn npm_package(files: &Files, directory: &Path) -> Result<Option<(Key, Package)>> {
+    let is_root = |dir: &&Path| matches!(file_name(dir), "node_modules" | "nodejs");
+    let scoped = directory.parent().filter(|dir| file_name(dir).starts_with('@'));
+    let Some(root) = scoped.unwrap_or(directory).parent().filter(is_root) else { return Ok(None) };
+    let manifest = directory.join("package.json");
+    let json: serde_json::Value =
+        serde_json::from_str(&text(files, &manifest)?).unwrap_or_default();
+    let name = shown(directory.strip_prefix(root).unwrap_or(directory));
+    let package = Package {
+        version: json["version"].as_str().unwrap_or_default().into(),
+        record: None,
+        files: files_beneath(files, directory),
+        metadata: vec![manifest],
+    };
+    Ok(Some((Key { manager: Manager::Npm, name, scope: shown(root) }, package)))
+}
+
+fn files_beneath(files: &Files, directory: &Path) -> Vec<PathBuf> {
+    let inside = files.beneath(directory).filter(|(_, entry)| !entry.is_directory());
+    inside.map(|(path, _)| path.clone()).collect()
+}

@@ -1,0 +1,106 @@
+//! Reads the databases of dpkg and apk.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use towline_images::rootfs::Files;
+
+use super::{Key, Manager, Package, Packages, existing};
+use crate::{Result, file_name, text};
+
+const DPKG: &str = "/var/lib/dpkg/status";
+const APK: &str = "/lib/apk/db/installed";
+/// The files that have one paragraph for each package.
+pub(crate) const DATABASES: [(Manager, &str); 2] = [(Manager::Dpkg, DPKG), (Manager::Apk, APK)];
+
+fn field<'a>(record: &'a str, name: &str) -> &'a str {
+    let value = record.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+    value.unwrap_or_default().trim()
+}
+
+fn records(text: &str) -> impl Iterator<Item = &str> {
+    text.split("\n\n").map(|record| record.trim_matches('\n')).filter(|record| !record.is_empty())
+}
+
+pub(super) fn read(files: &Files, packages: &mut Packages) -> Result<()> {
+    read_dpkg(files, packages)?;
+    for record in records(&text(files, APK)?) {
+        let (mut directory, mut listed) = (PathBuf::from("/"), Vec::new());
+        for line in record.lines() {
+            match line.split_once(':') {
+                Some(("F", name)) => directory = Path::new("/").join(name),
+                Some(("R", name)) => listed.extend(existing(files, &directory.join(name))),
+                _ => {}
+            }
+        }
+        let key =
+            Key { manager: Manager::Apk, name: field(record, "P").into(), scope: String::new() };
+        let (version, record) = (field(record, "V").into(), Some(record.into()));
+        packages.insert(key, Package { version, record, files: listed, metadata: Vec::new() });
+    }
+    Ok(())
+}
+
+fn read_dpkg(files: &Files, packages: &mut Packages) -> Result<()> {
+    // Each package's `NAME[:ARCHITECTURE].EXTENSION`. Distroless images use `status.d`.
+    let mut info: BTreeMap<&str, Vec<PathBuf>> = BTreeMap::new();
+    let mut databases = vec![PathBuf::from(DPKG)];
+    let directories =
+        ["info", "status.d"].map(|name| files.locate(&Path::new(DPKG).with_file_name(name)));
+    for (path, _) in directories.iter().flat_map(|dir| files.beneath(dir)) {
+        let name = file_name(path);
+        if path.starts_with(&directories[1]) && !name.ends_with(".md5sums") {
+            databases.push(path.clone());
+        } else if let Some((stem, _)) = name.rsplit_once('.') {
+            info.entry(stem).or_default().push(path.clone());
+        }
+    }
+    for database in databases {
+        for record in records(&text(files, &database)?) {
+            let (name, architecture) = (field(record, "Package"), field(record, "Architecture"));
+            let state = field(record, "Status").rsplit(' ').next();
+            if name.is_empty() || matches!(state, Some("config-files" | "not-installed")) {
+                continue;
+            }
+            let stems = [format!("{name}:{architecture}"), name.to_owned()];
+            let metadata = stems.iter().find_map(|stem| info.remove(&**stem)).unwrap_or_default();
+            let version = field(record, "Version").into();
+            let mut package = Package { version, metadata, ..Package::default() };
+            package.files = dpkg_files(files, &package.metadata)?;
+            match database == Path::new(DPKG) {
+                true => package.record = Some(record.into()),
+                false => package.metadata.push(database.clone()),
+            }
+            // A package can change between `all` and the native architecture.
+            let is_native = matches!(architecture, "all" | "amd64" | "arm64");
+            let scope = if is_native { "" } else { architecture }.into();
+            packages.insert(Key { manager: Manager::Dpkg, name: name.into(), scope }, package);
+        }
+    }
+    Ok(())
+}
+
+fn dpkg_files(files: &Files, metadata: &[PathBuf]) -> Result<Vec<PathBuf>> {
+    let named = |extension: &str| metadata.iter().find(|path| file_name(path).ends_with(extension));
+    let Some(list) = named(".list").or_else(|| named(".md5sums")) else { return Ok(Vec::new()) };
+    let list = text(files, list)?;
+    let paths = list.lines().map(|line| match line.starts_with('/') {
+        true => line,
+        false => line.split_once("  ").map_or("", |(_, path)| path),
+    });
+    Ok(paths.filter_map(|path| existing(files, &Path::new("/").join(path))).collect())
+}
+
+/// Returns the distribution and its release, such as `debian 12` or `alpine 3.20`.
+pub(crate) fn release(files: &Files) -> Result<String> {
+    let text = text(files, "/etc/os-release")? + "\n" + &text(files, "/usr/lib/os-release")?;
+    let value = |name: &str| {
+        let value = text.lines().find_map(|line| line.strip_prefix(name));
+        value.unwrap_or_default().trim_matches(['"', '\''])
+    };
+    let version: Vec<&str> = value("VERSION_ID=").split('.').take(2).collect();
+    Ok(match value("ID=") {
+        "" => "an unknown distribution".into(),
+        id => format!("{id} {}", version.join(".")).trim_end().into(),
+    })
+}

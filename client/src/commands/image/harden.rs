@@ -1,0 +1,130 @@
+//! `tow image harden`: traces a test, removes the files that it did not use, and tests the result.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use serde_json::json;
+use towline_harden::harden::{Options, harden};
+use towline_harden::{check, documents};
+use towline_images::rootfs::Files;
+use towline_proto::v1;
+use towline_sdk::human;
+
+use super::trial::{self, TestArgs, Trial};
+use super::unpacked::{self, Unpacked};
+use crate::cluster::Cluster;
+use crate::env::Env;
+use crate::error::{Exit, Failure, Outcome};
+
+/// Maximum number of items in a list of the result, which has to fit in an attestation.
+pub(super) const LISTED_MAX: usize = 200;
+
+/// Arguments of `tow image harden`.
+#[derive(Debug, Args)]
+#[command(mut_arg("test", |test| test.required(true)))]
+pub struct HardenArgs {
+    /// Name or digest of the image
+    pub image: String,
+    /// Name of the hardened image
+    pub new: String,
+    /// Keep this file or directory tree, with the libraries that it needs (repeatable)
+    #[arg(long, value_name = "PATH", value_parser = absolute)]
+    pub keep: Vec<PathBuf>,
+    /// Give this directory tree to the new user (repeatable)
+    #[arg(long, value_name = "PATH", value_parser = absolute)]
+    pub chown: Vec<PathBuf>,
+    /// User of the hardened image [default: the image's, or 65532 instead of root]
+    #[arg(long, value_name = "USER[:GROUP]")]
+    pub user: Option<String>,
+    /// The test.
+    #[command(flatten)]
+    pub testing: TestArgs,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+fn absolute(text: &str) -> Result<PathBuf, &'static str> {
+    text.starts_with('/').then(|| text.into()).ok_or("expected an absolute path in the image")
+}
+
+pub(super) async fn run(args: HardenArgs, env: &Env) -> Outcome {
+    super::check_name(&args.new)?;
+    let (cluster, images) = super::list(env).await?;
+    let source = unpacked::find(&images, &args.image)?;
+    let mut trial = Trial::new(&cluster, &args.testing, env)?;
+    let done = trial::interruptible(Box::pin(work(&args, source, &cluster, &mut trial, env))).await;
+    trial.finish().await;
+    done
+}
+
+async fn work(
+    args: &HardenArgs,
+    source: &v1::Image,
+    cluster: &Cluster,
+    trial: &mut Trial<'_>,
+    env: &Env,
+) -> Outcome {
+    let copy = Box::pin(Unpacked::read(cluster, source, env)).await?;
+    let options =
+        Options { keep: args.keep.clone(), chown: args.chown.clone(), user: args.user.clone() };
+    options.check(&copy.files, &copy.image.settings).map_err(unpacked::printable)?;
+    let mut before = Box::pin(trial.test(source, &copy.image.settings, true)).await?;
+    if let Some(why) = &before.failure {
+        let text = format!("the test fails on the original image: {why}; nothing was tagged");
+        return Err(Failure::new(text).into());
+    }
+    let used = std::mem::take(&mut before.paths);
+    let (copy, hardened, image, findings) = unpacked::compute("hardening".into(), env, move || {
+        let hardened = harden(&copy.files, &copy.image.settings, &used, &options)?;
+        let image = documents::write_hardened(&copy.layout, &copy.image, &hardened)?;
+        let findings = check::check(&image, &copy.layout.unpack(&image.layers)?, &hardened.files)?;
+        Ok((copy, hardened, image, findings))
+    })
+    .await?;
+    let candidate = Box::pin(trial.upload(&copy, &args.new)).await?;
+    let after = Box::pin(trial.test(&candidate, &image.settings, false)).await?;
+    if let Some(why) = &after.failure {
+        let text = format!("the test fails on the hardened image: {why}; nothing was tagged");
+        let hint = format!(
+            "it now runs as the user {}: `--chown PATH` gives it a directory, and `--keep PATH` \
+             keeps more files",
+            hardened.user
+        );
+        return Err(Failure::new(text).hint(hint).into());
+    }
+    let size = |files: &Files, packages: usize| json!({"bytes": files.bytes(), "entries": files.iter().count(), "packages": packages});
+    let mut result = json!({
+        "source": {"name": source.name, "digest": source.digest},
+        "before": size(&copy.files, hardened.packages.0),
+        "after": size(&hardened.files, hardened.packages.1),
+        "user": hardened.user,
+        "keep": args.keep,
+        "chown": args.chown,
+        "stripped": hardened.stripped.iter().take(LISTED_MAX).collect::<Vec<_>>(),
+        "findings": findings.iter().take(LISTED_MAX).collect::<Vec<_>>(),
+        "tests": [before, after],
+    });
+    let accepted = trial.accept((&candidate, &args.new), v1::ClientResultKind::Hardening, &result);
+    let (named, is_attested) = Box::pin(accepted).await?;
+    if env.printer.json() {
+        result["schema"] = json!("towline.hardened/1");
+        result["image"] = crate::output::json::image_record(&named);
+        result["attested"] = json!(is_attested);
+        env.printer.object(&result)?;
+        return Ok(Exit::OK);
+    }
+    if !env.printer.quiet() {
+        let (was, is) = (human::bytes(copy.files.bytes()), human::bytes(hardened.files.bytes()));
+        let ((had, has), user) = (hardened.packages, &hardened.user);
+        env.printer
+            .note(format!("kept {is} of {was} and {has} of {had} packages; the user is {user}"));
+    }
+    for group in findings.chunk_by(|a, b| a.id == b.id) {
+        let (id, path) = (group[0].id, human::excerpt(&group[0].path));
+        env.printer
+            .warning(format!("{id} remains: {path}; `tow image check {}` lists all", args.new));
+    }
+    env.printer.answer(&named.digest)?;
+    Ok(Exit::OK)
+}

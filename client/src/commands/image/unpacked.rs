@@ -1,0 +1,88 @@
+//! Downloads an image into the user's cache, for the commands that work on its files.
+
+use std::path::PathBuf;
+
+use tempfile::TempDir;
+use tokio::task::spawn_blocking;
+use towline_harden::needs::Missing;
+use towline_images::rootfs::{Files, Image, Layer, Layout};
+use towline_proto::v1;
+use towline_sdk::images::export::Destination;
+use towline_sdk::{config, env_vars, human};
+
+use crate::cluster::Cluster;
+use crate::env::Env;
+use crate::error::Failure;
+
+/// A temporary copy of an image.
+#[derive(Debug)]
+pub(super) struct Unpacked {
+    folder: TempDir,
+    pub(super) layout: Layout,
+    pub(super) image: Image,
+    pub(super) layers: Vec<Layer>,
+    pub(super) files: Files,
+}
+
+impl Unpacked {
+    pub(super) async fn read(
+        cluster: &Cluster,
+        record: &v1::Image,
+        env: &Env,
+    ) -> anyhow::Result<Self> {
+        let cache = env_vars::cache_dir()?;
+        config::ensure_private_dir(&cache)?;
+        let folder = tempfile::Builder::new().prefix(".image-").tempdir_in(cache)?;
+        let path = folder.path().join("layout");
+        super::export::write(cluster, record, &Destination::Layout(path.clone()), env).await?;
+        let (layout, digest) = (Layout::new(&path), record.digest.parse()?);
+        compute(format!("reading {}", human::printable(&record.name)), env, move || {
+            let image = layout.image(&digest)?;
+            let layers = layout.unpack(&image.layers)?;
+            Ok(Self { folder, layout, image, files: Files::of(&layers)?, layers })
+        })
+        .await
+    }
+
+    /// Returns the directory of the layout.
+    pub(super) fn path(&self) -> PathBuf {
+        self.folder.path().join("layout")
+    }
+}
+
+/// Runs blocking work on images, with a progress line.
+pub(super) async fn compute<T: Send + 'static>(
+    doing: String,
+    env: &Env,
+    work: impl FnOnce() -> towline_harden::Result<T> + Send + 'static,
+) -> anyhow::Result<T> {
+    let _progress = env.printer.progress(doing);
+    spawn_blocking(work).await?.map_err(printable)
+}
+
+/// Converts an error whose message may have text from an image.
+pub(super) fn printable(error: towline_harden::Error) -> anyhow::Error {
+    Failure::new(human::printable(&format!("{:#}", anyhow::Error::from(error)))).into()
+}
+
+/// Finds an image as a sandbox's spec does. The local image has no layers.
+pub(super) fn find<'a>(images: &'a [v1::Image], name: &str) -> anyhow::Result<&'a v1::Image> {
+    if name == crate::spec::LOCAL {
+        let failure = Failure::usage("the local image is this machine's system, and has no layers");
+        return Err(failure.hint("name an image that `tow image ls` lists").into());
+    }
+    super::pick(images, name)
+        .or_else(|error| super::pick(images, &format!("{name}:latest")).or(Err(error)))
+}
+
+/// Prints the requirements that a new base lacks.
+pub(super) fn show_missing(missing: &[Missing], env: &Env) {
+    for Missing { kind, name, needed_by, count } in missing {
+        let mut line =
+            format!("missing {} {name}, needed by {}", kind.noun(), needed_by.join(", "));
+        if *count > needed_by.len() {
+            line += &format!(" and {} more", count - needed_by.len());
+        }
+        env.printer.warning(human::printable(&line));
+    }
+}
