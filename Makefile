@@ -81,6 +81,7 @@ tools:
 	@tests/setup/tools.sh
 	@tests/setup/otlp-receiver.sh >/dev/null
 	@tests/setup/terraform.sh >/dev/null || ! command -v micromamba >/dev/null
+	@tests/setup/supply-chain.sh >/dev/null || ! command -v micromamba >/dev/null
 	@[ "$$(id -u)" != 0 ] || tests/setup/container-images.sh busybox docker >/dev/null
 
 # Building the tests also builds the binaries. Running `make build` first would compile a fifth of
@@ -138,7 +139,7 @@ test-agents: tools test-guests ## Test real coding agents, MCP clients and serve
 
 .PHONY: test-supply-chain test-observability
 test-supply-chain: tools test-guests ## Test attestations, scans, hardening and admission with Syft, Grype and cosign (needs root)
-	@tests/setup/supply-chain.sh >/dev/null
+	@tests/setup/supply-chain.sh image >/dev/null
 	TOWLINE_LONG=1 /usr/bin/python3 tests/scenarios/run.py $(TARGET)/debug \
 	  test_attestations test_scans test_hardening test_admission
 

@@ -97,16 +97,16 @@ class Embedded(Client):
 class Fleet:
     """A member and its clients in the servers' namespace, and a node in this one."""
 
-    def __init__(self):
-        self.operator = Client("fleet", network().far)
-        self.root, self.endpoint, self.servers = self.operator.root, f"{MEMBERS}:7420", {}
+    def __init__(self, name="fleet", port=7420):
+        self.operator = Client(name, network().far)
+        self.root, self.endpoint, self.servers = self.operator.root, f"{MEMBERS}:{port}", {}
         (self.root / "member.toml").write_text(
             f'data_dir = "{self.root}/member"\nlisten = "{self.endpoint}"\nmember_name = "m1"\n')
         self.start("member")
         (self.root / "node.token").write_text(self.token("--role=node", "--name=n1"))
         (self.root / "node.toml").write_text(
             f'name = "n1"\ndata_dir = "{self.root}/node"\ncontrol_plane = ["{self.endpoint}"]\n'
-            f'cache_dir = "{own_cache(self.root / "node-cache")}"\nlink_listen = "{NODE}:7430"\n'
+            f'cache_dir = "{own_cache(self.root / "node-cache")}"\nlink_listen = "{NODE}:{port + 10}"\n'
             f'token_file = "{self.root}/node.token"\nisolation_process = true\nwarm = false\n'
             f'accel = "tcg"\n{CAPACITY}')
         self.start("node")

@@ -292,3 +292,37 @@ class SavedSandbox(Case):
         client.tow("image", "db", "import", database([Advisory("TEST-2030-0001", "libexample", "1:1.0-3"),
                                                       Advisory("TEST-2030-0002", "hello")]))
         self.assertEqual((ids(client, "saved:1"), ids(client, "debian:12")), (["TEST-2030-0001"], ["TEST-2030-0002"]))
+
+
+@long_only
+class InFleet(Case):
+    def test_nodes_share_the_database_and_rescan_when_it_changes(self):
+        fleet = Fleet("scans-fleet", 7470)
+        operator, root = fleet.operator, fleet.root
+        (root / "n2.token").write_text(fleet.token("--role=node", "--name=n2"))
+        first = (root / "node.toml").read_text().replace(f"{root}/node", f"{root}/n2")
+        (root / "n2.toml").write_text(first.replace('"n1"', '"n2"').replace(f"{NODE}:7480", f"{NODE}:7481"))
+        own_cache(root / "n2-cache")
+        fleet.start("n2")
+        wait_for("two nodes", lambda: [it["state"] for it in operator.json("node", "ls")] == ["ready"] * 2, 180)
+        owner, stranger = fleet.user("owners"), fleet.user("strangers")
+        digest = owner.tow("image", "import", flawed(), "app:1").out
+        self.fails(owner, ["image", "db", "import", database([])], "only an operator")
+
+        # Only the second node can scan, and a client finds it.
+        supply_chain.install(root / "n2-cache")
+        operator.tow("image", "db", "import", database([]))
+        self.assertEqual(ids(owner), [])
+        self.fails(stranger, ["image", "scan", digest], "there is no image")
+        operator.tow("image", "db", "import", database(ADVISORIES))
+        rescanned = lambda node: [line for line in (root / f"{node}.log").read_text().splitlines()
+                                  if "image scanned" in line and digest in line and "findings=3" in line]
+        wait_for("a rescan", lambda: rescanned("n2"))
+
+        # The first node copies the database once it can use it, and outlives the second.
+        supply_chain.install(root / "node-cache")
+        stored = root / "node-cache/images/artifacts" / operator.json("image", "db", "status")[0]["digest"][7:]
+        wait_for("a copy of the database", stored.exists)
+        fleet.servers["n2"].kill()
+        wait_for("the loss of a node", lambda: [it["state"] for it in operator.json("node", "ls")].count("ready") == 1)
+        self.assertEqual(ids(owner), FOUND)

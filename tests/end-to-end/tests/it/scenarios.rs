@@ -44,6 +44,11 @@ fn a_fleet_decides_alike_and_stores_no_value() {
 }
 
 #[test]
+fn an_image_is_scanned_for_vulnerabilities() {
+    run(&["test_scans"]);
+}
+
+#[test]
 fn services_follow_their_owner() {
     run(&["test_services"]);
 }
