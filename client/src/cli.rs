@@ -194,7 +194,10 @@ pub enum Verb {
     /// Manage roles and access to the cluster
     #[command(subcommand)]
     Access(commands::access::AccessVerb),
-    /// Log in to a cluster with a join token
+    /// List, export and verify the audit log
+    #[command(subcommand, after_help = examples::AUDIT)]
+    Audit(commands::audit::AuditVerb),
+    /// Log in to a cluster with a join token or single sign-on
     #[command(after_help = examples::LOGIN)]
     Login(commands::login::LoginArgs),
     /// Open the web console
@@ -273,6 +276,7 @@ impl Verb {
             Self::Pool(verb) => verb.json(),
             Self::Project(verb) => verb.json(),
             Self::Quota(verb) => verb.json(),
+            Self::Audit(verb) => verb.json(),
             Self::Member(verb) => verb.json(),
             Self::Key(verb) => verb.json(),
             Self::Keys(verb) => verb.json(),

@@ -6,6 +6,7 @@ pub mod agent;
 pub mod apply;
 pub mod approve;
 pub mod attach;
+pub mod audit;
 mod auto_remove;
 pub mod build;
 pub mod completions;
@@ -139,6 +140,7 @@ pub async fn run(cli: Cli, env: Env) -> Outcome {
         Verb::Keys(verb) => Box::pin(keys::run(verb, &env)).await,
         Verb::Token(verb) => token::run(verb, &env).await,
         Verb::Access(verb) => access::run(verb, &env).await,
+        Verb::Audit(verb) => Box::pin(audit::run(verb, &env)).await,
         Verb::Login(args) => login::run(args, &env).await,
         Verb::Context(verb) => context::run(verb, &env),
         Verb::Daemon(args) => daemon::run(args, &env).await,

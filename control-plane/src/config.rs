@@ -61,6 +61,9 @@ pub struct Config {
     /// The HTTP API and the console. Disabled by default.
     #[serde(default)]
     pub http: Option<towline_http::Config>,
+    /// Single sign-on for `tow login` and the console. Disabled by default.
+    #[serde(default)]
+    pub oidc: Option<towline_http::OidcConfig>,
 }
 
 impl Config {
@@ -101,6 +104,8 @@ impl Config {
             self.check_initial_members()?;
         }
         self.http.as_ref().map_or(Ok(()), towline_http::Config::check)?;
+        ensure!(self.oidc.is_none() || self.http.is_some(), "oidc needs the table [http]: add it");
+        self.oidc.as_ref().map_or(Ok(()), towline_http::OidcConfig::check)?;
         towline_rpc::identity::check_name(&self.member_name).context("in member_name")
     }
 

@@ -7,7 +7,8 @@ use anyhow::Result;
 use futures_util::future::BoxFuture;
 use tonic::Status;
 use towline_control_core::{Answer, Caller, Request};
-use towline_http::{Backend, Credential, Server};
+use towline_http::{Backend, Credential, OidcProvider, Server};
+use towline_proto::v1::{SignOnRequest, SignOnResponse};
 use towline_rpc::authority::{CaCertificate, write_private};
 use towline_rpc::identity::Identity;
 use towline_rpc::peer::Peer;
@@ -26,7 +27,8 @@ pub(crate) async fn bind(config: &Config) -> Result<Option<Server>> {
         let _ = std::fs::remove_file(url_file);
         return Ok(None);
     };
-    let server = Server::bind(http).await?;
+    let oidc = config.oidc.clone().map(OidcProvider::open).transpose()?;
+    let server = Server::bind(http).await?.with_oidc(oidc);
     write_private(&url_file, &format!("{}\n", server.url()))?;
     info!(url = server.url(), "serving the HTTP API");
     Ok(Some(server))
@@ -86,5 +88,20 @@ impl Backend for Member {
 
     fn record_refused_login(&self) {
         self.service.core.record_refused_login("", "console link");
+    }
+
+    fn sign_on(&self, request: SignOnRequest) -> BoxFuture<'_, Result<SignOnResponse, Status>> {
+        Box::pin(async move {
+            let mut admitted = Box::pin(self.service.sign_on_at_leader(request)).await?;
+            // A cluster that has only ever had one member does not record its address.
+            if admitted.members.is_empty() {
+                admitted.members = self.members();
+            }
+            Ok(admitted)
+        })
+    }
+
+    fn record_refused_sign_on(&self, reason: &str) {
+        self.service.core.record_refused_login("", &format!("single sign-on; {reason}"));
     }
 }

@@ -9,6 +9,37 @@ use crate::{Error, ErrorKind, Result};
 
 pub use towline_rpc::enroll::JoinToken;
 
+/// The result of a single sign-on, which a user copies from the browser to [`login`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SignOnCode {
+    /// The user's name in the cluster.
+    pub user: String,
+    /// `host:port` of the members.
+    pub members: Vec<String>,
+    /// A join token for that name.
+    pub token: JoinToken,
+}
+
+impl SignOnCode {
+    /// Returns the code as `USER@MEMBER,…/TOKEN`, which includes the token's secret.
+    pub fn encode(&self) -> String {
+        format!("{}@{}/{}", self.user, self.members.join(","), self.token)
+    }
+
+    /// Parses a code. Line breaks and spaces from copying it are ignored.
+    pub fn decode(text: &str) -> Option<Self> {
+        let text: String = text.split_whitespace().collect();
+        let (user, rest) = text.split_once('@')?;
+        let (members, token) = rest.split_once('/')?;
+        let is_address = |it: &str| it.contains(':') && it.bytes().all(|b| b.is_ascii_graphic());
+        if check_name(user).is_err() || !members.split(',').all(is_address) {
+            return None;
+        }
+        let members = members.split(',').map(str::to_owned).collect();
+        Some(Self { user: user.to_owned(), members, token: token.parse().ok()? })
+    }
+}
+
 /// Fails unless `name` is valid for a new context.
 pub fn check_context_name(name: &str) -> Result<()> {
     if check_name(name).is_err() || name == EMBEDDED {

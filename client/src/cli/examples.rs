@@ -237,10 +237,20 @@ Examples:
   # Always use the context named work, instead of the current one
   tow ssh-config --context work";
 
+pub(super) const AUDIT: &str = "\
+Examples:
+  # See who has entered the sandbox web
+  tow audit ls web --action sandbox.enter
+  # Export the log, and check later that nobody has changed the file
+  tow audit export -o audit-1.jsonl
+  tow audit verify audit-1.jsonl";
+
 pub(super) const LOGIN: &str = "\
 Examples:
   # Join a cluster with a token from `tow token create`
   tow login cluster.example.com:7420 --token-file token.txt
+  # Sign on with your organisation's identity provider
+  tow login --sso https://towline.example.com
   # Store the cluster as the context named work
   tow login cluster.example.com:7420 --token-file token.txt --name work";
 

@@ -25,7 +25,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Cluster commands", &["up", "down", "login", "context", "status", "console", "offer"]),
     (
         "Administration commands",
-        &["node", "pool", "project", "quota", "member", "keys", "token", "access"],
+        &["node", "pool", "project", "quota", "member", "keys", "token", "access", "audit"],
     ),
     ("Other commands", &["doctor", "completions", "version", "help"]),
 ];

@@ -1,4 +1,5 @@
-//! `tow login`: enrolls in a cluster with a join token and makes it the current context.
+//! `tow login`: enrolls in a cluster with a join token or by single sign-on, and makes it the current
+//! context.
 
 use std::io::{BufRead as _, IsTerminal as _, Read as _};
 use std::path::PathBuf;
@@ -6,7 +7,7 @@ use std::path::PathBuf;
 use clap::Args;
 use towline_proto::remedy::Remedy;
 use towline_rpc::enroll::EnrollError;
-use towline_sdk::login::{self, JoinToken};
+use towline_sdk::login::{self, JoinToken, SignOnCode};
 use towline_sdk::{ErrorKind, Reason};
 
 use crate::advice::advice;
@@ -21,8 +22,11 @@ const TOKEN_BYTES_MAX: u64 = 4096;
 #[derive(Debug, Args)]
 pub struct LoginArgs {
     /// Address of one or more control plane members
-    #[arg(value_name = "HOST:PORT", required = true)]
+    #[arg(value_name = "HOST:PORT", required_unless_present = "sso")]
     pub members: Vec<String>,
+    /// Sign on in a browser, at this address of the cluster's web console
+    #[arg(long, value_name = "URL", value_parser = console_url, conflicts_with_all = ["token_file", "user"])]
+    pub sso: Option<String>,
     /// Read the join token or operator secret from this file instead of stdin
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
@@ -35,16 +39,57 @@ pub struct LoginArgs {
 }
 
 pub(super) async fn run(args: LoginArgs, env: &Env) -> Outcome {
-    let name = args.name.clone().unwrap_or_else(|| host_of(&args.members[0]));
+    let console = args.sso.as_deref().and_then(|url| Some(url.split_once("://")?.1));
+    let name = args.name.clone();
+    let name = name.unwrap_or_else(|| host_of(console.unwrap_or_else(|| &args.members[0])));
     login::check_context_name(&name)
         .map_err(|error| Failure::usage(error.to_string()).hint("choose a name with --name"))?;
-    let token = read_token(&args, env)?;
-    let user = args.user.unwrap_or_else(user::identity_name);
-    let login = Box::pin(login::login(&name, &args.members, &token, &user));
-    let user = login.await.map_err(|error| with_hint(error, &user))?;
+    let user = match &args.sso {
+        Some(url) => Box::pin(sign_on(url, &name, &args, env)).await?,
+        None => {
+            let token = read_token(&args, env)?;
+            let user = args.user.unwrap_or_else(user::identity_name);
+            let login = Box::pin(login::login(&name, &args.members, &token, &user));
+            login.await.map_err(|error| with_hint(error, &user))?
+        }
+    };
     env.printer.hint(format!("logged in as `{user}`; this is now the current context"));
     env.printer.answer(name)?;
     Ok(Exit::OK)
+}
+
+/// Sends the user to the identity provider, and enrolls with the code from the last page.
+async fn sign_on(url: &str, context: &str, args: &LoginArgs, env: &Env) -> anyhow::Result<String> {
+    let start = format!("{url}/auth/oidc/start?client=tow");
+    env.printer.note(format!("sign on at {start}"));
+    if let Err(error) = crate::browser::open(&start).await {
+        env.printer.hint(format!("{error}: open the address on any machine"));
+    }
+    let again = || format!("run `tow login --sso {url}` again, and copy the whole code");
+    let code = SignOnCode::decode(&read_secret("code from the browser", args, env)?)
+        .ok_or_else(|| Failure::new("this is not the code of a sign-on").hint(again()))?;
+    let members = if args.members.is_empty() { &code.members } else { &args.members };
+    login::login(context, members, &code.token, &code.user).await.map_err(|error| {
+        match error.kind() {
+            ErrorKind::Refused(Reason::NotLoggedIn) => {
+                Failure::new("the code was used already, or is older than five minutes")
+                    .hint(again())
+                    .into()
+            }
+            _ => error.into(),
+        }
+    })
+}
+
+/// Parses the console's address, and returns its origin.
+fn console_url(text: &str) -> Result<String, &'static str> {
+    let (scheme, rest) = text.split_once("://").unwrap_or(("https", text));
+    let host = rest.split(['/', '?', '#']).next().unwrap_or_default();
+    let is_plain = |b: u8| b.is_ascii_alphanumeric() || b"-_.:[]".contains(&b);
+    match matches!(scheme, "https" | "http") && !host.is_empty() && host.bytes().all(is_plain) {
+        true => Ok(format!("{scheme}://{host}")),
+        false => Err("expected a URL such as https://towline.example.com"),
+    }
 }
 
 /// Derives a context name from `host:port`, such as `cp1` from `cp1.corp:7420`.
@@ -57,22 +102,24 @@ fn host_of(endpoint: &str) -> String {
     }
 }
 
-fn read_token(args: &LoginArgs, env: &Env) -> anyhow::Result<JoinToken> {
+fn read_secret(kind: &str, args: &LoginArgs, env: &Env) -> anyhow::Result<String> {
     let mut bytes = Vec::new();
     let stdin = || std::io::stdin().lock().take(TOKEN_BYTES_MAX);
     let read = match &args.token_file {
         Some(path) => std::fs::File::open(path)
             .and_then(|file| file.take(TOKEN_BYTES_MAX).read_to_end(&mut bytes)),
         None if std::io::stdin().is_terminal() => {
-            env.printer.note("paste the join token, then press Enter");
+            env.printer.note(format!("paste the {kind}, then press Enter"));
             stdin().read_until(b'\n', &mut bytes)
         }
         None => stdin().read_to_end(&mut bytes),
     };
-    let text = read
-        .and_then(|_| Ok(towline_proto::text::decode(&bytes)?))
-        .map_err(|error| Failure::new("could not read the join token").because(error))?;
-    text.parse().map_err(|error: EnrollError| {
+    read.and_then(|_| Ok(towline_proto::text::decode(&bytes)?))
+        .map_err(|error| Failure::new(format!("could not read the {kind}")).because(error).into())
+}
+
+fn read_token(args: &LoginArgs, env: &Env) -> anyhow::Result<JoinToken> {
+    read_secret("join token", args, env)?.parse().map_err(|error: EnrollError| {
         Failure::new(error.to_string())
             .hint("an operator can create one with `tow token create`")
             .into()

@@ -6,6 +6,7 @@ use std::time::SystemTime;
 use futures_util::future::BoxFuture;
 use tonic::Status;
 use towline_control_core::{Answer, Caller, Request};
+use towline_proto::v1::{SignOnRequest, SignOnResponse};
 use towline_rpc::authority::CaCertificate;
 use towline_rpc::identity::Identity;
 
@@ -40,4 +41,10 @@ pub trait Backend: Debug + Send + Sync + 'static {
 
     /// Adds a login with an invalid link to the audit log.
     fn record_refused_login(&self);
+
+    /// Admits a user whom the identity provider has authenticated, through the leader.
+    fn sign_on(&self, request: SignOnRequest) -> BoxFuture<'_, Result<SignOnResponse, Status>>;
+
+    /// Adds a failed single sign-on to the audit log.
+    fn record_refused_sign_on(&self, reason: &str);
 }

@@ -29,6 +29,8 @@ const READ_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) struct Gateway {
     pub(crate) backend: Arc<dyn Backend>,
     pub(crate) slots: Slots,
+    /// Whether single sign-on is configured.
+    pub(crate) has_sso: bool,
     url: String,
     scans: Arc<Semaphore>,
     /// By the digest of the token.
@@ -44,9 +46,9 @@ struct Cached {
 }
 
 impl Gateway {
-    pub(crate) fn new(backend: Arc<dyn Backend>, url: String) -> Self {
+    pub(crate) fn new(backend: Arc<dyn Backend>, url: String, has_sso: bool) -> Self {
         let scans = Arc::new(Semaphore::new(SCANS_MAX));
-        Self { backend, slots: Slots::default(), url, scans, clients: Mutex::default() }
+        Self { backend, slots: Slots::default(), has_sso, url, scans, clients: Mutex::default() }
     }
 
     /// Returns the base URL, without a trailing slash.
@@ -55,7 +57,6 @@ impl Gateway {
     }
 
     /// Returns a one-time link that logs a browser in. The caller has authenticated the user.
-    #[allow(dead_code, reason = "for single sign-on")]
     pub(crate) async fn link_for(&self, identity: Identity) -> Result<String, ApiError> {
         let credential = self.backend.admit(identity).await?;
         let code = self.client_for(&credential)?.create_link().await?;

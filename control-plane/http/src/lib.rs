@@ -12,6 +12,7 @@ mod config;
 mod error;
 mod gateway;
 mod guard;
+mod oidc;
 mod openapi;
 mod page;
 mod routes;
@@ -23,4 +24,5 @@ mod totals;
 
 pub use backend::{Backend, Credential};
 pub use config::{Config, ConfigError};
+pub use oidc::{OidcConfig, OidcConfigError, OidcGroup, OidcProvider, OidcRole};
 pub use server::{Server, ServerError};

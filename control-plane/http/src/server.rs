@@ -19,6 +19,7 @@ use crate::backend::Backend;
 use crate::config::{Config, ConfigError};
 use crate::gateway::Gateway;
 use crate::guard::{Site, guard};
+use crate::oidc::{self, OidcProvider};
 use crate::tls::Tls;
 use crate::{assets, openapi};
 
@@ -57,6 +58,7 @@ pub enum ServerError {
 pub struct Server {
     listener: TcpListener,
     tls: Option<Tls>,
+    oidc: Option<OidcProvider>,
     url: String,
 }
 
@@ -69,7 +71,13 @@ impl Server {
         let failed = |error| ServerError::Listen(config.listen, error);
         let listener = TcpListener::bind(config.listen).await.map_err(failed)?;
         let url = config.base_url(listener.local_addr().map_err(failed)?)?;
-        Ok(Self { listener, tls, url })
+        Ok(Self { listener, tls, oidc: None, url })
+    }
+
+    /// Offers single sign-on with a provider, if there is one.
+    #[must_use]
+    pub fn with_oidc(self, oidc: Option<OidcProvider>) -> Self {
+        Self { oidc, ..self }
     }
 
     /// Returns the base URL, without a trailing slash.
@@ -103,11 +111,13 @@ impl Server {
         }
     }
 
-    fn router(&self, backend: Arc<dyn Backend>) -> Router {
-        let gateway = Arc::new(Gateway::new(backend, self.url.clone()));
+    fn router(&mut self, backend: Arc<dyn Backend>) -> Router {
+        let gateway = Arc::new(Gateway::new(backend, self.url.clone(), self.oidc.is_some()));
+        let sso = self.oidc.take().map(|provider| oidc::router(provider, Arc::clone(&gateway)));
         let site = Arc::new(Site { url: self.url.clone(), tls: self.tls.is_some() });
         openapi::router()
             .with_state(gateway)
+            .merge(sso.unwrap_or_default())
             .fallback(assets::serve)
             .layer(middleware::from_fn_with_state(site, guard))
     }

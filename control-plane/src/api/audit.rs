@@ -69,7 +69,7 @@ impl Service {
     }
 
     /// Makes a call that only the leader serves: `local` on this member, else `remote` on each other.
-    pub(super) async fn at_leader<T, Local, Remote>(
+    async fn at_leader<T, Local, Remote>(
         &self,
         local: impl Fn() -> Local,
         remote: impl Fn(Channel) -> Remote,
@@ -103,6 +103,19 @@ impl Service {
         Err(unavailable("the control plane has no leader: try again"))
     }
 
+    /// Admits a user whom this member has authenticated.
+    pub(crate) async fn sign_on_at_leader(
+        &self,
+        request: v1::SignOnRequest,
+    ) -> Result<v1::SignOnResponse, Status> {
+        let local = || self.admit_signed_on(this_member(), request.clone());
+        let remote = |channel| {
+            let request = request.clone();
+            async move { grpc::control_plane(channel).sign_on(request).await }
+        };
+        Box::pin(self.at_leader(local, remote)).await
+    }
+
     /// Admits a user whom a member has authenticated. Only the leader serves this.
     pub(super) async fn admit_signed_on(
         &self,
@@ -125,6 +138,6 @@ impl Service {
 }
 
 /// Returns this member as the caller of its own core.
-pub(super) fn this_member() -> Caller {
+fn this_member() -> Caller {
     Caller { role: Role::Member, name: String::new() }
 }

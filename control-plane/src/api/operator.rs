@@ -59,7 +59,11 @@ impl Service {
             .parse()
             .map_err(|_| Status::invalid_argument("this is not a join token (`tow1.…`)"))?;
         let (token, replaces) = match token.is_secret() {
-            true => self.token_for_secret(&token, &request.name).await?,
+            true => self.token_for_secret(&token, &request.name).await.inspect_err(|status| {
+                if status.code() == Code::Unauthenticated {
+                    self.core.record_refused_login(&request.name, "with a bootstrap secret");
+                }
+            })?,
             false => (token, false),
         };
         let used = v1::UseTokenCommand {

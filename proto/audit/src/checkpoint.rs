@@ -28,7 +28,7 @@ impl Signer {
 }
 
 /// Returns whether the holder of `public_key` has signed the checkpoint.
-pub fn is_signed_by(checkpoint: &AuditCheckpoint, public_key: &[u8]) -> bool {
+pub(crate) fn is_signed_by(checkpoint: &AuditCheckpoint, public_key: &[u8]) -> bool {
     let key = UnparsedPublicKey::new(&ED25519, public_key);
     key.verify(&message(checkpoint), &checkpoint.signature).is_ok()
 }

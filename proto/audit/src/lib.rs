@@ -6,6 +6,13 @@
 
 mod chain;
 mod checkpoint;
+pub mod csv;
+pub mod export;
+mod verify;
 
-pub use chain::{GENESIS, entry_hash, hex, sha256};
-pub use checkpoint::{Signer, is_signed_by};
+pub use chain::{GENESIS, entry_hash, from_hex, hex, sha256};
+pub use checkpoint::Signer;
+pub use verify::{Flaw, Verified, Verifier};
+
+#[cfg(test)]
+mod tests;

@@ -145,7 +145,7 @@ impl ControlPlane {
         match waiter {
             Waiter::Request(id) => effects.push(Effect::Answer(id, result.map(to_answer))),
             Waiter::Withheld(id, answer) => {
-                effects.push(Effect::Answer(id, result.map(|_| *answer)))
+                effects.push(Effect::Answer(id, result.map(|_| *answer)));
             }
             Waiter::Create(creation) => {
                 self.proposals.end(&creation);

@@ -79,10 +79,15 @@ fn rows() -> Vec<(Request, &'static [Role])> {
         ListScopedTokens => PEOPLE,
         ListAccess => OPERATORS,
         RevokeAccess(empty()) => OPERATORS,
+        ListAudit(empty()) => PEOPLE,
+        ConfigureAudit(empty()) => OPERATORS,
+        RecordAudit(empty()) => [Role::Member].as_slice(),
+        SignOn { request: empty(), id: token, secret_sha256: empty() } => [Role::Member].as_slice(),
         AddMember { name: empty(), request: empty() } => [Role::Member].as_slice(),
     };
     let fetch = v1::IssueTicketRequest { image_digest: "sha256:0".into(), ..empty() };
     rows.push((Request::IssueTicket(fetch), &[Role::Node]));
+    rows.push((Request::ListAudit(v1::ListAuditRequest { checkpoint: true, ..empty() }), OPERATORS));
     let id = |kind: v1::ResourceKind| v1::ResourceId { kind: kind.into(), ..empty() };
     rows.push((Request::GetResource(id(v1::ResourceKind::Token)), OPERATORS));
     for kind in (1..).map_while(|number| v1::ResourceKind::try_from(number).ok()) {

@@ -1,6 +1,7 @@
 //! Integration tests of the sans-IO control plane. One binary, because each link costs seconds.
 
 mod access;
+mod audit;
 mod authorization;
 mod common;
 mod drains;
@@ -21,4 +22,5 @@ mod sandboxes;
 mod scoped_tokens;
 mod services;
 mod shares;
+mod sign_on;
 mod snapshots;

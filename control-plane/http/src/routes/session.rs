@@ -23,15 +23,15 @@ pub(super) fn router() -> Routes {
 /// The ways to log in, besides a link.
 #[derive(Serialize, JsonSchema)]
 pub(crate) struct LoginOptions {
-    /// Whether `/auth/oidc/login` starts a single sign-on.
+    /// Whether `/auth/oidc/start` starts a single sign-on.
     sso: bool,
 }
 
 /// Returns the ways to log in.
 #[utoipa::path(get, path = "/login", tag = "Sessions", security(()),
     responses((status = 200, description = "The options.", body = doc::LoginOptions)))]
-async fn get_login_options() -> Json<LoginOptions> {
-    Json(LoginOptions { sso: false })
+async fn get_login_options(State(gateway): State<Arc<Gateway>>) -> Json<LoginOptions> {
+    Json(LoginOptions { sso: gateway.has_sso })
 }
 
 #[derive(Deserialize, JsonSchema)]
