@@ -102,7 +102,8 @@ pub(super) async fn run(verb: AuditVerb, env: &Env) -> Outcome {
         AuditVerb::Status(args) => print_status(&args.operator.connect(env).await?, env).await,
         AuditVerb::Enable(args) => {
             let admin = args.operator.connect(env).await?;
-            let (retention_s, entries_max) = (args.retention.unwrap_or(0), args.entries.unwrap_or(0));
+            let (retention_s, entries_max) =
+                (args.retention.unwrap_or(0), args.entries.unwrap_or(0));
             admin.configure_audit(v1::AuditSettings { retention_s, entries_max }).await?;
             print_status(&admin, env).await
         }
@@ -117,8 +118,9 @@ fn retention_s(text: &str) -> Result<u64, String> {
 }
 
 fn not_enabled() -> Failure {
-    Failure::new("the audit log is not enabled in this cluster")
-        .hint("an operator starts it with `tow audit enable`; members cannot be downgraded afterwards")
+    Failure::new("the audit log is not enabled in this cluster").hint(
+        "an operator starts it with `tow audit enable`; members cannot be downgraded afterwards",
+    )
 }
 
 async fn status(admin: &Admin) -> anyhow::Result<v1::AuditStatus> {

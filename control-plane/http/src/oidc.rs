@@ -127,7 +127,8 @@ impl SignOn {
         };
         let refused = |error: &dyn std::fmt::Display| SignOnError::Refused(error.to_string());
         let role = if request.is_operator { Role::Operator } else { Role::User };
-        let admitted = backend.sign_on(request).await.map_err(|status| refused(&status.message()))?;
+        let admitted =
+            backend.sign_on(request).await.map_err(|status| refused(&status.message()))?;
         if flow.is_for_tow {
             let token = admitted.token.parse().map_err(|error| refused(&error))?;
             let code = SignOnCode { user, members: admitted.members, token };

@@ -3,8 +3,7 @@
 use towline_proto::v1::AuditEntry;
 
 /// The first line.
-pub const HEADING: &str =
-    "sequence,time,actor,role,on_behalf_of,action,target,target_id,project,owner,detail,refusal,count";
+pub const HEADING: &str = "sequence,time,actor,role,on_behalf_of,action,target,target_id,project,owner,detail,refusal,count";
 
 /// Returns the line of an entry. `time` is its formatted time.
 pub fn row(entry: &AuditEntry, time: &str) -> String {

@@ -28,7 +28,9 @@ pub enum ExportError {
     #[error("the file is in UTF-16: convert it to UTF-8")]
     Utf16,
     /// The first line is not a checkpoint.
-    #[error("the file does not start with a checkpoint: its start was cut or changed, or it is not an export in JSON Lines")]
+    #[error(
+        "the file does not start with a checkpoint: its start was cut or changed, or it is not an export in JSON Lines"
+    )]
     NoCheckpoint,
     /// Exports were concatenated. The removal of a whole one would go unnoticed.
     #[error("line {0} starts a second export: keep each export in a file of its own")]

@@ -41,7 +41,10 @@ fn export(log: &[AuditEntry], after: usize, last: usize) -> Vec<String> {
         signature: vec![],
     };
     signer().sign(&mut checkpoint);
-    [checkpoint_line(&checkpoint)].into_iter().chain(log[after..last].iter().map(entry_line)).collect()
+    [checkpoint_line(&checkpoint)]
+        .into_iter()
+        .chain(log[after..last].iter().map(entry_line))
+        .collect()
 }
 
 fn verify(text: impl AsRef<[u8]>) -> Result<Verified, ExportError> {

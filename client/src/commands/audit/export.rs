@@ -79,11 +79,14 @@ impl<'a> Download<'a> {
             }
             progress.set(format!("reading the audit log: entry {after_sequence} of {last}"));
             let before_sequence = last.saturating_add(1);
-            let next = v1::ListAuditRequest { after_sequence, before_sequence, ..Default::default() };
+            let next =
+                v1::ListAuditRequest { after_sequence, before_sequence, ..Default::default() };
             let next = self.admin.list_audit(next).await?;
             if next.status.is_some_and(|status| status.first_sequence > after_sequence + 1) {
                 let failure = Failure::new("the log dropped entries faster than they were read");
-                return Err(failure.hint("try again, or raise `tow audit enable --entries`").into());
+                return Err(failure
+                    .hint("try again, or raise `tow audit enable --entries`")
+                    .into());
             }
             self.page = next.entries;
         }
@@ -121,7 +124,8 @@ pub(super) async fn run(args: AuditExportArgs, env: &Env) -> Outcome {
         }
         None => write(download, args.format, std::io::stdout(), env).await?,
     }
-    env.printer.hint(format!("exported entries: {}; continue with --after {last}", range(first, last)));
+    env.printer
+        .hint(format!("exported entries: {}; continue with --after {last}", range(first, last)));
     Ok(Exit::OK)
 }
 

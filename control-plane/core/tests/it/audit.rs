@@ -83,7 +83,8 @@ fn only_a_ticket_for_another_users_sandbox_waits_for_the_disk() {
     for (role, name, waits) in [(Role::User, "ada", false), (Role::Operator, "root", true)] {
         let caller = Caller { role, name: name.into() };
         let now = Now { mono_ms: world.now, unix_ms: 1_000_000 + world.now };
-        let effects = world.core.step(now, Input::Request(RequestId(999), caller, ticket(&sandbox)));
+        let effects =
+            world.core.step(now, Input::Request(RequestId(999), caller, ticket(&sandbox)));
         let is_answer = |it: &Effect| matches!(it, Effect::Answer(RequestId(999), Ok(_)));
         assert_eq!(effects.iter().any(is_answer), !waits, "{name}");
         for effect in effects {
@@ -117,7 +118,8 @@ fn log_is_bounded_and_its_chain_survives_a_snapshot() {
     assert!(configure(&mut world, 86_400, 1000));
     let event = AuditEvent { target: "é".repeat(5000), ..Default::default() };
     let member = Caller { role: Role::Member, name: "m2".into() };
-    let record = |id| Input::Request(RequestId(id), member.clone(), Request::RecordAudit(event.clone()));
+    let record =
+        |id| Input::Request(RequestId(id), member.clone(), Request::RecordAudit(event.clone()));
     world.input(Input::Batch((10_000..11_200).map(record).collect()));
 
     let state = world.core.state();

@@ -79,6 +79,10 @@ fn rows() -> Vec<(Request, &'static [Role])> {
         ListScopedTokens => PEOPLE,
         ListAccess => OPERATORS,
         RevokeAccess(empty()) => OPERATORS,
+        CreateSession { request: empty(), operator: false, issued_ms: 0 } => PEOPLE,
+        DeleteSession(empty()) => PEOPLE,
+        GetSession(empty()) => [Role::Member].as_slice(),
+        GetInventory => PEOPLE,
         ListAudit(empty()) => PEOPLE,
         ConfigureAudit(empty()) => OPERATORS,
         RecordAudit(empty()) => [Role::Member].as_slice(),
@@ -87,7 +91,10 @@ fn rows() -> Vec<(Request, &'static [Role])> {
     };
     let fetch = v1::IssueTicketRequest { image_digest: "sha256:0".into(), ..empty() };
     rows.push((Request::IssueTicket(fetch), &[Role::Node]));
-    rows.push((Request::ListAudit(v1::ListAuditRequest { checkpoint: true, ..empty() }), OPERATORS));
+    rows.push((
+        Request::ListAudit(v1::ListAuditRequest { checkpoint: true, ..empty() }),
+        OPERATORS,
+    ));
     let id = |kind: v1::ResourceKind| v1::ResourceId { kind: kind.into(), ..empty() };
     rows.push((Request::GetResource(id(v1::ResourceKind::Token)), OPERATORS));
     for kind in (1..).map_while(|number| v1::ResourceKind::try_from(number).ok()) {

@@ -61,7 +61,8 @@ fn revoked_user_cannot_sign_on_until_readmitted() {
     let mut world = World::new();
     sign_on(&mut world, ada()).unwrap();
     let (idempotency_key, role) = (world.key(), TokenRole::User.into());
-    let revoke = v1::RevokeAccessRequest { idempotency_key, role, name: "ada".into(), force: false };
+    let revoke =
+        v1::RevokeAccessRequest { idempotency_key, role, name: "ada".into(), force: false };
     world.ask("root", Request::RevokeAccess(revoke)).unwrap();
     sign_on(&mut world, SignOnRequest { adopt: true, ..ada() }).unwrap_err();
     world.now += 60_000;

@@ -41,7 +41,8 @@ impl Flow {
     pub(super) fn resume(headers: &HeaderMap, state: &str) -> Option<Self> {
         let lines = headers.get_all(header::COOKIE).into_iter().filter_map(|it| it.to_str().ok());
         let cookies = lines.flat_map(|line| line.split(';'));
-        let values = cookies.filter_map(|it| it.trim().strip_prefix(COOKIE_NAME)?.strip_prefix('='));
+        let values =
+            cookies.filter_map(|it| it.trim().strip_prefix(COOKIE_NAME)?.strip_prefix('='));
         values.filter_map(Self::parse).find(|flow| flow.state == state)
     }
 

@@ -120,11 +120,13 @@ impl OidcProvider {
         const VERIFY: &str = "verify the identity provider's ID token";
         const READ: &str = "read the user's claims from the identity provider";
         let client = self.client(callback).await?;
-        let exchange = client.exchange_code(AuthorizationCode::new(code)).map_err(failed(REDEEM))?;
+        let exchange =
+            client.exchange_code(AuthorizationCode::new(code)).map_err(failed(REDEEM))?;
         let exchange = exchange.set_pkce_verifier(PkceCodeVerifier::new(flow.verifier.clone()));
         let tokens = exchange.request_async(&self.http).await.map_err(failed(REDEEM))?;
         let id_token = tokens.id_token().ok_or(ProviderError(VERIFY))?;
-        let verified = id_token.claims(&client.id_token_verifier(), &Nonce::new(flow.nonce.clone()));
+        let verified =
+            id_token.claims(&client.id_token_verifier(), &Nonce::new(flow.nonce.clone()));
         let subject = verified.map_err(failed(VERIFY))?.subject().clone();
         let mut claims = payload(&id_token.to_string()).ok_or(ProviderError(VERIFY))?;
         let needed = [&self.config.user_claim, &self.config.groups_claim];
@@ -149,10 +151,11 @@ impl OidcProvider {
         let metadata = tokio::time::timeout(FETCH_TIMEOUT, Box::pin(self.metadata(DISCOVER))).await;
         let metadata = metadata.map_err(failed(DISCOVER))??;
         let methods = metadata.token_endpoint_auth_methods_supported();
-        let auth_type = match methods.is_none_or(|it| it.contains(&CoreClientAuthMethod::ClientSecretBasic)) {
-            true => AuthType::BasicAuth,
-            false => AuthType::RequestBody,
-        };
+        let auth_type =
+            match methods.is_none_or(|it| it.contains(&CoreClientAuthMethod::ClientSecretBasic)) {
+                true => AuthType::BasicAuth,
+                false => AuthType::RequestBody,
+            };
         let callback = RedirectUrl::new(callback.to_owned()).map_err(failed(DISCOVER))?;
         let id = ClientId::new(self.config.client_id.clone());
         let client = CoreClient::from_provider_metadata(metadata, id, self.secret.clone());
@@ -162,10 +165,12 @@ impl OidcProvider {
     /// Returns the provider's endpoints and keys. One request for them is in flight at a time.
     async fn metadata(&self, step: &'static str) -> Result<CoreProviderMetadata, ProviderError> {
         let mut cached = self.metadata.lock().await;
-        if let Some((_, metadata)) = cached.as_ref().filter(|(at, _)| at.elapsed() < METADATA_LIFE) {
+        if let Some((_, metadata)) = cached.as_ref().filter(|(at, _)| at.elapsed() < METADATA_LIFE)
+        {
             return Ok(metadata.clone());
         }
-        let discovered = CoreProviderMetadata::discover_async(self.issuer.clone(), &self.http).await;
+        let discovered =
+            CoreProviderMetadata::discover_async(self.issuer.clone(), &self.http).await;
         let metadata = discovered.map_err(failed(step))?;
         *cached = Some((Instant::now(), metadata.clone()));
         Ok(metadata)
