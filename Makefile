@@ -83,6 +83,7 @@ tools:
 	@tests/setup/terraform.sh >/dev/null || ! command -v micromamba >/dev/null
 	@tests/setup/supply-chain.sh >/dev/null || ! command -v micromamba >/dev/null
 	@[ "$$(id -u)" != 0 ] || tests/setup/container-images.sh busybox docker >/dev/null
+	@[ "$$(id -u)" != 0 ] || tests/setup/console.sh >/dev/null
 
 # Building the tests also builds the binaries. Running `make build` first would compile a fifth of
 # all crates twice, because tests enable more of their features.
@@ -155,6 +156,21 @@ bench-containers: release ## Benchmark the first container in a restarted sandbo
 	@tests/setup/container-images.sh busybox docker >/dev/null
 	$(TARGET)/release/towline-node-agent prepare
 	/usr/bin/python3 benches/containers/start.py $(TARGET)/release $(ARGS)
+
+.PHONY: console test-console bench-console
+console: ## Format the web console's sources and rebuild its committed bundle
+	@tests/setup/console-build.sh format
+	@tests/setup/console-build.sh build
+
+test-console: tools test-guests ## Test the web console in Chromium (needs root; screenshots: TOWLINE_SCREENSHOTS=DIR)
+	@tests/setup/supply-chain.sh >/dev/null
+	TOWLINE_LONG=1 /usr/bin/python3 tests/scenarios/run.py $(TARGET)/debug test_console test_console_pages
+
+bench-console: release ## Benchmark the console's first paint and search with 10,000 hollow nodes (needs root)
+	@tests/setup/packages.sh test
+	@tests/setup/console.sh >/dev/null
+	cargo build --release $(BINARIES) -p towline-benches
+	/usr/bin/python3 benches/console/scale.py $(TARGET)/release $(ARGS)
 
 .PHONY: bench-mcp
 bench-mcp: release ## Benchmark sandbox_exec, a call through the MCP gateway, and find (needs root)

@@ -84,6 +84,11 @@ fn a_coding_agent_edits_without_seeing_its_key() {
 }
 
 #[test]
+fn the_console_follows_a_sandbox_in_chromium() {
+    run(&["test_console"]);
+}
+
+#[test]
 fn process_sandboxes_share_gpus() {
     run(&["test_gpus"]);
 }

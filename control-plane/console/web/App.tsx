@@ -1,0 +1,70 @@
+import { Link, Route, Switch } from "wouter";
+
+import { token } from "./api/client";
+import { SessionContext, useSessionQuery } from "./api/login";
+import { Layout } from "./components/Layout";
+import { Page } from "./components/Page";
+import { Empty, Loaded } from "./components/states";
+import { Approvals } from "./pages/Approvals";
+import { Audit } from "./pages/Audit";
+import { Gpus } from "./pages/Gpus";
+import { Image } from "./pages/Image";
+import { Images } from "./pages/Images";
+import { Login } from "./pages/Login";
+import { Node } from "./pages/Node";
+import { Nodes } from "./pages/Nodes";
+import { Overview } from "./pages/Overview";
+import { Pools } from "./pages/Pools";
+import { RunSet } from "./pages/RunSet";
+import { RunSets } from "./pages/RunSets";
+import { Sandbox } from "./pages/Sandbox";
+import { Sandboxes } from "./pages/Sandboxes";
+import { useStored } from "./stored";
+
+export function App({ loginError }: { loginError: string | null }) {
+  const current = useStored(token);
+  return current ? <SignedIn key={current} /> : <Login error={loginError} />;
+}
+
+function SignedIn() {
+  const { data, error } = useSessionQuery();
+  // Once the session is known, the pages report faults.
+  return (
+    <Loaded query={{ data, error: data ? null : error }}>
+      {(session) => (
+        <SessionContext value={session}>
+          <Layout>
+            <Routes />
+          </Layout>
+        </SessionContext>
+      )}
+    </Loaded>
+  );
+}
+
+function Routes() {
+  return (
+    <Switch>
+      <Route path="/" component={Overview} />
+      <Route path="/nodes" component={Nodes} />
+      <Route path="/nodes/:name">{({ name }) => <Node key={name} name={name} />}</Route>
+      <Route path="/pools" component={Pools} />
+      <Route path="/gpus" component={Gpus} />
+      <Route path="/sandboxes" component={Sandboxes} />
+      <Route path="/sandboxes/:id">{({ id }) => <Sandbox key={id} id={id} />}</Route>
+      <Route path="/approvals" component={Approvals} />
+      <Route path="/run-sets" component={RunSets} />
+      <Route path="/run-sets/:id">{({ id }) => <RunSet key={id} id={id} />}</Route>
+      <Route path="/images" component={Images} />
+      <Route path="/images/findings" component={Image} />
+      <Route path="/audit" component={Audit} />
+      <Route>
+        <Page title="Page not found">
+          <Empty title="There is no page at this address">
+            Go to the <Link href="/">overview</Link>.
+          </Empty>
+        </Page>
+      </Route>
+    </Switch>
+  );
+}

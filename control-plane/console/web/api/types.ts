@@ -1,0 +1,18 @@
+import type { components } from "./schema";
+
+type Schemas = components["schemas"];
+
+export type Attempt = Schemas["AttemptView"];
+export type AuditEntry = Schemas["AuditEntryView"];
+export type Connection = Schemas["Connection"];
+export type FeedEvent = Schemas["EventView"];
+export type Finding = Schemas["FindingView"];
+export type ImageTrust = Schemas["ImageTrustView"];
+export type NodeItem = Schemas["NodeItem"];
+export type Overview = Schemas["Overview"];
+export type Pool = Schemas["PoolView"];
+export type RunSet = Schemas["RunSetView"];
+export type SandboxItem = Schemas["SandboxItem"];
+export type Session = Schemas["Session"];
+export type Totals = Schemas["Totals"];
+export type Usage = Schemas["SandboxUsageView"];

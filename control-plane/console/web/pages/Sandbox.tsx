@@ -1,0 +1,96 @@
+import { useState } from "react";
+import { Link } from "wouter";
+
+import { useLive } from "../api/cache";
+import { api } from "../api/client";
+import { useSession } from "../api/login";
+import type { SandboxItem } from "../api/types";
+import { Card, Facts, Page } from "../components/Page";
+import { Loaded, Notice } from "../components/states";
+import { Relative, Status, Tags } from "../components/values";
+import { exit, mib } from "../format";
+import { paths } from "../paths";
+import { Actions } from "./sandbox/Actions";
+import { Allowances, Connections } from "./sandbox/Connections";
+import { Graphs } from "./sandbox/Graphs";
+import { Timeline } from "./sandbox/Timeline";
+import { resources } from "./Sandboxes";
+
+export function Sandbox({ id }: { id: string }) {
+  const query = useLive(["sandbox", id], (signal) =>
+    api.GET("/api/v1/sandboxes/{sandbox}", { params: { path: { sandbox: id } }, signal }),
+  );
+  const sandbox = query.error ? undefined : query.data;
+  return (
+    <Page
+      title={query.data ? query.data.name || query.data.id : "Sandbox"}
+      parent={{ name: "Sandboxes", path: "/sandboxes" }}
+      status={sandbox && <Status status={sandbox.phase} />}
+      actions={sandbox && <Actions sandbox={sandbox} />}
+    >
+      <Loaded query={query}>{(sandbox) => <Details key={sandbox.id} sandbox={sandbox} />}</Loaded>
+    </Page>
+  );
+}
+
+function Details({ sandbox }: { sandbox: SandboxItem }) {
+  const { user, isOperator } = useSession();
+  const [hasEntered, setHasEntered] = useState(!isOperator || sandbox.owner === user);
+  const reason = [sandbox.desired_reason, sandbox.reason].filter(Boolean).join("; ");
+  return (
+    <>
+      {reason && <Notice>{reason}</Notice>}
+      <Graphs sandbox={sandbox} />
+      <div className="with-aside">
+        <div className="stack">
+          {hasEntered ? (
+            <>
+              <Connections sandbox={sandbox} />
+              <Timeline id={sandbox.id} />
+            </>
+          ) : (
+            <Card title="Activity">
+              <div className="empty">
+                <strong>This sandbox belongs to {sandbox.owner}</strong>
+                <p>Reading its timeline and connections is recorded in the audit log.</p>
+                <button onClick={() => setHasEntered(true)}>Show activity</button>
+              </div>
+            </Card>
+          )}
+        </div>
+        <div className="stack">
+          <Card
+            title="Details"
+            aside={<Link href={paths.audit({ target: sandbox.id })}>Audit log</Link>}
+          >
+            <Facts facts={facts(sandbox)} />
+          </Card>
+          <Allowances sandbox={sandbox} />
+        </div>
+      </div>
+    </>
+  );
+}
+
+function facts(sandbox: SandboxItem) {
+  const { owner, project, node_name, run_set, forked_from } = sandbox;
+  return {
+    Owner: <Link href={paths.sandboxes({ owner })}>{owner}</Link>,
+    Project: <Link href={paths.sandboxes({ project })}>{project}</Link>,
+    Node: node_name && <Link href={paths.node(node_name)}>{node_name}</Link>,
+    Image: sandbox.image,
+    Resources: resources(sandbox),
+    Disk: mib(sandbox.shape.disk_mib),
+    Isolation: sandbox.isolation,
+    Policy: sandbox.policy,
+    "Also allows": sandbox.allow.length > 0 && <Tags tags={sandbox.allow} />,
+    Secrets: sandbox.secrets.length > 0 && <Tags tags={sandbox.secrets} />,
+    Folder: sandbox.folder && <code>{sandbox.folder}</code>,
+    "Run set": run_set && <Link href={paths.runSet(run_set)}>{run_set}</Link>,
+    "Fork of": forked_from && <Link href={paths.sandbox(forked_from)}>{forked_from}</Link>,
+    Command: sandbox.main_exit && exit(sandbox.main_exit),
+    Created: <Relative ms={sandbox.created_ms} />,
+    Stops: sandbox.expires_ms > 0 && <Relative ms={sandbox.expires_ms} future />,
+    ID: <code>{sandbox.id}</code>,
+  };
+}

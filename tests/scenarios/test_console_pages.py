@@ -1,0 +1,202 @@
+"""Every page of the web console, with ordinary data and with hostile text."""
+import re
+import shutil
+import tempfile
+import urllib.parse
+from pathlib import Path
+
+import images
+import supply_chain
+from browser import expect
+from clusters import Sandbox
+from harness import long_only
+from network import unique
+from supply_chain import Advisory
+from test_console import NODES, SiteTest, ada, site
+
+# Each text has no slash, so that it can be a file's name.
+HOSTILE = [
+    "<img src=x onerror=alert(1)>",
+    '"><svg onload=alert(1)>',
+    "<script>alert(1)<",
+    "<style>*{display:none}<!--",
+    "<a href=javascript:alert(1)>open",
+    "javascript:alert(1)",
+    "{{7*7}} ${alert(1)} %s %2e%2e %zz",
+    "&lt;b&gt; &#x3c;i&#x3e;",
+    "=HYPERLINK(A1)+cmd|calc!A0",
+    "__proto__",
+    "W" * 200,
+]
+# Texts with characters that the console shows as escapes, and the part that it must show.
+INVISIBLE = {"\x1b[2Jwiped\x07": "[2Jwiped", "photo\u202egnp.exe": "gnp.exe", "one\nforged line": "forged line"}
+UNPRINTABLE = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
+# Elements and attributes that only injected markup would create.
+INJECTED = "body :is(img[src=x], script, style, [onload], [onerror], a[href^=javascript])"
+
+
+class PagesTest(SiteTest):
+    def folder(self, name):
+        # Images exclude /tmp, so a run set cannot start from a folder there.
+        parent = Path(tempfile.mkdtemp(prefix="tow-", dir="/var/tmp"))
+        self.addCleanup(shutil.rmtree, parent)
+        (parent / name).mkdir()
+        (parent / name / "towline.toml").touch()
+        return parent / name
+
+    def named(self, name, *flags, folder=None, **shape):
+        sync = [] if folder else ["--no-sync"]
+        ada().tow("create", *sync, "--name", name, *ada().flags(**shape), *flags, cwd=folder)
+        self.addCleanup(Sandbox(ada(), name).remove)
+        return Sandbox(ada(), name)
+
+    def fan(self, box, folder, *flags):
+        self.addCleanup(ada().tow, "fan", "rm", box.name, check=False)
+        ada().tow("fan", box.name, *flags, cwd=folder, check=False)
+
+    def scanned(self, name, packages, advisories):
+        """Imports an image with Debian packages, and scans it."""
+        for node in NODES:
+            supply_chain.install(site().root / f"{node}-cache")
+        site().operator.tow("image", "db", "import", supply_chain.database(advisories))
+        ada().tow("image", "import", images.build(unique(), files=supply_chain.debian(packages)), name)
+        ada().tow("image", "scan", name, check=False)
+
+    def until_loaded(self, window):
+        expect(window.page.get_by_text("Loading…")).to_have_count(0)
+        expect(window.page.get_by_role("alert")).to_have_count(0)
+        expect(window.page.get_by_text("This page cannot be shown")).to_have_count(0)
+
+
+@long_only
+class Hostile(PagesTest):
+    def assert_is_text(self, window, texts):
+        """Asserts that the page shows the texts, and that none became markup or widened the page."""
+        main = window.page.get_by_role("main")
+        for text in texts:
+            expect(main).to_contain_text(INVISIBLE.get(text, text))
+        self.assertEqual(window.page.locator(INJECTED).count(), 0)
+        self.assertIsNone(UNPRINTABLE.search(main.text_content() + window.page.title()))
+        self.assertLessEqual(window.overflow(), 0)
+
+    def test_arguments_folders_and_labels_stay_text(self):
+        corpus = [*HOSTILE, *INVISIBLE]
+        folder = self.folder(HOSTILE[0] + "photo\u202egnp.exe")
+        for text in corpus:
+            (folder / text).write_text("prompt")
+        box = self.named(unique(), folder=folder)
+        window = self.console(ada(), f"/sandboxes/{box.name}")
+        for text in corpus:
+            box.exec("true", text)
+        self.assert_is_text(window, [*corpus, r"onerror=alert(1)>photo\u202egnp.exe"])
+        for entry in window.page.locator("summary").filter(has_text="exec.start").all():
+            entry.click()
+        self.assert_is_text(window, ["process.command_args", r"\x1b[2Jwiped\x07", r"one\nforged line"])
+        window.page.evaluate("scrollTo(0, 0)")
+        window.screenshot("hostile-timeline")
+
+        self.fan(box, folder, "--each", *HOSTILE, "--cmd", "true")
+        window.section("Run sets")
+        window.role("link", box.name).click()
+        self.assert_is_text(window, [text[:60] for text in HOSTILE])
+        window.screenshot("hostile-run-set")
+
+    def test_refused_names_and_requested_paths_stay_text(self):
+        box = self.sandbox(policy='[egress]\nhttp = [{ host = "www.corp.example", methods = ["GET"], path = "/ok" }]')
+        paths = [text for text in HOSTILE if not re.search("[ #]", text)]
+        for path in paths:
+            box.exec("curl", "-sg", "--request-target", f"/{path}", "https://www.corp.example/", check=False)
+        window = self.console(ada(), f"/sandboxes/{box.name}")
+        expect(window.row("Blocked connections", "GET www.corp.example").first).to_be_visible()
+        self.assert_is_text(window, [text[:60] for text in paths])
+        window.screenshot("hostile-connections")
+
+        # The cluster refuses these names, and the audit log quotes them.
+        window = self.console(site().operator, "/audit")
+        for text in [*HOSTILE, *INVISIBLE]:
+            self.assertNotEqual(site().operator.tow("node", "cordon", text, check=False).returncode, 0)
+            self.assert_is_text(window, [text[:60]])
+        window.screenshot("hostile-audit")
+
+    def test_findings_stay_text(self):
+        advisories = [Advisory(text, "libexample") for text in HOSTILE]
+        self.scanned("hostile:1", {"libexample": "1.0"}, advisories)
+        window = self.console(ada(), "/images")
+        window.role("link", "hostile:1").click()
+        self.assert_is_text(window, [text[:60] for text in HOSTILE])
+
+    def test_addresses_stay_text(self):
+        window = self.console(ada())
+        for text in [*HOSTILE[:2], HOSTILE[6], HOSTILE[-1], *INVISIBLE]:
+            quoted = urllib.parse.quote(text, safe="")
+            window.visit(f"/sandboxes?owner={quoted}")
+            self.assert_is_text(window, ["No sandboxes match", text])
+            for path in ["/sandboxes/", "/nodes/", "/images/findings?name="]:
+                window.visit(path + quoted)
+                expect(window.page.get_by_role("alert")).to_be_visible()
+                self.assert_is_text(window, [])
+        signed_out = self.window(f"{window.base}/#error={urllib.parse.quote(HOSTILE[0] + ''.join(INVISIBLE))}")
+        self.assert_is_text(signed_out, [HOSTILE[0], *INVISIBLE])
+
+
+@long_only
+class Tour(PagesTest):
+    def populate(self):
+        self.scanned("ranker:2.4", {"libexample": "1.0", "libparse": "2.3", "zipper": "0.9"}, [
+            Advisory("TEST-2030-0001", "libexample", fixed="1.1"),
+            Advisory("TEST-2030-0002", "libparse", fixed="2.3.4", severity="high"),
+            Advisory("TEST-2030-0003", "zipper", severity="low")])
+        folder = self.folder("ranker")
+        source = self.named("fix-flaky-test", folder=folder, cpus=2, memory="2g")
+        self.fan(source, folder, "-n", 3, "--cmd", "true", "--check", 'test "$TOWLINE_ATTEMPT" != 2')
+        self.named("train-ranker", "--pool=gpu", "--gpus=1", image="ranker:2.4", cpus=16, memory="32g")
+        self.named("api-tests", cpus=12, memory="16g")
+        ada().tow("stop", self.named("docs-preview").name)
+        policy = ada().policy('[egress]\nallow = ["*.corp.example"]\ndeny = ["hr.corp.example"]', "dev")
+        return self.named("brisk-otter", "--policy", policy, cpus=4, memory="4g")
+
+    def test_every_page_is_accessible_in_both_themes_and_fits_a_phone(self):
+        box = self.populate()
+        window = self.console(site().operator)
+        owner = self.console(ada(), f"/sandboxes/{box.name}")
+        for command in ["curl -s https://packages.corp.example/", "curl -s https://outside.example/",
+                        "dd if=/dev/urandom of=/model.bin bs=1M count=48", "curl -s https://hr.corp.example/",
+                        "gzip -k /model.bin"]:
+            box.exec(*command.split(), check=False)
+        expect(owner.role("region", "Disk")).to_contain_text(re.compile(r"\d\d(\.\d)? MiB"))
+
+        def inspect(window, name, text):
+            expect(window.page.get_by_role("main")).to_contain_text(re.compile(text))
+            self.until_loaded(window)
+            size = window.page.viewport_size
+            for theme in ["dark", "light"]:
+                window.page.emulate_media(color_scheme=theme)
+                expect(window.page.locator("html")).to_have_css("color-scheme", theme)
+                with self.subTest(page=name, theme=theme):
+                    self.assertEqual(window.accessibility_violations(), [])
+                window.screenshot(f"{name}-{theme}")
+            window.page.set_viewport_size({"width": 390, "height": 800})
+            with self.subTest(page=name):
+                self.assertLessEqual(window.overflow(), 0)
+            window.screenshot(f"{name}-phone")
+            window.page.set_viewport_size(size)
+
+        # For each section: a pattern of its text, and optionally a link with a pattern of that page.
+        for section, text, *detail in [
+            ("Sandboxes", "train-ranker.*16 CPUs · 32 GiB · 1 GPU"),
+            ("Run sets", "2 passed, 1 failed", "fix-flaky-test", "#2Failed"),
+            ("Images", "Not scanned.*1 critical1 high1 low", "ranker:2.4", "TEST-2030-0001libexample1.01.1"),
+            ("Nodes", "build-1.*build-2", "gpu-1", "GPU reserved50%.*train-ranker"),
+            ("Pools", "No pool.*2 of 2.*gpu.*1 of 1"),
+            ("GPUs", "1of 2 reserved.*Healthy"),
+            ("Approvals", "No connections are waiting"),
+            ("Audit log", "sandbox.createbrisk-otter"),
+            ("Overview", "Ready 3.*GPU reserved50%"),
+        ]:
+            name = section.lower().replace(" ", "-")
+            window.section(section)
+            inspect(window, name, text)
+            if detail:
+                window.role("link", detail[0]).click()
+                inspect(window, f"{name}-detail", detail[1])
+        inspect(owner, "sandbox", "outside.example.*gzip -k")
