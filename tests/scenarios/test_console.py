@@ -16,7 +16,7 @@ NODES = ["build-1", "build-2", "gpu-1"]
 
 @functools.cache
 def provider():
-    return oidc.Provider(f"{URL}/auth/oidc/callback")
+    return oidc.Provider(7490, URL)
 
 
 @functools.cache
@@ -97,6 +97,7 @@ class Login(SiteTest):
 
     def sign_on(self, account, path="/"):
         site()
+        provider().until_ready()
         window = self.window(URL + path)
         window.origins.append(provider().issuer)
         window.role("link", "Sign in with SSO").click()
@@ -268,7 +269,8 @@ class Keyboard(SiteTest):
         keys.press("?")
         expect(dialog).to_contain_text("Next row")
         window.screenshot("shortcuts")
-        keys.press("Escape")
+        keys.press("Tab")
+        keys.press("Enter")
         expect(dialog).to_have_count(0)
 
         keys.type("gn")
