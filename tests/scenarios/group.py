@@ -1,0 +1,71 @@
+"""A control plane of several members on loopback, each with an HTTP API."""
+import subprocess
+
+import harness
+from clusters import CAPACITY, Client, image, own_cache
+from harness import wait_for
+from network import unique
+
+
+class Group:
+    """Members that listen on the ports from `port` on. `tables` is appended to their configuration."""
+
+    def __init__(self, port, size=3, tables=""):
+        self.operator = Client(unique())
+        self.root, self.port, self.servers = self.operator.root, port, {}
+        self.endpoints = {f"m{number}": f"127.0.0.1:{port + number}" for number in range(size)}
+        self.urls = dict(zip(self.endpoints, self.urls_from(port, size)))
+        secrets = {role: unique().ljust(32, "x") + role for role in ["member", "node", "operator"]}
+        files = "".join(f'{role}_secret_file = "{self.root}/{role}.secret"\n' for role in secrets)
+        for role, secret in secrets.items():
+            (self.root / f"{role}.secret").touch(0o600)
+            (self.root / f"{role}.secret").write_text(secret)
+        for name, endpoint in self.endpoints.items():
+            (self.root / f"{name}.toml").write_text(
+                f'data_dir = "{self.root}/{name}"\nlisten = "{endpoint}"\nmember_name = "{name}"\n'
+                f"initial_members = {list(self.endpoints.values())}\n{files}"
+                f'[http]\nlisten = "{self.urls[name].removeprefix("http://")}"\n{tables}')
+            self.start(name)
+        login = ["login", *self.endpoints.values(), "--user=root"]
+        wait_for("a cluster", lambda: not self.operator.tow(*login, input=secrets["operator"], check=False).returncode)
+
+    @staticmethod
+    def urls_from(port, size):
+        return [f"http://127.0.0.1:{port + 10 + number}" for number in range(size)]
+
+    def start(self, name):
+        program = harness.binaries / ("towline-node-agent" if name == "node" else "towline-control-plane")
+        with open(self.root / f"{name}.log", "a") as log:
+            self.servers[name] = subprocess.Popen([program, "--config", self.root / f"{name}.toml"],
+                                                  env=self.operator.env, stdout=log, stderr=log)
+
+    def kill(self, name):
+        self.servers[name].kill()
+        self.servers[name].wait()
+
+    def add_node(self):
+        (self.root / "node.toml").write_text(
+            f'name = "n1"\ndata_dir = "{self.root}/node"\ncontrol_plane = {list(self.endpoints.values())}\n'
+            f'cache_dir = "{own_cache(self.root / "node-cache")}"\nlink_listen = "127.0.0.1:{self.port + 20}"\n'
+            f'token_file = "{self.root}/node.secret"\nisolation_process = true\nwarm = false\n'
+            f'accel = "tcg"\n{CAPACITY}')
+        self.start("node")
+        wait_for("the node", lambda: [node["state"] for node in self.operator.json("node", "ls")] == ["ready"])
+        self.operator.tow("image", "import", "--shared", image(), "base:1")
+
+    def user(self, name):
+        client = Client(unique())
+        token = self.operator.tow("token", "create", "--name", name).out
+        client.tow("login", *self.endpoints.values(), "--user", name, input=token)
+        return client
+
+    def leader(self):
+        """Returns the leader's name, once all members vote."""
+        def found():
+            members = self.operator.json("member", "ls")
+            if [member["role"] for member in members] == ["voter"] * len(self.endpoints):
+                return next((member["name"] for member in members if member["leads"]), None)
+        return wait_for("a leader of all members", found)
+
+    def follower(self):
+        return min(set(self.endpoints) - {self.leader()})
