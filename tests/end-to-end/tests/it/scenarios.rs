@@ -49,6 +49,11 @@ fn an_image_is_scanned_for_vulnerabilities() {
 }
 
 #[test]
+fn the_audit_log_outlives_its_leader_and_people_sign_on() {
+    run(&["test_audit", "test_sso"]);
+}
+
+#[test]
 fn services_follow_their_owner() {
     run(&["test_services"]);
 }
