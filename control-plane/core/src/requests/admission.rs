@@ -177,7 +177,7 @@ fn check_gpus(gpus: Option<&mut v1::GpuRequest>) -> Result<(), Refusal> {
         };
     }
     // A full share and an empty request both mean one whole GPU.
-    if gpus.share_milli == WHOLE.into() || gpus.count == 0 && gpus.share_milli == 0 {
+    if gpus.share_milli == u32::from(WHOLE) || gpus.count == 0 && gpus.share_milli == 0 {
         (gpus.count, gpus.share_milli) = (1, 0);
     }
     Ok(())

@@ -149,7 +149,7 @@ pub(crate) fn times(gpus: &[Gpu], free: Gpus, request: &GpuRequest) -> u64 {
     let free = free.map(|(_, free)| u64::from(free));
     match request.share_milli {
         0 => {
-            free.filter(|free| *free == WHOLE.into()).count() as u64
+            free.filter(|free| *free == u64::from(WHOLE)).count() as u64
                 / u64::from(request.count.max(1))
         }
         share => free.map(|free| free / u64::from(share)).sum(),
