@@ -65,6 +65,8 @@ schemas! { define_responses:
     Event = views::EventView,
     Events = List<views::EventView>,
     ExecResult = exec::ExecResult,
+    Findings = views::ImageTrustView,
+    Images = List<routes::images::ImageItem>,
     LoginOptions = session::LoginOptions,
     Members = List<views::MemberView>,
     NewSession = session::NewSession,

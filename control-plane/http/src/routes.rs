@@ -4,6 +4,7 @@ pub(crate) mod audit;
 pub(crate) mod connections;
 pub(crate) mod events;
 pub(crate) mod exec;
+pub(crate) mod images;
 pub(crate) mod nodes;
 pub(crate) mod reports;
 mod run_sets;
@@ -27,6 +28,7 @@ pub(crate) fn all() -> Routes {
         .merge(events::router())
         .merge(connections::router())
         .merge(run_sets::router())
+        .merge(images::router())
         .merge(reports::router())
         .merge(audit::router())
 }

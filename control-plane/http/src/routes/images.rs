@@ -1,0 +1,74 @@
+//! Images, and the findings of their scans.
+
+use std::collections::HashMap;
+
+use axum::Json;
+use axum::extract::Query;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use towline_proto::v1;
+use towline_sdk::views::{ImageTrustView, ImageView};
+use utoipa::IntoParams;
+use utoipa_axum::routes;
+
+use super::Routes;
+use crate::auth::User;
+use crate::error::Reply;
+use crate::openapi as doc;
+use crate::page::List;
+
+pub(super) fn router() -> Routes {
+    Routes::new().routes(routes!(list_images)).routes(routes!(get_findings))
+}
+
+/// An image name with the state of its scan.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct ImageItem {
+    #[serde(flatten)]
+    image: ImageView,
+    /// Null if the name has only just been created.
+    trust: Option<ImageTrustView>,
+}
+
+/// Lists the image names that the caller's project can use, or all of them for an operator.
+#[utoipa::path(get, path = "/images", tag = "Images",
+    responses((status = 200, description = "The images.", body = doc::Images)))]
+async fn list_images(user: User) -> Reply<List<ImageItem>> {
+    let all = user.inventory().await?.is_operator();
+    let images = match all {
+        true => user.client.admin().list_images().await?,
+        false => user.client.list_images().await?,
+    };
+    let scanned = user.client.list_image_trust(all, false).await?.images;
+    let scanned: HashMap<_, _> = scanned.iter().map(|it| ((&it.project, &it.digest), it)).collect();
+    let item = |image: &v1::Image| ImageItem {
+        image: image.into(),
+        trust: scanned.get(&(&image.project, &image.digest)).map(|it| ImageTrustView::from(*it)),
+    };
+    Ok(Json(images.iter().map(item).collect()))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct FindingsQuery {
+    /// The image's name or digest.
+    name: String,
+    /// The project, by default the caller's; empty for the shared images.
+    project: Option<String>,
+}
+
+/// Returns an image's findings, most severe first, and the sandboxes that use it.
+#[utoipa::path(get, path = "/images/findings", tag = "Images", params(FindingsQuery),
+    responses((status = 200, description = "The image.", body = doc::Findings)))]
+async fn get_findings(user: User, Query(query): Query<FindingsQuery>) -> Reply<ImageTrustView> {
+    // Users see a shared image through their own project.
+    let is_operator = user.inventory().await?.is_operator();
+    let project = query.project.filter(|project| is_operator || !project.is_empty());
+    let request = v1::GetImageTrustRequest { image: query.name, project, actor: None };
+    let found = user.client.call(move |mut rpc| {
+        let request = request.clone();
+        async move { rpc.get_image_trust(request).await }
+    });
+    Ok(Json(ImageTrustView::from(&found.await?.image.unwrap_or_default())))
+}
