@@ -34,7 +34,7 @@ pub enum Error {
     #[error("could not read the image's files")]
     Io(#[from] io::Error),
     /// A file that has to be parsed is too large.
-    #[error("the image's {0} is larger than the limit of {} MiB", TEXT_MAX >> 20)]
+    #[error("the image's {0} is larger than the limit of {mib} MiB", mib = TEXT_MAX >> 20)]
     TooLarge(String),
     /// A path to keep does not exist.
     #[error("the image has no {0} to keep")]

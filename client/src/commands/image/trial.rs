@@ -13,12 +13,12 @@ use towline_images::ImageConfig;
 use towline_policy::Pattern;
 use towline_proto::v1;
 use towline_sdk::images::import::{self, Source};
-use towline_sdk::{files, human, ids, sandboxes};
+use towline_sdk::{files, ids, sandboxes};
 
 pub(super) use self::commands::Run;
 use self::commands::{Commands, Words};
 use super::unpacked::Unpacked;
-use super::{describe, names};
+use super::{attest, describe, names};
 use crate::cluster::Cluster;
 use crate::env::Env;
 use crate::error::{Exit, Failure};
@@ -201,17 +201,9 @@ impl<'a> Trial<'a> {
         let results = vec![v1::ClientResult { kind: kind.into(), json: result.to_string() }];
         let request =
             v1::AttestImage { name: name.into(), sbom: true, results, ..Default::default() };
-        let progress = env.printer.progress(format!("attesting {name}"));
-        let show = |step: &v1::ImageImportProgress| progress.set(describe("attesting", name, step));
-        let attested = super::on_node_with_image(cluster, env, async |store| {
-            Ok(towline_sdk::images::attest_image(store, &candidate.digest, request.clone(), &show)
-                .await?)
-        });
-        let attested = Box::pin(attested).await;
-        drop(progress);
-        match &attested {
-            Ok(done) => done.omitted.iter().for_each(|why| env.printer.note(human::printable(why))),
-            Err(error) => env.printer.warning(format!("{name} has no attestations: {error:#}")),
+        let attested = Box::pin(attest::attach(cluster, &candidate.digest, None, &request, env)).await;
+        if let Err(error) = &attested {
+            env.printer.warning(format!("{name} has no attestations: {error:#}"));
         }
         let image = v1::ImageImported {
             digest: candidate.digest.clone(),
