@@ -104,7 +104,12 @@ impl Member {
             seed: [seed ^ self.id, seed ^ (self.life << 32)],
             snapshot_entries: SNAPSHOT_ENTRIES,
         };
-        self.core = Some(ControlPlane::new(config, recovered)?);
+        let mut core = ControlPlane::new(config, recovered)?;
+        // Half of the clusters have an audit log, whose chain is part of the state that must agree.
+        if bug == Bug::None && seed % 2 == 1 {
+            core.audit_new_cluster();
+        }
+        self.core = Some(core);
         self.wal = Some(wal);
         self.written_at = 0;
         Ok(())

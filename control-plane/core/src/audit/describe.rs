@@ -7,7 +7,7 @@ mod details;
 pub(super) mod supply_chain;
 
 use towline_proto::ids::{NodeId, RunSetId, SandboxId, TokenId};
-use towline_proto::v1::{self, AuditEvent, Desired, command::What};
+use towline_proto::v1::{self, AuditEvent, Desired, TokenRole, command::What};
 
 use super::system_event;
 use crate::input::{Caller, Request, Role};
@@ -84,7 +84,9 @@ pub(super) fn of_request(state: &State, caller: &Caller, request: &Request) -> O
             return only(Recorded::IfRefused, on_sandbox(change("sandbox.read", ""), hidden));
         }
         Request::CreateRunSet(it) => {
-            change("run-set.create", it.spec.as_ref().map_or("", |spec| &spec.name))
+            let spec = it.spec.as_ref()?;
+            let source = on_id(state, AuditEvent::default(), &spec.source_id).target;
+            event("run-set.create", &spec.name, format!("of {source}"))
         }
         Request::CancelRunSet(it) => with_id("run-set.cancel", id_text::<RunSetId>(&it.id)),
         Request::DeleteRunSet(it) => with_id("run-set.delete", id_text::<RunSetId>(&it.id)),
@@ -132,7 +134,11 @@ pub(super) fn of_request(state: &State, caller: &Caller, request: &Request) -> O
         }
         Request::AddMember { name, request } => event("member.join", name, request.address.clone()),
         Request::CreateToken { request: it, .. } => {
-            in_project(event("token.create", &it.name, details::token(it)), &it.project)
+            // Its holder can log in under that name, so the user must see it.
+            let is_for_user = matches!(it.role(), TokenRole::User | TokenRole::Operator);
+            let owner = if is_for_user { it.name.clone() } else { String::new() };
+            let event = AuditEvent { owner, ..event("token.create", &it.name, details::token(it)) };
+            in_project(event, &it.project)
         }
         Request::RevokeToken(it) => with_id("token.revoke", id_text::<TokenId>(&it.token_id)),
         Request::CreateScopedToken { request: it, .. } => AuditEvent {
