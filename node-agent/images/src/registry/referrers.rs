@@ -12,6 +12,7 @@ use tokio::task::spawn_blocking;
 
 use super::blob;
 use super::error::PullError;
+use super::manifest::CONTENT_DIGEST;
 use super::progress::TransferProgress;
 use super::session::{Body, Get, RegistryRequest, Session};
 use super::transport::read;
@@ -33,13 +34,9 @@ pub(super) async fn pull(
 ) -> Result<Vec<Descriptor>, PullError> {
     let mut download = Download { session, store, image, bytes: 0, found: Vec::new() };
     for listed in newest(listed(session, image).await?) {
-        let (expected, path) = (listed.digest, format!("manifests/{}", listed.digest));
+        let path = format!("manifests/{}", listed.digest);
         let bytes = session.retrying(|| get(session, &path, ACCEPT)).await?;
-        let found = Digest::of(&bytes);
-        if found != expected {
-            return Err(PullError::WrongDigest { host: session.host(), expected, found });
-        }
-        download.add(bytes, None).await?;
+        download.add(matching(session, bytes, Some(listed.digest))?, None).await?;
     }
     for (suffix, artifact_type) in TAGGED {
         let path = format!("{}.{suffix}", fallback(image));
@@ -178,7 +175,22 @@ fn fallback(image: &Digest) -> String {
 
 async fn get(session: &Session, path: &str, accept: &'static str) -> Result<Vec<u8>, PullError> {
     let response = session.get(Get { path, accept: Some(accept), from: 0, what: path }).await?;
-    read(response, limits::DOCUMENT_MAX, session.retry.document, "manifest").await
+    let said = response.headers().get(CONTENT_DIGEST);
+    let said = said.and_then(|value| value.to_str().ok()?.parse().ok());
+    let bytes = read(response, limits::DOCUMENT_MAX, session.retry.document, "manifest").await?;
+    matching(session, bytes, said)
+}
+
+fn matching(
+    session: &Session,
+    bytes: Vec<u8>,
+    expected: Option<Digest>,
+) -> Result<Vec<u8>, PullError> {
+    let found = Digest::of(&bytes);
+    match expected.filter(|expected| *expected != found) {
+        Some(expected) => Err(PullError::WrongDigest { host: session.host(), expected, found }),
+        None => Ok(bytes),
+    }
 }
 
 /// Uploads a manifest, and returns whether the registry has listed it as a referrer.

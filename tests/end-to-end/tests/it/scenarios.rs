@@ -54,6 +54,11 @@ fn the_audit_log_outlives_its_leader_and_people_sign_on() {
 }
 
 #[test]
+fn a_saved_image_is_attested() {
+    run(&["test_attestations"]);
+}
+
+#[test]
 fn services_follow_their_owner() {
     run(&["test_services"]);
 }
