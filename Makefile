@@ -172,6 +172,12 @@ bench-console: release ## Benchmark the console's first paint and search with 10
 	cargo build --release $(BINARIES) -p towline-benches
 	/usr/bin/python3 benches/console/scale.py $(TARGET)/release $(ARGS)
 
+.PHONY: bench-attest
+bench-attest: release ## Benchmark signing and provenance against cosign (needs root)
+	@tests/setup/packages.sh test
+	@tests/setup/supply-chain.sh >/dev/null
+	/usr/bin/python3 benches/attest/sign.py $(TARGET)/release $(ARGS)
+
 .PHONY: bench-mcp
 bench-mcp: release ## Benchmark sandbox_exec, a call through the MCP gateway, and find (needs root)
 	@tests/setup/packages.sh test

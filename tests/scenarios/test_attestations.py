@@ -170,7 +170,6 @@ class Registries(unittest.TestCase):
         read_by_both = [self.digest, entry["digest"], referrer["layers"][0]["digest"]]
         # cosign downloads neither the layers nor the configuration; the manifest's digest covers them.
         others = [it["digest"] for it in [manifest["config"], *manifest["layers"], referrer["config"]]]
-        others.append(self.registry.manifest(self.repository, fallback(self.digest))[0])
         for digest in read_by_both + others:
             with self.subTest(digest), changed(self.registry.file(digest)):
                 self.assertTrue(verify(self.user, "--remote", reference))

@@ -201,7 +201,8 @@ impl<'a> Trial<'a> {
         let results = vec![v1::ClientResult { kind: kind.into(), json: result.to_string() }];
         let request =
             v1::AttestImage { name: name.into(), sbom: true, results, ..Default::default() };
-        let attested = Box::pin(attest::attach(cluster, &candidate.digest, None, &request, env)).await;
+        let attested =
+            Box::pin(attest::attach(cluster, &candidate.digest, None, &request, env)).await;
         if let Err(error) = &attested {
             env.printer.warning(format!("{name} has no attestations: {error:#}"));
         }

@@ -102,7 +102,7 @@ async fn remote(
         for project in [None, Some("")] {
             let keys = cluster.signing_keys(project, false).await?.keys;
             for key in keys.into_iter().take(KEYS_MAX) {
-                retired.extend((key.retired_ms != 0).then(|| format!("sha256:{}", key.id)));
+                retired.extend((key.retired_ms != 0).then_some(key.id));
                 request.keys.push(key.public_der);
             }
         }
