@@ -36,15 +36,18 @@ pub fn check(state: &State) -> Result<(), Violation> {
 }
 
 fn projects_have_one_current_key(state: &State) -> Result<(), Violation> {
-    let mut keys = state.supply_chain.key_lists().flat_map(|keys| keys.iter().enumerate());
-    let is_wrong = |(age, key): &(usize, &towline_proto::v1::SigningKey)| match age {
-        0 => key.retired_ms != 0,
-        _ => key.retired_ms == 0 || !key.sealed.is_empty(),
-    };
-    match keys.find(is_wrong) {
-        Some((_, key)) => Err(Violation(format!("key {} is out of order", key.id))),
-        None => Ok(()),
+    for keys in state.supply_chain.key_lists() {
+        for (age, key) in keys.iter().enumerate() {
+            let is_retired = key.retired_ms != 0 && key.sealed.is_empty();
+            if is_retired != (age > 0) || keys[..age].iter().any(|newer| newer.id == key.id) {
+                return Err(Violation(format!(
+                    "signing key {} is out of order or repeated",
+                    key.id
+                )));
+            }
+        }
     }
+    Ok(())
 }
 
 fn run_sets_are_consistent(state: &State) -> Result<(), Violation> {

@@ -1,4 +1,4 @@
-//! In-toto statements, DSSE bundles, signing keys and the patch clock.
+//! In-toto statements, DSSE bundles and signing keys.
 //!
 //! A [`Statement`] says something about an image. A [`SigningKey`] signs it, a [`Bundle`] holds it
 //! with its signature in the format that cosign reads, and [`check`] verifies a bundle. Nothing here

@@ -12,7 +12,7 @@ use towline_proto::v1::{
 };
 
 use self::run_sets::RunSets;
-use crate::policies::{POLICY, SECRET, put_policy, put_secret};
+use crate::policies::{POLICY, SECRET, put_policy, put_secret, rotate_key};
 use crate::rng::Rng;
 use crate::world::Setup;
 
@@ -143,7 +143,11 @@ impl Client {
             return Operation { request, mark: RUN_SET.to_owned(), unsure: false };
         }
         if self.rng.percent(8) {
-            let put = if self.rng.percent(50) { put_policy } else { put_secret };
+            let put = match self.rng.percent(50) {
+                true => put_policy,
+                false if self.has_secret && self.operation.is_multiple_of(2) => rotate_key,
+                false => put_secret,
+            };
             let request = put(key, &format!("{}-{}", self.name, self.operation));
             return Operation { request, mark: String::new(), unsure: false };
         }
@@ -311,6 +315,7 @@ impl Client {
                 }
             }
             Ok(Answer::Image(_)) => {}
+            Ok(Answer::Done) if matches!(operation.request, Request::SupplyChain(_)) => {}
             Ok(Answer::Resource(resource)) => match resource.status {
                 Some(v1::resource::Status::Secret(_)) => self.has_secret = true,
                 _ => self.has_policy = true,

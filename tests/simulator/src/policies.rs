@@ -1,6 +1,6 @@
-//! The policy and the secret that all clients share, and the requests that change them.
+//! The policy, the secret and the signing key that all clients share, and the requests that change them.
 
-use towline_control_core::Request;
+use towline_control_core::{Request, SupplyChainRequest};
 use towline_proto::v1::{self, ResourceKind, resource_spec::Kind};
 
 pub(crate) const POLICY: &str = "shared";
@@ -17,6 +17,14 @@ pub(crate) fn put_secret(key: Vec<u8>, mark: &str) -> Request {
     let (hosts, sealed) = (vec!["api.example".to_owned()], mark.as_bytes().to_vec());
     let spec = v1::SecretSpec { hosts, sealed, ..Default::default() };
     put(key, ResourceKind::Secret, SECRET, Kind::Secret(spec))
+}
+
+/// Returns a request that rotates the project's signing key.
+pub(crate) fn rotate_key(idempotency_key: Vec<u8>, mark: &str) -> Request {
+    let (project, id, sealed) = ("default".to_owned(), mark.to_owned(), mark.as_bytes().to_vec());
+    let key = v1::SigningKey { project, id, sealed, ..Default::default() };
+    let request = v1::RotateSigningKeyRequest { idempotency_key, project: None };
+    Request::SupplyChain(SupplyChainRequest::RotateKey(request, key))
 }
 
 fn put(idempotency_key: Vec<u8>, kind: ResourceKind, name: &str, spec: Kind) -> Request {

@@ -12,7 +12,7 @@ use crate::common::{World, sandbox};
 
 const MIB: u64 = 1 << 20;
 
-fn digest(number: u32) -> String {
+pub(crate) fn digest(number: u32) -> String {
     format!("sha256:{number:064}")
 }
 
@@ -20,10 +20,10 @@ fn kind<T: std::fmt::Debug>(result: Result<T, Refusal>) -> RefusalKind {
     result.unwrap_err().kind
 }
 
-struct Tenants(World);
+pub(crate) struct Tenants(pub(crate) World);
 
 impl Tenants {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let mut world = World::new();
         for (user, project) in [("ada", "red"), ("bob", "blue")] {
             let token = world.token_in(project, TokenRole::User, user);
@@ -39,7 +39,13 @@ impl Tenants {
     }
 
     /// Claims a size of one byte, and another project.
-    fn put(&mut self, user: &str, name: &str, number: u32, shared: bool) -> Result<(), Refusal> {
+    pub(crate) fn put(
+        &mut self,
+        user: &str,
+        name: &str,
+        number: u32,
+        shared: bool,
+    ) -> Result<(), Refusal> {
         let (name, digest, project) = (name.into(), digest(number), "red".into());
         let image = Some(v1::Image { name, digest, bytes: 1, project, ..Default::default() });
         let put = v1::PutImageRequest { idempotency_key: self.0.key(), image, shared };
@@ -47,12 +53,17 @@ impl Tenants {
     }
 
     /// Uploads and names an image of 200 MiB.
-    fn import(&mut self, user: &str, name: &str, number: u32) -> Result<(), Refusal> {
+    pub(crate) fn import(&mut self, user: &str, name: &str, number: u32) -> Result<(), Refusal> {
         self.upload(user, number, 200 * MIB)?;
         self.put(user, name, number, false)
     }
 
-    fn delete(&mut self, user: &str, name: &str, project: Option<&str>) -> Result<(), Refusal> {
+    pub(crate) fn delete(
+        &mut self,
+        user: &str,
+        name: &str,
+        project: Option<&str>,
+    ) -> Result<(), Refusal> {
         let (name, project) = (name.into(), project.map(str::to_owned));
         let delete = v1::DeleteImageRequest { idempotency_key: self.0.key(), name, project };
         self.0.ask(user, Request::DeleteImage(delete)).map(drop)
@@ -70,7 +81,7 @@ impl Tenants {
     }
 
     /// Creates a sandbox with 256 MiB of disk and returns its image's digest.
-    fn create(&mut self, user: &str, image: &str) -> Result<String, Refusal> {
+    pub(crate) fn create(&mut self, user: &str, image: &str) -> Result<String, Refusal> {
         let source = Some(v1::image_ref::Source::Oci(image.into()));
         let spec = Some(v1::SandboxSpec {
             image: Some(v1::ImageRef { source }),
@@ -89,7 +100,7 @@ impl Tenants {
     }
 
     /// Returns the newest command version in the log, and the snapshot's version.
-    fn versions(&self) -> (u32, u32) {
+    pub(crate) fn versions(&self) -> (u32, u32) {
         let batches =
             self.0.log.iter().filter_map(|it| v1::CommandBatch::decode(&it.data[..]).ok());
         let bytes = snapshot::encode(self.0.core.state());

@@ -24,3 +24,4 @@ mod services;
 mod shares;
 mod sign_on;
 mod snapshots;
+mod supply_chain;

@@ -4,6 +4,7 @@
 
 mod decisions;
 mod documents;
+mod images;
 mod mcp;
 mod properties;
 mod secrets;

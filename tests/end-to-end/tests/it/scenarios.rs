@@ -59,6 +59,11 @@ fn a_saved_image_is_attested() {
 }
 
 #[test]
+fn a_policy_admits_only_signed_images() {
+    run(&["test_admission"]);
+}
+
+#[test]
 fn services_follow_their_owner() {
     run(&["test_services"]);
 }
