@@ -50,7 +50,7 @@ fn an_image_is_scanned_for_vulnerabilities() {
 
 #[test]
 fn the_audit_log_outlives_its_leader_and_people_sign_on() {
-    run(&["test_audit", "test_sso"]);
+    run(&["test_audit", "test_sso", "test_http"]);
 }
 
 #[test]
