@@ -297,7 +297,7 @@ class Features(Case):
         name, client = new_user()
         api, code = Api.of(client), code_of(client)
         for role, status in [("operator", 200), ("user", 403)]:
-            embedded().tow("access", "set", name, "--role", role)
+            embedded().tow("access", "set-role", name, role)
             self.assertEqual((api.get("session")["role"], api.status("POST", "nodes/embedded/uncordon")), (role, status))
         with api.stream("watch") as changes:
             embedded().tow("access", "revoke", name)
@@ -341,8 +341,7 @@ class Members(unittest.TestCase):
         apis = {name: Api(url, token) for name, url in group.urls.items()}
         for api in apis.values():
             self.assertEqual([api.status("POST", "session", {"code": code}), api.status("GET", "members")], [401, 200])
-        for _ in range(3):
-            wait_for("a rotation", lambda: not group.operator.tow("keys", "rotate", check=False).returncode)
+        group.operator.tow("keys", "rotate")
         group.kill(leader)
         wait_for("a new leader", lambda: apis[follower].status("GET", "members") == 200)
         apis[follower].ok("DELETE", "session")
@@ -352,6 +351,9 @@ class Members(unittest.TestCase):
                 with contextlib.suppress(OSError):
                     return api.status("GET", "overview")
             wait_for(f"{name} to refuse the session", lambda: status() == 401)
+        api = Api.of(group.operator)
+        group.operator.tow("keys", "retire", "--force")
+        self.assertEqual([api.status("GET", "members"), Api.of(group.operator).status("GET", "members")], [401, 200])
 
     def test_only_tls_leaves_loopback(self):
         group = Group(5500, size=1)

@@ -1,7 +1,8 @@
 //! The rotated keys. They are encrypted, and only the driver can read them.
 
-use towline_proto::v1::KeyRing;
+use towline_proto::v1::{KeyPhase, KeyRing};
 
+use super::sessions::Sessions;
 use super::{ApplyResult, State};
 use crate::refusal::{Refusal, RefusalKind};
 
@@ -10,6 +11,10 @@ impl State {
     pub(super) fn set_key_ring(&mut self, ring: &KeyRing) -> Result<ApplyResult, Refusal> {
         if ring.generation <= self.key_ring.as_ref().map_or(0, |known| known.generation) {
             return Err(Refusal::new(RefusalKind::Raced, "the keys have just changed: try again"));
+        }
+        if ring.phase() == KeyPhase::Stable {
+            // A certificate of the CA that is now retired may have created them.
+            self.sessions = Sessions::default();
         }
         self.key_ring = Some(ring.clone());
         self.revision += 1;
