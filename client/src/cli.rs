@@ -106,7 +106,11 @@ pub enum Verb {
     /// Show how many sandboxes the cluster has capacity for
     Offer(Box<commands::offer::OfferArgs>),
     /// Show a sandbox's events
+    #[command(after_help = examples::EVENTS)]
     Events(commands::events::EventsArgs),
+    /// Show a sandbox's commands, processes, files and hosts
+    #[command(after_help = examples::TRACE)]
+    Trace(commands::events::TraceArgs),
     /// Inspect and control file sync between a folder and its sandbox
     #[command(after_help = examples::SYNC)]
     Sync(commands::sync::SyncArgs),
@@ -252,6 +256,7 @@ impl Verb {
             Self::Why(args) => args.json,
             Self::Offer(args) => args.json,
             Self::Events(args) => args.json,
+            Self::Trace(args) => args.json,
             Self::Mcp(commands::mcp::McpArgs { verb: commands::mcp::McpVerb::Catalog(args) }) => {
                 args.json
             }

@@ -111,6 +111,7 @@ pub async fn run(cli: Cli, env: Env) -> Outcome {
         Verb::Why(args) => Box::pin(why::run(args, &env)).await,
         Verb::Offer(args) => offer::run(*args, &env).await,
         Verb::Events(args) => Box::pin(events::run(args, &env)).await,
+        Verb::Trace(args) => Box::pin(events::trace(args, &env)).await,
         Verb::Sync(args) => Box::pin(sync::run(args, &env)).await,
         Verb::Pause(args) => pause::pause(args, &env).await,
         Verb::Resume(args) => pause::resume(args, &env).await,

@@ -89,6 +89,14 @@ pub async fn ensure_running(
             export(cluster, from_ref(&sandbox), printer).await?;
             return Ok(sandbox);
         }
+        Phase::Paused if let Some(reason) = towline_sdk::feed::paused_by_rule(&sandbox) => {
+            let (name, reason) = (name(&sandbox), human::printable(reason));
+            let hint =
+                format!("`tow trace {name}` shows what it did; `tow resume {name}` resumes it");
+            return Err(Failure::new(format!("sandbox {name} is paused: {reason}"))
+                .hint(hint)
+                .into());
+        }
         Phase::Lost => return Err(lost(&sandbox).into()),
         Phase::Stopped | Phase::Failed | Phase::Stopping => {
             start(cluster, sandbox, printer).await?
@@ -120,6 +128,9 @@ pub async fn resume(
         let name = name(&sandbox);
         let text = format!("sandbox {name} is not paused: it is {}", json::phase(&sandbox));
         return Err(Failure::new(text).hint(format!("`tow start {name}`")).into());
+    }
+    if towline_sdk::feed::paused_by_rule(&sandbox).is_some() {
+        cluster.set_desired(&sandbox, Desired::Paused).await?;
     }
     let resuming = cluster.set_desired(&sandbox, Desired::Running).await?;
     wait_running(cluster, &resuming, printer).await

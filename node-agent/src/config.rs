@@ -68,6 +68,8 @@ const KEYS: &[&str] = &[
     "cpus",
     "disk_mib",
     "chunk_store_mib",
+    "events_retention_s",
+    "events_retention_mib",
     "accel",
     "vmm",
     "cloud_hypervisor",
@@ -203,6 +205,8 @@ pub struct Config {
     pub disk_mib: Option<u64>,
     /// Size of the chunk store; 0 disables it.
     pub chunk_store_mib: u64,
+    /// The limits on the events of removed sandboxes.
+    pub events_retention: crate::feed::Retention,
     /// KVM or emulation.
     pub accel: AccelChoice,
     /// The VMM that runs VMs.
@@ -288,6 +292,8 @@ struct File {
     cpus: Option<u32>,
     disk_mib: Option<u64>,
     chunk_store_mib: Option<u64>,
+    events_retention_s: Option<u64>,
+    events_retention_mib: Option<u64>,
     accel: Option<String>,
     vmm: Option<String>,
     cloud_hypervisor: Option<PathBuf>,
@@ -381,6 +387,10 @@ impl Config {
             cpus: file.cpus,
             disk_mib: file.disk_mib,
             chunk_store_mib: file.chunk_store_mib.unwrap_or(chunk_store_mib),
+            events_retention: crate::feed::Retention::new(
+                file.events_retention_s,
+                file.events_retention_mib,
+            ),
             accel: match file.accel.as_deref() {
                 None | Some("auto") => AccelChoice::Auto,
                 Some("kvm") => AccelChoice::Kvm,

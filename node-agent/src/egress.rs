@@ -208,6 +208,10 @@ impl SandboxEgress {
         Ok(permit)
     }
 
+    pub(crate) fn feed(&self) -> &Arc<Feed> {
+        &self.feed
+    }
+
     pub(crate) fn access(&self) -> &Arc<Access> {
         &self.access
     }

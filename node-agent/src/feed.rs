@@ -1,51 +1,92 @@
-//! A sandbox's event log for its owner: egress decisions, MCP calls, starts and stops. It is stored
-//! in the sandbox's directory, is bounded in size and survives restarts of the node agent.
+//! A sandbox's event log for its owner: commands, processes, files, network decisions, MCP calls,
+//! starts and stops. It is stored in the sandbox's directory, is bounded in size, survives restarts of
+//! the node agent, and stays for a while after the sandbox is removed (`removed`).
 //!
 //! A guest can cause entries, so duplicates are counted instead of repeated and new entries are
-//! rate-limited (`coalesce`). An entry that cannot be written to disk is still delivered.
+//! rate-limited (`coalesce` for decisions, `lane` for the rest). Each lane has its own files, so a
+//! flood of one kind evicts no other. An entry that cannot be written to disk is still delivered.
 
 mod coalesce;
 mod file;
+mod intake;
+mod lane;
+pub(crate) mod otlp;
+mod registry;
+mod removed;
 mod serve;
 
-use std::collections::{BTreeMap, VecDeque};
-use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::collections::VecDeque;
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use tokio::sync::watch;
+use prost::Message as _;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep};
-use towline_proto::ids::SandboxId;
-use towline_proto::v1::{EgressDecision, FeedEntry, McpCall, feed_entry::What};
+use towline_proto::events;
+use towline_proto::v1::{
+    AlertEvent, CommandEvent, DroppedEvents, EgressDecision, FeedEntry, FeedSource, McpCall,
+    feed_entry::What,
+};
 
-use crate::store::Store;
 use coalesce::Coalescer;
 use file::FeedFile;
+use lane::{Budget, Lane, Repeats};
+use registry::Shared;
 
+pub use registry::{Feeds, Origin, Sink};
+pub use removed::Retention;
 pub(crate) use serve::{add_mcp_call, serve};
 
-/// Maximum entries per sandbox in memory. The files hold about as many.
+/// Maximum decisions, notes and MCP calls per sandbox in memory. Their files hold about as many.
 const ENTRIES_MAX: usize = 1024;
+/// Maximum size of the newest entries of all kinds in memory. A reader that is further behind reads
+/// the files.
+const RECENT_BYTES_MAX: usize = 256 << 10;
 /// Maximum length of a note, in characters.
 const NOTE_MAX: usize = 300;
 /// Maximum length of each text of an MCP call, in characters. All four fit in one stored entry.
 const CALL_TEXT_MAX: usize = 240;
 /// Delay from the first duplicate until the count is emitted.
 const FLUSH_DELAY: Duration = Duration::from_secs(5);
+/// Maximum readers of one feed that hold a copy of its files.
+const BACKLOGS_MAX: usize = 4;
+
+/// A function that sees each event, before any is merged or dropped, and returns the alerts for it.
+pub(crate) struct Observer(pub(crate) Box<Observe>);
+type Observe = dyn FnMut(&FeedEntry) -> Vec<AlertEvent> + Send;
+
+impl fmt::Debug for Observer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Observer")
+    }
+}
 
 /// One sandbox's feed.
 #[derive(Debug)]
 pub struct Feed {
+    folder: PathBuf,
+    origin: Option<Origin>,
+    shared: Arc<Shared>,
     state: Mutex<State>,
     /// The newest sequence number.
     newest: watch::Sender<u64>,
+    backlogs: Semaphore,
     start: Instant,
 }
 
 #[derive(Debug)]
 struct State {
+    /// The newest entries of [`Lane::Node`].
     entries: VecDeque<FeedEntry>,
-    file: FeedFile,
+    /// The newest entries of all lanes, without a gap, and their size.
+    recent: VecDeque<FeedEntry>,
+    recent_bytes: usize,
+    /// The file and the rate limit of each of [`Lane::ALL`].
+    lanes: Vec<(FeedFile, Budget)>,
+    repeats: Repeats,
     coalescer: Coalescer,
     /// Allowed HTTP requests have a rate limit of their own, so that they crowd out no denial.
     requests: Coalescer,
@@ -53,34 +94,65 @@ struct State {
     calls: [Coalescer; 2],
     flush_due: bool,
     last_note: String,
+    /// The newest commands, without their arguments.
+    commands: VecDeque<CommandEvent>,
+    observer: Option<Observer>,
 }
 
 impl Feed {
     /// Opens the feed in a directory and loads its entries.
     pub fn open(folder: &Path) -> Arc<Self> {
-        let (file, entries) = FeedFile::open(folder);
-        let mut entries = VecDeque::from(entries);
+        Self::open_for(folder, None, Arc::default())
+    }
+
+    fn open_for(folder: &Path, origin: Option<Origin>, shared: Arc<Shared>) -> Arc<Self> {
+        let (mut lanes, mut newest) = (Vec::new(), 0);
+        for lane in Lane::ALL {
+            let (file, last) = FeedFile::open(folder, lane);
+            newest = newest.max(last);
+            lanes.push((file, Budget::new(lane)));
+        }
+        let mut entries = VecDeque::from(file::entries(folder, Lane::Node));
         entries.drain(..entries.len().saturating_sub(ENTRIES_MAX));
-        let newest = entries.back().map_or(0, |entry| entry.sequence);
         let is_note = |entry: &FeedEntry| match &entry.what {
             Some(What::Note(note)) => Some(note.clone()),
             _ => None,
         };
-        let last_note = entries.iter().rev().find_map(is_note).unwrap_or_default();
-        let (coalescer, requests, calls) = Default::default();
-        let state =
-            State { entries, file, coalescer, requests, calls, flush_due: false, last_note };
+        let state = State {
+            last_note: entries.iter().rev().find_map(is_note).unwrap_or_default(),
+            entries,
+            recent: VecDeque::new(),
+            recent_bytes: 0,
+            lanes,
+            repeats: Repeats::default(),
+            coalescer: Coalescer::default(),
+            requests: Coalescer::default(),
+            calls: Default::default(),
+            flush_due: false,
+            commands: VecDeque::new(),
+            observer: None,
+        };
         Arc::new(Self {
+            folder: folder.to_owned(),
+            origin,
+            shared,
             state: Mutex::new(state),
             newest: watch::Sender::new(newest),
+            backlogs: Semaphore::new(BACKLOGS_MAX),
             start: Instant::now(),
         })
+    }
+
+    /// Replaces the observer. It runs under the feed's lock.
+    pub(crate) fn observe_with(&self, observer: Observer) {
+        self.lock().observer = Some(observer);
     }
 
     /// Records a decision.
     pub fn egress(self: &Arc<Self>, decision: EgressDecision) {
         let now = self.start.elapsed();
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.lock();
+        let alerts = state.observe(&entry(FeedSource::Node, What::Egress(decision.clone())));
         let decisions = match decision {
             // `tow approve` needs each of these at once. The limit on held connections bounds them.
             EgressDecision { held: true, .. } => vec![decision],
@@ -90,12 +162,12 @@ impl Feed {
             _ => state.coalescer.take(now, decision),
         };
         for decision in decisions {
-            self.append(&mut state, What::Egress(decision));
+            self.append_own(&mut state, What::Egress(decision));
         }
-        let has_pending = state.coalescer.has_pending() || state.requests.has_pending();
-        if has_pending && !std::mem::replace(&mut state.flush_due, true) {
-            tokio::spawn(flush_later(Arc::downgrade(self)));
+        if state.coalescer.has_pending() || state.requests.has_pending() {
+            self.flush_soon(&mut state);
         }
+        self.raise(&mut state, alerts);
     }
 
     /// Records a call through the MCP gateway.
@@ -103,68 +175,167 @@ impl Feed {
         for text in [&mut call.server, &mut call.tool, &mut call.rule, &mut call.error] {
             *text = text.chars().filter(|c| !c.is_control()).take(CALL_TEXT_MAX).collect();
         }
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        if state.calls[usize::from(call.allowed)].admit(self.start.elapsed()) {
-            self.append(&mut state, What::Mcp(call));
-        } else if !std::mem::replace(&mut state.flush_due, true) {
-            tokio::spawn(flush_later(Arc::downgrade(self)));
+        let mut state = self.lock();
+        let is_admitted = state.calls[usize::from(call.allowed)].admit(self.start.elapsed());
+        let entry = entry(FeedSource::Client, What::Mcp(call));
+        let alerts = state.observe(&entry);
+        if is_admitted {
+            self.append(&mut state, Lane::Node, entry);
+        } else {
+            self.flush_soon(&mut state);
         }
+        self.raise(&mut state, alerts);
     }
 
     /// Records a note, unless it equals the previous note.
     pub fn note(&self, text: &str) {
         let text: String = text.chars().filter(|c| !c.is_control()).take(NOTE_MAX).collect();
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.lock();
         if state.last_note != text {
             state.last_note.clone_from(&text);
-            self.append(&mut state, What::Note(text));
+            self.append_own(&mut state, What::Note(text));
         }
     }
 
-    /// Returns up to `max` entries after this sequence number, oldest first.
+    /// Records an alert.
+    pub fn alert(self: &Arc<Self>, alert: AlertEvent) {
+        self.raise(&mut self.lock(), vec![alert]);
+    }
+
+    /// Records an event that `intake` has bounded and filtered.
+    fn record(self: &Arc<Self>, entry: FeedEntry) {
+        let mut state = self.lock();
+        let alerts = state.observe(&entry);
+        if !state.repeats.count(&entry) {
+            self.admit(&mut state, entry);
+        }
+        self.flush_soon(&mut state);
+        self.raise(&mut state, alerts);
+    }
+
+    fn raise(self: &Arc<Self>, state: &mut State, alerts: Vec<AlertEvent>) {
+        for mut alert in alerts {
+            alert.cause = intake::excerpt(&alert.cause);
+            self.shared.alerts.fetch_add(1, Ordering::Relaxed);
+            self.admit(state, entry(FeedSource::Node, What::Alert(alert)));
+            self.flush_soon(state);
+        }
+    }
+
+    /// Appends an entry to its lane, or counts it if the lane's rate limit is reached.
+    fn admit(&self, state: &mut State, entry: FeedEntry) {
+        let lane = Lane::of(&entry);
+        if state.lanes[lane as usize].1.spend(self.start.elapsed(), &entry) {
+            self.append(state, lane, entry);
+        }
+    }
+
+    /// Returns up to `max` entries of the node's lane after this sequence number, oldest first.
     fn after(&self, sequence: u64, max: usize) -> Vec<FeedEntry> {
-        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = self.lock();
         let from = state.entries.partition_point(|entry| entry.sequence <= sequence);
         state.entries.range(from..).take(max).cloned().collect()
+    }
+
+    fn flush_soon(self: &Arc<Self>, state: &mut State) {
+        if !std::mem::replace(&mut state.flush_due, true) {
+            tokio::spawn(flush_later(Arc::downgrade(self)));
+        }
     }
 
     /// Emits the pending counts.
     fn flush(&self) {
         let now = self.start.elapsed();
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.lock();
         state.flush_due = false;
-        let (decisions, suppressed) = state.coalescer.flush(now);
-        let (requests, suppressed_requests) = state.requests.flush(now);
+        let (decisions, connections) = state.coalescer.flush(now);
+        let (requests, allowed_requests) = state.requests.flush(now);
         for decision in decisions.into_iter().chain(requests) {
-            self.append(&mut state, What::Egress(decision));
+            self.append_own(&mut state, What::Egress(decision));
         }
-        if suppressed_requests > 0 {
-            let text = format!("{suppressed_requests} more requests were allowed than are listed");
-            self.append(&mut state, What::Note(text));
+        let [denied_calls, allowed_calls] = state.calls.each_mut().map(|limit| limit.flush(now).1);
+        for (count, what) in [
+            (allowed_requests, "requests were allowed"),
+            (denied_calls, "MCP calls were denied"),
+            (allowed_calls, "MCP calls were allowed"),
+            (connections, "connections were decided"),
+        ] {
+            if count > 0 {
+                self.shared.dropped.fetch_add(count, Ordering::Relaxed);
+                self.append_own(
+                    &mut state,
+                    What::Note(format!("{count} more {what} than are listed")),
+                );
+            }
         }
-        let calls = state.calls.each_mut().map(|limit| limit.flush(now).1);
-        for (count, verdict) in calls.into_iter().zip(["denied", "allowed"]).filter(|it| it.0 > 0) {
-            let text = format!("{count} more MCP calls were {verdict} than are listed");
-            self.append(&mut state, What::Note(text));
+        for entry in state.repeats.flush() {
+            self.admit(&mut state, entry);
         }
-        if suppressed > 0 {
-            let text = format!("{suppressed} more connections were decided than are listed");
-            self.append(&mut state, What::Note(text));
+        for lane in Lane::ALL {
+            for (kind, count) in state.lanes[lane as usize].1.take_dropped() {
+                self.shared.dropped.fetch_add(count, Ordering::Relaxed);
+                let dropped =
+                    DroppedEvents { kind: kind.into(), count, reason: "rate limit".into() };
+                self.append(&mut state, lane, entry(FeedSource::Node, What::Dropped(dropped)));
+            }
         }
     }
 
-    fn append(&self, state: &mut State, what: What) {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    fn append_own(&self, state: &mut State, what: What) {
+        self.append(state, Lane::Node, entry(FeedSource::Node, what));
+    }
+
+    /// Numbers, stores and publishes an entry. Every entry of every sandbox passes here.
+    fn append(&self, state: &mut State, lane: Lane, entry: FeedEntry) {
         let sequence = *self.newest.borrow() + 1;
-        let unix_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
-        let entry = FeedEntry { sequence, unix_ms, what: Some(what), ..FeedEntry::default() };
-        state.file.append(&entry);
-        if state.entries.len() >= ENTRIES_MAX {
-            state.entries.pop_front();
+        let entry = FeedEntry { sequence, ..entry };
+        state.lanes[lane as usize].0.append(&entry);
+        if let (Some(sink), Some(origin)) = (self.shared.sink.get(), &self.origin) {
+            sink(origin, &entry);
         }
-        state.entries.push_back(entry);
+        if let (Some(What::Alert(alert)), Some(origin)) = (&entry.what, &self.origin) {
+            let (sandbox, summary) = (origin.id, events::summary(&entry));
+            tracing::warn!(%sandbox, action = alert.action, summary, "alert");
+        }
+        if lane == Lane::Node {
+            if state.entries.len() >= ENTRIES_MAX {
+                state.entries.pop_front();
+            }
+            state.entries.push_back(entry.clone());
+        }
+        while state.recent_bytes > RECENT_BYTES_MAX
+            && let Some(oldest) = state.recent.pop_front()
+        {
+            state.recent_bytes -= memory_of(&oldest);
+        }
+        state.recent_bytes += memory_of(&entry);
+        state.recent.push_back(entry);
         self.newest.send_replace(sequence);
     }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    fn observe(&mut self, entry: &FeedEntry) -> Vec<AlertEvent> {
+        self.observer.as_mut().map(|observer| (observer.0)(entry)).unwrap_or_default()
+    }
+}
+
+/// Returns an entry of this instant, without a sequence number.
+fn entry(source: FeedSource, what: What) -> FeedEntry {
+    FeedEntry { sequence: 0, unix_ms: unix_ms(), what: Some(what), source: source.into() }
+}
+
+fn unix_ms() -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
+}
+
+fn memory_of(entry: &FeedEntry) -> usize {
+    size_of::<FeedEntry>() + entry.encoded_len()
 }
 
 async fn flush_later(feed: Weak<Feed>) {
@@ -174,77 +345,20 @@ async fn flush_later(feed: Weak<Feed>) {
     }
 }
 
-/// The feeds of this node's sandboxes.
-#[derive(Debug)]
-pub struct Feeds {
-    store: Arc<Store>,
-    feeds: Mutex<BTreeMap<SandboxId, Arc<Feed>>>,
-}
-
-impl Feeds {
-    /// Creates the registry for the sandboxes of this store.
-    pub fn new(store: Arc<Store>) -> Arc<Self> {
-        Arc::new(Self { store, feeds: Mutex::default() })
-    }
-
-    /// Returns a sandbox's feed, loading it on first use.
-    pub fn of(&self, sandbox: SandboxId) -> Arc<Feed> {
-        let mut feeds = self.feeds.lock().unwrap_or_else(PoisonError::into_inner);
-        let open = || Feed::open(&self.store.sandbox(sandbox).feed());
-        Arc::clone(feeds.entry(sandbox).or_insert_with(open))
-    }
-
-    /// Returns a sandbox's feed, or `None` if the sandbox is not on this node.
-    pub fn existing(&self, sandbox: SandboxId) -> Option<Arc<Feed>> {
-        self.store.sandbox(sandbox).exists().then(|| self.of(sandbox))
-    }
-
-    /// Drops the feed of a destroyed sandbox.
-    pub fn forget(&self, sandbox: SandboxId) {
-        self.feeds.lock().unwrap_or_else(PoisonError::into_inner).remove(&sandbox);
-    }
-}
-
 /// Fuzz entry point: parses arbitrary bytes as a feed file.
 pub fn fuzz_file(bytes: &[u8]) {
-    let (entries, good) = file::parse(bytes);
-    assert!(good <= bytes.len() && entries.len() <= bytes.len());
+    let (bodies, good) = file::parse(bytes);
+    assert!(good <= bytes.len() && bodies.len() <= bytes.len());
+    for entry in bodies.into_iter().filter_map(|body| FeedEntry::decode(body).ok()) {
+        let _ = (events::summary(&entry), events::attributes(&entry), intake::of_guest(entry.what));
+    }
 }
 
 /// Returns the entries stored in a directory.
 #[cfg(test)]
 pub(crate) fn file_of(folder: &Path) -> Vec<FeedEntry> {
-    FeedFile::open(folder).1
+    file::entries(folder, Lane::Node)
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn blocked(port: u32) -> EgressDecision {
-        EgressDecision { target: "x".into(), port, count: 1, ..EgressDecision::default() }
-    }
-
-    #[tokio::test]
-    async fn a_feed_counts_duplicates_and_survives_reopening() {
-        let dir = tempfile::tempdir().unwrap();
-        let feed = Feed::open(dir.path());
-        feed.note("running");
-        feed.note("running");
-        for _ in 0..100 {
-            feed.egress(blocked(1));
-        }
-        feed.egress(blocked(2));
-        assert_eq!(feed.after(0, 10).len(), 3);
-        feed.flush();
-        let emitted = feed.after(3, 10);
-        let Some(What::Egress(decision)) = &emitted[0].what else { panic!("{emitted:?}") };
-        assert_eq!((emitted.len(), decision.port, decision.count), (1, 1, 99));
-        drop(feed);
-        let feed = Feed::open(dir.path());
-        assert_eq!(feed.after(0, 10).len(), 4);
-        feed.note("running");
-        feed.note("stopped");
-        assert_eq!(feed.after(4, 10)[0].sequence, 5);
-    }
-}
+mod tests;

@@ -5,6 +5,7 @@
 //! counted. Nothing it sends affects another sandbox.
 
 mod commands;
+mod events;
 mod limits;
 pub mod local_image;
 pub(crate) mod log;
@@ -36,6 +37,7 @@ use crate::access::meter::Meter;
 use crate::crashes;
 use crate::egress::SandboxEgress;
 use crate::error::chain;
+use crate::feed::otlp;
 use crate::gates::Refused;
 use crate::streams;
 use crate::usage::Usage;
@@ -83,6 +85,7 @@ pub struct Guest {
     frozen: watch::Sender<Option<Frozen>>,
     /// Counts the bytes of clients' streams that show that the sandbox is in use.
     pub(crate) activity: Arc<Meter>,
+    events: Arc<events::Collector>,
     /// The sandbox's rules and history.
     pub(crate) access: Arc<crate::access::Access>,
     /// Set if the sandbox is a service.
@@ -226,6 +229,8 @@ pub struct GuestServices {
     pub egress: Arc<SandboxEgress>,
     /// The sandboxes that only this guest may connect to.
     pub(crate) siblings: Siblings,
+    /// The receiver of the guest's own telemetry.
+    pub(crate) telemetry: Arc<otlp::Receiver>,
 }
 
 /// Supervises a guest from its first link until its VM exits. The guest is in the table, and
@@ -248,8 +253,10 @@ pub fn supervise(
         frozen: supervisor.frozen.clone(),
         service: supervisor.service.clone(),
         access: Arc::clone(supervisor.served.egress.access()),
+        events: events::Collector::new(Arc::clone(supervisor.served.egress.feed())),
         activity: Arc::clone(&supervisor.served.egress.access().clients),
     });
+    let rules = supervisor.watch_events();
     guests.put(Arc::clone(&guest));
     let table = Arc::downgrade(guests);
     let mut supervisors = guests.supervisors.lock().unwrap_or_else(PoisonError::into_inner);
@@ -260,6 +267,8 @@ pub fn supervise(
             never = supervisor.forward_notices() => match never {},
             never = supervisor.copy_log(&guest) => match never {},
             never = supervisor.enforce_limits() => match never {},
+            never = Box::pin(guest.collect_events()) => match never {},
+            never = Box::pin(rules) => match never {},
         };
         if let Some(guests) = table.upgrade() {
             guests.remove(&guest);
@@ -577,6 +586,9 @@ async fn serve_opened(served: Arc<GuestServices>, send: MuxSend, recv: MuxRecv) 
             }
             None => Refused::new(StreamErrorCode::Unsupported, "this sandbox has no local image"),
         },
+        Ok(Some(Kind::Egress(open))) if otlp::is_target(&open) => {
+            return Box::pin(served.telemetry.serve(&open, reader, writer)).await;
+        }
         Ok(Some(Kind::Egress(open))) => {
             return match served.siblings.target(&open) {
                 Some(service) => {
@@ -585,7 +597,9 @@ async fn serve_opened(served: Arc<GuestServices>, send: MuxSend, recv: MuxRecv) 
                 None => served.egress.serve(open, reader, writer).await,
             };
         }
-        Ok(Some(Kind::Lookup(open))) if served.siblings.find(&open.name).is_some() => {
+        Ok(Some(Kind::Lookup(open)))
+            if otlp::is_host(&open.name) || served.siblings.find(&open.name).is_some() =>
+        {
             return siblings::answer_lookup(writer).await;
         }
         Ok(Some(Kind::Lookup(open))) => return served.egress.serve_lookup(open, writer).await,

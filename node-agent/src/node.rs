@@ -125,6 +125,7 @@ pub async fn run(
         tunnel: Arc::clone(&tunnel),
         starts: executor.starts.clone(),
         gpus: executor.gpus.inventory(),
+        feeds: Arc::clone(&executor.feeds),
         usage: Arc::clone(&executor.guests.usage),
     };
     let driver = Driver::new(Parts {
@@ -168,6 +169,7 @@ pub async fn run(
         never = templates => match never {},
         never = Arc::clone(&executor.guests.usage).monitor() => match never {},
         never = Arc::clone(&executor.gpus).monitor() => match never {},
+        never = Arc::clone(&executor.feeds.removed).sweep() => match never {},
     };
     // Unclaimed ready guests must not outlive the node agent.
     drop(stop_ready);
@@ -212,7 +214,7 @@ fn executor(
             EgressProxy::new(config.egress_proxy.clone(), towline_proxy::Proxies::from_env()),
         ),
         access: Accesses::new(Arc::clone(&store)),
-        feeds: Feeds::new(Arc::clone(&store)),
+        feeds: Feeds::with_retention(Arc::clone(&store), config.events_retention),
         forks: Arc::new(Forks::new(&config.data_dir)),
         gates: Arc::default(),
         inputs,

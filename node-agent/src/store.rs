@@ -7,7 +7,7 @@
 //! - `state`: the state of its latest start.
 //! - `vm/`: the VMM's directory, or a symlink to `ready/<name>/vm` if it took a ready guest.
 //! - `upper.img`: its writable disk.
-//! - `feed`: its event log (see `feed.rs`).
+//! - `feed*`: its event log (see `feed.rs`), which its removal moves to `<data_dir>/events`.
 //! - `history`: its commands and hosts since its creation (see `history.rs`).
 //! - `log`: the newest output of its main command (see `guest/log.rs`).
 //! - `log.previous`: that output before its latest job.
@@ -63,6 +63,8 @@ struct StoredRecord {
     image_digest: String,
     #[prost(message, optional, tag = "7")]
     job: Option<JobStatus>,
+    #[prost(string, optional, tag = "80")]
+    held: Option<String>,
 }
 
 /// The persisted state of a sandbox's latest start.
@@ -151,6 +153,11 @@ impl Store {
     /// for.
     pub fn crash_journal(&self) -> PathBuf {
         self.root.join(CRASHES)
+    }
+
+    /// Returns the directory with the feeds of removed sandboxes.
+    pub(crate) fn removed(&self) -> PathBuf {
+        self.root.join("events")
     }
 
     /// Returns the directory of the ready guests.
@@ -266,6 +273,7 @@ impl SandboxDir {
         Some(Record {
             assignment: Assignment::try_from(stored.desired?).ok()?,
             came_up: stored.came_up,
+            held: stored.held,
             rest: match stored.rest {
                 1 => Some(Rest::Stopped { reason }),
                 2 => Some(Rest::Failed { reason }),
@@ -287,6 +295,7 @@ impl SandboxDir {
         let stored = StoredRecord {
             desired: Some((&record.assignment).into()),
             came_up: record.came_up,
+            held: record.held.clone(),
             rest,
             rest_reason,
             main_exit: record.main_exit.clone(),
@@ -440,6 +449,7 @@ mod tests {
                 gpus: vec![GpuPart { number: 1, id: "0000:41:00.0".into(), milli: 1000 }],
             },
             came_up: true,
+            held: Some("a rule".into()),
             job: Some(JobStatus { id: vec![7; 16], exit: None, interrupted: true }),
             rest: Some(Rest::Failed { reason: "why".into() }),
             main_exit: None,

@@ -281,6 +281,9 @@ impl Tunnel {
                 }
             },
             (Some(Kind::Feed(open)), TicketTarget::Sandbox(sandbox)) => {
+                if let Some(guest) = self.guests.get(sandbox).filter(|_| !open.kinds.is_empty()) {
+                    Box::pin(guest.catch_up_on_events()).await;
+                }
                 // Serve the feed in any phase: it explains why a sandbox is not running.
                 match self.feeds.existing(sandbox) {
                     Some(feed) => return feed::serve(feed, open.clone(), stream).await,
@@ -395,8 +398,16 @@ impl Tunnel {
             (Some(Kind::Control(_) | Kind::Fuse(_) | Kind::Egress(_) | Kind::Lookup(_)), _) => {
                 Refused::new(StreamErrorCode::Unsupported, "only guests open such streams")
             }
-            (Some(Kind::RemovedSandboxes(_) | Kind::RemovedFeed(_)), _) => {
-                Refused::new(StreamErrorCode::NotFound, "this node keeps no removed sandboxes")
+            (Some(Kind::RemovedSandboxes(open)), TicketTarget::Images) => {
+                let removed = &self.feeds.removed;
+                return Box::pin(removed.serve_list(open.clone(), &checked.identity, stream)).await;
+            }
+            (Some(Kind::RemovedFeed(open)), TicketTarget::Images) => {
+                let removed = &self.feeds.removed;
+                return Box::pin(removed.serve_feed(open.clone(), &checked.identity, stream)).await;
+            }
+            (Some(Kind::RemovedSandboxes(_) | Kind::RemovedFeed(_)), TicketTarget::Sandbox(_)) => {
+                Refused::new(StreamErrorCode::Ticket, "this needs a ticket for the node")
             }
             (Some(Kind::Layer(_) | Kind::GuestEvents(_)), _) => {
                 Refused::new(StreamErrorCode::Unsupported, "only nodes open such streams")
@@ -470,6 +481,7 @@ impl Tunnel {
         if let Some(kind) = &open.kind {
             guest.access.history.opened(kind);
         }
+        guest.feed().add_stream(&open, ticket.identity.name());
         // Clients poll with the other kinds, also when nobody uses the sandbox.
         let activity = match open.kind {
             Some(

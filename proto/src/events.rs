@@ -16,6 +16,9 @@ use crate::v1::{
 /// Maximum bytes of the arguments of a command or process in an entry.
 pub const ARGV_MAX: usize = 64 << 10;
 
+/// The start of the reason of a sandbox that a rule on its events has paused or stopped.
+pub const RULE_REASON: &str = "its events matched the rule";
+
 /// Every kind, with the name by which users select it.
 pub const KINDS: [(FeedKind, &str); 11] = [
     (FeedKind::Exec, "exec"),

@@ -97,6 +97,16 @@ async fn collect(transport: &impl Transport, kind: Kind) -> Result<Vec<FeedEntry
     }
 }
 
+/// Returns the reason of a sandbox that a rule on its events has paused. Its desired state is still
+/// running, so it resumes after that has been set to paused and back.
+pub fn paused_by_rule(sandbox: &v1::Sandbox) -> Option<&str> {
+    let observed = sandbox.observed.as_ref()?;
+    let is_held = observed.phase() == v1::Phase::Paused
+        && sandbox.desired() == v1::Desired::Running
+        && observed.reason.starts_with(events::RULE_REASON);
+    is_held.then_some(&observed.reason)
+}
+
 /// Adds a call through the MCP gateway to the feed.
 pub async fn add_mcp_call(transport: &impl Transport, call: v1::McpCall) -> Result<()> {
     let mut stream = transport.open_stream(Kind::McpCall(call)).await?;

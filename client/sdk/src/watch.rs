@@ -36,6 +36,12 @@ impl Client {
             Phase::Running if is_current => Ok(true),
             Phase::Failed | Phase::Stopped if is_current => Err(failed(now)),
             Phase::Lost => Err(lost(now)),
+            Phase::Paused if is_current && let Some(reason) = crate::feed::paused_by_rule(now) => {
+                let reason = human::printable(reason);
+                let message =
+                    format!("sandbox {} is paused until it is resumed: {reason}", name(now));
+                Err(Error::new(ErrorKind::SandboxChanged, message))
+            }
             _ if now.desired() != Desired::Running => {
                 let cause = match now.desired_reason.as_str() {
                     "" => "another client requested it".into(),

@@ -22,6 +22,21 @@ Examples:
   # Let Codex install packages too, and give it one task
   tow agent codex --policy dev -- exec 'fix the failing test'";
 
+pub(super) const EVENTS: &str = "\
+Examples:
+  # Follow everything that this folder's sandbox does
+  tow events -f
+  # Show the files and hosts of the last ten minutes
+  tow events web --kind file,net --since 10m
+  # List the removed sandboxes that still have events
+  tow events --removed";
+
+pub(super) const TRACE: &str = "\
+Examples:
+  # Run a build in a temporary sandbox, then see what it did
+  tow run --rm --name build make
+  tow trace build";
+
 pub(super) const EXEC: &str = "\
 Examples:
   # Run a command in the sandbox named web

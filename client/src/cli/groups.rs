@@ -12,7 +12,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Sandbox commands",
         &[
             "attach", "start", "stop", "kill", "pause", "resume", "fork", "fan", "resize", "ttl",
-            "inspect", "stats", "usage", "top", "events", "why", "prune",
+            "inspect", "stats", "usage", "top", "events", "trace", "why", "prune",
         ],
     ),
     (

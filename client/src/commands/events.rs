@@ -1,17 +1,22 @@
-//! `tow events`: prints a sandbox's event feed from its node, and its phase changes from the
-//! control plane.
+//! `tow events` and `tow trace`: print a sandbox's event feed from its node, as a list with the phase
+//! changes from the control plane, or as a tree.
+
+mod source;
+mod tree;
 
 use clap::Args;
-use towline_proto::v1;
-use towline_sdk::feed;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use towline_proto::events::KINDS;
+use towline_proto::v1::{self, FeedKind};
+use towline_sdk::feed::{self, Filter};
 
-use super::run::named_or_current;
 use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
 use crate::output::{Printer, events, json, time};
-use crate::sandbox;
 use crate::tunnel::guest::Guest;
+use crate::{parse, sandbox};
+use source::Source;
 
 /// Arguments of `tow events`.
 #[derive(Debug, Args)]
@@ -19,6 +24,18 @@ pub struct EventsArgs {
     /// Follow events until the sandbox is removed
     #[arg(short, long)]
     pub follow: bool,
+    /// Show only these kinds of events, separated by commas
+    #[arg(long, value_name = "KIND", value_delimiter = ',', value_parser = kinds())]
+    pub kind: Vec<FeedKind>,
+    /// Show only events since a time (2026-01-31T09:00) or from the last period (10m)
+    #[arg(long, value_name = "TIME", value_parser = parse::since_ms)]
+    pub since: Option<u64>,
+    /// List the removed sandboxes that still have events
+    #[arg(long, conflicts_with_all = ["follow", "kind", "since"])]
+    pub removed: bool,
+    /// Look for a removed sandbox only on this node
+    #[arg(long, value_name = "NODE")]
+    pub node: Option<String>,
     /// Print one JSON object per event
     #[arg(long)]
     pub json: bool,
@@ -27,22 +44,62 @@ pub struct EventsArgs {
     pub name: Option<String>,
 }
 
+/// Arguments of `tow trace`.
+#[derive(Debug, Args)]
+pub struct TraceArgs {
+    /// Show only events since a time (2026-01-31T09:00) or from the last period (10m)
+    #[arg(long, value_name = "TIME", value_parser = parse::since_ms)]
+    pub since: Option<u64>,
+    /// Look for a removed sandbox only on this node
+    #[arg(long, value_name = "NODE")]
+    pub node: Option<String>,
+    /// Print one JSON object per line of the tree
+    #[arg(long)]
+    pub json: bool,
+    /// Name or ID of the sandbox [default: the current folder's]
+    #[arg(value_name = "NAME")]
+    pub name: Option<String>,
+}
+
+fn kinds() -> impl TypedValueParser<Value = FeedKind> {
+    PossibleValuesParser::new(KINDS.map(|(_, name)| name)).map(|given: String| {
+        let found = KINDS.into_iter().find(|(_, name)| *name == given);
+        found.map_or(FeedKind::Unspecified, |(kind, _)| kind)
+    })
+}
+
 pub(super) async fn run(args: EventsArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let found = named_or_current(&cluster, args.name.as_deref()).await?;
-    let guest = Guest::of(env, cluster.clone(), &found)?;
-    let print = |entry: &v1::FeedEntry| print_entry(&env.printer, entry);
-    if !args.follow {
-        for entry in feed::read(&guest, 0).await? {
-            print(&entry)?;
-        }
-        print_phase(&env.printer, &found, found.since_ms)?;
+    let (name, node) = (args.name.as_deref(), args.node.as_deref());
+    if args.removed {
+        source::print_removed(&cluster, name, node, env).await?;
         return Ok(Exit::OK);
     }
+    let source = Source::find(&cluster, name, node, env).await?;
+    let has_phases = args.kind.is_empty() || args.kind.contains(&FeedKind::Note);
+    let since_unix_ms = args.since.unwrap_or(0);
+    let filter = Filter { kinds: args.kind, since_unix_ms, ..Filter::default() };
+    let print = |entry: &v1::FeedEntry| print_entry(&env.printer, entry);
+    let found = match &source {
+        Source::Live(found) if args.follow => found,
+        _ => {
+            for entry in source.read(&cluster, &filter, env).await? {
+                print(&entry)?;
+            }
+            if let Source::Live(found) = &source
+                && has_phases
+                && found.since_ms >= since_unix_ms
+            {
+                print_phase(&env.printer, found, found.since_ms)?;
+            }
+            return Ok(Exit::OK);
+        }
+    };
+    let guest = Guest::of(env, cluster.clone(), found)?;
     let mut last = None;
-    let phases = cluster.watch_sandbox(&found, |now| {
+    let phases = cluster.watch_sandbox(found, |now| {
         let state = (json::phase(now), json::desired(now), sandbox::reason(now));
-        if last.as_ref() == Some(&state) {
+        if !has_phases || last.as_ref() == Some(&state) {
             return Ok(());
         }
         last = Some(state);
@@ -51,7 +108,25 @@ pub(super) async fn run(args: EventsArgs, env: &Env) -> Outcome {
     // The feed can end early. Only the control plane knows when the sandbox is gone.
     tokio::select! {
         ended = phases => ended?,
-        broken = feed::follow(&guest, print) => broken?,
+        broken = feed::follow_filtered(&guest, &filter, print) => broken?,
+    }
+    Ok(Exit::OK)
+}
+
+pub(super) async fn trace(args: TraceArgs, env: &Env) -> Outcome {
+    let cluster = Cluster::open(env, Start::UnlessDown).await?;
+    let source = Source::find(&cluster, args.name.as_deref(), args.node.as_deref(), env).await?;
+    let filter = Filter { since_unix_ms: args.since.unwrap_or(0), ..Filter::default() };
+    let entries = source.read(&cluster, &filter, env).await?;
+    let lines = tree::lines(&entries);
+    if lines.is_empty() {
+        env.printer.hint("the sandbox has run no command in this period");
+    }
+    for line in lines {
+        match env.printer.json() {
+            true => env.printer.view(&line.view())?,
+            false => env.printer.answer(line.text())?,
+        }
     }
     Ok(Exit::OK)
 }

@@ -292,7 +292,7 @@ fn verdict_of(found: &v1::Sandbox) -> Verdict {
             Verdict::Gone(Failure::new(format!("sandbox {name} was removed")).into())
         }
         Phase::Paused => {
-            let text = format!("sandbox {name} is paused");
+            let text = format!("sandbox {name} is paused{because}");
             let hint = format!("`tow resume {name}` resumes it");
             Verdict::Gone(Failure::new(text).hint(hint).into())
         }

@@ -274,6 +274,7 @@ impl NodeAgent {
             let record = Record {
                 assignment: assignment.clone(),
                 came_up: false,
+                held: None,
                 rest: None,
                 main_exit: None,
                 job: None,
@@ -449,6 +450,7 @@ fn target(input: &Input) -> Option<(SandboxId, Option<Run>)> {
         | Input::ProbeFailed { sandbox, run, .. }
         | Input::GuestLost { sandbox, run, .. }
         | Input::StopRequested { sandbox, run, .. }
+        | Input::PauseRequested { sandbox, run, .. }
         | Input::VmExited { sandbox, run, .. }
         | Input::MainExited { sandbox, run, .. }
         | Input::JobEnded { sandbox, run, .. }
@@ -485,6 +487,7 @@ fn dispatch(sandbox: &mut Sandbox, input: Input, cx: &mut Context<'_>) {
         Input::ProbeFailed { reason, .. } => sandbox.probe_failed(&reason, cx),
         Input::GuestLost { reason, .. } => sandbox.guest_lost(reason, cx),
         Input::StopRequested { reason, .. } => sandbox.stop_requested(reason, cx),
+        Input::PauseRequested { reason, .. } => sandbox.pause_requested(reason, cx),
         Input::VmExited { reason, .. } => sandbox.ended(reason, cx),
         Input::MainExited { status, .. } => sandbox.main_exited(status, cx),
         Input::JobEnded { status, .. } => sandbox.job_ended(status, cx),

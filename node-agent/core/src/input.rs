@@ -169,6 +169,9 @@ pub struct Record {
     pub rest: Option<Rest>,
     /// Exit status of the latest main command.
     pub main_exit: Option<ExitStatus>,
+    /// The reason why the node keeps the sandbox paused although it should run. The next assignment
+    /// or start ends that.
+    pub held: Option<String>,
     /// The status of the latest job, from just before its start.
     pub job: Option<JobStatus>,
     /// Manifest digest of the image in use, once that is known.
@@ -404,6 +407,15 @@ pub enum Input {
     },
     /// The node stops a running sandbox for a reason of its own, such as an exhausted limit.
     StopRequested {
+        /// The sandbox.
+        sandbox: SandboxId,
+        /// The run number.
+        run: Run,
+        /// The cause.
+        reason: String,
+    },
+    /// The node pauses a sandbox for a reason of its own, until the sandbox's next assignment.
+    PauseRequested {
         /// The sandbox.
         sandbox: SandboxId,
         /// The run number.

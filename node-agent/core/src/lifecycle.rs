@@ -373,6 +373,9 @@ impl Sandbox {
         let new_epoch = assignment.epoch > self.record.assignment.epoch;
         let removed = matches!(self.stage, Stage::Destroying { .. } | Stage::Gone);
         self.replaced |= new_epoch && removed;
+        if self.record.held.take().is_some() {
+            self.note.clear();
+        }
         let ran = match self.replaced {
             true => assignment.ran,
             false => assignment.ran || self.record.assignment.ran || self.record.came_up,

@@ -92,8 +92,10 @@ fn prepare(open: &FilesOpen, root: &Path, uid: u32, gid: u32) -> Result<Session,
         return Err(Refusal::new(StreamErrorCode::Unsupported, text));
     }
     let tree_lock = TreeLock::new(index::of(root));
-    Session::new(root, uid, gid, tree_lock)
-        .map_err(|error| Refusal::io("opening the folder", &error))
+    let mut session = Session::new(root, uid, gid, tree_lock)
+        .map_err(|error| Refusal::io("opening the folder", &error))?;
+    session.mount = open.volume.as_ref().map(|volume| volume.path.clone()).unwrap_or_default();
+    Ok(session)
 }
 
 /// Runs the session and relays its frames until it or the stream ends.

@@ -41,6 +41,7 @@ pub(crate) async fn become_clone(services: &Services, command: &Become) -> Resul
     boot::add_entropy(&command.entropy)
         .map_err(|error| Refusal::io("cannot add the node's entropy", &error))?;
     set_clock(command.unix_ns)?;
+    crate::events::become_clone();
     let hostname = checked_hostname(&command.hostname)?;
     let fork = command.fork_id.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let announced = format!("{fork} {}\n", command.sandbox_id.escape_default());

@@ -20,6 +20,7 @@ pub mod credentials;
 mod dial;
 pub mod diff;
 mod disks;
+pub mod events;
 pub mod exec;
 pub mod files;
 mod fork;

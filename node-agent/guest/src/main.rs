@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncWrite};
 use towline_guest_agent::boot::Kernel;
 use towline_guest_agent::vsock::Vsock;
-use towline_guest_agent::{agent, boot, containers, exec, net, process, shutdown, workload};
+use towline_guest_agent::{
+    agent, boot, containers, events, exec, net, process, shutdown, workload,
+};
 use towline_proto::mux::PORT_NAME;
 use towline_proto::process::PROCESS_NAME;
 use towline_streams::{LinkListener, Marker, MuxDriver, Port};
@@ -111,6 +113,7 @@ where
     runtime.block_on(async {
         first.await?;
         let network = net::start()?;
+        events::start(kernel, &network);
         let (sessions, driver) = MuxDriver::guest(link()?, Marker::BOOT);
         tokio::select! {
             result = driver => result,

@@ -23,6 +23,11 @@ impl NonBlocking {
     /// Takes the descriptor over and makes it non-blocking. Needs a tokio runtime with IO.
     pub(crate) fn new(fd: OwnedFd) -> io::Result<Self> {
         rustix::io::ioctl_fionbio(&fd, true)?;
+        Self::watch(fd)
+    }
+
+    /// Takes over a descriptor that is only waited for, and never read or written.
+    pub(crate) fn watch(fd: OwnedFd) -> io::Result<Self> {
         // SAFETY: an `OwnedFd` is one descriptor, the same and open until it is dropped.
         Ok(Self { fd: unsafe { AsyncFd::register(fd) }? })
     }
@@ -50,6 +55,11 @@ impl NonBlocking {
     /// Waits for readability without clearing it. For pidfds, which stay readable.
     pub(crate) async fn ready(&self) -> io::Result<()> {
         self.fd.readable().await.map(|mut guard| guard.retain_ready())
+    }
+
+    /// Waits until the descriptor has become readable since the last call.
+    pub(crate) async fn next_edge(&self) -> io::Result<()> {
+        self.fd.readable().await.map(|mut guard| guard.clear_ready())
     }
 
     /// Waits for data and reads it. Cancel-safe.

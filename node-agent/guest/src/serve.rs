@@ -127,6 +127,11 @@ where
             let Some(part) = log::answer(&services.execs, &open, &mut reader).await else { return };
             return answer(&mut writer, &Frame::message(FrameKind::LogPart, &part)).await;
         }
+        Ok(Kind::GuestEvents(open)) => {
+            let batch = crate::events::answer(open, services.execs.folder(), &mut reader).await;
+            let Some(batch) = batch else { return };
+            return answer(&mut writer, &Frame::message(FrameKind::GuestEvents, &batch)).await;
+        }
         Ok(Kind::Stats(open)) => {
             let (execs, root) = (Arc::clone(&services.execs), services.root.clone());
             let gpus = match services.gpus.clone().filter(|_| open.gpus) {
@@ -197,7 +202,6 @@ where
             | Kind::Egress(_)
             | Kind::Lookup(_)
             | Kind::McpCall(_)
-            | Kind::GuestEvents(_)
             | Kind::RemovedSandboxes(_)
             | Kind::RemovedFeed(_)
             | Kind::Feed(_),

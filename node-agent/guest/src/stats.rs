@@ -22,13 +22,15 @@ const LIST_BYTES_MAX: usize = 900 << 10;
 
 /// A process, with its ids in the guest agent's pid namespace.
 #[derive(Debug)]
-struct Found {
-    pid: u32,
-    parent: u32,
-    uid: u32,
+pub(crate) struct Found {
+    pub(crate) pid: u32,
+    pub(crate) parent: u32,
+    pub(crate) uid: u32,
     threads: u32,
     name: String,
-    process: Process,
+    /// It was forked, and has not executed a program.
+    pub(crate) is_copy: bool,
+    pub(crate) process: Process,
 }
 
 /// Measures the workload, whose root file system is mounted at `root`.
@@ -67,7 +69,7 @@ pub(crate) fn measure(execs: &ExecTable, root: &Path, with_processes: bool) -> S
 }
 
 /// Returns the processes of the workload's pid namespace, without its init.
-fn scan(clock_us: u64) -> Vec<Found> {
+pub(crate) fn scan(clock_us: u64) -> Vec<Found> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let found = entries.filter_map(|entry| {
         let pid = entry.file_name().to_str()?.parse().ok()?;
@@ -98,7 +100,8 @@ fn parse(pid: u32, status: &str, stat: &str, clock_us: u64) -> Option<Found> {
         ..Process::default()
     };
     let (parent, uid, threads) = (small("PPid:", 0)?, small("Uid:", 1)?, small("Threads:", 0)?);
-    Some(Found { pid, parent, uid, threads, name: name.to_owned(), process })
+    let is_copy = fields.get(9 - 3)?.parse::<i64>().ok()? & i64::from(libc::PF_FORKNOEXEC) != 0;
+    Some(Found { pid, parent, uid, threads, name: name.to_owned(), is_copy, process })
 }
 
 /// Returns the number at `index` after `key`, in the first line that starts with `key`.

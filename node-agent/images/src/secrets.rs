@@ -14,11 +14,13 @@ mod engine;
 mod formats;
 mod keywords;
 mod names;
+mod redact;
 mod scan;
 #[cfg(test)]
 mod tests;
 mod value;
 
+pub use redact::redact_arguments;
 pub use scan::FileScan;
 
 /// Maximum number of findings per file or text. A longer list is not needed to reject the file.

@@ -1,4 +1,4 @@
-//! A feed on disk: two files, rotated when the newer one is full. Each entry is prefixed with its
+//! A lane of a feed on disk: two files, rotated when the newer one is full. Each entry is prefixed with its
 //! length and checksum, so reading stops at an entry torn by a crash.
 //!
 //! Nothing is synced: losing entries in a power cut does not harm the sandbox. A full or missing
@@ -12,55 +12,49 @@ use std::path::{Path, PathBuf};
 use prost::Message;
 use towline_proto::v1::FeedEntry;
 
-/// Maximum size of each of the two files.
-const FILE_MAX: u64 = 128 << 10;
-/// Maximum size of one entry.
-const ENTRY_MAX: usize = 4 << 10;
+use super::lane::Lane;
+
 /// Length and CRC32C, both little endian.
 const HEADER_LEN: usize = 8;
 
 /// The newer file, open for appending.
 #[derive(Debug)]
 pub(super) struct FeedFile {
-    folder: PathBuf,
+    lane: Lane,
+    /// The older and the newer file.
+    paths: [PathBuf; 2],
     file: Option<File>,
     len: u64,
 }
 
 impl FeedFile {
-    /// Opens the feed and returns its entries, oldest first. A torn or corrupt tail is dropped.
-    pub(super) fn open(folder: &Path) -> (Self, Vec<FeedEntry>) {
-        let mut entries = parse(&read(&old(folder))).0;
-        let bytes = read(&new(folder));
-        let (newer, good) = parse(&bytes);
-        entries.extend(newer);
-        // Drop entries whose sequence does not increase: they come from another file or were
-        // tampered with.
-        let mut last = 0;
-        entries.retain(|entry| {
-            let grows = entry.sequence > last;
-            last = last.max(entry.sequence);
-            grows
-        });
-        let mut this = Self { folder: folder.to_owned(), file: None, len: good as u64 };
+    /// Opens a lane and returns its newest sequence number. A torn or corrupt tail is dropped.
+    pub(super) fn open(folder: &Path, lane: Lane) -> (Self, u64) {
+        let paths = paths(folder, lane);
+        let newest = |bodies: Vec<&[u8]>| Some(FeedEntry::decode(*bodies.last()?).ok()?.sequence);
+        let bytes = read(File::open(&paths[1]).ok(), lane);
+        let (bodies, good) = parse(&bytes);
+        let older = || newest(parse(&read(File::open(&paths[0]).ok(), lane)).0);
+        let newest = newest(bodies).or_else(older).unwrap_or(0);
+        let mut this = Self { lane, paths, file: None, len: good as u64 };
         if good < bytes.len() {
-            let cut = OpenOptions::new().write(true).open(new(folder));
+            let cut = OpenOptions::new().write(true).open(&this.paths[1]);
             if cut.and_then(|file| file.set_len(this.len)).is_err() {
                 this.rotate();
             }
         }
-        (this, entries)
+        (this, newest)
     }
 
     /// Appends an entry.
     pub(super) fn append(&mut self, entry: &FeedEntry) {
-        let Some(bytes) = encode(entry) else { return };
-        if self.len + bytes.len() as u64 > FILE_MAX {
+        let Some(bytes) = encode(entry, self.lane) else { return };
+        if self.len + bytes.len() as u64 > self.lane.file_max() {
             self.rotate();
         }
         if self.file.is_none() {
             let open =
-                OpenOptions::new().create(true).append(true).mode(0o600).open(new(&self.folder));
+                OpenOptions::new().create(true).append(true).mode(0o600).open(&self.paths[1]);
             // A deleted directory is not recreated.
             self.file = open.ok();
         }
@@ -75,29 +69,45 @@ impl FeedFile {
     fn rotate(&mut self) {
         self.file = None;
         self.len = 0;
-        if fs::rename(new(&self.folder), old(&self.folder)).is_err() {
-            let _ = fs::remove_file(new(&self.folder));
+        if fs::rename(&self.paths[1], &self.paths[0]).is_err() {
+            let _ = fs::remove_file(&self.paths[1]);
         }
     }
 }
 
-fn new(folder: &Path) -> PathBuf {
-    folder.join("feed")
+/// Returns the paths of a lane's older and newer file.
+pub(super) fn paths(folder: &Path, lane: Lane) -> [PathBuf; 2] {
+    [".old", ""].map(|suffix| folder.join(format!("{}{suffix}", lane.file_name())))
 }
 
-fn old(folder: &Path) -> PathBuf {
-    folder.join("feed.old")
+/// Returns a lane's entries, oldest first.
+pub(super) fn entries(folder: &Path, lane: Lane) -> Vec<FeedEntry> {
+    let files = paths(folder, lane).map(|path| read(File::open(path).ok(), lane));
+    let bodies = files.iter().flat_map(|bytes| parse(bytes).0);
+    let mut entries: Vec<_> = bodies.filter_map(|body| FeedEntry::decode(body).ok()).collect();
+    // Drop entries whose sequence does not increase: they come from another file or were tampered
+    // with.
+    let mut last = 0;
+    entries.retain(|entry| {
+        let grows = entry.sequence > last;
+        last = last.max(entry.sequence);
+        grows
+    });
+    entries
 }
 
-fn read(path: &Path) -> Vec<u8> {
+/// Reads one of a lane's files. A missing one is empty.
+pub(super) fn read(file: Option<File>, lane: Lane) -> Vec<u8> {
     let mut bytes = Vec::new();
-    let _ = File::open(path).and_then(|file| file.take(2 * FILE_MAX).read_to_end(&mut bytes));
+    if let Some(file) = file {
+        let _ = file.take(2 * lane.file_max()).read_to_end(&mut bytes);
+    }
     bytes
 }
 
-fn encode(entry: &FeedEntry) -> Option<Vec<u8>> {
+fn encode(entry: &FeedEntry, lane: Lane) -> Option<Vec<u8>> {
     let len = entry.encoded_len();
-    if len > ENTRY_MAX {
+    if len > lane.entry_max() {
         return None;
     }
     let body = entry.encode_to_vec();
@@ -108,32 +118,36 @@ fn encode(entry: &FeedEntry) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// Parses entries up to the end or the first invalid one. Also returns the length of the valid
-/// prefix.
-pub(super) fn parse(bytes: &[u8]) -> (Vec<FeedEntry>, usize) {
-    let (mut entries, mut at) = (Vec::new(), 0);
-    while let Some((entry, len)) = next(&bytes[at..]) {
-        entries.push(entry);
-        at += len;
+/// Returns the encoded entries up to the end or the first damaged one. Also returns the length of
+/// the valid prefix.
+pub(super) fn parse(bytes: &[u8]) -> (Vec<&[u8]>, usize) {
+    let (mut bodies, mut at) = (Vec::new(), 0);
+    while let Some(body) = next(&bytes[at..]) {
+        bodies.push(body);
+        at += HEADER_LEN + body.len();
     }
-    (entries, at)
+    (bodies, at)
 }
 
-fn next(bytes: &[u8]) -> Option<(FeedEntry, usize)> {
+fn next(bytes: &[u8]) -> Option<&[u8]> {
     let (len, rest) = bytes.split_first_chunk::<4>()?;
     let (crc, rest) = rest.split_first_chunk::<4>()?;
-    let len = u32::from_le_bytes(*len) as usize;
-    let body = rest.get(..len).filter(|_| len <= ENTRY_MAX)?;
-    if crc32c::crc32c(body) != u32::from_le_bytes(*crc) {
-        return None;
-    }
-    Some((FeedEntry::decode(body).ok()?, HEADER_LEN + len))
+    // A power cut can leave zeros, which would pass for empty entries.
+    let body = rest.get(..u32::from_le_bytes(*len) as usize).filter(|body| !body.is_empty())?;
+    (crc32c::crc32c(body) == u32::from_le_bytes(*crc)).then_some(body)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use towline_proto::v1::feed_entry::What;
+
+    const FILE_MAX: u64 = Lane::Node.file_max();
+    const ENTRY_MAX: usize = Lane::Node.entry_max();
+
+    fn open(folder: &Path) -> (FeedFile, Vec<FeedEntry>) {
+        (FeedFile::open(folder, Lane::Node).0, entries(folder, Lane::Node))
+    }
 
     fn entry(sequence: u64, text: &str) -> FeedEntry {
         FeedEntry { sequence, unix_ms: 1, what: Some(What::Note(text.into())), source: 0 }
@@ -142,37 +156,36 @@ mod tests {
     #[test]
     fn a_torn_or_corrupt_tail_is_dropped_and_appends_continue() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut file, none) = FeedFile::open(dir.path());
+        let (mut file, none) = open(dir.path());
         assert!(none.is_empty());
         (1..=3).for_each(|n| file.append(&entry(n, "a text")));
-        let path = new(dir.path());
+        let [_, path] = paths(dir.path(), Lane::Node);
         let whole = fs::read(&path).unwrap();
         let each = whole.len() / 3;
         for cut in 0..whole.len() {
             fs::write(&path, &whole[..cut]).unwrap();
-            let (mut file, entries) = FeedFile::open(dir.path());
+            let (mut file, entries) = open(dir.path());
             assert_eq!(entries.len(), cut / each);
             file.append(&entry(9, "later"));
-            let (_, entries) = FeedFile::open(dir.path());
+            let (_, entries) = open(dir.path());
             assert_eq!(entries.len(), cut / each + 1);
         }
         let mut damaged = whole.clone();
         damaged[each + HEADER_LEN + 1] ^= 1;
         fs::write(&path, &damaged).unwrap();
-        assert_eq!(FeedFile::open(dir.path()).1, [entry(1, "a text")]);
+        assert_eq!(open(dir.path()).1, [entry(1, "a text")]);
     }
 
     #[test]
     fn rotation_bounds_the_size_and_keeps_the_newest() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut file, _) = FeedFile::open(dir.path());
+        let (mut file, _) = open(dir.path());
         let text = "x".repeat(500);
         (1..=2000).for_each(|n| file.append(&entry(n, &text)));
         file.append(&entry(2001, &"x".repeat(2 * ENTRY_MAX)));
-        let sizes =
-            [new(dir.path()), old(dir.path())].map(|path| fs::metadata(path).unwrap().len());
+        let sizes = paths(dir.path(), Lane::Node).map(|path| fs::metadata(path).unwrap().len());
         assert!(sizes.iter().all(|size| *size <= FILE_MAX), "{sizes:?}");
-        let (_, entries) = FeedFile::open(dir.path());
+        let (_, entries) = open(dir.path());
         assert_eq!(entries.last().unwrap().sequence, 2000);
         assert!(entries.windows(2).all(|pair| pair[0].sequence + 1 == pair[1].sequence));
     }
@@ -181,7 +194,7 @@ mod tests {
     fn a_deleted_directory_is_not_recreated() {
         let dir = tempfile::tempdir().unwrap();
         let gone = dir.path().join("gone");
-        let (mut file, _) = FeedFile::open(&gone);
+        let (mut file, _) = open(&gone);
         file.append(&entry(1, "x"));
         assert!(!gone.exists());
     }

@@ -7,7 +7,7 @@ use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{
     ExecList, ExecListOpen, ExecOpen, ExecStart, ExitStatus, GuestEvent, Job, JobStatus,
-    StreamError, StreamErrorCode, exec_open, exit_status, guest_event,
+    StreamError, StreamErrorCode, StreamOpen, exec_open, exit_status, guest_event,
 };
 
 use super::{Guest, sanitize};
@@ -45,6 +45,8 @@ impl Guest {
         let start = ExecStart { detached: true, main: true, stdin_closed: true, ..start };
         let open = ExecOpen { exec_id: id.to_vec(), how: Some(exec_open::How::Start(start)) };
         self.access.history.opened(&Kind::Exec(open.clone()));
+        let stream = StreamOpen { kind: Some(Kind::Exec(open.clone())), ..StreamOpen::default() };
+        self.feed().add_stream(&stream, "");
         loop {
             match self.request(Kind::Exec(open.clone())).await {
                 Some(frame) if frame.is(FrameKind::Error) => {

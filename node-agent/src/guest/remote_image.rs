@@ -383,6 +383,7 @@ mod tests {
         let mut record = Record {
             assignment: Assignment::try_from(desired).unwrap(),
             came_up: false,
+            held: None,
             job: None,
             rest: None,
             main_exit: None,

@@ -119,6 +119,7 @@ fn registration(
             NodeFeature::Docker,
             NodeFeature::Services,
             NodeFeature::Jobs,
+            NodeFeature::EventRules,
             NodeFeature::ImageAdmission,
         ]
         .map(Into::into)

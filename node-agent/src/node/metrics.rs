@@ -26,6 +26,7 @@ pub(crate) struct MetricsSource {
     pub(crate) starts: Outcomes,
     pub(crate) gpus: watch::Receiver<Inventory>,
     pub(crate) usage: Arc<Usage>,
+    pub(crate) feeds: Arc<crate::feed::Feeds>,
 }
 
 /// Returns the histograms of VM start durations, by start method or failure.
@@ -79,6 +80,7 @@ impl MetricsSource {
         let counts = counts.map(|(state, gpus)| (state.to_owned(), gpus.len() as u64));
         named.gauge_family("node_gpus", "GPUs of the node, by health", "state", counts);
         self.usage.add_metrics(&mut named);
+        self.feeds.add_metrics(&mut named);
         Ok(Report { unwell, figures: named })
     }
 }

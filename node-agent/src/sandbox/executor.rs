@@ -263,11 +263,16 @@ impl EffectExecutor {
         if let Some(guest) = self.guests.get(sandbox) {
             // A failed measurement must not prevent the removal.
             let _ = self.guests.usage.settle(sandbox).await;
+            guest.catch_up_on_events().await;
             guest.vm.kill()?;
         }
         self.end_vm(sandbox).await?;
-        let dir = self.store.sandbox(sandbox);
-        Ok(tokio::task::spawn_blocking(move || dir.remove()).await??)
+        let (dir, feeds) = (self.store.sandbox(sandbox), Arc::clone(&self.feeds));
+        let remove = move || {
+            feeds.retain(sandbox);
+            dir.remove()
+        };
+        Ok(tokio::task::spawn_blocking(remove).await??)
     }
 
     /// Stops any VM that runs in the sandbox's directory and returns the exit reason.

@@ -6,6 +6,7 @@ use serde::Deserialize;
 use toml::Spanned;
 use towline_proto::v1::NodeFeature;
 
+use crate::events::{self, EventRule, EventRuleError, EventRuleText};
 use crate::files::{self, FileError, Files};
 use crate::http::{self, HttpError, HttpRule, PathPattern};
 use crate::images::{ImageRules, ImagesError, ImagesText};
@@ -32,6 +33,7 @@ pub struct Document {
     pub node_features: Vec<NodeFeature>,
     pub(crate) egress: Layer,
     pub(crate) mcp: McpRules,
+    pub(crate) on_event: Vec<EventRule>,
     /// The document has an `allow`, `ask` or `http` key. A ceiling without one only denies.
     pub(crate) lists_destinations: bool,
     /// A name has a `deny`, `ask` or `http` rule, which dialling its address would evade.
@@ -87,6 +89,8 @@ enum Problem {
     #[error(transparent)]
     Images(ImagesError),
     #[error(transparent)]
+    Event(EventRuleError),
+    #[error(transparent)]
     Mcp(#[from] McpPatternError),
 }
 
@@ -102,6 +106,7 @@ struct DocumentText {
     images: Option<ImagesText>,
     limits: LimitsText,
     mcp: McpText,
+    on_event: Vec<EventRuleText>,
 }
 
 #[derive(Default, Deserialize)]
@@ -172,8 +177,8 @@ impl Document {
         if text.len() > DOCUMENT_MAX {
             return Err((DOCUMENT_MAX, Problem::Large));
         }
-        let DocumentText { egress, files, images, limits, mcp } =
-            toml::from_str(text).map_err(|error| {
+        let DocumentText { egress, files, images, limits, mcp, on_event } = toml::from_str(text)
+            .map_err(|error| {
                 (error.span().map_or(0, |span| span.start), explain(error.message()))
             })?;
         let mut document = Self {
@@ -195,6 +200,11 @@ impl Document {
                 || egress.http.is_some(),
             ..Self::default()
         };
+        document.on_event =
+            events::parse(on_event).map_err(|(at, error)| (at, Problem::Event(error)))?;
+        if !document.on_event.is_empty() {
+            document.node_features.push(NodeFeature::EventRules);
+        }
         if let Some(images) = images {
             document.images = images.build().map_err(|(at, error)| (at, Problem::Images(error)))?;
             document.node_features.push(NodeFeature::ImageAdmission);

@@ -8,6 +8,7 @@
 //!   [`Decision`], and [`Rules::decide_mcp`] an [`McpDecision`].
 //! - [`ImageRules`] and [`PatchClock`]: the conditions for a sandbox's image, and their deadlines.
 //! - [`placeholder`] and [`check_secret`]: the syntax of secrets.
+//! - [`EventWatch`]: the rules on a sandbox's events.
 //! - [`suggest()`]: a draft policy from past decisions.
 //!
 //! Invariants: deny beats allow, a ceiling only narrows, and time is always an argument.
@@ -15,6 +16,7 @@
 mod built_in;
 mod decision;
 mod document;
+mod events;
 mod files;
 mod host;
 mod http;
@@ -31,6 +33,7 @@ mod suggest;
 pub use built_in::{BUILT_IN, NameError, built_in, check_policy_name};
 pub use decision::{Decision, Inspect, Origin, Request, Verdict};
 pub use document::{DOCUMENT_MAX, Document, DocumentError, RULES_MAX};
+pub use events::{EventAction, EventWatch};
 pub use files::Files;
 pub use host::{Host, HostError, carried_addresses};
 pub use images::{ImageRules, Requirement, Signer};

@@ -97,7 +97,7 @@ impl McpRules {
 }
 
 /// Returns whether `text` matches a pattern in which `*` stands for any text.
-fn glob(pattern: &str, text: &str) -> bool {
+pub(crate) fn glob(pattern: &str, text: &str) -> bool {
     let Some((head, last)) = pattern.rsplit_once('*') else { return pattern == text };
     let mut pieces = head.split('*');
     let rest = text.strip_prefix(pieces.next().unwrap_or_default());

@@ -17,6 +17,7 @@ use std::net::IpAddr;
 use towline_proto::v1::SandboxAccess;
 
 use crate::decision::{Decision, Inspect, Origin, Remedy, Request, Verdict};
+use crate::events::EventRule;
 use crate::http::Path;
 use crate::layer::{Entry, Layer};
 use crate::pattern::{ANY_PORT, Hosts};
@@ -164,6 +165,19 @@ impl Rules {
             Request::Http { host, port, method, path } => {
                 self.attempt(host, port, Traffic::Http(method, Path::parse(path).as_ref()), now_ms)
             }
+        }
+    }
+
+    /// Returns the rules on events of the ceilings and the policy.
+    pub(crate) fn event_rules(&self) -> impl Iterator<Item = (Origin, &EventRule)> {
+        self.documents().flat_map(|(origin, it)| it.on_event.iter().map(move |rule| (origin, rule)))
+    }
+
+    /// Returns the name of a document, such as `policy web`.
+    pub(crate) fn describe(&self, origin: Origin) -> String {
+        match origin {
+            Origin::Policy => format!("policy {}", self.name),
+            _ => origin.as_str().to_owned(),
         }
     }
 

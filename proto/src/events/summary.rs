@@ -32,6 +32,9 @@ pub fn summary(entry: &FeedEntry) -> String {
         Some(What::Sync(event)) => sync(event),
         Some(What::Agent(event)) => agent(event),
         Some(What::Alert(it)) => format!("{}: rule `{}` matched: {}", it.action, it.rule, it.cause),
+        Some(What::Dropped(it)) if it.count == 0 => {
+            format!("files, sockets and short processes are not recorded: {}", it.reason)
+        }
         Some(What::Dropped(it)) => {
             let kind = kind_name(it.kind());
             let space = if kind.is_empty() { "" } else { " " };

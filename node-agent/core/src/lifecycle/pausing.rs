@@ -1,7 +1,8 @@
 //! Pausing and resuming: Running ─▶ Pausing ─▶ Paused ─▶ Resuming ─▶ the desired state at that
 //! time.
 //!
-//! A sandbox is paused on request, or because it needs a lease and the node has none.
+//! A sandbox is paused on request, by a rule on its events, or because it needs a lease and the node
+//! has none.
 
 use towline_proto::v1::{Desired, OnNodeLoss};
 
@@ -23,11 +24,29 @@ impl Sandbox {
         self.needs_lease() && !self.fenced
     }
 
-    /// Returns the effective desired state: a fenced sandbox is paused instead of running.
+    /// Returns the effective desired state: a fenced or held sandbox is paused instead of running.
     pub(super) fn wanted(&self) -> Desired {
         match self.record.assignment.desired {
-            Desired::Running if self.fenced => Desired::Paused,
+            Desired::Running if self.fenced || self.record.held.is_some() => Desired::Paused,
             desired => desired,
+        }
+    }
+
+    /// Holds a sandbox that should run. A transition in progress pauses it when it completes.
+    pub(crate) fn pause_requested(&mut self, reason: String, cx: &mut Context<'_>) {
+        let is_up = matches!(
+            self.stage,
+            Stage::Adopting { .. }
+                | Stage::Probing { .. }
+                | Stage::Running
+                | Stage::Resuming { .. }
+        );
+        if is_up && self.wanted() == Desired::Running {
+            self.record.held = Some(reason);
+            if self.stage == Stage::Running {
+                self.pause(cx);
+            }
+            self.persist(cx);
         }
     }
 
@@ -106,6 +125,9 @@ impl Sandbox {
         if self.fenced {
             FENCED_REASON.clone_into(&mut self.note);
         }
+        if let Some(reason) = &self.record.held {
+            self.note.clone_from(reason);
+        }
         if self.wanted() != Desired::Paused {
             self.resume(cx);
         }
@@ -118,6 +140,11 @@ impl Sandbox {
                 Desired::Stopped => self.stop(cx),
                 // Its traffic is already blocked. The VM is killed when the pause times out.
                 Desired::Running if self.fenced => {}
+                Desired::Running if self.record.held.is_some() => {
+                    let reason = self.record.held.take().unwrap_or_default();
+                    self.gate_shut(&reason, cx);
+                    self.kill(Cause::Broken { reason }, cx);
+                }
                 _ => self.open(cx),
             }
         }

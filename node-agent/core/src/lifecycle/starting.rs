@@ -15,6 +15,7 @@ impl Sandbox {
     pub(super) fn start(&mut self, cx: &mut Context<'_>) {
         self.record.rest = None;
         self.record.came_up = false;
+        self.record.held = None;
         self.record.main_exit = None;
         self.interrupt_job();
         self.prepare_tries = 0;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use rustix::pipe::{PipeFlags, fcntl_setpipe_size, pipe_with};
 use rustix::process::Pid;
 use tokio::io::AsyncReadExt;
-use towline_proto::v1::{ExecStart, StreamErrorCode, Terminal, User};
+use towline_proto::v1::{ExecStart, ProcessEvent, StreamErrorCode, Terminal, User};
 
 use super::child::{Child, REPORT_LEN, Stage};
 use super::output::Output;
@@ -17,6 +17,7 @@ use super::pumps::{OutputKind, pump_output, pump_stdin, settle};
 use super::spool::Spool;
 use super::table::ExecTable;
 use super::{Exec, ExecKey, Phase, Running, end, job};
+use crate::events;
 use crate::fuse::stale;
 use crate::nonblocking::NonBlocking;
 use crate::refusal::Refusal;
@@ -74,6 +75,7 @@ pub(crate) async fn start(
         .map_err(|error| Refusal::io("cannot create a pipe for the command", &error.into()))?;
     let (description, job_control) = (describe(&plan), plan.job_control);
     let into = cgroup.as_ref().map(ExecCgroup::open).transpose()?;
+    let command = announce(exec, &plan, into.as_ref());
     let child = Child::new(plan, stdio, child_report, entry.init.clone(), into);
     let (pid, pidfd) = entry.spawner.spawn(child).await.map_err(|error| no_process(&error))?;
     match child_result(report, &description).await {
@@ -81,7 +83,7 @@ pub(crate) async fn start(
             if job_control && let Err(error) = job::watch(Arc::clone(exec), pid) {
                 crate::agent::log(&format!("cannot watch a command for stops: {error}"));
             }
-            run(table, exec, ends, pid, ns_pid, pidfd, cgroup)
+            run(table, exec, ends, (pid, ns_pid), pidfd, cgroup, command)
                 .map_err(|error| Refusal::io("cannot register the command's descriptors", &error))
         }
         Err(refusal) => {
@@ -97,6 +99,18 @@ pub(crate) async fn start(
             Err(refusal)
         }
     }
+}
+
+/// Announces a command to the sandbox's feed.
+fn announce(exec: &Exec, plan: &Plan, cgroup: Option<&OwnedFd>) -> events::Command {
+    let user = plan.user.clone().unwrap_or_default();
+    let process = ProcessEvent {
+        argv: plan.argv.iter().map(|argument| argument.as_bytes().to_vec()).collect(),
+        cwd: plan.cwd.as_bytes().to_vec(),
+        uid: user.uid,
+        ..ProcessEvent::default()
+    };
+    events::Command::new(&exec.key, process, user.name, cgroup)
 }
 
 /// Waits for the sandbox's container engine, if it has one, and adds its variable to the plan.
@@ -143,11 +157,12 @@ fn run(
     table: &Arc<ExecTable>,
     exec: &Arc<Exec>,
     ends: ParentStdio,
-    pid: Pid,
-    ns_pid: u32,
+    (pid, ns_pid): (Pid, u32),
     pidfd: OwnedFd,
     cgroup: Option<ExecCgroup>,
+    mut command: events::Command,
 ) -> io::Result<()> {
+    command.started(ns_pid);
     let exit = NonBlocking::new(pidfd)?;
     let stdout = Arc::new(NonBlocking::new(ends.stdout)?);
     let stderr = ends.stderr.map(NonBlocking::new).transpose()?.map(Arc::new);
@@ -180,6 +195,7 @@ fn run(
     tokio::spawn(async move {
         let engine = table.workload().engine();
         let status = end::wait_for_exit(&exec, pid, exit, cgroup.as_ref(), engine).await;
+        command.exited(&exec, &status);
         table.ended(&exec, &status);
         drop(cgroup);
         settle(&exec).await;

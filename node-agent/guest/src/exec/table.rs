@@ -98,6 +98,7 @@ impl ExecTable {
             tokio::spawn(async move {
                 if let Err(refusal) = start(&table, &exec, request).await {
                     table.remove(&exec.key);
+                    crate::events::refused(&exec, &refusal);
                     exec.change(|state| state.phase = Phase::Refused(refusal));
                 }
             });

@@ -82,6 +82,8 @@ pub(super) struct Session {
     flushed: bool,
     /// The negotiated protocol version.
     pub(super) version: u32,
+    /// The path of a volume, for the sandbox's feed. Empty for the project folder.
+    pub(super) mount: Vec<u8>,
 }
 
 impl Session {
@@ -103,6 +105,7 @@ impl Session {
             reported_locked,
             flushed,
             version: GUEST_PROTOCOL,
+            mount: Vec::new(),
         })
     }
 
@@ -293,10 +296,18 @@ impl Session {
         if self.live && small.len() <= PUSHED_CONTENTS_MAX {
             for path in small {
                 let reading = FileReader::open(&self.root, &path);
-                page.content(content(reading, &path, no_stream)?, &send_page)?;
+                let content = content(reading, &path, no_stream)?;
+                self.count_download(&content);
+                page.content(content, &send_page)?;
             }
         }
         page.send(&send_page)
+    }
+
+    fn count_download(&self, content: &v1::FilesContent) {
+        if let (v1::FilesOutcome::Done, Some(entry)) = (content.outcome(), &content.entry) {
+            crate::events::synced(&self.mount, false, entry.size);
+        }
     }
 
     fn scanned(&mut self, complete: bool) -> Result<v1::FilesScanned, Fault> {
@@ -340,6 +351,8 @@ impl Session {
 
     /// Records the result of a client's op.
     pub(super) fn record(&mut self, path: &TreePath, entry: Option<&Entry>) -> Result<(), Fault> {
+        let file = entry.filter(|entry| entry.kind == Kind::File);
+        crate::events::synced(&self.mount, true, file.map_or(0, |file| file.stamp.size));
         let index: &mut Index = self.tree_lock.index()?;
         let before = index.sequence();
         let after = index.record(path, entry);
@@ -428,6 +441,7 @@ impl Session {
             }
             let reading = open(&self.root, &path, parts.get(&path));
             let content = content(reading, &path, streamed)?;
+            self.count_download(&content);
             if announced {
                 let whole = content.outcome() == v1::FilesOutcome::Done;
                 wire.send(FilesKind::ContentEnd, &v1::FilesEnd { whole, entry: None })?;

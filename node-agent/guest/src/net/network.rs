@@ -94,6 +94,14 @@ impl Network {
         self.shared.node.send_replace(Some(session));
     }
 
+    /// Returns the host name that a synthetic address stands for.
+    pub(crate) fn name_of(&self, address: IpAddr) -> Option<String> {
+        match self.shared.target(address)? {
+            Target::Name(name) => Some(name),
+            Target::Address(_) => None,
+        }
+    }
+
     /// Serves the workload until the device fails. All tasks end with it.
     pub async fn run(&self) -> io::Error {
         let mut tasks = JoinSet::new();

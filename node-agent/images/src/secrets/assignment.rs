@@ -58,8 +58,8 @@ struct Assigned<'w> {
     quoted: bool,
 }
 
-/// Returns the rule that matches an assignment whose name has a keyword at `word`, if any.
-pub(super) fn check_at(near: &[u8], word: Range<usize>, kind: Kind) -> Option<Rule> {
+/// Returns the rule that matches an assignment whose name has a keyword at `word`, and its value.
+pub(super) fn check_at(near: &[u8], word: Range<usize>, kind: Kind) -> Option<(Rule, &[u8])> {
     let (before, name) = (&near[..word.start], &near[word.clone()]);
     let settings = match kind {
         Kind::Lock => return None,
@@ -87,7 +87,7 @@ pub(super) fn check_at(near: &[u8], word: Range<usize>, kind: Kind) -> Option<Ru
         value::is_random(assigned.value) || password && value::is_password(assigned.value)
     };
     let rule = if let Kind::Settings(rule) = kind { rule } else { RULE };
-    secret.then_some(rule)
+    secret.then_some((rule, assigned.value))
 }
 
 /// Parses the text after a keyword: the rest of the name, an operator and a value.

@@ -52,6 +52,15 @@ static ENGINE: LazyLock<Engine> = LazyLock::new(Engine::new);
 
 /// Returns the matches whose keywords start in `range` of the window, in order of position.
 pub(super) fn search(window: &[u8], range: Range<usize>, kind: Kind) -> Vec<(usize, Rule)> {
+    search_values(window, range, kind).into_iter().map(|(at, rule, _)| (at, rule)).collect()
+}
+
+/// Like [`search`], with the part of the window that is each match's secret.
+pub(super) fn search_values(
+    window: &[u8],
+    range: Range<usize>,
+    kind: Kind,
+) -> Vec<(usize, Rule, &[u8])> {
     let engine = &*ENGINE;
     let mut found = Vec::new();
     engine.words.find(window, range, |number, word| {
@@ -62,7 +71,7 @@ pub(super) fn search(window: &[u8], range: Range<usize>, kind: Kind) -> Vec<(usi
             Matcher::Format(number) => engine.check_at(number, near, at.start),
             Matcher::Assignment => assignment::check_at(near, at, kind),
         };
-        found.extend(rule.map(|rule| (word.start, rule)));
+        found.extend(rule.map(|(rule, value)| (word.start, rule, value)));
     });
     found
 }
@@ -79,8 +88,8 @@ impl Engine {
         Self { words: Keywords::new(words), matchers, formats, patterns }
     }
 
-    /// Returns the format's rule if the keyword at `at` is part of a match.
-    fn check_at(&self, number: usize, near: &[u8], at: usize) -> Option<Rule> {
+    /// Returns the format's rule and the secret if the keyword at `at` is part of a match.
+    fn check_at<'w>(&self, number: usize, near: &'w [u8], at: usize) -> Option<(Rule, &'w [u8])> {
         let format = self.formats[number];
         let place = at.checked_sub(format.back)?;
         if format.word_boundary && !is_word_boundary(&near[..place]) {
@@ -91,7 +100,7 @@ impl Engine {
         let value = found.get(1).map_or(text, |group| group.as_bytes());
         let after = &near[place + text.len()..];
         let hit = Hit { before: &near[..place], text, value, after };
-        (format.check)(&hit).then_some(format.rule)
+        (format.check)(&hit).then_some((format.rule, value))
     }
 
     fn pattern(&self, number: usize) -> &Regex {

@@ -345,6 +345,7 @@ impl EffectExecutor {
                 local: image.and_then(|image| image.local.clone()),
                 notices: watch::Sender::default(),
                 siblings: Siblings::new(&self.guests, &egress),
+                telemetry: crate::feed::otlp::Receiver::new(self.feeds.of(sandbox)),
                 egress,
             }),
             service: assignment.spec.service.clone(),

@@ -1,0 +1,246 @@
+//! Arranges a feed as a tree: commands, their processes, and the files and hosts of each.
+//!
+//! The guest says which process did what. The node's decision on a connection goes under the process
+//! that began it or, failing that, under the only command that was running.
+
+use std::collections::HashMap;
+
+use serde::Serialize;
+use towline_proto::events::{exit_text, summary};
+use towline_proto::v1::{FeedEntry, PortAction, feed_entry::What};
+use towline_sdk::human::printable;
+use towline_sdk::views::EventView;
+
+use crate::output::{events, time};
+
+/// The depth beyond which lines are not indented further.
+const INDENT_MAX: usize = 40;
+/// Time by which the node's clock for a command's exit may precede that for its last decision.
+const SLACK_MS: u64 = 250;
+
+/// One event at its place in the tree.
+pub(super) struct Line<'a> {
+    entry: &'a FeedEntry,
+    exit: Option<&'a FeedEntry>,
+    parent: Option<u64>,
+    /// The drawing before the text.
+    branches: String,
+}
+
+/// The JSON form of a line.
+#[derive(Serialize)]
+#[serde(tag = "schema", rename = "towline.trace/1")]
+pub(super) struct LineView {
+    /// The sequence number of the event above this one.
+    parent: Option<u64>,
+    event: EventView,
+    exit: Option<EventView>,
+}
+
+impl Line<'_> {
+    pub(super) fn view(&self) -> LineView {
+        LineView { parent: self.parent, event: self.entry.into(), exit: self.exit.map(Into::into) }
+    }
+
+    pub(super) fn text(&self) -> String {
+        let exit = match self.exit.and_then(|exit| exit.what.as_ref()) {
+            Some(What::Command(it)) => it.exit.as_ref().map(|exit| exit_text(exit, it.duration_ms)),
+            Some(What::Process(it)) => it.exit.as_ref().map(|exit| exit_text(exit, it.duration_ms)),
+            _ => None,
+        };
+        let exit = exit.map(|text| format!("  ({})", printable(&text))).unwrap_or_default();
+        if self.parent.is_none() {
+            return format!(
+                "{} {}{exit}",
+                time::local(self.entry.unix_ms),
+                events::line(self.entry)
+            );
+        }
+        let text = printable(&summary(self.entry));
+        let own = actor(self.entry).and_then(|pid| text.strip_prefix(&format!("process {pid} ")));
+        format!("{}{}{exit}", self.branches, own.unwrap_or(&text))
+    }
+}
+
+/// Returns the process that did what an entry describes.
+fn actor(entry: &FeedEntry) -> Option<u32> {
+    match entry.what.as_ref()? {
+        What::File(it) => Some(it.pid),
+        What::Connect(it) => Some(it.pid),
+        What::Port(it) if it.action() == PortAction::Listen => Some(it.pid),
+        _ => None,
+    }
+}
+
+/// The relations between entries, by their positions in the feed.
+#[derive(Default)]
+struct Tree<'a> {
+    /// The children of each entry, and under `None` the roots.
+    children: HashMap<Option<usize>, Vec<usize>>,
+    exits: HashMap<usize, usize>,
+    commands: HashMap<&'a [u8], usize>,
+    /// The latest program of each process, and the command that it belongs to.
+    processes: HashMap<u32, (usize, &'a [u8])>,
+    connections: HashMap<(&'a str, u32), Vec<usize>>,
+    /// The times at which the sandbox stopped, which ends all commands.
+    stops_ms: Vec<u64>,
+}
+
+/// Returns the lines of the tree, in the order in which they are printed.
+pub(super) fn lines(entries: &[FeedEntry]) -> Vec<Line<'_>> {
+    let mut tree = Tree::default();
+    let unplaced: Vec<usize> =
+        (0..entries.len()).filter(|at| !tree.place(*at, &entries[*at])).collect();
+    for at in unplaced {
+        let parent = tree.parent_by_time(entries, &entries[at]);
+        tree.children.entry(parent).or_default().push(at);
+    }
+    // A guest decides the depth, so this must not recurse.
+    let mut stack: Vec<(usize, Option<usize>, bool, String)> = Vec::new();
+    let mut lines = Vec::new();
+    let (mut parent, mut indent) = (None, String::new());
+    loop {
+        let mut children = tree.children.remove(&parent).unwrap_or_default();
+        children.sort_unstable();
+        let from_last = children.into_iter().rev().enumerate();
+        stack.extend(from_last.map(|(index, at)| (at, parent, index == 0, indent.clone())));
+        let Some((at, above, is_last, before)) = stack.pop() else { return lines };
+        let (branch, below) = match (above, is_last) {
+            (None, _) => ("", ""),
+            (Some(_), true) => ("└─ ", "   "),
+            (Some(_), false) => ("├─ ", "│  "),
+        };
+        lines.push(Line {
+            entry: &entries[at],
+            exit: tree.exits.get(&at).map(|exit| &entries[*exit]),
+            parent: above.map(|above| entries[above].sequence),
+            branches: format!("{before}{branch}"),
+        });
+        let is_deep = before.chars().count() >= 3 * INDENT_MAX;
+        (parent, indent) = (Some(at), if is_deep { before } else { before + below });
+    }
+}
+
+impl<'a> Tree<'a> {
+    /// Adds an entry. Returns false if its place depends on later ones.
+    fn place(&mut self, at: usize, entry: &'a FeedEntry) -> bool {
+        let parent = match &entry.what {
+            Some(What::Command(it)) => match (self.commands.get(&it.exec_id[..]), &it.exit) {
+                (Some(start), Some(_)) => {
+                    self.exits.insert(*start, at);
+                    return true;
+                }
+                (None, Some(_)) => None,
+                (_, None) => {
+                    self.commands.insert(&it.exec_id, at);
+                    None
+                }
+            },
+            Some(What::Process(it)) => {
+                let of =
+                    |pid| self.processes.get(&pid).filter(|(_, exec_id)| *exec_id == it.exec_id);
+                let running =
+                    of(it.pid).map(|own| own.0).filter(|own| !self.exits.contains_key(own));
+                if it.exit.is_some() {
+                    self.exits.extend(running.map(|start| (start, at)));
+                    return true;
+                }
+                let command = self.commands.get(&it.exec_id[..]).copied();
+                let parent = running.or(of(it.parent_pid).map(|parent| parent.0)).or(command);
+                self.processes.insert(it.pid, (at, &it.exec_id[..]));
+                parent
+            }
+            Some(What::Egress(_) | What::Agent(_) | What::Mcp(_) | What::Alert(_)) => return false,
+            Some(What::Note(note)) => {
+                if note.starts_with("stopped") || note.starts_with("failed") {
+                    self.stops_ms.push(entry.unix_ms);
+                }
+                return true;
+            }
+            Some(What::Sync(it)) if !it.copy => return true,
+            what => {
+                if let Some(What::Connect(it)) = what {
+                    self.connections.entry((it.target.as_str(), it.port)).or_default().push(at);
+                }
+                actor(entry).and_then(|pid| Some(self.processes.get(&pid)?.0))
+            }
+        };
+        self.children.entry(parent).or_default().push(at);
+        true
+    }
+
+    fn parent_by_time(&self, entries: &'a [FeedEntry], entry: &'a FeedEntry) -> Option<usize> {
+        let now = entry.unix_ms;
+        if let Some(What::Egress(it)) = &entry.what
+            && let Some(all) = self.connections.get(&(it.target.as_str(), it.port))
+        {
+            return all.iter().copied().min_by_key(|at| entries[*at].unix_ms.abs_diff(now));
+        }
+        let mut running = self.commands.values().copied().filter(|at| {
+            let start = entries[*at].unix_ms;
+            let stop = || self.stops_ms.iter().copied().find(|stop| *stop >= start);
+            let end = self.exits.get(at).map(|exit| entries[*exit].unix_ms).or_else(stop);
+            start <= now && end.is_none_or(|end| now <= end.saturating_add(SLACK_MS))
+        });
+        running.next().filter(|_| running.next().is_none())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use towline_proto::v1::{CommandEvent, ConnectEvent, EgressDecision, FileEvent, ProcessEvent};
+
+    use super::*;
+
+    fn process(pid: u32, parent_pid: u32, name: &str) -> What {
+        let (exec_id, argv) = (vec![1], vec![name.into()]);
+        What::Process(ProcessEvent { pid, parent_pid, exec_id, argv, ..Default::default() })
+    }
+
+    fn feed(all: impl IntoIterator<Item = What>) -> Vec<FeedEntry> {
+        let entry = |(what, sequence): (What, u64)| FeedEntry {
+            sequence,
+            unix_ms: sequence,
+            what: Some(what),
+            source: 0,
+        };
+        all.into_iter().zip(1..).map(entry).collect()
+    }
+
+    #[test]
+    fn files_and_hosts_go_under_their_processes() {
+        let decision = |target: &str, port| {
+            let protocol = i32::from(port != 0);
+            let (target, rule) = (target.into(), "r".into());
+            What::Egress(EgressDecision { protocol, target, port, rule, ..Default::default() })
+        };
+        let entries = feed([
+            What::Command(CommandEvent { exec_id: vec![1], ..Default::default() }),
+            process(2, 0, "make"),
+            decision("a.example", 443),
+            process(3, 2, "curl"),
+            What::Connect(ConnectEvent { target: "a.example".into(), port: 443, pid: 3, count: 1 }),
+            What::File(FileEvent { path: "/out\x1b".into(), pid: 2, ..Default::default() }),
+            decision("b.example", 0),
+        ]);
+        assert_eq!(
+            lines(&entries).iter().skip(1).map(Line::text).collect::<Vec<_>>(),
+            [
+                "├─ process 2: make",
+                "│  ├─ process 3: curl",
+                "│  │  └─ connects to a.example:443",
+                "│  │     └─ blocked: connect to a.example:443 by rule `r`",
+                "│  └─ wrote /out\u{fffd}",
+                "└─ blocked: look up b.example by rule `r`",
+            ]
+        );
+    }
+
+    #[test]
+    fn a_very_deep_tree_has_short_lines() {
+        let entries = feed((2..50_000).map(|pid| process(pid, pid - 1, "sh")));
+        let lines = lines(&entries);
+        assert_eq!(lines.len(), entries.len());
+        assert!(lines.iter().all(|line| line.branches.chars().count() <= 3 * INDENT_MAX + 3));
+    }
+}

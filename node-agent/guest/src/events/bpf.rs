@@ -1,0 +1,78 @@
+//! The sensors of a guest with its own kernel: eBPF programs that report processes, changed files
+//! and sockets. They read arguments and paths before the process continues, so nothing is missed
+//! however briefly it lives, and they never block it.
+//!
+//! The programs are assembled at boot from the kernel's own type information, so they need no
+//! compiler and fit any kernel that has it. They live in the guest's memory, and so in its templates
+//! and forks.
+
+mod assembler;
+mod btf;
+mod builder;
+mod programs;
+pub(super) mod record;
+mod system;
+
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+
+use btf::Btf;
+use builder::Builder;
+use programs::{Hook, PROGRAMS};
+use record::Record;
+use system::Ring;
+
+const BTF_PATH: &str = "/sys/kernel/btf/vmlinux";
+/// The size of the buffer between the kernel and the guest agent.
+const RING_BYTES: u32 = 2 << 20;
+
+/// The attached programs and their buffer.
+#[derive(Debug)]
+pub(super) struct Sensors {
+    ring: Ring,
+    /// One counter of the records that found the buffer full.
+    lost: OwnedFd,
+    lost_before: u64,
+    _links: Vec<OwnedFd>,
+}
+
+impl Sensors {
+    /// Attaches all programs, or none.
+    pub(super) fn attach() -> io::Result<Self> {
+        let context = |what: &str, error: io::Error| io::Error::other(format!("{what}: {error}"));
+        let bytes = std::fs::read(BTF_PATH).map_err(|error| context(BTF_PATH, error))?;
+        let btf = Btf::parse(&bytes).ok_or_else(|| io::Error::other("its BTF is malformed"))?;
+        let (ring, lost) = (Ring::new(RING_BYTES)?, system::counter()?);
+        let (types, mut links) = (system::function_types()?, Vec::new());
+        for (hook, name, write) in PROGRAMS {
+            let attach = || {
+                // One program can interrupt another, so each has its own space for a record.
+                let scratch = system::scratch(record::BYTES_MAX)?;
+                let function =
+                    (hook != Hook::Tracepoint).then(|| btf.function(name)).transpose()?;
+                let arguments = function.map_or(0, |function| function.arguments);
+                let maps = [ring.as_fd(), lost.as_fd(), scratch.as_fd()];
+                let mut builder = Builder::new(&btf, maps, arguments);
+                write(&mut builder)?;
+                let id = function.map_or(0, |function| function.id);
+                system::attach(&builder.finish()?, types.as_fd(), hook, name, id)
+            };
+            links.push(attach().map_err(|error| context(name, error))?);
+        }
+        Ok(Self { ring, lost, lost_before: 0, _links: links })
+    }
+
+    /// Passes the waiting records to `take`, and returns how many were lost since the last call.
+    pub(super) fn drain(&mut self, mut take: impl FnMut(Record<'_>)) -> u64 {
+        self.ring.drain(|bytes| Record::parse(bytes).into_iter().for_each(&mut take));
+        let lost = system::read_counter(self.lost.as_fd()).unwrap_or(self.lost_before);
+        lost.saturating_sub(std::mem::replace(&mut self.lost_before, lost))
+    }
+}
+
+impl AsFd for Sensors {
+    /// Returns a descriptor that is readable while records wait.
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.ring.as_fd()
+    }
+}

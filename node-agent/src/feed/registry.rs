@@ -1,0 +1,132 @@
+//! The feeds of all of a node's sandboxes.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+
+use towline_proto::ids::SandboxId;
+use towline_proto::v1::{FeedEntry, RemovedSandbox};
+use towline_telemetry::metrics::Metrics;
+
+use super::removed::{Removed, Retention};
+use super::{Feed, unix_ms};
+use crate::store::Store;
+
+/// The sandbox that an entry belongs to.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Origin {
+    /// The sandbox's id.
+    pub id: SandboxId,
+    /// The sandbox's name.
+    pub name: String,
+    /// The sandbox's project.
+    pub project: String,
+    /// The user who owns the sandbox.
+    pub owner: String,
+}
+
+/// A receiver of every stored entry of every sandbox. It runs under the feed's lock, and must not
+/// block.
+pub type Sink = Arc<dyn Fn(&Origin, &FeedEntry) + Send + Sync>;
+
+/// The state that all feeds of a node share.
+#[derive(Default)]
+pub(super) struct Shared {
+    pub(super) sink: OnceLock<Sink>,
+    /// The numbers of events that a rate limit dropped, and of alerts.
+    pub(super) dropped: AtomicU64,
+    pub(super) alerts: AtomicU64,
+}
+
+impl fmt::Debug for Shared {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Shared").finish_non_exhaustive()
+    }
+}
+
+/// The feeds of this node's sandboxes.
+#[derive(Debug)]
+pub struct Feeds {
+    store: Arc<Store>,
+    feeds: Mutex<BTreeMap<SandboxId, Arc<Feed>>>,
+    shared: Arc<Shared>,
+    pub(crate) removed: Arc<Removed>,
+}
+
+impl Feeds {
+    /// Creates the registry for the sandboxes of this store, with the default retention.
+    pub fn new(store: Arc<Store>) -> Arc<Self> {
+        Self::with_retention(store, Retention::new(None, None))
+    }
+
+    /// Creates the registry for the sandboxes of this store.
+    pub fn with_retention(store: Arc<Store>, retention: Retention) -> Arc<Self> {
+        let removed = Arc::new(Removed::new(store.removed(), retention));
+        Arc::new(Self { store, feeds: Mutex::default(), shared: Arc::default(), removed })
+    }
+
+    /// Sets the receiver of all entries. Only the first call has an effect.
+    pub fn set_sink(&self, sink: Sink) {
+        let _ = self.shared.sink.set(sink);
+    }
+
+    /// Returns a sandbox's feed, loading it on first use.
+    pub fn of(&self, sandbox: SandboxId) -> Arc<Feed> {
+        let mut feeds = self.feeds.lock().unwrap_or_else(PoisonError::into_inner);
+        let open = || {
+            let dir = self.store.sandbox(sandbox);
+            let origin = dir.record().map(|record| {
+                let it = record.assignment;
+                Origin {
+                    id: sandbox,
+                    name: it.spec.name.clone(),
+                    project: it.project,
+                    owner: it.owner,
+                }
+            });
+            Feed::open_for(&dir.feed(), origin, Arc::clone(&self.shared))
+        };
+        Arc::clone(feeds.entry(sandbox).or_insert_with(open))
+    }
+
+    /// Returns a sandbox's feed, or `None` if the sandbox is not on this node.
+    pub fn existing(&self, sandbox: SandboxId) -> Option<Arc<Feed>> {
+        self.store.sandbox(sandbox).exists().then(|| self.of(sandbox))
+    }
+
+    /// Moves a sandbox's feed out of its directory, before that is removed. Blocks.
+    pub(crate) fn retain(&self, sandbox: SandboxId) {
+        let dir = self.store.sandbox(sandbox);
+        let Some(it) = dir.record().map(|record| record.assignment) else { return };
+        let feed = self.of(sandbox);
+        feed.flush();
+        let removed = RemovedSandbox {
+            id: sandbox.to_vec(),
+            name: it.spec.name.clone(),
+            project: it.project,
+            owner: it.owner,
+            folder: it.spec.folder.as_ref().map(|folder| folder.path.clone()).unwrap_or_default(),
+            removed_ms: unix_ms(),
+        };
+        if let Err(error) =
+            self.removed.add(&format!("{sandbox}-{}", it.epoch), removed, &dir.feed())
+        {
+            tracing::warn!(%sandbox, %error, "the events of a removed sandbox were not kept");
+        }
+    }
+
+    /// Drops the feed of a destroyed sandbox.
+    pub fn forget(&self, sandbox: SandboxId) {
+        self.feeds.lock().unwrap_or_else(PoisonError::into_inner).remove(&sandbox);
+    }
+
+    pub(crate) fn add_metrics(&self, all: &mut Metrics) {
+        let Shared { dropped, alerts, .. } = &*self.shared;
+        let counts = [("dropped", dropped), ("alert", alerts)];
+        let counts =
+            counts.map(|(outcome, count)| (outcome.to_owned(), count.load(Ordering::Relaxed)));
+        let help = "Events of sandboxes that a rate limit dropped, or that raised an alert";
+        all.counter_family("node_events", help, "outcome", counts);
+    }
+}
