@@ -5,6 +5,7 @@ pub(crate) mod drivers;
 mod join;
 mod lease;
 pub mod metrics;
+mod otlp;
 
 use std::convert::Infallible;
 use std::path::Path;
@@ -120,7 +121,9 @@ pub async fn run(
     let (reports, outgoing) = uplink::channel();
     let (registered, on_registered) = watch::channel(None);
     let (stats, askers) = mpsc::channel(1);
+    let exporter = otlp::start(&executor.feeds);
     let source = MetricsSource {
+        exporter: exporter.clone(),
         core: stats,
         tunnel: Arc::clone(&tunnel),
         starts: executor.starts.clone(),
@@ -177,6 +180,9 @@ pub async fn run(
         && timeout(READY_SHUTDOWN_TIMEOUT, pool).await.is_err()
     {
         tracing::warn!("ready guests did not exit in time; the next node agent will kill them");
+    }
+    if let Some(exporter) = exporter {
+        tokio::task::spawn_blocking(move || exporter.shutdown()).await?;
     }
     result
 }

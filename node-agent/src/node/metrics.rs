@@ -10,6 +10,7 @@ use anyhow::Context;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot, watch};
 use towline_node_core::Metrics;
+use towline_telemetry::logging::events::EventExporter;
 use towline_telemetry::metrics::{self, Histogram, Outcomes, Report, histogram, resources};
 
 use crate::gpu::Inventory;
@@ -26,6 +27,7 @@ pub(crate) struct MetricsSource {
     pub(crate) starts: Outcomes,
     pub(crate) gpus: watch::Receiver<Inventory>,
     pub(crate) usage: Arc<Usage>,
+    pub(crate) exporter: Option<Arc<EventExporter>>,
     pub(crate) feeds: Arc<crate::feed::Feeds>,
 }
 
@@ -80,6 +82,9 @@ impl MetricsSource {
         let counts = counts.map(|(state, gpus)| (state.to_owned(), gpus.len() as u64));
         named.gauge_family("node_gpus", "GPUs of the node, by health", "state", counts);
         self.usage.add_metrics(&mut named);
+        if let Some(exporter) = &self.exporter {
+            super::otlp::add_metrics(exporter, &mut named);
+        }
         self.feeds.add_metrics(&mut named);
         Ok(Report { unwell, figures: named })
     }
