@@ -75,18 +75,22 @@ pub(crate) fn scan(
 ) -> Result<Report, ScanError> {
     let (syft, grype) = (job.find(Program::Syft)?, job.find(Program::Grype)?);
     let (catalog, file) = catalog::cached(job, &syft, store, image)?;
-    let unpacked = database::unpacked(job, &grype, store, &database)?;
-    job.stage("matching advisories");
     let source = format!("sbom:{}", file.display());
     let args = [source.as_str(), "--output=json"];
-    let run = Run { args: &args, read: Some(&file), database: Some(&unpacked), results: &[] };
-    let output = job.run(&grype, &run).inspect_err(|error| {
-        // The next scan unpacks the database again.
-        if error.to_string().contains(UNUSABLE_DATABASE) {
-            let _lock = job.cache().lock_databases();
-            let _ = fs::remove_dir_all(&unpacked);
+    let mut is_rebuilt = false;
+    let output = loop {
+        let unpacked = database::unpacked(job, &grype, store, &database)?;
+        job.stage("matching advisories");
+        let run = Run { args: &args, read: Some(&file), database: Some(&unpacked), results: &[] };
+        match job.run(&grype, &run) {
+            Err(error) if !is_rebuilt && error.to_string().contains(UNUSABLE_DATABASE) => {
+                let _lock = job.cache().lock_databases();
+                fs::remove_dir_all(&unpacked).map_err(|_| error)?;
+                is_rebuilt = true;
+            }
+            output => break output?,
         }
-    })?;
+    };
     let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
     let scanned = v1::Scanned {
         database: Some(database),
