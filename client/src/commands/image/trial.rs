@@ -209,7 +209,7 @@ impl<'a> Trial<'a> {
         let image = v1::ImageImported {
             digest: candidate.digest.clone(),
             bytes: candidate.bytes,
-            layers: 0,
+            ..Default::default()
         };
         Ok((names::put(cluster, (name, false), &image, env).await?, attested.is_ok()))
     }

@@ -34,7 +34,8 @@ impl Unpacked {
         config::ensure_private_dir(&cache)?;
         let folder = tempfile::Builder::new().prefix(".image-").tempdir_in(cache)?;
         let path = folder.path().join("layout");
-        super::export::write(cluster, record, &Destination::Layout(path.clone()), env).await?;
+        super::export::write(cluster, record, (&Destination::Layout(path.clone()), false), env)
+            .await?;
         let (layout, digest) = (Layout::new(&path), record.digest.parse()?);
         compute(format!("reading {}", human::printable(&record.name)), env, move || {
             let image = layout.image(&digest)?;
