@@ -104,7 +104,7 @@ impl Tenants {
         self.0.pass(2000);
     }
 
-    fn to_scan(&mut self) -> Vec<String> {
+    fn assigned_scans(&mut self) -> Vec<String> {
         self.skip(0);
         let duties = self.0.directives().into_iter().rev().find_map(|it| match it {
             Directive::ImageDuties(duties) => Some(duties.scan),
@@ -191,11 +191,11 @@ fn finding_is_overdue_after_its_deadline_and_raises_each_event_once() {
     tenants.import("ada", "app", 1).unwrap();
     tenants.create("ada", "app").unwrap();
     tenants.set_database(90, 1_000_000).unwrap();
-    assert_eq!(tenants.to_scan(), [digest(1)]);
+    assert_eq!(tenants.assigned_scans(), [digest(1)]);
     for _holder in 0..2 {
         tenants.report((1, 90), critical(), "").unwrap();
     }
-    assert!(tenants.to_scan().is_empty());
+    assert!(tenants.assigned_scans().is_empty());
     tenants.skip(7 * DAY_MS - HOUR_MS);
     assert!(tenants.overdue("ada").is_empty());
 
@@ -235,9 +235,9 @@ fn missing_failed_and_stale_scans_are_told_apart() {
     tenants.set_database(90, 1_000_000).unwrap();
     tenants.report((1, 90), Vec::new(), "grype crashed").unwrap();
     assert_eq!(state(&mut tenants), ScanState::Failed);
-    assert!(tenants.to_scan().is_empty());
+    assert!(tenants.assigned_scans().is_empty());
     tenants.skip(HOUR_MS);
-    assert_eq!(tenants.to_scan(), [digest(1)]);
+    assert_eq!(tenants.assigned_scans(), [digest(1)]);
     tenants.report((1, 90), Vec::new(), "").unwrap();
     assert_eq!(state(&mut tenants), ScanState::Current);
     tenants.skip(14 * DAY_MS);
