@@ -86,7 +86,7 @@ impl Tracker {
             Kind::Write if record.value == u64::from(PATH_UNREACHABLE) => {}
             Kind::Write => push_change(time, change(FileAction::Write, Vec::new()), queue),
             Kind::Delete => {
-                self.parts(record).change = Some(change(FileAction::Delete, Vec::new()))
+                self.parts(record).change = Some(change(FileAction::Delete, Vec::new()));
             }
             Kind::Link => self.parts(record).change = Some(change(FileAction::Link, Vec::new())),
             Kind::Rename => {
