@@ -197,7 +197,7 @@ class Sandboxes(SiteTest):
         window = self.console(ada(), f"/sandboxes/{box.name}")
         self.assertFalse(box.reaches("https://outside.example/"))
         self.assertFalse(box.reaches("https://hr.corp.example/"))
-        blocked, denied = (window.row("Blocked connections", it).first for it in ["outside.example", "hr.corp"])
+        blocked, denied = (window.row("Blocked connections", f"{it}.example:443") for it in ["outside", "hr.corp"])
         expect(denied).to_be_visible()
         expect(denied.get_by_role("button")).to_have_count(0)
 
@@ -208,9 +208,9 @@ class Sandboxes(SiteTest):
         wait_for("the allowance to apply", lambda: box.reaches("https://outside.example/"))
         expect(window.role("region", "Timeline")).to_contain_text("allowed: connect to outside.example:443")
         [allowance] = box.inspect()["allowances"]
-        self.assertIsNotNone(allowance["expires_ms"])
+        self.assertEqual((allowance["pattern"], bool(allowance["expires_ms"])), ("outside.example:443", True))
 
-        window.role("button", f"Revoke {allowance['pattern']}").click()
+        window.role("button", "Revoke outside.example:443").click()
         expect(window.role("region", "Allowances")).to_have_count(0)
         wait_for("the host to be blocked", lambda: not box.reaches("https://outside.example/"))
 
@@ -269,7 +269,6 @@ class Keyboard(SiteTest):
         keys.press("?")
         expect(dialog).to_contain_text("Next row")
         window.screenshot("shortcuts")
-        keys.press("Tab")
         keys.press("Enter")
         expect(dialog).to_have_count(0)
 

@@ -44,7 +44,7 @@ function AllowDialog({ sandbox, pattern, onClose }: Props & { onClose: () => voi
     <Confirm title="Allow a destination" verb="Allow" change={allow} onClose={onClose}>
       <p>
         The sandbox <strong>{sandbox.name}</strong> will be able to send anything to{" "}
-        <code>{pattern}</code>. Its policy and other sandboxes do not change.
+        <code>{pattern}</code>{/:\d+$/.test(pattern) ? "" : ", on any port"}. Its policy and other sandboxes do not change.
       </p>
       <label className="field">
         Duration

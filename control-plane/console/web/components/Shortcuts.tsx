@@ -76,8 +76,8 @@ export function ShortcutsDialog({ onClose }: { onClose: () => void }) {
         ))}
       </dl>
       <form method="dialog" className="buttons">
-        <a href="/assets/licenses.txt">Third-party licences</a>
         <button>Close</button>
+        <a href="/assets/licenses.txt">Third-party licences</a>
       </form>
     </Dialog>
   );

@@ -1,6 +1,6 @@
 import { useChange, usePolled } from "../../api/cache";
 import { api } from "../../api/client";
-import type { SandboxItem } from "../../api/types";
+import type { Connection, SandboxItem } from "../../api/types";
 import { AllowButton, destination } from "../../components/AllowButton";
 import { Failure } from "../../components/Dialog";
 import { Card } from "../../components/Page";
@@ -12,6 +12,12 @@ import { count } from "../../format";
 function useActiveAllowances({ allowances }: SandboxItem) {
   const now = useClock((now) => now);
   return allowances.filter((it) => (it.expires_ms ?? Infinity) > now);
+}
+
+/** Leaves out each lookup of a host that a connection also names. */
+function withoutLookups(all: Connection[]) {
+  const dialled = new Set(all.filter((it) => it.protocol !== "lookup").map((it) => it.target));
+  return all.filter((it) => it.protocol !== "lookup" || !dialled.has(it.target));
 }
 
 export function Connections({ sandbox }: { sandbox: SandboxItem }) {
@@ -27,7 +33,7 @@ export function Connections({ sandbox }: { sandbox: SandboxItem }) {
           <div className="limited">
             <Table
               name="Blocked connections"
-              rows={[...held, ...blocked]}
+              rows={withoutLookups([...held, ...blocked])}
               rowKey={(it) => JSON.stringify([destination(it), it.protocol, it.rule, it.held])}
               empty={<p className="muted inset">The policy has blocked nothing.</p>}
               columns={[
@@ -37,7 +43,8 @@ export function Connections({ sandbox }: { sandbox: SandboxItem }) {
                   cell: (it) => (
                     <>
                       <code>{destination(it)}</code>{" "}
-                      {it.held && <span className="badge warn">Waiting</span>}
+                      {it.protocol !== "tcp" && <span className="muted">{it.protocol}</span>}
+{it.held && <span className="badge warn">Waiting</span>}
                     </>
                   ),
                 },
