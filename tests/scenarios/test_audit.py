@@ -77,7 +77,7 @@ class Audit(unittest.TestCase):
         operator.tow("stop", box.name)
         self.assertEqual(actions(owner, box.name, "--actor=root", "-n1"), [("root", "sandbox.stop", None)])
         self.assertEqual(actions(other, box.name), [])
-        self.assertEqual({it["actor"] for it in other.json("audit", "ls")}, {"cal"})
+        self.assertEqual([it[:2] for it in actions(other)], [("root", "token.create"), ("cal", "login")])
         for words in [["export"], ["verify"], ["enable"]]:
             self.assertIn("only an operator", refusal(other, "audit", *words))
 
@@ -144,7 +144,7 @@ class Audit(unittest.TestCase):
         for name in HOSTILE:
             user.tow("node", "cordon", "--", name, check=False)
         user.tow("secret", "set", "AUDITED", "--host=www.corp.example", input=value)
-        user.create(f"--env=PASSWORD={value}").remove()
+        user.tow("run", "--rm", "--no-sync", *user.flags(), f"--env=PASSWORD={value}", "--", "echo", value)
         token = user.tow("token", "create").out
         outputs = [user.tow("audit", *words).out for words in [["ls"], ["ls", "--json"], ["export"],
                                                                ["export", "--format=csv"]]]
