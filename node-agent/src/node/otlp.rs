@@ -19,7 +19,7 @@ pub(super) fn start(feeds: &Feeds) -> Option<Arc<EventExporter>> {
     let exporter = Arc::new(EventExporter::start("towline-node-agent")?);
     let sink = Arc::clone(&exporter);
     feeds.set_sink(Arc::new(move |origin: &Origin, entry: &FeedEntry| {
-        sink.export(event(origin, entry))
+        sink.export(event(origin, entry));
     }));
     Some(exporter)
 }
