@@ -172,7 +172,9 @@ async fn list(args: AuditLsArgs, env: &Env) -> Outcome {
         false => table(&found.entries),
     };
     lines.iter().try_for_each(|line| env.printer.answer(line))?;
-    if found.next_sequence != 0 {
+    if found.entries.is_empty() {
+        env.printer.hint("no entry matches; exec, cp and attach have the action `sandbox.enter`");
+    } else if found.next_sequence != 0 {
         env.printer.hint("there may be older entries: -n 0 shows all");
     }
     Ok(Exit::OK)

@@ -154,7 +154,7 @@ impl ControlPlane {
             match (answer, described.recorded) {
                 (Ok(answer @ Answer::Ticket { sandbox: Some(sandbox), .. }), _) => {
                     let event = on_sandbox(described.event, sandbox);
-                    if event.owner != event.actor && event.owner != event.on_behalf_of {
+                    if !describe::is_by_owner(&event) {
                         let waiter = Waiter::Withheld(*id, Box::new(answer.clone()));
                         self.pending.push((waiter, internal(What::Audit(event))));
                         return false;

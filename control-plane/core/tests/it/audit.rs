@@ -77,6 +77,21 @@ fn change_is_recorded_once_and_a_refusal_only_for_operators() {
 }
 
 #[test]
+fn each_fork_has_an_entry_and_a_reconnect_during_deletion_has_none() {
+    let mut world = audited();
+    let source = world.create("a", 256).unwrap();
+    world.report(&source, v1::Phase::Running);
+    let (idempotency_key, id) = (world.key(), source.id.clone());
+    let fork = v1::ForkSandboxRequest { idempotency_key, id, count: 2, name: "b".into() };
+    world.ask("root", Request::ForkSandbox(fork)).unwrap();
+    world.set(&source.id, Desired::Deleted).unwrap();
+    world.ask("ada", ticket(&source)).unwrap_err();
+    let expected = ["root sandbox.fork b-1", "root sandbox.fork b-2", "ada sandbox.delete a"];
+    assert_eq!(lines(&mut world, "root")[2..], expected);
+    assert_eq!(lines(&mut world, "ada")[1..], expected);
+}
+
+#[test]
 fn only_a_ticket_for_another_users_sandbox_waits_for_the_disk() {
     let mut world = audited();
     let sandbox = world.create("a", 256).unwrap();
