@@ -178,6 +178,11 @@ bench-attest: release ## Benchmark signing and provenance against cosign (needs 
 	@tests/setup/supply-chain.sh >/dev/null
 	/usr/bin/python3 benches/attest/sign.py $(TARGET)/release $(ARGS)
 
+.PHONY: bench-events
+bench-events: release ## Benchmark the feed's share of a compile, and its delay (needs root)
+	@tests/setup/packages.sh test
+	/usr/bin/python3 benches/events/feed.py $(TARGET)/release $(ARGS)
+
 .PHONY: bench-mcp
 bench-mcp: release ## Benchmark sandbox_exec, a call through the MCP gateway, and find (needs root)
 	@tests/setup/packages.sh test

@@ -64,6 +64,11 @@ fn a_policy_admits_only_signed_images() {
 }
 
 #[test]
+fn the_feed_names_a_builds_processes_files_and_hosts() {
+    run(&["test_events"]);
+}
+
+#[test]
 fn services_follow_their_owner() {
     run(&["test_services"]);
 }
