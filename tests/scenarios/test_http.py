@@ -94,14 +94,14 @@ class Api:
 
 @functools.cache
 def operator():
-    return Api.of(embedded())
+    return Api.of(new_user("--role=operator")[1])
 
 
-def new_user():
+def new_user(*flags):
     """Returns the name and the machine of another user of the embedded cluster."""
     name = unique()
     client, endpoint = Client(name), embedded().json("status")[0]["endpoint"]
-    client.tow("login", endpoint, "--user", name, input=embedded().tow("token", "create", "--name", name).out)
+    client.tow("login", endpoint, "--user", name, input=embedded().tow("token", "create", "--name", name, *flags).out)
     return name, client
 
 
@@ -130,7 +130,7 @@ class Http(Case):
         self.assertEqual(stranger.status("POST", "session", {"code": api.token}), 401)
         self.assertEqual([api.get("session")[key] for key in ["user", "role"]], [name, "user"])
 
-        box = self.create(api, name=name, policy="none", env={"WORD": "é"})
+        box = self.create(api, name=name, policy="dev", env={"WORD": "é"})
         with api.stream(f"{box}/events/stream?kind=exec") as events:
             done = api.sh(box, "echo $WORD; curl -s https://www.corp.example/ >&2; exit 3")
             self.assertEqual((done["code"], done["stdout"]), (3, "é\n"))
@@ -212,7 +212,7 @@ class Features(Case):
         self.assertEqual(api.sh(box, "echo kept > /file; sleep 600", timeout_s=1)["signal"], 9)
         flood = api.sh(box, "yes | head -c 5000000")
         self.assertEqual((flood["code"], len(flood["stdout"]), flood["truncated"]), (0, 256 << 10, True))
-        self.assertGreater(api.get(f"{box}/stats")["memory_bytes"], 0)
+        self.assertGreater(api.get(f"{box}/stats")["clock_us"], 0)
         wait_for("a measurement", lambda: api.status("GET", f"{box}/usage") == 200)
         self.assertIn(api.get(box)["name"], [it["name"] for it in api.get("usage")["sandboxes"]])
         with api.stream("watch") as changes:
