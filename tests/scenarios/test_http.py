@@ -11,7 +11,7 @@ import unittest
 from urllib.parse import urlsplit
 
 import harness
-from clusters import Client, Sandbox, embedded
+from clusters import Client, Embedded, Sandbox, embedded
 from group import Group
 from harness import HERE, TIMEOUT, long_only, run, wait_for
 from network import unique
@@ -191,6 +191,7 @@ class Http(Case):
             self.assertEqual(answer[0], status, answer)
             self.assertIn(text, answer[1]["message"])
             self.assertNotIn("\x1b", answer[1]["message"])
+        self.assertEqual(operator().status("GET", "session", headers={"X-Long": "a" * (33 << 10)}), 431)
 
     def test_pages_are_served_compressed_with_a_strict_policy(self):
         stranger = Api(operator().url)
@@ -276,6 +277,20 @@ class Features(Case):
         findings = api.get("images/findings?name=base:1&project=")
         self.assertEqual((image["trust"]["scan"], findings["counts"], len(findings["sandboxes"])), ("never", None, 3))
 
+    def test_a_run_set_is_listed_and_cancelled(self):
+        client, name = embedded(), unique()
+        api, folder = Api.of(client), client.root / "work" / name
+        folder.mkdir()
+        client.tow("run", "--name", name, *client.flags(), "--", "true", cwd=folder)
+        self.addCleanup(Sandbox(client, name).remove)
+        client.tow("fan", name, "-n", 2, "--detach", "--cmd", "sleep 600", cwd=folder)
+        self.addCleanup(client.tow, "fan", "rm", name)
+        self.assertEqual([api.names(f"run-sets?q={name}"), api.names("run-sets?q=other")], [[name], []])
+        wait_for("the attempts", lambda: f"{name}-2" in api.names(f"sandboxes?run_set={name}"))
+        self.assertEqual(Api.of(new_user()[1]).status("POST", f"run-sets/{name}/cancel"), 404)
+        api.ok("POST", f"run-sets/{name}/cancel")
+        wait_for("the end", lambda: api.get(f"run-sets/{name}")["state"] == "cancelled")
+
     def test_a_scoped_token_keeps_its_limits_until_it_is_revoked(self):
         own, [token] = self.create(operator()), embedded().json("token", "create", "--verbs=create", "--max-sandboxes=1")
         job = Api(operator().url, token["token"])
@@ -354,6 +369,13 @@ class Members(unittest.TestCase):
         api = Api.of(group.operator)
         group.operator.tow("keys", "retire", "--force")
         self.assertEqual([api.status("GET", "members"), Api.of(group.operator).status("GET", "members")], [401, 200])
+
+    def test_a_session_outlives_a_restart_of_the_embedded_cluster(self):
+        client = Embedded(unique())
+        api = Api.of(client)
+        client.tow("down")
+        client.tow("up", "--detach")
+        self.assertEqual(api.get("session")["role"], "user")
 
     def test_only_tls_leaves_loopback(self):
         group = Group(5500, size=1)

@@ -110,7 +110,8 @@ struct UserNodeConfig {
 pub(super) fn write(layout: &Layout) -> anyhow::Result<SocketAddr> {
     let listen =
         previous_address(layout).filter(|address| is_free(*address)).map_or_else(free_port, Ok)?;
-    let http = Some(HttpConfig { listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)) });
+    let console = previous_console(layout).filter(|it| *it != listen && is_free(*it));
+    let http = Some(HttpConfig { listen: console.unwrap_or((Ipv4Addr::LOCALHOST, 0).into()) });
     let member =
         MemberConfig { data_dir: layout.member(), listen, member_name: MEMBER.to_owned(), http };
     let accel = env_vars::get(env_vars::TOWLINE_ACCEL);
@@ -196,6 +197,12 @@ fn store(path: PathBuf, config: &impl Serialize) -> anyhow::Result<()> {
 fn previous_address(layout: &Layout) -> Option<SocketAddr> {
     let text = fs::read_to_string(layout.member_config()).ok()?;
     Some(toml::from_str::<MemberConfig>(&text).ok()?.listen)
+}
+
+/// Returns the address at which the member last served the console, so that open pages reconnect.
+fn previous_console(layout: &Layout) -> Option<SocketAddr> {
+    let url = fs::read_to_string(layout.member().join("http-url")).ok()?;
+    url.trim().strip_prefix("http://")?.parse().ok()
 }
 
 fn is_free(address: SocketAddr) -> bool {

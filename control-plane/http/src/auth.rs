@@ -19,6 +19,7 @@ use towline_sdk::{Client, Reason, sessions};
 use crate::backend::Credential;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
+use crate::streams::Slot;
 
 /// The authenticated sender of a request.
 #[derive(Debug, Clone)]
@@ -126,16 +127,17 @@ fn refused(message: &str) -> ApiError {
 }
 
 impl User {
-    /// Returns the name in the user's certificate.
-    pub(crate) fn name(&self) -> &str {
-        self.credential.identity.name()
+    /// Counts a stream or a command. Those of scoped tokens count for the tokens' user.
+    pub(crate) async fn take_slot(&self) -> Result<Slot, ApiError> {
+        let inventory = self.inventory().await?;
+        self.gateway.slots.take(&inventory.user.name)
     }
 
     /// Returns the nodes and the user's sandboxes.
     pub(crate) async fn inventory(&self) -> Result<Box<Inventory>, ApiError> {
         let is_operator = self.credential.identity.role() == LinkRole::Operator;
         let role = if is_operator { Role::Operator } else { Role::User };
-        let caller = Caller { role, name: self.name().to_owned() };
+        let caller = Caller { role, name: self.credential.identity.name().to_owned() };
         let answer = self.gateway.read(caller, Request::GetInventory).await?;
         // The read may have waited for the entry that revokes the user.
         self.gateway.backend.check(&self.credential)?;

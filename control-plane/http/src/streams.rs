@@ -67,14 +67,14 @@ pub(crate) fn with_json(event: Event, data: &impl Serialize) -> Event {
 
 /// Streams the events that `produce` sends, until it ends, the client leaves or the session ends.
 /// The last event of a failed stream is `error`.
-pub(crate) fn serve<F>(
+pub(crate) async fn serve<F>(
     user: User,
     produce: impl FnOnce(mpsc::Sender<Event>) -> F,
 ) -> Result<Response, ApiError>
 where
     F: Future<Output = Result<(), ApiError>> + Send + 'static,
 {
-    let slot = user.gateway.slots.take(user.name())?;
+    let slot = user.take_slot().await?;
     let (sender, mut events) = mpsc::channel(QUEUE_MAX);
     let producing = Box::pin(produce(sender.clone()));
     tokio::spawn(async move {

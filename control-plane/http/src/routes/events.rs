@@ -52,7 +52,7 @@ pub(crate) struct Change {
     responses((status = 200, description = "Server-sent events.", content_type = "text/event-stream", body = doc::Change)))]
 async fn watch_changes(user: User) -> Result<Response, ApiError> {
     let first = user.inventory().await?.revision;
-    streams::serve(user.clone(), |events| send_changes(user, first, events))
+    streams::serve(user.clone(), |events| send_changes(user, first, events)).await
 }
 
 async fn send_changes(user: User, first: u64, events: Sender<Event>) -> Result<(), ApiError> {
@@ -145,6 +145,7 @@ async fn follow_events(
             error = Box::pin(until_refused(|| find(&user, &id))) => Err(error),
         }
     })
+    .await
 }
 
 /// Sends entries at the client's pace. When its queue is full, the feed is opened again later, so

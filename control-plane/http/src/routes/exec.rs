@@ -99,7 +99,7 @@ async fn exec_command(
     if request.argv.is_empty() {
         return Err(ApiError::invalid("`argv` is empty: give a program and its arguments"));
     }
-    let slot = user.gateway.slots.take(user.name())?;
+    let slot = user.take_slot().await?;
     let transport = user.client.connect(&sandbox).await?;
     // The task enforces the timeout even if the client disconnects.
     let running = tokio::spawn(async move {

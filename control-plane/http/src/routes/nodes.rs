@@ -164,7 +164,11 @@ async fn drain_node(
 #[utoipa::path(get, path = "/pools", tag = "Cluster",
     responses((status = 200, description = "The pools.", body = doc::Pools)))]
 async fn list_pools(user: User) -> Reply<List<PoolView>> {
-    Ok(Json(List { items: user.client.list_pools().await? }))
+    let objects = user.client.admin().list::<v1::PoolSpec>().await?;
+    let pools = user.scan(move |inventory| {
+        PoolView::combine(&inventory.nodes().cloned().collect::<Vec<_>>(), &objects)
+    });
+    Ok(Json(List { items: pools.await? }))
 }
 
 /// Lists the caller's project with its quota, or all projects for an operator.
