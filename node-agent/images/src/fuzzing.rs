@@ -24,6 +24,7 @@ pub fn oci_document(bytes: &[u8]) {
     let _ = document::index(bytes);
     let _ = document::manifest(bytes);
     let _ = document::config(bytes);
+    let _ = crate::referrers::parse(bytes, None, &crate::Digest::of(b""));
     if document::kind(bytes).is_ok_and(|kind| kind == document::Kind::Index) {
         assert!(document::manifest(bytes).is_err(), "an index is never a valid manifest");
     }

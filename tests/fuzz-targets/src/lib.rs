@@ -6,6 +6,7 @@ mod policies;
 use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
+use towline_attest::{Bundle, Verdict};
 use towline_filesync::copy::{Destination, unpack};
 use towline_filesync::tree::Root;
 use towline_node_helper::policy::{Table, Vmm};
@@ -126,8 +127,13 @@ pub fn helper_requests(bytes: &[u8]) {
     }
 }
 
-/// Fuzzes the index, manifest and config of an OCI image layout.
+/// Fuzzes the index, manifest and config of an OCI image layout, and its attestations.
 pub fn oci_documents(bytes: &[u8]) {
+    for bundle in [Bundle::parse(bytes), Bundle::parse_envelope(bytes)].into_iter().flatten() {
+        assert!(!matches!(towline_attest::check(&bundle, "sha256:00", &[]), Verdict::Valid(_)));
+        drop(bundle.predicate());
+    }
+    drop(Bundle::parse_simple_signing(bytes, "AA=="));
     towline_images::fuzzing::oci_document(bytes);
 }
 
