@@ -299,6 +299,15 @@ class Clusters(unittest.TestCase):
         self.assertIn("has no CycloneDX SBOM", user.tow("image", "sbom", image, check=False).err)
         self.assertIn("the provenance was left out", user.tow("image", "attest", "base:1").err)
 
+    def test_saving_an_unchanged_sandbox_keeps_the_provenance_of_its_image(self):
+        user = consumer()
+        image, digest = saved(user, "--attest")
+        before, unchanged, plain = facts(user, image), user.create(image=image), user.create()
+        self.addCleanup(user.remove_all)
+        self.assertEqual(user.tow("save", "--attest", unchanged.name, f"{unique()}:1").out, digest)
+        self.assertEqual(facts(user, image), before)
+        self.assertIn("has not changed its image", user.tow("save", "--attest", plain.name, f"{unique()}:1").err)
+
     def test_a_fork_of_a_microvm_inherits_its_history_across_restarts(self):
         user, name = consumer(), unique()
         source = user.create(isolation="vm")

@@ -41,7 +41,7 @@ pub(crate) async fn put(
     if is_shared(&image) && !shared && !embedded {
         env.printer.warning(format!("{name} is a shared name: every project can use this image"));
     }
-    if shared && imported.attestations > 0 {
+    if shared && !embedded && imported.attestations > 0 {
         env.printer.warning(format!(
             "other projects see the attestations of {name} only after `tow image attest {name}`"
         ));

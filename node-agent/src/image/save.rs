@@ -86,7 +86,10 @@ impl Saves {
             let request = request(open.clone(), base, base_name.clone())?;
             let _permit = self.slots.acquire().await;
             let outcome = self.save(request, layer, guest, &mut writer).await?;
-            if let Outcome::Saved(saved) = &outcome {
+            // An unchanged sandbox yields its base image, which keeps its own provenance.
+            if let Outcome::Saved(saved) = &outcome
+                && saved.digest != base.to_string()
+            {
                 // The history is read last, so it has every command that the image can reflect.
                 let (sandbox, history) = (running.sandbox.to_string(), running.history().await);
                 let rules = running.access.current().directive();

@@ -98,18 +98,7 @@ pub(super) async fn run(args: AttestArgs, env: &Env) -> Outcome {
         replace: args.replace,
         results: Vec::new(),
     };
-    let attested = match attach(&cluster, &image.digest, None, &request, env).await {
-        Err(error) if request.provenance && is_missing_on_node(&error) => {
-            let request = v1::AttestImage { provenance: false, ..request };
-            let mut attested = attach(&cluster, &image.digest, None, &request, env).await?;
-            let why = "the provenance was left out: no ready node has saved this image from one of \
-                       the project's sandboxes";
-            env.printer.warning(why);
-            attested.omitted.push(why.to_owned());
-            attested
-        }
-        attested => attested?,
-    };
+    let attested = attach(&cluster, &image.digest, None, &request, env).await?;
     let (name, digest) = (&image.name[..], &image.digest[..]);
     match env.printer.json() {
         true => env.printer.view(&View { name, digest, attested: (&attested).into() })?,
@@ -119,7 +108,8 @@ pub(super) async fn run(args: AttestArgs, env: &Env) -> Outcome {
     Ok(Exit::OK)
 }
 
-/// Attests an image on the given node or on any that has it, and warns about what was left out.
+/// Attests an image on the node that has just saved it, or else on any that has it. Warns about what
+/// was left out.
 pub(in crate::commands) async fn attach(
     cluster: &Cluster,
     digest: &str,
@@ -129,14 +119,27 @@ pub(in crate::commands) async fn attach(
 ) -> anyhow::Result<v1::Attested> {
     let progress = env.printer.progress(format!("attesting {}", human::printable(&request.name)));
     let show = |step: &_| progress.set(describe("attesting", &request.name, step));
-    let attest = async |guest: &Guest<'_>| {
-        anyhow::Ok(attest_image(guest, digest, request.clone(), &show).await?)
-    };
-    let attested = match node {
-        Some(node) => {
-            attest(&Guest::image_store_of(env, cluster.context(), node.to_vec())?).await?
+    let send = async |request: &v1::AttestImage| {
+        let attest = async |guest: &Guest<'_>| {
+            anyhow::Ok(attest_image(guest, digest, request.clone(), &show).await?)
+        };
+        match node {
+            Some(id) => attest(&Guest::image_store_of(env, cluster.context(), id.to_vec())?).await,
+            None => on_node_with_image(cluster, env, attest).await,
         }
-        None => on_node_with_image(cluster, env, attest).await?,
+    };
+    let attested = match Box::pin(send(request)).await {
+        Err(error) if request.provenance && is_missing_on_node(&error) => {
+            let request = v1::AttestImage { provenance: false, ..request.clone() };
+            let mut attested = Box::pin(send(&request)).await?;
+            let why = match node {
+                Some(_) => "the sandbox has not changed its image",
+                None => "no ready node has saved this image from one of the project's sandboxes",
+            };
+            attested.omitted.push(format!("the provenance was left out: {why}"));
+            attested
+        }
+        attested => attested?,
     };
     drop(progress);
     for omitted in &attested.omitted {

@@ -79,7 +79,7 @@ pub(super) async fn run(args: VerifyArgs, env: &Env) -> Outcome {
     print(&args.name, &verified, problem.as_ref().map(|(why, _)| &why[..]), env)?;
     match problem {
         Some((why, hint)) => {
-            Err(Failure::new(format!("{name} is not verified: {why}")).hint(hint).code(1).into())
+            Err(Failure::new(format!("{name} is not verified: {why}")).hint(hint).into())
         }
         None => {
             env.printer.hint(format!("{name} is verified: {}", human::printable(&verified.digest)));
