@@ -78,11 +78,10 @@ class Client:
 
 
 class Embedded(Client):
-    """An embedded cluster, with more keys for its node in `node` and more variables in `env`."""
+    """An embedded cluster, with more keys for its node in `node`."""
 
-    def __init__(self, name="embedded", node="", env=()):
+    def __init__(self, name="embedded", node=""):
         super().__init__(name)
-        self.env.update(env)
         network()
         (self.root / "config/towline").mkdir()
         (self.root / "config/towline/node-agent.toml").write_text(CAPACITY + node)
@@ -95,20 +94,24 @@ class Embedded(Client):
 
 
 class Fleet:
-    """A member and its clients in the servers' namespace, and a node in this one."""
+    """A member and its clients in the servers' namespace, and a node in this one.
 
-    def __init__(self, name="fleet", port=7420):
+    `member` and `node` are further keys of their configurations, and `node_env` further variables.
+    """
+
+    def __init__(self, name="fleet", port=7420, member="", node="", node_env=()):
+        self.node_env = dict(node_env)
         self.operator = Client(name, network().far)
         self.root, self.endpoint, self.servers = self.operator.root, f"{MEMBERS}:{port}", {}
         (self.root / "member.toml").write_text(
-            f'data_dir = "{self.root}/member"\nlisten = "{self.endpoint}"\nmember_name = "m1"\n')
+            f'data_dir = "{self.root}/member"\nlisten = "{self.endpoint}"\nmember_name = "m1"\n{member}')
         self.start("member")
         (self.root / "node.token").write_text(self.token("--role=node", "--name=n1"))
         (self.root / "node.toml").write_text(
             f'name = "n1"\ndata_dir = "{self.root}/node"\ncontrol_plane = ["{self.endpoint}"]\n'
             f'cache_dir = "{own_cache(self.root / "node-cache")}"\nlink_listen = "{NODE}:{port + 10}"\n'
             f'token_file = "{self.root}/node.token"\nisolation_process = true\nwarm = false\n'
-            f'accel = "tcg"\n{CAPACITY}')
+            f'accel = "tcg"\n{CAPACITY}{node}')
         self.start("node")
         self.log_in(self.operator, "operator", "--role=operator")
         self.until_node_is("ready")
@@ -121,7 +124,7 @@ class Fleet:
         return [*prefix, harness.binaries / program, "--config", self.root / f"{name}.toml"]
 
     def start(self, name):
-        env = self.operator.env | {"TOWLINE_LOG": "debug"}
+        env = self.operator.env | {"TOWLINE_LOG": "debug"} | (self.node_env if name == "node" else {})
         with open(self.root / f"{name}.log", "a") as log:
             self.servers[name] = subprocess.Popen(self.server(name), env=env, stdout=log, stderr=log)
 

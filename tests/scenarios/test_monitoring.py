@@ -1,6 +1,6 @@
 """Usage, metrics, alert rules, the dashboard, and the export of events."""
+import functools
 import json
-import os
 import re
 import signal
 import subprocess
@@ -9,11 +9,12 @@ import urllib.parse
 import urllib.request
 
 import harness
-from clusters import Embedded, fleet
+from clusters import Fleet
 from harness import HERE, PYTHON, long_only, run, wait_for
+from network import MEMBERS, unique
 
 MONITORING = HERE.parent.parent / "packaging/monitoring"
-NODE_METRICS, MEMBER_METRICS, PROMETHEUS = "127.0.0.1:9101", "127.0.0.1:9102", "127.0.0.1:9090"
+NODE_METRICS, MEMBER_METRICS, PROMETHEUS = "127.0.0.1:9101", f"{MEMBERS}:9102", "127.0.0.1:9090"
 WORK = """head -c 20000000 /dev/urandom >/large; sync; curl -s -o /dev/null http://www.corp.example/
           i=0; while [ $i -lt 100000 ]; do i=$((i + 1)); done"""
 BUILD = "/bin/echo 'a b' '' >/built; curl -s http://outside.example/; exit 3"
@@ -37,6 +38,7 @@ class Receiver:
         with open(self.path, "w") as out:
             self.process = subprocess.Popen([PYTHON, "-B", HERE / "otlp_receiver.py", "4317", "4318"],
                                             env=env, stdout=out, stderr=subprocess.DEVNULL)
+        harness.cleanup.callback(self.process.kill)
         wait_for("the receiver", self.path.read_text)
 
     def of(self, sandbox, signal):
@@ -44,26 +46,33 @@ class Receiver:
         return [item for item in items if item["signal"] == signal
                 and item["attributes"].get("towline.sandbox.name") == sandbox.name]
 
-    def stop(self):
-        self.process.kill()
-        self.process.wait()
+
+GRPC = {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://127.0.0.1:4317"}
+HTTP = {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://127.0.0.1:4318", "OTEL_EXPORTER_OTLP_PROTOCOL": "http/protobuf"}
+receiver = functools.cache(Receiver)
+
+
+@functools.cache
+def monitored():
+    receiver()
+    return Fleet("monitored", 7470, member=f'metrics_listen = "{MEMBER_METRICS}"\n',
+                 node=f'metrics_listen = "{NODE_METRICS}"\n', node_env=GRPC)
 
 
 class Monitored(unittest.TestCase):
-    """Tests with a cluster of their own, since its servers read their settings at the start."""
-
-    def cluster(self, **env):
-        client = Embedded(self._testMethodName[-24:], node=f'metrics_listen = "{NODE_METRICS}"\n', env=env)
-        self.addCleanup(client.tow, "down")
+    def user(self, env=GRPC):
+        """Returns a user of a new project, with a node that has these variables."""
+        fleet = monitored()
+        if fleet.node_env != env:
+            fleet.node_env = env
+            fleet.restart("node")
+            wait_for("the node", lambda: not run("curl", "-f", f"{NODE_METRICS}/healthz", check=False).returncode)
+        client = fleet.user(project := unique())
+        client.project = project
         self.addCleanup(client.remove_all)
         return client
 
-    def receiver(self):
-        receiver = Receiver()
-        self.addCleanup(receiver.stop)
-        return receiver
-
-    def check_export(self, client, receiver, **shape):
+    def check_export(self, client, **shape):
         sandbox = client.create("--policy=none", **shape)
         self.assertEqual(sandbox.exec("sh", "-c", BUILD, check=False).returncode, 3)
         events = lambda: [event for event in client.json("events", sandbox.name) if event["source"] != "control-plane"]
@@ -71,80 +80,70 @@ class Monitored(unittest.TestCase):
         expected = events()
 
         def missing():
-            records = receiver.of(sandbox, "log")
+            records = receiver().of(sandbox, "log")
             has = lambda event, record: (record["name"] == event["name"]
                                          and record["attributes"].items() >= event["attributes"].items())
             return [event for event in expected if not any(has(event, record) for record in records)]
 
         wait_for("all events at the receiver", lambda: not missing())
-        [span] = wait_for("the command's span", lambda: receiver.of(sandbox, "span"))
+        [span] = wait_for("the command's span", lambda: receiver().of(sandbox, "span"))
         self.assertEqual((span["name"], span["failed"]), ("exec sh", True))
         self.assertEqual(span["attributes"]["process.command_args"], ["sh", "-c", BUILD])
-        return [record["attributes"] for record in receiver.of(sandbox, "log")]
+        return [record["attributes"] for record in receiver().of(sandbox, "log")]
 
 
 class Short(Monitored):
     def test_usage_is_measured_and_events_are_exported(self):
-        receiver = self.receiver()
-        client = self.cluster(OTEL_EXPORTER_OTLP_ENDPOINT="http://127.0.0.1:4317")
+        client = self.user()
         sandbox = client.create()
         sandbox.sh(WORK)
-        self.check_export(client, receiver)
+        self.check_export(client)
         is_done = lambda row: row["name"] == sandbox.name and row["disk_bytes"] > 20e6 and row["network_bytes"]
         [row] = wait_for("the usage", lambda: list(filter(is_done, client.json("usage"))))
         self.assertTrue(row["cpu_ms"] > 0 and row["memory_bytes"] > 0, row)
         self.assertIn(sandbox.name, client.tow("usage").out)
-        self.assertGreater(metric(f'sandbox_disk_bytes{{project="default",sandbox="{sandbox.name}"'), 20e6)
+        self.assertGreater(metric(f'sandbox_disk_bytes{{project="{client.project}",sandbox="{sandbox.name}"'), 20e6)
+        [total] = client.json("usage", "--by=project")
+        self.assertEqual((total["project"], total["network_bytes"]), (client.project, row["network_bytes"]))
         sandbox.remove()
-        self.assertGreaterEqual(metric('project_cpu_seconds_total{project="default"}'), row["cpu_ms"] / 1000)
-        self.assertEqual([it["project"] for it in client.json("usage", "--by=project")] or ["default"], ["default"])
+        self.assertGreaterEqual(metric(f'project_cpu_seconds_total{{project="{client.project}"'), row["cpu_ms"] / 1000)
 
 
 @long_only
 class Long(Monitored):
     def test_a_build_in_a_microvm_over_http(self):
-        receiver = self.receiver()
-        client = self.cluster(OTEL_EXPORTER_OTLP_ENDPOINT="http://127.0.0.1:4318",
-                              OTEL_EXPORTER_OTLP_PROTOCOL="http/protobuf")
-        records = self.check_export(client, receiver, isolation="vm")
+        records = self.check_export(self.user(HTTP), isolation="vm")
         self.assertIn(["/bin/echo", "a b", ""], [it.get("process.command_args") for it in records])
         self.assertIn("/built", [it.get("file.path") for it in records])
         self.assertIn("outside.example", [it.get("server.address") for it in records])
 
     def test_a_hung_collector_is_counted(self):
-        receiver = self.receiver()
-        os.kill(receiver.process.pid, signal.SIGSTOP)
-        client = self.cluster(OTEL_EXPORTER_OTLP_ENDPOINT="http://127.0.0.1:4318",
-                              OTEL_EXPORTER_OTLP_PROTOCOL="http/protobuf", OTEL_EXPORTER_OTLP_TIMEOUT="1000")
+        receiver().process.send_signal(signal.SIGSTOP)
+        self.addCleanup(receiver().process.send_signal, signal.SIGCONT)
+        client = self.user(HTTP | {"OTEL_EXPORTER_OTLP_TIMEOUT": "1000"})
         self.assertEqual(client.create().sh("echo works"), "works")
         wait_for("a failed export", lambda: metric('node_otlp_events_total{outcome="failed"}'))
         self.assertEqual(metric('node_otlp_events_total{outcome="exported"}'), 0)
 
     def test_users_see_only_their_own_usage(self):
-        first, second = fleet().user("usage-a"), fleet().user("usage-b")
+        first, second = self.user(), self.user()
         names = {first.create().name, (own := second.create()).name}
-        wait_for("both sandboxes", lambda: names <= {row["name"] for row in fleet().operator.json("usage")})
+        wait_for("both sandboxes", lambda: names <= {row["name"] for row in monitored().operator.json("usage")})
         self.assertEqual([row["name"] for row in second.json("usage")], [own.name])
-        self.assertEqual(second.json("usage", "--project=usage-a"), [])
+        self.assertEqual(second.json("usage", "--project", first.project), [])
 
     def test_rules_and_dashboard_with_prometheus(self):
         run("promtool", "check", "rules", "--lint-fatal", MONITORING / "alerts.yml")
         run("promtool", "test", "rules", HERE / "alerts_test.yml")
-        self.receiver()
-        client = self.cluster(OTEL_EXPORTER_OTLP_ENDPOINT="http://127.0.0.1:4317")
+        client = self.user()
         client.create().sh(WORK)
-        root = client.root
-        (root / "member.toml").write_text(f'data_dir = "{root}/member"\nlisten = "127.0.0.1:7420"\n'
-                                          f'member_name = "m1"\nmetrics_listen = "{MEMBER_METRICS}"\n')
-        (root / "prometheus.yml").write_text(json.dumps({
+        (client.root / "prometheus.yml").write_text(json.dumps({
             "global": {"scrape_interval": "1s"}, "rule_files": [str(MONITORING / "alerts.yml")],
             "scrape_configs": [{"job_name": "towline", "static_configs": [{"targets": [NODE_METRICS, MEMBER_METRICS]}]}]}))
-        for command in [[harness.binaries / "towline-control-plane", "--config", root / "member.toml"],
-                        ["prometheus", f"--config.file={root}/prometheus.yml", f"--storage.tsdb.path={root}/tsdb",
-                         f"--web.listen-address={PROMETHEUS}"]]:
-            server = subprocess.Popen(command, stderr=subprocess.DEVNULL)
-            self.addCleanup(server.wait)
-            self.addCleanup(server.kill)
+        server = subprocess.Popen(["prometheus", f"--config.file={client.root}/prometheus.yml", f"--web.listen-address={PROMETHEUS}",
+                                   f"--storage.tsdb.path={client.root}/tsdb"], stderr=subprocess.DEVNULL)
+        self.addCleanup(server.wait)
+        self.addCleanup(server.kill)
         wait_for("Prometheus", lambda: not run("curl", "-f", f"{PROMETHEUS}/-/ready", check=False).returncode)
         query = lambda text: json.loads(get(f"{PROMETHEUS}/api/v1/query?query={urllib.parse.quote(text)}"))["data"]["result"]
 
@@ -152,10 +151,9 @@ class Long(Monitored):
         queries = [target["expr"].replace("$project", ".*").replace("$__rate_interval", "1m")
                    for panel in dashboard["panels"] for target in panel.get("targets", [])]
         for text in queries:
-            # The member has no nodes, sandboxes or requests, so only the node's metrics have values.
-            wait_for(text, lambda text=text: query(text) or not re.search("towline_(node|project|sandbox)_", text))
+            wait_for(text, lambda text=text: query(text))
         served = get(f"{NODE_METRICS}/metrics") + get(f"{MEMBER_METRICS}/metrics")
         used = set(re.findall(r"towline_\w+", " ".join(queries) + (MONITORING / "alerts.yml").read_text()))
-        # These exist only with a vulnerability database, and after a first node, sandbox or request.
-        used -= {"towline_scan_database_age_seconds", "towline_nodes", "towline_sandboxes", "towline_request_seconds_bucket"}
+        # This one exists only with a vulnerability database.
+        used.remove("towline_scan_database_age_seconds")
         self.assertEqual([name for name in used if not re.search(rf"^{name}\b", served, re.MULTILINE)], [])
