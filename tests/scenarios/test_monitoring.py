@@ -15,6 +15,8 @@ from network import MEMBERS, unique
 
 MONITORING = HERE.parent.parent / "packaging/monitoring"
 NODE_METRICS, MEMBER_METRICS, PROMETHEUS = "127.0.0.1:9101", f"{MEMBERS}:9102", "127.0.0.1:9090"
+# The metrics that exist only with a vulnerability database.
+NEEDS_DATABASE = "towline_(findings|images|scan)_"
 WORK = """head -c 20000000 /dev/urandom >/large; sync; curl -s -o /dev/null http://www.corp.example/
           i=0; while [ $i -lt 100000 ]; do i=$((i + 1)); done"""
 BUILD = "/bin/echo 'a b' '' >/built; curl -s http://outside.example/; exit 3"
@@ -151,9 +153,8 @@ class Long(Monitored):
         queries = [target["expr"].replace("$project", ".*").replace("$__rate_interval", "1m")
                    for panel in dashboard["panels"] for target in panel.get("targets", [])]
         for text in queries:
-            wait_for(text, lambda text=text: query(text))
+            wait_for(text, lambda text=text: query(text) or re.search(NEEDS_DATABASE, text))
         served = get(f"{NODE_METRICS}/metrics") + get(f"{MEMBER_METRICS}/metrics")
         used = set(re.findall(r"towline_\w+", " ".join(queries) + (MONITORING / "alerts.yml").read_text()))
-        # This one exists only with a vulnerability database.
-        used.remove("towline_scan_database_age_seconds")
-        self.assertEqual([name for name in used if not re.search(rf"^{name}\b", served, re.MULTILINE)], [])
+        self.assertEqual([name for name in used if not re.search(rf"^{name}\b", served, re.MULTILINE)
+                          and not re.search(NEEDS_DATABASE, name)], [])
