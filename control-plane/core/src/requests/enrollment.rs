@@ -105,7 +105,7 @@ impl ControlPlane {
     }
 
     /// Iterates over the unused tokens that name this user, oldest first.
-    fn tokens_for<'a>(&'a self, user: &'a str) -> impl Iterator<Item = &'a TokenRecord> {
+    pub(super) fn tokens_for<'a>(&'a self, user: &'a str) -> impl Iterator<Item = &'a TokenRecord> {
         let now_ms = self.time_ms();
         let tokens = self.state.tokens.by_id.values();
         tokens.filter(move |it| it.name == user && is_person(it.role()) && it.expires_ms > now_ms)

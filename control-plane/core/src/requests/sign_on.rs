@@ -14,6 +14,8 @@ use crate::state::scoped_tokens::holder;
 
 /// Lifetime of the join token that a client receives through its browser.
 const TOKEN_LIFE_MS: u64 = 300_000;
+/// Maximum number of a user's unused tokens, so that one user cannot fill the cluster's table.
+const TOKENS_MAX: usize = 20;
 
 impl ControlPlane {
     pub(super) fn sign_on(
@@ -30,6 +32,11 @@ impl ControlPlane {
         check_name("a subject", &subject)?;
         if is_local(&user) || holder(&user).is_some() {
             return Err(Refusal::forbidden(format!("the name `{user}` is reserved")));
+        }
+        if request.wants_token && self.tokens_for(&user).count() >= TOKENS_MAX {
+            return Err(Refusal::precondition(format!(
+                "`{user}` has {TOKENS_MAX} unused codes or join tokens: use one, or wait five minutes"
+            )));
         }
         let role = if request.is_operator { TokenRole::Operator } else { TokenRole::User };
         let now_ms = self.time_ms();

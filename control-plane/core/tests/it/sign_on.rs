@@ -20,7 +20,8 @@ fn ada() -> SignOnRequest {
 
 fn sign_on(world: &mut World, request: SignOnRequest) -> Result<(), Refusal> {
     let request = SignOnRequest { idempotency_key: world.key(), ..request };
-    let ask = Request::SignOn { request, id: TokenId::from_bytes([0; 16]), secret_sha256: vec![] };
+    let id = TokenId::from_parts(world.key, [0; 10]);
+    let ask = Request::SignOn { request, id, secret_sha256: vec![1] };
     world.ask_as(Role::Member, "m1", ask).map(drop)
 }
 
@@ -54,6 +55,15 @@ fn each_sign_on_sets_the_role_and_the_end_of_the_session() {
     sign_on(&mut world, ada()).unwrap();
     world.ask("ada", Request::ListNodes).unwrap();
     world.ask_as(Role::Operator, "ada", Request::ListTokens).unwrap_err();
+}
+
+#[test]
+fn unused_codes_are_limited_until_they_expire() {
+    let mut world = World::new();
+    let for_tow = || SignOnRequest { wants_token: true, ..ada() };
+    assert_eq!((0..30).filter(|_| sign_on(&mut world, for_tow()).is_ok()).count(), 20);
+    world.now += 300_000;
+    sign_on(&mut world, for_tow()).unwrap();
 }
 
 #[test]
