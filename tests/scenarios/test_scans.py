@@ -9,7 +9,7 @@ import unittest
 import harness
 import images
 import supply_chain
-from clusters import Embedded, Fleet, Sandbox, own_cache
+from clusters import Embedded, Fleet, own_cache
 from harness import long_only, wait_for
 from network import NODE, unique
 from supply_chain import Advisory, database
@@ -163,7 +163,7 @@ class Faults(Case):
 
     @classmethod
     def setUpClass(cls):
-        cls.client = cluster(f"scan_timeout_s = {20 * harness.TIMEOUT // 180}\n")
+        cls.client = cluster()
         cls.tools = supply_chain.install(cls.client.root / "cache")
         cls.client.tow("image", "db", "import", database(ADVISORIES))
         ids(cls.client)
@@ -197,8 +197,11 @@ class Faults(Case):
             self.scan_fails("the output of grype is invalid")
 
     def test_a_hang_is_stopped_with_its_children(self):
-        self.replace("grype", "setsid sleep 1000 & sleep 1000 & wait")
-        self.scan_fails("grype did not finish within", "scan_timeout_s")
+        self.client = cluster("scan_timeout_s = 3\n")
+        self.tools = supply_chain.install(self.client.root / "cache")
+        self.replace("syft", "setsid sleep 1000 & sleep 1000 & wait")
+        self.fails(self.client, ["image", "attest", "app:1"], "syft did not finish within 3 s", "scan_timeout_s")
+        wait_for("the scanner to end", lambda: not self.scanners())
 
     def test_a_gigabyte_of_output_is_stopped(self):
         self.replace("grype", "head -c 1G /dev/zero")
@@ -234,12 +237,13 @@ class Faults(Case):
         with socket.create_server(("127.0.0.1", 0)) as server:
             address = f"127.0.0.1/{server.getsockname()[1]}"
             tries = {"own": "echo >own", "tcp": f"echo >/dev/tcp/{address}", "udp": f"echo >/dev/udp/{address}",
-                     "read": f"cat {secret}", "write": f"echo >>{secret}", "chmod": f"chmod 777 {secret}",
+                     "read": f"cat {secret}", "write": f"echo >>{secret}",
                      "catalog": 'echo >>"${1#sbom:}"', "database": 'echo >"$GRYPE_DB_CACHE_DIR/new"',
                      "link": f"ln -s {secret} link", "environment": '[ -n "$TOWLINE_CACHE" ]'}
             script = "".join(f"({it}) &>/dev/null && printf '{name},' >&2\n" for name, it in tries.items())
-            self.replace("grype", f"printf 'allowed=' >&2\n{script}printf . >&2; exit 1")
+            self.replace("grype", f"chmod 777 {secret}; printf 'allowed=' >&2\n{script}printf . >&2; exit 1")
             self.scan_fails("allowed=own,.")
+        self.assertEqual(secret.stat().st_mode & 0o111, 0)
 
 
 @long_only
@@ -272,9 +276,10 @@ class SavedSandbox(Case):
         reported = {
             "deb": {tuple(line.split()) for line in sandbox.sh(r"dpkg-query -Wf '${Package} ${Version}\n'").splitlines()},
             "pypi": {(it["name"].lower(), it["version"]) for it in json.loads(sandbox.sh("pip list --format=json"))},
-            "npm": {it for flag in ["", "--global"]
+            "npm": {it for flag in ["", "--global --prefix=/usr/local"]
                     for it in modules(json.loads(sandbox.sh(f"cd /app; npm ls --all --json {flag}")))}}
-        self.assertLessEqual({("libexample", "1:1.0-2"), ("flask", "3.1.0"), ("@colors/colors", "1.6.0")},
+        self.assertLessEqual({("libexample", "1:1.0-2"), ("flask", "3.1.0"), ("@colors/colors", "1.6.0"),
+                              ("npm", "10.9.2")},
                              set().union(*reported.values()))
         client.tow("save", "--attest", sandbox.name, "saved:1")
         cyclonedx = json.loads(client.tow("image", "sbom", "saved:1", "--format=cyclonedx").out)

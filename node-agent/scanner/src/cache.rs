@@ -2,6 +2,7 @@
 //!
 //! An entry's name includes the version of the program that wrote it. All of it can be rebuilt.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,13 +21,30 @@ const DATABASE_TTL: Duration = Duration::from_secs(3600);
 pub(crate) struct Cache {
     root: PathBuf,
     unpacking: Mutex<()>,
+    claimed: Mutex<BTreeSet<Digest>>,
+}
+
+/// The exclusive right to write an image's catalogue.
+#[derive(Debug)]
+pub(crate) struct Claim<'a>(&'a Cache, Digest);
+
+impl Drop for Claim<'_> {
+    fn drop(&mut self) {
+        self.0.claimed.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.1);
+    }
 }
 
 impl Cache {
     pub(crate) fn new(root: PathBuf) -> Self {
         let root = std::path::absolute(&root).unwrap_or(root);
         let _ = fs::remove_dir_all(root.join("tmp"));
-        Self { root, unpacking: Mutex::default() }
+        Self { root, unpacking: Mutex::default(), claimed: Mutex::default() }
+    }
+
+    /// Claims an image, unless another job has.
+    pub(crate) fn try_claim(&self, image: Digest) -> Option<Claim<'_>> {
+        let is_free = self.claimed.lock().unwrap_or_else(PoisonError::into_inner).insert(image);
+        is_free.then(|| Claim(self, image))
     }
 
     /// Creates a job's directory.

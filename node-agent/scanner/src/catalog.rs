@@ -7,8 +7,9 @@ use serde::Deserialize;
 use serde_json::Value;
 use towline_images::{Digest, Store, link_layout};
 
+use crate::cache::Claim;
 use crate::error::excerpt;
-use crate::job::{Job, Run, parse};
+use crate::job::{CHECK_INTERVAL, Job, Run, parse};
 use crate::{Installed, Program, ScanError};
 
 /// Maximum size of an SBOM in one format. It must fit in an attestation.
@@ -77,6 +78,7 @@ pub(crate) fn sbom(
 ) -> Result<Sbom, ScanError> {
     let syft = job.find(Program::Syft)?;
     job.cache().sweep_catalogs(store);
+    let _claim = claim(job, image)?;
     let (name, version) = (format!("--source-name={name}"), format!("--source-version={image}"));
     let cyclonedx = format!("--output=cyclonedx-json@1.6={CYCLONEDX}");
     let spdx = format!("--output=spdx-json@2.3={SPDX}");
@@ -87,16 +89,31 @@ pub(crate) fn sbom(
     })
 }
 
-/// Returns an image's catalogue and its file, from the cache if possible.
+/// Returns an image's catalogue, from the cache if possible, and adds its file to the job's inputs.
 pub(crate) fn cached(
     job: &Job<'_>,
     syft: &Installed,
     store: &Store,
     image: &Digest,
 ) -> Result<(Catalog, PathBuf), ScanError> {
-    let path = job.cache().catalog(image, syft);
+    let _claim = claim(job, image)?;
+    let (path, input) = (job.cache().catalog(image, syft), job.inputs().join(CATALOG));
     let catalog = parse(Program::Syft, &path).or_else(|_| run(job, syft, (store, image), &[]))?;
-    Ok((catalog, path))
+    // Another job may replace or remove the cache's entry while Grype runs.
+    fs::hard_link(&path, &input).map_err(ScanError::io("read the list of packages"))?;
+    Ok((catalog, input))
+}
+
+/// Waits until no other job lists the image's packages, so that its result can be reused.
+fn claim<'a>(job: &'a Job<'_>, image: &Digest) -> Result<Claim<'a>, ScanError> {
+    job.stage("listing packages");
+    loop {
+        if let Some(claim) = job.cache().try_claim(*image) {
+            return Ok(claim);
+        }
+        job.check()?;
+        std::thread::sleep(CHECK_INTERVAL);
+    }
 }
 
 /// Runs Syft with further arguments, and caches the catalogue.
@@ -106,7 +123,6 @@ fn run(
     (store, image): (&Store, &Digest),
     more: &[&str],
 ) -> Result<Catalog, ScanError> {
-    job.stage("listing packages");
     link_layout(store, image, &job.inputs().join("image"))?;
     let output = format!("--output=syft-json={CATALOG}");
     let mut args = vec!["scan", "oci-dir:../inputs/image", &output];

@@ -42,15 +42,15 @@ const REFUSED: &[i64] = &[
     libc::SYS_userfaultfd,
     // Changes to files that Landlock does not cover, or only since ABI 3.
     libc::SYS_truncate,
-    libc::SYS_chmod,
-    libc::SYS_fchmod,
-    libc::SYS_fchmodat,
-    libc::SYS_fchmodat2,
     libc::SYS_chown,
     libc::SYS_fchown,
     libc::SYS_lchown,
     libc::SYS_fchownat,
 ];
+/// The calls that succeed without effect. Landlock does not cover them, and Grype makes one on its
+/// own files.
+const IGNORED: &[i64] =
+    &[libc::SYS_chmod, libc::SYS_fchmod, libc::SYS_fchmodat, libc::SYS_fchmodat2];
 /// The bit that selects the x32 variant of a system call.
 const X32: i64 = 0x4000_0000;
 
@@ -67,11 +67,14 @@ pub(crate) fn apply(
     }
     let failed = ScanError::io("confine the scanner");
     let rules = rules(program, read, own).map_err(|error| failed(io::Error::other(error)))?;
-    let filter = filter().map_err(|error| failed(io::Error::other(error)))?;
+    let refused = filter(REFUSED, libc::EPERM).map_err(|error| failed(io::Error::other(error)))?;
+    let ignored = filter(IGNORED, 0).map_err(|error| failed(io::Error::other(error)))?;
     confine::apply(command, Some(rules), LIMITS);
     confine::kill_with_parent(command);
     let restrict = move || {
-        seccompiler::apply_filter(&filter).map_err(|_| io::ErrorKind::PermissionDenied.into())
+        let applied =
+            [&refused, &ignored].into_iter().try_for_each(|it| seccompiler::apply_filter(it));
+        applied.map_err(|_| io::Error::from(io::ErrorKind::PermissionDenied))
     };
     // SAFETY: after fork the closure only makes system calls on prepared data.
     unsafe {
@@ -104,10 +107,11 @@ fn rules(program: &Path, read: &[&Path], own: &Path) -> Result<RulesetCreated, R
     Ok(rules)
 }
 
-fn filter() -> Result<BpfProgram, seccompiler::BackendError> {
-    let calls = REFUSED.iter().flat_map(|&call| [call, call | X32]);
+/// Returns a filter under which the calls do nothing, and fail with `errno` unless it is 0.
+fn filter(calls: &[i64], errno: i32) -> Result<BpfProgram, seccompiler::BackendError> {
+    let calls = calls.iter().flat_map(|&call| [call, call | X32]);
     let rules = calls.map(|call| (call, Vec::new())).collect();
-    let refuse = SeccompAction::Errno(libc::EPERM.cast_unsigned());
+    let refuse = SeccompAction::Errno(errno.cast_unsigned());
     let architecture = std::env::consts::ARCH.try_into()?;
     SeccompFilter::new(rules, SeccompAction::Allow, refuse, architecture)?.try_into()
 }

@@ -24,7 +24,7 @@ const ERRORS_MAX: u64 = 4 << 20;
 /// Free disk space below which a program is stopped.
 const SPACE_LEFT: u64 = 256 << 20;
 /// Interval at which the limits are checked.
-const CHECK_INTERVAL: Duration = Duration::from_millis(10);
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Settings for both programs. They keep them from the network, and Syft from hashing every file.
 const VARIABLES: &[(&str, &str)] = &[
@@ -45,8 +45,6 @@ const VARIABLES: &[(&str, &str)] = &[
 #[derive(Debug, Default)]
 pub(crate) struct Run<'a> {
     pub(crate) args: &'a [&'a str],
-    /// A path to read, besides the job's inputs.
-    pub(crate) read: Option<&'a Path>,
     /// The directory of Grype's database.
     pub(crate) database: Option<&'a Path>,
     /// The files of results that the program writes to its working directory.
@@ -110,8 +108,7 @@ impl<'a> Job<'a> {
         command.env("HOME", &work).env("TMPDIR", &work);
         command.envs(run.database.map(|dir| (OsStr::new("GRYPE_DB_CACHE_DIR"), dir)));
         command.stdin(Stdio::null()).stdout(create(&stdout)?).stderr(create(&stderr)?);
-        let read: Vec<&Path> =
-            [Some(&*inputs), run.read, run.database].into_iter().flatten().collect();
+        let read: Vec<&Path> = [Some(&*inputs), run.database].into_iter().flatten().collect();
         confine::apply(&mut command, &installed.path, &read, &work)?;
         let mut child = command.spawn().map_err(ScanError::io("start the scanner"))?;
 

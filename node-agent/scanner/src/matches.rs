@@ -81,7 +81,7 @@ pub(crate) fn scan(
     let output = loop {
         let unpacked = database::unpacked(job, &grype, store, &database)?;
         job.stage("matching advisories");
-        let run = Run { args: &args, read: Some(&file), database: Some(&unpacked), results: &[] };
+        let run = Run { args: &args, database: Some(&unpacked), results: &[] };
         match job.run(&grype, &run) {
             Err(error) if !is_rebuilt && error.to_string().contains(UNUSABLE_DATABASE) => {
                 let _lock = job.cache().lock_databases();
