@@ -130,7 +130,8 @@ class PatchClock(Case):
 
         client.tow("policy", "ceiling", "set", "-", input=NO_GRACE)
         wait_for("the deadline", lambda: "1 overdue vulnerability" in events())
-        self.assertEqual([it["name"] for it in overdue(client)["app:1"]["sandboxes"]], [running.name])
+        listed = overdue(client, "--all-projects")["app:1"]
+        self.assertEqual([it["name"] for it in listed["sandboxes"]], [running.name])
         self.assertRegex(client.tow("image", "ls", "--overdue").out, rf"app:1 .* {ADVISORY.id} .* {running.name}")
         self.assertIn("image.overdue", client.tow("audit", "ls").out)
         self.assert_refused(client, "app:1", policy, f"{ADVISORY.id} (critical) in libexample 1.0, fixed in 1.1")

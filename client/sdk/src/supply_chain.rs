@@ -4,7 +4,7 @@
 
 use towline_proto::v1;
 
-use crate::rpc::call;
+use crate::rpc::{ControlPlane, call};
 use crate::session::new_key;
 use crate::{Admin, Client, Result};
 
@@ -22,16 +22,7 @@ impl Client {
         all_projects: bool,
         overdue_only: bool,
     ) -> Result<v1::ListImageTrustResponse> {
-        let (mut images, mut page) = (Vec::new(), String::new());
-        loop {
-            let request = v1::ListImageTrustRequest { all_projects, overdue_only, page };
-            let mut response = call!(self.control_plane(), list_image_trust, request).await?;
-            images.append(&mut response.images);
-            if response.next_page.is_empty() {
-                return Ok(v1::ListImageTrustResponse { images, ..response });
-            }
-            page = response.next_page;
-        }
+        list(self.control_plane(), all_projects, overdue_only).await
     }
 
     /// Returns the public signing keys of a project, by default the caller's. With `create`, a
@@ -59,7 +50,29 @@ impl Client {
     }
 }
 
+async fn list(
+    control_plane: ControlPlane,
+    all_projects: bool,
+    overdue_only: bool,
+) -> Result<v1::ListImageTrustResponse> {
+    let (mut images, mut page) = (Vec::new(), String::new());
+    loop {
+        let request = v1::ListImageTrustRequest { all_projects, overdue_only, page };
+        let mut response = call!(control_plane.handle(), list_image_trust, request).await?;
+        images.append(&mut response.images);
+        if response.next_page.is_empty() {
+            return Ok(v1::ListImageTrustResponse { images, ..response });
+        }
+        page = response.next_page;
+    }
+}
+
 impl Admin {
+    /// Lists the images of every project, with their overdue findings.
+    pub async fn list_image_trust(&self) -> Result<v1::ListImageTrustResponse> {
+        list(self.control_plane(), true, false).await
+    }
+
     /// Makes a database in a node's store the cluster's. The nodes then rescan all images.
     pub async fn set_scan_database(
         &self,

@@ -8,13 +8,17 @@ use super::short;
 use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
+use crate::operator;
 
 /// Maximum number of names in a cell or a warning.
 const NAMES_MAX: usize = 3;
 
 pub(super) async fn run(all_projects: bool, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let listed = cluster.list_image_trust(all_projects, false).await?;
+    let listed = match all_projects {
+        true => operator::admin(&cluster).await?.list_image_trust().await?,
+        false => cluster.list_image_trust(false, false).await?,
+    };
     if listed.database.is_none() {
         let message = "the cluster has no vulnerability database, so no image has been scanned";
         return Err(Failure::new(message)

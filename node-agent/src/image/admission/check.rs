@@ -46,7 +46,14 @@ pub(super) fn refusal(documents: &[(String, ImageRules)], facts: &Facts) -> Opti
 
 fn meets(requirement: Requirement, rules: &ImageRules, facts: &Facts) -> Result<(), String> {
     match requirement {
-        Requirement::NonRoot => runs_as_non_root(facts.user.as_deref().unwrap_or_default()),
+        Requirement::NonRoot => {
+            let step = match facts.name {
+                Some(_) => "give the image a numeric user, as `tow image harden` does",
+                None => "run `tow` as another user",
+            };
+            let user = facts.user.as_deref().unwrap_or_default();
+            runs_as_non_root(user).map_err(|problem| format!("{problem} ({step})"))
+        }
         _ if facts.name.is_none() => {
             Err("this machine's own system is neither attested nor scanned (choose an image with \
                  `--image`)"
@@ -63,12 +70,11 @@ fn meets(requirement: Requirement, rules: &ImageRules, facts: &Facts) -> Result<
 /// Accepts only a numeric user, as Kubernetes' `runAsNonRoot` does: any name can stand for root.
 fn runs_as_non_root(user: &str) -> Result<(), String> {
     let name = user.split_once(':').map_or(user, |(name, _)| name);
-    let problem = match (name, name.parse::<i32>()) {
-        (_, Ok(1..)) if name.bytes().all(|byte| byte.is_ascii_digit()) => return Ok(()),
-        ("" | "root", _) | (_, Ok(0)) => "it runs as root".to_owned(),
-        _ => format!("its user `{}` is a name, which may stand for root", quoted(name)),
-    };
-    Err(format!("{problem} (set a numeric user, as `tow image harden` does)"))
+    match (name, name.parse::<i32>()) {
+        (_, Ok(1..)) if name.bytes().all(|byte| byte.is_ascii_digit()) => Ok(()),
+        ("" | "root", _) | (_, Ok(0)) => Err("it runs as root".to_owned()),
+        _ => Err(format!("its user `{}` is a name, which may stand for root", quoted(name))),
+    }
 }
 
 fn trusted_keys(signers: &[Signer], keys: &[v1::SigningKey]) -> Vec<TrustedKey> {

@@ -54,13 +54,8 @@ fn the_audit_log_outlives_its_leader_and_people_sign_on() {
 }
 
 #[test]
-fn a_saved_image_is_attested() {
-    run(&["test_attestations"]);
-}
-
-#[test]
-fn a_policy_admits_only_signed_images() {
-    run(&["test_admission"]);
+fn a_saved_image_is_attested_and_a_policy_admits_only_signed_ones() {
+    run(&["test_attestations", "test_admission"]);
 }
 
 #[test]
