@@ -87,7 +87,8 @@ pub(crate) async fn merge(
     image: Digest,
     incoming: Vec<Descriptor>,
 ) -> Result<(), Refused> {
-    update(access, store, image, &Change { added: incoming, ..Change::default() }).await
+    let change = Change { added: incoming, ..Change::default() };
+    update(access, store, (image, Recorded::of(access, image).await?), &change).await
 }
 
 /// A change of an image's list of referrers.
@@ -115,14 +116,14 @@ impl Change {
     }
 }
 
+/// Applies a change to what was `recorded`, and again if that turns out to be outdated.
 async fn update(
     access: &ImageAccess,
     store: &Store,
-    image: Digest,
+    (image, mut recorded): (Digest, Recorded),
     change: &Change,
 ) -> Result<(), Refused> {
     for _ in 0..ATTEMPTS_MAX {
-        let recorded = Recorded::of(access, image).await?;
         let listed = match change.replace {
             true => change.apply(Vec::new()),
             false => change.apply(recorded.referrers(access, store, image).await?),
@@ -135,6 +136,7 @@ async fn update(
         {
             return Ok(());
         }
+        recorded = Recorded::of(access, image).await?;
     }
     let why = "the image's attestations keep being changed by others: try again";
     Err(Refused::new(StreamErrorCode::Limit, why))

@@ -41,7 +41,11 @@ struct New {
 }
 
 impl Attest<'_> {
-    pub(super) async fn run(&self, request: AttestImage) -> Result<Attested, Refused> {
+    pub(super) async fn run(
+        &self,
+        request: AttestImage,
+        mut recorded: Recorded,
+    ) -> Result<Attested, Refused> {
         let mut predicates = self.results(&request)?;
         let digest = self.image.to_string();
         let statement = |kind: &str, value: &Value| {
@@ -71,7 +75,6 @@ impl Attest<'_> {
         (self.on_stage)("signing");
         let mut statements: Vec<_> =
             predicates.into_iter().map(|(kind, value)| statement(kind, &value)).collect();
-        let mut recorded = Recorded::of(self.access, self.image).await?;
         recorded.keys.retain(|other| other.project == key.project);
         if request.resign {
             for (kind, statement) in self.retired(&recorded).await? {
@@ -89,7 +92,7 @@ impl Attest<'_> {
             predicate_types: signed.iter().map(|new| new.predicate_type.clone()).collect(),
             omitted,
         };
-        self.attach(signed, &recorded.keys, request.replace).await?;
+        self.attach(signed, recorded, request.replace).await?;
         Ok(attested)
     }
 
@@ -176,14 +179,14 @@ impl Attest<'_> {
         Ok((New { predicate_type, key_id: public.id(), bundle }, key))
     }
 
-    /// Stores the bundles in place of those of the same types that one of `own` has signed.
+    /// Stores the bundles in place of those of the same types that the recorded keys have signed.
     async fn attach(
         &self,
         signed: Vec<New>,
-        own: &[SigningKey],
+        recorded: Recorded,
         replace: bool,
     ) -> Result<(), Refused> {
-        let ids: Vec<_> = trusted(own).iter().map(|trusted| trusted.key.id()).collect();
+        let ids: Vec<_> = trusted(&recorded.keys).iter().map(|trusted| trusted.key.id()).collect();
         let of_type = |new: &New| -> Vec<_> {
             ids.iter().map(|id| (new.predicate_type.clone(), id.clone())).collect()
         };
@@ -200,6 +203,6 @@ impl Attest<'_> {
         });
         // The writer blocks garbage collection until the index leads to its blobs.
         let (added, _writer) = stored.await?;
-        update(self.access, store, image, &Change { added, superseded, replace }).await
+        update(self.access, store, (image, recorded), &Change { added, superseded, replace }).await
     }
 }

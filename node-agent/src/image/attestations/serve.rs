@@ -113,7 +113,7 @@ impl Attestations {
                 let on_stage = |stage: &str| set_stage(progress, stage);
                 let images = &self.images;
                 let attest = Attest { images, access, image, on_stage: &on_stage };
-                let attested = Box::pin(attest.run(request)).await?;
+                let attested = Box::pin(attest.run(request, recorded)).await?;
                 tracing::info!(%image, user = access.actor.name, key = attested.key_id, "image attested");
                 Ok(vec![Frame::message(FrameKind::Attested, &attested)])
             }
