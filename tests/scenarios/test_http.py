@@ -7,6 +7,7 @@ import json
 import os
 import re
 import ssl
+import tempfile
 import unittest
 from urllib.parse import urlsplit
 
@@ -279,8 +280,8 @@ class Features(Case):
 
     def test_a_run_set_is_listed_and_cancelled(self):
         client, name = embedded(), unique()
-        api, folder = Api.of(client), client.root / "work" / name
-        folder.mkdir()
+        # Images exclude /tmp.
+        api, folder = Api.of(client), self.enterContext(tempfile.TemporaryDirectory(dir="/var/tmp"))
         client.tow("run", "--name", name, *client.flags(), "--", "true", cwd=folder)
         self.addCleanup(Sandbox(client, name).remove)
         client.tow("fan", name, "-n", 2, "--detach", "--cmd", "sleep 600", cwd=folder)
