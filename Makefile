@@ -141,6 +141,7 @@ test-agents: tools test-guests ## Test real coding agents, MCP clients and serve
 .PHONY: test-supply-chain test-observability
 test-supply-chain: tools test-guests ## Test attestations, scans, hardening and admission with Syft, Grype and cosign (needs root)
 	@tests/setup/supply-chain.sh image >/dev/null
+	@for recipe in static python node; do images/build.sh --download-once $$recipe || exit; done
 	TOWLINE_LONG=1 /usr/bin/python3 tests/scenarios/run.py $(TARGET)/debug \
 	  test_attestations test_scans test_hardening test_admission
 

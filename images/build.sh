@@ -1,10 +1,10 @@
 #!/bin/sh
 # Builds a hardened base image from Debian's packages, in the current Towline project.
 #
-#   images/build.sh RECIPE [FLAG]...    download, import as debian-RECIPE:full, and harden as
-#                                       hardened-RECIPE; the flags go to `tow image harden`
-#   images/build.sh --download RECIPE   only download
-#   images/build.sh --offline RECIPE [FLAG]...    use the last download
+#   images/build.sh RECIPE [FLAG]...            download, import as debian-RECIPE:full, and harden
+#                                               as hardened-RECIPE with these further flags
+#   images/build.sh --download-once RECIPE      only download, unless an earlier download exists
+#   images/build.sh --offline RECIPE [FLAG]...  use the last download
 #
 # Needs mmdebstrap, and root or user namespaces. DEBIAN_MIRROR and DEBIAN_SECURITY_MIRROR override
 # the mirrors of this machine's apt.
@@ -15,7 +15,7 @@ release=trixie
 fail() { echo "error: $*" >&2 && exit 2; }
 
 step=all
-case ${1:-} in --download | --offline) step=${1#--} && shift ;; esac
+case ${1:-} in --download-once | --offline) step=${1#--} && shift ;; esac
 name=${1:-}
 [ -f "$here/$name/recipe.sh" ] || fail "name a recipe: static, python or node"
 shift
@@ -56,9 +56,11 @@ JSON
   mv "$work/image.tar" "$archive"
 }
 
-[ "$step" = offline ] || download
-[ "$step" != download ] || exit 0
-[ -f "$archive" ] || fail "nothing is downloaded: run $0 --download $name"
+case $step in
+  all) download ;;
+  offline) [ -f "$archive" ] || fail "nothing is downloaded: run $0 --download-once $name" ;;
+  download-once) [ -f "$archive" ] || download; exit ;;
+esac
 
 mkdir "$work/test"
 [ ! -d "$here/$name/test" ] || cp -R "$here/$name/test/." "$work/test"

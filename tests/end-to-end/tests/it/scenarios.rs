@@ -64,6 +64,11 @@ fn the_feed_names_a_builds_processes_files_and_hosts() {
 }
 
 #[test]
+fn an_image_is_hardened_and_rebased() {
+    run(&["test_hardening"]);
+}
+
+#[test]
 fn services_follow_their_owner() {
     run(&["test_services"]);
 }
