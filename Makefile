@@ -67,6 +67,7 @@ demo: release ## Offload a real build and its tests into a real microVM
 lint:
 	cargo fmt --all --check
 	tests/setup/lint-scripts.sh
+	tests/setup/console-build.sh lint
 	cargo clippy --quiet --workspace --all-targets -- -D warnings
 
 # With --examples, dependencies get the same features as under clippy, so they are not checked again.

@@ -93,7 +93,7 @@ class Window:
         return [f"{rule['id']}: {node['html'][:200]}" for rule in found for node in rule["nodes"]]
 
     def screenshot(self, name):
-        if SCREENSHOTS:
+        if SCREENSHOTS and not self.page.is_closed():
             self.page.screenshot(path=Path(SCREENSHOTS, f"{name}.png"))
 
 

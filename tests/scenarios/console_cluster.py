@@ -52,7 +52,7 @@ class Site:
             f'name = "{name}"\ndata_dir = "{self.root / name}"\ncontrol_plane = ["{ENDPOINT}"]\n'
             f'cache_dir = "{own_cache(self.root / f"{name}-cache")}"\ntoken_file = "{self.root / name}.token"\n'
             f'link_listen = "127.0.0.1:{7430 + len(self.servers)}"\nisolation_process = true\nwarm = false\n'
-            f'accel = "tcg"\ncpus = 32\nmemory_mib = 65536\ndisk_mib = 524288\n{keys}')
+            f'accel = "tcg"\ncpus = 8\nmemory_mib = 16384\ndisk_mib = 32768\n{keys}')
         self.start(name)
 
     def gpus(self):

@@ -38,7 +38,10 @@ export function useFeed(sandbox: string, kind: string, isPaused: boolean): Feed 
         .items;
       loadedKind.current = kind;
       render();
-      if (isPaused) return stop.abort();
+      if (isPaused) {
+        stop.abort();
+        return;
+      }
       const after = events.findLast((event) => event.sequence != null)?.sequence ?? undefined;
       const stream = api.GET("/api/v1/sandboxes/{sandbox}/events/stream", {
         params: { path, query: { ...filter, after, limit: EVENTS_MAX } },

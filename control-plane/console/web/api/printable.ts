@@ -16,6 +16,6 @@ export function printableJson<T>(value: T): T {
   if (typeof value === "string") return printable(value) as T;
   if (Array.isArray(value)) return value.map(printableJson) as T;
   if (typeof value !== "object" || value === null) return value;
-  const entries = Object.entries(value).map(([key, it]) => [printable(key), printableJson(it)]);
-  return Object.fromEntries(entries) as T;
+  const entries: [string, unknown][] = Object.entries(value);
+  return Object.fromEntries(entries.map(([key, it]) => [printable(key), printableJson(it)])) as T;
 }

@@ -6,9 +6,12 @@ import type { Connection } from "../api/types";
 import { Confirm } from "./Dialog";
 import { Status } from "./values";
 
+const PATH_MAX = 80;
+
 export function destination({ target, port, method, path }: Connection): string {
   const host = target.includes(":") ? `[${target}]` : target;
-  return `${method} ${port ? `${host}:${port}` : target}${path}`.trim();
+  const shown = path.length > PATH_MAX ? `${path.slice(0, PATH_MAX)}…` : path;
+  return `${method} ${port ? `${host}:${port}` : target}${shown}`.trim();
 }
 
 interface Props {
@@ -44,7 +47,9 @@ function AllowDialog({ sandbox, pattern, onClose }: Props & { onClose: () => voi
     <Confirm title="Allow a destination" verb="Allow" change={allow} onClose={onClose}>
       <p>
         The sandbox <strong>{sandbox.name}</strong> will be able to send anything to{" "}
-        <code>{pattern}</code>{/:\d+$/.test(pattern) ? "" : ", on any port"}. Its policy and other sandboxes do not change.
+        <code>{pattern}</code>
+        {/:\d+$/.test(pattern) ? "" : ", on any port"}. Its policy and other sandboxes do not
+        change.
       </p>
       <label className="field">
         Duration

@@ -47,7 +47,8 @@ export function useShortcuts(setShowsHelp: (shows: boolean) => void) {
         if (key !== "Escape") return;
         // Browsers would also clear the search.
         event.preventDefault();
-        return target.blur();
+        target.blur();
+        return;
       }
       const action = actions.get(prefix + key);
       prefix = !prefix && key === "g" ? "g " : "";

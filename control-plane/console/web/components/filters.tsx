@@ -1,5 +1,5 @@
 import { Search as SearchIcon, X } from "lucide-react";
-import { useSearchParams } from "wouter";
+import { navigate, useSearch } from "wouter/use-browser-location";
 
 import { printable } from "../api/printable";
 import { label } from "../format";
@@ -14,14 +14,16 @@ export interface Filters<Name extends string> {
 
 /** Keeps a list's filters in the address, so that a view can be bookmarked and shared. */
 export function useFilters<Name extends string>(...names: Name[]): Filters<Name> {
-  const [params, setParams] = useSearchParams();
+  // The router's `useSearchParams` decodes twice, which would turn a typed `%2e` into a dot.
+  const params = new URLSearchParams(useSearch());
   const values: Partial<Record<Name, string>> = {};
   for (const name of names) values[name] = params.get(name) ?? undefined;
   function set(name: Name, value: string) {
     const next = new URLSearchParams(params);
     if (value) next.set(name, value);
     else next.delete(name);
-    setParams(next, { replace: true });
+    const search = next.toString();
+    navigate(location.pathname + (search && `?${search}`), { replace: true });
   }
   return { values, isEmpty: names.every((name) => !values[name]), set };
 }

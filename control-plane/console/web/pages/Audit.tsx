@@ -27,7 +27,7 @@ export function Audit() {
       }
     >
       <div className="toolbar">
-        <Search filters={filters} name="action" hint="Action, such as sandbox.enter" />
+        <Search filters={filters} name="action" hint="Action, such as login" />
         <Search filters={filters} name="actor" hint="Actor's full name" />
         <Search filters={filters} name="target" hint="Target's full name or ID" />
         <Toggle

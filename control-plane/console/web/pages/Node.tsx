@@ -34,7 +34,9 @@ export function Node({ name }: { name: string }) {
 
 function Details({ node }: { node: NodeItem }) {
   const gpus = gpuTotals(node);
-  const drivers = node.drivers.map(({ name, accel }) => (accel && accel !== "none" ? `${name} (${accel})` : name));
+  const drivers = node.drivers.map(({ name, accel }) =>
+    accel && accel !== "none" ? `${name} (${accel})` : name,
+  );
   return (
     <>
       <Condition node={node} />

@@ -34,7 +34,7 @@ export function Connections({ sandbox }: { sandbox: SandboxItem }) {
             <Table
               name="Blocked connections"
               rows={withoutLookups([...held, ...blocked])}
-              rowKey={(it) => JSON.stringify([destination(it), it.protocol, it.rule, it.held])}
+              rowKey={(it) => JSON.stringify([destination(it), it.path, it.secret, it.protocol, it.rule, it.held])}
               empty={<p className="muted inset">The policy has blocked nothing.</p>}
               columns={[
                 {
@@ -44,7 +44,7 @@ export function Connections({ sandbox }: { sandbox: SandboxItem }) {
                     <>
                       <code>{destination(it)}</code>{" "}
                       {it.protocol !== "tcp" && <span className="muted">{it.protocol}</span>}
-{it.held && <span className="badge warn">Waiting</span>}
+                      {it.held && <span className="badge warn">Waiting</span>}
                     </>
                   ),
                 },

@@ -65,14 +65,15 @@ export function Timeline({ id }: { id: string }) {
   );
 }
 
-function toneOf({ kind, source, attributes }: FeedEvent): Tone {
+function toneOf({ name, source, attributes }: FeedEvent): Tone {
   // A program chooses the attributes of its own telemetry.
   if (source === "agent") return "neutral";
   const decision = attributes["towline.decision"];
-  if (decision === "denied" || kind === "alert") return "bad";
-  if (decision === "held" || kind === "dropped" || attributes["process.exit.code"]) return "warn";
+  if (decision === "denied" || name === "policy.alert") return "bad";
+  if (decision === "held" || name === "events.dropped" || attributes["process.exit.code"])
+    return "warn";
   if (decision === "allowed") return "good";
-  return kind === "exec" ? "info" : "neutral";
+  return name.startsWith("exec.") ? "info" : "neutral";
 }
 
 const Entry = memo(function Entry({ event }: { event: FeedEvent }) {
