@@ -1,5 +1,5 @@
-# Python 3 with its standard library, but without pip.
-packages="python3 media-types libstdc++6"
+# Python 3 with its standard library. Only the full image has pip.
+packages="python3 python3-pip media-types libstdc++6"
 machine=$(uname -m)-linux-gnu
 keep="/usr/bin/python3 /usr/lib/python3.13 /etc/mime.types /usr/lib/ssl/cert.pem /usr/lib/locale/C.utf8"
 # Wheels may link to these libraries without including them.

@@ -10,7 +10,7 @@ from pathlib import Path
 import harness
 import images
 import supply_chain
-from clusters import embedded
+from clusters import embedded, fleet
 from harness import HERE, long_only, run
 from network import unique
 from projects import SMALL, Project, buildah
@@ -132,6 +132,16 @@ class Harden(Case):
         self.assertEqual(*digests)
 
     @long_only
+    def test_a_users_result_stays_in_the_project(self):
+        for project in (projects := [unique(), unique()]):
+            fleet().operator.tow("project", "create", project)
+        user, stranger = map(fleet().user, projects)
+        user.tow("image", "import", images.build(name := unique(), programs=["/usr/bin/curl"]), name)
+        [result] = user.json("image", "harden", name, f"{name}:min", *SMALL, "--test=curl --version")
+        self.assertEqual((result["attested"], result["findings"]), (True, []))
+        self.assertIn("no image", stranger.tow("image", "check", result["image"]["digest"], check=False).err)
+
+    @long_only
     def test_a_failing_test_tags_nothing(self):
         for test, message in [("false", "fails on the original image: `false` exited with 1"),
                               ("nowhere", "exited with 127"),
@@ -240,7 +250,6 @@ class Debian(Case):
                   f"mkdir /app; cat >/app/main.py <<'EOF'{SERVICE}EOF")
         image = saved("hardening-debian", script, '--cmd=["python3", "/app/main.py"]')
         [result] = embedded().json("image", "harden", image, name := unique(), *SMALL, "--serve=8000", "--test", REQUEST)
-        print(f"\n{result['before']} -> {result['after']}")
         sizes = [embedded().json("image", "inspect", it)[0]["bytes"] for it in [image, name]]
         self.assertLess(sizes[1], sizes[0] / 2)
         self.assertLess(result["after"]["bytes"], result["before"]["bytes"] / 2)
@@ -276,7 +285,6 @@ class Recipes(Case):
             (cache / BASES.name).symlink_to(BASES)
         env = embedded().env | {"PATH": f"{harness.binaries}:{harness.PATH}"}
         result = json.loads(run(HERE.parents[1] / "images/build.sh", "--offline", recipe, *SMALL, "--json", env=env).out)
-        print(f"\n{result['before']} -> {result['after']}")
         self.assertEqual(result["findings"], [])
 
     def test_static(self):

@@ -148,7 +148,9 @@ fn check_layer(
         while let len @ 1.. = reader.read(&mut buffer)? {
             scan.data(&buffer[..len]);
         }
-        for secret in scan.finish() {
+        // GnuTLS, which every Debian image has, contains the published keys of its self-test.
+        let is_gnutls = file_name(&path).starts_with("libgnutls.so.");
+        for secret in scan.finish().iter().filter(|it| !(is_gnutls && it.rule == "private-key")) {
             let mut detail = secret.rule.to_owned();
             if secret.line > 0 {
                 detail += &format!(", line {}", secret.line);

@@ -78,7 +78,8 @@ async fn work(
     let (copy, hardened, image, findings) = unpacked::compute("hardening".into(), env, move || {
         let hardened = harden(&copy.files, &copy.image.settings, &used, &options)?;
         let image = documents::write_hardened(&copy.layout, &copy.image, &hardened)?;
-        let findings = check::check(&image, &copy.layout.unpack(&image.layers)?, &hardened.files)?;
+        let layers = copy.layout.unpack(&image.layers)?;
+        let findings = check::check(&image, &layers, &Files::of(&layers)?)?;
         Ok((copy, hardened, image, findings))
     })
     .await?;

@@ -71,10 +71,15 @@ async fn work(
     let own = Box::pin(Unpacked::read(cluster, source, env)).await?;
     let new = Box::pin(Unpacked::read(cluster, base, env)).await?;
     let name = base.name.clone();
+    let count = documents::base_layers(&own.image, old.as_ref(), (&name, &new.image));
+    let count = count.map_err(unpacked::printable)?.min(own.layers.len());
+    let moved = own.layers.len() - count;
+    if !env.printer.quiet() && !env.printer.json() {
+        env.printer.note(format!("moving the top {moved} of {} layers", own.layers.len()));
+    }
     let (new, rebased, image, missing) = unpacked::compute("rebasing".into(), env, move || {
         let own = own;
-        let count = documents::base_layers(&own.image, old.as_ref(), (&name, &new.image))?;
-        let below = Files::of(&own.layers[..count.min(own.layers.len())])?;
+        let below = Files::of(&own.layers[..count])?;
         let rebased = Trees { old: &below, image: &own.files, new: &new.files }.rebase()?;
         let (from, onto) = ((&own.image, old.as_ref()), (name.as_str(), &new.image, &new.files));
         let image = documents::write_rebased(&new.layout, from, onto, &rebased.files)?;
@@ -85,6 +90,7 @@ async fn work(
     let mut result = json!({
         "source": {"name": source.name, "digest": source.digest},
         "base": {"name": base.name, "digest": base.digest},
+        "moved_layers": moved,
         "missing": missing.iter().take(LISTED_MAX).collect::<Vec<_>>(),
         "packages": rebased.packages.iter().take(LISTED_MAX).collect::<Vec<_>>(),
         "hidden": rebased.hidden.iter().take(LISTED_MAX).collect::<Vec<_>>(),

@@ -1,6 +1,8 @@
 //! Downloads an image into the user's cache, for the commands that work on its files.
 
-use std::path::PathBuf;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use tempfile::TempDir;
 use tokio::task::spawn_blocking;
@@ -13,6 +15,11 @@ use towline_sdk::{config, env_vars, human};
 use crate::cluster::Cluster;
 use crate::env::Env;
 use crate::error::Failure;
+
+/// The start of the name of a copy's directory.
+const PREFIX: &str = ".image-";
+/// Age at which a copy is taken to belong to a killed `tow`.
+const LEFTOVER_AGE: Duration = Duration::from_secs(24 * 3600);
 
 /// A temporary copy of an image.
 #[derive(Debug)]
@@ -32,7 +39,8 @@ impl Unpacked {
     ) -> anyhow::Result<Self> {
         let cache = env_vars::cache_dir()?;
         config::ensure_private_dir(&cache)?;
-        let folder = tempfile::Builder::new().prefix(".image-").tempdir_in(cache)?;
+        remove_leftovers(&cache);
+        let folder = tempfile::Builder::new().prefix(PREFIX).tempdir_in(cache)?;
         let path = folder.path().join("layout");
         super::export::write(cluster, record, (&Destination::Layout(path.clone()), false), env)
             .await?;
@@ -48,6 +56,16 @@ impl Unpacked {
     /// Returns the directory of the layout.
     pub(super) fn path(&self) -> PathBuf {
         self.folder.path().join("layout")
+    }
+}
+
+fn remove_leftovers(cache: &Path) {
+    for entry in fs::read_dir(cache).into_iter().flatten().flatten() {
+        let age = entry.metadata().ok().and_then(|it| it.modified().ok()?.elapsed().ok());
+        if entry.file_name().to_string_lossy().starts_with(PREFIX) && age > Some(LEFTOVER_AGE) {
+            // The next command tries again.
+            let _ = fs::remove_dir_all(entry.path());
+        }
     }
 }
 
