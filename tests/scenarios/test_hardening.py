@@ -195,6 +195,13 @@ class Rebase(Case):
                              {(it["kind"], it["name"]) for it in result["missing"]})
 
     @long_only
+    def test_a_policy_that_requires_a_signature_admits_the_candidate(self):
+        policy = embedded().policy('[images]\nrequire = ["signature"]\n')
+        image = saved("base:1", "echo x >/own")
+        tow("image", "rebase", image, name := unique(), "--onto", imported(), *SMALL, "--policy", policy, "--test=cat /own")
+        self.assertIn("rebase", predicates(name))
+
+    @long_only
     def test_refusals_tag_nothing(self):
         base, bare = debian("1.0"), imported()
         status = supply_chain.debian({"libexample": "1.0", "extra": "5"})["/var/lib/dpkg/status"]

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::Args;
 use towline_images::ImageConfig;
-use towline_policy::Pattern;
+use towline_policy::{Pattern, Requirement, Rules};
 use towline_proto::v1;
 use towline_sdk::images::import::{self, Source};
 use towline_sdk::{files, ids, sandboxes};
@@ -80,6 +80,10 @@ impl TestArgs {
         !self.test.is_empty()
     }
 
+    fn policy(&self) -> &str {
+        self.policy.as_deref().unwrap_or("none")
+    }
+
     /// Returns the spec that the flags describe. The folder's settings do not apply.
     pub(super) fn spec(&self, image: &str) -> anyhow::Result<v1::SandboxSpec> {
         let Self { cpus, memory, disk, isolation, .. } = *self;
@@ -146,7 +150,17 @@ impl<'a> Trial<'a> {
     ) -> anyhow::Result<v1::Image> {
         let name = format!("{CANDIDATE}:{:016x}", u64::from_le_bytes(ids::random()));
         let candidate = self.cluster.tag_image(&name, imported).await?;
-        Ok(self.candidate.insert(candidate).clone())
+        self.candidate = Some(candidate.clone());
+        let access = Box::pin(self.cluster.policy_access("", self.args.policy())).await?;
+        let documents = Rules::new(&access)?.image_rules();
+        let mut required = documents.iter().flat_map(|(_, rules)| &rules.require);
+        // Admission applies to the test too. Any user of the project may sign its images anyway.
+        if required.any(|it| matches!(it, Requirement::Signature | Requirement::Sbom)) {
+            let request = v1::AttestImage { name, sbom: true, ..Default::default() };
+            Box::pin(attest::attach(self.cluster, &candidate.digest, None, &request, self.env))
+                .await?;
+        }
+        Ok(candidate)
     }
 
     /// Runs the test in a new sandbox of an image. With `is_traced`, the run has the used paths.
@@ -158,7 +172,7 @@ impl<'a> Trial<'a> {
     ) -> anyhow::Result<Run> {
         let (cluster, args, env) = (self.cluster, self.args, self.env);
         let mut spec = args.spec(&image.digest)?;
-        spec.policy = args.policy.clone().unwrap_or_else(|| "none".to_owned());
+        spec.policy = args.policy().to_owned();
         if args.timeout > 0 {
             (spec.timeout_s, spec.remove_on_timeout) =
                 (args.timeout.saturating_add(SANDBOX_GRACE_S), true);
