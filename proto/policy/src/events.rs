@@ -18,6 +18,8 @@ const RULES_MAX: usize = 32;
 const COUNT_MAX: u32 = 1000;
 /// Maximum length of a rule's name or pattern in bytes.
 const TEXT_MAX: usize = 200;
+/// Time within which a second lookup of a name is the same attempt, for the other address family.
+const LOOKUP_PAIR_MS: u64 = 1000;
 const WITHIN_DEFAULT: Duration = Duration::from_secs(60);
 
 /// The reaction to a match. Each also raises an alert.
@@ -214,8 +216,32 @@ fn is_command(pattern: &str, argv: &[Vec<u8>]) -> bool {
 /// The recent matches of one sandbox's rules.
 #[derive(Debug, Default)]
 pub struct EventWatch {
-    /// The times of the matches since each rule last fired, by its name and position.
-    matches: BTreeMap<(String, usize), VecDeque<u64>>,
+    /// The matches of each rule, by its name and position.
+    matches: BTreeMap<(String, usize), Matches>,
+}
+
+#[derive(Debug, Default)]
+struct Matches {
+    /// The times of the matches since the rule last fired.
+    times: VecDeque<u64>,
+    /// The name and time of the latest match, if it was a lookup.
+    lookup: Option<(String, u64)>,
+}
+
+impl Matches {
+    /// Returns whether a match belongs to the previous attempt: a program looks a name up twice, and
+    /// then connects to it.
+    fn is_same_attempt(&mut self, entry: &FeedEntry, now_ms: u64) -> bool {
+        let Some(What::Egress(decision)) = &entry.what else { return false };
+        let earlier = self.lookup.take().filter(|(name, _)| *name == decision.target);
+        if decision.port != 0 {
+            return earlier.is_some();
+        }
+        let first = earlier.filter(|(_, time)| now_ms.saturating_sub(*time) < LOOKUP_PAIR_MS);
+        let is_second = first.is_some();
+        self.lookup = Some(first.unwrap_or_else(|| (decision.target.clone(), now_ms)));
+        is_second
+    }
 }
 
 impl EventWatch {
@@ -234,7 +260,11 @@ impl EventWatch {
                 continue;
             }
             let name = format!("{}: {}", rules.describe(origin), rule.name);
-            let times = self.matches.entry((name.clone(), index)).or_default();
+            let matches = self.matches.entry((name.clone(), index)).or_default();
+            if matches.is_same_attempt(entry, now_ms) {
+                continue;
+            }
+            let times = &mut matches.times;
             times.retain(|time| Duration::from_millis(now_ms.saturating_sub(*time)) < rule.within);
             times.push_back(now_ms);
             if is_blind || times.len() >= rule.count {
@@ -273,6 +303,13 @@ mod tests {
         let all = [false, true, true, false, false, false].map(decision);
         let fired = fires("event = 'denial'\ncount = 2\nwithin = '15s'", all);
         assert_eq!(fired, [false, false, false, false, true, false]);
+    }
+
+    #[test]
+    fn a_lookup_and_its_connection_are_one_attempt() {
+        let to = |port| What::Egress(EgressDecision { port, ..Default::default() });
+        let fired = fires("event = 'denial'", [0, 443, 443, 0].map(to));
+        assert_eq!(fired, [true, false, true, true]);
     }
 
     #[test]

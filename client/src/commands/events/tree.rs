@@ -81,7 +81,8 @@ struct Tree<'a> {
     commands: HashMap<&'a [u8], usize>,
     /// The latest program of each process, and the command that it belongs to.
     processes: HashMap<u32, (usize, &'a [u8])>,
-    connections: HashMap<(&'a str, u32), Vec<usize>>,
+    /// The connections that processes began to each host, with their ports.
+    connections: HashMap<&'a str, Vec<(usize, u32)>>,
     /// The times at which the sandbox stopped, which ends all commands.
     stops_ms: Vec<u64>,
 }
@@ -160,7 +161,7 @@ impl<'a> Tree<'a> {
             Some(What::Sync(it)) if !it.copy => return true,
             what => {
                 if let Some(What::Connect(it)) = what {
-                    self.connections.entry((it.target.as_str(), it.port)).or_default().push(at);
+                    self.connections.entry(it.target.as_str()).or_default().push((at, it.port));
                 }
                 actor(entry).and_then(|pid| Some(self.processes.get(&pid)?.0))
             }
@@ -172,9 +173,14 @@ impl<'a> Tree<'a> {
     fn parent_by_time(&self, entries: &'a [FeedEntry], entry: &'a FeedEntry) -> Option<usize> {
         let now = entry.unix_ms;
         if let Some(What::Egress(it)) = &entry.what
-            && let Some(all) = self.connections.get(&(it.target.as_str(), it.port))
+            && let Some(all) = self.connections.get(it.target.as_str())
         {
-            return all.iter().copied().min_by_key(|at| entries[*at].unix_ms.abs_diff(now));
+            // A lookup has no port.
+            let same = all.iter().filter(|(_, port)| [0, *port].contains(&it.port));
+            let nearest = same.map(|(at, _)| *at).min_by_key(|at| entries[*at].unix_ms.abs_diff(now));
+            if nearest.is_some() {
+                return nearest;
+            }
         }
         let mut running = self.commands.values().copied().filter(|at| {
             let start = entries[*at].unix_ms;
