@@ -8,7 +8,7 @@ import harness
 from clusters import Embedded, Sandbox, embedded, fleet
 from container_images import archive, imported
 from harness import long_only, wait_for
-from network import unique
+from network import OUTSIDE, unique
 
 POLICY = '[egress]\nallow = ["www.corp.example", "api.forge.example"]\n'
 TELEMETRY = "http://otlp.towline.internal:4318"
@@ -175,7 +175,7 @@ class Telemetry(unittest.TestCase):
 
     @long_only
     def test_an_opentelemetry_sdk_exports_over_grpc_and_http(self):
-        """`tow` itself is such a program."""
+        # `tow` itself is a program with such an SDK.
         box = create(self, "--policy=none", image="local", memory="1g")
         box.exec("sh", "-c", "cat > /tmp/tow; chmod +x /tmp/tow", input=(harness.binaries / "tow").read_bytes())
         for port, protocol in [(4317, "grpc"), (4318, "http/protobuf")]:
@@ -255,14 +255,14 @@ class Retention(unittest.TestCase):
         fleet().restart("node")
         shows = lambda client, name: "echo private" in client.tow("events", name, check=False).out
         wait_for("the restarted node", lambda: shows(owner, box.name))
-        self.assertTrue(shows(fleet().operator, f"team/{box.name}"))
+        wait_for("the operator's link", lambda: shows(fleet().operator, f"team/{box.name}"))
         for name in [box.name, identifier]:
             self.assertIn("there is no sandbox", colleague.tow("trace", name, check=False).err)
         self.assertEqual(colleague.json("events", "--removed"), [])
 
     def test_a_rule_keeps_its_sandbox_paused_across_a_restart(self):
         box = with_rules(self, "event = 'denial'\naction = 'pause'", client=fleet().operator)
-        box.background("curl -s http://outside.example/")
+        box.background(f"curl -s http://{OUTSIDE}/")
         box.until_phase("paused")
         fleet().restart("node")
         wait_for("the restarted node", lambda: box.client.tow("events", box.name, check=False).returncode == 0)
@@ -271,7 +271,7 @@ class Retention(unittest.TestCase):
         box.exec("true")
 
     def test_events_expire(self):
-        client = Embedded("brief", node="events_retention_s = 3\n")
+        client = Embedded("brief", node="events_retention_s = 5\n")
         client.create().remove()
         self.assertTrue(list(client.root.rglob("events/*/feed")))
         wait_for("the events to expire", lambda: client.json("events", "--removed") == [])

@@ -57,6 +57,10 @@ struct NodeConfig {
     grype: Option<PathBuf>,
     #[serde(skip_serializing_if = "Option::is_none")]
     scan_timeout_s: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    events_retention_s: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    events_retention_mib: Option<u64>,
     #[serde(flatten)]
     resources: Resources,
     // TOML tables must follow all plain values.
@@ -99,6 +103,8 @@ struct UserNodeConfig {
     syft: Option<PathBuf>,
     grype: Option<PathBuf>,
     scan_timeout_s: Option<u64>,
+    events_retention_s: Option<u64>,
+    events_retention_mib: Option<u64>,
     /// Passed through unchanged; the node agent validates it.
     #[serde(default)]
     egress: toml::Table,
@@ -143,6 +149,8 @@ pub(super) fn write(layout: &Layout) -> anyhow::Result<SocketAddr> {
         syft,
         grype,
         scan_timeout_s: user.scan_timeout_s,
+        events_retention_s: user.events_retention_s,
+        events_retention_mib: user.events_retention_mib,
         resources: Resources {
             cpus: user.cpus,
             memory_mib: user.memory_mib,

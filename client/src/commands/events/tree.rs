@@ -177,7 +177,8 @@ impl<'a> Tree<'a> {
         {
             // A lookup has no port.
             let same = all.iter().filter(|(_, port)| [0, *port].contains(&it.port));
-            let nearest = same.map(|(at, _)| *at).min_by_key(|at| entries[*at].unix_ms.abs_diff(now));
+            let nearest =
+                same.map(|(at, _)| *at).min_by_key(|at| entries[*at].unix_ms.abs_diff(now));
             if nearest.is_some() {
                 return nearest;
             }

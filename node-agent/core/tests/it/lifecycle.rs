@@ -380,6 +380,22 @@ fn a_stop_by_the_node_is_graceful_and_lasts_until_the_next_start() {
 }
 
 #[test]
+fn a_pause_by_the_node_lasts_until_the_next_assignment() {
+    let mut world = running();
+    let run = world.core.run(id(1)).unwrap();
+    world.input(Input::PauseRequested { sandbox: id(1), run, reason: "a rule".into() });
+    world.settle();
+    world.restart();
+    world.connect();
+    world.assign(assignment(1, 1, 1, Desired::Running));
+    world.settle();
+    assert_eq!((world.phase(1), world.reason(1)), (Some(Phase::Paused), "a rule"));
+    world.assign(assignment(1, 1, 3, Desired::Running));
+    world.settle();
+    assert_eq!((world.phase(1), world.reason(1)), (Some(Phase::Running), ""));
+}
+
+#[test]
 fn main_exit_status_survives_restart() {
     let mut world = running();
     let run = world.core.run(id(1)).unwrap();
