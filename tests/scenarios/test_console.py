@@ -24,6 +24,7 @@ def site():
     playwright()
     network()
     made = Site(provider().config())
+    made.operator.tow("project", "create", "ml")
     made.add_node("build-1", 'labels = ["zone=a"]\n')
     made.add_node("build-2", 'labels = ["zone=b"]\n')
     made.add_node("gpu-1", 'pool = "gpu"\n' + made.gpus())

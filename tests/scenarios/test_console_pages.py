@@ -152,7 +152,7 @@ class Tour(PagesTest):
         self.named("train-ranker", "--pool=gpu", "--gpus=1", image="ranker:2.4", memory="8g")
         self.named("api-tests", memory="4g")
         ada().tow("stop", self.named("docs-preview").name)
-        policy = ada().policy('[egress]\nallow = ["*.corp.example"]\ndeny = ["hr.corp.example"]', "dev")
+        policy = ada().policy('[egress]\nallow = ["*.corp.example"]\ndeny = ["hr.corp.example"]', "agent")
         return self.named("brisk-otter", "--policy", policy, memory="2g")
 
     def test_every_page_is_accessible_in_both_themes_and_fits_a_phone(self):
