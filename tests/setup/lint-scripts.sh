@@ -10,7 +10,8 @@ if [ ! -e "$tools/installed" ]; then
 fi
 # SC2148 asks for an interpreter line, which sourced files do not have.
 find . -name target -prune -o -name '*.sh' -exec shellcheck --severity=error --exclude=SC2148 .ci/run {} +
-"$tools/bin/ruff" check --quiet --no-cache
+# Without `src`, ruff would take the directory `images` for the tests' module of that name.
+"$tools/bin/ruff" check --quiet --no-cache --config "src = []"
 for folder in $(find benches -name '*.py' -exec dirname {} + | sort -u); do
   PYTHONPATH="$tools" /usr/bin/python3 -m mypy --no-error-summary --cache-dir "$tools/cache" --ignore-missing-imports "$folder"
 done
