@@ -7,7 +7,7 @@ use towline_control_core::{
 };
 use towline_proto::v1::{self, AuditEvent, AuditSettings, Desired, ListAuditRequest};
 
-use crate::common::{World, config};
+use crate::common::{SESSION, World, config};
 
 fn configure(world: &mut World, retention_s: u64, entries_max: u64) -> bool {
     let settings = Some(AuditSettings { retention_s, entries_max });
@@ -80,7 +80,9 @@ fn change_is_recorded_once_and_a_refusal_only_for_operators() {
 fn each_fork_has_an_entry_and_a_reconnect_during_deletion_has_none() {
     let mut world = audited();
     let source = world.create("a", 256).unwrap();
-    world.report(&source, v1::Phase::Running);
+    let (phase, driver) = (v1::Phase::Running.into(), "vm".into());
+    let observed = vec![v1::Observed { phase, driver, ..source.observed.clone().unwrap() }];
+    world.input(Input::Observed(SESSION, v1::ObservedBatch { sequence: 1, observed }));
     let (idempotency_key, id) = (world.key(), source.id.clone());
     let fork = v1::ForkSandboxRequest { idempotency_key, id, count: 2, name: "b".into() };
     world.ask("root", Request::ForkSandbox(fork)).unwrap();

@@ -1,7 +1,8 @@
 //! The role-by-request matrix.
 
-use towline_control_core::{RefusalKind, Request, Role, SupplyChainRequest};
+use towline_control_core::{Refusal, RefusalKind, Request, Role, SupplyChainRequest};
 use towline_proto::ids::TokenId;
+use towline_proto::reason::Reason;
 use towline_proto::v1;
 
 use crate::common::World;
@@ -114,7 +115,12 @@ fn each_role_may_make_exactly_its_requests() {
     for (request, permitted) in rows() {
         for role in ALL {
             let refusal = world.ask_as(*role, "ada", request.clone()).err();
-            let denied = refusal.as_ref().is_some_and(|it| it.kind == RefusalKind::Denied);
+            // A permitted lookup of an unknown session is denied too, for another reason.
+            let is_for_role =
+                |it: &Refusal| it.reason == Reason::Forbidden || *role == Role::Stranger;
+            let denied = refusal
+                .as_ref()
+                .is_some_and(|it| it.kind == RefusalKind::Denied && is_for_role(it));
             assert_eq!(denied, !permitted.contains(role), "{role:?}, {request:?}: {refusal:?}");
             let misrouted = refusal.is_some_and(|it| it.message.contains("routed as a read"));
             assert!(!misrouted, "{request:?}");
