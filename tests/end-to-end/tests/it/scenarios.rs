@@ -60,7 +60,7 @@ fn a_saved_image_is_attested_and_a_policy_admits_only_signed_ones() {
 
 #[test]
 fn the_feed_names_a_builds_processes_files_and_hosts() {
-    run(&["test_events"]);
+    run(&["test_events", "test_monitoring"]);
 }
 
 #[test]
