@@ -153,7 +153,7 @@ class PatchClock(Case):
 class Tenants(Case):
     @classmethod
     def setUpClass(cls):
-        cls.fleet = Fleet("admission-fleet", 7620)
+        cls.fleet = Fleet("admission-fleet", 7620, member='metrics_listen = "127.0.0.1:7621"\n')
         supply_chain.install(cls.fleet.root / "node-cache")
 
     def ceiling(self, project, document):
@@ -196,8 +196,6 @@ class Tenants(Case):
         self.assertEqual((seen["running"], seen["sandboxes"]), (1, []))
         self.assertEqual(overdue(fleet.operator, "--all-projects")["late:1"]["sandboxes"][0]["name"], box.name)
 
-        with open(fleet.root / "member.toml", "a") as config:
-            config.write('metrics_listen = "127.0.0.1:7621"\n')
         fleet.restart("member")
         metrics = lambda: run(*network().far, "curl", "-s", "http://127.0.0.1:7621/metrics", check=False).out
         wait_for("the metrics", lambda: "towline_images_overdue 1\n" in metrics())

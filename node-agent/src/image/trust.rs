@@ -1,6 +1,7 @@
 //! The node's calls to the control plane about signatures, attestations and scans.
 
 use tokio::sync::watch;
+use tonic::{Code, Status};
 use towline_proto::v1;
 use towline_rpc::grpc;
 use towline_rpc::status::RpcError;
@@ -11,6 +12,17 @@ use crate::image::peers::Peers;
 
 /// Size of the parts in which a statement is sent.
 const PART_BYTES: usize = 1 << 20;
+
+/// Turns the error of a member that lacks a call into a refusal, so that images still travel during
+/// an upgrade.
+fn if_too_old(status: Status) -> Status {
+    match status.code() {
+        Code::Unimplemented => Status::failed_precondition(
+            "the control plane does not support attestations: upgrade it",
+        ),
+        _ => status,
+    }
+}
 
 impl Peers {
     /// Returns this node's background work on images, which the control plane assigns.
@@ -34,7 +46,9 @@ impl Peers {
     ) -> Result<v1::GetImageTrustResponse, RpcError> {
         let call = |channel| {
             let request = request.clone();
-            async move { grpc::control_plane(channel).get_image_trust(request).await }
+            async move {
+                grpc::control_plane(channel).get_image_trust(request).await.map_err(if_too_old)
+            }
         };
         Box::pin(self.call_control_plane(call)).await
     }
@@ -61,7 +75,12 @@ impl ImageAccess {
                 let statement = part.to_vec();
                 parts.push(v1::SignStatementRequest { statement, ..Default::default() });
             }
-            async move { grpc::control_plane(channel).sign_statement(tokio_stream::iter(parts)).await }
+            async move {
+                grpc::control_plane(channel)
+                    .sign_statement(tokio_stream::iter(parts))
+                    .await
+                    .map_err(if_too_old)
+            }
         };
         Box::pin(self.cluster.call_control_plane(call)).await.map_err(refused)
     }
@@ -81,7 +100,9 @@ impl ImageAccess {
         };
         let call = |channel| {
             let request = request.clone();
-            async move { grpc::control_plane(channel).set_attestations(request).await }
+            async move {
+                grpc::control_plane(channel).set_attestations(request).await.map_err(if_too_old)
+            }
         };
         match Box::pin(self.cluster.call_control_plane(call)).await {
             Ok(_) => Ok(true),
