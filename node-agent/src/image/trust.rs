@@ -59,7 +59,14 @@ impl ImageAccess {
     pub(crate) async fn trust(&self, digest: &str) -> Result<v1::GetImageTrustResponse, Refused> {
         let (image, actor) = (digest.to_owned(), Some(self.actor.clone()));
         let request = v1::GetImageTrustRequest { image, actor, project: None };
-        self.cluster.image_trust(request).await.map_err(refused)
+        self.cluster.image_trust(request).await.map_err(|error| match error {
+            // The request is valid, so the control plane does not know the call.
+            RpcError::Invalid(reason) => Refused::new(
+                v1::StreamErrorCode::Unsupported,
+                format!("the control plane is too old for attestations: {reason}"),
+            ),
+            error => refused(error),
+        })
     }
 
     /// Has a statement about an image signed with the key of the caller's project.
