@@ -6,7 +6,7 @@ import urllib.request
 
 import oidc
 from browser import BrowserTest, expect, playwright
-from clusters import embedded, image
+from clusters import Client, embedded, image
 from console_cluster import URL, Site
 from harness import long_only, wait_for
 from network import network, unique
@@ -66,6 +66,8 @@ class Smoke(SiteTest):
         expect(timeline).not_to_contain_text("Loading")
         box.exec("echo", f"<b>{word}</b>")
         expect(timeline).to_contain_text(f"<b>{word}</b>")
+        window.section("Images")
+        expect(window.row("Images", "base:1")).to_contain_text("Not scanned")
 
 
 @long_only
@@ -190,6 +192,18 @@ class Fleet(SiteTest):
         window.section("Audit log")
         expect(window.row("Audit log", "node.drain").first).to_contain_text(re.compile("otto.*build-1"))
 
+    def test_a_long_list_has_pages_and_a_filter_returns_to_the_first(self):
+        pat = site().log_in(Client("pat"), "pat", "--role=operator")
+        for verb in ["cordon", "uncordon"] * 26:
+            pat.tow("node", verb, "gpu-1")
+        window = self.console(site().operator, "/audit?actor=pat&action=node")
+        rows = window.row("Audit log", "gpu-1")
+        for button, count in [("Next", 2), ("Previous", 50), ("Next", 2)]:
+            window.role("button", button).click()
+            expect(rows).to_have_count(count)
+        window.page.get_by_role("searchbox").first.fill("node.cordon")
+        expect(rows).to_have_count(26)
+
 
 @long_only
 class Sandboxes(SiteTest):
@@ -229,10 +243,13 @@ class Sandboxes(SiteTest):
         wait_for("the answer", lambda: box.sh("cat /tmp/answer") == "hello")
         expect(row).to_have_count(0)
 
-    def test_a_sandbox_is_stopped_and_started_and_its_removal_shows(self):
+    def test_a_sandbox_is_paused_and_stopped_and_its_removal_shows(self):
         box = ada().create()
         window = self.console(ada(), f"/sandboxes/{box.name}")
         expect(window.role("region", "Memory")).to_contain_text(re.compile(r"\d [KM]iB *of 256 MiB"))
+        for button, phase in [("Pause", "paused"), ("Resume", "running")]:
+            window.role("button", button).click()
+            box.until_phase(phase)
         window.role("button", "Stop…").click()
         window.confirm("Stop")
         box.until_phase("stopped")
@@ -241,6 +258,25 @@ class Sandboxes(SiteTest):
         box.remove()
         expect(window.page.get_by_role("alert")).to_contain_text(box.name)
         expect(window.role("region", "Timeline")).to_have_count(0)
+
+    def test_the_timeline_is_filtered_and_held(self):
+        box = self.sandbox()
+        window = self.console(ada(), f"/sandboxes/{box.name}")
+        entries = window.role("region", "Timeline").get_by_role("listitem")
+        box.exec("echo", "first")
+        expect(entries.last).to_contain_text("sandbox.note")
+        window.page.get_by_label("Kind").select_option("exec")
+        window.page.get_by_role("searchbox").fill("start echo")
+        expect(entries).to_contain_text(["echo first"])
+        expect(entries).to_have_count(1)
+
+        window.role("button", "Hold").click()
+        box.exec("echo", "second")
+        other = self.console(ada(), f"/sandboxes/{box.name}")
+        expect(other.role("region", "Timeline")).to_contain_text("echo second")
+        expect(entries).to_have_count(1)
+        window.role("button", "Follow").click()
+        expect(entries).to_contain_text(["echo second", "echo first"])
 
     def test_strangers_see_nothing_and_an_operators_visit_is_audited(self):
         box, word = self.sandbox(), unique()

@@ -188,7 +188,7 @@ class Tour(PagesTest):
             ("Overview", "Ready 3.*GPU reserved50%"),
             ("Sandboxes", "train-ranker.*1 CPU · 8 GiB · 1 GPU"),
             ("Run sets", "2 passed, 1 failed", "fix-flaky-test", "#2Failed"),
-            ("Images", "Not scanned.*1 critical1 high1 low", "ranker:2.4", "TEST-2030-0001libexample1.01.1"),
+            ("Images", "ranker:2.4.*1 critical1 high1 low", "ranker:2.4", "TEST-2030-0001libexample1.01.1"),
             ("Nodes", "build-1.*build-2", "gpu-1", "GPU reserved50%.*train-ranker"),
             ("Pools", "No pool.*2 of 2.*gpu.*1 of 1"),
             ("GPUs", "1of 2 reserved.*Healthy"),

@@ -48,6 +48,9 @@ export function date(ms: number): string {
 
 export const dateTime = (ms: number) => `${date(ms)} ${clock(ms)}`;
 
+/** Shortens the digest in an image reference. */
+export const shortImage = (image: string) => image.replace(/(sha256:\w{12})\w+/, "$1");
+
 export const shortDigest = (digest: string) => digest.replace("sha256:", "").slice(0, 12);
 
 /** Turns a name such as `timed_out` into `Timed out`. */

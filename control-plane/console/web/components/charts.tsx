@@ -93,7 +93,7 @@ interface TimeChartProps {
   /** The top of the scale while all values are below it. */
   least: number;
   isBinary?: boolean;
-  /** Leaves out the time axis, and fills the area. */
+  /** Draws a filled curve without a time axis, instead of steps. */
   isSmall?: boolean;
 }
 
@@ -117,6 +117,7 @@ export function TimeChart({ name, series, format, least, isBinary, isSmall }: Ti
           pointRadius: ({ dataIndex }) => (dataIndex === points.length - 1 ? 2 : 0),
           borderWidth: 1.75,
           fill: isSmall,
+          stepped: !isSmall,
           spanGaps: GAP_MS,
           clip: false,
         })),

@@ -8,7 +8,7 @@ import { Page } from "../components/Page";
 import { Empty, Loaded } from "../components/states";
 import { Pager, Table } from "../components/Table";
 import { Relative, Status } from "../components/values";
-import { mib, milli, plural } from "../format";
+import { mib, milli, plural, shortImage } from "../format";
 import { paths } from "../paths";
 
 // prettier-ignore
@@ -91,7 +91,7 @@ export function SandboxTable({ rows, isFiltered }: { rows: SandboxItem[]; isFilt
         { name: "Phase", cell: (sandbox) => <Status status={sandbox.phase} /> },
         { name: "Project", cell: (sandbox) => sandbox.project },
         { name: "Owner", cell: (sandbox) => sandbox.owner },
-        { name: "Image", cell: (sandbox) => sandbox.image },
+        { name: "Image", cell: (sandbox) => shortImage(sandbox.image) },
         { name: "Node", cell: (sandbox) => sandbox.node_name },
         { name: "Resources", cell: resources },
         { name: "Created", kind: "number", cell: (it) => <Relative ms={it.created_ms} /> },

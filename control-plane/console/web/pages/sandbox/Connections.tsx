@@ -34,7 +34,9 @@ export function Connections({ sandbox }: { sandbox: SandboxItem }) {
             <Table
               name="Blocked connections"
               rows={withoutLookups([...held, ...blocked])}
-              rowKey={(it) => JSON.stringify([destination(it), it.path, it.secret, it.protocol, it.rule, it.held])}
+              rowKey={(it) =>
+                JSON.stringify([destination(it), it.path, it.secret, it.protocol, it.rule, it.held])
+              }
               empty={<p className="muted inset">The policy has blocked nothing.</p>}
               columns={[
                 {
@@ -54,17 +56,14 @@ export function Connections({ sandbox }: { sandbox: SandboxItem }) {
                 {
                   name: "Actions",
                   kind: "actions",
-                  cell: ({ pattern, hint }) => {
-                    if (!pattern)
-                      return (
-                        <span className="muted" title={hint}>
-                          Not allowable
-                        </span>
-                      );
-                    return (
-                      <AllowButton {...{ sandbox, pattern }} isDone={allowed.includes(pattern)} />
-                    );
-                  },
+                  cell: ({ pattern }) =>
+                    pattern && (
+                      <AllowButton
+                        sandbox={sandbox}
+                        pattern={pattern}
+                        isDone={allowed.includes(pattern)}
+                      />
+                    ),
                 },
               ]}
             />
