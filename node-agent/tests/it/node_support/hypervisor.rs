@@ -429,7 +429,8 @@ async fn pong(send: MuxSend, recv: MuxRecv) {
     let Ok(Some(frame)) = reader.next().await else { return };
     let open: StreamOpen = frame.decode().unwrap();
     assert!(open.ticket.is_empty(), "the guest sees no ticket");
-    if matches!(open.kind, Some(Kind::Ping(_))) {
+    // A removal would wait for events, unless the answer shows that the guest has none to offer.
+    if matches!(open.kind, Some(Kind::Ping(_) | Kind::GuestEvents(_))) {
         let _ = writer.send(&Frame::raw(FrameKind::Pong, vec![])).await;
         let _ = writer.finish().await;
     } else {
