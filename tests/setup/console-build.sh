@@ -4,13 +4,18 @@
 set -eu
 "$(dirname "$0")/packages.sh" node
 cd "$(dirname "$0")/../../control-plane/console"
+dir="${XDG_CACHE_HOME:-$HOME/.cache}/towline-console"
+mkdir -p "$dir"
+exec 9>"$dir/lock"
+flock 9
+
+# Linting is slow, so it is skipped while its inputs are those that last passed.
+inputs=$(find . ../http/openapi.json \( -name node_modules -o -name dist -o -name schema.d.ts \) -prune \
+  -o -type f -exec sha256sum {} + | LC_ALL=C sort | sha256sum)
+if [ "$1" = lint ] && [ "$(cat "$dir/linted" 2>/dev/null)" = "$inputs" ]; then exit 0; fi
 
 # A `node_modules` that the developer installed is used as it is.
 if [ -L node_modules ] || [ ! -e node_modules ]; then
-  dir="${XDG_CACHE_HOME:-$HOME/.cache}/towline-console"
-  mkdir -p "$dir"
-  exec 9>"$dir/lock"
-  flock 9
   if ! cmp -s package-lock.json "$dir/installed"; then
     echo "installing the console's packages" >&2
     rm -f "$dir/installed"
@@ -20,4 +25,5 @@ if [ -L node_modules ] || [ ! -e node_modules ]; then
   fi
   ln -sfn "$dir/node_modules" node_modules
 fi
-npm run --silent "$@"
+npm run --silent "$1"
+if [ "$1" = lint ]; then echo "$inputs" >"$dir/linted"; fi
