@@ -80,7 +80,7 @@ def debian(packages):
 def database(advisories, age_days=0.0):
     """Returns the archive of a database that was built `age_days` ago."""
     folder = Path(tempfile.mkdtemp(prefix="database-", dir=harness.root))
-    built = datetime.datetime.now(datetime.timezone.utc) - datetime.timedelta(days=age_days)
+    built = datetime.datetime.now(datetime.UTC) - datetime.timedelta(days=age_days)
     packages = {}
     with contextlib.closing(sqlite3.connect(folder / "vulnerability.db")) as db, db:
         def insert(table, *values):

@@ -125,6 +125,7 @@ class Harden(Case):
         script = saved("base:1", "printf '#!/bin/sh\\ntrue\\n' >/run.sh; chmod +x /run.sh")
         self.assertIn("missing shell /bin/sh, needed by /run.sh",
                       self.fails("rebase", script, "--onto", name, "--test=/run.sh"))
+        tow("image", "rebase", script, unique(), "--onto", name, *SMALL, "--allow-missing", "--test=/usr/bin/stat /run.sh")
 
     @long_only
     def test_a_microvm_gives_the_same_image(self):
@@ -174,6 +175,7 @@ class Harden(Case):
 
 
 class Rebase(Case):
+    @long_only
     def test_the_new_bases_packages_are_never_hidden(self):
         status = supply_chain.debian({"libexample": "1.1", "extra": "5"})["/var/lib/dpkg/status"]
         image = saved(debian("1.0"), f"echo '{status}' >/var/lib/dpkg/status; echo 1.1 >/lib/libexample.so; echo x >/own")
