@@ -270,14 +270,15 @@ class SavedSandbox(Case):
         def modules(tree):
             for name, module in tree.get("dependencies", {}).items():
                 if "version" in module:
-                    yield name, module["version"]
+                    # The key of an aliased module is not its name.
+                    yield module.get("name", name), module["version"]
                 yield from modules(module)
 
         reported = {
             "deb": {tuple(line.split()) for line in sandbox.sh(r"dpkg-query -Wf '${Package} ${Version}\n'").splitlines()},
             "pypi": {(it["name"].lower(), it["version"]) for it in json.loads(sandbox.sh("pip list --format=json"))},
             "npm": {it for flag in ["", "--global --prefix=/usr/local"]
-                    for it in modules(json.loads(sandbox.sh(f"cd /app; npm ls --all --json {flag}")))}}
+                    for it in modules(json.loads(sandbox.sh(f"cd /app; npm ls --all --long --json {flag}")))}}
         self.assertLessEqual({("libexample", "1:1.0-2"), ("flask", "3.1.0"), ("@colors/colors", "1.6.0"),
                               ("npm", "10.9.2")},
                              set().union(*reported.values()))

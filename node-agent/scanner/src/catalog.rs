@@ -62,9 +62,9 @@ impl Catalog {
 
     /// Counts the packages that Grype skips because the distribution is unknown.
     pub(crate) fn unmatched(&self) -> usize {
-        let is_skipped = |artifact: &&Artifact| {
-            self.distro.id.is_empty() && DISTRIBUTION_TYPES.contains(&artifact.kind.as_str())
-        };
+        // Without os-release, Syft names the distribution after /bin/busybox.
+        let is_unknown = matches!(self.distro.id.as_str(), "" | "busybox");
+        let is_skipped = |it: &&Artifact| is_unknown && DISTRIBUTION_TYPES.contains(&&*it.kind);
         self.artifacts.iter().filter(is_skipped).count()
     }
 }
@@ -164,6 +164,7 @@ mod tests {
             serde_json::from_value::<Catalog>(catalog).unwrap().unmatched()
         };
         assert_eq!(unmatched(json!({})), 1);
+        assert_eq!(unmatched(json!({"id": "busybox"})), 1);
         assert_eq!(unmatched(json!({"id": "debian", "versionID": "12"})), 0);
     }
 }
