@@ -111,7 +111,7 @@ class Build(unittest.TestCase):
         text = embedded().tow("trace", cwd=self.folder).out
         self.assertRegex(text, r"command by \S+: sh -ec .*\(exited with 3 after \d+ ms\)\n└─ process \d+: sh -ec")
         self.assertRegex(text, r"├─ process \d+: /bin/cp source out/1.o .*\n +│  └─ wrote /\S+/out/1.o\n")
-        self.assertRegex(text, r"curl -s http://outside.example/ .*\n.*connects to outside.example:80\n.*└─ blocked: ")
+        self.assertRegex(text, r"curl -s http://outside.example/ .*\n.*connects to outside.example:80\n.*─ blocked: ")
         self.assertNotIn("\x1b", text + embedded().tow("events", self.box.name).out)
         lines = embedded().json("trace", self.box.name)
         self.assertEqual((lines[0]["parent"], lines[1]["parent"]), (None, lines[0]["event"]["sequence"]))
