@@ -34,9 +34,11 @@ def field(path, name):
     return int(next(line for line in open(path) if line.startswith(name)).split()[1])
 
 def seconds():
-    usage = lambda cgroup: field(f"/tmp/cgroups/{cgroup}/cpu.stat", "usage_usec") / 1e6
+    workload = field("/tmp/cgroups/workload/cpu.stat", "usage_usec") / 1e6
+    # The root cgroup counts timer ticks, which an emulated CPU loses.
+    guest = sum(int(line.split()[7]) for line in open("/proc/schedstat") if line.startswith("cpu")) / 1e9
     sensors = sum(field(f"/proc/self/fdinfo/{program}", "run_time_ns") for program in programs) / 1e9
-    return [usage("workload"), usage("."), sensors]
+    return [workload, guest, sensors]
 
 programs, found = [], bpf(11, 0)
 while found[0] == 0:
@@ -81,7 +83,7 @@ def cost(box: Sandbox) -> None:
     before = node_seconds()
     programs, workload, guest, sensors = json.loads(ask(compiler, FILES))
     assert programs, "the guest has no sensors"
-    parts = {"sensors": sensors, "rest of the guest": max(guest - workload, 0), "node agent": node_seconds() - before}
+    parts = {"sensors": sensors, "rest of the guest": guest - workload, "node agent": node_seconds() - before}
     percent = 100 * sum(parts.values()) / workload
     detail = ", ".join(f"{name} {100 * value / workload:.2f} %" for name, value in parts.items())
     row(f"CPU time, of a compile that takes {workload:.0f} s", f"< {GOAL_PERCENT} %", f"{percent:.2f} % ({detail})",
