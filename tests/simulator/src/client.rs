@@ -14,7 +14,7 @@ use towline_proto::v1::{
 use self::run_sets::RunSets;
 use crate::policies::{POLICY, SECRET, put_policy, put_secret, rotate_key};
 use crate::rng::Rng;
-use crate::world::Setup;
+use crate::world::{Bug, Setup};
 
 /// The image for sandboxes that run on remote nodes.
 const IMAGE: &str = "base";
@@ -30,6 +30,8 @@ pub(crate) struct Client {
     pub(crate) left: u64,
     /// Whether the nodes are remote, so that sandboxes need a named image.
     on_other_machines: bool,
+    /// Off with a planted bug, so that the seeds that are known to expose it stay valid.
+    rotates_keys: bool,
     current: Option<Operation>,
     /// Whether this client has seen the shared policy, and the shared secret, exist.
     has_policy: bool,
@@ -82,6 +84,7 @@ impl Client {
             attempt: 0,
             left: setup.operations,
             on_other_machines: setup.losses,
+            rotates_keys: setup.bug == Bug::None,
             current: None,
             has_policy: false,
             has_secret: false,
@@ -145,7 +148,11 @@ impl Client {
         if self.rng.percent(8) {
             let put = match self.rng.percent(50) {
                 true => put_policy,
-                false if self.has_secret && self.operation.is_multiple_of(2) => rotate_key,
+                false
+                    if self.rotates_keys && self.has_secret && self.operation.is_multiple_of(2) =>
+                {
+                    rotate_key
+                }
                 false => put_secret,
             };
             let request = put(key, &format!("{}-{}", self.name, self.operation));
