@@ -41,6 +41,8 @@ fn check_no_leaks(isolation: usize) {
         Ok(cluster) => cluster.allowing(isolation),
         Err(why) => skipped!("{why}"),
     };
+    // Otherwise the events of removed sandboxes stay, by design.
+    cluster.configure_node("events_retention_s = 0\n");
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
     // In the long form the process driver mounts the local image on the host, which could leak too.
     let cluster = match if isolation == "vm" {
