@@ -179,7 +179,7 @@ fn planted_bugs_of_storage_and_raft_are_caught() {
         (Bug::QuorumOfOne, three, 1, LOST),
         (Bug::GroupForgotten, Setup::changing, 6, &forgotten),
         (Bug::Core(SnapshotKept), Setup::changing, 14, grouped),
-        (Bug::Core(ReadUnconfirmed), three, 39, &["a stale read", "was deposed"]),
+        (Bug::Core(ReadUnconfirmed), three, 112, &["a stale read", "was deposed"]),
         (Bug::Core(LeaderUnasked), Setup::reading, 8, &["a stale read", "is lost"]),
     ]);
 }
@@ -212,12 +212,12 @@ fn planted_bugs_of_leases_are_caught() {
     let twice: &[&str] = &["runs on two nodes"];
     caught(&[
         (Bug::Core(LeaseUnconfirmed), Setup::losing, 8, &["was deposed and grants leases"]),
-        (Bug::Core(LeaseIgnored), Setup::losing, 51, twice),
-        (Bug::LeaseUnchecked, Setup::losing, 35, twice),
-        (Bug::Core(StaleNodeHeard), Setup::losing, 3, twice),
+        (Bug::Core(LeaseIgnored), Setup::losing, 157, twice),
+        (Bug::LeaseUnchecked, Setup::losing, 113, twice),
+        (Bug::Core(StaleNodeHeard), Setup::losing, 113, twice),
         (Bug::Core(EpochKept), Setup::losing, 1, &["placed twice in one epoch"]),
         (Bug::Core(DrainUnbounded), Setup::losing, 2, &["leave drained nodes at once"]),
-        (Bug::Core(MovedEarly), Setup::losing, 7, twice),
+        (Bug::Core(MovedEarly), Setup::losing, 102, twice),
         (Bug::Core(RetryUnproven), Setup::fanning, 25, &["runs twice"]),
     ]);
 }
