@@ -85,11 +85,13 @@ impl Ledger {
         totals.network_bytes += sample.network_bytes.saturating_sub(previous.network_bytes);
         totals.gpu += Duration::from_micros(millis(elapsed) * run.subject.gpus_milli);
         run.previous = Some(sample);
+        // The first sample includes the time that the VMM used before the run began.
+        let rate = run.row.as_ref().and((millis(cpu) * 1000).checked_div(millis(elapsed)));
         run.row = Some(SandboxUsage {
             sandbox_id: sandbox.to_vec(),
             unix_ms: millis(sample.unix),
             cpu_ms: millis(sample.cpu),
-            cpu_milli: (millis(cpu) * 1000).checked_div(millis(elapsed)).unwrap_or(0),
+            cpu_milli: rate.unwrap_or(0),
             memory_bytes: sample.memory_bytes,
             disk_bytes: sample.disk_bytes,
             network_bytes: sample.network_bytes,
@@ -134,6 +136,7 @@ mod tests {
         for start in [10, 100] {
             ledger.start(sandbox(1), subject("a"), Duration::from_secs(start));
             ledger.record(sandbox(1), sample(start + 2, 1, 10));
+            assert_eq!(ledger.rows().next().unwrap().1.cpu_milli, 0);
             ledger.record(sandbox(1), sample(start + 4, 4, 30));
             assert_eq!(ledger.rows().next().unwrap().1.cpu_milli, 1500);
             ledger.end(sandbox(1));
