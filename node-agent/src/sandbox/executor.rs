@@ -54,6 +54,8 @@ use crate::vm::{Hypervisor, HypervisorError, Hypervisors, Vm};
 const PROBE_TIMEOUT: Duration = Duration::from_secs(50);
 /// Time allowed for a VMM to flush its disks before it is killed.
 const QUIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time that a removal waits for the last measurement of the sandbox's usage.
+const USAGE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout and retry interval for finding a VM while the helper is unavailable.
 const FIND_TIMEOUT: Duration = Duration::from_secs(10);
 const FIND_RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -261,8 +263,8 @@ impl EffectExecutor {
 
     async fn remove(&self, sandbox: SandboxId) -> Result<u64, TeardownError> {
         if let Some(guest) = self.guests.get(sandbox) {
-            // A failed measurement must not prevent the removal.
-            let _ = self.guests.usage.settle(sandbox).await;
+            // A failed or stuck measurement must not prevent the removal.
+            let _ = timeout(USAGE_TIMEOUT, self.guests.usage.settle(sandbox)).await;
             guest.catch_up_on_events().await;
             guest.vm.kill()?;
         }

@@ -152,7 +152,7 @@ impl AttestationVerdict {
         }
     }
 }
-/// Who did what to which object. All text is for display, and may contain a caller's input.
+/// An action, with its actor and its target. All text is for display, and may contain a caller's input.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AuditEvent {
     /// The name in the caller's certificate. Empty for the roles `anonymous` and `system`.
