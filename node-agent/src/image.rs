@@ -77,6 +77,8 @@ pub struct Images {
     private_registries: PrivateRegistries,
     /// Manifests in use, shared between sandboxes of the same image.
     manifests: Mutex<BTreeMap<String, Weak<Manifest>>>,
+    /// The latest image of this host, which new sandboxes reuse while it is valid.
+    latest_local: Mutex<Option<Arc<local::Reusable>>>,
     /// The clients that export their system to sandboxes, and the cache of their content.
     image_exports: HostImageExports,
     remote_cache: Arc<BlockCache>,
@@ -152,7 +154,7 @@ impl Images {
             path: cache.clone(),
             source,
         })?;
-        let (manifests, image_exports, scan_lock) = Default::default();
+        let (manifests, latest_local, image_exports, scan_lock) = Default::default();
         let remote_cache =
             Arc::new(BlockCache::new(cache.join("images/laptops"), remote_cache_max(&cache)));
         Ok(Self {
@@ -163,6 +165,7 @@ impl Images {
             embedded,
             private_registries,
             manifests,
+            latest_local,
             image_exports,
             remote_cache,
             users,
@@ -316,29 +319,63 @@ impl Images {
         let failed = |error: local::LocalError| permanent(chain(&error));
         let stored = dir.local_manifest();
         let manifest = if stored.exists() {
-            local::open(&stored).map_err(failed)?
+            self.latest_if_linked(&stored)
+                .map_or_else(|| local::open(&stored), Ok)
+                .map_err(failed)?
         } else if remote.is_some() {
             let reason =
                 "the manifest of the local image is lost: create a new sandbox (`tow run --new`)";
             return Err(permanent(reason.into()));
         } else {
-            progress(SCANNING.into());
-            let scan = self.scan_lock.begin(progress);
-            let mut seen = |entries| scan.report(entries, progress);
-            let built = local::build(&self.cache, &self.root, home, &mut seen).map_err(failed)?;
-            drop(scan);
-            keep(&built.path, &stored).map_err(|error| store_failure(&error))?;
-            built.manifest
+            let (image, cutoff_ns) = self.current_local(home, progress).map_err(failed)?;
+            // A fresh manifest has no cutoff.
+            let cutoff = cutoff_ns.map(|it| it.to_string()).unwrap_or_default();
+            let kept = fs::write(dir.local_cutoff(), cutoff);
+            kept.and_then(|()| keep(&image.built.path, &stored))
+                .map_err(|it| store_failure(&it))?;
+            Arc::clone(&image.built.manifest)
         };
         let manifest = self.shared(manifest);
         crate::memory::trim();
         let digest = manifest.digest().to_string();
+        let cutoff_ns = fs::read_to_string(dir.local_cutoff()).ok().and_then(|it| it.parse().ok());
         let server = match remote {
             None => local::serve(manifest, &self.root).map_err(failed)?,
             Some(_) => Server::without_files(manifest),
         };
+        let server = cutoff_ns.into_iter().fold(server, Server::with_cutoff);
         let local = Some(Arc::new(LocalImage::new(server, remote)));
         Ok(Image { digest, layers: Vec::new(), config: ImageConfig::default(), local })
+    }
+
+    /// Returns the image of this host. If that is the latest one again, also returns the time of
+    /// its validation.
+    fn current_local(
+        &self,
+        home: &Path,
+        progress: &mut dyn FnMut(String),
+    ) -> Result<(Arc<local::Reusable>, Option<i64>), local::LocalError> {
+        let latest = || self.latest_local.lock().unwrap_or_else(PoisonError::into_inner);
+        let scan = self.scan_lock.begin(progress);
+        let previous = latest().clone().filter(|it| it.built.path.exists());
+        if let Some(image) = previous
+            && let Some(cutoff_ns) = image.validate(&self.root, home)
+        {
+            return Ok((image, Some(cutoff_ns)));
+        }
+        *latest() = None;
+        progress(SCANNING.into());
+        let mut seen = |entries| scan.report(entries, progress);
+        let image = Arc::new(local::Reusable::build(&self.cache, &self.root, home, &mut seen)?);
+        *latest() = Some(Arc::clone(&image));
+        Ok((image, None))
+    }
+
+    /// Returns the latest manifest of this host if `stored` is a hard link to its file.
+    fn latest_if_linked(&self, stored: &Path) -> Option<Arc<Manifest>> {
+        let latest = self.latest_local.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+        let inode = |path: &Path| rustix::fs::stat(path).ok().map(|it| (it.st_dev, it.st_ino));
+        (inode(stored)? == inode(&latest.built.path)?).then(|| Arc::clone(&latest.built.manifest))
     }
 
     /// Returns an identical manifest that is already in use, or else registers this one.

@@ -12,6 +12,7 @@
 //! - `log`: the newest output of its main command (see `guest/log.rs`).
 //! - `log.previous`: that output before its latest job.
 //! - `local.manifest`: the manifest of its local image, if it has one.
+//! - `local.cutoff.v1`: if that was reused, the time of its validation, in decimal Unix nanoseconds.
 //! - `crashes`: the number of node agent crashes that it has caused.
 //! - `saving`: a marker that exists while it is saved for a fork.
 //! - `access`: its rules, unless they are plain `public` or `none` (see `access.rs`).
@@ -228,6 +229,11 @@ impl SandboxDir {
     /// Returns the path of the writable disk.
     pub fn upper(&self) -> PathBuf {
         self.root.join(UPPER)
+    }
+
+    /// Returns the path of the time at which a reused manifest was validated.
+    pub(crate) fn local_cutoff(&self) -> PathBuf {
+        self.root.join("local.cutoff.v1")
     }
 
     /// Returns the path of the local image's manifest.

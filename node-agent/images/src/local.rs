@@ -98,9 +98,55 @@ pub fn build(
     home: &Path,
     progress: &mut dyn FnMut(u64),
 ) -> Result<Built, LocalError> {
+    Reusable::build(cache, root, home, progress).map(|reusable| reusable.built)
+}
+
+/// A built image that later sandboxes on the same machine can use, while the system has the same
+/// entries.
+#[derive(Debug)]
+pub struct Reusable {
+    /// The image.
+    pub built: Built,
+    probes: walk::Probes,
+}
+
+impl Reusable {
+    /// Like [`build`].
+    pub fn build(
+        cache: &Path,
+        root: &Path,
+        home: &Path,
+        progress: &mut dyn FnMut(u64),
+    ) -> Result<Self, LocalError> {
+        let (built, probes) = walk_and_store(cache, root, home, progress)?;
+        Ok(Self { built, probes })
+    }
+
+    /// Checks that a new build would list the same entries. If so, returns the time to pass to
+    /// [`Server::with_cutoff`], which covers the files that were modified in place.
+    pub fn validate(&self, root: &Path, home: &Path) -> Option<i64> {
+        let cutoff_ns = coarse_now_ns();
+        let (root, home) = (open_root(root).ok()?, checked_home(home).ok()?);
+        self.probes.hold(root.as_fd(), &home).then_some(cutoff_ns)
+    }
+}
+
+/// Returns the Unix time in nanoseconds by the clock of file systems. A later change has no earlier
+/// timestamp.
+fn coarse_now_ns() -> i64 {
+    let now = rustix::time::clock_gettime(rustix::time::ClockId::RealtimeCoarse);
+    now.tv_sec * 1_000_000_000 + now.tv_nsec
+}
+
+fn walk_and_store(
+    cache: &Path,
+    root: &Path,
+    home: &Path,
+    progress: &mut dyn FnMut(u64),
+) -> Result<(Built, walk::Probes), LocalError> {
     let home = checked_home(home)?;
     let root = open_root(root)?;
-    let walk::Walked { manifest: bytes, summary, denied } =
+    let walk::Walked { manifest: bytes, summary, denied, probes } =
         walk::walk(root.as_fd(), &home, progress)?;
     let denied = denied.into_iter().map(|path| Path::new("/").join(OsStr::from_bytes(&path)));
     let dir = cache.join("images/local");
@@ -119,7 +165,8 @@ pub fn build(
             .map_err(|e| keep("write a manifest in", e))?;
         evict_old(&dir);
     }
-    Ok(Built { id, path, manifest: Arc::new(manifest), summary, denied: denied.collect() })
+    let manifest = Arc::new(manifest);
+    Ok((Built { id, path, manifest, summary, denied: denied.collect() }, probes))
 }
 
 /// Opens a manifest that [`build`] wrote, to resume serving an existing sandbox.

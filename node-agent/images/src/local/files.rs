@@ -10,10 +10,10 @@ use std::collections::HashMap;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use rustix::fs::{FileType, Mode, OFlags};
+use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
 
-use super::manifest::{Identity, Manifest};
+use super::manifest::{Entry, Identity, Manifest};
 use super::walk::{BENEATH, identity};
 
 /// Maximum number of cached descriptors per server. It exceeds the working set of a compilation and
@@ -49,6 +49,24 @@ pub(crate) enum ReadError {
 impl Files {
     pub(crate) fn new(root: OwnedFd) -> Files {
         Files { root, open: Mutex::default() }
+    }
+
+    /// Returns a file's entry as it was at `cutoff_ns`, if it was modified in place between the
+    /// build and then; `None` if that made it private. Any other file keeps its entry.
+    pub(crate) fn revalidate(&self, path: &[u8], entry: Entry, cutoff_ns: i64) -> Option<Entry> {
+        let Ok(stat) = rustix::fs::statat(&self.root, path, AtFlags::SYMLINK_NOFOLLOW) else {
+            return Some(entry);
+        };
+        let (then, now) = (entry.identity, identity(&stat));
+        let is_same_file = (now.device, now.inode) == (then.device, then.inode);
+        if !is_same_file || now.ctime_ns <= then.ctime_ns || now.ctime_ns >= cutoff_ns {
+            return Some(entry);
+        }
+        let permissions = u16::try_from(stat.st_mode & 0o7777).unwrap_or_default();
+        let mut entry = entry;
+        (entry.identity, entry.permissions) = (now, permissions);
+        (entry.uid, entry.gid) = (stat.st_uid, stat.st_gid);
+        (permissions & 0o004 != 0).then_some(entry)
     }
 
     /// Reads at `offset` into `buffer` and returns the number of bytes read.

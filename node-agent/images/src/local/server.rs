@@ -30,6 +30,8 @@ pub struct Server {
     manifest: Arc<Manifest>,
     /// The host's files, or `None` if they are on another machine.
     files: Option<Files>,
+    /// The time at which a reused manifest was validated, in Unix nanoseconds.
+    cutoff_ns: Option<i64>,
     messages: Mutex<Messages>,
 }
 
@@ -51,13 +53,19 @@ pub struct ReadRange {
 impl Server {
     /// Creates a server for a manifest of the system under the directory descriptor `root`.
     pub fn new(manifest: Arc<Manifest>, root: OwnedFd) -> Server {
-        Server { manifest, files: Some(Files::new(root)), messages: Mutex::default() }
+        Server { files: Some(Files::new(root)), ..Server::without_files(manifest) }
+    }
+
+    /// Serves each file that was modified in place before this time, in Unix nanoseconds, as it was
+    /// then. A reused manifest is thus revalidated file by file, when the guest uses one.
+    pub fn with_cutoff(self, cutoff_ns: i64) -> Server {
+        Server { cutoff_ns: Some(cutoff_ns), ..self }
     }
 
     /// Creates a server for a manifest of another machine. The caller must pass each request to
     /// [`Self::read_range`] first, and fetch any content from that machine.
     pub fn without_files(manifest: Arc<Manifest>) -> Server {
-        Server { manifest, files: None, messages: Mutex::default() }
+        Server { manifest, files: None, cutoff_ns: None, messages: Mutex::default() }
     }
 
     /// Returns the image that is served.
@@ -108,7 +116,17 @@ impl Server {
     fn node(&self, node: u64) -> Result<(u32, Entry), Errno> {
         let index = node.checked_sub(1).and_then(|index| u32::try_from(index).ok());
         let index = index.ok_or(Errno::NOENT)?;
-        Ok((index, self.manifest.entry(index).ok_or(Errno::NOENT)?))
+        Ok((index, self.entry(index).ok_or(Errno::NOENT)?))
+    }
+
+    fn entry(&self, index: u32) -> Option<Entry> {
+        let entry = self.manifest.entry(index)?;
+        match (&self.files, self.cutoff_ns) {
+            (Some(files), Some(cutoff_ns)) if entry.kind == Kind::File => {
+                files.revalidate(&self.manifest.path(index), entry, cutoff_ns)
+            }
+            _ => Some(entry),
+        }
     }
 
     fn dir(&self, node: u64) -> Result<(u32, Entry), Errno> {
@@ -124,7 +142,7 @@ impl Server {
         }
         let mut reply = Reply::new(request.unique, 128);
         let child = self.manifest.child(&dir, name);
-        let child = child.and_then(|index| Some((index, self.manifest.entry(index)?)));
+        let child = child.and_then(|index| Some((index, self.entry(index)?)));
         let attributes = child.map(|(index, entry)| self.attributes(index, &entry));
         reply.entry(attributes.as_ref(), VALID_S);
         Ok(reply.finish())
@@ -158,7 +176,7 @@ impl Server {
         offset: u64,
         buffer: &mut [u8],
     ) -> Result<(), ReadError> {
-        let entry = self.manifest.entry(index).ok_or(ReadError::Changed)?;
+        let entry = self.entry(index).ok_or(ReadError::Changed)?;
         let files = self.files.as_ref().ok_or(ReadError::Os(Errno::IO))?;
         let read = files.read(&self.manifest, index, &entry.identity, offset, buffer)?;
         // The size matched the manifest, so a short read means that the file was truncated
@@ -206,7 +224,10 @@ impl Server {
                     let child = u32::try_from(at - 2).ok().filter(|n| *n < dir.children);
                     let Some(child) = child else { break };
                     let child = dir.first_child + child;
-                    let entry = self.manifest.entry(child).ok_or(Errno::IO)?;
+                    let Some(entry) = self.entry(child) else {
+                        at += 1;
+                        continue;
+                    };
                     (self.child_name(child), child, entry)
                 }
             };

@@ -5,6 +5,7 @@
 //! does not depend on thread scheduling. Excluded entries are counted for the user.
 
 mod linked;
+mod probes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -19,6 +20,8 @@ use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, RawDir, ResolveFlags, Sta
 
 use super::manifest::{BadManifest, DEPTH_MAX, ENTRIES_MAX, Identity, Kind, NewEntry, Writer};
 use super::rules::{self, Rules};
+use probes::Probe;
+pub(super) use probes::Probes;
 
 /// Number of threads that read directories. More do not help on a laptop, which is also in
 /// interactive use.
@@ -67,7 +70,7 @@ pub struct Summary {
 }
 
 /// The allow list as a tree. Each node gives the action for one path.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 struct Plan {
     /// Whether to include the host's entry, subject to the rules.
     walk: bool,
@@ -76,7 +79,7 @@ struct Plan {
     children: BTreeMap<Vec<u8>, Plan>,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 enum Synthetic {
     Folder(u16),
     EmptyFile,
@@ -229,6 +232,7 @@ struct Walk<'a> {
     denied: AtomicU64,
     denied_paths: Mutex<Vec<Vec<u8>>>,
     other: AtomicU64,
+    probes: Mutex<Vec<Probe>>,
 }
 
 /// Maximum number of denied paths that are reported to the user.
@@ -240,6 +244,7 @@ pub(crate) struct Walked {
     pub(crate) summary: Summary,
     /// A sorted sample of the denied paths.
     pub(crate) denied: Vec<Vec<u8>>,
+    pub(crate) probes: Probes,
 }
 
 /// Walks the system under `root`. `home` is relative to the root. `progress` is called every few
@@ -249,6 +254,7 @@ pub(crate) fn walk(
     home: &[u8],
     progress: &mut dyn FnMut(u64),
 ) -> Result<Walked, WalkError> {
+    let began_ns = super::coarse_now_ns();
     let (home, links) = follow(root, home);
     let home = &*home;
     let rules = Rules::new(home);
@@ -265,6 +271,7 @@ pub(crate) fn walk(
         denied: AtomicU64::new(0),
         denied_paths: Mutex::default(),
         other: AtomicU64::new(0),
+        probes: Mutex::default(),
     };
     let root_stat = rustix::fs::fstat(root).map_err(|error| open_error(b"/", error))?;
     let first = Job {
@@ -286,7 +293,9 @@ pub(crate) fn walk(
     let mut denied = walk.denied_paths.into_inner().unwrap_or_else(PoisonError::into_inner);
     denied.sort();
     let manifest = lay_out(listings, &denied_inodes, &mut summary)?;
-    Ok(Walked { manifest, summary, denied })
+    let paths = walk.probes.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let probes = Probes { plan, secret_inodes: walk.secret_inodes, paths, began_ns };
+    Ok(Walked { manifest, summary, denied, probes })
 }
 
 impl Walk<'_> {
@@ -473,14 +482,19 @@ impl Walk<'_> {
         };
         if !readable {
             count(&self.not_world_readable);
+            lock(&self.probes).push(Probe::access(path, stat));
             return None;
+        }
+        let needs_scan = kind == Kind::File && self.rules.needs_scan(path);
+        if needs_scan || kind == Kind::Folder {
+            lock(&self.probes).push(Probe::content(path, stat));
         }
         let id = (found.identity.device, found.identity.inode);
         if kind == Kind::File && self.secret_inodes.contains(&id) {
             self.deny(path);
             return None;
         }
-        if kind == Kind::File && self.rules.needs_scan(path) && !self.is_clean(path, &found) {
+        if needs_scan && !self.is_clean(path, &found) {
             self.deny(path);
             self.remember_denied(&found);
             return None;
@@ -561,6 +575,10 @@ impl Walk<'_> {
         plan: &Plan,
     ) -> Option<(WalkEntry, bool)> {
         let stat = dir.and_then(|fd| rustix::fs::statat(fd, name, AtFlags::SYMLINK_NOFOLLOW).ok());
+        // Below a directory that cannot be opened, its own probe decides.
+        if dir.is_some() {
+            lock(&self.probes).push(Probe::planned(path, stat.as_ref()));
+        }
         let wanted = plan.walk || (walked && plan.synthetic.is_none());
         let real = stat.filter(|_| wanted).zip(dir);
         if let Some(found) = real.and_then(|(stat, fd)| self.real(fd.as_fd(), path, name, &stat)) {

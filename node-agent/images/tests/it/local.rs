@@ -3,7 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 use std::fs;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -144,6 +144,15 @@ impl Machine {
         Guest(local::serve(built.manifest, self.folder.path()).unwrap())
     }
 }
+
+/// Builds an image for reuse, once the machine's timestamps are old enough for that.
+fn reusable(machine: &Machine) -> local::Reusable {
+    let (cache, root) = (machine.cache.path(), machine.folder.path());
+    let build = |_| local::Reusable::build(cache, root, HOME.as_ref(), &mut |_| {}).unwrap();
+    (0..100_000).map(build).find(|it| it.validate(root, HOME.as_ref()).is_some()).unwrap()
+}
+
+const HOME: &str = "/home/u";
 
 /// A fake guest kernel that sends requests and parses replies.
 struct Guest(Server);
@@ -615,6 +624,56 @@ fn the_same_machine_gives_the_same_image_and_node_ids_outlive_a_server() {
     let kept = fs::read_dir(machine.cache.path().join("images/local")).unwrap().count();
     assert!(kept <= 6, "old manifests are evicted, but {kept} remain");
     assert!(build().summary.denied > 10);
+}
+
+#[test]
+fn an_image_is_not_reused_once_its_entries_would_differ() {
+    let chmod = |it: &Machine, path, mode| {
+        fs::set_permissions(it.path(path), fs::Permissions::from_mode(mode)).unwrap();
+    };
+    let changes: [&dyn Fn(&Machine); 8] = [
+        &|it| it.write("usr/include/linux/new.h", b""),
+        &|it| fs::remove_file(it.path("usr/bin/gcc")).unwrap(),
+        &|it| it.write("opt/app/tool", b""),
+        &|it| it.write("home/u/.pyenv/version", b""),
+        &|it| it.write("etc/app.conf", b"-----BEGIN PRIVATE KEY-----"),
+        &|it| chmod(it, "usr/lib/private", 0o644),
+        &|it| chmod(it, "usr/include", 0o700),
+        &|it| fs::hard_link(it.path("usr/lib/libc.so"), it.path("home/u/.ssh/id")).unwrap(),
+    ];
+    for (number, change) in changes.iter().enumerate() {
+        let machine = Machine::with_secrets();
+        machine.write("etc/app.conf", b"harmless");
+        machine.write("usr/lib/private", b"");
+        chmod(&machine, "usr/lib/private", 0o600);
+        let image = reusable(&machine);
+        let is_valid = || image.validate(machine.folder.path(), HOME.as_ref()).is_some();
+        machine.write("home/u/notes", b"not in the image");
+        assert!(is_valid());
+        change(&machine);
+        assert!(!is_valid(), "change {number}");
+    }
+}
+
+#[test]
+fn a_reused_image_has_the_files_as_they_were_when_it_was_validated() {
+    let machine = Machine::new();
+    let (image, root) = (reusable(&machine), machine.folder.path());
+    machine.write("usr/bin/gcc", b"overwritten in place");
+    let private = machine.path("usr/include/linux/id_map.h");
+    fs::set_permissions(&private, fs::Permissions::from_mode(0o600)).unwrap();
+    let changed = fs::metadata(private).unwrap();
+    let changed_ns = changed.ctime() * 1_000_000_000 + changed.ctime_nsec();
+    let mut cutoffs = std::iter::repeat_with(|| image.validate(root, HOME.as_ref()).unwrap());
+    let cutoff_ns = cutoffs.find(|cutoff_ns| *cutoff_ns > changed_ns).unwrap();
+    machine.write("usr/lib/libc.so", b"changed too late");
+
+    let guest = Guest(local::serve(image.built.manifest, root).unwrap().with_cutoff(cutoff_ns));
+    assert_eq!(guest.read("usr/bin/gcc").unwrap(), b"overwritten in place");
+    assert_eq!(guest.read("usr/lib/libc.so"), Err(ESTALE));
+    assert_eq!(guest.find("usr/include/linux/id_map.h"), Err(ENOENT));
+    let listed = guest.list(guest.find("usr/include/linux").unwrap());
+    assert!(listed.iter().all(|(name, ..)| name != b"id_map.h"));
 }
 
 #[test]

@@ -1,0 +1,91 @@
+//! The facts on which a walk based its decisions. While they hold, a new walk would list the same
+//! entries, and checking them takes one `stat` for each directory instead of one for each file.
+//!
+//! They do not cover files that were modified in place: see `Server::with_cutoff`.
+
+use std::collections::BTreeSet;
+use std::os::fd::BorrowedFd;
+
+use rustix::fs::{AtFlags, Stat};
+
+use super::{Plan, THREADS, follow, identity, is_dir, secret_inodes};
+
+/// A change this shortly before a walk could be followed by one that leaves the same timestamp.
+/// It is twice the coarsest kernel clock tick.
+const RACY_NS: i64 = 20_000_000;
+
+/// The parts of a `stat` that a decision depends on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Seen {
+    inode: (u64, u64),
+    access: (u32, u32, u32),
+    /// Set if the content matters too.
+    ctime_ns: Option<i64>,
+}
+
+impl Seen {
+    fn of(stat: &Stat, with_content: bool) -> Self {
+        Self {
+            inode: (stat.st_dev, stat.st_ino),
+            access: (stat.st_mode, stat.st_uid, stat.st_gid),
+            ctime_ns: with_content.then(|| identity(stat).ctime_ns),
+        }
+    }
+}
+
+/// One path and its state; `None` if it was missing.
+#[derive(Debug)]
+pub(super) struct Probe(Box<[u8]>, Option<Seen>);
+
+impl Probe {
+    /// A directory that was listed, or a file that was searched for secrets.
+    pub(super) fn content(path: &[u8], stat: &Stat) -> Self {
+        Self(path.into(), Some(Seen::of(stat, true)))
+    }
+
+    /// An entry that was excluded for its permissions.
+    pub(super) fn access(path: &[u8], stat: &Stat) -> Self {
+        Self(path.into(), Some(Seen::of(stat, false)))
+    }
+
+    /// A path of the allow list, whose parent may not have been listed.
+    pub(super) fn planned(path: &[u8], stat: Option<&Stat>) -> Self {
+        Self(path.into(), stat.map(|stat| Seen::of(stat, !is_dir(*stat))))
+    }
+
+    fn holds(&self, root: BorrowedFd<'_>) -> bool {
+        let with_content = self.1.is_some_and(|seen| seen.ctime_ns.is_some());
+        let now = rustix::fs::statat(root, &*self.0, AtFlags::SYMLINK_NOFOLLOW).ok();
+        now.map(|stat| Seen::of(&stat, with_content)) == self.1
+    }
+}
+
+/// Everything that a walk depends on.
+#[derive(Debug)]
+pub(crate) struct Probes {
+    pub(super) plan: Plan,
+    pub(super) secret_inodes: BTreeSet<(u64, u64)>,
+    pub(super) paths: Vec<Probe>,
+    /// The start of the walk, in Unix nanoseconds.
+    pub(super) began_ns: i64,
+}
+
+impl Probes {
+    /// Returns whether a walk for this home directory would list the same entries again.
+    pub(crate) fn hold(&self, root: BorrowedFd<'_>, home: &[u8]) -> bool {
+        let racy = self.began_ns - RACY_NS..crate::local::coarse_now_ns() + RACY_NS;
+        let mut times = self.paths.iter().filter_map(|probe| probe.1?.ctime_ns);
+        if times.any(|ctime_ns| racy.contains(&ctime_ns)) {
+            return false;
+        }
+        let (home, links) = follow(root, home);
+        let holds = |part: &[Probe]| part.iter().all(|probe| probe.holds(root));
+        std::thread::scope(|scope| {
+            let parts = self.paths.chunks(self.paths.len().div_ceil(THREADS).max(1));
+            let threads: Vec<_> = parts.map(|part| scope.spawn(move || holds(part))).collect();
+            Plan::new(root, &home, &links) == self.plan
+                && secret_inodes(root, &home) == self.secret_inodes
+                && threads.into_iter().all(|thread| thread.join().unwrap_or(false))
+        })
+    }
+}
