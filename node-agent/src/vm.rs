@@ -98,6 +98,12 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
         Box::pin(async { Ok(()) })
     }
 
+    /// Prepares a compacted snapshot so that its clones share its memory until they write to it, if
+    /// the VMM can. After an error the snapshot is unchanged.
+    fn share<'a>(&'a self, _saved: &'a Path) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(async { Ok(()) })
+    }
+
     /// Returns a key for everything that must be unchanged to restore a snapshot: kernel, VMM,
     /// processor and host boot. `None` if the driver cannot take snapshots.
     fn snapshot_compat_key(&self) -> Option<&str> {

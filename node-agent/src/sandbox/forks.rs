@@ -1,5 +1,5 @@
 //! Fork snapshots, from which clones of a running sandbox start:
-//! `<data_dir>/forks/<fork>/{moment,saved,upper.img,local.manifest,boot.json,ca.pem}`.
+//! `<data_dir>/forks/<fork>/{moment,saved,upper.img,local.*,boot.json,ca.pem}`.
 //!
 //! The guest agent first freezes the source's workload, so that none of it runs in a clone before
 //! the clone has its own identity. The VM is then paused, its memory and disk are saved, and it is
@@ -60,6 +60,7 @@ const METADATA: &str = "moment";
 const SAVED: &str = "saved";
 const BOOT_FILES: &str = "boot.json";
 const MANIFEST: &str = "local.manifest";
+const CUTOFF: &str = "local.cutoff";
 const HISTORY: &str = "history";
 /// Prefix of incomplete snapshots, which `cleanup` removes after a crash.
 const TEMP_PREFIX: &str = ".new-";
@@ -97,7 +98,7 @@ impl ForkSnapshot {
         disks::replace(&self.dir.join(UPPER), &to.upper()).map_err(disk_failure)?;
         // Without this file, the fork's provenance says that it is incomplete.
         let _ = fs::copy(self.dir.join(HISTORY), to.history());
-        for (name, own) in [(MANIFEST, to.local_manifest()), (AUTHORITY, to.authority())] {
+        for (name, own) in inherited(to) {
             let saved = self.dir.join(name);
             if saved.exists() && !own.exists() {
                 link_or_copy(&saved, &own).map_err(|error| save_failure(&error))?;
@@ -144,7 +145,8 @@ impl Forks {
                     in_progress.insert(fork.id, outcome.clone());
                     // Use a separate task: cancelling a clone must not leave the source paused.
                     tokio::spawn(async move {
-                        let made = forks.make(fork, source).await;
+                        // The table holds one receiver, and each waiting clone another.
+                        let made = forks.make(fork, source, || done.receiver_count() > 2).await;
                         forks.prune();
                         let _ = done.send(Some(made));
                     });
@@ -219,7 +221,12 @@ impl Forks {
         self.dir.join(fork.to_string())
     }
 
-    async fn make(&self, fork: Fork, source: Source) -> Result<(), Failure> {
+    async fn make(
+        &self,
+        fork: Fork,
+        source: Source,
+        has_several_clones: impl Fn() -> bool,
+    ) -> Result<(), Failure> {
         fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
@@ -233,6 +240,11 @@ impl Forks {
         let kept = source.save(fork.id, work.path()).await?;
         let compacted = source.driver.compact(&work.path().join(SAVED)).await;
         compacted.map_err(|error| save_failure(&error))?;
+        if has_several_clones()
+            && let Err(error) = source.driver.share(&work.path().join(SAVED)).await
+        {
+            tracing::warn!(%error, "the clones get their own copies of the memory");
+        }
         self.seal(fork.id, work.path(), kept).map_err(|error| save_failure(&error))?;
         fs::rename(work.path(), self.path(fork.id)).map_err(|error| save_failure(&error))?;
         // The directory has been renamed, so this deletes nothing.
@@ -354,7 +366,7 @@ impl Source {
                 fs::copy(from.boot_files(), to.join(BOOT_FILES))
                     .map_err(|error| save_failure(&error))?;
             }
-            for (name, own) in [(MANIFEST, from.local_manifest()), (AUTHORITY, from.authority())] {
+            for (name, own) in inherited(&from) {
                 if own.exists() {
                     link_or_copy(&own, &to.join(name)).map_err(|error| save_failure(&error))?;
                 }
@@ -363,6 +375,11 @@ impl Source {
         });
         copied.await.unwrap_or_else(|error| Err(save_failure(&io::Error::other(error))))
     }
+}
+
+/// Returns the immutable files that a clone inherits, each with its name in a snapshot.
+fn inherited(dir: &SandboxDir) -> [(&'static str, PathBuf); 3] {
+    [(MANIFEST, dir.local_manifest()), (CUTOFF, dir.local_cutoff()), (AUTHORITY, dir.authority())]
 }
 
 fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {

@@ -320,8 +320,19 @@ impl CloudHypervisor {
                 let disks = config::disks(self, spec)?;
                 let own = snapshot::clone_dir(saved, &spec.dir, &disks)
                     .map_err(HypervisorError::io("read the snapshot in", saved))?;
-                let source = snapshot::Source::new(own.path())?;
-                api.order("vm.restore", Some(&source), COPY_RESTORE_TIMEOUT).await?;
+                let restore = async |source| {
+                    api.order("vm.restore", Some(&source), COPY_RESTORE_TIMEOUT).await
+                };
+                let shared = match snapshot::Source::shared(own.path())? {
+                    Some(source) => Some(restore(source).await),
+                    None => None,
+                };
+                match shared {
+                    None | Some(Err(HypervisorError::Refused { .. })) => {
+                        restore(snapshot::Source::new(own.path())?).await?;
+                    }
+                    Some(done) => done?,
+                }
             }
         }
         api.order::<()>("vm.resume", None, HOTPLUG_TIMEOUT).await
@@ -377,6 +388,10 @@ impl Hypervisor for CloudHypervisor {
 
     fn compact<'a>(&'a self, saved: &'a Path) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(snapshot::compact(saved))
+    }
+
+    fn share<'a>(&'a self, saved: &'a Path) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(async move { snapshot::share(saved) })
     }
 
     fn snapshot_compat_key(&self) -> Option<&str> {

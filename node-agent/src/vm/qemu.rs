@@ -6,6 +6,8 @@
 
 mod command;
 mod migrate;
+mod snapshot;
+mod stream;
 
 pub(super) use migrate::resume;
 
@@ -94,8 +96,8 @@ enum Start {
     Probe,
     /// A cold boot at low priority, to be saved as a template.
     ToBeSaved,
-    /// A restore of the snapshot in this file.
-    Restore(OwnedFd),
+    /// A restore of the snapshot in this file. Its memory may be in a file of its own, to be mapped.
+    Restore(OwnedFd, Option<PathBuf>),
 }
 
 impl Qemu {
@@ -190,7 +192,7 @@ impl Qemu {
             Start::ToBeSaved => migrate::SIZE_MAX,
             Start::WithGpus(_) => limits.file_bytes,
             // Any VM may be saved for a fork.
-            Start::Boot | Start::Probe | Start::Restore(_) => {
+            Start::Boot | Start::Probe | Start::Restore(..) => {
                 let overhead_mib = migrate::DEVICES_MIB + per_page_overhead_mib(&spec);
                 limits.file_bytes.max((spec.memory_mib + overhead_mib) << 20)
             }
@@ -204,7 +206,11 @@ impl Qemu {
             Start::Boot => (Lifetime::Detached, None),
             Start::Probe => (Lifetime::Bound, None),
             Start::ToBeSaved => (Lifetime::Background, None),
-            Start::Restore(saved) => (Lifetime::Detached, Some(saved)),
+            Start::Restore(saved, memory) => {
+                if self.maps_read_only() { &mut files.read } else { &mut files.write }
+                    .extend(memory);
+                (Lifetime::Detached, Some(saved))
+            }
         };
         self.starter.start(Launch {
             program: &self.program,
@@ -217,6 +223,13 @@ impl Qemu {
             life,
             inherited,
         })
+    }
+
+    /// Returns whether QEMU can map a file privately without write access to it, as it can from
+    /// version 8.2 on.
+    fn maps_read_only(&self) -> bool {
+        let mut numbers = self.capabilities.version.split('.').map(|it| it.parse::<u32>().ok());
+        numbers.next().flatten().zip(numbers.next().flatten()) >= Some((8, 2))
     }
 
     fn files(&self, spec: &VmSpec, accel: Accel) -> Files {
@@ -258,7 +271,7 @@ impl Hypervisor for Qemu {
             let Some((_, saved)) = self.templates.open(spec) else {
                 return Ok(None);
             };
-            let start = Start::Restore(saved.into());
+            let start = Start::Restore(saved.into(), None);
             self.spawn(spec, self.capabilities.accel, start).map(Some)
         })
     }
@@ -278,7 +291,23 @@ impl Hypervisor for Qemu {
     fn snapshot_bytes(&self, vm: &Vm, memory_mib: u64) -> u64 {
         // Each page has an 8-byte header, and a zero page has nothing else.
         let (memory, headers) = (memory_mib << 20, memory_mib << 11);
-        (touched_bytes(vm.identity().pid).unwrap_or(memory) + headers).min(memory)
+        // A clone that maps its memory has pages that it has never touched.
+        let pid = vm.identity().pid;
+        let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        let is_mapped = memchr::memmem::find(&line, command::FILE_BACKEND.as_bytes()).is_some();
+        (touched_bytes(pid).filter(|_| !is_mapped).unwrap_or(memory) + headers).min(memory)
+    }
+
+    fn share<'a>(&'a self, saved: &'a Path) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(async move {
+            // With write access, a compromised QEMU could change the memory of its siblings.
+            // Emulation is no security boundary in the first place.
+            if !self.maps_read_only() && self.capabilities.accel == Accel::Kvm {
+                return Ok(());
+            }
+            let saved = saved.to_owned();
+            tokio::task::spawn_blocking(move || snapshot::separate_memory(&saved)).await?
+        })
     }
 
     fn snapshot_compat_key(&self) -> Option<&str> {
@@ -345,8 +374,14 @@ impl TemplateSource for Qemu {
 
     fn save_template<'a>(&'a self, vm: &'a Vm, to: &'a Path) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
-            let file = save(vm, to).await?;
-            tokio::task::spawn_blocking(move || file.sync_all()).await?
+            let (file, to) = (save(vm, to).await?, to.to_owned());
+            let finish = move || {
+                snapshot::drop_zero_pages(&to).or_else(|error| {
+                    tracing::warn!(%error, "the template keeps its zero pages");
+                    file.sync_all()
+                })
+            };
+            tokio::task::spawn_blocking(finish).await?
         })
     }
 
@@ -356,8 +391,9 @@ impl TemplateSource for Qemu {
         saved: &'a Path,
     ) -> BoxFuture<'a, Result<Vm, HypervisorError>> {
         Box::pin(async move {
-            let saved = File::open(saved).map_err(HypervisorError::io("open", saved))?;
-            self.spawn(spec, self.capabilities.accel, Start::Restore(saved.into()))
+            let (state, memory) =
+                snapshot::open(saved).map_err(HypervisorError::io("open", saved))?;
+            self.spawn(spec, self.capabilities.accel, Start::Restore(state.into(), memory))
         })
     }
 }

@@ -33,6 +33,8 @@ const RESTORING_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const CONFIG: &str = "config.json";
 /// File name of the guest's memory.
 const MEMORY: &str = "memory-ranges";
+/// An empty file in a snapshot whose clones should share its memory.
+const SHARED: &str = "shared";
 /// Size of the blocks that are tested for zeros.
 const PIECE: usize = 64 << 10;
 
@@ -54,6 +56,13 @@ impl Source {
     /// memory.
     pub(super) fn new(folder: &Path) -> Result<Self, HypervisorError> {
         Ok(Self { source_url: url(folder)?, memory_restore_mode: "Copy" })
+    }
+
+    /// Returns a request to map the memory file privately, if the snapshot is marked for that.
+    /// Versions up to 53.0 refuse it before they change anything.
+    pub(super) fn shared(folder: &Path) -> Result<Option<Self>, HypervisorError> {
+        let source = Self { source_url: url(folder)?, memory_restore_mode: "CopyOnWrite" };
+        Ok(folder.join(SHARED).exists().then_some(source))
     }
 }
 
@@ -92,6 +101,11 @@ pub(super) async fn write(vm: &Vm, to: &Path) -> io::Result<()> {
 pub(super) async fn compact(saved: &Path) -> io::Result<()> {
     let memory = saved.join(MEMORY);
     tokio::task::spawn_blocking(move || punch_holes(&memory)).await?
+}
+
+/// Marks a snapshot so that its clones share its memory.
+pub(super) fn share(saved: &Path) -> io::Result<()> {
+    File::create_new(saved.join(SHARED)).map(drop)
 }
 
 /// Creates the directory from which a clone is restored: the snapshot, configured with the clone's

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use towline_proto::mux::PORT_NAME;
 
+use super::stream::MEMORY_BLOCK;
 use super::{Qemu, Start};
 use crate::vm::handle::QMP_SOCKET;
 use crate::vm::{Accel, DiskLimits, HypervisorError, LAYER_DISKS_MAX, LINK_SOCKET, VmSpec, utf8};
@@ -26,6 +27,9 @@ const SEABIOS: &str = "/usr/share/seabios/bios-microvm.bin";
 const LOW_MEMORY_MIB: u64 = 2048;
 /// The top of the memory that is left to the firmware, in MiB.
 const FIRMWARE_MIB: u64 = 4;
+
+/// The type of the object with which a clone maps its memory.
+pub(super) const FILE_BACKEND: &str = "memory-backend-file";
 
 /// Version of the machine layout; bump it when older snapshots become incompatible.
 pub(super) const MACHINE: &str = "v1";
@@ -53,7 +57,16 @@ pub(super) fn arguments(
     ]);
     let serial = if spec.console { "on" } else { "off" };
     let pcie = if matches!(start, Start::WithGpus(_)) { ",pcie=on" } else { "" };
-    args.pair("-M", format!("microvm,pit=off,pic=off,rtc=on,isa-serial={serial}{pcie}"));
+    let mut machine = format!("microvm,pit=off,pic=off,rtc=on,isa-serial={serial}{pcie}");
+    if let Start::Restore(_, Some(memory)) = start {
+        let (file, size_mib) = (utf8(memory)?.replace(',', ",,"), spec.memory_mib);
+        let access = if qemu.maps_read_only() { ",readonly=on,rom=off" } else { "" };
+        let backend =
+            format!("id={MEMORY_BLOCK},size={size_mib}M,mem-path={file},share=off{access}");
+        args.pair("-object", format!("{FILE_BACKEND},{backend}"));
+        machine += &format!(",memory-backend={MEMORY_BLOCK}");
+    }
+    args.pair("-M", machine);
     match accel {
         Accel::Kvm => args.add(&["-accel", "kvm"]),
         Accel::Tcg | Accel::None => {
@@ -95,7 +108,7 @@ pub(super) fn arguments(
         Start::Boot | Start::WithGpus(_) | Start::Probe => {}
         // A template is saved while paused, but must run as soon as it is restored.
         Start::ToBeSaved => args.add(&["-global", "migration.store-global-state=off"]),
-        Start::Restore(saved) => args.pair("-incoming", format!("fd:{}", saved.as_raw_fd())),
+        Start::Restore(saved, _) => args.pair("-incoming", format!("fd:{}", saved.as_raw_fd())),
     }
     if spec.console {
         args.add(&["-chardev", "file,id=console,path=console.log", "-serial", "chardev:console"]);
@@ -128,6 +141,9 @@ fn kernel_command_line(tsc_khz: Option<u64>, spec: &VmSpec, accel: Accel) -> Str
         Accel::Tcg | Accel::None => {
             // Emulation is not a security boundary, and these mitigations slow it considerably.
             line += " nokaslr mitigations=off";
+            // With several processors the kernel would distrust the emulated TSC, and keep time by
+            // a periodic tick of 4 ms.
+            line += " tsc=reliable";
             // Without the TSC rate the kernel finds no timer and hangs, mostly on a busy host.
             if let Some(khz) = tsc_khz {
                 line += &format!(" tsc_early_khz={khz}");

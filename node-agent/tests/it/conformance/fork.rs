@@ -153,6 +153,8 @@ pub(crate) async fn check_fork(driver: &dyn Hypervisor) {
     writer.send_data(FrameKind::Stdin, 0, b"this\n").await.unwrap();
     assert_eq!(wait_for_exit(&mut reader, &mut writer).await.stdout, "got this\n");
 
+    driver.compact(&saved).await.unwrap();
+    driver.share(&saved).await.unwrap();
     let layers = vec![layer(first).unwrap()];
     let (mut one, mut two) = tokio::join!(
         copy(driver, second, &saved, layers.clone(), 1),
@@ -178,6 +180,8 @@ pub(crate) async fn check_fork(driver: &dyn Hypervisor) {
         }
     }
     assert!(values[1].lines().count() == 5 && values[1].contains("copy-1\ncopy-1\n"), "{values:?}");
+    // The clones may share memory, but not what either has written since.
+    two.run_as_root("echo changed > /kept").await;
     let received = "cat /run/towline/fork /kept; perl -e 'print time'";
     let received = one.run_as_root(received).await.stdout;
     let [fork, kept, now] = received.lines().collect::<Vec<_>>()[..] else { panic!("{received}") };
@@ -253,7 +257,7 @@ async fn check_damaged(driver: &dyn Hypervisor, dir: &Path, saved: &Path, layers
     let size = |path: &PathBuf| std::fs::metadata(path).unwrap().len();
     // Truncate the smallest file: the memory file is sparse, so a VMM may not notice its
     // truncation.
-    let smallest = files.iter().min_by_key(|path| size(path)).unwrap();
+    let smallest = files.iter().filter(|it| size(it) > 0).min_by_key(|it| size(it)).unwrap();
     let open = std::fs::OpenOptions::new().write(true).open(smallest).unwrap();
     open.set_len(size(smallest) / 2).unwrap();
     key.check(&seal, saved.parent().unwrap(), &[name], b"").unwrap_err();
