@@ -1,9 +1,9 @@
 //! Early boot: standard descriptors, initial mounts, kernel modules and OOM protection, followed by
 //! the sandbox-specific steps that wait for the configuration.
 //!
-//! A guest may be snapshotted after its hello and restored many times (a warm start). Nothing
-//! before `finish` may therefore touch a disk, the network or any secret that the kernel generates
-//! only once. Errors name the failed step, because the node shows the end of the guest's console.
+//! A guest may be snapshotted after its hello and restored many times (a warm start). `prepare`
+//! therefore does all that it can without touching a disk, the network or any secret that the
+//! kernel generates only once. Errors name the failed step, because the node shows the end of the guest's console.
 #![expect(
     unsafe_code,
     reason = "finit_module, SIOCSIFFLAGS and the entropy calls have no safe form"
@@ -20,11 +20,12 @@ use rustix::mount::MountFlags;
 
 #[doc(hidden)]
 pub use crate::compat::boot_names::*;
+use crate::configure::CGROUPS;
 
 /// The initramfs directory with the modules and their load order.
 const MODULES: &str = "/modules";
-/// Modules for sandbox-specific devices, loaded only by `finish`.
-const LATE_MODULES: [&str; 2] = ["virtio_rng", "virtio_blk"];
+/// The disk driver, which must not bind to the disks before they are the sandbox's.
+const DISK_MODULE: &str = "virtio_blk";
 /// Modules for the PCI bus. Skipped on a VMM without one, to save boot time.
 const PCI_MODULES: [&str; 6] = [
     "virtio_pci_modern_dev",
@@ -80,7 +81,7 @@ pub fn prepare() -> io::Result<()> {
     }
     open_standard_descriptors()?;
     let cgroup = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
-    mount("cgroup2", Path::new("/sys/fs/cgroup"), "cgroup2", cgroup, "")?;
+    mount("cgroup2", Path::new(CGROUPS), "cgroup2", cgroup, "")?;
     // There is no modprobe, and each attempt by the kernel to run one costs a process.
     fs::write("/proc/sys/kernel/modprobe", "\n")?;
     // A kernel without inotify has no such file.
@@ -90,20 +91,19 @@ pub fn prepare() -> io::Result<()> {
         fs::read_to_string(device.path().join("vendor")).is_ok_and(|it| it.trim() == VIRTIO_VENDOR)
     });
     let other_bus: &[&str] = if has_pci { &MMIO_MODULES } else { &PCI_MODULES };
-    load_modules(|name| !LATE_MODULES.contains(&name) && !other_bus.contains(&name))?;
+    load_modules(|name| name != DISK_MODULE && !other_bus.contains(&name))?;
+    // The VM has more disk slots than a sandbox uses; `disks` binds only the used ones.
+    fs::write(AUTOPROBE, "0")?;
+    load_modules(|name| name == DISK_MODULE)?;
     fs::write("/proc/self/oom_score_adj", "-1000")?;
-    raise_files_limit()
+    raise_files_limit()?;
+    bring_loopback_up()?;
+    crate::workload::prepare(Path::new(CGROUPS), Path::new(crate::root::ROOT))
 }
 
-/// Completes the boot after entropy has been added: loads the sandbox's device drivers and brings
-/// up loopback. The kernel generates its network secrets on first use.
+/// Completes the boot after entropy has been added: devices that appear later get their drivers.
 pub fn finish() -> io::Result<()> {
-    load_modules(|name| name == "virtio_rng")?;
-    // The VM has more disk slots than this sandbox uses; `disks` binds only the used ones.
-    fs::write(AUTOPROBE, "0")?;
-    load_modules(|name| name == "virtio_blk")?;
-    fs::write(AUTOPROBE, "1")?;
-    bring_loopback_up()
+    fs::write(AUTOPROBE, "1")
 }
 
 /// Creates the mount point and mounts, adding context to errors.

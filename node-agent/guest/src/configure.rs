@@ -21,7 +21,7 @@ use crate::settings::Settings;
 use crate::workload::{Cgroups, Limits, Workload};
 
 /// The guest agent's mount of all cgroups.
-const CGROUPS: &str = "/sys/fs/cgroup";
+pub(crate) const CGROUPS: &str = "/sys/fs/cgroup";
 /// Minimum memory reserved for the kernel and the guest agent.
 const RESERVED_MEMORY: u64 = 64 << 20;
 /// Minimum bytes of entropy needed to seed the kernel's generator.

@@ -232,6 +232,12 @@ impl Workload {
     }
 }
 
+/// Creates the cgroups and the init of a workload whose root is not mounted yet, so that a template
+/// includes them.
+pub(crate) fn prepare(cgroups: &Path, root: &Path) -> io::Result<()> {
+    init::start_spare(root, &Cgroups::make_for_init(cgroups)?)
+}
+
 /// Sends a signal to a process group, ignoring one that no longer exists.
 #[expect(unsafe_code, reason = "rustix has no type for real-time signals")]
 pub(crate) fn signal_group(group: Pid, number: i32) {

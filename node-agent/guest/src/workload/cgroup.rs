@@ -91,6 +91,13 @@ pub(crate) struct ExecCgroup {
 }
 
 impl Cgroups {
+    /// Creates the part of the tree that is the same in every guest with its own kernel, and
+    /// returns the init's cgroup.
+    pub(super) fn make_for_init(base: &Path) -> io::Result<PathBuf> {
+        fs::write(base.join("cgroup.subtree_control"), "+memory +pids")?;
+        make_folder(&base.join("init")).map(|()| base.join("init"))
+    }
+
     /// Creates the tree in the cgroup2 file system mounted at `base`.
     pub fn make_tree(base: &Path, limits: Limits, kernel: Kernel) -> io::Result<Self> {
         let workload = base.join("workload");

@@ -1,30 +1,43 @@
 //! The workload's init: the guest agent's binary, re-executed under another name as PID 1 of a new
-//! pid namespace. It enters the sandbox's root, mounts /proc and reaps orphans.
+//! pid namespace. At a signal from the guest agent it enters the sandbox's root and mounts /proc,
+//! and then it reaps orphans.
 //!
-//! It inherits no descriptors and accepts no commands. When it exits, the whole workload is killed.
+//! It keeps no descriptors and accepts no commands. When it exits, the whole workload is killed.
 #![expect(unsafe_code, reason = "clone3 has no safe form")]
 
 use std::ffi::CString;
-use std::io;
+use std::io::{self, Read as _, Write as _};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::ptr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use rustix::mount::{MountFlags, MountPropagationFlags};
 use rustix::process::{Pid, Signal};
+use rustix::thread::UnshareFlags;
 use tokio::io::AsyncReadExt;
 
 use crate::nonblocking::NonBlocking;
 
 /// The `argv[0]` that makes `main` run as the workload's init.
 pub const INIT_NAME: &str = "towline-workload-init";
-/// The descriptor on which the init reports readiness or an error.
+/// The socket on which the init waits for its root, and then reports readiness or an error.
 const READY_FD: RawFd = 3;
 /// Time allowed for the init to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(130);
+
+/// An init that was started before the configuration, and its socket.
+static SPARE: Mutex<Option<(Init, UnixStream)>> = Mutex::new(None);
+
+/// Starts the first init ahead of its root file system.
+pub(super) fn start_spare(root: &Path, cgroup: &Path) -> io::Result<()> {
+    let spare = Init::spawn(root, cgroup)?;
+    *SPARE.lock().unwrap_or_else(PoisonError::into_inner) = Some(spare);
+    Ok(())
+}
 
 /// A running init.
 #[derive(Debug)]
@@ -36,20 +49,27 @@ pub(crate) struct Init {
 impl Init {
     /// Starts the init in new namespaces on the root file system mounted at `root`.
     pub(crate) async fn start(root: &Path, cgroup: PathBuf) -> io::Result<Self> {
-        let (ready, ready_pipe) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)?;
-        let (pid, pidfd) = clone_init(root, &ready_pipe)?;
-        drop(ready_pipe);
-        std::fs::write(cgroup.join("cgroup.procs"), pid.as_raw_nonzero().to_string())?;
-        let init = Self { pid, pidfd: Arc::new(pidfd) };
+        let spare = SPARE.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let (init, mut socket) = spare.map_or_else(|| Self::spawn(root, &cgroup), Ok)?;
+        socket.write_all(&[0])?;
+        socket.set_nonblocking(true)?;
         let mut message = String::new();
-        let mut pipe = tokio::net::unix::pipe::Receiver::from_owned_fd(ready)?.take(4096);
-        let read = tokio::time::timeout(READY_TIMEOUT, pipe.read_to_string(&mut message));
+        let mut socket = AsyncReadExt::take(tokio::net::UnixStream::from_std(socket)?, 4096);
+        let read = tokio::time::timeout(READY_TIMEOUT, socket.read_to_string(&mut message));
         match read.await {
             Ok(Ok(_)) if message == "ready" => Ok(init),
             Ok(Ok(_)) => Err(io::Error::other(format!("the workload's init failed: {message}"))),
             Ok(Err(error)) => Err(error),
             Err(_) => Err(io::Error::other("the workload's init was not ready in time")),
         }
+    }
+
+    /// Starts an init that waits for a byte on the returned socket.
+    fn spawn(root: &Path, cgroup: &Path) -> io::Result<(Self, UnixStream)> {
+        let (socket, theirs) = UnixStream::pair()?;
+        let (pid, pidfd) = clone_init(root, &theirs.into())?;
+        std::fs::write(cgroup.join("cgroup.procs"), pid.as_raw_nonzero().to_string())?;
+        Ok((Self { pid, pidfd: Arc::new(pidfd) }, socket))
     }
 
     /// Returns the init's pidfd, for joining its namespaces.
@@ -73,20 +93,19 @@ impl Init {
     }
 }
 
-fn clone_init(root: &Path, ready_pipe: &OwnedFd) -> io::Result<(Pid, OwnedFd)> {
+fn clone_init(root: &Path, socket: &OwnedFd) -> io::Result<(Pid, OwnedFd)> {
     let name = CString::new(INIT_NAME)?;
     let root = CString::new(root.as_os_str().as_bytes())?;
     let argv = [name.as_ptr(), root.as_ptr(), ptr::null()];
     let env = [ptr::null()];
     let mut pidfd: RawFd = -1;
-    let namespaces =
-        libc::CLONE_NEWNS | libc::CLONE_NEWPID | libc::CLONE_NEWIPC | libc::CLONE_NEWUTS;
+    let namespaces = libc::CLONE_NEWPID | libc::CLONE_NEWIPC;
     // `struct clone_args` up to tls: flags, pidfd, child_tid, parent_tid, exit_signal, stack, ….
     let mut args = [0u64; 8];
     args[0] = u64::from((libc::CLONE_PIDFD | namespaces).cast_unsigned());
     args[1] = ptr::from_mut(&mut pidfd) as u64;
     args[4] = u64::from(libc::SIGCHLD.cast_unsigned());
-    let fd = ready_pipe.as_raw_fd();
+    let fd = socket.as_raw_fd();
     // SAFETY: without CLONE_VM this is fork(2); the child only makes system calls. All pointers are
     // valid, the arrays end with NULL.
     let pid = unsafe { libc::syscall(libc::SYS_clone3, args.as_mut_ptr(), size_of_val(&args)) };
@@ -113,19 +132,19 @@ fn clone_init(root: &Path, ready_pipe: &OwnedFd) -> io::Result<(Pid, OwnedFd)> {
 
 /// Runs the init. Returns only if its setup fails.
 pub fn run_init(root: &Path) -> io::Result<()> {
-    // SAFETY: `clone_init` has put the pipe there, and nothing else owns it.
-    let ready_pipe = unsafe { OwnedFd::from_raw_fd(READY_FD) };
-    rustix::io::fcntl_setfd(&ready_pipe, rustix::io::FdFlags::CLOEXEC)?;
+    // SAFETY: `clone_init` has put the socket there, and nothing else owns it.
+    let mut socket = unsafe { UnixStream::from_raw_fd(READY_FD) };
     // The name that `ps` shows in the sandbox.
     rustix::thread::set_name(c"towline-init")?;
+    socket.read_exact(&mut [0])?;
     match enter_root(root) {
-        Ok(()) => rustix::io::write(&ready_pipe, b"ready")?,
+        Ok(()) => socket.write_all(b"ready")?,
         Err(error) => {
-            let _ = rustix::io::write(&ready_pipe, error.to_string().as_bytes());
+            let _ = socket.write_all(error.to_string().as_bytes());
             return Err(error);
         }
-    };
-    drop(ready_pipe);
+    }
+    drop(socket);
     reap_for_ever()
 }
 
@@ -133,6 +152,10 @@ fn enter_root(root: &Path) -> io::Result<()> {
     let step = |what: &'static str| {
         move |error: rustix::io::Errno| io::Error::other(format!("{what}: {error}"))
     };
+    // These namespaces start as copies, so they are created once the mounts and hostname are set.
+    // SAFETY: the descriptor table is not unshared.
+    unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWNS | UnshareFlags::NEWUTS) }
+        .map_err(step("cannot create namespaces"))?;
     rustix::mount::mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
         .map_err(step("cannot make mounts private"))?;
     rustix::process::chdir(root).map_err(step("cannot enter the sandbox's root"))?;
