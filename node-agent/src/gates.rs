@@ -7,6 +7,8 @@
 //!
 //! The core sets the gates and the tunnel queries them. The lock is held only for lookups.
 
+mod uploads;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::pin::Pin;
@@ -45,6 +47,7 @@ impl Refused {
 pub struct Gates {
     gates: Mutex<BTreeMap<SandboxId, Entry>>,
     lease: Arc<Lease>,
+    uploads: uploads::Uploads,
 }
 
 /// The node's lease from the control plane.
@@ -142,6 +145,7 @@ impl Gates {
             Gate::Shut { .. } => None,
         };
         gates.insert(sandbox, Entry { gate, open, lease });
+        self.uploads.changed.notify_waiters();
     }
 
     /// Removes the gate of a destroyed sandbox.

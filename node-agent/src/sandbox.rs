@@ -1,8 +1,8 @@
 //! The sandbox lifecycle: runs the sans-IO core and executes its effects.
 //!
 //! [`driver`] owns the core's event loop, and [`executor`] prepares, starts, pauses and destroys
-//! sandboxes for it. The other modules hold fork snapshots, the pool of ready guests, the guest
-//! configuration and the cleanup after a crash.
+//! sandboxes for it. The other modules hold fork snapshots, the pool of ready guests, the
+//! initial upload of a folder, the guest configuration and the cleanup after a crash.
 
 pub mod cleanup;
 pub mod driver;
@@ -10,3 +10,4 @@ pub mod executor;
 pub mod forks;
 pub mod guest_config;
 pub mod ready;
+mod upload;

@@ -12,7 +12,8 @@ mod traffic;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use tokio::io::AsyncWriteExt;
+use bytes::BytesMut;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -465,6 +466,16 @@ impl Tunnel {
         stream: LinkStream,
         stalled: Stalled,
     ) -> Result<(), (Refused, LinkStream)> {
+        if let Some(Kind::Files(files)) = &open.kind
+            && files.initial
+            && files.volume.is_none()
+            && let Some(upload) = self.gates.enter_upload(sandbox, ticket.epoch).await
+        {
+            let chunks = files.chunks.then(|| self.chunks_of(sandbox, ticket)).flatten();
+            let ended = relay(stream.into_io(), upload, chunks).await;
+            tracing::debug!(%sandbox, ?ended, "initial upload ended");
+            return Ok(());
+        }
         let pass = match self.gates.enter(sandbox, ticket.epoch) {
             Ok(pass) => pass,
             Err(refused) => return Err((refused, stream)),
@@ -507,15 +518,7 @@ impl Tunnel {
         let guarded = pass.guard(to_laptop);
         let copy = async {
             send.write_all(&open.to_bytes()).await?;
-            if let Some(chunks) = chunks {
-                let from_laptop = FrameReader::with_buffer(from_laptop, rest);
-                let (to_laptop, to_guest) = (FrameWriter::new(guarded), FrameWriter::new(send));
-                let carry = chunks.carry(from_laptop, to_laptop, FrameReader::new(recv), to_guest);
-                return Box::pin(carry).await;
-            }
-            send.write_all(&rest).await?;
-            send.flush().await?;
-            splice(from_laptop, guarded, recv, send).await.map(|_| ())
+            relay((from_laptop, rest, guarded), (recv, send), chunks).await
         };
         tokio::select! {
             result = copy => match result {
@@ -564,6 +567,24 @@ impl Tunnel {
         };
         authority.verifier.verify(ticket, &context).map_err(|error| refused(error.to_string()))
     }
+}
+
+/// Relays a client's stream, of which `rest` was already read, through the chunk store if there is
+/// one.
+async fn relay(
+    (from_client, rest, to_client): (impl AsyncRead + Unpin, BytesMut, impl AsyncWrite + Unpin),
+    (from_peer, mut to_peer): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
+    chunks: Option<Access>,
+) -> std::io::Result<()> {
+    if let Some(chunks) = chunks {
+        let from_client = FrameReader::with_buffer(from_client, rest);
+        let (to_client, to_peer) = (FrameWriter::new(to_client), FrameWriter::new(to_peer));
+        let carry = chunks.carry(from_client, to_client, FrameReader::new(from_peer), to_peer);
+        return Box::pin(carry).await;
+    }
+    to_peer.write_all(&rest).await?;
+    to_peer.flush().await?;
+    splice(from_client, to_client, from_peer, to_peer).await.map(|_| ())
 }
 
 /// Begins a span in the stream's trace and makes it the parent for the next hop. Untraced streams

@@ -8,6 +8,7 @@
 mod boot_files;
 pub mod cloud_hypervisor;
 pub mod disks;
+pub(crate) mod ext4;
 pub mod guest_link;
 mod handle;
 pub mod initramfs;

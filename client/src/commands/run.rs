@@ -240,7 +240,8 @@ pub(super) async fn run_with(args: RunArgs, agent: Option<Rc<Launch>>, env: &Env
         env.printer
             .hint(format!("`{image}` is run as a command; `--image {image}` selects an image"));
     }
-    let plan = RunPlan { agent, ..RunPlan::new(args)? };
+    let mut plan = RunPlan { agent, ..RunPlan::new(args)? };
+    plan.spec.initial_upload = plan.sync && !plan.spec.private_folder;
     if plan.start.argv.is_empty() && Box::pin(uses_local_image(&plan, env)).await {
         return Err(Failure::usage("the local image has no default command")
             .hint("`tow run -- CMD…`, or `tow shell`")
@@ -302,12 +303,15 @@ async fn run_in(
     let mut start = plan.start.clone();
     plan.synced.iter().try_for_each(|settings| settings.apply(&found))?;
     let prepare = async {
-        let running = sandbox::ensure_running(cluster, found, &env.printer).await?;
-        Box::pin(crate::service::ensure_all(cluster, &running, &plan.config.services, env)).await?;
+        let guest = Guest::of(env, cluster.clone(), &found)?;
+        let starting = Box::pin(async {
+            let running = sandbox::ensure_running(cluster, found.clone(), &env.printer).await?;
+            crate::service::ensure_all(cluster, &running, &plan.config.services, env).await?;
+            Ok(running)
+        });
+        let synced = folder.map(|folder| (&found, folder));
+        let (running, kept) = sync_hooks::start_and_sync(starting, &guest, synced, env).await?;
         start.env.splice(..0, spec::host::for_command(&running));
-        let guest = Guest::of(env, cluster.clone(), &running)?;
-        let synced = folder.map(|folder| (&running, folder));
-        let kept = sync_hooks::sync_before(&guest, synced, env).await?;
         let lifecycle = Box::pin(Lifecycle::lock(&guest, &running, &env.printer)).await?;
         devcontainer::add_env(&running, &mut start)?;
         let wanted = devcontainer::with_ports(&running, &plan.ports)?;

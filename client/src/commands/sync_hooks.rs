@@ -3,7 +3,8 @@
 //! [`crate::sync`] performs the sync and decides how long to retry.
 
 use anyhow::Context as _;
-use towline_proto::v1;
+use towline_proto::v1::{self, Phase};
+use towline_sdk::sandboxes::phase;
 
 use crate::env::Env;
 use crate::error::Exit;
@@ -27,6 +28,35 @@ pub(super) async fn sync_before(
         Some((found, folder)) => Box::pin(sync::before(guest, found, folder, env)).await.map(Some),
         None => Ok(None),
     }
+}
+
+/// Waits for a sandbox to run, then does [`sync_before`]. If the sandbox's first start waits for the
+/// folder, does both at once.
+pub(super) async fn start_and_sync(
+    starting: impl Future<Output = anyhow::Result<v1::Sandbox>>,
+    guest: &Guest<'_>,
+    synced: SyncTarget<'_>,
+    env: &Env,
+) -> anyhow::Result<(v1::Sandbox, Option<Leased>)> {
+    let early = async {
+        let synced = sync_before(guest, synced.filter(|(found, _)| awaits_upload(found)), env);
+        // A lasting error recurs below, where a failure to start takes precedence.
+        Ok(synced.await.inspect_err(|error| tracing::debug!(%error, "early sync failed")).ok())
+    };
+    let (running, early) = tokio::try_join!(starting, early)?;
+    let leased = match early.flatten() {
+        Some(leased) => Some(leased),
+        None => sync_before(guest, synced.map(|(_, folder)| (&running, folder)), env).await?,
+    };
+    Ok((running, leased))
+}
+
+/// Returns whether a sandbox was just created, and waits for its folder.
+fn awaits_upload(found: &v1::Sandbox) -> bool {
+    let is_starting = matches!(phase(found), Phase::Placed | Phase::Preparing | Phase::Booting);
+    found.spec.as_ref().is_some_and(|spec| spec.initial_upload)
+        && found.generation == 1
+        && is_starting
 }
 
 /// Syncs the command's changes back, and returns the final outcome for `tow`.

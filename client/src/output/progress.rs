@@ -2,10 +2,14 @@
 //!
 //! It appears only on a terminal, and is cleared before a command's own output begins.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use towline_sdk::{human, sandboxes, v1};
+
+/// The visible lines. Concurrent operations get one each.
+static LINES: LazyLock<MultiProgress> = LazyLock::new(MultiProgress::new);
 
 /// A progress line. Dropping it clears the line.
 #[derive(Debug)]
@@ -16,7 +20,7 @@ impl Progress {
         if !shown {
             return Self(None);
         }
-        let bar = ProgressBar::new_spinner();
+        let bar = LINES.add(ProgressBar::new_spinner());
         let style = ProgressStyle::with_template("{spinner} {msg} ({elapsed})")
             .unwrap_or_else(|_| ProgressStyle::default_spinner());
         bar.set_style(style);
@@ -52,6 +56,7 @@ impl Drop for Progress {
     fn drop(&mut self) {
         if let Some(bar) = self.0.take() {
             bar.finish_and_clear();
+            LINES.remove(&bar);
         }
     }
 }

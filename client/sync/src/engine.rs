@@ -93,6 +93,8 @@ pub(super) struct Engine {
     pub(super) is_remote_current: bool,
     /// The guest pushes change notifications and marks the end of its results.
     pub(super) is_live: bool,
+    /// The stream's peer is the node, which takes the initial upload.
+    pub(super) is_initial_upload: bool,
     pub(super) progress: Progress,
     pub(super) report: Report,
     /// Paths that changed concurrently with an attempt to sync them.
@@ -165,6 +167,7 @@ impl Engine {
             towignore_stamp: None,
             is_remote_current: false,
             is_live: false,
+            is_initial_upload: false,
             progress: Arc::new(|_| {}),
             report: Report::default(),
             raced: BTreeSet::new(),
@@ -233,6 +236,7 @@ impl Engine {
             out.compress(ready.window_log).map_err(SyncError::local("compress uploads"))?;
         }
         let name = |index: &Option<v1::FilesIndex>| index.as_ref().map(|index| index.id.clone());
+        self.is_initial_upload = ready.initial && self.state.head.incarnation.is_empty();
         if ready.incarnation != self.state.head.incarnation {
             // This is a different tree, however similar: its missing files are not deletions, and
             // secrets are no longer exempt for having been synced.
@@ -247,6 +251,9 @@ impl Engine {
             // The guest may have crashed before flushing, and lost writes are not edits.
             self.unverified.extend(self.state.take_unsaved_bases());
             self.dirty_paths = None;
+        }
+        if self.is_initial_upload {
+            self.state.head.index.clone_from(&ready.index);
         }
         self.is_remote_current =
             self.state.head.index.is_some() && self.state.head.index == ready.index;
@@ -483,7 +490,7 @@ impl Engine {
     }
 
     /// Scans the local folder, then plans and applies the changes for both sides.
-    fn round(
+    pub(super) fn round(
         &mut self,
         round_mode: RoundMode,
         out: &Sender,

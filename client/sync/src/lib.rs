@@ -19,6 +19,7 @@ pub mod git;
 mod git_index;
 mod git_layout;
 mod groups;
+mod initial;
 mod link;
 mod live;
 mod lookup;

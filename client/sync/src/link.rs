@@ -413,6 +413,11 @@ impl Receiver {
         self.requests.is_empty()
     }
 
+    /// Returns the oldest pending barrier request.
+    pub(super) fn first_request(&self) -> Option<&PendingRequest> {
+        self.requests.front()
+    }
+
     /// Requeues a request that could not be served on this stream.
     pub(super) fn requeue(&mut self, request: PendingRequest) {
         self.requests.push_front(request);

@@ -135,7 +135,7 @@ pub struct State {
 /// A pending barrier request.
 pub(super) struct PendingRequest {
     options: SyncRequest,
-    progress: Progress,
+    pub(super) progress: Progress,
     reply: oneshot::Sender<anyhow::Result<State>>,
 }
 
@@ -228,8 +228,9 @@ async fn run_session(
     };
     engine.git.upload_only = opener.volume().is_some_and(|volume| volume.upload_only);
     engine.restriction_source = opener.restrictions();
+    let is_new = engine.state.head.incarnation.is_empty();
     let looking = prescan(engine, progress);
-    let (mut engine, mut opened) = tokio::join!(looking, open(&opener, false));
+    let (mut engine, mut opened) = tokio::join!(looking, open(&opener, false, is_new));
     let mut requests = VecDeque::from_iter(first);
     if requests.is_empty() {
         // A later request needs a fresh scan.
@@ -248,6 +249,11 @@ async fn run_session(
                 drop(held);
                 engine = ended.engine;
                 requests = ended.requests;
+                if std::mem::take(&mut engine.is_initial_upload) {
+                    // The guest takes over, however the node's part ended.
+                    opened = open(&opener, false, true).await;
+                    continue;
+                }
                 let Err(error) = ended.why else { return };
                 was_refused = matches!(error, SyncError::Refused { .. });
                 if let Some(held) = ended.held {
@@ -301,7 +307,7 @@ async fn run_session(
             tokio::time::sleep(pause).await;
         }
         began = Instant::now();
-        opened = open(&opener, was_refused).await;
+        opened = open(&opener, was_refused, engine.state.head.incarnation.is_empty()).await;
     }
     if let Ok(Err(error)) = tokio::task::spawn_blocking(move || engine.suspend()).await {
         // Its directory is gone if the sandbox was removed.
@@ -321,14 +327,17 @@ async fn prescan(mut engine: Engine, progress: Progress) -> Engine {
     }
 }
 
+/// Opens a stream. `is_new` is set if no guest has answered yet, so the sandbox may be starting.
 async fn open<O: Opener>(
     opener: &O,
     was_refused: bool,
+    is_new: bool,
 ) -> Result<Stream<O::Reader, O::Writer>, OpenError> {
     let session_id = session_id().map_err(|error| OpenError { error, retry: false })?;
     let volume = opener.volume().cloned();
     let protocol = if volume.is_some() { VOLUME_PROTOCOL } else { GUEST_PROTOCOL };
-    let open = FilesOpen { session_id, protocol, chunks: true, volume };
+    let initial = is_new && volume.is_none();
+    let open = FilesOpen { session_id, protocol, chunks: true, volume, initial };
     let opened = opener.open(open, was_refused).await;
     opened.map_err(|OpenError { error, retry }| {
         let error = error.context("could not open a stream for the folder's files");
@@ -459,6 +468,9 @@ fn serve(
     barriers: &mut u64,
 ) -> Result<(), SyncError> {
     engine.handshake(out, incoming)?;
+    if engine.is_initial_upload {
+        return engine.upload_initially(out, incoming);
+    }
     if incoming.has_no_requests() && !engine.is_live {
         // A guest without live sync would lock its folder until the stream ends.
         return Ok(());

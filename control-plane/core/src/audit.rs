@@ -68,7 +68,7 @@ impl ControlPlane {
         std::mem::take(&mut self.auditor.outbox)
     }
 
-    fn audits(&self) -> bool {
+    pub(crate) fn audits(&self) -> bool {
         self.state.audit.settings().is_some()
             || (self.auditor.audits_new_cluster && self.state.cluster_id.is_empty())
     }

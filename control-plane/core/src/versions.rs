@@ -64,6 +64,8 @@ pub(crate) enum Feature {
     Agents,
     /// Signing keys, attestations, scans and the audit log.
     SupplyChain,
+    /// Sandboxes that wait for the initial upload of their folder.
+    InitialUpload,
 }
 
 /// One row of the version table.
@@ -77,7 +79,7 @@ pub(crate) struct Versions {
 
 impl Feature {
     /// The newest feature of this build.
-    pub(crate) const LATEST: Self = Self::SupplyChain;
+    pub(crate) const LATEST: Self = Self::InitialUpload;
 
     /// The version table. Released rows never change.
     pub(crate) const fn versions(self) -> Versions {
@@ -101,6 +103,7 @@ impl Feature {
             Self::Policies => (17, 16),
             Self::Agents => (18, 17),
             Self::SupplyChain => (19, 18),
+            Self::InitialUpload => (20, 19),
         };
         Versions { command, snapshot }
     }
@@ -144,8 +147,10 @@ fn of_spec(spec: &v1::SandboxSpec) -> Feature {
         service,
         folder_from_image,
         remove_on_timeout,
+        initial_upload,
     } = spec;
     newest([
+        Feature::InitialUpload.when(*initial_upload),
         newest(docker.iter().map(|v1::DockerSpec { disk_mib: _ }| Feature::Agents)),
         newest(service.iter().map(
             |v1::ServiceSpec { owner_id: _, name: _, ports: _, owner_env: _, argv: _ }| {

@@ -67,6 +67,13 @@ impl Assignment {
     pub fn pending_fork(&self) -> Option<Fork> {
         self.fork.filter(|_| !self.ran)
     }
+
+    /// Returns whether a client is about to upload the folder for the first start. Forks and
+    /// replacements inherit the spec, but have no such client.
+    pub fn awaits_upload(&self) -> bool {
+        let is_original = self.fork.is_none() && self.epoch == 1 && !self.spec.folder_from_image;
+        self.spec.initial_upload && self.spec.folder.is_some() && is_original && !self.ran
+    }
 }
 
 /// An invalid desired record from the control plane.

@@ -97,6 +97,12 @@ pub async fn configure(
                 .await
                 .map_err(|error| Refusal::io("cannot copy the folder from the image", &error))?;
         }
+        if let Ok(index) = configure.folder_index[..].try_into() {
+            let owner = user.clone();
+            blocking(move || crate::files::adopt(Path::new(root::FOLDER), index, &owner))
+                .await
+                .map_err(|error| Refusal::io("cannot adopt the uploaded folder", &error))?;
+        }
         let (owner, path) = (user.clone(), spec.folder);
         let agents = blocking(move || root::bind_folder(&path, &owner))
             .await

@@ -7,6 +7,7 @@
 mod clean_stop;
 mod group;
 mod index;
+mod initial;
 mod lock;
 mod ops;
 mod session;
@@ -25,6 +26,7 @@ use towline_proto::v1::{FilesOpen, StreamErrorCode};
 use towline_streams::{FrameReader, FrameWriter};
 
 use crate::refusal::Refusal;
+pub(crate) use initial::adopt;
 use lock::TreeLock;
 use session::Session;
 use wire::{Input, Wire};

@@ -65,6 +65,27 @@ pub(crate) fn docker_mib(spec: &SandboxSpec) -> Option<u64> {
     })
 }
 
+/// Returns the size of a sandbox's own file system, which precedes a Docker disk.
+pub(crate) fn own_mib(spec: &SandboxSpec) -> u64 {
+    spec.shape.unwrap_or_default().disk_mib.saturating_sub(docker_mib(spec).unwrap_or(0))
+}
+
+/// Creates a disk for an initial upload, which writes its file system, unless the file exists.
+pub(crate) fn create_unfinished(path: &Path, size_mib: u64) -> Result<(), DiskError> {
+    if path.exists() {
+        return Ok(());
+    }
+    let mut file = temporary_beside(path)?;
+    let mut write = || {
+        io::Write::write_all(&mut file, super::ext4::UNFINISHED)?;
+        file.as_file().set_len(size_mib << 20)?;
+        file.as_file().sync_all()
+    };
+    write().map_err(failed("write", path))?;
+    file.persist(path).map_err(|error| failed("write", path)(error.error))?;
+    Ok(())
+}
+
 /// Creates a sandbox's disk at `path`, unless the file exists. A Docker disk is a second file system
 /// at the end of the same file, so a fork copies both at one instant.
 pub(crate) fn create_for(
@@ -76,7 +97,7 @@ pub(crate) fn create_for(
     let Some(docker_mib) = docker_mib(spec).filter(|_| !path.exists()) else {
         return create(cache_dir, path, size_mib);
     };
-    let first_mib = size_mib.saturating_sub(docker_mib);
+    let first_mib = own_mib(spec);
     let file = copy_beside(&template(cache_dir, first_mib)?, path)?;
     let second = template(cache_dir, docker_mib)?;
     let append = || {
@@ -108,13 +129,15 @@ pub(crate) fn has_reflinks(folder: &Path) -> bool {
 
 /// Copies `from` to a temporary file in the directory of `path`.
 fn copy_beside(from: &Path, path: &Path) -> Result<NamedTempFile, DiskError> {
-    let parent = path.parent().unwrap_or(Path::new("."));
-    let file = tempfile::Builder::new()
-        .prefix(".disk-")
-        .tempfile_in(parent)
-        .map_err(failed("create a file in", parent))?;
+    let file = temporary_beside(path)?;
     copy_sparse(from, file.as_file()).map_err(failed("write", path))?;
     Ok(file)
+}
+
+fn temporary_beside(path: &Path) -> Result<NamedTempFile, DiskError> {
+    let parent = path.parent().unwrap_or(Path::new("."));
+    let file = tempfile::Builder::new().prefix(".disk-").tempfile_in(parent);
+    file.map_err(failed("create a file in", parent))
 }
 
 /// Returns the template for disks of this size, and builds it if it is missing.
@@ -203,7 +226,7 @@ fn copy_range(from: &File, to: &File, mut at: u64, end: u64, offset: u64) -> io:
     Ok(())
 }
 
-fn failed<'a>(
+pub(crate) fn failed<'a>(
     action: &'static str,
     path: &'a Path,
 ) -> impl FnOnce(io::Error) -> DiskError + use<'a> {

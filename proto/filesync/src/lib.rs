@@ -8,6 +8,7 @@
 //! - [`direction`]: upload-only and download-only paths, which include [`dependencies`].
 //! - [`restrictions`]: the hidden and read-only paths of a sandbox's policy.
 //! - [`wire`], [`compression`] and [`chunks`]: frames, their compression and deduplication.
+//! - [`initial`]: the listing of a folder that a node has written into a new disk.
 //! - [`tree`]: file system access.
 //! - [`copy`]: the tar archives of `tow cp`.
 //!
@@ -29,6 +30,7 @@ pub mod direction;
 pub mod entry;
 pub mod git_index;
 pub mod guard;
+pub mod initial;
 pub mod layout;
 mod lint;
 pub mod path;

@@ -638,6 +638,10 @@ pub struct SandboxSpec {
     /// client that keeps setting the timeout holds a lease on the sandbox.
     #[prost(bool, tag = "24")]
     pub remove_on_timeout: bool,
+    /// The creator uploads the folder at once. The first start waits for that upload, which the node
+    /// writes into the disk (files.proto). It is a hint, and a cluster may clear it.
+    #[prost(bool, tag = "25")]
+    pub initial_upload: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DockerSpec {
@@ -5205,6 +5209,9 @@ pub struct GuestConfigure {
     /// As in `SandboxSpec`.
     #[prost(bool, tag = "35")]
     pub folder_from_image: bool,
+    /// The id of the folder's index, if the node has just written the folder and its listing.
+    #[prost(bytes = "vec", tag = "36")]
+    pub folder_index: ::prost::alloc::vec::Vec<u8>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GuestGpus {
@@ -5392,6 +5399,10 @@ pub struct FilesOpen {
     /// a peer that drops this field refuses the stream instead of serving the project folder.
     #[prost(message, optional, tag = "4")]
     pub volume: ::core::option::Option<Volume>,
+    /// For the node: the sandbox may still be starting. The node then takes the initial upload
+    /// (files.proto) if it expects one, and otherwise holds the stream until the sandbox runs.
+    #[prost(bool, tag = "5")]
+    pub initial: bool,
 }
 /// A further synced folder. The guest creates it at its first stream, and mounts it at every boot.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6223,6 +6234,9 @@ pub struct FilesReady {
     /// The sender reads `GitLayout.dependencies`.
     #[prost(bool, tag = "8")]
     pub dependencies: bool,
+    /// The sender is the node, which takes the initial upload. The tree is empty.
+    #[prost(bool, tag = "9")]
+    pub initial: bool,
 }
 /// A partially transferred file.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

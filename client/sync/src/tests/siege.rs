@@ -296,6 +296,7 @@ impl HostileGuest {
             packed: false,
             window_log: 0,
             dependencies: false,
+            initial: self.byte() < 32,
             live: self.random.below(2) == 0,
             parts: (0..self.random.below(3)).map(|_| self.part()).collect(),
         }

@@ -29,6 +29,8 @@ pub(crate) const GPUS: u32 = Feature::Gpus.versions().command;
 pub(crate) const POLICIES: u32 = Feature::Policies.versions().command;
 /// The first version with the optional features of nodes, such as jobs.
 pub(crate) const AGENTS: u32 = Feature::Agents.versions().command;
+/// The first version in which a sandbox can wait for its initial upload.
+pub(crate) const INITIAL_UPLOAD: u32 = Feature::InitialUpload.versions().command;
 
 /// Maximum number of commands in one log entry.
 pub const BATCH_COMMANDS_MAX: usize = 1000;

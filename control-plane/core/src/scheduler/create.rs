@@ -6,6 +6,7 @@ use towline_proto::v1::{self, Command, command::What};
 
 use crate::control_plane::ControlPlane;
 use crate::input::{Caller, Effect, RequestId};
+use crate::raft::command::INITIAL_UPLOAD;
 use crate::raft::proposals::{Creation, Waiter};
 use crate::refusal::Refusal;
 use crate::requests::admission::check_spec;
@@ -110,6 +111,9 @@ impl ControlPlane {
         repeated: bool,
     ) -> Result<v1::CreateSandboxCommand, Refusal> {
         let mut want = check_spec(&mut spec)?;
+        // Clients set this hint unasked, so it must neither cause a refusal nor rule out a downgrade
+        // to the released format. An enabled audit log has already done the latter.
+        spec.initial_upload &= self.cluster_version() >= INITIAL_UPLOAD && self.audits();
         let mut node_id = Vec::new();
         if !repeated {
             self.check_new(&creation.key.caller, &spec)?;

@@ -7,7 +7,7 @@ use towline_control_core::{
 };
 use towline_proto::v1::{self, AuditEvent, AuditSettings, Desired, ListAuditRequest};
 
-use crate::common::{SESSION, World, config};
+use crate::common::{SESSION, World, config, sandbox};
 
 fn configure(world: &mut World, retention_s: u64, entries_max: u64) -> bool {
     let settings = Some(AuditSettings { retention_s, entries_max });
@@ -41,6 +41,17 @@ fn lines(world: &mut World, caller: &str) -> Vec<String> {
 fn ticket(sandbox: &v1::Sandbox) -> Request {
     let (sandbox_id, purpose) = (sandbox.id.clone(), "exec".to_owned());
     Request::IssueTicket(v1::IssueTicketRequest { sandbox_id, purpose, ..Default::default() })
+}
+
+#[test]
+fn an_initial_upload_never_rules_out_a_downgrade() {
+    for (mut world, is_kept) in [(World::new(), false), (audited(), true)] {
+        let spec = world.create("a", 256).unwrap().spec.unwrap();
+        let spec = Some(v1::SandboxSpec { name: "b".into(), initial_upload: true, ..spec });
+        let request = v1::CreateSandboxRequest { idempotency_key: world.key(), spec };
+        let created = sandbox(world.ask("ada", Request::CreateSandbox(request)).unwrap());
+        assert_eq!(created.spec.unwrap().initial_upload, is_kept);
+    }
 }
 
 #[test]

@@ -112,8 +112,9 @@ impl Sandbox {
 
     pub(super) fn boot_timeout(&self) -> Duration {
         let assignment = &self.record.assignment;
-        // Copying a large folder out of the image takes as long as pinning memory.
-        let is_slow = !assignment.gpus.is_empty() || assignment.spec.folder_from_image;
+        // Filling a large folder takes as long as pinning memory.
+        let fills_folder = assignment.spec.folder_from_image || assignment.awaits_upload();
+        let is_slow = !assignment.gpus.is_empty() || fills_folder;
         if is_slow { GPU_BOOT_TIMEOUT } else { BOOT_TIMEOUT }
     }
 

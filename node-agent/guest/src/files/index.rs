@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::task::AbortHandle;
+use towline_filesync::initial;
 use towline_filesync::layout::GitLayout;
 use towline_filesync::tree::{Listing, Parts, Root, Scan, ScanOptions};
 use towline_filesync::{Entry, TreePath};
@@ -61,6 +62,12 @@ impl Index {
             index.forget();
         }
         index
+    }
+
+    /// Continues the index of the node, which wrote the tree that `listing` describes.
+    pub(super) fn adopt(&mut self, id: [u8; 16], listing: Listing) {
+        (self.id, self.listing) = (id, listing);
+        (self.sequence, self.forgotten) = (initial::SEQUENCE, initial::SEQUENCE);
     }
 
     fn fresh() -> Self {

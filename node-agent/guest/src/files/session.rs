@@ -190,6 +190,7 @@ impl Session {
             parts: index.parts.to_wire(),
             window_log: WINDOW_LOG,
             dependencies: true,
+            initial: false,
         };
         wire.send(FilesKind::Ready, &ready)?;
         if hello.packed {

@@ -10,12 +10,20 @@ use super::EffectExecutor;
 use crate::crashes;
 use crate::error::{chain, permanent, transient};
 use crate::sandbox::forks::ForkSnapshot;
+use crate::sandbox::upload;
 use crate::vm::disks::{self, DiskError};
 
 /// The failure of a sandbox that has run here and lost its disk. An empty replacement would hide
 /// the loss.
 const LOST_DISK: &str = "its disk is not on this node any more; remove the sandbox (`tow rm`) and \
                          create it again";
+
+pub(super) fn disk_failure(error: DiskError) -> Failure {
+    match error {
+        DiskError::Io { .. } => transient(&error),
+        _ => permanent(chain(&error)),
+    }
+}
 
 impl EffectExecutor {
     /// Executes `Effect::Prepare`.
@@ -95,12 +103,12 @@ impl EffectExecutor {
             let image = executor.images.prepare(&assignment, &dir, &mut progress)?;
             drop(part);
             let _part = step.child("disk");
-            disks::create_for(&executor.cache_dir, &dir.upper(), &assignment.spec).map_err(
-                |error| match error {
-                    DiskError::Io { .. } => transient(&error),
-                    _ => permanent(chain(&error)),
-                },
-            )?;
+            let spec = &assignment.spec;
+            let created = match upload::is_expected(&assignment) && spec.docker.is_none() {
+                true => disks::create_unfinished(&dir.upper(), disks::own_mib(spec)),
+                false => disks::create_for(&executor.cache_dir, &dir.upper(), spec),
+            };
+            created.map_err(disk_failure)?;
             Ok(image.digest)
         });
         work.await

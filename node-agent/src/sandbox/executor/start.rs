@@ -17,6 +17,7 @@ use towline_telemetry::trace::Span;
 
 use super::gpus::GPU_START_TIMEOUT;
 use super::pause::{VMM_COMMAND_TIMEOUT, failure_reason};
+use super::prepare::disk_failure;
 use super::{EffectExecutor, kill_and_wait};
 use crate::crashes;
 use crate::error::{chain, permanent, transient};
@@ -26,6 +27,7 @@ use crate::host::boot_id;
 use crate::image::Image;
 use crate::sandbox::guest_config::{guest_configure, random, unix_ns};
 use crate::sandbox::ready::ReadyGuest;
+use crate::sandbox::upload::{self, InitialUpload};
 use crate::store::State;
 use crate::usage::Probe;
 use crate::vm::guest_link::GuestLink;
@@ -41,6 +43,14 @@ const WARM_HELLO_TIMEOUT: Duration = Duration::from_secs(15);
 pub(super) const CONFIGURE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for reconnecting to a busy guest after a restart. It is shorter than the core's.
 pub(super) const ADOPT_TIMEOUT: Duration = Duration::from_secs(240);
+
+/// The state of a guest's hello.
+enum Greeting {
+    /// It is expected within this time.
+    Within(Duration),
+    /// It has arrived on this link.
+    Done(Box<GuestLink>),
+}
 
 /// The way a VM was started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -150,7 +160,13 @@ impl EffectExecutor {
         // Check the size before starting a VM: oversized settings would fail every attempt.
         guest_configure(assignment, &image, secret)
             .map_err(|error| permanent(error.to_string()))?;
+        // An upload goes into the disk with which the VM starts, and a ready guest brings its own.
+        let begin_upload = || match first {
+            true => self.begin_upload(assignment, &image),
+            false => InitialUpload::default(),
+        };
         if !assignment.gpus.is_empty() {
+            let mut upload = begin_upload();
             let gpus = self.assign_gpus(assignment).await?;
             let part = Span::child_of_current("boot");
             let vm = driver.boot_with_gpus(&spec, &gpus.devices).await;
@@ -158,16 +174,19 @@ impl EffectExecutor {
             let vm = Arc::new(vm.map_err(|error| transient(&error))?);
             let vm = self.started_vm(assignment.sandbox, vm);
             let supervisor = self.supervisor(run, assignment, &vm, secret, Some(&image));
-            self.adopt_guest(supervisor, assignment, Some(&image), GPU_START_TIMEOUT, None).await?;
+            let guest = Greeting::Within(GPU_START_TIMEOUT);
+            self.adopt_guest(supervisor, assignment, Some(&image), guest, &mut upload).await?;
             return Ok(StartedBy::Boot);
         }
+        let mut upload = None;
         // A ready guest's disk has no Docker disk in it.
         if driver.capabilities().snapshot && self.warm && assignment.spec.docker.is_none() {
             let kind = ready_kind(assignment, &spec);
             let ready = if first { self.ready.claim(&kind) } else { None };
             self.ready.started(kind);
             if let Some(ready) = ready {
-                match self.take_ready(run, assignment, &image, ready).await {
+                let upload = upload.insert(InitialUpload::default());
+                match self.take_ready(run, assignment, &image, ready, upload).await {
                     Ok(()) => return Ok(StartedBy::Ready),
                     Err(Failure { reason, .. }) => {
                         let sandbox = assignment.sandbox;
@@ -177,10 +196,16 @@ impl EffectExecutor {
                 }
             }
         }
-        let adopt_guest = async |vm, bound| {
+        let mut upload = upload.unwrap_or_else(begin_upload);
+        if !driver.capabilities().own_kernel {
+            // This driver mounts the disk when it starts the sandbox.
+            self.finish_upload(assignment, &mut upload).await?;
+        }
+        let mut adopt_guest = async |vm, bound| {
             let vm = self.started_vm(assignment.sandbox, Arc::new(vm));
             let supervisor = self.supervisor(run, assignment, &vm, secret, Some(&image));
-            self.adopt_guest(supervisor, assignment, Some(&image), bound, None).await
+            let guest = Greeting::Within(bound);
+            self.adopt_guest(supervisor, assignment, Some(&image), guest, &mut upload).await
         };
         let mut not_warm = false;
         if let Some(vm) = self.restore(driver.as_ref(), &spec).await {
@@ -205,6 +230,23 @@ impl EffectExecutor {
             self.templates.request(spec.shape());
         }
         Ok(StartedBy::Boot)
+    }
+
+    fn begin_upload(&self, assignment: &Assignment, image: &Image) -> InitialUpload {
+        let disk = self.store.sandbox(assignment.sandbox).upper();
+        InitialUpload::begin(&self.gates, assignment, &disk, &image.config.user)
+    }
+
+    async fn finish_upload(
+        &self,
+        assignment: &Assignment,
+        upload: &mut InitialUpload,
+    ) -> Result<(), Failure> {
+        if !upload::is_expected(assignment) {
+            return Ok(());
+        }
+        let disk = self.store.sandbox(assignment.sandbox).upper();
+        upload.finish(&assignment.spec, disk).await.map_err(disk_failure)
     }
 
     /// Adds a start to the sandbox's history.
@@ -242,13 +284,15 @@ impl EffectExecutor {
         })
     }
 
-    /// Assigns a ready guest to a sandbox that has never run. Kills the VM on failure.
+    /// Assigns a ready guest to a sandbox that has never run, and begins its upload. Kills the VM on
+    /// failure.
     async fn take_ready(
         self: &Arc<Self>,
         run: Run,
         assignment: &Assignment,
         image: &Image,
         ready: ReadyGuest,
+        upload: &mut InitialUpload,
     ) -> Result<(), Failure> {
         let (dir, secret) = (self.store.sandbox(assignment.sandbox), ready.secret);
         // Persist the secret first: after a restart the node agent needs it to adopt the VM.
@@ -261,7 +305,9 @@ impl EffectExecutor {
         }
         let vm = self.started_vm(assignment.sandbox, vm);
         let supervisor = self.supervisor(run, assignment, &vm, secret, Some(image));
-        self.adopt_guest(supervisor, assignment, Some(image), CONFIGURE_TIMEOUT, Some(link)).await
+        *upload = self.begin_upload(assignment, image);
+        let guest = Greeting::Done(Box::new(link));
+        self.adopt_guest(supervisor, assignment, Some(image), guest, upload).await
     }
 
     fn started_vm(&self, sandbox: SandboxId, vm: Arc<Vm>) -> Arc<Vm> {
@@ -310,7 +356,8 @@ impl EffectExecutor {
         };
         let supervisor = self.supervisor(run, assignment, &vm, secret, image.as_ref());
         self.guests.usage.adopted(assignment.sandbox);
-        self.adopt_guest(supervisor, assignment, image.as_ref(), ADOPT_TIMEOUT, None).await?;
+        let (guest, mut upload) = (Greeting::Within(ADOPT_TIMEOUT), InitialUpload::default());
+        self.adopt_guest(supervisor, assignment, image.as_ref(), guest, &mut upload).await?;
         Ok(StartedBy::Adopted)
     }
 
@@ -399,22 +446,22 @@ impl EffectExecutor {
         kept.map_err(|error| transient(&error))
     }
 
-    /// Connects to the guest unless `greeted` is set, configures it if necessary and starts its
-    /// supervisor. Kills the VM on failure.
+    /// Connects to the guest, configures it if necessary and starts its supervisor. Kills the VM on
+    /// failure.
     async fn adopt_guest(
         &self,
         supervisor: GuestSupervisor,
         assignment: &Assignment,
         image: Option<&Image>,
-        bound: Duration,
-        greeted: Option<GuestLink>,
+        greeting: Greeting,
+        upload: &mut InitialUpload,
     ) -> Result<(), Failure> {
         let _part = Span::child_of_current("guest");
         let vm = Arc::clone(&supervisor.vm);
         let handshake = async {
-            let mut link = match greeted {
-                Some(link) => link,
-                None => GuestLink::connect(&vm, supervisor.secret, bound)
+            let mut link = match greeting {
+                Greeting::Done(link) => *link,
+                Greeting::Within(bound) => GuestLink::connect(&vm, supervisor.secret, bound)
                     .await
                     .map_err(|error| transient(&error))?,
             };
@@ -436,11 +483,15 @@ impl EffectExecutor {
                 }
             } else {
                 let image = image.ok_or_else(|| permanent("it has no image".into()))?;
+                self.finish_upload(assignment, upload).await?;
                 let mut configure = guest_configure(assignment, image, supervisor.secret)
                     .map_err(|error| transient(&error))?;
+                configure.folder_index = upload.take_index();
                 supervisor.served.egress.access().add_trust(&mut configure);
                 configure.gpus = self.guest_gpus(assignment)?;
-                let is_slow = configure.gpus.is_some() || configure.folder_from_image;
+                let is_slow = configure.gpus.is_some()
+                    || configure.folder_from_image
+                    || !configure.folder_index.is_empty();
                 let bound = if is_slow { GPU_START_TIMEOUT } else { CONFIGURE_TIMEOUT };
                 let configured = supervisor.configure(&mut link, &configure, bound);
                 opened = configured.await.map_err(|error| transient(&error))?;

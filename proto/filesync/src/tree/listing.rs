@@ -34,6 +34,8 @@ pub struct Listing {
     /// Changed paths that `refresh` has not returned yet.
     changed: BTreeSet<TreePath>,
     recheck_hard_links: bool,
+    /// The watcher of an adopted tree, until the first refresh loads its rules.
+    adopted: Option<Watch>,
 }
 
 /// The state needed for an incremental rescan.
@@ -52,6 +54,20 @@ struct ScanState {
 }
 
 impl Listing {
+    /// Watches a tree whose entries are known, without scanning it. Nothing may have changed the
+    /// tree since it was written, and nothing may change it during this call.
+    pub fn adopt(root: &Root, entries: BTreeMap<TreePath, Entry>) -> io::Result<Self> {
+        let mut adopted = Watch::new(root);
+        if let Some(watch) = &mut adopted {
+            let top = root.canonical_path()?;
+            watch.add_at(None, &top);
+            for (path, _) in entries.iter().filter(|(_, entry)| entry.kind == Kind::Directory) {
+                watch.add_at(Some(path), &top.join(path.as_path()));
+            }
+        }
+        Ok(Self { scan: Scan { entries, ..Scan::default() }, adopted, ..Self::default() })
+    }
+
     /// Returns the current scan.
     pub fn scan(&self) -> &Scan {
         &self.scan
@@ -74,7 +90,8 @@ impl Listing {
 
     /// Returns a descriptor that becomes readable on a change; `None` if inotify is unavailable.
     pub fn descriptor(&self) -> Option<OwnedFd> {
-        self.state.as_ref()?.watch.as_ref()?.descriptor().ok()
+        let watch = self.state.as_ref().map_or(&self.adopted, |state| &state.watch);
+        watch.as_ref()?.descriptor().ok()
     }
 
     /// Returns whether some or all directories are unwatched.
@@ -184,6 +201,16 @@ impl Listing {
         options: ScanOptions<'_>,
         keep: &dyn Fn(&TreePath) -> bool,
     ) -> io::Result<BTreeSet<TreePath>> {
+        if let Some(watch) = self.adopted.take() {
+            let mut rules = self.load_rules(root, options)?;
+            Walk { root, rules: &mut rules, keep, scan: &mut self.scan, watch: None }.enter(
+                None,
+                false,
+                |_| true,
+            )?;
+            rules.leave();
+            self.set_state(root, options, rules, Some(watch))?;
+        }
         let mut before = self.state.take();
         if let Some(state) = &mut before
             && state.layout == self.layout
@@ -226,9 +253,7 @@ impl Listing {
         keep: &dyn Fn(&TreePath) -> bool,
         mut watch: Option<Watch>,
     ) -> io::Result<()> {
-        let (mut scan, mut rules) =
-            (Scan::default(), rules(root, options, self.layout.as_deref())?);
-        rules.set_restrictions(self.restrictions.clone());
+        let (mut scan, mut rules) = (Scan::default(), self.load_rules(root, options)?);
         let watched = watch.as_mut();
         Walk { root, rules: &mut rules, keep, scan: &mut scan, watch: watched }.walk_all()?;
         // Rebuild the map: incremental insertion leaves B-tree nodes half empty.
@@ -238,6 +263,23 @@ impl Listing {
         let both = zip_trees(&before, &self.scan.entries, &nothing);
         let changed = both.filter(|(_, before, now, _)| differ(*before, *now));
         self.changed.extend(changed.map(|(path, ..)| path.clone()));
+        self.set_state(root, options, rules, watch)
+    }
+
+    fn load_rules(&self, root: &Root, options: ScanOptions<'_>) -> io::Result<Rules> {
+        let mut rules = rules(root, options, self.layout.as_deref())?;
+        rules.set_restrictions(self.restrictions.clone());
+        Ok(rules)
+    }
+
+    /// Makes the current scan the base of incremental ones.
+    fn set_state(
+        &mut self,
+        root: &Root,
+        options: ScanOptions<'_>,
+        rules: Rules,
+        watch: Option<Watch>,
+    ) -> io::Result<()> {
         let racy = self.scan.entries.iter().filter(|(_, entry)| entry.racy);
         self.state = Some(ScanState {
             birth: root.birth()?,

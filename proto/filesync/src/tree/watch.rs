@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::path::Path;
 
 use rustix::fs::FsWord;
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags};
@@ -100,7 +101,11 @@ impl Watch {
 
     /// Watches a directory; `None` is the root.
     pub(super) fn add(&mut self, path: Option<&TreePath>, directory: &OwnedFd) {
-        let place = format!("/proc/self/fd/{}", directory.as_raw_fd());
+        self.add_at(path, format!("/proc/self/fd/{}", directory.as_raw_fd()).as_ref());
+    }
+
+    /// Like [`Self::add`], for a directory that `place` is known to lead to.
+    pub(super) fn add_at(&mut self, path: Option<&TreePath>, place: &Path) {
         let Ok(watch) = inotify::add_watch(&self.fd, place, EVENTS) else {
             // Usually the system's watch limit is reached.
             self.degraded = true;

@@ -34,6 +34,11 @@ fn changes_limits_and_file_rules_apply() {
 }
 
 #[test]
+fn the_node_writes_a_new_sandboxs_folder() {
+    run(&["test_initial_upload"]);
+}
+
+#[test]
 fn an_agent_uses_sandboxes_over_mcp() {
     run(&["test_mcp"]);
 }

@@ -1,0 +1,31 @@
+//! Adopts a folder that the node has written into the disk, together with its listing.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::{MetadataExt as _, lchown};
+use std::path::Path;
+
+use towline_filesync::initial;
+use towline_filesync::tree::{Listing, Root};
+use towline_proto::v1::User;
+
+/// Makes the listing the folder's index, under the id that the client knows. Must be called before
+/// the workload starts. Blocks.
+pub(crate) fn adopt(folder: &Path, id: [u8; 16], owner: &User) -> io::Result<()> {
+    let listing = folder.with_file_name(initial::LISTING);
+    let entries = initial::decode(&fs::read(&listing)?).ok_or(io::ErrorKind::InvalidData)?;
+    fs::remove_file(listing)?;
+    for entry in entries.values() {
+        crate::events::synced(&[], true, entry.stamp.size);
+    }
+    let written = fs::metadata(folder)?;
+    if (written.uid(), written.gid()) != (owner.uid, owner.gid) {
+        // The node does not resolve the names of users. Changing the owner changes every stamp, so
+        // the index keeps its own id, and the client verifies the files as it does after a crash.
+        let (uid, gid) = (Some(owner.uid), Some(owner.gid));
+        return entries.keys().try_for_each(|path| lchown(folder.join(path.as_path()), uid, gid));
+    }
+    let listing = Listing::adopt(&Root::open(folder)?, entries)?;
+    super::index::of(folder).blocking_lock().adopt(id, listing);
+    Ok(())
+}

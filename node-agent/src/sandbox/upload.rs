@@ -1,0 +1,143 @@
+//! The initial upload of a new sandbox's folder, which the node writes into the disk while the VM
+//! starts (decision 0053).
+//!
+//! The guest touches no disk before it is configured, and it is configured only after
+//! [`InitialUpload::finish`]. However the upload ends, the disk then has a valid file system, and
+//! the client sends the rest to the guest.
+
+mod receiver;
+#[cfg(test)]
+mod tests;
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::{Instant, timeout, timeout_at};
+use towline_node_core::Assignment;
+use towline_proto::v1::SandboxSpec;
+use towline_streams::{FrameReader, FrameWriter};
+
+use crate::gates::Gates;
+use crate::sandbox::guest_config::{random, unix_ns};
+use crate::vm::disks::{self, DiskError};
+use crate::vm::ext4::{self, FileSystem};
+use receiver::Receiver;
+
+/// Time for the client to open its stream.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for each further frame. The client lists the folder before its first.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time for the whole upload. It is well below the core's timeout for such a start.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The id of the folder's index, which the guest continues.
+type IndexId = [u8; 16];
+
+/// An upload in progress, or none. Dropping it cancels the upload.
+#[derive(Debug, Default)]
+pub(super) struct InitialUpload {
+    task: JoinSet<io::Result<Option<IndexId>>>,
+    written: Option<IndexId>,
+}
+
+impl InitialUpload {
+    /// Starts waiting for the client's stream. No guest may have used the disk.
+    pub(super) fn begin(gates: &Gates, assignment: &Assignment, disk: &Path, user: &str) -> Self {
+        let mut task = JoinSet::new();
+        if !is_expected(assignment) {
+            return Self::default();
+        }
+        let offer = gates.offer_upload(assignment.sandbox, assignment.epoch);
+        let (disk, size_mib) = (disk.to_owned(), disks::own_mib(&assignment.spec));
+        let owner = owner(&assignment.spec, user);
+        task.spawn(async move {
+            let Ok(Ok((from_client, to_client))) = timeout(OPEN_TIMEOUT, offer).await else {
+                return Ok(None);
+            };
+            let receiver = spawn_blocking(move || {
+                let now_ns = unix_ns().cast_signed();
+                let all = FileSystem::create(&disk, size_mib, now_ns, random()?)?;
+                io::Result::Ok(Receiver::new(all, owner, now_ns, random()?))
+            });
+            receive(receiver.await??, from_client, to_client).await.map(Some)
+        });
+        Self { task, written: None }
+    }
+
+    /// Returns the id of the written folder's index, or nothing. Only the first guest that mounts
+    /// the disk may rely on its listing.
+    pub(super) fn take_index(&mut self) -> Vec<u8> {
+        self.written.take().map(Vec::from).unwrap_or_default()
+    }
+
+    /// Waits for the upload. If that leaves the disk unfinished, gives it an empty file system.
+    pub(super) async fn finish(
+        &mut self,
+        spec: &SandboxSpec,
+        disk: PathBuf,
+    ) -> Result<(), DiskError> {
+        match self.task.join_next().await.map(|done| done?) {
+            Some(Ok(Some(index))) => self.written = Some(index),
+            Some(Ok(None)) => tracing::info!("no client sent the initial upload"),
+            Some(Err(error)) => tracing::warn!(%error, "could not write the initial upload"),
+            None => {}
+        }
+        let (path, size_mib) = (disk.clone(), disks::own_mib(spec));
+        let format = move || match ext4::is_unfinished(&path)? {
+            true => {
+                FileSystem::create(&path, size_mib, unix_ns().cast_signed(), random()?)?.finish()
+            }
+            false => Ok(()),
+        };
+        let done = spawn_blocking(format).await.unwrap_or_else(|error| Err(error.into()));
+        done.map_err(disks::failed("write", &disk))
+    }
+}
+
+/// Returns whether a sandbox's first start waits for an upload.
+pub(super) fn is_expected(assignment: &Assignment) -> bool {
+    assignment.awaits_upload() && FileSystem::supports(disks::own_mib(&assignment.spec))
+}
+
+/// Returns the ids of the folder's owner as far as they are known without the image's /etc/passwd,
+/// and otherwise root's. The guest corrects them.
+fn owner(spec: &SandboxSpec, image_user: &str) -> (u32, u32) {
+    let name = match &spec.user {
+        // This group marks a user that is given by name.
+        Some(user) if user.groups == [u32::MAX] => &user.name,
+        Some(user) => return (user.uid, user.gid),
+        None => image_user,
+    };
+    let (user, group) = name.split_once(':').unwrap_or((name, name));
+    user.parse().ok().zip(group.parse().ok()).unwrap_or((0, 0))
+}
+
+/// Answers the client until the upload ends or stalls, then completes the file system. Fails only
+/// if the disk cannot be written.
+async fn receive(
+    mut receiver: Receiver,
+    from_client: impl AsyncRead + Unpin,
+    to_client: impl AsyncWrite + Unpin,
+) -> io::Result<IndexId> {
+    let (mut reader, mut writer) = (FrameReader::new(from_client), FrameWriter::new(to_client));
+    let end = Instant::now() + UPLOAD_TIMEOUT;
+    let deadline = || end.min(Instant::now() + IDLE_TIMEOUT);
+    while !receiver.has_ended()
+        && Instant::now() < end
+        && let Ok(Ok(Some(frame))) = timeout_at(deadline(), reader.next()).await
+    {
+        let reply;
+        (reply, receiver) = spawn_blocking(move || (receiver.take(frame), receiver)).await?;
+        if let Some(reply) = reply?
+            && !matches!(timeout_at(deadline(), writer.send(&reply)).await, Ok(Ok(())))
+        {
+            break;
+        }
+    }
+    // The client opens its next stream while the disk is flushed.
+    drop((reader, writer));
+    spawn_blocking(move || receiver.finish()).await?
+}
