@@ -304,6 +304,11 @@ impl Images {
         keep(&manifest, &own).map_err(|error| store_failure(&error))
     }
 
+    /// Returns whether this node runs on its client's machine.
+    pub(crate) fn is_embedded(&self) -> bool {
+        self.embedded
+    }
+
     fn bytes_of_manifests(&self) -> usize {
         let manifests = self.manifests.lock().unwrap_or_else(PoisonError::into_inner);
         manifests.values().filter_map(Weak::upgrade).map(|used| used.bytes().len()).sum()

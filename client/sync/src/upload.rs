@@ -340,7 +340,9 @@ impl Engine {
             laptop.mode = listed.mode;
         }
         self.record(&job.path, laptop, base);
-        self.state.guest.insert(job.path.clone(), remote.with_content(None));
+        if !as_sent {
+            self.state.guest.insert(job.path.clone(), remote.with_content(None));
+        }
         Ok(())
     }
 }
@@ -428,7 +430,6 @@ impl Uploader {
     }
 
     fn send_file(&mut self, job: Job, mode: u32) -> Result<Sent, SyncError> {
-        let root = self.root.try_clone().map_err(SyncError::local("open the folder again"))?;
         let mut inline = Vec::new();
         let mut streamed = false;
         let mut broken = None;
@@ -439,7 +440,7 @@ impl Uploader {
         if job.bytes() >= DRAIN_BEFORE_BYTES {
             self.drain()?;
         }
-        let read = self.open(&root, &job.path).and_then(|reading| {
+        let read = self.open(&job.path).and_then(|reading| {
             reading.blocks(|now, offset, block| {
                 if now.stamp.size <= BLOCK as u64 {
                     inline = block.to_vec();
@@ -489,8 +490,8 @@ impl Uploader {
     }
 
     /// Opens a file and skips the prefix that the sandbox already has.
-    fn open(&mut self, root: &Root, path: &TreePath) -> io::Result<FileReader> {
-        let mut reading = FileReader::open(root, path)?;
+    fn open(&mut self, path: &TreePath) -> io::Result<FileReader> {
+        let mut reading = FileReader::open(&self.root, path)?;
         if let Some(prefixes) = self.prefixes.remove(path) {
             reading.pass_over(&prefixes, |offset| self.progress_meter.reached(offset))?;
         }

@@ -185,7 +185,12 @@ fn millis(time: Duration) -> u64 {
 
 /// Counts one change that sync has moved. `mount` is a volume's path, or empty for the folder.
 pub(crate) fn synced(mount: &[u8], upload: bool, bytes: u64) {
-    with_state(|state| state.queue.count_sync(now(), mount, upload, bytes));
+    with_state(|state| state.queue.count_sync(now(), mount, upload, (1, bytes)));
+}
+
+/// Counts the files of an initial upload.
+pub(crate) fn uploaded_initially(files: u64, bytes: u64) {
+    with_state(|state| state.queue.count_sync(now(), &[], true, (files, bytes)));
 }
 
 /// Discards the events of the sandbox that this one is a clone of.

@@ -45,14 +45,20 @@ pub(super) struct InitialUpload {
 
 impl InitialUpload {
     /// Starts waiting for the client's stream. No guest may have used the disk.
-    pub(super) fn begin(gates: &Gates, assignment: &Assignment, disk: &Path, user: &str) -> Self {
+    pub(super) fn begin(
+        gates: &Gates,
+        assignment: &Assignment,
+        disk: &Path,
+        image_user: &str,
+        is_client_local: bool,
+    ) -> Self {
         let mut task = JoinSet::new();
         if !is_expected(assignment) {
             return Self::default();
         }
         let offer = gates.offer_upload(assignment.sandbox, assignment.epoch);
         let (disk, size_mib) = (disk.to_owned(), disks::own_mib(&assignment.spec));
-        let owner = owner(&assignment.spec, user);
+        let owner = owner(&assignment.spec, image_user);
         task.spawn(async move {
             let Ok(Ok((from_client, to_client))) = timeout(OPEN_TIMEOUT, offer).await else {
                 return Ok(None);
@@ -60,7 +66,9 @@ impl InitialUpload {
             let receiver = spawn_blocking(move || {
                 let now_ns = unix_ns().cast_signed();
                 let all = FileSystem::create(&disk, size_mib, now_ns, random()?)?;
-                io::Result::Ok(Receiver::new(all, owner, now_ns, random()?))
+                let mut receiver = Receiver::new(all, owner, now_ns, random()?);
+                receiver.compresses = !is_client_local;
+                io::Result::Ok(receiver)
             });
             receive(receiver.await??, from_client, to_client).await.map(Some)
         });

@@ -154,6 +154,10 @@ impl Ord for TreePath {
     /// Orders by component without splitting: no component contains `/`, so ranking it lowest
     /// suffices.
     fn cmp(&self, other: &Self) -> Ordering {
+        // A successful search usually ends at a clone of its key.
+        if Arc::ptr_eq(&self.0, &other.0) {
+            return Ordering::Equal;
+        }
         let (ours, theirs) = (&self.0[..], &other.0[..]);
         let at = common_prefix_len(ours, theirs);
         let rank = |byte: &u8| if *byte == b'/' { 0 } else { *byte };

@@ -53,19 +53,19 @@ impl Queue {
         }
     }
 
-    pub(super) fn count_sync(&mut self, now: Duration, path: &[u8], upload: bool, bytes: u64) {
+    pub(super) fn count_sync(
+        &mut self,
+        now: Duration,
+        path: &[u8],
+        upload: bool,
+        (files, bytes): (u64, u64),
+    ) {
         self.syncs_due.get_or_insert(now + SYNC_INTERVAL);
         match self.syncs.iter_mut().find(|it| it.path == path && it.upload == upload) {
-            Some(sum) => (sum.files, sum.bytes) = (sum.files + 1, sum.bytes + bytes),
+            Some(sum) => (sum.files, sum.bytes) = (sum.files + files, sum.bytes + bytes),
             None => {
                 let path = path.to_vec();
-                self.syncs.push(SyncEvent {
-                    upload,
-                    path,
-                    files: 1,
-                    bytes,
-                    ..SyncEvent::default()
-                });
+                self.syncs.push(SyncEvent { upload, path, files, bytes, ..SyncEvent::default() });
             }
         }
     }

@@ -15,8 +15,9 @@ pub(crate) fn adopt(folder: &Path, id: [u8; 16], owner: &User) -> io::Result<()>
     let listing = folder.with_file_name(initial::LISTING);
     let entries = initial::decode(&fs::read(&listing)?).ok_or(io::ErrorKind::InvalidData)?;
     fs::remove_file(listing)?;
-    for entry in entries.values() {
-        crate::events::synced(&[], true, entry.stamp.size);
+    if !entries.is_empty() {
+        let bytes = entries.values().map(|entry| entry.stamp.size).fold(0, u64::saturating_add);
+        crate::events::uploaded_initially(entries.len() as u64, bytes);
     }
     let written = fs::metadata(folder)?;
     if (written.uid(), written.gid()) != (owner.uid, owner.gid) {

@@ -234,7 +234,8 @@ impl EffectExecutor {
 
     fn begin_upload(&self, assignment: &Assignment, image: &Image) -> InitialUpload {
         let disk = self.store.sandbox(assignment.sandbox).upper();
-        InitialUpload::begin(&self.gates, assignment, &disk, &image.config.user)
+        let is_client_local = self.images.is_embedded();
+        InitialUpload::begin(&self.gates, assignment, &disk, &image.config.user, is_client_local)
     }
 
     async fn finish_upload(

@@ -63,6 +63,8 @@ pub(super) struct Receiver {
     listing: Vec<u8>,
     entries: usize,
     streaming: Option<Incoming>,
+    /// Whether frames are compressed, which on one machine takes longer than sending them.
+    pub(super) compresses: bool,
     decompressor: Option<Decompressor>,
     compressor: Option<Compressor>,
     has_ended: bool,
@@ -81,6 +83,7 @@ impl Receiver {
             listing: Vec::new(),
             entries: 0,
             streaming: None,
+            compresses: true,
             decompressor: None,
             compressor: None,
             has_ended: false,
@@ -126,6 +129,8 @@ impl Receiver {
         let content = (content, self.listing.len() as u64);
         self.all.add_file(ext4::ROOT, initial::LISTING.as_bytes(), with, content)?;
         self.all.finish()?;
+        drop(self.listing);
+        crate::memory::trim();
         tracing::debug!(entries = self.entries, "initial upload written");
         Ok(self.index)
     }
@@ -178,13 +183,14 @@ impl Receiver {
     }
 
     fn hello(&mut self, hello: v1::FilesHello) -> Result<Frame, Stop> {
-        self.compressor = hello.packed.then(|| Compressor::new(0)).transpose()?;
+        self.compressor =
+            (hello.packed && self.compresses).then(|| Compressor::new(0)).transpose()?;
         let ready = v1::FilesReady {
             protocol: wire::GROUPS_VERSION,
             // As `Root::birth` will find it.
             incarnation: [u64::from(self.folder).to_le_bytes(), self.now_ns.to_le_bytes()].concat(),
             index: self.index(),
-            packed: true,
+            packed: self.compresses,
             live: true,
             parts: Vec::new(),
             window_log: WINDOW_LOG,

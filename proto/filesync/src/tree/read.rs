@@ -169,6 +169,10 @@ fn next_data(fd: &OwnedFd, offset: u64, size: u64) -> io::Result<Option<u64>> {
     if offset >= size {
         return Ok(None);
     }
+    // Most files have one block, and reading it costs no more than looking for a hole.
+    if size <= BLOCK as u64 {
+        return Ok(Some(offset));
+    }
     match sys::seek(fd, SeekFrom::Data(offset)) {
         Ok(data) => Ok(Some(data - data % BLOCK as u64)
             .map(|start| start.max(offset))
