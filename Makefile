@@ -279,9 +279,9 @@ soak: tools test-guests ## Run the long forms: 200 kills, 30 minutes of fault in
 fuzz: ## Run each fuzz target for FUZZ_SECONDS (default 600)
 	@tests/fuzz/run.sh $${FUZZ_SECONDS:-600}
 
-bench: release ## Benchmark against comparable tools and update docs/performance.md
+bench: release ## Benchmark against comparable tools and update docs/performance.md (subset: ARGS=--start)
 	@tests/setup/packages.sh bench
-	cargo run --release -p towline-benches -- --bin-dir $(TARGET)/release
+	cargo run --release -p towline-benches -- --bin-dir $(TARGET)/release $(ARGS)
 
 clean: ## Remove build output
 	cargo clean

@@ -1,4 +1,4 @@
-//! Baseline for a cold start: the time from spawning the VMM to the guest agent's hello. It uses
+//! Baselines for a cold and a warm start: the time from spawning the VMM to the guest agent's hello. It uses
 //! the same VMM, kernel and initramfs as a node, with no other Towline component running.
 
 use std::path::{Path, PathBuf};
@@ -18,18 +18,37 @@ pub(crate) fn once(
     guest_agent: &Path,
     shape: (u32, u64),
 ) -> anyhow::Result<Duration> {
+    time(cache, guest_agent, shape, false)
+}
+
+/// Restores one VM from the cache's template and returns the time taken.
+pub(crate) fn restore(
+    cache: &Path,
+    guest_agent: &Path,
+    shape: (u32, u64),
+) -> anyhow::Result<Duration> {
+    time(cache, guest_agent, shape, true)
+}
+
+fn time(
+    cache: &Path,
+    guest_agent: &Path,
+    shape: (u32, u64),
+    is_warm: bool,
+) -> anyhow::Result<Duration> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()
         .context("starting the runtime")?;
-    runtime.block_on(boot(cache.to_owned(), guest_agent, shape))
+    runtime.block_on(start(cache.to_owned(), guest_agent, shape, is_warm))
 }
 
-async fn boot(
+async fn start(
     cache_dir: PathBuf,
     guest_agent: &Path,
     (cpus, memory_mib): (u32, u64),
+    is_warm: bool,
 ) -> anyhow::Result<Duration> {
     let kernel = kernel::ensure(&cache_dir, &|_| {})?;
     let initramfs = initramfs::ensure(&cache_dir, &kernel, guest_agent)?;
@@ -63,7 +82,10 @@ async fn boot(
         console: false,
     };
     let start = Instant::now();
-    let vm = driver.boot(&spec).await?;
+    let vm = match is_warm {
+        true => driver.restore(&spec).await?.context("the cache has no template of this shape")?,
+        false => driver.boot(&spec).await?,
+    };
     let link = GuestLink::connect(&vm, [7; 32], HELLO_TIMEOUT).await;
     let took = start.elapsed();
     vm.kill().context("killing the guest")?;

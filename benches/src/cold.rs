@@ -16,7 +16,7 @@ use crate::{Goals, Row, bare_boot};
 /// CPUs and MiB of memory for both VMs. The CPU count is capped at the machine's.
 const SHAPE: (u32, u64) = (2, 2048);
 
-fn shape() -> (u32, u64) {
+pub(crate) fn shape() -> (u32, u64) {
     let available = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     (SHAPE.0.min(u32::try_from(available).unwrap_or(u32::MAX)), SHAPE.1)
 }

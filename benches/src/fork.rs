@@ -45,13 +45,13 @@ pub(crate) fn measure(cluster: &Cluster, runs: usize, goals: &Goals) -> anyhow::
     let (took, cold) = (ms(time(&copied)), ms(time(&booted)));
     Ok(vec![
         Row {
-            label: "`tow fork -n 4` of a running sandbox, all four answering `tow exec`",
+            label: "`tow fork -n 4`, until all four answer `tow exec`",
             goal: goals.fork.1,
             measured: format!("{share:.2} × ({took} against {cold}, {runs} runs)"),
             met: share <= goals.fork.0,
         },
         Row {
-            label: "memory of those four VMMs (PSS)",
+            label: "memory of the four forks' VMMs (PSS)",
             goal: "≤ 0.5 × four booted VMMs",
             measured: format!(
                 "{memory_share:.2} × ({} against {} MiB)",

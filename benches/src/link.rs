@@ -1,13 +1,14 @@
 //! `make bench-link`: file sync, port forwarding and keystroke latency over an emulated 100 Mbit/s
 //! link, compared with rsync, tar, unison and ssh over TCP Cubic on the same link.
 //!
-//! Sandboxes use the `process` driver, so that CPU emulation does not affect the results.
+//! Most sandboxes use the `process` driver, so that CPU emulation does not affect the results.
 
 mod attached;
 mod baselines;
 mod edits;
 mod files;
-mod folders;
+mod first;
+pub(crate) mod folders;
 mod install;
 mod keystrokes;
 mod large;
@@ -43,7 +44,7 @@ pub(crate) struct LinkArgs {
     /// Number of runs of each link benchmark
     #[arg(long, default_value_t = 5)]
     link_runs: usize,
-    /// Run only these link benchmarks, without writing the table
+    /// Run only these link benchmarks, and write only the table of `first`
     #[arg(long, value_name = "PARTS", value_delimiter = ',', requires = "link")]
     pub(crate) only: Vec<Part>,
     /// Length of the link outage in minutes
@@ -54,13 +55,15 @@ pub(crate) struct LinkArgs {
 /// A benchmark that can run on its own. The variants are in table order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Part {
+    /// First sync of a new sandbox, which has a table of its own
+    First,
     /// Throughput and latency of a published port
     Ports,
     /// Fairness between a published port and a TCP flow
     Share,
     /// Keystroke latency during an upload
     Keys,
-    /// Initial sync of a folder
+    /// First sync of a running sandbox
     Files,
     /// Edit latency with 10,000 files
     Edits,
@@ -77,6 +80,7 @@ pub(crate) enum Part {
 impl Part {
     fn measure(self, bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
         match self {
+            Self::First => first::measure(bench),
             Self::Ports => ports::measure(bench),
             Self::Share => ports::share_a_link(bench),
             Self::Keys => keystrokes::measure(bench),
@@ -133,21 +137,23 @@ impl Bench<'_> {
     }
 }
 
-/// Runs the selected benchmarks, or all of them if none is selected.
-pub(crate) fn measure(args: &LinkArgs) -> anyhow::Result<Vec<Row>> {
+/// Runs the selected benchmarks, or all of them if none is selected. Returns the rows of
+/// [`Part::First`], and the others.
+pub(crate) fn measure(args: &LinkArgs) -> anyhow::Result<(Vec<Row>, Vec<Row>)> {
     let fleet = Fleet::on_lan(&[MEMBER], &[NODE]).map_err(anyhow::Error::msg)?;
     fleet.lan().use_congestion_control("cubic").map_err(anyhow::Error::msg)?;
     Busybox::find().map_err(anyhow::Error::msg)?.import(&fleet.laptop);
     let ssh = Ssh::between(fleet.laptop.root(), fleet.lan(), LAPTOP, NODE)?;
     let away = Duration::from_secs(60 * args.away);
     let bench = Bench { fleet: &fleet, ssh: &ssh, runs: args.link_runs, away };
-    let mut rows = Vec::new();
+    let (mut first, mut others) = (Vec::new(), Vec::new());
     for part in Part::value_variants() {
         if args.only.is_empty() || args.only.contains(part) {
+            let rows = if *part == Part::First { &mut first } else { &mut others };
             rows.extend(crate::report(part.measure(&bench)?));
         }
     }
-    Ok(rows)
+    Ok((first, others))
 }
 
 /// Formats the results for both round-trip times as `A / B`.

@@ -5,6 +5,7 @@
 //! docs/performance.md. A missed goal does not fail the run.
 
 mod bare_boot;
+mod chart;
 mod cold;
 mod control;
 mod density;
@@ -14,9 +15,11 @@ mod fork;
 mod idle;
 mod link;
 mod machine;
+mod page;
 mod pull;
 mod save;
 mod ssh;
+mod start;
 mod stats;
 mod terraform;
 mod throughput;
@@ -28,6 +31,10 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::Parser;
 use towline_end_to_end::Cluster;
+
+use towline_end_to_end::cluster::BOOT;
+
+use page::write;
 
 /// Benchmark Towline against baseline tools
 #[derive(Debug, Parser)]
@@ -56,6 +63,9 @@ struct Args {
     /// Run only the `tow save` benchmarks, without writing the table
     #[arg(long)]
     save: bool,
+    /// Run only the benchmarks of start, first sync and forks, and write their table
+    #[arg(long)]
+    start: bool,
     /// Run only the control plane benchmarks, against etcd
     #[arg(long)]
     control: bool,
@@ -99,6 +109,19 @@ struct Row {
 
 impl Row {
     const NO_GOAL: &str = "for information";
+
+    /// Compares a time with its peer's. `goal` is the highest ratio and its text.
+    fn against(
+        label: &'static str,
+        goal: (f64, &'static str),
+        ours: Duration,
+        peer: Duration,
+    ) -> Self {
+        let ratio = stats::ratio(ours, peer);
+        let [ours, peer] = [ours, peer].map(|time| time.as_secs_f64());
+        let measured = format!("{ratio:.2} × ({ours:.2} against {peer:.2} s)");
+        Self { label, goal: goal.1, measured, met: ratio <= goal.0 }
+    }
 }
 
 #[expect(clippy::print_stdout, clippy::print_stderr, reason = "the program's output is the table")]
@@ -107,7 +130,8 @@ fn main() -> anyhow::Result<()> {
     let bin_dir = args.bin_dir.canonicalize().context("resolving --bin-dir")?;
     if args.nested {
         let cluster = booting(&bin_dir)?;
-        let rows = vmm_benchmarks(&cluster, &bin_dir, &args, &Goals::NESTED)?.concat();
+        let mut rows = starts(&cluster, &bin_dir, &args, &Goals::NESTED)?;
+        rows.extend(report(fork::measure(&cluster, args.fork_runs, &Goals::NESTED)?));
         println!("{}", table(&rows, Some("Cloud Hypervisor under an emulated KVM")));
         println!("Warm, ready and their cold starts: {}", Goals::NESTED.shape.join(" "));
         return Ok(());
@@ -123,10 +147,10 @@ fn main() -> anyhow::Result<()> {
         return if writes { write(&table, "make bench-control") } else { Ok(()) };
     }
     if args.link {
-        let table = table(&link::measure(&args.link_args)?, None);
-        println!("{table}");
+        let (first, others) = link::measure(&args.link_args)?;
+        publish(&first, Some(EMULATED), args.write.then_some(page::FIRST_SYNC))?;
         let writes = args.write && args.link_args.only.is_empty();
-        return if writes { write(&table, "make bench-link") } else { Ok(()) };
+        return publish(&others, None, writes.then_some("make bench-link"));
     }
     if args.terraform {
         println!("{}", table(&terraform::measure(&bin_dir)?, None));
@@ -138,33 +162,45 @@ fn main() -> anyhow::Result<()> {
         println!("{}", table(&rows, None));
         return Ok(());
     }
-    let (egress, many, saves) = if root {
+    let mut rows = report(start::measure(&bin_dir, args.warm_runs)?);
+    rows.extend(report(forks(&bin_dir, args.fork_runs)?));
+    publish(&rows, Some(EMULATED), args.write.then_some(page::START))?;
+    if args.start {
+        return Ok(());
+    }
+    let (egress, many) = if root {
         let egress = egress::measure(&bin_dir, args.egress_runs)?;
-        let many = density::measure(&bin_dir, args.idle_sandboxes)?;
-        (egress, many, save::measure(&bin_dir, args.save_runs)?)
+        (egress, density::measure(&bin_dir, args.idle_sandboxes)?)
     } else {
         eprintln!("SKIPPED: the `process` driver's figures need root");
         Default::default()
     };
     let pulls = pull::measure(&bin_dir, args.pull_runs)?;
     let cluster = booting(&bin_dir)?;
-    let [cold, warm, forks] = vmm_benchmarks(&cluster, &bin_dir, &args, &Goals::EMULATED)?;
     let rows = [
-        cold,
-        warm,
-        forks,
+        starts(&cluster, &bin_dir, &args, &Goals::EMULATED)?,
         exec::measure(&cluster, args.exec_runs)?,
         throughput::measure(&cluster)?,
         idle::measure(&cluster)?,
         pulls,
         egress,
         many,
-        saves,
     ]
     .concat();
-    let table = table(&rows, Some("QEMU with emulation (TCG)"));
+    publish(&rows, Some(EMULATED), args.write.then_some("make bench"))
+}
+
+const EMULATED: &str = "QEMU with emulation (TCG)";
+
+/// Prints the table of any rows, and writes it after the marker with this name.
+#[expect(clippy::print_stdout, reason = "the program's output is the table")]
+fn publish(rows: &[Row], vmm: Option<&str>, marker: Option<&str>) -> anyhow::Result<()> {
+    if rows.is_empty() {
+        return Ok(());
+    }
+    let table = table(rows, vmm);
     println!("{table}");
-    if args.write { write(&table, "make bench") } else { Ok(()) }
+    marker.map_or(Ok(()), |marker| write(&table, marker))
 }
 
 /// Goals that differ between emulated guests and nested KVM.
@@ -201,17 +237,22 @@ fn booting(bin_dir: &Path) -> anyhow::Result<Cluster> {
     Ok(cluster.with("TOWLINE_WARM", "off"))
 }
 
-fn vmm_benchmarks(
+fn forks(bin_dir: &Path, runs: usize) -> anyhow::Result<Vec<Row>> {
+    let cluster = booting(bin_dir)?;
+    cluster.tow(["up", "--detach"]).finish(BOOT).ok();
+    cold::import(&cluster)?;
+    fork::measure(&cluster, runs, &Goals::EMULATED)
+}
+
+/// Measures cold, warm and ready starts.
+fn starts(
     cluster: &Cluster,
     bin_dir: &Path,
     args: &Args,
     goals: &Goals,
-) -> anyhow::Result<[Vec<Row>; 3]> {
-    Ok([
-        report(cold::measure(cluster, args.cold_runs, goals)?),
-        report(warm::measure(cluster, bin_dir, args.warm_runs, goals)?),
-        report(fork::measure(cluster, args.fork_runs, goals)?),
-    ])
+) -> anyhow::Result<Vec<Row>> {
+    let cold = report(cold::measure(cluster, args.cold_runs, goals)?);
+    Ok([cold, report(warm::measure(cluster, bin_dir, args.warm_runs, goals)?)].concat())
 }
 
 /// Prints rows as soon as they are measured, because later benchmarks may be slow or fail.
@@ -233,17 +274,4 @@ fn table(rows: &[Row], vmm: Option<&str>) -> String {
         text += &format!("| {} | {} | {} | {met} |\n", row.label, row.goal, row.measured);
     }
     text
-}
-
-const END: &str = "<!-- end of figures -->";
-
-/// Replaces the table after the marker of `command` in docs/performance.md.
-fn write(table: &str, command: &str) -> anyhow::Result<()> {
-    let page = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../docs/performance.md");
-    let text = std::fs::read_to_string(&page).context("reading docs/performance.md")?;
-    let begin = format!("<!-- figures: written by {command} -->\n");
-    let (before, rest) = text.split_once(&begin).context("start marker not found")?;
-    let (_, after) = rest.split_once(END).context("end marker not found")?;
-    std::fs::write(&page, format!("{before}{begin}{table}{END}{after}"))
-        .context("writing the table")
 }

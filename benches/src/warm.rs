@@ -40,7 +40,7 @@ pub(crate) fn measure(
         cold::import(cluster)
     };
     bring_up(&restoring)?;
-    wait_for_template(&restoring, goals.shape)?;
+    wait_for_template(&restoring, IMAGES[0].0, goals.shape)?;
     // The clusters share a cache, which already has the template.
     bring_up(&waiting)?;
     let mut rows = Vec::new();
@@ -81,10 +81,15 @@ fn once_ready(cluster: &Cluster, image: &str, shape: &[&str]) -> anyhow::Result<
     }
 }
 
-fn wait_for_template(cluster: &Cluster, shape: &[&str]) -> anyhow::Result<()> {
+/// Starts sandboxes until one is restored from a template.
+pub(crate) fn wait_for_template(
+    cluster: &Cluster,
+    image: &str,
+    shape: &[&str],
+) -> anyhow::Result<()> {
     let until = Instant::now() + TEMPLATE_TIMEOUT;
     loop {
-        let (took, how) = start(cluster, IMAGES[0].0, shape)?;
+        let (took, how) = start(cluster, image, shape)?;
         if how == "warm" {
             return Ok(());
         }

@@ -1,4 +1,4 @@
-//! Initial sync of a project folder, compared with tools that copy it over ssh. Also measures a
+//! First sync of a project folder into a running sandbox, compared with tools that copy it over ssh. Also measures a
 //! sync into a second sandbox, and a sync after one edit.
 
 use std::fs;
@@ -47,7 +47,7 @@ pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     let big = bench.on_each(LOSSY, |bench| sample_link(bench, &big, &fast, bench.few_runs()))?;
     let edits = bench.on_each(0, |bench| edit_by_rsync(bench, &sources))?;
     let mut first_copy = first(
-        "10,000 source files into an empty sandbox and a first command, 20 / 80 ms",
+        "10,000 source files into a running, empty sandbox and a first command, 20 / 80 ms",
         "≤ 1.7 / 2.2 s, and faster than all baselines",
         &clear,
         GOAL_S,

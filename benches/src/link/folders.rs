@@ -73,7 +73,7 @@ pub(super) fn big(path: &Path) -> anyhow::Result<Folder> {
 }
 
 /// Writes `count` small files. Hard links would be quicker, but sync treats them specially.
-pub(super) fn small(path: &Path, count: usize) -> anyhow::Result<()> {
+pub(crate) fn small(path: &Path, count: usize) -> anyhow::Result<()> {
     for number in 0..count {
         let directory = path.join((number / FILES_PER_DIR).to_string());
         if number % FILES_PER_DIR == 0 {
