@@ -85,6 +85,9 @@ class Gpus(unittest.TestCase):
         self.assertEqual(one.sh(f"touch /own; {libraries}"), "library")
         self.assertEqual([change["path"] for change in cluster.json("diff", one.name)], ["/own"])
 
+        (cluster.root / "work/file").write_text("uploaded")
+        self.assertEqual(cluster.tow("run", "--rm", "--gpus=1", *cluster.flags(), "--", "cat", "file").out, "uploaded")
+
         idle = cluster.create("--gpus=1", "--gpu-idle=2s")
         idle.until_phase("stopped")
         self.assertIn("GPU", idle.inspect()["reason"])

@@ -1,11 +1,13 @@
 """The node writes a new sandbox's folder into its disk, and sync continues from there."""
 import os
+import signal
 import sqlite3
 import unittest
+from concurrent.futures import ThreadPoolExecutor
 
 import images
 from clusters import embedded, fleet
-from harness import run
+from harness import processes, run, wait_for
 from network import unique
 
 DESCRIBE = """find . -mindepth 1 -type f | sort | xargs stat -c '%n %a %s %Y'
@@ -13,6 +15,8 @@ DESCRIBE = """find . -mindepth 1 -type f | sort | xargs stat -c '%n %a %s %Y'
     find . -type f | sort | xargs cat | md5sum"""
 # The node gives all of its files one change time. The guest agent writes them one by one.
 CHANGE_TIMES = "stat -c %z many/* | sort -u | wc -l"
+
+SANDBOXES = "data/towline/node/sandboxes"
 
 
 class InitialUpload(unittest.TestCase):
@@ -36,6 +40,11 @@ class InitialUpload(unittest.TestCase):
     def sh(self, script, *flags, check=True, **shape):
         words = ["run", *self.client.flags(**shape), *flags, "--", "sh", "-ec", script]
         return self.client.tow(*words, cwd=self.root, check=check)
+
+    def process(self, command):
+        found = {int(pid) for pid in run("pgrep", "-f", command).out.split()}
+        [pid] = found.intersection(processes(self.client.root))
+        return pid
 
     def assert_agree(self, **shape):
         here = run("busybox", "sh", "-ec", DESCRIBE, cwd=self.root).out
@@ -82,6 +91,22 @@ class InitialUpload(unittest.TestCase):
         database.close()
         self.assertEqual(self.sh(f"ls app.db*; {CHANGE_TIMES}").out, "app.db\napp.db-journal\n1")
         self.change_both_sides()
+
+    def test_a_start_that_waits_for_its_upload_survives_the_node_agent(self):
+        self.folder(embedded())
+        self.sh("true")
+        self.client.remove_all()
+        daemon, node_agent = (self.process(name) for name in ["tow daemon", "towline-node-agent"])
+        os.kill(daemon, signal.SIGSTOP)
+        with ThreadPoolExecutor() as pool:
+            try:
+                ran = pool.submit(self.sh, "./short")
+                wait_for("the start", lambda: any(self.client.root.glob(f"{SANDBOXES}/*/state")))
+                os.kill(node_agent, signal.SIGKILL)
+            finally:
+                os.kill(daemon, signal.SIGCONT)
+            self.assertEqual(ran.result().out, "ran")
+        self.assert_agree()
 
     def test_a_folder_that_exceeds_the_disk_is_an_error(self):
         self.folder(embedded())

@@ -12,6 +12,7 @@ mod pause;
 mod prepare;
 mod quarantine;
 mod start;
+mod upload;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -48,7 +49,7 @@ use crate::store::{State, Store, StoreError};
 use crate::streams;
 use crate::traces::Traces;
 use crate::vm::template_queue::TemplateQueue;
-use crate::vm::{Hypervisor, HypervisorError, Hypervisors, Vm};
+use crate::vm::{Hypervisor, HypervisorError, Hypervisors, Vm, ext4};
 
 /// Timeout for a guest's response to a ping.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(50);
@@ -149,9 +150,12 @@ impl EffectExecutor {
             }
         }
         let assignment = &record.assignment;
+        // Nothing has run on a disk whose initial upload was still being written.
+        let has_disk = !ext4::is_unfinished(&dir.upper()).unwrap_or(false);
         let started = |state: &State| {
-            record.came_up
-                || (state.epoch, state.generation) == (assignment.epoch, assignment.generation)
+            let is_current =
+                (state.epoch, state.generation) == (assignment.epoch, assignment.generation);
+            record.came_up || is_current && has_disk
         };
         match dir.state().filter(started) {
             _ if record.rest.is_some() => FoundVm::None,

@@ -17,7 +17,6 @@ use towline_telemetry::trace::Span;
 
 use super::gpus::GPU_START_TIMEOUT;
 use super::pause::{VMM_COMMAND_TIMEOUT, failure_reason};
-use super::prepare::disk_failure;
 use super::{EffectExecutor, kill_and_wait};
 use crate::crashes;
 use crate::error::{chain, permanent, transient};
@@ -27,7 +26,7 @@ use crate::host::boot_id;
 use crate::image::Image;
 use crate::sandbox::guest_config::{guest_configure, random, unix_ns};
 use crate::sandbox::ready::ReadyGuest;
-use crate::sandbox::upload::{self, InitialUpload};
+use crate::sandbox::upload::InitialUpload;
 use crate::store::State;
 use crate::usage::Probe;
 use crate::vm::guest_link::GuestLink;
@@ -168,6 +167,7 @@ impl EffectExecutor {
         if !assignment.gpus.is_empty() {
             let mut upload = begin_upload();
             let gpus = self.assign_gpus(assignment).await?;
+            self.finish_upload_for(driver.as_ref(), assignment, &mut upload).await?;
             let part = Span::child_of_current("boot");
             let vm = driver.boot_with_gpus(&spec, &gpus.devices).await;
             drop(part);
@@ -197,10 +197,7 @@ impl EffectExecutor {
             }
         }
         let mut upload = upload.unwrap_or_else(begin_upload);
-        if !driver.capabilities().own_kernel {
-            // This driver mounts the disk when it starts the sandbox.
-            self.finish_upload(assignment, &mut upload).await?;
-        }
+        self.finish_upload_for(driver.as_ref(), assignment, &mut upload).await?;
         let mut adopt_guest = async |vm, bound| {
             let vm = self.started_vm(assignment.sandbox, Arc::new(vm));
             let supervisor = self.supervisor(run, assignment, &vm, secret, Some(&image));
@@ -230,24 +227,6 @@ impl EffectExecutor {
             self.templates.request(spec.shape());
         }
         Ok(StartedBy::Boot)
-    }
-
-    fn begin_upload(&self, assignment: &Assignment, image: &Image) -> InitialUpload {
-        let disk = self.store.sandbox(assignment.sandbox).upper();
-        let is_client_local = self.images.is_embedded();
-        InitialUpload::begin(&self.gates, assignment, &disk, &image.config.user, is_client_local)
-    }
-
-    async fn finish_upload(
-        &self,
-        assignment: &Assignment,
-        upload: &mut InitialUpload,
-    ) -> Result<(), Failure> {
-        if !upload::is_expected(assignment) {
-            return Ok(());
-        }
-        let disk = self.store.sandbox(assignment.sandbox).upper();
-        upload.finish(&assignment.spec, disk).await.map_err(disk_failure)
     }
 
     /// Adds a start to the sandbox's history.

@@ -7,7 +7,7 @@ use tempfile::NamedTempFile;
 
 use super::*;
 
-const NOW_NS: i64 = 1_800_000_000_123_456_789;
+const NOW_NS: i64 = 1_700_000_000_123_456_789;
 const WITH: Attributes = Attributes { mode: 0o750, uid: 70_000, gid: 80_000, mtime_ns: NOW_NS };
 
 /// Returns a disk whose first mebibytes are not zero, and a file system on it.

@@ -63,6 +63,16 @@ fn apply(root: &Path, edit: &Edit) {
     };
 }
 
+/// Builds a tree without excluded paths, as an upload does, and adopts its listing.
+fn adopt(folder: &Path, edits: &[Edit]) -> Listing {
+    edits.iter().for_each(|edit| apply(folder, edit));
+    let root = Root::open(folder).unwrap();
+    for path in scan(&root, OPTIONS, &|_| false).unwrap().left.keys() {
+        apply(folder, &Edit::Remove(path.as_path().into()));
+    }
+    Listing::adopt(&root, scan(&root, OPTIONS, &|_| false).unwrap().entries).unwrap()
+}
+
 /// Clears the fields that depend on timing, and the inodes of directories and symlinks.
 fn settled(entries: &BTreeMap<TreePath, Entry>) -> BTreeMap<TreePath, Entry> {
     let settle = |entry: &Entry| {
@@ -78,11 +88,17 @@ fn settled(entries: &BTreeMap<TreePath, Entry>) -> BTreeMap<TreePath, Entry> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
     #[test]
-    fn refresh_equals_a_new_scan(edits in prop::collection::vec(edit(), 1..40)) {
+    fn refresh_equals_a_new_scan(
+        uploaded in prop::option::of(prop::collection::vec(edit(), 1..30)),
+        edits in prop::collection::vec(edit(), 1..40),
+    ) {
         let scratch = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         let root = Root::open(scratch.path()).unwrap();
-        let mut listing = Listing::default();
-        let mut known = BTreeMap::new();
+        let mut listing = match uploaded {
+            Some(uploaded) => adopt(scratch.path(), &uploaded),
+            None => Listing::default(),
+        };
+        let mut known = listing.scan().entries.clone();
         for edit in edits.iter().chain([&Edit::Refresh]) {
             apply(scratch.path(), edit);
             if !matches!(edit, Edit::Refresh) {
