@@ -62,6 +62,9 @@ const MAX_THROTTLE: [Duration; 2] = [Duration::from_millis(50), Duration::from_s
 const FLUSH_DELAY: Duration = Duration::from_secs(5);
 const MAX_FLUSH_DELAY: Duration = Duration::from_secs(60);
 
+/// The progress message while a new sandbox may still be starting.
+const WAITING: &str = "waiting for the sandbox";
+
 /// Capacity of the queue of barrier requests.
 const REQUEST_QUEUE_LEN: usize = 16;
 
@@ -229,8 +232,12 @@ async fn run_session(
     engine.git.upload_only = opener.volume().is_some_and(|volume| volume.upload_only);
     engine.restriction_source = opener.restrictions();
     let is_new = engine.state.head.incarnation.is_empty();
-    let looking = prescan(engine, progress);
+    let looking = prescan(engine, progress.clone());
     let (mut engine, mut opened) = tokio::join!(looking, open(&opener, false, is_new));
+    if is_new {
+        progress(WAITING.to_owned());
+    }
+    drop(progress);
     let mut requests = VecDeque::from_iter(first);
     if requests.is_empty() {
         // A later request needs a fresh scan.
@@ -241,6 +248,7 @@ async fn run_session(
     loop {
         // Only a refusal invalidates the ticket, which commands and ports also need to reconnect.
         let mut was_refused = false;
+        let mut is_starting = false;
         let (OpenError { error, retry }, timeout) = match opened {
             Ok(Stream { reader, writer, held }) => {
                 let waiting = std::mem::take(&mut requests);
@@ -251,11 +259,13 @@ async fn run_session(
                 requests = ended.requests;
                 if std::mem::take(&mut engine.is_initial_upload) {
                     // The guest takes over, however the node's part ended.
+                    requests.iter().for_each(|request| (request.progress)(WAITING.to_owned()));
                     opened = open(&opener, false, true).await;
                     continue;
                 }
                 let Err(error) = ended.why else { return };
                 was_refused = matches!(error, SyncError::Refused { .. });
+                is_starting = error.is_not_running() && engine.state.head.incarnation.is_empty();
                 if let Some(held) = ended.held {
                     retries.answered(held);
                 }
@@ -303,7 +313,8 @@ async fn run_session(
                 }
             }
         } else {
-            requests.iter().for_each(|request| (request.progress)(retries.text()));
+            let text = if is_starting { WAITING.to_owned() } else { retries.text() };
+            requests.iter().for_each(|request| (request.progress)(text.clone()));
             tokio::time::sleep(pause).await;
         }
         began = Instant::now();
