@@ -3,20 +3,16 @@
 #![expect(unsafe_code, reason = "glibc's allocator is configured through C functions")]
 
 /// Allocations of at least this size get their own mapping, which is unmapped when freed. Setting
-/// it stops glibc from raising it dynamically. Frames are smaller, so they reuse their pages.
-const MMAP_THRESHOLD: libc::c_int = 1 << 20;
-
-/// Free memory that stays at the end of an arena.
-const TRIM_THRESHOLD: libc::c_int = 2 << 20;
+/// it stops glibc from raising it dynamically.
+const MMAP_THRESHOLD: libc::c_int = 256 << 10;
 /// Maximum number of arenas; each retains its own free memory.
 const ARENAS_MAX: libc::c_int = 4;
 
 /// Configures the allocator. Call it before the first thread starts.
 pub fn tune_malloc() {
-    // SAFETY: these options take any number and only change how glibc allocates from here on.
+    // SAFETY: both options take any number and only change how glibc allocates from here on.
     unsafe {
         libc::mallopt(libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD);
-        libc::mallopt(libc::M_TRIM_THRESHOLD, TRIM_THRESHOLD);
         libc::mallopt(libc::M_ARENA_MAX, ARENAS_MAX);
     }
 }

@@ -294,7 +294,7 @@ pub(crate) fn walk(
     denied.sort();
     let manifest = lay_out(listings, &denied_inodes, &mut summary)?;
     let paths = walk.probes.into_inner().unwrap_or_else(PoisonError::into_inner);
-    let probes = Probes { plan, secret_inodes: walk.secret_inodes, paths, began_ns };
+    let probes = Probes::new(plan, walk.secret_inodes, &paths, began_ns);
     Ok(Walked { manifest, summary, denied, probes })
 }
 

@@ -4,6 +4,7 @@
 //! They do not cover files that were modified in place: see `Server::with_cutoff`.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::os::fd::BorrowedFd;
 
 use rustix::fs::{AtFlags, Stat};
@@ -52,37 +53,54 @@ impl Probe {
     pub(super) fn planned(path: &[u8], stat: Option<&Stat>) -> Self {
         Self(path.into(), stat.map(|stat| Seen::of(stat, !is_dir(*stat))))
     }
-
-    fn holds(&self, root: BorrowedFd<'_>) -> bool {
-        let with_content = self.1.is_some_and(|seen| seen.ctime_ns.is_some());
-        let now = rustix::fs::statat(root, &*self.0, AtFlags::SYMLINK_NOFOLLOW).ok();
-        now.map(|stat| Seen::of(&stat, with_content)) == self.1
-    }
 }
 
 /// Everything that a walk depends on.
 #[derive(Debug)]
 pub(crate) struct Probes {
-    pub(super) plan: Plan,
-    pub(super) secret_inodes: BTreeSet<(u64, u64)>,
-    pub(super) paths: Vec<Probe>,
+    plan: Plan,
+    secret_inodes: BTreeSet<(u64, u64)>,
+    /// All paths in one allocation. Separate ones would pin the walk's freed memory.
+    paths: Vec<u8>,
+    states: Vec<(Range<usize>, Option<Seen>)>,
     /// The start of the walk, in Unix nanoseconds.
-    pub(super) began_ns: i64,
+    began_ns: i64,
 }
 
 impl Probes {
+    pub(super) fn new(
+        plan: Plan,
+        secret_inodes: BTreeSet<(u64, u64)>,
+        probes: &[Probe],
+        began_ns: i64,
+    ) -> Self {
+        let mut paths = Vec::new();
+        let state = |Probe(path, seen): &Probe| {
+            paths.extend_from_slice(path);
+            (paths.len() - path.len()..paths.len(), *seen)
+        };
+        let states = probes.iter().map(state).collect();
+        Self { plan, secret_inodes, paths, states, began_ns }
+    }
+
     /// Returns whether a walk for this home directory would list the same entries again.
     pub(crate) fn hold(&self, root: BorrowedFd<'_>, home: &[u8]) -> bool {
         let racy = self.began_ns - RACY_NS..crate::local::coarse_now_ns() + RACY_NS;
-        let mut times = self.paths.iter().filter_map(|probe| probe.1?.ctime_ns);
+        let mut times = self.states.iter().filter_map(|(_, seen)| (*seen)?.ctime_ns);
         if times.any(|ctime_ns| racy.contains(&ctime_ns)) {
             return false;
         }
         let (home, links) = follow(root, home);
-        let holds = |part: &[Probe]| part.iter().all(|probe| probe.holds(root));
+        let holds = |(path, then): &(Range<usize>, Option<Seen>)| {
+            let with_content = then.is_some_and(|seen| seen.ctime_ns.is_some());
+            let now =
+                rustix::fs::statat(root, &self.paths[path.clone()], AtFlags::SYMLINK_NOFOLLOW);
+            now.ok().map(|stat| Seen::of(&stat, with_content)) == *then
+        };
         std::thread::scope(|scope| {
-            let parts = self.paths.chunks(self.paths.len().div_ceil(THREADS).max(1));
-            let threads: Vec<_> = parts.map(|part| scope.spawn(move || holds(part))).collect();
+            let parts = self.states.chunks(self.states.len().div_ceil(THREADS).max(1));
+            let threads: Vec<_> =
+                parts.map(|part| scope.spawn(move || part.iter().all(holds))).collect();
             Plan::new(root, &home, &links) == self.plan
                 && secret_inodes(root, &home) == self.secret_inodes
                 && threads.into_iter().all(|thread| thread.join().unwrap_or(false))
