@@ -17,7 +17,7 @@ use towline_proto::ids::SandboxId;
 use towline_proto::v1::UsageReport;
 
 use crate::access::meter::Meter;
-use crate::access::procfs;
+use crate::access::procfs::Processes;
 use crate::crashes;
 use crate::host::boottime;
 use crate::vm::Vm;
@@ -37,9 +37,9 @@ pub(crate) struct Probe {
 
 impl Probe {
     /// Returns `None` once the VM has ended. Blocks.
-    fn sample(&self) -> Option<Sample> {
+    fn sample(&self, processes: &mut Processes) -> Option<Sample> {
         let vm = self.vm.upgrade().filter(|vm| vm.is_running())?;
-        let used = procfs::used(vm.identity().pid, vm.is_process_sandbox())?;
+        let used = processes.used(vm.identity().pid, vm.is_process_sandbox())?;
         Some(Sample {
             at: boottime(),
             unix: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(),
@@ -87,7 +87,7 @@ impl Usage {
     /// Measures a sandbox that is about to end, so that its project is charged for its last seconds.
     pub(crate) fn settle(self: &Arc<Self>, sandbox: SandboxId) -> tokio::task::JoinHandle<()> {
         let usage = Arc::clone(self);
-        crashes::spawn_blocking(move || usage.measure(sandbox))
+        crashes::spawn_blocking(move || usage.measure(&[sandbox]))
     }
 
     pub(crate) fn reports(&self) -> watch::Receiver<UsageReport> {
@@ -101,7 +101,7 @@ impl Usage {
             let sandboxes: Vec<SandboxId> = self.state().probes.keys().copied().collect();
             if !sandboxes.is_empty() {
                 let usage = Arc::clone(&self);
-                let measure = move || sandboxes.into_iter().for_each(|id| usage.measure(id));
+                let measure = move || usage.measure(&sandboxes);
                 // The task fails only when the node agent stops.
                 let _ = crashes::spawn_blocking(measure).await;
             }
@@ -115,10 +115,15 @@ impl Usage {
         metrics::add(&self.state().ledger, all);
     }
 
-    fn measure(&self, sandbox: SandboxId) {
+    fn measure(&self, sandboxes: &[SandboxId]) {
         let _measuring = self.measuring.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut processes = Processes::default();
+        sandboxes.iter().for_each(|sandbox| self.measure_one(*sandbox, &mut processes));
+    }
+
+    fn measure_one(&self, sandbox: SandboxId, processes: &mut Processes) {
         let Some(probe) = self.state().probes.get(&sandbox).cloned() else { return };
-        let sample = probe.sample();
+        let sample = probe.sample(processes);
         let mut state = self.state();
         // Another run may have begun in the meantime.
         if state.probes.get(&sandbox).is_none_or(|current| !current.vm.ptr_eq(&probe.vm)) {

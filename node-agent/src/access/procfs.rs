@@ -17,26 +17,40 @@ pub(crate) struct Used {
 
 /// Returns the usage of a process and, if `with_descendants`, of all processes below it. Blocks.
 pub(crate) fn used(pid: i32, with_descendants: bool) -> Option<Used> {
-    let (_, mut total) = stat(pid)?;
-    if with_descendants {
-        let mut children: BTreeMap<i32, Vec<(i32, Used)>> = BTreeMap::new();
-        for entry in fs::read_dir("/proc").ok()?.flatten() {
-            if let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok())
-                && let Some((parent, used)) = stat(pid)
-            {
-                children.entry(parent).or_default().push((pid, used));
-            }
-        }
-        let mut parents = vec![pid];
+    Processes::default().used(pid, with_descendants)
+}
+
+/// The host's processes by parent. They are read once, when they are first needed.
+#[derive(Debug, Default)]
+pub(crate) struct Processes(Option<BTreeMap<i32, Vec<(i32, Used)>>>);
+
+impl Processes {
+    /// Like [`used`]. Each descendant is counted by only one call.
+    pub(crate) fn used(&mut self, pid: i32, with_descendants: bool) -> Option<Used> {
+        let (_, mut total) = stat(pid)?;
+        let mut parents = Vec::from_iter(with_descendants.then_some(pid));
         while let Some(parent) = parents.pop() {
+            let children = self.0.get_or_insert_with(by_parent);
             for (child, used) in children.remove(&parent).unwrap_or_default() {
                 total.cpu += used.cpu;
                 total.memory_bytes += used.memory_bytes;
                 parents.push(child);
             }
         }
+        Some(total)
     }
-    Some(total)
+}
+
+fn by_parent() -> BTreeMap<i32, Vec<(i32, Used)>> {
+    let mut children: BTreeMap<i32, Vec<(i32, Used)>> = BTreeMap::new();
+    for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
+        if let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok())
+            && let Some((parent, used)) = stat(pid)
+        {
+            children.entry(parent).or_default().push((pid, used));
+        }
+    }
+    children
 }
 
 fn stat(pid: i32) -> Option<(i32, Used)> {
