@@ -18,7 +18,7 @@ const WINDOW: Duration = Duration::from_secs(60);
 /// Time for activity to end after the last sandbox is created.
 const SETTLE: Duration = Duration::from_secs(20);
 /// Node capacity that covers every sandbox's limits. The idle sandboxes do not use it.
-const CAPACITY: &str = "cpus = 100000\nmemory_mib = 10000000\ndisk_mib = 10000000\n";
+const CAPACITY: &str = "cpus = 100000\nmemory_mib = 10000000\n";
 const SHAPE: &[&str] = &["--cpus", "1", "--memory", "128MiB", "--disk", "1GiB"];
 
 /// Compares the node agent before and after creating the sandboxes.

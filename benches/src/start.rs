@@ -32,7 +32,6 @@ pub(crate) fn measure(bin_dir: &Path, runs: usize) -> anyhow::Result<Vec<Row>> {
     }
     // Memory comes first, while no process retains any from a larger folder.
     let [base, small_mib, large_mib] = [&tiny, &small, &large].map(|it| peak_mib(&cluster, it));
-    let (small_mib, large_mib) = (small_mib - base, large_mib - base);
 
     let (small_time, large_time, rsync) = first_syncs(&cluster, &small, &large)?;
     let (local, oci, restore) = starts(&cluster, &tiny, runs)?;
@@ -60,7 +59,7 @@ pub(crate) fn measure(bin_dir: &Path, runs: usize) -> anyhow::Result<Vec<Row>> {
             label: "memory for 100,000 files",
             goal: "at most 12 × that for 10,000",
             measured: format!(
-                "{:.2} × ({large_mib:.0} against {small_mib:.0} MiB)",
+                "{:.2} × ({large_mib:.0} against {small_mib:.0} MiB; {base:.0} with one file)",
                 large_mib / small_mib
             ),
             met: large_mib <= 12.0 * small_mib,
