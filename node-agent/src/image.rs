@@ -344,11 +344,13 @@ impl Images {
         crate::memory::trim();
         let digest = manifest.digest().to_string();
         let cutoff_ns = fs::read_to_string(dir.local_cutoff()).ok().and_then(|it| it.parse().ok());
-        let server = match remote {
+        let mut server = match remote {
             None => local::serve(manifest, &self.root).map_err(failed)?,
             Some(_) => Server::without_files(manifest),
         };
-        let server = cutoff_ns.into_iter().fold(server, Server::with_cutoff);
+        if let Some(cutoff_ns) = cutoff_ns {
+            server = server.with_cutoff(cutoff_ns);
+        }
         let local = Some(Arc::new(LocalImage::new(server, remote)));
         Ok(Image { digest, layers: Vec::new(), config: ImageConfig::default(), local })
     }

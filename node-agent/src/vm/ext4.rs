@@ -72,7 +72,8 @@ struct Directory {
 }
 
 impl FileSystem {
-    /// Starts a file system in the first `size_mib` of a disk. Waits for an earlier writer to end.
+    /// Starts a file system in the first `size_mib` of a disk. Fails while another is being written
+    /// there, as that of a cancelled start can be.
     pub(crate) fn create(
         disk: &Path,
         size_mib: u64,
@@ -81,7 +82,7 @@ impl FileSystem {
     ) -> io::Result<Self> {
         let geometry = Geometry::new(size_mib).ok_or(io::ErrorKind::InvalidInput)?;
         let file = File::options().write(true).open(disk)?;
-        flock(&file, FlockOperation::LockExclusive)?;
+        flock(&file, FlockOperation::NonBlockingLockExclusive)?;
         file.write_all_at(UNFINISHED, 0)?;
         let directory = |mode| Attributes { mode, uid: 0, gid: 0, mtime_ns: now_ns };
         let mut inodes = vec![None; FIRST_INODE as usize - 1];

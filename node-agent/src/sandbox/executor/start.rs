@@ -167,7 +167,7 @@ impl EffectExecutor {
         if !assignment.gpus.is_empty() {
             let mut upload = begin_upload();
             let gpus = self.assign_gpus(assignment).await?;
-            self.finish_upload_for(driver.as_ref(), assignment, &mut upload).await?;
+            self.finish_upload_before_spawn(driver.as_ref(), assignment, &mut upload).await?;
             let part = Span::child_of_current("boot");
             let vm = driver.boot_with_gpus(&spec, &gpus.devices).await;
             drop(part);
@@ -197,7 +197,7 @@ impl EffectExecutor {
             }
         }
         let mut upload = upload.unwrap_or_else(begin_upload);
-        self.finish_upload_for(driver.as_ref(), assignment, &mut upload).await?;
+        self.finish_upload_before_spawn(driver.as_ref(), assignment, &mut upload).await?;
         let mut adopt_guest = async |vm, bound| {
             let vm = self.started_vm(assignment.sandbox, Arc::new(vm));
             let supervisor = self.supervisor(run, assignment, &vm, secret, Some(&image));

@@ -17,7 +17,7 @@ impl EffectExecutor {
     }
 
     /// Waits for the upload if this driver mounts the disk when it starts a sandbox.
-    pub(super) async fn finish_upload_for(
+    pub(super) async fn finish_upload_before_spawn(
         &self,
         driver: &dyn Hypervisor,
         assignment: &Assignment,

@@ -47,6 +47,14 @@ fn empty_file_systems_of_all_sizes_are_valid() {
 }
 
 #[test]
+fn a_second_writer_is_refused_at_once() {
+    let Some((disk, first)) = create(16) else { return };
+    let second = FileSystem::create(disk.path(), 16, NOW_NS, [1; 16]);
+    assert_eq!(second.unwrap_err().kind(), io::ErrorKind::WouldBlock);
+    finish_and_check(disk.path(), first);
+}
+
+#[test]
 fn files_holes_and_symlinks_are_read_back() {
     let Some((disk, mut all)) = create(64) else { return };
     let directory = all.add_directory(ROOT, b"d", WITH);
