@@ -4,10 +4,13 @@
 //! and collect the entries that the rules allow. The result is then laid out breadth first, so it
 //! does not depend on thread scheduling. Excluded entries are counted for the user.
 
+mod layout;
 mod linked;
+mod plan;
 mod probes;
+mod secrets;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Read;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -16,12 +19,15 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, RawDir, ResolveFlags, Stat};
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, RawDir, ResolveFlags, Stat};
 
-use super::manifest::{BadManifest, DEPTH_MAX, ENTRIES_MAX, Identity, Kind, NewEntry, Writer};
+use super::manifest::{BadManifest, DEPTH_MAX, ENTRIES_MAX, Identity, Kind};
 use super::rules::{self, Rules};
+use layout::lay_out;
+use plan::{Plan, Synthetic, follow};
 use probes::Probe;
 pub(super) use probes::Probes;
+use secrets::secret_inodes;
 
 /// Number of threads that read directories. More do not help on a laptop, which is also in
 /// interactive use.
@@ -67,124 +73,6 @@ pub struct Summary {
     pub denied: u64,
     /// Sockets, devices and other special files, and directories on unsupported file systems.
     pub other: u64,
-}
-
-/// The allow list as a tree. Each node gives the action for one path.
-#[derive(Debug, Default, PartialEq, Eq)]
-struct Plan {
-    /// Whether to include the host's entry, subject to the rules.
-    walk: bool,
-    /// A synthetic entry that replaces the host's.
-    synthetic: Option<Synthetic>,
-    children: BTreeMap<Vec<u8>, Plan>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum Synthetic {
-    Folder(u16),
-    EmptyFile,
-    Symlink(Vec<u8>),
-    /// An empty directory with the owner and mode of the host's.
-    FolderLike,
-}
-
-impl Plan {
-    fn at(&mut self, path: &[u8]) -> &mut Plan {
-        path.split(|b| *b == b'/')
-            .filter(|name| !name.is_empty())
-            .fold(self, |plan, name| plan.children.entry(name.to_vec()).or_default())
-    }
-
-    /// Builds the plan. `home` has its symlinks resolved, and `links` are the symlinks on its
-    /// original path.
-    fn new(root: BorrowedFd<'_>, home: &[u8], links: &[Link]) -> Plan {
-        let mut plan = Plan::default();
-        for (path, mode) in rules::EMPTY_FOLDERS {
-            plan.at(path.as_bytes()).synthetic = Some(Synthetic::Folder(*mode));
-        }
-        for path in rules::EMPTY_FILES {
-            plan.at(path.as_bytes()).synthetic = Some(Synthetic::EmptyFile);
-        }
-        for (path, target) in rules::SYMLINKS {
-            plan.at(path.as_bytes()).synthetic =
-                Some(Synthetic::Symlink(target.as_bytes().to_vec()));
-        }
-        // Home directories are excluded even if they are inside an allowed directory.
-        for other in login_homes(root) {
-            let (other, _) = follow(root, &other);
-            plan.at(&other).synthetic.get_or_insert(Synthetic::Folder(0o755));
-        }
-        plan.at(home).synthetic = Some(Synthetic::FolderLike);
-        plan.keep_links(links);
-        for allowed in rules::SYSTEM {
-            plan.allow(root, allowed.path.as_bytes(), home);
-        }
-        for allowed in rules::HOME {
-            plan.allow(root, &rules::join(home, allowed.path.as_bytes()), home);
-        }
-        plan.allow_linked_programs(root, home);
-        plan
-    }
-
-    /// Allows a path and, if it is a symlink, its target, because a toolchain may be on another
-    /// disk. A link to the home directory or one of its ancestors is not followed.
-    fn allow(&mut self, root: BorrowedFd<'_>, path: &[u8], home: &[u8]) {
-        let (real, links) = follow(root, path);
-        self.at(path).walk = true;
-        if real == path || real == home || rules::is_under(home, &real) {
-            return;
-        }
-        self.keep_links(&links);
-        let at = self.at(&real);
-        at.walk = at.synthetic.is_none();
-    }
-
-    fn keep_links(&mut self, links: &[Link]) {
-        for (path, target) in links {
-            let at = self.at(path);
-            if !at.walk {
-                at.synthetic = Some(Synthetic::Symlink(target.clone()));
-            }
-        }
-    }
-}
-
-/// A symlink's path and target.
-type Link = (Vec<u8>, Vec<u8>);
-
-/// Resolves a path's symlinks beneath the root. Components that do not exist are taken literally.
-fn follow(root: BorrowedFd<'_>, path: &[u8]) -> (Vec<u8>, Vec<Link>) {
-    /// The same limit as in Linux.
-    const SYMLINKS_MAX: usize = 40;
-    let split = |path: &[u8]| -> Vec<Vec<u8>> {
-        path.rsplit(|b| *b == b'/').filter(|name| !name.is_empty()).map(<[u8]>::to_vec).collect()
-    };
-    let mut at = Vec::new();
-    let mut links = Vec::new();
-    let mut waiting = split(path);
-    while let Some(name) = waiting.pop() {
-        match &*name {
-            b"." => continue,
-            b".." => {
-                at.truncate(at.iter().rposition(|b| *b == b'/').unwrap_or(0));
-                continue;
-            }
-            _ => {}
-        }
-        let next = rules::join(&at, &name);
-        match rustix::fs::readlinkat(root, &*next, Vec::new()) {
-            Ok(target) if links.len() < SYMLINKS_MAX => {
-                let target = target.into_bytes();
-                if target.starts_with(b"/") {
-                    at.clear();
-                }
-                waiting.extend(split(&target));
-                links.push((next, target));
-            }
-            _ => at = next,
-        }
-    }
-    (at, links)
 }
 
 struct Job<'p> {
@@ -656,164 +544,6 @@ pub(crate) fn identity(stat: &Stat) -> Identity {
         ctime_ns: nanoseconds(stat.st_ctime, stat.st_ctime_nsec),
         links: u32::try_from(stat.st_nlink).unwrap_or(u32::MAX),
     }
-}
-
-/// Lays listings out breadth first and writes the manifest.
-fn lay_out(
-    mut listings: Vec<Vec<WalkEntry>>,
-    denied_inodes: &BTreeSet<(u64, u64)>,
-    summary: &mut Summary,
-) -> Result<Vec<u8>, WalkError> {
-    let hard_linked = |found: &WalkEntry| {
-        (found.kind == Kind::File && found.identity.links > 1 && found.identity.inode != 0)
-            .then_some((found.identity.device, found.identity.inode))
-    };
-    for listing in &mut listings {
-        let before = listing.len();
-        listing.retain(|found| hard_linked(found).is_none_or(|id| !denied_inodes.contains(&id)));
-        summary.denied += (before - listing.len()) as u64;
-    }
-    let mut names: BTreeMap<(u64, u64), (u32, u32)> = BTreeMap::new();
-    for id in listings.iter().flatten().filter_map(hard_linked) {
-        names.entry(id).or_insert((u32::MAX, 0)).1 += 1;
-    }
-    let index = |at: usize| u32::try_from(at).map_err(|_| WalkError::TooMany);
-    let mut writer = Writer::default();
-    let root = synthetic(b"", Kind::Folder, 0o755);
-    let root_children = index(listings.first().map_or(0, Vec::len))?;
-    writer.push(&new_entry(&root, 0, 1, root_children))?;
-    // Pairs of a listing and its directory's index, in the order in which the directories were
-    // written.
-    let mut queue = std::collections::VecDeque::from([(0, 0)]);
-    let mut written = 1;
-    let mut next_child = 1 + root_children;
-    while let Some((listing, parent)) = queue.pop_front() {
-        for found in listings.get(listing).map(Vec::as_slice).unwrap_or_default() {
-            let (first, number) = match found.kind {
-                Kind::Folder => {
-                    let children = index(listings.get(found.listing).map_or(0, Vec::len))?;
-                    queue.push_back((found.listing, written));
-                    let first = next_child;
-                    next_child += children;
-                    (first, children)
-                }
-                Kind::File => match hard_linked(found).and_then(|id| names.get_mut(&id)) {
-                    Some((first, number)) => {
-                        *first = (*first).min(written);
-                        (*first, *number)
-                    }
-                    None => (written, 1),
-                },
-                Kind::Symlink => (0, 1),
-            };
-            writer.push(&new_entry(found, parent, first, number))?;
-            written += 1;
-            summary.entries += 1;
-            if found.kind == Kind::File {
-                summary.bytes += found.identity.size;
-            }
-        }
-    }
-    Ok(writer.finish()?)
-}
-
-fn new_entry(found: &WalkEntry, parent: u32, first: u32, number: u32) -> NewEntry<'_> {
-    NewEntry {
-        kind: found.kind,
-        permissions: found.permissions,
-        uid: found.uid,
-        gid: found.gid,
-        identity: found.identity,
-        parent,
-        first,
-        number,
-        name: &found.name,
-        target: &found.target,
-    }
-}
-
-/// Returns the home directories of login users in `/etc/passwd`, relative to the root. They are
-/// never walked as part of a system directory.
-fn login_homes(root: BorrowedFd<'_>) -> Vec<Vec<u8>> {
-    let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
-    let Ok(fd) = rustix::fs::openat2(root, c"etc/passwd", flags, Mode::empty(), BENEATH) else {
-        return Vec::new();
-    };
-    let mut text = Vec::new();
-    if File::from(fd).take(4 << 20).read_to_end(&mut text).is_err() {
-        return Vec::new();
-    }
-    text.split(|b| *b == b'\n')
-        .filter_map(|line| {
-            let fields: Vec<&[u8]> = line.split(|b| *b == b':').collect();
-            let uid: u32 = std::str::from_utf8(fields.get(2)?).ok()?.parse().ok()?;
-            let home = fields.get(5)?.strip_prefix(b"/")?;
-            let person = (uid == 0 || uid >= 1000) && uid != 65534;
-            (person && !home.is_empty()).then(|| home.to_vec())
-        })
-        .collect()
-}
-
-/// Returns the inodes of hard-linked files in the home's secret locations. Another link to one of
-/// them may be in an allowed directory.
-fn secret_inodes(root: BorrowedFd<'_>, home: &[u8]) -> BTreeSet<(u64, u64)> {
-    /// Maximum number of entries examined. Directories of secrets are small.
-    const EXAMINED_MAX: usize = 20_000;
-    let places = [
-        ".ssh",
-        ".gnupg",
-        ".aws",
-        ".azure",
-        ".config",
-        ".kube",
-        ".docker",
-        ".password-store",
-        ".mozilla",
-        ".thunderbird",
-        ".local/share/keyrings",
-        ".local/share/uv/credentials",
-        ".cargo",
-        ".m2",
-        ".gradle",
-        ".terraform.d",
-        ".oci",
-        "snap",
-        "",
-    ];
-    let mut secret = BTreeSet::new();
-    let mut left = EXAMINED_MAX;
-    let mut waiting: Vec<(Vec<u8>, u32)> = places
-        .iter()
-        // In the home and toolchain directories, only direct children count as secrets.
-        .map(|place| {
-            let deep = if matches!(*place, "" | ".cargo" | ".m2" | ".gradle") { 0 } else { 6 };
-            (rules::join(home, place.as_bytes()), deep)
-        })
-        .collect();
-    while let Some((path, deep)) = waiting.pop() {
-        let path = path.strip_suffix(b"/").unwrap_or(&path).to_vec();
-        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let Ok(fd) = rustix::fs::openat2(root, &*path, flags, Mode::empty(), BENEATH) else {
-            continue;
-        };
-        let Ok(dir) = Dir::read_from(&fd) else { continue };
-        for entry in dir.flatten() {
-            let name = entry.file_name();
-            if left == 0 || matches!(name.to_bytes(), b"." | b"..") {
-                continue;
-            }
-            left -= 1;
-            let Ok(stat) = rustix::fs::statat(&fd, name, AtFlags::SYMLINK_NOFOLLOW) else {
-                continue;
-            };
-            if is_dir(stat) && deep > 0 {
-                waiting.push((rules::join(&path, name.to_bytes()), deep - 1));
-            } else if stat.st_nlink > 1 && !is_dir(stat) {
-                secret.insert((stat.st_dev, stat.st_ino));
-            }
-        }
-    }
-    secret
 }
 
 fn next_job<'p>(queue: &Mutex<Queue<'p>>, more: &Condvar) -> Option<Job<'p>> {

@@ -1,0 +1,71 @@
+//! Finds secrets that have further hard links.
+
+use std::collections::BTreeSet;
+use std::os::fd::BorrowedFd;
+
+use rustix::fs::{AtFlags, Dir, Mode, OFlags};
+
+use super::{BENEATH, is_dir};
+use crate::local::rules;
+
+/// Returns the inodes of hard-linked files in the home's secret locations. Another link to one of
+/// them may be in an allowed directory.
+pub(super) fn secret_inodes(root: BorrowedFd<'_>, home: &[u8]) -> BTreeSet<(u64, u64)> {
+    /// Maximum number of entries examined. Directories of secrets are small.
+    const EXAMINED_MAX: usize = 20_000;
+    let places = [
+        ".ssh",
+        ".gnupg",
+        ".aws",
+        ".azure",
+        ".config",
+        ".kube",
+        ".docker",
+        ".password-store",
+        ".mozilla",
+        ".thunderbird",
+        ".local/share/keyrings",
+        ".local/share/uv/credentials",
+        ".cargo",
+        ".m2",
+        ".gradle",
+        ".terraform.d",
+        ".oci",
+        "snap",
+        "",
+    ];
+    let mut secret = BTreeSet::new();
+    let mut left = EXAMINED_MAX;
+    let mut waiting: Vec<(Vec<u8>, u32)> = places
+        .iter()
+        // In the home and toolchain directories, only direct children count as secrets.
+        .map(|place| {
+            let deep = if matches!(*place, "" | ".cargo" | ".m2" | ".gradle") { 0 } else { 6 };
+            (rules::join(home, place.as_bytes()), deep)
+        })
+        .collect();
+    while let Some((path, deep)) = waiting.pop() {
+        let path = path.strip_suffix(b"/").unwrap_or(&path).to_vec();
+        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let Ok(fd) = rustix::fs::openat2(root, &*path, flags, Mode::empty(), BENEATH) else {
+            continue;
+        };
+        let Ok(dir) = Dir::read_from(&fd) else { continue };
+        for entry in dir.flatten() {
+            let name = entry.file_name();
+            if left == 0 || matches!(name.to_bytes(), b"." | b"..") {
+                continue;
+            }
+            left -= 1;
+            let Ok(stat) = rustix::fs::statat(&fd, name, AtFlags::SYMLINK_NOFOLLOW) else {
+                continue;
+            };
+            if is_dir(stat) && deep > 0 {
+                waiting.push((rules::join(&path, name.to_bytes()), deep - 1));
+            } else if stat.st_nlink > 1 && !is_dir(stat) {
+                secret.insert((stat.st_dev, stat.st_ino));
+            }
+        }
+    }
+    secret
+}
