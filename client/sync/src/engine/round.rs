@@ -1,0 +1,312 @@
+//! One round of the engine: scans the local folder, plans the changes of both sides, and applies
+//! them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+
+use tokio::runtime::Handle;
+use towline_filesync::direction::SyncDirection;
+use towline_filesync::guard::{self, Held};
+use towline_filesync::reconcile::groups::{group_of, members};
+use towline_filesync::reconcile::{PlanContext, Step, reconcile};
+use towline_filesync::tree::{Listing, Parts, Scan, content_of};
+use towline_filesync::{Entry, Kind, TreePath};
+
+use super::{Direction, Engine, RoundMode, content_id, open, paths_of};
+use crate::git_index::{Repository, dot_git_of};
+use crate::link::{Receiver, Sender, SyncError};
+use crate::lookup::lookup;
+use crate::state::Base;
+use crate::trees::{self, Listings, Trees};
+
+impl Engine {
+    /// Scans the local folder, then plans and applies the changes for both sides.
+    pub(crate) fn round(
+        &mut self,
+        round_mode: RoundMode,
+        out: &Sender,
+        incoming: &mut Receiver,
+    ) -> Result<(), SyncError> {
+        self.verify_bases(out, incoming)?;
+        self.apply_notifications(incoming)?;
+        self.refresh_restrictions()?;
+        self.raced.clear();
+        self.deferred.clear();
+        self.own_modes.clear();
+        let mut local = std::mem::take(&mut self.local);
+        let done = self
+            .scan_local(&mut local)
+            .and_then(|()| incoming.watch(&local))
+            .and_then(
+                |()| if self.git.is_unsent() { self.scan_guest(out, incoming) } else { Ok(()) },
+            )
+            .and_then(|()| self.reconcile_and_apply(&mut local, round_mode, out, incoming));
+        self.local = local;
+        self.pushed.clear();
+        self.pushed_bytes = 0;
+        done?;
+        // Partial files are complete or obsolete by now.
+        self.parts = Parts::default();
+        let is_pending =
+            |path: &TreePath| self.raced.contains(path) || self.deferred.contains(path);
+        self.remote_changes.retain(is_pending);
+        Ok(())
+    }
+
+    pub(super) fn scan_local(&mut self, local: &mut Listing) -> Result<(), SyncError> {
+        if std::mem::take(&mut self.is_scanned) {
+            return Ok(());
+        }
+        (self.progress)("scanning local files".to_owned());
+        // The folder may have been replaced. A missing folder is an error, not an empty one.
+        self.root = open(&self.folder, self.is_volume)?;
+        let bases = &self.state.bases;
+        let keep = |path: &TreePath| bases.contains_key(path);
+        let changed =
+            self.withheld.with_scan(&self.root, || self.git.refresh(&self.root, local, &keep))?;
+        let changed = changed.map_err(SyncError::local("list the folder"))?;
+        if let Some(dirty_paths) = &mut self.dirty_paths {
+            dirty_paths.extend(changed);
+        }
+        Ok(())
+    }
+
+    fn reconcile_and_apply(
+        &mut self,
+        listing: &mut Listing,
+        round_mode: RoundMode,
+        out: &Sender,
+        incoming: &mut Receiver,
+    ) -> Result<(), SyncError> {
+        self.drop_stale_bases(listing.scan());
+        self.drop_bases_on_rule_change(listing.scan())?;
+        let dirty_paths = self.one_way.join(self.dirty_paths.take(), round_mode);
+        let mut unsettled = trees::unsettled(dirty_paths, self.listings(listing.scan()));
+        let databases = self.databases(&unsettled, listing.scan());
+        let grouped = databases.iter().flat_map(members).collect();
+        unsettled.extend(trees::unsettled(Some(grouped), self.listings(listing.scan())));
+        self.drop_hidden(&mut unsettled, listing.scan())?;
+        self.dirty_paths = Some(unsettled.clone());
+        self.list_left_behind(&unsettled, listing, out, incoming)?;
+        let mut excluded = self.excluded(&unsettled, listing.scan(), round_mode, out, incoming)?;
+        self.prune_arrived(listing.scan());
+        let is_open = |path: &TreePath| self.raced.contains(path) || self.arrived.contains(path);
+        let unsynced = || excluded.iter().filter(|path| !is_open(path));
+        self.store.write_intent(&mut self.state, unsynced())?;
+        unsynced().for_each(|path| self.state.bases.remove(path));
+        let withheld_paths = self.withheld_paths(&unsettled, listing)?;
+        excluded.extend(withheld_paths.iter().cloned());
+        self.read_touched(&unsettled, listing);
+        let mut steps = self.plan(&unsettled, listing.scan(), &excluded, round_mode);
+        let mut compare: Vec<TreePath> = paths_of(&steps, Step::Compare);
+        if round_mode != RoundMode::Live {
+            compare.extend(self.touched_members(&databases, &steps));
+        }
+        if !compare.is_empty() {
+            self.compare(&compare, listing, out, incoming)?;
+            steps = self.plan(&unsettled, listing.scan(), &excluded, round_mode);
+        }
+        if let Some(dirty_paths) = &mut self.dirty_paths {
+            self.one_way.leave(dirty_paths, &steps, &listing.scan().ways);
+        }
+        for path in paths_of(&steps, Step::Conflict) {
+            let (base, laptop) = (self.state.bases.get(&path), listing.scan().entries.get(&path));
+            let sandbox = self.state.guest.get(&path);
+            tracing::info!(%path, ?base, ?laptop, ?sandbox, ?round_mode, "sync conflict");
+        }
+        self.defer_steps(&mut steps, round_mode, incoming);
+        let local = listing.scan();
+        self.plan_groups(databases, &mut steps, local, &excluded, round_mode, out, incoming)?;
+        let moves = |step: &Step| !matches!(step, Step::Held(_) | Step::Compare);
+        let moving = steps.iter().filter(|(_, step)| moves(step)).map(|(path, _)| path);
+        let local_only = self.state.head.committed.clone();
+        let changing = self.note_rule_changes(&steps, local, &withheld_paths)?;
+        self.note_arriving(&steps, local);
+        self.store.write_intent(&mut self.state, moving)?;
+        self.note_held(&steps);
+        self.settle(&steps, local);
+        let is_download = |step: &Step| matches!(step, Step::ToLaptop(_) | Step::RemoveLaptop);
+        let coming = steps.iter().filter(|(_, step)| is_download(step)).map(|(path, _)| path);
+        let repositories =
+            Handle::current().block_on(Repository::all(&self.folder, &self.git, coming));
+        let done = self.download(&steps, local, out, incoming);
+        self.follow_commits(&repositories, local_only, &withheld_paths, listing);
+        self.withheld.commit(&self.state.head.committed)?;
+        if let Some(changing) = changing {
+            drop(changing);
+            self.withheld.refresh_rules(&self.root)?;
+        }
+        done?;
+        self.upload(&steps, listing.scan(), out, incoming)
+    }
+
+    /// Drops bases that may be stale after a crash. A base is valid if either side still matches
+    /// it.
+    fn drop_stale_bases(&mut self, local: &Scan) {
+        for path in std::mem::take(&mut self.state.maybe_stale) {
+            let Some(base) = self.state.bases.get(&path) else { continue };
+            let is = |now: Option<&Entry>, then| now.is_some_and(|now| now.is_version(then));
+            let laptop = is(local.entries.get(&path), &base.laptop);
+            let guest = is(self.state.guest.get(&path), &base.guest);
+            if !laptop && !guest {
+                self.state.bases.remove(&path);
+            }
+        }
+    }
+
+    /// Hashes files with a new stamp but the same size, since most have the same content.
+    fn read_touched(&self, unsettled: &BTreeSet<TreePath>, local: &mut Listing) {
+        for path in unsettled {
+            let (Some(entry), Some(base)) =
+                (local.scan().entries.get(path), self.state.bases.get(path))
+            else {
+                continue;
+            };
+            let touched = entry.kind == Kind::File
+                && base.laptop.kind == Kind::File
+                && base.laptop.content().is_some()
+                // Git rewrites the index to refresh its stat cache.
+                && (entry.stamp.size == base.laptop.stamp.size || guard::goes_up_only(path))
+                && !entry.has_content_of(&base.laptop);
+            if touched {
+                local.learn(&self.root, path, content_id(&self.root, path));
+            }
+        }
+    }
+
+    /// Hashes both versions of files that both sides changed to the same size.
+    fn compare(
+        &mut self,
+        paths: &[TreePath],
+        local: &mut Listing,
+        out: &Sender,
+        incoming: &mut Receiver,
+    ) -> Result<(), SyncError> {
+        let mut unreadable = BTreeSet::new();
+        let (mut done, total) = (0, paths.len());
+        lookup(paths, true, out, incoming, |path, found, incoming| {
+            if done % 64 == 0 {
+                (self.progress)(format!("{done} of {total} files compared"));
+            }
+            done += 1;
+            let Some(remote) = found else { return };
+            let read = content_of(&self.root, &path);
+            if let Err(error) = &read
+                && error.kind() == io::ErrorKind::PermissionDenied
+            {
+                self.report.failed.push((path.clone(), error.to_string()));
+                unreadable.insert(path.clone());
+            }
+            local.learn(&self.root, &path, read.ok().flatten());
+            self.answered(&path, Some(&remote), incoming);
+            // Pushed content may be older than this response.
+            self.pushed.remove(&path);
+            self.state.guest.insert(path, remote);
+        })?;
+        // Files that kept changing are retried; unreadable ones are left unchanged on both sides.
+        for path in paths.iter().filter(|path| !unreadable.contains(*path)) {
+            let unread = |entry: Option<&Entry>| {
+                entry.is_some_and(|entry| entry.kind == Kind::File && entry.content().is_none())
+            };
+            if unread(local.scan().entries.get(path)) || unread(self.state.guest.get(path)) {
+                self.raced.insert(path.clone());
+            }
+        }
+        Ok(())
+    }
+
+    fn plan(
+        &self,
+        unsettled: &BTreeSet<TreePath>,
+        local: &Scan,
+        excluded: &BTreeSet<TreePath>,
+        round_mode: RoundMode,
+    ) -> BTreeMap<TreePath, Step> {
+        let mut trees = Trees::new(self.listings(local), unsettled, excluded);
+        if !local.ways.restrictions().is_empty() {
+            for tree in [&mut trees.bases, &mut trees.laptop, &mut trees.guest] {
+                tree.retain(|path, _| !local.ways.hides(path));
+            }
+        }
+        let context = PlanContext {
+            git_locked: local.git_locked() || self.remote_git_locked,
+            accepted: &|path| self.accepts(path),
+            files: &|| self.files(),
+            removed: self.files_removed,
+            kept_by_git: &|path| self.is_kept_by_git(path),
+            ways: &local.ways,
+            brings_back: match round_mode {
+                RoundMode::Barrier(Direction::Up) => Some(SyncDirection::Up),
+                RoundMode::Barrier(Direction::Down) => Some(SyncDirection::Down),
+                RoundMode::Live | RoundMode::Idle => None,
+            },
+            has_worktree: &|gitdir| {
+                dot_git_of(&self.folder, gitdir).is_some_and(|dot_git| {
+                    local.entries.contains_key(&dot_git) && self.state.guest.contains_key(&dot_git)
+                })
+            },
+        };
+        let mut steps = reconcile(&trees.bases, &trees.laptop, &trees.guest, context);
+        self.protect(&mut steps, local);
+        steps
+    }
+
+    pub(crate) fn listings<'a>(&'a self, local: &'a Scan) -> Listings<'a> {
+        Listings { bases: &self.state.bases, laptop: &local.entries, guest: &self.state.guest }
+    }
+
+    /// Returns whether the user accepted the guarded changes at a path.
+    pub(crate) fn accepts(&self, path: &TreePath) -> bool {
+        self.accepted.iter().any(|accepted| {
+            path == accepted || path.is_below(accepted) || group_of(path) == *accepted
+        })
+    }
+
+    /// Returns the reason that a path is held, if any.
+    pub(crate) fn held_as(&self, path: &TreePath) -> Option<Held> {
+        let at = self.held.binary_search_by(|(held, _)| held.cmp(path)).ok()?;
+        Some(self.held[at].1)
+    }
+
+    /// Returns whether the sandbox changed a path since it last settled.
+    pub(crate) fn changed_remotely(&self, path: &TreePath) -> bool {
+        self.remote_changes.contains(path)
+    }
+
+    fn note_held(&mut self, steps: &BTreeMap<TreePath, Step>) {
+        let held = steps.iter().filter_map(|(path, step)| match step {
+            Step::Held(Held::UpOnly | Held::OneWay(_)) => None,
+            Step::Held(held) => Some((path.clone(), *held)),
+            _ => None,
+        });
+        self.held = held.collect();
+        let reported: BTreeSet<TreePath> =
+            self.report.held.iter().map(|(path, _)| path.clone()).collect();
+        let new = self.held.iter().filter(|(path, _)| self.remote_changes.contains(path));
+        self.report.held.extend(new.filter(|(path, _)| !reported.contains(path)).cloned());
+    }
+
+    /// Updates the bases of paths on which both sides already agree.
+    fn settle(&mut self, steps: &BTreeMap<TreePath, Step>, local: &Scan) {
+        for (path, step) in steps {
+            match step {
+                Step::Forget => self.state.bases.remove(path),
+                Step::Adopt => {
+                    let (Some(laptop), Some(guest)) =
+                        (local.entries.get(path), self.state.guest.get(path))
+                    else {
+                        continue;
+                    };
+                    let content = laptop.content().or_else(|| {
+                        self.state.bases.get(path).and_then(|base| base.laptop.content())
+                    });
+                    let laptop = laptop.clone().with_content(content);
+                    let base = Base { laptop, guest: guest.clone() };
+                    self.schedule_flush(path);
+                    self.state.bases.insert(path.clone(), base);
+                }
+                _ => {}
+            }
+        }
+    }
+}
