@@ -15,8 +15,8 @@ const GOAL_MIB: f64 = 2.0;
 /// Fewer than one wake-up per minute means that there is no per-sandbox timer.
 const GOAL_WAKE_UPS: f64 = 1.0;
 const WINDOW: Duration = Duration::from_secs(60);
-/// Time for activity to end after the last sandbox is created.
-const SETTLE: Duration = Duration::from_secs(20);
+/// Time for a new sandbox's one-off timers to expire. The longest takes a minute.
+const SETTLE: Duration = Duration::from_secs(65);
 /// Node capacity that covers every sandbox's limits. The idle sandboxes do not use it.
 const CAPACITY: &str = "cpus = 100000\nmemory_mib = 10000000\n";
 const SHAPE: &[&str] = &["--cpus", "1", "--memory", "128MiB", "--disk", "1GiB"];

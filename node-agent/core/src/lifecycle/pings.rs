@@ -36,15 +36,23 @@ impl Pings {
         if self.is_unresponsive() {
             self.next = now;
         } else {
-            (self.due, self.next) = (0, now + self.interval);
+            (self.due, self.next) = (0, self.round_after(now));
         }
     }
 
     /// Advances by one interval. Returns whether to send a ping: at most one is in flight.
     pub(super) fn advance(&mut self, now: Duration) -> bool {
-        self.next = now + self.interval;
+        self.next = self.round_after(now);
         self.due = self.due.saturating_add(1);
         !std::mem::replace(&mut self.in_flight, true)
+    }
+
+    /// Returns the next multiple of the interval, so that an idle node wakes once for all its
+    /// guests. A guest still gets at least half an interval to answer.
+    fn round_after(&self, now: Duration) -> Duration {
+        let elapsed = now.as_nanos().checked_rem(self.interval.as_nanos()).unwrap_or_default();
+        let elapsed = u64::try_from(elapsed).map_or(Duration::MAX, Duration::from_nanos);
+        now + self.interval.saturating_sub(elapsed.min(self.interval / 2))
     }
 
     /// Records an answer.

@@ -729,6 +729,25 @@ fn is_ping(effect: &Effect) -> bool {
 }
 
 #[test]
+fn guests_that_started_at_different_times_are_pinged_together() {
+    let mut world = running();
+    for n in 2..=5 {
+        world.now += bounds::PING_INTERVAL / 5;
+        world.assign(assignment(n, 1, n.into(), Desired::Running));
+        world.settle();
+    }
+    let mut pings_of_next_round = || {
+        world.now = world.core.next_deadline().unwrap();
+        world.input(Input::Tick);
+        let pings = world.pending.iter().filter(|effect| is_ping(effect)).count();
+        world.settle();
+        (world.now.as_secs(), pings)
+    };
+    let rounds: Vec<_> = (0..5).map(|_| pings_of_next_round()).collect();
+    assert_eq!(rounds, [(30, 3), (34, 1), (40, 1), (60, 5), (90, 5)]);
+}
+
+#[test]
 fn unresponsive_guest_is_unknown_until_it_answers() {
     let mut world = running();
     pings_are_due(&mut world, bounds::PINGS_MISSED_MAX);
