@@ -71,6 +71,8 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
             return ExitCode::from(if error.use_stderr() { error::USAGE } else { 0 });
         }
     };
+    // The parser's description of all commands takes a megabyte, and a command may run for days.
+    towline_sync::memory::trim_malloc();
     let json = cli.verb.json();
     let printer = Printer::new(Style { json, quiet: cli.quiet, verbose: cli.verbose });
     let failed = if cli.verb.carries_a_command() { error::TOWLINE_FAILED } else { 1 };

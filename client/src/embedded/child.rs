@@ -36,6 +36,8 @@ pub(super) struct Spec {
     pub(super) name: &'static str,
     pub(super) program: PathBuf,
     pub(super) config: PathBuf,
+    /// Additional environment variables.
+    pub(super) env: &'static [(&'static str, &'static str)],
     pub(super) log: PathBuf,
     /// Whether the child's output goes to the supervisor's stderr instead of the log.
     pub(super) inherit_output: bool,
@@ -81,6 +83,7 @@ fn record_exit(spec: &Spec, status: io::Result<ExitStatus>, exits: &watch::Sende
 fn spawn(spec: &Spec) -> anyhow::Result<Child> {
     let mut command = Command::new(&spec.program);
     command.arg("--config").arg(&spec.config).stdin(Stdio::null()).kill_on_drop(true);
+    command.envs(spec.env.iter().copied());
     match spec.inherit_output {
         true => command.stdout(io::stderr()).stderr(Stdio::inherit()),
         false => {

@@ -150,14 +150,16 @@ async fn prepare(
 }
 
 fn spec(layout: &Layout, name: &'static str, program: &str, verbose: bool) -> anyhow::Result<Spec> {
-    let config = match name {
-        "control-plane" => layout.member_config(),
-        _ => layout.node_config(),
+    let (config, env) = match name {
+        // Huge pages would triple the heap of a member that holds so few records.
+        "control-plane" => (layout.member_config(), &[("MIMALLOC_ALLOW_THP", "0")][..]),
+        _ => (layout.node_config(), &[][..]),
     };
     Ok(Spec {
         name,
         program: Layout::binary(program)?,
         config,
+        env,
         log: layout.log(name),
         inherit_output: verbose,
     })
