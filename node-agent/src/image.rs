@@ -333,9 +333,7 @@ impl Images {
             return Err(permanent(reason.into()));
         } else {
             let (image, cutoff_ns) = self.current_local(home, progress).map_err(failed)?;
-            // A fresh manifest has no cutoff.
-            let cutoff = cutoff_ns.map(|it| it.to_string()).unwrap_or_default();
-            let kept = fs::write(dir.local_cutoff(), cutoff);
+            let kept = dir.set_local_cutoff_ns(cutoff_ns);
             kept.and_then(|()| keep(&image.built.path, &stored))
                 .map_err(|it| store_failure(&it))?;
             Arc::clone(&image.built.manifest)
@@ -343,7 +341,7 @@ impl Images {
         let manifest = self.shared(manifest);
         crate::memory::trim();
         let digest = manifest.digest().to_string();
-        let cutoff_ns = fs::read_to_string(dir.local_cutoff()).ok().and_then(|it| it.parse().ok());
+        let cutoff_ns = dir.local_cutoff_ns();
         let mut server = match remote {
             None => local::serve(manifest, &self.root).map_err(failed)?,
             Some(_) => Server::without_files(manifest),

@@ -236,6 +236,15 @@ impl SandboxDir {
         self.root.join("local.cutoff.v1")
     }
 
+    /// Stores that time in Unix nanoseconds. A fresh manifest has none.
+    pub(crate) fn set_local_cutoff_ns(&self, cutoff_ns: Option<i64>) -> io::Result<()> {
+        fs::write(self.local_cutoff(), cutoff_ns.map(|it| it.to_string()).unwrap_or_default())
+    }
+
+    pub(crate) fn local_cutoff_ns(&self) -> Option<i64> {
+        fs::read_to_string(self.local_cutoff()).ok()?.parse().ok()
+    }
+
     /// Returns the path of the local image's manifest.
     pub fn local_manifest(&self) -> PathBuf {
         self.root.join("local.manifest")
@@ -429,6 +438,19 @@ mod tests {
 
     fn id() -> SandboxId {
         SandboxId::from_bytes([5; 16])
+    }
+
+    #[test]
+    fn the_local_cutoff_matches_its_golden_file() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = SandboxDir { root: root.path().to_owned() };
+        assert_eq!(dir.local_cutoff_ns(), None);
+        dir.set_local_cutoff_ns(Some(1_798_329_600_123_456_789)).unwrap();
+        let stored = fs::read(root.path().join("local.cutoff.v1")).unwrap();
+        assert_eq!(stored, include_bytes!("../tests/golden/local-cutoff-1.txt"));
+        assert_eq!(dir.local_cutoff_ns(), Some(1_798_329_600_123_456_789));
+        dir.set_local_cutoff_ns(None).unwrap();
+        assert_eq!(dir.local_cutoff_ns(), None);
     }
 
     #[test]
