@@ -9,6 +9,7 @@ REPORTS := target/nextest
 PREFIX ?= /usr/local
 GUEST_TRIPLE := x86_64-unknown-linux-gnu
 BINARIES := -p towline-client -p towline-control-plane -p towline-node-agent -p towline-node-helper
+BENCHES := $(TARGET)/release/towline-benches --bin-dir $(TARGET)/release
 STATIC := RUSTFLAGS="-C target-feature=+crt-static" cargo build --quiet --target $(GUEST_TRIPLE)
 
 # Runs the tests of nextest profile $(1), then checks their skips.
@@ -45,6 +46,11 @@ build: guest-dev ## Build tow, the control plane and the node agent (debug)
 
 release: setup guest ## Build optimised binaries into target/release
 	cargo build --release $(BINARIES)
+
+# A build of the benchmarks alone would select other features, and compile many crates again.
+.PHONY: release-benches
+release-benches: setup guest
+	cargo build --release $(BINARIES) -p towline-benches
 
 # Under sudo there is usually no cargo, and the binaries of an earlier `make release` are installed.
 install: $(if $(shell command -v cargo),release) ## Install under PREFIX (default /usr/local)
@@ -168,10 +174,9 @@ test-console: tools test-guests ## Test the web console in Chromium (needs root;
 	@tests/setup/supply-chain.sh >/dev/null
 	TOWLINE_LONG=1 /usr/bin/python3 tests/scenarios/run.py $(TARGET)/debug test_console test_console_pages
 
-bench-console: release ## Benchmark the console's first paint and search with 10,000 hollow nodes (needs root)
+bench-console: release-benches ## Benchmark the console's first paint and search with 10,000 hollow nodes (needs root)
 	@tests/setup/packages.sh test
 	@tests/setup/console.sh >/dev/null
-	cargo build --release $(BINARIES) -p towline-benches
 	/usr/bin/python3 benches/console/scale.py $(TARGET)/release $(ARGS)
 
 .PHONY: bench-attest
@@ -208,19 +213,19 @@ test-vfio: setup build ## Test GPU passthrough in a machine with an emulated IOM
 test-gpu: build ## Check a node with a real NVIDIA GPU, in the current context's cluster
 	@tests/gpu/run.sh $(TARGET)/debug
 
-bench-save: release ## Benchmark tow save against tar, zstd, umoci and buildah
+bench-save: release-benches ## Benchmark tow save against tar, zstd, umoci and buildah
 	@tests/setup/packages.sh bench
 	$(TARGET)/release/towline-node-agent prepare
-	cargo run --release -p towline-benches -- --bin-dir $(TARGET)/release --save
+	$(BENCHES) --save
 
-bench-control: release ## Benchmark the control plane against etcd, with up to 10,000 hollow nodes (subset: ARGS='--parts scale')
+bench-control: release-benches ## Benchmark the control plane against etcd, with up to 10,000 hollow nodes (subset: ARGS='--parts scale')
 	@tests/setup/packages.sh bench
-	cargo run --release -p towline-benches -- --bin-dir $(TARGET)/release --control $(ARGS)
+	$(BENCHES) --control $(ARGS)
 
-bench-link: release ## Benchmark file sync and ports over an emulated link against rsync and ssh (subset: ARGS='--only files')
+bench-link: release-benches ## Benchmark file sync and ports over an emulated link against rsync and ssh (subset: ARGS='--only files')
 	@tests/setup/packages.sh bench
 	$(TARGET)/release/towline-node-agent prepare
-	cargo run --release -p towline-benches -- --bin-dir $(TARGET)/release --link $(ARGS)
+	$(BENCHES) --link $(ARGS)
 
 bench-nested: $(if $(TOWLINE_CLOUD_HYPERVISOR),setup guest) ## Benchmark with a real Cloud Hypervisor, nested
 	@tests/nested/run.sh $(TARGET)/release bench
@@ -279,9 +284,9 @@ soak: tools test-guests ## Run the long forms: 200 kills, 30 minutes of fault in
 fuzz: ## Run each fuzz target for FUZZ_SECONDS (default 600)
 	@tests/fuzz/run.sh $${FUZZ_SECONDS:-600}
 
-bench: release ## Benchmark against comparable tools and update docs/performance.md (subset: ARGS=--start)
+bench: release-benches ## Benchmark against comparable tools and update docs/performance.md (subset: ARGS=--start)
 	@tests/setup/packages.sh bench
-	cargo run --release -p towline-benches -- --bin-dir $(TARGET)/release $(ARGS)
+	$(BENCHES) $(ARGS)
 
 clean: ## Remove build output
 	cargo clean
