@@ -105,7 +105,7 @@ fn write_snapshot(to: &Path) -> std::io::Result<()> {
     let mut memory = vec![0; 4 << 20];
     memory[1 << 20] = 7;
     std::fs::write(to.join("memory-ranges"), memory)?;
-    std::fs::write(to.join("config.json"), r#"{"disks": []}"#)
+    std::fs::write(to.join("config.json"), r#"{"disks": [], "memory": {"size": 4194304}}"#)
 }
 
 /// Reads a complete request and returns its endpoint name and body.

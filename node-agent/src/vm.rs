@@ -41,6 +41,9 @@ pub use towline_node_helper::confine;
 
 /// Maximum layer disks per VM. The remaining layers of a longer image are squashed into one.
 pub const LAYER_DISKS_MAX: usize = 16;
+
+/// The largest memory that clones share. A fork of such a clone reads all of it, holes included.
+const SHARED_BYTES_MAX: u64 = 16 << 30;
 /// Minimum memory with which the guest kernel boots.
 pub const MEMORY_MIN_MIB: u64 = 96;
 /// File name of the guest link's socket in a VM's directory.

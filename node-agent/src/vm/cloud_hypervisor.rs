@@ -7,6 +7,7 @@
 
 mod api;
 mod config;
+mod shared_memory;
 mod snapshot;
 
 use std::fs;
@@ -320,19 +321,8 @@ impl CloudHypervisor {
                 let disks = config::disks(self, spec)?;
                 let own = snapshot::clone_dir(saved, &spec.dir, &disks)
                     .map_err(HypervisorError::io("read the snapshot in", saved))?;
-                let restore = async |source| {
-                    api.order("vm.restore", Some(&source), COPY_RESTORE_TIMEOUT).await
-                };
-                let shared = match snapshot::Source::shared(own.path())? {
-                    Some(source) => Some(restore(source).await),
-                    None => None,
-                };
-                match shared {
-                    None | Some(Err(HypervisorError::Refused { .. })) => {
-                        restore(snapshot::Source::new(own.path())?).await?;
-                    }
-                    Some(done) => done?,
-                }
+                let source = snapshot::Source::new(own.path())?;
+                api.order("vm.restore", Some(&source), COPY_RESTORE_TIMEOUT).await?;
             }
         }
         api.order::<()>("vm.resume", None, HOTPLUG_TIMEOUT).await
@@ -391,7 +381,8 @@ impl Hypervisor for CloudHypervisor {
     }
 
     fn share<'a>(&'a self, saved: &'a Path) -> BoxFuture<'a, io::Result<()>> {
-        Box::pin(async move { snapshot::share(saved) })
+        let saved = saved.to_owned();
+        Box::pin(async { tokio::task::spawn_blocking(move || snapshot::share(&saved)).await? })
     }
 
     fn snapshot_compat_key(&self) -> Option<&str> {

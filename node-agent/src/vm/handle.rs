@@ -565,14 +565,18 @@ fn read_identity(dir: &Path) -> Option<VmIdentity> {
 
 /// Reads the start of a small file that a VMM may have replaced with a huge one, a link or a pipe.
 pub(super) fn read_untrusted(path: &Path) -> io::Result<Vec<u8>> {
-    const BYTES_MAX: u64 = 1 << 20;
+    read_untrusted_up_to(path, 1 << 20)
+}
+
+/// Like [`read_untrusted`], with another limit.
+pub(super) fn read_untrusted_up_to(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
     let mut bytes = Vec::new();
     File::options()
         .read(true)
         .custom_flags(flags)
         .open(path)?
-        .take(BYTES_MAX)
+        .take(bytes_max)
         .read_to_end(&mut bytes)?;
     Ok(bytes)
 }

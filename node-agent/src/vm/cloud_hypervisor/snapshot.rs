@@ -4,7 +4,7 @@
 //! memory is turned into holes to free the disk space.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io;
+use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, symlink};
 use std::path::Path;
 use std::time::Duration;
@@ -17,8 +17,9 @@ use tokio::time::{Instant, sleep};
 
 use super::api::Api;
 use super::config::Disk;
-use crate::vm::handle::read_untrusted;
-use crate::vm::{HypervisorError, Vm, utf8};
+use super::shared_memory;
+use crate::vm::handle::{read_untrusted, read_untrusted_up_to};
+use crate::vm::{HypervisorError, SHARED_BYTES_MAX, Vm, utf8};
 
 pub(super) const PAUSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for `vm.snapshot`. It is long because a snapshot cannot be cancelled; callers time out
@@ -33,8 +34,12 @@ const RESTORING_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const CONFIG: &str = "config.json";
 /// File name of the guest's memory.
 const MEMORY: &str = "memory-ranges";
-/// An empty file in a snapshot whose clones should share its memory.
-const SHARED: &str = "shared";
+/// File name of the state of the processors, memory and devices.
+const STATE: &str = "state.json";
+/// The state with which clones map the memory. Only a shared snapshot has it.
+const MAPPED_STATE: &str = "mapped-state.json";
+/// The largest state that is edited. It grows with the number of processors and disks.
+const STATE_BYTES_MAX: u64 = 8 << 20;
 /// Size of the blocks that are tested for zeros.
 const PIECE: usize = 64 << 10;
 
@@ -56,13 +61,6 @@ impl Source {
     /// memory.
     pub(super) fn new(folder: &Path) -> Result<Self, HypervisorError> {
         Ok(Self { source_url: url(folder)?, memory_restore_mode: "Copy" })
-    }
-
-    /// Returns a request to map the memory file privately, if the snapshot is marked for that.
-    /// Versions up to 53.0 refuse it before they change anything.
-    pub(super) fn shared(folder: &Path) -> Result<Option<Self>, HypervisorError> {
-        let source = Self { source_url: url(folder)?, memory_restore_mode: "CopyOnWrite" };
-        Ok(folder.join(SHARED).exists().then_some(source))
     }
 }
 
@@ -103,13 +101,22 @@ pub(super) async fn compact(saved: &Path) -> io::Result<()> {
     tokio::task::spawn_blocking(move || punch_holes(&memory)).await?
 }
 
-/// Marks a snapshot so that its clones share its memory.
+/// Adds the state with which a snapshot's clones share its memory. Blocks.
 pub(super) fn share(saved: &Path) -> io::Result<()> {
-    File::create_new(saved.join(SHARED)).map(drop)
+    let file_bytes = fs::symlink_metadata(saved.join(MEMORY))?.len();
+    if file_bytes > SHARED_BYTES_MAX {
+        return Ok(());
+    }
+    let state = read_untrusted_up_to(&saved.join(STATE), STATE_BYTES_MAX)?;
+    let state = shared_memory::mapped_state(serde_json::from_slice(&state)?, file_bytes)
+        .ok_or_else(|| io::Error::other("the snapshot's memory has an unknown layout"))?;
+    let mut new = tempfile::NamedTempFile::new_in(saved)?;
+    new.write_all(state.to_string().as_bytes())?;
+    Ok(new.persist(saved.join(MAPPED_STATE)).map(drop)?)
 }
 
 /// Creates the directory from which a clone is restored: the snapshot, configured with the clone's
-/// own disks. It is needed only until the VM runs.
+/// own disks and memory. It is needed only until the VM runs.
 pub(super) fn clone_dir(saved: &Path, dir: &Path, disks: &[Disk]) -> io::Result<TempDir> {
     let own = tempfile::Builder::new().prefix(".new-").tempdir_in(dir)?;
     let saved = fs::canonicalize(saved)?;
@@ -121,6 +128,13 @@ pub(super) fn clone_dir(saved: &Path, dir: &Path, disks: &[Disk]) -> io::Result<
     }
     let mut config: Value = serde_json::from_slice(&read_untrusted(&saved.join(CONFIG))?)?;
     with_disks(&mut config, disks)?;
+    let is_shared = saved.join(MAPPED_STATE).exists();
+    if is_shared {
+        fs::rename(own.path().join(MAPPED_STATE), own.path().join(STATE))?;
+    }
+    let memory = utf8(&saved.join(MEMORY)).map_err(io::Error::other)?;
+    shared_memory::set_backing_file(&mut config, is_shared.then_some(&memory))
+        .ok_or_else(|| io::Error::other("its configuration has no memory size"))?;
     fs::write(own.path().join(CONFIG), config.to_string())?;
     Ok(own)
 }

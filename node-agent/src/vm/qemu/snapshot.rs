@@ -11,13 +11,12 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::stream;
+use crate::vm::SHARED_BYTES_MAX;
 
 const STATE: &str = "state";
 const MEMORY: &str = "memory";
 const BUFFER_BYTES: usize = 1 << 20;
 
-/// The largest memory that is shared. A fork of such a clone reads all of it, holes included.
-const SHARED_BYTES_MAX: u64 = 16 << 30;
 /// Disk space left free for running sandboxes while both forms of a snapshot exist.
 const RESERVE_BYTES: u64 = 256 << 20;
 
