@@ -110,10 +110,12 @@ impl Disks {
                 break;
             }
             let folder = devices.join(&device).join("block");
-            if !folder.exists() {
-                bind(&device).map_err(|error| {
-                    io::Error::new(error.kind(), format!("disk {device}: {error}"))
-                })?;
+            // The kernel may be probing a hot-plugged disk itself. A bind waits until that disk is
+            // complete, and then fails.
+            if let Err(error) = bind(&device)
+                && !folder.exists()
+            {
+                return Err(io::Error::new(error.kind(), format!("disk {device}: {error}")));
             }
             let Disk { serial, name, is_empty } = describe(&folder)?;
             let Some(at) = wanted.iter().position(|wanted| *wanted == serial) else { continue };
@@ -189,6 +191,21 @@ mod tests {
             fs::write(folder.join("size"), size)?;
             self.1.borrow_mut().push(device.to_owned());
             Ok(())
+        }
+    }
+
+    #[test]
+    fn a_disk_that_the_kernel_binds_meanwhile_is_found() {
+        let busy = || Err(io::ErrorKind::ResourceBusy.into());
+        for has_begun in [false, true] {
+            let bus = Bus::new(&[(1, BLOCK)]);
+            let wanted = || vec!["upper".to_owned()];
+            Disks::attach_from(bus.0.path(), wanted(), |_| busy()).unwrap_err();
+            if has_begun {
+                fs::create_dir(bus.0.path().join("virtio1/block")).unwrap();
+            }
+            let bind = |device: &str| bus.bind(device, "upper", "2048\n").and_then(|()| busy());
+            assert!(Disks::attach_from(bus.0.path(), wanted(), bind).unwrap().has("upper"));
         }
     }
 
