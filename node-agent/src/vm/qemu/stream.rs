@@ -15,7 +15,11 @@ const SECTION_START: u8 = 1;
 const SECTION_PART: u8 = 2;
 const SECTION_END: u8 = 3;
 const CONFIGURATION: u8 = 7;
+const COMMAND: u8 = 8;
 const SECTION_FOOTER: u8 = 0x7e;
+
+/// The number and the length of the command that precedes the last section since QEMU 10.
+const SWITCHOVER_START: [u8; 4] = [0, 11, 0, 0];
 
 /// The flags in the low bits of a RAM record's offset.
 const FLAGS: u64 = 0xfff;
@@ -56,6 +60,10 @@ pub(super) fn filter(
             break;
         }
         [kind] = stream.copy()?;
+        if kind == COMMAND {
+            expect(stream.copy()? == SWITCHOVER_START, "command")?;
+            [kind] = stream.copy()?;
+        }
         expect(matches!(kind, SECTION_PART | SECTION_END) && stream.copy()? == section, "section")?;
     }
     io::copy(&mut stream.from, &mut stream.to)?;
@@ -168,6 +176,10 @@ mod tests {
     }
 
     fn stream(records: &[Vec<u8>]) -> Vec<u8> {
+        stream_with(b"", records)
+    }
+
+    fn stream_with(command: &[u8], records: &[Vec<u8>]) -> Vec<u8> {
         let end = [&END_OF_SECTION.to_be_bytes()[..], b"\x7e\0\0\0\x02"].concat();
         [
             MAGIC_AND_VERSION,
@@ -178,6 +190,7 @@ mod tests {
             b"\x03rom",
             &4096_u64.to_be_bytes(),
             &end,
+            command,
             b"\x03\0\0\0\x02",
             &records.concat(),
             &end,
@@ -202,6 +215,14 @@ mod tests {
     }
 
     #[test]
+    fn the_switchover_command_of_qemu_10_stays() {
+        let (command, mut to) = (b"\x08\0\x0b\0\0", Vec::new());
+        let from = stream_with(command, &[record(0, Some(MEMORY_BLOCK), 1)]);
+        filter(&from[..], &mut to, MEMORY, |_, _| Ok(false)).unwrap();
+        assert_eq!(to, stream_with(command, &[]));
+    }
+
+    #[test]
     fn unexpected_streams_are_refused() {
         let main = Some(MEMORY_BLOCK);
         let whole = stream(&[record(0, main, 1)]);
@@ -209,6 +230,7 @@ mod tests {
             (stream(&[record(4, main, 1)]), MEMORY),
             (stream(&[record(1, main, 1), record(1, None, 0)]), MEMORY),
             (stream(&[0x40_u64.to_be_bytes().to_vec()]), MEMORY),
+            (stream_with(b"\x08\0\x01\0\0", &[]), MEMORY),
             (whole[..whole.len() - 100].to_vec(), MEMORY),
             (whole, MEMORY - 1),
         ] {
