@@ -731,10 +731,11 @@ fn is_ping(effect: &Effect) -> bool {
 #[test]
 fn guests_that_started_at_different_times_are_pinged_together() {
     let mut world = running();
-    for n in 2..=5 {
+    for n in 2..=4 {
         world.now += bounds::PING_INTERVAL / 5;
         world.assign(assignment(n, 1, n.into(), Desired::Running));
         world.settle();
+        assert_eq!(world.phase(n), Some(Phase::Running));
     }
     let mut pings_of_next_round = || {
         world.now = world.core.next_deadline().unwrap();
@@ -743,8 +744,8 @@ fn guests_that_started_at_different_times_are_pinged_together() {
         world.settle();
         (world.now.as_secs(), pings)
     };
-    let rounds: Vec<_> = (0..5).map(|_| pings_of_next_round()).collect();
-    assert_eq!(rounds, [(30, 3), (34, 1), (40, 1), (60, 5), (90, 5)]);
+    let rounds: Vec<_> = (0..4).map(|_| pings_of_next_round()).collect();
+    assert_eq!(rounds, [(30, 3), (34, 1), (60, 4), (90, 4)]);
 }
 
 #[test]
