@@ -132,6 +132,27 @@ pub async fn write_queue(
     writer.finish().await
 }
 
+/// Queues the final acknowledgement, and waits briefly for `writing`, the queue's [`write_queue`].
+/// This is best effort: without it, the guest retains the last output until it evicts the command.
+pub async fn close_queue(
+    client: &mut ExecClient,
+    queue: mpsc::Sender<Outgoing>,
+    writing: impl Future<Output = std::io::Result<()>>,
+) {
+    let queueing = async move {
+        while let Some(outgoing) = client.next_outgoing() {
+            let is_queued = match outgoing {
+                Outgoing::Frame(_) => queue.send(outgoing).await.is_ok(),
+                Outgoing::Stdin(..) => queue.try_send(outgoing).is_ok(),
+            };
+            if !is_queued {
+                break;
+            }
+        }
+    };
+    let _ = timeout(FINAL_ACK_TIMEOUT, async { tokio::join!(queueing, writing) }).await;
+}
+
 /// The state of one command, which outlives each stream.
 struct Exec<I, O, E> {
     client: ExecClient,
@@ -219,10 +240,8 @@ impl<I: AsyncRead + Unpin, O: AsyncWrite + Unpin, E: AsyncWrite + Unpin> Exec<I,
                 }
             }
         };
-        while self.client.next_outgoing().is_some_and(|frame| sender.try_send(frame).is_ok()) {}
-        drop(sender);
         if can_write {
-            let _ = timeout(FINAL_ACK_TIMEOUT, writing).await;
+            close_queue(&mut self.client, sender, writing).await;
         }
         Ok(status)
     }

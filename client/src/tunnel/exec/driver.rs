@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::limits::DATA_CHUNK_MAX;
 use towline_proto::v1;
-use towline_sdk::exec::{Event, ExecClient, Outgoing, Stream, write_queue};
+use towline_sdk::exec::{Event, ExecClient, Outgoing, Stream, close_queue, write_queue};
 use towline_sdk::network;
 
 use self::suspend::JobControl;
@@ -37,8 +37,6 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 const UNANSWERED_AFTER: Duration = Duration::from_secs(3);
 /// Time that a command has to exit after its output was closed.
 const SIGPIPE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for sending the final acknowledgement.
-const FINAL_ACK_TIMEOUT: Duration = Duration::from_millis(200);
 /// Interval and timeout for probing the guest after a termination signal was forwarded. A dead link
 /// takes much longer to break.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -574,7 +572,7 @@ impl<'a, D: Dialer> Session<'a, D> {
         &mut self,
         stop: Stop,
         send: mpsc::Sender<Outgoing>,
-        mut writing: std::pin::Pin<&mut impl Future<Output = std::io::Result<()>>>,
+        writing: impl Future<Output = std::io::Result<()>>,
         writer_failed: bool,
     ) -> Stop {
         let ended = match stop {
@@ -592,16 +590,8 @@ impl<'a, D: Dialer> Session<'a, D> {
                 },
             }
         }
-        // The acknowledgement lets the guest discard the command. It is best effort, because the
-        // guest eventually does so anyway.
-        while let Some(outgoing) = self.client.next_outgoing() {
-            if send.try_send(outgoing).is_err() {
-                break;
-            }
-        }
-        drop(send);
         if !writer_failed {
-            let _ = tokio::time::timeout(FINAL_ACK_TIMEOUT, &mut writing).await;
+            close_queue(&mut self.client, send, writing).await;
         }
         let own_pipe =
             self.closed[0] && matches!(&ended, Ended::Exited(status) if by_sigpipe(status));

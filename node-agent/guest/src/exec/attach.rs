@@ -84,8 +84,9 @@ where
     });
     match end_reason? {
         EndReason::Finished if attachment.own => {
-            let closed = tokio::time::timeout(CLOSE_TIMEOUT, drain(reader)).await;
-            if matches!(closed, Ok(Ok(()))) {
+            let closed = tokio::time::timeout(CLOSE_TIMEOUT, attachment.drain(reader)).await;
+            // A client that was killed also closes its stream, but with output still in transit.
+            if matches!(closed, Ok(Ok(()))) && attachment.progress().is_acknowledged() {
                 attachment.release_delivered();
             }
             Ok(())
@@ -117,12 +118,6 @@ async fn find_or_start(
     }
 }
 
-/// Reads to the end of the client's half.
-async fn drain<R: AsyncRead + Unpin>(reader: &mut FrameReader<R>) -> io::Result<()> {
-    while reader.next().await?.is_some() {}
-    Ok(())
-}
-
 struct Attachment {
     exec: Arc<Exec>,
     id: u64,
@@ -141,6 +136,12 @@ struct Attachment {
 struct Progress {
     sent: [u64; 2],
     acked: [u64; 2],
+}
+
+impl Progress {
+    fn is_acknowledged(&self) -> bool {
+        self.acked == self.sent
+    }
 }
 
 /// The next action of the sending half.
@@ -245,6 +246,20 @@ impl Attachment {
                 Err(_) => return Ok(EndReason::Broken),
             }
         }
+    }
+
+    /// Reads to the end of the client's half, and ignores everything but ACKs.
+    async fn drain<R>(&self, reader: &mut FrameReader<R>) -> Result<(), Refusal>
+    where
+        R: AsyncRead + Unpin + Send,
+    {
+        let failed = |error| Refusal::io("cannot read the final ACK", &error);
+        while let Some(frame) = reader.next().await.map_err(failed)? {
+            if frame.is(FrameKind::Ack) {
+                self.handle_ack(decode(&frame)?)?;
+            }
+        }
+        Ok(())
     }
 
     async fn send<W>(&self, writer: &mut FrameWriter<W>) -> Result<EndReason, Refusal>

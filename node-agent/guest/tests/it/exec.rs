@@ -11,8 +11,8 @@ use tokio::io::AsyncWriteExt as _;
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::limits::{DETACHED_OUTPUT_MAX, UNACKED_MAX};
 use towline_proto::v1::{
-    ExecExit, ExecOpen, ExecResize, ExecResume, ExecSignal, ExecStart, ExecStarted, StreamError,
-    StreamErrorCode, Terminal,
+    ExecAck, ExecExit, ExecOpen, ExecResize, ExecResume, ExecSignal, ExecStart, ExecStarted,
+    StreamError, StreamErrorCode, Terminal,
 };
 
 #[tokio::test]
@@ -210,6 +210,23 @@ async fn random_disconnects_lose_and_duplicate_nothing() {
         assert!(client.stdout == input && client.stderr == input, "seed {seed:#x}, {cuts} cuts");
         assert!(cuts > 5, "{cuts} cuts");
     }
+}
+
+#[tokio::test]
+async fn output_is_retained_after_the_exit_until_it_is_acknowledged() {
+    let host = host();
+    let mut stream = host.open(start(1, sh("echo tail")));
+    for acknowledged in [0, 2, 5] {
+        assert_eq!(next::<ExecStarted>(&mut stream, FrameKind::Started).await.stdout_offset, 0);
+        assert_eq!(to_the_end(&mut stream).await.0, "tail\n");
+        let ack = ExecAck { stdout_offset: acknowledged, ..ExecAck::default() };
+        stream.writer.send_message(FrameKind::Ack, &ack).await.unwrap();
+        stream.writer.finish().await.unwrap();
+        assert_eq!(stream.reader.next().await.unwrap(), None);
+        assert_eq!(host.table.list().execs[0].unheard, Some(acknowledged < 5));
+        stream = attach(&host, 7, false);
+    }
+    assert_eq!(next::<ExecStarted>(&mut stream, FrameKind::Started).await.stdout_offset, 5);
 }
 
 /// The execs' total buffering exceeds the threshold for memory pressure.

@@ -193,6 +193,7 @@ impl Client {
                 for frame in frames {
                     passed += frame.body.len();
                     if let Some(exit) = self.take(&frame) {
+                        self.send_ack(&mut writer).await;
                         return Some(exit);
                     }
                 }
@@ -206,6 +207,7 @@ impl Client {
             let frame = reader.next().await.unwrap().expect("no end without EXIT");
             passed += frame.body.len();
             if let Some(exit) = self.take(&frame) {
+                self.send_ack(&mut writer).await;
                 return Some(exit);
             }
             self.ack_steps(&mut writer).await;
