@@ -37,6 +37,8 @@ pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
         laptop.tow_command(&folder, ["exec", "--no-sync", NAME, "--"].iter().chain(command))
     };
     let ours = echo_during_upload(&mut exec(&["sh", "-c", SINK]), &mut exec(&["cat"]))?;
+    // The floor: the emulated link shares this machine's scheduling delays.
+    let idle = typed(&mut bench.ssh.command("cat"))?;
     let ssh = echo_during_upload(&mut bench.ssh.command(SINK), &mut bench.ssh.command("cat"))?;
     laptop.tow(["rm", "--force", NAME]).finish(SHORT).ok();
     let p99 = percentile(&ours, 0.99);
@@ -44,11 +46,13 @@ pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
         label: "keystroke echo during a bulk upload, 20 ms",
         goal: "p99 ≤ a round trip and 8 ms",
         measured: format!(
-            "p50 {}, p99 {} (both over `ssh`: {}, {})",
+            "p50 {}, p99 {} (both over `ssh`: {}, {}; `ssh` on the idle link: {}, {})",
             ms(median(&ours)),
             ms(p99),
             ms(median(&ssh)),
-            ms(percentile(&ssh, 0.99))
+            ms(percentile(&ssh, 0.99)),
+            ms(median(&idle)),
+            ms(percentile(&idle, 0.99))
         ),
         met: p99 <= GOAL,
     }])

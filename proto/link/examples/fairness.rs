@@ -38,6 +38,7 @@ fn main() {
                             loss_percent,
                             burst_ms: 0.0,
                             busy_ms: 0.0,
+                            stall_ms: 0.0,
                             then: None,
                         };
                         cell(&link, other)

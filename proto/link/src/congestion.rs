@@ -23,7 +23,6 @@
 //!
 //! The algorithm has no clock or sockets; `controller` adapts it to quinn. The tests run it against
 //! Cubic on simulated links. See decisions 0029 and 0040. [`Algorithm`] selects Cubic instead.
-//! `tests/congestion` plays it on simulated links, beside Cubic. Decisions 0029 and 0040 say more.
 
 mod algorithm;
 mod capacity;
@@ -33,6 +32,7 @@ mod delays;
 mod delivery;
 mod path_change;
 mod random_loss;
+mod stalls;
 
 use std::time::Duration;
 
@@ -394,9 +394,7 @@ impl Congestion {
         self.rounds += 1;
         let rate = self.delivery.end_round(self.limited);
         let steady = self.phase == Phase::Steady && self.rounds > self.steady_since + 4;
-        // QUIC acknowledges every second packet. An application-limited sender causes its own gaps.
-        let usual = if self.limited { f64::MAX } else { 2.0 * self.mtu / self.delivery.rate() };
-        let least = self.delays.end_round(steady, usual);
+        let least = self.delays.end_round(steady, self.limited, self.mtu / self.delivery.rate());
         let queue = least - self.delays.min_rtt;
         if self.is_nearly_idle() {
             self.capacity = Capacity::default(); // the path may change while idle
@@ -476,10 +474,9 @@ impl Congestion {
 
     fn alone_round(&mut self, now: f64, rate: f64, queue: f64) {
         self.alone_rate = self.alone_rate.max(rate);
-        let ours = (self.delays.min_rtt / 4.0).min(0.01) + 0.001 + 8.0 * self.mtu / self.alone_rate;
         if !self.is_nearly_idle() {
             self.foreign_queue_rounds =
-                if queue > ours { self.foreign_queue_rounds + 1 } else { 0 };
+                if queue > self.own_queue_max() { self.foreign_queue_rounds + 1 } else { 0 };
         }
         let (rate, fell) = (self.delivery.rate(), self.rate_has_fallen());
         let on_probation = now - self.alone_at < PROBATION_S;
@@ -489,6 +486,15 @@ impl Congestion {
             self.phase = Phase::Drain(None);
         }
         self.best_rate = self.best_rate.max(rate);
+    }
+
+    /// Returns the longest queueing delay that this flow explains by itself.
+    fn own_queue_max(&self) -> f64 {
+        let min_rtt = self.delays.min_rtt;
+        let margin = (min_rtt / 4.0).min(0.01) + 0.001 + 8.0 * self.mtu / self.alone_rate;
+        // The bytes that compensate for late ACKs wait in the queue while the ACKs are on time.
+        let load = self.delivery.last_load() - self.queue_allowance();
+        margin + (load / self.alone_rate - min_rtt).min(self.delays.spread).max(0.0)
     }
 
     fn rate_has_fallen(&self) -> bool {

@@ -1,5 +1,7 @@
 //! RTT statistics in seconds: the path's base RTT and the queueing delay.
 
+use super::stalls::StallDetector;
+
 /// Minimum time for which the longest queueing delay is remembered.
 const LONGEST_QUEUE_WINDOW_S: f64 = 5.0;
 /// Longest gap between acknowledgements that the window compensates for.
@@ -17,6 +19,7 @@ pub(super) struct Delays {
     /// ACK spread: the extra delay of a round's later packets when no queue is growing. Wireless
     /// links and slow receivers acknowledge in bursts.
     pub(super) spread: f64,
+    stalls: StallDetector,
     /// The minimum RTT since the last drain. Other flows' drains also lower it.
     dip: f64,
     pub(super) dip_at: f64,
@@ -41,6 +44,7 @@ impl Default for Delays {
             mean: 0.0,
             latest: 0.0,
             spread: 0.0,
+            stalls: StallDetector::default(),
             dip: f64::MAX,
             dip_at: 0.0,
             longest: 0.0,
@@ -61,6 +65,7 @@ impl Delays {
     }
 
     pub(super) fn on_sample(&mut self, now: f64, round_trip: f64) {
+        self.stalls.record(round_trip - self.latest);
         self.latest = round_trip;
         self.smoothed += (round_trip - self.smoothed) / 8.0;
         self.round_least = self.round_least.min(round_trip);
@@ -105,11 +110,15 @@ impl Delays {
     }
 
     /// Ends a round and returns its minimum RTT. A `steady` round also updates the ACK spread.
-    /// `usual` is the expected gap between acknowledgements.
-    pub(super) fn end_round(&mut self, steady: bool, usual: f64) -> f64 {
+    /// `packet_time` is the time to deliver one packet.
+    pub(super) fn end_round(&mut self, steady: bool, limited: bool, packet_time: f64) -> f64 {
+        // QUIC acknowledges every second packet. An application-limited sender causes its own gaps.
+        let usual = if limited { f64::MAX } else { 2.0 * packet_time };
         let least = self.round_least;
         self.mean = self.round_sum / self.round_count.max(1.0);
-        if steady && self.round_count > 0.0 {
+        // A stall is already over, so a larger window would only lengthen the queue.
+        let stalled = self.stalls.end_round(packet_time);
+        if steady && !stalled && self.round_count > 0.0 {
             let spread = (2.0 * (self.mean - least)).min(0.01 + self.min_rtt / 4.0);
             // If a whole window is acknowledged at once, all its packets are equally late and the
             // spread is underestimated.

@@ -16,7 +16,16 @@ use towline_link::congestion::Congestion;
 const MTU: u16 = 1452;
 
 fn link(mbit: f64, round_trip_ms: f64, queue: f64, loss_percent: f64) -> Link {
-    Link { mbit, round_trip_ms, queue, loss_percent, burst_ms: 0.0, busy_ms: 0.0, then: None }
+    Link {
+        mbit,
+        round_trip_ms,
+        queue,
+        loss_percent,
+        burst_ms: 0.0,
+        busy_ms: 0.0,
+        stall_ms: 0.0,
+        then: None,
+    }
 }
 
 fn show(what: &str, link: &Link, outcome: &Outcome) {
@@ -66,6 +75,18 @@ fn a_busy_receiver_is_not_mistaken_for_a_slow_link() {
         let ours = simulate(&link, &[(Kind::Ours, 0.0)], 35.0);
         show(&format!("acknowledged within {} ms", burst_ms + busy_ms), &link, &ours);
         assert!(ours.mbit[0] > 240.0, "{:?}", ours.mbit);
+    }
+}
+
+/// The window compensates for a busy receiver's pauses, and so builds a queue between them.
+#[test]
+fn a_stalling_receiver_is_not_mistaken_for_another_flow() {
+    for (busy_ms, stall_ms) in [(1.0, 10.0), (1.0, 40.0), (4.0, 40.0), (8.0, 40.0), (16.0, 0.0)] {
+        let link = Link { busy_ms, stall_ms, ..link(100.0, 20.0, 2.5, 0.0) };
+        let ours = simulate(&link, &[(Kind::Ours, 0.0)], 40.0);
+        show(&format!("pauses of {busy_ms} ms, stalls of {stall_ms} ms"), &link, &ours);
+        assert!(ours.mbit[0] > 90.0, "{:?}", ours.mbit);
+        assert!(ours.queued_ms(0.99) < busy_ms + 8.0, "{} ms", ours.queued_ms(0.99));
     }
 }
 

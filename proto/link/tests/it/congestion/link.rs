@@ -15,6 +15,8 @@ const PACKET: f64 = MTU as f64;
 const QUEUE_MIN: f64 = 30.0;
 /// Largest burst of a [`Kind::Linux`] sender, in packets.
 const BURST: f64 = 4.0;
+/// Fraction of a busy receiver's pauses that are stalls.
+const STALL_SHARE: f64 = 0.002;
 /// Length of the measured period at the end of a run.
 const MEASURED_S: f64 = 30.0;
 
@@ -29,6 +31,8 @@ pub(crate) struct Link {
     pub(crate) burst_ms: f64,
     /// Longest pause of a busy receiver, from the first second on.
     pub(crate) busy_ms: f64,
+    /// Longest of a busy receiver's occasional stalls.
+    pub(crate) stall_ms: f64,
     /// A change of the link: its time in seconds, the new rate and the new RTT.
     pub(crate) then: Option<(f64, f64, f64)>,
 }
@@ -357,7 +361,9 @@ impl Simulation<'_> {
         let at = self.free_at + self.round_trip;
         if self.link.busy_ms > 0.0 && at > 1.0 {
             while self.reads_at < at {
-                self.reads_at += self.random() * self.link.busy_ms / 1e3;
+                let stalls = self.link.stall_ms > 0.0 && self.random() < STALL_SHARE;
+                let longest_ms = if stalls { self.link.stall_ms } else { self.link.busy_ms };
+                self.reads_at += self.random() * longest_ms / 1e3;
             }
             return Some(self.reads_at);
         }
