@@ -78,7 +78,7 @@ impl Engine {
             let content = content_id(&self.root, index);
             self.schedule_flush(index);
             let laptop = now.with_content(content);
-            self.state.bases.insert(index.clone(), Base { laptop, guest: remote });
+            self.state.bases.insert(index.clone(), Base::new(laptop, remote));
         }
     }
 

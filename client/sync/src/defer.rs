@@ -55,7 +55,7 @@ impl Engine {
 
     /// Returns whether the sandbox replaced a local directory with another file type.
     fn replaces_directory(&self, path: &TreePath) -> bool {
-        let was = self.state.bases.get(path).map(|base| base.laptop.kind);
+        let was = self.state.bases.get(path).map(|base| base.laptop().kind);
         let is = self.state.guest.get(path).map(|remote| remote.kind);
         was == Some(Kind::Directory) && is != was
     }
@@ -70,7 +70,7 @@ impl Engine {
     /// threshold of a mass deletion above the size of the project.
     pub(super) fn files(&self) -> usize {
         let counts = |(path, base): &(&TreePath, &Base)| {
-            base.laptop.kind != Kind::Directory
+            base.laptop().kind != Kind::Directory
                 && !self.is_kept_by_git(path)
                 && !self.git.dependencies.uploaded.contains(path)
         };

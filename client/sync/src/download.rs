@@ -195,7 +195,7 @@ impl Engine {
                 if matches!(step, Step::ToLaptop(_)) {
                     self.report.came_down += 1;
                 }
-                let content = self.state.bases.get(path).and_then(|base| base.laptop.content());
+                let content = self.state.bases.get(path).and_then(|base| base.laptop().content());
                 self.record(path, done.with_content(content), remote);
             }
         }
@@ -364,10 +364,10 @@ impl Engine {
 
     /// Returns whether the listed local version is known to have this content.
     fn has_local_content(&self, path: &TreePath, now: &Entry, content: ContentId) -> bool {
-        let base = self.state.bases.get(path).map(|base| &base.laptop);
+        let base = self.state.bases.get(path).map(Base::laptop);
         let known = match now.content() {
             Some(id) => Some(id),
-            None => base.filter(|base| now.has_content_of(base)).and_then(Entry::content),
+            None => base.filter(|base| now.has_content_of(base)).and_then(|base| base.content()),
         };
         now.kind == Kind::File && known == Some(content)
     }
@@ -548,7 +548,7 @@ impl Engine {
         let guest = guest.with_content(None);
         self.schedule_flush(path);
         self.state.guest.insert(path.clone(), guest.clone());
-        self.state.bases.insert(path.clone(), Base { laptop, guest });
+        self.state.bases.insert(path.clone(), Base::new(laptop, guest));
     }
 }
 

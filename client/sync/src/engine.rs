@@ -334,7 +334,7 @@ impl Engine {
         let State { bases, guest, .. } = &self.state;
         let is_gone = |path: &&TreePath| {
             let base = bases.get(*path);
-            base.is_some_and(|base| base.laptop.kind != Kind::Directory)
+            base.is_some_and(|base| base.laptop().kind != Kind::Directory)
                 && !guest.contains_key(*path)
         };
         let gone: Vec<TreePath> = self.one_way.paths().filter(is_gone).cloned().collect();
@@ -353,7 +353,7 @@ impl Engine {
     fn drop_bases_on_rule_change(&mut self, local: &Scan) -> Result<(), SyncError> {
         let Ok(towignore) = TreePath::from_bytes(b".towignore") else { return Ok(()) };
         let State { bases, guest, .. } = &self.state;
-        let Some(then) = bases.get(&towignore).map(|base| base.laptop.stamp) else {
+        let Some(then) = bases.get(&towignore).map(|base| base.laptop().stamp) else {
             return Ok(());
         };
         let now = local.entries.get(&towignore).map(|now| now.stamp);
@@ -362,7 +362,7 @@ impl Engine {
             return Ok(());
         }
         let is_gone = |(path, base): &(&TreePath, &Base)| {
-            base.laptop.kind != Kind::Directory && !guest.contains_key(*path)
+            base.laptop().kind != Kind::Directory && !guest.contains_key(*path)
         };
         let gone: Vec<TreePath> =
             bases.iter().filter(is_gone).map(|(path, _)| path.clone()).collect();

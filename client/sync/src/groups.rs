@@ -121,7 +121,7 @@ impl Engine {
             let versions = self.state.guest.get(path).zip(self.state.bases.get(path));
             matches!(steps.get(path), Some(Step::ToLaptop(_)))
                 && versions.is_some_and(|(remote, base)| {
-                    remote.content().is_none() && remote.stamp.size == base.guest.stamp.size
+                    remote.content().is_none() && remote.stamp.size == base.guest().stamp.size
                 })
         };
         let changed = databases.iter().filter(|database| members(database).any(goes_up));

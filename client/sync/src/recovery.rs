@@ -24,7 +24,7 @@ impl Engine {
     ) -> Result<(), SyncError> {
         let may_match = |(path, bases): &(&TreePath, &Vec<Base>)| {
             let remote = self.state.guest.get(*path);
-            remote.is_some_and(|remote| bases.iter().any(|base| remote.survived_as(&base.guest)))
+            remote.is_some_and(|remote| bases.iter().any(|base| remote.survived_as(&base.guest())))
         };
         let paths: Vec<TreePath> =
             self.unverified.iter().filter(may_match).map(|(path, _)| path.clone()).collect();
@@ -37,7 +37,7 @@ impl Engine {
             };
             if let Some(base) = bases.into_iter().find(|base| is_intact(&remote, base)) {
                 self.answered(&path, Some(&remote), incoming);
-                self.record(&path, base.laptop, remote);
+                self.record(&path, base.laptop(), remote);
             }
         })?;
         self.unverified.clear();
@@ -48,6 +48,6 @@ impl Engine {
 /// Returns the disk has no journal: a file can have the right size and time and still lack its
 /// data.
 fn is_intact(remote: &Entry, base: &Base) -> bool {
-    let has_content = remote.content().is_some() && remote.content() == base.laptop.content();
-    remote.survived_as(&base.guest) && (remote.kind != Kind::File || has_content)
+    let has_content = remote.content().is_some() && remote.content() == base.laptop().content();
+    remote.survived_as(&base.guest()) && (remote.kind != Kind::File || has_content)
 }

@@ -5,6 +5,7 @@
 //! log of changes. When the log reaches half the snapshot's size, the file is replaced atomically.
 //! Unreadable records are discarded; both trees are then compared by content, which loses nothing.
 
+mod base;
 mod tracked_map;
 mod unflushed;
 
@@ -23,6 +24,7 @@ use towline_proto::v1;
 
 use super::link::SyncError;
 use crate::memory;
+pub(super) use base::Base;
 pub(super) use tracked_map::TrackedMap;
 
 /// The file format version. A file of another version is ignored.
@@ -43,13 +45,6 @@ const TRIM_THRESHOLD: u64 = 1 << 20;
 
 /// Before each record: its length (u64, little endian) and the BLAKE3 of its bytes.
 const HEADER: usize = 8 + 32;
-
-/// The common ancestor of one path: each side's entry when they last agreed.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Base {
-    pub(super) laptop: Entry,
-    pub(super) guest: Entry,
-}
 
 /// The state other than the sandbox's tree and the bases.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -117,20 +112,13 @@ impl State {
     }
 
     /// Compacts the maps. Incremental insertion leaves B-tree nodes half empty and scatters them
-    /// and the content hashes over pages that cannot be released, so all are freed before any is
-    /// reallocated.
+    /// over pages that cannot be released, so all are freed before any is reallocated.
     fn compact(&mut self) {
         let guest = Vec::from_iter(std::mem::take(&mut self.guest));
-        let flat = |(path, Base { laptop, guest }): (TreePath, Base)| {
-            (path, laptop.content(), laptop.with_content(None), guest)
-        };
-        let bases = Vec::from_iter(std::mem::take(&mut self.bases).into_iter().map(flat));
+        let bases = Vec::from_iter(std::mem::take(&mut self.bases));
         memory::trim_malloc();
         self.guest = guest.into_iter().collect();
-        let whole = |(path, content, laptop, guest): (_, _, Entry, _)| {
-            (path, Base { laptop: laptop.with_content(content), guest })
-        };
-        self.bases = bases.into_iter().map(whole).collect();
+        self.bases = bases.into_iter().collect();
     }
 
     pub(super) fn has_unsaved_bases(&self) -> bool {
@@ -369,8 +357,8 @@ fn head(head: &Head) -> v1::SyncState {
 
 fn base_to_wire(path: &TreePath, base: Option<&Base>, maybe_stale: bool) -> v1::SyncBase {
     v1::SyncBase {
-        laptop: Some(entry::to_wire(path, base.map(|base| &base.laptop))),
-        guest: Some(entry::to_wire(path, base.map(|base| &base.guest))),
+        laptop: Some(entry::to_wire(path, base.map(Base::laptop).as_ref())),
+        guest: Some(entry::to_wire(path, base.map(Base::guest).as_ref())),
         doubtful: maybe_stale,
     }
 }
@@ -443,7 +431,7 @@ fn apply(state: &mut State, message: v1::SyncState) -> Option<()> {
         } else {
             state.maybe_stale.remove(&path);
         }
-        state.bases.set(path, laptop.zip(guest).map(|(laptop, guest)| Base { laptop, guest }));
+        state.bases.set(path, laptop.zip(guest).map(|(laptop, guest)| Base::new(laptop, guest)));
     }
     Some(())
 }
@@ -470,7 +458,7 @@ mod tests {
         for number in 0..entries {
             state.guest.insert(path(number), entry.clone());
             let laptop = entry.clone().with_content(Some(ContentId::of(&number.to_le_bytes())));
-            let base = Base { laptop, guest: entry.clone() };
+            let base = Base::new(laptop, entry.clone());
             state.bases.insert(path(number), base);
         }
         state.head.incarnation = vec![1];
@@ -513,7 +501,7 @@ mod tests {
         let store = Store::open(scratch.path(), || panic!("the lock is free")).unwrap();
         let all = 2 * PART + 1;
         let saved = filled(&store, all);
-        assert!(saved.bases.values().all(|base| base.laptop.content().is_some()));
+        assert!(saved.bases.values().all(|base| base.laptop().content().is_some()));
         let whole = fs::read(store.file()).unwrap();
         let mut state = store.load();
         assert_eq!((state.guest.len(), state.bases.len()), (all, all));

@@ -49,16 +49,16 @@ impl Trees {
                 continue;
             }
             let (base, local, remote) = (bases.get(&path), laptop.get(&path), guest.get(&path));
-            if let Some(base) = base {
-                let content = base.laptop.content().map_or(Content::Base, Content::Known);
-                trees.bases.insert(path.clone(), node(&base.laptop, content));
+            if let Some(base) = base.map(Base::laptop) {
+                let content = base.content().map_or(Content::Base, Content::Known);
+                trees.bases.insert(path.clone(), node(&base, content));
             }
             if let Some(local) = local {
-                let content = content(local, base.map(|base| &base.laptop));
+                let content = content(local, base.map(Base::laptop).as_ref());
                 trees.laptop.insert(path.clone(), node(local, content));
             }
             if let Some(remote) = remote {
-                let content = content(remote, base.map(|base| &base.guest));
+                let content = content(remote, base.map(Base::guest).as_ref());
                 trees.guest.insert(path, node(remote, content));
             }
         }
@@ -94,8 +94,8 @@ pub(super) fn unsettled(
 }
 
 fn is_settled(base: &Base, local: &Entry, remote: &Entry) -> bool {
-    local.is_version(&base.laptop)
-        && remote.is_version(&base.guest)
+    local.is_version(&base.laptop())
+        && remote.is_version(&base.guest())
         && (local.kind, local.mode) == (remote.kind, remote.mode)
         && (local.kind != Kind::File || local.stamp.mtime_ns == remote.stamp.mtime_ns)
 }

@@ -36,7 +36,7 @@ impl Engine {
             !local.entries.contains_key(path)
                 && self.state.guest.contains_key(path)
                 && now().is_some_and(|now| {
-                    now.kind != Kind::Directory && now.stamp == base.laptop.stamp
+                    now.kind != Kind::Directory && now.stamp == base.laptop().stamp
                 })
         });
     }
@@ -53,7 +53,7 @@ impl Engine {
     ) -> Result<(), SyncError> {
         let lists = [&listing.scan().entries, &self.state.guest];
         let is_in_no_list = |path: &&TreePath| {
-            self.state.bases.get(*path).is_some_and(|base| base.laptop.kind == Kind::File)
+            self.state.bases.get(*path).is_some_and(|base| base.laptop().kind == Kind::File)
                 && lists.iter().all(|list| {
                     !list.contains_key(*path)
                         && path.parent().is_none_or(|it| list.contains_key(&it))
@@ -63,10 +63,10 @@ impl Engine {
         lookup(&paths, false, out, incoming, |path, remote, incoming| {
             let Some(base) = self.state.bases.get(&path) else { return };
             match (self.root.stat(&path), remote) {
-                (Ok(Some(local)), None) if local.is_version(&base.laptop) => {
+                (Ok(Some(local)), None) if local.is_version(&base.laptop()) => {
                     listing.record(&path, Some(&local));
                 }
-                (Ok(None), Some(remote)) if remote.is_version(&base.guest) => {
+                (Ok(None), Some(remote)) if remote.is_version(&base.guest()) => {
                     self.answered(&path, Some(&remote), incoming);
                 }
                 _ => {}

@@ -235,7 +235,7 @@ impl Engine {
 
     /// Returns the local entry of a file on which both sides agree, with its hash if known.
     fn settled(&self, path: &TreePath, now: &Entry) -> Entry {
-        let known = self.state.bases.get(path).and_then(|base| base.laptop.content());
+        let known = self.state.bases.get(path).and_then(|base| base.laptop().content());
         now.clone().with_content(now.content().or(known))
     }
 

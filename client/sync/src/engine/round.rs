@@ -145,9 +145,10 @@ impl Engine {
     fn drop_stale_bases(&mut self, local: &Scan) {
         for path in std::mem::take(&mut self.state.maybe_stale) {
             let Some(base) = self.state.bases.get(&path) else { continue };
-            let is = |now: Option<&Entry>, then| now.is_some_and(|now| now.is_version(then));
-            let laptop = is(local.entries.get(&path), &base.laptop);
-            let guest = is(self.state.guest.get(&path), &base.guest);
+            let is =
+                |now: Option<&Entry>, then: &Entry| now.is_some_and(|now| now.is_version(then));
+            let laptop = is(local.entries.get(&path), &base.laptop());
+            let guest = is(self.state.guest.get(&path), &base.guest());
             if !laptop && !guest {
                 self.state.bases.remove(&path);
             }
@@ -162,12 +163,13 @@ impl Engine {
             else {
                 continue;
             };
+            let base = base.laptop();
             let touched = entry.kind == Kind::File
-                && base.laptop.kind == Kind::File
-                && base.laptop.content().is_some()
+                && base.kind == Kind::File
+                && base.content().is_some()
                 // Git rewrites the index to refresh its stat cache.
-                && (entry.stamp.size == base.laptop.stamp.size || guard::goes_up_only(path))
-                && !entry.has_content_of(&base.laptop);
+                && (entry.stamp.size == base.stamp.size || guard::goes_up_only(path))
+                && !entry.has_content_of(&base);
             if touched {
                 local.learn(&self.root, path, content_id(&self.root, path));
             }
@@ -298,10 +300,10 @@ impl Engine {
                         continue;
                     };
                     let content = laptop.content().or_else(|| {
-                        self.state.bases.get(path).and_then(|base| base.laptop.content())
+                        self.state.bases.get(path).and_then(|base| base.laptop().content())
                     });
                     let laptop = laptop.clone().with_content(content);
-                    let base = Base { laptop, guest: guest.clone() };
+                    let base = Base::new(laptop, guest.clone());
                     self.schedule_flush(path);
                     self.state.bases.insert(path.clone(), base);
                 }

@@ -77,7 +77,7 @@ pub(super) fn record(target: &Target, path: &Path) -> Result<(), ReviewError> {
     let commit = repository.as_ref().and_then(Repository::head);
     let committed = repository.zip(commit.as_ref()).map(|(it, commit)| it.blobs(commit));
     let files = state.bases.iter().filter(|(path, base)| {
-        base.guest.kind != Kind::Directory && (!local.is_out_of_scope(path) || is_branch(path))
+        base.guest().kind != Kind::Directory && (!local.is_out_of_scope(path) || is_branch(path))
     });
     let write = || -> io::Result<()> {
         let file = tempfile::Builder::new().prefix(".new-").tempfile_in(&target.state)?;
@@ -87,7 +87,7 @@ pub(super) fn record(target: &Target, path: &Path) -> Result<(), ReviewError> {
         let mut manifest = Manifest { commit: commit.unwrap_or_default(), files: Vec::new() };
         for (path, base) in files {
             let (id, bytes) = content(&local, path, base);
-            let entry = Some(base.guest.clone().with_content(id).to_wire(path));
+            let entry = Some(base.guest().with_content(id).to_wire(path));
             let mut stored = StoredFile { entry, git_id: String::new(), offset: 0 };
             if let Some(bytes) = bytes {
                 stored.git_id = git_id(&bytes);
@@ -117,14 +117,14 @@ fn content(
     path: &TreePath,
     base: &state::Base,
 ) -> (Option<ContentId>, Option<Vec<u8>>) {
-    if base.guest.kind != Kind::File {
+    if base.guest().kind != Kind::File {
         return (None, None);
     }
     let bytes = read_small(&local.root, path, TEXT_BYTES_MAX).ok().flatten();
     let now = bytes.as_deref().map(ContentId::of);
-    let id = base.laptop.content().or_else(|| {
+    let id = base.laptop().content().or_else(|| {
         let id = now.or_else(|| content_of(&local.root, path).ok().flatten());
-        id.filter(|_| local.root.is_unchanged(path, &base.laptop))
+        id.filter(|_| local.root.is_unchanged(path, &base.laptop()))
     });
     (id, bytes.filter(|_| now == id))
 }

@@ -49,7 +49,7 @@ mod tests {
 
     fn add(state: &mut State, name: &str) {
         let entry = Entry::new(Kind::File, 0o644);
-        let base = Base { laptop: entry.clone(), guest: entry };
+        let base = Base::new(entry.clone(), entry);
         state.head.incarnation = vec![1];
         state.bases.insert(TreePath::from_bytes(name.as_bytes()).unwrap(), base);
     }
