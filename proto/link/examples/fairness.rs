@@ -11,7 +11,7 @@ mod cubic;
 #[path = "../tests/it/congestion/link.rs"]
 mod link;
 
-use link::{Kind, Link, first_minute};
+use link::{Kind, Link, first_minute, link};
 
 const MTU: u16 = 1452;
 const RATES: [f64; 4] = [1.0, 10.0, 100.0, 500.0];
@@ -30,19 +30,8 @@ fn main() {
         for round_trip_ms in ROUND_TRIPS_MS {
             for (queue, depth) in QUEUES {
                 for loss_percent in LOSSES {
-                    let cells = RATES.map(|mbit| {
-                        let link = Link {
-                            mbit,
-                            round_trip_ms,
-                            queue,
-                            loss_percent,
-                            burst_ms: 0.0,
-                            busy_ms: 0.0,
-                            stall_ms: 0.0,
-                            then: None,
-                        };
-                        cell(&link, other)
-                    });
+                    let cells = RATES
+                        .map(|mbit| cell(&link(mbit, round_trip_ms, queue, loss_percent), other));
                     println!(
                         "| {round_trip_ms} ms | {depth} | {loss_percent} % | {} |",
                         cells.join(" | ")

@@ -9,24 +9,11 @@ mod link;
 
 use std::time::Duration;
 
-use link::{Kind, Link, Outcome, first_minute, simulate};
+use link::{Kind, Link, Outcome, first_minute, link, simulate};
 use proptest::prelude::*;
 use towline_link::congestion::Congestion;
 
 const MTU: u16 = 1452;
-
-fn link(mbit: f64, round_trip_ms: f64, queue: f64, loss_percent: f64) -> Link {
-    Link {
-        mbit,
-        round_trip_ms,
-        queue,
-        loss_percent,
-        burst_ms: 0.0,
-        busy_ms: 0.0,
-        stall_ms: 0.0,
-        then: None,
-    }
-}
 
 fn show(what: &str, link: &Link, outcome: &Outcome) {
     let Link { mbit, round_trip_ms, queue, loss_percent, .. } = link;

@@ -20,7 +20,7 @@ const STALL_SHARE: f64 = 0.002;
 /// Length of the measured period at the end of a run.
 const MEASURED_S: f64 = 30.0;
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Link {
     pub(crate) mbit: f64,
     pub(crate) round_trip_ms: f64,
@@ -35,6 +35,11 @@ pub(crate) struct Link {
     pub(crate) stall_ms: f64,
     /// A change of the link: its time in seconds, the new rate and the new RTT.
     pub(crate) then: Option<(f64, f64, f64)>,
+}
+
+/// Creates a constant link whose receiver acknowledges at once.
+pub(crate) fn link(mbit: f64, round_trip_ms: f64, queue: f64, loss_percent: f64) -> Link {
+    Link { mbit, round_trip_ms, queue, loss_percent, ..Link::default() }
 }
 
 #[derive(Debug, Clone, Copy)]
