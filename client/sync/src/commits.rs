@@ -181,6 +181,6 @@ pub(super) fn rules_behind_removals(
 }
 
 /// Returns whether a file contains git ignore rules.
-fn has_rules(path: &TreePath) -> bool {
+pub(super) fn has_rules(path: &TreePath) -> bool {
     path.name() == b".gitignore" || path.as_bytes().ends_with(b"/info/exclude")
 }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use towline_filesync::reconcile::{Step, below};
 use towline_filesync::{Kind, TreePath, guard};
 
-use super::commits::rules_behind_removals;
+use super::commits::{has_rules, rules_behind_removals};
 use super::engine::{Engine, RoundMode, paths_of};
 use super::link::Receiver;
 use super::state::Base;
@@ -48,9 +48,37 @@ impl Engine {
         }
         if !matches!(round_mode, RoundMode::Barrier(_)) {
             waiting.extend(rules_behind_removals(steps, &waiting));
+            self.defer_for_unfinished_rules(steps, round_mode, &mut waiting);
         }
         steps.retain(|path, _| !waiting.contains(path));
         self.deferred = waiting;
+    }
+
+    /// Defers the upload of new paths while a local ignore file may be half saved. An editor
+    /// truncates or renames it first, and a scan at that moment lists the ignored files.
+    fn defer_for_unfinished_rules(
+        &self,
+        steps: &BTreeMap<TreePath, Step>,
+        round_mode: RoundMode,
+        waiting: &mut BTreeSet<TreePath>,
+    ) {
+        let is_synced = |path: &TreePath| self.state.bases.contains_key(path);
+        let mut is_unfinished = false;
+        for path in steps.keys().filter(|path| has_rules(path) || path.name() == b".towignore") {
+            if !is_synced(path) || matches!(steps[path], Step::Held(_)) {
+                continue;
+            }
+            let is_open = self.root.is_open_for_writing(path);
+            waiting.extend(is_open.then(|| path.clone()));
+            // In a live round, the file may have been closed since the scan read it.
+            is_unfinished |= is_open || round_mode == RoundMode::Live;
+        }
+        if is_unfinished {
+            let uploads = steps.iter().filter(|(_, step)| matches!(step, Step::ToGuest(_)));
+            let new = uploads.map(|(path, _)| path).filter(|path| !is_synced(path));
+            // Git's objects must not arrive after the references to them.
+            waiting.extend(new.filter(|path| guard::git_directory(path).is_none()).cloned());
+        }
     }
 
     /// Returns whether the sandbox replaced a local directory with another file type.

@@ -419,3 +419,30 @@ async fn remote_delete_and_recreate_is_no_conflict() {
 async fn local_delete_and_recreate_is_no_conflict() {
     remove_and_make_again(Pair::laptop).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rewriting_an_ignore_file_in_place_uploads_no_ignored_file() {
+    for name in [".towignore", ".gitignore"] {
+        let pair = Pair::new();
+        let (local, remote) = (pair.laptop(), pair.guest());
+        write(&local.join(name), "private/\nshared/\n");
+        for file in ["private/key", "shared/notes", "marker"] {
+            write(&local.join(file), "text");
+        }
+        let live = pair.start_session(pair.opener());
+        barrier(&live.handle(), Direction::Up).await;
+
+        let mut truncated = fs::File::create(local.join(name)).unwrap();
+        // The second edit proves that a whole round has run with the empty file.
+        for edit in ["one", "two"] {
+            fs::write(local.join("marker"), edit).unwrap();
+            eventually("edits sync", || text(remote.join("marker")).as_deref() == Some(edit)).await;
+        }
+        assert!(!remote.join("private").exists(), "{name}");
+        truncated.write_all(b"private/\n").unwrap();
+        drop(truncated);
+        eventually("the new rules apply", || remote.join("shared/notes").exists()).await;
+        live.end().await;
+        assert!(!remote.join("private").exists(), "{name}");
+    }
+}
