@@ -43,7 +43,11 @@ impl Controller for PathController {
     }
 
     fn on_end_acks(&mut self, now: Instant, in_flight: u64, _limited: bool, _largest: Option<u64>) {
+        let rounds = self.congestion.rounds;
         self.congestion.on_end_acks(self.time(now), in_flight);
+        if self.congestion.rounds != rounds {
+            trace_round(&self.congestion);
+        }
     }
 
     /// Handles loss, or ECN marks if `lost` is zero.
@@ -76,4 +80,22 @@ impl Controller for PathController {
     fn into_any(self: Box<Self>) -> Box<dyn Any> {
         self
     }
+}
+
+/// Logs the estimates at the end of a round, in bytes and seconds.
+fn trace_round(congestion: &Congestion) {
+    tracing::trace!(
+        phase = ?congestion.phase,
+        contended = congestion.contended,
+        window = congestion.window(),
+        load = congestion.delivery.last_load(),
+        rate = congestion.delivery.rate(),
+        alone_rate = congestion.alone_rate,
+        capacity = congestion.capacity.rate(),
+        min_rtt = congestion.delays.min_rtt,
+        mean_rtt = congestion.delays.mean,
+        ack_spread = congestion.delays.spread,
+        foreign_queue_rounds = congestion.foreign_queue_rounds,
+        "round ended"
+    );
 }
