@@ -31,6 +31,7 @@ pub use part::{PARTIAL_FILE_TIMEOUT, Part, Parts};
 pub use read::{FileReader, Read, content_of, read_blocks, read_small};
 pub use rule_files::read_index;
 pub use scan::{ENTRIES_MAX, Exclusion, LISTED_MAX, Scan, ScanOptions, scan};
+pub use writers::read_after_save;
 
 use crate::entry::{Entry, EntryData, Kind, Stamp};
 use crate::path::TreePath;

@@ -2,9 +2,11 @@
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::io::{self, Read as _};
+use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
+
+use towline_filesync::tree::read_after_save;
 
 /// Size limit of a file that holds a path, such as `commondir`.
 const PATH_FILE_BYTES_MAX: usize = 8 << 10;
@@ -59,11 +61,10 @@ impl Worktree {
 
 /// Reads a regular file, up to one byte more than `max`; empty if there is none.
 pub(crate) fn read_bounded(path: &Path, max: usize) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
     if existing(fs::metadata(path))?.is_some_and(|found| found.is_file()) {
-        File::open(path)?.take(max as u64 + 1).read_to_end(&mut bytes)?;
+        return read_after_save(File::open(path)?, max + 1);
     }
-    Ok(bytes)
+    Ok(Vec::new())
 }
 
 /// Returns the path that a file holds after `prefix`, resolved from the file's directory.

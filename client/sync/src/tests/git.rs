@@ -2,8 +2,10 @@
 #![allow(clippy::print_stderr, reason = "reports a skipped test")]
 
 use std::fs;
+use std::io::Write as _;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use super::support::{Pair, barrier, eventually, read, write};
 use crate::Direction;
@@ -272,6 +274,27 @@ async fn packing_loose_objects_is_no_mass_deletion() {
     }
     assert!(pair.pull().await.held.len() >= 110);
     assert!(laptop.join("f7").exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_barrier_waits_for_an_ignore_file_that_is_being_saved() {
+    let outside = tempfile::NamedTempFile::new().unwrap();
+    let global = outside.path().to_str().unwrap();
+    for name in [".towignore", ".gitignore", ".git/info/exclude", global] {
+        let Some(pair) = repository().await else { return };
+        let (local, remote) = (pair.laptop(), pair.guest());
+        git(local, &["config", "core.excludesFile", global]);
+        write(&local.join("private"), "text");
+        write(&local.join("shared"), "text");
+        let mut truncated = fs::File::create(local.join(name)).unwrap();
+        let editor = std::thread::spawn(move || {
+            std::thread::sleep(Duration::from_millis(300));
+            truncated.write_all(b"private\n").unwrap();
+        });
+        pair.push().await;
+        editor.join().unwrap();
+        assert!(remote.join("shared").exists() && !remote.join("private").exists(), "{name}");
+    }
 }
 
 /// As in projects that once wrote their Makefile by hand.

@@ -433,6 +433,8 @@ async fn rewriting_an_ignore_file_in_place_uploads_no_ignored_file() {
         barrier(&live.handle(), Direction::Up).await;
 
         let mut truncated = fs::File::create(local.join(name)).unwrap();
+        // As if the writer had outlasted the wait for a save.
+        truncated.set_modified(std::time::UNIX_EPOCH).unwrap();
         // The second edit proves that a whole round has run with the empty file.
         for edit in ["one", "two"] {
             fs::write(local.join("marker"), edit).unwrap();

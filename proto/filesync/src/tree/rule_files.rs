@@ -5,8 +5,8 @@
 
 use std::io;
 
-use super::read::read_small;
-use super::{Root, ScanOptions, is_absence};
+use super::read::{open_file, read_small};
+use super::{Root, ScanOptions, is_absence, read_after_save};
 use crate::classes::{Rules, Worktree};
 use crate::entry::Kind;
 use crate::git_index::{INDEX_BYTES_MAX, Index, Tracked};
@@ -76,7 +76,9 @@ pub(super) fn read_ignore_file(root: &Root, path: &TreePath) -> Result<Vec<u8>, 
         Ok(Some(entry)) if entry.stamp.size > RULES_BYTES_MAX as u64 => {
             return Err(Problem::TooLarge.in_file(path));
         }
-        Ok(Some(_)) => read_small(root, path, RULES_BYTES_MAX),
+        Ok(Some(_)) => open_file(root, path)
+            .and_then(|(file, _)| read_after_save(file.into(), RULES_BYTES_MAX + 1))
+            .map(Some),
         Err(error) => Err(error),
     };
     match read {
