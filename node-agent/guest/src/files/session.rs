@@ -17,7 +17,7 @@ use towline_filesync::tree::{
     FileReader, LISTED_MAX, Part, Parts, Root, Scan, ScanOptions, Stage, content_of,
 };
 use towline_filesync::wire::{self, FilesKind, PAGE_BYTES, PAGE_ENTRIES_MAX, ReceivedPrefix};
-use towline_filesync::{BLOCK, Entry, Kind, Stamp, TreePath, entry};
+use towline_filesync::{BLOCK, Entry, Kind, Stamp, TreePath, entry, guard};
 use towline_proto::frame::Frame;
 use towline_proto::limits::GUEST_PROTOCOL;
 use towline_proto::v1::{self, StreamErrorCode};
@@ -40,6 +40,9 @@ const FLUSH_EACH_MAX: usize = 32;
 
 /// Maximum file contents pushed after one scan. The client requests any others.
 const PUSHED_CONTENTS_MAX: usize = 32;
+
+/// Maximum consecutive scans while git's references keep changing.
+const SCANS_MAX: usize = 3;
 
 /// The reason why a session ends early.
 #[derive(Debug)]
@@ -345,8 +348,16 @@ impl Session {
     fn refresh_as(&mut self, thorough: bool) -> Result<&Scan, Fault> {
         let options = ScanOptions { git: self.git, secrets_stay: false, excludes: &self.excludes };
         let index = self.tree_lock.index()?;
-        let looked = index.refresh(&self.root, options, self.layout.clone(), thorough);
-        looked.map_err(|error| Refusal::io("listing the sandbox's folder", &error))?;
+        for _ in 0..SCANS_MAX {
+            let before = index.state_at(index.sequence());
+            let looked = index.refresh(&self.root, options, self.layout.clone(), thorough);
+            looked.map_err(|error| Refusal::io("listing the sandbox's folder", &error))?;
+            // A scan is not atomic: it can see a checkout's new `HEAD` but miss its files. The client
+            // would then leave those that it still ignores out of git's index.
+            if !index.since(Some(&before)).into_iter().flatten().any(guard::waits_for_git) {
+                break;
+            }
+        }
         Ok(index.scan())
     }
 
