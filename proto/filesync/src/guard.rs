@@ -2,9 +2,10 @@
 //! the folder. They are held and reported instead of applied.
 //!
 //! Pure. An allowlist applies inside `.git`, a denylist elsewhere. Names are compared as the most
-//! permissive file system would compare them: case, ignorable characters, `git~1`.
+//! permissive file system would compare them ([`fold`]), and `git~1` is `.git`.
 
 use crate::direction::SyncDirection;
+use crate::names::fold;
 use crate::path::TreePath;
 
 /// The reason that a change is held.
@@ -132,6 +133,9 @@ pub fn guarded(path: &TreePath, is_git_dir: impl Fn(&TreePath) -> bool) -> Optio
     let names: Vec<String> = path.components().map(fold).collect();
     for (at, name) in names.iter().enumerate() {
         if is_dot_git(name) {
+            if is_misspelled_for_git(path) {
+                return Some(Held::Git);
+            }
             return guarded_in_git(&names[at + 1..]);
         }
         if DIRECTORIES.contains(&name.as_str()) {
@@ -372,17 +376,20 @@ fn is_dot_git(folded: &str) -> bool {
     folded == ".git" || folded == "git~1"
 }
 
-/// Normalises a name as the most permissive file system would.
-fn fold(name: &[u8]) -> String {
-    let name = String::from_utf8_lossy(name);
-    let folded: String =
-        name.chars().filter(|c| !is_ignorable(*c)).flat_map(char::to_lowercase).collect();
-    folded.trim_end_matches(['.', ' ']).to_owned()
-}
-
-/// Returns whether HFS+ ignores this character in comparisons.
-fn is_ignorable(character: char) -> bool {
-    matches!(character, '\u{200c}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{206a}'..='\u{206f}' | '\u{feff}')
+/// Returns whether a git directory, or a file directly in one, is spelled otherwise than git spells
+/// it. A case-insensitive folder gives it to git all the same, but it would escape the rules for
+/// refs and indexes, which compare exactly.
+fn is_misspelled_for_git(path: &TreePath) -> bool {
+    let is_misspelled = |name: &&[u8]| {
+        let folded = fold(name);
+        // Git has capitals for `HEAD`, `MERGE_MSG` and the like.
+        let has_capitals = folded == "head" || folded.contains('_');
+        let spelled = if has_capitals { folded.to_ascii_uppercase() } else { folded };
+        *name != spelled.as_bytes()
+    };
+    path.components().any(|name| name != b".git" && is_dot_git(&fold(name)))
+        || split_at_git_directory(path)
+            .is_some_and(|(_, inside)| inside.first().is_some_and(is_misspelled))
 }
 
 #[cfg(test)]
@@ -431,6 +438,20 @@ mod tests {
             "towline.toml",
             "ci/agent.policy.toml",
             ".git/unheard-of",
+            // Full case folding and normalisation.
+            ".v\u{17f}code/tasks.json",
+            ".hus\u{212a}y/pre-commit",
+            ".cargo/con\u{fb01}g.toml",
+            "mi\u{17f}e.toml",
+            ".env\u{ad}rc",
+            "a.pol\u{131}cy.toml",
+            // Git's data, under a name that git does not give it.
+            ".GIT",
+            ".GIT/index",
+            ".git/INDEX",
+            ".git/head",
+            ".git/ref\u{17f}/heads/main",
+            ".git/modules/a/Index",
             ".git/modules/a/config.worktree",
             // A repository nested in another repository's data.
             ".git/refs/x/.git/config",
@@ -471,6 +492,8 @@ mod tests {
             ".git/objects/ab/cdef",
             ".git/objects/info/packs",
             ".git/packed-refs",
+            ".git/COMMIT_EDITMSG",
+            ".git/refs/heads/Index",
             ".git/logs/HEAD",
             ".git/logs/refs/heads/main",
             ".git/refs/remotes/origin/HEAD",

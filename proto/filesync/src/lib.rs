@@ -4,7 +4,7 @@
 //! - [`path`], [`entry`] and [`content`]: validated paths, metadata and content hashes.
 //! - [`decide`] and [`reconcile`]: pure three-way reconciliation, which produces a plan.
 //! - [`guard`] and [`classes`], with [`patterns`], [`layout`] and [`git_index`]: paths that are
-//!   held or ignored.
+//!   held or ignored. [`names`] compares their spellings.
 //! - [`direction`]: upload-only and download-only paths, which include [`dependencies`].
 //! - [`restrictions`]: the hidden and read-only paths of a sandbox's policy.
 //! - [`wire`], [`compression`] and [`chunks`]: frames, their compression and deduplication.
@@ -33,6 +33,7 @@ pub mod guard;
 pub mod initial;
 pub mod layout;
 mod lint;
+pub mod names;
 pub mod path;
 pub mod patterns;
 pub mod reconcile;
