@@ -13,11 +13,16 @@ use tokio::time::Sleep;
 
 use crate::BoxError;
 use crate::exchange::Flight;
-use crate::inflate::Inflater;
-use crate::mask::{Mask, Masker};
+use crate::failure::Failure;
+use crate::filter::{Filter, FilterError};
+use crate::mask::Progress;
 
 /// The silence after which a streaming server is taken to have finished a message.
 const PAUSE_TIMEOUT: Duration = Duration::from_millis(10);
+/// The amount of a compressed body that is searched before the response starts.
+const PREVIEW: usize = 256 << 10;
+/// The time after which a compressed response of unknown length starts anyway.
+const PREVIEW_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The body of a response to the guest.
 pub(crate) type GuestBody = UnsyncBoxBody<Bytes, BoxError>;
@@ -54,69 +59,118 @@ impl Body for Tracked {
     }
 }
 
-/// A response body, decompressed if necessary, in which secrets are masked.
-pub(crate) struct Masked {
+/// A response body that passes through a filter.
+pub(crate) struct Filtered {
     /// `None` after the end.
     body: Option<Tracked>,
-    inflater: Option<Box<Inflater>>,
-    masker: Masker,
+    filter: Filter,
+    /// Whether other tasks get their turn before the filter works on.
+    must_yield: bool,
+    /// Bytes that have passed the filter during the preview.
+    previewed: Vec<u8>,
     /// Whether the length is unknown, so that the guest may be waiting for a complete message.
     streaming: bool,
     pause: Option<Pin<Box<Sleep>>>,
     trailers: Option<HeaderMap>,
 }
 
-impl Masked {
-    pub(crate) fn new(body: Tracked, mask: Mask, inflater: Option<Box<Inflater>>) -> Self {
+#[derive(Debug, thiserror::Error)]
+enum BodyError {
+    #[error(transparent)]
+    Filter(#[from] FilterError),
+    #[error(transparent)]
+    Server(#[from] hyper::Error),
+}
+
+impl Filtered {
+    pub(crate) fn new(body: Tracked, filter: Filter) -> Self {
         Self {
             streaming: body.size_hint().exact().is_none(),
             body: Some(body),
-            inflater,
-            masker: Masker::new(mask),
+            filter,
+            must_yield: false,
+            previewed: Vec::new(),
             pause: None,
             trailers: None,
         }
     }
 
-    /// Advances by one step, and returns the bytes that it released, which may be none.
-    fn poll_step(&mut self, context: &mut Context<'_>) -> Poll<Result<Bytes, BoxError>> {
-        if let Some(inflater) = self.inflater.as_mut().filter(|i| !i.input.is_empty()) {
-            self.masker.push(&inflater.step()?);
-            return Poll::Ready(Ok(self.masker.take_safe()));
-        }
-        let frame = match self.body.as_mut().map(|body| Pin::new(body).poll_frame(context)) {
-            Some(Poll::Pending) => return self.poll_pause(context).map(Ok),
-            Some(Poll::Ready(frame)) => frame.transpose()?,
-            None => None,
+    /// Searches the start of a compressed body. Returns whether that holds a value, in which case
+    /// the body will be decompressed.
+    pub(crate) async fn preview(&mut self) -> Result<bool, Failure> {
+        let timeout = if self.streaming { PREVIEW_TIMEOUT } else { Duration::MAX };
+        let read = async {
+            while self.previewed.len() < PREVIEW
+                && let Some(data) = std::future::poll_fn(|context| self.poll_data(context)).await?
+            {
+                self.previewed.extend_from_slice(&data);
+            }
+            Ok::<(), BodyError>(())
         };
-        self.pause = None;
-        match (frame.map(Frame::into_data), &mut self.inflater) {
-            (Some(Ok(data)), Some(inflater)) => inflater.input = data,
-            (Some(Ok(data)), None) => self.masker.push(&data),
-            (last, inflater) => {
-                if let Some(inflater) = inflater {
-                    self.masker.push(&inflater.finish()?);
+        match tokio::time::timeout(timeout, read).await {
+            Ok(Ok(())) | Err(_) => Ok(false),
+            Ok(Err(BodyError::Filter(FilterError::Echo))) => {
+                self.filter.decompress_instead(&std::mem::take(&mut self.previewed));
+                Ok(true)
+            }
+            Ok(Err(BodyError::Filter(FilterError::Invalid(_)))) => {
+                Err(Failure::Unmaskable("its body is not valid in its Content-Encoding"))
+            }
+            Ok(Err(BodyError::Server(error))) => Err(Failure::Upstream(error)),
+        }
+    }
+
+    /// Returns the next bytes that the filter releases, or `None` at the end.
+    fn poll_data(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, BodyError>> {
+        loop {
+            let released = if self.filter.is_busy() {
+                if std::mem::take(&mut self.must_yield) {
+                    context.waker().wake_by_ref();
+                    return Poll::Pending;
                 }
-                self.trailers = last.and_then(|frame| frame.err()?.into_trailers().ok());
-                self.body = None;
-                return Poll::Ready(Ok(self.masker.finish()));
+                self.filter.work()?;
+                self.must_yield = self.filter.is_busy();
+                self.filter.take(Progress::Flowing)
+            } else if let Some(body) = &mut self.body {
+                let Poll::Ready(frame) = Pin::new(&mut body.body).poll_frame(context) else {
+                    return self.poll_pause(context).map(|released| Ok(Some(released)));
+                };
+                self.receive(frame.transpose()?);
+                continue;
+            } else {
+                let rest = self.filter.take(Progress::Ended);
+                return Poll::Ready(Ok(Some(rest).filter(|rest| !rest.is_empty())));
+            };
+            if !released.is_empty() {
+                return Poll::Ready(Ok(Some(released)));
             }
         }
-        Poll::Ready(Ok(self.masker.take_safe()))
+    }
+
+    fn receive(&mut self, frame: Option<Frame<Bytes>>) {
+        self.pause = None;
+        match frame.map(Frame::into_data) {
+            Some(Ok(data)) => self.filter.push(data),
+            last => {
+                self.filter.end();
+                self.trailers = last.and_then(|frame| frame.err()?.into_trailers().ok());
+                self.body = None;
+            }
+        }
     }
 
     fn poll_pause(&mut self, context: &mut Context<'_>) -> Poll<Bytes> {
-        if !self.streaming || self.masker.pending() == 0 {
+        if !self.streaming || !self.filter.is_withholding() {
             return Poll::Pending;
         }
         let pause = self.pause.get_or_insert_with(|| Box::pin(tokio::time::sleep(PAUSE_TIMEOUT)));
         ready!(pause.as_mut().poll(context));
-        let released = self.masker.take_at_pause();
+        let released = self.filter.take(Progress::Paused);
         if released.is_empty() { Poll::Pending } else { Poll::Ready(released) }
     }
 }
 
-impl Body for Masked {
+impl Body for Filtered {
     type Data = Bytes;
     type Error = BoxError;
 
@@ -124,14 +178,15 @@ impl Body for Masked {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        while self.body.is_some() {
-            let data = ready!(self.poll_step(context))?;
-            if !data.is_empty() {
-                return Poll::Ready(Some(Ok(Frame::data(data))));
-            }
+        if !self.previewed.is_empty() {
+            let previewed = std::mem::take(&mut self.previewed);
+            return Poll::Ready(Some(Ok(Frame::data(previewed.into()))));
+        }
+        if let Some(data) = ready!(self.poll_data(context))? {
+            return Poll::Ready(Some(Ok(Frame::data(data))));
         }
         Poll::Ready(self.trailers.take().map(|mut trailers| {
-            self.masker.mask.headers(&mut trailers);
+            self.filter.mask().headers(&mut trailers);
             Ok(Frame::trailers(trailers))
         }))
     }

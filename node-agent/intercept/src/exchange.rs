@@ -8,11 +8,12 @@ use http::header::{CONNECTION, CONTENT_TYPE, EXPECT, HeaderValue, UPGRADE};
 use http::request::Parts;
 use http::{Request, Response, StatusCode, Version};
 use http_body_util::BodyExt;
-use hyper::body::Incoming;
+use hyper::body::{Body, Incoming};
 use hyper::upgrade::OnUpgrade;
 
 use crate::body::{GuestBody, Tracked};
 use crate::failure::Failure;
+use crate::interim::Interim;
 use crate::mask::Mask;
 use crate::streams::RawHead;
 use crate::upstream::Upstream;
@@ -41,6 +42,7 @@ pub(crate) struct Upgrade {
 pub(crate) struct Proxy<H> {
     pub(crate) hooks: H,
     pub(crate) raw_head: RawHead,
+    pub(crate) interim: Interim,
     pub(crate) upgrade: Mutex<Option<Upgrade>>,
     upstream: Upstream,
     flights: Mutex<Vec<Weak<Flight>>>,
@@ -50,8 +52,8 @@ pub(crate) struct Proxy<H> {
 
 impl<H: Hooks> Proxy<H> {
     pub(crate) fn new(hooks: H, upstream: Upstream) -> Arc<Self> {
-        let (raw_head, upgrade, flights, reported) = Default::default();
-        Arc::new(Self { hooks, raw_head, upgrade, upstream, flights, reported })
+        let (raw_head, interim, upgrade, flights, reported) = Default::default();
+        Arc::new(Self { hooks, raw_head, interim, upgrade, upstream, flights, reported })
     }
 
     /// Returns whether a request in flight has lost its permission or one of its secrets.
@@ -101,6 +103,7 @@ impl<H: Hooks> Proxy<H> {
                 response
             }
         };
+        self.interim.sent().await;
         self.raw_head.record();
         Ok(response)
     }
@@ -141,17 +144,48 @@ impl<H: Hooks> Proxy<H> {
             self.report_once(Event::SecretUsed { name: name.clone() });
         }
 
+        let version = head.version;
         let body = Tracked::new(body.take().ok_or(Failure::Closed)?, flight.clone());
-        let mut response = connection.send(&self.hooks, Request::from_parts(head, body)).await?;
+        let is_upload = !body.is_end_stream();
+        let mut request = Request::from_parts(head, body);
+        if version == Version::HTTP_11 && connection.is_http1() {
+            self.relay_interim(&mut request, mask.clone());
+        } else if version != Version::HTTP_2 {
+            // The server's answer cannot be relayed, so hyper gives its own.
+            request.headers_mut().remove(EXPECT);
+        }
+        let mut response = connection.send(&self.hooks, request).await?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-            return response::convert(response, mask, flight);
+            // The rest of an upload has nowhere to go, so the guest's connection ends as well.
+            let closes = is_upload && version < Version::HTTP_2 && ends_connection(&response);
+            let mut response = response::convert(response, mask, flight).await?;
+            if closes {
+                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            }
+            return Ok(response);
         }
         let agreed = websocket && request::tokens(response.headers(), UPGRADE) == ["websocket"];
         let guest = guest_upgrade.filter(|_| agreed).ok_or(Failure::Upgrade)?;
         let server = hyper::upgrade::on(&mut response);
-        let response = response::convert(response, mask.clone(), flight.clone())?;
+        let response = response::convert(response, mask.clone(), flight.clone()).await?;
         *lock(&self.upgrade) = Some(Upgrade { guest, server, mask, flight });
         Ok(response)
+    }
+
+    /// Passes the informational responses to a request on to the guest.
+    fn relay_interim(&self, request: &mut Request<Tracked>, mask: Option<Mask>) {
+        if request.headers().contains_key(EXPECT) {
+            self.interim.omit_continue();
+        }
+        let interim = self.interim.clone();
+        hyper::ext::on_informational(request, move |response| {
+            let mut headers = response.headers().clone();
+            request::remove_hop_by_hop(&mut headers);
+            if let Some(mask) = &mask {
+                mask.headers(&mut headers);
+            }
+            interim.send(response.status(), &headers);
+        });
     }
 
     async fn admit(&self, readings: Vec<RequestLine>) -> Result<Arc<Flight>, Failure> {
@@ -180,6 +214,11 @@ impl<H: Hooks> Proxy<H> {
             self.hooks.report(event);
         }
     }
+}
+
+fn ends_connection(response: &Response<Incoming>) -> bool {
+    response.version() == Version::HTTP_10
+        || request::tokens(response.headers(), CONNECTION).iter().any(|token| token == "close")
 }
 
 /// Returns whether the client may send its whole body before it reads the response. A gRPC client

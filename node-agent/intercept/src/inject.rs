@@ -16,8 +16,7 @@ use crate::failure::Failure;
 use crate::{Secret, Secrets, Target};
 
 /// All but the unreserved characters of a URI.
-pub(crate) const RESERVED: &AsciiSet =
-    &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 /// Maximum number of placeholders in one request.
 const MAX_PLACEHOLDERS: usize = 32;
 

@@ -6,23 +6,30 @@
 //!
 //! Suggested reading order: `serve` runs a connection and `exchange` one request, which `request`
 //! checks, `inject` gives its secrets and `upstream` sends. `response`, `body` and `websocket`
-//! carry the answer back through `mask`.
+//! carry the answer back through `mask`, which overwrites what `search` finds.
 
 mod authority;
 mod body;
+mod escapes;
 mod exchange;
 mod failure;
+mod filter;
 mod hooks;
 mod inflate;
 mod inject;
+mod interim;
 mod mask;
 mod opening;
+mod patterns;
 mod request;
 mod response;
+mod search;
 mod secrets;
 mod serve;
 mod streams;
 mod tasks;
+#[cfg(test)]
+mod tests;
 mod tls;
 mod upstream;
 mod websocket;

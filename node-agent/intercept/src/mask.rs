@@ -1,89 +1,25 @@
 //! Overwrites the values of secrets in responses, without IO.
 //!
-//! A mask is as long as the value, so that `Content-Length` and the length prefixes inside a body,
-//! such as those of gRPC and git, stay correct.
+//! A mask is as long as the text that it covers, so that `Content-Length` and the length prefixes
+//! inside a body, such as those of gRPC and git, stay correct.
 
-use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
-use aho_corasick::{AhoCorasick, AhoCorasickKind, BuildError, MatchKind};
-use base64::Engine;
-use base64::engine::general_purpose::{STANDARD_NO_PAD, URL_SAFE_NO_PAD};
 use bytes::{Bytes, BytesMut};
-use http::{HeaderMap, HeaderValue};
-use percent_encoding::percent_encode;
+use http::{HeaderMap, HeaderName, HeaderValue};
 
-use crate::inject::RESERVED;
+use crate::patterns::Patterns;
+use crate::search::Search;
 
 const MASK: u8 = b'*';
-/// Minimum length of a base64 form. A shorter one would match by chance.
-const MIN_BASE64: usize = 6;
-/// Minimum length of the start of a value that is withheld while the server pauses. A shorter one
-/// would often end a complete message, and stall it.
-const MIN_WITHHELD: usize = 4;
-
-/// The forms in which the values of some secrets may be echoed.
-pub(crate) struct Patterns {
-    automaton: AhoCorasick,
-    /// Each form, and the name of its secret.
-    forms: Vec<(Vec<u8>, String)>,
-    /// The most bytes of a form that can precede a chunk.
-    overlap: usize,
-    multiline: bool,
-}
-
-impl Patterns {
-    pub(crate) fn new(values: &[(&str, &[u8])]) -> Result<Self, BuildError> {
-        let mut unique = BTreeMap::new();
-        for &(name, value) in values {
-            unique.extend(forms(value).into_iter().map(|form| (form, name.to_owned())));
-        }
-        let forms: Vec<_> = unique.into_iter().filter(|(form, _)| !form.is_empty()).collect();
-        let automaton = AhoCorasick::builder()
-            .match_kind(MatchKind::LeftmostLongest)
-            .kind(Some(AhoCorasickKind::ContiguousNFA))
-            .build(forms.iter().map(|(form, _)| form))?;
-        Ok(Self {
-            overlap: automaton.max_pattern_len().saturating_sub(1),
-            multiline: forms.iter().any(|(form, _)| form.contains(&b'\n')),
-            automaton,
-            forms,
-        })
-    }
-}
-
-/// Returns a value as it is, in lower case, and escaped for URIs, JSON and base64.
-fn forms(value: &[u8]) -> Vec<Vec<u8>> {
-    let mut texts = Vec::new();
-    let uri = Cow::from(percent_encode(value, RESERVED)).into_owned();
-    texts.extend([lower_case_escapes(&uri), uri.replace("%2F", "/"), uri.replace("%20", "+"), uri]);
-    if let Ok(text) = str::from_utf8(value) {
-        let quoted = serde_json::Value::from(text).to_string();
-        let json = &quoted[1..quoted.len() - 1];
-        texts.extend([json.replace('/', "\\/"), json.into()]);
-    }
-    // The value may start at any of three offsets in a base64 group. Each form has only the
-    // characters that do not depend on the bytes around the value.
-    for offset in 0..3_usize {
-        let shifted = [&[0; 2][..offset], value].concat();
-        let own = (offset * 8).div_ceil(6)..shifted.len() * 8 / 6;
-        for engine in [STANDARD_NO_PAD, URL_SAFE_NO_PAD].iter().filter(|_| own.len() >= MIN_BASE64)
-        {
-            texts.push(engine.encode(&shifted)[own.clone()].into());
-        }
-    }
-    let plain = [value.to_vec(), value.to_ascii_lowercase()];
-    texts.into_iter().map(String::into_bytes).chain(plain).collect()
-}
-
-fn lower_case_escapes(uri: &str) -> String {
-    let mut lower = uri.to_owned();
-    for (at, _) in uri.match_indices('%') {
-        lower[at..at + 3].make_ascii_lowercase();
-    }
-    lower
-}
+/// The steps of a stream's search after which other tasks get their turn.
+const STREAM_BUDGET: usize = 100_000;
+/// The steps of the search of a head, which cannot be interrupted. Whatever is left after them is
+/// masked. Ordinary text takes at most a few steps for each byte.
+const HEAD_BUDGET: usize = 4_000_000;
+/// The standard headers whose URLs a client follows.
+const URL_HEADERS: [&str; 4] = ["content-location", "link", "location", "refresh"];
 
 /// Patterns, and the function that is told the name of each secret found.
 #[derive(Clone)]
@@ -92,105 +28,173 @@ pub(crate) struct Mask {
     pub(crate) found: Arc<dyn Fn(&str) + Send + Sync>,
 }
 
-impl Mask {
-    /// Overwrites the matches of `text` in `output`. The two end at the same byte of the stream.
-    fn overwrite(&self, text: &[u8], output: &mut [u8]) {
-        for found in self.patterns.automaton.find_iter(text) {
-            let index = |at: usize| output.len().saturating_sub(text.len() - at);
-            let range = index(found.start())..index(found.end());
-            output[range].fill(MASK);
-            (self.found)(&self.patterns.forms[found.pattern().as_usize()].1);
-        }
-    }
+/// A match, or several that overlap.
+struct Span<'a> {
+    range: Range<usize>,
+    /// The placeholder of the value that the whole span spells.
+    placeholder: Option<&'a str>,
+}
 
+impl Mask {
+    /// Masks a short text that is complete.
     pub(crate) fn bytes(&self, text: &[u8]) -> Vec<u8> {
-        let mut output = text.to_vec();
-        self.overwrite(text, &mut output);
-        output
+        let mut budget = HEAD_BUDGET;
+        replace(text, &self.spans(text, &mut budget), false)
     }
 
     /// Masks the values of headers or trailers, and drops those whose name has a match.
+    ///
+    /// A URL gets the placeholder instead of a mask. If the guest follows it, the placeholder
+    /// becomes the value again, but only for the secret's hosts.
     pub(crate) fn headers(&self, headers: &mut HeaderMap) {
-        let matches = |text: &[u8]| self.patterns.automaton.is_match(text);
-        if !headers.iter().any(|(name, value)| matches(name.as_ref()) || matches(value.as_ref())) {
-            return;
-        }
+        let mut budget = HEAD_BUDGET;
         for (name, value) in &std::mem::take(headers) {
-            if self.bytes(name.as_ref()) == name.as_str().as_bytes()
-                && let Ok(value) = HeaderValue::from_bytes(&self.bytes(value.as_bytes()))
+            if !self.spans(name.as_ref(), &mut budget).is_empty() {
+                continue;
+            }
+            let spans = self.spans(value.as_bytes(), &mut budget);
+            if spans.is_empty() {
+                headers.append(name, value.clone());
+            } else if let Ok(value) =
+                HeaderValue::from_bytes(&replace(value.as_bytes(), &spans, is_url(name, value)))
             {
                 headers.append(name, value);
             }
         }
     }
+
+    /// Returns the spans of a complete text, in order.
+    fn spans(&self, text: &[u8], budget: &mut usize) -> Vec<Span<'_>> {
+        let mut spans: Vec<Span<'_>> = Vec::new();
+        let read = Search::default().read(&self.patterns, text, budget, |found, form| {
+            (self.found)(&form.name);
+            let range = offset(found.start, 0)..offset(found.end, 0);
+            let mut span = Span { range, placeholder: form.placeholder.as_deref() };
+            while let Some(earlier) = spans.pop_if(|earlier| earlier.range.end > span.range.start) {
+                if earlier.range.start <= span.range.start && earlier.range.end == span.range.end {
+                    let is_same = earlier.range == span.range;
+                    span.placeholder = earlier.placeholder.or(span.placeholder.filter(|_| is_same));
+                } else if earlier.range.start < span.range.start {
+                    span.placeholder = None;
+                }
+                span.range.start = span.range.start.min(earlier.range.start);
+            }
+            spans.push(span);
+        });
+        if read < text.len() {
+            return vec![Span { range: 0..text.len(), placeholder: None }];
+        }
+        spans
+    }
 }
 
-/// The mask of one stream of bytes. Bytes are pushed, and taken once no match can include them.
-///
-/// The number of bytes withheld between chunks does not depend on the values, because the guest
-/// could otherwise test a guess by the size of the chunks.
+/// Returns whether a header holds a URL. APIs have their own, such as `Operation-Location`.
+fn is_url(name: &HeaderName, value: &HeaderValue) -> bool {
+    URL_HEADERS.contains(&name.as_str())
+        || name.as_str().ends_with("-location")
+        || value.as_bytes().starts_with(b"https://")
+}
+
+fn replace(text: &[u8], spans: &[Span<'_>], with_placeholders: bool) -> Vec<u8> {
+    let mut output = Vec::with_capacity(text.len());
+    let mut copied = 0;
+    for Span { range, placeholder } in spans {
+        output.extend_from_slice(&text[copied..range.start]);
+        match placeholder.filter(|_| with_placeholders) {
+            Some(placeholder) => output.extend_from_slice(placeholder.as_bytes()),
+            None => output.resize(output.len() + range.len(), MASK),
+        }
+        copied = range.end;
+    }
+    output.extend_from_slice(&text[copied..]);
+    output
+}
+
+/// Returns the index of a stream's position in a buffer that begins at `start`, or zero if the
+/// position is before it.
+pub(crate) fn offset(position: u64, start: u64) -> usize {
+    usize::try_from(position.saturating_sub(start)).unwrap_or(usize::MAX)
+}
+
+/// The state of a stream, which decides how much of it may be released.
+#[derive(Clone, Copy)]
+pub(crate) enum Progress {
+    /// More is arriving, so every byte that a match could include is withheld.
+    Flowing,
+    /// The server has paused, so only the start of a value is withheld.
+    Paused,
+    Ended,
+}
+
+/// The mask of one stream of bytes. Bytes are pushed, searched, and taken once no match can include
+/// them.
 pub(crate) struct Masker {
     pub(crate) mask: Mask,
-    /// The end of the stream so far, unmasked.
-    tail: Vec<u8>,
-    /// The masked bytes that have not been taken.
+    search: Search,
+    /// The bytes that have not been taken. Those that have been searched are masked.
     pending: BytesMut,
+    /// The number of bytes that have been taken.
+    taken: u64,
+    /// The latest bytes that were masked.
+    masked: Range<u64>,
 }
 
 impl Masker {
     pub(crate) fn new(mask: Mask) -> Self {
-        Self { mask, tail: Vec::new(), pending: BytesMut::new() }
+        Self { mask, search: Search::default(), pending: BytesMut::new(), taken: 0, masked: 0..0 }
     }
 
-    pub(crate) fn overlap(&self) -> usize {
-        self.mask.patterns.overlap
+    pub(crate) fn push(&mut self, chunk: &[u8]) {
+        self.pending.extend_from_slice(chunk);
     }
 
     pub(crate) fn pending(&self) -> usize {
         self.pending.len()
     }
 
-    pub(crate) fn push(&mut self, chunk: &[u8]) {
-        let overlap = self.overlap();
-        let border = chunk.len().min(overlap);
-        let seam_end = self.pending.len() + border;
-        self.pending.extend_from_slice(chunk);
-        self.tail.extend_from_slice(&chunk[..border]);
-        self.mask.overwrite(&self.tail, &mut self.pending[..seam_end]);
-        if chunk.len() > border {
-            self.mask.overwrite(chunk, &mut self.pending);
-            self.tail.clear();
-            self.tail.extend_from_slice(&chunk[chunk.len() - overlap..]);
-        } else {
-            self.tail.drain(..self.tail.len().saturating_sub(overlap));
+    pub(crate) fn pushed(&self) -> u64 {
+        self.taken + self.pending.len() as u64
+    }
+
+    pub(crate) fn taken(&self) -> u64 {
+        self.taken
+    }
+
+    pub(crate) fn has_matched(&self) -> bool {
+        !self.masked.is_empty()
+    }
+
+    pub(crate) fn is_searched(&self) -> bool {
+        self.search.position() == self.pushed()
+    }
+
+    /// Searches and masks some of the pushed bytes. A call takes a few milliseconds at most.
+    pub(crate) fn search(&mut self) {
+        let unsearched = &self.pending[offset(self.search.position(), self.taken)..];
+        let mut ranges = Vec::new();
+        let mut budget = STREAM_BUDGET;
+        self.search.read(&self.mask.patterns, unsearched, &mut budget, |range, form| {
+            (self.mask.found)(&form.name);
+            ranges.push(range);
+        });
+        for range in ranges {
+            let extends = self.masked.contains(&range.start);
+            let start = if extends { self.masked.end } else { range.start };
+            self.pending[offset(start, self.taken)..offset(range.end, self.taken)].fill(MASK);
+            self.masked = if extends { self.masked.start..range.end } else { range };
         }
     }
 
-    /// Takes all but the last `withheld` bytes.
-    pub(crate) fn take(&mut self, withheld: usize) -> Bytes {
-        self.pending.split_to(self.pending.len().saturating_sub(withheld)).freeze()
-    }
-
-    /// Takes the bytes that are safe whatever follows. Those include every complete line, so
-    /// server-sent events are not delayed.
-    pub(crate) fn take_safe(&mut self) -> Bytes {
-        let line = memchr::memrchr(b'\n', &self.tail).filter(|_| !self.mask.patterns.multiline);
-        self.take(self.tail.len() - line.map_or(0, |at| at + 1))
-    }
-
-    /// Takes all but the start of a value, for a server that has paused.
-    pub(crate) fn take_at_pause(&mut self) -> Bytes {
-        let starts_form = |length: &usize| {
-            let end = &self.tail[self.tail.len() - length..];
-            self.mask.patterns.forms.iter().any(|(f, _)| f.len() > *length && f.starts_with(end))
+    /// Takes the bytes that may be released, which are none until all have been searched.
+    pub(crate) fn take(&mut self, progress: Progress) -> Bytes {
+        let end = match progress {
+            _ if !self.is_searched() => self.taken,
+            Progress::Flowing => self.search.safe_end(&self.mask.patterns),
+            Progress::Paused => self.search.end_at_pause(&self.mask.patterns),
+            Progress::Ended => self.pushed(),
         };
-        let withheld = (MIN_WITHHELD..=self.tail.len()).rev().find(starts_form);
-        self.take(withheld.unwrap_or(0))
-    }
-
-    /// Takes the rest of a stream that has ended, and begins a new one.
-    pub(crate) fn finish(&mut self) -> Bytes {
-        self.tail.clear();
-        self.take(0)
+        let released = self.pending.split_to(offset(end, self.taken));
+        self.taken += released.len() as u64;
+        released.freeze()
     }
 }

@@ -1,8 +1,8 @@
 //! Checks and normalises the head of a guest's request, without IO.
 
 use http::header::{
-    ACCEPT_ENCODING, CONNECTION, CONTENT_LENGTH, EXPECT, HOST, HeaderName, HeaderValue, IF_RANGE,
-    RANGE, SEC_WEBSOCKET_EXTENSIONS, TE, TRANSFER_ENCODING, UPGRADE,
+    ACCEPT_ENCODING, CONNECTION, CONTENT_LENGTH, HOST, HeaderName, HeaderValue, IF_RANGE, RANGE,
+    SEC_WEBSOCKET_EXTENSIONS, TE, TRANSFER_ENCODING, UPGRADE,
 };
 use http::request::Parts;
 use http::uri::Authority;
@@ -113,8 +113,6 @@ pub(crate) fn normalise(head: &mut Parts, target: &Target) -> Result<bool, Failu
     for name in REROUTING {
         headers.remove(name);
     }
-    // hyper answers `Expect` when the body is first read.
-    headers.remove(EXPECT);
     headers.insert(HOST, host.map_err(|_| Failure::Misdirected)?);
     if trailers {
         headers.insert(TE, HeaderValue::from_static("trailers"));

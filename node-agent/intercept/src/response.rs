@@ -3,22 +3,24 @@
 use std::sync::Arc;
 
 use http::header::{
-    ACCEPT_RANGES, CONTENT_ENCODING, CONTENT_LENGTH, HeaderName, SEC_WEBSOCKET_EXTENSIONS,
-    TRANSFER_ENCODING,
+    ACCEPT_RANGES, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HeaderName,
+    SEC_WEBSOCKET_EXTENSIONS, TRANSFER_ENCODING,
 };
 use http::{HeaderMap, Response, StatusCode};
 use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
+use hyper::ext::ReasonPhrase;
 
-use crate::body::{GuestBody, Masked, Tracked};
+use crate::body::{Filtered, GuestBody, Tracked};
 use crate::exchange::Flight;
 use crate::failure::Failure;
+use crate::filter::Filter;
 use crate::inflate::Inflater;
 use crate::mask::Mask;
 use crate::request::{add_upgrade, remove_hop_by_hop, tokens};
 
-/// Builds a new response, which leaves the server's reason phrase behind.
-pub(crate) fn convert(
+/// Builds a new response, which has only those parts of the server's that have been searched.
+pub(crate) async fn convert(
     response: Response<Incoming>,
     mask: Option<Mask>,
     flight: Arc<Flight>,
@@ -29,8 +31,12 @@ pub(crate) fn convert(
     if headers.contains_key(TRANSFER_ENCODING) {
         headers.remove(CONTENT_LENGTH);
     }
+    let reason = head.extensions.get::<ReasonPhrase>().and_then(|reason| match &mask {
+        Some(mask) => ReasonPhrase::try_from(mask.bytes(reason.as_bytes())).ok(),
+        None => Some(reason.clone()),
+    });
     let body = match mask {
-        Some(mask) => masked(status, &mut headers, body, mask)?,
+        Some(mask) => masked(status, &mut headers, body, mask).await?,
         None => body.boxed_unsync(),
     };
     remove_hop_by_hop(&mut headers);
@@ -42,10 +48,13 @@ pub(crate) fn convert(
     let mut response = Response::new(body);
     *response.status_mut() = status;
     *response.headers_mut() = headers;
+    if let Some(reason) = reason {
+        response.extensions_mut().insert(reason);
+    }
     Ok(response)
 }
 
-fn masked(
+async fn masked(
     status: StatusCode,
     headers: &mut HeaderMap,
     body: Tracked,
@@ -77,9 +86,21 @@ fn masked(
         [coding] if !framed => Some(Inflater::new(coding).ok_or_else(unsupported)?),
         _ => return Err(unsupported()),
     };
-    if inflater.is_some() {
+    let Some(inflater) = inflater else {
+        return Ok(Filtered::new(body, Filter::masking(mask, None)).boxed_unsync());
+    };
+    // Events are never a stored file, and must neither wait for a preview nor be cut off.
+    let kind = tokens(headers, CONTENT_TYPE);
+    let is_events = kind.iter().any(|kind| kind.starts_with("text/event-stream"));
+    let filter = if is_events {
+        Filter::masking(mask, Some(inflater))
+    } else {
+        Filter::preserving(mask, inflater)
+    };
+    let mut body = Filtered::new(body, filter);
+    if is_events || body.preview().await? {
         headers.remove(CONTENT_ENCODING);
         headers.remove(CONTENT_LENGTH);
     }
-    Ok(Masked::new(body, mask, inflater).boxed_unsync())
+    Ok(body.boxed_unsync())
 }

@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 
 use crate::failure::Failure;
-use crate::mask::Patterns;
+use crate::patterns::Patterns;
 use crate::{Target, lock};
 
 #[derive(Clone, Default)]
@@ -75,13 +75,12 @@ impl Secrets {
         for secret in self.all.iter().filter(|secret| secret.is_known_to(target)) {
             let value = secret.value.as_deref();
             let value = value.ok_or_else(|| Failure::Unavailable(secret.name.clone()))?;
-            values.push((secret.name.as_str(), value));
+            values.push((secret, value));
         }
         if values.is_empty() {
             return Ok(None);
         }
-        let patterns =
-            Patterns::new(&values).map_err(|_| Failure::Unmaskable("too many secrets"))?;
+        let patterns = Patterns::new(&values);
         Ok(Some(lock(&self.patterns).entry(host).or_insert(Arc::new(patterns)).clone()))
     }
 }

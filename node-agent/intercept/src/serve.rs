@@ -15,6 +15,7 @@ use tokio::time::timeout;
 
 use crate::exchange::{self, Proxy, Upgrade};
 use crate::failure::Failure;
+use crate::interim::WithInterim;
 use crate::streams::{Recorded, Stream};
 use crate::tasks::Tasks;
 use crate::upstream::{MAX_HEADER_LIST, Upstream};
@@ -28,6 +29,9 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 const HEAD_TIMEOUT: Duration = Duration::from_secs(300);
 /// The lifetime of a connection that is only refused.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time for which a guest's data is discarded after its last response. Closing at once would
+/// reset an upload that the server has refused, and the client might not read the response.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The flow control windows of HTTP/2, which bound the data that waits for a slow server.
 const STREAM_WINDOW: u32 = 1 << 20;
 const CONNECTION_WINDOW: u32 = 4 << 20;
@@ -107,8 +111,10 @@ async fn run<H: Hooks>(
         return Ok(http2_server(tasks).serve_connection(TokioIo::new(stream), service).await?);
     }
     proxy.raw_head.record();
+    let stream = WithInterim { interim: proxy.interim.clone(), stream };
     let stream = TokioIo::new(Recorded { head: proxy.raw_head.clone(), stream });
-    match http1_server().serve_connection(stream, service).with_upgrades().await {
+    let mut connection = http1_server().serve_connection(stream, service).with_upgrades();
+    match (&mut connection).await {
         Err(error) if error.is_timeout() => return Err(ServeError::Timeout),
         result => result?,
     }
@@ -116,6 +122,9 @@ async fn run<H: Hooks>(
     if let Some(Upgrade { guest, server, mask, flight }) = upgrade {
         websocket::relay(TokioIo::new(guest.await?), TokioIo::new(server.await?), mask).await?;
         drop(flight);
+    } else if let Some(parts) = connection.into_parts() {
+        let mut guest = parts.io.into_inner();
+        let _ = timeout(LINGER_TIMEOUT, tokio::io::copy(&mut guest, &mut tokio::io::sink())).await;
     }
     Ok(())
 }

@@ -103,6 +103,60 @@ impl<S: AsyncRead + Unpin> AsyncRead for LenientEnd<S> {
     }
 }
 
+/// A stream that discards what is written after the server has closed it.
+///
+/// A server may refuse an upload and close without reading it. An error would end the exchange
+/// before that response has been read. Reading then shows the end of the stream.
+pub(crate) struct LenientWrites<S> {
+    pub(crate) stream: S,
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for LenientWrites<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(context, buffer)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for LenientWrites<S> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        use io::ErrorKind::{BrokenPipe, ConnectionReset};
+        Poll::Ready(match ready!(Pin::new(&mut self.stream).poll_write_vectored(context, slices)) {
+            Err(error) if matches!(error.kind(), BrokenPipe | ConnectionReset) => {
+                Ok(slices.iter().map(|slice| slice.len()).sum())
+            }
+            result => result,
+        })
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
 macro_rules! forward_writes {
     ($adaptor:ident) => {
         impl<S: AsyncWrite + Unpin> AsyncWrite for $adaptor<S> {

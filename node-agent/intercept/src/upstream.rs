@@ -15,7 +15,7 @@ use tokio::io::BufReader;
 
 use crate::body::Tracked;
 use crate::failure::Failure;
-use crate::streams::{LenientEnd, Stream};
+use crate::streams::{LenientEnd, LenientWrites, Stream};
 use crate::tasks::Tasks;
 use crate::tls::{HTTP1, HTTP2};
 use crate::{BUFFER, Hooks, MAX_HEADERS, MAX_STREAMS, Roots, Target, lock};
@@ -98,12 +98,14 @@ impl Upstream {
     /// Connects with the guest's version of HTTP, or else with the server's.
     async fn connect(&self, hooks: &impl Hooks, websocket: bool) -> Result<Sender, Failure> {
         let Some(roots) = &self.roots else {
-            return self.handshake(Box::new(hooks.dial().await?), self.guest_http2).await;
+            let stream = LenientWrites { stream: hooks.dial().await? };
+            return self.handshake(Box::new(stream), self.guest_http2).await;
         };
         let mut protocols: &[&[u8]] = if self.guest_http2 { &[HTTP2, HTTP1] } else { &[HTTP1] };
         loop {
+            let stream = LenientWrites { stream: hooks.dial().await? };
             // rustls reads a few kilobytes at a time.
-            let stream = BufReader::with_capacity(BUFFER, hooks.dial().await?);
+            let stream = BufReader::with_capacity(BUFFER, stream);
             let error = match roots.connect(stream, &self.target, protocols).await {
                 Ok(stream) => {
                     let http2 = stream.get_ref().1.alpn_protocol() == Some(HTTP2);
@@ -163,6 +165,10 @@ pub(crate) struct Connection<'a> {
 }
 
 impl Connection<'_> {
+    pub(crate) fn is_http1(&self) -> bool {
+        matches!(self.sender, Sender::Http1(_))
+    }
+
     /// Sends a normalised request. If the server has retired this connection before any of the
     /// request was sent, the request goes on another.
     pub(crate) async fn send(

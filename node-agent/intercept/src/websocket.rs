@@ -4,16 +4,20 @@ use std::io;
 
 use tokio::io::{
     AsyncBufRead, AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader,
-    BufWriter,
+    BufWriter, Take,
 };
 
-use crate::mask::{Mask, Masker};
+use crate::mask::{Mask, Masker, Progress};
 
 const FINAL: u8 = 0x80;
 const EXTENSION_BITS: u8 = 0x70;
 const CONTROL: u8 = 0x08;
 const MAX_CONTROL: u8 = 125;
 const BUFFER: usize = 32 << 10;
+/// The length above which a frame is split.
+const MAX_FRAME: usize = 256 << 10;
+/// The first byte of a frame that continues a message, and does not end it.
+const CONTINUATION: u8 = 0;
 
 /// Relays both directions until the server has finished.
 pub(crate) async fn relay(
@@ -32,7 +36,7 @@ pub(crate) async fn relay(
     let down = async {
         let mut from_server = BufReader::with_capacity(BUFFER, from_server);
         match mask {
-            Some(mask) => mask_frames(from_server, &mut to_guest, Masker::new(mask)).await?,
+            Some(mask) => mask_frames(from_server, &mut to_guest, mask).await?,
             None => _ = tokio::io::copy_buf(&mut from_server, &mut to_guest).await?,
         }
         to_guest.shutdown().await
@@ -43,12 +47,13 @@ pub(crate) async fn relay(
     }
 }
 
-/// Copies frames one for one. The end of a fragment moves to the next, in case a value spans them.
-async fn mask_frames(
+/// Copies frames. The end of a fragment moves to the next, in case a value spans them.
+pub(crate) async fn mask_frames(
     mut server: impl AsyncBufRead + Unpin,
     guest: impl AsyncWrite + Unpin,
-    mut masker: Masker,
+    mask: Mask,
 ) -> io::Result<()> {
+    let mut masker = Masker::new(mask);
     let mut guest = BufWriter::with_capacity(BUFFER, guest);
     while !server.fill_buf().await?.is_empty() {
         let (first, second) = (server.read_u8().await?, server.read_u8().await?);
@@ -66,29 +71,56 @@ async fn mask_frames(
             guest.write_all(&[first, second]).await?;
             guest.write_all(&masker.mask.bytes(&payload)).await?;
         } else {
-            let overlap = masker.overlap();
-            let total = length.checked_add(masker.pending() as u64).ok_or_else(invalid)?;
-            let last = first & FINAL != 0;
-            let sent = if last { total } else { total.saturating_sub(overlap as u64) };
-            guest.write_all(&header(first, sent)).await?;
-            let mut payload = (&mut server).take(length);
-            while payload.limit() > 0 {
-                let chunk = payload.fill_buf().await?;
-                let read = chunk.len();
-                if read == 0 {
-                    return Err(io::ErrorKind::UnexpectedEof.into());
-                }
-                masker.push(chunk);
-                payload.consume(read);
-                guest.write_all(&masker.take(overlap)).await?;
-            }
-            if last {
-                guest.write_all(&masker.finish()).await?;
-            }
+            mask_data(first, (&mut server).take(length), &mut guest, &mut masker).await?;
         }
         guest.flush().await?;
     }
     Ok(())
+}
+
+/// Copies the payload of a data frame. `first` is the frame's first byte.
+async fn mask_data(
+    mut first: u8,
+    mut payload: Take<impl AsyncBufRead + Unpin>,
+    guest: &mut (impl AsyncWrite + Unpin),
+    masker: &mut Masker,
+) -> io::Result<()> {
+    let mut received = 0;
+    while payload.limit() > 0 {
+        if received >= MAX_FRAME {
+            write_frame(guest, first & !FINAL, &masker.take(Progress::Flowing)).await?;
+            first = (first & FINAL) | CONTINUATION;
+            received = 0;
+        }
+        let chunk = payload.fill_buf().await?;
+        let read = chunk.len();
+        if read == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        masker.push(chunk);
+        payload.consume(read);
+        received += read;
+        masker.search();
+        while !masker.is_searched() {
+            tokio::task::yield_now().await;
+            masker.search();
+        }
+    }
+    if first & FINAL == 0 {
+        return write_frame(guest, first, &masker.take(Progress::Flowing)).await;
+    }
+    let rest = masker.take(Progress::Ended);
+    *masker = Masker::new(masker.mask.clone());
+    write_frame(guest, first, &rest).await
+}
+
+async fn write_frame(
+    guest: &mut (impl AsyncWrite + Unpin),
+    first: u8,
+    payload: &[u8],
+) -> io::Result<()> {
+    guest.write_all(&header(first, payload.len() as u64)).await?;
+    guest.write_all(payload).await
 }
 
 fn header(first: u8, length: u64) -> Vec<u8> {

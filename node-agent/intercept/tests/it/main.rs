@@ -7,4 +7,5 @@ mod opening;
 mod requests;
 mod secrets;
 mod support;
+mod transparency;
 mod websockets;

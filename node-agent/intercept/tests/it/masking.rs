@@ -6,6 +6,7 @@ use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE};
 use flate2::Compression;
 use flate2::write::{GzEncoder, ZlibEncoder};
+use http_body_util::BodyExt;
 use towline_intercept::Event;
 
 use crate::support::*;
@@ -34,6 +35,7 @@ async fn every_form_of_a_value_is_masked_at_the_same_length() {
         "sk-Real%2FValue%2B0123456789".into(),
         "sk-Real%2fValue%2b0123456789".into(),
         r"sk-Real\/Value+0123456789".into(),
+        r"sk&#045;Real&sol;Value\\u002B012345678%2539".into(),
     ];
     for user in ["a:", "ab:", "abc:"] {
         forms.extend([STANDARD, URL_SAFE].map(|engine| engine.encode(format!("{user}{VALUE}!"))));
@@ -91,7 +93,7 @@ async fn a_stream_passes_while_it_is_open_except_for_the_start_of_a_value() {
 }
 
 #[tokio::test]
-async fn a_response_that_is_compressed_anyway_is_decompressed() {
+async fn a_compressed_response_with_a_value_is_decompressed() {
     let text = format!("{0}{VALUE}{0}", "a".repeat(300_000));
     let mut gzip = GzEncoder::new(Vec::new(), Compression::default());
     let mut zlib = ZlibEncoder::new(Vec::new(), Compression::default());
@@ -106,9 +108,76 @@ async fn a_response_that_is_compressed_anyway_is_decompressed() {
 }
 
 #[tokio::test]
+async fn a_large_compressed_response_is_cut_off_before_a_value() {
+    let compressed = gzip([noise(1 << 20), VALUE.into()].concat());
+    for protocol in [H1, H2] {
+        let world = World::new(protocol);
+        let (mut client, _) = world.client(protocol).await;
+        let pending = client.get("/", &[]).await;
+        let body = world.call().await.respond(200, &[("content-encoding", "gzip")]);
+        body.send(data(&compressed)).unwrap();
+        drop(body);
+        let response = pending.await.unwrap().unwrap();
+        assert!(response.into_body().collect().await.is_err());
+        assert!(world.saw(&Event::SecretMasked { name: "TOKEN".into() }));
+    }
+}
+
+#[tokio::test]
+async fn compressed_streams_pass_while_they_are_open() {
+    for kind in ["text/event-stream; charset=utf-8", "application/x-ndjson"] {
+        let world = World::new(H1);
+        let (mut client, _) = world.client(H1).await;
+        let pending = client.get("/", &[]).await;
+        let headers = [("content-encoding", "gzip"), ("content-type", kind)];
+        let events = world.call().await.respond(200, &headers);
+        let mut body = pending.await.unwrap().unwrap().into_body();
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
+        let mut send = |text: &str| {
+            encoder.write_all(text.as_bytes()).unwrap();
+            encoder.flush().unwrap();
+            let compressed = std::mem::take(encoder.get_mut());
+            events.send(data(&compressed)).unwrap();
+            compressed
+        };
+        let compressed = send("one\n");
+        if kind.starts_with("text") {
+            send(&format!("{VALUE}\n"));
+            assert_eq!(read(&mut body, 5 + MASKED.len()).await, format!("one\n{MASKED}\n"));
+        } else {
+            assert_eq!(read_bytes(&mut body, compressed.len()).await, compressed);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_url_in_a_header_gets_the_placeholder_and_can_be_followed() {
+    let encoded = "sk-Real%2fValue%2B0123456789";
+    let base64 = STANDARD.encode(VALUE);
+    for (name, template) in [
+        ("location", "/next?key={}&page=2"),
+        ("location", "https://other.example/?a={}&b={}"),
+        ("link", r#"</?key={}&page=2>; rel="next", </?key={}>; rel="first""#),
+        ("content-location", "?key={}"),
+        ("refresh", "0; url=/?key={}"),
+        ("operation-location", "/jobs/1?key={}"),
+        ("x-next-page", "https://api.forge.example/?key={}"),
+    ] {
+        for spelling in [VALUE, encoded, &encoded.replace('%', "%25")] {
+            let answer = echo(H1, 302, &[(name, &template.replace("{}", spelling))], b"").await;
+            assert_eq!(answer.headers[name], template.replace("{}", PLACEHOLDER));
+        }
+        // The placeholder would not become this text again.
+        let answer = echo(H1, 302, &[(name, &template.replace("{}", &base64))], b"").await;
+        assert_eq!(answer.headers[name], template.replace("{}", &"*".repeat(base64.len())));
+    }
+}
+
+#[tokio::test]
 async fn a_response_that_cannot_be_masked_is_withheld() {
     for (status, header) in [
         (200, ("content-encoding", "br")),
+        (200, ("content-encoding", "gzip")),
         (200, ("content-encoding", "gzip, gzip")),
         (200, ("grpc-encoding", "gzip")),
         (206, ("content-range", "bytes 0-6/24")),

@@ -7,6 +7,8 @@ use std::task::{Context, Poll};
 use std::{io, pin::Pin};
 
 use bytes::Bytes;
+use flate2::Compression;
+use flate2::write::GzEncoder;
 use http::{HeaderMap, Request, Response};
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, Incoming};
@@ -35,7 +37,7 @@ pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 
 /// A body that a test writes frame by frame.
-pub(crate) struct Feed(Option<mpsc::UnboundedReceiver<Frame<Bytes>>>);
+pub(crate) struct Feed(pub(crate) Option<mpsc::UnboundedReceiver<Frame<Bytes>>>);
 pub(crate) type Writer = mpsc::UnboundedSender<Frame<Bytes>>;
 
 impl Body for Feed {
@@ -89,8 +91,11 @@ pub(crate) struct World {
     pub(crate) roots: Mutex<Roots>,
     /// Makes an HTTP/2 server send GOAWAY.
     pub(crate) retire: tokio::sync::Notify,
+    /// Receives the server's connections, if a test speaks HTTP on them itself.
+    scripted: Mutex<Option<mpsc::UnboundedSender<Box<dyn Stream>>>>,
     secrets: Mutex<Arc<Secrets>>,
     server: Option<TlsAcceptor>,
+    certificate: CertificateDer<'static>,
     protocol: &'static str,
     calls: (mpsc::UnboundedSender<Call>, tokio::sync::Mutex<mpsc::UnboundedReceiver<Call>>),
 }
@@ -141,6 +146,8 @@ impl World {
             roots: Mutex::new(Roots::new([identity.cert.der().clone()])),
             secrets: Mutex::new(Arc::new(Secrets::new(vec![secret(Some(VALUE))]))),
             retire: tokio::sync::Notify::new(),
+            scripted: Mutex::default(),
+            certificate: identity.cert.der().clone(),
             server: name.map(|_| Arc::new(config).into()),
             protocol,
             calls: (calls, received.into()),
@@ -195,6 +202,19 @@ impl World {
         (Client::new(stream, protocol, scheme).await, served)
     }
 
+    /// Opens a TLS connection to the server that does not pass through the proxy.
+    pub(crate) async fn open_directly(self: &Arc<Self>) -> Box<dyn Stream> {
+        let stream = TestHooks(self.clone()).dial().await.unwrap();
+        Box::new(handshake(stream, &self.certificate, HOST, self.protocol).await.unwrap())
+    }
+
+    /// Returns the server's future connections, instead of serving them.
+    pub(crate) fn script_server(&self) -> mpsc::UnboundedReceiver<Box<dyn Stream>> {
+        let (sender, connections) = mpsc::unbounded_channel();
+        *self.scripted.lock().unwrap() = Some(sender);
+        connections
+    }
+
     /// Sends bytes over HTTP/1, and returns all that comes back.
     pub(crate) async fn raw(self: &Arc<Self>, request: &str) -> String {
         let (mut stream, _) = self.open(H1).await;
@@ -210,6 +230,9 @@ impl World {
             Some(acceptor) => Box::new(acceptor.accept(stream).await?),
             None => Box::new(stream),
         };
+        if let Some(scripted) = &*self.scripted.lock().unwrap() {
+            return scripted.send(stream).map_err(|_| io::ErrorKind::BrokenPipe.into());
+        }
         let calls = self.calls.0.clone();
         let service = hyper::service::service_fn(move |request| {
             let (reply, response) = oneshot::channel();
@@ -360,11 +383,27 @@ pub(crate) async fn answer(pending: Pending) -> Answer {
 
 /// Reads exactly `length` bytes of a body that has not ended.
 pub(crate) async fn read(body: &mut Incoming, length: usize) -> String {
+    String::from_utf8(read_bytes(body, length).await).unwrap()
+}
+
+pub(crate) async fn read_bytes(body: &mut Incoming, length: usize) -> Vec<u8> {
     let mut bytes = Vec::new();
     while bytes.len() < length {
         bytes.extend(body.frame().await.unwrap().unwrap().into_data().unwrap());
     }
-    String::from_utf8(bytes).unwrap()
+    bytes
+}
+
+pub(crate) fn gzip(text: impl AsRef<[u8]>) -> Vec<u8> {
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
+    io::Write::write_all(&mut encoder, text.as_ref()).unwrap();
+    encoder.finish().unwrap()
+}
+
+/// Returns bytes that do not compress.
+pub(crate) fn noise(length: usize) -> Vec<u8> {
+    let next = |state: &u64| Some(state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1));
+    std::iter::successors(Some(1), next).map(|state| state.to_be_bytes()[0]).take(length).collect()
 }
 
 pub(crate) fn trailers(name: &'static str, value: &str) -> Frame<Bytes> {

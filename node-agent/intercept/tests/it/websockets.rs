@@ -20,10 +20,11 @@ fn frame(first: u8, payload: &str) -> Vec<u8> {
 async fn next(stream: &mut impl Stream) -> (u8, String) {
     let first = stream.read_u8().await.unwrap();
     let length = match stream.read_u8().await.unwrap() {
-        126 => stream.read_u16().await.unwrap(),
+        126 => stream.read_u16().await.unwrap().into(),
+        127 => usize::try_from(stream.read_u64().await.unwrap()).unwrap(),
         short => short.into(),
     };
-    let mut payload = vec![0; length.into()];
+    let mut payload = vec![0; length];
     stream.read_exact(&mut payload).await.unwrap();
     (first, String::from_utf8(payload).unwrap())
 }
@@ -77,4 +78,30 @@ async fn no_other_upgrade_opens_a_tunnel() {
     assert!(!call.request.headers().contains_key("upgrade"));
     call.respond(101, &h2c);
     assert_eq!(answer(pending).await.status, 502);
+}
+
+#[tokio::test]
+async fn a_very_large_frame_is_split_and_masked() {
+    let world = World::new(H1);
+    let (mut client, _) = world.client(H1).await;
+    let pending = client.get("/socket", &UPGRADE).await;
+    let mut call = world.call().await;
+    let server = hyper::upgrade::on(&mut call.request);
+    call.respond(101, &UPGRADE);
+    let mut server = TokioIo::new(server.await.unwrap());
+    let response = pending.await.unwrap().unwrap();
+    let mut guest = TokioIo::new(hyper::upgrade::on(response).await.unwrap());
+
+    let message = format!("{VALUE}.").repeat(24_000);
+    let sent =
+        [&[0x81, 127][..], &(message.len() as u64).to_be_bytes(), message.as_bytes()].concat();
+    let send = async {
+        server.write_all(&sent).await.unwrap();
+        server.flush().await.unwrap();
+    };
+    let receive =
+        async { [next(&mut guest).await, next(&mut guest).await, next(&mut guest).await] };
+    let ((), frames) = tokio::join!(send, receive);
+    assert_eq!(frames.each_ref().map(|(first, _)| *first), [0x01, 0x00, 0x80]);
+    assert!(frames.map(|(_, text)| text).concat() == message.replace(VALUE, MASKED));
 }
