@@ -116,7 +116,12 @@ pub fn is_broken_pipe(error: &anyhow::Error) -> bool {
 
 /// Formats the error with its causes and hint.
 pub fn render(error: &anyhow::Error) -> String {
-    let mut text = String::from("error: ");
+    format!("error: {}", describe(error))
+}
+
+/// Like [`render`], without the label.
+pub(crate) fn describe(error: &anyhow::Error) -> String {
+    let mut text = String::new();
     let mut last = String::new();
     for (depth, cause) in error.chain().enumerate() {
         let line = cause.to_string();

@@ -37,6 +37,7 @@ pub mod ports;
 mod preferences;
 mod recipe;
 pub mod registry_login;
+mod removal;
 mod review;
 pub mod sandbox;
 pub mod service;

@@ -82,8 +82,7 @@ impl<'a> Host for TowHost<'a> {
 
 /// Converts an error to one message with its causes and its hint.
 pub(crate) fn host_error(error: anyhow::Error) -> HostError {
-    let text = error::render(&error);
-    text.strip_prefix("error: ").unwrap_or(&text).into()
+    error::describe(&error).into()
 }
 
 /// Flags that select the transport.

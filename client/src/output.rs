@@ -112,9 +112,8 @@ impl Printer {
 
     /// Writes an error with its causes and hint to stderr.
     pub fn failure(&self, error: &anyhow::Error) {
-        let text = crate::error::render(error);
-        let rest = text.strip_prefix("error:").unwrap_or(&text);
-        self.stderr(&format!("{}{rest}", self.bold("31", "error:")));
+        let text = crate::error::describe(error);
+        self.stderr(&format!("{} {text}", self.bold("31", "error:")));
     }
 
     /// Starts a progress line, which is hidden unless stderr is a terminal.

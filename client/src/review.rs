@@ -1,6 +1,7 @@
 //! Review of a fork or a private sandbox, as `tow` performs it: [`towline_sync::review`], plus starting
 //! the sandbox, progress and hints.
 
+pub(crate) mod base;
 pub(crate) mod output;
 
 use std::sync::Arc;
@@ -8,7 +9,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use towline_filesync::restrictions::Restrictions;
-use towline_proto::v1::{self, Desired};
+use towline_proto::builtin::{REPOSITORIES, program_name};
+use towline_proto::v1::{self, Desired, Phase};
+use towline_sdk::{ErrorKind, processes};
 use towline_sync::Target;
 use towline_sync::review::{Changes, Review, ReviewError};
 
@@ -20,6 +23,7 @@ use crate::sandbox;
 use crate::signal::Termination;
 use crate::sync::fork;
 use crate::tunnel::guest::Guest;
+pub(crate) use base::check_base;
 
 /// Timeout for reading a sandbox's changes. A guest could otherwise send keepalives forever.
 const READ_TIMEOUT: Duration = Duration::from_secs(30 * 60);
@@ -73,9 +77,13 @@ pub(crate) async fn changes(
     found: &v1::Sandbox,
     env: &Env,
 ) -> anyhow::Result<Changes> {
-    let (review, name) = (of(found)?, sandbox::name(found));
+    Box::pin(check_base(cluster, found)).await?;
+    let name = sandbox::name(found);
     let rules = rules(cluster, found).await?;
     let read = async |running: &v1::Sandbox| {
+        let provide = tokio::time::timeout(READ_TIMEOUT, base::provide(cluster, running, env));
+        Box::pin(provide).await.context("the sandbox did not finish listing its files")??;
+        let review = of(running)?;
         let guest = Guest::of(env, cluster.clone(), running)?;
         let shown = Arc::new(env.printer.progress(format!("reading the changes of {name}")));
         let prefix = name.clone();
@@ -86,60 +94,61 @@ pub(crate) async fn changes(
             Box::pin(read).await.context("the sandbox did not finish listing its changes")?;
         read.map_err(|error| explain(error, &name))
     };
-    let changes = Box::pin(while_running(cluster, found, env, read)).await;
+    let changes = Box::pin(while_running(cluster, &mut found.clone(), env, read)).await;
     changes.with_context(|| format!("could not read the changes of sandbox {name}"))
 }
 
-/// Runs `work` on a running sandbox. A stopped sandbox is started for that, and stopped again.
-async fn while_running<T>(
+/// Runs `work` on a running sandbox. A stopped sandbox is started for that, and stopped again unless
+/// somebody else has begun to use it. Only after that stop is `found` replaced by the new record, so a
+/// request that is conditional on it fails if anybody else has changed or used the sandbox.
+pub(crate) async fn while_running<T>(
     cluster: &Cluster,
-    found: &v1::Sandbox,
+    found: &mut v1::Sandbox,
     env: &Env,
     work: impl AsyncFnOnce(&v1::Sandbox) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
+    let phase = sandbox::phase(found);
     if found.desired() == Desired::Paused {
         sandbox::must_run(found, "read")?;
+        anyhow::bail!("sandbox {} is being paused", sandbox::name(found));
     }
-    if found.desired() != Desired::Stopped {
+    if found.desired() != Desired::Stopped && !matches!(phase, Phase::Stopped | Phase::Failed) {
         return work(&sandbox::ensure_running(cluster, found.clone(), &env.printer).await?).await;
     }
-    if matches!(sandbox::phase(found), v1::Phase::Running | v1::Phase::Stopping) {
+    if matches!(phase, Phase::Running | Phase::Stopping) {
         sandbox::wait_stopped(cluster, found, &env.printer).await?;
     }
     let mut signals = Termination::listen().context("installing signal handlers")?;
-    let starting = cluster.set_desired(found, Desired::Running).await?;
-    let run = async { work(&sandbox::wait_running(cluster, &starting, &env.printer).await?).await };
+    let starting = Box::pin(cluster.set_desired_if_unchanged(found, Desired::Running)).await?;
+    let mut is_used = false;
+    let run = async {
+        let running = sandbox::wait_running(cluster, &starting, &env.printer).await?;
+        let done = work(&running).await;
+        is_used = has_commands(&Guest::of(env, cluster.clone(), &running)?).await;
+        done
+    };
     let done = signals.or(Box::pin(run)).await;
     drop(signals);
     let done = done.unwrap_or_else(|signal| Err(Interrupted(signal).into()));
+    if is_used {
+        return done;
+    }
     let stop = async {
-        let stopping = cluster.set_desired(&starting, Desired::Stopped).await?;
-        sandbox::wait_stopped(cluster, &stopping, &env.printer).await
+        match Box::pin(cluster.set_desired_if_unchanged(&starting, Desired::Stopped)).await {
+            Err(error) if error.kind() == ErrorKind::SandboxChanged => return Ok(()),
+            stopping => *found = stopping?,
+        }
+        sandbox::wait_stopped(cluster, found, &env.printer).await
     };
     let stopped = stop.await;
     done.and_then(|done| stopped.map(|()| done))
 }
 
-/// Describes the work that removing a sandbox would lose; `None` if there is none, or if this machine
-/// has no base for the sandbox.
-pub(crate) async fn unsaved(
-    cluster: &Cluster,
-    found: &v1::Sandbox,
-    env: &Env,
-) -> anyhow::Result<Option<String>> {
-    let Ok(review) = of(found) else { return Ok(None) };
-    let changes = Box::pin(changes(cluster, found, env)).await?;
-    if let Some(path) = changes.oversized() {
-        return Ok(Some(format!("changes that are too large to apply, such as `{path}`")));
-    }
-    if !review.is_unsaved(&changes) {
-        let volumes = "volumes whose changes only `tow sync` brings back";
-        return Ok(fork::has_writable_volumes(found)?.then(|| volumes.to_owned()));
-    }
-    Ok(Some(match changes.is_empty() {
-        true => "commits that are not in the folder".to_owned(),
-        false => format!("changes that were not applied ({})", output::summary(&changes)),
-    }))
+/// Returns whether a command is running, other than one that examines the sandbox.
+async fn has_commands(guest: &Guest<'_>) -> bool {
+    let own = program_name(REPOSITORIES).into_bytes();
+    let commands = processes::commands(guest).await.unwrap_or_default();
+    commands.iter().any(|command| command.exited.is_none() && command.argv.first() != Some(&own))
 }
 
 /// Returns the commands that review and apply a sandbox's changes.

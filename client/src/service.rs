@@ -9,8 +9,9 @@ use std::time::Duration;
 use anyhow::Context as _;
 use tokio::time::{Instant, sleep};
 use towline_proto::frame::FrameKind;
-use towline_proto::v1::{self, Desired, stream_open::Kind};
+use towline_proto::v1::{self, stream_open::Kind};
 use towline_sdk::exec::{self, ExitStatus};
+use towline_sdk::removal::Intent;
 use towline_sdk::{ErrorKind, Reason, human, ids, logs};
 
 use crate::cluster::Cluster;
@@ -94,7 +95,7 @@ pub(crate) async fn add(
     };
     if let Err(error) = until_ready(cluster, created.clone(), env).await {
         // If this fails too, the service still ends with its owner.
-        let _ = cluster.set_desired(&created, Desired::Deleted).await;
+        let _ = Box::pin(cluster.delete_sandbox(&created, Intent::Forced)).await;
         return Err(error);
     }
     Ok(url(&spec.service.unwrap_or_default().owner_env).to_owned())

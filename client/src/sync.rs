@@ -21,7 +21,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use towline_daemon::client::{DaemonClient, OpenError};
 use towline_proto::v1;
-use towline_sdk::{config, env_vars, human};
+use towline_sdk::{ErrorKind, config, env_vars, human};
+use towline_sync::Target;
 
 #[doc(hidden)]
 pub use crate::compat::sync::*;
@@ -42,6 +43,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Time after which a slow barrier is logged. It is logged again each time the elapsed time has
 /// doubled.
 const LOG_AFTER: Duration = Duration::from_secs(10);
+
+/// The file in a state directory that each sync session locks.
+const STATE_LOCK: &str = "lock";
 
 /// Returns the current project folder if it has ever been synced with a sandbox. Checks only the
 /// file system, so that `tow exec` in other directories makes no RPC.
@@ -214,7 +218,42 @@ pub async fn final_barrier(
 
 /// Whether no path failed to sync or is still being written.
 pub fn is_complete(synced: &v1::FolderSynced) -> bool {
-    !synced.lines.iter().any(|line| line.starts_with("not synced"))
+    outcome(synced).unsynced == 0
+}
+
+/// Returns the result of a barrier for decisions. A command that outlives an upgrade or a downgrade can
+/// meet a daemon that sends only its messages, whose released wording is then read here.
+pub(crate) fn outcome(synced: &v1::FolderSynced) -> v1::SyncOutcome {
+    if let Some(outcome) = &synced.outcome {
+        return outcome.clone();
+    }
+    let count = |label| synced.lines.iter().filter(|line| line.starts_with(label)).count() as u64;
+    let is_other = |line: &&String| !line.starts_with("held: ") && !line.starts_with("conflict: ");
+    v1::SyncOutcome {
+        conflicts: count("conflict: "),
+        unsynced: count("not synced"),
+        why_is_blocked: ["held", "not synced"].iter().any(|label| synced.why.starts_with(label)),
+        other_lines: synced.lines.iter().filter(is_other).cloned().collect(),
+    }
+}
+
+/// Returns whether a sync session has ever used a state directory.
+pub(crate) fn has_synced(state: &Path) -> bool {
+    state.join(STATE_LOCK).exists()
+}
+
+/// Returns the folder and each volume whose changes sync back, with their paths in the sandbox.
+pub(crate) fn downloaded_trees(
+    found: &v1::Sandbox,
+    folder: &ProjectFolder,
+) -> anyhow::Result<Vec<(Target, PathBuf)>> {
+    let own = Target::new(&folder.path, &found.id)?;
+    let mut trees = vec![(own.clone(), folder.path.clone())];
+    for volume in volumes::of_sandbox(&found.id)?.iter().filter(|volume| !volume.is_upload_only()) {
+        let target = Target { folder: volume.host.clone(), state: volume.state(&own.state) };
+        trees.push((target, volume.guest.clone()));
+    }
+    Ok(trees)
 }
 
 /// Syncs once with the given options. The sandbox and the paths are filled in.
@@ -241,13 +280,16 @@ async fn send(
         let synced = Box::pin(send_tree(retry_for, guest, request, env)).await;
         let Some(volume) = volume else {
             all = synced?;
+            all.outcome = Some(outcome(&all));
             guest.set_missing_dependencies(&all.missing_dependencies);
             continue;
         };
         match synced {
             Ok(synced) => trees::merge(&mut all, &volume, synced),
             Err(error) if volume.origin == volumes::Origin::Virtualenv => {
-                all.lines.push(format!("the activated virtualenv is not uploaded: {error:#}"));
+                let line = format!("the activated virtualenv is not uploaded: {error:#}");
+                all.outcome.get_or_insert_default().other_lines.push(line.clone());
+                all.lines.push(line);
             }
             Err(error) => failure = failure.or(Some(volume_failed(&volume, error, guest))),
         }
@@ -265,9 +307,10 @@ fn volume_failed(
 ) -> anyhow::Error {
     let failure = Failure::new(format!("could not sync the volume `{}`", volume.text()));
     let name = guest.name();
+    let kind = error.downcast_ref().map(towline_sdk::Error::kind);
     let hint = if !volume.host.is_dir() {
         "restore the folder, or create a sandbox without it: `tow run --new`".to_owned()
-    } else if format!("{error:#}").contains("file sync version") {
+    } else if kind == Some(ErrorKind::Stream(v1::StreamErrorCode::Unsupported)) {
         format!("the sandbox predates volumes: upgrade its node, then `tow stop {name}` and repeat")
     } else {
         return failure.because(error).into();
@@ -330,13 +373,24 @@ fn is_due(log_at: &Cell<Duration>, waited: Duration) -> bool {
 }
 
 /// Prints a warning for each path that was not synced.
-fn report(synced: &v1::FolderSynced, env: &Env) {
+pub(crate) fn report(synced: &v1::FolderSynced, env: &Env) {
     synced.lines.iter().for_each(|line| env.printer.warning(human::printable(line)));
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn messages_are_read_only_if_the_daemon_sends_no_outcome() {
+        let lines = ["conflict: a", "held: b", "not synced yet: c", "stayed here: d"];
+        let older = v1::FolderSynced { lines: lines.map(Into::into).into(), ..Default::default() };
+        let read = outcome(&older);
+        assert_eq!((read.conflicts, read.unsynced), (1, 1));
+        assert_eq!(read.other_lines, lines[2..]);
+        let current = v1::FolderSynced { outcome: Some(v1::SyncOutcome::default()), ..older };
+        assert_eq!(outcome(&current), v1::SyncOutcome::default());
+    }
 
     #[test]
     fn slow_barriers_are_logged_at_doubling_intervals() {

@@ -16,6 +16,10 @@ pub const TRACE: &str = "trace";
 /// Prints the absolute paths that all runs of [`TRACE`] have logged, each followed by a NUL byte.
 pub const TRACE_LOG: &str = "trace-log";
 
+/// Finds the git repositories in and below `DIRECTORY`, and prints their state as an encoded
+/// [`WorkingTrees`](crate::v1::WorkingTrees).
+pub const REPOSITORIES: &str = "repositories";
+
 /// Returns the `argv[0]` of a built-in program. A guest agent that predates the program reports
 /// this name as a missing command.
 pub fn program_name(builtin: &str) -> String {

@@ -68,7 +68,9 @@ class RunSets(Fan):
         self.assertEqual(tree(self.root), before | {"answer": (b"good\n", False)})
         self.assertIn("same lines", self.refused("fan", "apply", self.name, 2))
         self.assertEqual(self.tow("run", "--", "cat", "answer").out, "good")
-        self.tow("fan", "rm", self.name)
+        warnings = self.tow("fan", "rm", self.name).err
+        self.assertIn(f"{self.name}-2 is removed with changes that were not applied", warnings)
+        self.assertNotIn(f"{self.name}-3", warnings)
         self.assertEqual(self.sandboxes(), set())
 
     @long_only

@@ -23,11 +23,11 @@ use towline_proto::v1::daemon_answer::Answer;
 use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{
     FilesOpen, FolderSynced, FolderSyncing, GetSandboxRequest, HeldPath, StreamErrorCode,
-    StreamOpen, SyncFolder, Volume, get_sandbox_request,
+    StreamOpen, SyncFolder, SyncOutcome, Volume, get_sandbox_request,
 };
 use towline_sdk::transport::TransportError;
 use towline_sync::{
-    Direction, OpenError, Opener, RestrictionSource, State, Stream, SyncError, SyncHandle,
+    Direction, OpenError, Opener, Report, RestrictionSource, State, Stream, SyncError, SyncHandle,
     SyncRequest, SyncSession, Target,
 };
 
@@ -131,6 +131,7 @@ impl Folders {
         scope: Result<Scope, TransportError>,
         wanted: SyncFolder,
     ) {
+        let why = tree_path(&wanted.why).ok();
         let (progress_tx, mut progress_rx) = mpsc::channel(1);
         let mut barrier = std::pin::pin!(self.barrier(scope, wanted, progress_tx));
         let mut last = "waiting for a sync in progress".to_owned();
@@ -140,7 +141,7 @@ impl Folders {
             tokio::select! {
                 done = &mut barrier => {
                     let response = match done {
-                        Ok(state) => Answer::Synced(synced(state)),
+                        Ok(state) => Answer::Synced(synced(state, why.as_ref())),
                         Err(failure) => Answer::Error(failure.into()),
                     };
                     return answer(client, response).await;
@@ -287,7 +288,25 @@ fn tree_path(path: &[u8]) -> Result<TreePath, TransportError> {
     TreePath::from_bytes(path).map_err(|error| TransportError::invalid(error.to_string()))
 }
 
-fn synced(state: State) -> FolderSynced {
+/// Returns the result of a barrier for decisions. `why` is the path that the client has asked about.
+fn outcome(state: &State, why: Option<&TreePath>) -> SyncOutcome {
+    let report = &state.report;
+    let failed = report.failed.iter().chain(&report.skipped).map(|(path, _)| path);
+    let unsynced: Vec<&TreePath> = failed.chain(&report.unsettled).collect();
+    let mut blocked = state.held.iter().map(|(path, _)| path).chain(unsynced.iter().copied());
+    let others =
+        Report { held: Vec::new(), conflicts: Vec::new(), ignored_count: 0, ..report.clone() };
+    SyncOutcome {
+        conflicts: report.conflicts.len() as u64,
+        unsynced: unsynced.len() as u64,
+        why_is_blocked: why
+            .is_some_and(|why| blocked.any(|path| why == path || why.is_below(path))),
+        other_lines: others.lines(),
+    }
+}
+
+fn synced(state: State, why: Option<&TreePath>) -> FolderSynced {
+    let outcome = Some(outcome(&state, why));
     let mut lines = state.report.lines();
     let ignored = if state.report.ignored_count > 0 { lines.pop() } else { None };
     let held = state.held.iter().take(HELD_MAX).map(|(path, held)| HeldPath {
@@ -302,6 +321,7 @@ fn synced(state: State) -> FolderSynced {
         ignored: ignored.unwrap_or_default(),
         held: held.collect(),
         why: state.why.unwrap_or_default(),
+        outcome,
     }
 }
 
@@ -315,7 +335,11 @@ fn failure(error: anyhow::Error) -> TransportError {
                 Some(error) => error.may_retry(),
                 None => true,
             };
-            let failure = TransportError::new(StreamErrorCode::Internal, format!("{error:#}"));
+            let code = match error.downcast_ref::<SyncError>() {
+                Some(SyncError::Refused { code: code @ StreamErrorCode::Unsupported, .. }) => *code,
+                _ => StreamErrorCode::Internal,
+            };
+            let failure = TransportError::new(code, format!("{error:#}"));
             TransportError { retry, ..failure }
         }
     }
@@ -397,6 +421,34 @@ mod tests {
             let failure = failure(anyhow::Error::from(error).context("could not synchronise"));
             assert_eq!(failure.retry, expected, "{failure}");
         }
+    }
+
+    #[test]
+    fn the_outcome_of_a_barrier_is_typed() {
+        let path = |text: &str| TreePath::from_bytes(text.as_bytes()).unwrap();
+        let held = vec![(path(".vscode"), towline_filesync::guard::Held::Tool)];
+        let report = Report {
+            held: held.clone(),
+            conflicts: vec![(path("both"), PathBuf::from(".tow/conflicts/both.1"))],
+            failed: vec![(path("full"), "no space".into())],
+            unsettled: vec![path("open")],
+            secrets: vec![path(".env")],
+            ignored_count: 1,
+            ..Report::default()
+        };
+        let state = State { report, held, ..State::default() };
+        let found = outcome(&state, None);
+        assert_eq!((found.conflicts, found.unsynced, found.other_lines.len()), (1, 2, 3));
+        let is_blocked = |text| outcome(&state, Some(&path(text))).why_is_blocked;
+        let paths = [".vscode/tasks.json", "full", "open", "both", ".env"];
+        assert_eq!(paths.map(is_blocked), [true, true, true, false, false]);
+    }
+
+    #[test]
+    fn a_guest_that_is_too_old_keeps_its_error_code() {
+        let refused =
+            SyncError::Refused { code: StreamErrorCode::Unsupported, message: "no".into() };
+        assert_eq!(failure(refused.into()).code, StreamErrorCode::Unsupported);
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -19,6 +19,7 @@ use std::time::Duration;
 use rmcp::model::CallToolResult;
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::{self, Desired, Phase};
+use towline_sdk::removal::Loss;
 use towline_sdk::sandboxes::{name, phase};
 use towline_sdk::{human, ids};
 
@@ -81,6 +82,14 @@ pub trait Workspace: Host {
 
     /// Removes a sandbox and the local state of its folder.
     fn remove(&self, sandbox: &v1::Sandbox) -> impl Future<Output = Result<(), HostError>>;
+
+    /// Like [`Self::remove`], for a sandbox that has been in use. Returns what was lost with it.
+    fn examine_and_remove(
+        &self,
+        sandbox: &v1::Sandbox,
+    ) -> impl Future<Output = Result<Vec<Loss>, HostError>> {
+        async { self.remove(sandbox).await.map(|()| Vec::new()) }
+    }
 }
 
 /// A sandbox that the agent may use.

@@ -51,6 +51,8 @@ pub enum ErrorKind {
     SandboxRemoved,
     /// The sandbox did not reach the awaited state, usually because of a later request.
     SandboxChanged,
+    /// The sandbox was not removed, because it may have the only copy of some work.
+    WouldLoseWork,
 }
 
 /// A failed SDK operation. Text from a node or a guest has its control characters replaced.

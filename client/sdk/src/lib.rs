@@ -29,6 +29,7 @@ pub mod network;
 pub mod processes;
 mod progress;
 mod queue;
+pub mod removal;
 mod rpc;
 pub mod run_sets;
 pub mod sandboxes;

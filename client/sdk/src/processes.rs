@@ -5,7 +5,9 @@
 use std::time::Duration;
 
 use towline_proto::frame::{Frame, FrameKind};
-use towline_proto::v1::{KillOpen, Stats, StatsOpen, stream_open::Kind};
+use towline_proto::v1::{
+    ExecInfo, ExecList, ExecListOpen, KillOpen, Stats, StatsOpen, stream_open::Kind,
+};
 
 use crate::Result;
 use crate::transport::{Transport, receive_within, unexpected};
@@ -21,6 +23,13 @@ pub async fn stats(transport: &impl Transport, processes: bool) -> Result<Stats>
 pub async fn measure(transport: &impl Transport, parts: StatsOpen) -> Result<Stats> {
     let open = Kind::Stats(parts);
     Ok(request(transport, open, FrameKind::Stats, "usage request").await?.decode()?)
+}
+
+/// Returns the commands that the guest tracks, oldest first. Some of them may have exited.
+pub async fn commands(transport: &impl Transport) -> Result<Vec<ExecInfo>> {
+    let open = Kind::ExecList(ExecListOpen {});
+    let frame = request(transport, open, FrameKind::ExecList, "request for its commands").await?;
+    Ok(frame.decode::<ExecList>()?.execs)
 }
 
 /// Sends a signal to the process of the newest main command that is running.

@@ -2,6 +2,8 @@
 
 use towline_proto::v1;
 
+use crate::removal::Loss;
+
 /// Receives progress updates. Every method does nothing by default; pass `&()` to ignore them all.
 pub trait Progress {
     /// Called with each new state of a sandbox that is being waited for.
@@ -15,6 +17,9 @@ pub trait Progress {
 
     /// Called while a node pulls, pushes, imports, exports or saves an image.
     fn image(&self, _progress: &v1::ImageImportProgress) {}
+
+    /// Called for each thing that may be lost with a sandbox that is being removed.
+    fn discarded(&self, _loss: &Loss) {}
 }
 
 impl Progress for () {}

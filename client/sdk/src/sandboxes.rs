@@ -13,7 +13,7 @@ use towline_rpc::status::RpcError;
 
 use crate::rpc::{ControlPlane, call};
 use crate::session::{RpcClient, new_key};
-use crate::{Client, ErrorKind, Progress, Result, human, ids};
+use crate::{Client, ErrorKind, Result, human, ids};
 
 /// Returns a request for the sandbox with this id or name.
 pub fn selector(id_or_name: &str) -> v1::GetSandboxRequest {
@@ -230,23 +230,44 @@ impl Client {
         sandbox: &v1::Sandbox,
         desired: Desired,
     ) -> Result<v1::Sandbox> {
+        self.request_state(sandbox, desired, 0).await
+    }
+
+    /// Like [`Self::set_desired`], but fails with [`ErrorKind::SandboxChanged`] if anybody has requested
+    /// another state since the record was read.
+    pub async fn set_desired_if_unchanged(
+        &self,
+        sandbox: &v1::Sandbox,
+        desired: Desired,
+    ) -> Result<v1::Sandbox> {
+        let refusal = match self.request_state(sandbox, desired, sandbox.generation).await {
+            Err(error) if error.kind() == ErrorKind::Refused(Reason::FailedPrecondition) => error,
+            result => return result,
+        };
+        // Other preconditions have the same reason.
+        match self.sandbox_by_id(&sandbox.id).await? {
+            Some(current) if current.generation == sandbox.generation => Err(refusal),
+            _ => {
+                let name = name(sandbox);
+                let message = format!("sandbox {name} has changed since it was read");
+                Err(crate::Error::new(ErrorKind::SandboxChanged, message).with_sandbox(name))
+            }
+        }
+    }
+
+    async fn request_state(
+        &self,
+        sandbox: &v1::Sandbox,
+        desired: Desired,
+        expect_generation: u64,
+    ) -> Result<v1::Sandbox> {
         let request = v1::SetDesiredRequest {
             idempotency_key: new_key(),
             id: sandbox.id.clone(),
             desired: desired.into(),
-            expect_generation: 0,
+            expect_generation,
         };
         call!(self.control_plane(), set_desired, request).await
-    }
-
-    /// Deletes a sandbox with its disk and waits until it is gone. Returns the freed bytes, if known.
-    pub async fn remove_sandbox(
-        &self,
-        sandbox: &v1::Sandbox,
-        progress: &impl Progress,
-    ) -> Result<Option<u64>> {
-        let deleting = self.set_desired(sandbox, Desired::Deleted).await?;
-        self.wait_removed(&deleting, progress).await
     }
 }
 

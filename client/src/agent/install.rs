@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use towline_policy::Pattern;
-use towline_proto::v1::{self, CopyDirection, Desired};
+use towline_proto::v1::{self, CopyDirection};
 use towline_sdk::files::{self, ArchiveReader, ArchiveWriter, Totals};
 use towline_sdk::{config, env_vars, human};
 
@@ -21,9 +21,9 @@ use crate::env::Env;
 use crate::error::Failure;
 use crate::folder::FolderConfig;
 use crate::output::json;
-use crate::sandbox;
 use crate::spec::SpecArgs;
 use crate::tunnel::guest::Guest;
+use crate::{removal, sandbox};
 
 /// Maximum size of an installation.
 const ARCHIVE_MAX: u64 = 4 << 30;
@@ -142,10 +142,7 @@ impl Installer {
     /// Removes the temporary sandbox, if there is one.
     pub(crate) async fn clean_up(&self, cluster: &Cluster, env: &Env) {
         let Some(temporary) = self.temporary.borrow().clone() else { return };
-        let remove = async {
-            let removing = cluster.set_desired(&temporary, Desired::Deleted).await?;
-            sandbox::wait_gone(cluster, &removing, &env.printer).await
-        };
+        let remove = removal::discard(cluster, &temporary, env);
         if !matches!(tokio::time::timeout(REMOVE_TIMEOUT, Box::pin(remove)).await, Ok(Ok(_))) {
             let name = sandbox::name(&temporary);
             env.printer.warning(format!("sandbox {name} may be left; `tow rm {name}` removes it"));

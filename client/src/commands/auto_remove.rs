@@ -6,66 +6,68 @@ use std::time::Duration;
 
 use towline_proto::v1;
 use towline_sdk::human;
+use towline_sdk::removal::FolderKind;
 
 use crate::cluster::Cluster;
 use crate::env::Env;
+use crate::folder::ProjectFolder;
+use crate::removal::{self, Facts, Intent, Loss, Outcome};
 use crate::signal::Termination;
-use crate::{review, sandbox, sync};
+use crate::tunnel::guest::Guest;
+use crate::{sandbox, sync};
 
 /// Timeout for the final sync, and again for the removal, after a termination signal.
 pub(super) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The outcome of `--rm` for its sandbox.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Disposal {
-    /// Remove the sandbox. `ignored` describes any ignored paths that are discarded with it.
-    Remove {
-        ignored: String,
-    },
-    Keep(Reason),
+/// What a run has found out about its sandbox.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Findings {
+    losses: Vec<Loss>,
+    /// A description of the ignored paths, which are discarded with the sandbox.
+    ignored: String,
 }
 
-/// The reason for retaining a sandbox.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Reason {
-    Running,
-    Paused,
-    Held,
-    Conflict,
-    Unsynced,
-    Unapplied,
+impl From<Loss> for Findings {
+    fn from(loss: Loss) -> Self {
+        Self { losses: vec![loss], ..Self::default() }
+    }
 }
 
-impl Disposal {
-    pub(super) const REMOVE: Self = Self::Remove { ignored: String::new() };
-
-    /// Decides from the result of the final sync, which is `None` if sync is paused.
-    pub(super) fn after(synced: Option<v1::FolderSynced>) -> Self {
-        let Some(synced) = synced else { return Self::Keep(Reason::Paused) };
-        if !synced.held.is_empty() {
-            Self::Keep(Reason::Held)
-        } else if synced.lines.iter().any(|line| line.starts_with("conflict: ")) {
-            Self::Keep(Reason::Conflict)
-        } else if synced.only_there || !sync::is_complete(&synced) {
-            Self::Keep(Reason::Unsynced)
-        } else {
-            Self::Remove { ignored: synced.ignored }
+impl Findings {
+    /// Runs the final sync, and looks at what it leaves behind.
+    pub(super) async fn of_synced_folder(
+        guest: &Guest<'_>,
+        running: &v1::Sandbox,
+        folder: &ProjectFolder,
+        env: &Env,
+    ) -> anyhow::Result<Self> {
+        let Some(synced) = sync::final_barrier(guest, running, folder, env).await? else {
+            return Ok(Loss::SyncPaused.into());
+        };
+        let mut losses = removal::of_barrier(&synced);
+        // A worktree or a repository that does not sync leaves held or ignored paths.
+        if !losses.is_empty() || !synced.ignored.is_empty() {
+            losses.splice(..0, removal::of_repositories(guest, running, folder).await);
         }
+        Ok(Self { losses, ignored: synced.ignored })
     }
 
-    /// Decides for a private sandbox, from its changes.
-    pub(super) async fn of_private(cluster: &Cluster, found: &v1::Sandbox, env: &Env) -> Self {
-        match Box::pin(review::unsaved(cluster, found, env)).await {
-            Ok(None) => return Self::REMOVE,
-            Ok(Some(work)) => env.printer.note(format!("the sandbox has {work}")),
-            Err(error) => env.printer.warning(format!("{error:#}")),
+    /// Looks at the changes of a private sandbox.
+    pub(super) async fn of_private_copy(
+        cluster: &Cluster,
+        running: &v1::Sandbox,
+        env: &Env,
+    ) -> Self {
+        match Box::pin(removal::of_private_copy(cluster, running, env)).await {
+            Ok(losses) => Self { losses, ..Self::default() },
+            Err(error) => Loss::Unknown(format!("{error:#}")).into(),
         }
-        Self::Keep(Reason::Unapplied)
     }
 
     /// Removes the sandbox or prints why it is retained. Neither affects the exit code.
     ///
-    /// `signalled` is true if a termination signal has already arrived.
+    /// `found` is its record from before the command. `signalled` is true if a termination signal has
+    /// already arrived.
     pub(super) async fn apply(
         self,
         cluster: &Cluster,
@@ -75,21 +77,12 @@ impl Disposal {
         signalled: bool,
     ) {
         let name = sandbox::name(found);
-        let ignored = match self {
-            Self::Keep(reason) => {
-                // A private sandbox never syncs, so an unchecked one may have unapplied changes.
-                let is_unchecked = reason == Reason::Unsynced && sync::fork::is_fork(found);
-                let reason = if is_unchecked { Reason::Unapplied } else { reason };
-                env.printer.warning(reason.explain(&name));
-                if !found.gpus.is_empty() {
-                    env.printer.warning(format!("{name} holds its GPUs until `tow stop {name}`"));
-                }
-                return;
-            }
-            Self::Remove { ignored } => human::printable(&ignored),
-        };
-        if !ignored.is_empty() {
-            env.printer.warning(format!("`--rm` discards ignored output: {ignored}"));
+        let mut facts = Facts::of(found.clone());
+        // A private sandbox never syncs, so one that was not examined may have unapplied changes.
+        if facts.folder == FolderKind::Private && self.losses == [Loss::Unsynced] {
+            facts.losses.push(Loss::Unapplied("if any; they were not read".to_owned()));
+        } else {
+            facts.losses.extend(self.losses);
         }
         let deadline = async {
             if !signalled {
@@ -97,65 +90,32 @@ impl Disposal {
             }
             tokio::time::sleep(CLEANUP_TIMEOUT).await;
         };
+        let remove = async {
+            if removal::Refusal::of(&facts, Intent::Automatic).is_none() {
+                // Services were added after the record was read.
+                if let Some(current) = cluster.sandbox_by_id(&found.id).await? {
+                    facts.losses = Facts::of(current).losses;
+                }
+                if !self.ignored.is_empty() {
+                    let ignored = human::printable(&self.ignored);
+                    env.printer.warning(format!("`--rm` discards ignored output: {ignored}"));
+                }
+            }
+            removal::remove(cluster, facts, Intent::Automatic, env).await
+        };
+        let retry = format!("`tow rm {name}` removes it");
         let problem = tokio::select! {
-            removed = Box::pin(super::rm::remove(cluster, found, env)) => match removed {
-                Ok(_) => return,
-                Err(error) => format!("could not remove sandbox {name}: {error:#}"),
+            removed = Box::pin(remove) => match removed {
+                Ok(Outcome::Removed(_)) => return,
+                Ok(Outcome::Kept(refusal)) => refusal.warning(),
+                Ok(Outcome::Changed) => format!("{}; {retry}", removal::changed(&name)),
+                Err(error) => format!("could not remove sandbox {name}: {error:#}; {retry}"),
             },
-            () = deadline => format!("interrupted before sandbox {name} was removed"),
+            () = deadline => format!("interrupted before sandbox {name} was removed; {retry}"),
         };
-        env.printer.warning(format!("{problem}; `tow rm {name}` removes it"));
-    }
-}
-
-impl Reason {
-    fn explain(self, name: &str) -> String {
-        let sync = format!("tow sync --sandbox {name}");
-        let (why, next) = match self {
-            Self::Running => {
-                ("its command may still be running", format!("`tow attach {name}` attaches to it"))
-            }
-            Self::Paused => ("sync is paused", format!("`{sync} resume` syncs its changes")),
-            Self::Held => (
-                "it has the only copy of held files",
-                format!("`{sync}` lists them, `{sync} accept PATH` accepts one"),
-            ),
-            Self::Conflict => (
-                "files changed on both sides",
-                format!(
-                    "`{sync}` lists them, `{sync} resolve PATH --keep theirs` (or mine) resolves one"
-                ),
-            ),
-            Self::Unsynced => {
-                ("some of its changes may not be synced", format!("`{sync}` retries"))
-            }
-            Self::Unapplied => ("it has the only copy of its changes", review::advice(name)),
-        };
-        let rm = if self == Self::Unapplied { "tow rm --force" } else { "tow rm" };
-        format!("sandbox {name} was not removed: {why}. {next}, `{rm} {name}` removes the sandbox")
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_sandbox_is_kept_while_anything_is_held_conflicting_or_unsynced() {
-        let clean = v1::FolderSynced::default;
-        let with_line = |line: &str| Some(v1::FolderSynced { lines: vec![line.into()], ..clean() });
-        let held = vec![v1::HeldPath::default()];
-        let cases = [
-            (None, Reason::Paused),
-            (Some(v1::FolderSynced { held, ..clean() }), Reason::Held),
-            (with_line("conflict: a changed on both sides"), Reason::Conflict),
-            (with_line("not synced: a (permission denied)"), Reason::Unsynced),
-            (with_line("not synced yet: a (still being written)"), Reason::Unsynced),
-            (Some(v1::FolderSynced { only_there: true, ..clean() }), Reason::Unsynced),
-        ];
-        for (synced, reason) in cases {
-            assert_eq!(Disposal::after(synced), Disposal::Keep(reason));
+        env.printer.warning(problem);
+        if !found.gpus.is_empty() {
+            env.printer.warning(format!("{name} holds its GPUs until `tow stop {name}`"));
         }
-        assert_eq!(Disposal::after(with_line("stayed here: .env")), Disposal::REMOVE);
     }
 }

@@ -19,8 +19,12 @@ use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::output::json;
+use crate::removal::{self, Facts};
 use crate::review;
 use crate::tunnel::guest::Guest;
+
+/// Maximum number of attempts whose lost changes are named when a set is removed.
+const WARNINGS_MAX: usize = 10;
 
 /// Arguments of `tow fan`.
 #[derive(Debug, Args)]
@@ -208,7 +212,15 @@ async fn remove(cluster: &Cluster, names: &[String], env: &Env) -> Outcome {
     }
     for set in &sets {
         let name = run_sets::name(set);
+        let mut sandboxes = cluster.list_sandboxes(set.folder.clone()).await?;
+        sandboxes.retain(|found| set.attempts.iter().any(|attempt| attempt.sandbox_id == found.id));
+        let attempts: Vec<Facts> = sandboxes.into_iter().map(changes::facts).collect();
         cluster.delete_run_set(set, &env.printer.progress(format!("removing {name}"))).await?;
+        let mut with_work = attempts.iter().filter(|facts| !facts.losses.is_empty());
+        with_work.by_ref().take(WARNINGS_MAX).for_each(|facts| removal::warn(facts, env));
+        if let more @ 1.. = with_work.count() {
+            env.printer.warning(format!("{more} more attempts are removed with their changes"));
+        }
         changes::forget(set)?;
         match env.printer.json() {
             true => env.printer.view(&RunSetView::from(set))?,

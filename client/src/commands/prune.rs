@@ -18,6 +18,7 @@ use crate::commands::image::names;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::output::json as objects;
+use crate::removal::{self, Intent};
 use crate::tunnel::guest::{Guest, open_failed};
 use crate::{commands::rm, sandbox};
 
@@ -90,15 +91,19 @@ struct Plan {
 
 pub(super) async fn run(args: PruneArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let plan = Plan::new(&cluster, &args).await?;
+    let mut plan = Plan::new(&cluster, &args).await?;
     let destroys = !plan.sandboxes.is_empty() || !plan.images.is_empty();
     if destroys && !args.force && !confirm(&plan)? {
         return Ok(Exit::NO);
     }
     let mut freed = 0;
-    for found in &plan.sandboxes {
-        freed += remove_sandbox(&cluster, found, env).await?;
+    for found in std::mem::take(&mut plan.sandboxes) {
+        if let Some(bytes) = Box::pin(remove_sandbox(&cluster, &found, env)).await? {
+            freed += bytes;
+            plan.sandboxes.push(found);
+        }
     }
+    plan.retain_unused_images();
     for image in &plan.images {
         remove_image(&cluster, image, args.all_projects, env).await?;
     }
@@ -122,33 +127,41 @@ impl Plan {
             plan.sandboxes = cluster.list_sandboxes(None).await?;
             let user = cluster.user();
             plan.sandboxes.retain(|it| is_prunable(it) && (args.all_projects || it.owner == user));
-            // A private folder may be the only copy of work, which `tow rm` checks.
+            // A private sandbox is removed only by name.
             plan.sandboxes.retain(|it| !it.spec.as_ref().is_some_and(|spec| spec.private_folder));
         }
         if !args.sandboxes {
             plan.images = names::prunable(cluster, args.all_projects).await?;
-            plan.images.retain(|image| {
-                // The count of a project's name covers only that project's sandboxes.
-                let counted =
-                    |it: &&v1::Sandbox| image.project.is_empty() || it.project == image.project;
-                let removed = plan.sandboxes.iter().filter(counted).map(image_of);
-                is_unused(image, &removed.collect::<Vec<_>>())
-            });
+            plan.retain_unused_images();
         }
         Ok(plan)
     }
 
+    /// Leaves out the images that sandboxes outside the plan use.
+    fn retain_unused_images(&mut self) {
+        self.images.retain(|image| {
+            // The count of a project's name covers only that project's sandboxes.
+            let counted =
+                |found: &&v1::Sandbox| image.project.is_empty() || found.project == image.project;
+            let removed = self.sandboxes.iter().filter(counted).map(image_of);
+            is_unused(image, &removed.collect::<Vec<_>>())
+        });
+    }
+
     fn describe(&self) -> Vec<String> {
         let mut lines = vec!["This permanently removes:".to_owned()];
-        lines.extend(self.sandboxes.iter().map(|found| {
+        for found in &self.sandboxes {
             let since = human::age(found.since_ms);
             let phase = objects::phase(found);
-            let (owner, project) = (human::printable(&found.owner), human::printable(&found.project));
-            format!(
+            let (owner, project) =
+                (human::printable(&found.owner), human::printable(&found.project));
+            lines.push(format!(
                 "  sandbox {} with its disk ({phase} for {since}; owner {owner}, project {project})",
                 sandbox::name(found)
-            )
-        }));
+            ));
+            let (facts, _) = removal::known(found.clone());
+            lines.extend(facts.losses.iter().map(|loss| format!("    with {loss}")));
+        }
         lines.extend(self.images.iter().map(|image| {
             let (name, size) = (human::printable(&image.name), human::bytes(image.bytes));
             format!(
@@ -203,9 +216,31 @@ fn confirm(plan: &Plan) -> anyhow::Result<bool> {
     Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
 }
 
-async fn remove_sandbox(cluster: &Cluster, found: &v1::Sandbox, env: &Env) -> anyhow::Result<u64> {
-    let freed = rm::remove(cluster, found, env).await?;
+/// Removes a sandbox as it was listed, and returns the freed bytes; `None` if it stays.
+async fn remove_sandbox(
+    cluster: &Cluster,
+    found: &v1::Sandbox,
+    env: &Env,
+) -> anyhow::Result<Option<u64>> {
     let name = sandbox::name(found);
+    // The prompt may have been open for long.
+    let Some(current) = cluster.sandbox_by_id(&found.id).await? else { return Ok(None) };
+    let mut outcome = removal::Outcome::Changed;
+    if current.generation == found.generation && is_prunable(&current) {
+        let facts = Box::pin(removal::examine(cluster, current, env)).await?;
+        outcome = removal::remove_examined(cluster, &facts, Intent::Prune, env).await?;
+    }
+    let freed = match outcome {
+        removal::Outcome::Removed(freed) => freed,
+        removal::Outcome::Kept(refusal) => {
+            env.printer.warning(refusal.warning());
+            return Ok(None);
+        }
+        removal::Outcome::Changed => {
+            env.printer.warning(removal::changed(&name));
+            return Ok(None);
+        }
+    };
     match env.printer.json() {
         true => Pruned::Sandbox {
             name: &name,
@@ -217,7 +252,7 @@ async fn remove_sandbox(cluster: &Cluster, found: &v1::Sandbox, env: &Env) -> an
         .print(env)?,
         false => env.printer.answer(format!("removed {name}{}", rm::disk_note(found, freed)))?,
     }
-    Ok(freed.unwrap_or(0))
+    Ok(Some(freed.unwrap_or(0)))
 }
 
 async fn remove_image(

@@ -21,7 +21,7 @@ use towline_sdk::ids;
 use towline_sdk::user::UserSpec;
 use towline_sync::git;
 
-use super::auto_remove::{CLEANUP_TIMEOUT, Disposal, Reason};
+use super::auto_remove::{CLEANUP_TIMEOUT, Findings};
 use super::environment::Environment;
 use super::exec::{check, finish, missing, report_failure_cause};
 use super::queue::WaitArgs;
@@ -36,6 +36,7 @@ use crate::folder::{FolderConfig, ProjectFolder};
 use crate::forward::{self, ForwardArgs};
 use crate::gateway;
 use crate::ports::{self, AutoPublishArgs, PortArgs};
+use crate::removal::Loss;
 use crate::signal::Termination;
 use crate::spec::{self, EnvArgs, SpecArgs};
 use crate::sync::settings::{Settings, SyncFlags, volume_advice};
@@ -251,12 +252,12 @@ pub(super) async fn run_with(args: RunArgs, agent: Option<Rc<Launch>>, env: &Env
     let cluster = Cluster::open(env, Start::Always).await?;
     let found = find_or_create(&cluster, &plan, env).await?;
     let mut signals = Termination::listen().context("installing signal handlers")?;
-    let mut disposal = Disposal::REMOVE;
+    let mut findings = Findings::default();
     let ended =
-        Box::pin(run_in(&cluster, &plan, env, found.clone(), &mut signals, &mut disposal)).await;
+        Box::pin(run_in(&cluster, &plan, env, found.clone(), &mut signals, &mut findings)).await;
     if plan.remove {
         let signalled = matches!(ended, Ok((Ended::Signalled(_), _)));
-        disposal.apply(&cluster, &found, env, &mut signals, signalled).await;
+        findings.apply(&cluster, &found, env, &mut signals, signalled).await;
     }
     drop(signals);
     let (ended, published) = ended?;
@@ -278,26 +279,24 @@ async fn uses_local_image(plan: &RunPlan, env: &Env) -> bool {
     found.and_then(|found| found.spec).is_none_or(|spec| !super::image::pull::may_need(&spec))
 }
 
-/// Returns the outcome of `--rm` that applies unless a final sync shows that all changes are
-/// synced.
-fn disposal_without_sync(fate: CommandState, is_abandoned: bool, has_folder: bool) -> Disposal {
+/// Returns the findings for `--rm` that apply unless the sandbox is examined after the command.
+fn findings_without_sync(fate: CommandState, is_abandoned: bool, has_folder: bool) -> Findings {
     match fate {
-        CommandState::NeverBegan => Disposal::REMOVE,
-        CommandState::MayRun if !is_abandoned => Disposal::Keep(Reason::Running),
-        CommandState::MayRun | CommandState::Over if has_folder => Disposal::Keep(Reason::Unsynced),
-        CommandState::MayRun | CommandState::Over => Disposal::REMOVE,
+        CommandState::NeverBegan => Findings::default(),
+        CommandState::MayRun if !is_abandoned => Loss::RunningCommand.into(),
+        CommandState::MayRun | CommandState::Over if has_folder => Loss::Unsynced.into(),
+        CommandState::MayRun | CommandState::Over => Findings::default(),
     }
 }
 
-/// Runs the command. On any outcome, including an error, leaves the decision for `--rm` in
-/// `disposal`.
+/// Runs the command. On any outcome, including an error, leaves the facts for `--rm` in `findings`.
 async fn run_in(
     cluster: &Cluster,
     plan: &RunPlan,
     env: &Env,
     found: v1::Sandbox,
     signals: &mut Termination,
-    disposal: &mut Disposal,
+    findings: &mut Findings,
 ) -> anyhow::Result<(Ended, Vec<v1::PublishedPort>)> {
     let folder = plan.folder.as_ref().filter(|_| plan.sync);
     let mut start = plan.start.clone();
@@ -356,20 +355,20 @@ async fn run_in(
     let (ended, fate) = followed?;
     // The command is abandoned if a signal terminated `tow` or its output was closed.
     let is_abandoned = matches!(ended, Ok(Ended::Signalled(_) | Ended::OutputClosed));
-    *disposal = disposal_without_sync(fate, is_abandoned, folder.is_some());
+    *findings = findings_without_sync(fate, is_abandoned, folder.is_some());
     let final_sync = Box::pin(async {
         match folder {
             Some(_) if running.spec.as_ref().is_some_and(|spec| spec.private_folder) => {
-                match plan.remove {
-                    true => *disposal = Disposal::of_private(cluster, &running, env).await,
-                    false => env.printer.hint(crate::review::advice(&sandbox::name(&running))),
+                if plan.remove {
+                    *findings = Findings::of_private_copy(cluster, &running, env).await;
+                } else {
+                    env.printer.hint(crate::review::advice(&sandbox::name(&running)));
                 }
                 Ok(true)
             }
             Some(folder) if plan.remove => {
-                *disposal =
-                    Disposal::after(sync::final_barrier(&guest, &running, folder, env).await?);
-                Ok(matches!(disposal, Disposal::Remove { .. }))
+                *findings = Findings::of_synced_folder(&guest, &running, folder, env).await?;
+                Ok(true)
             }
             Some(folder) => sync::after(&guest, &running, folder, env).await,
             None => Ok(true),
@@ -602,16 +601,17 @@ mod tests {
     #[test]
     fn a_sandbox_is_removed_only_if_no_work_is_lost() {
         let cases = [
-            (CommandState::NeverBegan, true, true, Disposal::REMOVE),
-            (CommandState::MayRun, false, false, Disposal::Keep(Reason::Running)),
-            (CommandState::MayRun, true, true, Disposal::Keep(Reason::Unsynced)),
-            (CommandState::MayRun, true, false, Disposal::REMOVE),
-            (CommandState::Over, false, true, Disposal::Keep(Reason::Unsynced)),
-            (CommandState::Over, false, false, Disposal::REMOVE),
+            (CommandState::NeverBegan, true, true, None),
+            (CommandState::MayRun, false, false, Some(Loss::RunningCommand)),
+            (CommandState::MayRun, true, true, Some(Loss::Unsynced)),
+            (CommandState::MayRun, true, false, None),
+            (CommandState::Over, false, true, Some(Loss::Unsynced)),
+            (CommandState::Over, false, false, None),
         ];
-        for (fate, is_abandoned, has_folder, expected) in cases {
-            let disposal = disposal_without_sync(fate, is_abandoned, has_folder);
-            assert_eq!(disposal, expected, "{fate:?} {is_abandoned} {has_folder}");
+        for (fate, is_abandoned, has_folder, loss) in cases {
+            let findings = findings_without_sync(fate, is_abandoned, has_folder);
+            let expected = loss.map(Findings::from).unwrap_or_default();
+            assert_eq!(findings, expected, "{fate:?} {is_abandoned} {has_folder}");
         }
     }
 }

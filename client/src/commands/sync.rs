@@ -146,7 +146,7 @@ pub(super) async fn run(args: SyncArgs, env: &Env) -> Outcome {
     let conflicts = all_conflicts(&folder.path, &volumes)?;
     // The daemon has already sent the local version to the sandbox and no longer tracks the
     // conflict.
-    let is_stuck = ["held", "not synced"].iter().any(|label| synced.why.starts_with(label));
+    let is_stuck = sync::outcome(&synced).why_is_blocked;
     if let Some(conflict) = versions_of(&conflicts, &why_path).last().filter(|_| !is_stuck) {
         synced.why = format!("conflict: {}", conflict_reason(&conflict.kept));
     }
@@ -398,9 +398,7 @@ fn print_status(
     if synced.held.is_empty() && conflicts.is_empty() && sync::is_complete(synced) {
         env.printer.answer("both sides are the same")?;
     }
-    let is_unreported =
-        |line: &&String| !line.starts_with("held: ") && !line.starts_with("conflict: ");
-    for line in synced.lines.iter().filter(is_unreported) {
+    for line in &sync::outcome(synced).other_lines {
         env.printer.warning(human::printable(line));
     }
     if !synced.ignored.is_empty() {

@@ -10,11 +10,9 @@ mod placement;
 use std::time::Duration;
 
 use clap::Args;
-use prost::Message as _;
 use serde::Serialize;
-use towline_proto::frame::FrameKind;
 use towline_proto::ids::ExecId;
-use towline_proto::v1::{self, EgressDecision, Phase, stream_open::Kind};
+use towline_proto::v1::{self, EgressDecision, Phase};
 use towline_sdk::views::{AllowanceView, EgressView, SandboxView};
 use towline_sdk::{feed, human};
 
@@ -24,7 +22,7 @@ use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::output::{events, json, time};
 use crate::spec::SpecArgs;
-use crate::tunnel::guest::{Guest, open_failed};
+use crate::tunnel::guest::Guest;
 use crate::{access, sandbox};
 
 /// Timeout for listing the guest's commands.
@@ -113,12 +111,7 @@ async fn execs(guest: &Guest<'_>) -> anyhow::Result<Vec<v1::ExecInfo>> {
 
 /// Returns all commands that the guest tracks, oldest first.
 pub(super) async fn all_execs(guest: &Guest<'_>) -> anyhow::Result<Vec<v1::ExecInfo>> {
-    let open = Kind::ExecList(v1::ExecListOpen {});
-    let mut opened = guest.open(open).await.map_err(open_failed)?;
-    let frame = opened.reader.next().await?;
-    let frame = frame.filter(|frame| frame.is(FrameKind::ExecList));
-    let frame = frame.ok_or_else(|| Failure::new("the guest did not list its commands"))?;
-    Ok(v1::ExecList::decode(frame.body)?.execs)
+    Ok(towline_sdk::processes::commands(guest).await?)
 }
 
 #[derive(Serialize)]

@@ -132,6 +132,19 @@ impl Inheritance {
         if has_no_files || super::before(guest, source, folder, env).await?.is_empty() {
             return Self::read(source);
         }
+        Self::saved(guest, source, folder, env).await
+    }
+
+    /// Reads the state, including what the daemon has only in memory.
+    pub(crate) async fn saved(
+        guest: &Guest<'_>,
+        source: &v1::Sandbox,
+        folder: &ProjectFolder,
+        env: &Env,
+    ) -> anyhow::Result<Self> {
+        if is_fork(source) {
+            return Self::read(source);
+        }
         // The daemon saves the state when it ends a session.
         let end = v1::SyncFolder { pause: true, ..v1::SyncFolder::default() };
         super::sync_once(guest, source, folder, env, end).await?;
@@ -139,6 +152,13 @@ impl Inheritance {
         let resume = v1::SyncFolder { keep: true, ..v1::SyncFolder::default() };
         super::sync_once(guest, source, folder, env, resume).await?;
         inheritance
+    }
+
+    /// Returns the folder's sync state, and passes on no sync state, for a fork that is older than it.
+    pub(crate) fn take_sync_state(&mut self) -> Vec<u8> {
+        let states = self.files.extract_if(.., |(name, _)| name.ends_with(SYNC_STATE));
+        let mut own = states.filter(|(name, _)| name == Path::new(SYNC_STATE)).collect::<Vec<_>>();
+        own.pop().map(|(_, bytes)| bytes).unwrap_or_default()
     }
 
     /// Reads the state as it was last saved.

@@ -54,14 +54,21 @@ pub(super) fn split(request: &v1::SyncFolder) -> anyhow::Result<Vec<Tree>> {
 
 /// Adds a volume's result to the project folder's.
 pub(super) fn merge(all: &mut v1::FolderSynced, volume: &Volume, synced: v1::FolderSynced) {
+    let outcome = super::outcome(&synced);
+    let total = all.outcome.get_or_insert_default();
     if !synced.why.is_empty() {
         all.why = synced.why;
+        total.why_is_blocked = outcome.why_is_blocked;
     }
     if volume.origin == Origin::Virtualenv {
         return;
     }
     let host = volume.host.display();
-    all.lines.extend(synced.lines.iter().map(|line| format!("{line}, in the volume {host}")));
+    let in_volume = |line: &String| format!("{line}, in the volume {host}");
+    all.lines.extend(synced.lines.iter().map(in_volume));
+    total.other_lines.extend(outcome.other_lines.iter().map(in_volume));
+    total.conflicts += outcome.conflicts;
+    total.unsynced += outcome.unsynced;
     all.held.extend(synced.held.into_iter().map(|held| {
         let path = volume.host.join(OsStr::from_bytes(&held.path));
         v1::HeldPath { path: path.into_os_string().into_vec(), ..held }

@@ -4,9 +4,11 @@
 //! [`Changes`] are its files compared with the base (`capture.rs`). Applying them is planned in
 //! `merge.rs` and carried out by `write.rs`, or by `repository.rs` for a branch.
 
+mod adopt;
 mod base;
 mod capture;
 mod changes;
+mod git_work;
 mod local;
 mod merge;
 mod patch;
@@ -32,6 +34,7 @@ use crate::{Progress, SyncError, Target, link, live};
 use base::Base;
 pub use changes::{Change, Changes, Mode, Skipped, Version};
 use local::Local;
+use remote::Remote;
 use repository::Repository;
 
 /// Size limit of a changed file. Larger ones are skipped.
@@ -140,6 +143,11 @@ impl Review {
         Self { target }
     }
 
+    /// Returns the folder and the state directory.
+    pub fn target(&self) -> &Target {
+        &self.target
+    }
+
     /// Returns whether a base has been recorded.
     pub fn has_base(&self) -> bool {
         self.file(BASE).exists()
@@ -176,6 +184,20 @@ impl Review {
         rules: Restrictions,
         progress: Progress,
     ) -> Result<Changes, ReviewError> {
+        let base = Base::open(&self.file(BASE))?;
+        let capture =
+            move |local: &mut Local, remote: &mut Remote| capture::capture(&base, local, remote);
+        self.with_remote(sandbox, rules, progress, capture).await
+    }
+
+    /// Runs `work` on a blocking thread, with the folder and a running sandbox's copy of it.
+    async fn with_remote<T: Send + 'static>(
+        &self,
+        sandbox: &impl Transport,
+        rules: Restrictions,
+        progress: Progress,
+        work: impl FnOnce(&mut Local, &mut Remote) -> Result<T, ReviewError> + Send + 'static,
+    ) -> Result<T, ReviewError> {
         let session_id = live::session_id().map_err(io::Error::other);
         let session_id = session_id.map_err(SyncError::local("open a stream"))?;
         let open = FilesOpen { session_id, protocol: GUEST_PROTOCOL, ..FilesOpen::default() };
@@ -183,11 +205,9 @@ impl Review {
         let (_requests, mut request_rx) = tokio::sync::mpsc::channel(1);
         let this = self.clone();
         link::with_stream(stream.reader, stream.writer, &mut request_rx, move |out, incoming| {
-            let base = Base::open(&this.file(BASE))?;
             let mut local = Local::scan(&this.target, rules)?;
-            let mut remote =
-                remote::Remote::open(out, incoming, local.layout_for_guest(), progress)?;
-            capture::capture(&base, &mut local, &mut remote)
+            let mut remote = Remote::open(out, incoming, local.layout_for_guest(), progress)?;
+            work(&mut local, &mut remote)
         })
         .await
     }
@@ -243,8 +263,12 @@ impl Review {
     /// Returns whether removing the sandbox would lose changes that were never applied.
     pub fn is_unsaved(&self, changes: &Changes) -> bool {
         let has_work = !changes.is_empty() || changes.skipped.iter().any(|it| it.is_work);
-        let saved = fs::read(self.file(SAVED)).unwrap_or_default();
-        has_work && saved != changes.digest().as_bytes()
+        has_work && !self.is_saved(changes)
+    }
+
+    /// Returns whether these are the changes that were last applied or committed.
+    fn is_saved(&self, changes: &Changes) -> bool {
+        fs::read(self.file(SAVED)).is_ok_and(|saved| saved == changes.digest().as_bytes())
     }
 
     fn mark_saved(&self, digest: &str) -> Result<(), ReviewError> {

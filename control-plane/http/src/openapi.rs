@@ -62,6 +62,7 @@ schemas! { define_responses:
     Audit = routes::audit::AuditPage,
     Change = routes::events::Change,
     Connections = connections::Connections,
+    DeletedSandbox = sandboxes::DeletedSandbox,
     Event = views::EventView,
     Events = List<views::EventView>,
     ExecResult = exec::ExecResult,

@@ -4,6 +4,7 @@
 //! and cgroup, and as the command's user. `argv[0]` selects the program.
 
 mod connect;
+mod repositories;
 mod sftp;
 mod trace;
 
@@ -12,7 +13,7 @@ use std::io::{self, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::process::ExitCode;
 
-use towline_proto::builtin::{CONNECT, SFTP_SERVER, TRACE, TRACE_LOG, program_name};
+use towline_proto::builtin::{CONNECT, REPOSITORIES, SFTP_SERVER, TRACE, TRACE_LOG, program_name};
 
 /// A built-in program, which takes its arguments without `argv[0]`.
 type Program = fn(&[OsString]) -> io::Result<()>;
@@ -20,6 +21,7 @@ type Program = fn(&[OsString]) -> io::Result<()>;
 const PROGRAMS: &[(&str, Program)] = &[
     (SFTP_SERVER, sftp::run),
     (CONNECT, connect::run),
+    (REPOSITORIES, repositories::run),
     (TRACE, trace::run),
     (TRACE_LOG, trace::print_log),
 ];

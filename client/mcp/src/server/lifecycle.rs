@@ -15,6 +15,8 @@ use super::{LEASE_S, Server, Workspace, results, rights, tools};
 
 /// Maximum number of images in a list.
 const IMAGES_MAX: usize = 100;
+/// Maximum number of losses in the result of a removal.
+const DISCARDED_MAX: usize = 20;
 /// Maximum number of copies in one fork, as in `tow fork`.
 const FORKS_MAX: u64 = 64;
 
@@ -173,11 +175,13 @@ impl<W: Workspace> Server<W> {
 
     pub(super) async fn stop(&self, request: tools::Stop) -> Result<results::Stop, Error> {
         let (entry, found) = self.find(&request.sandbox).await?;
+        let mut discarded = Vec::new();
         let phase = match (request.remove, request.exec_id) {
             (true, Some(_)) => return Err(Error::Invalid("give `remove` or `exec_id`, not both")),
             (true, None) if !entry.is_own => return Err(Error::NotOwn(entry.name)),
             (true, None) => {
-                Box::pin(self.workspace.remove(&found)).await?;
+                let losses = Box::pin(self.workspace.examine_and_remove(&found)).await?;
+                discarded.extend(losses.iter().take(DISCARDED_MAX).map(ToString::to_string));
                 self.forget(&found.id);
                 "removed"
             }
@@ -199,7 +203,7 @@ impl<W: Workspace> Server<W> {
                 "stopped"
             }
         };
-        Ok(results::Stop { name: entry.name, phase })
+        Ok(results::Stop { name: entry.name, phase, discarded })
     }
 }
 

@@ -162,4 +162,7 @@ pub(super) struct Stop {
     pub name: String,
     /// The state of the sandbox: running, stopped or removed.
     pub phase: &'static str,
+    /// The work that was deleted with the sandbox. Tell the user about it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub discarded: Vec<String>,
 }

@@ -39,7 +39,7 @@ pub(in crate::commands) async fn explain(
         false => missing_dependencies(&guest.missing_dependencies()),
     };
     match ended {
-        Ok(Ended::Exited(mut status)) if status.reason.contains("Stale file handle") => {
+        Ok(Ended::Exited(mut status)) if may_have_read_changed_file(found, &status) => {
             // The node's notice names the file, but may not have arrived.
             if let Some(notice) = guest.changed_reason(found).await {
                 status.reason = notice;
@@ -66,6 +66,13 @@ pub(in crate::commands) async fn explain(
         }
         other => other,
     }
+}
+
+/// Returns whether the guest's explanation of an exit can be that a file of the local image has changed.
+/// A lack of memory takes precedence, and ends a command with SIGKILL.
+fn may_have_read_changed_file(found: &v1::Sandbox, status: &v1::ExitStatus) -> bool {
+    let is_killed = Ended::Exited(status.clone()).exit() == Exit::of_signal(libc::SIGKILL);
+    host::is_local(found) && !status.reason.is_empty() && !is_killed
 }
 
 fn missing_dependencies(paths: &[Vec<u8>]) -> Option<String> {

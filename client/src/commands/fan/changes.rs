@@ -7,32 +7,19 @@ use anyhow::Context as _;
 use towline_proto::v1::{self, Desired};
 use towline_sdk::config::write_private;
 use towline_sdk::run_sets;
-use towline_sync::review::{Changes, Review};
+use towline_sync::review::Changes;
 
 use crate::cluster::Cluster;
 use crate::env::Env;
 use crate::error::Failure;
-use crate::folder::ProjectFolder;
+use crate::removal::{self, Facts, Loss};
 use crate::review;
+use crate::review::base::{of_run_set, run_set_state_id};
 
 /// The cached changes in an attempt's state directory, and the generation of the stopped sandbox that
 /// they belong to.
 const CACHE: &str = "review-cache";
 const CACHE_GENERATION: &str = "review-cache-generation";
-
-/// Returns the id of a set's state directory. It is known before the set exists, so that the base is
-/// recorded first.
-pub(super) fn state_id(spec: &v1::RunSetSpec) -> Vec<u8> {
-    blake3::hash(&[&spec.source_id[..], spec.name.as_bytes()].concat()).as_bytes()[..16].to_vec()
-}
-
-/// Returns the folder and the set's base, if this machine has both.
-pub(super) fn base(set: &v1::RunSet) -> Option<(ProjectFolder, Review)> {
-    let source = v1::SandboxSpec { folder: set.folder.clone(), ..v1::SandboxSpec::default() };
-    let folder = ProjectFolder::of_sandbox(&source)?;
-    let review = review::in_folder(&folder, &state_id(set.spec.as_ref()?)).ok()?;
-    review.has_base().then_some((folder, review))
-}
 
 /// Returns the sandbox and the changes of an attempt that has ended.
 pub(super) async fn of(
@@ -46,7 +33,7 @@ pub(super) async fn of(
         let hint = format!("`tow fan show {name} --follow` waits for it");
         return Err(Failure::new(format!("attempt {number} has not ended")).hint(hint).into());
     }
-    let Some((folder, base)) = base(set) else {
+    let Some((folder, base)) = of_run_set(set) else {
         let text = format!("this machine has no record of the folder that {name} started with");
         let hint = "only the user who created a run set from a project folder can review it";
         return Err(Failure::new(text).hint(hint).into());
@@ -59,8 +46,7 @@ pub(super) async fn of(
     review::in_folder(&folder, &found.id)?.inherit(&base)?;
     let state = towline_sync::state_directory(&found.id)?;
     let (cache, marker) = (state.join(CACHE), state.join(CACHE_GENERATION));
-    let is_current = fs::read_to_string(&marker).is_ok_and(|it| it == found.generation.to_string());
-    if is_current && let Ok(Some(changes)) = Changes::load(&cache) {
+    if let Some(changes) = cached(&found) {
         return Ok((found, changes));
     }
     let changes = Box::pin(review::changes(cluster, &found, env)).await?;
@@ -73,8 +59,34 @@ pub(super) async fn of(
     Ok((found, changes))
 }
 
+/// Returns the changes that were last read, if the sandbox has not run since.
+fn cached(found: &v1::Sandbox) -> Option<Changes> {
+    let state = towline_sync::state_directory(&found.id).ok()?;
+    let generation = fs::read_to_string(state.join(CACHE_GENERATION)).ok()?;
+    if generation != found.generation.to_string() {
+        return None;
+    }
+    Changes::load(&state.join(CACHE)).ok()?
+}
+
+/// Returns what is lost with an attempt's sandbox, as far as that is known without starting it.
+pub(super) fn facts(found: v1::Sandbox) -> Facts {
+    let (mut facts, folder) = removal::known(found);
+    if folder.is_some() {
+        match (review::of(&facts.sandbox), cached(&facts.sandbox)) {
+            (Ok(review), Some(changes)) => {
+                facts.losses.extend(removal::of_changes(&review, &changes));
+            }
+            _ => facts.losses.push(Loss::Unknown("its changes were not read".to_owned())),
+        }
+    }
+    facts
+}
+
 /// Deletes this machine's state of a removed set.
 pub(super) fn forget(set: &v1::RunSet) -> anyhow::Result<()> {
     let attempts = set.attempts.iter().map(|it| it.sandbox_id.clone()).filter(|id| !id.is_empty());
-    attempts.chain(set.spec.as_ref().map(state_id)).try_for_each(|id| towline_sync::forget(&id))
+    attempts
+        .chain(set.spec.as_ref().map(run_set_state_id))
+        .try_for_each(|id| towline_sync::forget(&id))
 }

@@ -13,7 +13,7 @@ use towline_sdk::images::{self, SaveOutcome};
 use towline_sdk::views::RunSetView;
 use towline_sdk::{ErrorKind, human, small_file};
 
-use super::{changes, show};
+use super::show;
 use crate::cluster::{Cluster, Start};
 use crate::commands::image;
 use crate::env::Env;
@@ -22,7 +22,7 @@ use crate::folder::ProjectFolder;
 use crate::spec::{self, EnvArgs};
 use crate::sync::fork::Inheritance;
 use crate::tunnel::guest::Guest;
-use crate::{local_image, parse, sandbox};
+use crate::{local_image, parse, review, sandbox};
 
 /// Size limit of a file of `--each`. Its text must fit in one environment variable.
 const PROMPT_BYTES_MAX: u64 = 120 << 10;
@@ -100,7 +100,7 @@ pub(super) async fn run(args: NewRunSetArgs, env: &Env) -> Outcome {
     spec.source_id = source.id.clone();
     let source = sandbox::ensure_running(&cluster, source, &env.printer).await?;
     let guest = Guest::of(env, cluster.clone(), &source)?;
-    let state_id = changes::state_id(&spec);
+    let state_id = review::base::run_set_state_id(&spec);
     if let Some(folder) = source.spec.as_ref().and_then(ProjectFolder::of_sandbox) {
         let synced = Box::pin(Inheritance::after_sync(&guest, &source, &folder, env)).await?;
         let _progress = env.printer.progress("recording the folder's state");

@@ -17,6 +17,7 @@ use crate::env::Env;
 use crate::error::{Exit, Failure};
 use crate::output::json;
 use crate::review::Interrupted;
+use crate::review::base::of_run_set;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time for which an unreachable control plane is polled.
@@ -64,7 +65,7 @@ pub(super) async fn show(
     // The live table replaces the progress line.
     let quiet = Env { printer: env.printer.without_progress(), context: env.context.clone() };
     let reading = if is_live { &quiet } else { env };
-    let has_base = changes::base(&set).is_some();
+    let has_base = of_run_set(&set).is_some();
     let (mut summaries, mut tried, mut errors) = (Summaries::new(), BTreeSet::new(), Vec::new());
     let mut progress = None;
     loop {

@@ -18,7 +18,8 @@ use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
 use crate::output::json::id_text;
-use crate::{review, sandbox, sync};
+use crate::removal::{self, Intent, Loss};
+use crate::sandbox;
 
 /// Timeout for disposing of one sandbox. A stopped one is started to look for changes.
 const DISPOSE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -59,30 +60,29 @@ pub(super) async fn run(env: &Env) -> Outcome {
         let disposed = disposed.await.unwrap_or_else(|elapsed| Err(elapsed.into()));
         let warn =
             |error: &_| env.printer.warning(format!("sandbox {id} was not removed: {error:#}"));
-        disposed.inspect_err(warn).is_ok()
+        disposed.inspect_err(warn).unwrap_or(false)
     };
     let all = join_all(ids.lines().map(&reap)).await;
     Ok(if all.contains(&false) { Exit::NO } else { Exit::OK })
 }
 
-/// Removes a sandbox, or stops it if that might lose changes to its folder.
-async fn dispose(cluster: &Cluster, id: &str, env: &Env) -> anyhow::Result<()> {
+/// Removes a sandbox, or stops it if that might lose changes to its folder. Returns false if it is kept
+/// because it could not be examined.
+async fn dispose(cluster: &Cluster, id: &str, env: &Env) -> anyhow::Result<bool> {
     let found = cluster.find_sandbox(id).await?;
-    let Some(found) = found.filter(|it| it.desired() != Desired::Deleted) else { return Ok(()) };
-    let has_folder = found.spec.as_ref().is_some_and(|spec| spec.folder.is_some());
-    let unsaved = match review::of(&found) {
-        // The changes are unknown, for example because the folder was moved.
-        Err(error) if has_folder && !sync::fork::awaits_upload(&found) => Err(error),
-        _ => Box::pin(review::unsaved(cluster, &found, env)).await,
+    let Some(found) = found.filter(|it| it.desired() != Desired::Deleted) else { return Ok(true) };
+    let name = sandbox::name(&found);
+    let facts = Box::pin(removal::examine(cluster, found, env)).await?;
+    let is_unknown = facts.losses.iter().any(|loss| matches!(loss, Loss::Unknown(_)));
+    let message = match Box::pin(removal::remove(cluster, facts, Intent::Automatic, env)).await? {
+        removal::Outcome::Removed(_) => return Ok(true),
+        removal::Outcome::Kept(refusal) => refusal.warning(),
+        removal::Outcome::Changed => removal::changed(&name),
     };
-    if matches!(unsaved, Ok(None)) {
-        return crate::commands::rm::remove(cluster, &found, env).await.map(drop);
+    let current = cluster.find_sandbox(id).await?;
+    if let Some(running) = current.filter(|current| current.desired() == Desired::Running) {
+        cluster.set_desired(&running, Desired::Stopped).await?;
     }
-    if found.desired() == Desired::Running {
-        cluster.set_desired(&found, Desired::Stopped).await?;
-    }
-    let (name, work) = (sandbox::name(&found), unsaved?.unwrap_or_default());
-    let advice = review::advice(&name);
-    env.printer.note(format!("sandbox {name} is kept, because it has {work}: {advice}"));
-    Ok(())
+    env.printer.note(message);
+    Ok(!is_unknown)
 }

@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use anyhow::Context as _;
 use towline_mcp::host::{Host, HostError};
 use towline_mcp::server::{Blocked, ChangedFile, Workspace};
-use towline_proto::v1::{self, Desired};
+use towline_proto::v1;
 use towline_sdk::{Client, human};
 
 use super::reaper::Reaper;
@@ -19,10 +19,11 @@ use crate::folder::{FolderConfig, ProjectFolder};
 use crate::images::pull;
 use crate::mcp::{TowHost, host_error};
 use crate::output::{events, time};
+use crate::removal::{self, Intent, Loss};
 use crate::sync::fork::Inheritance;
 use crate::sync::settings::Settings;
 use crate::tunnel::guest::{Guest, open_failed};
-use crate::{applied_config, ports, review, sandbox, service, spec, sync};
+use crate::{applied_config, ports, review, service, spec, sync};
 
 /// Maximum number of published ports.
 const PORTS_MAX: usize = 64;
@@ -74,11 +75,13 @@ impl TowWorkspace<'_> {
     }
 
     async fn delete(&self, sandbox: &v1::Sandbox) -> anyhow::Result<()> {
-        let cluster = self.host.cluster().await?;
-        let deleting = cluster.set_desired(sandbox, Desired::Deleted).await?;
+        removal::discard(&self.host.cluster().await?, sandbox, self.env).await?;
+        self.unpublish(sandbox);
+        Ok(())
+    }
+
+    fn unpublish(&self, sandbox: &v1::Sandbox) {
         self.ports.borrow_mut().retain(|(id, _)| *id != sandbox.id);
-        towline_sync::forget(&sandbox.id)?;
-        sandbox::wait_gone(&cluster, &deleting, &self.env.printer).await.map(drop)
     }
 }
 
@@ -252,5 +255,16 @@ impl Workspace for TowWorkspace<'_> {
 
     async fn remove(&self, sandbox: &v1::Sandbox) -> Result<(), HostError> {
         explained(self.delete(sandbox)).await
+    }
+
+    async fn examine_and_remove(&self, sandbox: &v1::Sandbox) -> Result<Vec<Loss>, HostError> {
+        explained(async {
+            let cluster = self.host.cluster().await?;
+            let facts = removal::examine(&cluster, sandbox.clone(), self.env).await?;
+            removal::remove_examined(&cluster, &facts, Intent::Forced, self.env).await?;
+            self.unpublish(sandbox);
+            Ok(facts.losses)
+        })
+        .await
     }
 }

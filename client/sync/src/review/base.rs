@@ -73,10 +73,20 @@ pub(super) fn is_branch(path: &TreePath) -> bool {
 pub(super) fn record(target: &Target, path: &Path) -> Result<(), ReviewError> {
     let state = Store::open(&target.state, || {})?.load();
     let local = Local::scan(target, Restrictions::default())?;
+    write(target, &local, state.bases.iter(), path)
+}
+
+/// Writes a base with those of the synced files that a review covers.
+pub(super) fn write<'a>(
+    target: &Target,
+    local: &Local,
+    synced: impl Iterator<Item = (&'a TreePath, &'a state::Base)>,
+    path: &Path,
+) -> Result<(), ReviewError> {
     let repository = Repository::of(&target.folder);
     let commit = repository.as_ref().and_then(Repository::head);
     let committed = repository.zip(commit.as_ref()).map(|(it, commit)| it.blobs(commit));
-    let files = state.bases.iter().filter(|(path, base)| {
+    let files = synced.filter(|(path, base)| {
         base.guest().kind != Kind::Directory && (!local.is_out_of_scope(path) || is_branch(path))
     });
     let write = || -> io::Result<()> {
@@ -86,7 +96,7 @@ pub(super) fn record(target: &Target, path: &Path) -> Result<(), ReviewError> {
         let (mut end, mut offsets) = (MAGIC.len() as u64, BTreeMap::new());
         let mut manifest = Manifest { commit: commit.unwrap_or_default(), files: Vec::new() };
         for (path, base) in files {
-            let (id, bytes) = content(&local, path, base);
+            let (id, bytes) = content(local, path, base);
             let entry = Some(base.guest().with_content(id).to_wire(path));
             let mut stored = StoredFile { entry, git_id: String::new(), offset: 0 };
             if let Some(bytes) = bytes {

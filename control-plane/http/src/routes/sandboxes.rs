@@ -14,7 +14,9 @@ use towline_control_core::Inventory;
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::{self, Desired, Phase, image_ref::Source};
 use towline_sdk::ids::id_text;
+use towline_sdk::removal::Intent;
 use towline_sdk::views::SandboxView;
+use towline_sdk::{ErrorKind, Reason};
 use utoipa::IntoParams;
 use utoipa_axum::routes;
 
@@ -241,11 +243,44 @@ async fn set_desired(Found(user, sandbox): Found, desired: Desired) -> Reply<San
     SandboxItem::reply(&user, &changed).await
 }
 
-/// Deletes a sandbox with its disk, including changes that were not synced.
-#[utoipa::path(delete, path = "/sandboxes/{sandbox}", tag = "Sandboxes", params(SandboxPath),
-    responses((status = 200, description = "The sandbox.", body = doc::Sandbox)))]
-async fn delete_sandbox(found: Found) -> Reply<SandboxItem> {
-    set_desired(found, Desired::Deleted).await
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct DeleteQuery {
+    /// Also delete a sandbox with a private folder, whose changes may never have been applied.
+    force: Option<bool>,
+}
+
+/// A sandbox that is being deleted.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct DeletedSandbox {
+    #[serde(flatten)]
+    sandbox: SandboxItem,
+    /// What may be lost with it, such as the data of a service.
+    warnings: Vec<String>,
+}
+
+/// Deletes a sandbox with its disk and its services, including changes that were not synced.
+#[utoipa::path(delete, path = "/sandboxes/{sandbox}", tag = "Sandboxes",
+    params(SandboxPath, DeleteQuery),
+    responses((status = 200, description = "The sandbox.", body = doc::DeletedSandbox)))]
+async fn delete_sandbox(
+    Found(user, sandbox): Found,
+    Query(query): Query<DeleteQuery>,
+) -> Reply<DeletedSandbox> {
+    let intent = if query.force == Some(true) { Intent::Forced } else { Intent::Requested };
+    let (deleting, losses) = match Box::pin(user.client.delete_sandbox(&sandbox, intent)).await {
+        Err(error) if error.kind() == ErrorKind::WouldLoseWork => {
+            return Err(ApiError::new(
+                Reason::FailedPrecondition,
+                format!("{error}: `force=true`"),
+            ));
+        }
+        deleted => deleted?,
+    };
+    let sandbox = SandboxItem::new(&deleting, &*user.inventory().await?);
+    let warnings =
+        losses.iter().map(|loss| format!("the sandbox is removed with {loss}")).collect();
+    Ok(Json(DeletedSandbox { sandbox, warnings }))
 }
 
 /// Starts a stopped sandbox, or resumes a paused one.

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use towline_proto::v1::{self, Desired};
+use towline_proto::v1;
 use towline_sdk::admin::Expect;
+use towline_sdk::removal::Intent;
 use towline_sdk::user::UserSpec;
 use towline_sdk::{Client, exec, ids, sandboxes};
 
@@ -101,7 +102,7 @@ pub(super) async fn renew(host: &impl Host, server: &Server, settings: &Settings
 pub(super) async fn remove(host: &impl Host, name: &str) -> Result<(), HostError> {
     let client = host.client().await?;
     if let Some(sandbox) = client.find_sandbox(name).await? {
-        client.set_desired(&sandbox, Desired::Deleted).await?;
+        Box::pin(client.delete_sandbox(&sandbox, Intent::Forced)).await?;
     }
     Ok(())
 }

@@ -1,0 +1,198 @@
+//! Decides whether a sandbox is removed. Sans-IO.
+
+use std::fmt;
+
+use towline_proto::v1::{self, Desired, Phase};
+
+use crate::{human, sandboxes};
+
+/// Maximum number of losses in one description.
+const DESCRIBED_MAX: usize = 8;
+
+/// The reason why a sandbox is to be removed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Intent {
+    /// The user has asked to discard it with whatever it holds.
+    Forced,
+    /// The user has named it.
+    Requested,
+    /// It is one of the stopped sandboxes that the user has asked to remove.
+    Prune,
+    /// It was temporary, and its purpose has ended.
+    Automatic,
+}
+
+/// The relation between a sandbox and a project folder.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FolderKind {
+    /// It has no project folder.
+    None,
+    /// It syncs with the folder.
+    Synced,
+    /// It has a private copy, as the fork of a sandbox that syncs.
+    Fork,
+    /// It has a private copy that was made to hold work until it is applied.
+    Private,
+}
+
+/// Something that removing a sandbox would or might destroy. Its texts are only for display.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Loss {
+    /// Changes that sync holds back, with the first of their paths.
+    Held(String),
+    /// Files that changed on both sides.
+    Conflicts,
+    /// Changes that failed to sync, or whose sync did not finish.
+    Unsynced,
+    /// Any changes since sync was paused.
+    SyncPaused,
+    /// The further work of a command that may still be running.
+    RunningCommand,
+    /// Changes to a private copy, with their summary.
+    Unapplied(String),
+    /// Changes to a private copy that are too large to apply, with the path of one.
+    Oversized(String),
+    /// Any changes to the private copies of volumes.
+    Volumes,
+    /// Uncommitted changes in the git working tree at this path, which is neither synced nor reviewed.
+    Uncommitted(String),
+    /// Commits of the git working tree at this path that the folder's machine does not have.
+    Commits(String),
+    /// Whatever could not be examined, with the cause.
+    Unknown(String),
+    /// The data of the service with this name.
+    ServiceData(String),
+}
+
+/// Formats a noun phrase that completes "the sandbox has".
+impl fmt::Display for Loss {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let text = match self {
+            Self::Held(path) => format!("the only copy of held files, such as `{path}`"),
+            Self::Conflicts => "files that changed on both sides".to_owned(),
+            Self::Unsynced => "changes that may not be synced".to_owned(),
+            Self::SyncPaused => "changes that may not be synced, because sync is paused".to_owned(),
+            Self::RunningCommand => "a command that may still be running".to_owned(),
+            Self::Unapplied(summary) => format!("changes that were not applied ({summary})"),
+            Self::Oversized(path) => {
+                format!("changes that are too large to apply, such as `{path}`")
+            }
+            Self::Volumes => "volumes whose changes only `tow sync` brings back".to_owned(),
+            Self::Uncommitted(path) => {
+                format!("uncommitted changes in the git working tree `{path}`")
+            }
+            Self::Commits(path) => format!("commits in `{path}` that are not in the folder"),
+            Self::Unknown(cause) => {
+                format!(
+                    "files that could not be checked for unsynced or unapplied changes ({cause})"
+                )
+            }
+            Self::ServiceData(name) => format!("the service {name} and its data"),
+        };
+        f.write_str(&human::printable(&text))
+    }
+}
+
+/// Lists the first few losses on one line.
+pub fn describe(losses: &[Loss]) -> String {
+    let mut texts: Vec<String> = losses.iter().take(DESCRIBED_MAX).map(Loss::to_string).collect();
+    if losses.len() > DESCRIBED_MAX {
+        texts.push(format!("and {} more", losses.len() - DESCRIBED_MAX));
+    }
+    texts.join("; ")
+}
+
+/// What is known about one generation of a sandbox.
+#[derive(Debug, Clone)]
+pub struct Facts {
+    /// The record of the generation that was examined.
+    pub sandbox: Box<v1::Sandbox>,
+    /// Its relation to a project folder.
+    pub folder: FolderKind,
+    /// What its removal would destroy.
+    pub losses: Vec<Loss>,
+}
+
+impl Facts {
+    /// Returns the facts in a sandbox's record. If it [has a folder to
+    /// examine](Self::has_folder_to_examine), the caller adds the result, or [`Loss::Unknown`].
+    pub fn of(sandbox: v1::Sandbox) -> Self {
+        let folder = match sandbox.spec.as_ref().filter(|spec| spec.folder.is_some()) {
+            None => FolderKind::None,
+            Some(spec) if spec.private_folder => FolderKind::Private,
+            Some(_) if sandbox.forked_from.is_some() => FolderKind::Fork,
+            Some(_) => FolderKind::Synced,
+        };
+        let services = sandbox.services.iter().filter(|_| has_disk(&sandbox));
+        let losses = services.map(|service| Loss::ServiceData(service.name.clone())).collect();
+        Self { sandbox: Box::new(sandbox), folder, losses }
+    }
+
+    /// Returns whether the sandbox has a copy of a folder that a removal would destroy.
+    pub fn has_folder_to_examine(&self) -> bool {
+        self.folder != FolderKind::None && has_disk(&self.sandbox)
+    }
+}
+
+fn has_disk(sandbox: &v1::Sandbox) -> bool {
+    sandbox.desired() != Desired::Deleted && sandboxes::phase(sandbox) != Phase::Lost
+}
+
+/// The result of [`decide`].
+#[derive(Debug)]
+pub enum Decision<'a> {
+    /// Remove the sandbox, and tell the user about [`Facts::losses`].
+    Remove(Removal<'a>),
+    /// Keep the sandbox, because of these losses.
+    Keep(Vec<Loss>),
+}
+
+/// The permission to remove a sandbox, which only [`decide`] gives.
+#[derive(Debug)]
+pub struct Removal<'a> {
+    sandbox: &'a v1::Sandbox,
+    is_conditional: bool,
+}
+
+impl Removal<'_> {
+    /// Returns the record that was examined.
+    pub fn sandbox(&self) -> &v1::Sandbox {
+        self.sandbox
+    }
+
+    /// Returns whether the permission covers only the generation of that record.
+    pub fn is_conditional(&self) -> bool {
+        self.is_conditional
+    }
+}
+
+/// Decides whether to remove a sandbox.
+pub fn decide(facts: &Facts, intent: Intent) -> Decision<'_> {
+    let obstacles = facts.losses.iter().filter(|loss| prevents(loss, facts.folder, intent));
+    let obstacles: Vec<Loss> = obstacles.cloned().collect();
+    if !obstacles.is_empty() {
+        return Decision::Keep(obstacles);
+    }
+    Decision::Remove(Removal { sandbox: &facts.sandbox, is_conditional: intent != Intent::Forced })
+}
+
+/// Returns whether a loss prevents a removal. The less directly the user has asked for the removal, the
+/// less it may destroy.
+fn prevents(loss: &Loss, folder: FolderKind, intent: Intent) -> bool {
+    // No command reports such work while the sandbox is in use.
+    let is_git_work = matches!(loss, Loss::Uncommitted(_) | Loss::Commits(_));
+    match (intent, folder) {
+        (Intent::Forced, _) => false,
+        // A service exists only for its owner.
+        _ if matches!(loss, Loss::ServiceData(_)) => false,
+        (Intent::Automatic, _) | (_, FolderKind::Private) | (Intent::Prune, FolderKind::Fork) => {
+            true
+        }
+        // Sync has reported held files and conflicts. Sandboxes whose folder is gone must stay prunable.
+        (Intent::Prune, _) => !matches!(loss, Loss::Held(_) | Loss::Conflicts | Loss::Unknown(_)),
+        // Most forks are made to be discarded.
+        (Intent::Requested, FolderKind::Fork) => false,
+        (Intent::Requested, _) => is_git_work,
+    }
+}

@@ -1,0 +1,134 @@
+//! Finds the git work of a sandbox that neither sync nor a review brings to this machine.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
+
+use tokio::runtime::Handle;
+use towline_filesync::TreePath;
+use towline_filesync::reconcile::below;
+use towline_filesync::restrictions::Restrictions;
+use towline_proto::v1;
+use towline_sdk::human;
+use towline_sdk::removal::Loss;
+
+use super::base::Base;
+use super::local::Local;
+use super::{BASE, Changes, Review, ReviewError, blocking};
+use crate::git::command::{git, output};
+
+/// Maximum number of working trees that are compared.
+const TREES_MAX: usize = 1000;
+
+impl Review {
+    /// Returns the work in a sandbox's working trees that exists only there. `changes` are those of a
+    /// private copy; without them, the sandbox must have just been synced.
+    pub async fn git_work(
+        &self,
+        trees: v1::WorkingTrees,
+        changes: Option<Changes>,
+    ) -> Result<Vec<Loss>, ReviewError> {
+        let this = self.clone();
+        blocking(move || this.compare_trees(&trees, changes.as_ref())).await
+    }
+
+    fn compare_trees(
+        &self,
+        listed: &v1::WorkingTrees,
+        changes: Option<&Changes>,
+    ) -> Result<Vec<Loss>, ReviewError> {
+        let trees = &listed.trees[..listed.trees.len().min(TREES_MAX)];
+        let covered = self.covered_trees(trees, changes)?;
+        let is_applied = changes.is_some_and(|changes| self.is_saved(changes));
+        let mut losses = Vec::new();
+        for tree in trees {
+            let top = TreePath::from_bytes(&tree.path).ok();
+            let is_covered = tree.path.is_empty() || top.is_some_and(|top| covered.contains(&top));
+            let shown = self.shown(&tree.path);
+            if tree.unreadable && !is_covered {
+                losses.push(Loss::Unknown(format!("git is missing, or cannot read `{shown}`")));
+            }
+            if tree.dirty && !is_covered {
+                losses.push(Loss::Uncommitted(shown.clone()));
+            }
+            // Applying a working tree's files stands in for the commits that they come from.
+            let head = Some(&tree.head).filter(|id| !(id.is_empty() || is_covered && is_applied));
+            let commits: Vec<&str> = tree.tips.iter().chain(head).map(String::as_str).collect();
+            if !commits.is_empty() && !self.has_commits(&tree.repository, &commits) {
+                losses.push(Loss::Commits(shown));
+            }
+        }
+        if listed.truncated || listed.trees.len() > TREES_MAX {
+            losses.push(Loss::Unknown("it has too many git repositories".to_owned()));
+        }
+        Ok(losses)
+    }
+
+    /// Returns the nested working trees whose files sync, or are part of the review.
+    fn covered_trees(
+        &self,
+        trees: &[v1::WorkingTree],
+        changes: Option<&Changes>,
+    ) -> Result<BTreeSet<TreePath>, ReviewError> {
+        let mut tops: BTreeSet<TreePath> =
+            trees.iter().filter_map(|tree| TreePath::from_bytes(&tree.path).ok()).collect();
+        if tops.is_empty() {
+            return Ok(tops);
+        }
+        if let Some(changes) = changes {
+            let base = Base::open(&self.file(BASE))?;
+            tops.retain(|top| {
+                below(&base.files, top).next().is_some()
+                    || changes.files.iter().any(|change| change.path.is_below(top))
+            });
+        } else {
+            // After a barrier, each directory that syncs is listed on both sides.
+            let local = Local::scan(&self.target, Restrictions::default())?;
+            let entries = &local.listed().entries;
+            tops.retain(|top| entries.get(top).is_some_and(|entry| !entry.only_ignored));
+        }
+        Ok(tops)
+    }
+
+    /// Returns whether the refs or reflogs of the local repository at a sandbox's path reach all of the
+    /// commits.
+    fn has_commits(&self, repository: &[u8], commits: &[&str]) -> bool {
+        let top = match TreePath::from_bytes(repository) {
+            Ok(path) => self.target.folder.join(path.as_path()),
+            Err(_) if repository.is_empty() => self.target.folder.clone(),
+            Err(_) => return false,
+        };
+        let is_id = |id: &&str| {
+            matches!(id.len(), 40 | 64) && id.bytes().all(|byte| byte.is_ascii_hexdigit())
+        };
+        if !commits.iter().all(is_id) || !top.join(".git").exists() {
+            return false;
+        }
+        match unreached(&top, commits) {
+            Ok(listed) => listed.is_empty(),
+            // Without git on this machine, the presence of the repository has to do.
+            Err(error) => error.kind() == io::ErrorKind::NotFound,
+        }
+    }
+
+    /// Returns the path of a working tree for display.
+    fn shown(&self, path: &[u8]) -> String {
+        let path = human::excerpt(&String::from_utf8_lossy(path));
+        if path.is_empty() {
+            self.target.folder.display().to_string()
+        } else if self.target.is_volume() {
+            self.target.folder.join(path).display().to_string()
+        } else {
+            path
+        }
+    }
+}
+
+/// Lists one commit that only `commits` reach. Fails if the repository lacks one of them.
+fn unreached(top: &Path, commits: &[&str]) -> io::Result<Vec<u8>> {
+    let mut command = git(&top.join(".git"), top);
+    command.args(["rev-list", "-1", "--stdin", "--not", "--all", "--reflog"]);
+    // A synced sandbox can write `refs/replace`.
+    command.env("GIT_NO_REPLACE_OBJECTS", "1");
+    Handle::current().block_on(output(command, (commits.join("\n") + "\n").as_bytes()))
+}
