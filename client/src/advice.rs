@@ -43,9 +43,15 @@ pub(crate) fn advice(remedy: &Remedy) -> String {
         Remedy::AddNode => "`tow up` starts a node on this machine".into(),
         Remedy::WaitForNode => "`--wait 10m` waits for a node".into(),
         Remedy::RemoveSandboxes => {
-            "`tow ls --all-projects` lists the sandboxes, and `tow rm PROJECT/NAME` removes one"
+            "`tow ls --all-projects` lists the sandboxes, `tow rm PROJECT/NAME` removes one, and \
+             `tow access transfer` hands a user's to another member"
                 .into()
         }
+        Remedy::LeaveSandbox { sandbox } => format!(
+            "fetch your work with `tow sync` or `tow cp`, then run `tow rm {}`; the next `tow run` \
+             creates a sandbox in your project",
+            quote(sandbox)
+        ),
         Remedy::CordonNode { node } => format!("run `tow node cordon {}`", quote(node)),
         Remedy::UncordonNode { node } => {
             format!("an operator can run `tow node uncordon {}`", quote(node))

@@ -237,7 +237,7 @@ fn executor(
 }
 
 fn tunnel(config: &Config, executor: &EffectExecutor) -> Arc<Tunnel> {
-    Tunnel::new(
+    let tunnel = Tunnel::new(
         Arc::clone(&executor.gates),
         Arc::clone(&executor.guests),
         Arc::clone(&executor.images),
@@ -245,7 +245,9 @@ fn tunnel(config: &Config, executor: &EffectExecutor) -> Arc<Tunnel> {
         Arc::clone(&executor.store),
         Chunks::open(&config.data_dir, config.chunk_store_mib),
         Arc::clone(&executor.neighbours),
-    )
+    );
+    tunnel.follow_owners(Arc::clone(&executor.access));
+    tunnel
 }
 
 /// Removes the orphaned VMs, ready guests and temporary files of earlier node agents.

@@ -6,10 +6,11 @@
 //! chunk store's part of a folder sync.
 
 pub mod chunks;
+mod owners;
 mod stalled;
 mod traffic;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::BytesMut;
@@ -33,6 +34,7 @@ use towline_rpc::ticket::{
 use towline_streams::{FrameReader, FrameWriter, splice};
 use towline_telemetry::trace::{self, Span};
 
+use crate::access::Accesses;
 use crate::feed::{self, Feeds};
 use crate::gates::{Gates, Refused};
 use crate::guest::{Guests, log};
@@ -79,6 +81,7 @@ pub struct Tunnel {
     feeds: Arc<Feeds>,
     authority: watch::Sender<Option<Arc<Authority>>>,
     revoked: watch::Sender<Revoked>,
+    access: OnceLock<Arc<Accesses>>,
     carried: Traffic,
     imports: Arc<Semaphore>,
     pulls: Pulls,
@@ -115,6 +118,7 @@ impl Tunnel {
             feeds,
             authority,
             revoked: watch::Sender::default(),
+            access: OnceLock::new(),
             carried: Traffic::default(),
             imports,
             pulls,
@@ -216,7 +220,7 @@ impl Tunnel {
             TicketTarget::Sandbox(sandbox) => Some(sandbox),
             _ => None,
         };
-        crate::crashes::scope(sandbox, self.dispatch(checked, open, stream, stalled)).await;
+        crate::crashes::scope(sandbox, self.while_owner(checked, open, stream, stalled)).await;
     }
 
     async fn dispatch(
@@ -401,11 +405,11 @@ impl Tunnel {
             }
             (Some(Kind::RemovedSandboxes(open)), TicketTarget::Images) => {
                 let removed = &self.feeds.removed;
-                return Box::pin(removed.serve_list(open.clone(), &checked.identity, stream)).await;
+                return Box::pin(removed.serve_list(open.clone(), &checked, stream)).await;
             }
             (Some(Kind::RemovedFeed(open)), TicketTarget::Images) => {
                 let removed = &self.feeds.removed;
-                return Box::pin(removed.serve_feed(open.clone(), &checked.identity, stream)).await;
+                return Box::pin(removed.serve_feed(open.clone(), &checked, stream)).await;
             }
             (Some(Kind::RemovedSandboxes(_) | Kind::RemovedFeed(_)), TicketTarget::Sandbox(_)) => {
                 Refused::new(StreamErrorCode::Ticket, "this needs a ticket for the node")
@@ -539,7 +543,11 @@ impl Tunnel {
         if project.is_empty() {
             return None;
         }
-        chunks.access(sandbox, &project, &ticket.identity.to_string())
+        let user = match ticket.identity_revision {
+            0 => ticket.identity.to_string(),
+            revision => format!("{} {revision}", ticket.identity),
+        };
+        chunks.access(sandbox, &project, &user)
     }
 
     async fn check(

@@ -9,6 +9,7 @@
 
 pub mod backoff;
 pub mod builtin;
+mod cause;
 pub mod command_log;
 #[doc(hidden)]
 mod compat;

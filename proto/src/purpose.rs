@@ -34,3 +34,9 @@ pub fn of(kind: Option<&Kind>) -> &'static str {
 pub fn is_recorded_each_time(purpose: &str) -> bool {
     matches!(purpose, "exec" | "attach" | "cp" | "save" | "kill")
 }
+
+/// Returns whether an owner who has left a sandbox's project may open streams of this purpose. They
+/// can take out their files and their history, but cannot run anything or reach a port.
+pub fn is_open_to_former_member(purpose: &str) -> bool {
+    matches!(purpose, "sync" | "cp" | "diff" | "inspect" | "logs" | "events")
+}

@@ -87,6 +87,11 @@ remedies! {
         /// The sandbox's name.
         sandbox,
     } = "REMOVE_SANDBOX",
+    /// Fetch the sandbox's files and remove it, or have an operator transfer it.
+    LeaveSandbox {
+        /// The sandbox, as `PROJECT/NAME`.
+        sandbox,
+    } = "LEAVE_SANDBOX",
 
     /// Specify a name for the sandbox.
     ChooseName = "CHOOSE_NAME",

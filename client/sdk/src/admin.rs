@@ -5,6 +5,7 @@ mod audit;
 mod keys;
 mod members;
 mod nodes;
+mod ownership;
 mod policies;
 mod resources;
 
@@ -19,6 +20,7 @@ use crate::{Client, Error, ErrorKind, Result};
 
 pub use access::TokenOptions;
 pub use nodes::DrainOptions;
+pub use ownership::Holding;
 pub use policies::{CLUSTER_CEILING, CeilingSpec};
 pub use resources::{Expect, Kind, Object, ResourceName};
 

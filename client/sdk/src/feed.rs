@@ -103,7 +103,7 @@ pub fn paused_by_rule(sandbox: &v1::Sandbox) -> Option<&str> {
     let observed = sandbox.observed.as_ref()?;
     let is_held = observed.phase() == v1::Phase::Paused
         && sandbox.desired() == v1::Desired::Running
-        && observed.reason.starts_with(events::RULE_REASON);
+        && observed.cause_of_phase() == Some(v1::Cause::EventRule);
     is_held.then_some(&observed.reason)
 }
 

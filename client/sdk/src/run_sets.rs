@@ -5,7 +5,7 @@ use towline_proto::v1;
 
 use crate::rpc::call;
 use crate::session::new_key;
-use crate::{Client, ErrorKind, Progress, Result, human};
+use crate::{Admin, Client, ErrorKind, Progress, Result, human};
 
 /// Returns the run set's printable name.
 pub fn name(set: &v1::RunSet) -> String {
@@ -30,16 +30,7 @@ impl Client {
 
     /// Lists the run sets that the caller may see, oldest first.
     pub async fn list_run_sets(&self) -> Result<Vec<v1::RunSet>> {
-        let (mut sets, mut page) = (Vec::new(), Vec::new());
-        loop {
-            let request = v1::ListRunSetsRequest { page };
-            let response = call!(self.control_plane(), list_run_sets, request).await?;
-            sets.extend(response.run_sets);
-            if response.next_page.is_empty() {
-                return Ok(sets);
-            }
-            page = response.next_page;
-        }
+        self.admin().list_run_sets().await
     }
 
     /// Requests that the unfinished attempts be cancelled and their sandboxes removed.
@@ -63,5 +54,21 @@ impl Client {
             self.wait_removed(sandbox, progress).await?;
         }
         Ok(())
+    }
+}
+
+impl Admin {
+    /// Lists the run sets of all projects, oldest first.
+    pub async fn list_run_sets(&self) -> Result<Vec<v1::RunSet>> {
+        let (mut sets, mut page) = (Vec::new(), Vec::new());
+        loop {
+            let request = v1::ListRunSetsRequest { page };
+            let response = call!(self.control_plane(), list_run_sets, request).await?;
+            sets.extend(response.run_sets);
+            if response.next_page.is_empty() {
+                return Ok(sets);
+            }
+            page = response.next_page;
+        }
     }
 }

@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand, ValueEnum};
 use towline_proto::v1::{self, TokenRole};
-use towline_sdk::admin::Expect;
+use towline_sdk::admin::{Expect, Holding, Object};
 use towline_sdk::views::AccessView;
 use towline_sdk::{Admin, human};
 
@@ -22,6 +22,8 @@ pub enum AccessVerb {
     SetRole(AccessSetRoleArgs),
     /// Remove a user who owns no sandboxes, and revoke their access
     Rm(AccessRmArgs),
+    /// Hand a user's sandboxes and run sets to another member of their project
+    Transfer(AccessTransferArgs),
 }
 
 /// The role of a user.
@@ -65,6 +67,22 @@ pub struct AccessRmArgs {
     operator: OperatorArgs,
 }
 
+/// Arguments of `tow access transfer`.
+#[derive(Debug, Args)]
+pub struct AccessTransferArgs {
+    /// The current owner
+    #[arg(value_name = "FROM")]
+    pub from: String,
+    /// The new owner
+    #[arg(value_name = "TO")]
+    pub to: String,
+    /// Sandboxes and run sets to hand over; defaults to all in the new owner's project
+    #[arg(value_name = "NAME")]
+    pub names: Vec<String>,
+    #[command(flatten)]
+    operator: OperatorArgs,
+}
+
 /// Arguments of `tow access ls`.
 #[derive(Debug, Args)]
 pub struct AccessLsArgs {
@@ -103,6 +121,7 @@ pub(super) async fn run(verb: AccessVerb, env: &Env) -> Outcome {
         AccessVerb::Revoke(args) => revoke(args, env).await,
         AccessVerb::SetRole(args) => set_role(&args, env).await,
         AccessVerb::Rm(args) => remove(&args, env).await,
+        AccessVerb::Transfer(args) => Box::pin(transfer(&args, env)).await,
     }
 }
 
@@ -125,16 +144,18 @@ async fn revoke(args: AccessRevokeArgs, env: &Env) -> Outcome {
     }
     let role = if args.node { TokenRole::Node } else { TokenRole::User };
     admin.revoke_access(role, &args.name, args.force).await?;
+    if !args.node {
+        // A user who has revoked themselves can no longer list anything.
+        let holdings = admin.holdings(&args.name).await.unwrap_or_default();
+        describe_left_behind(&args.name, &holdings, env);
+    }
     env.printer.hint("`tow token ls` lists the join tokens that are still valid");
     Ok(Exit::OK)
 }
 
 async fn set_role(args: &AccessSetRoleArgs, env: &Env) -> Outcome {
     let admin = args.operator.connect(env).await?;
-    let user = admin.get::<v1::UserSpec>(&args.name).await?.ok_or_else(|| {
-        Failure::new(format!("there is no user `{}`", human::printable(&args.name)))
-            .hint("`tow access ls` lists users; `tow project add-user` creates one")
-    })?;
+    let user = find_user(&admin, &args.name).await?;
     let spec = v1::UserSpec { role: TokenRole::from(args.role).into(), ..user.spec };
     admin.put(&args.name, spec, Expect::Version(user.version)).await?;
     Ok(Exit::OK)
@@ -147,6 +168,68 @@ async fn remove(args: &AccessRmArgs, env: &Env) -> Outcome {
     }
     admin.delete::<v1::UserSpec>(&args.name, Expect::Any).await?;
     Ok(Exit::OK)
+}
+
+async fn transfer(args: &AccessTransferArgs, env: &Env) -> Outcome {
+    let admin = args.operator.connect(env).await?;
+    let project = find_user(&admin, &args.to).await?.spec.project;
+    let from = human::printable(&args.from);
+    let to = human::printable(&args.to);
+    let holdings = admin.holdings(&args.from).await?;
+    let not_owned =
+        |text: String| Failure::new(text).hint("`tow ls --all-projects` shows the owners");
+    let is_unknown = |name: &&String| !holdings.iter().any(|holding| holding.is_named(name));
+    if let Some(name) = args.names.iter().find(is_unknown) {
+        let name = human::printable(name);
+        return Err(not_owned(format!(
+            "`{from}` owns no sandbox or run set `{name}`; a service goes with its sandbox, and an \
+             attempt with its run set"
+        ))
+        .into());
+    }
+    let is_selected = |holding: &Holding| match args.names.as_slice() {
+        [] => holding.project == project,
+        names => names.iter().any(|name| holding.is_named(name)),
+    };
+    let (selected, kept): (Vec<_>, Vec<_>) = holdings.into_iter().partition(is_selected);
+    if selected.is_empty() {
+        let project = human::printable(&project);
+        let text = format!("`{from}` owns nothing in project `{project}`, which `{to}` belongs to");
+        return Err(not_owned(text).into());
+    }
+    for holding in &selected {
+        admin.transfer(holding, &args.to).await?;
+        env.printer.answer(format!("{holding} now belongs to {to}"))?;
+    }
+    if !kept.is_empty() {
+        env.printer.note(format!("`{from}` still owns:{}", lines(&kept)));
+    }
+    Ok(Exit::OK)
+}
+
+async fn find_user(admin: &Admin, name: &str) -> anyhow::Result<Object<v1::UserSpec>> {
+    admin.get::<v1::UserSpec>(name).await?.ok_or_else(|| {
+        Failure::new(format!("there is no user `{}`", human::printable(name)))
+            .hint("`tow access ls` lists users; `tow project add-user` creates one")
+            .into()
+    })
+}
+
+/// Lists what a user can no longer use after leaving a project, and says what to do with it.
+pub(super) fn describe_left_behind(user: &str, holdings: &[Holding], env: &Env) {
+    if holdings.is_empty() {
+        return;
+    }
+    let user = human::printable(user);
+    env.printer.warning(format!(
+        "what `{user}` leaves behind keeps its files, but has no network or secrets, and starts no \
+         commands or attempts:{}\n`tow access transfer {user} USER` hands it to another member",
+        lines(holdings)
+    ));
+}
+
+fn lines(holdings: &[Holding]) -> String {
+    holdings.iter().map(|holding| format!("\n  {holding}")).collect::<Vec<_>>().concat()
 }
 
 /// Returns whether `name` is the caller in an embedded cluster. Its admin socket does not identify

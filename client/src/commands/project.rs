@@ -6,7 +6,7 @@ use towline_sdk::admin::{Expect, Object};
 use towline_sdk::human;
 use towline_sdk::views::ProjectView;
 
-use super::access::UserRole;
+use super::access::{UserRole, describe_left_behind};
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
 use crate::operator::OperatorArgs;
@@ -95,7 +95,7 @@ pub(super) async fn run(verb: ProjectVerb, env: &Env) -> Outcome {
             let admin = args.operator.connect(env).await?;
             admin.delete::<ProjectSpec>(&args.name, Expect::Any).await?;
         }
-        ProjectVerb::AddUser(args) => add_user(&args, env).await?,
+        ProjectVerb::AddUser(args) => Box::pin(add_user(&args, env)).await?,
     }
     Ok(Exit::OK)
 }
@@ -114,11 +114,12 @@ async fn add_user(args: &ProjectAddUserArgs, env: &Env) -> anyhow::Result<()> {
             "created user `{user}`; `tow token create --name {user}` lets them log in"
         )),
         Some(before) if before.spec.project != args.project => env.printer.note(format!(
-            "moved `{user}` from project `{0}`; sandboxes that they own there are named `{0}/NAME`",
+            "moved `{user}` from project `{}`",
             human::printable(&before.spec.project)
         )),
-        Some(_) => {}
+        Some(_) => return Ok(()),
     }
+    describe_left_behind(user, &admin.left_behind(user, &args.project).await?, env);
     Ok(())
 }
 

@@ -126,9 +126,16 @@ async fn create(args: TokenCreateArgs, env: &Env) -> Outcome {
     // Members of an older version do not look up the current project themselves.
     let project = current.clone().filter(|_| args.project.is_empty()).unwrap_or(args.project);
     let options = TokenOptions { role, name: args.name, project, ttl_s: args.ttl, uses: args.uses };
+    let left_behind = match &current {
+        Some(current) if *current != options.project && role == TokenRole::User => {
+            admin.left_behind(&options.name, &options.project).await?
+        }
+        _ => Vec::new(),
+    };
     let created = admin.create_token(&options).await?;
     if let Some(current) = current {
         describe_effect(&options, &current, env);
+        super::access::describe_left_behind(&options.name, &left_behind, env);
     }
     if env.printer.json() {
         env.printer.view(&NewTokenView::from(&created))?;

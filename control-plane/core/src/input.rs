@@ -195,6 +195,8 @@ pub enum Request {
     ListAccess,
     /// Revokes an identity.
     RevokeAccess(v1::RevokeAccessRequest),
+    /// Gives a sandbox or a run set to another member of its project.
+    TransferOwnership(v1::TransferOwnershipRequest),
     /// Lists one page of the audit log.
     ListAudit(v1::ListAuditRequest),
     /// Enables the audit log, or changes its limits.
@@ -240,6 +242,12 @@ pub enum Answer {
         /// If set, the ticket only authorizes removing all images except these from the node's
         /// image store.
         keep: Option<Vec<String>>,
+        /// The user as whose sandbox the target is opened. Empty for an operator.
+        owner: String,
+        /// Whether that user has left the sandbox's project, which limits the ticket to its purpose.
+        owner_left: bool,
+        /// The revision up to which records with the caller's name belong to an earlier user.
+        identity_revision: u64,
     },
     /// One run set.
     RunSet(Box<v1::RunSet>),

@@ -62,11 +62,8 @@ impl Inventory {
     pub fn sandboxes(&self) -> impl Iterator<Item = (&v1::SandboxRecord, &v1::Sandbox)> {
         self.sandboxes.values().filter_map(|record| {
             let sandbox = record.sandbox.as_ref()?;
-            let is_visible = match &self.scope {
-                Some(scope) => scope.contains(&sandbox.id),
-                None => can_see(&self.user, record),
-            };
-            is_visible.then_some((record, sandbox))
+            let is_in_scope = self.scope.as_ref().is_none_or(|scope| scope.contains(&sandbox.id));
+            (is_in_scope && can_see(&self.user, record)).then_some((record, sandbox))
         })
     }
 

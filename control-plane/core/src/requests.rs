@@ -12,6 +12,7 @@ pub(crate) mod follower_reads;
 mod images;
 mod lifecycle;
 mod members;
+mod membership;
 pub(crate) mod names;
 mod policies;
 pub(crate) mod reads;
@@ -74,6 +75,7 @@ impl ControlPlane {
         self.check_signed_on(&caller)?;
         let Some((caller, request)) = self.narrow(id, caller, request)? else { return Ok(()) };
         self.check_enrollment(&caller)?;
+        self.check_membership(&caller, &request)?;
         match request {
             Request::CreateSandbox(request) => self.create_one(id, &caller, request, effects),
             Request::CreateGang(request) => self.create_gang(id, &caller, request),
@@ -121,6 +123,7 @@ impl ControlPlane {
             }
             Request::DeleteSession(delete) => self.delete_session(id, &caller, delete),
             Request::RevokeAccess(revoke) => self.revoke_access(id, &caller, revoke),
+            Request::TransferOwnership(transfer) => self.transfer_ownership(id, &caller, transfer),
             Request::UseToken { used, key_sha256, is_back } => {
                 self.use_token(id, used, &key_sha256, is_back)
             }

@@ -17,6 +17,7 @@ pub mod images;
 mod keys;
 pub mod labels;
 pub mod members;
+mod membership;
 pub mod nodes;
 pub mod policies;
 pub mod pools;
@@ -25,6 +26,7 @@ pub mod projects;
 pub mod quotas;
 pub mod recovery;
 pub(crate) mod references;
+mod removed_users;
 pub mod replacing;
 pub mod resizing;
 pub(crate) mod resources;
@@ -37,6 +39,7 @@ mod sign_ons;
 pub mod supply_chain;
 pub mod table;
 pub mod tokens;
+mod transfers;
 mod users;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -159,6 +162,8 @@ pub struct Changes {
     pub revoked: bool,
     /// Whether a user may have lost the operator role.
     pub demoted: bool,
+    /// Whether a sandbox got another owner.
+    pub transferred: bool,
 }
 
 impl State {
@@ -261,6 +266,9 @@ impl State {
             Some(What::CreateRunSet(create)) => self.create_run_set(create, changes),
             Some(What::StepRunSet(step)) => self.step_run_set(step, changes),
             Some(What::EndRunSet(end)) => self.end_run_set(end, changes),
+            Some(What::RemoveUser(remove)) => self.remove_user(remove, changes),
+            Some(What::RecordRemoval(name)) => self.record_missed_removal(name),
+            Some(What::Transfer(transfer)) => self.transfer(transfer, changes),
             None => Err(Refusal::invalid("the command is empty")),
         }
     }

@@ -66,6 +66,8 @@ pub(crate) enum Feature {
     SupplyChain,
     /// Sandboxes that wait for the initial upload of their folder.
     InitialUpload,
+    /// Records of removed users, and transfers of ownership.
+    Ownership,
 }
 
 /// One row of the version table.
@@ -79,7 +81,7 @@ pub(crate) struct Versions {
 
 impl Feature {
     /// The newest feature of this build.
-    pub(crate) const LATEST: Self = Self::InitialUpload;
+    pub(crate) const LATEST: Self = Self::Ownership;
 
     /// The version table. Released rows never change.
     pub(crate) const fn versions(self) -> Versions {
@@ -104,6 +106,7 @@ impl Feature {
             Self::Agents => (18, 17),
             Self::SupplyChain => (19, 18),
             Self::InitialUpload => (20, 19),
+            Self::Ownership => (21, 20),
         };
         Versions { command, snapshot }
     }
@@ -225,6 +228,9 @@ fn of_observed(observed: &v1::Observed) -> Feature {
         main_exit: _,
         start: _,
         freed_bytes: _,
+        // No command's effect depends on a cause, and its readers fall back on the reason. A version
+        // would end the option of a downgrade with the first timeout.
+        cause: _,
         job,
     } = observed;
     if let Some(v1::JobStatus { id: _, exit: _, interrupted: _ }) = job {

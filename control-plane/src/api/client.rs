@@ -157,6 +157,15 @@ impl ControlPlane for Service {
         expect!(answer, Answer::Done => v1::RevokeAccessResponse {})
     }
 
+    async fn transfer_ownership(
+        &self,
+        request: Request<v1::TransferOwnershipRequest>,
+    ) -> Reply<v1::TransferOwnershipResponse> {
+        let call = CoreRequest::TransferOwnership(request.get_ref().clone());
+        let answer = self.call(&request, call).await?;
+        expect!(answer, Answer::Sandbox(_) | Answer::RunSet(_) => v1::TransferOwnershipResponse {})
+    }
+
     async fn create_sandbox(
         &self,
         request: Request<v1::CreateSandboxRequest>,
@@ -359,7 +368,8 @@ impl ControlPlane for Service {
         };
         let call = CoreRequest::IssueTicket(request.get_ref().clone());
         let answer = self.core.request(caller, call).await?;
-        let Answer::Ticket { sandbox, node, keep } = answer else {
+        let Answer::Ticket { sandbox, node, keep, owner, owner_left, identity_revision } = answer
+        else {
             return Err(unexpected(&answer));
         };
         let life_end = SystemTime::now() + TICKET_LIFE_MAX;
@@ -370,9 +380,12 @@ impl ControlPlane for Service {
         // The audit log names the purpose of an operator's access, so the node must enforce it.
         let is_foreign = !is_holder(identity)
             && sandbox.as_ref().is_some_and(|sandbox| sandbox.owner != identity.name());
-        let purpose = if is_foreign { request.into_inner().purpose } else { String::new() };
+        let is_restricted = is_foreign || owner_left;
+        let purpose = if is_restricted { request.into_inner().purpose } else { String::new() };
         let ticket = v1::Ticket {
             purpose,
+            owner,
+            identity_revision,
             cluster_id: self.keys.member.cluster_id.clone(),
             ticket_id: TicketId::from_parts(unix_ms(), random).to_vec(),
             epoch: sandbox.as_ref().map_or(0, |sandbox| sandbox.epoch),

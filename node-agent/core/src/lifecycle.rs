@@ -26,7 +26,7 @@ mod stopping;
 use std::time::Duration;
 
 use towline_proto::ids::{ForkId, SandboxId};
-use towline_proto::v1::{Desired, DesiredSandbox, ForgottenSandbox, Observed, Phase, Shape};
+use towline_proto::v1::{self, Desired, DesiredSandbox, ForgottenSandbox, Observed, Phase, Shape};
 
 use crate::input::{Assignment, Effect, Failure, Gate, Record, Rest, Run, Session};
 use jobs::Commands;
@@ -330,7 +330,10 @@ impl Sandbox {
             },
             Stage::Gone => "",
         };
+        let is_held = self.stage == Stage::Paused && self.record.held.is_some();
+        let cause = if is_held { v1::Cause::EventRule } else { v1::Cause::Unspecified };
         Some(Observed {
+            cause: cause.into(),
             sandbox_id: self.id().to_vec(),
             epoch: self.record.assignment.epoch,
             generation: self.record.assignment.generation,

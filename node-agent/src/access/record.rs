@@ -114,6 +114,15 @@ impl Record {
             && access.project_ceiling.is_empty()
             && access.allowances.is_empty()
             && access.secrets.is_empty()
+            && !access.owner_left
+    }
+
+    /// Returns whether `user` may use a stream of this purpose as the sandbox's owner.
+    pub(super) fn admits_owner(&self, user: &str, purpose: &str) -> bool {
+        let access = &self.access;
+        let is_owner = access.owner.is_empty() || access.owner == user;
+        is_owner
+            && (!access.owner_left || towline_proto::purpose::is_open_to_former_member(purpose))
     }
 
     fn allowances(&self) -> impl Iterator<Item = (&Allowance, u64)> {

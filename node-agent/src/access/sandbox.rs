@@ -57,6 +57,12 @@ impl Current {
         Some(access)
     }
 
+    /// Returns whether `user` may use a stream of this purpose as the sandbox's owner. Until the
+    /// control plane has named the owner, a ticket suffices.
+    pub(crate) fn admits_owner(&self, user: &str, purpose: &str) -> bool {
+        self.record.as_ref().is_none_or(|record| record.admits_owner(user, purpose))
+    }
+
     fn of(sandbox: SandboxId, record: Record) -> Self {
         let access = record.on_boot_clock();
         let rules = match Rules::new(&access) {

@@ -108,6 +108,7 @@ impl Feeds {
             owner: it.owner,
             folder: it.spec.folder.as_ref().map(|folder| folder.path.clone()).unwrap_or_default(),
             removed_ms: unix_ms(),
+            revision: it.revision,
         };
         if let Err(error) =
             self.removed.add(&format!("{sandbox}-{}", it.epoch), removed, &dir.feed())

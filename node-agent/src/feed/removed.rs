@@ -1,5 +1,6 @@
 //! The feeds of removed sandboxes. Each has a directory with the feed's files and a record of the
-//! sandbox, which decides who may read it: its owner and operators, as before the removal.
+//! sandbox, which decides who may read it: its owner and operators, as before the removal. A later
+//! user of the owner's name is not its owner.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -16,7 +17,8 @@ use towline_proto::ids::SandboxId;
 use towline_proto::v1::{
     RemovedFeedOpen, RemovedSandbox, RemovedSandboxes, RemovedSandboxesOpen, StreamErrorCode,
 };
-use towline_rpc::identity::{Identity, Role};
+use towline_rpc::identity::Role;
+use towline_rpc::ticket::CheckedTicket;
 
 use super::lane::Lane;
 use super::{file, serve, unix_ms};
@@ -77,10 +79,13 @@ impl Kept {
         Some(Self { sandbox, bytes: OVERHEAD_BYTES + sizes.sum::<u64>(), dir })
     }
 
-    fn is_visible_to(&self, identity: &Identity) -> bool {
-        match identity.role() {
+    fn is_visible_to(&self, ticket: &CheckedTicket) -> bool {
+        let is_of_earlier_user =
+            ticket.identity_revision != 0 && self.sandbox.revision <= ticket.identity_revision;
+        match ticket.identity.role() {
             Role::Operator => true,
-            role => role == Role::User && identity.name() == self.sandbox.owner,
+            Role::User => ticket.identity.name() == self.sandbox.owner && !is_of_earlier_user,
+            Role::Node | Role::Member => false,
         }
     }
 
@@ -135,10 +140,10 @@ impl Removed {
     pub(crate) async fn serve_list(
         self: &Arc<Self>,
         open: RemovedSandboxesOpen,
-        identity: &Identity,
+        ticket: &CheckedTicket,
         mut stream: LinkStream,
     ) {
-        let found = self.find(identity, move |kept| kept.is_selected(&open)).await;
+        let found = self.find(ticket, move |kept| kept.is_selected(&open)).await;
         let mut sandboxes: Vec<_> = found.into_iter().map(|kept| kept.sandbox).collect();
         sandboxes.iter_mut().for_each(|it| it.folder.truncate(LISTED_FOLDER_MAX));
         let list = RemovedSandboxes { sandboxes };
@@ -151,11 +156,11 @@ impl Removed {
     pub(crate) async fn serve_feed(
         self: &Arc<Self>,
         open: RemovedFeedOpen,
-        identity: &Identity,
+        ticket: &CheckedTicket,
         mut stream: LinkStream,
     ) {
         let RemovedFeedOpen { sandbox_id, feed } = open;
-        let found = self.find(identity, move |kept| kept.sandbox.id == sandbox_id).await;
+        let found = self.find(ticket, move |kept| kept.sandbox.id == sandbox_id).await;
         let Some(Kept { dir, .. }) = found.into_iter().next() else {
             let why = "the node has no events of this sandbox";
             let refused = Refused::new(StreamErrorCode::NotFound, why);
@@ -169,14 +174,17 @@ impl Removed {
     /// Returns the wanted feeds that a client may read, newest first.
     async fn find(
         self: &Arc<Self>,
-        identity: &Identity,
+        ticket: &CheckedTicket,
         is_wanted: impl Fn(&Kept) -> bool + Send + 'static,
     ) -> Vec<Kept> {
-        let (this, identity) = (Arc::clone(self), identity.clone());
+        let this = Arc::clone(self);
+        let ticket = ticket.clone();
         let find = move || {
             this.with_index(|index| {
-                let found =
-                    index.iter().rev().filter(|it| it.is_visible_to(&identity) && is_wanted(it));
+                let found = index
+                    .iter()
+                    .rev()
+                    .filter(|kept| kept.is_visible_to(&ticket) && is_wanted(kept));
                 found.take(LISTED_MAX).cloned().collect::<Vec<_>>()
             })
         };
@@ -228,7 +236,33 @@ fn next_to_delete(index: &[Kept], retention: Retention, now_ms: u64) -> Option<u
 
 #[cfg(test)]
 mod tests {
+    use towline_rpc::identity::Identity;
+    use towline_rpc::ticket::TicketTarget;
+
     use super::*;
+
+    fn ticket(role: Role, name: &str, identity_revision: u64) -> CheckedTicket {
+        CheckedTicket {
+            target: TicketTarget::Images,
+            epoch: 0,
+            identity: Identity::new("c", role, name).unwrap(),
+            not_after_unix_s: 0,
+            keep_sha256: Vec::new(),
+            purpose: String::new(),
+            owner: String::new(),
+            identity_revision,
+        }
+    }
+
+    #[test]
+    fn a_later_user_of_a_name_sees_only_later_sandboxes() {
+        let sees = |revision| {
+            let sandbox = RemovedSandbox { owner: "ada".into(), revision, ..Default::default() };
+            let kept = Kept { sandbox, dir: PathBuf::new(), bytes: 0 };
+            kept.is_visible_to(&ticket(Role::User, "ada", 7))
+        };
+        assert_eq!([0, 6, 7, 8].map(sees), [false, false, false, true]);
+    }
 
     #[test]
     fn feeds_expire_and_the_largest_owner_makes_room() {
@@ -252,7 +286,7 @@ mod tests {
         let kept = Kept::read(dir.path().to_owned()).unwrap();
         let open = RemovedSandboxesOpen { name: "ml/web".into(), folder: b"/p".to_vec() };
         assert!(kept.is_selected(&open) && kept.sandbox.removed_ms == 9);
-        let sees = |role, name| kept.is_visible_to(&Identity::new("c", role, name).unwrap());
+        let sees = |role, name| kept.is_visible_to(&ticket(role, name, 0));
         assert!(sees(Role::User, "ada") && sees(Role::Operator, "eve"));
         assert!(!sees(Role::User, "bob") && !sees(Role::Node, "ada"));
     }

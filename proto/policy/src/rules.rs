@@ -37,6 +37,8 @@ pub struct Rules {
     secrets: Vec<(String, Vec<Pattern>)>,
     files: Files,
     limits: Limits,
+    /// The sandbox's owner has left its project, so nothing is allowed.
+    owner_left: bool,
 }
 
 /// The error for rules that this release cannot read.
@@ -86,6 +88,7 @@ impl Rules {
         let mut rules = Self { name: name.into(), limits: policy.limits, ..Self::default() };
         rules.files.merge(&policy.files);
         rules.policy = policy;
+        rules.owner_left = access.owner_left;
         for (origin, text) in [
             (Origin::ClusterCeiling, &access.cluster_ceiling),
             (Origin::ProjectCeiling, &access.project_ceiling),
@@ -126,7 +129,10 @@ impl Rules {
 
     /// Returns whether the policy is `public`, with no ceiling and no secrets.
     pub fn is_unrestricted(&self) -> bool {
-        self.name == "public" && self.ceilings.is_empty() && self.secrets.is_empty()
+        self.name == "public"
+            && self.ceilings.is_empty()
+            && self.secrets.is_empty()
+            && !self.owner_left
     }
 
     /// Returns the file rules of the policy and the ceilings together.
@@ -155,6 +161,10 @@ impl Rules {
     pub fn decide(&self, request: Request<'_>, now_ms: u64) -> Decision {
         if self.is_closed() {
             return self.decision(Origin::Policy, Verdict::Deny, "", Remedy::OtherPolicy);
+        }
+        if self.owner_left {
+            let rule = "the sandbox's owner has left its project";
+            return self.decision(Origin::Policy, Verdict::Deny, rule, Remedy::AskOperator);
         }
         match request {
             Request::Lookup { host } => self.lookup(host, now_ms),

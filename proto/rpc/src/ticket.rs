@@ -127,6 +127,10 @@ pub struct CheckedTicket {
     pub keep_sha256: Vec<u8>,
     /// The only [purpose](towline_proto::purpose) of streams that the ticket opens. Empty: any.
     pub purpose: String,
+    /// The user as whose sandbox the target is opened. Empty: the ticket depends on no owner.
+    pub owner: String,
+    /// The revision up to which records with the holder's name belong to an earlier user.
+    pub identity_revision: u64,
 }
 
 impl CheckedTicket {
@@ -205,6 +209,8 @@ impl TicketVerifier {
             not_after_unix_s: ticket.not_after_unix_s,
             keep_sha256: ticket.keep_sha256,
             purpose: ticket.purpose,
+            owner: ticket.owner,
+            identity_revision: ticket.identity_revision,
         })
     }
 
@@ -261,8 +267,7 @@ mod tests {
             client_key_sha256: CLIENT.to_vec(),
             not_after_unix_s: NOW + 600,
             identity: "spiffe://cluster_a/user/ada".into(),
-            purpose: String::new(),
-            keep_sha256: Vec::new(),
+            ..Ticket::default()
         }
     }
 

@@ -479,6 +479,12 @@ pub struct SandboxAccess {
     pub secrets: ::prost::alloc::vec::Vec<NamedSecret>,
     #[prost(string, tag = "9")]
     pub project: ::prost::alloc::string::String,
+    /// The sandbox's owner. Empty: the control plane predates this field.
+    #[prost(string, tag = "10")]
+    pub owner: ::prost::alloc::string::String,
+    /// The owner has left the project or is revoked. The sandbox has no network and no secret values.
+    #[prost(bool, tag = "11")]
+    pub owner_left: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NamedSecret {
@@ -780,6 +786,9 @@ pub struct Observed {
     pub freed_bytes: u64,
     #[prost(message, optional, tag = "31")]
     pub job: ::core::option::Option<JobStatus>,
+    /// The cause that `reason` describes.
+    #[prost(enumeration = "Cause", tag = "32")]
+    pub cause: i32,
 }
 /// The control plane's record of a sandbox.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -816,6 +825,9 @@ pub struct Sandbox {
     /// The reason for a desired state that no user requested, such as "timeout 2h".
     #[prost(string, tag = "14")]
     pub desired_reason: ::prost::alloc::string::String,
+    /// The cause that `desired_reason` describes.
+    #[prost(enumeration = "Cause", tag = "19")]
+    pub desired_cause: i32,
     /// Set if the sandbox was created by a fork.
     #[prost(message, optional, tag = "15")]
     pub forked_from: ::core::option::Option<ForkOrigin>,
@@ -1217,6 +1229,57 @@ impl Desired {
             "DESIRED_STOPPED" => Some(Self::Stopped),
             "DESIRED_DELETED" => Some(Self::Deleted),
             "DESIRED_PAUSED" => Some(Self::Paused),
+            _ => None,
+        }
+    }
+}
+/// The machine-readable cause of a state that no user requested. Its `reason` is only for display.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Cause {
+    /// There is no reason, or an older build wrote or passed on the record.
+    Unspecified = 0,
+    /// A cause that has no value of its own.
+    Other = 1,
+    /// The sandbox's timeout has passed.
+    Timeout = 2,
+    /// A sandbox of a higher priority needed its resources.
+    Preempted = 3,
+    NodeDrained = 4,
+    NodeLost = 5,
+    /// The sandbox is a service, and its owner has stopped.
+    OwnerStopped = 6,
+    /// A rule on the sandbox's events has paused it.
+    EventRule = 7,
+}
+impl Cause {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "CAUSE_UNSPECIFIED",
+            Self::Other => "CAUSE_OTHER",
+            Self::Timeout => "CAUSE_TIMEOUT",
+            Self::Preempted => "CAUSE_PREEMPTED",
+            Self::NodeDrained => "CAUSE_NODE_DRAINED",
+            Self::NodeLost => "CAUSE_NODE_LOST",
+            Self::OwnerStopped => "CAUSE_OWNER_STOPPED",
+            Self::EventRule => "CAUSE_EVENT_RULE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "CAUSE_UNSPECIFIED" => Some(Self::Unspecified),
+            "CAUSE_OTHER" => Some(Self::Other),
+            "CAUSE_TIMEOUT" => Some(Self::Timeout),
+            "CAUSE_PREEMPTED" => Some(Self::Preempted),
+            "CAUSE_NODE_DRAINED" => Some(Self::NodeDrained),
+            "CAUSE_NODE_LOST" => Some(Self::NodeLost),
+            "CAUSE_OWNER_STOPPED" => Some(Self::OwnerStopped),
+            "CAUSE_EVENT_RULE" => Some(Self::EventRule),
             _ => None,
         }
     }
@@ -2523,6 +2586,36 @@ pub struct RevokeAccessRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RevokeAccessResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TransferOwnershipRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
+    #[prost(message, optional, tag = "2")]
+    pub transfer: ::core::option::Option<Transfer>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TransferOwnershipResponse {}
+/// A change of owner.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Transfer {
+    /// The current owner, as a precondition.
+    #[prost(string, tag = "3")]
+    pub from: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub to: ::prost::alloc::string::String,
+    #[prost(oneof = "transfer::Object", tags = "1, 2")]
+    pub object: ::core::option::Option<transfer::Object>,
+}
+/// Nested message and enum types in `Transfer`.
+pub mod transfer {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Object {
+        #[prost(bytes, tag = "1")]
+        SandboxId(::prost::alloc::vec::Vec<u8>),
+        #[prost(bytes, tag = "2")]
+        RunSetId(::prost::alloc::vec::Vec<u8>),
+    }
+}
 /// A revocation: certificates issued to this user or node up to `revoked_ms` are rejected.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Revocation {
@@ -3332,6 +3425,14 @@ pub struct Ticket {
     /// If present, the ticket only opens streams of this purpose.
     #[prost(string, tag = "85")]
     pub purpose: ::prost::alloc::string::String,
+    /// If present, the ticket was issued because this user owns the sandbox. It holds only while
+    /// `SandboxAccess` agrees.
+    #[prost(string, tag = "10")]
+    pub owner: ::prost::alloc::string::String,
+    /// `RemovedUser.revision` of the holder's name, or 0. A name and this number identify one user
+    /// for good: records of the name up to this revision belong to another.
+    #[prost(uint64, tag = "11")]
+    pub identity_revision: u64,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -3857,6 +3958,9 @@ pub struct RemovedSandbox {
     pub folder: ::prost::alloc::vec::Vec<u8>,
     #[prost(uint64, tag = "6")]
     pub removed_ms: u64,
+    /// The revision of the last desired state that the node received. 0: unknown.
+    #[prost(uint64, tag = "7")]
+    pub revision: u64,
 }
 /// The party that an entry's content comes from. Only the node sets it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -5212,6 +5316,16 @@ pub struct GuestConfigure {
     /// The id of the folder's index, if the node has just written the folder and its listing.
     #[prost(bytes = "vec", tag = "36")]
     pub folder_index: ::prost::alloc::vec::Vec<u8>,
+    /// Refuse a disk that has room for a journal and lacks one. A damaged disk is always refused.
+    #[prost(bool, tag = "37")]
+    pub require_journal: bool,
+    /// Repair the disk and add its journal instead of setting up a sandbox. The only layer holds the
+    /// programs for that.
+    #[prost(bool, tag = "38")]
+    pub repair_disk: bool,
+    /// The disk was repaired since the sandbox last ran, so files may have changed or vanished.
+    #[prost(bool, tag = "39")]
+    pub disk_was_repaired: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GuestGpus {
@@ -5232,6 +5346,26 @@ pub struct GuestConfigured {
     /// A problem for the user that does not prevent the start.
     #[prost(string, tag = "2")]
     pub warning: ::prost::alloc::string::String,
+    /// With `error`: the reason why the disk was refused, if it was.
+    #[prost(enumeration = "DiskFault", tag = "3")]
+    pub disk_fault: i32,
+    /// The result of `repair_disk`.
+    #[prost(message, optional, tag = "4")]
+    pub repair: ::core::option::Option<DiskRepair>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DiskRepair {
+    /// e2fsck changed a file system.
+    #[prost(bool, tag = "1")]
+    pub repaired: bool,
+    /// The first problems that it corrected, in its own words.
+    #[prost(string, repeated, tag = "2")]
+    pub problems: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The number of all problems.
+    #[prost(uint32, tag = "3")]
+    pub problem_count: u32,
+    #[prost(bool, tag = "4")]
+    pub journal_added: bool,
 }
 /// Guest to node, on the control stream.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5823,6 +5957,37 @@ impl EgressProtocol {
         }
     }
 }
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum DiskFault {
+    Unspecified = 0,
+    /// A file system was unmounted cleanly, but has no journal.
+    NoJournal = 1,
+    /// A file system has errors, or ended abruptly without a journal.
+    Damaged = 2,
+}
+impl DiskFault {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "DISK_FAULT_UNSPECIFIED",
+            Self::NoJournal => "DISK_FAULT_NO_JOURNAL",
+            Self::Damaged => "DISK_FAULT_DAMAGED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "DISK_FAULT_UNSPECIFIED" => Some(Self::Unspecified),
+            "DISK_FAULT_NO_JOURNAL" => Some(Self::NoJournal),
+            "DISK_FAULT_DAMAGED" => Some(Self::Damaged),
+            _ => None,
+        }
+    }
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DaemonRequest {
     /// The client's version. A daemon of another version is shut down and replaced, unless the request
@@ -6016,6 +6181,25 @@ pub struct FolderSynced {
     /// The folder's dependency directories that are not uploaded and that the sandbox lacks.
     #[prost(bytes = "vec", repeated, tag = "6")]
     pub missing_dependencies: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// Absent from older daemons.
+    #[prost(message, optional, tag = "7")]
+    pub outcome: ::core::option::Option<SyncOutcome>,
+}
+/// The result of a barrier, for decisions.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SyncOutcome {
+    /// The number of paths that changed on both sides.
+    #[prost(uint64, tag = "1")]
+    pub conflicts: u64,
+    /// The number of paths that failed, cannot be synced or are still being written.
+    #[prost(uint64, tag = "2")]
+    pub unsynced: u64,
+    /// The path of `SyncFolder.why`, or one of its parents, is held or unsynced.
+    #[prost(bool, tag = "3")]
+    pub why_is_blocked: bool,
+    /// Those of `FolderSynced.lines` that are about neither held paths nor conflicts.
+    #[prost(string, repeated, tag = "4")]
+    pub other_lines: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HeldPath {
@@ -6237,6 +6421,16 @@ pub struct FilesReady {
     /// The sender is the node, which takes the initial upload. The tree is empty.
     #[prost(bool, tag = "9")]
     pub initial: bool,
+    /// The owner of the files that the sender creates. Absent: unknown.
+    #[prost(message, optional, tag = "10")]
+    pub owner: ::core::option::Option<FilesOwner>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FilesOwner {
+    #[prost(uint32, tag = "1")]
+    pub uid: u32,
+    #[prost(uint32, tag = "2")]
+    pub gid: u32,
 }
 /// A partially transferred file.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6528,6 +6722,40 @@ pub struct SyncBase {
     /// Recorded before the path was changed, so both sides may have agreed on a newer version since.
     #[prost(bool, tag = "3")]
     pub doubtful: bool,
+}
+/// The common ancestor of one git repository: the sandbox's refs, indexes and operation state as the
+/// client last merged or wrote them.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SyncRepository {
+    #[prost(uint32, tag = "1")]
+    pub version: u32,
+    /// Entries are the sandbox's, and their paths are relative to the git directory.
+    #[prost(message, repeated, tag = "2")]
+    pub files: ::prost::alloc::vec::Vec<SyncRepositoryFile>,
+    #[prost(message, repeated, tag = "3")]
+    pub checkouts: ::prost::alloc::vec::Vec<SyncCheckout>,
+    /// Until both disks are flushed, the record is valid only for this boot of the client and this
+    /// index of the guest.
+    #[prost(bytes = "vec", tag = "4")]
+    pub boot_id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "5")]
+    pub index_id: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SyncRepositoryFile {
+    #[prost(message, optional, tag = "1")]
+    pub entry: ::core::option::Option<Entry>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub content: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SyncCheckout {
+    /// `worktrees/NAME/` for a linked worktree. Empty: the main one.
+    #[prost(bytes = "vec", tag = "1")]
+    pub prefix: ::prost::alloc::vec::Vec<u8>,
+    /// The id of the content that the client's index staged when it was last synced. Empty: unknown.
+    #[prost(bytes = "vec", tag = "2")]
+    pub staged: ::prost::alloc::vec::Vec<u8>,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -7021,6 +7249,8 @@ pub struct StateSnapshot {
     pub supply_chain: ::core::option::Option<SupplyChainSnapshot>,
     #[prost(message, repeated, tag = "70")]
     pub run_sets: ::prost::alloc::vec::Vec<RunSetRecord>,
+    #[prost(message, repeated, tag = "100")]
+    pub removed_users: ::prost::alloc::vec::Vec<RemovedUser>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RunSetRecord {
@@ -7150,6 +7380,18 @@ pub struct MembershipRecord {
     #[prost(string, tag = "2")]
     pub project: ::prost::alloc::string::String,
 }
+/// The latest removal of a user of this name.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemovedUser {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The revision of the state after the removal.
+    #[prost(uint64, tag = "2")]
+    pub revision: u64,
+    /// A new user has had the name since.
+    #[prost(bool, tag = "3")]
+    pub reused: bool,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TokenRecord {
     #[prost(bytes = "vec", tag = "1")]
@@ -7236,7 +7478,7 @@ pub struct Command {
     pub idempotency: ::core::option::Option<Idempotency>,
     #[prost(
         oneof = "command::What",
-        tags = "2, 3, 90, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 50, 51, 60, 61, 70, 71, 72, 65, 85, 86, 87"
+        tags = "2, 3, 90, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 50, 51, 60, 61, 70, 71, 72, 65, 85, 86, 87, 100, 101, 102"
     )]
     pub what: ::core::option::Option<command::What>,
 }
@@ -7359,6 +7601,14 @@ pub mod command {
         ConfigureAudit(super::AuditSettings),
         #[prost(message, tag = "87")]
         SignOn(super::SignOnCommand),
+        /// From version 21 on. Deletes a user, even a revoked one, and records the removal.
+        #[prost(message, tag = "100")]
+        RemoveUser(super::ChangeResourceCommand),
+        /// The name of a user who is gone without such a record.
+        #[prost(string, tag = "101")]
+        RecordRemoval(::prost::alloc::string::String),
+        #[prost(message, tag = "102")]
+        Transfer(super::Transfer),
     }
 }
 /// As in `SignOnRequest`.
@@ -7888,4 +8138,35 @@ pub struct SnapshotLabel {
 pub struct SnapshotArrived {
     #[prost(uint64, tag = "1")]
     pub bytes: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WorkingTrees {
+    #[prost(message, repeated, tag = "1")]
+    pub trees: ::prost::alloc::vec::Vec<WorkingTree>,
+    /// There are more working trees than are listed.
+    #[prost(bool, tag = "2")]
+    pub truncated: bool,
+}
+/// A repository's main working tree, a linked worktree or a submodule.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WorkingTree {
+    /// Its top directory: relative to the searched directory, or absolute if it is outside. Empty: the
+    /// searched directory.
+    #[prost(bytes = "vec", tag = "1")]
+    pub path: ::prost::alloc::vec::Vec<u8>,
+    /// The `path` of the working tree that holds its repository.
+    #[prost(bytes = "vec", tag = "2")]
+    pub repository: ::prost::alloc::vec::Vec<u8>,
+    /// It has staged, modified or untracked files. Never set for the searched directory.
+    #[prost(bool, tag = "3")]
+    pub dirty: bool,
+    /// The commit of HEAD. Empty: there is none, or it came from a remote.
+    #[prost(string, tag = "4")]
+    pub head: ::prost::alloc::string::String,
+    /// The commits of the branches and of the stash that neither HEAD nor a remote reaches.
+    #[prost(string, repeated, tag = "5")]
+    pub tips: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Git is not installed, or cannot read the repository.
+    #[prost(bool, tag = "6")]
+    pub unreadable: bool,
 }

@@ -5,7 +5,6 @@ mod run_sets;
 
 use std::collections::BTreeMap;
 
-use towline_control_core::state::preemption::PREEMPTED_REASON;
 use towline_control_core::{Answer, Caller, Refusal, RefusalKind, Request, Role};
 use towline_proto::v1::{
     self, Desired, OnNodeLoss, Priority, get_sandbox_request::Which, image_ref::Source,
@@ -414,9 +413,11 @@ pub(crate) fn mark_of(sandbox: &v1::Sandbox) -> String {
 pub(crate) fn was_stopped_by_control_plane(sandbox: &v1::Sandbox, acknowledged: Desired) -> bool {
     acknowledged.is_up()
         && sandbox.desired() == Desired::Stopped
-        && (sandbox.desired_reason.starts_with("timeout ")
-            || sandbox.desired_reason.ends_with(" was drained")
-            || (sandbox.desired_reason == PREEMPTED_REASON && is_low(sandbox)))
+        && match sandbox.desired_cause() {
+            v1::Cause::Timeout | v1::Cause::NodeDrained => true,
+            v1::Cause::Preempted => is_low(sandbox),
+            _ => false,
+        }
 }
 
 fn is_low(sandbox: &v1::Sandbox) -> bool {

@@ -52,6 +52,16 @@ impl Admin {
         Ok(call!(self.control_plane(), list_access, v1::ListAccessRequest {}).await?.access)
     }
 
+    /// Returns whether a user is revoked, and has been neither removed nor added again since.
+    pub async fn is_revoked(&self, user: &str) -> Result<bool> {
+        // An older control plane still lists a removed user, but without a project.
+        let is_listed = self.list_access().await?.iter().any(|access| {
+            let is_user = access.role() == TokenRole::User && access.name == user;
+            is_user && access.revoked_ms != 0 && !access.project.is_empty()
+        });
+        Ok(is_listed && self.get::<v1::UserSpec>(user).await?.is_none())
+    }
+
     /// Revokes a user or node on all machines. `force` allows an unknown name or the caller's own.
     pub async fn revoke_access(&self, role: TokenRole, name: &str, force: bool) -> Result<()> {
         let request = v1::RevokeAccessRequest {

@@ -374,8 +374,6 @@ impl FakeControlPlane for ScriptedControlPlane {
         let request = request.into_inner();
         let expires_unix_s = now_s() + 600;
         let ticket = Ticket {
-            keep_sha256: Vec::new(),
-            purpose: String::new(),
             cluster_id: CLUSTER.into(),
             ticket_id: vec![9; 16],
             sandbox_id: request.sandbox_id,
@@ -384,6 +382,7 @@ impl FakeControlPlane for ScriptedControlPlane {
             client_key_sha256: peer.spki_sha256.unwrap().to_vec(),
             not_after_unix_s: expires_unix_s,
             identity: peer.identity.unwrap().to_string(),
+            ..Ticket::default()
         };
         self.world.tickets_issued.fetch_add(1, Ordering::Relaxed);
         Ok(tonic::Response::new(IssueTicketResponse {

@@ -15,7 +15,7 @@ use crate::refusal::{Refusal, RefusalKind};
 use crate::requests::reads::{can_see, find};
 use crate::requests::scoped::{held_by, user_of};
 use crate::state::State;
-use crate::state::audit::{id_text, on_sandbox};
+use crate::state::audit::{USER_DELETE, id_text, on_sandbox};
 use crate::state::scoped_tokens::holder;
 use details::word;
 
@@ -154,6 +154,16 @@ pub(super) fn of_request(state: &State, caller: &Caller, request: &Request) -> O
         Request::RevokeAccess(it) => {
             event("access.revoke", &it.name, word(it.role().as_str_name()))
         }
+        Request::TransferOwnership(request) => {
+            let v1::Transfer { object, from, to } = request.transfer.as_ref()?;
+            let detail = format!("from {from} to {to}");
+            match object.as_ref()? {
+                v1::transfer::Object::SandboxId(id) => sandbox("sandbox.transfer", id, detail),
+                v1::transfer::Object::RunSetId(id) => {
+                    AuditEvent { detail, ..with_id("run-set.transfer", id_text::<RunSetId>(id)) }
+                }
+            }
+        }
         Request::UseToken { used, .. } => enrollment(state, used),
         Request::SignOn { request: it, .. } => AuditEvent {
             actor: it.user.clone(),
@@ -218,6 +228,10 @@ pub(super) fn of_command(state: &State, command: &v1::Command) -> Option<AuditEv
             detail: word(it.wanted().as_str_name()),
             ..system_event("member.change", &it.name)
         },
+        What::RecordRemoval(name) => AuditEvent {
+            detail: "the name passes to a new user".to_owned(),
+            ..system_event(USER_DELETE, name)
+        },
         // Observations, and steps of something that has an entry already.
         What::RegisterNode(_)
         | What::ReportObserved(_)
@@ -252,6 +266,8 @@ pub(super) fn of_command(state: &State, command: &v1::Command) -> Option<AuditEv
         | What::SetQuota(_)
         | What::RevokeIdentity(_)
         | What::ChangeResource(_)
+        | What::RemoveUser(_)
+        | What::Transfer(_)
         | What::SetKeyRing(_)
         | What::CreateScopedToken(_)
         | What::RevokeScopedToken(_)

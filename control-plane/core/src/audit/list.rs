@@ -5,6 +5,8 @@ use towline_proto::v1::{self, AuditEntry, AuditEvent, ListAuditRequest};
 use super::describe::SYSTEM;
 use crate::control_plane::ControlPlane;
 use crate::input::{Answer, Caller, Role};
+use crate::state::State;
+use crate::state::audit::{PROJECT_DELETE, USER_DELETE};
 
 /// Maximum number of entries in a page, and of those that are examined for it.
 const PAGE_MAX: usize = 1000;
@@ -24,14 +26,14 @@ impl ControlPlane {
             0 => PAGE_MAX,
             limit => limit.min(PAGE_MAX),
         };
-        let project = self.state.project_of(&caller.name);
+        let reader = Reader::new(&self.state, caller);
         let (mut left, mut entries, mut last) = (start..end, Vec::new(), 0);
         for _ in 0..SCAN_MAX {
             let next = if request.newest_first { left.next_back() } else { left.next() };
             let Some(entry) = next.and_then(|sequence| log.get(sequence)) else { break };
             last = entry.sequence;
             let is_wanted =
-                |event| may_see(caller, project, event) && passes(request, entry, event);
+                |event| reader.may_see(entry.sequence, event) && passes(request, entry, event);
             if entry.event.as_ref().is_some_and(is_wanted) {
                 entries.push(entry.clone());
             }
@@ -65,14 +67,34 @@ impl ControlPlane {
     }
 }
 
-/// Users see what they did, what was done to their objects, and the control plane's events about
-/// their project. They see no refusals, which can name objects that are hidden from them.
-fn may_see(caller: &Caller, project: &str, event: &AuditEvent) -> bool {
-    let is_actor = event.actor == caller.name && matches!(&*event.role, "user" | "operator");
-    let is_theirs = event.on_behalf_of == caller.name || event.owner == caller.name;
-    let is_news = event.role == SYSTEM && event.owner.is_empty() && event.project == project;
-    caller.role == Role::Operator
-        || (event.refusal.is_empty() && (is_actor || is_theirs || is_news))
+/// A caller, and the entries since which the names of the caller and of their project mean them.
+struct Reader<'a> {
+    caller: &'a Caller,
+    project: &'a str,
+    user_since: u64,
+    project_since: u64,
+}
+
+impl<'a> Reader<'a> {
+    fn new(state: &'a State, caller: &'a Caller) -> Self {
+        let project = state.project_of(&caller.name);
+        let user_since = state.audit.deleted_at(USER_DELETE, &caller.name);
+        let project_since = state.audit.deleted_at(PROJECT_DELETE, project);
+        Self { caller, project, user_since, project_since }
+    }
+
+    /// Users see what they did, what was done to their objects, and the control plane's events about
+    /// their project. They see no refusals, which can name objects that are hidden from them.
+    fn may_see(&self, sequence: u64, event: &AuditEvent) -> bool {
+        let name = &self.caller.name;
+        let is_actor = event.actor == *name && matches!(&*event.role, "user" | "operator");
+        let names_user = is_actor || event.on_behalf_of == *name || event.owner == *name;
+        let is_news =
+            event.role == SYSTEM && event.owner.is_empty() && event.project == self.project;
+        let is_theirs = (names_user && sequence > self.user_since)
+            || (is_news && sequence > self.project_since);
+        self.caller.role == Role::Operator || (event.refusal.is_empty() && is_theirs)
+    }
 }
 
 fn passes(filter: &ListAuditRequest, entry: &AuditEntry, event: &AuditEvent) -> bool {

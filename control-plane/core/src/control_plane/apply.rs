@@ -116,8 +116,12 @@ impl ControlPlane {
         if changes.revoked {
             self.seen_roles.retain(|user, _| self.state.has_user(user));
         }
-        if changes.demoted {
-            let why = Refusal::unavailable("a user's role has changed: watch again");
+        if changes.transferred {
+            // Only a full list tells the previous owner that the sandbox is gone.
+            self.watch_cache.restart(self.state.revision);
+        }
+        if changes.demoted || changes.transferred {
+            let why = Refusal::unavailable("a user's role or sandboxes have changed: watch again");
             effects.extend(self.watches.end_all(&why));
             effects.extend(self.watch_cache.end_all(&why));
         }

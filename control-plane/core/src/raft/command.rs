@@ -31,6 +31,8 @@ pub(crate) const POLICIES: u32 = Feature::Policies.versions().command;
 pub(crate) const AGENTS: u32 = Feature::Agents.versions().command;
 /// The first version in which a sandbox can wait for its initial upload.
 pub(crate) const INITIAL_UPLOAD: u32 = Feature::InitialUpload.versions().command;
+/// The first version that records the removal of users.
+pub(crate) const OWNERSHIP: u32 = Feature::Ownership.versions().command;
 
 /// Maximum number of commands in one log entry.
 pub const BATCH_COMMANDS_MAX: usize = 1000;

@@ -92,6 +92,7 @@ impl Frozen {
             pools: state.pools.by_name.values().cloned().collect(),
             roles: state.projects.roles.values().cloned().collect(),
             sign_ons: state.sign_ons.values().cloned().collect(),
+            removed_users: state.projects.removed.values().cloned().collect(),
             ..StateSnapshot::default()
         };
         let dedup = match is_planted(Planted::SnapshotPartial) {
@@ -223,6 +224,9 @@ fn from_message(snapshot: StateSnapshot, records: &[Encoded<'_>]) -> Result<Stat
     state.projects.by_name = projects.collect();
     let users = snapshot.users.into_iter().map(|member| (member.user, member.project));
     state.projects.users = users.collect();
+    for user in snapshot.removed_users {
+        state.projects.removed.insert(user.name.clone(), user);
+    }
     state.projects.roles =
         snapshot.roles.into_iter().map(|role| (role.user.clone(), role)).collect();
     state.pools.by_name =

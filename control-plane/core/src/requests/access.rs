@@ -34,6 +34,10 @@ impl ControlPlane {
             self.state.check_name_available(role, &used.name, is_back || came_before)?;
             noted = Some(Command { idempotency: Some(key), what: Some(What::AdvanceTime(true)) });
         }
+        let token = self.state.tokens.valid_for(&used, self.time_ms());
+        if token.is_some_and(|token| super::enrollment::is_person(token.role())) {
+            self.separate_from_earlier_user(&used.name)?;
+        }
         self.queue_proposal(id, None, What::UseToken(used.clone()));
         self.preserve_project(&used);
         self.record_role(&used);

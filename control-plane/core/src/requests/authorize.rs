@@ -116,6 +116,7 @@ fn allowed(request: &Request) -> Allowed {
         | Request::ListAccess
         | Request::ListAllImages
         | Request::RevokeAccess(_)
+        | Request::TransferOwnership(_)
         | Request::ChangeMember(_)
         | Request::CordonNode(_)
         | Request::LabelNode(_)

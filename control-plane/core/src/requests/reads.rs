@@ -4,12 +4,15 @@
 use std::collections::BTreeSet;
 
 use towline_proto::ids::{NodeId, SandboxId};
+use towline_proto::purpose::is_open_to_former_member;
 use towline_proto::reason::Reason;
 use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, get_sandbox_request::Which};
 
 use super::admission::{check_spec, excerpt};
-use super::scoped::is_visible;
+use super::membership::left_project;
+use super::scoped::{is_visible, user_of};
+use super::writes::required_owner;
 use crate::control_plane::ControlPlane;
 use crate::input::Request;
 use crate::input::{Answer, Caller, Role};
@@ -128,6 +131,7 @@ impl ControlPlane {
             | Request::CreateSession { .. }
             | Request::DeleteSession(_)
             | Request::RevokeAccess(_)
+            | Request::TransferOwnership(_)
             | Request::UseToken { .. }
             | Request::CordonNode(_)
             | Request::LabelNode(_)
@@ -250,14 +254,22 @@ fn ticket(
     caller: &Caller,
     request: &v1::IssueTicketRequest,
 ) -> Result<Answer, Refusal> {
+    let identity_revision = state.identity_revision(&caller.name);
+    let for_store = |node, keep| Answer::Ticket {
+        sandbox: None,
+        node: Box::new(node),
+        keep,
+        owner: String::new(),
+        owner_left: false,
+        identity_revision,
+    };
     if !request.image_digest.is_empty() {
-        let node = Box::new(node_with_image(state, caller, request)?);
-        return Ok(Answer::Ticket { sandbox: None, node, keep: None });
+        return Ok(for_store(node_with_image(state, caller, request)?, None));
     }
     if request.sandbox_id.is_empty() {
         let id = node_id(&request.node_id)?;
         let keep = request.collect.then(|| used_images(state)).transpose()?;
-        return Ok(Answer::Ticket { sandbox: None, node: Box::new(node(state, id)?), keep });
+        return Ok(for_store(node(state, id)?, keep));
     }
     let which = v1::GetSandboxRequest { which: Some(Which::Id(request.sandbox_id.clone())) };
     let (id, record) = find(state, caller, &which)?;
@@ -265,8 +277,14 @@ fn ticket(
     if sandbox.desired() == v1::Desired::Deleted {
         return Err(Refusal::precondition(format!("{id} is being deleted")));
     }
-    let node = node(state, node_id(&sandbox.node_id)?)?;
-    Ok(Answer::Ticket { sandbox: Some(Box::new(sandbox)), node: Box::new(node), keep: None })
+    let owner = required_owner(&user_of(state, caller));
+    let owner_left = !owner.is_empty() && !state.is_member(&owner, &sandbox.project);
+    if owner_left && !is_open_to_former_member(&request.purpose) {
+        return Err(left_project(&sandbox));
+    }
+    let node = Box::new(node(state, node_id(&sandbox.node_id)?)?);
+    let sandbox = Some(Box::new(sandbox));
+    Ok(Answer::Ticket { sandbox, node, keep: None, owner, owner_left, identity_revision })
 }
 
 /// Chooses a node from which the calling node can fetch an image: preferably one with a sandbox of

@@ -30,7 +30,9 @@ impl ControlPlane {
     pub(super) fn get_resource(&self, caller: &Caller, id: &ResourceId) -> Result<Answer, Refusal> {
         check_id(id)?;
         let id = self.with_project(caller, id.clone());
-        Ok(Answer::Resource(Box::new(self.read_resource(caller, &id)?)))
+        let found = self.read_resource(caller, &id);
+        let found = found.or_else(|refusal| self.rules_left_behind(caller, &id).ok_or(refusal))?;
+        Ok(Answer::Resource(Box::new(found)))
     }
 
     /// Fills in the caller's project for a policy or a secret.
@@ -122,6 +124,9 @@ impl ControlPlane {
                 "names such as `uid-0` are reserved for callers on the admin socket: choose another",
             ));
         }
+        if id.kind() == ResourceKind::User {
+            self.separate_from_earlier_user(&id.name)?;
+        }
         command.spec = Some(v1::ResourceSpec { kind: Some(spec) });
         self.queue_proposal(request, Some(key), What::ChangeResource(command));
         Ok(())
@@ -152,7 +157,11 @@ impl ControlPlane {
     ) -> Result<(), Refusal> {
         let key = idempotency_for(caller, &delete.idempotency_key, &delete)?;
         let command = self.change_command(caller, delete.id, delete.expect_version)?;
-        self.queue_proposal(request, Some(key), What::ChangeResource(command));
+        let what = match &command.id {
+            Some(id) if self.records_removal(id) => What::RemoveUser(command),
+            _ => What::ChangeResource(command),
+        };
+        self.queue_proposal(request, Some(key), what);
         Ok(())
     }
 

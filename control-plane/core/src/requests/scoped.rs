@@ -30,7 +30,11 @@ pub(crate) fn held_by(caller: &Caller) -> Option<TokenId> {
 /// Returns whether a caller may see a sandbox.
 pub(crate) fn is_visible(state: &State, caller: &Caller, record: &v1::SandboxRecord) -> bool {
     match (held_by(caller), &record.sandbox) {
-        (Some(token), Some(sandbox)) => state.scoped_tokens.covers(token, &sandbox.id),
+        (Some(token), Some(sandbox)) => {
+            // The sandbox may have been transferred since the token got it.
+            state.scoped_tokens.covers(token, &sandbox.id)
+                && can_see(&user_of(state, caller), record)
+        }
         _ => can_see(caller, record),
     }
 }

@@ -60,9 +60,10 @@ impl ControlPlane {
         Ok(())
     }
 
-    /// Refuses a user whose single sign-on has expired, and the holders of the user's tokens.
+    /// Refuses a user who is revoked or whose single sign-on has expired, and their tokens' holders.
     /// Certificates renew themselves, so without this nobody would lose access by leaving a group.
     pub(crate) fn check_signed_on(&self, caller: &Caller) -> Result<(), Refusal> {
+        self.check_not_revoked(caller)?;
         if self.state.sign_ons.is_empty() || !matches!(caller.role, Role::User | Role::Operator) {
             return Ok(());
         }

@@ -169,12 +169,14 @@ impl ControlPlane {
             return Some(step.with_reason("its owner's access was revoked", 0));
         }
         let rules = self.rules(set)?;
+        let owner_left = !self.state.is_member(&set.owner, &set.project);
         let mut waiting = Waiting::default();
         for attempt in set.attempts.iter().filter(|attempt| !attempt.state().is_final()) {
             match attempts::next(attempt, see(&self.state, &attempt.sandbox_id), &rules) {
                 Next::Launch => waiting.pending.push(attempt),
                 Next::Check => waiting.unchecked.push(attempt),
                 Next::Wait => waiting.busy.push(attempt),
+                Next::Command if owner_left => waiting.busy.push(attempt),
                 Next::Command => return self.assign(set, attempt, AttemptState::Running),
                 Next::Change(changed, desired) => {
                     let seen = see(&self.state, &attempt.sandbox_id).filter(|_| desired.is_some());
@@ -183,9 +185,11 @@ impl ControlPlane {
                 }
             }
         }
-        self.retire_base(set, &waiting, rules.now_ms)
-            .or_else(|| finish(set))
-            .or_else(|| self.start_next(id, record, &waiting, &rules))
+        let step = self.retire_base(set, &waiting, rules.now_ms).or_else(|| finish(set));
+        if owner_left {
+            return step.or_else(|| hold(set));
+        }
+        step.or_else(|| self.start_next(id, record, &waiting, &rules))
     }
 
     fn rules(&self, set: &RunSet) -> Option<Rules> {
@@ -325,6 +329,18 @@ fn finish(set: &RunSet) -> Option<Step> {
         }
         _ => Step::of(set).with_state(RunSetState::Finished).with_reason("", 0),
     })
+}
+
+/// Returns the step that says why a set whose owner has left its project starts nothing. The set is
+/// not cancelled, because that would remove the work of its unfinished attempts.
+fn hold(set: &RunSet) -> Option<Step> {
+    let reason = format!(
+        "`{}` is no longer a member of project `{}`: an operator can transfer the run set to a member",
+        set.owner, set.project
+    );
+    // The stored reason may be shortened.
+    let is_said = !set.reason.is_empty() && reason.starts_with(&set.reason);
+    (!is_said).then(|| Step::of(set).with_reason(&reason, 0))
 }
 
 /// Returns the step that ends attempts which are not running with an error.

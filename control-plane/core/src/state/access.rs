@@ -122,7 +122,9 @@ impl State {
         });
         let all = people.chain(nodes).map(|access| ((access.role, access.name.clone()), access));
         let mut all: BTreeMap<(i32, String), Access> = all.collect();
-        for known in self.revoked.iter() {
+        let is_removed =
+            |known: &&Revocation| known.role() == TokenRole::User && self.is_removed(&known.name);
+        for known in self.revoked.iter().filter(|known| !is_removed(known)) {
             let (role, name) = (known.role, known.name.clone());
             let access = all.entry((role, name.clone())).or_insert_with(|| Access {
                 role,

@@ -3,6 +3,7 @@
 //! The leader words each event. Applying adds only the sequence number, the time, the hash and the
 //! names in a command's result, so that members of different releases compute the same chain.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use towline_audit::{GENESIS, entry_hash};
@@ -14,6 +15,10 @@ use super::table::Table;
 use super::{ApplyResult, Changes, State};
 use crate::refusal::Refusal;
 
+/// The actions that end a user and a project. A later one of the same name is another.
+pub(crate) const USER_DELETE: &str = "user.delete";
+pub(crate) const PROJECT_DELETE: &str = "project.delete";
+
 /// The retained entries.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct AuditLog {
@@ -22,6 +27,8 @@ pub struct AuditLog {
     dropped_sequence: u64,
     dropped_hash: Vec<u8>,
     entries: Table<u64, AuditEntry>,
+    /// The newest retained entry that deletes a user or a project, by action and name.
+    deletions: BTreeMap<(String, String), u64>,
 }
 
 impl AuditLog {
@@ -39,6 +46,12 @@ impl AuditLog {
     /// Looks up a retained entry.
     pub fn get(&self, sequence: u64) -> Option<&AuditEntry> {
         self.entries.get(&sequence)
+    }
+
+    /// Returns the sequence number up to which entries with this name are about a deleted user or
+    /// project, or 0. `action` is [`USER_DELETE`] or [`PROJECT_DELETE`].
+    pub(crate) fn deleted_at(&self, action: &str, name: &str) -> u64 {
+        self.deletions.get(&(action.to_owned(), name.to_owned())).copied().unwrap_or(0)
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -62,6 +75,7 @@ impl AuditLog {
             let sequence = self.retained().end;
             let mut entry = AuditEntry { sequence, time_ms, event: Some(event), hash: Vec::new() };
             entry.hash = entry_hash(self.hash_at(sequence - 1), &entry);
+            self.deletions.extend(deletion(&entry).map(|key| (key, sequence)));
             self.entries.insert(sequence, entry);
         }
         ApplyResult::Nothing
@@ -77,6 +91,11 @@ impl AuditLog {
             }
             self.dropped_hash.clone_from(&oldest.hash);
             self.dropped_sequence += 1;
+            if let Some(key) = deletion(oldest)
+                && self.deletions.get(&key) == Some(&oldest.sequence)
+            {
+                self.deletions.remove(&key);
+            }
             self.entries.remove(&self.dropped_sequence);
         }
     }
@@ -93,19 +112,28 @@ impl AuditLog {
     pub(crate) fn from_record(record: AuditRecord) -> Result<Self, Refusal> {
         let AuditRecord { settings, dropped_sequence, dropped_hash, entries: stored } = record;
         let mut entries = Table::default();
+        let mut deletions = BTreeMap::new();
         let mut previous = dropped_sequence;
         for entry in stored {
             if previous.checked_add(1) != Some(entry.sequence) {
                 return Err(Refusal::invalid(format!("the audit log has a gap after {previous}")));
             }
             previous = entry.sequence;
+            deletions.extend(deletion(&entry).map(|key| (key, entry.sequence)));
             entries.insert(entry.sequence, entry);
         }
         if previous > u64::MAX / 2 {
             return Err(Refusal::invalid("the audit log's sequence numbers are out of range"));
         }
-        Ok(Self { settings, dropped_sequence, dropped_hash, entries })
+        Ok(Self { settings, dropped_sequence, dropped_hash, entries, deletions })
     }
+}
+
+/// Returns the action and the name of an entry that deletes a user or a project.
+fn deletion(entry: &AuditEntry) -> Option<(String, String)> {
+    let event = entry.event.as_ref()?;
+    let is_deletion = matches!(event.action.as_str(), USER_DELETE | PROJECT_DELETE);
+    (is_deletion && event.refusal.is_empty()).then(|| (event.action.clone(), event.target.clone()))
 }
 
 impl State {

@@ -78,6 +78,18 @@ impl Dedup {
         self.by_key.insert(key, record);
     }
 
+    /// Drops the responses to one caller.
+    pub(super) fn forget(&mut self, caller: &str) {
+        let first: Key = Arc::new((caller.to_owned(), Vec::new()));
+        let theirs = self.by_key.range(first..).take_while(|(key, _)| key.0 == caller);
+        let theirs: Vec<_> =
+            theirs.map(|(key, record)| (record.expires_ms, Arc::clone(key))).collect();
+        for entry in theirs {
+            self.by_key.remove(&entry.1);
+            self.by_expiry.remove(&entry);
+        }
+    }
+
     pub(super) fn expire(&mut self, now_ms: u64) {
         while let Some((at, _)) = self.by_expiry.first() {
             if *at > now_ms {

@@ -154,7 +154,7 @@ impl State {
                 return Err(Refusal::precondition(format!("{id} is not due to be stopped")));
             }
             let reason = format!("node `{name}` was drained");
-            self.update_desired(id, Desired::Stopped, &reason, changes);
+            self.update_desired(id, Desired::Stopped, v1::Cause::NodeDrained, &reason, changes);
             return Ok(ApplyResult::Nothing);
         }
         let to = node_id(&leave.node_id)?;
@@ -204,7 +204,7 @@ impl State {
         let name = from.map(|from| self.nodes.free_and_name(from).1).unwrap_or_default();
         let gpus = self.sandboxes.move_gpus(id);
         let why = format!("node `{name}` was drained: started anew from its image");
-        self.reassign(id, to, gpus, why);
+        self.reassign(id, to, gpus, v1::Cause::NodeDrained, why);
         changes.sandboxes.insert(id);
         changes.desired.insert(id);
         // Delete the remains on the source node.
@@ -221,6 +221,7 @@ impl State {
         id: SandboxId,
         to: NodeId,
         gpus: Vec<v1::GpuPart>,
+        cause: v1::Cause,
         reason: String,
     ) {
         let Some(mut record) = self.sandboxes.remove(id) else { return };
@@ -237,6 +238,7 @@ impl State {
             revision: self.revision,
             since_ms: self.now_ms,
             desired_reason: reason,
+            desired_cause: cause.into(),
             gpus,
             ..before
         };

@@ -71,10 +71,10 @@ impl State {
             let timeout = humantime::format_duration(Duration::from_secs(timeout_s));
             let reason = format!("timeout {timeout}");
             if record.is_some_and(is_leased) {
-                self.update_desired(id, Desired::Deleted, &reason, changes);
+                self.update_desired(id, Desired::Deleted, v1::Cause::Timeout, &reason, changes);
                 self.lose_if_declared(id, changes);
             } else {
-                self.update_desired(id, Desired::Stopped, &reason, changes);
+                self.update_desired(id, Desired::Stopped, v1::Cause::Timeout, &reason, changes);
             }
             // Stopping has removed the entry already. Removing it again guarantees that the loop
             // ends.

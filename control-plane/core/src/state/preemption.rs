@@ -60,7 +60,7 @@ impl State {
         if epoch != preempt.expect_epoch || !is_preemptible(record) {
             return Err(Refusal::precondition(format!("{id} cannot be preempted")));
         }
-        self.update_desired(id, Desired::Stopped, PREEMPTED_REASON, changes);
+        self.update_desired(id, Desired::Stopped, v1::Cause::Preempted, PREEMPTED_REASON, changes);
         Ok(ApplyResult::Nothing)
     }
 }

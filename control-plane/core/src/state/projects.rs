@@ -7,6 +7,7 @@ use towline_proto::v1::{self, ProjectRecord, RoleRecord};
 
 use super::policies::key;
 use super::resources::{check_room, count};
+use super::table::Table;
 use super::{Changes, State};
 use crate::refusal::Refusal;
 use crate::requests::admission::excerpt;
@@ -24,6 +25,8 @@ pub struct Projects {
     pub(crate) users: BTreeMap<String, String>,
     /// The roles of users, where they are known.
     pub(crate) roles: BTreeMap<String, RoleRecord>,
+    /// The latest removal of a user of each name.
+    pub(crate) removed: Table<String, v1::RemovedUser>,
 }
 
 impl Projects {
@@ -62,6 +65,9 @@ impl Projects {
 
     pub(super) fn admit(&mut self, user: &str, project: &str) {
         self.users.insert(user.to_owned(), project.to_owned());
+        if let Some(removed) = self.removed.get_mut(&user.to_owned()) {
+            removed.reused = true;
+        }
     }
 }
 

@@ -53,7 +53,7 @@ impl State {
         let lost = self.nodes.fence(from);
         changes.fenced.insert(from);
         let why = format!("node `{lost}` was lost: started anew from its image");
-        self.reassign(id, to, gpus, why);
+        self.reassign(id, to, gpus, v1::Cause::NodeLost, why);
         changes.sandboxes.insert(id);
         changes.desired.insert(id);
         Ok(ApplyResult::Nothing)
@@ -113,7 +113,9 @@ impl State {
         }
         // If the node does return, it stops the VM and retains the disk.
         let reason = format!("node `{name}` was declared lost");
-        let generation = self.update_desired(id, Desired::Stopped, &reason, changes).generation;
+        let cause = v1::Cause::NodeLost;
+        let generation =
+            self.update_desired(id, Desired::Stopped, cause, &reason, changes).generation;
         let now_ms = self.now_ms;
         let held = held_by(self.sandboxes.get(id)?);
         self.sandboxes.set_computing(id, false, Vec::new());
@@ -125,6 +127,7 @@ impl State {
         observed.generation = generation;
         observed.set_phase(Phase::Lost);
         observed.reason = format!("{reason}, and its disk with it");
+        observed.set_cause(cause);
         let lost = stored.clone();
         if let Ok(node) = node_id(&lost.node_id) {
             self.nodes.release(node, freed);

@@ -64,6 +64,7 @@ impl State {
         Ok(ApplyResult::Sandbox(Box::new(self.update_desired(
             id,
             Desired::Stopped,
+            sandbox.desired_cause(),
             &reason,
             changes,
         ))))

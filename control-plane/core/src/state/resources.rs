@@ -272,7 +272,7 @@ fn settings_of(sandbox: &v1::Sandbox) -> v1::SandboxSettings {
     v1::SandboxSettings { desired: sandbox.desired, cpus, memory_mib, timeout_s }
 }
 
-fn check_version(
+pub(super) fn check_version(
     id: &ResourceId,
     current: Option<&Resource>,
     expected: Option<u64>,

@@ -66,7 +66,7 @@ impl RunSets {
         Ok(())
     }
 
-    fn get_mut(&mut self, id: RunSetId) -> Result<&mut RunSet, Refusal> {
+    pub(super) fn get_mut(&mut self, id: RunSetId) -> Result<&mut RunSet, Refusal> {
         let set = self.by_id.get_mut(&id).and_then(|record| record.run_set.as_mut());
         set.ok_or_else(|| no_run_set(id))
     }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::remedy::Remedy;
-use towline_proto::v1::{self, Desired, Phase, SandboxRecord};
+use towline_proto::v1::{self, Cause, Desired, Phase, SandboxRecord};
 
 use super::draining::move_target;
 use super::expiry::expiry;
@@ -220,6 +220,7 @@ impl State {
             ));
         }
         let node = node_id(&create.node_id)?;
+        self.check_not_removed(&create.owner)?;
         let mut spec = create.spec.clone().ok_or_else(|| Refusal::invalid("missing spec"))?;
         let shape = spec.shape.ok_or_else(|| Refusal::invalid("missing shape"))?;
         let image_digest = self.images.resolve(&create.project, spec.image.as_ref())?;
@@ -281,6 +282,7 @@ impl State {
             node_id: new.node_id,
             expires_ms: 0,
             desired_reason: String::new(),
+            desired_cause: Cause::Unspecified.into(),
             observed: Some(observed),
             revision: self.revision,
             created_ms: self.now_ms,
@@ -355,7 +357,7 @@ impl State {
             // A job belongs to one boot, even if it has not started.
             self.sandboxes.set_job(id, None);
         }
-        let steered = self.update_desired(id, desired, "", changes);
+        let steered = self.update_desired(id, desired, Cause::Unspecified, "", changes);
         let lost = self.lose_if_declared(id, changes);
         Ok(ApplyResult::Sandbox(Box::new(lost.unwrap_or(steered))))
     }
@@ -414,11 +416,13 @@ impl State {
         Ok(())
     }
 
-    /// Sets a sandbox's desired state. `reason` explains a change that no client requested.
+    /// Sets a sandbox's desired state. `cause` and `reason` explain a change that no client
+    /// requested.
     pub(super) fn update_desired(
         &mut self,
         id: SandboxId,
         desired: Desired,
+        cause: Cause,
         reason: &str,
         changes: &mut Changes,
     ) -> v1::Sandbox {
@@ -432,6 +436,7 @@ impl State {
         // Pausing and resuming continue the same run, so the timeout is not reset.
         let stays_up = sandbox.desired().is_up() && desired.is_up() && !has_ended(sandbox);
         sandbox.set_desired(desired);
+        sandbox.set_desired_cause(cause);
         reason.clone_into(&mut sandbox.desired_reason);
         sandbox.generation += 1;
         sandbox.revision = revision;
@@ -441,6 +446,7 @@ impl State {
             observed.set_phase(Phase::Placed);
             observed.generation = generation;
             observed.reason.clear();
+            observed.set_cause(Cause::Unspecified);
             observed.main_exit = None;
             sandbox.since_ms = now_ms;
         }
@@ -504,6 +510,10 @@ impl State {
         if let Some(before) = sandbox.observed.as_ref().filter(|_| observed.driver.is_empty()) {
             observed.driver.clone_from(&before.driver);
             observed.isolation.clone_from(&before.isolation);
+        }
+        // The cause alone is no change, because an older member does not keep it.
+        if let Some(before) = &mut sandbox.observed {
+            before.cause = observed.cause;
         }
         if sandbox.observed.as_ref() == Some(&observed) {
             return;

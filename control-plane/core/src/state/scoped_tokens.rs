@@ -191,7 +191,7 @@ impl State {
             token.filter(|token| Some(&token.user) == user).ok_or_else(ended)?;
             self.check_sandbox_count(id, new_sandboxes)?;
         }
-        let done = self.apply_command(command, changes)?;
+        let done = self.apply_following_membership(command, changes)?;
         match (issuer.filter(|_| new_sandboxes > 0), &done) {
             (Some(id), ApplyResult::Sandbox(one)) => self.note_created(id, vec![one.id.clone()]),
             (Some(id), ApplyResult::Several(all)) => {
@@ -200,7 +200,11 @@ impl State {
             _ => {}
         }
         if let Some(
-            What::RevokeIdentity(_) | What::UseToken(_) | What::ChangeResource(_) | What::SignOn(_),
+            What::RevokeIdentity(_)
+            | What::UseToken(_)
+            | What::ChangeResource(_)
+            | What::SignOn(_)
+            | What::RemoveUser(_),
         ) = command.what
         {
             self.end_orphaned_tokens(changes);

@@ -95,7 +95,13 @@ impl State {
             // Without room, the service stays stopped. Starting it again reports the reason.
             let _ = self.set_desired(&set, changes);
         } else if service.desired().is_up() {
-            self.update_desired(id, Desired::Stopped, OWNER_STOPPED, changes);
+            self.update_desired(
+                id,
+                Desired::Stopped,
+                v1::Cause::OwnerStopped,
+                OWNER_STOPPED,
+                changes,
+            );
         }
     }
 

@@ -92,8 +92,7 @@ impl State {
         if name == caller.name {
             return Err(would_lock_out("revoke your own access"));
         }
-        let sandboxes = self.sandboxes.after(None).filter_map(|(_, it)| it.sandbox.as_ref());
-        let owned = sandboxes.filter(|sandbox| sandbox.owner == name).count();
+        let owned = self.sandboxes_of(name).count();
         let sets = self.run_sets.iter().filter(|set| set.owner == name).count();
         if owned > 0 || sets > 0 {
             let owned = match sets {
@@ -101,7 +100,8 @@ impl State {
                 _ => count(sets, "run set", "run sets"),
             };
             let message = format!(
-                "user `{name}` still owns {owned}: remove what they own first, or only revoke their access"
+                "user `{name}` still owns {owned}: remove what they own or transfer it to another \
+                 member, or only revoke their access"
             );
             return Err(Refusal::in_use(message).with_remedy(Remedy::RemoveSandboxes));
         }

@@ -119,6 +119,15 @@ pub(crate) fn of_command(command: &v1::Command) -> Feature {
             let parts = id.iter().map(of_resource_id).chain(spec.iter().map(of_resource_spec));
             Feature::Resources.max(newest(parts))
         }
+        What::RemoveUser(v1::ChangeResourceCommand {
+            id: _,
+            spec: _,
+            expect_version: _,
+            caller: _,
+            by_operator: _,
+        })
+        | What::RecordRemoval(_)
+        | What::Transfer(v1::Transfer { object: _, from: _, to: _ }) => Feature::Ownership,
         What::ScalePool(v1::ScalePoolCommand {
             name: _,
             expect_version: _,

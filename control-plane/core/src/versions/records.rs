@@ -37,8 +37,10 @@ pub(crate) fn of_snapshot(snapshot: &v1::StateSnapshot) -> Feature {
         scoped_tokens,
         supply_chain,
         run_sets,
+        removed_users,
     } = snapshot;
     newest([
+        newest(removed_users.iter().map(of_removed_user)),
         newest(scoped_tokens.iter().map(of_scoped_token)),
         newest(supply_chain.iter().map(super::supply_chain::of_snapshot)),
         newest(run_sets.iter().map(run_sets::of_record)),
@@ -120,6 +122,8 @@ fn of_sandbox(sandbox: &v1::Sandbox) -> Feature {
         since_ms: _,
         expires_ms,
         desired_reason,
+        // See `of_observed`.
+        desired_cause: _,
         forked_from,
         gpus,
         allowances,
@@ -249,4 +253,9 @@ fn of_gpu_part(part: &v1::GpuPart) -> Feature {
 fn of_revocation(revocation: &v1::Revocation) -> Feature {
     let v1::Revocation { role: _, name: _, revoked_ms: _, admitted_ms: _ } = revocation;
     Feature::Revocation
+}
+
+fn of_removed_user(user: &v1::RemovedUser) -> Feature {
+    let v1::RemovedUser { name: _, revision: _, reused: _ } = user;
+    Feature::Ownership
 }

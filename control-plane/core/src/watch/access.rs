@@ -78,6 +78,8 @@ pub(super) fn access(state: &State, node: NodeId, id: SandboxId) -> Option<v1::S
         sandbox_id: sandbox.id.clone(),
         now_ms: state.now_ms,
         project: sandbox.project.clone(),
+        owner: sandbox.owner.clone(),
+        owner_left: !state.is_member(&sandbox.owner, &sandbox.project),
         ..Default::default()
     };
     if sandbox.job.as_ref().is_some_and(|job| job.offline) {
@@ -85,7 +87,8 @@ pub(super) fn access(state: &State, node: NodeId, id: SandboxId) -> Option<v1::S
     }
     let permanent = |pattern: &String| v1::Allowance { pattern: pattern.clone(), expires_ms: 0 };
     let allowances = spec.allow.iter().map(permanent).chain(unexpired(sandbox, state.now_ms));
-    let needs_values = record.computing && state.nodes.get(node)?.node.as_ref()?.enforces_policies;
+    let may_use_secrets = record.computing && !own.owner_left;
+    let needs_values = may_use_secrets && state.nodes.get(node)?.node.as_ref()?.enforces_policies;
     let secret = |name: &String| v1::NamedSecret {
         name: name.clone(),
         spec: needs_values.then(v1::SecretSpec::default),

@@ -44,7 +44,7 @@ pub(crate) struct WatchCache {
 }
 
 impl WatchCache {
-    /// Empties the cache for a state that was loaded from a snapshot.
+    /// Empties the cache, so that watchers who resume from before `revision` get a full list.
     pub(crate) fn restart(&mut self, revision: u64) {
         self.batches.clear();
         self.size = 0;
@@ -60,7 +60,9 @@ impl WatchCache {
         state: &State,
     ) -> Vec<v1::WatchEvent> {
         let mut events = Vec::new();
-        if after != 0 && (self.compacted_revision..=state.revision).contains(&after) {
+        // Earlier changes may be about another user of the caller's name.
+        let oldest = self.compacted_revision.max(state.identity_revision(&caller.name));
+        if after != 0 && (oldest..=state.revision).contains(&after) {
             let after = after + u64::from(is_planted(Planted::WatchGap));
             let since = || self.batches.iter().rev().take_while(|batch| batch.revision > after);
             let changed: BTreeSet<SandboxId> =

@@ -9,14 +9,19 @@ use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, TokenRole, node_directive::Directive};
 
 impl World {
-    fn revoke(&mut self, role: TokenRole, name: &str, force: bool) -> Result<(), Refusal> {
+    pub(crate) fn revoke(
+        &mut self,
+        role: TokenRole,
+        name: &str,
+        force: bool,
+    ) -> Result<(), Refusal> {
         let (idempotency_key, role) = (self.key(), role.into());
         let request = v1::RevokeAccessRequest { idempotency_key, role, name: name.into(), force };
         self.ask("root", Request::RevokeAccess(request)).map(drop)
     }
 
     /// Returns each identity and whether it is revoked.
-    fn access(&mut self) -> Vec<(String, bool)> {
+    pub(crate) fn access(&mut self) -> Vec<(String, bool)> {
         let Answer::Access(all) = self.ask("root", Request::ListAccess).unwrap() else {
             panic!("not an access list")
         };
@@ -24,7 +29,7 @@ impl World {
     }
 
     /// Returns the snapshot format version of the state.
-    fn layout(&self) -> u32 {
+    pub(crate) fn layout(&self) -> u32 {
         let bytes = snapshot::encode(self.core.state());
         v1::StateSnapshot::decode(bytes.as_slice()).unwrap().version
     }

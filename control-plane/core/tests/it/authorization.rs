@@ -1,11 +1,15 @@
-//! The role-by-request matrix.
+//! The matrices of requests by role, and by a user's standing in a project.
+#![expect(clippy::unwrap_used, reason = "a test's helpers fail the test")]
 
 use towline_control_core::{Refusal, RefusalKind, Request, Role, SupplyChainRequest};
 use towline_proto::ids::TokenId;
 use towline_proto::reason::Reason;
-use towline_proto::v1;
+use towline_proto::v1::resource_spec::Kind;
+use towline_proto::v1::{self, Desired, ResourceKind, TokenRole};
 
 use crate::common::World;
+use crate::membership::team::{in_project, spec_with_secret, ticket_for};
+use crate::resources::id;
 
 const ALL: &[Role] = &[Role::User, Role::Operator, Role::Node, Role::Member, Role::Stranger];
 const PEOPLE: &[Role] = &[Role::User, Role::Operator];
@@ -80,6 +84,7 @@ fn rows() -> Vec<(Request, &'static [Role])> {
         ListScopedTokens => PEOPLE,
         ListAccess => OPERATORS,
         RevokeAccess(empty()) => OPERATORS,
+        TransferOwnership(empty()) => OPERATORS,
         CreateSession { request: empty(), operator: false, issued_ms: 0 } => PEOPLE,
         DeleteSession(empty()) => PEOPLE,
         GetSession(empty()) => [Role::Member].as_slice(),
@@ -125,5 +130,181 @@ fn each_role_may_make_exactly_its_requests() {
             let misrouted = refusal.is_some_and(|it| it.message.contains("routed as a read"));
             assert!(!misrouted, "{request:?}");
         }
+    }
+}
+
+/// What has happened to `ada` since she created a sandbox in project `web`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Standing {
+    Member,
+    Moved,
+    Revoked,
+    /// Revoked, and let back in.
+    Readmitted,
+    /// Removed, after her sandbox went to `bob`.
+    Removed,
+    /// Removed likewise. Another person has the name now, in another project.
+    Recreated,
+}
+
+impl Standing {
+    const ALL: [Self; 6] = [
+        Self::Member,
+        Self::Moved,
+        Self::Revoked,
+        Self::Readmitted,
+        Self::Removed,
+        Self::Recreated,
+    ];
+
+    fn world(self) -> (World, v1::Sandbox) {
+        let mut world = World::with_team();
+        let sandbox = world.start_with_secret("ada").unwrap();
+        match self {
+            Self::Member => {}
+            Self::Moved => world.add_user("ml", "ada").unwrap(),
+            Self::Revoked | Self::Readmitted => {
+                world.revoke(TokenRole::User, "ada", false).unwrap();
+            }
+            Self::Removed | Self::Recreated => {
+                let object = v1::transfer::Object::SandboxId(sandbox.id.clone());
+                world.transfer(object, "ada", "bob").unwrap();
+                world.remove_user("ada").unwrap();
+            }
+        }
+        match self {
+            Self::Readmitted => world.log_in("ada", "web").unwrap(),
+            Self::Recreated => world.log_in("ada", "ml").unwrap(),
+            _ => {}
+        }
+        (world, sandbox)
+    }
+
+    fn is_logged_out(self) -> bool {
+        matches!(self, Self::Revoked | Self::Removed)
+    }
+}
+
+#[test]
+fn each_standing_may_make_a_users_requests_or_none() {
+    for standing in Standing::ALL {
+        let (mut world, _) = standing.world();
+        for (request, permitted) in rows() {
+            let refusal = world.ask("ada", request.clone()).err();
+            let denied =
+                refusal.as_ref().is_some_and(|refusal| refusal.kind == RefusalKind::Denied);
+            let is_permitted = permitted.contains(&Role::User) && !standing.is_logged_out();
+            assert_eq!(denied, !is_permitted, "{standing:?}, {request:?}: {refusal:?}");
+        }
+    }
+}
+
+/// Returns requests about a sandbox and its project, each with the reason for which a user who has
+/// moved away is refused.
+fn requests_about(world: &mut World, sandbox: &v1::Sandbox) -> Vec<(Request, Option<Reason>)> {
+    const FORBIDDEN: Option<Reason> = Some(Reason::Forbidden);
+    let key = world.key();
+    let set = |desired: Desired| {
+        let id = sandbox.id.clone();
+        Request::SetDesired(v1::SetDesiredRequest {
+            idempotency_key: key.clone(),
+            id,
+            desired: desired.into(),
+            ..empty()
+        })
+    };
+    let fork = v1::ForkSandboxRequest {
+        idempotency_key: key.clone(),
+        id: sandbox.id.clone(),
+        count: 1,
+        ..empty()
+    };
+    let resize = v1::ResizeSandboxRequest {
+        idempotency_key: key.clone(),
+        id: sandbox.id.clone(),
+        cpus: 2,
+        ..empty()
+    };
+    let allow = v1::SetAllowanceRequest {
+        idempotency_key: key.clone(),
+        id: sandbox.id.clone(),
+        pattern: "a.example".into(),
+        ..empty()
+    };
+    let service = v1::ServiceSpec {
+        owner_id: sandbox.id.clone(),
+        name: "db".into(),
+        ports: vec![1],
+        ..empty()
+    };
+    let service = v1::SandboxSpec { service: Some(service), ..spec_with_secret() };
+    let create = v1::CreateSandboxRequest { idempotency_key: key.clone(), spec: Some(service) };
+    let items = vec![v1::RunSetItem { argv: vec![b"work".to_vec()], ..empty() }];
+    let fan = Some(v1::RunSetSpec {
+        name: "fan".into(),
+        source_id: sandbox.id.clone(),
+        items,
+        ..empty()
+    });
+    let fan = v1::CreateRunSetRequest { idempotency_key: key.clone(), spec: fan };
+    let scope = Some(v1::TokenScope { sandbox_ids: vec![sandbox.id.clone()], ..empty() });
+    let request = v1::CreateScopedTokenRequest { idempotency_key: key.clone(), scope, ..empty() };
+    let token = Request::CreateScopedToken {
+        request,
+        id: TokenId::from_parts(1, [1; 10]),
+        secret_sha256: empty(),
+    };
+    let path = format!("web/{}", sandbox.spec.as_ref().unwrap().name);
+    let resource = id(ResourceKind::Sandbox, &path);
+    let mut put = |desired: Desired| {
+        let settings =
+            v1::SandboxSettings { desired: desired.into(), cpus: 1, memory_mib: 128, timeout_s: 0 };
+        world.put_request(&resource, Kind::Sandbox(settings), None)
+    };
+    let secret = in_project(ResourceKind::Secret, "web", "KEY");
+    let mut rows = vec![
+        (Request::GetResource(resource.clone()), None),
+        (set(Desired::Stopped), None),
+        (set(Desired::Deleted), None),
+        (put(Desired::Stopped), None),
+        (set(Desired::Running), FORBIDDEN),
+        (set(Desired::Paused), FORBIDDEN),
+        (put(Desired::Running), FORBIDDEN),
+        (Request::ForkSandbox(fork), FORBIDDEN),
+        (Request::ResizeSandbox(resize), FORBIDDEN),
+        (Request::SetAllowance(allow), FORBIDDEN),
+        (Request::CreateSandbox(create), FORBIDDEN),
+        (Request::CreateRunSet(fan), FORBIDDEN),
+        (token, FORBIDDEN),
+        (Request::GetResource(secret), Some(Reason::NotFound)),
+    ];
+    let open = ["sync", "cp", "diff", "inspect", "logs", "events"];
+    let closed = ["", "exec", "attach", "port", "mcp", "save", "kill", "other"];
+    rows.extend(open.map(|purpose| (ticket_for(sandbox, purpose), None)));
+    rows.extend(closed.map(|purpose| (ticket_for(sandbox, purpose), FORBIDDEN)));
+    rows
+}
+
+#[test]
+fn each_standing_has_exactly_its_access_to_a_sandbox() {
+    let (mut world, sandbox) = Standing::Member.world();
+    let count = requests_about(&mut world, &sandbox).len();
+    for (standing, row) in
+        Standing::ALL.into_iter().flat_map(|standing| (0..count).map(move |row| (standing, row)))
+    {
+        let (mut world, sandbox) = standing.world();
+        let (request, after_a_move) = requests_about(&mut world, &sandbox).swap_remove(row);
+        let refusal = world.ask("ada", request.clone()).err();
+        let reason = refusal.as_ref().map(|refusal| refusal.reason);
+        let is_expected = match standing {
+            // This node runs no jobs, and a running sandbox cannot be resized.
+            Standing::Member | Standing::Readmitted => {
+                !matches!(reason, Some(Reason::Forbidden | Reason::NotFound | Reason::NotLoggedIn))
+            }
+            Standing::Moved => reason == after_a_move,
+            Standing::Revoked | Standing::Removed => reason == Some(Reason::NotLoggedIn),
+            Standing::Recreated => reason == Some(Reason::NotFound),
+        };
+        assert!(is_expected, "{standing:?}, {request:?}: {refusal:?}");
     }
 }

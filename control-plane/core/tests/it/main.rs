@@ -13,6 +13,7 @@ mod labels;
 mod large_specs;
 mod lifecycle;
 mod members;
+mod membership;
 mod newcomers;
 mod policies;
 mod pools;

@@ -251,6 +251,7 @@ fn timeout_stops_a_sandbox_and_restarts_with_it() {
     let expired = world.get(&created.id).unwrap();
     assert_eq!(expired.desired(), Desired::Stopped);
     assert_eq!((expired.desired_reason.as_str(), expired.expires_ms), ("timeout 1m", 0));
+    assert_eq!(expired.desired_cause(), v1::Cause::Timeout);
     let sent = world.directives().into_iter().rev().find_map(|directive| match directive {
         Directive::Desired(desired) => Some((desired.desired(), desired.reason)),
         _ => None,

@@ -308,6 +308,7 @@ fn low_priority_sandboxes_are_preempted() {
     let stopped = world.get(&young.id).unwrap();
     assert_eq!(stopped.desired(), Desired::Stopped);
     assert_eq!(stopped.desired_reason, "made room for a sandbox of a higher priority");
+    assert_eq!(stopped.desired_cause(), v1::Cause::Preempted);
     assert_eq!(world.get(&old.id).unwrap().desired(), Desired::Running, "one is enough");
     // The freed resources are reserved for the waiting creation.
     world.report(&stopped, Phase::Stopped);

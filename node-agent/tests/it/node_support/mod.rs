@@ -204,8 +204,6 @@ impl TestNode {
     pub(crate) fn ticket(&self, laptop: &Laptop, n: u8) -> Ticket {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
         Ticket {
-            keep_sha256: Vec::new(),
-            purpose: String::new(),
             cluster_id: CLUSTER.into(),
             ticket_id: vec![1; 16],
             sandbox_id: sandbox(n).to_vec(),
@@ -214,6 +212,7 @@ impl TestNode {
             client_key_sha256: laptop.spki.to_vec(),
             not_after_unix_s: now + 300,
             identity: format!("spiffe://{CLUSTER}/user/ada"),
+            ..Ticket::default()
         }
     }
 

@@ -10,14 +10,14 @@ use towline_sdk::v1::{self, TokenRole};
 use towline_sdk::views::token_role;
 use towline_sdk::{Admin, Client, ids};
 
-use super::{Resource, delete, get, invalid_import};
+use super::{Resource, delete, get, invalid_import, user};
 use crate::connection::Cluster;
 use crate::diagnostic::Result;
 use crate::operation::Operation;
 use crate::schema::{Attribute, Schema, Type};
 use crate::value::{Value, object};
 
-const DESCRIPTION: &str = r#"A join token. Once it is used up, expired or revoked, the next apply creates another. Destroying it does not affect those who have joined with it.
+const DESCRIPTION: &str = r#"A join token. Once it is used up, expired or revoked, the next apply creates another, unless it is for a revoked user. Destroying it does not affect those who have joined with it.
 
 **The state and saved plans contain the secret**, in `token`. To keep it out of them, use the ephemeral `towline_join_token`.
 
@@ -62,6 +62,12 @@ pub(super) fn role(planned: &Value) -> TokenRole {
     roles.into_iter().find(|role| token_role(*role) == planned.text("role")).unwrap_or_default()
 }
 
+/// Returns the only user who can join with a token, if it names one.
+fn named_user(token: &Value) -> Option<&str> {
+    let is_for_user = matches!(role(token), TokenRole::User | TokenRole::Operator);
+    Some(token.text("name")).filter(|name| is_for_user && !name.is_empty())
+}
+
 #[async_trait(?Send)]
 impl Resource for Token {
     fn schema(&self) -> Schema {
@@ -84,6 +90,13 @@ impl Resource for Token {
 
     async fn read(&self, op: &Operation<'_>, state: &Value) -> Result<Option<Value>> {
         let found = get::<v1::TokenSpec>(op, &state.text("id").into()).await?;
+        // Revoking a user revokes their tokens, and a new one would let them back in.
+        if found.is_none()
+            && let Some(name) = named_user(state)
+            && user::is_revoked(op, name).await?
+        {
+            return Ok(Some(object! { uses_left: 0u32 }));
+        }
         Ok(found.map(|found| {
             let token = found.status;
             let mut observed = observe(&token);
@@ -120,6 +133,9 @@ impl Resource for Token {
 
 /// Creates a token, and returns its attributes with the secret.
 pub(crate) async fn create(op: &Operation<'_>, planned: &Value) -> Result<Value> {
+    if let Some(name) = named_user(planned) {
+        user::check_not_revoked(op, name).await?;
+    }
     let options = TokenOptions {
         role: role(planned),
         name: planned.text("name").into(),

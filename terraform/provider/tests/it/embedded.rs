@@ -101,6 +101,18 @@ fn opentofu_manages_the_current_context() {
     tofu.run(&["apply", "plan"]).ok();
     assert_eq!(cluster.inspect("dev")["phase"], "running");
 
+    cluster.tow(["access", "revoke", "ada"]).finish(SHORT).ok();
+    tofu.apply().ok();
+    assert_eq!(tofu.instances("towline_user")[0]["revoked"], true);
+    let promoted = CONFIG.replace("name    = \"ada\"", "name = \"ada\"\nrole = \"operator\"");
+    let with_new_token = CONFIG.replace("role = \"user\"", "role = \"user\"\nuses = 2");
+    for config in [promoted, with_new_token] {
+        tofu.write("main.tf", &config);
+        assert_fails(tofu.apply(), &["User is revoked"]);
+    }
+    assert_eq!(cluster.json(["project", "ls", "--json"])[1]["users"], serde_json::json!([]));
+    assert!(cluster.json(["token", "ls", "--json"]).iter().all(|token| token["name"] != "ada"));
+
     tofu.destroy().ok();
     assert!(cluster.json(["ls", "--json"]).is_empty());
     assert!(cluster.json(["image", "ls", "--json"]).is_empty());

@@ -142,6 +142,17 @@ pub mod control_plane_server {
         > {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
+        /// Operators only: gives a sandbox with its services, or a run set with its sandboxes, to another
+        /// member of its project.
+        async fn transfer_ownership(
+            &self,
+            request: tonic::Request<::towline_proto::v1::TransferOwnershipRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::TransferOwnershipResponse>,
+            tonic::Status,
+        > {
+            Err(tonic::Status::unimplemented("Not yet implemented"))
+        }
         /// Reports the phase of the key rotation. A member that calls it gets only the called member's view.
         async fn get_key_status(
             &self,
@@ -1388,6 +1399,55 @@ pub mod control_plane_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RevokeAccessSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/towline.v1.ControlPlane/TransferOwnership" => {
+                    #[allow(non_camel_case_types)]
+                    struct TransferOwnershipSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::TransferOwnershipRequest,
+                    > for TransferOwnershipSvc<T> {
+                        type Response = ::towline_proto::v1::TransferOwnershipResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::TransferOwnershipRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::transfer_ownership(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TransferOwnershipSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -251,8 +251,8 @@ pub(super) fn ended(
 
 /// Returns whether a user stopped the sandbox, directly or with a timeout.
 fn is_stopped_by_user(sandbox: &v1::Sandbox) -> bool {
-    let reason = &sandbox.desired_reason;
-    sandbox.desired() == Desired::Stopped && (reason.is_empty() || reason.starts_with("timeout"))
+    sandbox.desired() == Desired::Stopped
+        && matches!(sandbox.cause_of_desired(), None | Some(v1::Cause::Timeout))
 }
 
 /// Describes why a sandbox ended without a user's request.

@@ -193,7 +193,7 @@ impl State {
         if steer.job.is_some() {
             // A node acts only on a new generation.
             if is_unchanged(self) {
-                self.update_desired(id, steer.desired(), "", changes);
+                self.update_desired(id, steer.desired(), v1::Cause::Unspecified, "", changes);
             }
             self.sandboxes.set_job(id, steer.job.clone());
         }

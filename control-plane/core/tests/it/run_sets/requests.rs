@@ -91,6 +91,33 @@ fn revoking_the_owner_cancels_a_set() {
 }
 
 #[test]
+fn a_set_waits_while_its_owner_is_in_another_project_and_continues_for_a_member() {
+    let mut cluster = Cluster::new(&[4]);
+    cluster.fan(RunSetSpec { parallel: 1, wait_s: 1, ..cluster.spec(2) });
+    cluster.world.log_in("ada", "ml").unwrap();
+    cluster.world.log_in("bob", "default").unwrap();
+    let first = cluster.sandbox_of(1);
+    assert!(cluster.world.access_on_node(&first).owner_left);
+    cluster.exit(1, 0);
+    cluster.pass(10_000);
+    assert_eq!(cluster.states(), [Passed, v1::AttemptState::Pending]);
+    assert!(cluster.set().reason.contains("no longer a member of project `default`"));
+
+    let attempt = v1::transfer::Object::SandboxId(first.id);
+    cluster.world.transfer(attempt, "ada", "bob").expect_err("an attempt alone");
+    let set = v1::transfer::Object::RunSetId(cluster.set().id);
+    cluster.world.transfer(set, "ada", "bob").unwrap();
+    cluster.pass(1000);
+    assert_eq!(cluster.states(), [Passed, v1::AttemptState::Running]);
+    assert_eq!(cluster.set().reason, "");
+    let sandboxes = cluster.world.core.state().sandboxes.after(None);
+    let mut of_set = sandboxes
+        .filter_map(|(_, record)| record.sandbox.as_ref())
+        .filter(|sandbox| sandbox.run_set == "fan");
+    assert!(of_set.all(|sandbox| sandbox.owner == "bob"));
+}
+
+#[test]
 fn invalid_sets_are_refused_and_create_nothing() {
     let mut cluster = Cluster::new(&[4]);
     cluster.create(Cluster::sandbox_spec("taken-2")).unwrap();

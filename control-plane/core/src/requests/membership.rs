@@ -1,0 +1,154 @@
+//! The requests of and about users who have left a project.
+//!
+//! A former member still owns their sandboxes there. They can read, stop and remove them and take
+//! out their files, but cannot run anything in them or derive anything from them.
+
+use towline_proto::reason::Reason;
+use towline_proto::remedy::Remedy;
+use towline_proto::v1::resource::Status;
+use towline_proto::v1::resource_spec::Kind;
+use towline_proto::v1::{self, Desired, ResourceId, ResourceKind, TokenRole, command::What};
+
+use super::enrollment::is_local;
+use super::writes::{check_name, idempotency_for};
+use crate::control_plane::ControlPlane;
+use crate::input::{Caller, Request, RequestId, Role};
+use crate::raft::command::{OWNERSHIP, internal};
+use crate::raft::proposals::Waiter;
+use crate::refusal::Refusal;
+use crate::state::policies::key_of;
+
+/// Returns the refusal for the owner of a sandbox in a project that they have left.
+pub(super) fn left_project(sandbox: &v1::Sandbox) -> Refusal {
+    let v1::Sandbox { project, owner, .. } = sandbox;
+    let name = sandbox.spec.as_ref().map_or("", |spec| spec.name.as_str());
+    Refusal::precondition(format!(
+        "`{owner}` is no longer a member of project `{project}`, so nothing can run in sandbox \
+         `{project}/{name}`: sync or copy its files and remove it, or ask an operator to transfer it \
+         to a member. An operator can start it if it is stopped"
+    ))
+    .with_reason(Reason::Forbidden)
+    .with_remedy(Remedy::LeaveSandbox { sandbox: format!("{project}/{name}") })
+}
+
+/// Returns the ids of the sandboxes that a write runs, extends or derives something from.
+fn used_sandboxes(request: &Request) -> Vec<&Vec<u8>> {
+    fn served(spec: &v1::SandboxSpec) -> Option<&Vec<u8>> {
+        Some(&spec.service.as_ref()?.owner_id)
+    }
+    match request {
+        Request::SetDesired(set) if set.desired().is_up() => vec![&set.id],
+        Request::ForkSandbox(fork) => vec![&fork.id],
+        Request::ResizeSandbox(resize) => vec![&resize.id],
+        Request::SetAllowance(set) if !set.remove => vec![&set.id],
+        Request::CreateSandbox(create) => create.spec.iter().filter_map(served).collect(),
+        Request::CreateGang(gang) => gang.specs.iter().filter_map(served).collect(),
+        Request::CreateRunSet(create) => create.spec.iter().map(|spec| &spec.source_id).collect(),
+        Request::CreateScopedToken { request, .. } => {
+            request.scope.iter().flat_map(|scope| &scope.sandbox_ids).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
+impl ControlPlane {
+    /// Refuses a user's write that uses one of their sandboxes in a project that they have left.
+    pub(super) fn check_membership(
+        &self,
+        caller: &Caller,
+        request: &Request,
+    ) -> Result<(), Refusal> {
+        if caller.role != Role::User {
+            return Ok(());
+        }
+        let changed = self.changed_by_settings(caller, request);
+        let owned =
+            |id: &Vec<u8>| self.state.sandboxes.owned(id, &caller.name).ok()?.1.sandbox.as_ref();
+        let mut used = used_sandboxes(request).into_iter().filter_map(owned).chain(&changed);
+        match used.find(|sandbox| !self.state.is_member(&caller.name, &sandbox.project)) {
+            Some(sandbox) => Err(left_project(sandbox)),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the sandbox that a request of the declarative API runs or resizes.
+    fn changed_by_settings(&self, caller: &Caller, request: &Request) -> Option<v1::Sandbox> {
+        let Request::PutResource(put) = request else { return None };
+        let Kind::Sandbox(wanted) = put.spec.as_ref()?.kind.as_ref()? else { return None };
+        let current = self.state.resource(caller, put.id.as_ref()?).ok()?;
+        let Status::Sandbox(sandbox) = current.status? else { return None };
+        let shape = sandbox.spec.as_ref()?.shape?;
+        let is_resized = (wanted.cpus, wanted.memory_mib) != (shape.cpus, shape.memory_mib);
+        (wanted.desired() != Desired::Stopped || is_resized).then_some(sandbox)
+    }
+
+    /// Refuses a user who is revoked. The driver checks each certificate when a call arrives, but
+    /// the revocation may have been applied while the request waited.
+    pub(super) fn check_not_revoked(&self, caller: &Caller) -> Result<(), Refusal> {
+        let user = &caller.name;
+        // A recovery may have lost the user's return, so then only the certificate decides.
+        let is_revoked = matches!(caller.role, Role::User | Role::Operator)
+            && self.state.forgotten.is_empty()
+            && !is_local(user)
+            && self.state.revoked.has(TokenRole::User, user);
+        if !is_revoked {
+            return Ok(());
+        }
+        let message = format!(
+            "`{user}` was revoked: ask an operator for a new join token and log in with it"
+        );
+        Err(Refusal::unauthenticated(message)
+            .with_remedy(Remedy::CreateUserToken { user: user.clone() }))
+    }
+
+    /// Returns a policy or a ceiling of another project that binds one of the caller's sandboxes.
+    /// A client needs its file rules to sync that sandbox.
+    pub(super) fn rules_left_behind(
+        &self,
+        caller: &Caller,
+        id: &ResourceId,
+    ) -> Option<v1::Resource> {
+        if !matches!(id.kind(), ResourceKind::Policy | ResourceKind::Ceiling) {
+            return None;
+        }
+        let sandboxes = &self.state.sandboxes;
+        let key = key_of(id);
+        let mut bound =
+            sandboxes.references.under(&key).filter_map(|id| sandboxes.get(id)?.sandbox.as_ref());
+        bound.find(|sandbox| sandbox.owner == caller.name)?;
+        self.state.resource(&Caller { role: Role::Operator, name: caller.name.clone() }, id).ok()
+    }
+
+    /// Returns whether a deletion needs the command that records a user's removal. While a member
+    /// lacks it, only a user who is not revoked can be removed, and the record is made later.
+    pub(super) fn records_removal(&self, id: &ResourceId) -> bool {
+        id.kind() == ResourceKind::User
+            && (self.cluster_version() >= OWNERSHIP || self.state.is_revoked_user(&id.name))
+    }
+
+    /// Queues the record of a missed removal, ahead of the command that gives the name to a new user.
+    pub(super) fn separate_from_earlier_user(&mut self, name: &str) -> Result<(), Refusal> {
+        if !self.state.is_removal_missed(name) {
+            return Ok(());
+        }
+        if self.cluster_version() < OWNERSHIP {
+            return Err(self.version_skew());
+        }
+        self.pending.push((Waiter::Internal, internal(What::RecordRemoval(name.to_owned()))));
+        Ok(())
+    }
+
+    pub(super) fn transfer_ownership(
+        &mut self,
+        id: RequestId,
+        caller: &Caller,
+        request: v1::TransferOwnershipRequest,
+    ) -> Result<(), Refusal> {
+        let key = idempotency_for(caller, &request.idempotency_key, &request)?;
+        let transfer = request.transfer.unwrap_or_default();
+        check_name("the current owner", &transfer.from)?;
+        check_name("the new owner", &transfer.to)?;
+        self.queue_proposal(id, Some(key), What::Transfer(transfer));
+        Ok(())
+    }
+}
