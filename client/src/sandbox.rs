@@ -104,7 +104,13 @@ pub async fn ensure_running(
         _ if sandbox.desired() != Desired::Running => start(cluster, sandbox, printer).await?,
         _ => sandbox,
     };
-    wait_running(cluster, &sandbox, printer).await
+    let running = wait_running(cluster, &sandbox, printer).await?;
+    // The reason of a sandbox that has just started is a notice, such as that of a disk repair.
+    let notice = reason(&running);
+    if !notice.is_empty() {
+        printer.warning(format!("sandbox {}: {notice}", name(&running)));
+    }
+    Ok(running)
 }
 
 async fn start(

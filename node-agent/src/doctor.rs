@@ -29,6 +29,8 @@ pub use scanners::scanners;
 const PROGRAMS: &[(&str, Package, &str)] = &[
     ("mksquashfs", Package::SquashfsTools, "no image can be used"),
     ("mke2fs", Package::E2fsprogs, "sandbox disks cannot be created"),
+    ("e2fsck", Package::E2fsprogs, "damaged disks cannot be repaired"),
+    ("tune2fs", Package::E2fsprogs, "the disks of older sandboxes get no journal"),
     ("depmod", Package::Kmod, "guests have no /lib/modules"),
 ];
 /// Programs without which no sandbox can run.

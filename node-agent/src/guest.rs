@@ -519,9 +519,9 @@ fn configured(frame: Option<&Frame>) -> Result<String, GuestLinkError> {
     })?;
     let answer: GuestConfigured =
         frame.decode().map_err(|error| GuestLinkError::Protocol(error.to_string()))?;
-    match answer.error {
+    match &answer.error {
         None => Ok(sanitize(&answer.warning)),
-        Some(error) => Err(GuestLinkError::Refused(sanitize(&error.message))),
+        Some(error) => Err(GuestLinkError::refused(answer.disk_fault(), sanitize(&error.message))),
     }
 }
 

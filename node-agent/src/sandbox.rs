@@ -2,7 +2,8 @@
 //!
 //! [`driver`] owns the core's event loop, and [`executor`] prepares, starts, pauses and destroys
 //! sandboxes for it. The other modules hold fork snapshots, the pool of ready guests, the
-//! initial upload of a folder, the guest configuration and the cleanup after a crash.
+//! initial upload of a folder, the guest configuration, the repair of disks and the cleanup after a
+//! crash.
 
 pub mod cleanup;
 pub mod driver;
@@ -10,4 +11,5 @@ pub mod executor;
 pub mod forks;
 pub mod guest_config;
 pub mod ready;
+mod repair;
 mod upload;

@@ -14,6 +14,7 @@
 //! - `local.manifest`: the manifest of its local image, if it has one.
 //! - `local.cutoff.v1`: if that was reused, the time of its validation, in decimal Unix nanoseconds.
 //! - `crashes`: the number of node agent crashes that it has caused.
+//! - `repaired`: a notice for the user, from a repair of its disk until its guest has started.
 //! - `saving`: a marker that exists while it is saved for a fork.
 //! - `access`: its rules, unless they are plain `public` or `none` (see `access.rs`).
 //! - `ca.pem`: the certificate and key of the CA that its guest trusts, if it has one.
@@ -43,6 +44,7 @@ const SPEC: &str = "spec";
 const STATE: &str = "state";
 const REGISTERED: &str = "node";
 const CRASHES: &str = "crashes";
+const REPAIRED: &str = "repaired";
 const SAVING: &str = "saving";
 const LINK_PORT: &str = "link_port";
 
@@ -231,6 +233,28 @@ impl SandboxDir {
         self.root.join(UPPER)
     }
 
+    /// Durably replaces the writable disk with a file, while no VM uses it.
+    pub(crate) fn replace_disk(&self, with: &Path) -> Result<(), StoreError> {
+        fs::rename(with, self.upper()).map_err(failed("replace", &self.upper()))?;
+        let flushed = File::open(&self.root).and_then(|dir| dir.sync_all());
+        flushed.map_err(failed("write", &self.root))?;
+        // A ready guest's directory has a second name for the old disk.
+        self.taken().map_or(Ok(()), |folder| remove_file(&folder.join(UPPER)))
+    }
+
+    /// Returns the notice of a disk repair after which the sandbox has not run yet.
+    pub(crate) fn repair_notice(&self) -> Option<String> {
+        fs::read_to_string(self.root.join(REPAIRED)).ok()
+    }
+
+    /// Writes that notice durably, or removes it.
+    pub(crate) fn set_repair_notice(&self, notice: Option<&str>) -> Result<(), StoreError> {
+        match notice {
+            Some(notice) => write(&self.root, REPAIRED, notice.as_bytes()),
+            None => remove_file(&self.root.join(REPAIRED)),
+        }
+    }
+
     /// Returns the path of the time at which a reused manifest was validated.
     pub(crate) fn local_cutoff(&self) -> PathBuf {
         self.root.join("local.cutoff.v1")
@@ -341,10 +365,7 @@ impl SandboxDir {
         if let Some(bytes) = bytes {
             return write(&self.root, ACCESS, bytes);
         }
-        match fs::remove_file(self.access()) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            result => result.map_err(failed("remove", &self.access())),
-        }
+        remove_file(&self.access())
     }
 
     /// Returns the path of the sandbox's CA.
@@ -380,12 +401,7 @@ impl SandboxDir {
         let taken = self.taken();
         let mut freed = disk_use(&self.root);
         for path in [self.root.join(SPEC), self.upper()] {
-            match fs::remove_file(&path) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    return Err(failed("remove", &path)(error));
-                }
-                _ => {}
-            }
+            remove_file(&path)?;
         }
         // A claimed disk has one hard link left. The symlink to its directory is removed last.
         freed += taken.as_deref().map_or(0, disk_use);
@@ -398,6 +414,14 @@ impl SandboxDir {
             }
         }
         Ok(freed)
+    }
+}
+
+/// Removes a file, if it exists.
+fn remove_file(path: &Path) -> Result<(), StoreError> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result.map_err(failed("remove", path)),
     }
 }
 

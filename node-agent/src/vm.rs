@@ -19,6 +19,7 @@ pub mod process;
 mod procfs;
 pub mod qemu;
 mod qmp;
+pub(crate) mod repair_tools;
 pub mod seal;
 mod template;
 pub(crate) mod template_queue;
@@ -64,6 +65,14 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
         _gpus: &'a GpuDevices,
     ) -> BoxFuture<'a, Result<Vm, HypervisorError>> {
         Box::pin(async { Err(HypervisorError::Spec("this driver has no GPUs".into())) })
+    }
+
+    /// Like `boot`, for a guest that repairs its writable disk instead of mounting it.
+    fn boot_for_repair<'a>(
+        &'a self,
+        spec: &'a VmSpec,
+    ) -> BoxFuture<'a, Result<Vm, HypervisorError>> {
+        self.boot(spec)
     }
 
     /// Starts a VM from the template of its shape: a guest saved after its hello, before it had an
@@ -152,6 +161,20 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
     /// Returns this driver's VMs whose directory under `folder` has been deleted.
     fn strays(&self, _folder: &Path) -> Vec<Vm> {
         Vec::new()
+    }
+}
+
+/// A VM that is killed on drop.
+#[derive(Debug)]
+pub(crate) struct KillOnDrop(pub(crate) Option<Arc<Vm>>);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        if let Some(vm) = self.0.take()
+            && let Err(error) = vm.kill()
+        {
+            tracing::error!(%error, dir = %vm.dir().display(), "vm could not be killed");
+        }
     }
 }
 

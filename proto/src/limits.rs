@@ -118,3 +118,14 @@ pub const SCAN_DATABASE_MAX: u64 = 4 << 30;
 pub const LINK_LIFE: Duration = Duration::from_secs(5 * 60);
 /// Lifetime of a session of the HTTP API.
 pub const SESSION_LIFE: Duration = Duration::from_secs(12 * 3600);
+
+/// Problems that the report of a disk repair lists.
+pub const REPAIR_PROBLEMS_MAX: usize = 100;
+/// The smallest journal of an ext4 file system with blocks of 4 KiB.
+pub const JOURNAL_MIB_MIN: u64 = 4;
+
+/// Returns the size of the journal for a file system of this size. It is smaller than mke2fs would
+/// choose, because it comes to occupy the node's disk and is copied by each fork.
+pub fn journal_mib(size_mib: u64) -> u64 {
+    (size_mib / 64).clamp(JOURNAL_MIB_MIN, 64)
+}

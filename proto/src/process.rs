@@ -42,6 +42,9 @@ pub struct ProcessSetup {
     /// The files of their driver.
     #[prost(message, repeated, tag = "7")]
     pub driver_files: Vec<DriverFile>,
+    /// Provide `upper` as a block device to repair, instead of mounting it.
+    #[prost(bool, tag = "8")]
+    pub repair_disk: bool,
 }
 
 /// Number of user and group ids mapped into a sandbox.

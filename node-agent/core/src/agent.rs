@@ -443,6 +443,7 @@ fn target(input: &Input) -> Option<(SandboxId, Option<Run>)> {
         | Input::VmStarted { sandbox, run, .. }
         | Input::VmFailed { sandbox, run, .. }
         | Input::VmSaving { sandbox, run }
+        | Input::DiskRepairing { sandbox, run }
         | Input::VmPaused { sandbox, run }
         | Input::PauseFailed { sandbox, run, .. }
         | Input::VmResumed { sandbox, run }
@@ -480,6 +481,7 @@ fn dispatch(sandbox: &mut Sandbox, input: Input, cx: &mut Context<'_>) {
             sandbox.vm_started(driver, isolation, start, cx);
         }
         Input::VmSaving { .. } => sandbox.vm_saving(cx),
+        Input::DiskRepairing { .. } => sandbox.disk_repairing(cx),
         Input::VmPaused { .. } => sandbox.vm_paused(cx),
         Input::PauseFailed { reason, .. } => sandbox.pause_failed(&reason, cx),
         Input::VmResumed { .. } => sandbox.vm_resumed(cx),

@@ -363,6 +363,13 @@ pub enum Input {
         /// The run number.
         run: Run,
     },
+    /// The VM cannot start yet: its disk is being repaired.
+    DiskRepairing {
+        /// The sandbox.
+        sandbox: SandboxId,
+        /// The run number.
+        run: Run,
+    },
     /// The VM is paused with its memory intact.
     VmPaused {
         /// The sandbox.

@@ -25,7 +25,9 @@ use towline_streams::{
 };
 
 use crate::boot::Kernel;
-use crate::configure::{configure, set_clock};
+use crate::configure::{blocking, configure, set_clock};
+use crate::disk_check;
+use crate::disk_repair;
 use crate::fork;
 use crate::fuse;
 use crate::net::Network;
@@ -154,7 +156,13 @@ async fn serve_control(
             frame = reader.next() => {
                 let Some(frame) = frame? else { return Ok(()) };
                 if frame.is(FrameKind::Configure) {
-                    begin_configure(agent, decode(&frame)?);
+                    let message: GuestConfigure = decode(&frame)?;
+                    if message.repair_disk {
+                        let answer = repair_disk(message, agent.kernel).await;
+                        writer.send_message(FrameKind::Configured, &answer).await?;
+                        continue;
+                    }
+                    begin_configure(agent, message);
                     reply_pending = true;
                     stage.mark_changed();
                 } else if frame.is(FrameKind::Command) {
@@ -169,15 +177,13 @@ async fn serve_control(
                 changed.map_err(io::Error::other)?;
                 let now = stage.borrow_and_update().clone();
                 services = ready(&now);
-                let error = match now {
+                let answer = match now {
                     Stage::Unconfigured | Stage::Configuring => continue,
-                    Stage::Ready(_) => None,
-                    Stage::Failed(refusal) => Some(refusal.to_message()),
+                    Stage::Ready(services) => configured(&services),
+                    Stage::Failed(refusal) => refused(&refusal),
                 };
                 if std::mem::take(&mut reply_pending) {
-                    let gpus = services.as_ref().and_then(|services| services.gpus.as_ref());
-                    let warning = gpus.map(|gpus| gpus.warning.clone()).unwrap_or_default();
-                    writer.send_message(FrameKind::Configured, &GuestConfigured { error, warning }).await?;
+                    writer.send_message(FrameKind::Configured, &answer).await?;
                 }
             }
             event = next_event(services.as_ref()) => {
@@ -189,6 +195,36 @@ async fn serve_control(
                 }
             }
         }
+    }
+}
+
+fn configured(services: &Services) -> GuestConfigured {
+    let gpus = services.gpus.as_ref().map(|gpus| gpus.warning.as_str());
+    let warnings = gpus.into_iter().chain(disk_check::warning());
+    let warnings: Vec<_> = warnings.filter(|warning| !warning.is_empty()).collect();
+    GuestConfigured { warning: warnings.join("; "), ..GuestConfigured::default() }
+}
+
+fn refused(refusal: &Refusal) -> GuestConfigured {
+    GuestConfigured {
+        error: Some(refusal.to_message()),
+        disk_fault: disk_check::fault().into(),
+        ..GuestConfigured::default()
+    }
+}
+
+/// Repairs the disk. The guest stays unconfigured, and the node then ends it.
+async fn repair_disk(message: GuestConfigure, kernel: Kernel) -> GuestConfigured {
+    let repair = async {
+        if kernel == Kernel::Own {
+            set_clock(message.unix_ns)?;
+        }
+        let report = blocking(move || disk_repair::run(&message, kernel)).await;
+        report.map_err(|error| Refusal::new(StreamErrorCode::Internal, error.to_string()))
+    };
+    match repair.await {
+        Ok(report) => GuestConfigured { repair: Some(report), ..GuestConfigured::default() },
+        Err(refusal) => refused(&refusal),
     }
 }
 

@@ -13,6 +13,8 @@ use crate::boot::{self, Kernel};
 use crate::containers::{self, Engine};
 use crate::credentials::RootFiles;
 use crate::diff::Trees;
+use crate::disk_check;
+use crate::disk_repair;
 use crate::exec::ExecTable;
 use crate::refusal::Refusal;
 use crate::root::{self, RootSpec};
@@ -49,6 +51,10 @@ pub async fn configure(
     let hostname = checked_hostname(&configure.hostname)?;
     rustix::system::sethostname(hostname.as_bytes())
         .map_err(|error| Refusal::io("cannot set the hostname", &error.into()))?;
+    let (docker, require_journal) = (configure.docker, configure.require_journal);
+    blocking(move || disk_check::check(kernel, docker, require_journal))
+        .await
+        .map_err(|error| Refusal::io("cannot use the disk", &error))?;
     let spec = RootSpec {
         kernel,
         layers: configure.layers,
@@ -65,6 +71,16 @@ pub async fn configure(
         .map_err(|error| Refusal::io("cannot mount the root file system", &error))?;
     let files = RootFiles::beneath(mounted.descriptor);
     let mut made = vec![spec.folder.clone(), spec.cwd.clone()];
+    if configure.disk_was_repaired {
+        let unix_ns = configure.unix_ns;
+        blocking(move || disk_repair::renew_incarnation(unix_ns))
+            .await
+            .map_err(|error| Refusal::io("cannot record the disk's repair", &error))?;
+    }
+    match blocking(disk_repair::mount_lost_files).await {
+        Ok(has_files) => made.extend(has_files.then(|| disk_repair::LOST_AND_FOUND.into())),
+        Err(error) => crate::agent::log(&format!("cannot mount /lost+found: {error}")),
+    }
     blocking(|| root::announce_fork(Path::new(root::ROOT), ""))
         .await
         .map_err(|error| Refusal::io("cannot create /run/towline", &error))?;

@@ -21,9 +21,10 @@ use std::os::fd::OwnedFd;
 
 use towline_proto::v1::{DockerSpec, User};
 
-pub(crate) use disk::close as close_disk;
+pub(crate) use disk::{attach as attach_disk, close as close_disk, offset as disk_offset};
 pub(crate) use engine::{CGROUP, Engine};
 pub(crate) use machine::delegate_cgroups;
+pub(crate) use modules::enable as enable_modules;
 pub use modules::{MODPROBE, run_modprobe};
 pub use runtime::{is_runtime, run_runtime};
 

@@ -19,6 +19,8 @@ pub mod copy;
 pub mod credentials;
 mod dial;
 pub mod diff;
+mod disk_check;
+mod disk_repair;
 mod disks;
 pub mod events;
 pub mod exec;

@@ -17,6 +17,7 @@ use towline_proto::v1::{GitIdentity, User};
 
 use crate::boot::{Kernel, mount};
 use crate::credentials::RootFiles;
+use crate::disk_check::{self, Condition};
 use crate::disks::Disks;
 use crate::{fuse, gitconfig};
 
@@ -99,8 +100,8 @@ fn mount_upper(disks: &Disks) -> io::Result<()> {
     // Initialise the template's unwritten inode tables on demand, not in the background during the
     // first command.
     let kind = ("ext4", MountFlags::NOATIME, "noinit_itable");
-    disks.mount("upper", Path::new(UPPER), kind)?;
     let upper = Path::new(UPPER);
+    disks.mount("upper", upper, kind).inspect_err(|_| disk_check::record(Condition::Damaged))?;
     for folder in ["overlay/upper", "overlay/work", "folder", "spool", "names", "empty"] {
         fs::create_dir_all(upper.join(folder))?;
     }

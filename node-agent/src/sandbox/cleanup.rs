@@ -51,6 +51,8 @@ fn is_temporary(name: &str) -> bool {
 
 /// Kills VMs whose directory under `sandboxes` has been deleted. Nothing else would ever stop them.
 pub async fn kill_orphans(hypervisor: &dyn Hypervisor, sandboxes: &Path) {
+    // A VM that was repairing a disk runs in a temporary directory, and becomes an orphan here.
+    remove_in(sandboxes, Duration::ZERO, 1);
     for vm in hypervisor.strays(sandboxes) {
         let pid = vm.identity().pid;
         tracing::warn!(pid, dir = %vm.dir().display(), "killing a vm whose directory was removed");

@@ -11,6 +11,7 @@ mod gpus;
 mod pause;
 mod prepare;
 mod quarantine;
+mod repair;
 mod start;
 mod upload;
 

@@ -6,7 +6,7 @@
 //! resumed whatever the outcome: a fork never kills its source. A snapshot is renamed into place
 //! only when complete. The core decides which snapshots are retained.
 
-mod space;
+pub(super) mod space;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -96,6 +96,9 @@ impl ForkSnapshot {
     pub fn copy_disk_to(&self, to: &SandboxDir) -> Result<(), Failure> {
         space::check(&self.dir, 0, &self.dir.join(UPPER))?;
         disks::replace(&self.dir.join(UPPER), &to.upper()).map_err(disk_failure)?;
+        // A power cut must not leave the clone with part of its disk.
+        let flushed = fs::File::open(to.upper()).and_then(|disk| disk.sync_all());
+        flushed.map_err(|error| save_failure(&error))?;
         // Without this file, the fork's provenance says that it is incomplete.
         let _ = fs::copy(self.dir.join(HISTORY), to.history());
         for (name, own) in inherited(to) {

@@ -70,7 +70,7 @@ pub fn guest_configure(
         ca_certificate: Vec::new(),
         docker: disks::docker_mib(spec).map(|disk_mib| DockerSpec { disk_mib }),
         folder_from_image: spec.folder_from_image,
-        folder_index: Vec::new(),
+        ..GuestConfigure::default()
     };
     let size = configure.encoded_len();
     if size > FRAME_BODY_MAX {

@@ -24,7 +24,7 @@ use crate::sandbox::guest_config::random;
 use crate::store::{Store, UPPER, VM};
 use crate::vm::disks::{self, DiskError};
 use crate::vm::guest_link::{GuestLink, GuestLinkError};
-use crate::vm::{Hypervisor, HypervisorError, Hypervisors, Vm, VmSpec};
+use crate::vm::{Hypervisor, HypervisorError, Hypervisors, KillOnDrop, Vm, VmSpec};
 
 /// Timeout from spawn to hello. No sandbox is waiting for this guest.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(60);
@@ -59,20 +59,6 @@ pub struct ReadyGuest {
     pub link: GuestLink,
     vm: KillOnDrop,
     watcher: Option<AbortHandle>,
-}
-
-/// A VM that is killed on drop.
-#[derive(Debug)]
-struct KillOnDrop(Option<Arc<Vm>>);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        if let Some(vm) = self.0.take()
-            && let Err(error) = vm.kill()
-        {
-            tracing::error!(%error, dir = %vm.dir().display(), "ready guest could not be killed");
-        }
-    }
 }
 
 impl ReadyGuest {

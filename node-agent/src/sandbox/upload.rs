@@ -94,11 +94,11 @@ impl InitialUpload {
             None => {}
         }
         let (path, size_mib) = (disk.clone(), disks::own_mib(spec));
-        let format = move || match ext4::is_unfinished(&path)? {
-            true => {
-                FileSystem::create(&path, size_mib, unix_ns().cast_signed(), random()?)?.finish()
+        let format = move || {
+            if !ext4::is_unfinished(&path)? {
+                return Ok(());
             }
-            false => Ok(()),
+            disks::format_empty(&path, size_mib, unix_ns().cast_signed(), random()?)
         };
         let done = spawn_blocking(format).await.unwrap_or_else(|error| Err(error.into()));
         done.map_err(disks::failed("write", &disk))

@@ -1,5 +1,5 @@
-//! Writable disks: sparse files with an empty ext4 file system. Each is copied from a template that
-//! is built once per size, so a start does not wait for mke2fs.
+//! Writable disks: sparse files with an empty, journalled ext4 file system. Each is copied from a
+//! template that is built once per size, so a start does not wait for mke2fs.
 //!
 //! A disk is renamed into place only when it is complete. The host never mounts one.
 
@@ -10,10 +10,11 @@ use std::process::{Command, Stdio};
 
 use rustix::fs::{SeekFrom, ioctl_ficlone, seek};
 use tempfile::NamedTempFile;
+use towline_proto::limits::journal_mib;
 use towline_proto::v1::SandboxSpec;
 
 /// Version of the template; bump it when the file system options change.
-const LAYOUT: &str = "v1";
+const LAYOUT: &str = "v2";
 /// Smallest disk on which ext4 and an overlay are usable.
 pub const DISK_MIN_MIB: u64 = 16;
 const COPY_STEP: usize = 1 << 20;
@@ -86,13 +87,15 @@ pub(crate) fn create_unfinished(path: &Path, size_mib: u64) -> Result<(), DiskEr
     Ok(())
 }
 
+/// Writes an empty file system into the first `size_mib` of a disk with the node's own writer, as
+/// an initial upload without files does.
+pub fn format_empty(path: &Path, size_mib: u64, now_ns: i64, uuid: [u8; 16]) -> io::Result<()> {
+    super::ext4::FileSystem::create(path, size_mib, now_ns, uuid)?.finish()
+}
+
 /// Creates a sandbox's disk at `path`, unless the file exists. A Docker disk is a second file system
 /// at the end of the same file, so a fork copies both at one instant.
-pub(crate) fn create_for(
-    cache_dir: &Path,
-    path: &Path,
-    spec: &SandboxSpec,
-) -> Result<(), DiskError> {
+pub fn create_for(cache_dir: &Path, path: &Path, spec: &SandboxSpec) -> Result<(), DiskError> {
     let size_mib = spec.shape.unwrap_or_default().disk_mib;
     let Some(docker_mib) = docker_mib(spec).filter(|_| !path.exists()) else {
         return create(cache_dir, path, size_mib);
@@ -156,19 +159,21 @@ pub fn template(cache_dir: &Path, size_mib: u64) -> Result<PathBuf, DiskError> {
         .tempfile_in(&dir)
         .map_err(failed("create a file in", &dir))?;
     file.as_file().set_len(size_mib << 20).map_err(failed("size", &path))?;
-    format(file.path())?;
+    format(file.path(), size_mib)?;
     file.as_file().sync_all().map_err(failed("write", &path))?;
     file.persist(&path).map_err(|error| failed("write", &path)(error.error))?;
     Ok(path)
 }
 
-fn format(path: &Path) -> Result<(), DiskError> {
+fn format(path: &Path, size_mib: u64) -> Result<(), DiskError> {
     // Debian installs mke2fs outside an ordinary user's PATH.
     let path_env = std::env::var("PATH").unwrap_or_default() + ":/usr/sbin:/sbin";
     let output = Command::new("mke2fs")
         .env("PATH", path_env)
-        .args(["-q", "-F", "-t", "ext4", "-m", "0", "-O", "^has_journal"])
-        .args(["-E", "lazy_itable_init=1,nodiscard,root_owner=0:0", "-L", "towline"])
+        .args(["-q", "-F", "-t", "ext4", "-m", "0", "-L", "towline", "-O", "has_journal"])
+        .args(["-J", &format!("size={}", journal_mib(size_mib))])
+        // The file is sparse, so the inode tables and the journal are zero already.
+        .args(["-E", "lazy_itable_init=1,lazy_journal_init=1,nodiscard,root_owner=0:0"])
         .arg(path)
         .stdin(Stdio::null())
         .output()
@@ -263,6 +268,23 @@ mod tests {
         let check = Command::new("/sbin/e2fsck").args(["-n", "-f"]).arg(&disk).output();
         if let Ok(check) = check {
             assert!(check.status.success(), "{}", String::from_utf8_lossy(&check.stdout));
+        }
+    }
+
+    #[test]
+    fn disks_of_all_sizes_have_a_journal_despite_a_cached_template_without_one() {
+        if !Path::new("/sbin/dumpe2fs").exists() {
+            eprintln!("SKIPPED: mke2fs is not installed");
+            return;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("disks")).unwrap();
+        for size_mib in [DISK_MIN_MIB, 17, 511, 512, 20 << 10] {
+            fs::write(dir.path().join(format!("disks/ext4-{size_mib}-v1.img")), "").unwrap();
+            let disk = dir.path().join(format!("{size_mib}.img"));
+            create(dir.path(), &disk, size_mib).unwrap();
+            let shown = Command::new("/sbin/dumpe2fs").arg("-h").arg(&disk).output().unwrap();
+            assert!(String::from_utf8_lossy(&shown.stdout).contains("has_journal"), "{shown:?}");
         }
     }
 

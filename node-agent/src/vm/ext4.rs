@@ -8,6 +8,7 @@
 mod directory;
 mod groups;
 mod inode;
+mod journal;
 #[cfg(test)]
 mod tests;
 
@@ -87,9 +88,12 @@ impl FileSystem {
         let directory = |mode| Attributes { mode, uid: 0, gid: 0, mtime_ns: now_ns };
         let mut inodes = vec![None; FIRST_INODE as usize - 1];
         inodes[ROOT as usize - 1] = Some(Inode::new(FileType::Directory, directory(0o755)));
+        let mut blocks = Blocks { file, next: geometry.first_data_block(), buffer: Vec::new() };
+        let journal = journal::create(&mut blocks, size_mib, now_ns, uuid)?;
+        inodes[journal::JOURNAL as usize - 1] = Some(journal);
         let root = Directory { parent: ROOT, children: BTreeMap::new() };
         let mut new = Self {
-            blocks: Blocks { file, next: geometry.first_data_block(), buffer: Vec::new() },
+            blocks,
             geometry,
             now_ns,
             uuid,

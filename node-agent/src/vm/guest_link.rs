@@ -14,9 +14,11 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use towline_proto::backoff::Backoff;
 use towline_proto::frame::FrameKind;
-use towline_proto::limits::GUEST_PROTOCOL;
+use towline_proto::limits::{GUEST_PROTOCOL, REPAIR_PROBLEMS_MAX};
 use towline_proto::v1::stream_open::Kind;
-use towline_proto::v1::{GuestConfigure, GuestConfigured, GuestHello, StreamOpen};
+use towline_proto::v1::{
+    DiskFault, DiskRepair, GuestConfigure, GuestConfigured, GuestHello, StreamOpen,
+};
 use towline_streams::{
     FrameReader, FrameWriter, Incoming, Marker, MuxDriver, MuxHandle, MuxRecv, MuxSend, Priority,
 };
@@ -61,9 +63,30 @@ pub enum GuestLinkError {
     /// The guest agent could not apply its configuration.
     #[error("the guest could not be set up: {0}")]
     Refused(String),
+    /// The guest agent could not apply its configuration, and the disk needs a repair.
+    #[error("the guest could not be set up: {message}")]
+    Disk {
+        /// The state of the disk.
+        fault: DiskFault,
+        /// The guest agent's error.
+        message: String,
+    },
+    /// The guest agent could not repair the disk.
+    #[error("{0}")]
+    NotRepaired(String),
     /// An I/O error on the link.
     #[error("the guest link broke")]
     Io(#[from] io::Error),
+}
+
+impl GuestLinkError {
+    /// Returns the error for a configuration that a guest has refused with this sanitised message.
+    pub(crate) fn refused(fault: DiskFault, message: String) -> Self {
+        match fault {
+            DiskFault::Unspecified => Self::Refused(message),
+            DiskFault::NoJournal | DiskFault::Damaged => Self::Disk { fault, message },
+        }
+    }
 }
 
 /// The control stream of a session.
@@ -145,8 +168,41 @@ impl GuestLink {
         configure: &GuestConfigure,
         bound: Duration,
     ) -> Result<(), GuestLinkError> {
+        let what = "the guest to set itself up (disks, mounts)";
+        let answer = self.request(vm, configure, what, bound).await?;
+        match &answer.error {
+            None => Ok(()),
+            Some(error) => {
+                Err(GuestLinkError::refused(answer.disk_fault(), sanitize(&error.message)))
+            }
+        }
+    }
+
+    /// Sends a configuration with `repair_disk`, and waits for the guest's report.
+    pub(crate) async fn repair_disk(
+        &mut self,
+        vm: &Vm,
+        configure: &GuestConfigure,
+        bound: Duration,
+    ) -> Result<DiskRepair, GuestLinkError> {
+        let answer = self.request(vm, configure, "the guest to check the disk", bound).await?;
+        let Some(report) = answer.repair else {
+            let message = answer.error.unwrap_or_default().message;
+            return Err(GuestLinkError::NotRepaired(sanitize(&message)));
+        };
+        let problems = report.problems.iter().take(REPAIR_PROBLEMS_MAX);
+        Ok(DiskRepair { problems: problems.map(|text| sanitize(text)).collect(), ..report })
+    }
+
+    async fn request(
+        &mut self,
+        vm: &Vm,
+        configure: &GuestConfigure,
+        what: &'static str,
+        bound: Duration,
+    ) -> Result<GuestConfigured, GuestLinkError> {
         let deadline = Deadline::new(bound);
-        deadline.set_stage("the guest to set itself up (disks, mounts)");
+        deadline.set_stage(what);
         let control = &mut self.control;
         let work = async {
             control.commands.send_message(FrameKind::Configure, configure).await?;
@@ -155,12 +211,7 @@ impl GuestLink {
                 answer.filter(|frame| frame.is(FrameKind::Configured)).ok_or_else(|| {
                     GuestLinkError::Protocol("it did not answer CONFIGURE with CONFIGURED".into())
                 })?;
-            let configured: GuestConfigured =
-                frame.decode().map_err(|error| GuestLinkError::Protocol(error.to_string()))?;
-            match configured.error {
-                None => Ok(()),
-                Some(error) => Err(GuestLinkError::Refused(sanitize(&error.message))),
-            }
+            frame.decode().map_err(|error| GuestLinkError::Protocol(error.to_string()))
         };
         until_exit(vm, &deadline, work).await
     }

@@ -93,7 +93,12 @@ impl Process {
         Ok(Self { program, filter: filter::program()?, cgroups, capabilities })
     }
 
-    fn spawn(&self, spec: &VmSpec, gpus: Option<&GpuDevices>) -> Result<Vm, HypervisorError> {
+    fn spawn(
+        &self,
+        spec: &VmSpec,
+        gpus: Option<&GpuDevices>,
+        repair_disk: bool,
+    ) -> Result<Vm, HypervisorError> {
         spec.check()?;
         let io = HypervisorError::io;
         let dir = fs::canonicalize(&spec.dir).map_err(io("find", &spec.dir))?;
@@ -113,6 +118,7 @@ impl Process {
             filter: self.filter.clone(),
             devices: gpus.map(|gpus| gpus.nodes.clone()).unwrap_or_default(),
             driver_files: gpus.map(|gpus| gpus.files.clone()).unwrap_or_default(),
+            repair_disk,
         };
         let cgroup = self.cgroups.of(&dir);
         let limits = Limits {
@@ -179,7 +185,14 @@ impl Hypervisor for Process {
     }
 
     fn boot<'a>(&'a self, spec: &'a VmSpec) -> BoxFuture<'a, Result<Vm, HypervisorError>> {
-        Box::pin(async move { self.spawn(spec, None) })
+        Box::pin(async move { self.spawn(spec, None, false) })
+    }
+
+    fn boot_for_repair<'a>(
+        &'a self,
+        spec: &'a VmSpec,
+    ) -> BoxFuture<'a, Result<Vm, HypervisorError>> {
+        Box::pin(async move { self.spawn(spec, None, true) })
     }
 
     fn boot_with_gpus<'a>(
@@ -187,7 +200,7 @@ impl Hypervisor for Process {
         spec: &'a VmSpec,
         gpus: &'a GpuDevices,
     ) -> BoxFuture<'a, Result<Vm, HypervisorError>> {
-        Box::pin(async move { self.spawn(spec, Some(gpus)) })
+        Box::pin(async move { self.spawn(spec, Some(gpus), false) })
     }
 
     fn adopt(&self, dir: &Path) -> Result<Option<Vm>, HypervisorError> {

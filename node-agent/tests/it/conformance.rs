@@ -6,6 +6,7 @@
 
 #![allow(clippy::unwrap_used, clippy::print_stderr, reason = "a panic in a helper fails the test")]
 
+mod crash;
 mod fork;
 mod guest;
 mod helper;

@@ -48,6 +48,13 @@ impl Sandbox {
         }
     }
 
+    /// The disk is being repaired, which does not count against the boot's deadline.
+    pub(crate) fn disk_repairing(&mut self, cx: &Context<'_>) {
+        if matches!(self.stage, Stage::Booting { .. }) {
+            self.stage = Stage::Booting { deadline: cx.now + self.boot_timeout() };
+        }
+    }
+
     /// Kills a clone that an earlier node agent started and that may still have its source's
     /// identity.
     pub(crate) fn kill_unfinished_clone(&mut self, cx: &mut Context<'_>) {

@@ -862,6 +862,28 @@ fn an_oversized_reason_is_truncated_in_reports() {
 }
 
 #[test]
+fn a_start_waits_for_a_disk_repair_however_long_it_takes() {
+    let mut world = World::new();
+    world.connect();
+    world.assign(assignment(1, 1, 1, Desired::Running));
+    while !world.pending.iter().any(|effect| matches!(effect, Effect::StartVm { .. })) {
+        world.answer(0, true);
+    }
+    let run = world.core.run(id(1)).unwrap();
+    let is_killed =
+        |world: &World| world.pending.iter().any(|effect| matches!(effect, Effect::KillVm { .. }));
+    for _ in 0..5 {
+        world.input(Input::DiskRepairing { sandbox: id(1), run });
+        world.now += bounds::BOOT_TIMEOUT / 2;
+        world.input(Input::Tick);
+    }
+    assert!(!is_killed(&world));
+    world.now += bounds::BOOT_TIMEOUT;
+    world.input(Input::Tick);
+    assert!(is_killed(&world), "the deadline applies again after the repair");
+}
+
+#[test]
 fn adoption_waits_for_a_snapshot_however_long_it_takes() {
     let mut world = running();
     world.restart();

@@ -10,6 +10,7 @@ use rustix::mount::{MountFlags, mount_bind, mount_remount};
 
 use super::{in_folder, modules};
 use crate::boot;
+use crate::disk_check::{self, Condition};
 use crate::disks::Disks;
 use crate::process::loops;
 
@@ -27,16 +28,26 @@ const FREE_MIN: u64 = 2 * RESERVE_BYTES;
 
 /// Mounts the last `size_mib` of the sandbox's disk.
 pub(super) fn mount(size_mib: u64) -> io::Result<()> {
+    let device = attach(size_mib)?;
+    let source = device.path.to_string_lossy();
+    boot::mount(&source, Path::new(DATA), "ext4", MountFlags::NOATIME, "noinit_itable")
+        .inspect_err(|_| disk_check::record(Condition::Damaged))
+}
+
+/// Returns a device for the last `size_mib` of the sandbox's disk.
+pub(crate) fn attach(size_mib: u64) -> io::Result<loops::Loop> {
     modules::load("loop", c"max_loop=0")?;
     let disks = Disks::attach_one("upper")?;
     let mut whole = File::options().read(true).write(true).open(disks.get("upper")?)?;
-    let offset = whole.seek(SeekFrom::End(0))?.checked_sub(size_mib.saturating_mul(1 << 20));
+    let offset = offset(whole.seek(SeekFrom::End(0))?, size_mib)?;
+    loops::attach_from(&whole, offset)
+}
+
+/// Returns the start of a Docker disk of `size_mib` within a disk of `whole_bytes`.
+pub(crate) fn offset(whole_bytes: u64, size_mib: u64) -> io::Result<u64> {
+    let offset = whole_bytes.checked_sub(size_mib.saturating_mul(1 << 20));
     let offset = offset.filter(|offset| *offset > 0);
-    let offset =
-        offset.ok_or_else(|| io::Error::other("it must be smaller than the whole disk"))?;
-    let device = loops::attach_from(&whole, offset)?;
-    let source = device.path.to_string_lossy();
-    boot::mount(&source, Path::new(DATA), "ext4", MountFlags::NOATIME, "noinit_itable")
+    offset.ok_or_else(|| io::Error::other("the Docker disk must be smaller than the whole disk"))
 }
 
 /// Returns whether an earlier boot has prepared the disk for an engine.

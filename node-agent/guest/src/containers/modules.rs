@@ -19,7 +19,7 @@ const MODULES: &str = "/lib/modules";
 const PRELOADED: [&str; 2] = ["br_netfilter", "veth"];
 
 /// Mounts the modules disk and makes the kernel ask for the modules that it needs.
-pub(super) fn enable() -> io::Result<()> {
+pub(crate) fn enable() -> io::Result<()> {
     let disks = Disks::attach_one("modules")?;
     if !disks.has("modules") {
         return Ok(());

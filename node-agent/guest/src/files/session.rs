@@ -186,7 +186,7 @@ impl Session {
         self.reported = self.hello_sequence;
         let ready = v1::FilesReady {
             protocol: self.version,
-            incarnation: birth.to_vec(),
+            incarnation: crate::disk_repair::incarnation(&birth),
             index: Some(index.state_at(self.reported)),
             packed: true,
             live: true,
@@ -194,6 +194,7 @@ impl Session {
             window_log: WINDOW_LOG,
             dependencies: true,
             initial: false,
+            owner: Some(v1::FilesOwner { uid: self.uid, gid: self.gid }),
         };
         wire.send(FilesKind::Ready, &ready)?;
         if hello.packed {

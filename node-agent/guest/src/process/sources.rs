@@ -8,14 +8,18 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use rustix::fs::{FlockOperation, Mode, OFlags, flock};
+use rustix::fs::{CWD, FileType, FlockOperation, Mode, OFlags, flock};
+use rustix::io::Errno;
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags};
 use towline_proto::process::ProcessSetup;
+use towline_proto::v1::DiskFault;
 
 use super::{context, ids, loops};
+use crate::disk_check::{self, Condition};
 
 /// Time allowed for the previous run's mount to be released.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
@@ -25,6 +29,8 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(super) struct Sources {
     layers: Vec<Source>,
     upper: Source,
+    /// If the disk is to be repaired: the host's id of the sandbox's root, who gets its device.
+    repairer: Option<u32>,
 }
 
 enum Source {
@@ -41,16 +47,39 @@ impl Sources {
             })
         };
         let layers = setup.layers.iter().map(|path| open(path, false)).collect::<Result<_, _>>()?;
-        Ok(Self { layers, upper: open(&setup.upper, true)? })
+        let repairer = setup.first_id.filter(|_| setup.repair_disk);
+        Ok(Self { layers, upper: open(&setup.upper, true)?, repairer })
     }
 
-    /// Mounts each layer under its index and the writable disk as `upper` in `folder`.
+    /// Mounts each layer under its index and the writable disk as `upper` in `folder`. A damaged
+    /// disk stays unmounted, and the sandbox's configuration is then refused.
     pub(super) fn mount(&self, folder: &Path, users: Option<&OwnedFd>) -> io::Result<()> {
         for (index, layer) in self.layers.iter().enumerate() {
             layer.mount("squashfs", &folder.join(index.to_string()), users)?;
         }
-        self.upper.mount("ext4", &folder.join("upper"), users)
+        let upper = folder.join("upper");
+        if let Source::Image(file) = &self.upper {
+            if let Some(owner) = self.repairer {
+                return provide_device(file, &upper, owner);
+            }
+            disk_check::record(Condition::read(file, 0)?);
+        }
+        let is_damaged = || disk_check::fault() == DiskFault::Damaged;
+        if is_damaged() {
+            return Ok(());
+        }
+        let mounted = self.upper.mount("ext4", &upper, users);
+        if is_damaged() { Ok(()) } else { mounted }
     }
+}
+
+/// Creates a block device for a disk at `path`, which lasts as long as this process.
+fn provide_device(disk: &File, path: &Path, owner: u32) -> io::Result<()> {
+    let device = loops::attach(disk, true).map_err(context("loop device"))?;
+    let number = device.path.metadata()?.rdev();
+    rustix::fs::mknodat(CWD, path, FileType::BlockDevice, Mode::from_raw_mode(0o600), number)?;
+    std::mem::forget(device);
+    std::os::unix::fs::chown(path, Some(owner), Some(owner))
 }
 
 fn open(path: &Path, writable: bool) -> io::Result<Source> {
@@ -93,7 +122,7 @@ impl Source {
                     })?;
                 }
                 let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH;
-                rustix::mount::move_mount(&mount, "", rustix::fs::CWD, at, flags)
+                rustix::mount::move_mount(&mount, "", CWD, at, flags)
                     .map_err(context("cannot attach a disk"))
             }
         }
@@ -102,8 +131,7 @@ impl Source {
 
 /// Creates a detached mount of a device.
 fn mount_image(kind: &'static str, device: &Path, writable: bool) -> io::Result<OwnedFd> {
-    let failed =
-        |error: rustix::io::Errno| io::Error::other(format!("cannot mount {kind}: {error}"));
+    let failed = |error: Errno| io::Error::other(format!("cannot mount {kind}: {error}"));
     let fs = rustix::mount::fsopen(kind, FsOpenFlags::FSOPEN_CLOEXEC).map_err(failed)?;
     rustix::mount::fsconfig_set_string(&fs, "source", device).map_err(failed)?;
     let mut attributes = MountAttrFlags::MOUNT_ATTR_NODEV;
@@ -115,6 +143,10 @@ fn mount_image(kind: &'static str, device: &Path, writable: bool) -> io::Result<
         rustix::mount::fsconfig_set_flag(&fs, "ro").map_err(failed)?;
         attributes |= MountAttrFlags::MOUNT_ATTR_RDONLY;
     }
-    rustix::mount::fsconfig_create(&fs).map_err(failed)?;
+    let created = rustix::mount::fsconfig_create(&fs);
+    if writable && matches!(created, Err(Errno::UCLEAN | Errno::BADMSG | Errno::INVAL)) {
+        disk_check::record(Condition::Damaged);
+    }
+    created.map_err(failed)?;
     rustix::mount::fsmount(&fs, FsMountFlags::FSMOUNT_CLOEXEC, attributes).map_err(failed)
 }

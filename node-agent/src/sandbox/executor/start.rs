@@ -17,6 +17,7 @@ use towline_telemetry::trace::Span;
 
 use super::gpus::GPU_START_TIMEOUT;
 use super::pause::{VMM_COMMAND_TIMEOUT, failure_reason};
+use super::repair::StartError;
 use super::{EffectExecutor, kill_and_wait};
 use crate::crashes;
 use crate::error::{chain, permanent, transient};
@@ -51,6 +52,13 @@ enum Greeting {
     Done(Box<GuestLink>),
 }
 
+/// The inputs for a guest that turns out to be unconfigured.
+struct Setup<'a> {
+    image: Option<&'a Image>,
+    upload: &'a mut InitialUpload,
+    require_journal: bool,
+}
+
 /// The way a VM was started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StartedBy {
@@ -82,7 +90,7 @@ impl EffectExecutor {
     pub async fn start(self: Arc<Self>, run: Run, assignment: Assignment) {
         let began = Instant::now();
         let step = self.traces.step("sandbox start", assignment.sandbox);
-        let result = step.instrument(self.start_vm(run, &assignment)).await;
+        let result = step.instrument(self.start_or_repair(run, &assignment)).await;
         let outcome = match &result {
             Ok(by) => by.as_str(),
             Err(failure) => {
@@ -124,11 +132,13 @@ impl EffectExecutor {
         self.notify(input).await;
     }
 
-    async fn start_vm(
+    /// Starts the VM. With `require_journal`, its guest refuses a disk that could have a journal.
+    pub(super) async fn start_vm(
         self: &Arc<Self>,
         run: Run,
         assignment: &Assignment,
-    ) -> Result<StartedBy, Failure> {
+        require_journal: bool,
+    ) -> Result<StartedBy, StartError> {
         let secret = random::<32>().map_err(|error| transient(&error))?;
         // A sandbox that has started before may have data on its disk, so it cannot take a ready
         // guest.
@@ -175,7 +185,8 @@ impl EffectExecutor {
             let vm = self.started_vm(assignment.sandbox, vm);
             let supervisor = self.supervisor(run, assignment, &vm, secret, Some(&image));
             let guest = Greeting::Within(GPU_START_TIMEOUT);
-            self.adopt_guest(supervisor, assignment, Some(&image), guest, &mut upload).await?;
+            let setup = Setup { image: Some(&image), upload: &mut upload, require_journal };
+            self.adopt_guest(supervisor, assignment, guest, setup).await?;
             return Ok(StartedBy::Boot);
         }
         let mut upload = None;
@@ -202,14 +213,15 @@ impl EffectExecutor {
             let vm = self.started_vm(assignment.sandbox, Arc::new(vm));
             let supervisor = self.supervisor(run, assignment, &vm, secret, Some(&image));
             let guest = Greeting::Within(bound);
-            self.adopt_guest(supervisor, assignment, Some(&image), guest, &mut upload).await
+            let setup = Setup { image: Some(&image), upload: &mut upload, require_journal };
+            self.adopt_guest(supervisor, assignment, guest, setup).await
         };
         let mut not_warm = false;
         if let Some(vm) = self.restore(driver.as_ref(), &spec).await {
             match adopt_guest(vm, WARM_HELLO_TIMEOUT).await {
                 Ok(()) => return Ok(StartedBy::Template),
-                Err(Failure { reason, .. }) => {
-                    let sandbox = assignment.sandbox;
+                Err(error) => {
+                    let (sandbox, reason) = (assignment.sandbox, error.unless_disk()?);
                     tracing::warn!(%sandbox, reason, "restored guest failed, booting instead");
                     not_warm = true;
                 }
@@ -287,7 +299,8 @@ impl EffectExecutor {
         let supervisor = self.supervisor(run, assignment, &vm, secret, Some(image));
         *upload = self.begin_upload(assignment, image);
         let guest = Greeting::Done(Box::new(link));
-        self.adopt_guest(supervisor, assignment, Some(image), guest, upload).await
+        let setup = Setup { image: Some(image), upload, require_journal: true };
+        self.adopt_guest(supervisor, assignment, guest, setup).await.map_err(|error| error.failure)
     }
 
     fn started_vm(&self, sandbox: SandboxId, vm: Arc<Vm>) -> Arc<Vm> {
@@ -337,7 +350,9 @@ impl EffectExecutor {
         let supervisor = self.supervisor(run, assignment, &vm, secret, image.as_ref());
         self.guests.usage.adopted(assignment.sandbox);
         let (guest, mut upload) = (Greeting::Within(ADOPT_TIMEOUT), InitialUpload::default());
-        self.adopt_guest(supervisor, assignment, image.as_ref(), guest, &mut upload).await?;
+        let setup = Setup { image: image.as_ref(), upload: &mut upload, require_journal: true };
+        let adopted = self.adopt_guest(supervisor, assignment, guest, setup).await;
+        adopted.map_err(|error| error.failure)?;
         Ok(StartedBy::Adopted)
     }
 
@@ -432,10 +447,9 @@ impl EffectExecutor {
         &self,
         supervisor: GuestSupervisor,
         assignment: &Assignment,
-        image: Option<&Image>,
         greeting: Greeting,
-        upload: &mut InitialUpload,
-    ) -> Result<(), Failure> {
+        setup: Setup<'_>,
+    ) -> Result<(), StartError> {
         let _part = Span::child_of_current("guest");
         let vm = Arc::clone(&supervisor.vm);
         let handshake = async {
@@ -462,21 +476,9 @@ impl EffectExecutor {
                     sent.await.map_err(|error| transient(&error))?;
                 }
             } else {
-                let image = image.ok_or_else(|| permanent("it has no image".into()))?;
-                self.finish_upload(assignment, upload).await?;
-                let mut configure = guest_configure(assignment, image, supervisor.secret)
-                    .map_err(|error| transient(&error))?;
-                configure.folder_index = upload.take_index();
-                supervisor.served.egress.access().add_trust(&mut configure);
-                configure.gpus = self.guest_gpus(assignment)?;
-                let is_slow = configure.gpus.is_some()
-                    || configure.folder_from_image
-                    || !configure.folder_index.is_empty();
-                let bound = if is_slow { GPU_START_TIMEOUT } else { CONFIGURE_TIMEOUT };
-                let configured = supervisor.configure(&mut link, &configure, bound);
-                opened = configured.await.map_err(|error| transient(&error))?;
+                opened = self.configure_guest(&supervisor, &mut link, assignment, setup).await?;
             }
-            Ok((link, opened))
+            Ok::<_, StartError>((link, opened))
         };
         let result = handshake.await;
         self.supervise_or_kill(supervisor, result).await?;
@@ -484,12 +486,45 @@ impl EffectExecutor {
         Ok(())
     }
 
+    /// Configures a guest, and returns the streams that it has opened meanwhile.
+    async fn configure_guest(
+        &self,
+        supervisor: &GuestSupervisor,
+        link: &mut GuestLink,
+        assignment: &Assignment,
+        Setup { image, upload, require_journal }: Setup<'_>,
+    ) -> Result<JoinSet<()>, StartError> {
+        let image = image.ok_or_else(|| permanent("it has no image".into()))?;
+        self.finish_upload(assignment, upload).await?;
+        let mut configure = guest_configure(assignment, image, supervisor.secret)
+            .map_err(|error| transient(&error))?;
+        configure.folder_index = upload.take_index();
+        supervisor.served.egress.access().add_trust(&mut configure);
+        configure.gpus = self.guest_gpus(assignment)?;
+        let dir = self.store.sandbox(assignment.sandbox);
+        let repair_notice = dir.repair_notice();
+        configure.disk_was_repaired = repair_notice.is_some();
+        configure.require_journal = require_journal;
+        let is_slow = configure.gpus.is_some()
+            || configure.folder_from_image
+            || !configure.folder_index.is_empty();
+        let bound = if is_slow { GPU_START_TIMEOUT } else { CONFIGURE_TIMEOUT };
+        let opened = supervisor.configure(link, &configure, bound).await?;
+        if let Some(notice) = repair_notice {
+            supervisor.served.notices.send_modify(|warning| {
+                *warning = if warning.is_empty() { notice } else { format!("{notice}; {warning}") };
+            });
+            dir.set_repair_notice(None).map_err(|error| transient(&error))?;
+        }
+        Ok(opened)
+    }
+
     /// Starts the supervisor if the handshake succeeded, and otherwise kills the VM.
-    pub(super) async fn supervise_or_kill(
+    pub(super) async fn supervise_or_kill<E>(
         &self,
         supervisor: GuestSupervisor,
-        result: Result<(GuestLink, JoinSet<()>), Failure>,
-    ) -> Result<(), Failure> {
+        result: Result<(GuestLink, JoinSet<()>), E>,
+    ) -> Result<(), E> {
         match result {
             Ok((link, opened)) => {
                 supervise(&self.guests, supervisor, link, opened);

@@ -14,22 +14,21 @@ use crate::error::permanent;
 /// Maximum memory that a fork saves. The source is paused while it is written.
 const SNAPSHOT_GIB_MAX: u64 = 256;
 /// Disk space left free for running sandboxes.
-const RESERVE_BYTES: u64 = 256 << 20;
+pub(crate) const RESERVE_BYTES: u64 = 256 << 20;
 
 /// Checks that `snapshot_bytes` of memory and a copy of `disk` can be written to `folder`.
 pub(super) fn check(folder: &Path, snapshot_bytes: u64, disk: &Path) -> Result<(), Failure> {
-    let measure = || {
-        let stat = rustix::fs::statvfs(folder)?;
-        io::Result::Ok((copy_bytes(disk, folder)?, stat.f_bavail.saturating_mul(stat.f_frsize)))
-    };
-    let (disk_bytes, free_bytes) = measure().map_err(|error| save_failure(&error))?;
+    let (disk_bytes, free_bytes) = measure(folder, disk).map_err(|error| save_failure(&error))?;
     refusal(snapshot_bytes, disk_bytes, free_bytes).map_or(Ok(()), |reason| Err(permanent(reason)))
 }
 
-/// Returns the space that a copy of `disk` takes in `folder`: none with reflinks.
-fn copy_bytes(disk: &Path, folder: &Path) -> io::Result<u64> {
+/// Returns the bytes that a copy of `disk` takes in `folder`, which are none with reflinks, and the
+/// bytes that are free there.
+pub(crate) fn measure(folder: &Path, disk: &Path) -> io::Result<(u64, u64)> {
+    let stat = rustix::fs::statvfs(folder)?;
     let used = fs::metadata(disk)?.blocks().saturating_mul(512);
-    Ok(if crate::vm::disks::has_reflinks(folder) { 0 } else { used })
+    let copy_bytes = if crate::vm::disks::has_reflinks(folder) { 0 } else { used };
+    Ok((copy_bytes, stat.f_bavail.saturating_mul(stat.f_frsize)))
 }
 
 fn refusal(snapshot_bytes: u64, disk_bytes: u64, free_bytes: u64) -> Option<String> {

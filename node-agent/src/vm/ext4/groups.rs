@@ -7,6 +7,7 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 
 use super::inode::{EXTRA_SIZE, INODE, Inode};
+use super::journal::JOURNAL;
 use super::{BLOCK, BLOCK_BYTES, FIRST_INODE, FileSystem, number, put};
 use crate::vm::disks::DISK_MIN_MIB;
 
@@ -22,8 +23,8 @@ const SMALL_MIB: u64 = 512;
 const INODES_UNINITIALISED: u16 = 1;
 const BLOCKS_UNINITIALISED: u16 = 2;
 
-/// `ext_attr`, `dir_index` and `sparse_super2`.
-const COMPATIBLE_FEATURES: u32 = 0x8 | 0x20 | 0x200;
+/// `has_journal`, `ext_attr`, `dir_index` and `sparse_super2`.
+const COMPATIBLE_FEATURES: u32 = 0x4 | 0x8 | 0x20 | 0x200;
 /// `filetype`, `extent` and `flex_bg`.
 const INCOMPATIBLE_FEATURES: u32 = 0x2 | 0x40 | 0x200;
 /// `sparse_super`, `large_file`, `huge_file`, `uninit_bg`, `dir_nlink` and `extra_isize`.
@@ -160,6 +161,7 @@ fn superblock(all: &FileSystem, free_inodes: u32) -> [u8; 1024] {
         (92, COMPATIBLE_FEATURES),
         (96, INCOMPATIBLE_FEATURES),
         (100, READ_ONLY_FEATURES),
+        (224, JOURNAL),
         (252, 1),   // The kernel hashes new directories with half MD4.
         (256, 0xc), // The mount options `user_xattr` and `acl`.
         (264, now), // The creation.

@@ -42,6 +42,8 @@ fn empty_file_systems_of_all_sizes_are_valid() {
     for size_mib in [16, 128, 129, 511, 512, 20 << 10, (200 << 10) + 1] {
         let Some((disk, all)) = create(size_mib) else { return };
         finish_and_check(disk.path(), all);
+        let features = String::from_utf8(debugfs(disk.path(), "features")).unwrap();
+        assert!(features.contains("has_journal"), "{features}");
     }
     assert!(![0, 15, 16 << 20, u64::MAX].into_iter().any(FileSystem::supports));
 }

@@ -1,0 +1,160 @@
+//! Decides from its superblocks whether the sandbox's disk can be used. The node has a refused disk
+//! repaired in another guest (see `disk_repair`), and then starts the sandbox again.
+
+use std::fs::File;
+use std::io::{self, Seek as _, SeekFrom};
+use std::os::unix::fs::FileExt as _;
+use std::sync::{Mutex, PoisonError};
+
+use towline_proto::limits::{JOURNAL_MIB_MIN, journal_mib};
+use towline_proto::v1::{DiskFault, DockerSpec};
+
+use crate::boot::Kernel;
+use crate::containers;
+use crate::disks::Disks;
+
+const SUPERBLOCK_OFFSET: u64 = 1024;
+const MAGIC: u32 = 0xef53;
+/// The state of a file system without errors. Without a journal, it also means a clean unmount.
+const STATE_VALID: u32 = 1;
+/// The state's bits for validity and for errors.
+const STATE_MASK: u32 = 3;
+const HAS_JOURNAL: u32 = 0x4;
+/// The kernel keeps 2 % of the blocks for itself, up to this number.
+const RESERVED_BLOCKS_MAX: u64 = 4096;
+
+/// The worst condition that was found since the boot.
+static WORST: Mutex<Condition> = Mutex::new(Condition::Sound);
+
+/// The condition of a file system, from the best to the worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Condition {
+    Sound,
+    /// It is clean, and has neither a journal nor room for one.
+    Full,
+    /// It is clean, and has room for a journal of this size.
+    NoJournal {
+        room_mib: u64,
+    },
+    Damaged,
+}
+
+impl Condition {
+    /// Reads the condition of the file system at `offset` in a disk.
+    pub(crate) fn read(disk: &File, offset: u64) -> io::Result<Self> {
+        let mut superblock = [0; 1024];
+        disk.read_exact_at(&mut superblock, offset + SUPERBLOCK_OFFSET)?;
+        Ok(Self::of(&superblock))
+    }
+
+    fn of(superblock: &[u8; 1024]) -> Self {
+        let word =
+            |at: usize| u32::from_le_bytes(std::array::from_fn(|byte| superblock[at + byte]));
+        let (magic, state) = (word(56) & 0xffff, word(56) >> 16);
+        let block_shift = word(24);
+        if magic != MAGIC || state & STATE_MASK != STATE_VALID || block_shift > 6 {
+            return Self::Damaged;
+        }
+        if word(92) & HAS_JOURNAL != 0 {
+            return Self::Sound;
+        }
+        let count = |low: usize, high: usize| u64::from(word(high)) << 32 | u64::from(word(low));
+        let (blocks, free_blocks) = (count(4, 336), count(12, 344));
+        let available = free_blocks.saturating_sub((blocks / 50).min(RESERVED_BLOCKS_MAX));
+        let mib = |blocks: u64| blocks >> (10 - block_shift);
+        // The journal leaves at least half of the available space to the workload.
+        let room_mib = journal_mib(mib(blocks)).min(mib(available) / 2);
+        if room_mib < JOURNAL_MIB_MIN { Self::Full } else { Self::NoJournal { room_mib } }
+    }
+}
+
+/// Records the condition of one of the disk's file systems.
+pub(crate) fn record(condition: Condition) {
+    let mut worst = WORST.lock().unwrap_or_else(PoisonError::into_inner);
+    *worst = condition.max(*worst);
+}
+
+fn worst() -> Condition {
+    *WORST.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Fails if the disk needs a repair. Blocks.
+pub(crate) fn check(
+    kernel: Kernel,
+    docker: Option<DockerSpec>,
+    require_journal: bool,
+) -> io::Result<()> {
+    // On a shared kernel, `process` has read the disk before mounting it.
+    if kernel == Kernel::Own {
+        let mut disk = File::open(Disks::attach(0)?.get("upper")?)?;
+        record(Condition::read(&disk, 0)?);
+        if let Some(docker) = docker {
+            let offset = containers::disk_offset(disk.seek(SeekFrom::End(0))?, docker.disk_mib)?;
+            record(Condition::read(&disk, offset)?);
+        }
+    }
+    match worst() {
+        Condition::Damaged => Err(io::Error::other("its file system is damaged")),
+        Condition::NoJournal { .. } if require_journal => {
+            Err(io::Error::other("its file system has no journal"))
+        }
+        Condition::NoJournal { .. } | Condition::Full | Condition::Sound => Ok(()),
+    }
+}
+
+/// Returns the fault of the disk that a repair would remove, if it has one.
+pub(crate) fn fault() -> DiskFault {
+    match worst() {
+        Condition::Damaged => DiskFault::Damaged,
+        Condition::NoJournal { .. } => DiskFault::NoJournal,
+        Condition::Full | Condition::Sound => DiskFault::Unspecified,
+    }
+}
+
+/// Returns a warning for a sandbox that runs without a journal.
+pub(crate) fn warning() -> Option<&'static str> {
+    match worst() {
+        Condition::Full => {
+            Some("its disk is too full for a journal: delete some files, then stop and start it")
+        }
+        Condition::NoJournal { .. } => Some("its disk has no journal; `tow events` shows why"),
+        Condition::Damaged | Condition::Sound => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    /// Returns the condition of a new file system, after debugfs has run a request on it.
+    fn condition(features: &str, size: &str, request: &str) -> Condition {
+        let disk = tempfile::NamedTempFile::new().unwrap();
+        let mut format = Command::new("/sbin/mke2fs");
+        format.args(["-qF", "-t", "ext4", "-O", features]).arg(disk.path()).arg(size);
+        assert!(format.output().unwrap().status.success());
+        let mut edit = Command::new("/sbin/debugfs");
+        edit.args(["-w", "-R", request]).arg(disk.path());
+        assert!(edit.output().unwrap().status.success());
+        Condition::read(disk.as_file(), 0).unwrap()
+    }
+
+    #[test]
+    fn the_superblock_decides_the_condition() {
+        let room = |room_mib| Condition::NoJournal { room_mib };
+        for (features, size, request, expected) in [
+            ("has_journal", "64M", "stats", Condition::Sound),
+            ("has_journal", "64M", "feature needs_recovery", Condition::Sound),
+            ("has_journal", "64M", "ssv state 3", Condition::Damaged),
+            ("^has_journal", "64M", "ssv state 0", Condition::Damaged),
+            ("^has_journal", "64M", "ssv magic 0", Condition::Damaged),
+            ("^has_journal", "16M", "stats", room(4)),
+            ("^has_journal", "1G", "stats", room(16)),
+            ("^has_journal", "1G", "ssv free_blocks_count 6656", room(5)),
+            ("^has_journal", "1G", "ssv free_blocks_count 4096", Condition::Full),
+        ] {
+            assert_eq!(condition(features, size, request), expected, "{features} {size} {request}");
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! The steps of a start whose guest refuses the disk: the [repair](crate::sandbox::repair), the
+//! second start, and what the user is told.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use towline_node_core::{Assignment, Failure, Input, Run};
+use towline_proto::ids::SandboxId;
+use towline_proto::v1::{DiskFault, DiskRepair};
+
+use super::EffectExecutor;
+use super::start::StartedBy;
+use crate::error::{chain, permanent, transient};
+use crate::sandbox::repair::{RepairError, repair_copy};
+use crate::vm::Hypervisor;
+use crate::vm::guest_link::GuestLinkError;
+use crate::vm::launch::blocking;
+
+/// Interval at which a repair postpones the deadline of its start.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(20);
+/// Characters of the first problem that the notice of a repair quotes.
+const QUOTE_MAX: usize = 110;
+
+/// The failure of one attempt to start a guest.
+#[derive(Debug)]
+pub(super) struct StartError {
+    pub(super) failure: Failure,
+    /// The fault that the guest found in the disk, if any.
+    pub(super) disk_fault: DiskFault,
+}
+
+impl From<Failure> for StartError {
+    fn from(failure: Failure) -> Self {
+        Self { failure, disk_fault: DiskFault::Unspecified }
+    }
+}
+
+impl From<GuestLinkError> for StartError {
+    fn from(error: GuestLinkError) -> Self {
+        let disk_fault = match error {
+            GuestLinkError::Disk { fault, .. } => fault,
+            _ => DiskFault::Unspecified,
+        };
+        Self { failure: transient(&error), disk_fault }
+    }
+}
+
+impl StartError {
+    /// Returns the reason if another way of starting the VM could succeed, and otherwise the error.
+    pub(super) fn unless_disk(self) -> Result<String, Self> {
+        if self.disk_fault == DiskFault::Unspecified { Ok(self.failure.reason) } else { Err(self) }
+    }
+}
+
+impl EffectExecutor {
+    /// Starts a sandbox's VM. If the guest refuses the disk, repairs that and starts the VM again.
+    pub(super) async fn start_or_repair(
+        self: &Arc<Self>,
+        run: Run,
+        assignment: &Assignment,
+    ) -> Result<StartedBy, Failure> {
+        let sandbox = assignment.sandbox;
+        let fault = match Box::pin(self.start_vm(run, assignment, true)).await {
+            Ok(by) => return Ok(by),
+            Err(error) if error.disk_fault == DiskFault::Unspecified => return Err(error.failure),
+            Err(error) => error.disk_fault,
+        };
+        let driver = self.driver(assignment)?;
+        let text = "checking its disk".to_owned();
+        self.notify(Input::GuestNotice { sandbox, run, text }).await;
+        let repaired = tokio::select! {
+            repaired = Box::pin(self.repair(driver.as_ref(), assignment)) => repaired,
+            never = self.postpone_deadline(sandbox, run) => match never {},
+        };
+        self.notify(Input::DiskRepairing { sandbox, run }).await;
+        self.notify(Input::GuestNotice { sandbox, run, text: String::new() }).await;
+        match repaired {
+            Ok(()) => {}
+            Err(error) if fault == DiskFault::Damaged => {
+                return Err(permanent(format!(
+                    "its disk is damaged and could not be repaired: {}; the disk is unchanged, and \
+                     `tow start` tries again",
+                    chain(&error)
+                )));
+            }
+            // A clean disk is as usable as it was before.
+            Err(error) => self.note(sandbox, &format!("no journal was added: {}", chain(&error))),
+        }
+        Box::pin(self.start_vm(run, assignment, false)).await.map_err(|error| {
+            let is_damaged = error.disk_fault == DiskFault::Damaged;
+            if is_damaged { permanent(error.failure.reason) } else { error.failure }
+        })
+    }
+
+    async fn postpone_deadline(&self, sandbox: SandboxId, run: Run) -> Infallible {
+        loop {
+            self.notify(Input::DiskRepairing { sandbox, run }).await;
+            tokio::time::sleep(PROGRESS_INTERVAL).await;
+        }
+    }
+
+    /// Replaces a sandbox's disk with a repaired copy.
+    async fn repair(
+        &self,
+        driver: &dyn Hypervisor,
+        assignment: &Assignment,
+    ) -> Result<(), RepairError> {
+        let sandbox = assignment.sandbox;
+        let dir = self.store.sandbox(sandbox);
+        let copy = repair_copy(driver, &assignment.spec, dir.upper()).await?;
+        let report = &copy.report;
+        // Nothing is awaited from here on, so a cancelled start cannot replace the disk of the next.
+        if report.repaired {
+            dir.set_repair_notice(Some(&notice(&assignment.spec.name, report)))?;
+            self.note(sandbox, &format!("disk repair: {} problems found", report.problem_count));
+        }
+        for problem in &report.problems {
+            self.note(sandbox, &format!("disk repair: {problem}"));
+        }
+        blocking(|| dir.replace_disk(&copy.path()))?;
+        if report.journal_added {
+            self.note(sandbox, "the disk was checked and given a journal");
+        }
+        Ok(())
+    }
+
+    /// Writes to the sandbox's feed and to the node's log.
+    fn note(&self, sandbox: SandboxId, text: &str) {
+        tracing::info!(%sandbox, text, "disk");
+        self.feeds.of(sandbox).note(text);
+    }
+}
+
+/// Describes a repair for the user.
+fn notice(name: &str, report: &DiskRepair) -> String {
+    let mut text = format!("its disk was damaged and has been repaired (see `tow events {name}`)");
+    if let Some(first) = report.problems.first() {
+        let first: String = first.chars().take(QUOTE_MAX).collect();
+        text += &format!("; problem 1 of {}: {first}", report.problem_count);
+    }
+    text
+}
