@@ -2,6 +2,7 @@
 //!
 //! A project's own configuration is never edited: a sandbox can write that folder.
 
+pub mod flags;
 mod json;
 mod toml;
 
@@ -43,6 +44,15 @@ pub struct Entry {
     pub keep_args: bool,
     /// Variables for the program. Those of an existing entry are kept.
     pub env: Vec<(String, String)>,
+}
+
+/// The command line of an entry that a configuration already has.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Installed {
+    /// The program. Empty if the entry names none.
+    pub command: String,
+    /// Its arguments.
+    pub args: Vec<String>,
 }
 
 /// The reason why a configuration was left unchanged.
@@ -87,6 +97,16 @@ impl Client {
             Self::Codex => or_home("CODEX_HOME", ".codex")?.join("config.toml"),
             Self::Gemini => or_home("GEMINI_CLI_HOME", "")?.join(".gemini/settings.json"),
         })
+    }
+
+    /// Returns the command line of the server `name`, which is empty if there is no such entry.
+    pub fn installed(self, file: &str, name: &str) -> Result<Installed, InstallError> {
+        let text = file.strip_prefix(BYTE_ORDER_MARK).unwrap_or(file);
+        match self {
+            Self::Codex => toml::installed(text, name),
+            Self::VsCode => json::installed(text, "servers", name),
+            Self::Claude | Self::Cursor | Self::Gemini => json::installed(text, "mcpServers", name),
+        }
     }
 
     /// Returns a configuration with the entry added or updated, and the entry's arguments in it.

@@ -4,7 +4,30 @@ use jsonc_parser::ParseOptions;
 use jsonc_parser::cst::{CstInputValue, CstObject, CstRootNode};
 use serde_json::Value;
 
-use super::{Entry, InstallError, URL_KEYS};
+use super::{Entry, InstallError, Installed, URL_KEYS};
+
+fn parse(text: &str) -> Result<CstRootNode, InstallError> {
+    let options = ParseOptions {
+        allow_loose_object_property_names: false,
+        allow_missing_commas: false,
+        allow_single_quoted_strings: false,
+        ..ParseOptions::default()
+    };
+    let text = if text.trim().is_empty() { "{}\n" } else { text };
+    CstRootNode::parse(text, &options).map_err(|error| InstallError::Syntax(error.into()))
+}
+
+/// Reads the entry `name` in the object `servers`.
+pub(super) fn installed(text: &str, servers: &str, name: &str) -> Result<Installed, InstallError> {
+    let root = parse(text)?;
+    let server = root.object_value().and_then(|top| top.object_value(servers)?.object_value(name));
+    let member = |key: &str| server.as_ref()?.get(key)?.to_serde_value();
+    let args = member("args").map(serde_json::from_value::<Vec<String>>).transpose();
+    Ok(Installed {
+        command: member("command").as_ref().and_then(Value::as_str).unwrap_or_default().into(),
+        args: args.map_err(|_| InstallError::Type("args".into()))?.unwrap_or_default(),
+    })
+}
 
 /// Adds or updates the entry in the object `servers`. `has_type` means that it names its transport.
 pub(super) fn edit(
@@ -13,14 +36,7 @@ pub(super) fn edit(
     has_type: bool,
     entry: &Entry,
 ) -> Result<(String, Vec<String>), InstallError> {
-    let options = ParseOptions {
-        allow_loose_object_property_names: false,
-        allow_missing_commas: false,
-        allow_single_quoted_strings: false,
-        ..ParseOptions::default()
-    };
-    let text = if text.trim().is_empty() { "{}\n" } else { text };
-    let root = CstRootNode::parse(text, &options).map_err(|it| InstallError::Syntax(it.into()))?;
+    let root = parse(text)?;
     let top = root.object_value_or_create();
     let top = top.ok_or_else(|| InstallError::Type("the top level".into()))?;
     let server = object(&object(&top, servers)?, &entry.name)?;

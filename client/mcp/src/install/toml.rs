@@ -2,19 +2,39 @@
 
 use toml_edit::{Array, DocumentMut, Item, Table, TableLike, Value};
 
-use super::{Entry, InstallError, URL_KEYS};
+use super::{Entry, InstallError, Installed, URL_KEYS};
 
 /// The time that Codex allows a call, above the longest timeout of a tool. Its default is a minute.
 const TOOL_TIMEOUT_S: i64 = 3700;
 
-/// Adds or updates the entry in the table `mcp_servers`.
-pub(super) fn edit(text: &str, entry: &Entry) -> Result<(String, Vec<String>), InstallError> {
+fn parse(text: &str) -> Result<DocumentMut, InstallError> {
     // The parser's own message quotes the line, which may hold a secret.
-    let mut document: DocumentMut = text.parse().map_err(|error: toml_edit::TomlError| {
+    text.parse().map_err(|error: toml_edit::TomlError| {
         let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or_default();
         let line = before.split('\n').count();
         InstallError::Syntax(format!("{} on line {line}", error.message()).into())
-    })?;
+    })
+}
+
+/// Reads the entry `name` in the table `mcp_servers`.
+pub(super) fn installed(text: &str, name: &str) -> Result<Installed, InstallError> {
+    let document = parse(text)?;
+    let member = |key: &str| document.get("mcp_servers")?.get(name)?.get(key);
+    Ok(Installed {
+        command: member("command").and_then(Item::as_str).unwrap_or_default().into(),
+        args: member("args").map(words).transpose()?.unwrap_or_default(),
+    })
+}
+
+fn words(args: &Item) -> Result<Vec<String>, InstallError> {
+    let text = |word: &Value| word.as_str().map(str::to_owned);
+    let words = args.as_array().and_then(|array| array.iter().map(text).collect());
+    words.ok_or_else(|| InstallError::Type("args".into()))
+}
+
+/// Adds or updates the entry in the table `mcp_servers`.
+pub(super) fn edit(text: &str, entry: &Entry) -> Result<(String, Vec<String>), InstallError> {
+    let mut document = parse(text)?;
     let server = table(table(document.as_table_mut(), "mcp_servers")?, &entry.name)?;
     if URL_KEYS.iter().any(|key| server.contains_key(key)) {
         return Err(InstallError::Remote(entry.name.clone()));
@@ -22,13 +42,8 @@ pub(super) fn edit(text: &str, entry: &Entry) -> Result<(String, Vec<String>), I
     if server.get("command").and_then(Item::as_str) != Some(&entry.command) {
         set(server, "command", entry.command.as_str().into());
     }
-    let existing = server.get("args").map(|args| {
-        let words = args.as_array()?.iter().map(|word| word.as_str().map(str::to_owned));
-        words.collect::<Option<Vec<String>>>()
-    });
-    let args = match existing {
-        Some(None) => return Err(InstallError::Type("args".into())),
-        Some(Some(args)) if entry.keep_args || args == entry.args => args,
+    let args = match server.get("args").map(words).transpose()? {
+        Some(args) if entry.keep_args || args == entry.args => args,
         _ => {
             set(server, "args", entry.args.iter().collect::<Array>().into());
             entry.args.clone()

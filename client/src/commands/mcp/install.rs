@@ -2,8 +2,9 @@
 
 use anyhow::Context as _;
 use clap::{Args, ValueEnum};
-use towline_mcp::install::{self, Client, Entry};
+use towline_mcp::install::{self, Client, Entry, flags};
 use towline_sdk::env_vars;
+use towline_sdk::human::printable;
 
 use crate::cli;
 use crate::env::Env;
@@ -59,12 +60,17 @@ pub(super) fn run(args: &InstallArgs, env: &Env) -> Outcome {
         ClientName::Codex => Client::Codex,
         ClientName::Gemini => Client::Gemini,
     };
-    let (path, entry) = (client.path()?, entry(args, env)?);
+    let path = client.path()?;
+    let mut entry = entry(args, env)?;
     let failed = || format!("`{}` was not changed", path.display());
     let before = install::read(&path).with_context(failed)?;
+    let installed = client.installed(&before, &entry.name).with_context(failed)?;
+    if args.flags.is_empty() {
+        flags::inherit(&installed, &mut entry);
+    }
     let (after, words) = client.edit(&before, &entry).with_context(failed)?;
     let (name, shown) = (&entry.name, path.display());
-    let line = towline_sdk::human::printable(&words.join(" "));
+    let line = printable(&words.join(" "));
     if args.dry_run {
         // The rest of the file may hold the tokens of other servers.
         let (alone, _) = client.edit("", &Entry { args: words, ..entry.clone() })?;
@@ -77,6 +83,15 @@ pub(super) fn run(args: &InstallArgs, env: &Env) -> Outcome {
         install::write(&path, &after).with_context(failed)?;
         env.printer.answer(format!("installed {name} in `{shown}`: tow {line}"))?;
         env.printer.hint("restart the client to load it");
+    }
+    let dropped = flags::dropped(&installed, &entry);
+    if !dropped.is_empty() {
+        let verb = if args.dry_run { "would no longer have" } else { "no longer has" };
+        env.printer.warning(format!(
+            "the entry {verb} `{}`, which may have restricted the agent; flags after `--` replace \
+             all earlier ones, so repeat those that you need",
+            printable(&dropped.join("`, `"))
+        ));
     }
     Ok(Exit::OK)
 }
@@ -110,7 +125,7 @@ fn entry(args: &InstallArgs, env: &Env) -> anyhow::Result<Entry> {
         name: name.to_owned(),
         command: tow.to_str().context("the path of `tow` is not UTF-8")?.to_owned(),
         args: words,
-        keep_args: args.flags.is_empty() && env.context.is_none(),
+        keep_args: false,
         env: LOCATIONS.into_iter().filter_map(variable).collect(),
     })
 }
