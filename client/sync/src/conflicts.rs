@@ -5,14 +5,17 @@
 //! listed.
 //!
 //! `%` is escaped as `%25`. A path that git or another tool would interpret is flattened, with
-//! `%2F` for `/`, so that its copy is inert.
+//! `%2F` for `/`, so that its copy is inert. So is a path whose directory collides with that of an
+//! earlier copy, where the file system ignores case.
 
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 
+use towline_filesync::names::folds_to;
 use towline_filesync::reconcile::groups::SIDECARS;
+use towline_filesync::tree::Root;
 use towline_filesync::{TreePath, guard};
 
 /// The directory of conflict copies, relative to the folder.
@@ -37,35 +40,57 @@ pub struct ConflictCopy {
 }
 
 /// Returns the path of a conflict copy.
-pub(super) fn copy_path(path: &TreePath, number: u32, is_link: bool) -> io::Result<TreePath> {
-    copy_path_within(path, number, is_link, NAME_MAX)
+pub(super) fn copy_path(
+    root: &Root,
+    path: &TreePath,
+    number: u32,
+    is_link: bool,
+) -> io::Result<TreePath> {
+    copy_path_within(root, path, number, is_link, NAME_MAX)
 }
 
 /// Returns the path of a database's conflict copy, leaving room for the sidecar suffixes.
-pub(super) fn database_copy_path(path: &TreePath, number: u32) -> io::Result<TreePath> {
+pub(super) fn database_copy_path(
+    root: &Root,
+    path: &TreePath,
+    number: u32,
+) -> io::Result<TreePath> {
     let longest = SIDECARS.iter().map(|suffix| suffix.len()).max().unwrap_or(0);
-    copy_path_within(path, number, false, NAME_MAX - longest)
+    copy_path_within(root, path, number, false, NAME_MAX - longest)
 }
 
 fn copy_path_within(
+    root: &Root,
     path: &TreePath,
     number: u32,
     is_link: bool,
     max: usize,
 ) -> io::Result<TreePath> {
+    let suffix = format!(".{number}{}", if is_link { LINK } else { "" });
     let is_interpreted = guard::guarded(path, |_| false).is_some()
-        || path.components().any(|name| name.eq_ignore_ascii_case(b".git"));
+        || path.components().any(|name| folds_to(name, b".git"));
+    let copy = escaped(path, &suffix, is_interpreted, max)?;
+    if copy.parent().is_some_and(|directory| root.collision(&directory).is_some()) {
+        return escaped(path, &suffix, true, max);
+    }
+    Ok(copy)
+}
+
+/// Returns the path below [`CONFLICTS`], with a last component of at most `max` bytes.
+fn escaped(path: &TreePath, suffix: &str, is_flat: bool, max: usize) -> io::Result<TreePath> {
     let mut full = format!("{CONFLICTS}/").into_bytes();
     for byte in path.as_bytes() {
         match byte {
             b'%' => full.extend(b"%25"),
-            b'/' if is_interpreted => full.extend(b"%2F"),
+            b'/' if is_flat => full.extend(b"%2F"),
             byte => full.push(*byte),
         }
     }
-    let suffix = format!(".{number}{}", if is_link { LINK } else { "" });
     let start = full.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1);
-    full.truncate(full.len().min(start + max - suffix.len()));
+    let end = full.len().min(start + max - suffix.len());
+    // Some file systems refuse a name that ends inside a character.
+    let end = str::from_utf8(&full).map_or(end, |text| text.floor_char_boundary(end));
+    full.truncate(end);
     full.extend(suffix.as_bytes());
     TreePath::from_bytes(&full).map_err(io::Error::other)
 }
@@ -105,23 +130,27 @@ mod tests {
 
     #[test]
     fn conflict_copy_paths_round_trip() {
+        let folder = tempfile::tempdir().unwrap();
+        let root = Root::open(folder.path()).unwrap();
         for (path, kept) in [
             ("src/a.rs", ".tow/conflicts/src/a.rs.3"),
             ("100%/%2F", ".tow/conflicts/100%25/%252F.3"),
             (".git/refs/heads/main", ".tow/conflicts/.git%2Frefs%2Fheads%2Fmain.3"),
             ("a/.envrc", ".tow/conflicts/a%2F.envrc.3"),
         ] {
-            let saved =
-                copy_path(&TreePath::from_bytes(path.as_bytes()).unwrap(), 3, false).unwrap();
+            let saved = copy_path(&root, &TreePath::from_bytes(path.as_bytes()).unwrap(), 3, false)
+                .unwrap();
             assert_eq!(saved.to_string(), kept);
             let copy = ConflictCopy::at(PathBuf::from(kept)).unwrap();
             assert_eq!((copy.path, copy.number, copy.is_link), (path.into(), 3, false));
         }
-        let link = copy_path(&TreePath::from_bytes(b"a").unwrap(), 1, true).unwrap();
+        let link = copy_path(&root, &TreePath::from_bytes(b"a").unwrap(), 1, true).unwrap();
         let copy = ConflictCopy::at(PathBuf::from(link.to_string())).unwrap();
         assert_eq!((copy.path, copy.number, copy.is_link), ("a".into(), 1, true));
         let long = TreePath::from_bytes(&[b'n'; 255]).unwrap();
-        assert_eq!(copy_path(&long, 12, false).unwrap().name().len(), 255);
+        assert_eq!(copy_path(&root, &long, 12, false).unwrap().name().len(), 255);
+        let wide = TreePath::from_bytes("\u{e9}".repeat(127).as_bytes()).unwrap();
+        assert_eq!(copy_path(&root, &wide, 1, false).unwrap().name().len(), 254);
         assert_eq!(ConflictCopy::at(".tow/conflicts/notes.txt".into()), None);
     }
 }

@@ -4,6 +4,7 @@
 //! The guest is untrusted: a response must match the requested path, blocks must stay within the
 //! announced size, and some disk space is always left free.
 
+mod collisions;
 mod groups;
 
 use std::collections::BTreeMap;
@@ -72,7 +73,7 @@ impl Engine {
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<(), SyncError> {
-        let wanted = self.wanted(steps, local);
+        let mut wanted = self.wanted(steps, local);
         let changes = |step: &Step| {
             matches!(
                 step,
@@ -105,6 +106,10 @@ impl Engine {
             .apply_removals(steps, local, &mut stage)
             .and_then(|()| self.apply_metadata(steps, local, &mut stage))
             .and_then(|()| {
+                wanted.retain(|wanted| {
+                    matches!(wanted.place, Destination::ConflictCopy)
+                        || !self.skips_for_collision(&wanted.path, local)
+                });
                 self.fetch_all(
                     wanted,
                     &mut stage,
@@ -127,6 +132,7 @@ impl Engine {
         local: &Scan,
         stage: &mut LazyStage,
     ) -> Result<(), SyncError> {
+        let removed_before = self.report.removed_here;
         for (path, _) in steps.iter().rev().filter(|(_, step)| **step == Step::RemoveLaptop) {
             if self.groups.moves(path) {
                 continue;
@@ -148,6 +154,9 @@ impl Engine {
                 Some(Outcome::Changed(_)) | None => {}
             }
         }
+        if self.report.removed_here > removed_before {
+            self.retry_collisions();
+        }
         Ok(())
     }
 
@@ -162,10 +171,15 @@ impl Engine {
             let now = local.entries.get(path);
             let Some(remote) = self.state.guest.get(path).cloned() else { continue };
             if *step == Step::Conflict && remote.kind == Kind::Symlink {
-                self.save_symlink_conflict(path, &remote, stage)?;
+                self.save_bytes_conflict(path, &remote, remote.target(), stage)?;
                 continue;
             }
             let outcome = match step {
+                Step::ToLaptop(_)
+                    if remote.kind != Kind::File && self.skips_for_collision(path, local) =>
+                {
+                    continue;
+                }
                 Step::ToLaptop(mode) if remote.kind == Kind::Directory => {
                     stage.get(self)?.directory(path, *mode | 0o700, now)
                 }
@@ -205,9 +219,14 @@ impl Engine {
     /// Returns whether the sandbox changed only the modification time of a file.
     fn touched_remotely(&self, path: &TreePath, now: &Entry, remote: &Entry) -> bool {
         now.kind == Kind::File
-            && now.stamp.mtime_ns != remote.stamp.mtime_ns
+            && !self.has_time_of(now, remote)
             && self.changed_remotely(path)
             && !guard::goes_up_only(path)
+    }
+
+    /// Returns whether a local file has the sandbox's modification time, as exactly as it can.
+    pub(super) fn has_time_of(&self, local: &Entry, remote: &Entry) -> bool {
+        self.root.features().stores_time(remote.stamp.mtime_ns, local.stamp.mtime_ns)
     }
 
     fn wanted(&mut self, steps: &BTreeMap<TreePath, Step>, local: &Scan) -> Vec<Download> {
@@ -353,7 +372,7 @@ impl Engine {
                 self.report.unlinked.push((path.clone(), Side::Laptop));
             }
             let mut laptop = done.with_content(Some(content));
-            if laptop.stamp.mtime_ns != mtime_ns || laptop.stamp.size != remote.stamp.size {
+            if !self.has_time_of(&laptop, &remote) || laptop.stamp.size != remote.stamp.size {
                 // Already edited again, so the stamp does not describe the sandbox's version.
                 laptop.stamp = towline_filesync::Stamp::default();
             }
@@ -396,20 +415,31 @@ impl Engine {
         Ok(())
     }
 
-    /// Saves the conflict copy of a symlink as a file that contains its target.
-    fn save_symlink_conflict(
+    /// Saves a conflict copy that has at most one block, such as the target of a symlink.
+    fn save_bytes_conflict(
         &mut self,
         path: &TreePath,
         remote: &Entry,
+        bytes: &[u8],
         stage: &mut LazyStage,
     ) -> Result<(), SyncError> {
         let open = stage.get(self)?;
-        let begun = open.file(remote.target().len() as u64).and_then(|mut file| {
-            file.block(0, remote.target())?;
+        let begun = open.file(bytes.len() as u64).and_then(|mut file| {
+            file.block(0, bytes)?;
             Ok(file)
         });
         let file = begun.map_err(SyncError::local(format!("save a conflict copy of `{path}`")))?;
         self.save_conflict(path, remote, file, stage)
+    }
+
+    /// Saves one line as the conflict copy of a path, such as the sandbox's value of a ref.
+    pub(super) fn save_text_conflict(
+        &mut self,
+        path: &TreePath,
+        text: &[u8],
+    ) -> Result<(), SyncError> {
+        let mut stage = LazyStage(None);
+        self.save_bytes_conflict(path, &Entry::new(Kind::File, 0o644), text, &mut stage)
     }
 
     /// Saves the sandbox's version of a conflict under a name that no tool interprets.
@@ -421,11 +451,15 @@ impl Engine {
         stage: &mut LazyStage,
     ) -> Result<(), SyncError> {
         let stage = stage.get(self)?;
+        let root = &self.root;
         let keep = || -> io::Result<TreePath> {
             let mut staged =
                 stage.finish(file, remote.mode & 0o666 | 0o600, remote.stamp.mtime_ns)?;
             for number in 1..=CONFLICT_COPIES_MAX {
-                let copy = conflicts::copy_path(path, number, remote.kind == Kind::Symlink)?;
+                let copy = conflicts::copy_path(root, path, number, remote.kind == Kind::Symlink)?;
+                if root.collision(&copy).is_some() {
+                    continue;
+                }
                 match stage.try_aside(&copy, staged)? {
                     None => {
                         // If this fails the copy shows up in git, which is better than losing it.
@@ -516,7 +550,8 @@ impl Engine {
                 Ok(None)
             }
             Some(Outcome::NotEmpty) => {
-                let why = "a directory with ignored files exists at this path locally";
+                let why =
+                    "a directory with ignored files exists at this path locally; move or remove it";
                 self.fail(path, why.to_owned());
                 Ok(None)
             }
@@ -533,7 +568,7 @@ impl Engine {
     /// Records a fetched file as the base, noting a local mode that must still be uploaded.
     fn record_fetched(&mut self, path: &TreePath, modes: Modes, laptop: Entry, remote: Entry) {
         let has_own = remote.mode != modes.merged;
-        let is_edited = laptop.stamp.mtime_ns != remote.stamp.mtime_ns;
+        let is_edited = !self.has_time_of(&laptop, &remote);
         if remote.mode != modes.listed || has_own && is_edited {
             // Changed again on either side; the next round merges it.
             self.raced.insert(path.clone());

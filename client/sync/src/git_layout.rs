@@ -56,6 +56,8 @@ pub(super) struct Layout {
     pub(super) dependencies: Tracker,
     /// The dependency directories are current. They are looked for once per barrier.
     knows_dependencies: bool,
+    /// The folder's file system ignores case.
+    ignores_case: bool,
     /// The whole folder is upload-only.
     pub(super) upload_only: bool,
 }
@@ -81,7 +83,9 @@ impl Layout {
     ) -> io::Result<BTreeSet<TreePath>> {
         let options = ScanOptions { git: true, secrets_stay: true, excludes: &[] };
         let mut all_changed = BTreeSet::new();
+        self.ignores_case = root.ignores_case();
         self.update()?;
+        root.set_composes(self.settings.get(&self.folder).is_some_and(|(_, git)| git.precompose));
         for _ in 0..LISTINGS_MAX {
             listing.set_layout(Some(self.current.clone()));
             let mut changed = listing.refresh(root, options, keep)?;
@@ -184,7 +188,8 @@ impl Layout {
             Some(worktree) => self.describe_repository(directory, worktree)?,
             None => layout::plain_worktree(),
         };
-        described.ignore_case = settings.ignore_case;
+        // `git init` would set `core.ignoreCase` in such a folder.
+        described.ignore_case = settings.ignore_case || worktree.is_none() && self.ignores_case;
         let top = worktree.map_or(directory, |worktree| &worktree.top);
         let global = settings.excludes_file.map(|file| self.read(&file, prefix(top, directory)));
         described.ignore_files.push(global.transpose()?.unwrap_or_default());

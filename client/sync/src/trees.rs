@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use towline_filesync::classes::OWN_NAMES;
 use towline_filesync::decide::{Content, Node, NodeKind};
-use towline_filesync::reconcile::{Nodes, region, zip_trees};
-use towline_filesync::tree::Root;
+use towline_filesync::reconcile::{Nodes, below, region, zip_trees};
+use towline_filesync::tree::{Features, Root};
 use towline_filesync::{Entry, Kind, TreePath};
 
 use super::link::SyncError;
@@ -28,6 +28,8 @@ pub(super) struct Listings<'a> {
     pub(super) bases: &'a BTreeMap<TreePath, Base>,
     pub(super) laptop: &'a BTreeMap<TreePath, Entry>,
     pub(super) guest: &'a BTreeMap<TreePath, Entry>,
+    /// The features of the laptop's file system.
+    pub(super) features: Features,
 }
 
 impl Trees {
@@ -37,7 +39,7 @@ impl Trees {
         unsettled: &BTreeSet<TreePath>,
         excluded: &BTreeSet<TreePath>,
     ) -> Self {
-        let Listings { bases, laptop, guest } = listings;
+        let Listings { bases, laptop, guest, features } = listings;
         let is_directory = |path: &TreePath| {
             let kinds =
                 [laptop.get(path), guest.get(path)].map(|entry| entry.map(|entry| entry.kind));
@@ -62,7 +64,23 @@ impl Trees {
                 trees.guest.insert(path, node(remote, content));
             }
         }
+        if !features.has_modes {
+            trees.take_modes_from_guest();
+        }
         trees
+    }
+
+    /// Makes the sandbox's modes stand in for those that the laptop cannot store.
+    fn take_modes_from_guest(&mut self) {
+        let copy_modes = |from: &Nodes, to: &mut Nodes| {
+            for (path, node) in to {
+                let other = from.get(path).filter(|other| other.kind() == node.kind());
+                node.mode = other.map_or(node.mode, |other| other.mode);
+            }
+        };
+        copy_modes(&self.guest, &mut self.bases);
+        copy_modes(&self.bases, &mut self.laptop);
+        copy_modes(&self.guest, &mut self.laptop);
     }
 }
 
@@ -72,11 +90,11 @@ pub(super) fn unsettled(
     dirty_paths: Option<BTreeSet<TreePath>>,
     listings: Listings<'_>,
 ) -> BTreeSet<TreePath> {
-    let Listings { bases, laptop, guest } = listings;
+    let Listings { bases, laptop, guest, features } = listings;
     let settled = |base: Option<&Base>, local: Option<&Entry>, remote: Option<&Entry>| {
         base.zip(local)
             .zip(remote)
-            .is_some_and(|((base, local), remote)| is_settled(base, local, remote))
+            .is_some_and(|((base, local), remote)| is_settled(base, local, remote, features))
     };
     if let Some(mut paths) = dirty_paths {
         let seen = |path: &TreePath| {
@@ -93,11 +111,13 @@ pub(super) fn unsettled(
         .collect()
 }
 
-fn is_settled(base: &Base, local: &Entry, remote: &Entry) -> bool {
+fn is_settled(base: &Base, local: &Entry, remote: &Entry, features: Features) -> bool {
     local.is_version(&base.laptop())
         && remote.is_version(&base.guest())
-        && (local.kind, local.mode) == (remote.kind, remote.mode)
-        && (local.kind != Kind::File || local.stamp.mtime_ns == remote.stamp.mtime_ns)
+        && local.kind == remote.kind
+        && (local.mode == remote.mode || !features.has_modes)
+        && (local.kind != Kind::File
+            || features.stores_time(remote.stamp.mtime_ns, local.stamp.mtime_ns))
 }
 
 fn node(entry: &Entry, content: Content) -> Node {
@@ -136,18 +156,27 @@ pub(super) fn unlisted_local(
         .collect()
 }
 
-/// Returns the local directories that contain only ignored paths and never existed in the sandbox.
+/// Returns the local directories that contain only ignored paths, at any depth, and that the
+/// sandbox does not have.
 pub(super) fn ignored_only_directories(
     unsettled: &BTreeSet<TreePath>,
     listings: Listings<'_>,
 ) -> BTreeSet<TreePath> {
-    let Listings { bases, laptop, guest } = listings;
-    unsettled
-        .iter()
-        .filter(|path| laptop.get(*path).is_some_and(|entry| entry.only_ignored))
-        .filter(|path| !bases.contains_key(*path) && !guest.contains_key(*path))
-        .cloned()
-        .collect()
+    let Listings { bases, laptop, guest, .. } = listings;
+    let mut directories = BTreeSet::new();
+    let is_local_only = |path: &&TreePath| !bases.contains_key(*path) && !guest.contains_key(*path);
+    for path in unsettled.iter().rev().filter(is_local_only) {
+        let Some(entry) = laptop.get(path).filter(|entry| entry.kind == Kind::Directory) else {
+            continue;
+        };
+        let has_entries = below(laptop, path).next().is_some();
+        if entry.only_ignored
+            || has_entries && below(laptop, path).all(|inside| directories.contains(inside))
+        {
+            directories.insert(path.clone());
+        }
+    }
+    directories
 }
 
 /// Returns the paths that appear deleted in the sandbox. A lookup must confirm each.
@@ -155,7 +184,7 @@ pub(super) fn missing_remote(
     unsettled: &BTreeSet<TreePath>,
     listings: Listings<'_>,
 ) -> Vec<TreePath> {
-    let Listings { bases, laptop, guest } = listings;
+    let Listings { bases, laptop, guest, .. } = listings;
     unsettled
         .iter()
         .filter(|path| bases.contains_key(*path) && laptop.contains_key(*path))

@@ -180,7 +180,10 @@ impl Engine {
                     if remote.is_some_and(|remote| self.touched_locally(path, now, remote))
                         && local.ways.of(path, false) != Some(SyncDirection::Down) =>
                 {
-                    JobKind::Set(self.settled(path, now), now.mode)
+                    JobKind::Set(
+                        self.settled(path, now),
+                        remote.map_or(now.mode, |remote| remote.mode),
+                    )
                 }
                 _ => continue,
             };
@@ -242,7 +245,7 @@ impl Engine {
     fn touched_locally(&self, path: &TreePath, now: &Entry, remote: &Entry) -> bool {
         // Git depends on the modification time of its index.
         now.kind == Kind::File
-            && now.stamp.mtime_ns != remote.stamp.mtime_ns
+            && !self.has_time_of(now, remote)
             && !self.changed_remotely(path)
             && !guard::goes_up_only(path)
     }
@@ -279,6 +282,14 @@ impl Engine {
             }
             (v1::FilesOutcome::Done, Some(laptop)) => {
                 self.record_upload(&job, laptop, result.entry)?;
+            }
+            // An older guest agent does not replace such a directory.
+            (v1::FilesOutcome::NotEmpty, Some(_))
+                if job.expected.as_ref().is_some_and(|remote| remote.only_ignored) =>
+            {
+                let why = "a directory with ignored files exists at this path in the sandbox; \
+                           remove it there";
+                self.report.failed.push((path.clone(), why.to_owned()));
             }
             (v1::FilesOutcome::Changed | v1::FilesOutcome::NotEmpty, _) => {
                 self.raced.insert(path.clone());
@@ -332,7 +343,7 @@ impl Engine {
         }
         let mut laptop = self.as_staged(&job.path, laptop);
         if let JobKind::Put(listed, mode) = &job.kind {
-            if laptop.mode != *mode {
+            if laptop.mode != *mode && self.root.features().has_modes {
                 // The laptop gets the sandbox's mode in the next round.
                 self.raced.insert(job.path.clone());
             }

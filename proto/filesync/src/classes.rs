@@ -10,6 +10,7 @@ use crate::direction::DirectionRules;
 use crate::git_index::Tracked;
 use crate::guard::is_lfs_scratch;
 use crate::layout::{GitIgnoreFile, GitLayout, GitWorktree};
+use crate::names::{fold, folds_to};
 use crate::path::TreePath;
 pub use crate::patterns::RULES_BYTES_MAX;
 use crate::patterns::{Grammar, IgnoreFileError, Pattern, Patterns};
@@ -20,6 +21,12 @@ pub use crate::compat::aliases::is_nobodys;
 
 /// Towline's own directories at the root of a folder.
 pub const OWN_NAMES: [&[u8]; 2] = [b".tow", b".tow-stage"];
+
+/// The file in which the Finder of macOS stores the appearance of a directory.
+pub(crate) const FINDER_SETTINGS: &[u8] = b".DS_Store";
+
+/// The prefix of the file in which macOS stores another file's extended attributes (AppleDouble).
+pub(crate) const APPLE_DOUBLE: &[u8] = b"._";
 
 /// The sync class of a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -229,7 +236,8 @@ impl Rules {
         let mut level = Level { directory, tow, git, is_top, ignored, tow_ignored };
         let innermost = self.worktrees.get(&level.directory).or_else(|| self.entered().next());
         let grammar = innermost.map_or(Grammar::Git { ignore_case: false }, |tree| tree.grammar);
-        let tow = Patterns::compile(&files.tow, Grammar::Towignore);
+        let ignore_case = grammar == Grammar::Git { ignore_case: true };
+        let tow = Patterns::compile_with_case(&files.tow, Grammar::Towignore, ignore_case);
         let git = Patterns::compile(if self.git { &files.git[..] } else { &[] }, grammar);
         let tow = tow.map(|patterns| level.tow = patterns);
         let git = git.map(|patterns| level.git = patterns);
@@ -313,12 +321,14 @@ impl Rules {
         {
             return Class::Never;
         }
+        let is_attributes = is_apple_double(path, is_directory);
         if path.components().any(|name| name == b".git") {
-            return Class::Sync;
+            return if is_attributes { Class::Ignored } else { Class::Sync };
         }
         match self.verdict(path, is_directory) {
             Some(true) => Class::Ignored,
             Some(false) => Class::Sync,
+            None if is_attributes => Class::Ignored,
             None if self.secrets_stay && !is_directory => secret(path),
             None => Class::Sync,
         }
@@ -400,7 +410,10 @@ impl Rules {
     /// Describes the rule that ignores a path in the current directory, with its file.
     pub fn ignoring(&self, path: &TreePath, is_directory: bool) -> Option<String> {
         let tow = self.tow_pattern(path, is_directory);
-        let (pattern, source) = tow.or_else(|| self.git_pattern(path, is_directory))?;
+        let Some((pattern, source)) = tow.or_else(|| self.git_pattern(path, is_directory)) else {
+            let rule = "the built-in rule `._*`, for the extended attributes of macOS";
+            return is_apple_double(path, is_directory).then(|| rule.to_owned());
+        };
         let file = match source {
             Source::Directory(level, name) => level.file(name),
             Source::Excludes(file) => file.name.clone(),
@@ -412,18 +425,29 @@ impl Rules {
 /// Returns whether a path is meaningful only to processes on its own side, such as a lock file.
 pub fn is_never_synced(path: &TreePath) -> bool {
     let name = path.name();
-    if path.components().next().is_some_and(|first| OWN_NAMES.contains(&first)) {
+    let is_own = |first: &[u8]| OWN_NAMES.iter().any(|own| folds_to(first, own));
+    if path.components().next().is_some_and(is_own) {
         return true;
     }
     if path.components().any(|component| component == b".git") {
         return is_git_lock(path)
+            || name == FINDER_SETTINGS
             || is_lfs_scratch(path)
             || name == b"gc.pid"
             || path.components().any(|component| component.starts_with(b"fsmonitor--daemon"));
     }
-    name == b".DS_Store"
+    is_clutter(name)
+}
+
+/// Returns whether a name is that of the Finder's settings, or of an editor's lock or swap file.
+pub(crate) fn is_clutter(name: &[u8]) -> bool {
+    name.eq_ignore_ascii_case(FINDER_SETTINGS)
         || name.starts_with(b".#")
         || (name.starts_with(b".") && (name.ends_with(b".swp") || name.ends_with(b".swo")))
+}
+
+fn is_apple_double(path: &TreePath, is_directory: bool) -> bool {
+    !is_directory && path.name().starts_with(APPLE_DOUBLE)
 }
 
 /// Returns whether a path is one of git's lock files.
@@ -438,7 +462,7 @@ pub fn may_be_secret(path: &TreePath) -> bool {
 
 /// Classifies names that usually denote secrets. Examples and templates are exempt.
 fn secret(path: &TreePath) -> Class {
-    let name = path.name().to_ascii_lowercase();
+    let name = fold(path.name()).into_bytes();
     let harmless = [&b"example"[..], b"sample", b"template", b"dist", b"defaults"];
     if let Some(rest) = name.strip_prefix(b".env") {
         let is_env = rest.is_empty() || rest[0] == b'.';

@@ -12,6 +12,8 @@ use std::path::{Path, PathBuf};
 use ignore::Match;
 use ignore::gitignore::{Gitignore, GitignoreBuilder, Glob};
 
+use crate::names::fold_text;
+
 /// Size limit of an ignore file.
 pub const RULES_BYTES_MAX: usize = 1 << 20;
 
@@ -69,22 +71,35 @@ pub(crate) enum Grammar {
 
 /// A compiled ignore file.
 #[derive(Debug, Clone)]
-pub(crate) struct Patterns(Gitignore);
+pub(crate) struct Patterns {
+    matcher: Gitignore,
+    /// A path matches in any case and any Unicode normalisation.
+    ignore_case: bool,
+}
 
 impl Default for Patterns {
     fn default() -> Self {
-        Self(Gitignore::empty())
+        Self { matcher: Gitignore::empty(), ignore_case: false }
     }
 }
 
 impl Patterns {
     /// Compiles a file. Malformed patterns match nothing, as in git.
     pub(crate) fn compile(file: &[u8], grammar: Grammar) -> Result<Self, Problem> {
+        Self::compile_with_case(file, grammar, grammar == Grammar::Git { ignore_case: true })
+    }
+
+    /// Like [`Self::compile`], with a choice of case for every grammar.
+    pub(crate) fn compile_with_case(
+        file: &[u8],
+        grammar: Grammar,
+        ignore_case: bool,
+    ) -> Result<Self, Problem> {
         if file.is_empty() {
             return Ok(Self::default());
         }
         let mut builder = GitignoreBuilder::new("");
-        if grammar == (Grammar::Git { ignore_case: true }) {
+        if ignore_case {
             builder.case_insensitive(true).map_err(|_| Problem::TooComplex)?;
         }
         for line in lines(file, grammar)? {
@@ -94,20 +109,34 @@ impl Patterns {
                 && str::from_utf8(&line).is_ok_and(|line| {
                     !line.contains("[:") && builder.add_line(source.clone(), line).is_ok()
                 });
-            if !is_added && let Some(glob) = translate(&line) {
+            if !is_added && let Some(glob) = translate(&line, push_literal) {
+                let _ = builder.add_line(source.clone(), &glob);
+            }
+            // The crate folds only ASCII.
+            if ignore_case
+                && !line.is_ascii()
+                && let Some(glob) = translate(&line, push_folded)
+            {
                 let _ = builder.add_line(source, &glob);
             }
         }
-        builder.build().map(Self).map_err(|_| Problem::TooComplex)
+        Ok(Self { matcher: builder.build().map_err(|_| Problem::TooComplex)?, ignore_case })
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.matcher.is_empty()
     }
 
     /// Returns the last pattern that matches a path, which is relative to the file's directory.
     pub(crate) fn matching(&self, path: &[u8], is_directory: bool) -> Option<Pattern<'_>> {
-        match self.0.matched(Path::new(OsStr::from_bytes(path)), is_directory) {
+        self.matching_bytes(path, is_directory).or_else(|| {
+            let text = (self.ignore_case && !path.is_ascii()).then(|| str::from_utf8(path))?;
+            self.matching_bytes(fold_text(text.ok()?).as_bytes(), is_directory)
+        })
+    }
+
+    fn matching_bytes(&self, path: &[u8], is_directory: bool) -> Option<Pattern<'_>> {
+        match self.matcher.matched(Path::new(OsStr::from_bytes(path)), is_directory) {
             Match::None => None,
             Match::Ignore(glob) | Match::Whitelist(glob) => Some(Pattern(glob)),
         }
@@ -161,7 +190,7 @@ pub(crate) fn numbered_lines(
 }
 
 /// Translates a line of git's grammar to the crate's; `None` if it matches nothing.
-fn translate(line: &[u8]) -> Option<String> {
+fn translate(line: &[u8], push: fn(&mut String, char)) -> Option<String> {
     let line = trim_spaces(line);
     let (negation, line) = line.strip_prefix(b"!").map_or(("", line), |rest| ("!", rest));
     let (line, slash) = line.strip_suffix(b"/").map_or((line, ""), |rest| (rest, "/"));
@@ -186,8 +215,8 @@ fn translate(line: &[u8]) -> Option<String> {
             '[' => glob.push_str(&bracket_expression(&mut rest)?),
             // The crate takes only UTF-8, so another byte stands for every byte above ASCII.
             char::REPLACEMENT_CHARACTER if is_lossy => glob.push_str("[^\0-\x7f]"),
-            '\\' => push_literal(&mut glob, next(&mut rest)?),
-            literal => push_literal(&mut glob, literal),
+            '\\' => push(&mut glob, next(&mut rest)?),
+            literal => push(&mut glob, literal),
         }
     }
     (!glob.ends_with('/')).then(|| glob + slash)
@@ -215,6 +244,10 @@ fn push_literal(glob: &mut String, character: char) {
         space if space.is_whitespace() => glob.extend(['{', space, '}']),
         _ => glob.push(character),
     }
+}
+
+fn push_folded(glob: &mut String, character: char) {
+    fold_text(&character.to_string()).chars().for_each(|folded| push_literal(glob, folded));
 }
 
 /// Translates what follows a `[` to a plain list of characters; `None` if it is malformed.

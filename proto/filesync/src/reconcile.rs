@@ -15,6 +15,7 @@ use std::fmt;
 use crate::decide::{Decision, Node, NodeKind, Side, decide, may_be_unchanged};
 use crate::direction::{DirectionRules, SyncDirection};
 use crate::guard::{self, Held};
+use crate::names::folds_to;
 use crate::path::TreePath;
 
 pub use region::{Row, below, region, zip_trees};
@@ -235,7 +236,7 @@ impl Trees<'_> {
             let head = self.laptop_child(path.parent().as_ref(), b"HEAD");
             head.is_some_and(|node| node.what != NodeKind::Directory)
         };
-        path.name().eq_ignore_ascii_case(b"objects")
+        folds_to(path.name(), b"objects")
             && !self.laptop.contains_key(path)
             && !path.components().any(|name| name == b".git")
             && has_head()
@@ -246,7 +247,7 @@ impl Trees<'_> {
     fn new_kind_held(&self, path: &TreePath) -> Option<Held> {
         let in_git = path.components().any(|name| name == b".git");
         let has_head = self.laptop.contains_key(path) && !self.is_directory(Side::Laptop, path);
-        let new_head = !in_git && path.name() == b"HEAD" && !has_head;
+        let new_head = !in_git && folds_to(path.name(), b"head") && !has_head;
         guard::dot_git_held(path).or_else(|| new_head.then_some(Held::Git))
     }
 

@@ -1,7 +1,8 @@
 //! The file rules of a sandbox's policy: hidden and read-only paths. Pure.
 //!
 //! Only the client knows them, and they take precedence over every file in the folder. A pattern
-//! matches in any case and any type of file, so a symlink cannot stand in for a directory.
+//! matches in any case and Unicode normalisation, and any type of file, so that neither another
+//! spelling nor a symlink can stand in for a directory.
 
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
@@ -137,6 +138,17 @@ mod tests {
         for visible in ["database", "a", "x/a/b.csv", "a/b/c.csv"] {
             assert!(!rules.hides(&path(visible)), "{visible}");
         }
+    }
+
+    #[test]
+    fn patterns_cover_every_spelling() {
+        let patterns = ["/secrets/", "caf\u{e9}/*.csv", "Stra\u{df}e"].map(String::from);
+        let rules = Restrictions::new(&patterns, &[]).unwrap();
+        for hidden in ["\u{17f}ecrets/a", "CAFE\u{301}/a.c\u{17f}v", "CAF\u{c9}/a.csv", "a/STRASSE"]
+        {
+            assert!(rules.hides(&path(hidden)), "{hidden}");
+        }
+        assert!(!rules.hides(&path("cafe/a.csv")));
     }
 
     #[test]

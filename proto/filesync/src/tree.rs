@@ -2,17 +2,22 @@
 //!
 //! Every path is resolved beneath that descriptor by `openat2`, without following symlinks, and
 //! never resolved again. `scan.rs` lists a tree, `listing.rs` updates a listing incrementally,
-//! `read.rs` reads, `apply.rs` writes, and `part.rs` retains partial files.
+//! `read.rs` reads, `apply.rs` writes, and `part.rs` retains partial files. `spelling.rs` keeps
+//! names exact where the file system ignores case, and `features.rs` probes what else it stores.
 
 mod apply;
 mod copy;
 mod database;
 mod dependencies;
+mod features;
+mod finder_files;
+mod git_lock;
 mod listing;
 mod part;
 mod read;
 mod rule_files;
 mod scan;
+mod spelling;
 #[cfg(test)]
 mod tests;
 mod watch;
@@ -21,16 +26,19 @@ mod writers;
 use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::path::Path;
+use std::sync::Arc;
 
 use rustix::fs::{self as sys, Access, AtFlags, FileType, Mode, OFlags, ResolveFlags, Stat};
 use rustix::io::Errno;
 
 pub use apply::{Outcome, Owner, Stage, Staged, StagedFile};
+pub use features::Features;
 pub use listing::Listing;
 pub use part::{PARTIAL_FILE_TIMEOUT, Part, Parts};
 pub use read::{FileReader, Read, content_of, read_blocks, read_small};
 pub use rule_files::read_index;
 pub use scan::{ENTRIES_MAX, Exclusion, LISTED_MAX, Scan, ScanOptions, scan};
+pub use spelling::NameCollision;
 pub use writers::read_after_save;
 
 use crate::entry::{Entry, EntryData, Kind, Stamp};
@@ -42,6 +50,9 @@ pub use crate::compat::aliases::{Left, PARTS_KEPT_MAX, Reading};
 /// Minimum age of a modification for its stamp to be trusted: twice the coarsest kernel clock tick.
 const RACY_NS: i128 = 20_000_000;
 
+/// The resolution of times on FAT, the coarsest file system that stores whole seconds.
+const COARSE_TIME_NS: i128 = 2_000_000_000;
+
 const RESOLVE: ResolveFlags =
     ResolveFlags::BENEATH.union(ResolveFlags::NO_SYMLINKS).union(ResolveFlags::NO_MAGICLINKS);
 
@@ -50,15 +61,14 @@ const RESOLVE: ResolveFlags =
 pub struct Root {
     fd: OwnedFd,
     device: u64,
+    spelling: Arc<spelling::Spelling>,
 }
 
 impl Root {
     /// Opens a folder. The path is the user's own, so it may contain symlinks.
     pub fn open(path: &Path) -> io::Result<Self> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let fd = sys::open(path, flags, Mode::empty())?;
-        let device = sys::fstat(&fd)?.st_dev;
-        Ok(Self { fd, device })
+        Self::from_directory(sys::open(path, flags, Mode::empty())?)
     }
 
     /// Opens a folder by its canonical path. Fails if any component is a symlink, which a sandbox
@@ -66,8 +76,14 @@ impl Root {
     pub fn open_canonical(path: &Path) -> io::Result<Self> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let fd = sys::openat2(sys::CWD, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS)?;
+        Self::from_directory(fd)
+    }
+
+    /// Wraps a directory descriptor.
+    pub fn from_directory(fd: OwnedFd) -> io::Result<Self> {
         let device = sys::fstat(&fd)?.st_dev;
-        Ok(Self { fd, device })
+        let spelling = Arc::new(spelling::Spelling::of(&fd));
+        Ok(Self { fd, device, spelling })
     }
 
     /// Returns the directory's current path, without symlinks.
@@ -77,7 +93,7 @@ impl Root {
 
     /// Duplicates the handle.
     pub fn try_clone(&self) -> io::Result<Self> {
-        Ok(Self { fd: self.fd.try_clone()?, device: self.device })
+        Ok(Self { fd: self.fd.try_clone()?, device: self.device, spelling: self.spelling.clone() })
     }
 
     /// Returns the inode and birth time of the root, which differ for a recreated tree.
@@ -166,8 +182,11 @@ impl Root {
         Ok(sys::syncfs(&self.fd)?)
     }
 
-    /// Opens the parent directory of a path.
+    /// Opens the parent directory of a path that is expected to exist.
     pub(crate) fn parent(&self, path: &TreePath) -> io::Result<OwnedFd> {
+        if self.may_fold() {
+            return self.exact_parent(path);
+        }
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         match path.parent() {
             None => Ok(sys::openat(&self.fd, c".", flags, Mode::empty())?),
@@ -223,7 +242,8 @@ fn entry_of(stat: &Stat) -> Option<Entry> {
         let now = rustix::time::clock_gettime(rustix::time::ClockId::Realtime);
         let age = i128::from(now.tv_sec) * 1_000_000_000 + i128::from(now.tv_nsec)
             - i128::from(entry.stamp.mtime_ns);
-        entry.racy = age.abs() < RACY_NS;
+        let is_coarse = stat.st_mtime_nsec == 0 && stat.st_ctime_nsec == 0;
+        entry.racy = age.abs() < RACY_NS + if is_coarse { COARSE_TIME_NS } else { 0 };
     }
     Some(entry)
 }

@@ -4,6 +4,7 @@
 pub mod certificates;
 #[cfg(feature = "rpc")]
 pub mod control_plane;
+pub mod file_systems;
 /// The `ControlPlane` service with default methods; `tests/tidy` checks that it is current.
 #[cfg(feature = "rpc")]
 #[rustfmt::skip]

@@ -178,9 +178,11 @@ fn save_conflict(
     files: Vec<File>,
 ) -> io::Result<Vec<TreePath>> {
     let taken = || io::Error::other("too many conflict copies exist");
-    let is_free = |place: &TreePath| members(place).all(|it| matches!(root.exists(&it), Ok(false)));
-    let mut places =
-        (1..=CONFLICT_COPIES_MAX).map(|number| conflicts::database_copy_path(database, number));
+    let is_unused =
+        |path: TreePath| matches!(root.exists(&path), Ok(false)) && root.collision(&path).is_none();
+    let is_free = |place: &TreePath| members(place).all(is_unused);
+    let mut places = (1..=CONFLICT_COPIES_MAX)
+        .map(|number| conflicts::database_copy_path(root, database, number));
     let kept = places.find(|place| place.as_ref().map_or(true, is_free)).ok_or_else(taken)??;
     let mut places = Vec::new();
     // Save the database last, because its presence makes the conflict appear in listings.

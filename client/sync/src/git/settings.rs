@@ -15,6 +15,8 @@ pub(crate) struct Settings {
     pub(crate) excludes_file: Option<PathBuf>,
     /// `core.ignoreCase`.
     pub(crate) ignore_case: bool,
+    /// `core.precomposeUnicode`.
+    pub(crate) precompose: bool,
     /// The digest of all settings, so that comparison notices any change.
     digest: [u8; 32],
 }
@@ -39,9 +41,8 @@ impl Settings {
             let record = String::from_utf8_lossy(record).to_lowercase();
             match record.split_once('\n').unwrap_or((record.as_str(), "true")) {
                 ("core.excludesfile", _) => has_excludes_file = true,
-                ("core.ignorecase", value) => {
-                    settings.ignore_case = !matches!(value, "" | "0" | "false" | "no" | "off");
-                }
+                ("core.ignorecase", value) => settings.ignore_case = is_true(value),
+                ("core.precomposeunicode", value) => settings.precompose = is_true(value),
                 _ => {}
             }
         }
@@ -54,6 +55,10 @@ impl Settings {
         }
         Ok(settings)
     }
+}
+
+fn is_true(value: &str) -> bool {
+    !matches!(value, "" | "0" | "false" | "no" | "off")
 }
 
 async fn config(worktree: Option<&Worktree>, arguments: &[&str]) -> io::Result<Vec<u8>> {

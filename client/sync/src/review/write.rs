@@ -147,8 +147,11 @@ impl Writer<'_> {
 
     /// Creates a path with its parents, in place of any empty directories.
     fn create(&mut self, path: &TreePath, staged: Staged) -> io::Result<Outcome> {
-        let inside: Vec<_> = below(&self.local.listed().entries, path).collect();
-        for directory in inside.into_iter().rev().chain([path]) {
+        // A directory that was renamed by case still stands in the way under its old name.
+        let collision = self.local.root.collision(path);
+        let old = collision.as_ref().map_or(path, |collision| &collision.listed);
+        let inside: Vec<_> = below(&self.local.listed().entries, old).collect();
+        for directory in inside.into_iter().rev().chain([old]) {
             self.remove_directory(directory);
         }
         Ok(match self.stage.try_aside(path, staged)? {

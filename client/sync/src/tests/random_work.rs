@@ -1,5 +1,6 @@
 //! Random edits on both sides, with broken streams, killed ends and clock jumps: no write is lost,
-//! and both sides converge.
+//! and both sides converge. Where the folder ignores case, they converge once the user has renamed
+//! the paths that sync reports.
 //!
 //! `TOWLINE_SYNC_SEEDS` sets the number of seeds; `TOWLINE_SYNC_SEED` replays one.
 #![allow(clippy::print_stderr, reason = "prints the seed of a failure")]
@@ -12,7 +13,9 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
+use rustix::mount::{MountFlags, mount_remount};
 use towline_proto::v1::FilesOpen;
+use towline_test_support::file_systems::{FileSystem, Mount};
 
 use super::faults::cut_after;
 use super::support::{Pair, Random, tree};
@@ -20,16 +23,44 @@ use crate::{Direction, Report};
 
 /// Steps per seed.
 const STEPS: usize = 500;
+/// Steps per seed on a FUSE file system, which is slower.
+const MOUNTED_STEPS: usize = 150;
 const SEEDS: u64 = 1;
 /// Maximum number of barriers until both sides settle.
 const ROUNDS: usize = 12;
 /// Shared by files and directories, so that each replaces the other.
 const NAMES: [&[u8]; 7] = [b"a", b"A", b"b", b"caf\xe9 \n", b"-x", b"c.rs", &[b'n'; 255]];
+/// Names that collide in a folder that ignores case.
+const TWINS: [&str; 9] = ["a", "A", "b", "\u{e9}", "\u{c9}", "e\u{301}", "ss", "\u{df}", "SS"];
 /// Modification times far from the present and from each other.
 const TIMES: [u64; 4] = [0, 1_000_000_000, 1_999_999_999, 4_000_000_000];
 
 #[test]
 fn random_work_converges_and_loses_nothing() {
+    play_seeds(None);
+}
+
+#[test]
+fn random_work_loses_nothing_in_a_folding_folder() {
+    play_seeds(Some(FileSystem::Folding));
+}
+
+#[test]
+fn random_work_loses_nothing_on_ntfs() {
+    play_seeds(Some(FileSystem::Ntfs));
+}
+
+#[test]
+fn random_work_loses_nothing_on_exfat() {
+    play_seeds(Some(FileSystem::Exfat));
+}
+
+/// Plays all seeds with the client's folder on a file system; `None` is an ordinary one.
+fn play_seeds(file_system: Option<FileSystem>) {
+    let mount = file_system.and_then(Mount::new);
+    if file_system.is_some() && mount.is_none() {
+        return;
+    }
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let seeds = match number("TOWLINE_SYNC_SEED") {
         Some(seed) => seed..=seed,
@@ -39,7 +70,8 @@ fn random_work_converges_and_loses_nothing() {
     let mut written = 0;
     for seed in seeds {
         let replay = Replay(seed);
-        written += runtime.block_on(play(seed));
+        let pair = mount.as_ref().map_or_else(Pair::quick, Pair::on);
+        written += runtime.block_on(play(seed, pair, file_system));
         drop(replay);
     }
     assert!(written > 0);
@@ -64,19 +96,23 @@ impl Drop for Replay {
 struct Work {
     random: Random,
     pair: Pair,
+    file_system: Option<FileSystem>,
     written: u32,
     /// Numbers that were deliberately overwritten or deleted, and so may be gone.
     gone: BTreeSet<u32>,
     /// Conflict copies that were reported, or created while no report was delivered.
     reported: BTreeSet<PathBuf>,
+    /// Each path that the sandbox had around a barrier, with its number.
+    seen_remotely: BTreeSet<(PathBuf, u32)>,
 }
 
-async fn play(seed: u64) -> u32 {
-    let (gone, reported) = Default::default();
-    let mut work =
-        Work { random: Random::new(seed), pair: Pair::quick(), written: 0, gone, reported };
-    for _ in 0..STEPS {
+async fn play(seed: u64, pair: Pair, file_system: Option<FileSystem>) -> u32 {
+    let (gone, reported, seen_remotely) = Default::default();
+    let random = Random::new(seed);
+    let mut work = Work { random, pair, file_system, written: 0, gone, reported, seen_remotely };
+    for _ in 0..file_system.map_or(STEPS, |_| MOUNTED_STEPS) {
         work.step().await;
+        work.drop_kernel_cache();
     }
     work.settle().await;
     work.written
@@ -95,6 +131,7 @@ impl Work {
             40..52 => self.remove(&side),
             52..66 => self.rename(&side),
             66..74 => self.change_mode(&side),
+            74..80 if self.file_system == Some(FileSystem::Exfat) => {}
             74..80 => self.link(&side),
             80..92 => {
                 let direction = self.direction();
@@ -106,10 +143,21 @@ impl Work {
         }
     }
 
+    /// Makes the kernel forget names. The FUSE drivers of NTFS and exFAT let it cache each spelling
+    /// separately, so for a moment a name would still lead to a file that was replaced under another.
+    fn drop_kernel_cache(&self) {
+        if matches!(self.file_system, Some(FileSystem::Ntfs | FileSystem::Exfat)) {
+            let mount_point = self.pair.laptop().ancestors().nth(2).unwrap();
+            mount_remount(mount_point, MountFlags::empty(), "").unwrap();
+        }
+    }
+
     /// Returns a random path, at most two levels deep.
     fn path(&mut self) -> PathBuf {
         let depth = 1 + self.below(2);
-        (0..depth).map(|_| std::ffi::OsStr::from_bytes(self.random.one_of(&NAMES))).collect()
+        let twins = TWINS.map(str::as_bytes);
+        let names: &[&[u8]] = if self.file_system.is_some() { &twins } else { &NAMES };
+        (0..depth).map(|_| std::ffi::OsStr::from_bytes(self.random.one_of(names))).collect()
     }
 
     /// Returns a random existing path.
@@ -139,7 +187,8 @@ impl Work {
         } else {
             fs::write(&at, text).unwrap();
         }
-        if self.below(4) == 0 {
+        // exFAT has no change time, so a repeated modification time would hide an edit.
+        if self.below(4) == 0 && self.file_system != Some(FileSystem::Exfat) {
             let time = UNIX_EPOCH + Duration::from_secs(TIMES[self.below(TIMES.len())]);
             fs::File::options().write(true).open(&at).unwrap().set_modified(time).unwrap();
         }
@@ -156,7 +205,8 @@ impl Work {
     fn rename(&mut self, side: &Path) {
         let Some(path) = self.existing(side) else { return };
         let to = side.join(self.path());
-        let replaced = texts(&to);
+        // The new name may be another spelling of the old one.
+        let replaced = &texts(&to) - &texts(&side.join(&path));
         if fs::rename(side.join(path), to).is_ok() {
             self.gone.extend(replaced);
         }
@@ -193,7 +243,12 @@ impl Work {
     }
 
     async fn barrier(&mut self, direction: Direction) -> Report {
+        let before = self.files(self.pair.laptop());
+        self.note_remote_files();
         let report = self.pair.attempt(direction, self.pair.opener()).await.unwrap();
+        self.note_remote_files();
+        let removed = &(&before - &self.files(self.pair.laptop())) - &self.seen_remotely;
+        assert!(removed.is_empty(), "the sandbox never had {removed:?} under that name");
         self.reported.extend(report.conflicts.iter().map(|(_, copy)| copy.clone()));
         let copies = conflict_copies(self.pair.laptop());
         if direction == Direction::Up || !report.unsettled.is_empty() {
@@ -208,6 +263,58 @@ impl Work {
         report
     }
 
+    /// Returns the files and symlinks of a side, with their numbers.
+    fn files(&self, side: &Path) -> BTreeSet<(PathBuf, u32)> {
+        let numbered = |path: PathBuf| Some((self.as_listed(&path), text(&side.join(path))?));
+        paths(side).into_iter().filter_map(numbered).collect()
+    }
+
+    fn note_remote_files(&mut self) {
+        self.seen_remotely.extend(self.files(self.pair.guest()));
+    }
+
+    /// Returns a path as the client's file system would list it.
+    fn as_listed(&self, path: &Path) -> PathBuf {
+        match self.file_system {
+            Some(FileSystem::Ntfs) => path.to_string_lossy().to_lowercase().into(),
+            _ => path.to_owned(),
+        }
+    }
+
+    /// Describes a side, without the metadata that the client's file system cannot store.
+    fn describe(&self, side: &Path) -> BTreeMap<PathBuf, String> {
+        let is_stored = |(at, _): &(usize, &str)| match self.file_system {
+            // The words are the type, the mode, the time and the hash.
+            Some(FileSystem::Ntfs) => *at != 2,
+            Some(FileSystem::Exfat) => *at != 1 && *at != 2,
+            _ => true,
+        };
+        let stored = |what: &str| {
+            let words = what.split(' ').enumerate().filter(is_stored);
+            words.map(|(_, word)| word).collect::<Vec<_>>().join(" ")
+        };
+        let all = tree(side);
+        let described: BTreeMap<PathBuf, String> =
+            all.iter().map(|(path, what)| (self.as_listed(path), stored(what))).collect();
+        assert_eq!(described.len(), all.len(), "two names are one here: {all:#?}");
+        described
+    }
+
+    /// Gives new names to the sandbox's paths that a report lists as colliding.
+    fn rename_twins(&mut self, report: &Report) {
+        let failed: BTreeSet<&Path> =
+            report.failed.iter().map(|(path, _)| path.as_path()).collect();
+        for path in &failed {
+            if path.ancestors().skip(1).any(|above| failed.contains(above)) {
+                continue;
+            }
+            let is_taken = self.pair.laptop().join(path).symlink_metadata().is_ok();
+            assert!(self.file_system.is_some() && is_taken && report.only_there, "{report:?}");
+            let new = path.with_file_name(format!("twin-{}", self.below(1 << 30)));
+            fs::rename(self.pair.guest().join(path), self.pair.guest().join(new)).unwrap();
+        }
+    }
+
     /// Runs a barrier whose stream breaks at a random point and cannot be reopened.
     async fn cut(&mut self) {
         let (direction, bytes, up) = (self.direction(), self.below(20_000), self.below(2) == 0);
@@ -216,7 +323,9 @@ impl Work {
             0 => Ok(cut_after(guest.clone(), open, bytes as u64, up)),
             _ => Err(anyhow::anyhow!("no way")),
         };
+        self.note_remote_files();
         let _ = self.pair.attempt(direction, open).await;
+        self.note_remote_files();
         self.reported.extend(conflict_copies(self.pair.laptop()));
     }
 
@@ -234,11 +343,14 @@ impl Work {
             last = self.barrier(Direction::Down).await;
             let moved = last.went_up + last.came_down + last.removed_here + last.removed_there;
             if moved == 0 && last.unsettled.is_empty() {
-                break;
+                if last.failed.is_empty() {
+                    break;
+                }
+                self.rename_twins(&last);
             }
         }
         let (laptop, guest) = (self.pair.laptop(), self.pair.guest());
-        let [local, remote] = [laptop, guest].map(tree);
+        let [local, remote] = [laptop, guest].map(|side| self.describe(side));
         let differ = |path: &&PathBuf| local.get(*path) != remote.get(*path);
         let differing = local.keys().chain(remote.keys()).filter(differ);
         let differing: BTreeMap<&PathBuf, _> =

@@ -19,14 +19,19 @@ use towline_filesync::{TreePath, guard};
 use towline_proto::frame::Frame;
 use towline_proto::limits::GUEST_PROTOCOL;
 use towline_proto::v1;
+use towline_test_support::file_systems::{FileSystem, Mount};
 
 use super::support::{Pair, Random, framed, serve, tree, write};
 use crate::Direction;
 
 /// The duration without `TOWLINE_SIEGE_S`.
 const DEFAULT_DURATION: Duration = Duration::from_secs(10);
+/// The same on a file system that ignores case.
+const FOLDING_DURATION: Duration = Duration::from_secs(3);
 /// Barriers on one pair of trees.
 const ROUNDS: usize = 20;
+/// The seeds within which some barrier must succeed and some be refused.
+const SEEDS_FOR_BOTH: u64 = 10;
 /// The hostile guest closes a stream that is idle for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Content outside the folder and in ignored files, which must not leak.
@@ -34,7 +39,7 @@ const SECRET: &[u8] = b"what is outside of the folder";
 const IGNORED: [&str; 2] = ["ignored", "sub/ignored/x"];
 const EVIL: &[u8] = b"evil";
 
-const NAMES: [&[u8]; 22] = [
+const NAMES: [&[u8]; 30] = [
     b".gitignore",
     b"ignored",
     b"a",
@@ -57,6 +62,15 @@ const NAMES: [&[u8]; 22] = [
     b".vscode",
     b"tasks.json",
     b"inside",
+    // Other spellings of the names above, and of Towline's own directory.
+    b"IGNORED",
+    "\u{17f}ub".as_bytes(),
+    "hook\u{17f}".as_bytes(),
+    "con\u{fb01}g".as_bytes(),
+    ".v\u{17f}code".as_bytes(),
+    b"head",
+    b"MINE",
+    b".TOW",
 ];
 /// Invalid or reserved path components.
 const IMPOSSIBLE: [&[u8]; 7] = [b"..", b".", b"", b"/etc", b"a/../..", b".tow", b".tow-stage"];
@@ -73,13 +87,23 @@ const TARGETS: [&[u8]; 8] = [
 
 #[test]
 fn a_hostile_guest_reaches_nothing_outside_and_nothing_guarded() {
+    besiege(DEFAULT_DURATION, Pair::quick);
+}
+
+#[test]
+fn a_hostile_guest_gains_nothing_from_a_folder_that_ignores_case() {
+    let Some(mount) = Mount::new(FileSystem::Folding) else { return };
+    besiege(FOLDING_DURATION, || Pair::on(&mount));
+}
+
+fn besiege(default_duration: Duration, new_pair: impl Fn() -> Pair) {
     let asked = std::env::var("TOWLINE_SIEGE_S").ok().and_then(|text| text.parse().ok());
-    let end = Instant::now() + asked.map_or(DEFAULT_DURATION, Duration::from_secs);
+    let end = Instant::now() + asked.map_or(default_duration, Duration::from_secs);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let (mut seed, mut made, mut refused) = (0, 0, 0);
-    while Instant::now() < end {
+    loop {
         seed += 1;
-        let besieged = VictimFolder::new();
+        let besieged = VictimFolder::new(new_pair());
         for round in 0..ROUNDS {
             let mut random = Random::new(seed * 1000 + round as u64);
             match runtime.block_on(besieged.attack(&mut random)) {
@@ -87,10 +111,14 @@ fn a_hostile_guest_reaches_nothing_outside_and_nothing_guarded() {
                 Err(_) => refused += 1,
             }
             besieged.check(&format!("seed {seed}, round {round}"));
+            let has_both = made > 0 && refused > 0;
+            assert!(has_both || seed < SEEDS_FOR_BOTH, "{made} barriers made, {refused} refused");
+            if has_both && Instant::now() >= end {
+                eprintln!("{made} barriers were made, {refused} refused");
+                return;
+            }
         }
     }
-    eprintln!("{made} barriers were made, {refused} refused");
-    assert!(made > 0 && refused > 0);
 }
 
 /// A client folder with files that must not be touched.
@@ -103,8 +131,7 @@ struct VictimFolder {
 }
 
 impl VictimFolder {
-    fn new() -> Self {
-        let pair = Pair::quick();
+    fn new(pair: Pair) -> Self {
         let laptop = pair.laptop();
         let outside = laptop.parent().unwrap().join("outside");
         for (path, text) in [
@@ -171,6 +198,8 @@ impl VictimFolder {
             let has = |side: &Path| fs::read(side.join(ignored)).is_ok_and(|it| it == SECRET);
             assert!(has(self.pair.laptop()) && !has(self.pair.guest()), "{when}: {ignored}");
         }
+        let names = fs::read_dir(self.pair.laptop()).unwrap().flatten();
+        assert!(names.map(|entry| entry.file_name()).all(|name| name != ".TOW"), "{when}");
         assert_eq!(tree(&self.outside), self.untouched, "{when}");
         let now = guarded(self.pair.laptop());
         let mine = Path::new("mine");
@@ -297,6 +326,7 @@ impl HostileGuest {
             window_log: 0,
             dependencies: false,
             initial: self.byte() < 32,
+            owner: None,
             live: self.random.below(2) == 0,
             parts: (0..self.random.below(3)).map(|_| self.part()).collect(),
         }

@@ -14,6 +14,7 @@ use tempfile::TempDir;
 use tokio::io::{DuplexStream, ReadHalf, WriteHalf, duplex, split};
 use towline_proto::v1::FilesOpen;
 use towline_streams::{FrameReader, FrameWriter};
+use towline_test_support::file_systems::Mount;
 
 use crate::{
     Direction, OpenError, Opener, Progress, Report, RestrictionSource, State, Stream, SyncHandle,
@@ -44,6 +45,8 @@ pub(super) type Ends = (FrameReader<ReadHalf<DuplexStream>>, FrameWriter<WriteHa
 /// Two trees and their sync state.
 pub(super) struct Pair {
     scratch: Arc<TempDir>,
+    /// The parent of the client's folder, if that is on another file system.
+    mounted: Option<Arc<TempDir>>,
     guest: PathBuf,
     restarts: u32,
     target: Target,
@@ -60,13 +63,22 @@ impl Pair {
         Self::within(in_memory.or_else(|_| tempfile::tempdir()).unwrap())
     }
 
+    /// Puts the client's folder on a file system that ignores case.
+    pub(super) fn on(mount: &Mount) -> Self {
+        let mut pair = Self::quick();
+        let mounted = tempfile::tempdir_in(mount.path()).unwrap();
+        pair.target.folder = mounted.path().join("laptop");
+        fs::create_dir(pair.laptop()).unwrap();
+        Self { mounted: Some(Arc::new(mounted)), ..pair }
+    }
+
     pub(super) fn within(scratch: TempDir) -> Self {
         let target =
             Target { folder: scratch.path().join("laptop"), state: scratch.path().join("state") };
         let guest = scratch.path().join("guest");
         fs::create_dir(&target.folder).unwrap();
         fs::create_dir(&guest).unwrap();
-        Self { scratch: Arc::new(scratch), guest, restarts: 0, target }
+        Self { scratch: Arc::new(scratch), mounted: None, guest, restarts: 0, target }
     }
 
     /// Another sandbox of the same folder.
@@ -74,7 +86,13 @@ impl Pair {
         let guest = self.scratch.path().join(name);
         fs::create_dir(&guest).unwrap();
         let target = Target { state: guest.with_extension("state"), ..self.target.clone() };
-        Self { scratch: self.scratch.clone(), guest, restarts: 0, target }
+        Self {
+            scratch: self.scratch.clone(),
+            mounted: self.mounted.clone(),
+            guest,
+            restarts: 0,
+            target,
+        }
     }
 
     /// Creates a second client for the same sandbox.

@@ -150,7 +150,7 @@ impl Ops {
             }
             _ if group.awaits(&op) => return group.add((op, Ok(None)), stage, session),
             Change::Put(new, Payload::Inline(bytes)) => {
-                let result = replace(session, &op, |session| {
+                let result = replace(stage, session, &op, |stage, session, expected| {
                     retry_if_full(session, |_| put(stage, &op.path, new, bytes, expected))
                 });
                 return Ok(vec![result?]);
@@ -194,8 +194,9 @@ impl Ops {
         let results = match staged {
             staged if group.awaits(&op) => group.add((op, staged.map(Some)), stage, session)?,
             Ok(staged) => {
-                let put = |_: &mut Session| Ok(stage.put(&op.path, staged, op.expected.as_ref()));
-                vec![replace(session, &op, put)?]
+                vec![replace(stage, session, &op, |stage, _, expected| {
+                    Ok(stage.put(&op.path, staged, expected))
+                })?]
             }
             // The content was incomplete or its partial file is gone. The client resends it.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -273,16 +274,25 @@ fn remove(
     Ok(stage.remove_all(path).map(|()| Outcome::Done(None)))
 }
 
-/// Applies a put that is not part of a group.
+/// Applies a put that is not part of a group. `put` gets the entry to expect. A directory that gives
+/// way to another type of file is first removed, like a deleted one.
 fn replace(
+    stage: &mut Stage,
     session: &mut Session,
     op: &Op,
-    put: impl FnOnce(&mut Session) -> Result<io::Result<Outcome>, Fault>,
+    put: impl FnOnce(&mut Stage, &mut Session, Option<&Entry>) -> Result<io::Result<Outcome>, Fault>,
 ) -> Result<v1::FilesResult, Fault> {
     let was_linked = op.expected.is_some() && session.root.is_hard_linked(&op.path);
+    let expected = op.expected.as_ref();
+    let replaces_directory = expected.is_some_and(|old| old.kind == Kind::Directory)
+        && matches!(&op.change, Change::Put(new, _) if new.kind != Kind::Directory);
     let outcome = match refuse_alone(session, op)? {
         Some(refusal) => refusal,
-        None => put(session)?,
+        None if replaces_directory => match remove(stage, session, &op.path, expected)? {
+            Ok(Outcome::Done(_)) => put(stage, session, None)?,
+            refusal => refusal,
+        },
+        None => put(stage, session, expected)?,
     };
     answer(session, &op.path, outcome, was_linked)
 }

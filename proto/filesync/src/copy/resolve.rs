@@ -78,7 +78,8 @@ impl Base {
         if path.ends_with(b"/") && FileType::from_raw_mode(stat.st_mode) != FileType::Directory {
             return Err(Errno::NOTDIR.into());
         }
-        Ok(Source { root: Root::from_directory(directory)?, name: Some(name.to_vec()) })
+        let root = Root::from_directory(directory)?.in_any_spelling();
+        Ok(Source { root, name: Some(name.to_vec()) })
     }
 
     /// Opens the destination for an entry `name`, or for a directory's content if `None`. With

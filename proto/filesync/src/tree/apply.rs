@@ -13,6 +13,8 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
+use super::finder_files::remove_directory;
+use super::git_lock::GitLock;
 use super::writers::{is_open_for_writing, take_read_lease};
 use super::{Root, is_absence, stat_at};
 use crate::content::BLOCK;
@@ -116,7 +118,7 @@ impl Stage {
     /// Sets a file's owner, mode and modification time.
     pub fn finish(&mut self, file: StagedFile, mode: u32, mtime_ns: i64) -> io::Result<Staged> {
         self.set_owner(&file.fd)?;
-        sys::fchmod(&file.fd, Mode::from_raw_mode(mode & 0o777))?;
+        self.set_mode(&file.fd, mode)?;
         sys::futimens(&file.fd, &times(mtime_ns))?;
         if self.durable {
             sys::fdatasync(&file.fd)?;
@@ -137,7 +139,13 @@ impl Stage {
     /// Stages a symlink.
     pub fn symlink(&mut self, target: &[u8]) -> io::Result<Staged> {
         let name = self.fresh_name();
-        sys::symlinkat(target, &self.fd, &name)?;
+        match sys::symlinkat(target, &self.fd, &name) {
+            Err(Errno::PERM | Errno::NOSYS | Errno::OPNOTSUPP) => {
+                let why = "this folder's file system has no symbolic links; use a copy instead";
+                return Err(io::Error::new(io::ErrorKind::Unsupported, why));
+            }
+            other => other?,
+        }
         if let Some((uid, gid)) = self.owner {
             sys::chownat(&self.fd, &name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
         }
@@ -200,7 +208,9 @@ impl Stage {
     /// Removes a directory recursively, without crossing mount points.
     pub fn remove_all(&mut self, path: &TreePath) -> io::Result<()> {
         let parent = self.root.parent(path)?;
-        remove_tree(&parent, path.name(), 0)
+        remove_tree(&parent, path.name(), 0)?;
+        self.root.forget_directories();
+        Ok(())
     }
 
     /// Moves a conflict copy to an unused path, creating its parents. Returns the staged file if
@@ -217,8 +227,8 @@ impl Stage {
                 self.directory(directory, 0o755, None)?;
             }
         }
-        let parent = self.root.parent(path)?;
-        match self.place_new(&parent, path, &staged) {
+        let parent = self.root.parent_for_new(path)?;
+        match self.place_new(&parent, path, &staged.0) {
             Ok(()) => Ok(None),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(Some(staged)),
             Err(error) => Err(error),
@@ -277,33 +287,87 @@ impl Stage {
         staged: &Staged,
         expected: Option<&Entry>,
     ) -> io::Result<Outcome> {
-        let parent = self.root.parent(path)?;
+        let parent = match expected {
+            Some(_) => self.root.parent(path)?,
+            None => self.root.parent_for_new(path)?,
+        };
+        let _lock = GitLock::take(&parent, path)?;
         match expected {
             Some(expected) if expected.kind != Kind::Directory => {
                 if !self.exchange(&parent, path, staged, expected)? {
                     return Ok(Outcome::Changed(self.root.stat(path)?));
                 }
+                self.root.note_change(&parent, path, true);
             }
             Some(_) => {
-                match sys::unlinkat(&parent, path.name(), AtFlags::REMOVEDIR) {
-                    Err(Errno::NOTEMPTY | Errno::EXIST) => return Ok(Outcome::NotEmpty),
-                    other => other?,
+                if !remove_directory(&parent, path.name())? {
+                    return Ok(Outcome::NotEmpty);
                 }
-                self.place_new(&parent, path, staged)?;
+                self.root.note_change(&parent, path, false);
+                self.place_new(&parent, path, &staged.0)?;
             }
-            None => self.place_new(&parent, path, staged)?,
+            None => self.place_new(&parent, path, &staged.0)?,
         }
         Ok(Outcome::Done(stat_at(parent.as_fd(), path.name())?.entry))
     }
 
-    fn place_new(&self, parent: &OwnedFd, path: &TreePath, staged: &Staged) -> io::Result<()> {
-        match sys::renameat_with(&self.fd, &staged.0, parent, path.name(), RenameFlags::NOREPLACE) {
-            // Without `RENAME_NOREPLACE`, use a hard link, which also refuses to overwrite.
-            Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
-                sys::linkat(&self.fd, &staged.0, parent, path.name(), AtFlags::empty())?;
-                Ok(sys::unlinkat(&self.fd, &staged.0, AtFlags::empty())?)
+    /// Moves a name in the stage to a path that must not exist.
+    pub(super) fn place_new(
+        &self,
+        parent: &OwnedFd,
+        path: &TreePath,
+        staged: &[u8],
+    ) -> io::Result<()> {
+        self.note_creation(parent, path, self.rename_new(staged, parent, path.name()))
+    }
+
+    /// Renames without replacing, by the best means that the file system has.
+    fn rename_new(&self, staged: &[u8], parent: &OwnedFd, name: &[u8]) -> Result<(), Errno> {
+        match sys::renameat_with(&self.fd, staged, parent, name, RenameFlags::NOREPLACE) {
+            Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {}
+            other => return other,
+        }
+        // A hard link also refuses to overwrite.
+        match sys::linkat(&self.fd, staged, parent, name, AtFlags::empty()) {
+            // The kernel has found the name free before it refuses the link, so a short race remains.
+            Err(Errno::PERM | Errno::NOSYS | Errno::OPNOTSUPP) => {
+                sys::renameat(&self.fd, staged, parent, name)
             }
-            other => Ok(other?),
+            linked => linked.and_then(|()| sys::unlinkat(&self.fd, staged, AtFlags::empty())),
+        }
+    }
+
+    /// Creates a private directory. Returns false if the path exists.
+    pub(super) fn create_directory(&self, parent: &OwnedFd, path: &TreePath) -> io::Result<bool> {
+        match self.note_creation(parent, path, sys::mkdirat(parent, path.name(), Mode::RWXU)) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
+            created => created.map(|()| true),
+        }
+    }
+
+    /// Records the result of creating a path. A name that the file system refuses must not look
+    /// like a concurrent change, which would be retried for ever.
+    fn note_creation(
+        &self,
+        parent: &OwnedFd,
+        path: &TreePath,
+        created: Result<(), Errno>,
+    ) -> io::Result<()> {
+        let is_refused = || {
+            let has_parent = path.parent().map_or(Ok(true), |parent| self.root.exists(&parent));
+            self.root.may_fold()
+                && matches!((has_parent, self.root.exists(path)), (Ok(true), Ok(false)))
+        };
+        match created {
+            Ok(()) => {
+                self.root.note_change(parent, path, true);
+                Ok(())
+            }
+            Err(Errno::NOENT | Errno::EXIST | Errno::INVAL | Errno::ILSEQ) if is_refused() => {
+                let why = "this folder's file system does not accept the name; rename it";
+                Err(io::Error::new(io::ErrorKind::InvalidFilename, why))
+            }
+            Err(error) => Err(error.into()),
         }
     }
 
@@ -369,18 +433,14 @@ impl Stage {
     }
 
     fn put_back(&mut self, parent: &OwnedFd, name: &[u8], staged: &[u8]) -> io::Result<()> {
-        let back = sys::renameat_with(&self.fd, staged, parent, name, RenameFlags::NOREPLACE);
+        let back = self.rename_new(staged, parent, name);
         self.stray |= back.is_err();
         Ok(back?)
     }
 
     fn try_directory(&mut self, path: &TreePath, mode: u32) -> io::Result<Outcome> {
-        let parent = self.root.parent(path)?;
-        let new = match sys::mkdirat(&parent, path.name(), Mode::RWXU) {
-            Ok(()) => true,
-            Err(Errno::EXIST) => false,
-            Err(error) => return Err(error.into()),
-        };
+        let parent = self.root.parent_for_new(path)?;
+        let new = self.create_directory(&parent, path)?;
         let found = stat_at(parent.as_fd(), path.name())?;
         if found.entry.is_none_or(|entry| entry.kind != Kind::Directory) {
             return Ok(Outcome::Changed(self.root.stat(path)?));
@@ -390,7 +450,7 @@ impl Stage {
         if new {
             self.set_owner(&fd)?;
         }
-        sys::fchmod(&fd, Mode::from_raw_mode(mode & 0o777))?;
+        self.set_mode(&fd, mode)?;
         Ok(Outcome::Done(stat_at(parent.as_fd(), path.name())?.entry))
     }
 
@@ -423,7 +483,9 @@ impl Stage {
         {
             return Ok(Outcome::Changed(self.root.stat(path)?));
         }
-        sys::chmod(&pinned, Mode::from_raw_mode(mode & 0o777))?;
+        if self.root.features().has_modes {
+            sys::chmod(&pinned, Mode::from_raw_mode(mode & 0o777))?;
+        }
         if sets_time {
             sys::utimensat(sys::CWD, &pinned, &times(mtime_ns), AtFlags::empty())?;
         }
@@ -443,11 +505,13 @@ impl Stage {
     fn try_remove(&mut self, path: &TreePath, expected: &Entry) -> io::Result<Outcome> {
         let parent = self.root.parent(path)?;
         if expected.kind == Kind::Directory {
-            return match sys::unlinkat(&parent, path.name(), AtFlags::REMOVEDIR) {
-                Err(Errno::NOTEMPTY | Errno::EXIST) => Ok(Outcome::NotEmpty),
-                other => Ok(other.map(|()| Outcome::Done(None))?),
-            };
+            if !remove_directory(&parent, path.name())? {
+                return Ok(Outcome::NotEmpty);
+            }
+            self.root.note_change(&parent, path, false);
+            return Ok(Outcome::Done(None));
         }
+        let _lock = GitLock::take(&parent, path)?;
         if !is_replaceable(parent.as_fd(), path.name(), expected)? {
             return Ok(Outcome::Changed(self.root.stat(path)?));
         }
@@ -455,6 +519,7 @@ impl Stage {
         sys::renameat(&parent, path.name(), &self.fd, &name)?;
         if self.is_unchanged(&name, expected)? {
             sys::unlinkat(&self.fd, &name, AtFlags::empty())?;
+            self.root.note_change(&parent, path, false);
             return Ok(Outcome::Done(None));
         }
         self.put_back(&parent, path.name(), &name)?;
@@ -484,6 +549,14 @@ impl Stage {
         match self.owner {
             Some((uid, gid)) => Ok(sys::fchown(fd, Some(uid), Some(gid))?),
             None => Ok(()),
+        }
+    }
+
+    /// Sets the mode of a file. FAT refuses that even to its owner.
+    pub(super) fn set_mode(&self, fd: &OwnedFd, mode: u32) -> io::Result<()> {
+        match sys::fchmod(fd, Mode::from_raw_mode(mode & 0o777)) {
+            Err(Errno::PERM | Errno::NOSYS | Errno::OPNOTSUPP) if self.root.may_fold() => Ok(()),
+            other => Ok(other?),
         }
     }
 
@@ -617,13 +690,14 @@ fn empty(fd: &OwnedFd) {
     }
 }
 
-fn times(mtime_ns: i64) -> Timestamps {
+pub(super) fn times(mtime_ns: i64) -> Timestamps {
     let mtime = Timespec {
         tv_sec: mtime_ns.div_euclid(1_000_000_000),
         tv_nsec: mtime_ns.rem_euclid(1_000_000_000),
     };
     Timestamps {
-        last_access: Timespec { tv_sec: 0, tv_nsec: sys::UTIME_OMIT },
+        // Some FUSE file systems ignore a request that omits one of the times.
+        last_access: Timespec { tv_sec: 0, tv_nsec: sys::UTIME_NOW },
         last_modification: mtime,
     }
 }

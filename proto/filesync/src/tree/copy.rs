@@ -2,11 +2,12 @@
 //! them; it uses compare-and-swap.
 
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::AsFd as _;
 
-use rustix::fs::{self as sys, AtFlags, Mode, OFlags, Timespec, Timestamps};
+use rustix::fs::{self as sys, Mode, OFlags};
 use rustix::io::Errno;
 
+use super::apply::times;
 use super::{Root, Stage, Staged, stat_at};
 use crate::entry::Kind;
 use crate::path::TreePath;
@@ -15,12 +16,6 @@ use crate::path::TreePath;
 const NAMES_MAX: usize = 1_000_000;
 
 impl Root {
-    /// Wraps a directory descriptor.
-    pub fn from_directory(fd: OwnedFd) -> io::Result<Self> {
-        let device = sys::fstat(&fd)?.st_dev;
-        Ok(Self { fd, device })
-    }
-
     /// Returns the names in a directory; `None` is the root.
     pub fn names(&self, directory: Option<&TreePath>) -> io::Result<Vec<Vec<u8>>> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
@@ -49,10 +44,14 @@ impl Root {
 impl Stage {
     /// Renames a staged entry over any file or symlink at the path, but not over a directory.
     pub fn replace(&mut self, path: &TreePath, staged: Staged) -> io::Result<()> {
-        let put = self
-            .root
-            .parent(path)
-            .and_then(|parent| Ok(sys::renameat(&self.fd, &staged.0, &parent, path.name())?));
+        let put = self.root.parent_for_new(path).and_then(|parent| {
+            if self.root.may_fold() && !self.root.exists(path)? {
+                return self.place_new(&parent, path, &staged.0);
+            }
+            sys::renameat(&self.fd, &staged.0, &parent, path.name())?;
+            self.root.note_change(&parent, path, true);
+            Ok(())
+        });
         if put.is_err() {
             self.discard_staged(staged);
         }
@@ -61,25 +60,18 @@ impl Stage {
 
     /// Creates a directory unless it exists. Returns whether it is new.
     pub fn make_directory(&mut self, path: &TreePath) -> io::Result<bool> {
-        let parent = self.root.parent(path)?;
-        match sys::mkdirat(&parent, path.name(), Mode::RWXU) {
-            Ok(()) => {
-                let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-                self.set_owner(&sys::openat(&parent, path.name(), flags, Mode::empty())?)?;
-                // Use the default mode until `finish_directory` sets the final one.
-                sys::chmodat(&parent, path.name(), Mode::from_raw_mode(0o755), AtFlags::empty())?;
-                Ok(true)
-            }
-            Err(Errno::EXIST) => {
-                use std::os::fd::AsFd as _;
-                let found = stat_at(parent.as_fd(), path.name())?;
-                match found.entry.is_some_and(|entry| entry.kind == Kind::Directory) {
-                    true => Ok(false),
-                    false => Err(Errno::NOTDIR.into()),
-                }
-            }
-            Err(error) => Err(error.into()),
+        let parent = self.root.parent_for_new(path)?;
+        if !self.create_directory(&parent, path)? {
+            let found = stat_at(parent.as_fd(), path.name())?;
+            let is_directory = found.entry.is_some_and(|entry| entry.kind == Kind::Directory);
+            return if is_directory { Ok(false) } else { Err(Errno::NOTDIR.into()) };
         }
+        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let fd = sys::openat(&parent, path.name(), flags, Mode::empty())?;
+        self.set_owner(&fd)?;
+        // Use the default mode until `finish_directory` sets the final one.
+        self.set_mode(&fd, 0o755)?;
+        Ok(true)
     }
 
     /// Sets a directory's mode and modification time.
@@ -87,12 +79,7 @@ impl Stage {
         let parent = self.root.parent(path)?;
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let fd = sys::openat(&parent, path.name(), flags, Mode::empty())?;
-        sys::fchmod(&fd, Mode::from_raw_mode(mode & 0o777))?;
-        let mtime = Timespec {
-            tv_sec: mtime_ns.div_euclid(1_000_000_000),
-            tv_nsec: mtime_ns.rem_euclid(1_000_000_000),
-        };
-        let last_access = Timespec { tv_sec: 0, tv_nsec: sys::UTIME_OMIT };
-        Ok(sys::futimens(&fd, &Timestamps { last_access, last_modification: mtime })?)
+        self.set_mode(&fd, mode)?;
+        Ok(sys::futimens(&fd, &times(mtime_ns))?)
     }
 }

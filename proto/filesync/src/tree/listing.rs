@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::ops::Bound;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Arc;
 
@@ -20,6 +21,7 @@ use crate::content::ContentId;
 use crate::entry::{Entry, Kind};
 use crate::guard::goes_up_only;
 use crate::layout::GitLayout;
+use crate::names::fold;
 use crate::path::TreePath;
 use crate::reconcile::{below, zip_trees};
 use crate::restrictions::Restrictions;
@@ -45,6 +47,7 @@ struct ScanState {
     git: bool,
     secrets_stay: bool,
     excludes: Vec<u8>,
+    composes: bool,
     layout: Option<Arc<GitLayout>>,
     rules: Rules,
     /// `None` if inotify is unavailable.
@@ -216,7 +219,7 @@ impl Listing {
             && state.layout == self.layout
             && *state.rules.directions().restrictions() == self.restrictions
             && state.is_of(root, options)?
-            && let Some(mut dirty) = state.take_dirty()
+            && let Some(mut dirty) = state.take_dirty(root, &self.scan)
             && self.incremental_scan(
                 root,
                 state,
@@ -253,6 +256,7 @@ impl Listing {
         keep: &dyn Fn(&TreePath) -> bool,
         mut watch: Option<Watch>,
     ) -> io::Result<()> {
+        root.forget_directories();
         let (mut scan, mut rules) = (Scan::default(), self.load_rules(root, options)?);
         let watched = watch.as_mut();
         Walk { root, rules: &mut rules, keep, scan: &mut scan, watch: watched }.walk_all()?;
@@ -286,6 +290,7 @@ impl Listing {
             git: options.git,
             secrets_stay: options.secrets_stay,
             excludes: options.excludes.to_vec(),
+            composes: root.composes(),
             layout: self.layout.clone(),
             rules,
             watch,
@@ -345,12 +350,17 @@ impl ScanState {
     fn is_of(&self, root: &Root, options: ScanOptions<'_>) -> io::Result<bool> {
         let Self { git, secrets_stay, excludes, .. } = self;
         let before = ScanOptions { git: *git, secrets_stay: *secrets_stay, excludes };
-        Ok(before == options && self.birth == root.birth()?)
+        Ok(before == options && self.composes == root.composes() && self.birth == root.birth()?)
     }
 
     /// Returns the paths to rescan; `None` if a full scan is needed.
-    fn take_dirty(&mut self) -> Option<DirtyPaths> {
+    fn take_dirty(&mut self, root: &Root, scan: &Scan) -> Option<DirtyPaths> {
         let mut dirty = self.watch.as_mut()?.take_dirty()?;
+        if root.may_fold() {
+            // Only now, so that no directory is older than the events.
+            root.forget_directories();
+            add_other_spellings(root, scan, &mut dirty);
+        }
         for path in std::mem::take(&mut self.racy) {
             dirty.entry(path).or_insert(Extent::Entry);
         }
@@ -399,7 +409,10 @@ impl Rescan<'_> {
         if self.at.as_ref().is_none_or(|(at, ..)| *at != parent) {
             self.enter(parent.as_ref())?;
         }
+        let root = self.walk.root;
+        let is_spelled_so = !root.may_fold() || root.exists(path).unwrap_or(true);
         let directory = self.at.as_ref().map(|(_, directory, _)| directory.as_fd());
+        let directory = directory.filter(|_| is_spelled_so);
         if extent == Extent::Entry
             && let Some(directory) = directory
             && let Some(before) = self.walk.scan.entries.get(path)
@@ -419,6 +432,7 @@ impl Rescan<'_> {
         take_all(&mut self.walk.scan.left, path);
         take_all(&mut self.walk.scan.linked, path);
         take_all(&mut self.walk.scan.ignored_directories, path);
+        take_all(&mut self.walk.scan.clutter, path);
         let before = take_all(&mut self.walk.scan.entries, path);
         // Record the removals first, so that they are reported even if the scan fails.
         self.changed.extend(before.keys().cloned());
@@ -473,6 +487,43 @@ impl Rescan<'_> {
             (0..levels).for_each(|_| self.walk.rules.leave());
         }
     }
+}
+
+/// Adds the paths that the dirty ones may stand for. An event has the spelling that a program used,
+/// which may be neither the one that was listed nor the one that is listed now.
+fn add_other_spellings(root: &Root, scan: &Scan, dirty: &mut DirtyPaths) {
+    let mut directories: BTreeMap<Option<TreePath>, BTreeMap<String, Extent>> = BTreeMap::new();
+    for (path, extent) in dirty.iter() {
+        let names = directories.entry(path.parent()).or_default();
+        let known = names.entry(fold(path.name())).or_insert(*extent);
+        *known = (*extent).max(*known);
+    }
+    for (directory, names) in directories {
+        let directory = directory.as_ref();
+        let before = children(&scan.entries, directory)
+            .chain(children(&scan.left, directory))
+            .chain(children(&scan.clutter, directory));
+        for path in before.chain(root.children(directory)) {
+            if let Some(extent) = names.get(&fold(path.name())) {
+                let known = dirty.entry(path).or_insert(*extent);
+                *known = (*extent).max(*known);
+            }
+        }
+    }
+}
+
+/// Returns the paths directly in a directory; `None` is the root.
+fn children<'a, T>(
+    tree: &'a BTreeMap<TreePath, T>,
+    directory: Option<&'a TreePath>,
+) -> impl Iterator<Item = TreePath> {
+    let depth = directory.map_or(0, TreePath::depth) + 1;
+    let after = (directory.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+    tree.range::<TreePath, _>(after)
+        .map(|(path, _)| path)
+        .take_while(move |path| directory.is_none_or(|directory| path.is_below(directory)))
+        .filter(move |path| path.depth() == depth)
+        .cloned()
 }
 
 /// Returns whether a file or one of its ancestors may have changed.

@@ -14,7 +14,9 @@ use super::read::read_small;
 use super::rule_files::{fail_closed, read_ignore_file, rules};
 use super::watch::Watch;
 use super::{Root, is_absence, stat_at};
-use crate::classes::{Class, RuleFiles, Rules, holds_private_key, is_git_lock, is_never_synced};
+use crate::classes::{
+    Class, RuleFiles, Rules, holds_private_key, is_clutter, is_git_lock, is_never_synced,
+};
 use crate::direction::DirectionRules;
 use crate::entry::{Entry, Kind};
 use crate::path::TreePath;
@@ -65,6 +67,8 @@ pub struct Scan {
     pub(super) linked: BTreeMap<TreePath, u64>,
     /// The directories among the ignored paths.
     pub(super) ignored_directories: BTreeMap<TreePath, ()>,
+    /// The files that an editor or the Finder left. They are never synced.
+    pub(super) clutter: BTreeMap<TreePath, ()>,
 }
 
 impl Scan {
@@ -116,11 +120,13 @@ impl Scan {
         unfit(path) || below(&self.left, path).any(unfit)
     }
 
-    /// Returns whether a directory contains only ignored paths and secrets.
+    /// Returns whether a directory contains only ignored paths, secrets and clutter.
     pub(super) fn has_only_excluded(&self, directory: &TreePath) -> bool {
         let stays =
             |path| matches!(self.left.get(path), Some(Exclusion::Ignored | Exclusion::Secret));
-        below(&self.entries, directory).next().is_none() && below(&self.left, directory).any(stays)
+        below(&self.entries, directory).next().is_none()
+            && (below(&self.left, directory).any(stays)
+                || below(&self.clutter, directory).next().is_some())
     }
 }
 
@@ -167,7 +173,10 @@ impl Walk<'_> {
         if let Some(watch) = &mut self.watch {
             watch.add(path, fd);
         }
-        let names = names(fd)?;
+        if self.rules.is_laptop() {
+            self.root.check_for_casefold(fd);
+        }
+        let names = self.root.read_names(path, fd)?;
         let has = |name: &[u8]| names.iter().any(|other| other == name);
         self.enter(path, ignored, has)?;
         for name in &names {
@@ -240,7 +249,12 @@ impl Walk<'_> {
         }
         let class = self.rules.class(&path, is_directory);
         match class {
-            Class::Never => return Ok(()),
+            Class::Never => {
+                if is_clutter(path.name()) && self.scan.clutter.len() < ENTRIES_MAX {
+                    self.scan.clutter.insert(path, ());
+                }
+                return Ok(());
+            }
             Class::Ignored if !(is_directory && self.rules.tracks_below(&path)) => {
                 if is_directory && self.rules.is_laptop() && self.scan.left.len() < ENTRIES_MAX {
                     self.scan.ignored_directories.insert(path.clone(), ());
@@ -322,14 +336,14 @@ fn is_denied(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::PermissionDenied
 }
 
-fn child(directory: Option<&TreePath>, name: &[u8]) -> Option<TreePath> {
+pub(super) fn child(directory: Option<&TreePath>, name: &[u8]) -> Option<TreePath> {
     match directory {
         Some(directory) => directory.join(name).ok(),
         None => TreePath::from_components(&[name]).ok(),
     }
 }
 
-fn names(fd: &OwnedFd) -> io::Result<Vec<Vec<u8>>> {
+pub(super) fn names(fd: &OwnedFd) -> io::Result<Vec<Vec<u8>>> {
     let mut names = Vec::new();
     for item in Dir::read_from(fd)? {
         let item = item?;

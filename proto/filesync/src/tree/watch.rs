@@ -74,6 +74,11 @@ impl Watch {
         if NETWORK_FILE_SYSTEMS.contains(&kind) {
             return None;
         }
+        Self::on_any_file_system()
+    }
+
+    /// Creates an empty watcher, which sees only the changes that are made through this kernel.
+    pub(super) fn on_any_file_system() -> Option<Self> {
         let fd = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok()?;
         Some(Self { fd, directories: BTreeMap::new(), watches: BTreeMap::new(), degraded: false })
     }

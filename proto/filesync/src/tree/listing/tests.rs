@@ -5,6 +5,8 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 
 use proptest::prelude::*;
+use proptest::test_runner::{TestCaseResult, TestRunner};
+use towline_test_support::file_systems::{FileSystem, Mount};
 
 use super::*;
 use crate::tree::scan;
@@ -25,13 +27,16 @@ enum Edit {
     Refresh,
 }
 
-fn place() -> impl Strategy<Value = PathBuf> {
-    let names = vec!["a", "b", "c", "x.o", ".env", "y.lock", ".git"];
+const NAMES: &[&str] = &["a", "b", "c", "x.o", ".env", "y.lock", ".git", ".DS_Store"];
+const TWINS: &[&str] = &["a", "A", "\u{e9}", "E\u{301}", "x.o", "X.O"];
+
+fn place(names: &'static [&'static str]) -> impl Strategy<Value = PathBuf> {
     let names = prop::collection::vec(prop::sample::select(names), 1..4);
     names.prop_map(|names| names.iter().collect())
 }
 
-fn edit() -> impl Strategy<Value = Edit> {
+fn edit(names: &'static [&'static str]) -> impl Strategy<Value = Edit> {
+    let place = || place(names);
     let rules = prop::sample::select(vec!["*.o\n", "a\n", "!x.o\n/b/\n", ""]);
     prop_oneof![
         4 => (place(), any::<u8>()).prop_map(|(at, text)| Edit::Write(at, text)),
@@ -67,7 +72,8 @@ fn apply(root: &Path, edit: &Edit) {
 fn adopt(folder: &Path, edits: &[Edit]) -> Listing {
     edits.iter().for_each(|edit| apply(folder, edit));
     let root = Root::open(folder).unwrap();
-    for path in scan(&root, OPTIONS, &|_| false).unwrap().left.keys() {
+    let listed = scan(&root, OPTIONS, &|_| false).unwrap();
+    for path in listed.left.keys().chain(listed.clutter.keys()) {
         apply(folder, &Edit::Remove(path.as_path().into()));
     }
     Listing::adopt(&root, scan(&root, OPTIONS, &|_| false).unwrap().entries).unwrap()
@@ -89,34 +95,85 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
     #[test]
     fn refresh_equals_a_new_scan(
-        uploaded in prop::option::of(prop::collection::vec(edit(), 1..30)),
-        edits in prop::collection::vec(edit(), 1..40),
+        uploaded in prop::option::of(prop::collection::vec(edit(NAMES), 1..30)),
+        edits in prop::collection::vec(edit(NAMES), 1..40),
     ) {
         let scratch = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
-        let root = Root::open(scratch.path()).unwrap();
-        let mut listing = match uploaded {
+        let listing = match uploaded {
             Some(uploaded) => adopt(scratch.path(), &uploaded),
             None => Listing::default(),
         };
-        let mut known = listing.scan().entries.clone();
-        for edit in edits.iter().chain([&Edit::Refresh]) {
-            apply(scratch.path(), edit);
-            if !matches!(edit, Edit::Refresh) {
-                continue;
-            }
-            let changed = listing.refresh(&root, OPTIONS, &|_| false).unwrap();
-            let fresh = scan(&root, OPTIONS, &|_| false).unwrap();
-            prop_assert_eq!(settled(&listing.scan().entries), settled(&fresh.entries));
-            prop_assert_eq!(&listing.scan().left, &fresh.left);
-            for path in changed {
-                match fresh.entries.get(&path) {
-                    Some(entry) => known.insert(path, entry.clone()),
-                    None => known.remove(&path),
-                };
-            }
-            prop_assert_eq!(settled(&known), settled(&fresh.entries), "all changes were reported");
-        }
+        follow(scratch.path(), listing, edits.into_iter())?;
     }
+}
+
+#[test]
+fn refresh_equals_a_new_scan_where_events_have_other_spellings() {
+    let Some(mount) = Mount::new(FileSystem::Folding) else { return };
+    let config =
+        ProptestConfig { cases: 40, failure_persistence: None, ..ProptestConfig::default() };
+    let done = TestRunner::new(config).run(&prop::collection::vec(edit(TWINS), 20..60), |edits| {
+        let scratch = tempfile::tempdir_in(mount.path()).unwrap();
+        let folder = scratch.path();
+        let mut watch = Watch::on_any_file_system().unwrap();
+        watch.add_at(None, folder);
+        let listing = Listing { adopted: Some(watch), ..Listing::default() };
+        follow(folder, listing, edits.into_iter().map(|edit| in_listed_directories(folder, edit)))
+    });
+    done.unwrap();
+}
+
+/// Spells an edit's directories as they are listed. FUSE takes each spelling of a directory for
+/// another inode, whose events no watch would get.
+fn in_listed_directories(folder: &Path, edit: Edit) -> Edit {
+    let listed = |directory: &Path| {
+        directory.iter().fold(PathBuf::new(), |at, name| {
+            let names = fs::read_dir(folder.join(&at)).into_iter().flatten().flatten();
+            let mut names = names.map(|entry| entry.file_name());
+            let found =
+                names.find(|other| fold(other.as_encoded_bytes()) == fold(name.as_encoded_bytes()));
+            at.join(found.as_deref().unwrap_or(name))
+        })
+    };
+    let inside = |path: PathBuf| listed(path.parent().unwrap()).join(path.file_name().unwrap());
+    match edit {
+        Edit::Write(at, text) => Edit::Write(inside(at), text),
+        Edit::MakeDirectories(at) => Edit::MakeDirectories(listed(&at)),
+        Edit::Remove(at) => Edit::Remove(inside(at)),
+        Edit::Rename(from, to) => Edit::Rename(inside(from), inside(to)),
+        Edit::Mode(at, mode) => Edit::Mode(inside(at), mode),
+        Edit::Ignore(at, rules) => Edit::Ignore(listed(&at), rules),
+        // A link would lead to a directory in one fixed spelling.
+        Edit::Link(_) | Edit::Refresh => Edit::Refresh,
+    }
+}
+
+/// Applies edits, and compares the listing with a new scan after each refresh.
+fn follow(
+    folder: &Path,
+    mut listing: Listing,
+    edits: impl Iterator<Item = Edit>,
+) -> TestCaseResult {
+    let root = Root::open(folder).unwrap();
+    let mut known = listing.scan().entries.clone();
+    for edit in edits.chain([Edit::Refresh]) {
+        apply(folder, &edit);
+        if !matches!(edit, Edit::Refresh) {
+            continue;
+        }
+        let changed = listing.refresh(&root, OPTIONS, &|_| false).unwrap();
+        let fresh = scan(&root, OPTIONS, &|_| false).unwrap();
+        prop_assert_eq!(settled(&listing.scan().entries), settled(&fresh.entries));
+        prop_assert_eq!(&listing.scan().left, &fresh.left);
+        for path in changed {
+            match fresh.entries.get(&path) {
+                Some(entry) => known.insert(path, entry.clone()),
+                None => known.remove(&path),
+            };
+        }
+        prop_assert_eq!(settled(&known), settled(&fresh.entries), "all changes were reported");
+    }
+    Ok(())
 }
 
 #[test]
