@@ -15,10 +15,10 @@ use crate::disks::Disks;
 
 const SUPERBLOCK_OFFSET: u64 = 1024;
 const MAGIC: u32 = 0xef53;
-/// The state of a file system without errors. Without a journal, it also means a clean unmount.
+/// A bit of the state that a file system without a journal lacks while it is mounted.
 const STATE_VALID: u32 = 1;
-/// The state's bits for validity and for errors.
-const STATE_MASK: u32 = 3;
+/// A bit of the state that the kernel sets when it finds an error.
+const STATE_ERRORS: u32 = 2;
 const HAS_JOURNAL: u32 = 0x4;
 /// The kernel keeps 2 % of the blocks for itself, up to this number.
 const RESERVED_BLOCKS_MAX: u64 = 4096;
@@ -36,6 +36,9 @@ pub(crate) enum Condition {
     NoJournal {
         room_mib: u64,
     },
+    /// It has no journal and was not unmounted, so only e2fsck can tell whether it is damaged. The
+    /// microVMs of earlier releases left their disks like this even at a clean stop.
+    Unchecked,
     Damaged,
 }
 
@@ -52,11 +55,14 @@ impl Condition {
             |at: usize| u32::from_le_bytes(std::array::from_fn(|byte| superblock[at + byte]));
         let (magic, state) = (word(56) & 0xffff, word(56) >> 16);
         let block_shift = word(24);
-        if magic != MAGIC || state & STATE_MASK != STATE_VALID || block_shift > 6 {
+        if magic != MAGIC || state & STATE_ERRORS != 0 || block_shift > 6 {
             return Self::Damaged;
         }
-        if word(92) & HAS_JOURNAL != 0 {
-            return Self::Sound;
+        match (word(92) & HAS_JOURNAL != 0, state & STATE_VALID != 0) {
+            (true, true) => return Self::Sound,
+            (true, false) => return Self::Damaged,
+            (false, false) => return Self::Unchecked,
+            (false, true) => {}
         }
         let count = |low: usize, high: usize| u64::from(word(high)) << 32 | u64::from(word(low));
         let (blocks, free_blocks) = (count(4, 336), count(12, 344));
@@ -95,10 +101,10 @@ pub(crate) fn check(
     }
     match worst() {
         Condition::Damaged => Err(io::Error::other("its file system is damaged")),
-        Condition::NoJournal { .. } if require_journal => {
+        Condition::NoJournal { .. } | Condition::Unchecked if require_journal => {
             Err(io::Error::other("its file system has no journal"))
         }
-        Condition::NoJournal { .. } | Condition::Full | Condition::Sound => Ok(()),
+        _ => Ok(()),
     }
 }
 
@@ -106,7 +112,7 @@ pub(crate) fn check(
 pub(crate) fn fault() -> DiskFault {
     match worst() {
         Condition::Damaged => DiskFault::Damaged,
-        Condition::NoJournal { .. } => DiskFault::NoJournal,
+        Condition::NoJournal { .. } | Condition::Unchecked => DiskFault::NoJournal,
         Condition::Full | Condition::Sound => DiskFault::Unspecified,
     }
 }
@@ -118,6 +124,9 @@ pub(crate) fn warning() -> Option<&'static str> {
             Some("its disk is too full for a journal: delete some files, then stop and start it")
         }
         Condition::NoJournal { .. } => Some("its disk has no journal; `tow events` shows why"),
+        Condition::Unchecked => {
+            Some("its disk has no journal and may be damaged; `tow events` shows why")
+        }
         Condition::Damaged | Condition::Sound => None,
     }
 }
@@ -147,8 +156,9 @@ mod tests {
             ("has_journal", "64M", "stats", Condition::Sound),
             ("has_journal", "64M", "feature needs_recovery", Condition::Sound),
             ("has_journal", "64M", "ssv state 3", Condition::Damaged),
-            ("^has_journal", "64M", "ssv state 0", Condition::Damaged),
-            ("^has_journal", "64M", "ssv magic 0", Condition::Damaged),
+            ("^has_journal", "64M", "ssv state 0", Condition::Unchecked),
+            ("^has_journal", "64M", "ssv state 2", Condition::Damaged),
+            ("^has_journal", "1G", "zap_block -o 1080 -l 2 0", Condition::Damaged),
             ("^has_journal", "16M", "stats", room(4)),
             ("^has_journal", "1G", "stats", room(16)),
             ("^has_journal", "1G", "ssv free_blocks_count 6656", room(5)),

@@ -14,7 +14,7 @@ use towline_proto::limits::REPAIR_PROBLEMS_MAX;
 use towline_proto::v1::{DiskRepair, GuestConfigure, User};
 
 use crate::boot::Kernel;
-use crate::disk_check::Condition;
+use crate::disk_check::{self, Condition};
 use crate::disks::Disks;
 use crate::{containers, root};
 
@@ -24,6 +24,8 @@ const TOOLS: &str = "/run/towline/tools";
 const PASSES_MAX: u32 = 4;
 /// The bits of e2fsck's exit code which mean that it could not finish.
 const FAILED: i32 = !0b111;
+/// The exit codes of e2fsck for errors that it has left, and for those at which it gave up.
+const FOUND_ERRORS: [i32; 2] = [4, 12];
 /// Bytes of a program's output that are read.
 const OUTPUT_MAX: u64 = 4 << 20;
 /// Characters of a problem or an error that are reported.
@@ -52,7 +54,14 @@ pub(crate) fn run(configure: &GuestConfigure, kernel: Kernel) -> io::Result<Disk
 }
 
 fn repair(device: &Path, label: &str, report: &mut DiskRepair) -> io::Result<()> {
-    check_until_clean(device, label, report)?;
+    let (code, _) = run_tool("e2fsck", &["-fn"], device)?;
+    if FOUND_ERRORS.contains(&code) {
+        // If the repair fails, the node must not start the sandbox.
+        disk_check::record(Condition::Damaged);
+    }
+    // Outdated totals of free blocks and inodes are no damage, and their correction is not reported.
+    let mut unreported = DiskRepair::default();
+    check_until_clean(device, label, if code == 0 { &mut unreported } else { report })?;
     if let Condition::NoJournal { room_mib } = Condition::read(&File::open(device)?, 0)? {
         let size = format!("size={room_mib}");
         let (code, output) = run_tool("tune2fs", &["-O", "has_journal", "-J", &size], device)?;

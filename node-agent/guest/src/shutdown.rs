@@ -52,10 +52,9 @@ pub fn power_off(kernel: Kernel) {
     sync(kernel);
     crate::containers::close_disk();
     for mount in [crate::root::ROOT, crate::root::UPPER] {
-        let path = Path::new(mount);
-        if rustix::mount::unmount(path, UnmountFlags::empty()).is_err() {
-            let _ = rustix::mount::mount_remount(path, MountFlags::RDONLY, c"");
-        }
+        // An unmount alone would not leave the disk clean, because its bind mounts remain.
+        let _ = rustix::mount::mount_remount(mount, MountFlags::RDONLY, c"");
+        let _ = rustix::mount::unmount(mount, UnmountFlags::empty());
     }
     sync(kernel);
     if kernel == Kernel::Shared {

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use rustix::fs::{FlockOperation, flock};
 use tempfile::TempDir;
 use tokio::task::{JoinError, spawn_blocking};
-use towline_proto::v1::{DiskRepair, DockerSpec, GuestConfigure, SandboxSpec};
+use towline_proto::v1::{DiskFault, DiskRepair, DockerSpec, GuestConfigure, SandboxSpec};
 
 use super::forks::space;
 use super::guest_config::{random, unix_ns};
@@ -51,6 +51,17 @@ pub(super) enum RepairError {
     Guest(#[from] GuestLinkError),
     #[error(transparent)]
     Task(#[from] JoinError),
+}
+
+impl RepairError {
+    /// Returns whether the guest found damage, or ended in a way that damage may have caused.
+    pub(super) fn suggests_damage(&self) -> bool {
+        match self {
+            Self::Guest(GuestLinkError::NotRepaired { fault, .. }) => *fault == DiskFault::Damaged,
+            Self::Guest(_) => true,
+            _ => false,
+        }
+    }
 }
 
 /// A repaired and flushed copy of a disk, which is deleted on drop.

@@ -72,8 +72,13 @@ pub enum GuestLinkError {
         message: String,
     },
     /// The guest agent could not repair the disk.
-    #[error("{0}")]
-    NotRepaired(String),
+    #[error("{message}")]
+    NotRepaired {
+        /// The state of the disk, as far as it is known.
+        fault: DiskFault,
+        /// The guest agent's error.
+        message: String,
+    },
     /// An I/O error on the link.
     #[error("the guest link broke")]
     Io(#[from] io::Error),
@@ -186,9 +191,10 @@ impl GuestLink {
         bound: Duration,
     ) -> Result<DiskRepair, GuestLinkError> {
         let answer = self.request(vm, configure, "the guest to check the disk", bound).await?;
+        let fault = answer.disk_fault();
         let Some(report) = answer.repair else {
-            let message = answer.error.unwrap_or_default().message;
-            return Err(GuestLinkError::NotRepaired(sanitize(&message)));
+            let message = sanitize(&answer.error.unwrap_or_default().message);
+            return Err(GuestLinkError::NotRepaired { fault, message });
         };
         let problems = report.problems.iter().take(REPAIR_PROBLEMS_MAX);
         Ok(DiskRepair { problems: problems.map(|text| sanitize(text)).collect(), ..report })

@@ -77,14 +77,14 @@ impl EffectExecutor {
         self.notify(Input::GuestNotice { sandbox, run, text: String::new() }).await;
         match repaired {
             Ok(()) => {}
-            Err(error) if fault == DiskFault::Damaged => {
+            Err(error) if fault == DiskFault::Damaged || error.suggests_damage() => {
                 return Err(permanent(format!(
-                    "its disk is damaged and could not be repaired: {}; the disk is unchanged, and \
-                     `tow start` tries again",
+                    "its disk could not be repaired: {}; the disk is unchanged, and `tow start` \
+                     tries again",
                     chain(&error)
                 )));
             }
-            // A clean disk is as usable as it was before.
+            // A disk without known damage is as usable as it was before.
             Err(error) => self.note(sandbox, &format!("no journal was added: {}", chain(&error))),
         }
         Box::pin(self.start_vm(run, assignment, false)).await.map_err(|error| {
@@ -136,8 +136,9 @@ impl EffectExecutor {
 fn notice(name: &str, report: &DiskRepair) -> String {
     let mut text = format!("its disk was damaged and has been repaired (see `tow events {name}`)");
     if let Some(first) = report.problems.first() {
-        let first: String = first.chars().take(QUOTE_MAX).collect();
-        text += &format!("; problem 1 of {}: {first}", report.problem_count);
+        let quote: String = first.chars().take(QUOTE_MAX).collect();
+        let ellipsis = if quote.len() < first.len() { "…" } else { "" };
+        text += &format!("; problem 1 of {}: {quote}{ellipsis}", report.problem_count);
     }
     text
 }

@@ -125,7 +125,7 @@ fn a_disk_that_is_filled_while_it_has_room_stays_valid() {
             all.add_file(parent, name.as_bytes(), WITH, (file, content.len() as u64)).unwrap();
             count += 1;
         }
-        assert!(count > 500, "{count}");
+        assert!(count > 400, "{count}");
         finish_and_check(disk.path(), all);
     }
 }

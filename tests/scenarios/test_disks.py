@@ -1,0 +1,200 @@
+"""A disk without a journal gains one, and a damaged disk is repaired, before the workload starts."""
+import contextlib
+import functools
+import os
+import signal
+import unittest
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import images
+from clusters import embedded
+from harness import long_only, processes, run, wait_for
+from network import unique
+
+SANDBOXES = "data/towline/node/sandboxes"
+STATE = "/overlay/upper/state"
+MIB = 1 << 20
+
+
+@functools.cache
+def engine_image() -> str:
+    """Returns an image with a `dockerd`, which is all that the Docker disk needs."""
+    embedded().tow("image", "import", images.build("engine", files={"/bin/dockerd": "#!/bin/sh\nexit 1\n"}), "engine:1")
+    return "engine:1"
+
+
+def remove_journal(disk: Path) -> None:
+    """Turns a file system into one as earlier releases made them."""
+    run("tune2fs", "-O", "^has_journal", disk)
+
+
+def damage(disk: Path, *requests: str) -> None:
+    """Runs debugfs, and marks the file system as one that was not unmounted."""
+    run("debugfs", "-w", "-f", "-", disk, input="\n".join([*requests, "ssv state 0", ""]))
+
+
+@contextlib.contextmanager
+def part(disk: Path, first_mib: int) -> Iterator[Path]:
+    """Yields the end of a disk as a file, and writes it back."""
+    file = disk.with_name("part")
+    run("dd", f"if={disk}", f"of={file}", "bs=1M", f"skip={first_mib}", "conv=sparse")
+    yield file
+    run("dd", f"if={file}", f"of={disk}", "bs=1M", f"seek={first_mib}", "conv=notrunc")
+    file.unlink()
+
+
+class Disks(unittest.TestCase):
+    def create(self, script: str, *flags: str, image: str = "base:1", isolation: str = "process") -> None:
+        """Runs a script in a new sandbox with a synced folder, and stops the sandbox."""
+        self.client, self.name = embedded(), unique()
+        self.folder = self.client.root / "work" / self.name
+        self.folder.mkdir()
+        (self.folder / "synced").write_text("from the client\n")
+        before = set(self.client.root.glob(f"{SANDBOXES}/*"))
+        shape = [*self.client.flags(image=image, isolation=isolation)[:-1], "--disk=256m"]
+        self.client.tow("run", "--name", self.name, *shape, *flags, "--", "sh", "-ec", script, cwd=self.folder)
+        self.addCleanup(self.client.tow, "rm", "--force", self.name)
+        [self.directory] = set(self.client.root.glob(f"{SANDBOXES}/*")) - before
+        self.disk = self.directory / "upper.img"
+        self.stop()
+
+    def start(self) -> str:
+        return str(self.client.tow("start", self.name).err)
+
+    def stop(self) -> None:
+        self.client.tow("stop", self.name)
+        # The kernel unmounts the disk of a process sandbox after its end.
+        run("flock", self.disk, "true")
+
+    def sh(self, script: str) -> str:
+        return str(self.client.tow("exec", self.name, "--", "sh", "-ec", script, cwd=self.folder).out)
+
+    def events(self) -> str:
+        return str(self.client.tow("events", self.name).out)
+
+    def assert_sound(self, disk: Path) -> None:
+        header = run("dumpe2fs", "-h", disk).out
+        self.assertIn("has_journal", header)
+        self.assertNotIn("needs_recovery", header)
+        run("e2fsck", "-fn", disk)
+        self.assertEqual(list(self.directory.glob(".new-*")), [])
+
+    def test_a_clean_disk_gains_a_journal_once(self) -> None:
+        self.create("echo kept > /kept")
+        self.assert_sound(self.disk)
+        remove_journal(self.disk)
+        # The microVMs of earlier releases left their disks mounted, with outdated totals.
+        damage(self.disk, "ssv free_blocks_count 12345")
+        self.assertNotIn("warning", self.start())
+        self.assertEqual(self.sh("cat /kept synced"), "kept\nfrom the client")
+        self.stop()
+        self.assert_sound(self.disk)
+        self.start()
+        self.assertEqual(self.events().count("given a journal"), 1)
+
+    def test_a_damaged_disk_is_repaired_and_no_local_file_is_deleted(self) -> None:
+        self.create("mkdir -p /state/broken; echo rescued > /state/broken/file; echo kept > /state/kept")
+        remove_journal(self.disk)
+        damage(self.disk, f"clri {STATE}/broken", "clri /folder/synced")
+        self.assertRegex(self.start(), "warning: .*was damaged and has been repaired.*problem 1 of")
+        self.assertRegex(self.events(), f"disk repair: Entry 'broken' in {STATE}")
+        self.assertEqual(self.sh("cat /state/kept /lost+found/*; rm -r /state"), "kept\nrescued")
+        self.client.tow("sync", "flush", cwd=self.folder)
+        self.assertEqual((self.folder / "synced").read_text(), "from the client\n")
+        self.assertEqual(self.sh("cat synced"), "from the client")
+        self.stop()
+        self.assert_sound(self.disk)
+        self.assertNotIn("warning", self.start())
+
+    def test_a_disk_that_cannot_be_mounted_is_repaired(self) -> None:
+        self.create("echo kept > /kept")
+        run("debugfs", "-w", "-R", "clri <8>", self.disk)
+        self.assertIn("has been repaired", self.start())
+        self.assertEqual(self.sh("cat /kept"), "kept")
+        self.stop()
+        self.assert_sound(self.disk)
+
+    def test_a_disk_that_cannot_be_repaired_is_unchanged(self) -> None:
+        self.create("true")
+        with self.disk.open("r+b") as file:
+            file.write(bytes(MIB))
+        before = run("cksum", self.disk).out
+        refused = self.client.tow("start", self.name, check=False)
+        self.assertRegex(refused.err, "could not be repaired: e2fsck failed.*the disk is unchanged")
+        self.assertEqual(run("cksum", self.disk).out, before)
+        self.assertEqual(list(self.directory.glob(".new-*")), [])
+
+    def test_without_room_for_a_copy_only_a_disk_with_known_errors_is_refused(self) -> None:
+        self.create("echo kept > /kept")
+        remove_journal(self.disk)
+        saved = self.client.root / "saved"
+        run("cp", "-a", self.directory, saved)
+        run("mount", "-t", "tmpfs", "-o", "size=64m", "tmpfs", self.directory)
+        self.addCleanup(run, "umount", "--lazy", self.directory)
+        run("cp", "-aT", saved, self.directory)
+        self.assertIn("its disk has no journal", self.start())
+        self.assertIn("no journal was added: a copy of it needs", self.events())
+        self.assertEqual(self.sh("cat /kept"), "kept")
+        self.stop()
+        run("debugfs", "-w", "-R", "ssv state 2", self.disk)
+        refused = self.client.tow("start", self.name, check=False)
+        self.assertIn("could not be repaired: a copy of it needs", refused.err)
+
+    def test_a_full_disk_starts_and_gains_its_journal_when_it_has_room(self) -> None:
+        self.create("echo kept > /kept")
+        remove_journal(self.disk)
+        run("debugfs", "-w", "-R", "ssv free_blocks_count 0", self.disk)
+        self.assertIn("too full for a journal", self.start())
+        self.sh("cat /dev/zero > /large || true")
+        self.stop()
+        damage(self.disk)
+        self.assertIn("too full for a journal", self.start())
+        self.assertEqual(self.sh("rm /large; cat /kept"), "kept")
+        self.stop()
+        self.assertNotIn("warning", self.start())
+        self.stop()
+        self.assert_sound(self.disk)
+
+    @long_only
+    def test_a_repair_survives_the_end_of_the_node_agent_and_of_its_guest(self) -> None:
+        self.create("mkdir -p /state/broken; echo kept > /state/kept", isolation="vm")
+        remove_journal(self.disk)
+        damage(self.disk, f"clri {STATE}/broken")
+        before = run("cksum", self.disk).out
+        for victim in ["qemu-system", "towline-node-agent"]:
+            with ThreadPoolExecutor() as pool:
+                started = pool.submit(self.client.tow, "start", self.name, check=False)
+                wait_for("the repair", self.repairing, timeout=180)
+                found = self.repairing() if victim == "qemu-system" else processes(self.client.root)
+                [pid] = [pid for pid, command in found.items() if victim in command.split()[0]]
+                os.kill(pid, signal.SIGKILL)
+                self.assertNotEqual(started.result().returncode, 0)
+            self.assertEqual(run("cksum", self.disk).out, before)
+            self.assertEqual(self.repairing(), {})
+        self.assertIn("has been repaired", self.start())
+        self.assertEqual(self.sh("cat /state/kept"), "kept")
+        self.stop()
+        self.assert_sound(self.disk)
+
+    def repairing(self) -> dict[int, str]:
+        found: dict[int, str] = processes(self.directory / ".new-repair-")
+        return {pid: command for pid, command in found.items() if "qemu-system" in command}
+
+    def test_a_microvm_repairs_both_its_file_systems(self) -> None:
+        script = "for root in /state /var/lib/docker; do mkdir -p $root/broken; echo kept > $root/kept; done"
+        self.create(script, "--docker", image=engine_image(), isolation="vm")
+        remove_journal(self.disk)
+        damage(self.disk, f"clri {STATE}/broken")
+        with part(self.disk, 128) as docker:
+            remove_journal(docker)
+            damage(docker, "clri /docker/broken")
+        self.assertIn("has been repaired", self.start())
+        self.assertIn("Docker disk: Entry 'broken' in /docker", self.events())
+        self.assertEqual(self.sh("find /state /var/lib/docker -name broken"), "")
+        self.assertEqual(self.sh("cat /state/kept /var/lib/docker/kept"), "kept\nkept")
+        self.stop()
+        self.assert_sound(self.disk)
+        with part(self.disk, 128) as docker:
+            self.assert_sound(docker)
