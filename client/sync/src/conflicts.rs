@@ -113,7 +113,9 @@ fn plain(shown: &Path) -> PathBuf {
     let mut plain = Vec::new();
     let mut rest = shown.as_os_str().as_encoded_bytes();
     while let Some((first, behind)) = rest.split_first() {
-        let (byte, behind) = match (rest.strip_prefix(b"%2F"), rest.strip_prefix(b"%25")) {
+        // A file system may list the name in lower case.
+        let slash = rest.strip_prefix(b"%2F").or_else(|| rest.strip_prefix(b"%2f"));
+        let (byte, behind) = match (slash, rest.strip_prefix(b"%25")) {
             (Some(behind), _) => (b'/', behind),
             (_, Some(behind)) => (b'%', behind),
             _ => (*first, behind),

@@ -249,7 +249,9 @@ impl Work {
         self.note_remote_files();
         let removed = &(&before - &self.files(self.pair.laptop())) - &self.seen_remotely;
         assert!(removed.is_empty(), "the sandbox never had {removed:?} under that name");
-        self.reported.extend(report.conflicts.iter().map(|(_, copy)| copy.clone()));
+        let saved: Vec<PathBuf> =
+            report.conflicts.iter().map(|(_, copy)| self.as_listed(copy)).collect();
+        self.reported.extend(saved);
         let copies = conflict_copies(self.pair.laptop());
         if direction == Direction::Up || !report.unsettled.is_empty() {
             // The daemon continued syncing and exited before another report was requested.
