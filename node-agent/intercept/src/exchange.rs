@@ -7,7 +7,6 @@ use std::time::Duration;
 use http::header::{CONNECTION, CONTENT_TYPE, EXPECT, HeaderValue, UPGRADE};
 use http::request::Parts;
 use http::{Request, Response, StatusCode, Version};
-use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
 use hyper::upgrade::OnUpgrade;
 
@@ -16,11 +15,15 @@ use crate::failure::Failure;
 use crate::interim::Interim;
 use crate::mask::Mask;
 use crate::streams::RawHead;
+use crate::upload::{self, Upload};
 use crate::upstream::Upstream;
 use crate::{Denial, Event, Hooks, RequestLine, inject, lock, request, response};
 
 /// The time for which the body of a refused request is discarded.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time for which a refusal waits for an HTTP/2 upload to end. A client that cuts its upload
+/// short causes a reset, which loses the part of the response that the proxy has not yet received.
+const REFUSED_UPLOAD_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A request in flight. Its two bodies and its WebSocket keep it alive.
 #[derive(Debug)]
@@ -146,7 +149,10 @@ impl<H: Hooks> Proxy<H> {
 
         let version = head.version;
         let body = Tracked::new(body.take().ok_or(Failure::Closed)?, flight.clone());
+        let mut body = Upload::new(body);
         let is_upload = !body.is_end_stream();
+        let upload_over = (is_upload && version == Version::HTTP_2)
+            .then(|| body.discard_rest(&self.upstream.tasks));
         let mut request = Request::from_parts(head, body);
         if version == Version::HTTP_11 && connection.is_http1() {
             self.relay_interim(&mut request, mask.clone());
@@ -156,6 +162,9 @@ impl<H: Hooks> Proxy<H> {
         }
         let mut response = connection.send(&self.hooks, request).await?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+            if let Some(over) = upload_over.filter(|_| !response.status().is_success()) {
+                let _ = tokio::time::timeout(REFUSED_UPLOAD_TIMEOUT, over.cancelled()).await;
+            }
             // The rest of an upload has nowhere to go, so the guest's connection ends as well.
             let closes = is_upload && version < Version::HTTP_2 && ends_connection(&response);
             let mut response = response::convert(response, mask, flight).await?;
@@ -173,7 +182,7 @@ impl<H: Hooks> Proxy<H> {
     }
 
     /// Passes the informational responses to a request on to the guest.
-    fn relay_interim(&self, request: &mut Request<Tracked>, mask: Option<Mask>) {
+    fn relay_interim(&self, request: &mut Request<Upload>, mask: Option<Mask>) {
         if request.headers().contains_key(EXPECT) {
             self.interim.omit_continue();
         }
@@ -229,7 +238,6 @@ pub(crate) fn needs_draining(head: &Parts) -> bool {
 }
 
 /// Discards a body, so that the client sees the response instead of a failed write.
-pub(crate) async fn drain(mut body: Incoming) {
-    let discard = async { while let Some(Ok(_)) = body.frame().await {} };
-    let _ = tokio::time::timeout(DRAIN_TIMEOUT, discard).await;
+pub(crate) async fn drain(body: Incoming) {
+    upload::discard(body, DRAIN_TIMEOUT).await;
 }

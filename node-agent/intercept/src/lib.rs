@@ -31,6 +31,7 @@ mod tasks;
 #[cfg(test)]
 mod tests;
 mod tls;
+mod upload;
 mod upstream;
 mod websocket;
 

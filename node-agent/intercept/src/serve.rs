@@ -18,6 +18,7 @@ use crate::failure::Failure;
 use crate::interim::WithInterim;
 use crate::streams::{Recorded, Stream};
 use crate::tasks::Tasks;
+use crate::upload::LINGER_TIMEOUT;
 use crate::upstream::{MAX_HEADER_LIST, Upstream};
 use crate::{
     Authority, AuthorityError, BUFFER, Denial, Hooks, MAX_HEAD, MAX_HEADERS, MAX_STREAMS, Prefixed,
@@ -29,9 +30,6 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 const HEAD_TIMEOUT: Duration = Duration::from_secs(300);
 /// The lifetime of a connection that is only refused.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time for which a guest's data is discarded after its last response. Closing at once would
-/// reset an upload that the server has refused, and the client might not read the response.
-const LINGER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The flow control windows of HTTP/2, which bound the data that waits for a slow server.
 const STREAM_WINDOW: u32 = 1 << 20;
 const CONNECTION_WINDOW: u32 = 4 << 20;
@@ -123,6 +121,7 @@ async fn run<H: Hooks>(
         websocket::relay(TokioIo::new(guest.await?), TokioIo::new(server.await?), mask).await?;
         drop(flight);
     } else if let Some(parts) = connection.into_parts() {
+        // The guest may still be sending an upload that the server has refused.
         let mut guest = parts.io.into_inner();
         let _ = timeout(LINGER_TIMEOUT, tokio::io::copy(&mut guest, &mut tokio::io::sink())).await;
     }

@@ -13,11 +13,11 @@ use hyper_util::rt::TokioIo;
 use rustls::AlertDescription;
 use tokio::io::BufReader;
 
-use crate::body::Tracked;
 use crate::failure::Failure;
 use crate::streams::{LenientEnd, LenientWrites, Stream};
 use crate::tasks::Tasks;
 use crate::tls::{HTTP1, HTTP2};
+use crate::upload::Upload;
 use crate::{BUFFER, Hooks, MAX_HEADERS, MAX_STREAMS, Roots, Target, lock};
 
 /// The time for dialling and the TLS handshake.
@@ -31,8 +31,8 @@ const MAX_FRAME: u32 = 64 << 10;
 pub(crate) const MAX_HEADER_LIST: u32 = 64 << 10;
 
 enum Sender {
-    Http1(http1::SendRequest<Tracked>),
-    Http2(http2::SendRequest<Tracked>),
+    Http1(http1::SendRequest<Upload>),
+    Http2(http2::SendRequest<Upload>),
 }
 
 pub(crate) struct Upstream {
@@ -40,11 +40,11 @@ pub(crate) struct Upstream {
     /// `None` without TLS.
     pub(crate) roots: Option<Roots>,
     guest_http2: bool,
-    tasks: Tasks,
+    pub(crate) tasks: Tasks,
     /// Locked while dialling, so that concurrent requests share one HTTP/2 connection.
-    http2: tokio::sync::Mutex<Option<http2::SendRequest<Tracked>>>,
+    http2: tokio::sync::Mutex<Option<http2::SendRequest<Upload>>>,
     /// The HTTP/1 connections, some of which may still be carrying a body.
-    http1: std::sync::Mutex<Vec<http1::SendRequest<Tracked>>>,
+    http1: std::sync::Mutex<Vec<http1::SendRequest<Upload>>>,
 }
 
 impl Upstream {
@@ -83,7 +83,7 @@ impl Upstream {
         Ok(Connection { upstream: self, sender, reused })
     }
 
-    async fn free_http1(&self) -> Option<http1::SendRequest<Tracked>> {
+    async fn free_http1(&self) -> Option<http1::SendRequest<Upload>> {
         let mut sender = {
             let mut senders = lock(&self.http1);
             senders.retain(|sender| !sender.is_closed());
@@ -174,7 +174,7 @@ impl Connection<'_> {
     pub(crate) async fn send(
         mut self,
         hooks: &impl Hooks,
-        request: Request<Tracked>,
+        request: Request<Upload>,
     ) -> Result<Response<Incoming>, Failure> {
         let (head, mut body) = request.into_parts();
         let upstream = self.upstream;
@@ -209,7 +209,7 @@ impl Connection<'_> {
     }
 }
 
-fn to_http1(request: &mut Request<Tracked>) {
+fn to_http1(request: &mut Request<Upload>) {
     *request.version_mut() = Version::HTTP_11;
     let (empty, length) = (request.body().is_end_stream(), request.body().size_hint().exact());
     let headers = request.headers_mut();
@@ -229,7 +229,7 @@ fn to_http1(request: &mut Request<Tracked>) {
     }
 }
 
-fn to_http2(request: &mut Request<Tracked>, tls: bool) -> Result<(), Failure> {
+fn to_http2(request: &mut Request<Upload>, tls: bool) -> Result<(), Failure> {
     *request.version_mut() = Version::HTTP_2;
     let host = request.headers_mut().remove(HOST).ok_or(Failure::Misdirected)?;
     let uri = Uri::builder()

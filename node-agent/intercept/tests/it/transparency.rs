@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http::HeaderMap;
 use http_body_util::BodyExt;
-use hyper::body::Incoming;
+use hyper::body::{Frame, Incoming};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::support::*;
@@ -325,4 +325,28 @@ async fn a_refusal_reaches_a_client_that_reads_only_after_its_upload() {
     };
     tokio::join!(write(&mut client, &request), refuse);
     assert_eq!(read_head(&mut client).await[0], "HTTP/1.1 403 Forbidden");
+}
+
+#[tokio::test]
+async fn a_refusal_does_not_reset_an_http2_upload() {
+    let world = World::new(H1);
+    let mut connections = world.script_server();
+    let (mut client, _) = world.client(H2).await;
+    let (upload, body) = feed();
+    let pending = client.send("PUT", "/", &[], body).await;
+    let mut server = connections.recv().await.unwrap();
+    read_head(&mut server).await;
+    write(&mut server, b"HTTP/1.1 403 Forbidden\r\nContent-Length: 2\r\n\r\nno").await;
+    drop(server);
+    let answer = answer(pending).await;
+    assert_eq!((answer.status, answer.body.as_str()), (403, "no"));
+
+    // The client holds each chunk until it has been sent. A reset would close the body instead.
+    for _ in 0..3 {
+        let chunk = Bytes::from(vec![0; 2 << 20]);
+        upload.send(Frame::data(chunk.clone())).unwrap();
+        while !chunk.is_unique() {
+            tokio::task::yield_now().await;
+        }
+    }
 }
