@@ -16,6 +16,7 @@ import ssl
 import subprocess
 import threading
 import time
+import urllib.parse
 from pathlib import Path
 
 from network import ECHO, SERVERS, address_of
@@ -134,6 +135,13 @@ class Web(http.server.BaseHTTPRequestHandler):
             self.echo(action, f"<{sent}|{self.headers.get('Authorization')}>".encode())
         elif action == "redirect":
             self.reply(302, headers={"Location": query})
+        elif action == "moved":
+            self.reply(301, headers={"Location": f"check?{query}"})
+        elif action == "check":
+            is_right = urllib.parse.parse_qs(query).get("key") == [Path("token").read_text()]
+            self.reply(200, b"accepted" if is_right else b"rejected")
+        elif action == "stored":
+            self.reply(200, gzip.compress(bytes(range(256)) * 999, mtime=0), {"Content-Encoding": "gzip"})
         elif action == "events":
             self.stream(self.events(Path(query)), {"Content-Type": "text/event-stream"})
         elif action == "socket":
@@ -152,10 +160,27 @@ class Web(http.server.BaseHTTPRequestHandler):
 
     do_POST = do_DELETE = do_CONNECT = do_GET
 
+    def declines(self):
+        """Answers an upload to `.../307` or `.../403` before its body, and closes the connection."""
+        status = self.path.rsplit("/", 1)[-1]
+        if status.isdigit():
+            self.reply(int(status), b"declined", {"Location": "accept", "Connection": "close"})
+        return status.isdigit()
+
+    def handle_expect_100(self):
+        return not self.declines() and super().handle_expect_100()
+
+    def do_PUT(self):
+        if not self.declines():
+            self.reply(201, b"%d bytes" % len(self.body()))
+
     def echo(self, how, text):
         if how == "echo-gzip":
             # This server compresses whether or not the client accepts it.
             self.reply(200, gzip.compress(text), {"Content-Encoding": "gzip"})
+        elif how == "echo-escaped":
+            spellings = [b"\\u%04X", b"%%%02x", b"&#%04d;", b"%%25%02X", b"\\\\u%04x", b"&amp;#x%x;", b"%c"]
+            self.stream(spellings[at % len(spellings)] % byte for at, byte in enumerate(text))
         elif how == "echo-split":
             self.stream(bytes([byte]) for byte in text)
         else:

@@ -295,6 +295,24 @@ FILES = {"claude": ("home/.claude.json", "mcpServers"), "cursor": ("home/.cursor
 
 
 class Install(unittest.TestCase):
+    def test_no_restriction_is_dropped_without_a_warning(self):
+        user = Client("reinstaller")
+        for name, (path, key) in FILES.items():
+            for gateway, server, flags in [
+                ([], "towline", ["--policy none", "--max-sandboxes=0", "--sandbox one", "--no-sync", "--memory 1g"]),
+                (["--gateway"], "towline-gateway", ["--sandbox one", "--isolation vm"]),
+            ]:
+                install = ["mcp", "install", name, *gateway]
+                words = " ".join(flags).split()
+                user.tow(*install, "--context=narrow", "--", *words)
+                self.assertIn("`--context=narrow`", user.tow(*install, "--context=other").err)
+                entry = (tomllib if name == "codex" else json).loads((user.root / path).read_text())[key][server]
+                self.assertEqual(entry["args"][2:], ["--context=other", *words])
+                for mode in ["--dry-run", "--quiet"]:
+                    said = user.tow(*install, mode, "--", "--pool=a").err
+                    self.assertEqual([flag for flag in ["--context=other", *flags] if f"`{flag}`" not in said], [])
+                self.assertNotIn("warning", user.tow(*install, "--", "--pool", "a", "--policy=dev").err)
+
     def test_each_client_gets_a_working_entry_and_keeps_the_rest(self):
         user = Client("installer")
         for name, (path, key) in FILES.items():

@@ -3,8 +3,8 @@ import base64
 import unittest
 
 from clusters import embedded
-from harness import wait_for
-from network import network, unique
+from harness import run, wait_for
+from network import BUNDLE, network, unique
 
 BAD = [f"{name}.forge.example" for name in ["untrusted", "expired", "misnamed"]]
 BEARER = '-H "Authorization: Bearer $KEY"'
@@ -43,6 +43,39 @@ class Secrets(unittest.TestCase):
                 # A body that cannot be searched may be withheld instead.
                 if path != "echo-gzip" or answer.endswith(" 200"):
                     self.assertIn("*" * len(token), answer)
+
+    def test_an_escaped_value_is_masked(self):
+        answer = self.box.curl(f"{BEARER} {API}/echo-escaped")
+        # Only `<Bearer `, `|Bearer ` and `>` are left.
+        self.assertRegex(answer, r"^[^*]{8,60}\*{200,}[^*]{8,60}\*{200,}[^*]{1,10} 200$")
+
+    def test_a_redirect_that_repeats_the_value_can_be_followed(self):
+        self.assertIn(f"check?key={self.placeholder}", self.box.curl(f"-i {API}/moved?key=$KEY"))
+        self.assertEqual(self.box.curl(f"-L {API}/moved?key=$KEY"), "accepted 200")
+        mark = unique()
+        self.box.curl(f'-L "{API}/redirect?https://www.corp.example/{mark}?key=$KEY"')
+        elsewhere = network().events("request", mark)[-1]
+        self.assertEqual((elsewhere["host"], elsewhere["path"]), ("www.corp.example", f"/{mark}?key={self.placeholder}"))
+
+    def test_curl_gets_what_it_gets_without_a_sandbox(self):
+        script = f"""
+            file=$(mktemp); head -c 8000000 /dev/zero > $file
+            upload() {{ curl -sL -m 60 --expect100-timeout 60 -T $file "$@"; echo; }}
+            for path in accept 307 403; do
+                upload --http1.1 -H 'Expect: 100-continue' -w ' %{{http_code}} %{{size_upload}}' {API}/$path
+            done
+            for version in --http1.1 --http2; do curl -s $version {API}/stored | sha256sum; done
+            rm $file"""
+        expected = run("sh", "-ec", f"export CURL_CA_BUNDLE={BUNDLE}; {script}").out
+        self.assertIn("declined 403 0", expected)
+        self.assertEqual(self.box.sh(script), expected)
+
+    def test_a_refusal_reaches_a_client_that_is_already_uploading(self):
+        self.box.sh("head -c 8000000 /dev/zero > /tmp/upload")
+        for version in ["--http1.1", "--http2"]:
+            words = f"{version} -L -H Expect: -T /tmp/upload"
+            self.assertEqual(self.box.curl(f"{words} {API}/403"), "declined 403")
+            self.assertEqual(self.box.curl(f"{words} {API}/307"), "8000000 bytes 201")
 
     def test_a_placeholder_stays_inert_elsewhere_and_is_logged(self):
         self.assertTrue(self.box.reaches(f"{BEARER} {API}/private"))
