@@ -2,6 +2,7 @@
 import unittest
 
 from clusters import embedded
+from harness import run
 from network import network, unique
 
 
@@ -31,6 +32,14 @@ class Files(unittest.TestCase):
         found = {str(path.relative_to(self.root)): path.read_text()
                  for folder in ["customer-data", ".github", "src"] for path in (self.root / folder).iterdir()}
         self.assertEqual(found, files | {"src/main": "changed\n"})
+
+    def test_a_hidden_file_that_git_tracks_gets_a_warning(self):
+        self.folder('[files]\nhide = ["*.csv"]', {"list.csv": "private"})
+        run("git", "init", "--quiet", self.root)
+        self.assertNotIn("list.csv", self.sh("true").err)
+        run("git", "-C", self.root, "add", "list.csv")
+        for flags in [[], ["--new", "--rm"], ["--new", "--rm", "--private"]]:
+            self.assertEqual(self.sh("true", *flags).err.count("tracked by git: list.csv"), 1, flags)
 
     def test_a_sandbox_cannot_choose_the_next_one_s_policy(self):
         self.folder('[egress]\nallow = ["*.corp.example"]', {"sub/file": ""})

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use towline_filesync::TreePath;
 use towline_filesync::restrictions::Restrictions;
 
+use super::git::git;
 use super::support::{Pair, barrier, barrier_request, read, request, tree, write};
 use crate::Direction::{Down, Up};
 use crate::{SyncRequest, SyncSession};
@@ -63,6 +64,33 @@ async fn no_file_in_the_folder_uncovers_a_hidden_path() {
     assert_eq!(hidden.map(|name| read(&laptop.join(name))), ["mine"; 5]);
     assert!(!laptop.join("new.csv").exists() && !guest.join("src/Data").exists());
     assert_eq!(read(&guest.join("up.csv")), "theirs");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hidden_path_is_reported_while_git_would_upload_it() {
+    let pair = Pair::quick();
+    let laptop = pair.laptop();
+    for name in ["data/committed", "data/staged", "data/untracked", "nested/a.csv", "visible"] {
+        write(&laptop.join(name), "mine");
+    }
+    for (top, name) in [("", "data/committed"), ("nested", "a.csv")] {
+        for arguments in [&["init"][..], &["add", name], &["commit", "-m", "first"]] {
+            git(&laptop.join(top), arguments);
+        }
+    }
+    let policy = Policy::default();
+    let session = policy.set(&["data/", "*.csv"], &[]).start(&pair);
+    let handle = session.handle();
+    assert_eq!(barrier(&handle, Up).await.exposed, ["data/committed", "nested/a.csv"].map(path));
+
+    git(laptop, &["add", "data/staged", "visible"]);
+    policy.set(&["data/"], &["visible"]);
+    assert_eq!(barrier(&handle, Up).await.exposed, ["data/committed", "data/staged"].map(path));
+    git(laptop, &["add", "data/untracked"]);
+    assert_eq!(barrier(&handle, Up).await.exposed.len(), 3);
+
+    policy.set(&["data/", "*.csv", ".git/"], &[]);
+    assert_eq!(barrier(&handle, Up).await.exposed, []);
 }
 
 #[tokio::test(flavor = "multi_thread")]
