@@ -48,8 +48,8 @@ pub(crate) fn advice(remedy: &Remedy) -> String {
                 .into()
         }
         Remedy::LeaveSandbox { sandbox } => format!(
-            "fetch your work with `tow sync` or `tow cp`, then run `tow rm {}`; the next `tow run` \
-             creates a sandbox in your project",
+            "`tow sync` and `tow cp {0}:PATH .` fetch your work while it runs; after `tow rm {0}`, \
+             `tow run` creates a sandbox in your project",
             quote(sandbox)
         ),
         Remedy::CordonNode { node } => format!("run `tow node cordon {}`", quote(node)),

@@ -87,6 +87,7 @@ fn remedy(loss: &Loss, name: &str) -> Option<String> {
         Loss::Unsynced | Loss::Volumes => format!("`{sync}` syncs its changes"),
         Loss::SyncPaused => format!("`{sync} resume` syncs its changes"),
         Loss::RunningCommand => format!("`tow attach {name}` attaches to it"),
+        Loss::LeftProject => "an operator can start it so that you can sync it".to_owned(),
         Loss::Unapplied(_) => review::advice(name),
         Loss::Oversized(_) | Loss::Uncommitted(_) | Loss::Commits(_) | Loss::Unknown(_) => {
             format!("`tow shell {name}` opens a shell in it, `tow cp {name}:PATH .` copies files")

@@ -41,7 +41,7 @@ pub(crate) fn explain_unsupported(error: towline_sdk::Error, name: &str) -> anyh
 
 /// Returns the sandbox with this id or name, or fails if there is none.
 pub async fn find(cluster: &Cluster, id_or_name: &str) -> anyhow::Result<v1::Sandbox> {
-    cluster.find_sandbox(id_or_name).await?.ok_or_else(|| {
+    cluster.find_own_sandbox(id_or_name).await?.ok_or_else(|| {
         let text = format!("there is no sandbox `{}`", human::printable(id_or_name));
         Failure::new(text).hint("`tow ls` lists sandboxes").into()
     })

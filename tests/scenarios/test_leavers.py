@@ -43,14 +43,25 @@ class Leavers(unittest.TestCase):
         # The daemon still has a ticket from before the move.
         self.assertIn(f"project `{old}`", self.refusal(ada, "exec", "--no-sync", path, "--", "true"))
         self.assertIn(f"project `{old}`", self.refusal(ada, "fork", path))
-        self.assertEqual(Sandbox(operator, path).curl(PRIVATE), " 000")
+        self.assertRegex(Sandbox(operator, path).curl(PRIVATE), "(?s)has left its project.* 403$")
         self.assertFalse((ada.root / "work/unsynced").exists())
         ada.tow("sync", "resume")
         wait_for("the unsynced file", (ada.root / "work/unsynced").exists)
         self.assertIn(f"project `{old}`", self.refusal(ada, "run", "--", "true"))
 
+        # The sandbox's network and secret return without a restart.
+        operator.tow("project", "add-user", old, leaver)
+        wait_for("the secret to return", lambda: Sandbox(ada, name).reaches(PRIVATE))
+        operator.tow("project", "add-user", new, leaver)
+
+        ada.tow("stop", path)
+        self.assertIn(f"project `{old}`", self.refusal(ada, "start", path))
+        self.assertIn(path, self.refusal(ada, "start", name))
+        self.assertIn("you have left its project", self.refusal(ada, "rm", path))
+
         self.assertIn(path, operator.tow("access", "transfer", leaver, heir).out)
-        wait_for("the secret to return", lambda: Sandbox(bob, name).reaches(PRIVATE))
+        bob.tow("start", name)
+        self.assertTrue(Sandbox(bob, name).reaches(PRIVATE))
         self.assertEqual(Sandbox(bob, name).sh("cat unsynced"), "work")
         self.refusal(ada, "cp", f"{path}:/etc/passwd", ".")
 

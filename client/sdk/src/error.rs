@@ -4,6 +4,7 @@ use std::io;
 
 use towline_proto::frame::FrameError;
 use towline_proto::reason::Reason;
+use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, StreamErrorCode};
 use towline_rpc::details::ErrorDetails;
 use towline_rpc::status::RpcError;
@@ -95,6 +96,11 @@ impl Error {
         self.details.as_deref()
     }
 
+    /// Returns whether a request was refused because the sandbox's owner has left its project.
+    pub fn is_left_project(&self) -> bool {
+        self.details().is_some_and(is_left_project)
+    }
+
     /// Returns whether the same operation may succeed later.
     pub fn is_retryable(&self) -> bool {
         let transport = self.source.as_ref().and_then(|e| e.downcast_ref::<TransportError>());
@@ -150,6 +156,10 @@ impl Error {
         let refused = Self::new(ErrorKind::Refused(reason), error.to_string());
         Self { details: details.map(Box::new), ..refused }
     }
+}
+
+pub(crate) fn is_left_project(details: &ErrorDetails) -> bool {
+    matches!(Remedy::from_metadata(&details.metadata), Some(Remedy::LeaveSandbox { .. }))
 }
 
 impl From<v1::StreamError> for Error {

@@ -128,6 +128,16 @@ impl Client {
         self.get_sandbox(selector(id_or_name)).await
     }
 
+    /// Like [`Self::find_sandbox`], but fails if the name only fits a sandbox of the caller in a project
+    /// that they have left. The error has that sandbox's full name.
+    pub async fn find_own_sandbox(&self, id_or_name: &str) -> Result<Option<v1::Sandbox>> {
+        match call!(self.control_plane(), get_sandbox, selector(id_or_name)).await {
+            Err(error) if error.is_left_project() => Err(error),
+            Err(error) if error.kind() == ErrorKind::Refused(Reason::NotFound) => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
     /// Returns the sandbox with this id, if it exists.
     pub async fn sandbox_by_id(&self, id: &[u8]) -> Result<Option<v1::Sandbox>> {
         self.get_sandbox(id_selector(id)).await

@@ -83,6 +83,9 @@ pub(crate) async fn examine(
 }
 
 fn unknown(error: &anyhow::Error) -> Loss {
+    if error.downcast_ref().is_some_and(towline_sdk::Error::is_left_project) {
+        return Loss::LeftProject;
+    }
     Loss::Unknown(human::excerpt(&format!("{error:#}")))
 }
 

@@ -61,6 +61,8 @@ pub enum Loss {
     Commits(String),
     /// Whatever could not be examined, with the cause.
     Unknown(String),
+    /// Any changes in a stopped sandbox that its owner cannot start, having left its project.
+    LeftProject,
     /// The data of the service with this name.
     ServiceData(String),
 }
@@ -87,6 +89,10 @@ impl fmt::Display for Loss {
                 format!(
                     "files that could not be checked for unsynced or unapplied changes ({cause})"
                 )
+            }
+            Self::LeftProject => {
+                "files that cannot be checked or fetched, because you have left its project"
+                    .to_owned()
             }
             Self::ServiceData(name) => format!("the service {name} and its data"),
         };
@@ -186,6 +192,8 @@ fn prevents(loss: &Loss, folder: FolderKind, intent: Intent) -> bool {
         (Intent::Forced, _) => false,
         // A service exists only for its owner.
         _ if matches!(loss, Loss::ServiceData(_)) => false,
+        // An operator's change must not make a removal lose what it would otherwise have synced.
+        _ if *loss == Loss::LeftProject => true,
         (Intent::Automatic, _) | (_, FolderKind::Private) | (Intent::Prune, FolderKind::Fork) => {
             true
         }

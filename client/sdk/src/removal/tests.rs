@@ -67,6 +67,14 @@ fn every_combination_of_facts_follows_the_rules() {
 }
 
 #[test]
+fn a_sandbox_that_a_former_member_cannot_start_needs_force() {
+    for folder in FOLDERS {
+        let facts = Facts { sandbox: Box::default(), folder, losses: vec![Loss::LeftProject] };
+        assert_eq!(INTENTS.map(|intent| keeps(&facts, intent)), [false, true, true, true]);
+    }
+}
+
+#[test]
 fn a_refusal_has_a_cause_and_a_removal_is_conditional_unless_forced() {
     for facts in all_facts("a") {
         for intent in INTENTS {

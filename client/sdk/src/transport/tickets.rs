@@ -1,15 +1,18 @@
 //! The ticket cache of one cluster. Tickets in use are renewed before they expire.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::purpose::is_recorded_each_time;
 use towline_proto::v1::{IssueTicketRequest, StreamErrorCode};
+use towline_rpc::details::ErrorDetails;
 use towline_rpc::retry::RetryPolicy;
 
 use super::error::TransportError;
+use crate::error::is_left_project;
 use crate::session::Session;
 
 /// Minimum remaining lifetime of a usable ticket, in seconds. The node's clock may be ahead.
@@ -105,11 +108,17 @@ impl Tickets {
             }
         };
         purpose.clone_into(&mut request.purpose);
+        // `RpcError` has no room for details.
+        let owner_left = AtomicBool::new(false);
+        let note = |status: &tonic::Status| {
+            let details = ErrorDetails::from_status(status);
+            owner_left.store(details.as_ref().is_some_and(is_left_project), Ordering::Relaxed);
+        };
         let answer = self
             .session
             .call_within(INTERACTIVE_RETRIES, |mut client| {
                 let request = request.clone();
-                async move { client.issue_ticket(request).await }
+                async move { client.issue_ticket(request).await.inspect_err(note) }
             })
             .await;
         let answer = match answer {
@@ -117,6 +126,9 @@ impl Tickets {
             Err(error) => {
                 if !error.may_retry() {
                     self.forget(target);
+                }
+                if owner_left.into_inner() {
+                    return Err(TransportError::new(StreamErrorCode::Blocked, error.to_string()));
                 }
                 let endpoint = &self.session.context().endpoint;
                 return Err(TransportError::from_control_plane(endpoint, error));

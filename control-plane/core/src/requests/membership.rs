@@ -5,6 +5,7 @@
 
 use towline_proto::reason::Reason;
 use towline_proto::remedy::Remedy;
+use towline_proto::v1::get_sandbox_request::Which;
 use towline_proto::v1::resource::Status;
 use towline_proto::v1::resource_spec::Kind;
 use towline_proto::v1::{self, Desired, ResourceId, ResourceKind, TokenRole, command::What};
@@ -17,15 +18,20 @@ use crate::raft::command::{OWNERSHIP, internal};
 use crate::raft::proposals::Waiter;
 use crate::refusal::Refusal;
 use crate::state::policies::key_of;
+use crate::state::sandboxes::has_ended;
 
 /// Returns the refusal for the owner of a sandbox in a project that they have left.
 pub(super) fn left_project(sandbox: &v1::Sandbox) -> Refusal {
     let v1::Sandbox { project, owner, .. } = sandbox;
     let name = sandbox.spec.as_ref().map_or("", |spec| spec.name.as_str());
+    let next_step = if sandbox.desired() == Desired::Running && !has_ended(sandbox) {
+        "sync or copy its files and remove it"
+    } else {
+        "ask an operator to start it so that you can fetch its files"
+    };
     Refusal::precondition(format!(
         "`{owner}` is no longer a member of project `{project}`, so nothing can run in sandbox \
-         `{project}/{name}`: sync or copy its files and remove it, or ask an operator to transfer it \
-         to a member. An operator can start it if it is stopped"
+         `{project}/{name}`: {next_step}, or ask an operator to transfer it to a member"
     ))
     .with_reason(Reason::Forbidden)
     .with_remedy(Remedy::LeaveSandbox { sandbox: format!("{project}/{name}") })
@@ -99,6 +105,34 @@ impl ControlPlane {
         );
         Err(Refusal::unauthenticated(message)
             .with_remedy(Remedy::CreateUserToken { user: user.clone() }))
+    }
+
+    /// Returns the refusal for a name that is not in the caller's project, if it is that of their
+    /// sandbox in a project that they have left.
+    pub(super) fn name_left_behind(
+        &self,
+        caller: &Caller,
+        request: &v1::GetSandboxRequest,
+    ) -> Option<Refusal> {
+        let (Role::User, Some(Which::Name(name))) = (caller.role, &request.which) else {
+            return None;
+        };
+        let state = &self.state;
+        let named = |project: &String| state.sandboxes.by_name(project, name)?.1.sandbox.as_ref();
+        let found = state
+            .projects
+            .by_name
+            .keys()
+            .filter_map(named)
+            .find(|sandbox| sandbox.owner == caller.name)?;
+        let sandbox = format!("{}/{name}", found.project);
+        let message = format!(
+            "no sandbox named `{name}` in project `{}`: the one in project `{}`, which you have left, \
+             is named `{sandbox}`",
+            state.projects.of_user(&caller.name),
+            found.project
+        );
+        Some(Refusal::not_found(message).with_remedy(Remedy::LeaveSandbox { sandbox }))
     }
 
     /// Returns a policy or a ceiling of another project that binds one of the caller's sandboxes.

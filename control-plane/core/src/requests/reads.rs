@@ -52,7 +52,8 @@ impl ControlPlane {
             Request::GetResource(id) => self.get_resource(caller, id),
             Request::ListResources(kind) => self.list_resources(caller, *kind),
             Request::GetSandbox(which) => {
-                let (_, record) = find(&self.state, caller, which)?;
+                let explain = |refusal| self.name_left_behind(caller, which).unwrap_or(refusal);
+                let (_, record) = find(&self.state, caller, which).map_err(explain)?;
                 Ok(Answer::Sandbox(Box::new(self.state.view(record))))
             }
             Request::ListSandboxes(request) => list(&self.state, caller, request),

@@ -28,8 +28,19 @@ fn the_refusal_of_a_former_member_names_the_project_and_the_next_step() {
     // A ticket without a purpose would open every stream.
     let refusal = world.ask("ada", ticket_for(&left, "")).unwrap_err();
     assert!(refusal.message.contains("no longer a member of project `web`"), "{refusal}");
-    let sandbox = format!("web/{}", left.spec.unwrap().name);
-    assert_remedy(&refusal, &Remedy::LeaveSandbox { sandbox });
+    let name = left.spec.unwrap().name;
+    let remedy = Remedy::LeaveSandbox { sandbox: format!("web/{name}") };
+    assert_remedy(&refusal, &remedy);
+
+    world.add_user("ml", "bob").unwrap();
+    let which = Some(v1::get_sandbox_request::Which::Name(name));
+    let mut look_up = |user| {
+        world
+            .ask(user, Request::GetSandbox(v1::GetSandboxRequest { which: which.clone() }))
+            .unwrap_err()
+    };
+    assert_remedy(&look_up("ada"), &remedy);
+    assert_eq!(look_up("bob").remedy, None);
 }
 
 #[test]

@@ -79,6 +79,11 @@ fn services_follow_their_owner() {
 }
 
 #[test]
+fn people_who_leave_a_project_lose_their_access() {
+    run(&["test_leavers"]);
+}
+
+#[test]
 fn openssh_reaches_sandboxes_and_scoped_tokens_limit_their_holders() {
     run(&["test_ssh", "test_tokens"]);
 }
@@ -96,6 +101,11 @@ fn dockerfiles_devcontainers_and_the_docker_socket_work() {
 #[test]
 fn private_copies_and_run_sets_are_reviewed_and_applied() {
     run(&["test_review", "test_run_sets"]);
+}
+
+#[test]
+fn no_removal_loses_work_silently() {
+    run(&["test_removal"]);
 }
 
 #[test]
