@@ -1,5 +1,7 @@
 //! `tow rm`: removes sandboxes with their disks.
 
+use std::time::Duration;
+
 use clap::Args;
 use towline_proto::v1;
 use towline_sdk::human;
@@ -10,6 +12,9 @@ use crate::error::{Exit, Failure, Outcome};
 use crate::output::json;
 use crate::removal::{self, Facts, Intent, Refusal};
 use crate::sandbox;
+
+/// Time after which the user is told how to skip a slow examination.
+const HINT_DELAY: Duration = Duration::from_secs(10);
 
 /// Arguments of `tow rm`.
 #[derive(Debug, Args)]
@@ -38,7 +43,7 @@ pub(super) async fn run(args: RmArgs, env: &Env) -> Outcome {
         let facts = if args.force {
             Facts::of(found.clone())
         } else {
-            Box::pin(removal::examine(&cluster, found.clone(), env)).await?
+            examine(&cluster, found, env).await?
         };
         if let Some(refusal) = Refusal::of(&facts, intent) {
             return Err(refusal.failure().into());
@@ -62,6 +67,16 @@ pub(super) async fn run(args: RmArgs, env: &Env) -> Outcome {
         }
     }
     Ok(Exit::OK)
+}
+
+async fn examine(cluster: &Cluster, found: &v1::Sandbox, env: &Env) -> anyhow::Result<Facts> {
+    let mut examining = Box::pin(removal::examine(cluster, found.clone(), env));
+    if let Ok(facts) = tokio::time::timeout(HINT_DELAY, &mut examining).await {
+        return facts;
+    }
+    let name = sandbox::name(found);
+    env.printer.hint(format!("checking {name} for unsaved work; `--force` skips the check"));
+    examining.await
 }
 
 /// Describes the removed disk, as a suffix for `removed NAME`.
