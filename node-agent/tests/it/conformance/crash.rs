@@ -19,10 +19,9 @@ use towline_proto::frame::FrameKind;
 use towline_proto::v1::{DockerSpec, ExecStart, GuestConfigure, SandboxSpec, Shape, User};
 
 use crate::conformance::guest::{
-    BOOT_TIMEOUT, Guest, cache_dir, cloud_hypervisor, configuration, layer, qemu, read_until,
-    run_async, start, vm_dir,
+    BOOT_TIMEOUT, Guest, cache_dir, configuration, layer, read_until, run_async, start, vm_dir,
 };
-use crate::conformance::warm::SHAPE;
+use crate::conformance::warm::{SHAPE, own_cloud_hypervisor, own_qemu};
 
 const OWN_MIB: u64 = 128;
 const DOCKER: DockerSpec = DockerSpec { disk_mib: 512 };
@@ -89,7 +88,8 @@ for (;; $version++) {
 #[test]
 fn disk_survives_kills_of_qemu() {
     run_async(async {
-        let Some(driver) = qemu().await else { return };
+        let cache = tempfile::tempdir().unwrap();
+        let Some(driver) = own_qemu(cache.path()).await else { return };
         survives_kills(&driver).await;
     });
 }
@@ -97,7 +97,8 @@ fn disk_survives_kills_of_qemu() {
 #[test]
 fn disk_survives_kills_of_cloud_hypervisor() {
     run_async(async {
-        let Some(driver) = cloud_hypervisor().await else { return };
+        let cache = tempfile::tempdir().unwrap();
+        let Some(driver) = own_cloud_hypervisor(cache.path()).await else { return };
         survives_kills(&driver).await;
     });
 }

@@ -69,7 +69,7 @@ if type ssh-keygen > /dev/null 2>&1; then echo root:x:0:0::/root:/bin/sh > /etc/
 type DriverFactory<'m, D> = &'m dyn Fn(&Path) -> BoxFuture<'_, Option<D>>;
 
 /// Returns a QEMU driver with a private template cache.
-fn own_qemu(cache: &Path) -> BoxFuture<'_, Option<Qemu>> {
+pub(crate) fn own_qemu(cache: &Path) -> BoxFuture<'_, Option<Qemu>> {
     Box::pin(async move {
         let mut config = config()?;
         cache.clone_into(&mut config.cache_dir);
@@ -78,7 +78,7 @@ fn own_qemu(cache: &Path) -> BoxFuture<'_, Option<Qemu>> {
 }
 
 /// Returns a Cloud Hypervisor driver with a private template cache.
-fn own_cloud_hypervisor(cache: &Path) -> BoxFuture<'_, Option<CloudHypervisor>> {
+pub(crate) fn own_cloud_hypervisor(cache: &Path) -> BoxFuture<'_, Option<CloudHypervisor>> {
     Box::pin(cloud_hypervisor_in(Some(cache), DiskLimits::default()))
 }
 
