@@ -34,6 +34,11 @@ fn changes_limits_and_file_rules_apply() {
 }
 
 #[test]
+fn a_folder_that_ignores_case_loses_no_file() {
+    run(&["test_names"]);
+}
+
+#[test]
 fn the_node_writes_a_new_sandboxs_folder() {
     run(&["test_initial_upload"]);
 }
