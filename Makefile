@@ -129,13 +129,13 @@ test-policies: tools test-guests ## Test policies and secrets with every client,
 	@tests/setup/packages.sh policies
 	cargo nextest run --workspace --locked --run-ignored only -E 'test(=trust::tests::keytool_reads_the_store)'
 	TOWLINE_LONG=1 /usr/bin/python3 tests/scenarios/run.py $(TARGET)/debug \
-	  test_bypasses test_changes test_clients test_files test_fleet test_gpus test_secrets
+	  test_bypasses test_changes test_clients test_files test_fleet test_gpus test_secrets test_leavers
 
 .PHONY: test-containers test-agents
 test-containers: tools test-guests ## Test Docker, Compose, podman, builds and dev containers in microVMs (needs root)
 	@tests/setup/container-images.sh curl podman postgres >/dev/null
 	TOWLINE_LONG=1 /usr/bin/python3 tests/scenarios/run.py $(TARGET)/debug \
-	  test_containers test_review test_ssh test_builds test_devcontainers test_remote_docker
+	  test_containers test_review test_removal test_disks test_ssh test_builds test_devcontainers test_remote_docker
 
 test-agents: tools test-guests ## Test real coding agents, MCP clients and servers, services and run sets (needs root)
 	@tests/setup/packages.sh services
@@ -277,9 +277,9 @@ sim: ## Simulate clusters with faults for SIM_SECONDS (default 3600)
 soak: tools test-guests ## Run the long forms: 200 kills, 30 minutes of fault injection, an hour of a hostile guest, many seeds
 	@tests/setup/packages.sh podman
 	TOWLINE_LONG=1 TOWLINE_KILLS=200 TOWLINE_NEMESIS_S=1800 TOWLINE_SIM_SEEDS=500 TOWLINE_SYNC_SEEDS=1000 TOWLINE_SIEGE_S=3600 \
-	  TOWLINE_REPOSITORY_STEPS=100 TOWLINE_LINK_TIMEOUT=30 TOWLINE_SAVE_FOLDERS=100 \
+	  TOWLINE_REPOSITORY_STEPS=100 TOWLINE_LINK_TIMEOUT=30 TOWLINE_SAVE_FOLDERS=100 TOWLINE_GIT_SEEDS=100 TOWLINE_MASK_S=95 \
 	  cargo nextest run --profile soak --workspace \
-	  -E 'package(towline-simulator) or package(towline-end-to-end) or test(/kill|siege|random_work|one_barrier_syncs_modes|many_files_round_trip|^(conformance|vm_boot|vmm_faults)::/)'
+	  -E 'package(towline-simulator) or package(towline-end-to-end) or package(towline-intercept) or test(/kill|siege|random_work|repositories::generated|one_barrier_syncs_modes|many_files_round_trip|^(conformance|vm_boot|vmm_faults)::/)'
 
 fuzz: ## Run each fuzz target for FUZZ_SECONDS (default 600)
 	@tests/fuzz/run.sh $${FUZZ_SECONDS:-600}

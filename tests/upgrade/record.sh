@@ -1,17 +1,17 @@
 #!/bin/sh
 # Records the data that a release stores, for tests/end-to-end/tests/it/released.rs to open:
 #
-#   tests/upgrade/record.sh BIN_DIR tests/upgrade/COMMIT.tar.zst
+#   tests/upgrade/record.sh BIN_DIR COMMIT LOOP_DEVICE
 #
-# Needs root, faketime, umoci and zstd. Record each release once and never change its archive.
+# Needs root, faketime, git, umoci and zstd. Record each release once and never change its archive.
 # The keys in the archive belong to this throwaway cluster.
 set -eu
 bin=$(realpath "$1")
-out=$(realpath "$2")
+out=$(realpath "$(dirname "$0")")/$2.tar.zst
 # The data names this path, and sandboxes identify their folder by device and inode, so the test uses the
-# same path and the same loop device.
-root=/tmp/towline-released
-device=/dev/loop200
+# same path and the same loop device. Each release has its own, such as /dev/loop201.
+root=/tmp/towline-$2
+device=$3
 
 mkdir "$root"
 cd "$root"
@@ -36,7 +36,7 @@ trap 'finish; rm -rf "$root"' EXIT
 
 truncate -s 128M project.ext4
 mke2fs -q -t ext4 -O ^has_journal project.ext4
-[ -e "$device" ] || mknod "$device" b 7 200
+[ -e "$device" ] || mknod "$device" b 7 "${device#/dev/loop}"
 mount -o "loop=$device" project.ext4 work/project
 rmdir work/project/lost+found
 echo 'disk_mib = 1048576' > config/towline/node-agent.toml
@@ -56,6 +56,12 @@ small="--quiet --isolation process --image base:1 --cpus 1 --memory 128m --disk 
 cd work/project
 echo 'policy = "none"' > towline.toml
 for name in kept edited deleted; do echo original > $name; done
+git() { command git -c user.name=Tester -c user.email=tester@example.org "$@"; }
+git init --quiet --initial-branch main --template=
+git add kept
+git commit --quiet -m first
+git branch old
+git pack-refs --all
 tow create $small --name in-snapshot
 echo 'from the disk' > "$root/run/note"
 tow cp "$root/run/note" in-snapshot:/etc/note
@@ -64,6 +70,17 @@ tow sync flush
 timeout 120 sh -c 'until [ -s "$XDG_STATE_HOME"/towline/sync/*/state ]; do sleep 1; done'
 tow save in-snapshot saved:1
 tow stop in-snapshot
+
+# Other replicated records, and the events of a removed sandbox.
+cd "$root/work"
+echo 'a value' | tow secret set FORGE --host forge.example
+printf '[egress]\nallow = ["forge.example"]\n' > "$root/run/corp.policy.toml"
+tow policy apply corp "$root/run/corp.policy.toml"
+tow project create ml
+tow project add-user ml leaver
+tow access revoke leaver
+tow create $small --no-sync --name removed
+tow rm --force removed
 
 # A member writes a snapshot after 1,000 log entries that take 16 MiB.
 for _ in $(seq 1000); do tow image tag base:1 base:1 > /dev/null; done
@@ -79,12 +96,13 @@ done
 # These are in the log only.
 cd "$root/work"
 tow image tag base:1 tagged:1
-tow create $small --no-sync --name in-log
+tow create $small --no-sync --name in-log --policy corp --secret FORGE
 tow stop in-log
+tow audit export --output "$root/audit.jsonl"
 
 finish
 trap 'rm -rf "$root"' EXIT
 unset LD_PRELOAD
 sleep 1
 tar -C "$root" --sparse --exclude=data/towline/log --exclude='*.log' -c \
-  project.ext4 config data state cache/images | zstd -19 -f -o "$out"
+  project.ext4 audit.jsonl config data state cache/images | zstd -19 -f -o "$out"

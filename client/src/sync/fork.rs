@@ -11,6 +11,7 @@ use std::{fs, io};
 use anyhow::Context as _;
 use towline_proto::v1;
 use towline_sdk::config::write_private;
+use towline_sync::REPOSITORIES;
 
 use super::{settings, volumes};
 use crate::env::Env;
@@ -156,6 +157,9 @@ impl Inheritance {
 
     /// Returns the folder's sync state, and passes on no sync state, for a fork that is older than it.
     pub(crate) fn take_sync_state(&mut self) -> Vec<u8> {
+        self.files.retain(|(name, _)| {
+            !name.parent().is_some_and(|parent| parent.ends_with(REPOSITORIES))
+        });
         let states = self.files.extract_if(.., |(name, _)| name.ends_with(SYNC_STATE));
         let mut own = states.filter(|(name, _)| name == Path::new(SYNC_STATE)).collect::<Vec<_>>();
         own.pop().map(|(_, bytes)| bytes).unwrap_or_default()
@@ -168,7 +172,14 @@ impl Inheritance {
         let mut directories = vec![PathBuf::new()];
         directories
             .extend(volumes::of_sandbox(&source.id)?.iter().map(|it| it.state(Path::new(""))));
-        for name in directories.iter().flat_map(|it| INHERITED.map(|name| it.join(name))) {
+        let mut names = Vec::new();
+        for directory in &directories {
+            names.extend(INHERITED.map(|name| directory.join(name)));
+            let repositories = directory.join(REPOSITORIES);
+            let ancestors = fs::read_dir(state.join(&repositories)).into_iter().flatten().flatten();
+            names.extend(ancestors.map(|ancestor| repositories.join(ancestor.file_name())));
+        }
+        for name in names {
             let path = state.join(&name);
             match fs::read(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}

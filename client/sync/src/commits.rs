@@ -1,85 +1,40 @@
-//! Keeps a sandbox's git operations from exposing local files. The local index follows downloaded
-//! commits, and paths that git ignored or never tracked locally stay local.
+//! Keeps a sandbox's git operations from exposing local files. Paths that git ignored or never
+//! tracked locally stay local.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tokio::runtime::Handle;
 use towline_filesync::guard::Held;
 use towline_filesync::reconcile::Step;
 use towline_filesync::tree::{Listing, Scan};
 use towline_filesync::{TreePath, guard};
 
-use super::engine::{Engine, ancestors, content_id};
-use super::git_index::Repository;
+use super::engine::{Engine, ancestors};
 use super::link::SyncError;
-use super::state::{Base, Head};
+use super::state::Head;
 use super::withheld::{RuleChangeLock, Withheld};
 
 impl Engine {
-    /// Updates the local indexes for the downloaded commits. `local_only` holds the paths withheld
-    /// before those commits.
-    pub(super) fn follow_commits(
+    /// Records that a sandbox's commits or index are about to arrive, and that they track these
+    /// paths, which must stay local.
+    pub(super) fn note_commits(
         &mut self,
-        repositories: &[Repository],
-        mut local_only: BTreeSet<TreePath>,
-        withheld_paths: &BTreeSet<TreePath>,
-        listing: &mut Listing,
-    ) {
-        let mut all = !repositories.is_empty();
-        for repository in repositories {
-            let index = &repository.index;
-            let stays = |path: &TreePath| {
-                (withheld_paths.contains(path) || !listing.scan().entries.contains_key(path))
-                    && !self.state.bases.contains_key(path)
-                    && (self.root.exists(path).unwrap_or(true)
-                        || listing.is_excluded_if_untracked(&self.root, path).unwrap_or(true))
-            };
-            let followed = Handle::current().block_on(repository.update_index(stays));
-            all &= followed.is_ok();
-            match followed {
-                Ok(followed) => {
-                    let others: BTreeSet<TreePath> = followed.others.into_iter().collect();
-                    self.uncommitted.retain(|path| !others.contains(path));
-                    self.uncommitted.extend(followed.gone);
-                    // For a directory that is excluded as a whole, record only the directory.
-                    let left = &listing.scan().left;
-                    let top = |path: TreePath| {
-                        let top = ancestors(&path).find(|above| left.contains_key(above));
-                        top.unwrap_or(path)
-                    };
-                    local_only.extend(followed.left_out.into_iter().map(top));
-                    if followed.has_changed {
-                        self.mark_index_synced(index);
-                    }
-                }
-                Err(error) => {
-                    let text = format!("the index still reflects the previous commit: {error}");
-                    self.report.failed.push((index.clone(), text));
-                }
-            }
-        }
+        local_only: Vec<TreePath>,
+        local: &Scan,
+    ) -> Result<(), SyncError> {
+        // For a directory that is excluded as a whole, record only the directory.
+        let top = |path: TreePath| {
+            let top = ancestors(&path).find(|above| local.left.contains_key(above));
+            top.unwrap_or(path)
+        };
+        self.state.head.committed.extend(local_only.into_iter().map(top));
+        self.state.head.committed.extend(local.secrets().cloned());
         let released = self
             .held
             .iter()
             .filter(|(path, held)| *held == Held::MassDeletion && self.uncommitted.contains(path));
         self.raced.extend(released.map(|(path, _)| path.clone()));
-        // Until every index is updated, no ignored path may be uploaded for being tracked.
-        if all {
-            local_only.extend(listing.scan().secrets().cloned());
-            self.state.head.committed = local_only;
-        }
-    }
-
-    /// Marks an index that only followed the sandbox's commits as synced. The sandbox may have
-    /// staged more.
-    fn mark_index_synced(&mut self, index: &TreePath) {
-        let remote = self.state.guest.get(index).cloned();
-        if let (Ok(Some(now)), Some(remote)) = (self.root.stat(index), remote) {
-            let content = content_id(&self.root, index);
-            self.schedule_flush(index);
-            let laptop = now.with_content(content);
-            self.state.bases.insert(index.clone(), Base::new(laptop, remote));
-        }
+        self.store.write_intent(&mut self.state, [])?;
+        self.withheld.commit(&self.state.head.committed)
     }
 
     /// Returns the paths that would be uploaded only because a sandbox changed git's ignore rules
@@ -133,8 +88,9 @@ impl Engine {
         withheld_paths: &BTreeSet<TreePath>,
     ) -> Result<Option<RuleChangeLock>, SyncError> {
         let is_download = |step: &Step| matches!(step, Step::ToLaptop(_) | Step::RemoveLaptop);
-        // Any local `git reset` would track the paths in the sandbox's commits.
-        if steps.iter().any(|(path, step)| is_download(step) && guard::waits_for_git(path)) {
+        // Any local `git reset` would track the paths in commits whose refs arrive as plain files.
+        let is_ref = |path: &TreePath| guard::waits_for_git(path) && path.name() != b"FETCH_HEAD";
+        if steps.iter().any(|(path, step)| is_download(step) && is_ref(path)) {
             let staying = local.secrets().chain(local.ignored()).chain(withheld_paths);
             let staying = staying.chain(local.ways.dependencies().iter());
             self.state.head.committed.extend(staying.cloned());

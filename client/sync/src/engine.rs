@@ -22,6 +22,7 @@ use towline_proto::limits::GUEST_PROTOCOL;
 use towline_proto::v1;
 
 use super::commits::share_withheld;
+use super::exposed::Exposed;
 use super::git_layout::Layout;
 use super::groups::Groups;
 use super::link::{Receiver, Sender, SyncError};
@@ -29,6 +30,7 @@ use super::live::{self, SyncRequest};
 use super::one_way::OneWay;
 use super::recovery::Unverified;
 use super::report::Report;
+use super::repository::Repositories;
 use super::state::{Base, State, Store};
 use super::withheld::Withheld;
 use super::{Progress, RestrictionSource, Target};
@@ -65,16 +67,18 @@ pub(super) enum RoundMode {
 /// The sync state machine of one folder.
 pub(super) struct Engine {
     pub(super) root: Root,
-    folder: PathBuf,
+    pub(super) folder: PathBuf,
     /// The folder may be inside another synced one, where a sandbox can replace it with a symlink.
     is_volume: bool,
-    store: Arc<Store>,
+    pub(super) store: Arc<Store>,
     pub(super) state: State,
     /// Bases that a crash of the sandbox may have invalidated.
     pub(super) unverified: Unverified,
     pub(super) withheld: Withheld,
     pub(super) restriction_source: Option<RestrictionSource>,
+    exposed: Exposed,
     pub(super) git: Layout,
+    pub(super) repositories: Repositories,
     pub(super) local: Listing,
     /// The local side was already scanned for the pending request.
     is_scanned: bool,
@@ -154,7 +158,9 @@ impl Engine {
             unverified: Unverified::new(),
             withheld,
             restriction_source: None,
+            exposed: Exposed::default(),
             git: Layout::new(target),
+            repositories: Repositories::new(&target.state),
             local: Listing::default(),
             is_scanned: false,
             dirty_paths: None,
@@ -241,6 +247,7 @@ impl Engine {
                 self.is_scanned = false;
             }
             self.state.reset(ready.incarnation);
+            self.repositories.ancestors.remove_all();
             self.unverified.clear();
             self.dirty_paths = None;
         } else if name(&self.state.head.index) != name(&ready.index) {
@@ -254,6 +261,7 @@ impl Engine {
         self.is_remote_current =
             self.state.head.index.is_some() && self.state.head.index == ready.index;
         self.is_live = ready.live;
+        self.repositories.begin_stream(ready.owner);
         if self.git.dependencies.is_unsupported == ready.dependencies {
             self.git.dependencies.is_unsupported = !ready.dependencies;
             self.git.expire();
@@ -277,8 +285,8 @@ impl Engine {
         // data, and the next round rescans.
         let mut look = !(self.is_remote_current && direction == Direction::Up);
         self.failed_locally.clear();
-        // Earlier failures are tried again now, except an update of git's index.
-        self.report.failed.retain(|(path, _)| guard::goes_up_only(path));
+        // Earlier failures are tried again now.
+        self.report.failed.clear();
         for _ in 0..ROUNDS {
             if look {
                 let raced: Vec<TreePath> = std::mem::take(&mut self.raced).into_iter().collect();
@@ -301,7 +309,9 @@ impl Engine {
         self.report.unsettled = self.raced.iter().cloned().collect();
         self.report.waits = self.waits(out, incoming)?;
         self.report.orphans.clone_from(&self.groups.orphans);
+        self.report.failed.extend(self.repositories.blocked.iter().cloned());
         self.report.only_there = !self.failed_locally.is_empty()
+            || !self.repositories.blocked.is_empty()
             || self.raced.iter().any(|path| self.changed_remotely(path))
             || self.held.iter().any(|(path, held)| {
                 *held == Held::OtherHere || *held == Held::GitLocked && self.changed_remotely(path)
@@ -318,6 +328,7 @@ impl Engine {
         if direction == Direction::Up {
             self.report.unwatched = self.local.watcher_degraded();
             self.report.dead_rules = self.local.scan().dead_rules().cloned().collect();
+            self.report.exposed = self.exposed.paths(&self.folder, &self.root, self.local.scan());
         }
         let unfit = self.local.scan().unfit().take(LISTED_MAX);
         let unfit = unfit.map(|(path, reason)| (path.clone(), reason.to_owned())).collect();
@@ -437,12 +448,15 @@ impl Engine {
 
     /// Returns whether anything must be flushed or saved.
     pub(super) fn is_unsaved(&self) -> bool {
-        self.is_remote_unflushed || !self.unflushed_local.is_empty() || !self.state.is_saved()
+        self.is_remote_unflushed
+            || !self.unflushed_local.is_empty()
+            || !self.state.is_saved()
+            || self.repositories.ancestors.has_unflushed()
     }
 
     /// Flushes both disks and saves the state.
     pub(super) fn flush(&mut self, out: &Sender, incoming: &mut Receiver) -> Result<(), SyncError> {
-        if self.is_remote_unflushed {
+        if self.is_remote_unflushed || self.repositories.ancestors.has_unflushed() {
             (self.progress)("waiting for the sandbox's disk".to_owned());
             out.send(FilesKind::Barrier, &v1::FilesBarrier { id: 1 })?;
             let done: v1::FilesBarrierDone =
@@ -453,6 +467,8 @@ impl Engine {
             self.is_remote_unflushed = false;
         }
         self.flush_local()?;
+        let ancestors = self.repositories.ancestors.flush();
+        ancestors.map_err(SyncError::local("save the sync state of a repository"))?;
         self.store.save(&mut self.state)
     }
 

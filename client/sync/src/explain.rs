@@ -55,7 +55,7 @@ impl Engine {
         }
         let (local, remote) = (self.local.scan().entries.get(path), self.state.guest.get(path));
         if remote.is_some() && guard::goes_up_only(path) {
-            return Ok("upload-only: each side's git maintains its own index".to_owned());
+            return Ok("merged: staged changes sync, but each side has its own file".to_owned());
         }
         if local.is_some() && remote.is_some() && self.state.bases.contains_key(path) {
             return Ok("synced: both sides have the same".to_owned());

@@ -45,8 +45,8 @@ impl Engine {
     }
 }
 
-/// Returns the disk has no journal: a file can have the right size and time and still lack its
-/// data.
+/// Compares the content too: after a crash, a file can have the right size and time and still lack
+/// its data.
 fn is_intact(remote: &Entry, base: &Base) -> bool {
     let has_content = remote.content().is_some() && remote.content() == base.laptop().content();
     remote.survived_as(&base.guest()) && (remote.kind != Kind::File || has_content)

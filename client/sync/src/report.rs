@@ -30,6 +30,8 @@ pub struct Report {
     pub bytes: u64,
     /// The conflicts: each path and its conflict copy.
     pub conflicts: Vec<(TreePath, PathBuf)>,
+    /// For each conflict of a git ref: its path, and the ref that keeps the sandbox's commit.
+    pub kept_refs: BTreeMap<TreePath, String>,
     /// The sandbox's changes that are held.
     pub held: Vec<(TreePath, Held)>,
     /// Number of ignored paths in the sandbox.
@@ -42,6 +44,8 @@ pub struct Report {
     pub kept_back: Vec<TreePath>,
     /// Before a command: descriptions of the `.towignore` rules that can never match.
     pub dead_rules: Vec<String>,
+    /// Before a command: paths that the policy hides, but that git tracks and so uploads anyway.
+    pub exposed: Vec<TreePath>,
     /// Paths that cannot be synced, with the reasons.
     pub skipped: Vec<(TreePath, String)>,
     /// After a command: local paths that cannot be uploaded, with the reasons. No local data is
@@ -96,7 +100,15 @@ impl Report {
     pub fn lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
         for (path, copy) in &self.conflicts {
-            lines.push(format!("conflict: {path} {}", conflict_reason(copy)));
+            let reason = self.kept_refs.get(path).map_or_else(
+                || conflict_reason(copy),
+                |name| {
+                    format!(
+                        "moved on both sides; this machine's stays, the sandbox's commit is {name}"
+                    )
+                },
+            );
+            lines.push(format!("conflict: {path} {reason}"));
         }
         lines.truncate(20);
         if self.conflicts.len() > 20 {
@@ -108,6 +120,14 @@ impl Report {
                 reason.label(),
                 named(&paths),
                 reason.text(paths[0])
+            ));
+        }
+        if !self.exposed.is_empty() {
+            lines.push(format!(
+                "hidden by the policy, but tracked by git: {} (the sandbox can read the content \
+                 with `git show`; to prevent that, add `.git/` to the policy's `hide` and create a \
+                 new sandbox)",
+                named(&self.exposed.iter().collect::<Vec<_>>())
             ));
         }
         lines.extend(self.dead_rules.iter().take(REASONS_MAX).cloned());

@@ -27,25 +27,57 @@ const NAME_LENGTH: u16 = 0xfff;
 /// The flag that announces two more bytes of flags.
 const EXTENDED: u16 = 0x4000;
 
+/// The bits of the flags that hold the merge stage.
+const STAGE: u16 = 0x3000;
+
+/// The extended flag of a path that is left out of a sparse checkout.
+const SKIP_WORKTREE: u16 = 0x4000;
+
+/// The extended flag of a path added with `git add --intent-to-add`.
+const INTENT_TO_ADD: u16 = 0x2000;
+
 /// The entries of an index.
 #[derive(Debug)]
-pub struct Index(Vec<Entry>);
+pub struct Index {
+    entries: Vec<Entry>,
+    id_size: usize,
+}
+
+/// One stage of one path in an index.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StagedObject {
+    /// The mode. A directory of a sparse index has 0o40000.
+    pub mode: u32,
+    /// The object id.
+    pub id: Vec<u8>,
+    /// 0, or 1 to 3 for the ancestor, ours and theirs of an unmerged path.
+    pub stage: u16,
+    /// The path was added with `--intent-to-add`.
+    pub is_intent_to_add: bool,
+    /// The path is left out of a sparse checkout.
+    pub skips_worktree: bool,
+}
 
 #[derive(Debug)]
 struct Entry {
     name: Vec<u8>,
     /// The mode, the object id and the flags, which include the merge stage.
     staged: Vec<u8>,
+    /// The entry's offset in its file.
+    offset: usize,
 }
 
 impl Index {
     /// Parses an index; `None` if it is malformed. `read_shared` reads the file of the given name beside it.
     pub fn parse(bytes: &[u8], read_shared: impl FnOnce(&str) -> Option<Vec<u8>>) -> Option<Self> {
         let file = ID_SIZES.into_iter().find_map(|id_size| IndexFile::parse(bytes, id_size))?;
-        let Some(mut link) = file.link else { return Some(Self(file.entries)) };
+        let id_size = file.id_size;
+        let Some(mut link) = file.link else {
+            return Some(Self { entries: file.entries, id_size });
+        };
         let id = link.split_off(..file.id_size)?;
         if id.iter().all(|byte| *byte == 0) {
-            return Some(Self(file.entries));
+            return Some(Self { entries: file.entries, id_size });
         }
         let id: String = id.iter().map(|byte| format!("{byte:02x}")).collect();
         let shared = read_shared(&format!("sharedindex.{id}"))?;
@@ -70,13 +102,32 @@ impl Index {
         }
         entries.extend(own);
         entries.sort_by(|a, b| a.name.cmp(&b.name));
-        Some(Self(entries))
+        Some(Self { entries, id_size })
+    }
+
+    /// Returns each path with one of its stages.
+    pub fn objects(&self) -> impl Iterator<Item = (&[u8], StagedObject)> {
+        self.entries.iter().filter_map(|entry| {
+            let (mode, rest) = entry.staged.split_first_chunk()?;
+            let (id, rest) = rest.split_at_checked(self.id_size)?;
+            let (flags, rest) = rest.split_first_chunk()?;
+            let extended = rest.first_chunk().copied().map_or(0, u16::from_be_bytes);
+            let object = StagedObject {
+                mode: u32::from_be_bytes(*mode),
+                id: id.to_vec(),
+                stage: (u16::from_be_bytes(*flags) & STAGE) >> STAGE.trailing_zeros(),
+                is_intent_to_add: extended & INTENT_TO_ADD != 0,
+                skips_worktree: extended & SKIP_WORKTREE != 0,
+            };
+            Some((&entry.name[..], object))
+        })
     }
 
     /// Hashes the staged content: each path with its mode, object and stage, without the cached
     /// file status.
     pub fn staged(&self) -> ContentId {
-        let parts = self.0.iter().flat_map(|entry| [&entry.staged[..], &entry.name[..], &[0][..]]);
+        let parts =
+            self.entries.iter().flat_map(|entry| [&entry.staged[..], &entry.name[..], &[0][..]]);
         ContentId::of(&parts.collect::<Vec<_>>().concat())
     }
 }
@@ -95,12 +146,17 @@ impl Tracked {
     pub fn of(index: &Index, top: Option<&TreePath>) -> Self {
         let prefix = top.map(|top| [top.as_bytes(), b"/"].concat()).unwrap_or_default();
         let path = |entry: &Entry| TreePath::from_bytes(&[&prefix[..], &entry.name].concat()).ok();
-        index.0.iter().filter_map(path).collect()
+        index.entries.iter().filter_map(path).collect()
     }
 
     /// Returns whether the path is tracked.
     pub fn contains(&self, path: &TreePath) -> bool {
         self.0.contains(path)
+    }
+
+    /// Returns the paths in order.
+    pub fn paths(&self) -> impl Iterator<Item = &TreePath> {
+        self.0.iter()
     }
 
     /// Returns the paths that are in only one of the sets, and whether each is in this one.
@@ -127,6 +183,27 @@ impl FromIterator<TreePath> for Tracked {
 /// Returns [`Index::staged`] of an index that is not split; `None` if it is malformed.
 pub fn staged(index: &[u8]) -> Option<ContentId> {
     Index::parse(index, |_| None).map(|index| index.staged())
+}
+
+/// The file status that an index caches for a path: ctime and mtime as seconds and nanoseconds,
+/// device, inode, mode, user, group and size. Each is truncated to 32 bits.
+pub type CachedStatus = [u32; 10];
+
+/// Lets `edit` change the cached status of each path. Returns the size of the checksum that ends
+/// the file, which the caller must update, or `None` for a split or malformed index.
+pub fn edit_cached_status(
+    index: &mut [u8],
+    mut edit: impl FnMut(&[u8], &mut CachedStatus),
+) -> Option<usize> {
+    let file = ID_SIZES.into_iter().find_map(|id_size| IndexFile::parse(index, id_size))?;
+    let IndexFile { id_size, entries, link: None } = file else { return None };
+    for entry in entries {
+        let (fields, _) = index[entry.offset..entry.offset + OBJECT].as_chunks_mut::<4>();
+        let mut status: CachedStatus = std::array::from_fn(|at| u32::from_be_bytes(fields[at]));
+        edit(&entry.name, &mut status);
+        fields.copy_from_slice(&status.map(u32::to_be_bytes));
+    }
+    Some(id_size)
 }
 
 /// One file of an index.
@@ -168,7 +245,7 @@ impl<'a> IndexFile<'a> {
                 at = start + (at - start).next_multiple_of(8);
             }
             let staged = [&fixed[MODE..MODE + 4], &fixed[OBJECT..]].concat();
-            entries.push(Entry { name: name.clone(), staged });
+            entries.push(Entry { name: name.clone(), staged, offset: start });
         }
         let mut extensions = bytes.get(at..bytes.len().checked_sub(id_size)?)?;
         let mut link = None;

@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use tokio::runtime::Handle;
 use towline_filesync::direction::SyncDirection;
 use towline_filesync::guard::{self, Held};
 use towline_filesync::reconcile::groups::{group_of, members};
@@ -13,10 +12,9 @@ use towline_filesync::tree::{Listing, Parts, Scan, content_of};
 use towline_filesync::{Entry, Kind, TreePath};
 
 use super::{Direction, Engine, RoundMode, content_id, open, paths_of};
-use crate::git_index::{Repository, dot_git_of};
 use crate::link::{Receiver, Sender, SyncError};
 use crate::lookup::lookup;
-use crate::state::Base;
+use crate::state::{Base, State};
 use crate::trees::{self, Listings, Trees};
 
 impl Engine {
@@ -59,7 +57,8 @@ impl Engine {
         }
         (self.progress)("scanning local files".to_owned());
         // The folder may have been replaced. A missing folder is an error, not an empty one.
-        self.root = open(&self.folder, self.is_volume)?;
+        let earlier = std::mem::replace(&mut self.root, open(&self.folder, self.is_volume)?);
+        self.root.continue_from(&earlier, self.state.bases.keys());
         let bases = &self.state.bases;
         let keep = |path: &TreePath| bases.contains_key(path);
         let changed =
@@ -87,6 +86,7 @@ impl Engine {
         unsettled.extend(trees::unsettled(Some(grouped), self.listings(listing.scan())));
         self.drop_hidden(&mut unsettled, listing.scan())?;
         self.dirty_paths = Some(unsettled.clone());
+        let mut claims = self.claim_repositories(&mut unsettled, listing.scan());
         self.list_left_behind(&unsettled, listing, out, incoming)?;
         let mut excluded = self.excluded(&unsettled, listing.scan(), round_mode, out, incoming)?;
         self.prune_arrived(listing.scan());
@@ -96,6 +96,7 @@ impl Engine {
         unsynced().for_each(|path| self.state.bases.remove(path));
         let withheld_paths = self.withheld_paths(&unsettled, listing)?;
         excluded.extend(withheld_paths.iter().cloned());
+        excluded.extend(claims.iter().flat_map(|claim| claim.paths.iter().cloned()));
         self.read_touched(&unsettled, listing);
         let mut steps = self.plan(&unsettled, listing.scan(), &excluded, round_mode);
         let mut compare: Vec<TreePath> = paths_of(&steps, Step::Compare);
@@ -114,30 +115,30 @@ impl Engine {
             let sandbox = self.state.guest.get(&path);
             tracing::info!(%path, ?base, ?laptop, ?sandbox, ?round_mode, "sync conflict");
         }
-        self.defer_steps(&mut steps, round_mode, incoming);
         let local = listing.scan();
+        let postponed =
+            self.read_repositories(&mut claims, &mut steps, local, round_mode, out, incoming)?;
+        self.defer_steps(&mut steps, round_mode, incoming);
+        self.deferred.extend(postponed);
         self.plan_groups(databases, &mut steps, local, &excluded, round_mode, out, incoming)?;
         let moves = |step: &Step| !matches!(step, Step::Held(_) | Step::Compare);
         let moving = steps.iter().filter(|(_, step)| moves(step)).map(|(path, _)| path);
-        let local_only = self.state.head.committed.clone();
         let changing = self.note_rule_changes(&steps, local, &withheld_paths)?;
         self.note_arriving(&steps, local);
         self.store.write_intent(&mut self.state, moving)?;
         self.note_held(&steps);
         self.settle(&steps, local);
-        let is_download = |step: &Step| matches!(step, Step::ToLaptop(_) | Step::RemoveLaptop);
-        let coming = steps.iter().filter(|(_, step)| is_download(step)).map(|(path, _)| path);
-        let repositories =
-            Handle::current().block_on(Repository::all(&self.folder, &self.git, coming));
-        let done = self.download(&steps, local, out, incoming);
-        self.follow_commits(&repositories, local_only, &withheld_paths, listing);
+        let done = self
+            .download(&steps, local, out, incoming)
+            .and_then(|()| self.pull_repositories(&mut claims, &steps, &withheld_paths, listing));
         self.withheld.commit(&self.state.head.committed)?;
         if let Some(changing) = changing {
             drop(changing);
             self.withheld.refresh_rules(&self.root)?;
         }
         done?;
-        self.upload(&steps, listing.scan(), out, incoming)
+        self.upload(&steps, listing.scan(), out, incoming)?;
+        self.push_repositories(claims, &steps, out, incoming)
     }
 
     /// Drops bases that may be stale after a crash. A base is valid if either side still matches
@@ -242,11 +243,7 @@ impl Engine {
                 RoundMode::Barrier(Direction::Down) => Some(SyncDirection::Down),
                 RoundMode::Live | RoundMode::Idle => None,
             },
-            has_worktree: &|gitdir| {
-                dot_git_of(&self.folder, gitdir).is_some_and(|dot_git| {
-                    local.entries.contains_key(&dot_git) && self.state.guest.contains_key(&dot_git)
-                })
-            },
+            has_worktree: &|gitdir| self.linked_worktree(gitdir, local).is_some(),
         };
         let mut steps = reconcile(&trees.bases, &trees.laptop, &trees.guest, context);
         self.protect(&mut steps, local);
@@ -254,7 +251,8 @@ impl Engine {
     }
 
     pub(crate) fn listings<'a>(&'a self, local: &'a Scan) -> Listings<'a> {
-        Listings { bases: &self.state.bases, laptop: &local.entries, guest: &self.state.guest }
+        let State { bases, guest, .. } = &self.state;
+        Listings { bases, laptop: &local.entries, guest, features: self.root.features() }
     }
 
     /// Returns whether the user accepted the guarded changes at a path.

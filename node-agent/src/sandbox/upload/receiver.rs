@@ -196,6 +196,7 @@ impl Receiver {
             window_log: WINDOW_LOG,
             dependencies: true,
             initial: true,
+            owner: None,
         };
         Ok(wire::frame(FilesKind::Ready, &ready))
     }

@@ -10,12 +10,12 @@ use std::process::Command;
 use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::{Cluster, Running, skipped};
 
-const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../upgrade/476c286.tar.zst");
+const ARCHIVES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../upgrade");
 
 /// A sandbox identifies its folder by device and inode, so the folder is a disk image on a fixed
-/// device.
-const MOUNT: &str = "[ -e /dev/loop200 ] || mknod /dev/loop200 b 7 200
-    mkdir work/project && mount -o loop=/dev/loop200 project.ext4 work/project";
+/// device. `$0` is the archive, and `$1` the number of the device.
+const UNPACK: &str = r#"tar -xf "$0"; [ -e /dev/loop$1 ] || mknod /dev/loop$1 b 7 $1
+    mkdir work/project && mount -o loop=/dev/loop$1 project.ext4 work/project"#;
 
 /// The mounted project folder; unmounted when dropped.
 struct Mounted(PathBuf);
@@ -28,18 +28,44 @@ impl Drop for Mounted {
 
 #[test]
 fn data_of_release_476c286_opens_whole() {
+    opens_whole("476c286", "towline-released", "200", |_, _| {});
+}
+
+#[test]
+fn data_of_release_ff3057d6_opens_whole() {
+    opens_whole("ff3057d6", "towline-ff3057d6", "201", |cluster, project| {
+        let tow = |line: &str| cluster.tow(line.split(' ')).finish(SHORT).ok().out().to_owned();
+        assert!(tow("secret ls").contains("FORGE"));
+        assert!(tow("policy show corp").contains("forge.example"));
+        assert!(tow("access ls").contains("leaver"));
+        assert!(tow("events --removed").contains("removed"));
+        tow("audit verify");
+        tow(&format!("audit verify {}", cluster.root().join("audit.jsonl").display()));
+
+        // Without an ancestor, the deleted branch would return.
+        let mut git = cluster.command("git", project);
+        Running::start(git.args(["branch", "-D", "old"]), None).finish(SHORT).ok();
+        cluster.tow_in(project, ["sync", "flush"]).finish(BOOT).ok();
+        let refs = tow("cp in-snapshot:.git/packed-refs -");
+        assert!(refs.contains("refs/heads/main") && !refs.contains("refs/heads/old"), "{refs}");
+    });
+}
+
+/// Checks what every archive holds, and then calls `check_more` with the project folder. `name` is
+/// the directory in `/tmp` that the archive was recorded in.
+fn opens_whole(release: &str, name: &str, device: &str, check_more: impl Fn(&Cluster, &Path)) {
     if !rustix::process::geteuid().is_root() {
         skipped!("the `process` driver needs root");
     }
-    let project = Path::new("/tmp/towline-released/work/project");
+    let project = &Path::new("/tmp").join(name).join("work/project");
     // A run that was killed leaves its mount behind.
     drop(Mounted(project.into()));
-    let cluster = match Cluster::prepare_named("towline-released") {
+    let cluster = match Cluster::prepare_named(name) {
         Ok(cluster) => cluster.allowing("process").with("TOWLINE_WARM", "off").with_own_images(),
         Err(why) => skipped!("{why}"),
     };
     let mut unpack = cluster.command("sh", cluster.root());
-    unpack.args(["-ec", &format!("tar -xf \"$0\"; {MOUNT}"), ARCHIVE]);
+    unpack.args(["-ec", UNPACK, &format!("{ARCHIVES}/{release}.tar.zst"), device]);
     Running::start(&mut unpack, None).finish(SHORT).ok();
     let _mounted = Mounted(project.into());
     let log = fs::read_dir(cluster.root().join("data/towline/member/log")).unwrap();
@@ -85,4 +111,5 @@ fn data_of_release_476c286_opens_whole() {
     // The owner of an embedded cluster still manages the images from before the upgrade.
     cluster.tow(["image", "rm", "tagged:1"]).finish(SHORT).ok();
     assert_eq!(names(&["image", "ls", "--json"]), ["base:1", "saved:1"]);
+    check_more(&cluster, project);
 }

@@ -109,6 +109,16 @@ fn private_copies_and_run_sets_are_reviewed_and_applied() {
 }
 
 #[test]
+fn disks_gain_a_journal_and_are_repaired() {
+    run(&["test_disks"]);
+}
+
+#[test]
+fn git_operations_and_refs_span_both_sides() {
+    run(&["test_git"]);
+}
+
+#[test]
 fn no_removal_loses_work_silently() {
     run(&["test_removal"]);
 }

@@ -1,0 +1,239 @@
+//! Runs git in a working tree of the folder: to change its index, and to ask about commits. All
+//! functions block.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+
+use tokio::process::Command;
+use tokio::runtime::Handle;
+use towline_filesync::TreePath;
+use towline_filesync::git_index::StagedObject;
+
+use super::index::Staged;
+use crate::git::command;
+
+/// The main working tree of a repository or submodule, or a linked one.
+#[derive(Debug)]
+pub(super) struct Checkout {
+    /// `worktrees/NAME/`, or empty for the main working tree.
+    pub(super) prefix: Vec<u8>,
+    /// The git directory, which holds `HEAD` and the index.
+    pub(super) directory: PathBuf,
+    top: PathBuf,
+    /// `top` relative to the folder; `None` for the folder itself.
+    below: Option<TreePath>,
+}
+
+/// A path that differs between two commits.
+#[derive(Debug)]
+pub(super) struct Change {
+    pub(super) path: TreePath,
+    /// The object that the path had, if the newer commit lacks it.
+    pub(super) removed: Option<Vec<u8>>,
+}
+
+impl Checkout {
+    pub(super) fn new(
+        folder: &Path,
+        repository: &TreePath,
+        prefix: Vec<u8>,
+        below: Option<TreePath>,
+    ) -> Self {
+        let top = below.as_ref().map_or(folder.to_owned(), |below| folder.join(below.as_path()));
+        let directory = folder.join(repository.as_path()).join(OsStr::from_bytes(&prefix));
+        Self { prefix, directory, top, below }
+    }
+
+    /// Converts a path in the working tree to a path in the folder.
+    pub(super) fn folder_path(&self, path: &[u8]) -> Option<TreePath> {
+        match &self.below {
+            None => TreePath::from_bytes(path).ok(),
+            Some(top) => TreePath::from_bytes(&[top.as_bytes(), b"/", path].concat()).ok(),
+        }
+    }
+
+    /// Fails unless these objects exist, with all that they refer to.
+    pub(super) fn check_complete<'a>(&self, ids: impl Iterator<Item = &'a [u8]>) -> io::Result<()> {
+        let input: Vec<u8> = ids.flat_map(|id| [id, b"\n"].concat()).collect();
+        if input.is_empty() {
+            return Ok(());
+        }
+        let list = ["rev-list", "--objects", "--quiet", "--exclude-promisor-objects", "--stdin"];
+        run(self.git(list.iter().chain(&["--not", "--all"])), &input).map(drop)
+    }
+
+    pub(super) fn is_ancestor(&self, older: &[u8], newer: &[u8]) -> bool {
+        let mut git = self.git(["merge-base", "--is-ancestor"]);
+        git.args([older, newer].map(OsStr::from_bytes));
+        run(git, b"").is_ok()
+    }
+
+    /// Returns the paths that differ between two commits. `before` is `None` on a new branch.
+    pub(super) fn changes(&self, before: Option<&[u8]>, after: &[u8]) -> io::Result<Vec<Change>> {
+        let before = match before {
+            Some(before) => before.to_vec(),
+            None => run(self.git(["hash-object", "-t", "tree", "--stdin"]), b"")?,
+        };
+        let mut git = self.git(["diff-tree", "-r", "-z", "--no-renames"]);
+        git.args([before.trim_ascii(), after].map(OsStr::from_bytes));
+        let output = run(git, b"")?;
+        // Records alternate between `:MODE MODE ID ID LETTER` and a path.
+        let mut records = output.split(|byte| *byte == 0);
+        let mut changes = Vec::new();
+        while let (Some(record), Some(path)) = (records.next(), records.next()) {
+            let id = record.split(|byte| *byte == b' ').nth(2);
+            let removed = id.filter(|_| record.ends_with(b"D")).map(<[u8]>::to_vec);
+            changes.extend(self.folder_path(path).map(|path| Change { path, removed }));
+        }
+        Ok(changes)
+    }
+
+    /// Returns those removed files that still have the content of their object. Writes nothing,
+    /// because the files may be behind a symlink that the sandbox created.
+    pub(super) fn unmodified(
+        &self,
+        folder: &Path,
+        changes: &[Change],
+    ) -> io::Result<Vec<TreePath>> {
+        let mut removed = Vec::new();
+        let mut input = Vec::new();
+        for change in changes {
+            let file = folder.join(change.path.as_path());
+            let name = file.as_os_str().as_bytes();
+            let is_file = || file.symlink_metadata().is_ok_and(|found| found.is_file());
+            // Git reads one path per line.
+            if change.removed.is_some() && !name.contains(&b'\n') && is_file() {
+                input.extend([name, b"\n"].concat());
+                removed.push(change);
+            }
+        }
+        if removed.is_empty() {
+            return Ok(Vec::new());
+        }
+        let ids = run(self.git(["hash-object", "--no-filters", "--stdin-paths"]), &input)?;
+        let pairs = removed.into_iter().zip(ids.split(|byte| *byte == b'\n'));
+        let same = pairs.filter(|(change, id)| change.removed.as_deref() == Some(id));
+        Ok(same.map(|(change, _)| change.path.clone()).collect())
+    }
+
+    /// Replaces a directory of a sparse index with its files.
+    pub(super) fn expand(&self, index: &mut Staged, directory: &[u8]) -> io::Result<()> {
+        let Some(stages) = index.remove(directory) else { return Ok(()) };
+        let listed =
+            run(self.git(["ls-tree", "-r", "-z", "--full-tree", &hex(&stages[0].id)]), b"")?;
+        let parse = |record: &[u8]| {
+            let (fields, path) = record.split_at(record.iter().position(|byte| *byte == b'\t')?);
+            let mut fields = str::from_utf8(fields).ok()?.split(' ');
+            let mode = u32::from_str_radix(fields.next()?, 8).ok()?;
+            let digits = fields.nth(1)?;
+            let byte = |at: usize| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
+            let id = (0..digits.len()).step_by(2).map(byte).collect::<Option<_>>()?;
+            Some(([directory, &path[1..]].concat(), vec![StagedObject { mode, id, ..stages[0] }]))
+        };
+        index.extend(listed.split(|byte| *byte == 0).filter_map(parse));
+        Ok(())
+    }
+
+    /// Sets the stages of these paths in the index, in one atomic change. `id_size` is the length
+    /// of an object id. With `refresh`, git also caches the status of the files that match.
+    pub(super) fn update_index(
+        &self,
+        updates: &Staged,
+        id_size: usize,
+        refresh: bool,
+    ) -> io::Result<()> {
+        let mut script = Vec::new();
+        let mut intended = Vec::new();
+        let mut skipped = Vec::new();
+        for path in updates.keys() {
+            script.extend([b"0 ", &b"00".repeat(id_size)[..], b"\t", path, b"\0"].concat());
+        }
+        for (path, stages) in updates {
+            let name = [&path[..], b"\0"].concat();
+            for object in stages {
+                if object.is_intent_to_add {
+                    intended.extend(&name);
+                    continue;
+                }
+                script.extend(
+                    format!("{:o} {} {}\t", object.mode, hex(&object.id), object.stage).bytes(),
+                );
+                script.extend(&name);
+                if object.skips_worktree {
+                    skipped.extend(&name);
+                }
+            }
+        }
+        let no_filters = self.options_without_filters()?;
+        let git = |arguments: &[&str], input: &[u8]| {
+            let mut git = self.git(&no_filters);
+            git.args(arguments).env("GIT_LITERAL_PATHSPECS", "1");
+            run(git, input)
+        };
+        git(&["update-index", "-z", "--index-info"], &script)?;
+        // The staged content is right without the rest, which fails if a file has just changed.
+        if !skipped.is_empty() {
+            let _ = git(&["update-index", "--skip-worktree", "-z", "--stdin"], &skipped);
+        }
+        if !intended.is_empty() {
+            let _ = git(
+                &["add", "-N", "-f", "--pathspec-from-file=-", "--pathspec-file-nul"],
+                &intended,
+            );
+        }
+        if refresh {
+            let _ =
+                git(&["update-index", "-q", "--ignore-submodules", "--unmerged", "--refresh"], b"");
+        }
+        Ok(())
+    }
+
+    /// Returns the options that disable each configured filter. Git reads files through them when
+    /// it writes an index, and a filter may be a script that the sandbox has edited.
+    fn options_without_filters(&self) -> io::Result<Vec<String>> {
+        let keys = run(self.git(["config", "-z", "--name-only", "--list"]), b"")?;
+        let mut options = Vec::new();
+        for key in keys.split(|byte| *byte == 0).filter(|key| key.starts_with(b"filter.")) {
+            let key = str::from_utf8(key).ok().filter(|key| !key.contains('='));
+            let key =
+                key.ok_or_else(|| io::Error::other("a filter's name has `=` or is not UTF-8"))?;
+            options.extend(["-c".to_owned(), format!("{key}=")]);
+        }
+        Ok(options)
+    }
+
+    fn git(&self, arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Command {
+        let mut git = command::git(&self.directory, &self.top);
+        // A synced sandbox can write `refs/replace`.
+        git.args(arguments).env("GIT_NO_REPLACE_OBJECTS", "1");
+        git
+    }
+}
+
+fn run(git: Command, input: &[u8]) -> io::Result<Vec<u8>> {
+    Handle::current().block_on(command::output(git, input))
+}
+
+/// Returns whether git is installed.
+pub(super) fn has_git() -> bool {
+    let mut git = Command::new("git");
+    git.arg("--version");
+    run(git, b"").is_ok()
+}
+
+fn hex(id: &[u8]) -> String {
+    id.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Returns the `.git` of a linked worktree if it is in the folder. `gitdir` is the repository's
+/// file that points to it.
+pub(super) fn dot_git_of(folder: &Path, gitdir: &TreePath) -> Option<TreePath> {
+    let gitdir = folder.join(gitdir.as_path());
+    let target = fs::read_to_string(&gitdir).ok()?;
+    // The path is absolute or relative to that file's directory.
+    let dot_git = fs::canonicalize(gitdir.parent()?.join(target.trim_end())).ok()?;
+    TreePath::from_bytes(dot_git.strip_prefix(folder).ok()?.as_os_str().as_bytes()).ok()
+}

@@ -1,0 +1,88 @@
+//! Refs, indexes and operations in progress, with real git on both sides.
+#![allow(clippy::print_stderr, reason = "reports a skipped test and the seed of a failure")]
+
+mod generated;
+mod operations;
+mod refs;
+
+use std::path::Path;
+use std::process::{Command, Output};
+
+use super::support::Pair;
+
+/// The options of `git init` for each way to store refs that this machine's git has.
+fn ref_formats() -> Vec<&'static str> {
+    let scratch = tempfile::tempdir().unwrap();
+    if try_sh(scratch.path(), "git init --ref-format=reftable").status.success() {
+        return vec!["", "--ref-format=reftable"];
+    }
+    eprintln!("SKIPPED: reftables need git 2.45");
+    vec![""]
+}
+
+/// Runs a script with a git that ignores this machine's configuration. The time is fixed, so that
+/// the same commands give the same commits.
+fn try_sh(folder: &Path, script: &str) -> Output {
+    let mut shell = Command::new("sh");
+    shell.args(["-ec", script]).current_dir(folder);
+    shell.env("GIT_CONFIG_GLOBAL", "/dev/null").env("GIT_CONFIG_NOSYSTEM", "1");
+    shell.env("GIT_EDITOR", "true").env("LC_ALL", "C");
+    for role in ["AUTHOR", "COMMITTER"] {
+        shell.env(format!("GIT_{role}_NAME"), "Tester");
+        shell.env(format!("GIT_{role}_EMAIL"), "tester@example.org");
+        shell.env(format!("GIT_{role}_DATE"), "1700000000 +0000");
+    }
+    shell.output().unwrap()
+}
+
+fn sh(folder: &Path, script: &str) -> String {
+    let output = try_sh(folder, script);
+    assert!(output.status.success(), "{script} in {}: {output:?}", folder.display());
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// Creates `main` and `feature`, whose last commits conflict in `shared`. `feature` also changes
+/// other files.
+fn create(folder: &Path, init_options: &str) {
+    sh(folder, &format!("git init -q -b main {init_options}"));
+    let script = "git config gc.auto 0; git config gc.reflogExpire never
+        git config gc.reflogExpireUnreachable never
+        echo base >shared; echo old >library; echo unused >obsolete; git add -A; git commit -qm base
+        git switch -qc feature; echo theirs >shared; echo fixed >library; echo new >added
+        git rm -q obsolete; git add -A; git commit -qm feature
+        git switch -q main; echo ours >shared; git commit -qam main";
+    sh(folder, script);
+}
+
+async fn synced(init_options: &str) -> Pair {
+    let pair = Pair::quick();
+    create(pair.laptop(), init_options);
+    pair.push().await;
+    pair
+}
+
+/// Describes the refs, the index, the status and the operation in progress, and changes nothing.
+fn describe(folder: &Path) -> String {
+    let script = "export GIT_OPTIONAL_LOCKS=0
+        git for-each-ref --format='%(refname) %(objectname) %(tree)'; git stash list --format=%H
+        git ls-files --stage; git status --porcelain=v2 --branch; git status";
+    sh(folder, script)
+}
+
+/// Syncs without a message, and asserts that both sides are the same and sound.
+async fn sync_quietly(pair: &Pair) {
+    assert_eq!(pair.pull().await.lines(), Vec::<String>::new());
+    assert_same(pair);
+}
+
+fn assert_same(pair: &Pair) {
+    assert_eq!(describe(pair.laptop()), describe(pair.guest()));
+    for side in [pair.laptop(), pair.guest()] {
+        sh(side, "git fsck --strict --no-dangling");
+    }
+}
+
+/// Returns the laptop and the sandbox, or the reverse.
+fn sides(pair: &Pair, laptop_first: bool) -> (&Path, &Path) {
+    if laptop_first { (pair.laptop(), pair.guest()) } else { (pair.guest(), pair.laptop()) }
+}

@@ -1,0 +1,44 @@
+//! Takes git's own lock on a ref or an index while sync replaces it.
+//!
+//! Git checks a ref's value after it has created `NAME.lock`, and later renames that file over the
+//! ref. Without the lock, a version that sync wrote in between would be overwritten unseen.
+
+use std::io;
+use std::os::fd::OwnedFd;
+
+use rustix::fs::{self as sys, AtFlags, Mode, OFlags};
+use rustix::io::Errno;
+
+use crate::guard;
+use crate::path::TreePath;
+
+/// A lock file, which is removed when this is dropped.
+#[derive(Debug)]
+pub(super) struct GitLock {
+    directory: OwnedFd,
+    name: Vec<u8>,
+}
+
+impl GitLock {
+    /// Locks a path in `parent` if git would. Fails with `AlreadyExists` while git holds the lock.
+    pub(super) fn take(parent: &OwnedFd, path: &TreePath) -> io::Result<Option<Self>> {
+        if !guard::waits_for_git(path) {
+            return Ok(None);
+        }
+        let directory = parent.try_clone()?;
+        let name = [path.name(), b".lock"].concat();
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+        match sys::openat(&directory, &name, flags, Mode::from_raw_mode(0o644)) {
+            Ok(_) => Ok(Some(Self { directory, name })),
+            // Git cannot lock such a name either.
+            Err(Errno::NAMETOOLONG) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+impl Drop for GitLock {
+    fn drop(&mut self) {
+        let _ = sys::unlinkat(&self.directory, &self.name, AtFlags::empty());
+    }
+}

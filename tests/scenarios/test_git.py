@@ -1,0 +1,59 @@
+"""Git operations and refs span the folder, its sandbox and a fork."""
+import functools
+import subprocess
+
+import images
+from clusters import embedded
+from harness import run
+from test_review import Project
+
+
+@functools.cache
+def git_image() -> str:
+    layout = images.build("with-git", programs=["/usr/bin/git"])
+    embedded().tow("image", "import", layout, "with-git:1")
+    return "with-git:1"
+
+
+class Git(Project):
+    def setUp(self) -> None:
+        self.folder({"shared": "base\n", "library": "old\n"})
+        self.git("config", "user.name", "Test")
+        self.git("config", "user.email", "test@corp.example")
+        self.here("""git switch -qc feature; echo theirs >shared; echo fixed >library; git commit -qam feature
+            git switch -q main; echo ours >shared; git commit -qam main""")
+        self.addCleanup(self.tow, "rm", "--force", self.name, check=False)
+
+    def here(self, script: str) -> str:
+        return str(run("sh", "-ec", script, cwd=self.root, env=self.client.env).out)
+
+    def there(self, script: str, *flags: str) -> subprocess.CompletedProcess[bytes]:
+        shape = self.client.flags(image=git_image())
+        return self.tow("run", "--name", self.name, *shape, *flags, "--", "sh", "-ec", script, check=False)
+
+    def test_a_merge_starts_on_one_side_and_ends_on_the_other(self) -> None:
+        self.here("! git merge feature")
+        self.assertEqual(self.there("git merge --abort; git status -s; ! git merge feature").returncode, 0)
+        self.assertEqual(self.here("git status -s"), "M  library\nUU shared\n")
+        self.here("echo resolved >shared; git add shared; git commit -q --no-edit")
+        self.assertEqual(self.there("git status -s; test ! -e .git/MERGE_HEAD; git show HEAD:library").out, "fixed\n")
+
+    def test_a_rebase_that_runs_commands_keeps_its_sandbox(self) -> None:
+        done = self.there("git rebase --exec true feature", "--rm")
+        self.assertIn("finish or abort `git rebase` in the sandbox", done.err)
+        self.assertIn(self.name, self.tow("ls", "--names").out)
+        self.tow("sync", "accept", ".git/rebase-merge")
+        self.here("git rebase --abort")
+        self.assertEqual(self.there("git branch --show-current; git status -s").out, "main\n")
+
+    def test_a_forks_refs_are_merged_by_value(self) -> None:
+        self.there("git branch old; git pack-refs --all")
+        fork = f"{self.name}-fork"
+        self.tow("fork", self.name, "--name", fork)
+        self.addCleanup(self.tow, "rm", "--force", fork, check=False)
+        self.tow("exec", fork, "--", "sh", "-ec", "git rm -q library; git commit -qm fork; git pack-refs --all")
+        self.here("git branch -qD old; echo new >new; git add new")
+        self.tow("sync", "--sandbox", fork)
+        listed = "git for-each-ref --format='%(refname:short)=%(subject)'; git status -s"
+        self.assertEqual(self.here(listed), "feature=feature\nmain=fork\nA  new\n")
+        self.assertEqual(self.there(listed).out, self.here(listed))
