@@ -39,11 +39,8 @@ pub fn notices(folder: &Path) -> Vec<String> {
         ));
     }
     if common.join("reftable").is_dir() {
-        notices.push(
-            "this repository uses reftable: the sandbox needs git 2.45 or later, simultaneous commits on \
-             both sides conflict even on different branches, and a linked worktree's HEAD is held"
-                .to_owned(),
-        );
+        notices
+            .push("this repository uses reftable: the sandbox needs git 2.45 or later".to_owned());
     }
     let has_filter =
         || String::from_utf8_lossy(&read(&worktree.config())).contains("[filter \"lfs\"]");
