@@ -38,7 +38,8 @@ fn data_of_release_ff3057d6_opens_whole() {
         assert!(tow("secret ls").contains("FORGE"));
         assert!(tow("policy show corp").contains("forge.example"));
         assert!(tow("access ls").contains("leaver"));
-        assert!(tow("events --removed").contains("removed"));
+        let events = tow("events in-snapshot");
+        assert!(events.contains("2026-09-"), "no event of the recording in: {events}");
         tow("audit verify");
         tow(&format!("audit verify {}", cluster.root().join("audit.jsonl").display()));
 
