@@ -5961,9 +5961,9 @@ impl EgressProtocol {
 #[repr(i32)]
 pub enum DiskFault {
     Unspecified = 0,
-    /// A file system was unmounted cleanly, but has no journal.
+    /// A file system has no journal, and no known damage.
     NoJournal = 1,
-    /// A file system has errors, or ended abruptly without a journal.
+    /// A file system has errors, or cannot be mounted.
     Damaged = 2,
 }
 impl DiskFault {
