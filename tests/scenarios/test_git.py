@@ -27,16 +27,16 @@ class Git(Project):
     def here(self, script: str) -> str:
         return str(run("sh", "-ec", script, cwd=self.root, env=self.client.env).out)
 
-    def there(self, script: str, *flags: str) -> subprocess.CompletedProcess[bytes]:
-        shape = self.client.flags(image=git_image())
+    def there(self, script: str, *flags: str, isolation: str = "process") -> subprocess.CompletedProcess[bytes]:
+        shape = self.client.flags(image=git_image(), isolation=isolation)
         return self.tow("run", "--name", self.name, *shape, *flags, "--", "sh", "-ec", script, check=False)
 
     def test_a_merge_starts_on_one_side_and_ends_on_the_other(self) -> None:
         self.here("! git merge feature")
         self.assertEqual(self.there("git merge --abort; git status -s; ! git merge feature").returncode, 0)
-        self.assertEqual(self.here("git status -s"), "M  library\nUU shared\n")
+        self.assertEqual(self.here("git status -s"), "M  library\nUU shared")
         self.here("echo resolved >shared; git add shared; git commit -q --no-edit")
-        self.assertEqual(self.there("git status -s; test ! -e .git/MERGE_HEAD; git show HEAD:library").out, "fixed\n")
+        self.assertEqual(self.there("git status -s; test ! -e .git/MERGE_HEAD; git show HEAD:library").out, "fixed")
 
     def test_a_rebase_that_runs_commands_keeps_its_sandbox(self) -> None:
         done = self.there("git rebase --exec true feature", "--rm")
@@ -44,10 +44,11 @@ class Git(Project):
         self.assertIn(self.name, self.tow("ls", "--names").out)
         self.tow("sync", "accept", ".git/rebase-merge")
         self.here("git rebase --abort")
-        self.assertEqual(self.there("git branch --show-current; git status -s").out, "main\n")
+        done = self.tow("exec", self.name, "--", "sh", "-ec", "git branch --show-current; git status -s")
+        self.assertEqual(done.out, "main", done.err)
 
     def test_a_forks_refs_are_merged_by_value(self) -> None:
-        self.there("git branch old; git pack-refs --all")
+        self.there("git branch old; git pack-refs --all", isolation="vm")
         fork = f"{self.name}-fork"
         self.tow("fork", self.name, "--name", fork)
         self.addCleanup(self.tow, "rm", "--force", fork, check=False)
@@ -55,5 +56,5 @@ class Git(Project):
         self.here("git branch -qD old; echo new >new; git add new")
         self.tow("sync", "--sandbox", fork)
         listed = "git for-each-ref --format='%(refname:short)=%(subject)'; git status -s"
-        self.assertEqual(self.here(listed), "feature=feature\nmain=fork\nA  new\n")
-        self.assertEqual(self.there(listed).out, self.here(listed))
+        self.assertEqual(self.here(listed), "feature=feature\nmain=fork\nA  new")
+        self.assertEqual(self.there(listed, isolation="vm").out, self.here(listed))
