@@ -19,7 +19,7 @@ use crate::{sandbox, sync};
 /// Timeout for the final sync, and again for the removal, after a termination signal.
 pub(super) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// What a run has found out about its sandbox.
+/// The findings of a run about its sandbox.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Findings {
     losses: Vec<Loss>,

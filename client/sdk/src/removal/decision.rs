@@ -109,14 +109,14 @@ pub fn describe(losses: &[Loss]) -> String {
     texts.join("; ")
 }
 
-/// What is known about one generation of a sandbox.
+/// The known facts about one generation of a sandbox.
 #[derive(Debug, Clone)]
 pub struct Facts {
     /// The record of the generation that was examined.
     pub sandbox: Box<v1::Sandbox>,
     /// Its relation to a project folder.
     pub folder: FolderKind,
-    /// What its removal would destroy.
+    /// The work and data that its removal would destroy.
     pub losses: Vec<Loss>,
 }
 

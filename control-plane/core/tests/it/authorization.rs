@@ -133,7 +133,7 @@ fn each_role_may_make_exactly_its_requests() {
     }
 }
 
-/// What has happened to `ada` since she created a sandbox in project `web`.
+/// The change to the user `ada` since she created a sandbox in project `web`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Standing {
     Member,
