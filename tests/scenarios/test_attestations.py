@@ -326,6 +326,20 @@ class Clusters(unittest.TestCase):
         self.assertEqual((booted["vmm"]["name"], forked["forkedFrom"], seen["gaps"]), ("qemu", booted["sandbox"], []))
         self.assertRegex(again["kernel"], r"^\d+\.\d+")
 
+    def test_a_new_project_of_a_name_inherits_no_provenance(self):
+        operator, project = fleet().operator, unique()
+        first = fleet().user(project)
+        image, _ = saved(first, "--attest")
+        first.tow("image", "export", "--no-attestations", image, plain := first.root / "plain.tar")
+        first.remove_all()
+        first.tow("image", "rm", image)
+        operator.tow("access", "revoke", first.root.name)
+        operator.tow("access", "rm", first.root.name)
+        operator.tow("project", "rm", project)
+        second = fleet().user(project)
+        second.tow("image", "import", plain, image)
+        self.assertIn("the provenance was left out", second.tow("image", "attest", image).err)
+
     def test_projects_do_not_share_attestations_of_one_digest(self):
         operator, projects = fleet().operator, [unique(), unique()]
         for project in projects:

@@ -19,7 +19,7 @@ use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::output::json;
-use crate::removal::{self, Facts};
+use crate::removal;
 use crate::review;
 use crate::tunnel::guest::Guest;
 
@@ -214,7 +214,10 @@ async fn remove(cluster: &Cluster, names: &[String], env: &Env) -> Outcome {
         let name = run_sets::name(set);
         let mut sandboxes = cluster.list_sandboxes(set.folder.clone()).await?;
         sandboxes.retain(|found| set.attempts.iter().any(|attempt| attempt.sandbox_id == found.id));
-        let attempts: Vec<Facts> = sandboxes.into_iter().map(changes::facts).collect();
+        let mut attempts = Vec::new();
+        for found in sandboxes {
+            attempts.push(changes::discard(cluster, found).await?);
+        }
         cluster.delete_run_set(set, &env.printer.progress(format!("removing {name}"))).await?;
         let mut with_work = attempts.iter().filter(|facts| !facts.losses.is_empty());
         with_work.by_ref().take(WARNINGS_MAX).for_each(|facts| removal::warn(facts, env));

@@ -75,6 +75,7 @@ impl Service {
         let v1::SignStatementRequest { actor, digest, mut statement } = first;
         let read = SupplyChainRequest::KeyFor(actor.unwrap_or_default(), digest);
         let keys = self.existing_or_first_keys(caller, read).await?;
+        let project_created_ms = keys.project_created_ms;
         let mut key = keys.keys.into_iter().next().unwrap_or_default();
         while let Some(part) = parts.message().await? {
             statement.extend(part.statement);
@@ -87,7 +88,7 @@ impl Service {
         let signed = tokio::task::spawn_blocking(move || private.sign_statement(&statement)).await;
         let signature = signed.ok().and_then(Result::ok);
         let signature = signature.ok_or_else(|| Status::internal("signing failed"))?;
-        Ok(v1::SignStatementResponse { signature, key: Some(key) })
+        Ok(v1::SignStatementResponse { signature, key: Some(key), project_created_ms })
     }
 
     async fn existing_or_first_keys(

@@ -30,6 +30,13 @@ pub(crate) struct Origin {
     pub(crate) history: Vec<Entry>,
 }
 
+/// Returns the time at which the image of a [`predicate`] was saved.
+pub(crate) fn saved_ms(predicate: &Value) -> u64 {
+    let text = predicate["runDetails"]["metadata"]["finishedOn"].as_str().unwrap_or_default();
+    let time: Timestamp = text.parse().unwrap_or_default();
+    u64::try_from(time.as_millisecond()).unwrap_or_default()
+}
+
 /// Returns the predicate of an image's provenance.
 pub(crate) fn predicate(origin: &Origin, open: &SaveOpen, saved: &Saved, now: Timestamp) -> Value {
     let (mut starts, mut commands, mut copies) = (Vec::new(), Vec::new(), Vec::new());

@@ -1928,6 +1928,9 @@ pub struct SigningKeys {
     /// The current key, followed by the retired ones, newest first.
     #[prost(message, repeated, tag = "2")]
     pub keys: ::prost::alloc::vec::Vec<SigningKey>,
+    /// When the project was created. An earlier project may have had the same name.
+    #[prost(uint64, tag = "3")]
+    pub project_created_ms: u64,
 }
 /// A part of a request. Only the first has `actor` and `digest`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1948,6 +1951,9 @@ pub struct SignStatementResponse {
     pub signature: ::prost::alloc::vec::Vec<u8>,
     #[prost(message, optional, tag = "2")]
     pub key: ::core::option::Option<SigningKey>,
+    /// As in `SigningKeys`.
+    #[prost(uint64, tag = "3")]
+    pub project_created_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetAttestationsRequest {

@@ -20,6 +20,8 @@ pub enum Intent {
     Prune,
     /// It was temporary, and its purpose has ended.
     Automatic,
+    /// It is an attempt of a run set that the user has named.
+    RunSet,
 }
 
 /// The relation between a sandbox and a project folder.
@@ -190,6 +192,8 @@ fn prevents(loss: &Loss, folder: FolderKind, intent: Intent) -> bool {
     let is_git_work = matches!(loss, Loss::Uncommitted(_) | Loss::Commits(_));
     match (intent, folder) {
         (Intent::Forced, _) => false,
+        // A set is removed once its best attempt has been applied, in order to discard the others.
+        (Intent::RunSet, _) => false,
         // A service exists only for its owner.
         _ if matches!(loss, Loss::ServiceData(_)) => false,
         // An operator's change must not make a removal lose what it would otherwise have synced.

@@ -8,7 +8,8 @@ const FOLDERS: [FolderKind; 4] =
     [FolderKind::None, FolderKind::Synced, FolderKind::Fork, FolderKind::Private];
 
 /// From the most to the least direct.
-const INTENTS: [Intent; 4] = [Intent::Forced, Intent::Requested, Intent::Prune, Intent::Automatic];
+const INTENTS: [Intent; 5] =
+    [Intent::Forced, Intent::RunSet, Intent::Requested, Intent::Prune, Intent::Automatic];
 
 fn all_losses(text: &str) -> Vec<Loss> {
     let text = || text.to_owned();
@@ -61,7 +62,7 @@ fn every_combination_of_facts_follows_the_rules() {
             }
         };
         let kept = INTENTS.map(|intent| keeps(&facts, intent));
-        assert_eq!(kept, [false, requested, pruned, has_work], "{facts:?}");
+        assert_eq!(kept, [false, false, requested, pruned, has_work], "{facts:?}");
         assert!(kept.is_sorted(), "a less direct request destroys more: {facts:?}");
     }
 }
@@ -70,7 +71,7 @@ fn every_combination_of_facts_follows_the_rules() {
 fn a_sandbox_that_a_former_member_cannot_start_needs_force() {
     for folder in FOLDERS {
         let facts = Facts { sandbox: Box::default(), folder, losses: vec![Loss::LeftProject] };
-        assert_eq!(INTENTS.map(|intent| keeps(&facts, intent)), [false, true, true, true]);
+        assert_eq!(INTENTS.map(|intent| keeps(&facts, intent)), [false, false, true, true, true]);
     }
 }
 

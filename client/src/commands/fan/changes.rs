@@ -6,13 +6,14 @@ use std::fs;
 use anyhow::Context as _;
 use towline_proto::v1::{self, Desired};
 use towline_sdk::config::write_private;
-use towline_sdk::run_sets;
+use towline_sdk::removal::{Decision, decide};
+use towline_sdk::{ErrorKind, run_sets};
 use towline_sync::review::Changes;
 
 use crate::cluster::Cluster;
 use crate::env::Env;
 use crate::error::Failure;
-use crate::removal::{self, Facts, Loss};
+use crate::removal::{self, Facts, Intent, Loss};
 use crate::review;
 use crate::review::base::{of_run_set, run_set_state_id};
 
@@ -69,8 +70,25 @@ fn cached(found: &v1::Sandbox) -> Option<Changes> {
     Changes::load(&state.join(CACHE)).ok()?
 }
 
+/// Removes an attempt's sandbox if it is stopped, and returns what is lost with it. The facts of a
+/// stopped sandbox hold only for its generation. Any other sandbox is removed with its set.
+pub(super) async fn discard(cluster: &Cluster, found: v1::Sandbox) -> anyhow::Result<Facts> {
+    let mut facts = facts(found);
+    if facts.sandbox.desired() == Desired::Stopped
+        && let Decision::Remove(removal) = decide(&facts, Intent::RunSet)
+    {
+        match Box::pin(cluster.request_removal(&removal)).await {
+            Err(error) if error.kind() == ErrorKind::SandboxChanged => {
+                facts.losses.push(Loss::Unknown("it was started in the meantime".to_owned()));
+            }
+            deleting => drop(deleting?),
+        }
+    }
+    Ok(facts)
+}
+
 /// Returns what is lost with an attempt's sandbox, as far as that is known without starting it.
-pub(super) fn facts(found: v1::Sandbox) -> Facts {
+fn facts(found: v1::Sandbox) -> Facts {
     let (mut facts, folder) = removal::known(found);
     if folder.is_some() {
         match (review::of(&facts.sandbox), cached(&facts.sandbox)) {

@@ -124,12 +124,15 @@ impl ControlPlane {
             SupplyChainRequest::ListKeys(project) => {
                 let project = self.readable_keys(caller, project.as_deref())?.to_owned();
                 let keys = self.public_keys(&project).collect();
-                SupplyChainAnswer::Keys(v1::SigningKeys { project, keys })
+                let project_created_ms = self.state.projects.created_ms(&project);
+                SupplyChainAnswer::Keys(v1::SigningKeys { project, keys, project_created_ms })
             }
             SupplyChainRequest::KeyFor(actor, digest) => {
                 let project = self.attesting_project(actor, digest)?.to_owned();
                 let keys = self.state.supply_chain.keys_of(&project).iter().take(1).cloned();
-                SupplyChainAnswer::Keys(v1::SigningKeys { keys: keys.collect(), project })
+                let keys = keys.collect();
+                let project_created_ms = self.state.projects.created_ms(&project);
+                SupplyChainAnswer::Keys(v1::SigningKeys { project, keys, project_created_ms })
             }
             SupplyChainRequest::GetImage(get) => {
                 SupplyChainAnswer::Image(Box::new(self.image_trust(caller, get)?))

@@ -54,6 +54,12 @@ impl Projects {
         self.users.contains_key(user)
     }
 
+    /// Returns when a project was created, which tells it from an earlier one of the same name.
+    pub(crate) fn created_ms(&self, name: &str) -> u64 {
+        let record = self.by_name.get(name).filter(|_| name != DEFAULT_PROJECT);
+        record.map_or(0, |record| record.created_ms)
+    }
+
     pub(super) fn ensure(&mut self, name: &str, now_ms: u64) {
         self.by_name.entry(name.to_owned()).or_insert_with(|| ProjectRecord {
             name: name.to_owned(),

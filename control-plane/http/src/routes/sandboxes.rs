@@ -255,7 +255,7 @@ struct DeleteQuery {
 pub(crate) struct DeletedSandbox {
     #[serde(flatten)]
     sandbox: SandboxItem,
-    /// What may be lost with it, such as the data of a service.
+    /// The work and data that may be lost with the sandbox, such as the data of a service.
     warnings: Vec<String>,
 }
 

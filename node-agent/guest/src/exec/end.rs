@@ -13,6 +13,13 @@ use crate::fuse::stale;
 use crate::nonblocking::NonBlocking;
 use crate::workload::ExecCgroup;
 
+/// How a process has ended.
+pub(crate) struct Ending {
+    pub(crate) status: ExitStatus,
+    /// The reason in the status is that a file of the local image changed while it was in use.
+    pub(crate) is_stale: bool,
+}
+
 /// Waits for the process to exit, records its status and returns it.
 pub(crate) async fn wait_for_exit(
     exec: &Arc<Exec>,
@@ -20,7 +27,7 @@ pub(crate) async fn wait_for_exit(
     exit: NonBlocking,
     cgroup: Option<&ExecCgroup>,
     engine: Option<&Arc<Engine>>,
-) -> ExitStatus {
+) -> Ending {
     let mut status = match exit.ready().await.and_then(|()| wait4(pid)) {
         Ok(status) => status,
         Err(error) => ExitStatus {
@@ -38,18 +45,20 @@ pub(crate) async fn wait_for_exit(
     {
         status.reason = fault;
     }
-    if stale::latest().is_some_and(|at| at.elapsed() <= exec.started.elapsed()) {
+    let mut is_stale = stale::latest().is_some_and(|at| at.elapsed() <= exec.started.elapsed());
+    if is_stale {
         status.reason = stale::EXPLANATION.into();
     }
     if let Some(reason) = cgroup.and_then(ExecCgroup::out_of_memory) {
         status.reason = reason;
+        is_stale = false;
     }
     exec.change(|state| {
         if let Phase::Running(running) = &mut state.phase {
             running.exited = Some(status.clone());
         }
     });
-    status
+    Ending { status, is_stale }
 }
 
 pub(super) fn wait4(pid: Pid) -> io::Result<ExitStatus> {

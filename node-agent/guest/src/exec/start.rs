@@ -194,9 +194,9 @@ fn run(
     let (table, exec) = (Arc::clone(table), Arc::clone(exec));
     tokio::spawn(async move {
         let engine = table.workload().engine();
-        let status = end::wait_for_exit(&exec, pid, exit, cgroup.as_ref(), engine).await;
-        command.exited(&exec, &status);
-        table.ended(&exec, &status);
+        let ending = end::wait_for_exit(&exec, pid, exit, cgroup.as_ref(), engine).await;
+        command.exited(&exec, &ending.status);
+        table.ended(&exec, &ending);
         drop(cgroup);
         settle(&exec).await;
         log.finish(&exec.key);

@@ -11,6 +11,7 @@ use towline_proto::v1::{
     guest_event::Event,
 };
 
+use super::end::Ending;
 use super::start::{outputs, start};
 use super::{Exec, ExecKey, Phase};
 use crate::refusal::Refusal;
@@ -139,9 +140,10 @@ impl ExecTable {
     }
 
     /// Queues the events for an exec's exit.
-    pub(crate) fn ended(&self, exec: &Exec, status: &ExitStatus) {
+    pub(crate) fn ended(&self, exec: &Exec, ending: &Ending) {
+        let status = &ending.status;
         // The node has its own notice of a changed file, which names it.
-        if !status.reason.is_empty() && status.reason != crate::fuse::stale::EXPLANATION {
+        if !status.reason.is_empty() && !ending.is_stale {
             let message = status.reason.clone();
             self.push_event(Event::OutOfMemory(OutOfMemory { message }));
         }

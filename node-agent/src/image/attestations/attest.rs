@@ -7,9 +7,7 @@ use serde_json::{Value, json};
 use towline_attest::{Bundle, PublicKey, STATEMENT_MAX, Statement, Verdict, check, predicate};
 use towline_images::artifact::Writer;
 use towline_images::{Digest, referrers};
-use towline_proto::v1::{
-    AttestImage, Attested, ClientResult, ClientResultKind, SigningKey, StreamErrorCode,
-};
+use towline_proto::v1::{AttestImage, Attested, ClientResult, ClientResultKind, StreamErrorCode};
 
 use super::verify::trusted;
 use super::{Change, Recorded, blocking, parse, read, update};
@@ -40,6 +38,12 @@ struct New {
     bundle: Vec<u8>,
 }
 
+/// The project whose key has signed.
+struct Project {
+    name: String,
+    created_ms: u64,
+}
+
 impl Attest<'_> {
     pub(super) async fn run(
         &self,
@@ -53,9 +57,9 @@ impl Attest<'_> {
         };
         (self.on_stage)("signing");
         // The first signature tells in which project the image is attested.
-        let (signature, key) = self.sign(statement(predicate::SIGNATURE, &json!({}))).await?;
+        let (signature, project) = self.sign(statement(predicate::SIGNATURE, &json!({}))).await?;
         if request.provenance {
-            predicates.push((predicate::PROVENANCE, self.provenance(&key.project).await?));
+            predicates.push((predicate::PROVENANCE, self.provenance(&project).await?));
         }
         let mut omitted = Vec::new();
         if request.sbom {
@@ -75,7 +79,7 @@ impl Attest<'_> {
         (self.on_stage)("signing");
         let mut statements: Vec<_> =
             predicates.into_iter().map(|(kind, value)| statement(kind, &value)).collect();
-        recorded.keys.retain(|other| other.project == key.project);
+        recorded.keys.retain(|other| other.project == project.name);
         if request.resign {
             for (kind, statement) in self.retired(&recorded).await? {
                 if kind != predicate::SIGNATURE && statements.iter().all(|new| new.0 != kind) {
@@ -125,14 +129,18 @@ impl Attest<'_> {
     }
 
     /// Returns the provenance that this node recorded when the project saved the image.
-    async fn provenance(&self, project: &str) -> Result<Value, Refused> {
-        let (image, mut owners) = (self.image, vec![project.to_owned()]);
+    async fn provenance(&self, project: &Project) -> Result<Value, Refused> {
+        let image = self.image;
+        let mut owners = vec![project.name.clone()];
         // An operator may have saved another project's sandbox.
         owners.extend(self.access.actor.operator.then(String::new));
         let stored = blocking(self.images.store(), move |store| {
             Ok(owners.iter().find_map(|owner| store.origin(&image, owner)))
         });
-        stored.await?.and_then(|bytes| serde_json::from_slice(&bytes).ok()).ok_or_else(|| {
+        let stored = stored.await?.and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        // An older one belongs to a deleted project of the same name.
+        let is_own = |stored: &Value| provenance::saved_ms(stored) >= project.created_ms;
+        stored.filter(is_own).ok_or_else(|| {
             Refused::new(StreamErrorCode::NotFound, "this node did not save the image")
         })
     }
@@ -164,7 +172,7 @@ impl Attest<'_> {
     async fn sign(
         &self,
         (predicate_type, statement): (String, Vec<u8>),
-    ) -> Result<(New, SigningKey), Refused> {
+    ) -> Result<(New, Project), Refused> {
         if statement.len() > STATEMENT_MAX {
             let (name, mib) = (predicate::name(&predicate_type), STATEMENT_MAX >> 20);
             let why = format!("the {name} exceeds the limit of {mib} MiB");
@@ -176,7 +184,8 @@ impl Attest<'_> {
             Refused::new(StreamErrorCode::Internal, format!("the project's key is {error}"))
         })?;
         let bundle = Bundle::encode(&statement, &signed.signature, &public);
-        Ok((New { predicate_type, key_id: public.id(), bundle }, key))
+        let project = Project { name: key.project, created_ms: signed.project_created_ms };
+        Ok((New { predicate_type, key_id: public.id(), bundle }, project))
     }
 
     /// Stores the bundles in place of those of the same types that the recorded keys have signed.
