@@ -78,6 +78,8 @@ impl Checkout {
             None => run(self.git(["hash-object", "-t", "tree", "--stdin"]), b"")?,
         };
         let mut git = self.git(["diff-tree", "-r", "-z", "--no-renames"]);
+        // An empty name stands for an empty index, which saves reading the real one.
+        git.env("GIT_INDEX_FILE", "");
         git.args([before.trim_ascii(), after].map(OsStr::from_bytes));
         let output = run(git, b"")?;
         // Records alternate between `:MODE MODE ID ID LETTER` and a path.

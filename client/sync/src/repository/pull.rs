@@ -14,7 +14,7 @@ use super::merge::{self, Obstacle};
 use super::refs::{self, Refs, STASH};
 use super::reftable::Tables;
 use super::sides::Sides;
-use super::snapshot::{PHASES, Phase, Snapshot, Versions, in_checkout, split_checkout};
+use super::snapshot::{PHASES, Phase, Role, Snapshot, Versions, in_checkout, split_checkout};
 use super::{Stop, blocked, operation};
 use crate::engine::Engine;
 
@@ -216,7 +216,10 @@ impl Engine {
     ) -> Result<(), Stop> {
         let edits = sides.laptop.edits_to(target);
         // A local git command may have run since the laptop's side was read.
-        for (inner, file) in sides.laptop.0.iter().filter(|(_, file)| !file.is_directory()) {
+        for (inner, file) in &sides.laptop.0 {
+            if file.is_directory() || Role::is_touched_by_readers(inner) {
+                continue;
+            }
             let path = repository.folder_path(inner.as_bytes());
             if !path.is_some_and(|path| self.root.is_unchanged(&path, &file.entry)) {
                 return Err(Stop::Raced);

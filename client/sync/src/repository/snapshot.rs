@@ -67,6 +67,12 @@ impl Role {
     pub(super) fn is_index(self) -> bool {
         matches!(self, Self::Index | Self::SharedIndex)
     }
+
+    /// Returns whether a new time on this file means nothing. A shared index is named after its
+    /// content, and every git command that reads it sets its time.
+    pub(super) fn is_touched_by_readers(path: &TreePath) -> bool {
+        Self::of(path) == Some(Self::SharedIndex)
+    }
 }
 
 /// Splits a path or a ref name into its checkout's prefix and the rest. The prefix is

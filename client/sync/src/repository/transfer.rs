@@ -12,7 +12,7 @@ use towline_filesync::{BLOCK, Entry, Kind, Stamp, TreePath, entry};
 use towline_proto::v1::{self, files_op::What};
 
 use super::find::{Repository, witnesses};
-use super::snapshot::{Edit, File, Snapshot};
+use super::snapshot::{Edit, File, Role, Snapshot};
 use super::{Stop, blocked};
 use crate::download::protocol_error;
 use crate::engine::{Engine, REQUEST_PATHS_MAX};
@@ -37,7 +37,7 @@ impl Engine {
         let mut snapshot = Snapshot::default();
         for (inner, entry) in listed {
             let file = self.read_local_file(repository, &inner)?;
-            if !file.entry.survived_as(&entry) {
+            if !file.entry.survived_as(&entry) && !Role::is_touched_by_readers(&inner) {
                 return Err(Stop::Raced);
             }
             snapshot.0.insert(inner, file);

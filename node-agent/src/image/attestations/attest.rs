@@ -13,8 +13,8 @@ use super::verify::trusted;
 use super::{Change, Recorded, blocking, parse, read, update};
 use crate::error::chain;
 use crate::gates::Refused;
-use crate::image::Images;
 use crate::image::access::ImageAccess;
+use crate::image::{Images, provenance};
 
 /// Maximum size of a client's result, in bytes.
 const RESULT_MAX: usize = 256 << 10;

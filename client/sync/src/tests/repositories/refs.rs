@@ -138,3 +138,16 @@ async fn large_files_of_refs_and_indexes_travel_both_ways() {
     sync_quietly(&pair).await;
     assert_eq!(sh(pair.laptop(), "git tag | wc -l; git ls-files | wc -l"), "4000\n4003\n");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commits_arrive_beside_a_split_index() {
+    for splits_on_laptop in [true, false] {
+        let pair = synced("").await;
+        let (splits, commits) = sides(&pair, splits_on_laptop);
+        sh(splits, "git update-index --split-index");
+        sync_quietly(&pair).await;
+        sh(commits, "echo new >new; git add new; git commit -m new");
+        sync_quietly(&pair).await;
+        assert_same(&pair);
+    }
+}
