@@ -18,7 +18,7 @@ const OPERATIONS: [&str; 5] = ["merge", "rebase", "cherry-pick", "revert", "am"]
 /// Ends every operation, and keeps the commits that it has made.
 const QUIT: &str =
     "for command in am rebase cherry-pick revert merge; do git $command --quit || true; done
-    git bisect reset HEAD || true; git reset -q";
+    git reset -q; git bisect reset HEAD || true";
 
 /// Returns each seed to play, with the options of `git init` for it.
 fn seeds() -> Vec<(u64, &'static str)> {
