@@ -27,5 +27,7 @@ install -D --strip "$binaries/terraform-provider-towline" \
   "$dist/terraform/towline.local/towline/towline/$version/linux_amd64/terraform-provider-towline_v$version"
 
 cd "$dist"
+tar --create --xz --file "terraform-provider-towline-$version-x86_64-linux.tar.xz" --sort=name --owner=0 --group=0 \
+  --numeric-owner terraform
 sha256sum -- *.tar.* *.deb >SHA256SUMS
 du -h -- *.tar.* *.deb

@@ -163,7 +163,7 @@ fn served() -> Result<u64> {
 #[cfg(test)]
 mod tests {
     #[test]
-    #[ignore = "make test-terraform runs it"]
+    #[ignore = "runs in the suite terraform"]
     #[expect(clippy::print_stdout, reason = "the times are shown, and not checked")]
     fn a_plan_makes_at_most_one_call_per_resource() {
         let rows = super::measure(&towline_end_to_end::cluster::bin_dir()).unwrap();

@@ -59,6 +59,8 @@ use crate::output::{Printer, Style};
 
 #[doc(hidden)]
 pub use crate::compat::root::*;
+#[doc(hidden)]
+pub use crate::recipe::fuzz_dockerfile;
 
 /// Runs `tow` with these arguments.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {

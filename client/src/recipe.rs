@@ -23,6 +23,7 @@ use towline_sync::Uploadable;
 use crate::error::Failure;
 use crate::input;
 use dockerfile::References;
+pub use dockerfile::fuzz as fuzz_dockerfile;
 use patterns::Patterns;
 
 /// Maximum size of a Dockerfile and of its ignore file.

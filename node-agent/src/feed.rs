@@ -36,6 +36,8 @@ use file::FeedFile;
 use lane::{Budget, Lane, Repeats};
 use registry::Shared;
 
+#[doc(hidden)]
+pub use otlp::fuzz as fuzz_otlp;
 pub use registry::{Feeds, Origin, Sink};
 pub use removed::Retention;
 pub(crate) use serve::{add_mcp_call, serve};

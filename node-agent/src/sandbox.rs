@@ -13,3 +13,6 @@ pub mod guest_config;
 pub mod ready;
 mod repair;
 mod upload;
+
+#[doc(hidden)]
+pub use upload::fuzz as fuzz_initial_upload;

@@ -1,5 +1,7 @@
 #!/bin/sh
-# Checks `make install` with a prefix that contains a space. Run it after `make dist`.
+# Checks `make install` with a prefix that contains a space.
+#
+#   tests/install/prefix.sh BINARIES
 set -eu
 cd "$(dirname "$0")/../.."
 . tests/setup/assert.sh
@@ -7,7 +9,7 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
 step "make install"
-make --silent --assume-old=release install PREFIX="$work/my tools"
+make --silent --assume-old=release install FROM="$1" PREFIX="$work/my tools"
 equal "$(ls "$work/my tools/bin" | xargs)" "tow towline-control-plane towline-guest-agent-static towline-node-agent towline-node-helper"
 "$work/my tools/bin/tow" --version
 grep -q "^ExecStart=\"$work/my tools/bin/towline-node-agent\" " "$work/my tools/lib/systemd/system/towline-node-agent.service"

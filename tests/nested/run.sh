@@ -6,7 +6,7 @@
 #   TOWLINE_CLOUD_HYPERVISOR=/path/to/cloud-hypervisor tests/nested/run.sh BIN_DIR [bench]
 #
 # With `bench` it runs the benchmarks instead. It builds its own binaries: BIN_DIR is cargo's output
-# directory for the profile "nested", or "release" for benchmarks.
+# directory for the profile "nested", or "optimized" for benchmarks.
 set -eu
 what="${2:-test}"
 vmm="${TOWLINE_CLOUD_HYPERVISOR:-}"

@@ -1,10 +1,10 @@
 """The namespaces, temporary directory and processes of one run."""
 import contextlib
+import ctypes
 import os
 import shutil
 import signal
 import subprocess
-import sys
 import tempfile
 import time
 from pathlib import Path
@@ -14,6 +14,8 @@ PYTHON = "/usr/bin/python3"
 PATH = "/usr/sbin:/usr/bin:/sbin:/bin:/usr/local/bin"
 LONG = os.environ.get("TOWLINE_LONG") == "1"
 TIMEOUT = 180 * int(os.environ.get("TOWLINE_TEST_PATIENCE", "1"))
+CLONE_NEWNS = 0x20000
+CLONE_NEWNET = 0x40000000
 
 # Set by `session`: the folder of the binaries, the temporary directory, and its clean-up actions.
 binaries = root = cleanup = None
@@ -21,13 +23,13 @@ binaries = root = cleanup = None
 
 @contextlib.contextmanager
 def session(folder):
-    """Executes this program again in new namespaces, and removes all that it started at the end."""
+    """Moves this process into new namespaces, and removes all that it started at the end."""
     global binaries, root, cleanup
-    if os.environ.get("TOWLINE_UNSHARED") != str(os.getpid()):
-        os.environ["TOWLINE_UNSHARED"] = str(os.getpid())
-        os.execvp("unshare", ["unshare", "--net", "--mount", sys.executable, *sys.argv])
+    if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET | CLONE_NEWNS) != 0:
+        raise OSError(ctypes.get_errno(), "could not create namespaces, which needs root")
     os.environ["PATH"] = PATH
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    run("mount", "--make-rprivate", "/")
     run("ip", "link", "set", "lo", "up")
     binaries, root = Path(folder).resolve(), Path(tempfile.mkdtemp(prefix="tow-", dir="/tmp"))
     with contextlib.ExitStack() as cleanup:
@@ -38,7 +40,8 @@ def session(folder):
 
 def long_only(test):
     """Leaves a test or a class out of the short form."""
-    return test if LONG else None
+    test.is_long_only = True
+    return test
 
 
 def run(*command, check=True, input=b"", **options):

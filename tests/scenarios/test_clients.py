@@ -38,7 +38,7 @@ def publish(name, content):
 
 
 def needs(program):
-    return unittest.skipUnless(shutil.which(program, path="/usr/bin"), "make test-policies installs it")
+    return unittest.skipUnless(shutil.which(program, path="/usr/bin"), "the suite policies installs it")
 
 
 class Clients(unittest.TestCase):

@@ -10,7 +10,7 @@ import images
 import test_gateway
 import test_mcp_clients
 from clusters import Sandbox
-from harness import HERE, PYTHON, wait_for
+from harness import HERE, PYTHON, long_only, wait_for
 from test_gateway import servers, user
 
 SERVERS = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "towline-mcp-servers")
@@ -34,6 +34,7 @@ command = ["{SERVERS}/node_modules/@modelcontextprotocol/server-everything/dist/
 """
 
 
+@long_only
 class ReferenceServers(test_gateway.Case):
     @classmethod
     def setUpClass(cls):

@@ -9,7 +9,7 @@ from pathlib import Path
 import harness
 import test_mcp
 from clusters import embedded
-from harness import HERE, run, wait_for
+from harness import HERE, long_only, run, wait_for
 from mcp_client import Lines
 from test_mcp import command, names
 
@@ -29,6 +29,7 @@ class Sdk(Lines):
         return self.receive()["result"]
 
 
+@long_only
 class Clients(test_mcp.Case):
     def check(self, program, protocol):
         for transport, isolation in [("stdio", "vm"), ("http", "process")]:

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Lints the shell scripts and the Python code, and checks the types of the Python benchmarks.
+# Lints the shell scripts, workflows and Python code, and checks the types of the benchmarks and the test runner.
 set -eu
 ruff=0.17.8 mypy=2.5.0
 tools="${XDG_CACHE_HOME:-$HOME/.cache}/towline-lint/$ruff-$mypy"
@@ -10,8 +10,9 @@ if [ ! -e "$tools/installed" ]; then
 fi
 # SC2148 asks for an interpreter line, which sourced files do not have.
 find . -name target -prune -o -name '*.sh' -exec shellcheck --severity=error --exclude=SC2148 .ci/run {} +
+tests/setup/linter.sh actionlint
 # Without `src`, ruff would take the directory `images` for the tests' module of that name.
 "$tools/bin/ruff" check --quiet --no-cache --config "src = []"
-for folder in $(find benches -name '*.py' -exec dirname {} + | sort -u); do
-  PYTHONPATH="$tools" /usr/bin/python3 -m mypy --no-error-summary --cache-dir "$tools/cache" --ignore-missing-imports "$folder"
+for folder in $(find benches tests/runner -name '*.py' -exec dirname {} + | sort -u); do
+  PYTHONPATH="$tools" /usr/bin/python3 -m mypy --no-error-summary --cache-dir "$tools/cache/$folder" --exclude /test_ --ignore-missing-imports "$folder"
 done

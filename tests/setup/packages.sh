@@ -33,6 +33,7 @@ for pair in $needed; do
 done
 # The network test runs the system's pip in a sandbox.
 [ "${1:-}" != test ] || [ -d /usr/lib/python3/dist-packages/pip ] || missing="$missing python3-pip"
+[ "${1:-}" != test ] || [ -d /usr/lib/python3/dist-packages/pytest ] || missing="$missing python3-pytest"
 # The tests' file system that ignores case is written in Python.
 [ "${1:-}" != test ] || [ -e /usr/lib/python3/dist-packages/fusepy.py ] || missing="$missing python3-fusepy"
 # The static guest agent needs the static C library, which comes with its headers.

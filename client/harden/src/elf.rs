@@ -69,6 +69,13 @@ fn read(content: &Content, found: &mut Elf) -> object::Result<()> {
     Ok(())
 }
 
+/// Fuzz entry point: parses arbitrary bytes as an ELF file.
+pub fn fuzz(bytes: &[u8]) {
+    let found = parse(&bytes.to_vec().into());
+    assert!(found.libraries.len() + found.search_paths.len() <= ENTRIES_MAX);
+    assert!(found.needed_versions.len().max(found.defined_versions.len()) <= ENTRIES_MAX);
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -15,6 +15,9 @@ pub mod needs;
 mod packages;
 pub mod rebase;
 
+#[doc(hidden)]
+pub use elf::fuzz as fuzz_elf;
+
 use std::io;
 use std::path::Path;
 

@@ -170,6 +170,19 @@ pub(super) fn expand(word: &str, values: &BTreeMap<String, String>) -> String {
     (text + rest).chars().take(WORD_MAX).collect()
 }
 
+/// Fuzz entry point: scans arbitrary bytes as a Dockerfile.
+pub fn fuzz(bytes: &[u8]) {
+    let text = String::from_utf8_lossy(bytes);
+    let args = BTreeMap::from([("TAG".to_owned(), "$TAG ${".to_owned())]);
+    for image in references(&text, &args).images {
+        assert!(image.chars().count() <= WORD_MAX);
+    }
+    for instruction in instructions(&text) {
+        assert!((1..=instruction.last_line).contains(&instruction.line));
+        assert!(instruction.last_line <= text.lines().count());
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -184,6 +184,16 @@ fn gunzip(packed: &[u8]) -> Result<Bytes, Problem> {
     if body.len() > BODY_MAX { Err(Problem::Size) } else { Ok(body.into()) }
 }
 
+/// Fuzz entry point: reads arbitrary bytes as the body of each kind of request.
+pub fn fuzz(bytes: &[u8]) {
+    let body = gunzip(bytes).unwrap_or_else(|_| Bytes::copy_from_slice(bytes));
+    for signal in [Signal::Logs, Signal::Traces] {
+        for is_json in [false, true] {
+            records::read(signal, &body, is_json, |event| records::assert_bounded(&event));
+        }
+    }
+}
+
 fn response(
     kind: &'static str,
     body: BoxBody<Bytes, Infallible>,

@@ -149,3 +149,19 @@ async fn receive(
     drop((reader, writer));
     spawn_blocking(move || receiver.finish()).await?
 }
+
+/// Fuzz entry point: writes the frames of an arbitrary upload into a new disk.
+pub fn fuzz(bytes: &[u8], disk: &Path) -> io::Result<()> {
+    const SIZE_MIB: u64 = 16;
+    const NOW_NS: i64 = 1_700_000_000_000_000_000;
+    std::fs::File::create(disk)?.set_len(SIZE_MIB << 20)?;
+    let file_system = FileSystem::create(disk, SIZE_MIB, NOW_NS, [1; 16])?;
+    let mut receiver = Receiver::new(file_system, (0, 0), NOW_NS, [2; 16]);
+    let mut rest = bytes.into();
+    while !receiver.has_ended()
+        && let Ok(Some(frame)) = towline_proto::frame::decode(&mut rest)
+    {
+        receiver.take(frame)?;
+    }
+    receiver.finish().map(drop)
+}

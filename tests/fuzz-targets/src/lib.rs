@@ -4,6 +4,7 @@
 mod policies;
 
 use std::collections::BTreeMap;
+use std::process::Command;
 
 use bytes::{Bytes, BytesMut};
 use towline_attest::{Bundle, Verdict};
@@ -11,15 +12,31 @@ use towline_filesync::copy::{Destination, unpack};
 use towline_filesync::tree::Root;
 use towline_node_helper::policy::{Table, Vmm};
 use towline_node_helper::protocol::{Malformed, Request};
+use towline_proto::command_log::CommandLog;
 use towline_proto::durable::Durable;
 use towline_proto::frame;
-use towline_proto::limits::TCP_FIRST_WINDOW;
+use towline_proto::limits::{LOG_MAX, TCP_FIRST_WINDOW};
 use towline_proto::mux::preamble::{HostScan, Marker};
 use towline_proto::mux::terms::Terms;
 use towline_proto::mux::{End, Mux, Read, WINDOW};
 use towline_proto::v1;
 
 pub use policies::{connection_openings, policy_decisions, policy_documents};
+
+/// A fuzz target.
+pub type Target = fn(&[u8]);
+
+macro_rules! targets {
+    ($($target:ident)*) => { &[$((stringify!($target), $target)),*] };
+}
+
+/// Every target, with the name of its directory in `corpus`.
+pub const TARGETS: &[(&str, Target)] = targets! {
+    connection_openings copy_archives dns_questions docker_documents dockerfiles egress elf_files
+    frames fuse_requests guest_messages helper_requests initial_uploads layer_archives layer_streams
+    log_frames oci_documents otlp_requests policy_decisions policy_documents registry_answers
+    sync_frames tcp_frames workload_packets
+};
 
 /// Fuzzes the frame decoder and every message type that a frame can hold.
 pub fn frames(bytes: &[u8]) {
@@ -226,4 +243,45 @@ pub fn workload_packets(bytes: &[u8]) {
 /// Fuzzes DNS queries to the sandbox's resolver.
 pub fn dns_questions(bytes: &[u8]) {
     towline_guest_agent::net::fuzzing::question(bytes);
+}
+
+/// Fuzzes the scan of a Dockerfile for the images and files that it refers to.
+pub fn dockerfiles(bytes: &[u8]) {
+    towline_client::fuzz_dockerfile(bytes);
+}
+
+/// Fuzzes the programs and libraries of an image that is hardened or rebased.
+pub fn elf_files(bytes: &[u8]) {
+    towline_harden::fuzz_elf(bytes);
+}
+
+/// Fuzzes the OpenTelemetry requests that a workload sends to its node.
+pub fn otlp_requests(bytes: &[u8]) {
+    towline_node_agent::feed::fuzz_otlp(bytes);
+}
+
+/// Fuzzes a client's initial upload. Whatever it sends, e2fsck must find nothing on the disk.
+pub fn initial_uploads(bytes: &[u8]) {
+    let disk = tempfile::NamedTempFile::new().expect("a temporary file");
+    towline_node_agent::sandbox::fuzz_initial_upload(bytes, disk.path()).expect("a written disk");
+    let check = Command::new("/sbin/e2fsck").args(["-n", "-f"]).arg(disk.path()).output();
+    let check = check.expect("e2fsck is installed");
+    // With `-n`, e2fsck answers "no" to each repair, and some of those leave its status at 0.
+    let report = String::from_utf8_lossy(&check.stdout);
+    assert!(check.status.success() && !report.contains("? no"), "{report}");
+}
+
+/// Fuzzes the parts of a command's log that a guest sends. The node's copy stays within its limit,
+/// and a reader who has seen all of it gets nothing more.
+pub fn log_frames(bytes: &[u8]) {
+    let mut log = CommandLog::default();
+    let mut buffer = BytesMut::from(bytes);
+    while let Ok(Some(frame)) = frame::decode(&mut buffer) {
+        let Ok(part) = frame.decode::<v1::LogPart>() else { continue };
+        log.apply(&part);
+        let whole = log.after(&part.exec_id, 0);
+        assert_eq!((whole.end(), log.end()), (part.end(), part.end()));
+        assert!(whole.records.iter().map(|record| record.data.len()).sum::<usize>() <= LOG_MAX);
+        assert!(log.after(&part.exec_id, whole.end()).records.is_empty());
+    }
 }

@@ -2,8 +2,12 @@
 
 use std::path::Path;
 
-fn replay(name: &str, target: fn(&[u8])) {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(name);
+use towline_fuzz_targets::{TARGETS, Target};
+
+const CORPUS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/corpus");
+
+fn replay(name: &str, target: Target) {
+    let folder = Path::new(CORPUS).join(name);
     let mut inputs = 0;
     for entry in std::fs::read_dir(&folder).expect("the corpus") {
         let input = std::fs::read(entry.expect("an entry").path()).expect("an input");
@@ -21,17 +25,17 @@ fn replay(name: &str, target: fn(&[u8])) {
     assert!(inputs > 0, "{} has no inputs", folder.display());
 }
 
-macro_rules! replays {
-    ($($target:ident)*) => {
-        $(#[test]
-        fn $target() {
-            replay(stringify!($target), towline_fuzz_targets::$target);
-        })*
-    };
+#[test]
+fn no_input_of_the_corpus_fails() {
+    for (name, target) in TARGETS {
+        replay(name, *target);
+    }
 }
 
-replays! {
-    frames guest_messages oci_documents registry_answers docker_documents layer_archives layer_streams
-    fuse_requests sync_frames tcp_frames copy_archives egress workload_packets dns_questions
-    helper_requests policy_documents policy_decisions connection_openings
+#[test]
+fn every_corpus_has_a_target() {
+    for entry in std::fs::read_dir(CORPUS).expect("the corpus") {
+        let folder = entry.expect("an entry").file_name();
+        assert!(TARGETS.iter().any(|(name, _)| folder == *name), "{folder:?}");
+    }
 }

@@ -139,7 +139,7 @@ fn java_keeps_its_options_and_its_own_roots() {
 }
 
 #[test]
-#[ignore = "needs keytool and Debian's ca-certificates"]
+#[ignore = "runs in the suite policies"]
 fn keytool_reads_the_store() {
     let roots = formats::from_pem(&fs::read(SYSTEM_BUNDLES[0]).unwrap());
     let file = tempfile::NamedTempFile::new().unwrap();

@@ -173,6 +173,14 @@ fn clean(text: &str, max: usize) -> String {
     text[..text.floor_char_boundary(max)].to_owned()
 }
 
+/// Panics if an event exceeds a limit.
+pub(super) fn assert_bounded(event: &AgentEvent) {
+    assert!(event.attributes.len() <= ATTRIBUTES_MAX);
+    assert!(event.service.len() <= NAME_MAX && event.body.len() <= TEXT_MAX);
+    let mut texts = event.attributes.values().chain([&event.name]);
+    assert!(texts.all(|text| text.len() <= TEXT_MAX));
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

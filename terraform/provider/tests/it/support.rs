@@ -19,13 +19,13 @@ macro_rules! with_both_programs {
     ($test:ident) => {
         mod $test {
             #[test]
-            #[ignore = "make test-terraform runs it"]
+            #[ignore = "runs in the suite terraform"]
             fn opentofu() {
                 super::$test("tofu");
             }
 
             #[test]
-            #[ignore = "make test-terraform runs it"]
+            #[ignore = "runs in the suite terraform"]
             fn terraform() {
                 super::$test("terraform");
             }

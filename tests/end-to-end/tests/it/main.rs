@@ -29,7 +29,6 @@ mod released;
 mod run;
 mod save;
 mod save_debian;
-mod scenarios;
 mod sdk;
 mod sessions;
 mod shares;

@@ -1,16 +1,17 @@
 //! Rolling upgrade of members and node agents from an older commit, with a rollback, while
 //! sandboxes run and more are created. Nothing is lost, and new features are refused until every
-//! member is upgraded.
+//! member is upgraded. Clients and guest agents of either version work with both.
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 #![expect(clippy::print_stdout, reason = "prints progress")]
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use towline_end_to_end::busybox::{Busybox, create};
-use towline_end_to_end::cluster::{BOOT, SHORT};
+use towline_end_to_end::busybox::{Busybox, SMALL, create};
+use towline_end_to_end::cluster::{BOOT, SHORT, bin_dir};
+use towline_end_to_end::lan::Lan;
 use towline_end_to_end::run::{StopOnDrop, wait_for};
-use towline_end_to_end::{Fleet, skipped};
+use towline_end_to_end::{Cluster, Fleet, Running, skipped};
 
 const MEMBERS: [&str; 3] = ["m1", "m2", "m3"];
 const NODES: [&str; 2] = ["n1", "n2"];
@@ -36,9 +37,11 @@ fn a_cluster_is_upgraded_and_back_under_load() {
         laptop.tow(exec).finish(BOOT).ok().out()
     };
     exec("echo work > /kept; exec sleep 100000 > /dev/null 2>&1 &");
+    fleet.log_in_with("heir", "user", &["--user", "heir"]);
     fleet.log_in("ops", "operator");
-    // A user's image name belongs to a project, which the older build cannot store.
-    let tag = || laptop.tow("--context fleet image tag base:1 mine:1".split(' ')).finish(SHORT);
+    let owner = laptop.inspect("kept")["owner"].as_str().unwrap().to_owned();
+    // No release can store this command.
+    let transfer = || laptop.tow(["access", "transfer", &owner, "heir", "kept"]).finish(SHORT);
 
     let (over, count) = (AtomicBool::new(false), AtomicUsize::new(0));
     let made = std::thread::scope(|scope| {
@@ -91,7 +94,7 @@ fn a_cluster_is_upgraded_and_back_under_load() {
             laptop.tow(["member", "transfer", "m1"]).finish(SHORT);
             (fleet.leader() == "m1").then_some(())
         });
-        let refused = tag().expect(1).err();
+        let refused = transfer().expect(1).err();
         assert!(refused.contains("version"), "{refused}");
         replace("m3", None);
         // No new feature was used, so a rollback is possible.
@@ -112,11 +115,75 @@ fn a_cluster_is_upgraded_and_back_under_load() {
         });
     }
     assert_eq!(exec("cat /kept"), "work");
-    // All members support project images now.
-    wait_for("project images to be accepted", SHORT, || (tag().code == 0).then_some(()));
-    let images = laptop.json(["--context", "fleet", "image", "ls", "--json"]);
-    let mut owners: Vec<_> =
-        images.iter().map(|it| (it["name"].as_str(), it["project"].as_str())).collect();
-    owners.sort_unstable();
-    assert_eq!(owners, [(Some("base:1"), None), (Some("mine:1"), Some("default"))]);
+    wait_for("the new command to be accepted", SHORT, || (transfer().code == 0).then_some(()));
+    assert_eq!(laptop.inspect("kept")["owner"], "heir");
+}
+
+#[test]
+fn an_old_client_works_with_each_mixture_of_servers() {
+    use_each_mixture(true);
+}
+
+#[test]
+fn a_new_client_works_with_each_mixture_of_servers() {
+    use_each_mixture(false);
+}
+
+/// Upgrades a member and a node in both orders, and works in each state. The first sandbox keeps the
+/// old guest agent throughout.
+fn use_each_mixture(is_client_old: bool) {
+    let Some(old) = std::env::var_os("TOWLINE_OLD_BIN_DIR").map(PathBuf::from) else {
+        skipped!("TOWLINE_OLD_BIN_DIR names no older binaries: make test-upgrade builds them");
+    };
+    for order in [["m1", "n1"], ["n1", "m1"]] {
+        let fleet = if is_client_old {
+            let lan = Lan::new(&["laptop", "m1", "n1"]).unwrap();
+            Fleet::on_given_lan(lan, Cluster::prepare_in(&old).unwrap(), &["m1"], &["n1"])
+        } else {
+            Fleet::on_lan_with_build(Some(&old), &["m1"], &["n1"]).unwrap()
+        };
+        Busybox::find().unwrap().import(&fleet.laptop);
+        work(&fleet.laptop, "first", "old");
+        for name in order {
+            println!("{name} now runs the newer build");
+            fleet.kill(name);
+            fleet.upgrade(name, Some(&bin_dir()));
+            if name == "m1" {
+                fleet.start_member(name);
+            } else {
+                fleet.start_node_agent(name);
+            }
+            fleet.until_node_is("n1", "ready");
+            work(&fleet.laptop, "first", name);
+            work(&fleet.laptop, name, name);
+            fleet.laptop.tow(["stop", name]).finish(BOOT).ok();
+            work(&fleet.laptop, name, "restarted");
+            fleet.laptop.tow(["rm", name]).finish(BOOT).ok();
+        }
+        fleet.laptop.tow(["rm", "first"]).finish(BOOT).ok();
+    }
+}
+
+/// Runs a command in a sandbox that syncs with a repository. Files and branches must travel both ways.
+fn work(laptop: &Cluster, sandbox: &str, step: &str) {
+    let folder = laptop.folder(sandbox);
+    let git = |script: &str| {
+        let mut command = laptop.command("sh", &folder);
+        Running::start(command.args(["-ec", script]), None).finish(SHORT).ok().out()
+    };
+    git(&format!(
+        "git init -q -b main; echo {step} >up; git add -A
+        git -c user.name=Test -c user.email=test@example.com commit -qm {step}"
+    ));
+    let flags = SMALL.iter().copied().filter(|flag| *flag != "--no-sync");
+    let script =
+        format!("cat up >down; cat .git/refs/heads/main >.git/refs/heads/at-{step}; exit 7");
+    let run =
+        ["run", "--name", sandbox].into_iter().chain(flags).chain(["--", "sh", "-c", &script]);
+    laptop.tow_in(&folder, run).finish(BOOT).expect(7);
+    assert_eq!(
+        git(&format!("cat down; git log -1 --format=%s at-{step}")),
+        format!("{step}\n{step}")
+    );
+    git("git fsck");
 }

@@ -4,3 +4,4 @@ mod dependencies;
 mod docs;
 mod generated;
 mod imports;
+mod suites;

@@ -37,19 +37,6 @@ fn stock_system_has_few_false_positives() {
     assert!(scanned.found.len() <= FALSE_POSITIVES_MAX, "{:#?}", describe(&scanned.found));
 }
 
-/// Prints the findings in all installed packages. Run it manually with `--run-ignored all`.
-#[test]
-#[ignore = "reads every file of every package"]
-fn all_packages_of_this_machine() {
-    let Some(files) = package_files(|_| true) else {
-        println!("SKIPPED: this machine has no dpkg, whose packages are the stock system");
-        return;
-    };
-    let scanned = scan_all(&files, u64::MAX);
-    print_stats(&scanned);
-    println!("{:#?}", describe(&scanned.found));
-}
-
 fn describe(found: &[Finding]) -> Vec<String> {
     let describe_one =
         |f: &Finding| format!("{}:{} {}", String::from_utf8_lossy(&f.path), f.line, f.rule);

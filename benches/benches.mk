@@ -1,0 +1,79 @@
+# The benchmarks, which measure the binaries that `make dist` ships. The Makefile includes this file.
+BENCHES := $(OPTIMIZED)/towline-benches --bin-dir $(OPTIMIZED)
+
+.PHONY: optimized-benches bench bench-attest bench-console bench-containers bench-control bench-events
+.PHONY: bench-link bench-mcp bench-nested bench-policy bench-save bench-terraform
+
+# A build of the benchmarks alone would select other features, and compile many crates again.
+optimized-benches: setup guest
+	cargo build --profile optimized $(BINARIES) -p towline-benches
+
+bench: optimized-benches ## Benchmark against comparable tools and update docs/performance.md
+	@tests/setup/packages.sh bench
+	$(BENCHES) $(ARGS)
+
+# Benchmark signing and provenance against cosign (needs root).
+bench-attest: optimized
+	@tests/setup/packages.sh test
+	@tests/setup/supply-chain.sh >/dev/null
+	/usr/bin/python3 benches/attest/sign.py $(OPTIMIZED) $(ARGS)
+
+# Benchmark the console's first paint and search with 10,000 hollow nodes (needs root).
+bench-console: optimized-benches
+	@tests/setup/packages.sh test
+	@tests/setup/console.sh >/dev/null
+	/usr/bin/python3 benches/console/scale.py $(OPTIMIZED) $(ARGS)
+
+# Benchmark the first container in a restarted sandbox (needs root).
+bench-containers: optimized
+	@tests/setup/packages.sh test
+	@tests/setup/container-images.sh busybox docker >/dev/null
+	$(OPTIMIZED)/towline-node-agent prepare
+	/usr/bin/python3 benches/containers/start.py $(OPTIMIZED) $(ARGS)
+
+# Benchmark the control plane against etcd, with up to 10,000 hollow nodes (subset: ARGS='--parts scale').
+bench-control: optimized-benches
+	@tests/setup/packages.sh bench
+	$(BENCHES) --control $(ARGS)
+
+# Benchmark the feed's share of a compile, and its delay (needs root).
+bench-events: optimized
+	@tests/setup/packages.sh test
+	/usr/bin/python3 benches/events/feed.py $(OPTIMIZED) $(ARGS)
+
+# Benchmark file sync and ports over an emulated link against rsync and ssh (subset: ARGS='--only files').
+bench-link: optimized-benches
+	@tests/setup/packages.sh bench
+	$(OPTIMIZED)/towline-node-agent prepare
+	$(BENCHES) --link $(ARGS)
+
+# Benchmark sandbox_exec, a call through the MCP gateway, and find (needs root).
+bench-mcp: optimized
+	@tests/setup/packages.sh test
+	/usr/bin/python3 benches/mcp/serve.py $(OPTIMIZED) $(ARGS)
+	/usr/bin/python3 benches/mcp/gateway.py $(OPTIMIZED) $(ARGS)
+
+# Benchmark with a real Cloud Hypervisor, nested.
+bench-nested: $(if $(TOWLINE_CLOUD_HYPERVISOR),setup guest)
+	@tests/nested/run.sh $(OPTIMIZED) bench
+
+# Benchmark policy decisions, splicing and TLS termination against mitmproxy (needs root).
+bench-policy: setup guest
+	@tests/setup/packages.sh bench-policy
+	cargo build --profile optimized $(BINARIES) -p towline-bench-policy
+	$(OPTIMIZED)/towline-node-agent prepare
+	/usr/bin/python3 benches/policy/egress.py $(OPTIMIZED) $(ARGS)
+
+# Benchmark tow save against tar, zstd, umoci and buildah.
+bench-save: optimized-benches
+	@tests/setup/packages.sh bench
+	$(OPTIMIZED)/towline-node-agent prepare
+	$(BENCHES) --save
+
+# Benchmark the Terraform provider (needs root).
+bench-terraform: optimized
+	@tests/setup/packages.sh bench
+	@tests/setup/terraform.sh >/dev/null
+	cargo build --profile optimized -p terraform-provider-towline -p towline-benches
+	$(OPTIMIZED)/towline-node-agent prepare
+	tests/setup/offline.sh $(OPTIMIZED)/towline-benches --bin-dir $(OPTIMIZED) --terraform

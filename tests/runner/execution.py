@@ -1,0 +1,90 @@
+"""Runs shards: their prerequisites, commands, Rust tests and scenarios, each as a timed step."""
+import functools
+import os
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import reports
+import rust
+import scenarios
+from reports import Case
+from table import ROOT, Shard, Table
+
+REPORTS = ROOT / "target/test-reports"
+
+
+def run_command(command: str, env: dict[str, str], skips: list[str]) -> bool:
+    """Runs a shell command, and adds the lines with which it reports skips to `skips`."""
+    with subprocess.Popen(["sh", "-ec", command], env=env, stdout=subprocess.PIPE, text=True,
+                          errors="replace") as process:
+        for line in process.stdout or []:
+            print(line, end="", flush=True)
+            if reports.SKIPPED.match(line):
+                skips.append(line)
+    return process.returncode == 0
+
+
+class Executor:
+    def __init__(self, table: Table) -> None:
+        self.table = table
+        target = Path(os.environ.get("CARGO_TARGET_DIR") or ROOT / "target").resolve()
+        self.env = {**os.environ, "TOWLINE_TARGET": str(target)}
+        self.installed: dict[str, bool] = {}
+        self.accepted_skips = table.skips + (table.skips_without_root if os.geteuid() else [])
+
+    def obstacle(self, shard: Shard) -> str | None:
+        """Returns the prerequisite that this machine lacks and that cannot be installed."""
+        for name in shard.needs:
+            prerequisite = self.table.prerequisites[name]
+            if subprocess.run(["sh", "-c", prerequisite.check], env=self.env, capture_output=True,
+                              check=False).returncode:
+                return prerequisite.missing
+        return None
+
+    def run(self, shard: Shard) -> bool:
+        """Runs a shard. Only a failed installation stops it, so that one run reports all failures."""
+        folder = REPORTS / shard.name
+        shutil.rmtree(folder, ignore_errors=True)
+        folder.mkdir(parents=True)
+        # The caller's variables win, so that a long form can be made longer.
+        defaults = {name: value.replace("$TOWLINE_TARGET", self.env["TOWLINE_TARGET"])
+                    for name, value in shard.env.items()}
+        env = defaults | self.env
+        steps: list[Case] = []
+
+        def step(name: str, action: Callable[[list[str]], bool]) -> bool:
+            print(f"== {shard.name}: {name}", flush=True)
+            began = time.monotonic()
+            skips: list[str] = []
+            has_passed = action(skips)
+            steps.append(Case("step", name, time.monotonic() - began, None if has_passed else "failed",
+                              output="".join(skips)))
+            return has_passed
+
+        def install(name: str) -> bool:
+            command = self.table.prerequisites[name].install
+            if command and not self.installed.get(name):
+                self.installed[name] = step(name, functools.partial(run_command, command, self.env))
+            return self.installed.get(name, True)
+
+        if all(install(name) for name in shard.needs):
+            for command in shard.run:
+                step(command, functools.partial(run_command, command, env))
+            if shard.rust:
+                step("Rust tests", lambda _: rust.run(self.table, shard, env, folder))
+            if shard.scenarios:
+                step("scenarios", lambda _: scenarios.run(shard, env, folder))
+        reports.write(folder / "steps.xml", steps)
+
+        cases = [case for path in sorted(folder.glob("*.xml")) for case in reports.read(path)]
+        lines, has_passed = reports.summarize(cases, self.accepted_skips)
+        print(f"== {shard.name}: minutes per step, with JUnit reports in {folder.relative_to(ROOT)}")
+        for case in steps:
+            print(f"{case.seconds / 60:6.1f}  {case.name}")
+        print(*lines, sep="\n")
+        sys.stdout.flush()
+        return has_passed

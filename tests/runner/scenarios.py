@@ -1,0 +1,39 @@
+"""Runs a shard's scenarios with pytest. Each module has its own process, namespaces and clusters."""
+import concurrent.futures
+import subprocess
+import time
+from pathlib import Path
+
+from table import ROOT, Shard
+
+FOLDER = ROOT / "tests/scenarios"
+# On this signal pytest still cleans up and writes its report.
+DEADLINE = ["timeout", "--foreground", "--signal=INT", "--kill-after=2m", "45m"]
+
+
+def expand(selections: list[str]) -> list[str]:
+    """Replaces `*` with all modules that are not named."""
+    others = sorted({path.stem for path in FOLDER.glob("test_*.py")} - set(selections))
+    return [name for selection in selections for name in (others if selection == "*" else [selection])]
+
+
+def run_module(selection: str, env: dict[str, str], folder: Path) -> bool:
+    """Runs a selection such as `test_ssh` or `test_ssh Long InMicroVm`."""
+    module, *classes = selection.split()
+    path = FOLDER / f"{module}.py"
+    tests = [f"{path}::{name}" for name in classes] or [str(path)]
+    report = folder / f"{selection.replace(' ', '.')}.xml"
+    began = time.monotonic()
+    done = subprocess.run([*DEADLINE, "/usr/bin/python3", "-m", "pytest", "--quiet", f"--junit-xml={report}", *tests],
+                          env=env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+                          text=True, errors="replace", check=False)
+    has_passed = done.returncode == 0
+    details = done.stdout.strip().rpartition("\n")[2] if has_passed else f"\n{done.stdout}"
+    print(f"{'PASS' if has_passed else 'FAIL':>12} [{time.monotonic() - began:8.3f}s] {selection}: {details}", flush=True)
+    return has_passed
+
+
+def run(shard: Shard, env: dict[str, str], folder: Path) -> bool:
+    with concurrent.futures.ThreadPoolExecutor(shard.jobs) as pool:
+        results = list(pool.map(lambda selection: run_module(selection, env, folder), expand(shard.scenarios)))
+    return all(results)

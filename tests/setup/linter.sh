@@ -1,0 +1,22 @@
+#!/bin/sh
+# Runs a linter from the PATH, or else a pinned version that micromamba installs into a cache directory.
+#
+#   tests/setup/linter.sh actionlint|cargo-deny [ARGUMENT]...
+set -eu
+program=$1
+shift
+if command -v "$program" >/dev/null; then exec "$program" "$@"; fi
+if ! command -v micromamba >/dev/null; then
+  echo "SKIPPED: installing $program needs micromamba"
+  exit 0
+fi
+case $program in
+  actionlint) version=1.7.12 ;;
+  cargo-deny) version=0.19.0 ;;
+esac
+dir="${XDG_CACHE_HOME:-$HOME/.cache}/towline-lint/$program-$version"
+if [ ! -x "$dir/bin/$program" ]; then
+  echo "installing $program $version" >&2
+  micromamba create --quiet --yes --prefix "$dir" --channel conda-forge "$program=$version" >&2
+fi
+exec "$dir/bin/$program" "$@"
