@@ -61,7 +61,7 @@ def version(test: Test) -> str:
 
 def run(table: Table, shard: Shard, env: dict[str, str], folder: Path) -> bool:
     tests = list_tests()
-    passed_file = Path(env["TOWLINE_TARGET"], f"{shard.suite}.passed")
+    passed_file = Path(env["TOWLINE_TARGET"], "passed-executables")
     passed = passed_file.read_text().splitlines() if shard.only_changed and passed_file.exists() else []
     unchanged = {test.binary for test in tests if test.package != ALWAYS_CHANGED and version(test) in passed}
 
@@ -84,6 +84,6 @@ def run(table: Table, shard: Shard, env: dict[str, str], folder: Path) -> bool:
     has_passed = subprocess.run(command, env=env, check=False).returncode == 0
     if report.exists():
         report.rename(folder / "rust.xml")
-    if has_passed and shard.only_changed:
+    if has_passed and not shard.heavy:
         passed_file.write_text("\n".join({version(test) for test in tests}))
     return has_passed

@@ -179,7 +179,8 @@ pub fn fuzz(bytes: &[u8]) {
     }
     for instruction in instructions(&text) {
         assert!((1..=instruction.last_line).contains(&instruction.line));
-        assert!(instruction.last_line <= text.lines().count());
+        // A continuation in the last line ends after it.
+        assert!(instruction.last_line <= text.lines().count() + 1);
     }
 }
 

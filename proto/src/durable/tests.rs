@@ -107,12 +107,24 @@ impl Pair {
     }
 }
 
+/// Returns fewer than `max` bytes without a pattern. Generating each byte by itself would take most of a
+/// test's time.
+fn noise(max: usize) -> impl Strategy<Value = Vec<u8>> {
+    (0..max, any::<u64>()).prop_map(|(len, mut state)| {
+        let next = || {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            state.to_be_bytes()[0]
+        };
+        std::iter::repeat_with(next).take(len).collect()
+    })
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
     fn no_bytes_are_lost_or_duplicated_across_link_failures(
-        forward in prop::collection::vec(any::<u8>(), 0..300_000),
+        forward in noise(300_000),
         back in 0usize..100_000,
         steps in prop::collection::vec((0u8..13, 0usize..2, 1usize..100_000), 0..400),
     ) {
@@ -131,7 +143,7 @@ proptest! {
     #[test]
     fn hostile_frames_neither_panic_nor_exceed_the_window(
         frames in prop::collection::vec(
-            (100u8..105, any::<bool>(), any::<u64>(), prop::collection::vec(any::<u8>(), 0..70_000)),
+            (100u8..105, any::<bool>(), any::<u64>(), noise(70_000)),
             0..20,
         ),
     ) {

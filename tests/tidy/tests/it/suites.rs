@@ -100,7 +100,7 @@ fn every_ignored_rust_test_names_its_suite() {
 #[test]
 fn every_script_is_called() {
     let scripts = files(&workspace_root().join("tests"), "sh");
-    let commands = strings(&suites(), "run").join("\n") + &read("Makefile");
+    let commands = read("Makefile") + &strings(&suites(), "run").join("\n");
     for script in scripts.iter().filter(|script| script.ends_with("run.sh")) {
         let name = script.strip_prefix(workspace_root()).unwrap().to_str().unwrap();
         assert!(commands.contains(name), "add `{name}` to tests/suites.toml");
