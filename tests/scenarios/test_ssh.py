@@ -157,8 +157,7 @@ class Sessions(Connected):
         self.assertIn("rtype exit-signal", self.ssh("kill -TERM $$", "-v", check=False).err)
 
 
-@long_only
-class Long(Connected):
+class AgentForwarding(Connected):
     def test_the_agent_is_forwarded_only_on_request(self):
         folder = self.scratch()
         agent = self.enterContext(subprocess.Popen(["ssh-agent", "-Da", folder / "agent"], stdout=subprocess.DEVNULL))
@@ -172,6 +171,9 @@ class Long(Connected):
         self.assertIn("my-key", run(*command("ssh", "-A", host, "ssh-add -l"), env=env).out)
         self.assertEqual(run(*command("ssh", host, "echo $SSH_AUTH_SOCK"), env=env).out, "")
 
+
+@long_only
+class Long(Connected):
     def test_a_unix_socket_is_forwarded_and_a_detached_process_stays(self):
         sandbox, port = laptop().create(image="local"), free_port()
         server = ("import socket; s = socket.create_server('/tmp/s', family=socket.AF_UNIX); print(flush=True); "

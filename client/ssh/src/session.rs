@@ -2,6 +2,7 @@
 
 use russh::server::{Handle, Msg};
 use russh::{Channel, ChannelReadHalf, ChannelWriteHalf, Sig};
+use tokio::sync::oneshot;
 use towline_proto::builtin::SFTP_SERVER;
 use towline_proto::v1::{self, forward_open::Listener};
 use towline_sdk::exec::ExitStatus;
@@ -97,17 +98,20 @@ pub(crate) async fn run<S: Sandbox>(
             false => None,
         };
         start.env.extend(agent.iter().map(|it| [b"SSH_AUTH_SOCK=".as_slice(), &it.path].concat()));
+        // The agent's channels must be closed, not dropped: the client exits only when it has none.
+        let (is_running, has_ended) = oneshot::channel::<()>();
         let serve_agent = async {
             if let Some(agent) = agent {
                 let open = async || handle.channel_open_agent().await;
-                forward::relay_all(agent, channels, open, std::future::pending()).await;
+                forward::relay_all(agent, channels, open, async { drop(has_ended.await) }).await;
             }
-            std::future::pending().await
         };
-        let ended = tokio::select! {
-            ended = relay(sandbox, start, &mut reader, &writer, controls, channels) => ended,
-            never = serve_agent => never,
+        let run_command = async {
+            let ended = relay(sandbox, start, &mut reader, &writer, controls, channels).await;
+            drop(is_running);
+            ended
         };
+        let (ended, ()) = tokio::join!(run_command, serve_agent);
         let Some(status) = ended.transpose()? else { return Ok(None) };
         Ok::<_, S::Error>(Some((status, sandbox.after().await.err())))
     };
