@@ -159,7 +159,8 @@ class Tour(PagesTest):
         window = self.console(site().operator)
         box = self.populate()
         owner = self.console(ada(), f"/sandboxes/{box.name}")
-        for command in ["dd if=/dev/urandom of=/model.bin bs=1M count=48", "curl -s https://hr.corp.example/",
+        # The disk's size on the node grows only when the kernel writes the data out.
+        for command in ["dd if=/dev/urandom of=/model.bin bs=1M count=48 conv=fsync", "curl -s https://hr.corp.example/",
                         "gzip -k /model.bin", "curl -s https://packages.corp.example/",
                         "curl -s -T /model.bin.gz https://outside.example/"]:
             box.exec(*command.split(), check=False)

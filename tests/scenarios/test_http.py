@@ -234,9 +234,14 @@ class Features(Case):
     def test_a_stream_resumes_without_gaps(self):
         api = operator()
         box = self.create(api, policy="none")
-        api.sh(box, "for i in $(seq 400); do nslookup h$i.corp.example; done")
-        stored = [it["sequence"] for it in api.get(f"{box}/events?limit=10000")["items"]]
-        self.assertGreater(len(stored), 300)
+
+        def add_events():
+            api.sh(box, f"for i in $(seq 20); do nslookup {unique()}$i.corp.example; done")
+            sequences = [event["sequence"] for event in api.get(f"{box}/events?limit=10000")["items"]]
+            return len(sequences) > 300 and sequences
+
+        # The feed limits the rate of events, so their number depends on time.
+        stored = wait_for("more than a page of events", add_events, 120)
         with api.stream(f"{box}/events/stream", {"Last-Event-ID": str(stored[0])}) as events:
             self.assertEqual([int(next(events)["id"]) for _ in stored[1:]], stored[1:])
         self.assertEqual(len(api.get(f"{box}/events?limit=2")["items"]), 2)
