@@ -141,7 +141,19 @@ test-%: test-setup
 
 unit test-run: test
 
-soak deny: %: test-%
+soak: test-soak
+
+# Unlike the suite, this always fetches the advisories.
+deny:
+	cargo deny check
+
+# TOWLINE_UPGRADE_FROM names a tag or commit to upgrade from, instead of each release.
+ifdef TOWLINE_UPGRADE_FROM
+test-upgrade: tools test-guests
+	@tests/upgrade/build.sh "$$TOWLINE_UPGRADE_FROM"
+	TOWLINE_OLD_BIN_DIR="$(abspath $(TARGET))/releases/$$TOWLINE_UPGRADE_FROM" \
+	  cargo nextest run --workspace --locked --profile long -E 'test(/^upgrade::/)'
+endif
 
 test-vfio: test-setup $(if $(PARTS),build)
 	@$(if $(PARTS),tests/setup/packages.sh vfio && tests/vfio/run.sh $(TARGET)/debug $(PARTS),$(RUNNER) run vfio)
