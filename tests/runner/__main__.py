@@ -30,13 +30,13 @@ def run_shard(executor: Executor, shard: Shard, times: int) -> bool:
     return has_passed
 
 
-def run_shards(executor: Executor, shards: list[Shard]) -> list[str]:
+def run_shards(executor: Executor, shards: list[Shard], *, once: bool = False) -> list[str]:
     """Runs each shard that can run here, and returns the names of those that failed."""
     failed = []
     for shard in shards:
         if obstacle := executor.obstacle(shard):
             print(f"SKIPPED {shard.name}: needs {obstacle}", flush=True)
-        elif not run_shard(executor, shard, shard.repeat):
+        elif not run_shard(executor, shard, 1 if once else shard.repeat):
             failed.append(shard.name)
     return failed
 
@@ -72,7 +72,9 @@ def print_status(executor: Executor) -> None:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="tests/runner", description=__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
-    commands.add_parser("run", help="run suites or shards").add_argument("names", nargs="+")
+    run = commands.add_parser("run", help="run suites or shards")
+    run.add_argument("names", nargs="+")
+    run.add_argument("--once", action="store_true", help="ignore `repeat`, as the rotation does")
     commands.add_parser("all", help="run every suite")
     commands.add_parser("rotate", help="run the heavy shards that are due").add_argument("minutes", type=float)
     commands.add_parser("list", help="list the suites with their last pass")
@@ -81,14 +83,15 @@ def main() -> int:
 
     os.chdir(ROOT)
     table = load()
-    executor = Executor(table)
+    executor = Executor(table, 2 * ROTATION_MINUTES) if arguments.command == "rotate" else Executor(table)
     everything = [shard for shard in table.shards if shard.heavy or shard.name == GATE]
     failed = []
     match arguments.command:
         case "run":
             if unknown := [name for name in arguments.names if not table.select(name)]:
                 parser.error(f"there is no suite `{unknown[0]}`; `make suites` lists them")
-            failed = run_shards(executor, [shard for name in arguments.names for shard in table.select(name)])
+            selected = [shard for name in arguments.names for shard in table.select(name)]
+            failed = run_shards(executor, selected, once=arguments.once)
         case "all":
             failed = run_shards(executor, everything)
         case "rotate":

@@ -2,6 +2,7 @@
 import functools
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import time
@@ -15,21 +16,30 @@ from reports import Case
 from table import ROOT, Shard, Table
 
 REPORTS = ROOT / "target/test-reports"
+# The deadline of one shell command.
+COMMAND_MINUTES = 150
 
 
-def run_command(command: str, env: dict[str, str], skips: list[str]) -> bool:
-    """Runs a shell command, and adds the lines with which it reports skips to `skips`."""
-    with subprocess.Popen(["sh", "-ec", command], env=env, stdout=subprocess.PIPE, text=True,
+def run_command(command: str, env: dict[str, str], minutes: float, skips: list[str]) -> bool:
+    """Runs a shell command for at most `minutes`, and adds the lines with which it reports skips to `skips`."""
+    words = ["timeout", "--verbose", "--kill-after=1m", f"{minutes}m", "sh", "-ec", command]
+    with subprocess.Popen(words, env=env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True,
                           errors="replace") as process:
-        for line in process.stdout or []:
-            print(line, end="", flush=True)
-            if reports.SKIPPED.match(line):
-                skips.append(line)
+        try:
+            for line in process.stdout or []:
+                print(line, end="", flush=True)
+                if reports.SKIPPED.match(line):
+                    skips.append(line)
+        except KeyboardInterrupt:
+            # `timeout` has its own process group, which the terminal's signal does not reach.
+            process.send_signal(signal.SIGINT)
+            raise
     return process.returncode == 0
 
 
 class Executor:
-    def __init__(self, table: Table) -> None:
+    def __init__(self, table: Table, command_minutes: float = COMMAND_MINUTES) -> None:
+        self.command_minutes = command_minutes
         self.table = table
         target = Path(os.environ.get("CARGO_TARGET_DIR") or ROOT / "target").resolve()
         self.env = {**os.environ, "TOWLINE_TARGET": str(target)}
@@ -68,12 +78,12 @@ class Executor:
         def install(name: str) -> bool:
             command = self.table.prerequisites[name].install
             if command and not self.installed.get(name):
-                self.installed[name] = step(name, functools.partial(run_command, command, self.env))
+                self.installed[name] = step(name, functools.partial(run_command, command, self.env, self.command_minutes))
             return self.installed.get(name, True)
 
         if all(install(name) for name in shard.needs):
             for command in shard.run:
-                step(command, functools.partial(run_command, command, env))
+                step(command, functools.partial(run_command, command, env, self.command_minutes))
             if shard.rust:
                 step("Rust tests", lambda _: rust.run(self.table, shard, env, folder))
             if shard.scenarios:

@@ -1,12 +1,13 @@
 """Tests of the runner itself."""
 import collections
+import os
 
 import pytest
 import reports
 import rotation
 import rust
 import table
-from execution import Executor
+from execution import Executor, run_command
 from reports import Case
 
 TABLE = """
@@ -48,6 +49,11 @@ def test_a_failed_step_fails_the_shard_but_stops_no_other(run):
 
 def test_a_failed_installation_stops_the_shard(run):
     assert run("slow/two") == (False, [False])
+
+
+def test_a_hung_command_is_ended_with_its_children():
+    # The child holds the output open, so this returns only if it is ended too.
+    assert not run_command("sleep infinity & wait", dict(os.environ), 0.002, [])
 
 
 def test_only_a_listed_skip_passes(run):
