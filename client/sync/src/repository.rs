@@ -39,6 +39,7 @@ use crate::link::{Receiver, Sender, SyncError};
 use ancestor::Ancestors;
 pub use ancestor::REPOSITORIES;
 use find::{Repository, git_directory_of};
+use objects::removes_objects;
 use sides::Sides;
 
 /// The engine's state for repositories.
@@ -51,6 +52,8 @@ pub(crate) struct Repositories {
     /// The HEAD of each repository that must be synced even if no file changes. `None` until the
     /// first round on a stream.
     pending: Option<BTreeSet<TreePath>>,
+    /// The git directories on the laptop that have lost objects since their indexes were checked.
+    pruned: BTreeSet<TreePath>,
     /// The repositories that the last round could not sync: a path in each, and the reason.
     pub(crate) blocked: Vec<(TreePath, String)>,
 }
@@ -62,6 +65,7 @@ impl Repositories {
             owner: None,
             has_git: None,
             pending: None,
+            pruned: BTreeSet::new(),
             blocked: Vec::new(),
         }
     }
@@ -131,6 +135,7 @@ impl Engine {
         let pending: BTreeSet<TreePath> = std::mem::take(pending)
             .iter()
             .filter_map(|head| git_directory_of(head, local))
+            .chain(self.repositories.pruned.iter().cloned())
             .collect();
         let mut directories = pending.clone();
         directories.extend(unsettled.iter().filter_map(|path| git_directory_of(path, local)));
@@ -178,7 +183,12 @@ impl Engine {
         self.drop_needless_conflicts(steps, local);
         let mut postponed = Vec::new();
         for Claim { repository, must_sync, sides, .. } in claims {
-            if *must_sync {
+            let is_pruned = [Step::RemoveLaptop, Step::RemoveGuest]
+                .iter()
+                .any(|removal| removes_objects(repository, steps, removal));
+            if *must_sync || is_pruned {
+                let pending = self.repositories.pending.get_or_insert_default();
+                pending.extend(repository.folder_path(b"HEAD"));
                 let read = self.read_sides(repository, local, round_mode, out, incoming);
                 if let Err(Stop::Stream(error)) = read {
                     return Err(error);
@@ -191,6 +201,9 @@ impl Engine {
                 *sides = Some(read);
             }
             postponed.extend(self.protect_objects(repository, sides.as_ref(), steps, local));
+            if let Some(Ok(sides)) = sides {
+                self.plan_index_repairs(repository, sides, steps)?;
+            }
         }
         Ok(postponed)
     }
@@ -211,7 +224,10 @@ impl Engine {
                 self.pull(repository, sides, withheld, listing)
             };
             match pulled {
-                Ok(()) => self.save_ancestor(repository, sides)?,
+                Ok(()) => {
+                    self.save_ancestor(repository, sides)?;
+                    self.repair_local_indexes(repository, sides);
+                }
                 Err(Stop::Stream(error)) => return Err(error),
                 Err(stop) => *read = Some(Err(stop)),
             }

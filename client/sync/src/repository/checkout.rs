@@ -65,6 +65,30 @@ impl Checkout {
         run(self.git(list.iter().chain(&["--not", "--all"])), &input).map(drop)
     }
 
+    /// Returns whether every object that the index refers to exists.
+    pub(super) fn is_index_complete(&self) -> bool {
+        let mut git = self.git(["rev-list", "--objects", "--quiet", "--exclude-promisor-objects"]);
+        git.args(["--single-worktree", "--indexed-objects"]);
+        run(git, b"").is_ok()
+    }
+
+    /// Writes the index's cached trees again. If objects are still missing, makes it forget the
+    /// versions of resolved conflicts. The staged content stays as it is.
+    pub(super) fn repair_index(&self) -> io::Result<()> {
+        let no_filters = self.options_without_filters()?;
+        let git = |arguments: &[&str]| {
+            let mut git = self.git(&no_filters);
+            git.args(arguments);
+            run(git, b"")
+        };
+        // This fails while paths are unmerged. The next commit writes the trees then.
+        let _ = git(&["write-tree"]);
+        if !self.is_index_complete() {
+            git(&["update-index", "--clear-resolve-undo"])?;
+        }
+        Ok(())
+    }
+
     pub(super) fn is_ancestor(&self, older: &[u8], newer: &[u8]) -> bool {
         let mut git = self.git(["merge-base", "--is-ancestor"]);
         git.args([older, newer].map(OsStr::from_bytes));

@@ -3,6 +3,10 @@
 //! `git gc` removes what its own side does not refer to. That says nothing about the other side's
 //! new commits, so its removals spread only if the other side has none, and only after the packs
 //! that replace them.
+//!
+//! An index also refers to objects that it does not stage: cached trees, and the versions of
+//! resolved conflicts. These differ between the sides, and `git gc` and `git fsck` fail if one is
+//! missing. So the indexes of a side that loses objects are repaired.
 
 use std::collections::BTreeMap;
 
@@ -12,14 +16,66 @@ use towline_filesync::tree::Scan;
 use towline_filesync::{Kind, TreePath};
 
 use super::Stop;
+use super::checkout::Checkout;
 use super::find::{Repository, git_directory_of};
 use super::sides::Sides;
 use crate::engine::Engine;
+use crate::link::SyncError;
 
 /// Files that git rewrites for each command, or derives from the objects.
 const DISPOSABLE: [&[u8]; 4] = [b"FETCH_HEAD", b"COMMIT_EDITMSG", b"TAG_EDITMSG", b"refs"];
 
+/// Returns whether `removal` is planned for one of a repository's packs or loose objects.
+pub(super) fn removes_objects(
+    repository: &Repository,
+    steps: &BTreeMap<TreePath, Step>,
+    removal: &Step,
+) -> bool {
+    let Some(objects) = repository.folder_path(b"objects") else { return false };
+    below(steps, &objects).any(|path| {
+        let name = path.name();
+        let holds_objects = name.starts_with(b"pack-") || name.iter().all(u8::is_ascii_hexdigit);
+        holds_objects && steps.get(path) == Some(removal)
+    })
+}
+
 impl Engine {
+    /// Marks the indexes of each side that is about to lose objects. Sync runs no git in the
+    /// sandbox, so the laptop's indexes replace those there.
+    pub(super) fn plan_index_repairs(
+        &mut self,
+        repository: &Repository,
+        sides: &mut Sides,
+        steps: &BTreeMap<TreePath, Step>,
+    ) -> Result<(), SyncError> {
+        if removes_objects(repository, steps, &Step::RemoveLaptop) {
+            self.repositories.pruned.insert(repository.directory.clone());
+        }
+        if removes_objects(repository, steps, &Step::RemoveGuest) {
+            for Checkout { prefix, .. } in &repository.checkouts {
+                if sides.laptop.get(prefix, "index").is_some() {
+                    sides.ancestor.staged.insert(prefix.clone(), None);
+                }
+            }
+            self.save_ancestor(repository, sides)?;
+        }
+        Ok(())
+    }
+
+    /// Repairs the laptop's indexes if it has lost objects. They must have the sandbox's changes.
+    pub(super) fn repair_local_indexes(&mut self, repository: &Repository, sides: &mut Sides) {
+        if !self.repositories.pruned.remove(&repository.directory) {
+            return;
+        }
+        for checkout in repository.checkouts.iter().filter(|checkout| !checkout.is_index_complete())
+        {
+            sides.is_stale = true;
+            if let Err(error) = checkout.repair_index() {
+                tracing::warn!(%error, "could not repair a git index that refers to pruned objects");
+            }
+        }
+    }
+
     /// Cancels or postpones the removal of a repository's objects. Returns the postponed paths.
     pub(super) fn protect_objects(
         &mut self,

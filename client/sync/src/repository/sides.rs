@@ -20,7 +20,7 @@ pub(super) struct Sides {
     saved: Ancestor,
     pub(super) laptop: Snapshot,
     pub(super) guest: Snapshot,
-    /// `laptop` lacks files that the pull made git write.
+    /// `laptop` lacks changes that the pull made git write.
     pub(super) is_stale: bool,
 }
 

@@ -192,6 +192,12 @@ async fn random_commands_on_alternating_sides_give_what_one_repository_gives() {
             assert_eq!(describe(game.pair.laptop()), expected, "on the laptop");
             assert_eq!(describe(game.pair.guest()), expected, "in the sandbox");
         }
+        // Whatever one side's history has left in its index, the other side can prune.
+        let laptop_prunes = game.random.below(2) == 0;
+        game.run(!laptop_prunes, "git write-tree");
+        game.sync().await;
+        game.run(laptop_prunes, "git gc --prune=now");
+        assert_eq!(game.sync().await.lines(), Vec::<String>::new());
         game.pause().await;
         assert_same(&game.pair);
     }

@@ -71,6 +71,29 @@ async fn a_pruned_branch_survives_if_the_other_side_uses_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn pruning_leaves_no_index_with_a_missing_object() {
+    // Each script leaves an object that only its own side's index refers to.
+    let scripts = [
+        "git write-tree",
+        "printf '100644 %s 2\\tgone\\n' $(echo gone | git hash-object -w --stdin) |
+            git update-index --index-info; git rm -q --cached gone",
+    ];
+    for script in scripts {
+        for laptop_prunes in [true, false] {
+            let pair = synced("").await;
+            let (prunes, works) = sides(&pair, laptop_prunes);
+            sh(works, "git gc -q; echo staged >library; git add library");
+            sync_quietly(&pair).await;
+            sh(works, script);
+            sync_quietly(&pair).await;
+            sh(prunes, "git prune");
+            sync_quietly(&pair).await;
+            assert_eq!(sh(works, "git gc -q; git show :library"), "staged\n");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn stashes_from_both_sides_form_one_list() {
     for format in ref_formats() {
         let pair = synced(format).await;
