@@ -17,8 +17,9 @@ RUNNER := /usr/bin/python3 tests/runner
 help: ## List the main targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 12
 
-demo: release ## Offload a real build and its tests into a real microVM
-	@tests/demo/demo.sh $(TARGET)/release
+demo: setup ## Offload a real build and its tests into a real microVM
+	cargo build --profile demo --locked -p towline
+	@tests/demo/demo.sh $(TARGET)/demo
 
 build: guest-dev ## Build debug binaries into target/debug
 	cargo build --quiet $(BINARIES)
@@ -90,7 +91,7 @@ define static_guest
 endef
 
 guest:
-	$(call static_guest,guest,debug release optimized nested)
+	$(call static_guest,guest,debug release optimized)
 
 guest-dev:
 	$(call static_guest,guest-dev,debug)

@@ -54,7 +54,8 @@ bench-mcp: optimized
 	/usr/bin/python3 benches/mcp/gateway.py $(OPTIMIZED) $(ARGS)
 
 # Benchmark with a real Cloud Hypervisor, nested.
-bench-nested: $(if $(TOWLINE_CLOUD_HYPERVISOR),setup guest)
+bench-nested: $(if $(TOWLINE_CLOUD_HYPERVISOR),optimized-benches)
+	@tests/setup/packages.sh bench
 	@tests/nested/run.sh $(OPTIMIZED) bench
 
 # Benchmark policy decisions, splicing and TLS termination against mitmproxy (needs root).

@@ -4,11 +4,11 @@
 #
 #   tests/demo/demo.sh FOLDER_OF_THE_BINARIES
 #
-# Its files are under target/demo; the guest kernel is stored in the user's cache.
+# Its files are under target/demo-files; the guest kernel is stored in the user's cache.
 set -eu
 bin=$(cd "$1" && pwd)
 root=$(cd "$(dirname "$0")/../.." && pwd)
-demo="${TOWLINE_DEMO_DIR:-$root/target/demo}"
+demo="${TOWLINE_DEMO_DIR:-$root/target/demo-files}"
 say() { printf '\n== %s\n' "$*"; }
 
 rm -rf "$demo/zlib"
@@ -60,3 +60,4 @@ printf 'towed\n' | ./minigzip | ./minigzip -d
 tow ls
 say "done: try it in a folder of yours with"
 echo "    $bin/tow run -- make"
+echo "These binaries are not optimised. For daily use, run \`make install\`."

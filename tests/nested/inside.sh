@@ -1,16 +1,14 @@
 #!/bin/sh
 # The part of run.sh that runs as root in the emulated machine. It sets up a node whose node agent is
 # unprivileged, and whose VMMs are started by the helper, each as a separate user.
+#
+#   inside.sh PART...
 set -eu
 # A file system that supports ID-mapped mounts, unlike the others in this machine.
 place=/mnt/nested
 user=1234
 cd /opt/nested
 begun=$(date +%s)
-# Prints a step's title and the elapsed seconds.
-part() {
-  echo "== $(($(date +%s) - begun)) s: $*"
-}
 modprobe kvm-amd
 [ -e /dev/kvm ] || mknod /dev/kvm c 10 232
 chmod 600 /dev/kvm
@@ -32,7 +30,9 @@ grep -q ' /sys/fs/cgroup' /proc/mounts || mount -t cgroup2 cgroup2 /sys/fs/cgrou
 
 export HOME="$place/home" XDG_CACHE_HOME="$place/xdg" TMPDIR="$place/tmp"
 export TOWLINE_GUEST_AGENT=/opt/nested/towline-guest-agent-static
-export TOWLINE_LONG=1
+export TOWLINE_LONG=1 TOWLINE_BIN_DIR=/opt/nested
+# Everything takes several times as long when nested.
+export TOWLINE_TEST_PATIENCE=4
 export TOWLINE_HELPER=/run/towline/helper.sock
 uname -r
 cloud-hypervisor --version
@@ -45,7 +45,6 @@ agent_gid = $user
 programs = ["/usr/local/bin/cloud-hypervisor"]
 END
 ./towline-node-helper --config helper.toml > helper.log 2>&1 &
-helper=$!
 for _ in $(seq 100); do
   [ -S $TOWLINE_HELPER ] && break
   sleep 0.1
@@ -58,91 +57,115 @@ benchmark() {
   (cd /opt/nested && as_user ./towline-benches --bin-dir . --nested --write false \
     --cold-runs "$1" --warm-runs "$1" --fork-runs "$2")
 }
-if [ "$1" = bench ]; then
+
+# Runs a test program, and fails unless it passed at least one test.
+passes() {
+  "$@" --test-threads=1 --nocapture 2>&1 | tee test.log
+  grep -q '^test result: ok. [1-9]' test.log
+}
+
+conformance() {
+  export TOWLINE_CLOUD_HYPERVISOR=/usr/local/bin/cloud-hypervisor
+  passes as_user ./node-agent-tests --skip vmm_faults:: "$@"
+}
+
+part_bench() {
   benchmark 5 3
-  exit
-fi
-part "node diagnostics"
-# With `landlock = "required"`, either Landlock is available or the driver is refused.
-cat > required.toml <<END
+}
+
+# Checks only that the benchmark works. It comes last, because it gives KVM to the node's user.
+part_quick_bench() {
+  benchmark 1 1
+}
+
+part_doctor() {
+  # With `landlock = "required"`, either Landlock is available or the driver is refused.
+  cat > required.toml <<END
 name = "nested"
 control_plane = ["127.0.0.1:1"]
 data_dir = "$place/tmp/data"
 landlock = "required"
 END
-as_user ./towline-node-agent --config required.toml doctor > doctor.log || true
-cat doctor.log
-grep -q '^ok *helper' doctor.log
-if grep -q '^ok *landlock' doctor.log; then
-  grep -Eq '^(ok|note) +driver: cloud-hypervisor' doctor.log
-else
-  grep -q '^MISSING driver: .*landlock' doctor.log
-fi
-export TOWLINE_CLOUD_HYPERVISOR=/usr/local/bin/cloud-hypervisor
-part "the conformance suite"
-as_user ./node-agent-tests --test-threads=1 --nocapture --skip vmm_faults:: cloud_hypervisor
-part "the sandbox life cycle"
-# Everything takes several times as long when nested.
-unset TOWLINE_CLOUD_HYPERVISOR
-export TOWLINE_TEST_PATIENCE=4
-export TOWLINE_BIN_DIR=/opt/nested
-./offline.sh setpriv --reuid $user --regid $user --clear-groups \
-  ./end-to-end-tests --exact --nocapture isolation::vm_sandbox_lifecycle | tee isolation.log
-grep -q 'driver: cloud-hypervisor' isolation.log
-grep -q '^test result: ok' isolation.log
-part "ready guests"
-as_user ./end-to-end-tests --exact --nocapture ready::claimed_ready_guest_is_an_ordinary_sandbox |
-  tee ready.log
-grep -q '^test result: ok' ready.log
+  as_user ./towline-node-agent --config required.toml doctor > doctor.log || true
+  cat doctor.log
+  grep -q '^ok *helper' doctor.log
+  if grep -q '^ok *landlock' doctor.log; then
+    grep -Eq '^(ok|note) +driver: cloud-hypervisor' doctor.log
+  else
+    grep -q '^MISSING driver: .*landlock' doctor.log
+  fi
+}
 
-part "isolation between two VMMs"
+# All of the driver's conformance tests, except those of the next part.
+part_conformance() {
+  conformance cloud_hypervisor --skip ::crash:: --skip ::fork:: --skip ::warm::
+}
+
+part_snapshots() {
+  conformance ::crash::disk_survives_kills_of_cloud_hypervisor ::fork::cloud_hypervisor ::warm::restored_cloud_hypervisor
+}
+
+part_lifecycle() {
+  passes ./offline.sh setpriv --reuid $user --regid $user --clear-groups \
+    ./end-to-end-tests --exact isolation::vm_sandbox_lifecycle
+  grep -q 'driver: cloud-hypervisor' test.log
+}
+
+part_ready_guests() {
+  passes as_user ./end-to-end-tests --exact ready::claimed_ready_guest_is_an_ordinary_sandbox
+}
+
 # One VMM's user cannot open the other's files, inside or outside its own mount namespace.
-export XDG_RUNTIME_DIR="$place/tmp/run" XDG_DATA_HOME="$place/tmp/data" TOWLINE_ACCEL=auto
-export XDG_CONFIG_HOME="$place/tmp/config" XDG_STATE_HOME="$place/tmp/state"
-for dir in run data config state project; do as_user mkdir -p -m 700 "$place/tmp/$dir"; done
-cd "$place/tmp/project"
-for name in one other; do
-  as_user /opt/nested/tow create --quiet --no-sync --image local --name $name \
-    --memory 512MiB --disk 2GiB
-done
-ps -eo uid,pid,comm | grep -E 'towline|cloud-hyp' || true
-tried=0
-for pid in $(pidof cloud-hypervisor); do
-  own=$(awk '/^Uid:/ { print $2 }' "/proc/$pid/status")
-  [ "$own" != 0 ] && [ "$own" != $user ] || { echo "error: VMM $pid runs as $own" >&2; exit 1; }
-  as_vmm() {
-    setpriv --reuid "$own" --regid "$own" --clear-groups "$@"
-  }
-  for dir in "$XDG_DATA_HOME"/towline/node/sandboxes/*/vm; do
-    [ "$dir" != "$(readlink "/proc/$pid/cwd")" ] || continue
-    disk=${dir%/vm}/upper.img
-    [ -f "$disk" ] && [ -S "$dir/api.sock" ] || { echo "error: no VM in $dir" >&2; exit 1; }
-    # shellcheck disable=SC2016
-    connect='use Socket; socket(S, PF_UNIX, SOCK_STREAM, 0); connect(S, sockaddr_un(shift)) or exit 1'
-    (cd "$dir" && perl -e "$connect" api.sock) || { echo "error: $dir/api.sock does not accept connections" >&2; exit 1; }
-    for there in "" "nsenter --mount=/proc/$pid/ns/mnt"; do
-      # shellcheck disable=SC2086
-      if $there setpriv --reuid "$own" --regid "$own" --clear-groups head -c 1 "$disk" 2>/dev/null; then
-        echo "error: user $own reads $disk" >&2; exit 1
-      fi
-    done
-    # A bind mount gives a short path that bypasses the parent directories' permissions.
-    mkdir -p /mnt/other && mount --bind "$dir" /mnt/other
-    if as_vmm perl -e "$connect" /mnt/other/api.sock; then
-      echo "error: user $own reaches $dir/api.sock" >&2; exit 1
-    fi
-    if as_vmm perl -e "$connect" $TOWLINE_HELPER; then
-      echo "error: user $own reaches the helper" >&2; exit 1
-    fi
-    umount /mnt/other
-    tried=$((tried + 1))
-    echo "user $own (VMM $pid) has no access to $dir"
+part_isolation() {
+  export XDG_RUNTIME_DIR="$place/tmp/run" XDG_DATA_HOME="$place/tmp/data" TOWLINE_ACCEL=auto
+  export XDG_CONFIG_HOME="$place/tmp/config" XDG_STATE_HOME="$place/tmp/state"
+  for dir in run data config state project; do as_user mkdir -p -m 700 "$place/tmp/$dir"; done
+  cd "$place/tmp/project"
+  for name in one other; do
+    as_user /opt/nested/tow create --quiet --no-sync --image local --name $name \
+      --memory 512MiB --disk 2GiB
   done
+  ps -eo uid,pid,comm | grep -E 'towline|cloud-hyp' || true
+  tried=0
+  for pid in $(pidof cloud-hypervisor); do
+    own=$(awk '/^Uid:/ { print $2 }' "/proc/$pid/status")
+    [ "$own" != 0 ] && [ "$own" != $user ] || { echo "error: VMM $pid runs as $own" >&2; exit 1; }
+    as_vmm() {
+      setpriv --reuid "$own" --regid "$own" --clear-groups "$@"
+    }
+    for dir in "$XDG_DATA_HOME"/towline/node/sandboxes/*/vm; do
+      [ "$dir" != "$(readlink "/proc/$pid/cwd")" ] || continue
+      disk=${dir%/vm}/upper.img
+      [ -f "$disk" ] && [ -S "$dir/api.sock" ] || { echo "error: no VM in $dir" >&2; exit 1; }
+      # shellcheck disable=SC2016
+      connect='use Socket; socket(S, PF_UNIX, SOCK_STREAM, 0); connect(S, sockaddr_un(shift)) or exit 1'
+      (cd "$dir" && perl -e "$connect" api.sock) || { echo "error: $dir/api.sock does not accept connections" >&2; exit 1; }
+      for there in "" "nsenter --mount=/proc/$pid/ns/mnt"; do
+        # shellcheck disable=SC2086
+        if $there setpriv --reuid "$own" --regid "$own" --clear-groups head -c 1 "$disk" 2>/dev/null; then
+          echo "error: user $own reads $disk" >&2; exit 1
+        fi
+      done
+      # A bind mount gives a short path that bypasses the parent directories' permissions.
+      mkdir -p /mnt/other && mount --bind "$dir" /mnt/other
+      if as_vmm perl -e "$connect" /mnt/other/api.sock; then
+        echo "error: user $own reaches $dir/api.sock" >&2; exit 1
+      fi
+      if as_vmm perl -e "$connect" $TOWLINE_HELPER; then
+        echo "error: user $own reaches the helper" >&2; exit 1
+      fi
+      umount /mnt/other
+      tried=$((tried + 1))
+      echo "user $own (VMM $pid) has no access to $dir"
+    done
+  done
+  [ "$tried" -ge 2 ] || { echo "error: only $tried VMMs were checked" >&2; exit 1; }
+  as_user /opt/nested/tow rm --force one other
+  as_user /opt/nested/tow down
+}
+
+for part; do
+  echo "== $(($(date +%s) - begun)) s: $part"
+  ("part_$part")
 done
-[ "$tried" -ge 2 ] || { echo "error: only $tried VMMs were checked" >&2; exit 1; }
-as_user /opt/nested/tow rm --force one other
-as_user /opt/nested/tow down
-kill $helper
-part "quick benchmark (make bench-nested takes more samples, with a release build)"
-benchmark 1 1
-part "done"
+echo "== passed in $(($(date +%s) - begun)) s"

@@ -3,12 +3,11 @@
 # Towline sandbox whose emulated processor has AMD SVM, so KVM works there and Cloud Hypervisor can boot
 # real guests. The caller provides the Cloud Hypervisor binary:
 #
-#   TOWLINE_CLOUD_HYPERVISOR=/path/to/cloud-hypervisor tests/nested/run.sh BIN_DIR [bench]
+#   TOWLINE_CLOUD_HYPERVISOR=/path/to/cloud-hypervisor tests/nested/run.sh BIN_DIR PART...
 #
-# With `bench` it runs the benchmarks instead. It builds its own binaries: BIN_DIR is cargo's output
-# directory for the profile "nested", or "optimized" for benchmarks.
+# The parts are the functions in inside.sh. `bench` needs `make optimized-benches`, and the others
+# need `make test-guests`.
 set -eu
-what="${2:-test}"
 vmm="${TOWLINE_CLOUD_HYPERVISOR:-}"
 if [ -z "$vmm" ]; then
   echo "SKIPPED: no Cloud Hypervisor binary (TOWLINE_CLOUD_HYPERVISOR names none)"
@@ -16,39 +15,23 @@ if [ -z "$vmm" ]; then
 fi
 [ -x "$vmm" ] || { echo "error: TOWLINE_CLOUD_HYPERVISOR is $vmm, which is not executable" >&2; exit 1; }
 here=$(cd "$(dirname "$0")" && pwd)
+bin=$(cd "$1" && pwd)
+shift
+for part; do
+  grep -q "^part_$part()" "$here/inside.sh" || { echo "error: inside.sh has no part $part" >&2; exit 1; }
+done
 cache="${XDG_CACHE_HOME:-$HOME/.cache}/towline"
 qemu=$("$here/qemu.sh" "$cache/qemu-nested")
 export PATH="$qemu:$PATH"
 echo "== nesting in $(qemu-system-x86_64 --version | head -n 1)" >&2
 
 cd "$here/../.."
-echo "== building the binaries and tests" >&2
-case "$what" in
-  test)
-    tests/setup/packages.sh test
-    tests="node-agent end-to-end"
-    ;;
-  bench)
-    tests/setup/packages.sh bench
-    tests=""
-    ;;
-  *) echo "error: $what is neither test nor bench" >&2; exit 1 ;;
-esac
-mkdir -p "$1"
-bin=$(cd "$1" && pwd)
-set -- -p towline-client -p towline-control-plane -p towline-node-agent -p towline-node-helper \
-  -p towline-benches --bins
-[ -z "$tests" ] || set -- "$@" -p towline-end-to-end --test it
-built=$(cargo build --profile "$(basename "$bin")" --message-format json-render-diagnostics "$@")
-set -- "$bin/towline-benches"
-for test in $tests; do
-  # Cargo calls each crate's test binary it-HASH.
-  found=$(printf '%s\n' "$built" | grep "/$test/tests/it/main.rs" |
-    sed -n 's/.*"executable":"\([^"]*\)".*/\1/p')
-  [ -x "$found" ] || { echo "error: the tests of $test were not built" >&2; exit 1; }
-  ln -f "$found" "$bin/$test-tests"
-  set -- "$@" "$bin/$test-tests"
-done
+tests=""
+if [ "$*" != bench ]; then
+  tests="node-agent end-to-end"
+  # With --workspace and --test, crates get the same features as in the gate, and are not built again.
+  built=$(cargo build --quiet --workspace --locked --test it --bin towline-benches --message-format json-render-diagnostics)
+fi
 "$bin/towline-node-agent" prepare
 
 work=$(mktemp -d)
@@ -67,10 +50,13 @@ echo "== starting the outer VM" >&2
 # One CPU is nearly as fast as two, and nested guests can crash with two.
 "$tow" create --quiet --no-sync --name nested --image local --cpus 1 --memory 6GiB --disk 10GiB
 mkdir "$work/bring" "$work/bring/cache"
-for program; do
-  strip -o "$work/bring/$(basename "$program")" "$program"
+for test in $tests; do
+  # Cargo calls each crate's test binary it-HASH.
+  found=$(printf '%s\n' "$built" | grep "/$test/tests/it/main.rs" |
+    sed -n 's/.*"executable":"\([^"]*\)".*/\1/p')
+  strip -o "$work/bring/$test-tests" "$found"
 done
-for name in tow towline-control-plane towline-node-agent towline-node-helper; do
+for name in tow towline-control-plane towline-node-agent towline-node-helper towline-benches; do
   strip -o "$work/bring/$name" "$bin/$name"
 done
 cp "$vmm" "$work/bring/cloud-hypervisor"
@@ -78,4 +64,4 @@ cp "$bin/towline-guest-agent-static" "$here/inside.sh" "$here/../setup/offline.s
 # The nested guests use the same guest kernel.
 cp -a "$cache/kernels" "$work/bring/cache/"
 "$tow" cp "$work/bring" nested:/opt/nested
-"$tow" exec --no-sync -u root nested -- sh /opt/nested/inside.sh "$what"
+"$tow" exec --no-sync -u root nested -- sh /opt/nested/inside.sh "$@"
