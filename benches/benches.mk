@@ -55,7 +55,7 @@ bench-mcp: optimized
 
 # Benchmark with a real Cloud Hypervisor, nested.
 bench-nested: $(if $(TOWLINE_CLOUD_HYPERVISOR),optimized-benches)
-	@tests/setup/packages.sh bench
+	@$(if $(TOWLINE_CLOUD_HYPERVISOR),tests/setup/packages.sh bench)
 	@tests/nested/run.sh $(OPTIMIZED) bench
 
 # Benchmark policy decisions, splicing and TLS termination against mitmproxy (needs root).

@@ -60,4 +60,4 @@ printf 'towed\n' | ./minigzip | ./minigzip -d
 tow ls
 say "done: try it in a folder of yours with"
 echo "    $bin/tow run -- make"
-echo "These binaries are not optimised. For daily use, run \`make install\`."
+echo "These binaries are not optimised. For daily use, run \`make release && sudo make install\`."

@@ -96,13 +96,15 @@ END
   fi
 }
 
+snapshot_tests="::crash::disk_survives_kills_of_cloud_hypervisor ::fork::cloud_hypervisor ::warm::restored_cloud_hypervisor"
+
 # All of the driver's conformance tests, except those of the next part.
 part_conformance() {
-  conformance cloud_hypervisor --skip ::crash:: --skip ::fork:: --skip ::warm::
+  conformance cloud_hypervisor $(printf -- '--skip %s ' $snapshot_tests)
 }
 
 part_snapshots() {
-  conformance ::crash::disk_survives_kills_of_cloud_hypervisor ::fork::cloud_hypervisor ::warm::restored_cloud_hypervisor
+  conformance $snapshot_tests
 }
 
 part_lifecycle() {

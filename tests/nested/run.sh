@@ -17,6 +17,7 @@ fi
 here=$(cd "$(dirname "$0")" && pwd)
 bin=$(cd "$1" && pwd)
 shift
+[ $# -gt 0 ] || { echo "error: name at least one part, or run: make test SUITE=nested" >&2; exit 1; }
 for part; do
   grep -q "^part_$part()" "$here/inside.sh" || { echo "error: inside.sh has no part $part" >&2; exit 1; }
 done
