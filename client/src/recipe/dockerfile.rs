@@ -98,6 +98,7 @@ pub(super) fn instructions(text: &str) -> Vec<Instruction> {
     let has_backtick =
         directives.any(|line| line.replace(' ', "").eq_ignore_ascii_case("#escape=`"));
     let (mut all, mut joined, mut first) = (Vec::new(), String::new(), None);
+    let last_occurrence: BTreeMap<&str, usize> = text.lines().map(str::trim).zip(1..).collect();
     // A final empty instruction ends one whose last line is continued.
     let mut lines = (1..).zip(text.lines().map(str::trim_end).chain([" "]));
     while let Some((last_line, text)) = lines.next() {
@@ -111,13 +112,14 @@ pub(super) fn instructions(text: &str) -> Vec<Instruction> {
             continue;
         }
         let (verb, rest) = joined.trim().split_once(char::is_whitespace).unwrap_or_default();
+        let mut position = last_line;
         for end in rest.split_whitespace().filter_map(here_document) {
             // Without its end, the word was something else, such as a shift.
-            let mut ahead = lines.clone();
-            if ahead.any(|(_, text)| text.trim_start() == end) {
-                lines = ahead;
-            } else {
+            if last_occurrence.get(end).is_none_or(|&number| number <= position) {
                 break;
+            }
+            if let Some((number, _)) = lines.find(|(_, text)| text.trim_start() == end) {
+                position = number;
             }
         }
         all.push(Instruction {
@@ -196,6 +198,13 @@ mod tests {
         let found = references(text, &[("TAG".into(), "2".into())].into());
         assert_eq!(Vec::from_iter(found.images), ["base:2", "other:3", "third"]);
         assert!(found.sources.is_empty());
+    }
+
+    #[test]
+    fn only_a_terminated_here_document_hides_its_lines() {
+        let text = "FROM a\nRUN cat <<A <<-B\nCOPY no /\nA\nCOPY no /\n\tB\n\
+                    RUN echo $((1 <<A ))\nCOPY yes /\nRUN cat <<C\nCOPY too /\n";
+        assert_eq!(references(text, &BTreeMap::new()).sources, ["yes", "too"]);
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! An image's attestations as OCI referrers: manifests whose subject is the image and whose layer
-//! is a sigstore bundle. An index, stored as an [artifact](crate::artifact), lists them.
+//! is a sigstore bundle. An index, stored as an [artifact], lists them.
 //!
 //! The signatures and attestations of cosign 2 are manifests under the tags `sha256-HEX.sig` and
 //! `sha256-HEX.att`. They have no subject, and the index marks them by an artifact type. Nothing
