@@ -1,8 +1,8 @@
-//! Imports every Rust path that release 476c286 exported. The test is that this crate compiles.
+//! Imports every Rust path that a release exported. The test is that this crate compiles.
 //!
 //! Do not edit these lists to fix a build. Add the old path to the owning crate's `compat` module.
 #![cfg(test)]
-#![allow(unused_imports)]
+#![allow(unused_imports, elided_lifetimes_in_paths)]
 
 /// Refers to each of a type's inherent methods.
 macro_rules! methods {
@@ -22,4 +22,5 @@ mod node_agent;
 mod node_core;
 mod node_helper;
 mod proto;
+mod release_ff3057d6;
 mod streams;

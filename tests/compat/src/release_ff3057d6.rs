@@ -1,0 +1,30 @@
+//! The paths that release ff3057d6 added to those of 476c286.
+
+mod attest;
+mod audit;
+mod client;
+mod console;
+mod control_core;
+mod control_plane;
+mod daemon;
+mod filesync;
+mod guest_agent;
+mod harden;
+mod http;
+mod images;
+mod intercept;
+mod link;
+mod mcp;
+mod node_agent;
+mod node_core;
+mod node_helper;
+mod policy;
+mod proto;
+mod proxy;
+mod rpc;
+mod scanner;
+mod sdk;
+mod ssh;
+mod streams;
+mod sync;
+mod telemetry;
