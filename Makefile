@@ -122,7 +122,7 @@ lint:
 	cargo clippy --quiet --workspace --all-targets -- -D warnings
 
 lint-terraform: test-build
-	@tests/terraform/lint.sh $(TARGET)/debug
+	@tests/system/terraform/lint.sh $(TARGET)/debug
 
 # With --examples, dependencies get the same features as under clippy, so they are not checked again.
 docs:
@@ -151,16 +151,16 @@ deny:
 # TOWLINE_UPGRADE_FROM names a tag or commit to upgrade from, instead of each release.
 ifdef TOWLINE_UPGRADE_FROM
 test-upgrade: tools test-guests
-	@tests/upgrade/build.sh "$$TOWLINE_UPGRADE_FROM"
+	@tests/system/upgrade/build.sh "$$TOWLINE_UPGRADE_FROM"
 	TOWLINE_OLD_BIN_DIR="$(abspath $(TARGET))/releases/$$TOWLINE_UPGRADE_FROM" \
 	  cargo nextest run --workspace --locked --profile long -E 'test(/^upgrade::/)'
 endif
 
 test-vfio: test-setup $(if $(PARTS),build)
-	@$(if $(PARTS),tests/setup/packages.sh vfio && tests/vfio/run.sh $(TARGET)/debug $(PARTS),$(RUNNER) run vfio)
+	@$(if $(PARTS),tests/setup/packages.sh vfio && tests/system/vfio/run.sh $(TARGET)/debug $(PARTS),$(RUNNER) run vfio)
 
 test-gpu: build
-	@tests/gpu/run.sh $(TARGET)/debug
+	@tests/system/gpu/run.sh $(TARGET)/debug
 
 tools: test-setup peers
 	@tests/setup/tools.sh

@@ -56,7 +56,7 @@ bench-mcp: optimized
 # Benchmark with a real Cloud Hypervisor, nested.
 bench-nested: $(if $(TOWLINE_CLOUD_HYPERVISOR),optimized-benches)
 	@$(if $(TOWLINE_CLOUD_HYPERVISOR),tests/setup/packages.sh bench)
-	@tests/nested/run.sh $(OPTIMIZED) bench
+	@tests/system/nested/run.sh $(OPTIMIZED) bench
 
 # Benchmark policy decisions, splicing and TLS termination against mitmproxy (needs root).
 bench-policy: setup guest

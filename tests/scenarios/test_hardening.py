@@ -288,12 +288,12 @@ class Debian(Case):
 class Recipes(Case):
     def build(self, recipe):
         if not (BASES / f"{recipe}.tar").exists():
-            self.skipTest(f"images/build.sh --download-once {recipe} has not been run")
+            self.skipTest(f"packaging/base-images/build.sh --download-once {recipe} has not been run")
         (cache := embedded().root / "home/.cache").mkdir(exist_ok=True)
         if not (cache / BASES.name).exists():
             (cache / BASES.name).symlink_to(BASES)
         env = embedded().env | {"PATH": f"{harness.binaries}:{harness.PATH}"}
-        result = json.loads(run(HERE.parents[1] / "images/build.sh", "--offline", recipe, *SMALL, "--json", env=env).out)
+        result = json.loads(run(HERE.parents[1] / "packaging/base-images/build.sh", "--offline", recipe, *SMALL, "--json", env=env).out)
         self.assertEqual(result["findings"], [])
 
     def test_static(self):

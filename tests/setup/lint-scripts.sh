@@ -11,8 +11,7 @@ fi
 # SC2148 asks for an interpreter line, which sourced files do not have.
 find . -name target -prune -o -name '*.sh' -exec shellcheck --severity=error --exclude=SC2148 .ci/run {} +
 tests/setup/linter.sh actionlint
-# Without `src`, ruff would take the directory `images` for the tests' module of that name.
-"$tools/bin/ruff" check --quiet --no-cache --config "src = []"
+"$tools/bin/ruff" check --quiet --no-cache
 for folder in $(find benches tests/runner -name '*.py' -exec dirname {} + | sort -u); do
   PYTHONPATH="$tools" /usr/bin/python3 -m mypy --no-error-summary --cache-dir "$tools/cache/$folder" --exclude /test_ --ignore-missing-imports "$folder"
 done

@@ -4,11 +4,11 @@
 /// `*` means any.
 pub const TABLE: &[(&str, &str, &[&str])] = &[
     ("towline-proto", "proto", &[]),
-    ("towline-filesync", "proto/filesync", &["towline-proto"]),
-    ("towline-policy", "proto/policy", &["towline-proto"]),
+    ("towline-filesync", "lib/filesync", &["towline-proto"]),
+    ("towline-policy", "lib/policy", &["towline-proto"]),
     ("towline-streams", "proto/streams", &["towline-proto"]),
-    ("towline-telemetry", "proto/telemetry", &[]),
-    ("towline-proxy", "proto/proxy", &[]),
+    ("towline-telemetry", "lib/telemetry", &[]),
+    ("towline-proxy", "lib/proxy", &[]),
     ("towline-rpc", "proto/rpc", &["towline-proto", "towline-proxy", "towline-telemetry"]),
     (
         "towline-link",
@@ -41,9 +41,9 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         "node-agent/guest",
         &["towline-proto", "towline-filesync", "towline-streams"],
     ),
-    ("towline-images", "node-agent/images", &["towline-proto", "towline-proxy"]),
-    ("towline-attest", "proto/attest", &["towline-proto"]),
-    ("towline-audit", "proto/audit", &["towline-proto"]),
+    ("towline-images", "lib/images", &["towline-proto", "towline-proxy"]),
+    ("towline-attest", "lib/attest", &["towline-proto"]),
+    ("towline-audit", "lib/audit", &["towline-proto"]),
     (
         "towline-scanner",
         "node-agent/scanner",
@@ -87,7 +87,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
     ),
     (
         "towline-sdk",
-        "client/sdk",
+        "sdk",
         &[
             "towline-link",
             "towline-rpc",

@@ -1,5 +1,5 @@
 //! The current build opens all data written by a release: log, snapshot, node records, sandbox and
-//! layer disks, sync state, image names and the context. `tests/upgrade/record.sh` made the
+//! layer disks, sync state, image names and the context. `tests/system/upgrade/record.sh` made the
 //! archive.
 #![allow(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
@@ -10,7 +10,7 @@ use std::process::Command;
 use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::{Cluster, Running, skipped};
 
-const ARCHIVES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../upgrade");
+const ARCHIVES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../system/upgrade");
 
 /// A sandbox identifies its folder by device and inode, so the folder is a disk image on a fixed
 /// device. `$0` is the archive, and `$1` the number of the device.

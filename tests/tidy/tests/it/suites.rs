@@ -106,7 +106,7 @@ fn every_script_is_called() {
         assert!(commands.contains(name), "add `{name}` to tests/suites.toml");
     }
     let words: BTreeSet<&str> = commands.split_whitespace().collect();
-    for line in read("tests/vfio/parts.sh").lines() {
+    for line in read("tests/system/vfio/parts.sh").lines() {
         if let Some((part, _)) = line.strip_prefix("part_").and_then(|rest| rest.split_once('(')) {
             // That part is an interactive shell.
             assert!(part == "shell" || words.contains(part), "add `{part}` to the suite vfio");

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Records the data that a release stores, for tests/end-to-end/tests/it/released.rs to open:
 #
-#   tests/upgrade/record.sh BIN_DIR COMMIT LOOP_DEVICE
+#   tests/system/upgrade/record.sh BIN_DIR COMMIT LOOP_DEVICE
 #
 # Needs root, faketime, git, umoci and zstd. Record each release once and never change its archive.
 # The keys in the archive belong to this throwaway cluster.

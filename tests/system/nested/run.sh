@@ -3,7 +3,7 @@
 # Towline sandbox whose emulated processor has AMD SVM, so KVM works there and Cloud Hypervisor can boot
 # real guests. The caller provides the Cloud Hypervisor binary:
 #
-#   TOWLINE_CLOUD_HYPERVISOR=/path/to/cloud-hypervisor tests/nested/run.sh BIN_DIR PART...
+#   TOWLINE_CLOUD_HYPERVISOR=/path/to/cloud-hypervisor tests/system/nested/run.sh BIN_DIR PART...
 #
 # The parts are the functions in inside.sh. `bench` needs `make optimized-benches`, and the others
 # need `make test-guests`.
@@ -26,7 +26,7 @@ qemu=$("$here/qemu.sh" "$cache/qemu-nested")
 export PATH="$qemu:$PATH"
 echo "== nesting in $(qemu-system-x86_64 --version | head -n 1)" >&2
 
-cd "$here/../.."
+cd "$here/../../.."
 tests=""
 if [ "$*" != bench ]; then
   tests="node-agent end-to-end"
@@ -61,7 +61,7 @@ for name in tow towline-control-plane towline-node-agent towline-node-helper tow
   strip -o "$work/bring/$name" "$bin/$name"
 done
 cp "$vmm" "$work/bring/cloud-hypervisor"
-cp "$bin/towline-guest-agent-static" "$here/inside.sh" "$here/../setup/offline.sh" "$work/bring/"
+cp "$bin/towline-guest-agent-static" "$here/inside.sh" "$here/../../setup/offline.sh" "$work/bring/"
 # The nested guests use the same guest kernel.
 cp -a "$cache/kernels" "$work/bring/cache/"
 "$tow" cp "$work/bring" nested:/opt/nested

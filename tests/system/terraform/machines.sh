@@ -1,12 +1,12 @@
 #!/bin/sh
 # Boots real clusters from the modules' output, on Debian machines in containers. Run it as root.
 #
-#   tests/terraform/machines.sh BINARIES
+#   tests/system/terraform/machines.sh BINARIES
 set -eu
-checkout=$(cd "$(dirname "$0")/../.." && pwd)
+checkout=$(cd "$(dirname "$0")/../../.." && pwd)
 . "$checkout/tests/setup/assert.sh"
 . "$checkout/tests/setup/machines.sh"
-. "$checkout/tests/terraform/workspace.sh"
+. "$checkout/tests/system/terraform/workspace.sh"
 root=${TOWLINE_MACHINE_ROOT:-$checkout/target/install/machine}
 dist=$root.dist kernel=$root.kernel.tar.zst
 if [ "$1" != --offline ]; then

@@ -2,9 +2,9 @@
 # Builds the debug binaries of a tag or commit into `releases/NAME` in cargo's target directory, unless
 # they are there.
 #
-#   tests/upgrade/build.sh NAME
+#   tests/system/upgrade/build.sh NAME
 set -eu
-root=$(cd "$(dirname "$0")/../.." && pwd)
+root=$(cd "$(dirname "$0")/../../.." && pwd)
 releases=${CARGO_TARGET_DIR:-$root/target}/releases
 [ ! -e "$releases/$1" ] || exit 0
 commit=$(git -C "$root" rev-parse --verify --quiet "$1^{commit}") || {

@@ -1,9 +1,9 @@
 #!/bin/sh
 # Checks `make install` with a prefix that contains a space.
 #
-#   tests/install/prefix.sh BINARIES
+#   tests/system/install/prefix.sh BINARIES
 set -eu
-cd "$(dirname "$0")/../.."
+cd "$(dirname "$0")/../../.."
 . tests/setup/assert.sh
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT

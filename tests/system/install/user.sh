@@ -2,10 +2,10 @@
 # Installs Towline as an ordinary user outside the checkout, and runs a real project's tests with it.
 # Run it as root.
 #
-#   tests/install/user.sh cargo           `cargo install` from a local git URL, at HEAD
-#   tests/install/user.sh tarball DIST    the tarball and kernel archive, without a network
+#   tests/system/install/user.sh cargo           `cargo install` from a local git URL, at HEAD
+#   tests/system/install/user.sh tarball DIST    the tarball and kernel archive, without a network
 set -eu
-checkout=$(cd "$(dirname "$0")/../.." && pwd)
+checkout=$(cd "$(dirname "$0")/../../.." && pwd)
 . "$checkout/tests/setup/assert.sh"
 user=towline-newcomer
 "$checkout/tests/setup/ordinary-user.sh" "$user" >/dev/null

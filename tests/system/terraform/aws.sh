@@ -2,11 +2,11 @@
 # Applies the AWS example against moto, runs the rendered commands against it, and destroys it.
 # moto boots nothing, so an embedded cluster stands in for the members. Run it as root.
 #
-#   tests/terraform/aws.sh BINARIES
+#   tests/system/terraform/aws.sh BINARIES
 set -eu
-checkout=$(cd "$(dirname "$0")/../.." && pwd)
+checkout=$(cd "$(dirname "$0")/../../.." && pwd)
 . "$checkout/tests/setup/assert.sh"
-. "$checkout/tests/terraform/workspace.sh"
+. "$checkout/tests/system/terraform/workspace.sh"
 if [ "$1" != --offline ]; then
   [ "$(id -u)" = 0 ] || fail "a network namespace needs root"
   tools=$("$checkout/tests/setup/terraform.sh" all)

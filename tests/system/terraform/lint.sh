@@ -2,11 +2,11 @@
 # Checks the format of all Terraform files, validates the modules against their providers, and runs
 # the core module's tests.
 #
-#   tests/terraform/lint.sh BINARIES
+#   tests/system/terraform/lint.sh BINARIES
 set -eu
-checkout=$(cd "$(dirname "$0")/../.." && pwd)
+checkout=$(cd "$(dirname "$0")/../../.." && pwd)
 . "$checkout/tests/setup/assert.sh"
-. "$checkout/tests/terraform/workspace.sh"
+. "$checkout/tests/system/terraform/workspace.sh"
 if [ "$1" != --offline ]; then
   if ! tools=$("$checkout/tests/setup/terraform.sh" providers); then
     ! command -v micromamba >/dev/null || exit 1
@@ -20,10 +20,10 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 terraform_workspace "$binaries/terraform-provider-towline"
 
-"$tools/bin/tofu" fmt -check -diff -recursive "$checkout/terraform" "$checkout/tests/terraform"
+"$tools/bin/tofu" fmt -check -diff -recursive "$checkout/terraform" "$checkout/tests/system/terraform"
 # A module with an ephemeral output can be validated only as a child. The examples call the others.
 mkdir "$work/terraform/google"
-cp "$checkout/tests/terraform/google.tf" "$work/terraform/google/"
+cp "$checkout/tests/system/terraform/google.tf" "$work/terraform/google/"
 for directory in examples/one-machine examples/aws google; do
   tofu "$directory" init
   tofu "$directory" validate

@@ -2,7 +2,7 @@
 # Tests GPU passthrough without a GPU. The control plane, the node agent, the helper and the VMM run in
 # an emulated machine that has an IOMMU and KVM, and NVMe disks stand in for the cards. It needs no root.
 #
-#   tests/vfio/run.sh BIN_DIR [PART...]
+#   tests/system/vfio/run.sh BIN_DIR [PART...]
 #
 # The parts are the functions in parts.sh. They run under QEMU, and those after the word
 # `cloud-hypervisor` under TOWLINE_CLOUD_HYPERVISOR.

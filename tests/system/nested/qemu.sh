@@ -3,9 +3,9 @@
 # nested guest sometimes hangs. If needed, the version in Debian's backports is downloaded without root
 # and unpacked into FOLDER; it is never installed.
 #
-#   tests/nested/qemu.sh FOLDER
+#   tests/system/nested/qemu.sh FOLDER
 set -eu
-. "$(dirname "$0")/../setup/own-apt.sh"
+. "$(dirname "$0")/../../setup/own-apt.sh"
 least=10
 folder="$1"
 major() {

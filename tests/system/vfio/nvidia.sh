@@ -3,11 +3,11 @@
 # in FOLDER until the kernel or the code that builds it changes. The packages are downloaded without
 # root and never installed.
 #
-#   tests/vfio/nvidia.sh BIN_DIR FOLDER KERNEL_RELEASE
+#   tests/system/vfio/nvidia.sh BIN_DIR FOLDER KERNEL_RELEASE
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
-. "$here/../setup/own-apt.sh"
-code=$(cd "$here/../../node-agent/src" && cat gpu_driver.rs gpu_driver/*.rs | cksum | cut -d ' ' -f 1)
+. "$here/../../setup/own-apt.sh"
+code=$(cd "$here/../../../node-agent/src" && cat gpu_driver.rs gpu_driver/*.rs | cksum | cut -d ' ' -f 1)
 disk="$2/nvidia-$3-$code.img"
 if [ ! -e "$disk" ]; then
   echo "== downloading NVIDIA's driver (100 MB) and building the driver disk" >&2

@@ -1,9 +1,9 @@
 #!/bin/sh
 # Installs, starts, upgrades and purges the Debian packages on a fresh machine. Run it as root.
 #
-#   tests/install/packages.sh DIST
+#   tests/system/install/packages.sh DIST
 set -eu
-checkout=$(cd "$(dirname "$0")/../.." && pwd)
+checkout=$(cd "$(dirname "$0")/../../.." && pwd)
 . "$checkout/tests/setup/assert.sh"
 . "$checkout/tests/setup/machines.sh"
 root=${TOWLINE_MACHINE_ROOT:-$checkout/target/install/machine}

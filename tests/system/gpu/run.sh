@@ -2,7 +2,7 @@
 # Checks a node with a real NVIDIA GPU, through the current context's cluster. The node is set up as
 # docs/gpus.md describes, and has a free GPU.
 #
-#   tests/gpu/run.sh BIN_DIR
+#   tests/system/gpu/run.sh BIN_DIR
 #
 # TOWLINE_GPUS is the request (default 1). TOWLINE_GPU_IMAGE is an image with glibc (default local).
 # TOWLINE_PYTORCH_IMAGE is an image with PyTorch; without it, PyTorch is skipped.

@@ -2,7 +2,7 @@
 # Runs a pytest project, an npm workspace with a dev server and a cargo project in real microVMs,
 # without any Towline configuration. Their dependencies are installed first; the rest runs offline.
 #
-#   tests/projects/run.sh FOLDER_OF_THE_BINARIES
+#   tests/system/projects/run.sh FOLDER_OF_THE_BINARIES
 set -eu
 bin=$(cd "$1" && pwd)
 here=$(cd "$(dirname "$0")" && pwd)
@@ -87,4 +87,4 @@ cargo fetch --quiet
 
 cd "$work"
 "$bin/towline-node-agent" prepare
-"$here/../setup/offline.sh" "$here/check.sh" "$bin" "$work"
+"$here/../../setup/offline.sh" "$here/check.sh" "$bin" "$work"

@@ -1,7 +1,7 @@
 #!/bin/sh
 # The offline part of run.sh: runs the three projects under WORK as a new user would.
 #
-#   tests/projects/check.sh FOLDER_OF_THE_BINARIES WORK
+#   tests/system/projects/check.sh FOLDER_OF_THE_BINARIES WORK
 set -eu
 work=$2
 PATH="$1:$PATH"
