@@ -5,11 +5,12 @@ pub mod certificates;
 #[cfg(feature = "rpc")]
 pub mod control_plane;
 pub mod file_systems;
-/// The `ControlPlane` service with default methods; `tests/tidy` checks that it is current.
+/// The `ControlPlane` service with default methods, from `build.rs`.
 #[cfg(feature = "rpc")]
-#[rustfmt::skip]
-#[path = "generated/towline.v1.rs"]
-pub mod generated;
+#[allow(clippy::all, clippy::pedantic, missing_docs, unused_qualifications)]
+pub mod generated {
+    include!(concat!(env!("OUT_DIR"), "/towline.v1.rs"));
+}
 
 use std::fs::read_to_string;
 

@@ -19,15 +19,13 @@ pub fn workspace_root() -> PathBuf {
 pub const MESSAGES_DIR: &str = "proto/src/generated";
 /// Directory of the generated gRPC services.
 pub const SERVICES_DIR: &str = "proto/rpc/src/generated";
-/// Directory of the generated fake control plane.
-pub const FAKES_DIR: &str = "tests/support/src/generated";
 
 /// Messages that must not be printed; `proto/src/secret.rs` has their `Debug`.
 const SECRET: [&str; 3] =
     [".towline.v1.MemberKeys", ".towline.v1.RegistryCredentials", ".towline.v1.SecretSpec"];
 
-/// Compiles the schema under `root` and writes the generated code to the three directories.
-pub fn generate(root: &Path, messages: &Path, services: &Path, fakes: &Path) -> Result<()> {
+/// Compiles the schema under `root` and writes the generated code to the two directories.
+pub fn generate(root: &Path, messages: &Path, services: &Path) -> Result<()> {
     let schema = root.join("proto/schema");
     let mut files: Vec<PathBuf> = std::fs::read_dir(schema.join("towline/v1"))
         .context("reading the schema folder")?
@@ -37,7 +35,6 @@ pub fn generate(root: &Path, messages: &Path, services: &Path, fakes: &Path) -> 
     let descriptors = protox::compile(&files, [&schema]).context("compiling the schema")?;
     std::fs::create_dir_all(messages)?;
     std::fs::create_dir_all(services)?;
-    std::fs::create_dir_all(fakes)?;
     prost_build::Config::new()
         .out_dir(messages)
         .bytes([".towline.v1.LogEntry"])
@@ -48,22 +45,8 @@ pub fn generate(root: &Path, messages: &Path, services: &Path, fakes: &Path) -> 
     tonic_prost_build::configure()
         .out_dir(services)
         .extern_path(".towline.v1", "::towline_proto::v1")
-        .compile_fds(descriptors.clone())
-        .context("generating services")?;
-    tonic_prost_build::configure()
-        .out_dir(fakes)
-        .build_client(false)
-        .generate_default_stubs(true)
-        .extern_path(".towline.v1", "::towline_proto::v1")
-        .compile_fds(only_control_plane(descriptors))
-        .context("generating the fake control plane")
-}
-
-fn only_control_plane(mut descriptors: FileDescriptorSet) -> FileDescriptorSet {
-    for file in &mut descriptors.file {
-        file.service.retain(|service| service.name() == "ControlPlane");
-    }
-    descriptors
+        .compile_fds(descriptors)
+        .context("generating services")
 }
 
 fn without_services(mut descriptors: FileDescriptorSet) -> FileDescriptorSet {

@@ -6,6 +6,5 @@ fn main() -> anyhow::Result<()> {
         &root,
         &root.join(towline_tidy::MESSAGES_DIR),
         &root.join(towline_tidy::SERVICES_DIR),
-        &root.join(towline_tidy::FAKES_DIR),
     )
 }
