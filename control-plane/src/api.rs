@@ -15,6 +15,7 @@ mod sessions;
 mod signing;
 pub(crate) mod status;
 pub(crate) mod usage;
+mod watches;
 
 use std::sync::Arc;
 

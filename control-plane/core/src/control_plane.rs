@@ -5,39 +5,38 @@
 //! state.
 
 mod apply;
+mod nodes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use towline_proto::ids::{NodeId, SandboxId};
-use towline_proto::v1::{self, Command, command::What, node_directive::Directive};
+use towline_proto::v1::{self, Command, command::What};
 
 use crate::audit::Auditor;
 use crate::input::{Caller, Effect, Input, Now, Request, RequestId, SessionId, WatchId};
 use crate::planted::{Planted, is_planted};
 use crate::raft::clocks::Clocks;
 use crate::raft::command::{
-    self, BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, COMMAND_BYTES_MAX, Halt, UNRESPONSIVE_GUESTS,
-    internal, is_unresponsive,
+    self, BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, COMMAND_BYTES_MAX, Halt, internal,
 };
 use crate::raft::proposals::{Proposals, Waiter};
 use crate::raft::replica::{InitialState, Replica};
 use crate::raft::snapshot;
 use crate::random::{IdSource, mix};
 use crate::refusal::{Refusal, RefusalKind};
-use crate::requests::admission::check_spec;
 use crate::requests::document_features::DocumentFeatures;
 use crate::requests::follower_reads::FollowerReads;
 use crate::scheduler::autoscale::Autoscaler;
 use crate::scheduler::fragmentation::Demand;
 use crate::scheduler::image_placement;
 use crate::scheduler::image_review::ImageReview;
-use crate::scheduler::liveness::{LEASE_MS, Liveness};
+use crate::scheduler::liveness::Liveness;
 use crate::scheduler::placement::{Placement, Requirements, View, place};
 use crate::scheduler::preempt::PendingPreemption;
 use crate::scheduler::ranking::Ranking;
 use crate::scheduler::run_sets;
 use crate::state::State;
-use crate::watch::node_sessions::{Sessions, directive, must_reset};
+use crate::watch::node_sessions::Sessions;
 use crate::watch::sandbox::Watches;
 use crate::watch::watch_cache::WatchCache;
 
@@ -463,69 +462,6 @@ impl ControlPlane {
             }
             self.reads.asked.push(round);
         }
-    }
-
-    fn open_session(&mut self, id: SessionId, node: v1::RegisterNode, effects: &mut Vec<Effect>) {
-        if let Some(refusal) = self.redirect_to_leader() {
-            effects.push(Effect::EndSession(id, refusal));
-            return;
-        }
-        let (new_id, node) = (self.new_id(), self.without_unsupported(node));
-        let command = v1::RegisterNodeCommand { id: new_id.to_vec(), node: Some(node) };
-        self.pending.push((Waiter::Open(id), internal(What::RegisterNode(command))));
-    }
-
-    fn heartbeat(&mut self, id: SessionId, beat: v1::Heartbeat, effects: &mut Vec<Effect>) {
-        let Some(session) = self.sessions.get(id) else { return };
-        self.liveness.record_heartbeat(session.node, self.now.mono_ms);
-        if is_planted(Planted::LeaseUnconfirmed) {
-            return self.renew_lease(id, beat, effects);
-        }
-        self.reads.beats.push((id, beat));
-    }
-
-    /// Renews a node's lease, unless one of its sandboxes is being rescheduled.
-    fn renew_lease(&self, id: SessionId, beat: v1::Heartbeat, effects: &mut Vec<Effect>) {
-        let session = self.sessions.get(id);
-        if session.is_none_or(|session| self.replacing.contains_key(&session.node)) {
-            return;
-        }
-        let answer =
-            v1::HeartbeatAnswer { sent_boottime_ms: beat.sent_boottime_ms, lease_ms: LEASE_MS };
-        effects.push(Effect::Directives(id, vec![directive(Directive::Heartbeat(answer))]));
-    }
-
-    fn observed(&mut self, id: SessionId, batch: v1::ObservedBatch, effects: &mut Vec<Effect>) {
-        let Some(session) = self.sessions.get(id) else {
-            effects.push(must_reset(id, "this session is not registered"));
-            return;
-        };
-        let mut observed = batch.observed;
-        if self.cluster_version() < UNRESPONSIVE_GUESTS {
-            // Some members do not support this phase. If it persists, the next session reports it
-            // again.
-            observed.retain(|observed| !is_unresponsive(observed));
-        }
-        self.without_unsupported_jobs(session.node, &mut observed);
-        let (node_id, node_epoch) = (session.node.to_vec(), session.epoch);
-        let command = v1::ReportObservedCommand { node_id, node_epoch, observed };
-        let waiter = Waiter::Observed(id, batch.sequence);
-        self.pending.push((waiter, internal(What::ReportObserved(command))));
-    }
-
-    /// Proposes to adopt a sandbox whose record may have been lost in a recovery.
-    fn adopt(&mut self, id: SessionId, mut sandbox: v1::ForgottenSandbox) {
-        let Some(session) = self.sessions.get(id) else { return };
-        let spec = sandbox.desired.as_mut().and_then(|desired| desired.spec.as_mut());
-        if spec.is_none_or(|spec| check_spec(spec).is_err()) {
-            return;
-        }
-        let (node_id, node_epoch) = (session.node.to_vec(), session.epoch);
-        if let Some(desired) = &sandbox.desired {
-            self.restore_owner(desired);
-        }
-        let command = v1::AdoptSandboxCommand { node_id, node_epoch, sandbox: Some(sandbox) };
-        self.pending.push((Waiter::Internal, internal(What::AdoptSandbox(command))));
     }
 
     /// Chooses a node for a sandbox, taking proposed reservations into account.

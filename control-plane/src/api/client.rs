@@ -1,13 +1,11 @@
 //! The client API: sandboxes, tickets, images, nodes and access.
 
-use std::collections::VecDeque;
 use std::pin::Pin;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::Stream;
-use tokio::sync::{mpsc, watch};
 use tonic::{Code, Request, Response, Status};
-use towline_control_core::{Answer, Caller, Request as CoreRequest};
+use towline_control_core::{Answer, Request as CoreRequest};
 use towline_control_core::{SupplyChainAnswer, SupplyChainRequest};
 use towline_proto::ids::TicketId;
 use towline_proto::limits::TICKET_LIFE_MAX;
@@ -17,16 +15,12 @@ use towline_rpc::identity::check_name;
 use towline_rpc::ticket::keep_digest;
 
 use super::revoked::{is_holder, until_revoked};
-use super::status::{permission_denied, refused, unavailable};
+use super::watches::{authorize_watch, next_view, views, watch_ended, with_bookmarks};
 use super::{Service, caller};
-use crate::driver::WatchState;
 use crate::keys::{random, unix_ms};
 
 /// Maximum number of sandboxes in one batch creation.
 const CREATE_MAX: usize = 1000;
-
-/// Interval at which an idle watch repeats its bookmark.
-const BOOKMARK_INTERVAL: Duration = Duration::from_secs(5);
 
 type Reply<T> = Result<Response<T>, Status>;
 type EventStream = Pin<Box<dyn Stream<Item = Result<v1::WatchEvent, Status>> + Send>>;
@@ -700,81 +694,4 @@ impl Service {
         self.peer(request)?;
         answer
     }
-}
-
-fn authorize_watch(caller: &Caller) -> Result<(), Status> {
-    use towline_control_core::Role;
-    match caller.role {
-        Role::User | Role::Operator => Ok(()),
-        Role::Node | Role::Member | Role::Stranger => {
-            let is_authenticated = caller.role != Role::Stranger;
-            Err(permission_denied(is_authenticated, "only users and operators may watch sandboxes"))
-        }
-    }
-}
-
-fn watch_ended() -> Status {
-    unavailable("the watch ended: watch again from the last bookmark")
-}
-
-/// Flattens batches into a stream of events. While idle, it repeats the last bookmark as a
-/// keepalive.
-fn with_bookmarks(
-    first: Vec<v1::WatchEvent>,
-    batches: mpsc::Receiver<Result<Vec<v1::WatchEvent>, Status>>,
-) -> impl Stream<Item = Result<v1::WatchEvent, Status>> + Send {
-    let start = (VecDeque::from(first), batches, None);
-    futures_util::stream::unfold(start, |(mut waiting, mut batches, mut last)| async move {
-        while waiting.is_empty() {
-            match tokio::time::timeout(BOOKMARK_INTERVAL, batches.recv()).await {
-                Ok(Some(Ok(events))) => waiting.extend(events),
-                Ok(Some(Err(status))) => return Some((Err(status), (waiting, closed(), None))),
-                Ok(None) if last.is_none() => return None,
-                Ok(None) => return Some((Err(watch_ended()), (waiting, batches, None))),
-                Err(_) => waiting.extend(last.clone()),
-            }
-        }
-        let event = waiting.pop_front()?;
-        if matches!(event.event, Some(v1::watch_event::Event::Bookmark(_))) {
-            last = Some(event.clone());
-        }
-        Some((Ok(event), (waiting, batches, last)))
-    })
-}
-
-/// Returns a closed channel.
-fn closed<T>() -> mpsc::Receiver<T> {
-    mpsc::channel(1).1
-}
-
-/// Waits for the next view of the sandbox. Returns `None` at the end of the watch.
-async fn next_view(
-    watched: &mut watch::Receiver<WatchState>,
-) -> Option<Result<v1::Sandbox, Status>> {
-    let changed = watched.changed().await;
-    let now = watched.borrow_and_update();
-    match (&now.end, &now.sandbox) {
-        (Some(Err(refusal)), _) => Some(Err(refused(refusal))),
-        (None, _) if changed.is_err() => {
-            Some(Err(unavailable("the control plane is stopping: watch again")))
-        }
-        (_, sandbox) => sandbox.clone().map(Ok),
-    }
-}
-
-fn views(
-    first: Option<Result<v1::Sandbox, Status>>,
-    watched: watch::Receiver<WatchState>,
-) -> impl Stream<Item = Result<v1::Sandbox, Status>> + Send {
-    futures_util::stream::unfold((first, watched), |(first, mut watched)| async move {
-        if let Some(first) = first {
-            return Some((first, (None, watched)));
-        }
-        let ended = watched.borrow().end.is_some();
-        if ended && !watched.has_changed().unwrap_or(false) {
-            return None;
-        }
-        let view = next_view(&mut watched).await?;
-        Some((view, (None, watched)))
-    })
 }

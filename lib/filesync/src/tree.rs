@@ -9,6 +9,7 @@ mod apply;
 mod copy;
 mod database;
 mod dependencies;
+mod directories;
 mod features;
 mod finder_files;
 mod git_lock;

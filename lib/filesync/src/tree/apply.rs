@@ -8,11 +8,10 @@ use std::ffi::CStr;
 use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 
-use rustix::fs::{
-    self as sys, AtFlags, Gid, Mode, OFlags, RenameFlags, ResolveFlags, Timespec, Timestamps, Uid,
-};
+use rustix::fs::{self as sys, AtFlags, Gid, Mode, OFlags, RenameFlags, Timespec, Timestamps, Uid};
 use rustix::io::Errno;
 
+use super::directories::{empty, hide, open_own_directory, remove_tree};
 use super::finder_files::remove_directory;
 use super::git_lock::GitLock;
 use super::writers::{is_open_for_writing, take_read_lease};
@@ -25,9 +24,6 @@ use crate::path::TreePath;
 const STAGE: &[u8] = b".tow-stage";
 
 const PRESERVED_PREFIX: &[u8] = b"kept-";
-
-/// Maximum depth of a recursive removal; each level holds a descriptor.
-const DEPTH_MAX: usize = 512;
 
 /// The result of a change.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -634,60 +630,6 @@ fn is_replaceable(directory: BorrowedFd<'_>, name: &[u8], expected: &Entry) -> i
     let open = expected.kind == Kind::File && is_open_for_writing(directory, name);
     let now = stat_at(directory, name)?.entry;
     Ok(!open && now.is_some_and(|now| now.survived_as(expected)))
-}
-
-fn hide(directory: &OwnedFd) -> io::Result<()> {
-    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-    match sys::openat(directory, c".gitignore", flags, Mode::from_raw_mode(0o644)) {
-        Err(Errno::EXIST) => Ok(()),
-        rules => Ok(rustix::io::write(rules?, b"*\n").map(|_| ())?),
-    }
-}
-
-fn open_own_directory(parent: BorrowedFd<'_>, name: &[u8]) -> io::Result<OwnedFd> {
-    match sys::mkdirat(parent, name, Mode::RWXU) {
-        Ok(()) | Err(Errno::EXIST) => {}
-        Err(error) => return Err(error.into()),
-    }
-    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    Ok(sys::openat(parent, name, flags, Mode::empty())?)
-}
-
-/// Removes a tree recursively without following symlinks.
-fn remove_tree(parent: &OwnedFd, name: &[u8], depth: usize) -> io::Result<()> {
-    match sys::unlinkat(parent, name, AtFlags::empty()) {
-        Err(Errno::ISDIR | Errno::PERM) => {}
-        other => return Ok(other?),
-    }
-    if depth > DEPTH_MAX {
-        return Err(io::Error::other("a directory is nested too deeply to be removed"));
-    }
-    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let beneath = ResolveFlags::BENEATH | ResolveFlags::NO_XDEV;
-    let fd =
-        sys::openat2(parent, name, flags, Mode::empty(), beneath).map_err(|error| match error {
-            Errno::XDEV => io::Error::other("it contains a mount point"),
-            error => error.into(),
-        })?;
-    for item in sys::Dir::read_from(&fd)? {
-        let item = item?;
-        let inner = item.file_name().to_bytes();
-        if inner != b"." && inner != b".." {
-            remove_tree(&fd, inner, depth + 1)?;
-        }
-    }
-    Ok(sys::unlinkat(parent, name, AtFlags::REMOVEDIR)?)
-}
-
-/// Unlinks the files of a staging directory.
-fn empty(fd: &OwnedFd) {
-    let Ok(listing) = sys::Dir::read_from(fd) else { return };
-    for item in listing.flatten() {
-        let name = item.file_name().to_bytes();
-        if name != b"." && name != b".." {
-            let _ = sys::unlinkat(fd, name, AtFlags::empty());
-        }
-    }
 }
 
 pub(super) fn times(mtime_ns: i64) -> Timestamps {

@@ -1,0 +1,97 @@
+//! Handles the messages of nodes: registration, heartbeats and observed state.
+
+use towline_proto::v1::{self, command::What, node_directive::Directive};
+
+use super::ControlPlane;
+use crate::input::{Effect, SessionId};
+use crate::planted::{Planted, is_planted};
+use crate::raft::command::{UNRESPONSIVE_GUESTS, internal, is_unresponsive};
+use crate::raft::proposals::Waiter;
+use crate::requests::admission::check_spec;
+use crate::scheduler::liveness::LEASE_MS;
+use crate::watch::node_sessions::{directive, must_reset};
+
+impl ControlPlane {
+    pub(super) fn open_session(
+        &mut self,
+        id: SessionId,
+        node: v1::RegisterNode,
+        effects: &mut Vec<Effect>,
+    ) {
+        if let Some(refusal) = self.redirect_to_leader() {
+            effects.push(Effect::EndSession(id, refusal));
+            return;
+        }
+        let (new_id, node) = (self.new_id(), self.without_unsupported(node));
+        let command = v1::RegisterNodeCommand { id: new_id.to_vec(), node: Some(node) };
+        self.pending.push((Waiter::Open(id), internal(What::RegisterNode(command))));
+    }
+
+    pub(super) fn heartbeat(
+        &mut self,
+        id: SessionId,
+        beat: v1::Heartbeat,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(session) = self.sessions.get(id) else { return };
+        self.liveness.record_heartbeat(session.node, self.now.mono_ms);
+        if is_planted(Planted::LeaseUnconfirmed) {
+            return self.renew_lease(id, beat, effects);
+        }
+        self.reads.beats.push((id, beat));
+    }
+
+    /// Renews a node's lease, unless one of its sandboxes is being rescheduled.
+    pub(super) fn renew_lease(
+        &self,
+        id: SessionId,
+        beat: v1::Heartbeat,
+        effects: &mut Vec<Effect>,
+    ) {
+        let session = self.sessions.get(id);
+        if session.is_none_or(|session| self.replacing.contains_key(&session.node)) {
+            return;
+        }
+        let answer =
+            v1::HeartbeatAnswer { sent_boottime_ms: beat.sent_boottime_ms, lease_ms: LEASE_MS };
+        effects.push(Effect::Directives(id, vec![directive(Directive::Heartbeat(answer))]));
+    }
+
+    pub(super) fn observed(
+        &mut self,
+        id: SessionId,
+        batch: v1::ObservedBatch,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(session) = self.sessions.get(id) else {
+            effects.push(must_reset(id, "this session is not registered"));
+            return;
+        };
+        let mut observed = batch.observed;
+        if self.cluster_version() < UNRESPONSIVE_GUESTS {
+            // Some members do not support this phase. If it persists, the next session reports it
+            // again.
+            observed.retain(|observed| !is_unresponsive(observed));
+        }
+        self.without_unsupported_jobs(session.node, &mut observed);
+        let (node_id, node_epoch) = (session.node.to_vec(), session.epoch);
+        let command = v1::ReportObservedCommand { node_id, node_epoch, observed };
+        let waiter = Waiter::Observed(id, batch.sequence);
+        self.pending.push((waiter, internal(What::ReportObserved(command))));
+    }
+
+    /// Proposes to adopt a sandbox whose record may have been lost in a recovery.
+    pub(super) fn adopt(&mut self, id: SessionId, mut sandbox: v1::ForgottenSandbox) {
+        let Some(session) = self.sessions.get(id) else { return };
+        let spec = sandbox.desired.as_mut().and_then(|desired| desired.spec.as_mut());
+        if spec.is_none_or(|spec| check_spec(spec).is_err()) {
+            return;
+        }
+        let (node_id, node_epoch) = (session.node.to_vec(), session.epoch);
+        if let Some(desired) = &sandbox.desired {
+            self.restore_owner(desired);
+        }
+        let command = v1::AdoptSandboxCommand { node_id, node_epoch, sandbox: Some(sandbox) };
+        self.pending.push((Waiter::Internal, internal(What::AdoptSandbox(command))));
+    }
+}

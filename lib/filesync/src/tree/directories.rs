@@ -1,0 +1,64 @@
+//! Creates, hides and removes directories for the stage, without following symlinks.
+
+use std::io;
+use std::os::fd::{BorrowedFd, OwnedFd};
+
+use rustix::fs::{self as sys, AtFlags, Mode, OFlags, ResolveFlags};
+use rustix::io::Errno;
+
+/// Maximum depth of a recursive removal; each level holds a descriptor.
+const DEPTH_MAX: usize = 512;
+
+pub(super) fn hide(directory: &OwnedFd) -> io::Result<()> {
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+    match sys::openat(directory, c".gitignore", flags, Mode::from_raw_mode(0o644)) {
+        Err(Errno::EXIST) => Ok(()),
+        rules => Ok(rustix::io::write(rules?, b"*\n").map(|_| ())?),
+    }
+}
+
+pub(super) fn open_own_directory(parent: BorrowedFd<'_>, name: &[u8]) -> io::Result<OwnedFd> {
+    match sys::mkdirat(parent, name, Mode::RWXU) {
+        Ok(()) | Err(Errno::EXIST) => {}
+        Err(error) => return Err(error.into()),
+    }
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    Ok(sys::openat(parent, name, flags, Mode::empty())?)
+}
+
+/// Removes a tree recursively without following symlinks.
+pub(super) fn remove_tree(parent: &OwnedFd, name: &[u8], depth: usize) -> io::Result<()> {
+    match sys::unlinkat(parent, name, AtFlags::empty()) {
+        Err(Errno::ISDIR | Errno::PERM) => {}
+        other => return Ok(other?),
+    }
+    if depth > DEPTH_MAX {
+        return Err(io::Error::other("a directory is nested too deeply to be removed"));
+    }
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let beneath = ResolveFlags::BENEATH | ResolveFlags::NO_XDEV;
+    let fd =
+        sys::openat2(parent, name, flags, Mode::empty(), beneath).map_err(|error| match error {
+            Errno::XDEV => io::Error::other("it contains a mount point"),
+            error => error.into(),
+        })?;
+    for item in sys::Dir::read_from(&fd)? {
+        let item = item?;
+        let inner = item.file_name().to_bytes();
+        if inner != b"." && inner != b".." {
+            remove_tree(&fd, inner, depth + 1)?;
+        }
+    }
+    Ok(sys::unlinkat(parent, name, AtFlags::REMOVEDIR)?)
+}
+
+/// Unlinks the files of a staging directory.
+pub(super) fn empty(fd: &OwnedFd) {
+    let Ok(listing) = sys::Dir::read_from(fd) else { return };
+    for item in listing.flatten() {
+        let name = item.file_name().to_bytes();
+        if name != b"." && name != b".." {
+            let _ = sys::unlinkat(fd, name, AtFlags::empty());
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! The simulated nodes' sessions with the control plane.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use towline_control_core::{Input, SessionId};
+use towline_node_core::{Assignment, Effect as NodeEffect, Input as NodeInput};
+use towline_proto::v1::{self, node_directive::Directive};
+
+use super::{Session, World, wrong};
+use crate::event::Event;
+
+impl World {
+    pub(super) fn connect(&mut self, node: usize, life: u64) {
+        let state = &self.nodes[node];
+        if state.life != life || state.session.is_some() {
+            return;
+        }
+        let member = self.rng.index(self.members.len());
+        if self.members[member].core.is_none() || self.nodes[node].cut_until > self.now {
+            self.queue.at(self.now + 200, Event::Connect { node, life });
+            return;
+        }
+        self.next_session += 1;
+        let session = self.next_session;
+        let register = self.nodes[node].register();
+        self.nodes[node].session = Some(session);
+        self.nodes[node].answered = self.now;
+        let at = self.now + self.rng.range(1, 20);
+        let open = Session {
+            node,
+            node_life: life,
+            member,
+            member_life: self.members[member].life,
+            up_at: at,
+            down_at: at,
+            up: VecDeque::from([Input::OpenSession(SessionId(session), register)]),
+            down: VecDeque::new(),
+        };
+        self.sessions.insert(session, open);
+        self.queue.at(at, Event::ToMember { session });
+    }
+
+    pub(super) fn send_to_member(&mut self, session: u64, input: Input) {
+        let at = self.now + self.rng.range(1, 20);
+        if let Some(open) = self.sessions.get_mut(&session) {
+            open.up_at = open.up_at.max(at).max(self.nodes[open.node].cut_until);
+            open.up.push_back(input);
+            self.queue.at(open.up_at, Event::ToMember { session });
+        }
+    }
+
+    pub(super) fn beat(&mut self, node: usize, life: u64) -> Result<(), String> {
+        if self.nodes[node].life != life {
+            return Ok(());
+        }
+        self.queue.at(self.now + 500, Event::Beat { node, life });
+        if let Some(session) = self.nodes[node].session {
+            if self.now - self.nodes[node].answered > self.nodes[node].session_timeout {
+                self.hang_up(node, session)?;
+            } else {
+                let sent = self.nodes[node].clock(self.now);
+                let sent_boottime_ms = u64::try_from(sent.as_millis()).unwrap_or(u64::MAX);
+                let beat = v1::Heartbeat { sent_boottime_ms, key_generation: 0 };
+                self.send_to_member(session, Input::Heartbeat(SessionId(session), beat));
+            }
+        }
+        self.node_input(node, NodeInput::Tick)
+    }
+
+    pub(super) fn directed(&mut self, session: u64) -> Result<(), String> {
+        let Some(open) = self.sessions.get_mut(&session) else { return Ok(()) };
+        let directives = open.down.pop_front().unwrap_or_default();
+        let (node, life) = (open.node, open.node_life);
+        if self.nodes[node].life != life || self.nodes[node].session != Some(session) {
+            return Ok(());
+        }
+        for directive in directives {
+            let input = match directive.directive {
+                Some(Directive::Registered(registered)) => NodeInput::Registered {
+                    session,
+                    node: registered.node_id.as_slice().try_into().map_err(wrong)?,
+                    forgotten: registered.forgotten,
+                },
+                Some(Directive::Desired(desired)) => {
+                    let placement = (desired.sandbox_id.clone(), desired.epoch);
+                    if *self.placed.entry(placement).or_insert(node) != node {
+                        return Err("a sandbox was placed twice in one epoch".to_owned());
+                    }
+                    if desired.desired() != v1::Desired::Deleted
+                        && !self.access.contains_key(&(desired.sandbox_id.clone(), node))
+                    {
+                        return Err("a sandbox reached its node before its access".to_owned());
+                    }
+                    let assignment = Box::new(Assignment::try_from(desired).map_err(wrong)?);
+                    NodeInput::Desired { session, assignment }
+                }
+                Some(Directive::Access(access)) => {
+                    self.access.insert((access.sandbox_id.clone(), node), access);
+                    continue;
+                }
+                Some(Directive::Bookmark(mark)) => {
+                    NodeInput::Bookmark { session, revision: mark.revision }
+                }
+                Some(Directive::ObservedAck(ack)) => {
+                    NodeInput::Acknowledged { session, sequence: ack.sequence }
+                }
+                Some(Directive::MustReset(_)) => return self.cut_session(session),
+                Some(Directive::Heartbeat(answer)) => {
+                    self.nodes[node].answered = answer.sent_boottime_ms;
+                    let until = answer.sent_boottime_ms + answer.lease_ms;
+                    NodeInput::Lease { session, until: Duration::from_millis(until) }
+                }
+                Some(Directive::ImageDuties(_) | Directive::ImageEvent(_)) => continue,
+                Some(Directive::HeldImages(_) | Directive::Revoked(_)) | None => continue,
+            };
+            self.node_input(node, input)?;
+        }
+        Ok(())
+    }
+
+    /// Closes an idle session on the node's side. The member notices once the node is reachable.
+    pub(super) fn hang_up(&mut self, node: usize, session: u64) -> Result<(), String> {
+        self.nodes[node].session = None;
+        let (life, reached) = (self.nodes[node].life, self.nodes[node].cut_until);
+        self.queue.at(reached.max(self.now + 10), Event::Cut { session });
+        self.queue.at(self.now + self.rng.range(20, 400), Event::Connect { node, life });
+        self.node_input(node, NodeInput::Disconnected { session })
+    }
+
+    pub(super) fn cut_session(&mut self, session: u64) -> Result<(), String> {
+        let Some(open) = self.sessions.remove(&session) else { return Ok(()) };
+        let close = Input::CloseSession(SessionId(session));
+        if self.members[open.member].life == open.member_life {
+            self.member_input(open.member, close)?;
+        }
+        let node = &mut self.nodes[open.node];
+        if node.life != open.node_life || node.session != Some(session) {
+            return Ok(());
+        }
+        node.session = None;
+        let again = self.now + self.rng.range(20, 400);
+        self.queue.at(again, Event::Connect { node: open.node, life: open.node_life });
+        self.node_input(open.node, NodeInput::Disconnected { session })
+    }
+
+    pub(super) fn node_input(&mut self, node: usize, input: NodeInput) -> Result<(), String> {
+        // Streams may be served before the node agent handles any input.
+        self.check_single(node)?;
+        let effects = self.nodes[node].step(self.now, input)?;
+        for effect in effects {
+            if let NodeEffect::Report { session, sequence, observed } = effect {
+                let batch = v1::ObservedBatch { sequence, observed };
+                self.send_to_member(session, Input::Observed(SessionId(session), batch));
+            } else if let NodeEffect::Offer { session, sandbox } = effect {
+                self.send_to_member(session, Input::Forgotten(SessionId(session), sandbox));
+            } else if let NodeEffect::RunJob { sandbox, run, job, is_started } = effect {
+                self.run_job(node, sandbox, run, &job, is_started)?;
+            } else if let Some(answer) = self.nodes[node].perform(effect) {
+                let at = self.now + self.rng.range(1, 60);
+                let life = self.nodes[node].life;
+                self.queue.at(at, Event::Done { node, life, input: Box::new(answer) });
+            }
+        }
+        self.nodes[node].check()?;
+        self.check_single(node)
+    }
+
+    /// Checks that no sandbox has observable effects on two nodes.
+    pub(super) fn check_single(&self, node: usize) -> Result<(), String> {
+        let acts = self.nodes[node].acting(self.now);
+        let others = self.nodes.iter().enumerate().filter(|(other, _)| *other != node);
+        for (_, other) in others {
+            if let Some(twice) = acts.intersection(&other.acting(self.now)).next() {
+                return Err(format!("{twice} runs on two nodes"));
+            }
+        }
+        Ok(())
+    }
+}
