@@ -1,5 +1,8 @@
 //! The sensors' programs. Each ignores the guest agent and the kernel's threads, which are outside the
 //! workload's pid namespace.
+//!
+//! The comment above each program shows it in C. There, `begin()` returns from the program if the
+//! current task is outside the workload, and otherwise writes the header of `record`.
 
 use std::io;
 
@@ -47,6 +50,13 @@ const FMODE_WRITE: i32 = 2;
 /// The size of `struct sockaddr_in6`.
 const ADDRESS_LEN: i32 = 28;
 
+/// ```c
+/// void fork(struct task_struct *parent, struct task_struct *child) {
+///     if (child != child->group_leader) return;
+///     begin();
+///     emit_value(FORK, workload_pid(child));
+/// }
+/// ```
 fn fork(it: &mut Builder<'_>) -> io::Result<()> {
     it.argument(A, 1);
     it.read(B, A, &["task_struct.group_leader"], 8)?;
@@ -59,6 +69,22 @@ fn fork(it: &mut Builder<'_>) -> io::Result<()> {
     Ok(())
 }
 
+/// ```c
+/// void exec(struct task_struct *task, pid_t old_pid, struct linux_binprm *binprm) {
+///     begin();
+///     char *start = current->mm->arg_start;
+///     char *end = current->mm->arg_end;
+///     record->value = end - start;
+///     for (int count = 0; count < ARGUMENT_RECORDS_MAX && end - start > 0; count++) {
+///         long length = min(end - start, DATA_MAX);
+///         bpf_probe_read_user(record->data, length, start);
+///         emit(ARGUMENTS, length);
+///         start += DATA_MAX;
+///     }
+///     emit_path(PATH, &current->fs->pwd);
+///     emit_path(EXEC, &binprm->file->f_path);
+/// }
+/// ```
 fn exec(it: &mut Builder<'_>) -> io::Result<()> {
     it.begin()?;
     it.read(B, TASK, &["task_struct.mm"], 8)?;
@@ -94,6 +120,13 @@ fn exec(it: &mut Builder<'_>) -> io::Result<()> {
     it.emit_path_in(Kind::Exec, A, &["file.f_path"])
 }
 
+/// ```c
+/// void exit(struct task_struct *task) {
+///     if (task->signal->live.counter != 0) return;
+///     begin();
+///     emit_value(EXIT, current->exit_code);
+/// }
+/// ```
 fn exit(it: &mut Builder<'_>) -> io::Result<()> {
     it.argument(A, 0);
     it.read(A, A, &["task_struct.signal"], 8)?;
@@ -106,6 +139,15 @@ fn exit(it: &mut Builder<'_>) -> io::Result<()> {
     Ok(())
 }
 
+/// ```c
+/// void open(struct file *file) {
+///     if (!(file->f_mode & FMODE_WRITE)) return;
+///     if (file->f_inode != file->f_path.dentry->d_inode) return;
+///     if (!S_ISREG(file->f_inode->i_mode)) return;
+///     begin();
+///     emit_path(WRITE, &file->f_path);
+/// }
+/// ```
 fn open(it: &mut Builder<'_>) -> io::Result<()> {
     it.argument(A, 0);
     it.read(B, A, &["file.f_mode"], 4)?;
@@ -122,6 +164,13 @@ fn open(it: &mut Builder<'_>) -> io::Result<()> {
     it.emit_path_in(Kind::Write, A, &["file.f_path"])
 }
 
+/// ```c
+/// void truncate(struct path *path, loff_t length, int result) {
+///     if (result != 0) return;
+///     begin();
+///     emit_path(WRITE, path);
+/// }
+/// ```
 fn truncate(it: &mut Builder<'_>) -> io::Result<()> {
     it.require_success();
     it.begin()?;
@@ -130,16 +179,37 @@ fn truncate(it: &mut Builder<'_>) -> io::Result<()> {
 }
 
 /// Reports a change whose directory is the argument with this index, and whose entry is the next.
+///
+/// ```c
+/// void change(struct path *directory, struct dentry *entry) {
+///     begin();
+///     emit_entry(kind, directory, entry);
+/// }
+/// ```
 fn change(it: &mut Builder<'_>, kind: Kind, directory: i16) -> io::Result<()> {
     it.begin()?;
     it.emit_entry(kind, directory)
 }
 
+/// ```c
+/// void rename(struct path *old_directory, struct dentry *old,
+///             struct path *new_directory, struct dentry *new) {
+///     begin();
+///     emit_entry(PATH, old_directory, old);
+///     emit_entry(RENAME, new_directory, new);
+/// }
+/// ```
 fn rename(it: &mut Builder<'_>) -> io::Result<()> {
     change(it, Kind::Path, 0)?;
     it.emit_entry(Kind::Rename, 2)
 }
 
+/// ```c
+/// void result(/* the function's arguments, */ int result) {
+///     begin();
+///     emit_value(RESULT, result);
+/// }
+/// ```
 fn result(it: &mut Builder<'_>) -> io::Result<()> {
     it.begin()?;
     it.returned(A);
@@ -147,6 +217,14 @@ fn result(it: &mut Builder<'_>) -> io::Result<()> {
     Ok(())
 }
 
+/// ```c
+/// void connect(struct socket *socket, struct sockaddr *address) {
+///     if (socket->type != SOCK_STREAM) return;
+///     begin();
+///     bpf_probe_read_kernel(record->data, ADDRESS_LEN, address);
+///     emit(CONNECT, ADDRESS_LEN);
+/// }
+/// ```
 fn connect(it: &mut Builder<'_>) -> io::Result<()> {
     it.argument(A, 0);
     it.read(A, A, &["socket.type"], 2)?;
@@ -161,6 +239,13 @@ fn connect(it: &mut Builder<'_>) -> io::Result<()> {
     Ok(())
 }
 
+/// ```c
+/// void listen(struct socket *socket, int backlog, int result) {
+///     if (result != 0) return;
+///     begin();
+///     emit_value(LISTEN, socket->sk->__sk_common.skc_num);
+/// }
+/// ```
 fn listen(it: &mut Builder<'_>) -> io::Result<()> {
     it.require_success();
     it.begin()?;
