@@ -94,7 +94,7 @@ fn prune(value: &mut Value, at: &str, remove: &[String], removed: &mut Vec<Strin
                 let path = if at.is_empty() { name.to_owned() } else { format!("{at}.{name}") };
                 let is_kept = is_shown
                     && !remove.contains(&path)
-                    && (value.is_boolean() || value.is_number() || !names_credential(key))
+                    && !is_credential(key, value)
                     && prune(value, &path, remove, removed);
                 if !is_kept {
                     removed.push(path);
@@ -107,14 +107,16 @@ fn prune(value: &mut Value, at: &str, remove: &[String], removed: &mut Vec<Strin
     }
 }
 
-/// Returns whether a key suggests a credential. A pattern, such as `*.env` in a rule, does not.
-fn names_credential(key: &str) -> bool {
+/// Returns whether a key suggests that its value is a credential. A pattern, such as `*.env` in a
+/// rule, does not. A number can be a password, but under a name such as `maxTokens` it is a count.
+fn is_credential(key: &str, value: &Value) -> bool {
     let name = key.to_ascii_lowercase().replace(['_', '-'], "");
-    !name.contains(['*', '/'])
+    !value.is_boolean()
+        && !name.contains(['*', '/'])
         && !name.starts_with('.')
         && !REFERENCES.contains(&name.as_str())
         && (WORDS.iter().any(|word| name.contains(word))
-            || ENDINGS.iter().any(|ending| name.ends_with(ending)))
+            || !value.is_number() && ENDINGS.iter().any(|ending| name.ends_with(ending)))
 }
 
 #[cfg(test)]
@@ -154,6 +156,14 @@ mod tests {
         let text = "z = 1 # x\n[p]\nenv_key = 'KEY'\nbearer_token = 'x'\nhttp_headers.a = 'x'\n";
         let (text, _) = redact("c.toml", text).unwrap();
         assert_eq!(text, "z = 1\n\n[p]\nenv_key = \"KEY\"\n");
+    }
+
+    #[test]
+    fn a_number_is_removed_if_its_key_names_a_password() {
+        let text = "password = 12345678\nmax_tokens = 5\nask_password = true\n";
+        let (text, removed) = redact("c.toml", text).unwrap();
+        assert!(!text.contains("12345678"));
+        assert_eq!(removed, ["password"]);
     }
 
     #[test]
