@@ -165,6 +165,16 @@ class Lifetimes(Case):
             self.text(gateway, "forge", "where")
         self.assertEqual(self.text(gateway, "web", "get", "https://www.corp.example"), "hello")
 
+    def test_a_changed_policy_stops_a_server_while_the_catalog_is_invalid(self):
+        policy = user().policy('[mcp]\nallow = ["forge"]')
+        gateway = self.gateway("--policy", policy)
+        self.text(gateway, "forge", "echo")
+        catalog = user().root / "config/towline/mcp-catalog.toml"
+        self.addCleanup(catalog.write_text, catalog.read_text())
+        catalog.write_text("[")
+        user().policy('[egress]\nallow = ["*"]', policy)
+        wait_for("the removal of the server", lambda: not servers())
+
     def test_a_ceiling_binds_the_user_and_every_server(self):
         ceiling = '[mcp]\ndeny = ["tiny"]\n[egress]\ndeny = ["api.forge.example"]'
         user().tow("policy", "ceiling", "set", "-", input=ceiling)

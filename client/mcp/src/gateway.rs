@@ -231,7 +231,9 @@ impl<H: GatewayHost> Gateway<'_, H> {
                 Err(GatewayError::CallerRemoved) => None,
                 Err(_) => continue,
             };
-            let Ok(catalog) = self.catalog() else { continue };
+            // While the file is invalid, its last valid version applies.
+            let catalog = self.catalog().ok().or_else(|| self.catalog.borrow().clone());
+            let Some(catalog) = catalog else { continue };
             for (name, server) in self.servers.borrow().iter() {
                 let known = rights.as_ref().zip(catalog.entries.get(name));
                 let admitted = known.map(|(rights, entry)| rights.admit(name, entry, None));
