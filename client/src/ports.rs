@@ -13,12 +13,9 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use towline_daemon::client::{DaemonClient, Lease, OpenError};
 pub use towline_daemon::port_label as inside;
-use towline_proto::frame::FrameKind;
 use towline_proto::ids::SandboxId;
-use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{self, ListPorts, PortMapping, PublishPorts, PublishedPort};
 use towline_sdk::human;
-use towline_sdk::transport::OpenedStream;
 
 #[doc(hidden)]
 pub use crate::compat::ports::*;
@@ -275,14 +272,10 @@ impl AutoPublisher {
     }
 
     async fn follow(&mut self, guest: &Guest<'_>, env: &Env) -> anyhow::Result<()> {
-        let open = Kind::PortList(v1::PortListOpen { follow: true });
-        let OpenedStream { sandbox_id, mut reader, writer: _held } =
-            guest.open(open).await.map_err(open_failed)?;
-        let sandbox = sandbox_id.context("the daemon did not return a sandbox id")?;
+        let mut watch = towline_sdk::ports::watch(guest).await?;
+        let sandbox = watch.sandbox_id().context("the daemon did not return a sandbox id")?;
         loop {
-            let frame = reader.next().await?.context("the port list stream ended")?;
-            anyhow::ensure!(frame.is(FrameKind::PortList), "expected a port list frame");
-            let ports = frame.decode::<v1::PortList>()?.ports.into_iter().map(|port| port.port);
+            let ports = watch.next().await?.into_iter().map(|listener| listener.port);
             self.publish(ports.collect(), guest, sandbox, env).await?;
             // Rate-limit updates, however often the guest sends them.
             tokio::time::sleep(UPDATE_INTERVAL).await;

@@ -6,6 +6,7 @@
 mod dockerfile;
 pub(crate) mod migration;
 mod patterns;
+mod variables;
 
 use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStrExt as _;
@@ -190,6 +191,11 @@ impl Inputs {
     /// Returns the images that the Dockerfile names.
     pub(crate) fn images(&self) -> impl Iterator<Item = &str> {
         self.references.images.iter().map(String::as_str)
+    }
+
+    /// Returns the names of images, as written, whose variables could not be replaced.
+    pub(crate) fn unresolved_images(&self) -> impl Iterator<Item = &str> {
+        self.references.unresolved.iter().map(String::as_str)
     }
 
     /// Hashes the recipe, the digests of its base images and the files that it copies. Blocks.

@@ -135,10 +135,7 @@ pub async fn resume(
         let text = format!("sandbox {name} is not paused: it is {}", json::phase(&sandbox));
         return Err(Failure::new(text).hint(format!("`tow start {name}`")).into());
     }
-    if towline_sdk::feed::paused_by_rule(&sandbox).is_some() {
-        cluster.set_desired(&sandbox, Desired::Paused).await?;
-    }
-    let resuming = cluster.set_desired(&sandbox, Desired::Running).await?;
+    let resuming = cluster.start_or_resume(&sandbox).await?;
     wait_running(cluster, &resuming, printer).await
 }
 

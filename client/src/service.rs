@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use tokio::time::{Instant, sleep};
-use towline_proto::frame::FrameKind;
-use towline_proto::v1::{self, stream_open::Kind};
+use towline_proto::v1::{self};
 use towline_sdk::exec::{self, ExitStatus};
 use towline_sdk::removal::Intent;
 use towline_sdk::{ErrorKind, Reason, human, ids, logs};
@@ -19,7 +18,7 @@ use crate::env::Env;
 use crate::error::Failure;
 use crate::images::pull;
 use crate::sandbox;
-use crate::tunnel::guest::{Guest, open_failed};
+use crate::tunnel::guest::Guest;
 pub use plan::ServiceConfig;
 pub(crate) use plan::short_name;
 
@@ -177,11 +176,12 @@ async fn until_ready(cluster: &Cluster, service: v1::Sandbox, env: &Env) -> anyh
 }
 
 async fn is_ready(guest: &Guest<'_>, spec: &v1::ServiceSpec) -> anyhow::Result<bool> {
-    let open = Kind::PortList(v1::PortListOpen { follow: false });
-    let mut stream = guest.open(open).await.map_err(open_failed)?;
-    let frame = stream.reader.next().await?.filter(|frame| frame.is(FrameKind::PortList));
-    let list: v1::PortList = frame.context("the service did not list its ports")?.decode()?;
-    if !spec.ports.iter().all(|port| list.ports.iter().any(|it| it.port == *port)) {
+    let listeners = match towline_sdk::ports::listening(guest).await {
+        // The caller's deadline decides when a slow service has failed.
+        Err(error) if error.kind() == ErrorKind::TimedOut => return Ok(false),
+        listeners => listeners?,
+    };
+    if !spec.ports.iter().all(|port| listeners.iter().any(|listener| listener.port == *port)) {
         return Ok(false);
     }
     if spec.ports != [u32::from(plan::POSTGRES_PORT)] {

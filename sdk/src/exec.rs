@@ -19,7 +19,7 @@ use towline_proto::limits::DATA_CHUNK_MAX;
 use towline_proto::v1::{self, StreamErrorCode, stream_open::Kind};
 use towline_streams::FrameWriter;
 
-pub use background::{follow, start_detached};
+pub use background::{Ended, follow, run_until, start_detached};
 pub use protocol::{Event, ExecClient, ExecMode, Outgoing, ProtocolError, Stream};
 
 use crate::network::ReconnectBackoff;

@@ -7,6 +7,7 @@
 
 mod attestations;
 pub mod export;
+mod image_name;
 pub mod import;
 mod names;
 pub mod scan;
@@ -20,6 +21,7 @@ use crate::transport::{Transport, receive};
 use crate::{Progress, Result};
 
 pub use attestations::{attest_image, read_attestation, verify_image, verify_remote_image};
+pub use image_name::ImageName;
 
 /// The result of saving a sandbox.
 #[derive(Debug)]

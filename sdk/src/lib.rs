@@ -26,6 +26,7 @@ pub mod images;
 pub mod login;
 pub mod logs;
 pub mod network;
+pub mod ports;
 pub mod processes;
 mod progress;
 mod queue;

@@ -243,6 +243,16 @@ impl Client {
         self.request_state(sandbox, desired, 0).await
     }
 
+    /// Requests that a sandbox runs. Unlike [`Self::set_desired`], this also resumes one that a
+    /// policy's rule has paused.
+    pub async fn start_or_resume(&self, sandbox: &v1::Sandbox) -> Result<v1::Sandbox> {
+        // Such a sandbox stays paused until its desired state changes.
+        if crate::feed::paused_by_rule(sandbox).is_some() {
+            self.set_desired(sandbox, Desired::Paused).await?;
+        }
+        self.set_desired(sandbox, Desired::Running).await
+    }
+
     /// Like [`Self::set_desired`], but fails with [`ErrorKind::SandboxChanged`] if anybody has requested
     /// another state since the record was read.
     pub async fn set_desired_if_unchanged(

@@ -123,6 +123,19 @@ class Tools(Case):
         embedded().tow("apply", changed, cwd=self.folder)
         self.assertEqual((self.folder / "notes.txt").read_text(), "one\ntwo\n")
 
+    def test_a_result_says_why_changes_did_not_reach_the_folder(self):
+        name = unique()
+        embedded().tow("create", "--name", name, *embedded().flags(), cwd=self.folder)
+        server = self.serve("--sandbox", name)
+        self.assertNotIn("not_synced", server.call("sandbox_exec", sandbox=name, command="echo two >notes.txt"))
+        held = server.call("sandbox_exec", sandbox=name, command="echo '# edit' >towline.toml")
+        self.assertIn("towline.toml", " ".join(held["not_synced"]))
+        self.assertTrue(server.call("sandbox_exec", sandbox=name, command="true")["not_synced"])
+        embedded().tow("sync", "pause", cwd=self.folder)
+        paused = server.call("sandbox_write", sandbox=name, path="notes.txt", content="three")
+        self.assertIn("tow sync resume", paused["not_synced"][0])
+        self.assertEqual((self.folder / "notes.txt").read_text(), "two\n")
+
     def test_an_agent_has_only_the_rights_that_it_was_given(self):
         other, given = embedded().create(), embedded().create()
         policy = embedded().policy('[egress]\nallow = ["*.corp.example"]\n[files]\nhide = [".env"]\n')

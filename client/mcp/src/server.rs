@@ -34,6 +34,8 @@ use crate::output::Outputs;
 /// machine that was turned off.
 const LEASE_S: u64 = 3600;
 const RENEW_INTERVAL: Duration = Duration::from_secs(600);
+/// Maximum number of sync problems in a result.
+const NOT_SYNCED_MAX: usize = 20;
 
 /// The operations of the server that involve the user's machine.
 pub trait Workspace: Host {
@@ -52,6 +54,15 @@ pub trait Workspace: Host {
         sandbox: &v1::Sandbox,
         work: impl Future<Output = T>,
     ) -> impl Future<Output = Result<T, HostError>>;
+
+    /// Like [`Self::synced`], and also reports the changes that did not reach the folder.
+    fn synced_with_report<T>(
+        &self,
+        sandbox: &v1::Sandbox,
+        work: impl Future<Output = T>,
+    ) -> impl Future<Output = Result<Synced<T>, HostError>> {
+        async { Ok(Synced::new(self.synced(sandbox, work).await?, Vec::new())) }
+    }
 
     /// Returns the variables that each command of the sandbox gets.
     fn variables(&self, sandbox: &v1::Sandbox) -> Vec<Vec<u8>>;
@@ -89,6 +100,24 @@ pub trait Workspace: Host {
         sandbox: &v1::Sandbox,
     ) -> impl Future<Output = Result<Vec<Loss>, HostError>> {
         async { self.remove(sandbox).await.map(|()| Vec::new()) }
+    }
+}
+
+/// The result of work between two sync barriers.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Synced<T> {
+    /// The result of the work.
+    pub output: T,
+    /// The reasons why changes did not reach the folder. It is empty if all did.
+    pub not_synced: Vec<String>,
+}
+
+impl<T> Synced<T> {
+    /// Creates a result. Only the start of a long list of reasons is kept.
+    pub fn new(output: T, not_synced: Vec<String>) -> Self {
+        let reasons = not_synced.into_iter().take(NOT_SYNCED_MAX);
+        Self { output, not_synced: reasons.map(|reason| human::shortened(&reason, 500)).collect() }
     }
 }
 

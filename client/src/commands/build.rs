@@ -15,6 +15,7 @@ use clap::Args;
 use tokio::task::spawn_blocking;
 use towline_policy::Pattern;
 use towline_proto::v1;
+use towline_sdk::images::ImageName;
 
 use super::image::{check_name, names};
 use super::queue::WaitArgs;
@@ -110,6 +111,13 @@ impl<'a> Build<'a> {
         let rules = cluster.file_rules("", &like.policy).await?;
         let (owned, path) = (recipe.clone(), folder.path.clone());
         let inputs = spawn_blocking(move || owned.read(&path, &rules)).await??;
+        for word in inputs.unresolved_images().take(LISTED_MAX) {
+            env.printer.warning(format!(
+                "cannot tell which image `{}` names, so the builder pulls it and ignores the \
+                 project's image of that name; pass the name as a build argument",
+                towline_sdk::human::excerpt(word)
+            ));
+        }
         let images = names::list(cluster, false).await?;
         Ok(Self { folder, recipe, like, inputs, images, no_cache: false })
     }
@@ -118,7 +126,7 @@ impl<'a> Build<'a> {
     pub(super) fn bases(&self) -> impl Iterator<Item = (String, &v1::Image)> {
         // An archive cannot give an image a registry's digest, so the builder pulls those itself.
         let named = self.inputs.images().filter(|name| !name.contains('@'));
-        named.filter_map(|name| Some((with_tag(name), find(&self.images, name)?)))
+        named.filter_map(|name| Some((ImageName::new(name).to_string(), find(&self.images, name)?)))
     }
 
     /// Builds the image into a node's store. No name changes until the caller names the result.
@@ -144,17 +152,9 @@ impl<'a> Build<'a> {
     }
 }
 
-/// Appends `:latest` to a name without a tag.
-fn with_tag(name: &str) -> String {
-    match name.rsplit('/').next().is_some_and(|last| last.contains(':')) {
-        true => name.to_owned(),
-        false => format!("{name}:latest"),
-    }
-}
-
 /// Returns the image of this name, preferring the project's own to a shared one.
 fn find<'a>(images: &'a [v1::Image], name: &str) -> Option<&'a v1::Image> {
-    let same = images.iter().filter(|image| with_tag(&image.name) == with_tag(name));
+    let same = images.iter().filter(|image| ImageName::new(&image.name) == ImageName::new(name));
     same.min_by_key(|image| (image.project.is_empty(), image.name != name))
 }
 

@@ -4,12 +4,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use anyhow::Context as _;
 use clap::Args;
 use serde::Serialize;
-use towline_proto::frame::FrameKind;
 use towline_proto::ids::SandboxId;
-use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{self, ListPorts, ListeningPort, Phase, PortMapping, PublishedPort};
 use towline_sdk::human;
 
@@ -130,22 +127,8 @@ async fn all(cluster: &Cluster, env: &Env) -> Outcome {
 
 /// Queries the guest agent for listening ports.
 async fn listening(guest: &Guest<'_>) -> anyhow::Result<Vec<ListeningPort>> {
-    let query = async {
-        let open =
-            guest.open(Kind::PortList(v1::PortListOpen::default())).await.map_err(open_failed)?;
-        let mut reader = open.reader;
-        reader.next().await.context("reading the sandbox's listening ports")
-    };
-    let late = || Failure::new("timed out reading the sandbox's listening ports");
-    let frame = tokio::time::timeout(LIST_TIMEOUT, query).await.map_err(|_| late())??;
-    match frame {
-        Some(frame) if frame.is(FrameKind::PortList) => Ok(frame.decode::<v1::PortList>()?.ports),
-        Some(frame) if frame.is(FrameKind::Error) => {
-            let error: v1::StreamError = frame.decode()?;
-            Err(Failure::new(human::printable(&error.message)).into())
-        }
-        _ => Err(Failure::new("the sandbox did not return its listening ports").into()),
-    }
+    let query = tokio::time::timeout(LIST_TIMEOUT, towline_sdk::ports::listening(guest)).await;
+    Ok(query.map_err(|_| Failure::new("timed out reading the sandbox's listening ports"))??)
 }
 
 /// A port number, and whether the protocol is UDP.

@@ -2,6 +2,7 @@
 
 use oci_spec::distribution::Reference;
 use towline_proto::v1::{self, image_ref::Source};
+use towline_sdk::images::ImageName;
 
 use super::names;
 use crate::cluster::Cluster;
@@ -31,9 +32,8 @@ pub(crate) async fn ensure(
 ) -> anyhow::Result<()> {
     let Some(name) = named(spec) else { return Ok(()) };
     let known = names::list(cluster, false).await?;
-    let latest = format!("{name}:latest");
     let is_known =
-        |image: &v1::Image| image.name == name || image.name == latest || image.digest == name;
+        |image: &v1::Image| ImageName::resolves_to(name, &image.name) || image.digest == name;
     // A bare digest names no registry. The control plane reports it as missing.
     if known.iter().any(is_known) || name.starts_with("sha256:") {
         return Ok(());

@@ -5,14 +5,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum length of a word after its variables are replaced.
-const WORD_MAX: usize = 4096;
+use super::variables::{Variables, WORD_MAX, expand};
 
 /// The external inputs of a Dockerfile.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct References {
     /// The images of `FROM`, `COPY --from` and `RUN --mount`.
     pub(super) images: BTreeSet<String>,
+    /// The names of images, as written, whose variables could not be replaced.
+    pub(super) unresolved: BTreeSet<String>,
     /// The patterns of the paths that are read from the context.
     pub(super) sources: Vec<String>,
 }
@@ -43,25 +44,31 @@ impl Instruction {
 }
 
 /// Returns the values of the arguments that are declared before the first stage.
-pub(super) fn globals(
-    all: &[Instruction],
-    args: &BTreeMap<String, String>,
-) -> BTreeMap<String, String> {
-    let mut globals = BTreeMap::new();
-    let declarations = all.iter().take_while(|it| it.verb != "FROM").filter(|it| it.verb == "ARG");
-    for word in declarations.flat_map(|it| it.words().1) {
-        let (name, default) = word.split_once('=').unwrap_or((word, ""));
-        let value = args.get(name).cloned().unwrap_or_else(|| expand(default, &globals));
+pub(super) fn globals(all: &[Instruction], args: &BTreeMap<String, String>) -> Variables {
+    let mut globals = Variables::new();
+    let preamble = all.iter().take_while(|instruction| instruction.verb != "FROM");
+    let declarations = preamble.filter(|instruction| instruction.verb == "ARG");
+    for word in declarations.flat_map(|instruction| instruction.words().1) {
+        let declaration = word.split_once('=');
+        let name = declaration.map_or(word, |(name, _)| name);
+        let value = match (args.get(name), declaration) {
+            (Some(value), _) => Some(value.clone()),
+            (None, Some((_, default))) => expand(default, &globals),
+            (None, None) => continue,
+        };
         globals.insert(name.to_owned(), value);
     }
     globals
 }
 
 pub(super) fn references(text: &str, args: &BTreeMap<String, String>) -> References {
-    let (mut found, all) = (References::default(), instructions(text));
-    let (mut stages, globals) = (BTreeSet::from(["scratch".to_owned()]), globals(&all, args));
+    let all = instructions(text);
+    let globals = globals(&all, args);
+    let mut stages = BTreeSet::from(["scratch".to_owned()]);
+    let mut found = References::default();
     for instruction in &all {
-        let ((flags, words), mut images) = (instruction.words(), Vec::new());
+        let (flags, words) = instruction.words();
+        let mut images = Vec::new();
         match instruction.verb.as_str() {
             "FROM" => images.extend(words.first().copied()),
             "COPY" | "ADD" => match instruction.flag("--from=") {
@@ -83,8 +90,13 @@ pub(super) fn references(text: &str, args: &BTreeMap<String, String>) -> Referen
             }
             _ => {}
         }
-        let images = images.into_iter().map(|image| expand(image, &globals));
-        found.images.extend(images.filter(|it| !stages.contains(&it.to_ascii_lowercase())));
+        for word in images {
+            match expand(word, &globals) {
+                Some(image) if stages.contains(&image.to_ascii_lowercase()) => {}
+                Some(image) => _ = found.images.insert(image),
+                None => _ = found.unresolved.insert(word.to_owned()),
+            }
+        }
         if instruction.verb == "FROM" {
             stages.extend(words.get(2).map(|name| name.to_ascii_lowercase()));
         }
@@ -156,28 +168,12 @@ fn source(path: &str) -> String {
     if is_plain { path } else { "." }.to_owned()
 }
 
-/// Replaces `$NAME`, `${NAME}` and `${NAME:-DEFAULT}`, and removes quotes.
-pub(super) fn expand(word: &str, values: &BTreeMap<String, String>) -> String {
-    let word = word.replace(['"', '\''], "");
-    let (mut text, mut rest) = (String::new(), word.as_str());
-    while let Some((before, after)) = rest.split_once('$').filter(|_| text.len() < WORD_MAX) {
-        let end = after.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-        let braced = after.strip_prefix('{').and_then(|it| it.split_once('}'));
-        let (variable, tail) = braced.unwrap_or_else(|| after.split_at(end.unwrap_or(after.len())));
-        let (name, default) = variable.split_once(":-").unwrap_or((variable, ""));
-        let value = values.get(name).filter(|it| !it.is_empty()).map_or(default, String::as_str);
-        text.extend([before, value]);
-        rest = tail;
-    }
-    (text + rest).chars().take(WORD_MAX).collect()
-}
-
 /// Fuzz entry point: scans arbitrary bytes as a Dockerfile.
 pub fn fuzz(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let args = BTreeMap::from([("TAG".to_owned(), "$TAG ${".to_owned())]);
     for image in references(&text, &args).images {
-        assert!(image.chars().count() <= WORD_MAX);
+        assert!(image.len() <= WORD_MAX);
     }
     for instruction in instructions(&text) {
         assert!((1..=instruction.last_line).contains(&instruction.line));
@@ -198,6 +194,15 @@ mod tests {
         let found = references(text, &[("TAG".into(), "2".into())].into());
         assert_eq!(Vec::from_iter(found.images), ["base:2", "other:3", "third"]);
         assert!(found.sources.is_empty());
+    }
+
+    #[test]
+    fn an_argument_without_a_value_is_unset_and_an_unknown_one_is_reported() {
+        let text =
+            "ARG R B\nARG SHORT=${R%.*}\nFROM ${R:+$R/}app:1\nFROM ${B-app:2}\nFROM $SHORT\n";
+        let found = references(text, &[("R".into(), "a.example".into())].into());
+        assert_eq!(Vec::from_iter(found.images), ["a.example/app:1", "app:2"]);
+        assert_eq!(Vec::from_iter(found.unresolved), ["$SHORT"]);
     }
 
     #[test]

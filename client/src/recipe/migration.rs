@@ -63,7 +63,7 @@ impl Migration {
             let (from, rest) = (&stages[index][0], &stages[index][1..]);
             steps.splice(0..0, rest.iter().cloned());
             let word = *from.words().1.first().ok_or("a FROM instruction has no image")?;
-            let image = dockerfile::expand(word, &globals);
+            let image = super::variables::expand(word, &globals).unwrap_or_else(|| word.to_owned());
             match named(&stages[..index], &image) {
                 Some(parent) => index = parent,
                 None => {

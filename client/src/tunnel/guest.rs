@@ -10,7 +10,6 @@ use std::time::Duration;
 use tokio::sync::OnceCell;
 use towline_daemon::client::{DaemonClient, OpenError};
 use towline_daemon::runtime_dir::RuntimeDir;
-use towline_proto::frame::FrameKind;
 use towline_proto::ids::{ExecId, SandboxId};
 use towline_proto::v1::{self, Desired, Phase, StreamErrorCode, stream_open::Kind};
 use towline_sdk::human;
@@ -259,9 +258,7 @@ impl Dialer for Guest<'_> {
 
     async fn probe(&self) -> bool {
         // Every version of the guest agent supports this request, and it has no side effects.
-        let open = Kind::PortList(v1::PortListOpen { follow: false });
-        let Ok(mut opened) = self.open(open).await else { return false };
-        matches!(opened.reader.next().await, Ok(Some(frame)) if frame.is(FrameKind::PortList))
+        Box::pin(towline_sdk::ports::listening(self)).await.is_ok()
     }
 
     fn notice(&self, text: &str) {

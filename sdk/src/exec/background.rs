@@ -1,9 +1,9 @@
-//! Commands that outlive a call: starting one in the background, and following or killing it later.
+//! Commands that may outlive a call: starting one in the background, following it, and killing it.
 
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use towline_proto::ids::ExecId;
 use towline_proto::v1::{self, stream_open::Kind};
 
@@ -13,6 +13,8 @@ use crate::{Result, ids};
 
 /// Timeout for a command to start. The guest may first have to fetch it from the local image.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
+/// Timeout for a killed command's exit status.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 const OPERATION: &str = "start of the command";
 
 /// Starts a command without input. The sandbox keeps its output for [`follow`].
@@ -49,4 +51,35 @@ pub async fn follow(
         never = kill => never,
     };
     Ok(exec.client.exit().and_then(|exit| exit.status.clone()).unwrap_or_default())
+}
+
+/// The end of [`run_until`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Ended {
+    /// The exit status. It is `None` if the command was killed, and has not exited in 10 seconds.
+    pub status: Option<v1::ExitStatus>,
+    /// Whether the command was still running at its deadline.
+    pub was_killed: bool,
+}
+
+/// Runs a command with streamed input and output, and kills its process group if `deadline`, such
+/// as a `tokio::time::sleep`, completes first.
+pub async fn run_until(
+    sandbox: &impl Transport,
+    command: v1::ExecStart,
+    io: (impl AsyncRead + Unpin, impl AsyncWrite + Unpin, impl AsyncWrite + Unpin),
+    deadline: impl Future<Output = ()>,
+) -> Result<Ended> {
+    let client = ExecClient::new(ids::exec_id().to_vec(), ExecMode::Start(command));
+    let kill = Notify::new();
+    let mut following = Box::pin(follow(sandbox, client, io, kill.notified()));
+    tokio::select! {
+        status = &mut following => Ok(Ended { status: Some(status?), was_killed: false }),
+        () = deadline => {
+            kill.notify_one();
+            let status = tokio::time::timeout(KILL_TIMEOUT, following).await.ok().transpose()?;
+            Ok(Ended { status, was_killed: true })
+        }
+    }
 }

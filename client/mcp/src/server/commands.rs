@@ -9,13 +9,12 @@ use std::time::Duration;
 use tokio::io::{AsyncWrite, empty, sink};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use towline_proto::frame::FrameKind;
 use towline_proto::ids::ExecId;
-use towline_proto::v1::{self, exit_status::How, stream_open::Kind};
+use towline_proto::v1::{self, exit_status::How};
 use towline_sdk::exec::{self, ExecClient, ExecMode};
 use towline_sdk::transport::Transport;
 use towline_sdk::user::UserSpec;
-use towline_sdk::{ErrorKind, feed, human, ids};
+use towline_sdk::{ErrorKind, feed, human, ports};
 
 use super::error::{Error, within};
 use super::results::{self, Awaited, Blocked};
@@ -61,19 +60,11 @@ pub(super) async fn run(
     stdin: &[u8],
     stop: impl Future<Output = ()>,
 ) -> Result<Finished, Error> {
-    let (mut finished, kill) = (Finished::default(), CancellationToken::new());
-    let client = ExecClient::new(ids::exec_id().to_vec(), ExecMode::Start(start));
-    let io = (stdin, finished.stdout.clone(), finished.stderr.clone());
-    let mut following = Box::pin(exec::follow(transport, client, io, kill.cancelled()));
-    finished.status = tokio::select! {
-        status = &mut following => Some(status?),
-        () = stop => {
-            kill.cancel();
-            finished.was_killed = true;
-            timeout(KILL_TIMEOUT, following).await.ok().transpose()?
-        }
-    };
-    Ok(finished)
+    let stdout = Capture::default();
+    let stderr = Capture::default();
+    let io = (stdin, stdout.clone(), stderr.clone());
+    let ended = exec::run_until(transport, start, io, stop).await?;
+    Ok(Finished { status: ended.status, stdout, stderr, was_killed: ended.was_killed })
 }
 
 impl<W: Workspace> Server<W> {
@@ -102,11 +93,13 @@ impl<W: Workspace> Server<W> {
             let stdin = request.stdin.as_deref().unwrap_or_default().as_bytes();
             Ok((run(&transport, start, stdin, stop).await?, None))
         });
-        let (finished, exec_id) = Box::pin(self.workspace.synced(&found, work)).await??;
+        let synced = Box::pin(self.workspace.synced_with_report(&found, work)).await?;
+        let (finished, exec_id) = synced.output?;
         if cancelled.is_cancelled() {
             return Err(Error::Cancelled);
         }
-        let output = self.output(&finished, self.blocked(&found, &transport).await);
+        let output =
+            self.output(&finished, self.blocked(&found, &transport).await, synced.not_synced);
         Ok(results::Exec { output, timed_out: finished.was_killed, exec_id })
     }
 
@@ -139,10 +132,12 @@ impl<W: Workspace> Server<W> {
                 listens = listening(&transport, request.port) => (listens?, None),
             })
         });
-        let (event, status) = Box::pin(self.workspace.synced(&found, work)).await??;
+        let synced = Box::pin(self.workspace.synced_with_report(&found, work)).await?;
+        let (event, status) = synced.output?;
         finished.status = status;
         let event = if seen.is_cancelled() { Awaited::Text } else { event };
-        let output = self.output(&finished, self.blocked(&found, &transport).await);
+        let output =
+            self.output(&finished, self.blocked(&found, &transport).await, synced.not_synced);
         Ok(results::Wait { event, output })
     }
 
@@ -156,7 +151,12 @@ impl<W: Workspace> Server<W> {
         Ok(())
     }
 
-    fn output(&self, finished: &Finished, blocked: Vec<Blocked>) -> results::Output {
+    fn output(
+        &self,
+        finished: &Finished,
+        blocked: Vec<Blocked>,
+        not_synced: Vec<String>,
+    ) -> results::Output {
         let (stdout, stderr) = self.outputs.cap_both(&finished.stdout, &finished.stderr);
         let reason = finished.status.as_ref().map(|status| human::excerpt(&status.reason));
         results::Output {
@@ -167,6 +167,7 @@ impl<W: Workspace> Server<W> {
             stdout_uri: stdout.uri,
             stderr_uri: stderr.uri,
             blocked,
+            not_synced,
         }
     }
 
@@ -239,18 +240,9 @@ fn attach(exec_id: &str, as_owner: bool) -> Result<ExecClient, Error> {
 /// Waits until a process listens on a port. Without a port, never returns.
 async fn listening(transport: &impl Transport, port: Option<u16>) -> Result<Awaited, Error> {
     let Some(port) = port else { return pending().await };
-    let open = Kind::PortList(v1::PortListOpen { follow: true });
-    let mut stream = transport.open_stream(open).await?;
-    while let Ok(Some(frame)) = stream.reader.next().await
-        && frame.is(FrameKind::PortList)
-    {
-        let list: v1::PortList = frame.decode().map_err(towline_sdk::Error::from)?;
-        if list.ports.iter().any(|it| it.port == u32::from(port)) {
-            return Ok(Awaited::Port);
-        }
-    }
-    let text = "lost the connection to the sandbox; repeat the call";
-    Err(towline_sdk::Error::new(ErrorKind::Disconnected, text).into())
+    let mut watch = ports::watch(transport).await?;
+    while !watch.next().await?.iter().any(|listener| listener.port == u32::from(port)) {}
+    Ok(Awaited::Port)
 }
 
 /// A writer that captures a stream, and cancels `seen` once the stream contains `text`.

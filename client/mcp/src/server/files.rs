@@ -14,7 +14,7 @@ use super::commands::run;
 use super::error::Error;
 use super::results::{self, ChangedFile};
 use super::tools::{self, Encoding};
-use super::{Server, Workspace};
+use super::{Server, Synced, Workspace};
 use crate::output::{self, INLINE_MAX, URI_PREFIX};
 
 const FILE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -49,7 +49,7 @@ impl<W: Workspace> Server<W> {
         // One more byte shows whether the file goes on. The size of a file in /proc does not.
         let (first, count) = (offset.saturating_add(1), INLINE_MAX + 1);
         let arguments = [&path[..], &first.to_string(), &count.to_string()];
-        let printed = self.script(&sandbox, ("read", READ_SCRIPT), &arguments, &[]).await?;
+        let printed = self.script(&sandbox, ("read", READ_SCRIPT), &arguments, &[]).await?.output;
         let mut parts = printed.splitn(2, |&byte| byte == b'\n');
         let size = parts.next().and_then(|line| str::from_utf8(line).ok()?.parse().ok());
         let bytes = parts.next().unwrap_or_default();
@@ -66,8 +66,9 @@ impl<W: Workspace> Server<W> {
                 .map_err(|_| Error::Invalid("`content` is not base64"))?,
         };
         let arguments = [&request.path[..], &request.append.to_string()];
-        self.script(&request.sandbox, ("write", WRITE_SCRIPT), &arguments, &content).await?;
-        Ok(results::Write { bytes: content.len() as u64 })
+        let synced =
+            self.script(&request.sandbox, ("write", WRITE_SCRIPT), &arguments, &content).await?;
+        Ok(results::Write { bytes: content.len() as u64, not_synced: synced.not_synced })
     }
 
     /// Runs a script whose first argument is a path, and returns its output.
@@ -77,7 +78,7 @@ impl<W: Workspace> Server<W> {
         (verb, script): (&'static str, &str),
         arguments: &[&str],
         stdin: &[u8],
-    ) -> Result<Vec<u8>, Error> {
+    ) -> Result<Synced<Vec<u8>>, Error> {
         let path = arguments[0];
         if path.is_empty() || path.len() > PATH_MAX || path.contains('\0') {
             return Err(Error::Invalid("`path` is empty, too long, or contains a NUL byte"));
@@ -86,9 +87,10 @@ impl<W: Workspace> Server<W> {
         let transport = self.workspace.connect(&found).await?;
         let start = exec::command(["/bin/sh", "-c", script, "sh"].iter().chain(arguments).copied());
         let work = Box::pin(run(&transport, start, stdin, tokio::time::sleep(FILE_TIMEOUT)));
-        let finished = Box::pin(self.workspace.synced(&found, work)).await??;
+        let synced = Box::pin(self.workspace.synced_with_report(&found, work)).await?;
+        let finished = synced.output?;
         let cause = match finished.exit_code() {
-            Some(0) => return Ok(finished.stdout.bytes()),
+            Some(0) => return Ok(Synced::new(finished.stdout.bytes(), synced.not_synced)),
             _ if finished.was_killed => "timed out".to_owned(),
             _ => human::excerpt(String::from_utf8_lossy(&finished.stderr.bytes()).trim()),
         };

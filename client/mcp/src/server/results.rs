@@ -63,6 +63,9 @@ pub(super) struct Output {
     /// The sandbox's connections that were blocked since the previous result.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub blocked: Vec<Blocked>,
+    /// The reasons why changes in the sandbox did not reach the user's folder.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub not_synced: Vec<String>,
 }
 
 #[derive(Debug, Serialize, JsonSchema)]
@@ -109,6 +112,9 @@ pub(super) struct Read {
 pub(super) struct Write {
     /// The number of bytes written.
     pub bytes: u64,
+    /// The reasons why changes in the sandbox did not reach the user's folder.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub not_synced: Vec<String>,
 }
 
 /// A file that differs from the project folder or the image.

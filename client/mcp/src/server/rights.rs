@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use towline_proto::v1::{self, image_ref::Source};
 use towline_sdk::human;
+use towline_sdk::images::ImageName;
 
 use super::error::{Error, within};
 use super::tools::Create;
@@ -79,7 +80,7 @@ impl Rights {
 }
 
 fn has_name(image: &v1::Image, name: &str) -> bool {
-    image.name == name || image.name.strip_suffix(":latest") == Some(name)
+    ImageName::resolves_to(name, &image.name)
 }
 
 /// Returns the full name under which an agent may save an image. `saved` are its earlier names.
@@ -89,16 +90,16 @@ pub(super) fn image_name(
     saved: &BTreeSet<String>,
 ) -> Result<String, Error> {
     let short = wanted.strip_prefix(SAVED_PREFIX).unwrap_or(wanted);
-    let (name, tag) = short.split_once(':').unwrap_or((short, "latest"));
+    let short = ImageName::new(short);
     let is_part = |part: &str| {
         !part.is_empty() && part.bytes().all(|it| it.is_ascii_lowercase() || it.is_ascii_digit())
     };
     let is_word = |it: &str| it.len() <= IMAGE_WORD_MAX && it.split(['-', '_', '.']).all(is_part);
-    if !is_word(name) || !is_word(tag) {
+    if !is_word(short.repository()) || !is_word(short.tag()) {
         return Err(Error::Invalid("`name` is NAME or NAME:TAG in lower case, such as web-deps:2"));
     }
-    let full = format!("{SAVED_PREFIX}{name}:{tag}");
-    let is_same = |it: &v1::Image| it.name == full || format!("{}:latest", it.name) == full;
+    let full = format!("{SAVED_PREFIX}{short}");
+    let is_same = |image: &v1::Image| ImageName::new(&image.name) == ImageName::new(&full);
     if saved.contains(&full) {
         Ok(full)
     } else if images.iter().any(is_same) {

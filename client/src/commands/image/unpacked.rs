@@ -9,6 +9,7 @@ use tokio::task::spawn_blocking;
 use towline_harden::needs::Missing;
 use towline_images::rootfs::{Files, Image, Layer, Layout};
 use towline_proto::v1;
+use towline_sdk::images::ImageName;
 use towline_sdk::images::export::Destination;
 use towline_sdk::{config, env_vars, human};
 
@@ -91,7 +92,7 @@ pub(super) fn find<'a>(images: &'a [v1::Image], name: &str) -> anyhow::Result<&'
         return Err(failure.hint("name an image that `tow image ls` lists").into());
     }
     super::pick(images, name)
-        .or_else(|error| super::pick(images, &format!("{name}:latest")).or(Err(error)))
+        .or_else(|error| super::pick(images, &ImageName::new(name).to_string()).or(Err(error)))
 }
 
 /// Prints the requirements that a new base lacks.

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 
 use anyhow::Context as _;
 use towline_mcp::host::{Host, HostError};
-use towline_mcp::server::{Blocked, ChangedFile, Workspace};
+use towline_mcp::server::{Blocked, ChangedFile, Synced, Workspace};
 use towline_proto::v1;
 use towline_sdk::{Client, human};
 
@@ -85,6 +85,17 @@ impl TowWorkspace<'_> {
     }
 }
 
+/// Returns the messages of a barrier that left changes behind.
+fn problems(synced: v1::FolderSynced) -> Vec<String> {
+    let outcome = sync::outcome(&synced);
+    if !synced.only_there && outcome.unsynced == 0 && outcome.conflicts == 0 {
+        return Vec::new();
+    }
+    // A barrier does not repeat the messages of an earlier one.
+    let summary = "some changes exist only in the sandbox; `tow sync status` lists them".to_owned();
+    [vec![summary], synced.lines].concat()
+}
+
 /// Runs work whose errors are meant for a tool's result.
 fn explained<T>(
     work: impl Future<Output = anyhow::Result<T>>,
@@ -156,14 +167,33 @@ impl Workspace for TowWorkspace<'_> {
         sandbox: &v1::Sandbox,
         work: impl Future<Output = T>,
     ) -> Result<T, HostError> {
-        let Some(Project { folder, .. }) = self.project_of(sandbox) else { return Ok(work.await) };
-        let (guest, env) = (self.connect(sandbox).await?, self.env);
-        let _lease = explained(sync::before(&guest, sandbox, folder, env)).await?;
-        let done = work.await;
-        if let Err(error) = Box::pin(sync::after(&guest, sandbox, folder, env)).await {
-            env.printer.warning(format!("not all changes were synced: {error:#}"));
-        }
-        Ok(done)
+        Ok(self.synced_with_report(sandbox, work).await?.output)
+    }
+
+    async fn synced_with_report<T>(
+        &self,
+        sandbox: &v1::Sandbox,
+        work: impl Future<Output = T>,
+    ) -> Result<Synced<T>, HostError> {
+        let Some(Project { folder, .. }) = self.project_of(sandbox) else {
+            return Ok(Synced::new(work.await, Vec::new()));
+        };
+        let guest = self.connect(sandbox).await?;
+        let _lease = explained(sync::before(&guest, sandbox, folder, self.env)).await?;
+        let output = work.await;
+        let not_synced = match Box::pin(sync::final_barrier(&guest, sandbox, folder, self.env))
+            .await
+        {
+            Ok(Some(synced)) => problems(synced),
+            // A private folder is never synced back.
+            Ok(None) if sync::fork::is_fork(sandbox) => Vec::new(),
+            Ok(None) => vec!["sync is paused; the user resumes it with `tow sync resume`".into()],
+            Err(error) => {
+                self.env.printer.warning(format!("not all changes were synced: {error:#}"));
+                vec![format!("the sync failed: {error:#}")]
+            }
+        };
+        Ok(Synced::new(output, not_synced))
     }
 
     fn variables(&self, sandbox: &v1::Sandbox) -> Vec<Vec<u8>> {

@@ -9,10 +9,10 @@ use axum::Json;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWrite;
-use tokio::sync::mpsc;
-use towline_sdk::Reason;
-use towline_sdk::exec::{self, Control, ExitStatus};
+use tokio::time::sleep;
+use towline_proto::v1::exit_status::How;
 use towline_sdk::transport::DirectTransport;
+use towline_sdk::{Reason, exec};
 use utoipa_axum::routes;
 
 use super::Routes;
@@ -24,9 +24,6 @@ use crate::openapi as doc;
 const OUTPUT_MAX: usize = 256 << 10;
 const TIMEOUT_DEFAULT_S: u64 = 60;
 const TIMEOUT_MAX_S: u64 = 600;
-/// Time for a command to exit after it was killed.
-const KILL_TIMEOUT: Duration = Duration::from_secs(10);
-const SIGKILL: i32 = 9;
 
 pub(super) fn router() -> Routes {
     Routes::new().routes(routes!(exec_command))
@@ -114,32 +111,17 @@ async fn run(
     argv: Vec<String>,
     timeout: Duration,
 ) -> Result<ExecResult, ApiError> {
-    let (mut stdout, mut stderr) = (Head::default(), Head::default());
-    let (control, controls) = mpsc::channel(1);
-    let (command, stdin) = (exec::command(argv), tokio::io::empty());
-    let running = Box::pin(exec::run_controlled(
-        &transport,
-        command,
-        stdin,
-        &mut stdout,
-        &mut stderr,
-        controls,
-    ));
-    let killing = async {
-        tokio::time::sleep(timeout).await;
-        let _ = control.send(Control::Signal(SIGKILL)).await;
-        tokio::time::sleep(KILL_TIMEOUT).await;
-    };
-    let status = tokio::select! {
-        status = running => status?,
-        () = killing => {
+    let mut stdout = Head::default();
+    let mut stderr = Head::default();
+    let io = (tokio::io::empty(), &mut stdout, &mut stderr);
+    let ended = exec::run_until(&transport, exec::command(argv), io, sleep(timeout)).await?;
+    let (code, signal) = match ended.status.and_then(|status| status.how) {
+        Some(How::Code(code)) => (Some(code), None),
+        Some(How::Signal(signal)) => (None, Some(signal)),
+        None => {
             let message = "the command timed out, and did not exit when it was killed";
             return Err(ApiError::new(Reason::OutcomeUnknown, message));
         }
-    };
-    let (code, signal) = match status {
-        ExitStatus::Code(code) => (Some(code), None),
-        ExitStatus::Signal(signal) => (None, Some(signal)),
     };
     Ok(ExecResult {
         code,

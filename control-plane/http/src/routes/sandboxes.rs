@@ -286,14 +286,9 @@ async fn delete_sandbox(
 /// Starts a stopped sandbox, or resumes a paused one.
 #[utoipa::path(post, path = "/sandboxes/{sandbox}/start", tag = "Sandboxes", params(SandboxPath),
     responses((status = 200, description = "The sandbox.", body = doc::Sandbox)))]
-async fn start_sandbox(found: Found) -> Reply<SandboxItem> {
-    let Found(user, sandbox) = &found;
-    // A sandbox that a policy's rule has paused stays so until its desired state changes.
-    let is_paused = towline_sdk::sandboxes::phase(sandbox) == Phase::Paused;
-    if is_paused && sandbox.desired() == Desired::Running {
-        user.client.set_desired(sandbox, Desired::Paused).await?;
-    }
-    set_desired(found, Desired::Running).await
+async fn start_sandbox(Found(user, sandbox): Found) -> Reply<SandboxItem> {
+    let starting = user.client.start_or_resume(&sandbox).await?;
+    SandboxItem::reply(&user, &starting).await
 }
 
 /// Stops a sandbox, and keeps its disk.
