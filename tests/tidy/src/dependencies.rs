@@ -104,6 +104,11 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         &["towline-sdk", "towline-streams", "towline-filesync", "towline-policy", "towline-proto"],
     ),
     ("towline-mcp", "client/mcp", &["towline-sdk", "towline-policy", "towline-proto"]),
+    (
+        "towline-supply-chain",
+        "client/supply-chain",
+        &["towline-attest", "towline-sdk", "towline-policy", "towline-proto"],
+    ),
     ("towline-ssh", "client/ssh", &["towline-sdk", "towline-proto"]),
     (
         "towline-daemon",
@@ -133,6 +138,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
             "towline-sync",
             "towline-mcp",
             "towline-ssh",
+            "towline-supply-chain",
             "towline-sdk",
             "towline-link",
             "towline-rpc",
@@ -163,6 +169,22 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
     ("towline-benches", "benches", &["*"]),
     ("towline-bench-policy", "benches/policy", &["towline-policy", "towline-proto"]),
 ];
+
+/// Each top-level folder of the product, and the other folders whose crates it may depend on.
+pub const FOLDERS: &[(&str, &[&str])] = &[
+    ("proto", &["lib"]),
+    ("lib", &["proto"]),
+    ("sdk", &["lib", "proto"]),
+    ("control-plane", &["sdk", "lib", "proto"]),
+    ("node-agent", &["lib", "proto"]),
+    ("client", &["sdk", "lib", "proto"]),
+    ("terraform", &["sdk", "lib", "proto"]),
+];
+
+/// Libraries that return typed results, and leave arguments, output and error reports to a program.
+pub const LIBRARIES: &[&str] = &["towline-sdk", "towline-harden", "towline-supply-chain"];
+/// The crates that those libraries may not depend on directly.
+pub const FORBIDDEN_IN_LIBRARIES: &[&str] = &["anyhow", "clap", "indicatif"];
 
 /// Crates that decide, and what they must not know, however indirectly.
 pub const SANS_IO: &[&str] =

@@ -10,6 +10,7 @@ use towline_proto::v1;
 use towline_sdk::config::EMBEDDED;
 use towline_sdk::human;
 use towline_sdk::images::scan;
+use towline_supply_chain::scan::describe_stale;
 
 use super::scan::on_scanning_node;
 use crate::cluster::{Cluster, Start};
@@ -91,11 +92,6 @@ pub(super) async fn current(cluster: &Cluster) -> anyhow::Result<(v1::ScanDataba
     let status = cluster.scan_database().await?;
     let missing = || Failure::new("the cluster has no vulnerability database").hint(IMPORT_HINT);
     Ok((status.database.ok_or_else(missing)?, status.stale))
-}
-
-pub(super) fn describe_stale(database: &v1::ScanDatabase) -> String {
-    let age = human::age(database.built_ms);
-    format!("the vulnerability database is stale: it was built {age} ago")
 }
 
 async fn import(args: &DatabaseImportArgs, env: &Env) -> Outcome {

@@ -4,10 +4,7 @@
 //! the cluster's record of the image.
 
 mod output;
-mod sarif;
-mod vex;
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use anyhow::Context as _;
@@ -15,13 +12,16 @@ use clap::{Args, ValueEnum};
 use towline_proto::v1::{self, VulnerabilitySeverity};
 use towline_sdk::images::scan;
 use towline_sdk::{ErrorKind, human};
+use towline_supply_chain::sarif;
+use towline_supply_chain::scan::{Scan, describe_stale};
+use towline_supply_chain::vex::{self, Vex};
 
 use super::database;
 use crate::cluster::Cluster;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
+use crate::input;
 use crate::tunnel::guest::Guest;
-use vex::{Statement, Vex};
 
 /// Arguments of `tow image scan`.
 #[derive(Debug, Args)]
@@ -90,58 +90,29 @@ impl Threshold {
     }
 }
 
-/// A scan with everything that is known about its findings.
-#[derive(Debug)]
-struct Scan<'a> {
-    image: &'a v1::Image,
-    scanned: &'a v1::Scanned,
-    database: &'a v1::ScanDatabase,
-    stale: bool,
-    findings: Vec<Finding<'a>>,
-}
-
-#[derive(Debug)]
-struct Finding<'a> {
-    found: &'a v1::ScanMatch,
-    /// The control plane's record, which has the deadline. It keeps only the most severe findings.
-    recorded: Option<&'a v1::ImageFinding>,
-    suppressed_by: Option<&'a Statement>,
-}
-
-impl Scan<'_> {
-    /// Iterates over the findings that no VEX statement suppresses.
-    fn open(&self) -> impl Iterator<Item = &Finding<'_>> {
-        self.findings.iter().filter(|finding| finding.suppressed_by.is_none())
+fn read_vex(paths: &[PathBuf]) -> Result<Vex, Failure> {
+    let mut vex = Vex::default();
+    for path in paths {
+        let shown = human::printable(&path.to_string_lossy());
+        let text = input::read(path, vex::DOCUMENT_MAX)
+            .map_err(|error| Failure::usage(format!("could not read `{shown}`")).because(error))?;
+        vex.add(&text).map_err(|error| {
+            let reason = human::excerpt(&error.to_string());
+            Failure::usage(format!("`{shown}` is not valid OpenVEX: {reason}"))
+                .hint("use OpenVEX 0.2 in JSON; CSAF and CycloneDX VEX are not supported")
+        })?;
     }
-
-    /// Returns the reasons why the image may have vulnerabilities that the scan cannot show.
-    fn warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::new();
-        if self.stale {
-            warnings.push(database::describe_stale(self.database));
-        }
-        if self.scanned.packages == 0 {
-            warnings.push("no packages were recognised, so nothing was checked".into());
-        }
-        if self.scanned.unmatched_packages > 0 {
-            warnings.push(format!(
-                "{} of the packages were not checked: the image has no /etc/os-release that names \
-                 their distribution",
-                self.scanned.unmatched_packages
-            ));
-        }
-        warnings
-    }
+    Ok(vex)
 }
 
 pub(super) async fn run(args: ScanArgs, env: &Env) -> Outcome {
-    let vex = Vex::read(&args.vex)?;
+    let vex = read_vex(&args.vex)?;
     let (cluster, images) = super::list(env).await?;
     let image = super::pick(&images, &args.image)?;
     let (current, stale) = database::current(&cluster).await?;
     if stale && !args.allow_stale {
         let hint = format!("{}. --allow-stale scans with this one", database::IMPORT_HINT);
-        return Err(Failure::new(database::describe_stale(&current)).hint(hint).into());
+        return Err(Failure::new(describe_stale(&current)).hint(hint).into());
     }
     let name = human::printable(&image.name);
     let progress = env.printer.progress(format!("scanning {name}"));
@@ -153,16 +124,10 @@ pub(super) async fn run(args: ScanArgs, env: &Env) -> Outcome {
     let record = cluster.image_trust(&image.digest).await?.image.and_then(|image| image.scan);
     drop(progress);
 
-    let recorded = record.iter().flat_map(|record| &record.findings);
-    let recorded: BTreeMap<_, _> = recorded.map(|it| ((&it.id, &it.package), it)).collect();
-    let findings = report.matches.iter().map(|found| Finding {
-        found,
-        recorded: recorded.get(&(&found.id, &found.package)).copied(),
-        suppressed_by: vex.suppressing(image, found),
-    });
-    let database = report.scanned.database.as_ref().unwrap_or(&current);
-    let scan =
-        Scan { image, scanned: &report.scanned, database, stale, findings: findings.collect() };
+    let recorded = record.map(|record| record.findings).unwrap_or_default();
+    let mut scan = Scan::new(image, &report.scanned, &current);
+    scan.is_stale = stale;
+    scan.add_findings(&report.matches, &recorded, &vex);
     match args.format {
         _ if args.json() => env.printer.view(&output::view(&scan))?,
         Format::Sarif => env.printer.answer(serde_json::to_string_pretty(&sarif::log(&scan))?)?,
@@ -178,7 +143,7 @@ pub(super) async fn run(args: ScanArgs, env: &Env) -> Outcome {
         env.printer.note("no VEX statement suppresses a finding of this image");
     }
     let Some(threshold) = args.fail_on.map(Threshold::severity) else { return Ok(Exit::OK) };
-    match scan.open().filter(|finding| finding.found.severity() >= threshold).count() {
+    match scan.count_at_least(threshold) {
         0 => Ok(Exit::OK),
         count => {
             env.printer

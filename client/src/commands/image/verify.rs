@@ -4,10 +4,11 @@ use std::path::PathBuf;
 
 use clap::Args;
 use serde::Serialize;
-use towline_attest::{PublicKey, predicate};
+use towline_attest::PublicKey;
 use towline_proto::v1::{self, AttestationVerdict, CheckedAttestation};
 use towline_sdk::human;
 use towline_sdk::images::{verify_image, verify_remote_image};
+use towline_supply_chain::verify::{self, Requirement, Unverified, kind};
 
 use super::{describe, list, on_node_with_image, pick, pull, short};
 use crate::cluster::{Cluster, Start};
@@ -52,6 +53,15 @@ pub enum Required {
     Provenance,
 }
 
+impl Required {
+    fn requirement(self) -> Requirement {
+        match self {
+            Self::Sbom => Requirement::Sbom,
+            Self::Provenance => Requirement::Provenance,
+        }
+    }
+}
+
 pub(super) async fn run(args: VerifyArgs, env: &Env) -> Outcome {
     let keys = args.key.iter().map(|path| {
         let invalid =
@@ -75,11 +85,13 @@ pub(super) async fn run(args: VerifyArgs, env: &Env) -> Outcome {
         .await?
     };
     drop(progress);
-    let problem = problem(&verified.attestations, &args.require);
-    print(&args.name, &verified, problem.as_ref().map(|(why, _)| &why[..]), env)?;
+    let required: Vec<_> = args.require.iter().map(|kind| kind.requirement()).collect();
+    let problem = verify::check(&verified.attestations, &required).err();
+    print(&args.name, &verified, problem.as_ref().map(ToString::to_string).as_deref(), env)?;
     match problem {
-        Some((why, hint)) => {
-            Err(Failure::new(format!("{name} is not verified: {why}")).hint(hint).into())
+        Some(problem) => {
+            let failure = Failure::new(format!("{name} is not verified: {problem}"));
+            Err(failure.hint(next_step(&problem)).into())
         }
         None => {
             env.printer.hint(format!("{name} is verified: {}", human::printable(&verified.digest)));
@@ -120,40 +132,13 @@ async fn remote(
     Ok(verified)
 }
 
-/// Returns the reason why an image is not verified, with the next step.
-fn problem(
-    checked: &[CheckedAttestation],
-    required: &[Required],
-) -> Option<(String, &'static str)> {
-    let with = |verdict| checked.iter().filter(move |it| it.verdict() == verdict);
-    if let Some(invalid) = with(AttestationVerdict::Invalid).next() {
-        let why =
-            format!("its {} is invalid: {}", kind(invalid), human::printable(&invalid.problem));
-        return Some((why, "do not use this copy; get the image from its publisher again"));
-    }
-    if with(AttestationVerdict::Valid).next().is_none() {
-        let (why, hint) = if checked.is_empty() {
-            ("it has no signature", "`tow image attest` signs an image that you trust")
-        } else if with(AttestationVerdict::RetiredKey).next().is_some() {
-            ("its key was retired", "`tow image attest --resign` signs it with the current key")
-        } else {
-            ("no trusted key has signed it", "`--key FILE` trusts its signer's public key")
-        };
-        return Some((why.to_owned(), hint));
-    }
-    let has =
-        |is: fn(&str) -> bool| with(AttestationVerdict::Valid).any(|it| is(&it.predicate_type));
-    let missing = required.iter().find_map(|required| match required {
-        Required::Sbom => (!has(predicate::is_sbom)).then_some("SBOM"),
-        Required::Provenance => (!has(|it| it == predicate::PROVENANCE)).then_some("provenance"),
-    });
-    missing.map(|what| (format!("it has no valid {what}"), "`tow image attest` attaches one"))
-}
-
-fn kind(checked: &CheckedAttestation) -> String {
-    match checked.predicate_type.as_str() {
-        "" => "attestation".to_owned(),
-        predicate_type => human::printable(predicate::name(predicate_type)),
+fn next_step(problem: &Unverified) -> &'static str {
+    match problem {
+        Unverified::Unsigned => "`tow image attest` signs an image that you trust",
+        Unverified::RetiredKey => "`tow image attest --resign` signs it with the current key",
+        Unverified::UnknownKey => "`--key FILE` trusts its signer's public key",
+        Unverified::Missing(_) => "`tow image attest` attaches one",
+        _ => "do not use this copy; get the image from its publisher again",
     }
 }
 
@@ -206,32 +191,4 @@ fn print(
         vec![kind(it), human::printable(&key), verdict(it).to_owned()]
     }));
     human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))
-}
-
-#[cfg(test)]
-mod tests {
-    use AttestationVerdict::{Invalid, RetiredKey, UnknownKey, Valid};
-
-    use super::*;
-
-    fn passes(all: &[(&str, AttestationVerdict)], required: &[Required]) -> bool {
-        let checked = all.iter().map(|&(predicate_type, verdict)| CheckedAttestation {
-            predicate_type: predicate_type.into(),
-            verdict: verdict.into(),
-            ..Default::default()
-        });
-        problem(&checked.collect::<Vec<_>>(), required).is_none()
-    }
-
-    #[test]
-    fn an_image_needs_one_valid_attestation_and_no_invalid_one() {
-        let signed = (predicate::SIGNATURE, Valid);
-        assert!(passes(&[signed, (predicate::SPDX, UnknownKey)], &[]));
-        assert!(!passes(&[signed, (predicate::SPDX, UnknownKey)], &[Required::Sbom]));
-        assert!(passes(&[(predicate::SPDX, Valid)], &[Required::Sbom]));
-        assert!(!passes(&[signed], &[Required::Provenance]));
-        assert!(!passes(&[signed, ("", Invalid)], &[]));
-        assert!(!passes(&[(predicate::SIGNATURE, RetiredKey)], &[]));
-        assert!(!passes(&[], &[]));
-    }
 }

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 
 use serde_json::Value;
-use towline_tidy::dependencies::{FORBIDDEN_IN_SANS_IO, SANS_IO, TABLE};
+use towline_tidy::dependencies::{
+    FOLDERS, FORBIDDEN_IN_LIBRARIES, FORBIDDEN_IN_SANS_IO, LIBRARIES, SANS_IO, TABLE,
+};
 use towline_tidy::workspace_root;
 
 fn metadata() -> Value {
@@ -49,6 +51,37 @@ fn crates_have_only_allowed_dependencies() {
     }
     let table: BTreeSet<_> = TABLE.iter().map(|row| row.0).collect();
     assert_eq!(seen, table, "the table names crates that do not exist");
+}
+
+#[test]
+fn the_table_lets_no_program_import_another() {
+    let top_folder = |name: &str| {
+        let (_, folder, _) = TABLE.iter().find(|row| row.0 == name).expect("a crate of the table");
+        folder.split('/').next().expect("a folder")
+    };
+    for (name, _, allowed) in TABLE {
+        let own = top_folder(name);
+        let Some((_, others)) = FOLDERS.iter().find(|(folder, _)| *folder == own) else {
+            assert!(["tests", "benches", "packaging"].contains(&own), "add `{own}` to FOLDERS");
+            continue;
+        };
+        for dependency in *allowed {
+            let folder = top_folder(dependency);
+            assert!(folder == own || others.contains(&folder), "{name} may not use {dependency}");
+        }
+    }
+}
+
+#[test]
+fn libraries_leave_arguments_and_error_reports_to_programs() {
+    let metadata = metadata();
+    for library in LIBRARIES {
+        let package = packages(&metadata).find(|package| name(package) == *library);
+        let all = package.expect("the crate exists")["dependencies"].as_array().expect("a list");
+        for other in all.iter().filter(|dependency| dependency["kind"].is_null()).map(name) {
+            assert!(!FORBIDDEN_IN_LIBRARIES.contains(&other), "{library} may not use {other}");
+        }
+    }
 }
 
 /// Returns the names of `root` and all crates that it depends on, dev-dependencies aside.

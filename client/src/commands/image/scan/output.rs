@@ -3,9 +3,9 @@
 use serde::Serialize;
 use towline_policy::severity_name;
 use towline_sdk::human;
+use towline_supply_chain::scan::{Finding, Scan};
+use towline_supply_chain::vex::Statement;
 
-use super::vex::Statement;
-use super::{Finding, Scan};
 use crate::commands::image::database::DatabaseView;
 
 #[derive(Debug, Serialize)]
@@ -59,7 +59,7 @@ pub(super) fn view<'a>(scan: &Scan<'a>) -> ScanView<'a> {
     ScanView {
         image: &scan.image.name,
         digest: &scan.image.digest,
-        database: DatabaseView::new(scan.database, scan.stale),
+        database: DatabaseView::new(scan.database, scan.is_stale),
         syft_version: &scan.scanned.syft_version,
         grype_version: &scan.scanned.grype_version,
         distribution: given(&scan.scanned.distribution),
@@ -157,9 +157,8 @@ mod tests {
         let (image, database) = Default::default();
         let clean = |stale, packages, unmatched_packages| {
             let scanned = v1::Scanned { packages, unmatched_packages, ..Default::default() };
-            let findings = Vec::new();
-            let scan =
-                Scan { image: &image, scanned: &scanned, database: &database, stale, findings };
+            let mut scan = Scan::new(&image, &scanned, &database);
+            scan.is_stale = stale;
             summary(&scan).contains("0 findings")
         };
         assert!(clean(false, 5, 0));

@@ -2,19 +2,21 @@
 
 use std::collections::BTreeMap;
 
+use jiff::Timestamp;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 use towline_policy::severity_name;
 use towline_proto::v1::{self, VulnerabilitySeverity};
 
-use super::{Finding, Scan};
-use crate::output::time;
+use crate::scan::{Finding, Scan};
 
 /// The characters that are escaped in the path of a URI.
 const ESCAPED: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'/').remove(b'.').remove(b'-').remove(b'_').remove(b'~');
 
-pub(super) fn log(scan: &Scan<'_>) -> Value {
+/// Returns the log of a scan, in which suppressed findings are marked as such.
+pub fn log(scan: &Scan<'_>) -> Value {
+    let built = Timestamp::from_millisecond(scan.database.built_ms.try_into().unwrap_or(i64::MAX));
     let mut rules = BTreeMap::new();
     for finding in &scan.findings {
         rules.entry(&finding.found.id).or_insert_with(|| rule(finding.found));
@@ -45,7 +47,7 @@ pub(super) fn log(scan: &Scan<'_>) -> Value {
             "properties": {
                 "image": scan.image.name,
                 "digest": scan.image.digest,
-                "databaseBuilt": time::rfc3339(scan.database.built_ms),
+                "databaseBuilt": format!("{:.3}", built.unwrap_or(Timestamp::MAX)),
             },
         }],
     })

@@ -4,24 +4,23 @@
 //! counts.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 
 use jiff::Timestamp;
-use percent_encoding::percent_decode_str;
+use packageurl::PackageUrl;
 use serde::Deserialize;
 use towline_proto::v1;
 use towline_sdk::human;
 
-use crate::error::Failure;
-use crate::input;
+use crate::purl;
 
 /// Maximum size of a document.
-const DOCUMENT_MAX: usize = 16 << 20;
+pub const DOCUMENT_MAX: usize = 16 << 20;
 
-/// The statements of all documents, oldest first, by upper-case vulnerability id.
+/// The statements of any number of documents.
 #[derive(Debug, Default)]
-pub(super) struct Vex {
+pub struct Vex {
     statements: Vec<Statement>,
+    /// The indices of the statements, by upper-case vulnerability id.
     by_id: BTreeMap<String, Vec<usize>>,
 }
 
@@ -31,14 +30,18 @@ struct Document {
     statements: Vec<Statement>,
 }
 
+/// A statement about one vulnerability.
 #[derive(Debug, Deserialize)]
-pub(super) struct Statement {
+pub struct Statement {
     vulnerability: Vulnerability,
     products: Vec<Component>,
     status: Status,
     justification: Option<String>,
     impact_statement: Option<String>,
     timestamp: Option<String>,
+    /// The statement's timestamp, or else its document's.
+    #[serde(skip)]
+    time: Option<Timestamp>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -67,84 +70,68 @@ struct Component {
     subcomponents: Vec<Component>,
 }
 
-/// A package URL, decoded.
-#[derive(Debug)]
-struct Purl {
-    /// The type, namespace and name.
-    name: String,
-    version: Option<String>,
-    qualifiers: BTreeMap<String, String>,
+/// The reason why a text is not an OpenVEX document that can be applied.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum VexError {
+    /// The text exceeds [`DOCUMENT_MAX`].
+    #[error("it is larger than {}", human::bytes(DOCUMENT_MAX as u64))]
+    TooLarge,
+    /// The text is not JSON, or lacks a field.
+    #[error(transparent)]
+    Syntax(#[from] serde_json::Error),
+    /// The `not_affected` statement about this vulnerability gives no reason.
+    #[error("{0} needs a `justification` or an `impact_statement`")]
+    Unjustified(String),
+    /// The statement about this vulnerability has an invalid time.
+    #[error("the `timestamp` of {0} is not in RFC 3339")]
+    Timestamp(String),
 }
 
 impl Vex {
-    pub(super) fn read(paths: &[PathBuf]) -> anyhow::Result<Self> {
-        let mut dated = Vec::new();
-        for path in paths {
-            let shown = human::printable(&path.to_string_lossy());
-            let unreadable =
-                |error| Failure::usage(format!("could not read `{shown}`")).because(error);
-            let text = input::read(path, DOCUMENT_MAX).map_err(unreadable)?;
-            dated.extend(parse(&text).map_err(|reason| {
-                Failure::usage(format!(
-                    "`{shown}` is not valid OpenVEX: {}",
-                    human::excerpt(&reason)
-                ))
-                .hint("use OpenVEX 0.2 in JSON; CSAF and CycloneDX VEX are not supported")
-            })?);
+    /// Adds the statements of an OpenVEX 0.2 document. An invalid one adds nothing.
+    pub fn add(&mut self, text: &str) -> Result<(), VexError> {
+        if text.len() > DOCUMENT_MAX {
+            return Err(VexError::TooLarge);
         }
-        Ok(Self::new(dated))
-    }
-
-    fn new(mut dated: Vec<(Option<Timestamp>, Statement)>) -> Self {
-        dated.sort_by_key(|(time, _)| *time);
-        let mut vex = Self::default();
-        for (index, (_, statement)) in dated.into_iter().enumerate() {
+        let Document { timestamp, mut statements } = serde_json::from_str(text)?;
+        for statement in &mut statements {
+            let name = &statement.vulnerability.name;
+            if statement.status == Status::NotAffected && statement.justification().is_empty() {
+                return Err(VexError::Unjustified(name.clone()));
+            }
+            let time = statement.timestamp.as_ref().or(timestamp.as_ref());
+            let time = time.map(|time| time.parse()).transpose();
+            statement.time = time.map_err(|_| VexError::Timestamp(name.clone()))?;
+        }
+        for statement in statements {
             let Vulnerability { name, aliases } = &statement.vulnerability;
             for id in aliases.iter().chain([name]) {
-                vex.by_id.entry(id.to_uppercase()).or_default().push(index);
+                self.by_id.entry(id.to_uppercase()).or_default().push(self.statements.len());
             }
-            vex.statements.push(statement);
+            self.statements.push(statement);
         }
-        vex
+        Ok(())
     }
 
     /// Returns the latest statement about a finding, if it says that the image is not vulnerable.
-    pub(super) fn suppressing(
+    pub(crate) fn suppressing(
         &self,
         image: &v1::Image,
         found: &v1::ScanMatch,
     ) -> Option<&Statement> {
         let ids = found.aliases.iter().chain([&found.id]);
         let candidates = ids.filter_map(|id| self.by_id.get(&id.to_uppercase())).flatten();
-        let latest =
-            candidates.filter(|index| self.statements[**index].covers(image, found)).max()?;
+        let covering = candidates.filter(|index| self.statements[**index].covers(image, found));
+        let latest = covering.max_by_key(|index| (self.statements[**index].time, **index))?;
         let latest = &self.statements[*latest];
         matches!(latest.status, Status::NotAffected | Status::Fixed).then_some(latest)
     }
 }
 
-/// Returns a document's statements with their times.
-fn parse(text: &str) -> Result<Vec<(Option<Timestamp>, Statement)>, String> {
-    if text.len() > DOCUMENT_MAX {
-        return Err(format!("it is larger than {}", human::bytes(DOCUMENT_MAX as u64)));
-    }
-    let Document { timestamp, statements } =
-        serde_json::from_str(text).map_err(|error| error.to_string())?;
-    let dated = statements.into_iter().map(|statement| {
-        let name = &statement.vulnerability.name;
-        if statement.status == Status::NotAffected && statement.justification().is_empty() {
-            return Err(format!("{name} needs a `justification` or an `impact_statement`"));
-        }
-        let time = statement.timestamp.as_ref().or(timestamp.as_ref());
-        let time = time.map(|time| time.parse::<Timestamp>()).transpose();
-        let time = time.map_err(|_| format!("the `timestamp` of {name} is not in RFC 3339"))?;
-        Ok((time, statement))
-    });
-    dated.collect()
-}
-
 impl Statement {
-    pub(super) fn status(&self) -> &'static str {
+    /// Returns the status as OpenVEX spells it.
+    pub fn status(&self) -> &'static str {
         match self.status {
             Status::NotAffected => "not_affected",
             Status::Affected => "affected",
@@ -153,16 +140,19 @@ impl Statement {
         }
     }
 
-    pub(super) fn justification(&self) -> &str {
+    /// Returns the justification, or else the impact statement.
+    pub fn justification(&self) -> &str {
         self.justification.as_ref().or(self.impact_statement.as_ref()).map_or("", String::as_str)
     }
 
     fn covers(&self, image: &v1::Image, found: &v1::ScanMatch) -> bool {
-        let purl = Purl::parse(&found.purl);
-        let is_package = |component: &Component| {
-            let mut patterns = component.ids().filter_map(Purl::parse);
-            purl.as_ref().is_some_and(|purl| patterns.any(|pattern| pattern.includes(purl)))
+        let package = found.purl.parse::<PackageUrl<'_>>().ok();
+        let names_it = |id: &str| match (id.parse(), &package) {
+            (Ok(pattern), Some(package)) => purl::names_package(&pattern, package),
+            // A scanner can report a URL that the specification does not allow.
+            _ => !id.is_empty() && id == found.purl,
         };
+        let is_package = |component: &Component| component.ids().any(names_it);
         self.products.iter().any(|product| {
             let parts = &product.subcomponents;
             (product.is_image(image) || is_package(product))
@@ -178,42 +168,11 @@ impl Component {
 
     fn is_image(&self, image: &v1::Image) -> bool {
         let hash = self.hashes.get("sha-256").map(|hex| format!("sha256:{hex}"));
-        let last = image.name.rsplit('/').next().unwrap_or_default();
-        let (name, tag) = last.split_once(':').unwrap_or((last, "latest"));
-        let names_it = |id: &str| match Purl::parse(id) {
-            Some(Purl { name: kind, version: Some(digest), .. }) => {
-                kind.starts_with("oci/") && digest == image.digest
-            }
-            Some(purl) => {
-                purl.name.strip_prefix("oci/") == Some(name)
-                    && purl.qualifiers.get("tag").is_none_or(|wanted| wanted == tag)
-            }
-            None => id == image.name || id.rsplit('@').next() == Some(image.digest.as_str()),
+        let names_it = |id: &str| match id.parse() {
+            Ok(pattern) => purl::names_image(&pattern, image),
+            Err(_) => id == image.name || id.rsplit('@').next() == Some(image.digest.as_str()),
         };
         hash.as_ref() == Some(&image.digest) || self.ids().any(names_it)
-    }
-}
-
-impl Purl {
-    fn parse(text: &str) -> Option<Self> {
-        let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
-        let text = text.strip_prefix("pkg:")?.split('#').next()?;
-        let (text, query) = text.split_once('?').unwrap_or((text, ""));
-        // An `@` before a `/` begins an npm scope.
-        let split = text.rsplit_once('@').filter(|(_, version)| !version.contains('/'));
-        let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
-        Some(Self {
-            name: decode(split.map_or(text, |(name, _)| name)).to_lowercase(),
-            version: split.map(|(_, version)| decode(version)),
-            qualifiers: pairs.map(|(key, value)| (key.to_lowercase(), decode(value))).collect(),
-        })
-    }
-
-    /// Returns whether `other` has this name, and any version and qualifiers that this one has.
-    fn includes(&self, other: &Self) -> bool {
-        self.name == other.name
-            && (self.version.is_none() || self.version == other.version)
-            && self.qualifiers.iter().all(|(key, value)| other.qualifiers.get(key) == Some(value))
     }
 }
 
@@ -225,7 +184,8 @@ mod tests {
 
     fn suppresses(statements: &[Value]) -> bool {
         let document = json!({"timestamp": "2030-01-02T00:00:00Z", "statements": statements});
-        let vex = Vex::new(parse(&document.to_string()).unwrap());
+        let mut vex = Vex::default();
+        vex.add(&document.to_string()).unwrap();
         let (name, digest) = ("team/web:2".into(), "sha256:ab".into());
         let found = v1::ScanMatch {
             id: "GHSA-abcd".into(),
@@ -273,6 +233,7 @@ mod tests {
     fn not_affected_needs_a_reason() {
         let mut statement = fixed(&json!({}));
         statement["status"] = json!("not_affected");
-        assert!(parse(&json!({"statements": [statement]}).to_string()).is_err());
+        let added = Vex::default().add(&json!({"statements": [statement]}).to_string());
+        assert!(matches!(added, Err(VexError::Unjustified(_))));
     }
 }
