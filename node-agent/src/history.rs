@@ -158,7 +158,7 @@ impl History {
                 };
                 let argv: Vec<_> = all.iter().take_while(fits).map(|it| text(it)).collect();
                 let (truncated, terminal) = (argv.len() < all.len(), start.terminal.is_some());
-                let (id, unix_ms) = (hex(exec_id), now_ms());
+                let (id, unix_ms) = (hex::encode(exec_id), now_ms());
                 self.add(Entry::Command(Command { id, unix_ms, argv, truncated, terminal }));
             }
             Kind::Copy(copy) if copy.direction() == CopyDirection::ToSandbox => {
@@ -176,7 +176,7 @@ impl History {
             None => return,
         };
         if exec_id.len() == ID_LEN {
-            self.add(Entry::Exited { id: hex(exec_id), code, signal });
+            self.add(Entry::Exited { id: hex::encode(exec_id), code, signal });
         }
     }
 
@@ -233,10 +233,6 @@ fn parse(file: &[u8]) -> Vec<Entry> {
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn now_ms() -> i64 {

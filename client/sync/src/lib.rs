@@ -129,7 +129,7 @@ const VOLUMES: &str = "volumes";
 
 /// Returns the state directory of a volume, given the sandbox's.
 pub fn volume_state(sandbox_state: &Path, volume_id: &[u8]) -> PathBuf {
-    let name: String = volume_id.iter().map(|byte| format!("{byte:02x}")).collect();
+    let name = hex::encode(volume_id);
     sandbox_state.join(VOLUMES).join(name)
 }
 

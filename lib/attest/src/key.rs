@@ -140,7 +140,7 @@ impl PublicKey {
 
 /// Formats a key's SHA-256 digest as its id.
 pub(crate) fn id_of(digest: &[u8]) -> String {
-    let hex: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
+    let hex = hex::encode(digest);
     format!("sha256:{hex}")
 }
 

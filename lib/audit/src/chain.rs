@@ -51,8 +51,7 @@ pub fn sha256(bytes: &[u8]) -> Vec<u8> {
 
 /// Encodes a hash, key or signature as lower-case hexadecimal.
 pub fn hex(bytes: &[u8]) -> String {
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
+    hex::encode(bytes)
 }
 
 /// Decodes hexadecimal text.

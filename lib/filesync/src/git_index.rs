@@ -79,7 +79,7 @@ impl Index {
         if id.iter().all(|byte| *byte == 0) {
             return Some(Self { entries: file.entries, id_size });
         }
-        let id: String = id.iter().map(|byte| format!("{byte:02x}")).collect();
+        let id = hex::encode(id);
         let shared = read_shared(&format!("sharedindex.{id}"))?;
         let shared = IndexFile::parse(&shared, file.id_size)?.entries;
         let deleted = bitmap(&mut link, shared.len())?;

@@ -23,7 +23,7 @@ impl Digest {
 
     /// Returns the 64 hexadecimal digits without the prefix.
     pub fn hex(&self) -> String {
-        self.0.iter().map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(self.0)
     }
 
     /// Parses 64 hexadecimal digits, as in the file names of an image layout.

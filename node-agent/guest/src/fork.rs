@@ -43,7 +43,7 @@ pub(crate) async fn become_clone(services: &Services, command: &Become) -> Resul
     set_clock(command.unix_ns)?;
     crate::events::become_clone();
     let hostname = checked_hostname(&command.hostname)?;
-    let fork = command.fork_id.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    let fork = hex::encode(&command.fork_id);
     let announced = format!("{fork} {}\n", command.sandbox_id.escape_default());
     services
         .execs

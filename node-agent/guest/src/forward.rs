@@ -137,7 +137,7 @@ impl StreamListener {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let run = rustix::fs::open(run, flags, Mode::empty())?;
         // Use a random name, because the forward's id is the client's secret.
-        let name = format!("ssh-{}", hex(&random::<8>()?));
+        let name = format!("ssh-{}", hex::encode(&random::<8>()?));
         rustix::fs::mkdirat(&run, &name, Mode::from_raw_mode(0o700))?;
         let folder = Folder { run, name };
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -358,8 +358,4 @@ fn random<const N: usize>() -> io::Result<[u8; N]> {
     // getrandom never returns a short read for so few bytes.
     rustix::rand::getrandom(&mut bytes[..], rustix::rand::GetRandomFlags::empty())?;
     Ok(bytes)
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

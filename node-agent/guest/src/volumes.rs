@@ -86,7 +86,7 @@ fn directories() -> Vec<PathBuf> {
 }
 
 fn directory(volume: &Volume) -> PathBuf {
-    let name: String = volume.id.iter().map(|byte| format!("{byte:02x}")).collect();
+    let name = hex::encode(&volume.id);
     Path::new(VOLUMES).join(name)
 }
 

@@ -230,7 +230,7 @@ fn file_digest(path: &Path) -> io::Result<String> {
     loop {
         let len = file.read(&mut buffer)?;
         if len == 0 {
-            return Ok(hex(&hasher.finalize()));
+            return Ok(hex::encode(&hasher.finalize()));
         }
         hasher.update(&buffer[..len]);
     }
@@ -238,13 +238,5 @@ fn file_digest(path: &Path) -> io::Result<String> {
 
 /// Returns the SHA-256 of bytes, in hexadecimal.
 pub(crate) fn digest(bytes: &[u8]) -> String {
-    hex(&Sha256::digest(bytes))
-}
-
-fn hex(bytes: &[u8]) -> String {
-    use std::fmt::Write as _;
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
+    hex::encode(&Sha256::digest(bytes))
 }

@@ -230,12 +230,7 @@ pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {
 
 /// Encodes bytes as lower-case hexadecimal, the format of pins.
 pub fn hex(bytes: &[u8]) -> String {
-    use fmt::Write;
-    let mut text = String::with_capacity(bytes.len() * 2);
-    bytes.iter().for_each(|b| {
-        let _ = write!(text, "{b:02x}");
-    });
-    text
+    hex::encode(bytes)
 }
 
 fn from_unix(seconds: i64) -> SystemTime {

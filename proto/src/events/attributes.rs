@@ -115,7 +115,7 @@ impl List {
     }
 
     fn argv(&mut self, exec_id: &[u8], argv: &[Vec<u8>], truncated: bool) {
-        let id: String = exec_id.iter().map(|byte| format!("{byte:02x}")).collect();
+        let id = hex::encode(exec_id);
         self.text("towline.exec.id", &id);
         if !argv.is_empty() {
             let argv = argv.iter().map(|argument| text(argument)).collect();

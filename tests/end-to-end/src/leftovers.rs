@@ -83,7 +83,7 @@ fn entries(folder: &Path) -> Vec<std::path::PathBuf> {
 fn cgroup_of(cluster: &Cluster, id: &str) -> String {
     let folder = cluster.root().join("data/towline/node/sandboxes").join(id).join("vm");
     let digest = Sha256::digest(folder.as_os_str().as_encoded_bytes());
-    digest[..10].iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&digest[..10])
 }
 
 fn cgroups(folder: &Path, names: &BTreeSet<String>, depth: u32, found: &mut BTreeSet<String>) {

@@ -131,6 +131,6 @@ pub fn digest(bytes: &[u8]) -> String {
 }
 
 fn format_digest(hash: &[u8]) -> String {
-    let hex = hash.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    let hex = hex::encode(hash);
     format!("sha256:{hex}")
 }

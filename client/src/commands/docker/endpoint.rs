@@ -117,7 +117,7 @@ impl Drop for Endpoint {
 }
 
 fn context_directory(docker: &Path, name: &str) -> PathBuf {
-    let id: String = Sha256::digest(name).iter().map(|byte| format!("{byte:02x}")).collect();
+    let id = hex::encode(Sha256::digest(name));
     docker.join("contexts/meta").join(id)
 }
 

@@ -148,8 +148,10 @@ impl Checkout {
     /// Replaces a directory of a sparse index with its files.
     pub(super) fn expand(&self, index: &mut Staged, directory: &[u8]) -> io::Result<()> {
         let Some(stages) = index.remove(directory) else { return Ok(()) };
-        let listed =
-            run(self.git(["ls-tree", "-r", "-z", "--full-tree", &hex(&stages[0].id)]), b"")?;
+        let listed = run(
+            self.git(["ls-tree", "-r", "-z", "--full-tree", &hex::encode(&stages[0].id)]),
+            b"",
+        )?;
         let parse = |record: &[u8]| {
             let (fields, path) = record.split_at(record.iter().position(|byte| *byte == b'\t')?);
             let mut fields = str::from_utf8(fields).ok()?.split(' ');
@@ -185,7 +187,8 @@ impl Checkout {
                     continue;
                 }
                 script.extend(
-                    format!("{:o} {} {}\t", object.mode, hex(&object.id), object.stage).bytes(),
+                    format!("{:o} {} {}\t", object.mode, hex::encode(&object.id), object.stage)
+                        .bytes(),
                 );
                 script.extend(&name);
                 if object.skips_worktree {
@@ -248,10 +251,6 @@ pub(super) fn has_git() -> bool {
     let mut git = Command::new("git");
     git.arg("--version");
     run(git, b"").is_ok()
-}
-
-fn hex(id: &[u8]) -> String {
-    id.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Returns the `.git` of a linked worktree if it is in the folder. `gitdir` is the repository's

@@ -76,7 +76,7 @@ pub(super) fn git_id(bytes: &[u8]) -> String {
     let mut hasher = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
     hasher.update(format!("blob {}\0", bytes.len()).as_bytes());
     hasher.update(bytes);
-    hasher.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(hasher.finish())
 }
 
 /// The change of one file or symlink.

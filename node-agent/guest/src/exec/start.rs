@@ -40,7 +40,7 @@ pub(crate) fn outputs(
     if !start.detached {
         return Ok([Output::in_memory(), Output::in_memory()]);
     }
-    let name: String = key.iter().map(|byte| format!("{byte:02x}")).collect();
+    let name = hex::encode(key);
     let spool = |kind: &str| match Spool::create(&workload.spool().join(format!("{name}.{kind}"))) {
         Ok(spool) => Ok(Output::spooled(spool)),
         Err(error) => Err(Refusal::io("cannot create the spool for the command's output", &error)),

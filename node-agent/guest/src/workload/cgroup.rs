@@ -186,7 +186,7 @@ impl Cgroups {
 
     /// Creates a cgroup for one exec.
     pub(crate) fn make(&self, key: &ExecKey) -> io::Result<ExecCgroup> {
-        let name: String = key.iter().map(|byte| format!("{byte:02x}")).collect();
+        let name = hex::encode(key);
         self.sweep();
         let path = self.workload().join(name);
         fs::create_dir(&path)?;

@@ -172,7 +172,7 @@ fn copy(from: &mut impl Read, to: Option<&Path>, keep: bool) -> Result<(Vec<u8>,
             file.write_all(&buffer[..n]).map_err(|error| write_error(path, error))?;
         }
     }
-    let found = digest.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+    let found = hex::encode(digest.finish());
     Ok((bytes, found))
 }
 
@@ -182,7 +182,7 @@ mod tests {
 
     fn hex(bytes: &[u8]) -> String {
         let digest = ring::digest::digest(&SHA256, bytes);
-        digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(digest)
     }
 
     /// Returns the files and the digest of an image with one layer.
