@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::{io, mem, ptr};
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::process::Signal;
 use tokio::signal::unix::{self, SignalKind};
 
@@ -21,7 +21,7 @@ struct Actions {
 
 fn actions() -> MutexGuard<'static, BTreeMap<i32, Actions>> {
     static ACTIONS: Mutex<BTreeMap<i32, Actions>> = Mutex::new(BTreeMap::new());
-    ACTIONS.lock().unwrap_or_else(PoisonError::into_inner)
+    ACTIONS.lock()
 }
 
 /// Returns the current action of a signal and installs `new`, which must have no handler or be

@@ -81,7 +81,7 @@ pub struct Peers {
 struct Peer {
     /// The latest address in the log.
     recorded: String,
-    addresses: Arc<std::sync::Mutex<Members>>,
+    addresses: Arc<parking_lot::Mutex<Members>>,
     queue: mpsc::Sender<RaftMessage>,
     waiting: SharedQueue,
     tasks: JoinSet<()>,
@@ -126,7 +126,7 @@ impl Peers {
     fn announce(&mut self) {
         self.announcing.abort_all();
         let own = self.own.clone();
-        let others = self.known.values().map(|peer| lock(&peer.addresses).current().to_owned());
+        let others = self.known.values().map(|peer| peer.addresses.lock().current().to_owned());
         let others: Vec<String> = others.collect();
         self.announcing.spawn(async move {
             if let Err(error) = join::announce(&own, &others).await {
@@ -158,7 +158,7 @@ impl Peer {
         let (queue, waiting) = mpsc::channel(QUEUE_MAX);
         Self {
             recorded: address.to_owned(),
-            addresses: Arc::new(std::sync::Mutex::new(Members::new(address, []))),
+            addresses: Arc::new(parking_lot::Mutex::new(Members::new(address, []))),
             queue,
             waiting: Arc::new(Mutex::new(waiting)),
             tasks: JoinSet::new(),
@@ -168,7 +168,7 @@ impl Peer {
 
     /// Connects to `address`, unless it is already in use.
     fn connect_to(&mut self, address: &str, own: &LocalMember, tls: &Arc<ClientConfig>) {
-        if !lock(&self.addresses).prefer(address) && !self.tasks.is_empty() {
+        if !self.addresses.lock().prefer(address) && !self.tasks.is_empty() {
             return;
         }
         self.tasks.abort_all();
@@ -184,14 +184,10 @@ impl Peer {
 
 type SharedQueue = Arc<Mutex<mpsc::Receiver<RaftMessage>>>;
 
-fn lock(addresses: &std::sync::Mutex<Members>) -> std::sync::MutexGuard<'_, Members> {
-    addresses.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
-}
-
 /// The task that sends one member's queued messages.
 struct PeerSender {
     own: (u64, String),
-    addresses: Arc<std::sync::Mutex<Members>>,
+    addresses: Arc<parking_lot::Mutex<Members>>,
     tls: Arc<ClientConfig>,
     waiting: SharedQueue,
 }
@@ -200,12 +196,12 @@ impl PeerSender {
     async fn run(self) {
         let mut backoff = RetrySchedule::new(RECONNECT);
         loop {
-            let address = lock(&self.addresses).current().to_owned();
+            let address = self.addresses.lock().current().to_owned();
             match self.carry(&address).await {
                 Ok(()) => backoff = RetrySchedule::new(RECONNECT),
                 Err(error) => {
                     debug!(address, %error, "cannot reach member");
-                    lock(&self.addresses).failed(&RpcError::Unreachable(error.to_string()));
+                    self.addresses.lock().failed(&RpcError::Unreachable(error.to_string()));
                 }
             }
             let pause = backoff.next(Duration::ZERO).unwrap_or(RECONNECT.longest);

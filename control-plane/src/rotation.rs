@@ -7,10 +7,11 @@ pub(crate) mod key_set;
 pub(crate) mod plan;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use anyhow::{Context, Result};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use towline_proto::limits::LEAF_LIFE;
 use towline_proto::v1;
@@ -130,7 +131,7 @@ impl Rotation {
     }
 
     fn nodes(&self) -> MutexGuard<'_, BTreeMap<String, u64>> {
-        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.nodes.lock()
     }
 }
 

@@ -4,9 +4,9 @@
 //! There is at most one partial snapshot, and it is dropped when idle.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use towline_proto::v1::SnapshotLabel;
 
 /// Maximum size of a received state. This member could not serve a larger one either.
@@ -148,7 +148,7 @@ impl SnapshotReceiver {
     }
 
     fn partial(&self) -> MutexGuard<'_, Option<Partial>> {
-        self.partial.lock().unwrap_or_else(PoisonError::into_inner)
+        self.partial.lock()
     }
 }
 

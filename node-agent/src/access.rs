@@ -12,9 +12,10 @@ mod record;
 mod sandbox;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use towline_node_core::Assignment;
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::SandboxAccess;
@@ -43,7 +44,7 @@ impl Accesses {
 
     /// Returns a sandbox's access, loading it on first use.
     pub(crate) fn of(self: &Arc<Self>, sandbox: SandboxId) -> Arc<Access> {
-        let mut sandboxes = self.sandboxes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sandboxes = self.sandboxes.lock();
         let load = || {
             self.forget(sandbox);
             Access::load(sandbox, self.store.sandbox(sandbox))
@@ -87,7 +88,7 @@ impl Accesses {
 
     /// Returns false if it is too early to tell whether the sandbox will be on this node.
     fn drop_orphan(&self, sandbox: SandboxId) -> bool {
-        let mut sandboxes = self.sandboxes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sandboxes = self.sandboxes.lock();
         if self.store.sandbox(sandbox).exists() {
             return true;
         }

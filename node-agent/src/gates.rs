@@ -12,11 +12,12 @@ mod uploads;
 use std::collections::BTreeMap;
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::io::AsyncWrite;
 use tokio::sync::watch;
 use towline_node_core::Gate;
@@ -136,7 +137,7 @@ impl Gates {
     /// Sets a sandbox's gate, and whether its streams need the lease.
     pub fn set(&self, sandbox: SandboxId, gate: Gate, needs_lease: bool) {
         let lease = needs_lease.then(|| Arc::clone(&self.lease));
-        let mut gates = self.gates.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut gates = self.gates.lock();
         let old = gates.remove(&sandbox).and_then(|entry| entry.open);
         let open = match &gate {
             // Streams admitted before a pause continue after it.
@@ -150,7 +151,7 @@ impl Gates {
 
     /// Removes the gate of a destroyed sandbox.
     pub fn forget(&self, sandbox: SandboxId) {
-        self.gates.lock().unwrap_or_else(PoisonError::into_inner).remove(&sandbox);
+        self.gates.lock().remove(&sandbox);
     }
 
     /// Admits a client's stream whose ticket has this epoch.
@@ -164,7 +165,7 @@ impl Gates {
     }
 
     fn admit(&self, sandbox: SandboxId, epoch: Option<u64>) -> Result<Pass, Refused> {
-        let gates = self.gates.lock().unwrap_or_else(PoisonError::into_inner);
+        let gates = self.gates.lock();
         let not_running = |reason: &str| {
             let message = format!("the sandbox is not running on this node: {reason}");
             Err(Refused::new(StreamErrorCode::NotRunning, message))

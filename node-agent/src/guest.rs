@@ -15,9 +15,10 @@ pub(crate) mod siblings;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -179,16 +180,16 @@ pub struct Guests {
 impl Guests {
     /// Returns the guest of a sandbox.
     pub fn get(&self, sandbox: SandboxId) -> Option<Arc<Guest>> {
-        self.guests.lock().unwrap_or_else(PoisonError::into_inner).get(&sandbox).cloned()
+        self.guests.lock().get(&sandbox).cloned()
     }
 
     fn put(&self, guest: Arc<Guest>) {
-        let mut guests = self.guests.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut guests = self.guests.lock();
         guests.insert(guest.sandbox, guest);
     }
 
     fn remove(&self, guest: &Arc<Guest>) {
-        let mut guests = self.guests.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut guests = self.guests.lock();
         if guests.get(&guest.sandbox).is_some_and(|other| Arc::ptr_eq(other, guest)) {
             guests.remove(&guest.sandbox);
         }
@@ -259,7 +260,7 @@ pub fn supervise(
     let rules = supervisor.watch_events();
     guests.put(Arc::clone(&guest));
     let table = Arc::downgrade(guests);
-    let mut supervisors = guests.supervisors.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut supervisors = guests.supervisors.lock();
     while supervisors.try_join_next().is_some() {}
     supervisors.spawn(crashes::scope(Some(guest.sandbox), async move {
         let exit = tokio::select! {

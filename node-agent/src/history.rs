@@ -9,8 +9,8 @@ use std::fs::{self, File};
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{
@@ -136,7 +136,7 @@ impl History {
     pub(crate) fn started(&self, is_new: bool, start: Start) {
         if is_new && !self.path.exists() {
             // The sandbox may have been on this node before, with another disk.
-            *self.known.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            *self.known.lock() = None;
             self.add(Entry::Created { version: VERSION, unix_ms: now_ms() });
         }
         self.add(Entry::Started(start));
@@ -190,13 +190,13 @@ impl History {
 
     /// Returns whether a recorded command has no recorded end.
     pub(crate) fn has_running(&self) -> bool {
-        let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = self.known.lock();
         known.as_ref().is_none_or(|known| !known.running.is_empty())
     }
 
     /// Returns all entries. Blocks.
     pub(crate) fn entries(&self) -> Vec<Entry> {
-        let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = self.known.lock();
         let mut entries = self.read();
         entries.extend(known.as_ref().is_some_and(|known| known.has_lost).then_some(Entry::Lost));
         entries
@@ -208,7 +208,7 @@ impl History {
 
     /// Appends an entry without syncing it, so a crash of the machine may lose the newest ones.
     fn add(&self, entry: Entry) {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         let known = known.get_or_insert_with(|| {
             let mut known = Known::default();
             self.read().into_iter().for_each(|entry| drop(known.admit(entry)));

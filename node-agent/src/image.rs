@@ -26,9 +26,10 @@ use std::fs;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex};
 use rustix::fs::{FlockOperation, flock};
 use towline_images::local::{self, BlockCache, Manifest, Server};
 use towline_images::registry::PrivateRegistries;
@@ -106,12 +107,9 @@ struct ScanLock {
 impl ScanLock {
     /// Waits for the lock, and reports the running scan's progress meanwhile.
     fn begin(&self, progress: &mut dyn FnMut(String)) -> ScanGuard<'_> {
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = self.seen.lock();
         while let Some(entries) = *seen {
-            let waited = self.ended.wait_timeout(seen, PROGRESS_INTERVAL);
-            let waited = waited.unwrap_or_else(PoisonError::into_inner);
-            seen = waited.0;
-            if waited.1.timed_out() {
+            if self.ended.wait_for(&mut seen, PROGRESS_INTERVAL).timed_out() {
                 progress(format!(
                     "{SCANNING}, for another sandbox first: {entries} entries so far"
                 ));
@@ -127,14 +125,14 @@ struct ScanGuard<'a>(&'a ScanLock);
 
 impl ScanGuard<'_> {
     fn report(&self, entries: u64, progress: &mut dyn FnMut(String)) {
-        *self.0.seen.lock().unwrap_or_else(PoisonError::into_inner) = Some(entries);
+        *self.0.seen.lock() = Some(entries);
         progress(format!("{SCANNING}: {entries} entries so far"));
     }
 }
 
 impl Drop for ScanGuard<'_> {
     fn drop(&mut self) {
-        *self.0.seen.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.0.seen.lock() = None;
         self.0.ended.notify_one();
     }
 }
@@ -310,7 +308,7 @@ impl Images {
     }
 
     fn bytes_of_manifests(&self) -> usize {
-        let manifests = self.manifests.lock().unwrap_or_else(PoisonError::into_inner);
+        let manifests = self.manifests.lock();
         manifests.values().filter_map(Weak::upgrade).map(|used| used.bytes().len()).sum()
     }
 
@@ -360,7 +358,7 @@ impl Images {
         home: &Path,
         progress: &mut dyn FnMut(String),
     ) -> Result<(Arc<local::Reusable>, Option<i64>), local::LocalError> {
-        let latest = || self.latest_local.lock().unwrap_or_else(PoisonError::into_inner);
+        let latest = || self.latest_local.lock();
         let scan = self.scan_lock.begin(progress);
         let previous = latest().clone().filter(|it| it.built.path.exists());
         if let Some(image) = previous
@@ -378,14 +376,14 @@ impl Images {
 
     /// Returns the latest manifest of this host if `stored` is a hard link to its file.
     fn latest_if_linked(&self, stored: &Path) -> Option<Arc<Manifest>> {
-        let latest = self.latest_local.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+        let latest = self.latest_local.lock().clone()?;
         let inode = |path: &Path| rustix::fs::stat(path).ok().map(|it| (it.st_dev, it.st_ino));
         (inode(stored)? == inode(&latest.built.path)?).then(|| Arc::clone(&latest.built.manifest))
     }
 
     /// Returns an identical manifest that is already in use, or else registers this one.
     fn shared(&self, manifest: Arc<Manifest>) -> Arc<Manifest> {
-        let mut manifests = self.manifests.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut manifests = self.manifests.lock();
         manifests.retain(|_, used| used.strong_count() > 0);
         let entry = manifests.entry(manifest.digest().to_string()).or_default();
         match entry.upgrade() {

@@ -2,8 +2,8 @@
 //! passes one, and otherwise begins its own.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use towline_proto::ids::SandboxId;
 use towline_telemetry::trace::{self, Span};
 
@@ -41,6 +41,6 @@ impl Traces {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<SandboxId, String>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

@@ -8,9 +8,10 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use towline_node_core::Assignment;
 use towline_proto::ids::SandboxId;
@@ -116,7 +117,7 @@ impl Usage {
     }
 
     fn measure(&self, sandboxes: &[SandboxId]) {
-        let _measuring = self.measuring.lock().unwrap_or_else(PoisonError::into_inner);
+        let _measuring = self.measuring.lock();
         let mut processes = Processes::default();
         sandboxes.iter().for_each(|sandbox| self.measure_one(*sandbox, &mut processes));
     }
@@ -139,6 +140,6 @@ impl Usage {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }

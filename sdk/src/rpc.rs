@@ -1,7 +1,8 @@
 //! Unary calls to the control plane, with retries and typed errors.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tonic::{Response, Status};
 use towline_rpc::details::ErrorDetails;
 
@@ -49,15 +50,14 @@ impl ControlPlane {
                 // `RpcError` has no room for details, so those of the last attempt are kept here.
                 let last = Mutex::new(None);
                 let record = |status: &Status| {
-                    *last.lock().unwrap_or_else(PoisonError::into_inner) =
-                        ErrorDetails::from_status(status);
+                    *last.lock() = ErrorDetails::from_status(status);
                 };
                 let attempt = |rpc| {
                     let response = call(rpc);
                     async move { response.await.inspect_err(record) }
                 };
                 let result = Box::pin(session.call(attempt)).await;
-                let details = last.into_inner().unwrap_or_else(PoisonError::into_inner);
+                let details = last.into_inner();
                 result.map_err(|error| Error::from_rpc(&session.context().endpoint, error, details))
             }
             Self::AdminSocket { path, rpc } => {

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 use tokio_stream::StreamExt as _;
 use towline_proto::v1::{self, watch_event::Event};
@@ -125,7 +126,7 @@ async fn watch(socket: &Path) -> anyhow::Result<(Vec<Duration>, Vec<Duration>)> 
     let watcher = tokio::spawn(async move {
         while let Some(Ok(event)) = events.next().await {
             if let Some(Event::Changed(sandbox)) = event.event {
-                let mut notified = noted.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+                let mut notified = noted.lock();
                 notified.entry(sandbox.id).or_insert_with(Instant::now);
             }
         }
@@ -138,8 +139,7 @@ async fn watch(socket: &Path) -> anyhow::Result<(Vec<Duration>, Vec<Duration>)> 
             let (mut client, answered) = (client.clone(), Arc::clone(&answered));
             async move {
                 let made = client.create_sandbox(create()).await?.into_inner();
-                let mut timestamps =
-                    answered.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+                let mut timestamps = answered.lock();
                 timestamps.insert(made.id, Instant::now());
                 Ok(())
             }
@@ -155,8 +155,8 @@ async fn watch(socket: &Path) -> anyhow::Result<(Vec<Duration>, Vec<Duration>)> 
     }
     tokio::time::sleep(Duration::from_secs(2)).await;
     watcher.abort();
-    let notified = notified.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-    let answered = answered.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let notified = notified.lock();
+    let answered = answered.lock();
     let lag =
         |(id, at): (&Vec<u8>, &Instant)| Some(notified.get(id)?.saturating_duration_since(*at));
     let lags: Vec<Duration> = answered.iter().filter_map(lag).collect();

@@ -6,9 +6,10 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use towline_filesync::restrictions::Restrictions;
 use towline_images::local::rules::{HOME, SYSTEM};
@@ -39,7 +40,7 @@ pub(super) struct FileRules(Mutex<Vec<Arc<SandboxRules>>>);
 impl FileRules {
     /// Returns the rules of a sandbox.
     pub(super) fn of(&self, clusters: &Arc<Clusters>, scope: &Scope) -> Arc<SandboxRules> {
-        let mut all = lock(&self.0);
+        let mut all = self.0.lock();
         if let Some(known) = all.iter().find(|known| known.scope == *scope) {
             return Arc::clone(known);
         }
@@ -122,7 +123,7 @@ impl SandboxRules {
             if must_wait {
                 match timeout(REFRESH_TIMEOUT, refresh).await {
                     Ok(Ok(refreshed)) => return refreshed,
-                    _ => lock(&self.last).iter_mut().for_each(|last| last.is_cut_off = true),
+                    _ => self.last.lock().iter_mut().for_each(|last| last.is_cut_off = true),
                 }
             }
         }
@@ -130,7 +131,7 @@ impl SandboxRules {
     }
 
     fn last(&self) -> Option<Known> {
-        lock(&self.last).clone()
+        self.last.lock().clone()
     }
 
     async fn refresh(&self) -> Result<Known, TransportError> {
@@ -149,7 +150,7 @@ impl SandboxRules {
             }
             (read, _) => read,
         };
-        *lock(&self.last) = now.as_ref().ok().cloned();
+        *self.last.lock() = now.as_ref().ok().cloned();
         now
     }
 
@@ -173,10 +174,6 @@ impl SandboxRules {
         let rules = client.file_rules(&sandbox.project, policy).await.map_err(failed)?;
         Ok(Known { sandbox, rules, read_at: Instant::now(), is_cut_off: false })
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The error for a folder whose files cannot be hidden.

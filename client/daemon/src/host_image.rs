@@ -10,9 +10,10 @@ mod profile;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, watch};
@@ -119,7 +120,7 @@ impl HostImageExports {
     }
 
     fn start(&self, scope: Scope, manifest: PathBuf) {
-        let mut exports = lock(&self.exports);
+        let mut exports = self.exports.lock();
         while exports.tasks.try_join_next().is_some() {}
         exports.all.retain(|export| !export.task.is_finished());
         if let Some(export) = exports.all.iter().find(|export| export.scope == scope) {
@@ -149,12 +150,12 @@ impl HostImageExports {
 
     /// Returns whether any export is active.
     pub(super) fn is_in_use(&self) -> bool {
-        lock(&self.exports).all.iter().any(|export| !export.task.is_finished())
+        self.exports.lock().all.iter().any(|export| !export.task.is_finished())
     }
 
     /// Stops all exports. Their records remain for the next daemon.
     pub(super) fn shutdown(&self) {
-        lock(&self.exports).tasks.abort_all();
+        self.exports.lock().tasks.abort_all();
     }
 }
 
@@ -162,7 +163,7 @@ impl Servers {
     /// Opens a manifest or returns its existing server. Calls are serialised, because parsing
     /// temporarily doubles a manifest's memory.
     fn open(&self, manifest: &Path) -> Result<Arc<Server>, LocalError> {
-        let mut servers = lock(&self.0);
+        let mut servers = self.0.lock();
         servers.retain(|_, server| server.strong_count() > 0);
         let manifest = local::open(manifest)?;
         let digest = manifest.digest();
@@ -173,10 +174,6 @@ impl Servers {
         servers.insert(digest, Arc::downgrade(&server));
         Ok(server)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Serves the image, reconnecting until the sandbox is removed, stopped or unreachable for too
@@ -332,7 +329,7 @@ mod tests {
         next.restore(folders.path());
         next.restore(folders.path());
         assert!(next.is_in_use());
-        let exports = lock(&next.exports);
+        let exports = next.exports.lock();
         assert!(exports.all.iter().map(|export| &export.scope).eq([&scope]));
     }
 }

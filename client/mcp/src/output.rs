@@ -3,9 +3,10 @@
 use std::collections::VecDeque;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use parking_lot::Mutex;
 use tokio::io::AsyncWrite;
 
 /// Maximum bytes of output in the result of one call.
@@ -17,10 +18,6 @@ const END_MAX: usize = 4 << 20;
 /// Maximum bytes and number of stored outputs. The oldest are dropped first.
 const STORED_BYTES_MAX: usize = 64 << 20;
 const STORED_MAX: usize = 256;
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// A writer that keeps the start and the end of a stream of any length. Clones share the content.
 #[derive(Debug, Clone, Default)]
@@ -36,7 +33,7 @@ struct Ends {
 impl Capture {
     /// Appends bytes.
     pub fn push(&self, bytes: &[u8]) {
-        let mut ends = lock(&self.0);
+        let mut ends = self.0.lock();
         ends.total += bytes.len() as u64;
         let (head, rest) = bytes.split_at(bytes.len().min(END_MAX - ends.head.len()));
         ends.head.extend_from_slice(head);
@@ -48,12 +45,12 @@ impl Capture {
 
     /// Returns the number of bytes written, including those that were dropped.
     pub fn total(&self) -> u64 {
-        lock(&self.0).total
+        self.0.lock().total
     }
 
     /// Returns the kept bytes, with a marker in place of the dropped ones.
     pub fn bytes(&self) -> Vec<u8> {
-        let ends = lock(&self.0);
+        let ends = self.0.lock();
         let marker = match ends.total - (ends.head.len() + ends.tail.len()) as u64 {
             0 => String::new(),
             dropped => format!("\n[{dropped} bytes were dropped; write such output to a file]\n"),
@@ -140,7 +137,7 @@ impl Outputs {
     }
 
     fn store(&self, text: &str) -> String {
-        let mut store = lock(&self.0);
+        let mut store = self.0.lock();
         store.count += 1;
         let uri = format!("{URI_PREFIX}{}", store.count);
         let mut bytes = text.len() + store.texts.iter().map(|(_, it)| it.len()).sum::<usize>();
@@ -155,14 +152,14 @@ impl Outputs {
 
     /// Returns a stored output.
     pub fn get(&self, uri: &str) -> Result<Arc<str>, UnknownOutput> {
-        let store = lock(&self.0);
+        let store = self.0.lock();
         let found = store.texts.iter().find(|(stored, _)| stored == uri);
         found.map(|(_, text)| Arc::clone(text)).ok_or(UnknownOutput)
     }
 
     /// Returns the URI and the size of each stored output, oldest first.
     pub fn list(&self) -> Vec<(String, usize)> {
-        lock(&self.0).texts.iter().map(|(uri, text)| (uri.clone(), text.len())).collect()
+        self.0.lock().texts.iter().map(|(uri, text)| (uri.clone(), text.len())).collect()
     }
 }
 

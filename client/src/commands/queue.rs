@@ -1,9 +1,9 @@
 //! `--wait`: creates sandboxes once a node has room for them, and shows why they wait.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use parking_lot::Mutex;
 use towline_proto::v1;
 use towline_sdk::{ErrorKind, Progress as _, Reason, human};
 
@@ -151,7 +151,7 @@ impl Status {
 
 impl towline_sdk::Progress for Status {
     fn waiting(&self, reason: &str) {
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last.lock();
         if *last == reason {
             return;
         }

@@ -4,9 +4,9 @@
 //! failure, so a successful exec makes no RPC.
 
 use std::io::IsTerminal as _;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use towline_daemon::client::{DaemonClient, OpenError};
 use towline_daemon::runtime_dir::RuntimeDir;
@@ -89,12 +89,12 @@ impl<'a> Guest<'a> {
     }
 
     pub(crate) fn set_missing_dependencies(&self, paths: &[Vec<u8>]) {
-        *self.missing_dependencies.lock().unwrap_or_else(PoisonError::into_inner) = paths.to_vec();
+        *self.missing_dependencies.lock() = paths.to_vec();
     }
 
     /// Returns the dependency directories that the sandbox lacked at the latest barrier.
     pub(crate) fn missing_dependencies(&self) -> Vec<Vec<u8>> {
-        self.missing_dependencies.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.missing_dependencies.lock().clone()
     }
 
     /// Returns the client of the daemon that carries the streams.

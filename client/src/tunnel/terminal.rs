@@ -4,9 +4,10 @@
 
 use std::io::{self, IsTerminal as _};
 use std::os::fd::AsFd;
-use std::sync::{Mutex, Once, PoisonError};
+use std::sync::Once;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetpgrp, tcgetwinsize, tcsetattr};
 
 #[doc(hidden)]
@@ -59,7 +60,7 @@ impl RawMode {
         }
         let before = tcgetattr(&stdin)?;
         restore_on_panic();
-        SAVED.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(before);
+        SAVED.lock().get_or_insert(before);
         let guard = Self(());
         guard.again()?;
         Ok(Some(guard))
@@ -89,7 +90,7 @@ impl Drop for RawMode {
 }
 
 fn restore() {
-    let saved = SAVED.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let saved = SAVED.lock().take();
     if let Some(before) = saved {
         // Ignore errors: the terminal may be gone.
         let _ = tcsetattr(io::stdin(), OptionalActions::Drain, &before);

@@ -1,8 +1,9 @@
 //! Answers the SSH client's requests, and queues the jobs that they start.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use russh::server::{Auth, ChannelOpenHandle, Msg, Session};
 use russh::{Channel, ChannelId, Pty, Sig};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -38,7 +39,7 @@ struct OpenChannel {
 
 impl Channels {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<ChannelId, OpenChannel>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn open(&self, id: ChannelId, controls: Option<mpsc::Sender<Control>>) {

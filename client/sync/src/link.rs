@@ -7,10 +7,11 @@
 use std::collections::VecDeque;
 use std::future::Future;
 use std::io;
+use std::sync::Arc;
 use std::sync::mpsc as blocking;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -439,7 +440,7 @@ impl Sender {
     /// Enables compression for subsequent frames.
     pub(super) fn compress(&self, window_log: u32) -> io::Result<()> {
         let compressor = Compressor::new(window_log)?;
-        *self.compressor.lock().unwrap_or_else(PoisonError::into_inner) = Some(compressor);
+        *self.compressor.lock() = Some(compressor);
         Ok(())
     }
 
@@ -454,7 +455,7 @@ impl Sender {
 
     /// Sends a frame.
     pub(super) fn frame(&self, frame: Frame) -> Result<(), SyncError> {
-        let mut compressor = self.compressor.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut compressor = self.compressor.lock();
         let frame = match &mut *compressor {
             Some(compressor) => {
                 compressor.compress(&frame).map_err(SyncError::local("compress a file"))?

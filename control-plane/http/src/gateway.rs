@@ -1,9 +1,10 @@
 //! The state that all requests share: the member, and an SDK client for each recent bearer token.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Semaphore;
 use towline_control_core::{Answer, Caller, Request};
 use towline_rpc::identity::{Identity, LeafKey};
@@ -127,6 +128,6 @@ impl Gateway {
     }
 
     fn clients(&self) -> MutexGuard<'_, HashMap<Vec<u8>, Cached>> {
-        self.clients.lock().unwrap_or_else(PoisonError::into_inner)
+        self.clients.lock()
     }
 }

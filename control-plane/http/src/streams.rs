@@ -2,12 +2,13 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse as _, Response};
 use http::StatusCode;
+use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::mpsc;
 use towline_sdk::Reason;
@@ -37,7 +38,7 @@ pub(crate) struct Slot {
 
 impl Slots {
     pub(crate) fn take(&self, user: &str) -> Result<Slot, ApiError> {
-        let mut open = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.0.lock();
         if open.get(user) >= Some(&USER_SLOTS_MAX) || open.values().sum::<usize>() >= SLOTS_MAX {
             let message = format!(
                 "too many open streams and commands ({USER_SLOTS_MAX} for a user, {SLOTS_MAX} for a \
@@ -53,7 +54,7 @@ impl Slots {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        let mut open = self.slots.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.slots.0.lock();
         if let Some(count) = open.remove(&self.user).filter(|count| *count > 1) {
             open.insert(std::mem::take(&mut self.user), count - 1);
         }
@@ -122,6 +123,6 @@ mod tests {
         taken.pop();
         assert!(slots.take("a").is_ok());
         drop(taken);
-        assert!(slots.0.lock().unwrap().is_empty());
+        assert!(slots.0.lock().is_empty());
     }
 }

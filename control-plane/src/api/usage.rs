@@ -2,8 +2,9 @@
 //! every few seconds.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use tonic::Status;
 use towline_control_core::{Answer, Caller, Request};
 use towline_proto::v1;
@@ -21,7 +22,7 @@ pub(crate) struct Reports(Mutex<HashMap<Vec<u8>, Arc<BySandbox>>>);
 
 impl Reports {
     fn nodes(&self) -> MutexGuard<'_, HashMap<Vec<u8>, Arc<BySandbox>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn row(&self, sandbox: v1::Sandbox) -> Option<v1::UsageRow> {
@@ -46,7 +47,7 @@ impl Reporter {
 
     /// Notes the id with which the core has answered the node's registration.
     pub(super) fn registered(&self, node_id: &[u8]) {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner).0 = node_id.to_vec();
+        self.state.lock().0 = node_id.to_vec();
     }
 
     pub(super) fn report(&self, report: v1::UsageReport) {
@@ -55,7 +56,7 @@ impl Reporter {
         };
         let valid = report.sandboxes.into_iter().filter(is_valid).take(REPORT_MAX);
         let latest = Arc::new(valid.map(|it| (it.sandbox_id.clone(), it)).collect::<BySandbox>());
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         if !state.0.is_empty() {
             state.1 = Arc::clone(&latest);
             self.reports.nodes().insert(state.0.clone(), latest);
@@ -65,7 +66,7 @@ impl Reporter {
 
 impl Drop for Reporter {
     fn drop(&mut self) {
-        let (node, latest) = self.state.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let (node, latest) = self.state.get_mut();
         let mut nodes = self.reports.nodes();
         // A newer session of the node may have reported already.
         if nodes.get(node).is_some_and(|current| Arc::ptr_eq(current, latest)) {

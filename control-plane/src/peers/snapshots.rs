@@ -19,7 +19,7 @@ use towline_rpc::retry::RetrySchedule;
 use towline_rpc::tls::ClientConfig;
 use tracing::{debug, info, warn};
 
-use super::{RECONNECT, SendError, lock};
+use super::{RECONNECT, SendError};
 use crate::driver::Handle;
 
 /// Chunk size. A partially received chunk is sent again after a reconnect.
@@ -42,7 +42,7 @@ impl Snapshots {
     pub(super) fn carry(
         &mut self,
         message: RaftMessage,
-        addresses: Arc<std::sync::Mutex<Members>>,
+        addresses: Arc<parking_lot::Mutex<Members>>,
         tls: Arc<ClientConfig>,
         core: Handle,
     ) {
@@ -75,14 +75,14 @@ struct Snapshot {
     message: RaftMessage,
     state: Bytes,
     label: SnapshotLabel,
-    addresses: Arc<std::sync::Mutex<Members>>,
+    addresses: Arc<parking_lot::Mutex<Members>>,
     tls: Arc<ClientConfig>,
 }
 
 impl Snapshot {
     fn new(
         mut message: RaftMessage,
-        addresses: Arc<std::sync::Mutex<Members>>,
+        addresses: Arc<parking_lot::Mutex<Members>>,
         tls: Arc<ClientConfig>,
     ) -> Self {
         let record = message.snapshot.get_or_insert_default();
@@ -97,7 +97,7 @@ impl Snapshot {
     async fn carry(&self) -> Result<(), SendError> {
         let mut backoff = RetrySchedule::new(RECONNECT);
         loop {
-            let address = lock(&self.addresses).current().to_owned();
+            let address = self.addresses.lock().current().to_owned();
             let Err(error) = self.resume(&address).await else { return Ok(()) };
             if let SendError::Status(status) = &error
                 && matches!(status.code(), Code::FailedPrecondition | Code::PermissionDenied)

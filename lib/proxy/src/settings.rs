@@ -3,10 +3,10 @@
 
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
 
 use http::{HeaderValue, Uri};
 use hyper_util::client::proxy::matcher::Matcher;
+use parking_lot::Mutex;
 
 use crate::ProxyError;
 
@@ -31,7 +31,7 @@ pub struct Proxies {
 impl Proxies {
     /// Reads the process's environment, or what [`Self::inherit`] has put in its place.
     pub fn from_env() -> Self {
-        let inherited = INHERITED.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let inherited = INHERITED.lock().clone();
         inherited.unwrap_or_else(|| Self::from_variables(|name| std::env::var(name).ok()))
     }
 
@@ -59,7 +59,7 @@ impl Proxies {
             let mut pairs = variables.iter().filter_map(|pair| pair.split_once('='));
             pairs.find(|(key, _)| *key == name).map(|(_, value)| value.to_owned())
         });
-        *INHERITED.lock().unwrap_or_else(PoisonError::into_inner) = Some(proxies);
+        *INHERITED.lock() = Some(proxies);
     }
 
     /// Reads the variables that `get` returns by name.

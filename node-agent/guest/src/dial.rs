@@ -12,9 +12,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsRawFd as _;
 use std::path::PathBuf;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::{sleep, timeout};
@@ -84,7 +85,7 @@ impl Dialler {
     }
 
     fn port_lock(&self, port: u16) -> Arc<PortLock> {
-        let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = self.locks.lock();
         if let Some(port_lock) = locks.get(&port).and_then(Weak::upgrade) {
             return port_lock;
         }
@@ -227,7 +228,7 @@ mod tests {
         assert!(refusal.message.contains("nothing in the sandbox listens"), "{}", refusal.message);
         drop(dialler.port_lock(port));
         let other = dialler.port_lock(if port == 1 { 2 } else { 1 });
-        assert_eq!((dialler.locks.lock().unwrap().len(), Arc::strong_count(&other)), (1, 1));
+        assert_eq!((dialler.locks.lock().len(), Arc::strong_count(&other)), (1, 1));
     }
 
     #[tokio::test]

@@ -4,8 +4,8 @@
 use std::fs::File;
 use std::io::{self, Seek as _, SeekFrom};
 use std::os::unix::fs::FileExt as _;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use towline_proto::limits::{JOURNAL_MIB_MIN, journal_mib};
 use towline_proto::v1::{DiskFault, DockerSpec};
 
@@ -76,12 +76,12 @@ impl Condition {
 
 /// Records the condition of one of the disk's file systems.
 pub(crate) fn record(condition: Condition) {
-    let mut worst = WORST.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut worst = WORST.lock();
     *worst = condition.max(*worst);
 }
 
 fn worst() -> Condition {
-    *WORST.lock().unwrap_or_else(PoisonError::into_inner)
+    *WORST.lock()
 }
 
 /// Fails if the disk needs a repair. Blocks.

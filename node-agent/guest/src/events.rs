@@ -12,9 +12,10 @@ mod sampler;
 mod tracker;
 
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::LazyLock;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::io::AsyncRead;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
@@ -55,7 +56,7 @@ struct State {
 
 /// Runs a change after reading the sensors, so that events keep their order.
 fn with_state<T>(change: impl FnOnce(&mut State) -> T) -> T {
-    let mut state = STATE.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut state = STATE.lock();
     let before = state.queue.version();
     let State { sensors, tracker, queue, .. } = &mut *state;
     let lost = sensors.as_mut().map_or(0, |it| it.drain(|record| tracker.take(&record, queue)));

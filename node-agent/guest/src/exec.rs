@@ -21,9 +21,10 @@ mod stdin;
 mod table;
 mod window;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::process::Pid;
 use rustix::termios::Winsize;
 use tokio::sync::watch;
@@ -121,7 +122,7 @@ impl Exec {
 
     /// Locks the state without notifying waiters.
     pub(crate) fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Modifies the state and notifies waiters.

@@ -12,9 +12,10 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::fs::{AtFlags, Gid, Mode, OFlags, Uid};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
@@ -97,7 +98,7 @@ impl Forwards {
         let gone =
             || Refusal::new(StreamErrorCode::NotFound, "the connection is no longer pending");
         let key = Key::try_from(id).map_err(|_| gone())?;
-        lock(&self.pending).remove(&key).map(|(connection, _)| connection).ok_or_else(gone)
+        self.pending.lock().remove(&key).map(|(connection, _)| connection).ok_or_else(gone)
     }
 
     /// Returns the listener with this id, creating it if needed.
@@ -106,7 +107,7 @@ impl Forwards {
         key: Key,
         bind: impl FnOnce() -> Result<Listening, Refusal>,
     ) -> Result<Arc<Forward>, Refusal> {
-        let mut listeners = lock(&self.listeners);
+        let mut listeners = self.listeners.lock();
         if let Some(forward) = listeners.get(&key) {
             return Ok(Arc::clone(forward));
         }
@@ -120,15 +121,11 @@ impl Forwards {
     }
 
     fn end(&self, key: &Key, stream: u64) {
-        let mut listeners = lock(&self.listeners);
+        let mut listeners = self.listeners.lock();
         if listeners.get(key).is_some_and(|f| *f.stream.borrow() == stream) {
             listeners.remove(key);
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl StreamListener {
@@ -137,7 +134,7 @@ impl StreamListener {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let run = rustix::fs::open(run, flags, Mode::empty())?;
         // Use a random name, because the forward's id is the client's secret.
-        let name = format!("ssh-{}", hex::encode(&random::<8>()?));
+        let name = format!("ssh-{}", hex::encode(random::<8>()?));
         rustix::fs::mkdirat(&run, &name, Mode::from_raw_mode(0o700))?;
         let folder = Folder { run, name };
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -343,11 +340,11 @@ fn wait(
     permit: OwnedSemaphorePermit,
 ) -> io::Result<Key> {
     let id: Key = random()?;
-    lock(&forwards.pending).insert(id, (connection, permit));
+    forwards.pending.lock().insert(id, (connection, permit));
     let forwards = Arc::clone(forwards);
     tokio::spawn(async move {
         tokio::time::sleep(CLAIM_TIMEOUT).await;
-        lock(&forwards.pending).remove(&id);
+        forwards.pending.lock().remove(&id);
     });
     Ok(id)
 }

@@ -10,10 +10,11 @@ pub(crate) mod stale;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use tokio::sync::{Notify, watch};
@@ -94,7 +95,7 @@ pub fn start() -> io::Result<(Device, Arc<Requests>)> {
         drop(waits);
         if let Ok(device) = NonBlocking::new(own) {
             let device = Arc::new(device);
-            *lock(&ours.device) = Some(Arc::clone(&device));
+            *ours.device.lock() = Some(Arc::clone(&device));
             tokio::select! {
                 () = ours.read_requests(&device) => {}
                 () = ours.expire(&device) => {}
@@ -168,7 +169,7 @@ impl Requests {
         }
         self.room.notify_one();
         stale::observe(answer);
-        let Some(device) = lock(&self.device).clone() else { return };
+        let Some(device) = self.device.lock().clone() else { return };
         let refused = device.try_write(answer).is_err_and(|error| {
             // ENOENT: the requesting process has been killed.
             Errno::from_io_error(&error) != Some(Errno::NOENT)
@@ -241,10 +242,6 @@ impl Requests {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        self.state.lock()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -294,7 +294,7 @@ fn own_names(hostname: &str, machine_id: &[u8]) -> Vec<(&'static str, Vec<u8>)> 
     let mut files =
         vec![("hostname", format!("{hostname}\n").into_bytes()), ("hosts", hosts.into())];
     if machine_id.len() == 16 {
-        let id = hex::encode(&machine_id);
+        let id = hex::encode(machine_id);
         files.push(("machine-id", format!("{id}\n").into_bytes()));
     }
     files

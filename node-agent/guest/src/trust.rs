@@ -8,7 +8,9 @@ mod formats;
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::credentials::RootFiles;
 
@@ -195,7 +197,7 @@ impl Trust {
             return Some(format!("{folder}/{name}"));
         }
         let path = format!("{FOLDER}/{name}");
-        let mut written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut written = self.written.lock();
         if written.get(&path) != Some(&input) || !files.exists(&path) {
             crate::root::replace_file(files.root()?, FOLDER.as_bytes(), name, &content()).ok()?;
             written.insert(path.clone(), input);

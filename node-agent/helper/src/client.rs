@@ -3,9 +3,9 @@
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::net::{
     AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with, sockopt,
 };
@@ -124,7 +124,7 @@ impl Helper {
     fn request(&self, request: &Request, fds: &[BorrowedFd<'_>]) -> Result<Answer, HelperError> {
         let unreachable = |source| HelperError::Unreachable { socket: self.socket.clone(), source };
         let request = serde_json::to_vec(request).map_err(io::Error::other).map_err(unreachable)?;
-        let mut connection = self.connection.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut connection = self.connection.lock();
         let answer = self.exchange(&mut connection, &request, fds);
         if answer.is_err() {
             // A late response must not be matched with the next request.

@@ -3,10 +3,11 @@
 use std::collections::HashMap;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
+use parking_lot::Mutex;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, PublicKeyData,
@@ -15,7 +16,7 @@ use rustls::ServerConfig;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 
-use crate::{Roots, lock, tls};
+use crate::{Roots, tls};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const AUTHORITY_DAYS: u32 = 20 * 365;
@@ -116,11 +117,11 @@ impl Authority {
     /// Returns the configuration of a TLS server for a name or an address.
     pub(crate) fn server(&self, host: &str) -> Result<Arc<ServerConfig>, AuthorityError> {
         let fresh = |leaf: &&Leaf| leaf.issued.elapsed().is_ok_and(|age| age < DAY);
-        if let Some(leaf) = lock(&self.leaves).get(host).filter(fresh) {
+        if let Some(leaf) = self.leaves.lock().get(host).filter(fresh) {
             return Ok(leaf.config.clone());
         }
         let config = Arc::new(self.issue(host)?);
-        let mut leaves = lock(&self.leaves);
+        let mut leaves = self.leaves.lock();
         if leaves.len() >= MAX_LEAVES {
             leaves.clear();
         }

@@ -1,7 +1,7 @@
 //! Carries one request to the server and its response back.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use http::header::{CONNECTION, CONTENT_TYPE, EXPECT, HeaderValue, UPGRADE};
@@ -9,6 +9,7 @@ use http::request::Parts;
 use http::{Request, Response, StatusCode, Version};
 use hyper::body::{Body, Incoming};
 use hyper::upgrade::OnUpgrade;
+use parking_lot::Mutex;
 
 use crate::body::{GuestBody, Tracked};
 use crate::failure::Failure;
@@ -17,7 +18,7 @@ use crate::mask::Mask;
 use crate::streams::RawHead;
 use crate::upload::{self, Upload};
 use crate::upstream::Upstream;
-use crate::{Denial, Event, Hooks, RequestLine, inject, lock, request, response};
+use crate::{Denial, Event, Hooks, RequestLine, inject, request, response};
 
 /// The time for which the body of a refused request is discarded.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -61,7 +62,7 @@ impl<H: Hooks> Proxy<H> {
 
     /// Returns whether a request in flight has lost its permission or one of its secrets.
     pub(crate) fn has_revoked_flight(&self) -> bool {
-        let flights: Vec<_> = lock(&self.flights).iter().filter_map(Weak::upgrade).collect();
+        let flights: Vec<_> = self.flights.lock().iter().filter_map(Weak::upgrade).collect();
         flights.iter().any(|flight| !self.allows(flight))
     }
 
@@ -177,7 +178,7 @@ impl<H: Hooks> Proxy<H> {
         let guest = guest_upgrade.filter(|_| agreed).ok_or(Failure::Upgrade)?;
         let server = hyper::upgrade::on(&mut response);
         let response = response::convert(response, mask.clone(), flight.clone()).await?;
-        *lock(&self.upgrade) = Some(Upgrade { guest, server, mask, flight });
+        *self.upgrade.lock() = Some(Upgrade { guest, server, mask, flight });
         Ok(response)
     }
 
@@ -203,7 +204,7 @@ impl<H: Hooks> Proxy<H> {
         }
         let flight = Arc::new(Flight { readings, secrets: OnceLock::new() });
         {
-            let mut flights = lock(&self.flights);
+            let mut flights = self.flights.lock();
             flights.retain(|flight| flight.strong_count() > 0);
             flights.push(Arc::downgrade(&flight));
         }
@@ -216,7 +217,7 @@ impl<H: Hooks> Proxy<H> {
     }
 
     fn report_once(&self, event: Event) {
-        let mut reported = lock(&self.reported);
+        let mut reported = self.reported.lock();
         if !reported.contains(&event) {
             reported.push(event.clone());
             drop(reported);

@@ -6,14 +6,15 @@
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 
 use bytes::{Buf, BytesMut};
 use http::{HeaderMap, StatusCode};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::{MAX_HEAD, lock};
+use crate::MAX_HEAD;
 
 const HYPER_CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
 
@@ -32,12 +33,12 @@ struct State {
 impl Interim {
     /// Leaves it to the server to answer the current request's `Expect`.
     pub(crate) fn omit_continue(&self) {
-        lock(&self.0).omits_continue = true;
+        self.0.lock().omits_continue = true;
     }
 
     /// Queues a response, unless the guest is far behind.
     pub(crate) fn send(&self, status: StatusCode, headers: &HeaderMap) {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         if state.unsent.len() > MAX_HEAD {
             return;
         }
@@ -52,7 +53,7 @@ impl Interim {
 
     /// Waits, in the task of the connection, until the final response may follow.
     pub(crate) async fn sent(&self) {
-        let is_sent = || lock(&self.0).unsent.is_empty();
+        let is_sent = || self.0.lock().unsent.is_empty();
         std::future::poll_fn(|_| if is_sent() { Poll::Ready(()) } else { Poll::Pending }).await;
     }
 }
@@ -87,7 +88,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WithInterim<S> {
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if std::mem::take(&mut lock(&self.interim.0).omits_continue)
+        if std::mem::take(&mut self.interim.0.lock().omits_continue)
             && slices.first().is_some_and(|slice| slice.starts_with(HYPER_CONTINUE))
         {
             return Poll::Ready(Ok(HYPER_CONTINUE.len()));
@@ -102,7 +103,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WithInterim<S> {
     /// Writes the queue. hyper calls this whenever it is polled and its own buffer is empty.
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let Self { interim, stream } = self.get_mut();
-        let mut state = lock(&interim.0);
+        let mut state = interim.0.lock();
         state.waker = Some(context.waker().clone());
         while !state.unsent.is_empty() {
             match ready!(Pin::new(&mut *stream).poll_write(context, &state.unsent))? {

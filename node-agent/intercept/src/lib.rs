@@ -53,8 +53,3 @@ const MAX_HEADERS: usize = 200;
 const BUFFER: usize = 128 << 10;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
-
-/// Locks a mutex whose data is valid after any panic.
-fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
-}

@@ -2,11 +2,13 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
+
+use crate::Target;
 use crate::failure::Failure;
 use crate::patterns::Patterns;
-use crate::{Target, lock};
 
 #[derive(Clone, Default)]
 pub struct Secret {
@@ -68,7 +70,7 @@ impl Secrets {
     /// missing value is a failure, because the server may return it from an earlier request.
     pub(crate) fn patterns(&self, target: &Target) -> Result<Option<Arc<Patterns>>, Failure> {
         let host = target.name().to_ascii_lowercase();
-        if let Some(patterns) = lock(&self.patterns).get(&host) {
+        if let Some(patterns) = self.patterns.lock().get(&host) {
             return Ok(Some(patterns.clone()));
         }
         let mut values = Vec::new();
@@ -81,7 +83,7 @@ impl Secrets {
             return Ok(None);
         }
         let patterns = Patterns::new(&values);
-        Ok(Some(lock(&self.patterns).entry(host).or_insert(Arc::new(patterns)).clone()))
+        Ok(Some(self.patterns.lock().entry(host).or_insert(Arc::new(patterns)).clone()))
     }
 }
 

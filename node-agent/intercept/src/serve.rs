@@ -22,7 +22,7 @@ use crate::upload::LINGER_TIMEOUT;
 use crate::upstream::{MAX_HEADER_LIST, Upstream};
 use crate::{
     Authority, AuthorityError, BUFFER, Denial, Hooks, MAX_HEAD, MAX_HEADERS, MAX_STREAMS, Prefixed,
-    Roots, Target, lock, request, tls, websocket,
+    Roots, Target, request, tls, websocket,
 };
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -116,7 +116,7 @@ async fn run<H: Hooks>(
         Err(error) if error.is_timeout() => return Err(ServeError::Timeout),
         result => result?,
     }
-    let upgrade = lock(&proxy.upgrade).take();
+    let upgrade = proxy.upgrade.lock().take();
     if let Some(Upgrade { guest, server, mask, flight }) = upgrade {
         websocket::relay(TokioIo::new(guest.await?), TokioIo::new(server.await?), mask).await?;
         drop(flight);

@@ -2,13 +2,14 @@
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::{MAX_HEAD, lock};
+use crate::MAX_HEAD;
 
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 
@@ -51,12 +52,12 @@ pub(crate) struct RawHead(Arc<Mutex<Option<Vec<u8>>>>);
 
 impl RawHead {
     pub(crate) fn record(&self) {
-        *lock(&self.0) = Some(Vec::new());
+        *self.0.lock() = Some(Vec::new());
     }
 
     /// Stops recording, and returns the bytes read since [`RawHead::record`].
     pub(crate) fn take(&self) -> Vec<u8> {
-        lock(&self.0).take().unwrap_or_default()
+        self.0.lock().take().unwrap_or_default()
     }
 }
 
@@ -74,7 +75,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Recorded<S> {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
-        if let Some(head) = &mut *lock(&self.head.0) {
+        if let Some(head) = &mut *self.head.0.lock() {
             let read = &buffer.filled()[before..];
             head.extend_from_slice(&read[..read.len().min(MAX_HEAD - head.len())]);
         }

@@ -18,7 +18,7 @@ use crate::streams::{LenientEnd, LenientWrites, Stream};
 use crate::tasks::Tasks;
 use crate::tls::{HTTP1, HTTP2};
 use crate::upload::Upload;
-use crate::{BUFFER, Hooks, MAX_HEADERS, MAX_STREAMS, Roots, Target, lock};
+use crate::{BUFFER, Hooks, MAX_HEADERS, MAX_STREAMS, Roots, Target};
 
 /// The time for dialling and the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -44,7 +44,7 @@ pub(crate) struct Upstream {
     /// Locked while dialling, so that concurrent requests share one HTTP/2 connection.
     http2: tokio::sync::Mutex<Option<http2::SendRequest<Upload>>>,
     /// The HTTP/1 connections, some of which may still be carrying a body.
-    http1: std::sync::Mutex<Vec<http1::SendRequest<Upload>>>,
+    http1: parking_lot::Mutex<Vec<http1::SendRequest<Upload>>>,
 }
 
 impl Upstream {
@@ -85,7 +85,7 @@ impl Upstream {
 
     async fn free_http1(&self) -> Option<http1::SendRequest<Upload>> {
         let mut sender = {
-            let mut senders = lock(&self.http1);
+            let mut senders = self.http1.lock();
             senders.retain(|sender| !sender.is_closed());
             // An HTTP/1 guest has finished its previous request, so that connection is almost free.
             let free = senders.iter().position(|sender| sender.is_ready() || !self.guest_http2)?;
@@ -184,7 +184,7 @@ impl Connection<'_> {
                 Sender::Http1(mut sender) => {
                     to_http1(&mut request);
                     let result = sender.try_send_request(request).await;
-                    let mut senders = lock(&upstream.http1);
+                    let mut senders = upstream.http1.lock();
                     if senders.len() < MAX_STREAMS as usize {
                         senders.push(sender);
                     }

@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use parking_lot::{Mutex, MutexGuard};
 use tempfile::TempDir;
 use towline_images::{Digest, Store};
 
@@ -30,7 +30,7 @@ pub(crate) struct Claim<'a>(&'a Cache, Digest);
 
 impl Drop for Claim<'_> {
     fn drop(&mut self) {
-        self.0.claimed.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.1);
+        self.0.claimed.lock().remove(&self.1);
     }
 }
 
@@ -43,7 +43,7 @@ impl Cache {
 
     /// Claims an image, unless another job has.
     pub(crate) fn try_claim(&self, image: Digest) -> Option<Claim<'_>> {
-        let is_free = self.claimed.lock().unwrap_or_else(PoisonError::into_inner).insert(image);
+        let is_free = self.claimed.lock().insert(image);
         is_free.then(|| Claim(self, image))
     }
 
@@ -65,7 +65,7 @@ impl Cache {
 
     /// Takes the lock for adding or removing a database.
     pub(crate) fn lock_databases(&self) -> MutexGuard<'_, ()> {
-        self.unpacking.lock().unwrap_or_else(PoisonError::into_inner)
+        self.unpacking.lock()
     }
 
     /// Removes the catalogues of images that the store no longer has.

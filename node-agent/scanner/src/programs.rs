@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::{fmt, fs};
+
+use parking_lot::Mutex;
 
 use crate::{ScanError, Settings};
 
@@ -109,7 +110,7 @@ impl Programs {
         let path = std::path::absolute(path).map_err(ScanError::io("find the scanner"))?;
         let meta = fs::metadata(&path).map_err(ScanError::io("find the scanner"))?;
         let id = (meta.ino(), meta.ctime(), meta.ctime_nsec());
-        let versions = || self.versions.lock().unwrap_or_else(PoisonError::into_inner);
+        let versions = || self.versions.lock();
         let known = versions().get(&program).filter(|known| known.0 == id).cloned();
         let version = match known {
             Some((_, version)) => version,

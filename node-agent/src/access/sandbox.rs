@@ -4,9 +4,10 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -183,11 +184,11 @@ impl Access {
     }
 
     pub(crate) fn tls(&self) -> Option<Transport> {
-        self.tls.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.tls.lock().clone()
     }
 
     pub(crate) fn set_tls(&self, tls: Option<Transport>) {
-        *self.tls.lock().unwrap_or_else(PoisonError::into_inner) = tls;
+        *self.tls.lock() = tls;
     }
 
     /// Makes the guest trust the sandbox's CA, if it has one. The node's roots follow if they fit,
@@ -272,7 +273,7 @@ impl Access {
     }
 
     fn store(&self) -> Result<(), StoreError> {
-        let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writing = self.writing.lock();
         let current = self.current();
         let (Some(dir), Some(record)) = (&self.dir, &current.record) else { return Ok(()) };
         let stored = dir.set_access((!record.is_plain()).then(|| record.to_stored()).as_deref());

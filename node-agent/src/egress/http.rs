@@ -3,9 +3,10 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, Join, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -129,7 +130,7 @@ impl Hooks for Requests {
 
     async fn dial(&self) -> Result<Self::Upstream, DialError> {
         let Connection { egress, pass, .. } = &*self.connection;
-        let unused = self.unused.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let unused = self.unused.lock().take();
         let (stream, _permit) = match unused {
             Some(stream) => (stream, None),
             None => {

@@ -6,9 +6,9 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::policy::OwnAddresses;
@@ -51,17 +51,17 @@ impl LocalAddresses {
 
     /// Adds control plane endpoints, each `host:port`.
     pub(super) fn add_cluster(&self, endpoints: &[String]) {
-        let mut cluster = self.cluster.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cluster = self.cluster.lock();
         let before = cluster.len();
         cluster.extend(endpoints.iter().cloned());
         if cluster.len() > before {
-            self.cache.lock().unwrap_or_else(PoisonError::into_inner).cluster_at = None;
+            self.cache.lock().cluster_at = None;
         }
     }
 
     /// Returns whether `name` is the host of a control plane endpoint or the advertised address.
     pub(super) fn is_cluster_name(&self, name: &str) -> bool {
-        let cluster = self.cluster.lock().unwrap_or_else(PoisonError::into_inner);
+        let cluster = self.cluster.lock();
         let mut hosts = cluster.iter().filter_map(|endpoint| endpoint.rsplit_once(':'));
         hosts.any(|(host, _)| host.trim_end_matches('.').eq_ignore_ascii_case(name))
     }
@@ -84,7 +84,7 @@ impl LocalAddresses {
     }
 
     fn node(&self) -> io::Result<Vec<IpAddr>> {
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cache.lock();
         if let Some((at, addresses)) = &cache.node
             && at.elapsed() < INTERFACES_TTL
         {
@@ -98,13 +98,13 @@ impl LocalAddresses {
 
     async fn cluster(&self) -> Vec<IpAddr> {
         let old = {
-            let cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+            let cache = self.cache.lock();
             if cache.cluster_at.is_some_and(|at| at.elapsed() < CLUSTER_TTL) {
                 return cache.cluster.clone();
             }
             cache.cluster.clone()
         };
-        let endpoints = self.cluster.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let endpoints = self.cluster.lock().clone();
         let looked_up = tokio::task::spawn_blocking(move || {
             let addresses = endpoints.iter().filter_map(|endpoint| endpoint.to_socket_addrs().ok());
             addresses.flatten().map(|address| address.ip()).collect::<Vec<_>>()
@@ -114,7 +114,7 @@ impl LocalAddresses {
         if addresses.is_empty() {
             addresses = old;
         }
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cache.lock();
         cache.cluster.clone_from(&addresses);
         cache.cluster_at = Some(Instant::now());
         addresses

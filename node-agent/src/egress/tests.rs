@@ -6,10 +6,10 @@ mod policies;
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, UdpSocket};
 use towline_node_core::Gate;
@@ -36,14 +36,14 @@ impl FakeResolver {
     }
 
     fn lookups(&self) -> u32 {
-        *self.lookups.lock().unwrap()
+        *self.lookups.lock()
     }
 }
 
 impl Resolve for FakeResolver {
     fn addresses(&self, _: TargetName) -> BoxFuture<'_, Result<Vec<IpAddr>, ResolveError>> {
-        *self.lookups.lock().unwrap() += 1;
-        let mut left = self.left.lock().unwrap_or_else(PoisonError::into_inner);
+        *self.lookups.lock() += 1;
+        let mut left = self.left.lock();
         let answer = if left.len() > 1 { left.pop_front() } else { left.front().cloned() };
         Box::pin(async move { answer.ok_or(ResolveError::NoSuchName) })
     }
@@ -53,7 +53,7 @@ impl Resolve for FakeResolver {
         _: TargetName,
         record_type: u16,
     ) -> BoxFuture<'_, Result<Vec<DnsRecord>, ResolveError>> {
-        *self.lookups.lock().unwrap() += 1;
+        *self.lookups.lock() += 1;
         let record = DnsRecord { record_type: record_type.into(), ttl_s: 5, data: vec![1] };
         Box::pin(async move { Ok(vec![record]) })
     }

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::{FeedEntry, RemovedSandbox};
 use towline_telemetry::metrics::Metrics;
@@ -73,7 +74,7 @@ impl Feeds {
 
     /// Returns a sandbox's feed, loading it on first use.
     pub fn of(&self, sandbox: SandboxId) -> Arc<Feed> {
-        let mut feeds = self.feeds.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut feeds = self.feeds.lock();
         let open = || {
             let dir = self.store.sandbox(sandbox);
             let origin = dir.record().map(|record| {
@@ -119,7 +120,7 @@ impl Feeds {
 
     /// Drops the feed of a destroyed sandbox.
     pub fn forget(&self, sandbox: SandboxId) {
-        self.feeds.lock().unwrap_or_else(PoisonError::into_inner).remove(&sandbox);
+        self.feeds.lock().remove(&sandbox);
     }
 
     pub(crate) fn add_metrics(&self, all: &mut Metrics) {

@@ -5,10 +5,11 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
+use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::Semaphore;
 use towline_link::stream::LinkStream;
@@ -193,7 +194,7 @@ impl Removed {
 
     /// Calls `work` with the feeds that have not expired. Blocks.
     fn with_index<T>(&self, work: impl FnOnce(&mut Vec<Kept>) -> T) -> T {
-        let mut index = self.index.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut index = self.index.lock();
         let index = index.get_or_insert_with(|| {
             let mut all = Vec::new();
             for dir in fs::read_dir(&self.root).into_iter().flatten().flatten() {

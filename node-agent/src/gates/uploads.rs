@@ -1,9 +1,9 @@
 //! Admission of the files streams of a sandbox that is still starting.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::io::DuplexStream;
 use tokio::sync::{Notify, oneshot};
 use towline_proto::ids::SandboxId;
@@ -31,7 +31,7 @@ impl Gates {
     /// Offers to take the initial upload of a sandbox, until the receiver is dropped.
     pub(crate) fn offer_upload(&self, sandbox: SandboxId, epoch: u64) -> oneshot::Receiver<Ends> {
         let (sender, receiver) = oneshot::channel();
-        let mut offers = self.uploads.offers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut offers = self.uploads.offers.lock();
         offers.retain(|_, offer| !offer.is_closed());
         offers.insert((sandbox, epoch), sender);
         self.uploads.changed.notify_waiters();
@@ -47,8 +47,7 @@ impl Gates {
                 if let Some(stream) = self.take_offer(sandbox, epoch) {
                     return Some(stream);
                 }
-                if self.gates.lock().unwrap_or_else(PoisonError::into_inner).contains_key(&sandbox)
-                {
+                if self.gates.lock().contains_key(&sandbox) {
                     return None;
                 }
                 changed.await;
@@ -58,7 +57,7 @@ impl Gates {
     }
 
     fn take_offer(&self, sandbox: SandboxId, epoch: u64) -> Option<Ends> {
-        let mut offers = self.uploads.offers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut offers = self.uploads.offers.lock();
         let offer = offers.remove(&(sandbox, epoch))?;
         let [(to_writer, from_client), (to_client, from_writer)] =
             [BUFFER_BYTES; 2].map(tokio::io::duplex);

@@ -1,10 +1,11 @@
 //! Collects a guest's events for the sandbox's feed, and acts on the policy's rules for events.
 
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -56,7 +57,7 @@ impl Collector {
     fn take(&self, frame: &Frame) -> Option<bool> {
         let batch: EncodedBatch =
             frame.is(FrameKind::GuestEvents).then(|| frame.decode().ok())??;
-        let mut received = self.received.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut received = self.received.lock();
         let entries = batch.entries.into_iter().take(BATCH_MAX);
         let entries = entries.filter_map(|bytes| FeedEntry::decode(bytes).ok());
         let entries: Vec<_> = entries.filter(|entry| entry.sequence > *received).collect();
@@ -108,7 +109,7 @@ impl Guest {
     }
 
     async fn fetch_events(&self, wait: bool) -> Fetched {
-        let received = *self.events.received.lock().unwrap_or_else(PoisonError::into_inner);
+        let received = *self.events.received.lock();
         let open = Kind::GuestEvents(GuestEventsOpen { received, wait });
         let Some(frame) = self.request(open).await else { return Fetched::Nothing };
         let (events, len) = (Arc::clone(&self.events), frame.body.len());

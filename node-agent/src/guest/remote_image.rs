@@ -7,9 +7,10 @@
 //! time. `towline-images` validates the responses.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -82,7 +83,7 @@ struct BlockRequest {
 impl HostImageExports {
     /// Returns a sandbox's export, and creates it if necessary.
     pub(crate) fn of(&self, sandbox: SandboxId) -> Arc<HostImageExport> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.retain(|_, export| export.strong_count() > 0);
         if let Some(export) = all.get(&sandbox).and_then(Weak::upgrade) {
             return export;
@@ -171,7 +172,7 @@ impl HostImageExport {
         let (streams, manifest) = (self.streams.borrow(), server.manifest().digest());
         let stream = streams.open.iter().rfind(|stream| stream.manifest == manifest);
         let Some(stream) = stream else { return Vec::new() };
-        let mut ahead = stream.ahead.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ahead = stream.ahead.lock();
         ahead.next_blocks(read, |wanted| server.block_len(wanted))
     }
 

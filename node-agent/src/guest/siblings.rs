@@ -4,7 +4,7 @@
 //! that it arrives on, so no other sandbox can reach a service. No policy applies, because nothing
 //! leaves the node.
 
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use prost::Message as _;
 use rustix::rand::{GetRandomFlags, getrandom};
@@ -42,7 +42,7 @@ pub(crate) struct Siblings {
 impl Guests {
     /// Returns a sandbox's running services, oldest first.
     fn services_of(&self, owner: SandboxId) -> Vec<Arc<Guest>> {
-        let guests = self.guests.lock().unwrap_or_else(PoisonError::into_inner);
+        let guests = self.guests.lock();
         let is_owned = |it: &ServiceSpec| it.owner_id == owner.as_bytes();
         guests.values().filter(|it| it.service.as_ref().is_some_and(is_owned)).cloned().collect()
     }

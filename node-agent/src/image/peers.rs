@@ -5,9 +5,10 @@
 //! plane assigns to this node, so that no image is lost with a node.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tonic::transport::Channel;
@@ -88,7 +89,7 @@ enum FetchError {
 impl Peers {
     /// Sets this node's identity and the control plane's members.
     pub fn joined(&self, membership: Membership, members: Members) {
-        *self.members.lock().unwrap_or_else(PoisonError::into_inner) = Some(members);
+        *self.members.lock() = Some(members);
         self.membership.send_replace(Some(membership));
     }
 
@@ -160,7 +161,7 @@ impl Peers {
     }
 
     fn fetch_lock(&self, digest: Digest) -> Arc<tokio::sync::Mutex<()>> {
-        let mut fetching = self.fetching.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut fetching = self.fetching.lock();
         fetching.retain(|_, fetch_lock| fetch_lock.strong_count() > 0);
         let fetch_lock = fetching.get(&digest).and_then(Weak::upgrade).unwrap_or_default();
         fetching.insert(digest, Arc::downgrade(&fetch_lock));
@@ -203,14 +204,14 @@ impl Peers {
         let membership = self.membership().await;
         let membership =
             membership.ok_or_else(|| invalid("this node has no certificate".into()))?;
-        let members = self.members.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let members = self.members.lock().clone();
         let mut members = members.ok_or_else(|| invalid("no member is known".into()))?;
         let trust = Trust::Ca(membership.ca.clone());
         let tls = client_config(Some(&membership.store), trust, Role::Member, &[ALPN_H2]);
         let tls = tls.map_err(|error| invalid(error.to_string()))?;
         let answer = call_leader(&mut members, &tls, RetryPolicy::default(), call).await;
         // The next call starts at the member that answered.
-        *self.members.lock().unwrap_or_else(PoisonError::into_inner) = Some(members);
+        *self.members.lock() = Some(members);
         answer
     }
 

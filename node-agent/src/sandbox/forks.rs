@@ -13,9 +13,10 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -138,7 +139,7 @@ impl Forks {
             return Ok(());
         }
         let mut outcome = {
-            let mut in_progress = self.in_progress.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut in_progress = self.in_progress.lock();
             in_progress.retain(|_, outcome| outcome.borrow().is_none());
             match in_progress.get(&fork.id) {
                 Some(outcome) => outcome.clone(),
@@ -204,12 +205,12 @@ impl Forks {
 
     /// Deletes all snapshots except these. Blocks.
     pub fn keep(&self, forks: BTreeSet<ForkId>) {
-        *self.kept.lock().unwrap_or_else(PoisonError::into_inner) = Some(forks);
+        *self.kept.lock() = Some(forks);
         self.prune();
     }
 
     fn prune(&self) {
-        let kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let kept = self.kept.lock();
         let Some(kept) = &*kept else { return };
         for entry in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
             let fork = entry.file_name().to_str().and_then(|name| name.parse::<ForkId>().ok());

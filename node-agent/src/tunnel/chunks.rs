@@ -9,10 +9,11 @@ mod store;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::Instant;
@@ -65,7 +66,7 @@ impl Chunks {
     /// Returns a handle for one stream, or `None` if the sandbox has too many. Chunks are scoped to
     /// the user and the project: no other user or project can find them.
     pub fn access(&self, sandbox: SandboxId, project: &str, user: &str) -> Option<Access> {
-        let mut all = self.streams.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.streams.lock();
         all.retain(|_, slots| slots.strong_count() > 0);
         let slots = all.get(&sandbox).and_then(Weak::upgrade);
         let slots = slots.unwrap_or_else(|| Arc::new(Semaphore::new(STREAMS_MAX)));

@@ -1,8 +1,8 @@
 //! Total traffic of all links, open and closed, summed from QUIC's statistics.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use towline_link::endpoint::LinkConnection;
 
 /// Bytes in each direction, including QUIC's packet overhead.
@@ -48,7 +48,7 @@ impl Traffic {
     }
 
     fn lock(&self) -> MutexGuard<'_, Links> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

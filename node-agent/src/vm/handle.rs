@@ -11,9 +11,10 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ExitStatus};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::process::{
     Pid, PidfdFlags, Signal, WaitId, WaitIdOptions, pidfd_open, pidfd_send_signal, waitid,
 };
@@ -218,13 +219,13 @@ impl Vm {
     pub async fn open_link_ahead(&self) {
         if self.link_can_stall() {
             let opened = self.open_link().await.ok();
-            *self.ahead.lock().unwrap_or_else(PoisonError::into_inner) = opened;
+            *self.ahead.lock() = opened;
         }
     }
 
     /// Connects to the guest link. Fails if nothing is listening yet.
     pub async fn open_link(&self) -> io::Result<UnixStream> {
-        if let Some(ahead) = self.ahead.lock().unwrap_or_else(PoisonError::into_inner).take() {
+        if let Some(ahead) = self.ahead.lock().take() {
             return Ok(ahead);
         }
         let mut stream = connect(&self.dir, LINK_SOCKET).await?;
@@ -243,7 +244,7 @@ impl Vm {
             Some(helper_process) => helper_process.ended().await,
             None => None,
         };
-        let mut status = self.status.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut status = self.status.lock();
         if let Some(ended) = reported.or_else(|| self.reap().map(|ended| ended.to_string())) {
             *status = ended;
         }
@@ -255,7 +256,7 @@ impl Vm {
             Kind::Sandbox { log, cgroup } => {
                 // Remove the cgroup only once: a later run of the sandbox reuses its name. This is
                 // fast because PID 1 is the last process of its namespace to exit.
-                let cgroup = cgroup.lock().unwrap_or_else(PoisonError::into_inner).take();
+                let cgroup = cgroup.lock().take();
                 if let Some(Err(error)) = cgroup.map(|cgroup| cgroup.remove()) {
                     tracing::warn!(%error, dir = %self.dir.display(), "cgroup not removed");
                 }
@@ -288,7 +289,7 @@ impl Vm {
             Err(error) => return Err(error.into()),
         }
         if let Kind::Sandbox { cgroup, .. } = &self.kind
-            && let Some(cgroup) = &*cgroup.lock().unwrap_or_else(PoisonError::into_inner)
+            && let Some(cgroup) = &*cgroup.lock()
         {
             process::kill(cgroup);
         }
@@ -359,7 +360,7 @@ impl Vm {
 
     async fn freeze(&self, frozen: bool) -> io::Result<()> {
         let Kind::Sandbox { cgroup, .. } = &self.kind else { return Ok(()) };
-        let cgroup = cgroup.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let cgroup = cgroup.lock().clone();
         let Some(cgroup) = cgroup else { return Err(io::Error::other("it has ended")) };
         tokio::task::spawn_blocking(move || cgroup.freeze(frozen)).await?
     }

@@ -230,7 +230,7 @@ fn file_digest(path: &Path) -> io::Result<String> {
     loop {
         let len = file.read(&mut buffer)?;
         if len == 0 {
-            return Ok(hex::encode(&hasher.finalize()));
+            return Ok(hex::encode(hasher.finalize()));
         }
         hasher.update(&buffer[..len]);
     }
@@ -238,5 +238,5 @@ fn file_digest(path: &Path) -> io::Result<String> {
 
 /// Returns the SHA-256 of bytes, in hexadecimal.
 pub(crate) fn digest(bytes: &[u8]) -> String {
-    hex::encode(&Sha256::digest(bytes))
+    hex::encode(Sha256::digest(bytes))
 }

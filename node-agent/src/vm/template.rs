@@ -11,10 +11,10 @@ use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use prost::Message as _;
 use rustix::fs::{FlockOperation, flock};
 use serde_json::{Value, json};
@@ -199,7 +199,7 @@ impl Templates {
         if !self.enabled {
             return;
         }
-        let mut drops = self.drops.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut drops = self.drops.lock();
         *drops.entry(shape).or_default() += 1;
         remove(&self.path(shape));
     }
@@ -218,8 +218,7 @@ impl Templates {
     }
 
     async fn build(&self, vmm: &dyn TemplateSource, shape: VmShape) -> Result<(), TemplateError> {
-        let dropped =
-            self.drops.lock().unwrap_or_else(PoisonError::into_inner).get(&shape).copied();
+        let dropped = self.drops.lock().get(&shape).copied();
         let hopeless =
             shape.memory_mib > MEMORY_MAX_MIB || dropped.is_some_and(|drops| drops >= DROPS_MAX);
         if hopeless || seal_of(&self.path(shape)).exists() {

@@ -8,9 +8,10 @@ use std::fs;
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use parking_lot::{RwLock, RwLockReadGuard};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType, SerialNumber,
@@ -114,7 +115,7 @@ impl CaCertificate {
     /// Returns whether it is.
     pub fn update(&self, newer: &Self) -> bool {
         let Trusted { generation, roots, .. } = newer.trusted().clone();
-        let mut trusted = self.trusted.write().unwrap_or_else(PoisonError::into_inner);
+        let mut trusted = self.trusted.write();
         if newer.cluster != self.cluster || generation <= trusted.generation {
             return false;
         }
@@ -133,7 +134,7 @@ impl CaCertificate {
     }
 
     fn trusted(&self) -> RwLockReadGuard<'_, Trusted> {
-        self.trusted.read().unwrap_or_else(PoisonError::into_inner)
+        self.trusted.read()
     }
 
     /// Parses a DER certificate, whose only URI name must be `spiffe://<cluster>`.

@@ -6,9 +6,10 @@
 //! in their chain. There is no trust on first use and no session resumption, so an expired
 //! certificate cannot start a new connection.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::SystemTime;
 
+use parking_lot::RwLock;
 pub use rustls::ClientConfig;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, Resumption, verify_server_cert_signed_by_trust_anchor};
@@ -84,7 +85,7 @@ impl CertStore {
         ca: &CaCertificate,
     ) -> Result<(), TlsError> {
         let new = Current::load(certificate_pem, key_pem, ca)?;
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = new;
+        *self.current.write() = new;
         Ok(())
     }
 
@@ -99,7 +100,7 @@ impl CertStore {
     }
 
     fn read(&self) -> Current {
-        self.current.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.current.read().clone()
     }
 }
 

@@ -51,7 +51,7 @@ pub struct GuestSession {
 #[derive(Debug)]
 pub struct GuestSessions {
     sessions: mpsc::Receiver<GuestSession>,
-    marker: Arc<std::sync::Mutex<Marker>>,
+    marker: Arc<parking_lot::Mutex<Marker>>,
 }
 
 impl MuxDriver {
@@ -112,7 +112,7 @@ impl MuxDriver {
         S: AsyncRead + AsyncWrite + Unpin + Send,
     {
         let (sender, sessions) = mpsc::channel(4);
-        let wanted = Arc::new(std::sync::Mutex::new(marker));
+        let wanted = Arc::new(parking_lot::Mutex::new(marker));
         let driver = run_guest(io, terms, GuestScan::new(marker), Arc::clone(&wanted), sender);
         (GuestSessions { sessions, marker: wanted }, driver)
     }
@@ -126,14 +126,14 @@ impl GuestSessions {
 
     /// Replaces the marker for all later sessions (`GuestConfigure.resync_marker`).
     pub fn set_marker(&self, marker: Marker) {
-        *self.marker.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = marker;
+        *self.marker.lock() = marker;
     }
 
     /// Returns a function that replaces the marker, for the handler of CONFIGURE.
     pub fn marker_setter(&self) -> impl Fn(Marker) + Send + Sync + 'static + use<> {
         let shared = Arc::clone(&self.marker);
         move |marker| {
-            *shared.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = marker;
+            *shared.lock() = marker;
         }
     }
 }

@@ -3,8 +3,10 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
+
+use parking_lot::Mutex;
 
 use super::{RenewalError, Session, SessionError};
 use crate::config::{Config, ConfigError, Context};
@@ -95,7 +97,7 @@ impl Sessions {
     }
 
     fn entry(&self, config: &Path, name: &str) -> Arc<Entry> {
-        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.entries.lock();
         if let Some(entry) = entries.iter().find(|p| p.config == config && p.name == name) {
             return Arc::clone(entry);
         }

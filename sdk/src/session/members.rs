@@ -1,9 +1,10 @@
 //! Lazy connections to the members of a control plane, with failover.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use tonic::transport::Channel;
 use towline_rpc::grpc::{self, RpcTransportError};
 use towline_rpc::members::Members;
@@ -40,7 +41,7 @@ impl Channels {
     /// Returns whether the member list is due for a refresh, which the caller must then start.
     /// Returns `true` at most once per [`REFRESH_INTERVAL`].
     pub(super) fn claim_refresh(&self) -> bool {
-        let mut refreshed_at = self.refreshed_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut refreshed_at = self.refreshed_at.lock();
         let due = refreshed_at.is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL);
         if due {
             *refreshed_at = Some(Instant::now());
@@ -75,6 +76,6 @@ impl Channels {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock()
     }
 }

@@ -8,8 +8,8 @@
 //! If neither responds, the network is assumed to be down and the link stays open.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
@@ -39,7 +39,7 @@ type Key = (NodeId, String);
 pub(super) struct Links {
     session: Arc<Session>,
     client: LinkClient,
-    slots: std::sync::Mutex<HashMap<Key, Arc<Slot>>>,
+    slots: parking_lot::Mutex<HashMap<Key, Arc<Slot>>>,
 }
 
 type Slot = tokio::sync::Mutex<Option<Link>>;
@@ -88,7 +88,7 @@ impl Links {
             Some(idle) => LinkClient::with_idle_timeout(session.store(), session.ca(), idle)?,
             None => LinkClient::new(session.store(), session.ca())?,
         };
-        Ok(Self { session, client, slots: std::sync::Mutex::default() })
+        Ok(Self { session, client, slots: parking_lot::Mutex::default() })
     }
 
     /// Returns the open link to a node, without connecting.
@@ -159,8 +159,8 @@ impl Links {
         self.lock().remove(key);
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<Key, Arc<Slot>>> {
-        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, HashMap<Key, Arc<Slot>>> {
+        self.slots.lock()
     }
 }
 

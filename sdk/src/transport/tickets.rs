@@ -1,10 +1,11 @@
 //! The ticket cache of one cluster. Tickets in use are renewed before they expire.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use parking_lot::Mutex;
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::purpose::is_recorded_each_time;
 use towline_proto::v1::{IssueTicketRequest, StreamErrorCode};
@@ -163,7 +164,7 @@ impl Tickets {
         self.lock().retain(|(cached, _), _| *cached != target);
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<(Target, Purpose), Ticket>> {
-        self.cached.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, HashMap<(Target, Purpose), Ticket>> {
+        self.cached.lock()
     }
 }

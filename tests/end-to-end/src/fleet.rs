@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::fs::{File, read_to_string, write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
 
 use crate::Cluster;
@@ -154,7 +154,7 @@ impl Fleet {
     }
 
     fn processes(&self) -> MutexGuard<'_, BTreeMap<String, Child>> {
-        self.processes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.processes.lock()
     }
 
     /// Returns a server's listen address: fixed on a LAN, or any free loopback port.
@@ -239,7 +239,7 @@ impl Fleet {
         let config = self.dir(name).with_extension("toml");
         let log = self.dir(name).with_extension("log");
         let log = File::options().create(true).append(true).open(log).expect("a log");
-        let builds = self.builds.lock().unwrap_or_else(PoisonError::into_inner);
+        let builds = self.builds.lock();
         let program = builds.get(name).map_or(self.laptop.bin(), PathBuf::as_path).join(program);
         drop(builds);
         let mut command = match &self.lan {
@@ -265,7 +265,7 @@ impl Fleet {
 
     /// Selects the build for a server's next start. `None` selects the client's build.
     pub fn upgrade(&self, name: &str, build: Option<&Path>) {
-        let mut builds = self.builds.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut builds = self.builds.lock();
         match build {
             Some(build) => builds.insert(name.to_owned(), build.to_owned()),
             None => builds.remove(name),

@@ -5,7 +5,9 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read};
 use std::net::TcpListener;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::lan::Lan;
 
@@ -77,7 +79,7 @@ impl Recorder {
     }
 
     fn heartbeats(&self) -> MutexGuard<'_, Heartbeats> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -5,11 +5,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{Mode, OFlags, open};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
@@ -94,7 +95,7 @@ impl Switch {
 
     /// Applies these properties to all links.
     pub(crate) fn set(&self, link: Link) {
-        *self.shared.link.lock().unwrap_or_else(PoisonError::into_inner) = link;
+        *self.shared.link.lock() = link;
     }
 }
 
@@ -163,7 +164,7 @@ fn forward_frames(ports: &[OwnedFd], shared: &Shared) {
         if poll(&mut polled, wait.as_ref()).is_err() {
             continue;
         }
-        let link = *shared.link.lock().unwrap_or_else(PoisonError::into_inner);
+        let link = *shared.link.lock();
         let ready = polled.iter().enumerate().filter(|(_, port)| !port.revents().is_empty());
         for (from, _) in ready {
             while let Ok(length) = rustix::io::read(&ports[from], &mut buffer) {

@@ -7,8 +7,9 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use super::files::{Files, ReadError};
@@ -86,7 +87,7 @@ impl Server {
 
     /// Returns the user messages queued since the last call.
     pub fn take_messages(&self) -> Vec<String> {
-        let mut messages = self.messages.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut messages = self.messages.lock();
         messages.queue.drain(..).collect()
     }
 
@@ -279,7 +280,7 @@ impl Server {
 
     /// Queues a message for the user, at most once per file.
     pub(super) fn notify(&self, index: u32, message: &str) {
-        let mut messages = self.messages.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut messages = self.messages.lock();
         if messages.queue.len() >= MESSAGES_MAX
             || messages.reported.len() >= 16 * MESSAGES_MAX
             || !messages.reported.insert(index)

@@ -16,9 +16,9 @@ use std::io::Read;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex};
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, RawDir, ResolveFlags, Stat};
 
 use super::manifest::{BadManifest, DEPTH_MAX, ENTRIES_MAX, Identity, Kind};
@@ -171,17 +171,17 @@ pub(crate) fn walk(
         walk: false,
     };
     let listings = walk.run(first, progress)?;
-    let denied_inodes = walk.denied_inodes.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let denied_inodes = walk.denied_inodes.into_inner();
     let mut summary = Summary {
         not_world_readable: walk.not_world_readable.into_inner(),
         denied: walk.denied.into_inner(),
         other: walk.other.into_inner(),
         ..Summary::default()
     };
-    let mut denied = walk.denied_paths.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let mut denied = walk.denied_paths.into_inner();
     denied.sort();
     let manifest = lay_out(listings, &denied_inodes, &mut summary)?;
-    let paths = walk.probes.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let paths = walk.probes.into_inner();
     let probes = Probes::new(plan, walk.secret_inodes, &paths, began_ns);
     Ok(Walked { manifest, summary, denied, probes })
 }
@@ -212,7 +212,7 @@ impl Walk<'_> {
             }
             threads.into_iter().flat_map(|thread| thread.join().unwrap_or_default()).collect()
         });
-        let queue = queue.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let queue = queue.into_inner();
         if let Some(error) = queue.failed {
             return Err(error);
         }
@@ -227,7 +227,7 @@ impl Walk<'_> {
             let Some(job) = next_job(queue, more) else { return mine };
             let number = job.number;
             let listed = self.list(&job, &mut buffer);
-            let mut queue = lock(queue);
+            let mut queue = queue.lock();
             queue.running -= 1;
             match listed {
                 Ok((mut listing, dirs)) => {
@@ -370,12 +370,12 @@ impl Walk<'_> {
         };
         if !readable {
             count(&self.not_world_readable);
-            lock(&self.probes).push(Probe::access(path, stat));
+            self.probes.lock().push(Probe::access(path, stat));
             return None;
         }
         let needs_scan = kind == Kind::File && self.rules.needs_scan(path);
         if needs_scan || kind == Kind::Folder {
-            lock(&self.probes).push(Probe::content(path, stat));
+            self.probes.lock().push(Probe::content(path, stat));
         }
         let id = (found.identity.device, found.identity.inode);
         if kind == Kind::File && self.secret_inodes.contains(&id) {
@@ -396,7 +396,7 @@ impl Walk<'_> {
 
     fn deny(&self, path: &[u8]) {
         count(&self.denied);
-        let mut paths = lock(&self.denied_paths);
+        let mut paths = self.denied_paths.lock();
         if paths.len() < DENIED_PATHS_MAX {
             paths.push(path.to_vec());
         }
@@ -406,7 +406,7 @@ impl Walk<'_> {
     fn remember_denied(&self, found: &WalkEntry) {
         if found.kind == Kind::File && found.identity.links > 1 {
             let id = (found.identity.device, found.identity.inode);
-            lock(&self.denied_inodes).insert(id);
+            self.denied_inodes.lock().insert(id);
         }
     }
 
@@ -465,7 +465,7 @@ impl Walk<'_> {
         let stat = dir.and_then(|fd| rustix::fs::statat(fd, name, AtFlags::SYMLINK_NOFOLLOW).ok());
         // Below a directory that cannot be opened, its own probe decides.
         if dir.is_some() {
-            lock(&self.probes).push(Probe::planned(path, stat.as_ref()));
+            self.probes.lock().push(Probe::planned(path, stat.as_ref()));
         }
         let wanted = plan.walk || (walked && plan.synthetic.is_none());
         let real = stat.filter(|_| wanted).zip(dir);
@@ -547,7 +547,7 @@ pub(crate) fn identity(stat: &Stat) -> Identity {
 }
 
 fn next_job<'p>(queue: &Mutex<Queue<'p>>, more: &Condvar) -> Option<Job<'p>> {
-    let mut queue = lock(queue);
+    let mut queue = queue.lock();
     loop {
         if queue.failed.is_some() {
             return None;
@@ -560,12 +560,8 @@ fn next_job<'p>(queue: &Mutex<Queue<'p>>, more: &Condvar) -> Option<Job<'p>> {
             return None;
         }
         // The other thread notifies after listing its directory, which always terminates.
-        queue = more.wait(queue).unwrap_or_else(PoisonError::into_inner);
+        more.wait(&mut queue);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn count(counter: &AtomicU64) {

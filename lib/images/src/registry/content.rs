@@ -9,12 +9,13 @@ use std::io::{self, Write as _};
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
@@ -111,14 +112,14 @@ impl Content {
     /// Checks that the whole blob has been read and matches its digest.
     pub(crate) fn verify(&self) -> Result<(), ImageError> {
         self.fault()?;
-        let verifier = self.reader.verifier.lock().unwrap_or_else(PoisonError::into_inner);
+        let verifier = self.reader.verifier.lock();
         let right =
             verifier.bytes == self.blob.size && verifier.prefix.digest() == self.blob.digest;
         right.then_some(()).ok_or_else(|| self.damaged())
     }
 
     fn fault(&self) -> Result<(), ImageError> {
-        let mut verifier = self.reader.verifier.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut verifier = self.reader.verifier.lock();
         match verifier.fault.take() {
             None => Ok(()),
             Some(ReadFailure::Damaged) => Err(self.damaged()),
@@ -141,7 +142,7 @@ impl BlobReader {
             let mut chunk = vec![0; most];
             let read = self.file.read_exact_at(&mut chunk, at).map_err(ReadFailure::Read);
             if let Err(fault) = read.and_then(|()| self.check(at, &chunk)) {
-                self.verifier.lock().unwrap_or_else(PoisonError::into_inner).fault = Some(fault);
+                self.verifier.lock().fault = Some(fault);
                 let _ = chunks.blocking_send(Err(io::ErrorKind::InvalidData.into()));
                 return;
             }
@@ -155,7 +156,7 @@ impl BlobReader {
     /// Hashes the part of a buffer that has not been hashed yet, and verifies the digest at the end
     /// of the blob.
     fn check(&self, at: u64, chunk: &[u8]) -> Result<(), ReadFailure> {
-        let mut verifier = self.verifier.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut verifier = self.verifier.lock();
         let known = verifier.bytes.saturating_sub(at);
         let fresh = usize::try_from(known).ok().and_then(|known| chunk.get(known..));
         if let Some(fresh) = fresh.filter(|_| at <= verifier.bytes) {

@@ -1,7 +1,8 @@
 //! Progress of a pull or push. The transfer tasks update it and the caller polls it.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use crate::Progress;
 
@@ -43,7 +44,7 @@ impl TransferProgress {
     }
 
     pub(crate) fn set_unpacking(&self, what: String) {
-        *self.unpacking.lock().unwrap_or_else(PoisonError::into_inner) = what;
+        *self.unpacking.lock() = what;
     }
 
     /// Returns the current status: byte counts while layers are transferred, then the unpacking
@@ -51,7 +52,7 @@ impl TransferProgress {
     pub(crate) fn progress(&self) -> Progress {
         let count = self.layers.len();
         let done = self.layers.iter().filter(|l| l.done.load(Ordering::Relaxed)).count();
-        let unpacking = self.unpacking.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let unpacking = self.unpacking.lock().clone();
         if done == count {
             let stage = if unpacking.is_empty() { "checking".into() } else { unpacking };
             return Progress { stage, done: 0, total: 0 };
@@ -88,11 +89,11 @@ impl LayerProgress {
 
     /// Sets the reason why the transfer is stalled. An empty string clears it.
     pub(crate) fn set_note(&self, note: impl Into<String>) {
-        *self.note.lock().unwrap_or_else(PoisonError::into_inner) = note.into();
+        *self.note.lock() = note.into();
     }
 
     fn note(&self) -> String {
-        self.note.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.note.lock().clone()
     }
 
     fn is_active(&self) -> bool {

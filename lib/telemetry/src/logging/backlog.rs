@@ -2,12 +2,13 @@
 //! and does not tell how many it drops.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::logs::{LogBatch, LogExporter};
+use parking_lot::{Mutex, MutexGuard};
 
 /// Maximum number of waiting records.
 pub(super) const RECORDS_MAX: usize = 32 << 10;
@@ -69,7 +70,7 @@ impl Backlog {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -3,9 +3,10 @@
 
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustix::fs::{AtFlags, Gid, Uid};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
@@ -109,7 +110,7 @@ impl Engine {
         if let State::Down(cause) = &*self.state.borrow() {
             return Some(with_log(cause));
         }
-        let last_exit = self.last_exit.lock().unwrap_or_else(PoisonError::into_inner);
+        let last_exit = self.last_exit.lock();
         let (_, cause) = last_exit.as_ref().filter(|(at, _)| *at >= since)?;
         Some(with_log(&format!("{cause}, and was started again: repeat the command")))
     }
@@ -133,7 +134,7 @@ impl Engine {
             };
             self.log.note(&cause);
             let exit = Some((Instant::now(), cause.clone()));
-            *self.last_exit.lock().unwrap_or_else(PoisonError::into_inner) = exit;
+            *self.last_exit.lock() = exit;
             let was_ready = *self.state.borrow() == State::Ready;
             self.state.send_replace(if was_ready { State::Starting } else { State::Down(cause) });
             delay = if was_ready { RESTART_DELAY_MIN } else { RESTART_DELAY_MAX.min(2 * delay) };

@@ -128,7 +128,7 @@ struct Attachment {
     /// Whether this resumes a running command, whose screen then needs a redraw.
     resumed: bool,
     started: ExecStarted,
-    progress: std::sync::Mutex<Progress>,
+    progress: parking_lot::Mutex<Progress>,
 }
 
 /// Sent and acknowledged offsets of each output on this stream.
@@ -207,7 +207,7 @@ impl Attachment {
             follow: !resume.no_follow,
             resumed,
             started,
-            progress: std::sync::Mutex::new(progress),
+            progress: parking_lot::Mutex::new(progress),
         })
     }
 
@@ -482,8 +482,8 @@ impl Attachment {
         });
     }
 
-    fn progress(&self) -> std::sync::MutexGuard<'_, Progress> {
-        self.progress.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    fn progress(&self) -> parking_lot::MutexGuard<'_, Progress> {
+        self.progress.lock()
     }
 }
 

@@ -2,8 +2,9 @@
 //! is full, ended execs are evicted, oldest first.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use towline_proto::limits::EXECS_MAX;
 use towline_proto::v1::{
@@ -152,7 +153,7 @@ impl ExecTable {
 
     /// Queues an event for the node.
     pub(crate) fn push_event(&self, event: Event) {
-        let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut events = self.events.lock();
         if events.len() == EVENTS_MAX {
             events.pop_front();
         }
@@ -164,7 +165,7 @@ impl ExecTable {
     /// Waits for the next event for the node. Cancel-safe.
     pub async fn next_event(&self) -> GuestEvent {
         loop {
-            let event = self.events.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
+            let event = self.events.lock().pop_front();
             match event {
                 Some(event) => return event,
                 None => self.has_event.notified().await,
@@ -174,7 +175,7 @@ impl ExecTable {
 
     /// Requeues an event that could not be sent, for the next session.
     pub fn requeue_event(&self, event: GuestEvent) {
-        self.events.lock().unwrap_or_else(PoisonError::into_inner).push_front(event);
+        self.events.lock().push_front(event);
         self.has_event.notify_one();
     }
 
@@ -215,7 +216,7 @@ impl ExecTable {
     }
 
     fn lock(&self) -> MutexGuard<'_, Execs> {
-        self.execs.lock().unwrap_or_else(PoisonError::into_inner)
+        self.execs.lock()
     }
 }
 

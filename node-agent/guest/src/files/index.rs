@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 use towline_filesync::initial;
 use towline_filesync::layout::GitLayout;
@@ -41,7 +42,7 @@ pub(super) struct Index {
 pub(super) fn of(root: &Path) -> Arc<tokio::sync::Mutex<Index>> {
     static TREES: Mutex<BTreeMap<PathBuf, Arc<tokio::sync::Mutex<Index>>>> =
         Mutex::new(BTreeMap::new());
-    let mut trees = TREES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut trees = TREES.lock();
     if !trees.contains_key(root) {
         // Each holds an inotify instance, of which a user has 128 on most systems.
         trees.retain(|root, _| root.exists());

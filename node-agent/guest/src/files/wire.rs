@@ -3,9 +3,9 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::mpsc;
 use towline_filesync::compression::{Compressor, Decompressor};
@@ -94,7 +94,7 @@ impl Wire {
     /// Enables compression for subsequent frames.
     pub(super) fn pack(&self, window_log: u32) -> Result<(), Fault> {
         let packer = Compressor::new(window_log).map_err(no_memory)?;
-        *self.packer.lock().unwrap_or_else(PoisonError::into_inner) = Some(packer);
+        *self.packer.lock() = Some(packer);
         Ok(())
     }
 
@@ -103,7 +103,7 @@ impl Wire {
     }
 
     pub(super) fn send_frame(&self, frame: Frame) -> Result<(), Fault> {
-        let mut packer = self.packer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut packer = self.packer.lock();
         let frame = match &mut *packer {
             Some(packer) => packer.compress(&frame).map_err(no_memory)?,
             None => frame,

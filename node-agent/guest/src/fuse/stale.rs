@@ -3,10 +3,9 @@
 //! Programs report them as "Stale file handle", or not at all, so each command that ran meanwhile
 //! gets an explanation.
 
-use std::sync::Mutex;
 use std::time::Instant;
 
-use super::lock;
+use parking_lot::Mutex;
 
 /// The explanation for the user.
 pub(crate) const EXPLANATION: &str = "a file of the local image changed on your machine after the \
@@ -19,11 +18,11 @@ static LATEST: Mutex<Option<Instant>> = Mutex::new(None);
 /// Records a FUSE reply.
 pub(super) fn observe(answer: &[u8]) {
     if answer.get(4..8) == Some(&(-libc::ESTALE).to_ne_bytes()[..]) {
-        *lock(&LATEST) = Some(Instant::now());
+        *LATEST.lock() = Some(Instant::now());
     }
 }
 
 /// Returns the time of the latest failed read, if any.
 pub(crate) fn latest() -> Option<Instant> {
-    *lock(&LATEST)
+    *LATEST.lock()
 }

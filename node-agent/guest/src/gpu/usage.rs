@@ -8,8 +8,9 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rustix::thread::{ThreadNameSpaceType, move_into_thread_name_spaces};
 use towline_proto::v1::GpuUsage;
 
@@ -26,7 +27,7 @@ static MEASURING: Mutex<()> = Mutex::new(());
 
 /// Measures the GPUs. `init` is the pidfd of the workload's init. Blocks.
 pub(crate) fn measure(gpus: &Gpus, init: Option<Arc<OwnedFd>>) -> GpuUsage {
-    let _one = MEASURING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _one = MEASURING.lock();
     let open = entries(Path::new("/proc")).iter().any(|process| {
         entries(&process.join("fd")).iter().any(|descriptor| {
             fs::read_link(descriptor).is_ok_and(|target| target.starts_with("/dev"))

@@ -3,14 +3,14 @@
 //!
 //! The lock is held only for short synchronous steps.
 
-use std::sync::Mutex;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::connection::{Aborted, Connection};
-use super::network::{Shared, lock};
+use super::network::Shared;
 use super::packet::{FlowKey, Segment};
 
 /// A workload that acknowledges nothing for this long is considered gone, for example because its
@@ -57,7 +57,7 @@ impl TcpFlow {
 
     /// Handles a packet from the workload.
     pub(super) fn receive(&self, mut shared: &Shared, segment: &Segment, bytes: &[u8]) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         match &mut *state {
             // A retransmitted SYN, possibly from a new socket.
             State::Opening(packet) if segment.opens => {
@@ -77,7 +77,7 @@ impl TcpFlow {
 
     /// Answers the SYN after the node has connected.
     pub(super) fn accept(&self, mut shared: &Shared, key: &FlowKey) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if let State::Opening(packet) = &*state {
             let mut seed = [0; 8];
             // The kernel's generator was seeded during configuration.
@@ -96,12 +96,12 @@ impl TcpFlow {
 
     /// Ignores all further packets.
     pub(super) fn silence(&self) {
-        *lock(&self.state) = State::Silent;
+        *self.state.lock() = State::Silent;
     }
 
     /// Takes the held SYN, if the flow is still opening.
     pub(super) fn waiting(&self) -> Option<Vec<u8>> {
-        match &mut *lock(&self.state) {
+        match &mut *self.state.lock() {
             State::Opening(packet) => Some(std::mem::take(packet)),
             State::Open(_) | State::Silent => None,
         }
@@ -134,7 +134,7 @@ impl TcpFlow {
 
     /// Closes the sending half.
     pub(super) fn finish(&self, mut shared: &Shared) {
-        if let State::Open(open) = &mut *lock(&self.state) {
+        if let State::Open(open) = &mut *self.state.lock() {
             open.connection.finish();
             open.connection.poll(shared.now(), &mut shared);
             self.arm(open, shared);
@@ -143,7 +143,7 @@ impl TcpFlow {
 
     /// Waits until the connection is closed.
     pub(super) fn poll_closed(&self, cx: &mut Context<'_>) -> Poll<()> {
-        match &mut *lock(&self.state) {
+        match &mut *self.state.lock() {
             State::Open(open) => open.connection.poll_closed(cx),
             State::Opening(_) | State::Silent => Poll::Ready(()),
         }
@@ -151,7 +151,7 @@ impl TcpFlow {
 
     /// Resets the connection unless it is already closed.
     pub(super) fn abort(&self, mut shared: &Shared) {
-        if let State::Open(open) = &mut *lock(&self.state)
+        if let State::Open(open) = &mut *self.state.lock()
             && !open.connection.is_closed()
         {
             open.connection.abort();
@@ -176,7 +176,7 @@ impl TcpFlow {
     /// Sends due segments and returns the time until the next timer. Returns `None` if the workload
     /// is unresponsive.
     fn tick(&self, mut shared: &Shared) -> Option<Option<Duration>> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let State::Open(open) = &mut *state else { return Some(None) };
         let now = shared.now();
         open.connection.poll(now, &mut shared);
@@ -193,7 +193,7 @@ impl TcpFlow {
         mut shared: &Shared,
         step: impl FnOnce(&mut Connection) -> Poll<Result<usize, Aborted>>,
     ) -> Poll<Result<usize, Aborted>> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let State::Open(open) = &mut *state else { return Poll::Ready(Err(Aborted)) };
         let result = step(&mut open.connection);
         if matches!(result, Poll::Ready(Ok(len)) if len > 0) {

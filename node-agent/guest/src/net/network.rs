@@ -6,10 +6,11 @@ use std::fmt::Debug;
 use std::future::poll_fn;
 use std::io;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -143,7 +144,7 @@ impl Shared {
         bytes: &[u8],
         tasks: &mut JoinSet<()>,
     ) {
-        let mut table = lock(&self.tcp);
+        let mut table = self.tcp.lock();
         if let Some(flow) = table.get(&key).cloned() {
             drop(table);
             return flow.receive(self, segment, bytes);
@@ -202,7 +203,7 @@ impl Shared {
     fn target(&self, address: IpAddr) -> Option<Target> {
         match addresses::classify(address) {
             AddressKind::Name(number) => {
-                lock(&self.names).name(number).map(|name| Target::Name(name.as_ref().into()))
+                self.names.lock().name(number).map(|name| Target::Name(name.as_ref().into()))
             }
             AddressKind::Resolver | AddressKind::Real => Some(Target::Address(match address {
                 IpAddr::V4(address) => address.octets().to_vec(),
@@ -232,15 +233,11 @@ impl Shared {
 /// Packets of connections go straight to the device.
 impl Outgoing for &Shared {
     fn packet(&mut self, len: usize, fill: &mut dyn FnMut(&mut [u8])) {
-        let mut scratch = lock(&self.scratch);
+        let mut scratch = self.scratch.lock();
         if scratch.len() < len {
             scratch.resize(len, 0);
         }
         fill(&mut scratch[..len]);
         self.wire.send(&scratch[..len]);
     }
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -15,7 +15,7 @@ use super::connection::Aborted;
 use super::dns::{self, Parsed};
 use super::egress;
 use super::flow::TcpFlow;
-use super::network::{Shared, lock};
+use super::network::Shared;
 use super::packet::{self, FlowKey};
 use super::tcp::{TableEntry, close};
 
@@ -63,7 +63,7 @@ pub(super) async fn serve_connection(entry: TableEntry) {
 
 /// Returns the response to a message, or `None` if it is not a query.
 async fn answer(shared: &Shared, question: &[u8], by_tcp: bool) -> Option<Vec<u8>> {
-    let asked = dns::read(question, by_tcp, &lock(&shared.names));
+    let asked = dns::read(question, by_tcp, &shared.names.lock());
     let query = match asked {
         Parsed::Node(query) => query,
         Parsed::Answer(answer) => return Some(answer),
@@ -71,7 +71,7 @@ async fn answer(shared: &Shared, question: &[u8], by_tcp: bool) -> Option<Vec<u8
     };
     let look_up = LookupOpen { name: query.name.clone(), record_type: query.record_type.into() };
     Some(match egress::look_up(shared, look_up).await {
-        Some(result) => query.answer(&result, &mut lock(&shared.names)),
+        Some(result) => query.answer(&result, &mut shared.names.lock()),
         None => query.failure(),
     })
 }

@@ -17,7 +17,7 @@ use towline_streams::{MuxRecv, MuxSend};
 use super::connection::Aborted;
 use super::egress::{self, Refused};
 use super::flow::TcpFlow;
-use super::network::{Shared, lock};
+use super::network::Shared;
 use super::packet::{self, Content, FlowKey, Unreachable};
 
 /// Buffer size per direction, by number of connections. The first few get large buffers, and the
@@ -46,7 +46,7 @@ pub(super) struct TableEntry {
 impl Drop for TableEntry {
     fn drop(&mut self) {
         self.flow.abort(&self.shared);
-        lock(&self.shared.tcp).remove(&self.key);
+        self.shared.tcp.lock().remove(&self.key);
     }
 }
 

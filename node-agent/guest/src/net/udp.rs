@@ -15,7 +15,7 @@ use towline_proto::v1::{EgressOpen, EgressProtocol};
 use towline_streams::{FrameReader, FrameWriter, MuxRecv, MuxSend};
 
 use super::egress::{self, Refused};
-use super::network::{Shared, UDP_MAX, lock};
+use super::network::{Shared, UDP_MAX};
 use super::packet::{self, Content, FlowKey, Unreachable};
 
 /// Maximum datagrams and bytes queued per flow. Further ones are dropped.
@@ -55,7 +55,7 @@ pub(super) fn receive(
     packet: &[u8],
     tasks: &mut JoinSet<()>,
 ) {
-    let mut table = lock(&shared.udp);
+    let mut table = shared.udp.lock();
     if let Some(flow) = table.get(&key)
         && !flow.packets.is_closed()
     {

@@ -9,9 +9,9 @@ use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::MountFlags;
 use tokio::time::{Instant, sleep};
@@ -180,8 +180,8 @@ impl Cgroups {
         }
     }
 
-    fn reasons(&self) -> std::sync::MutexGuard<'_, FreezeReasons> {
-        self.reasons.lock().unwrap_or_else(PoisonError::into_inner)
+    fn reasons(&self) -> parking_lot::MutexGuard<'_, FreezeReasons> {
+        self.reasons.lock()
     }
 
     /// Creates a cgroup for one exec.

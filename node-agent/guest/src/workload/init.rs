@@ -12,9 +12,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::ptr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::mount::{MountFlags, MountPropagationFlags};
 use rustix::process::{Pid, Signal};
 use rustix::thread::UnshareFlags;
@@ -35,7 +36,7 @@ static SPARE: Mutex<Option<(Init, UnixStream)>> = Mutex::new(None);
 /// Starts the first init ahead of its root file system.
 pub(super) fn start_spare(root: &Path, cgroup: &Path) -> io::Result<()> {
     let spare = Init::spawn(root, cgroup)?;
-    *SPARE.lock().unwrap_or_else(PoisonError::into_inner) = Some(spare);
+    *SPARE.lock() = Some(spare);
     Ok(())
 }
 
@@ -49,7 +50,7 @@ pub(crate) struct Init {
 impl Init {
     /// Starts the init in new namespaces on the root file system mounted at `root`.
     pub(crate) async fn start(root: &Path, cgroup: PathBuf) -> io::Result<Self> {
-        let spare = SPARE.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let spare = SPARE.lock().take();
         let (init, mut socket) = spare.map_or_else(|| Self::spawn(root, &cgroup), Ok)?;
         socket.write_all(&[0])?;
         socket.set_nonblocking(true)?;

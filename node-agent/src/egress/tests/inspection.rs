@@ -62,7 +62,7 @@ impl Server {
     ) -> std::io::Result<()> {
         let mut lines = BufReader::new(stream).lines();
         while let Some(line) = lines.next_line().await? {
-            *received.lock().unwrap() += &format!("{line}\n");
+            *received.lock() += &format!("{line}\n");
             if line.is_empty() {
                 let stream = lines.get_mut();
                 stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await?;
@@ -73,7 +73,7 @@ impl Server {
     }
 
     fn received(&self) -> String {
-        self.received.lock().unwrap().clone()
+        self.received.lock().clone()
     }
 
     /// Returns a sandbox that has a CA, on a node that trusts this server.

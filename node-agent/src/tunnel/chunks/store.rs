@@ -11,10 +11,11 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use blake3::Hash;
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use towline_filesync::chunks::ChunkStore;
 
@@ -94,7 +95,7 @@ impl Segments {
     }
 
     fn lock(&self) -> MutexGuard<'_, Index> {
-        self.index.lock().unwrap_or_else(PoisonError::into_inner)
+        self.index.lock()
     }
 
     fn path(&self, segment: u32, what: &str) -> PathBuf {

@@ -6,11 +6,12 @@
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio::time::{Sleep, sleep};
@@ -118,7 +119,7 @@ where
             let read = pipe.poll_read(cx, |bytes| {
                 match bytes {
                     Some(bytes) => {
-                        let wanted = *marker.lock().unwrap_or_else(PoisonError::into_inner);
+                        let wanted = *marker.lock();
                         if wanted != scan.marker() {
                             scan.set_marker(wanted);
                         }
