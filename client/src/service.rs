@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use tokio::time::{Instant, sleep};
-use towline_proto::v1::{self};
+use towline_proto::v1;
 use towline_sdk::exec::{self, ExitStatus};
 use towline_sdk::removal::Intent;
 use towline_sdk::{ErrorKind, Reason, human, ids, logs};

@@ -7,7 +7,7 @@ use futures_util::Stream;
 use tokio::sync::{mpsc, watch};
 use tonic::Status;
 use towline_control_core::Caller;
-use towline_proto::v1::{self};
+use towline_proto::v1;
 
 use super::status::{permission_denied, refused, unavailable};
 use crate::driver::WatchState;

@@ -214,7 +214,7 @@ pub(super) fn is_full(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::NOSPC | Errno::DQUOT))
 }
 
-pub(super) fn check_free_space(engine: &Engine) -> Result<(), SyncError> {
+fn check_free_space(engine: &Engine) -> Result<(), SyncError> {
     let free = engine.root.free_bytes().map_err(SyncError::local("check the free disk space"))?;
     if free < DISK_RESERVE + DISK_CHECK {
         let error = io::Error::from(io::ErrorKind::StorageFull);

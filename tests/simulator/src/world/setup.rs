@@ -1,7 +1,7 @@
 //! The parameters and the result of one run.
 
 use towline_control_core::planted::Planted;
-use towline_proto::v1::{self};
+use towline_proto::v1;
 
 use super::{FAULTS_MS, LONG_FAULTS_MS};
 
