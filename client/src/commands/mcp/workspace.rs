@@ -88,7 +88,8 @@ impl TowWorkspace<'_> {
 /// Returns the messages of a barrier that left changes behind.
 fn problems(synced: v1::FolderSynced) -> Vec<String> {
     let outcome = sync::outcome(&synced);
-    if !synced.only_there && outcome.unsynced == 0 && outcome.conflicts == 0 {
+    let is_complete = outcome.unsynced == 0 && outcome.conflicts == 0 && synced.held.is_empty();
+    if is_complete && !synced.only_there {
         return Vec::new();
     }
     // A barrier does not repeat the messages of an earlier one.
