@@ -1,10 +1,10 @@
 #!/bin/sh
 # Builds a hardened base image from Debian's packages, in the current Towline project.
 #
-#   packaging/base-images/build.sh RECIPE [FLAG]...            download, import as debian-RECIPE:full, and harden
-#                                               as hardened-RECIPE with these further flags
-#   packaging/base-images/build.sh --download-once RECIPE      only download, unless an earlier download exists
-#   packaging/base-images/build.sh --offline RECIPE [FLAG]...  use the last download
+#   build.sh RECIPE [FLAG]...            download, import as debian-RECIPE:full, and harden
+#                                        as hardened-RECIPE with these further flags
+#   build.sh --download-once RECIPE      only download, unless an earlier download exists
+#   build.sh --offline RECIPE [FLAG]...  use the last download
 #
 # Needs mmdebstrap, and root or user namespaces. DEBIAN_MIRROR and DEBIAN_SECURITY_MIRROR override
 # the mirrors of this machine's apt.
