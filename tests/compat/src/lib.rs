@@ -12,6 +12,7 @@ macro_rules! methods {
 }
 
 mod client;
+mod client_signatures;
 mod control_core;
 mod control_plane;
 mod filesync;
