@@ -307,6 +307,11 @@ pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Erro
     Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command()))
 }
 
+/// Parses the words after `tow`, and returns only the error.
+pub(crate) fn check(words: &[String]) -> Result<(), clap::Error> {
+    parse(["tow".into()].into_iter().chain(words.iter().map(Into::into))).map(drop)
+}
+
 const PLANNED_COMMANDS: &[&str] = &["checkpoint", "restore", "drain"];
 
 /// Returns a more specific error if `error` is about a planned command.

@@ -1,5 +1,5 @@
-//! The `tow` subcommands, one module each. A command parses its arguments, calls the SDK and
-//! prints.
+//! The `tow` subcommands, one module each. A command parses its arguments, calls a library and
+//! prints. It imports no other command.
 
 pub mod access;
 pub mod agent;
@@ -7,7 +7,6 @@ pub mod apply;
 pub mod approve;
 pub mod attach;
 pub mod audit;
-mod auto_remove;
 pub mod build;
 pub mod completions;
 pub mod console;
@@ -19,7 +18,6 @@ pub mod diff;
 pub mod docker;
 pub mod doctor;
 pub mod down;
-mod environment;
 pub mod events;
 pub mod exec;
 pub mod fan;
@@ -60,7 +58,6 @@ pub mod stats;
 pub mod status;
 pub mod stop;
 pub mod sync;
-mod sync_hooks;
 pub mod token;
 pub mod top;
 pub mod ttl;
@@ -69,7 +66,9 @@ pub mod usage;
 pub mod version;
 pub mod why;
 
-use crate::cli::{Cli, Verb};
+use clap::CommandFactory as _;
+
+use crate::cli::{self, Cli, Verb};
 #[doc(hidden)]
 pub use crate::env::Env;
 use crate::error::Outcome;
@@ -93,7 +92,7 @@ pub async fn run(cli: Cli, env: Env) -> Outcome {
         Verb::Stats(args) => Box::pin(stats::run(args, &env)).await,
         Verb::Top(args) => Box::pin(top::run(args, &env)).await,
         Verb::Kill(args) => Box::pin(kill::run(args, &env)).await,
-        Verb::Help(args) => help::run(&args),
+        Verb::Help(args) => help::run(&args, cli::command(), cli::check),
         Verb::Images(args) => image::run(image::ImageVerb::Ls(args), &env).await,
         Verb::Pull(args) => image::run(image::ImageVerb::Pull(args), &env).await,
         Verb::Push(args) => image::run(image::ImageVerb::Push(args), &env).await,
@@ -124,12 +123,12 @@ pub async fn run(cli: Cli, env: Env) -> Outcome {
         Verb::Prune(args) => Box::pin(prune::run(args, &env)).await,
         Verb::Ttl(args) => ttl::run(args, &env).await,
         Verb::Doctor(args) => doctor::run(args, &env).await,
-        Verb::Completions(args) => completions::run(&args),
+        Verb::Completions(args) => completions::run(&args, Cli::command()),
         Verb::Version(args) => version::run(&args, &env),
         Verb::Image(verb) => image::run(verb, &env).await,
         Verb::Policy(args) => Box::pin(policy::run(args, &env)).await,
         Verb::Approve(args) => Box::pin(approve::run(args, &env)).await,
-        Verb::Mcp(args) => Box::pin(mcp::run(args, &env)).await,
+        Verb::Mcp(args) => Box::pin(mcp::run(args, cli::check, &env)).await,
         Verb::Secret(args) => Box::pin(secret::run(args, &env)).await,
         Verb::Service(args) => Box::pin(service::run(args, &env)).await,
         Verb::Node(verb) => node::run(verb, &env).await,

@@ -1,4 +1,6 @@
-//! Paths that release 0.1.0 exported and that have since moved. Do not use them in new code.
+//! Paths that a release exported and that have since moved. Do not use them in new code.
+
+pub(crate) mod workspace;
 
 pub(crate) mod root {
     pub use towline_sdk::{config, env_vars, suggest as nearest};
@@ -88,52 +90,16 @@ pub(crate) mod operator {
     }
 }
 
-pub(crate) mod sandbox {
-    use anyhow::Result;
-    use towline_proto::v1::{Desired, Sandbox};
-    pub use towline_sdk::sandboxes::{AsOf, selector as which};
-
-    use crate::cluster::Cluster;
-    use crate::folder::ProjectFolder;
-
-    pub async fn by_id(cluster: &Cluster, id: &[u8]) -> Result<Option<Sandbox>> {
-        Ok(cluster.sandbox_by_id(id).await?)
-    }
-
-    pub async fn list(cluster: &Cluster, folder: Option<&ProjectFolder>) -> Result<Vec<Sandbox>> {
-        Ok(cluster.list_sandboxes(folder.map(ProjectFolder::to_proto)).await?)
-    }
-
-    pub async fn list_stale(cluster: &Cluster) -> Result<(Vec<Sandbox>, AsOf)> {
-        Ok(cluster.list_sandboxes_stale().await?)
-    }
-
-    pub async fn set_desired(cluster: &Cluster, of: &Sandbox, to: Desired) -> Result<Sandbox> {
-        Ok(cluster.set_desired(of, to).await?)
-    }
-
-    pub async fn fork(
-        cluster: &Cluster,
-        of: &Sandbox,
-        count: u32,
-        name: String,
-    ) -> Result<Vec<Sandbox>> {
-        Ok(cluster.fork_sandbox(of, count, name).await?)
-    }
-
-    pub async fn changes(
-        cluster: &Cluster,
-        of: &Sandbox,
-        on_change: impl FnMut(&Sandbox) -> Result<()>,
-    ) -> Result<()> {
-        cluster.watch_sandbox(of, on_change).await
-    }
-}
-
 pub(crate) mod tunnel {
     pub use towline_daemon::tcp;
     pub use towline_sdk::diff;
     pub use towline_sync as files;
+
+    pub mod guest {
+        pub use towline_workspace::guest::Opener;
+
+        pub use crate::compat::workspace::types::{Guest, open_failed};
+    }
 
     pub mod copy {
         use anyhow::Result;
@@ -184,7 +150,7 @@ pub(crate) mod tunnel {
             printer: &Printer,
             command: impl Future<Output = T>,
         ) -> (T, Vec<String>) {
-            crate::tunnel::blocked::during(guest, printer, command).await
+            towline_workspace::blocked::during(guest, printer, command).await
         }
     }
 
@@ -253,34 +219,8 @@ pub(crate) mod exec_driver {
     };
 }
 
-pub(crate) mod forward {
-    pub use crate::forward::ForwardKind as What;
-}
-
-pub(crate) mod local_image {
-    pub use crate::local_image::{export as lend, is_exported as is_lent};
-}
-
-pub(crate) mod ports {
-    pub use crate::ports::{
-        AutoPublishArgs as AppearArgs, publish as keep, report as say,
-        sandbox_port as asked_inside, with_auto_publish as appear_around,
-    };
-}
-
-pub(crate) mod sync {
-    pub use crate::sync::{is_complete as is_whole, sync_once as ask};
-}
-
 pub(crate) mod terminal {
     pub use crate::tunnel::terminal::{
         is_interactive as is_watched, is_stdio_terminal as all_three,
     };
-}
-
-impl crate::tunnel::guest::Guest<'_> {
-    #[doc(hidden)]
-    pub async fn news(&self, before: &towline_proto::v1::Sandbox) -> Option<String> {
-        self.changed_reason(before).await
-    }
 }

@@ -1,6 +1,17 @@
 //! The global options and output of one invocation of `tow`.
 
+use std::path::PathBuf;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use towline_workspace::cluster::Start;
+use towline_workspace::frontend::{Frontend, Reporter};
+
+use crate::embedded::{self, Holder, Layout};
+use crate::error::{Failure, to_failure};
 use crate::output::Printer;
+use crate::tunnel::exec::reconnect_timeout;
+use crate::tunnel::terminal;
 
 /// State that every command receives.
 #[derive(Debug)]
@@ -9,4 +20,52 @@ pub struct Env {
     pub printer: Printer,
     /// The value of `--context`.
     pub context: Option<String>,
+}
+
+impl Frontend for Env {
+    fn reporter(&self) -> &dyn Reporter {
+        &self.printer
+    }
+
+    fn context(&self) -> Option<&str> {
+        self.context.as_deref()
+    }
+
+    fn ensure_embedded(
+        &self,
+        start: Start,
+        has_context: bool,
+    ) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async move { ensure_embedded(self, start, has_context).await.map_err(to_failure) })
+    }
+
+    fn embedded_admin_socket(&self) -> Result<PathBuf, Failure> {
+        Ok(Layout::new().map_err(to_failure)?.admin_socket())
+    }
+
+    fn reconnect_timeout(&self) -> Duration {
+        reconnect_timeout(terminal::is_interactive())
+    }
+}
+
+async fn ensure_embedded(env: &Env, start: Start, has_context: bool) -> anyhow::Result<()> {
+    let layout = Layout::new()?;
+    // A running supervisor restarts failed children, so calls only need to retry. Without a
+    // context, the cluster is still starting for the first time.
+    if has_context && Holder::find(&layout.lock())?.is_some() {
+        return Ok(());
+    }
+    if start == Start::UnlessDown {
+        if !has_context {
+            return Err(Failure::new("no cluster is configured")
+                .hint("`tow up --detach` starts one on this machine")
+                .into());
+        }
+        if layout.down_mark().exists() {
+            return Err(Failure::new("the embedded cluster is down")
+                .hint("`tow up --detach` starts it")
+                .into());
+        }
+    }
+    embedded::ensure_started(&layout, &env.printer).await.map(drop)
 }

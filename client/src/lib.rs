@@ -1,51 +1,31 @@
 //! `tow`, Towline's command-line client. It sends requests; the control plane decides what runs
 //! where.
 //!
-//! Reading order: `cli.rs` (the command tree), `commands/` (one file per command), `sandbox.rs`
-//! (sandbox operations with progress output), `tunnel/` (streams to a guest), `embedded.rs` (the
-//! cluster on this machine). API access is in `towline-sdk`, file sync in `towline-sync`, and the
-//! background process in `towline-daemon`.
+//! Reading order: `cli.rs` (the command tree), `commands/` (one file per command), `args/` (flags
+//! that commands share), `foreground.rs` and `tunnel/` (a command's terminal), `embedded.rs` (the
+//! cluster on this machine). The rules about a folder and its sandboxes are in `towline-workspace`,
+//! API access in `towline-sdk`, and the background process in `towline-daemon`.
 
-mod access;
-mod advice;
-mod agent;
-mod applied_config;
+mod allowances;
+mod args;
 mod browser;
+mod changes;
 pub mod cli;
-pub mod cluster;
 pub mod commands;
 #[doc(hidden)]
 mod compat;
-mod consent;
-pub mod devcontainer;
 pub mod embedded;
 pub mod env;
 pub mod error;
-pub mod folder;
-pub mod forward;
+mod foreground;
 mod gateway;
-mod hints;
-mod images;
-mod input;
-pub mod local_image;
-mod lock;
+mod logs;
 mod mcp;
 pub mod operator;
 pub mod output;
-pub mod parse;
-pub mod ports;
-mod preferences;
-mod recipe;
-pub mod registry_login;
-mod removal;
-mod review;
-pub mod sandbox;
-pub mod service;
-mod signal;
-pub mod spec;
-pub mod sync;
+mod sandbox_list;
+mod ssh_key;
 pub mod tunnel;
-pub mod user;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -60,7 +40,7 @@ use crate::output::{Printer, Style};
 #[doc(hidden)]
 pub use crate::compat::root::*;
 #[doc(hidden)]
-pub use crate::recipe::fuzz_dockerfile;
+pub use crate::compat::workspace::*;
 
 /// Runs `tow` with these arguments.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
@@ -68,7 +48,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let cli = match cli::parse(args.clone()) {
         Ok(cli) => cli,
         Err(error) => {
-            let error = sync::settings::explain_short_flag(&args, error);
+            let error = args::explain_short_flag(&args, error);
             // clap prints help and version to stdout, and errors to stderr.
             let _ = error.print();
             return ExitCode::from(if error.use_stderr() { error::USAGE } else { 0 });

@@ -1,5 +1,4 @@
-//! The side of `tow` that the MCP server and the gateway share: access to sandboxes, and the choice
-//! of a transport.
+//! The transport of the MCP server and the gateway: standard input and output, or HTTP.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -8,82 +7,14 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use clap::Args;
 use tokio::net::TcpListener;
-use tokio::sync::OnceCell;
 use towline_mcp::CancellationToken;
 use towline_mcp::handler::Handler;
-use towline_mcp::host::{Host, HostError};
 use towline_mcp::transport::{self, Token};
-use towline_proto::v1;
-use towline_sdk::{Client, config, env_vars, small_file};
+use towline_sdk::{config, env_vars, small_file};
+use towline_workspace::signal::Termination;
 
-use crate::cluster::{self, Cluster, Start};
 use crate::env::Env;
-use crate::error::{self, Failure};
-use crate::images::pull;
-use crate::signal::Termination;
-use crate::tunnel::guest::Guest;
-use crate::{access, sandbox};
-
-/// Reaches sandboxes as `tow`'s commands do.
-#[derive(Debug)]
-pub(crate) struct TowHost<'a> {
-    env: &'a Env,
-    cluster: OnceCell<Cluster>,
-}
-
-impl<'a> TowHost<'a> {
-    pub(crate) fn new(env: &'a Env) -> Self {
-        Self { env, cluster: OnceCell::new() }
-    }
-
-    /// Returns the cluster. The first call starts an embedded one, so a handshake never waits for it.
-    pub(crate) async fn cluster(&self) -> anyhow::Result<Cluster> {
-        if self.cluster.initialized() {
-            // Restarts a supervisor that died, and reports a later `tow down` at once.
-            Box::pin(cluster::ensure(self.env, Start::UnlessDown)).await?;
-        }
-        let open = || Box::pin(Cluster::open(self.env, Start::Always));
-        self.cluster.get_or_try_init(open).await.cloned()
-    }
-}
-
-impl<'a> Host for TowHost<'a> {
-    type Transport = Guest<'a>;
-
-    async fn client(&self) -> Result<Client, HostError> {
-        Ok(Client::clone(&*self.cluster().await.map_err(host_error)?))
-    }
-
-    async fn connect(&self, sandbox: &v1::Sandbox) -> Result<Guest<'a>, HostError> {
-        let cluster = match self.cluster.get() {
-            Some(cluster) => cluster.clone(),
-            None => self.cluster().await.map_err(host_error)?,
-        };
-        Guest::of(self.env, cluster, sandbox).map_err(host_error)
-    }
-
-    async fn create(&self, spec: v1::SandboxSpec) -> Result<v1::Sandbox, HostError> {
-        let create = Box::pin(async {
-            let cluster = self.cluster().await?;
-            pull::ensure(&cluster, &spec, self.env).await?;
-            let created = sandbox::create(&cluster, spec, &self.env.printer).await?;
-            access::review(&cluster, &created, &self.env.printer).await;
-            anyhow::Ok(created)
-        });
-        create.await.map_err(host_error)
-    }
-
-    async fn start(&self, sandbox: v1::Sandbox) -> Result<v1::Sandbox, HostError> {
-        let cluster = self.cluster().await.map_err(host_error)?;
-        let start = sandbox::ensure_running(&cluster, sandbox, &self.env.printer);
-        Box::pin(start).await.map_err(host_error)
-    }
-}
-
-/// Converts an error to one message with its causes and its hint.
-pub(crate) fn host_error(error: anyhow::Error) -> HostError {
-    error::describe(&error).into()
-}
+use crate::error::Failure;
 
 /// Flags that select the transport.
 #[derive(Debug, Clone, Args)]

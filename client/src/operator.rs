@@ -7,12 +7,10 @@ use std::path::PathBuf;
 
 use clap::Args;
 use towline_sdk::Admin;
-use towline_sdk::config::EMBEDDED;
+use towline_workspace::cluster::{Cluster, Start, operator_admin};
 
-use crate::cluster::{Cluster, Start};
 #[doc(hidden)]
 pub use crate::compat::operator::*;
-use crate::embedded::Layout;
 use crate::env::Env;
 
 /// Flags that select the connection to the control plane.
@@ -28,18 +26,10 @@ impl OperatorArgs {
     pub(crate) async fn connect(&self, env: &Env) -> anyhow::Result<Admin> {
         match &self.admin_socket {
             Some(socket) => Ok(Admin::connect_unix(socket).await?),
-            None => admin(&Cluster::open(env, Start::UnlessDown).await?).await,
+            None => {
+                let cluster = Cluster::open(env, Start::UnlessDown).await?;
+                Ok(operator_admin(&cluster, env).await?)
+            }
         }
-    }
-}
-
-/// Returns the cluster's administration API.
-///
-/// The owner of an embedded cluster has a user certificate, and is an operator only on its admin
-/// socket.
-pub(crate) async fn admin(cluster: &Cluster) -> anyhow::Result<Admin> {
-    match cluster.context() {
-        EMBEDDED => Ok(Admin::connect_unix(&Layout::new()?.admin_socket()).await?),
-        _ => Ok(cluster.admin()),
     }
 }

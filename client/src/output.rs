@@ -8,10 +8,13 @@ use std::io::{self, IsTerminal as _, Write as _};
 
 use serde::Serialize;
 use towline_sdk::env_vars;
+use towline_workspace::frontend::{Level, Reporter};
 
 pub mod events;
 pub(crate) mod gpus;
 pub mod json;
+pub(crate) mod lines;
+pub(crate) mod object;
 pub mod progress;
 pub(crate) mod time;
 
@@ -112,7 +115,7 @@ impl Printer {
 
     /// Writes an error with its causes and hint to stderr.
     pub fn failure(&self, error: &anyhow::Error) {
-        let text = crate::error::describe(error);
+        let text = towline_workspace::error::describe(error.as_ref());
         self.stderr(&format!("{} {text}", self.bold("31", "error:")));
     }
 
@@ -123,7 +126,11 @@ impl Printer {
             && !self.style.json
             && !self.style.verbose
             && env_vars::get(env_vars::TOWLINE_NO_PROGRESS).is_none();
-        Progress::start(shown, text.into())
+        if shown {
+            Progress::new(progress::Spinner::start(text.into()))
+        } else {
+            Progress::default()
+        }
     }
 
     fn dim(&self, text: &str) -> String {
@@ -144,5 +151,33 @@ impl Printer {
     fn stderr(&self, line: &str) {
         // A failure to write to stderr cannot be reported anywhere.
         let _ = writeln!(io::stderr().lock(), "{line}");
+    }
+}
+
+impl Reporter for Printer {
+    fn report(&self, level: Level, text: &str) {
+        match level {
+            Level::Hint => self.hint(text),
+            Level::Notice => self.notice(text),
+            Level::Warning => self.warning(text),
+            Level::Output => self.stderr(text),
+            _ => self.note(text),
+        }
+    }
+
+    fn start_progress(&self, text: String) -> Progress {
+        self.progress(text)
+    }
+
+    fn shows_hints(&self) -> bool {
+        self.hints()
+    }
+
+    fn is_quiet(&self) -> bool {
+        self.quiet()
+    }
+
+    fn is_terminal(&self) -> bool {
+        self.terminal
     }
 }

@@ -3,9 +3,7 @@
 //! The daemon and the node only splice streams; the endpoints of each protocol are `tow` and the
 //! guest agent. Everything a guest sends is validated before use.
 
-pub(crate) mod blocked;
 pub mod exec;
-pub mod guest;
 pub mod terminal;
 pub mod tty;
 

@@ -69,7 +69,7 @@ pub fn age(unix_ms: u64) -> String {
     if unix_ms == 0 {
         return String::new();
     }
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = Duration::from_millis(now_ms());
     duration(now.saturating_sub(Duration::from_millis(unix_ms)))
 }
 
@@ -84,7 +84,7 @@ pub fn timeout(seconds: u64) -> String {
 /// Formats the time remaining until a Unix timestamp in milliseconds, such as `in 3 min`. Returns
 /// `now` if it has passed.
 pub fn until(unix_ms: u64) -> String {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = Duration::from_millis(now_ms());
     match Duration::from_millis(unix_ms).checked_sub(now) {
         Some(left) => format!("in {}", duration(left)),
         None => "now".into(),
@@ -99,6 +99,12 @@ pub fn duration(duration: Duration) -> String {
         s @ 3_600..86_400 => format!("{} h", s / 3_600),
         s => format!("{} d", s / 86_400),
     }
+}
+
+/// Returns the current Unix time in milliseconds, the unit of the API's timestamps.
+pub fn now_ms() -> u64 {
+    let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

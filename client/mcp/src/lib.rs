@@ -1,7 +1,7 @@
 //! The MCP server and the MCP gateway.
 //!
 //! A [`transport`] passes requests to a [`handler`], which hands each tool call to the [`server`]
-//! or the gateway. Both reach sandboxes through a [`host`], which `tow` implements, and cap their
+//! or the gateway. Both reach sandboxes through a [`host`], which [`local`] implements, and cap their
 //! results with [`output`]. [`install`] registers them with MCP clients.
 
 pub mod catalog;
@@ -9,6 +9,7 @@ pub mod gateway;
 pub mod handler;
 pub mod host;
 pub mod install;
+pub mod local;
 pub mod output;
 pub mod server;
 pub mod transport;

@@ -1,15 +1,17 @@
 //! `tow access`: manages the roles of users, and the access of users and nodes.
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand};
 use towline_proto::v1::{self, TokenRole};
 use towline_sdk::admin::{Expect, Holding, Object};
 use towline_sdk::views::AccessView;
 use towline_sdk::{Admin, human};
+use towline_workspace::user;
 
+pub use crate::args::UserRole;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::operator::OperatorArgs;
-use crate::user;
+use crate::output::lines::{describe_left_behind, holding_lines};
 
 /// Subcommands of `tow access`.
 #[derive(Debug, Subcommand)]
@@ -24,24 +26,6 @@ pub enum AccessVerb {
     Rm(AccessRmArgs),
     /// Hand a user's sandboxes and run sets to another member of their project
     Transfer(AccessTransferArgs),
-}
-
-/// The role of a user.
-#[derive(Debug, Clone, Copy, ValueEnum)]
-pub enum UserRole {
-    /// Runs their own sandboxes
-    User,
-    /// Administers the cluster and all sandboxes
-    Operator,
-}
-
-impl From<UserRole> for TokenRole {
-    fn from(role: UserRole) -> Self {
-        match role {
-            UserRole::User => Self::User,
-            UserRole::Operator => Self::Operator,
-        }
-    }
 }
 
 /// Arguments of `tow access set-role`.
@@ -147,7 +131,7 @@ async fn revoke(args: AccessRevokeArgs, env: &Env) -> Outcome {
     if !args.node {
         // A user who has revoked themselves can no longer list anything.
         let holdings = admin.holdings(&args.name).await.unwrap_or_default();
-        describe_left_behind(&args.name, &holdings, env);
+        describe_left_behind(&args.name, &holdings, &env.printer);
     }
     env.printer.hint("`tow token ls` lists the join tokens that are still valid");
     Ok(Exit::OK)
@@ -202,7 +186,7 @@ async fn transfer(args: &AccessTransferArgs, env: &Env) -> Outcome {
         env.printer.answer(format!("{holding} now belongs to {to}"))?;
     }
     if !kept.is_empty() {
-        env.printer.note(format!("`{from}` still owns:{}", lines(&kept)));
+        env.printer.note(format!("`{from}` still owns:{}", holding_lines(&kept)));
     }
     Ok(Exit::OK)
 }
@@ -213,23 +197,6 @@ async fn find_user(admin: &Admin, name: &str) -> anyhow::Result<Object<v1::UserS
             .hint("`tow access ls` lists users; `tow project add-user` creates one")
             .into()
     })
-}
-
-/// Lists what a user can no longer use after leaving a project, and says what to do with it.
-pub(super) fn describe_left_behind(user: &str, holdings: &[Holding], env: &Env) {
-    if holdings.is_empty() {
-        return;
-    }
-    let user = human::printable(user);
-    env.printer.warning(format!(
-        "what `{user}` leaves behind keeps its files, but has no network or secrets, and starts no \
-         commands or attempts:{}\n`tow access transfer {user} USER` hands it to another member",
-        lines(holdings)
-    ));
-}
-
-fn lines(holdings: &[Holding]) -> String {
-    holdings.iter().map(|holding| format!("\n  {holding}")).collect::<Vec<_>>().concat()
 }
 
 /// Returns whether `name` is the caller in an embedded cluster. Its admin socket does not identify

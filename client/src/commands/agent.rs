@@ -2,25 +2,21 @@
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
 
 use clap::Args;
 use serde::Serialize;
-use towline_policy::Pattern;
-use towline_proto::v1;
 use towline_sdk::human;
+use towline_workspace::agent::definition::{self, Agent};
+use towline_workspace::agent::plan::{AgentOptions, plan};
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::folder::ProjectFolder;
+use towline_workspace::workspace::Workspace;
+use towline_workspace::{session, user};
 
-use super::run::{self, RunArgs};
-use crate::agent::definition::{self, Agent, Key};
-use crate::agent::{self, Installer, Launch};
-use crate::cluster::{Cluster, Start};
-use crate::consent::Consent;
+use crate::args::{EnvArgs, RunArgs};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::folder::{self, ProjectFolder};
-use crate::ports::PortSpec;
-use crate::spec::{EnvArgs, SpecArgs};
-use crate::{sandbox, sync, user};
+use crate::foreground::{self, Terminal};
 
 /// Arguments of `tow agent`.
 #[derive(Debug, Args)]
@@ -62,7 +58,8 @@ const POLICY_HELP: &str = "Policy that the agent's hosts are added to, such as `
 pub(super) async fn run(args: AgentArgs, env: &Env) -> Outcome {
     let directory = definition::directory()?;
     let Some(name) = &args.agent else { return list(&directory, env) };
-    let folder = ProjectFolder::find(&std::env::current_dir()?, user::home().as_deref());
+    let working_directory = std::env::current_dir()?;
+    let folder = ProjectFolder::find(&working_directory, user::home().as_deref());
     let path = folder.as_ref().ok().map(|folder| folder.path.clone());
     let agent = definition::load(&directory, name, path.as_deref())?;
     if args.show {
@@ -73,164 +70,33 @@ pub(super) async fn run(args: AgentArgs, env: &Env) -> Outcome {
         return Err(Failure::usage(format!("{name} has no login: its file lacks `[login]`")).into());
     }
     let mut flags = RunArgs { mcp: !args.no_mcp && !args.run.detach, ..args.run };
-    let folder = if flags.no_sync { folder.ok() } else { Some(folder?) };
-    let cluster = Cluster::open(env, Start::Always).await?;
-    let found = existing(&cluster, &agent, &flags, folder.as_ref(), args.login).await?;
-    let key = match args.login {
-        true => None,
-        false => key(&cluster, &agent, &flags.spec, found.as_ref()).await?,
-    };
-    match &found {
-        Some(found) => reuse(found, &mut flags.spec, env),
-        None => {
-            if flags.spec.policy.is_none() {
-                folder.iter().try_for_each(|folder| check_folder_policy(folder, env))?;
-                flags.spec.policy = Some(agent::default_policy(&cluster).await?);
-            }
-            flags.spec.name.get_or_insert_with(|| agent::sandbox_name(name));
-        }
-    }
-    // An env file may be in the folder, and other folders share the installation.
-    let typed = EnvArgs { env: flags.env.env.clone(), ..EnvArgs::default() }.collect()?;
-    let installer = Installer::new(args.update, flags.spec.allow.clone(), typed);
-    add_access(&mut flags, &agent, key, args.login);
     if flags.entrypoint.is_none() {
         flags.entrypoint = Some("sh".into());
         flags.command.splice(..0, ["-ec", &agent.definition.run, name].map(OsString::from));
     }
-    let launch = Rc::new(Launch {
-        agent,
-        installer: (!args.no_install).then_some(installer),
-        copies_settings: !args.no_settings,
-        user: flags.user.clone(),
-        folder: path,
-    });
-    let outcome = Box::pin(run::run_with(flags, Some(Rc::clone(&launch)), env)).await;
-    if let Some(installer) = &launch.installer {
-        installer.clean_up(&cluster, env).await;
-    }
-    outcome
-}
+    let mut wanted = AgentOptions::default();
+    wanted.login = args.login;
+    wanted.update = args.update;
+    wanted.no_install = args.no_install;
+    wanted.no_settings = args.no_settings;
+    wanted.user.clone_from(&flags.user);
+    // An env file may be in the folder, and other folders share the installation.
+    wanted.install_variables =
+        EnvArgs { env: flags.env.env.clone(), ..EnvArgs::default() }.collect()?;
 
-/// Returns the sandbox to reuse. Without `--name`, that is only one that was created for this
-/// agent: any other has a wider policy or lacks the key, and neither can be changed.
-async fn existing(
-    cluster: &Cluster,
-    agent: &Agent,
-    flags: &RunArgs,
-    folder: Option<&ProjectFolder>,
-    wants_login: bool,
-) -> anyhow::Result<Option<v1::Sandbox>> {
-    let folder = match (&flags.spec.name, folder) {
-        _ if flags.new || flags.rm => return Ok(None),
-        (Some(name), _) => return Ok(cluster.find_sandbox(name).await?),
-        (None, Some(folder)) if !flags.spec.private => folder,
-        (None, _) => return Ok(None),
-    };
-    let is_suitable = |found: &v1::Sandbox| {
-        run::usable(found)
-            && !sync::fork::is_fork(found)
-            && agent::of_sandbox(found).as_ref() == Some(&agent.name)
-            && !(wants_login && key_of(agent, found).is_some())
-    };
-    let all = cluster.list_sandboxes(Some(folder.to_proto())).await?;
-    Ok(all.into_iter().filter(is_suitable).max_by_key(|it| (it.created_ms, it.id.clone())))
-}
-
-fn reuse(found: &v1::Sandbox, flags: &mut SpecArgs, env: &Env) {
-    let name = flags.name.insert(sandbox::name(found));
-    let is_public = found.spec.as_ref().is_some_and(|spec| spec.policy == "public");
-    if is_public && flags.policy.is_none() {
-        env.printer.warning(format!("sandbox {name} can reach the whole public internet"));
-    }
-}
-
-/// Fails if the folder selects a policy, or did so. Ignoring that policy would drop its file rules,
-/// and following it would let a sandbox choose its successor's network.
-fn check_folder_policy(folder: &ProjectFolder, env: &Env) -> anyhow::Result<()> {
-    let (config, no_flags) = (folder.config()?, SpecArgs::default());
-    let policy = no_flags.policy(&config)?;
-    if policy.is_empty() || policy == agent::POLICY {
-        return Consent::check((folder, &config), &no_flags, &env.printer).map(drop);
-    }
-    let text =
-        format!("`{}` selects the policy `{policy}`, which needs your consent", folder::FILE);
-    let hint = format!(
-        "`--policy {policy}` adds the agent's hosts to it, and `--policy {}` allows only those",
-        agent::POLICY
-    );
-    Err(Failure::new(text).hint(hint).into())
-}
-
-fn key_of<'a>(agent: &'a Agent, found: &v1::Sandbox) -> Option<&'a Key> {
-    let secrets = &found.spec.as_ref()?.secrets;
-    agent.definition.keys.iter().find(|key| secrets.contains(&key.secret))
-}
-
-/// Returns the key that the sandbox has or `--secret` names, or else the first that the project
-/// has. Returns `None` if the agent needs no key, or its sandbox was created for a login.
-async fn key<'a>(
-    cluster: &Cluster,
-    agent: &'a Agent,
-    flags: &SpecArgs,
-    found: Option<&v1::Sandbox>,
-) -> anyhow::Result<Option<&'a Key>> {
-    let Agent { name, definition, .. } = agent;
-    let named = definition.keys.iter().find(|key| flags.secret.contains(&key.secret));
-    let chosen = named.or_else(|| key_of(agent, found?));
-    let is_own = found.and_then(agent::of_sandbox).as_ref() == Some(name);
-    let candidates = match chosen {
-        Some(key) => std::slice::from_ref(key),
-        None if is_own || definition.keys.is_empty() => return Ok(None),
-        None => &definition.keys,
-    };
-    for key in candidates {
-        let Some(stored) = cluster.admin().get::<v1::SecretSpec>(&key.secret).await? else {
-            continue;
-        };
-        let is_bound = |host: &String| {
-            stored.spec.hosts.iter().any(|it| it == host || it.strip_suffix(":443") == Some(host))
-        };
-        let lacks = match key.hosts.iter().map(Pattern::to_string).find(|it| !is_bound(it)) {
-            Some(host) => format!("the host {host}"),
-            None if !key.header.is_empty() && stored.spec.header.is_empty() => "a header".into(),
-            None => return Ok(Some(key)),
-        };
-        let text = format!("secret {} lacks {lacks}, which {name} needs", key.secret);
-        return Err(Failure::new(text).hint(format!("`{}`", key.command())).into());
-    }
-    let mut ways: Vec<String> = candidates.iter().map(|it| format!("`{}`", it.command())).collect();
-    if definition.login.is_some() {
-        ways.push(format!("`tow agent {name} --login` to log in from the sandbox"));
-    }
-    Err(Failure::new(format!("{name} needs an API key")).hint(ways.join("\n  or ")).into())
-}
-
-/// Adds the agent's hosts, and either its key or the needs of its login.
-fn add_access(flags: &mut RunArgs, agent: &Agent, key: Option<&Key>, wants_login: bool) {
-    let mut hosts = agent.definition.hosts.clone();
-    for key in &agent.definition.keys {
-        if flags.spec.secret.contains(&key.secret) {
-            hosts.extend(key.hosts.iter().cloned());
-        }
-    }
-    if let Some(key) = key {
-        hosts.extend(key.hosts.iter().cloned());
-        flags.spec.secret.push(key.secret.clone());
-    }
-    if let Some(login) = agent.definition.login.as_ref().filter(|_| wants_login) {
-        hosts.extend(login.hosts.iter().cloned());
-        let ports = login.ports.iter().map(|port| u32::from(port.get()));
-        let ports =
-            ports.map(|port| v1::PortMapping { host_port: port, port, ..Default::default() });
-        flags.ports.publish.push(PortSpec(ports.collect()));
-    }
-    // Under `public`, an allowance would only cause a warning.
-    if flags.spec.policy.as_deref() != Some("public") {
-        hosts.sort();
-        hosts.dedup();
-        flags.spec.allow.extend(hosts);
-    }
+    let folder = if flags.no_sync { folder.ok() } else { Some(folder?) };
+    let cluster = Cluster::open(env, Start::Always).await?;
+    let mut options = flags.options();
+    let launch =
+        Box::pin(plan(&cluster, agent, wanted, folder.as_ref(), &mut options, env)).await?;
+    flags.check_docker_syntax(&env.printer)?;
+    let workspace = Workspace::new(folder, options, env)?.with_agent(launch);
+    let command = flags.command(&workspace, &working_directory).await?;
+    let found = Box::pin(workspace.find_or_create(&cluster)).await?;
+    let terminal = Terminal::new(&flags, env);
+    let finished =
+        Box::pin(session::run(&workspace, &cluster, &found, &command, &terminal)).await?;
+    foreground::report(&cluster, &found, &finished, flags.detach, env).await
 }
 
 /// The `--json` form of an agent.

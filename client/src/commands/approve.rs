@@ -5,15 +5,15 @@ use std::collections::BTreeSet;
 use clap::Args;
 use towline_policy::{Host, Pattern};
 use towline_proto::v1::FeedEntry;
-use towline_sdk::feed;
+use towline_sdk::{feed, human};
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::guest::Guest;
+use towline_workspace::{parse, sandbox};
 
-use super::policy::allowances::grant;
-use crate::cluster::{Cluster, Start};
+use crate::allowances::grant;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::output::{events, time};
-use crate::tunnel::guest::Guest;
-use crate::{parse, sandbox};
+use crate::output::events;
 
 /// Arguments of `tow approve`.
 #[derive(Debug, Args)]
@@ -40,7 +40,7 @@ pub(super) async fn run(args: ApproveArgs, env: &Env) -> Outcome {
         Some(pattern) => pattern,
         None => {
             let entries = feed::read(&Guest::of(env, cluster.clone(), &found)?, 0).await?;
-            only_held(&entries, time::now_ms(), &sandbox::name(&found))?
+            only_held(&entries, human::now_ms(), &sandbox::name(&found))?
         }
     };
     grant(&cluster, &found, &pattern, args.ttl, env).await?;

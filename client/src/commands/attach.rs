@@ -10,19 +10,21 @@ use clap::Args;
 use towline_proto::ids::ExecId;
 use towline_proto::v1;
 use towline_sdk::exec::{ExecClient, ExecMode};
+use towline_sdk::processes;
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::command::stop_reason;
+use towline_workspace::folder::ProjectFolder;
+use towline_workspace::guest::Guest;
+use towline_workspace::select::named_or_current;
+use towline_workspace::sync::{self, hooks};
+use towline_workspace::{blocked, ports};
 
-use super::exec::finish;
-use super::run::named_or_current;
-use super::sync_hooks;
-use super::why;
-use crate::cluster::{Cluster, Start};
+use crate::args::AutoPublishArgs;
 use crate::env::Env;
 use crate::error::{Failure, Outcome};
-use crate::folder::ProjectFolder;
-use crate::ports::{self, AutoPublishArgs};
-use crate::sync;
+use crate::foreground::finish;
+use crate::output::lines;
 use crate::tunnel::exec::{self, Dialer as _, Io};
-use crate::tunnel::guest::Guest;
 use crate::tunnel::tty::DetachKeys;
 
 /// Timeout for listing the commands, and for fetching the sandbox's record.
@@ -51,7 +53,7 @@ pub struct AttachArgs {
 }
 
 fn keys(text: &str) -> Result<DetachKeys, String> {
-    crate::parse::detach_keys(text).map(DetachKeys)
+    towline_workspace::parse::detach_keys(text).map(DetachKeys)
 }
 
 pub(super) async fn run(args: AttachArgs, env: &Env) -> Outcome {
@@ -81,35 +83,33 @@ pub(super) async fn run(args: AttachArgs, env: &Env) -> Outcome {
     let follow = exec::run(&guest, ExecClient::new(exec_id, ExecMode::Attach(resume)), io);
     let appear = !args.appear.no_auto_publish;
     let follow = ports::with_auto_publish(appear, &guest, env, BTreeSet::new(), follow);
-    let ended =
-        crate::tunnel::blocked::showing_held(&guest, &env.printer, Box::pin(follow)).await?;
-    let ended =
-        sync_hooks::after(ended, Box::pin(sync_back(&guest, known, env)), &env.printer).await?;
-    super::exec::stop_reason::report(&guest, &ended, env).await;
+    let ended = blocked::showing_held(&guest, &env.printer, Box::pin(follow)).await?;
+    let ended = hooks::after(ended, Box::pin(sync_back(&guest, known, env)), &env.printer).await?;
+    stop_reason::report(&guest, &ended, env).await;
     Ok(finish(env, &ended, &again))
 }
 
 /// Connects to the named sandbox, or to the current folder's.
 async fn connect<'a>(name: Option<&str>, env: &'a Env) -> anyhow::Result<Guest<'a>> {
     if let Some(name) = name {
-        return Guest::named(env, name).await;
+        return Ok(Guest::named(env, name).await?);
     }
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let found = named_or_current(&cluster, None).await?;
-    Guest::of(env, cluster, &found)
+    Ok(Guest::of(env, cluster, &found)?)
 }
 
 /// Returns the id of the default command, or an empty id for the newest main command.
 async fn choose(guest: &Guest<'_>) -> anyhow::Result<Vec<u8>> {
     // Ignore errors: attaching reports a problem with the sandbox more precisely.
-    let execs = tokio::time::timeout(LOOKUP_TIMEOUT, why::all_execs(guest)).await;
+    let execs = tokio::time::timeout(LOOKUP_TIMEOUT, processes::commands(guest)).await;
     let execs = execs.ok().and_then(Result::ok).unwrap_or_default();
     if let Some(exec) = default_exec(&execs) {
         return Ok(exec.exec_id.clone());
     }
     let candidates = candidates(&execs);
     let Some(newest) = candidates.first() else { return Ok(Vec::new()) };
-    let lines: Vec<String> = candidates.iter().map(|exec| why::exec_line(exec)).collect();
+    let lines: Vec<String> = candidates.iter().map(|exec| lines::exec_line(exec)).collect();
     let text = format!(
         "no main command is running in {}, and these commands may still have a client:\n  {}",
         guest.name(),
@@ -148,7 +148,7 @@ async fn sync_back(
     guest: &Guest<'_>,
     known: Option<v1::Sandbox>,
     env: &Env,
-) -> anyhow::Result<bool> {
+) -> Result<bool, Failure> {
     let found = match known {
         Some(found) => found,
         None => match guest.record().await? {

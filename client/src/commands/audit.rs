@@ -7,12 +7,12 @@ use clap::{Args, Subcommand};
 use towline_proto::v1;
 use towline_sdk::views::AuditStatusView;
 use towline_sdk::{Admin, human};
+use towline_workspace::parse;
 
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::operator::OperatorArgs;
 use crate::output::time;
-use crate::parse;
 
 /// Maximum number of characters in the table's last column.
 const DETAIL_MAX: usize = 120;

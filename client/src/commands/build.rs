@@ -1,36 +1,24 @@
 //! `tow build`: builds a Dockerfile in a builder sandbox, and names the result in the project.
-//!
-//! `recipe.rs` decides which files the build gets, `builder.rs` manages the sandbox, and
-//! `builder.sh` drives its Docker or Buildah.
 
-mod builder;
-pub(super) mod log;
-
-use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::Context as _;
 use clap::Args;
-use tokio::task::spawn_blocking;
 use towline_policy::Pattern;
 use towline_proto::v1;
-use towline_sdk::images::ImageName;
+use towline_workspace::build::{Build, build_args};
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::consent::Consent;
+use towline_workspace::folder::{FolderConfig, ProjectFolder};
+use towline_workspace::images::{check_name, names};
+use towline_workspace::recipe::{Recipe, shown};
+use towline_workspace::{parse, spec, user};
 
-use super::image::{check_name, names};
-use super::queue::WaitArgs;
-use crate::cluster::{Cluster, Start};
-use crate::consent::Consent;
+use crate::args::{SpecArgs, WaitArgs};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::folder::{FolderConfig, ProjectFolder};
 use crate::output::json;
-use crate::recipe::{Inputs, Recipe, shown};
-use crate::spec::{self, SpecArgs};
-use crate::{parse, user};
-
-/// Maximum number of omitted paths that are named.
-const LISTED_MAX: usize = 5;
 
 /// Arguments of `tow build`.
 #[derive(Debug, Args)]
@@ -85,101 +73,6 @@ pub struct BuildArgs {
     pub directory: PathBuf,
 }
 
-/// A build whose inputs have been read.
-#[derive(Debug)]
-pub(super) struct Build<'a> {
-    folder: &'a ProjectFolder,
-    recipe: &'a Recipe,
-    /// The spec that provides the builder's size, policy and placement.
-    like: &'a v1::SandboxSpec,
-    pub(super) inputs: Inputs,
-    /// The images that the project can use.
-    pub(super) images: Vec<v1::Image>,
-    no_cache: bool,
-}
-
-impl<'a> Build<'a> {
-    /// Reads the inputs of a build for sandboxes `like` this spec.
-    pub(super) async fn read(
-        cluster: &Cluster,
-        folder: &'a ProjectFolder,
-        recipe: &'a Recipe,
-        like: &'a v1::SandboxSpec,
-        env: &Env,
-    ) -> anyhow::Result<Self> {
-        let _progress = env.printer.progress("reading the build context");
-        let rules = cluster.file_rules("", &like.policy).await?;
-        let (owned, path) = (recipe.clone(), folder.path.clone());
-        let inputs = spawn_blocking(move || owned.read(&path, &rules)).await??;
-        for word in inputs.unresolved_images().take(LISTED_MAX) {
-            env.printer.warning(format!(
-                "cannot tell which image `{}` names, so the builder pulls it and ignores the \
-                 project's image of that name; pass the name as a build argument",
-                towline_sdk::human::excerpt(word)
-            ));
-        }
-        let images = names::list(cluster, false).await?;
-        Ok(Self { folder, recipe, like, inputs, images, no_cache: false })
-    }
-
-    /// Returns the project's images that the Dockerfile refers to, each with its name there.
-    pub(super) fn bases(&self) -> impl Iterator<Item = (String, &v1::Image)> {
-        // An archive cannot give an image a registry's digest, so the builder pulls those itself.
-        let named = self.inputs.images().filter(|name| !name.contains('@'));
-        named.filter_map(|name| Some((ImageName::new(name).to_string(), find(&self.images, name)?)))
-    }
-
-    /// Builds the image into a node's store. No name changes until the caller names the result.
-    pub(super) async fn run(
-        &self,
-        cluster: &Cluster,
-        name: &str,
-        wait: WaitArgs,
-        env: &Env,
-    ) -> anyhow::Result<v1::ImageImported> {
-        let left_out = &self.inputs.left_out;
-        if !left_out.is_empty() && !env.printer.quiet() {
-            let listed: Vec<_> =
-                left_out.iter().take(LISTED_MAX).map(|it| shown(it.as_path())).collect();
-            let more = if left_out.len() > LISTED_MAX { ", …" } else { "" };
-            env.printer.note(format!(
-                "ignored or secret, so not in the build context: {}{more} (`tow build --all-files` \
-                 or a `!` rule in .towignore includes them)",
-                listed.join(", ")
-            ));
-        }
-        Box::pin(builder::build(cluster, self, name, wait, env)).await
-    }
-}
-
-/// Returns the image of this name, preferring the project's own to a shared one.
-fn find<'a>(images: &'a [v1::Image], name: &str) -> Option<&'a v1::Image> {
-    let same = images.iter().filter(|image| ImageName::new(&image.name) == ImageName::new(name));
-    same.min_by_key(|image| (image.project.is_empty(), image.name != name))
-}
-
-/// Returns a name for something that belongs to a folder: the folder's own name and a hash.
-pub(super) fn name_for(folder: &Path, identity: &[&[u8]]) -> String {
-    let mut hash = blake3::Hasher::new();
-    for part in [folder.as_os_str().as_encoded_bytes()].iter().chain(identity) {
-        hash.update(part).update(b"\0");
-    }
-    let name = folder.file_name().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
-    let name: String = name.chars().filter(char::is_ascii_alphanumeric).take(24).collect();
-    format!("{name}-{}", &hash.finalize().to_hex()[..10]).trim_start_matches('-').to_owned()
-}
-
-pub(super) fn build_args(words: &[OsString]) -> Result<BTreeMap<String, String>, Failure> {
-    let mut args = BTreeMap::new();
-    for word in words {
-        let pair = parse::env(word, |name| std::env::var_os(name)).map_err(Failure::usage)?;
-        let pair = String::from_utf8(pair.unwrap_or_default())
-            .map_err(|_| Failure::usage("a `--build-arg` is not UTF-8"))?;
-        args.extend(pair.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned())));
-    }
-    Ok(args)
-}
-
 pub(super) async fn run(args: BuildArgs, env: &Env) -> Outcome {
     args.tag.iter().try_for_each(|name| check_name(name))?;
     if !args.directory.is_dir() {
@@ -192,27 +85,24 @@ pub(super) async fn run(args: BuildArgs, env: &Env) -> Outcome {
     let folder = ProjectFolder::find(&context, user::home().as_deref())
         .map_err(|error| Failure::usage(error.to_string()).hint("build a project's directory"))?;
     let config = folder.config()?;
-    let recipe = Recipe {
-        is_typed: args.file.is_some(),
-        dockerfile: args.file.unwrap_or_else(|| context.join("Dockerfile")),
-        context,
-        target: args.target,
-        args: build_args(&args.build_arg)?,
-        all_files: args.all_files,
-    };
+    let mut recipe = Recipe::new(context, args.file);
+    recipe.target = args.target;
+    recipe.args = build_args(&args.build_arg)?;
+    recipe.all_files = args.all_files;
     let BuildArgs { cpus, memory, disk, policy, allow, pool, isolation, .. } = args;
     let flags =
-        SpecArgs { cpus, memory, disk, policy, allow, pool, isolation, ..SpecArgs::default() };
+        SpecArgs { cpus, memory, disk, policy, allow, pool, isolation, ..SpecArgs::default() }
+            .options();
     // The builder has an engine of its own, whatever the folder's sandboxes have.
-    let like = flags.to_spec(None, &FolderConfig { docker: None, ..config.clone() })?;
-    let consent = Consent::check((&folder, &config), &flags, &env.printer)?;
+    let template = flags.to_spec(None, &FolderConfig { docker: None, ..config.clone() })?;
+    let consent = Consent::check(&folder, &config, &flags, &env.printer)?;
     let cluster = Cluster::open(env, Start::Always).await?;
-    let build = Build::read(&cluster, &folder, &recipe, &like, env).await?;
-    consent.store(&like)?;
-    let build = Build { no_cache: args.no_cache, ..build };
-    let built = build.run(&cluster, &args.tag[0], args.wait, env).await?;
+    let build = Build::read(&cluster, &folder, &recipe, &template, env).await?;
+    consent.store(&template)?;
+    let build = if args.no_cache { build.without_cache() } else { build };
+    let built = build.run(&cluster, &args.tag[0], args.wait.wait(), env).await?;
     for name in &args.tag {
-        let image = names::put(&cluster, (name, false), &built, env).await?;
+        let image = names::put(&cluster, name, names::Scope::Project, &built, env).await?;
         if env.printer.json() {
             env.printer.object(&json::image_record(&image))?;
         }

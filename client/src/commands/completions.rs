@@ -2,10 +2,9 @@
 
 use std::io::Write as _;
 
-use clap::{Args, CommandFactory as _};
+use clap::Args;
 use clap_complete::Shell;
 
-use crate::cli::Cli;
 use crate::error::{Exit, Outcome};
 
 /// Arguments of `tow completions`.
@@ -15,9 +14,9 @@ pub struct CompletionsArgs {
     pub shell: Shell,
 }
 
-pub(super) fn run(args: &CompletionsArgs) -> Outcome {
+pub(super) fn run(args: &CompletionsArgs, mut command: clap::Command) -> Outcome {
     let mut script = Vec::new();
-    clap_complete::generate(args.shell, &mut Cli::command(), "tow", &mut script);
+    clap_complete::generate(args.shell, &mut command, "tow", &mut script);
     std::io::stdout().lock().write_all(&script)?;
     Ok(Exit::OK)
 }

@@ -4,9 +4,9 @@ use clap::Args;
 use serde::Serialize;
 use towline_proto::limits::{LINK_LIFE, SESSION_LIFE};
 use towline_sdk::{human, sessions};
+use towline_workspace::cluster::{Cluster, Start};
 
 use crate::browser;
-use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 

@@ -11,14 +11,14 @@ use towline_proto::v1::{CopyDirection, CopyOpen};
 use towline_sdk::files::{self, Restrictions, Totals};
 use towline_sdk::human;
 use towline_sdk::user::UserSpec;
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::guest::Guest;
+use towline_workspace::sandbox;
+use towline_workspace::sync::file_rules;
 
-use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::output::Progress;
-use crate::sandbox;
-use crate::sync::file_rules;
-use crate::tunnel::guest::Guest;
 
 /// Arguments of `tow cp`.
 #[derive(Debug, Args)]

@@ -1,26 +1,18 @@
 //! `tow create`: creates and starts a sandbox without running a command.
 
-use std::path::Path;
-use std::slice::from_ref;
-
 use clap::Args;
-use towline_proto::v1;
-use towline_sync::git;
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::folder::ProjectFolder;
+use towline_workspace::session::{self, Readiness};
+use towline_workspace::workspace::{Options, Workspace};
+use towline_workspace::{sandbox, user};
 
-use super::environment::Environment;
-use super::queue::WaitArgs;
-use crate::cluster::{Cluster, Start};
-use crate::consent::Consent;
-use crate::devcontainer::{self, DevcontainerArgs, Lifecycle};
+use crate::args::{DevcontainerArgs, PortArgs, SpecArgs, SyncFlags, WaitArgs};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::folder::{FolderConfig, ProjectFolder};
+use crate::foreground::Terminal;
 use crate::output::json;
-use crate::ports::{self, PortArgs};
-use crate::spec::SpecArgs;
-use crate::sync::settings::SyncFlags;
-use crate::tunnel::guest::Guest;
-use crate::{access, applied_config, local_image, sandbox, user};
+use crate::sandbox_list;
 
 /// Arguments of `tow create`.
 #[derive(Debug, Args)]
@@ -55,92 +47,35 @@ pub struct CreateArgs {
 }
 
 pub(super) async fn run(args: CreateArgs, env: &Env) -> Outcome {
-    let folder = match args.no_sync || args.count > 1 {
-        true => None,
-        false => Some(ProjectFolder::find(&std::env::current_dir()?, user::home().as_deref())?),
+    let folder = if args.no_sync || args.count > 1 {
+        None
+    } else {
+        Some(ProjectFolder::find(&std::env::current_dir()?, user::home().as_deref())?)
     };
-    let config =
-        folder.as_ref().map_or_else(|| Ok(FolderConfig::default()), ProjectFolder::config)?;
     if folder.is_none() && !args.synced.volume.is_empty() {
         return Err(Failure::usage("`--volume` needs a project folder, which `-n` excludes").into());
     }
-    let synced = folder.as_ref().map(|folder| args.synced.resolve(folder, &config)).transpose()?;
-    let environment = Environment::new(&args.devcontainer, &args.spec, folder.as_ref(), &config)?;
-    let mut spec = environment.to_spec(folder.as_ref())?;
-    spec.git = git::identity(folder.as_ref().map_or(Path::new("."), |f| &f.path)).await;
-    let wanted = args.ports.wanted(&config)?;
-    let check = |folder| Consent::check((folder, &config), &args.spec, &env.printer);
-    let consent = folder.as_ref().map(check).transpose()?;
+    let mut options = Options::default();
+    options.spec = args.spec.options();
+    options.devcontainer = args.devcontainer.options();
+    options.sync = args.synced.options();
+    options.ports = args.ports.publish;
+    options.wait = args.wait.wait();
+    let workspace = Workspace::new(folder, options, env)?;
     let cluster = Cluster::open(env, Start::Always).await?;
-    Box::pin(environment.provide_image(&cluster, &mut spec, args.wait, env)).await?;
+    let readiness = if args.no_wait { Readiness::Created } else { Readiness::Running };
     if args.count > 1 {
-        if !wanted.is_empty() {
-            let text = "cannot publish a local port to more than one sandbox";
-            return Err(Failure::usage(text).hint("publish them later: `tow ports NAME`").into());
-        }
-        let made = args.wait.create_gang(&cluster, spec, args.count, env).await?;
-        if let Some(first) = made.first() {
-            access::review(&cluster, first, &env.printer).await;
-        }
-        return print_when_running(&cluster, &made, args.no_wait, env).await;
+        let created = Box::pin(workspace.create_gang(&cluster, args.count)).await?;
+        return sandbox_list::print_when_ready(&cluster, &created, readiness, env).await;
     }
-    let mut created = args.wait.create(&cluster, spec.clone(), env).await?;
-    consent.map(|consent| consent.store(&spec)).transpose()?;
-    environment.created(&created, env)?;
-    access::review(&cluster, &created, &env.printer).await;
-    if let Some(synced) = synced {
-        applied_config::store(&created, &config)?;
-        synced.apply(&created)?;
-    }
-    match args.no_wait {
-        true => local_image::export(&cluster, from_ref(&created), &env.printer).await?,
-        false => created = sandbox::wait_running(&cluster, &created, &env.printer).await?,
-    }
-    Box::pin(crate::service::ensure_all(&cluster, &created, &config.services, env)).await?;
-    let guest = Guest::of(env, cluster, &created)?;
-    if let Some(folder) = folder.as_ref().filter(|_| devcontainer::made(&created) && !args.no_wait)
-    {
-        let _lease = Box::pin(crate::sync::before(&guest, &created, folder, env)).await?;
-        let lifecycle = Box::pin(Lifecycle::lock(&guest, &created, &env.printer)).await?;
-        Box::pin(lifecycle.run(&guest, &created, false, &env.printer)).await?;
-        Box::pin(crate::sync::after(&guest, &created, folder, env)).await?;
-    }
-    let wanted = devcontainer::with_ports(&created, &wanted)?;
-    if let Some(folder) = folder.filter(|_| args.spec.private && !args.no_wait) {
-        Box::pin(crate::sync::before(&guest, &created, &folder, env)).await?;
-    }
-    let published = ports::publish(guest.daemon(), &created, &wanted, env).await?;
-    match env.printer.json() {
-        true => env.printer.object(&json::sandbox_with_ports(&created, &published))?,
-        false => env.printer.answer(sandbox::name(&created))?,
+    let created = Box::pin(workspace.create(&cluster)).await?;
+    let terminal = Terminal::for_hooks(env);
+    let (created, published) =
+        Box::pin(session::start(&workspace, &cluster, created, readiness, &terminal)).await?;
+    if env.printer.json() {
+        env.printer.object(&json::sandbox_with_ports(&created, &published))?;
+    } else {
+        env.printer.answer(sandbox::name(&created))?;
     }
     Ok(Exit::OK)
-}
-
-/// Prints each sandbox once it is running. A failure of one does not prevent printing the others.
-pub(super) async fn print_when_running(
-    cluster: &Cluster,
-    made: &[v1::Sandbox],
-    no_wait: bool,
-    env: &Env,
-) -> Outcome {
-    // Serve the local image before waiting for any sandbox, because they all start concurrently.
-    local_image::export(cluster, made, &env.printer).await?;
-    let mut failed = None;
-    for sandbox in made {
-        let running = match no_wait {
-            true => Ok(sandbox.clone()),
-            false => sandbox::wait_running(cluster, sandbox, &env.printer).await,
-        };
-        match running {
-            Ok(running) if env.printer.json() => env.printer.object(&json::sandbox(&running))?,
-            Ok(running) => env.printer.answer(sandbox::name(&running))?,
-            Err(error) => {
-                if let Some(earlier) = failed.replace(error) {
-                    env.printer.warning(earlier.to_string());
-                }
-            }
-        }
-    }
-    failed.map_or(Ok(Exit::OK), Err)
 }

@@ -8,13 +8,13 @@ use serde::Serialize;
 use towline_proto::v1::{self, DiffDone, FileChange, FileChangeKind, FileType, PackageChange};
 use towline_sdk::diff::diff;
 use towline_sdk::human;
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::guest::Guest;
+use towline_workspace::{review, sandbox};
 
-use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
 use crate::output::json::SandboxRef;
-use crate::tunnel::guest::Guest;
-use crate::{review, sandbox};
 
 /// Arguments of `tow diff`.
 #[derive(Debug, Args)]
@@ -38,7 +38,7 @@ pub(super) async fn run(args: DiffArgs, env: &Env) -> Outcome {
     let found = sandbox::find(&cluster, &args.name).await?;
     if args.folder {
         let changes = Box::pin(review::changes(&cluster, &found, env)).await?;
-        review::output::print(&found, &changes, args.stat, &env.printer)?;
+        crate::changes::print(&found, &changes, args.stat, &env.printer)?;
         return Ok(Exit::OK);
     }
     sandbox::must_run(&found, "compared")?;

@@ -3,7 +3,6 @@
 //! Connections are forwarded byte for byte, each direction until it is closed, so attached
 //! containers and BuildKit sessions work. Meanwhile the folder syncs, and ports are published.
 
-pub(super) mod daemon;
 mod endpoint;
 
 use std::collections::BTreeSet;
@@ -19,23 +18,23 @@ use rustix::process::{Pid, Signal};
 use tokio::net::UnixListener;
 use tokio::task::JoinSet;
 use towline_daemon::tcp::{self, Target};
-use towline_proto::v1::{self, exit_status::How};
+use towline_proto::v1;
+use towline_proto::v1::exit_status::How;
 use towline_sdk::{human, ids};
 use towline_streams::MemoryBudget;
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::docker::{self, SOCKET, problem};
+use towline_workspace::folder::{FolderConfig, ProjectFolder};
+use towline_workspace::guest::Guest;
+use towline_workspace::signal::Termination;
+use towline_workspace::sync::hooks;
+use towline_workspace::workspace::{Options, current_or_new};
+use towline_workspace::{ports, sandbox};
 
-use super::run::current_or_new;
-use super::sync_hooks;
-use crate::cluster::{Cluster, Start};
+use crate::args::{AutoPublishArgs, PortArgs, SpecArgs};
 use crate::env::Env;
 use crate::error::{self, Failure, Outcome};
-use crate::folder::{FolderConfig, ProjectFolder};
-use crate::ports::{self, AutoPublishArgs, PortArgs};
-use crate::sandbox;
-use crate::signal::Termination;
-use crate::spec::SpecArgs;
 use crate::tunnel::exec::Ended;
-use crate::tunnel::guest::Guest;
-use daemon::{SOCKET, problem};
 use endpoint::Endpoint;
 
 /// Maximum number of concurrent connections. Further ones wait to be accepted.
@@ -69,11 +68,14 @@ pub struct DockerArgs {
 }
 
 pub(super) async fn run(args: DockerArgs, env: &Env) -> Outcome {
-    let wanted = args.ports.wanted(&FolderConfig::default())?;
+    let wanted = ports::wanted(&FolderConfig::default(), &args.ports.publish)?;
     let (cluster, found) = match &args.name {
         None => {
-            Box::pin(current_or_new(SpecArgs { docker: true, ..args.spec }, args.no_sync, env))
-                .await?
+            let mut options = Options::default();
+            options.spec = args.spec.options();
+            options.spec.docker = true;
+            options.no_sync = args.no_sync;
+            Box::pin(current_or_new(options, env)).await?
         }
         Some(_) if args.spec != SpecArgs::default() => {
             let text = "flags that describe a new sandbox cannot be combined with NAME";
@@ -90,10 +92,10 @@ pub(super) async fn run(args: DockerArgs, env: &Env) -> Outcome {
     };
     let found = sandbox::ensure_running(&cluster, found, &env.printer).await?;
     let guest = Guest::of(env, cluster, &found)?;
-    Box::pin(daemon::wait(&guest, &found, env)).await?;
+    Box::pin(docker::wait(&guest, &found, env)).await?;
     let folder = found.spec.as_ref().and_then(ProjectFolder::of_sandbox).filter(|_| !args.no_sync);
     let synced = folder.as_ref().map(|folder| (&found, folder));
-    let _lease = sync_hooks::sync_before(&guest, synced, env).await?;
+    let _lease = hooks::sync_before(&guest, synced, env).await?;
     let _ports = ports::lease(guest.daemon(), &found, &wanted, env).await?;
     let mut signals = Termination::listen().context("installing signal handlers")?;
     let (endpoint, listener) = Endpoint::bind(&guest.name(), args.command.is_empty(), env.printer)?;
@@ -118,7 +120,7 @@ pub(super) async fn run(args: DockerArgs, env: &Env) -> Outcome {
         Box::pin(ports::with_auto_publish(appear, &guest, env, BTreeSet::new(), serving)).await?;
     drop((endpoint, signals));
     let ended = Ended::Exited(v1::ExitStatus { how: Some(how), ..Default::default() });
-    Ok(Box::pin(sync_hooks::sync_after(&guest, synced, ended, env)).await?.exit())
+    Ok(Box::pin(hooks::sync_after(&guest, synced, ended, env)).await?.exit())
 }
 
 /// Forwards connections until the future is dropped. A repeated failure is reported once.

@@ -22,6 +22,7 @@ use towline_sdk::{env_vars, human};
 use crate::embedded::{self, Holder, INSTALL_HINT, Layout};
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
+use crate::output::lines::drivers;
 use fix::Fix;
 
 /// Arguments of `tow doctor`.
@@ -468,7 +469,7 @@ async fn cluster(layout: &Layout) -> Check {
     }
     match embedded::health(layout).await {
         Ok(health) if health.is_ready() => {
-            let drivers: Vec<_> = health.nodes.iter().map(super::status::drivers).collect();
+            let drivers: Vec<_> = health.nodes.iter().map(drivers).collect();
             Check::ok(NAME, format!("embedded, ready; sandboxes run in: {}", drivers.join("; ")))
         }
         Ok(_) => Check::missing(

@@ -9,13 +9,15 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use towline_proto::events::KINDS;
 use towline_proto::v1::{self, FeedKind};
 use towline_sdk::feed::{self, Filter};
+use towline_sdk::human;
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::guest::Guest;
+use towline_workspace::{parse, sandbox};
 
-use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
+use crate::output::lines::print_entry;
 use crate::output::{Printer, events, json, time};
-use crate::tunnel::guest::Guest;
-use crate::{parse, sandbox};
 use source::Source;
 
 /// Arguments of `tow events`.
@@ -103,7 +105,7 @@ pub(super) async fn run(args: EventsArgs, env: &Env) -> Outcome {
             return Ok(());
         }
         last = Some(state);
-        print_phase(&env.printer, now, time::now_ms())
+        print_phase(&env.printer, now, human::now_ms())
     });
     // The feed can end early. Only the control plane knows when the sandbox is gone.
     tokio::select! {
@@ -129,14 +131,6 @@ pub(super) async fn trace(args: TraceArgs, env: &Env) -> Outcome {
         }
     }
     Ok(Exit::OK)
-}
-
-pub(super) fn print_entry(printer: &Printer, entry: &v1::FeedEntry) -> anyhow::Result<()> {
-    if printer.json() {
-        return Ok(printer.object(&events::entry(entry))?);
-    }
-    let line = format!("{} {}", time::local(entry.unix_ms), events::line(entry));
-    Ok(printer.answer(line)?)
 }
 
 fn print_phase(printer: &Printer, now: &v1::Sandbox, at_ms: u64) -> anyhow::Result<()> {

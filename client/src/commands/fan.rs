@@ -1,6 +1,5 @@
 //! `tow fan`: run sets, whose attempts the control plane runs in copies of one sandbox.
 
-mod changes;
 pub mod create;
 mod show;
 mod table;
@@ -12,16 +11,16 @@ use towline_proto::ids::SandboxId;
 use towline_proto::v1;
 use towline_sdk::views::RunSetView;
 use towline_sdk::{human, run_sets};
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::guest::Guest;
+use towline_workspace::removal;
+use towline_workspace::run_set::changes;
 
-use super::apply::ApplyOptions;
-use super::logs::{self, LogsArgs};
-use crate::cluster::{Cluster, Start};
+use crate::changes::apply::ApplyOptions;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
+use crate::logs::{self, LogsArgs};
 use crate::output::json;
-use crate::removal;
-use crate::review;
-use crate::tunnel::guest::Guest;
 
 /// Maximum number of attempts whose lost changes are named when a set is removed.
 const WARNINGS_MAX: usize = 10;
@@ -129,14 +128,21 @@ pub(super) async fn run(args: FanArgs, env: &Env) -> Outcome {
             if has_check && logs::show_previous(&guest, &attempt.command_id).await? {
                 env.printer.note("the output of the check follows");
             }
-            let (tail, since, timestamps, blocked, json) = (None, None, false, false, args.json);
-            let args = LogsArgs { follow, tail, since, timestamps, blocked, json, name };
-            Box::pin(logs::run(args, env)).await
+            let args = LogsArgs {
+                follow,
+                tail: None,
+                since: None,
+                timestamps: false,
+                blocked: false,
+                json: args.json,
+                name,
+            };
+            Box::pin(logs::print(args, env)).await
         }
         FanVerb::Diff { attempt, stat } => {
             let (set, attempt) = attempt.find(&cluster).await?;
             let (found, changes) = Box::pin(changes::of(&cluster, &set, &attempt, env)).await?;
-            review::output::print(&found, &changes, stat, &env.printer)?;
+            crate::changes::print(&found, &changes, stat, &env.printer)?;
             Ok(Exit::OK)
         }
         FanVerb::Apply { attempt, options } => {

@@ -2,15 +2,14 @@
 
 use anyhow::Context as _;
 use clap::Args;
-use towline_proto::v1::{Desired, Phase};
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::fork::Source;
+use towline_workspace::session::Readiness;
+use towline_workspace::{review, sandbox};
 
-use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::Outcome;
-use crate::folder::ProjectFolder;
-use crate::sync::fork::Inheritance;
-use crate::tunnel::guest::Guest;
-use crate::{review, sandbox};
+use crate::sandbox_list;
 
 /// Arguments of `tow fork`.
 #[derive(Debug, Args)]
@@ -34,25 +33,18 @@ pub struct ForkArgs {
 
 pub(super) async fn run(args: ForkArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let source = sandbox::find(&cluster, &args.name).await?;
-    // The control plane rejects a source that is not running, with the reason.
-    let runs = source.desired() == Desired::Running && sandbox::phase(&source) == Phase::Running;
-    let folder = source.spec.as_ref().and_then(ProjectFolder::of_sandbox);
-    let inheritance = match &folder {
-        Some(folder) if runs && !args.no_sync => {
-            let guest = Guest::of(env, cluster.clone(), &source)?;
-            Box::pin(Inheritance::after_sync(&guest, &source, folder, env))
-                .await
-                .context("could not sync the folder before the fork (`--no-sync` skips the sync)")?
-        }
-        _ => Inheritance::read(&source)?,
+    let found = sandbox::find(&cluster, &args.name).await?;
+    let source = if args.no_sync {
+        Source::unsynced(&cluster, &found, env)?
+    } else {
+        Box::pin(Source::synced(&cluster, &found, env))
+            .await
+            .context("could not sync the folder before the fork (`--no-sync` skips the sync)")?
     };
-    let name = args.new_name.unwrap_or_default();
-    let copies = cluster.fork_sandbox(&source, args.count, name).await?;
-    if let Some(folder) = &folder {
-        copies.iter().try_for_each(|copy| inheritance.pass_to(copy))?;
-        inheritance.pass_base(folder, &copies, &env.printer).await;
+    let copies =
+        Box::pin(source.fork(args.count, args.new_name.unwrap_or_default(), |_| {})).await?;
+    if source.has_folder() {
         env.printer.hint(format!("a fork's folder is a private copy: {}", review::advice("FORK")));
     }
-    super::create::print_when_running(&cluster, &copies, false, env).await
+    sandbox_list::print_when_ready(&cluster, &copies, Readiness::Running, env).await
 }

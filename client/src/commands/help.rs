@@ -3,6 +3,7 @@
 use clap::Args;
 use towline_sdk::{human, suggest};
 
+use crate::args::CheckWords;
 use crate::error::{Exit, Failure, Outcome};
 
 /// Arguments of `tow help`.
@@ -13,8 +14,7 @@ pub struct HelpArgs {
     pub words: Vec<String>,
 }
 
-pub(super) fn run(args: &HelpArgs) -> Outcome {
-    let mut command = crate::cli::command();
+pub(super) fn run(args: &HelpArgs, mut command: clap::Command, check: CheckWords) -> Outcome {
     // Building gives each subcommand its full name.
     command.build();
     for word in &args.words {
@@ -31,10 +31,7 @@ pub(super) fn run(args: &HelpArgs) -> Outcome {
         command = found.clone();
     }
     // clap returns the help as an error, in the short or the long form.
-    let words = args.words.iter().map(String::as_str);
-    if let Err(help) =
-        crate::cli::parse(["tow"].into_iter().chain(words).chain(["--help"]).map(Into::into))
-    {
+    if let Err(help) = check(&[&args.words[..], &["--help".to_owned()]].concat()) {
         help.print()?;
     }
     Ok(Exit::OK)

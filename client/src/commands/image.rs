@@ -4,10 +4,10 @@
 //! The node verifies the image, and the name is then recorded in the control plane. `export` and
 //! `push` do the reverse.
 
-pub(super) mod attest;
+mod attest;
 mod check;
 mod database;
-pub(super) mod export;
+mod export;
 mod harden;
 mod migrate;
 mod overdue;
@@ -15,27 +15,25 @@ pub mod pull;
 pub mod push;
 mod rebase;
 mod scan;
-pub(super) mod second_copy;
-mod trial;
-mod unpacked;
+mod testing;
 mod verify;
 
 use std::path::PathBuf;
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
-use oci_spec::distribution::Reference;
 use towline_proto::v1;
 use towline_sdk::config::EMBEDDED;
 use towline_sdk::human;
 use towline_sdk::images::import::{self, Source};
+use towline_workspace::cluster::{self, Cluster, Start};
+use towline_workspace::guest::Guest;
+use towline_workspace::images::names::{self, connect_and_list, pick};
+use towline_workspace::images::{check_name, describe, short};
 
-use crate::cluster::{self, Cluster, Start};
 use crate::env::Env;
-use crate::error::{Exit, Failure, Outcome};
-pub(super) use crate::images::{describe, names};
+use crate::error::{Exit, Outcome};
 use crate::output::json;
-use crate::tunnel::guest::Guest;
 
 /// Subcommands of `tow image`.
 #[derive(Debug, Subcommand)]
@@ -146,7 +144,7 @@ impl ImageNamesArgs {
     async fn candidates(&self, env: &Env) -> anyhow::Result<(Cluster, Vec<v1::Image>)> {
         let owner = if self.shared { Some("") } else { self.project.as_deref() };
         let cluster = Cluster::open(env, Start::UnlessDown).await?;
-        let mut images = names::list(&cluster, owner.is_some()).await?;
+        let mut images = names::list(&cluster, owner.is_some(), env).await?;
         images.retain(|image| owner.is_none_or(|owner| image.project == owner));
         Ok((cluster, images))
     }
@@ -210,7 +208,9 @@ async fn import(args: ImportArgs, env: &Env) -> Outcome {
     let imported = import::run(&guest, &args.name, source, &show).await?;
     drop(progress);
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let image = names::put(&cluster, (&args.name, args.shared), &imported, env).await?;
+    let image =
+        names::put(&cluster, &args.name, names::Scope::shared_if(args.shared), &imported, env)
+            .await?;
     match env.printer.json() {
         true => env.printer.object(&json::image_record(&image))?,
         false => env.printer.answer(&image.digest)?,
@@ -218,49 +218,12 @@ async fn import(args: ImportArgs, env: &Env) -> Outcome {
     Ok(Exit::OK)
 }
 
-/// Fails unless `name` is a valid image reference that is not reserved.
-pub(super) fn check_name(name: &str) -> anyhow::Result<()> {
-    let is_taken = name == crate::spec::LOCAL || name.starts_with("sha256:");
-    if is_taken || name.parse::<Reference>().is_err() {
-        let text = format!("invalid image name `{name}`");
-        return Err(Failure::usage(text).hint("use a name such as debian:12 or team/web:2").into());
-    }
-    Ok(())
-}
-
-pub(super) async fn list(env: &Env) -> anyhow::Result<(Cluster, Vec<v1::Image>)> {
-    let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let images = names::list(&cluster, false).await?;
-    Ok((cluster, images))
-}
-
-/// Runs `work` on the first ready node that has the image.
-async fn on_node_with_image<T>(
-    cluster: &Cluster,
-    env: &Env,
-    work: impl AsyncFn(&Guest<'_>) -> anyhow::Result<T>,
-) -> anyhow::Result<T> {
-    let mut nodes = cluster.list_nodes().await?;
-    nodes.retain(|node| node.state() == v1::NodeState::Ready);
-    let mut missing = None;
-    for node in nodes {
-        let guest = Guest::image_store_of(env, cluster.context(), node.id)?;
-        match work(&guest).await {
-            Err(error) if is_missing_on_node(&error) => missing = Some(error),
-            done => return done,
-        }
-    }
-    Err(missing.unwrap_or_else(|| {
-        Failure::new("no node is ready").hint("`tow node ls` shows their state").into()
-    }))
-}
-
 async fn ls(args: ImageLsArgs, env: &Env) -> Outcome {
     if args.overdue {
         return overdue::run(args.all_projects, env).await;
     }
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let images = names::list(&cluster, args.all_projects).await?;
+    let images = names::list(&cluster, args.all_projects, env).await?;
     if env.printer.json() {
         images.iter().try_for_each(|image| env.printer.object(&json::image_record(image)))?;
         return Ok(Exit::OK);
@@ -281,21 +244,6 @@ async fn ls(args: ImageLsArgs, env: &Env) -> Outcome {
     Ok(Exit::OK)
 }
 
-fn short(digest: &str) -> String {
-    digest.chars().take("sha256:".len() + 12).collect()
-}
-
-fn pick<'a>(images: &'a [v1::Image], name: &str) -> anyhow::Result<&'a v1::Image> {
-    let matching = images.iter().filter(|image| image.name == name || image.digest == name);
-    let found = matching.min_by_key(|image| names::is_shared(image));
-    found.ok_or_else(|| {
-        let text = format!("there is no image `{}`", human::printable(name));
-        Failure::new(text)
-            .hint("`tow image ls` lists images, `tow image pull` downloads one")
-            .into()
-    })
-}
-
 async fn inspect(args: ImageNamesArgs, env: &Env) -> Outcome {
     let (_, images) = args.candidates(env).await?;
     for name in &args.names {
@@ -310,7 +258,7 @@ async fn inspect(args: ImageNamesArgs, env: &Env) -> Outcome {
 
 async fn tag(args: TagArgs, env: &Env) -> Outcome {
     check_name(&args.name)?;
-    let (cluster, images) = list(env).await?;
+    let (cluster, images) = connect_and_list(env).await?;
     let image = pick(&images, &args.image)?;
     let same = v1::ImageImported {
         digest: image.digest.clone(),
@@ -318,7 +266,8 @@ async fn tag(args: TagArgs, env: &Env) -> Outcome {
         layers: 0,
         ..Default::default()
     };
-    let image = names::put(&cluster, (&args.name, args.shared), &same, env).await?;
+    let image =
+        names::put(&cluster, &args.name, names::Scope::shared_if(args.shared), &same, env).await?;
     match env.printer.json() {
         true => env.printer.object(&json::image_record(&image))?,
         false => env.printer.answer(&image.digest)?,
@@ -330,7 +279,7 @@ async fn rm(args: ImageNamesArgs, env: &Env) -> Outcome {
     let (cluster, images) = args.candidates(env).await?;
     for name in &args.names {
         let image = pick(&images, name)?;
-        let deleted = names::delete(&cluster, image, args.project.is_some()).await;
+        let deleted = names::delete(&cluster, image, args.project.is_some(), env).await;
         deleted.with_context(|| format!("removing image `{name}`"))?;
         match env.printer.json() {
             true => env.printer.object(&json::image_record(image))?,
@@ -338,24 +287,4 @@ async fn rm(args: ImageNamesArgs, env: &Env) -> Outcome {
         }
     }
     Ok(Exit::OK)
-}
-
-fn is_missing_on_node(error: &anyhow::Error) -> bool {
-    let missing = towline_sdk::ErrorKind::Stream(v1::StreamErrorCode::NotFound);
-    error.downcast_ref::<towline_sdk::Error>().is_some_and(|error| error.kind() == missing)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::check_name;
-
-    #[test]
-    fn image_names_must_be_valid_references() {
-        for good in ["debian:12", "debian", "team/web:2", "127.0.0.1:5000/a/b:C_1", "ghcr.io/a/b"] {
-            check_name(good).unwrap();
-        }
-        for bad in ["", "local", "sha256:1", "Bad Ref", "Debian:12", "a:b:c", "a//b", "a:", "-a"] {
-            assert!(check_name(bad).is_err(), "{bad}");
-        }
-    }
 }

@@ -9,8 +9,8 @@ use towline_attest::PublicKey;
 use towline_proto::v1;
 use towline_sdk::human;
 use towline_sdk::views::SigningKeyView;
+use towline_workspace::cluster::{Cluster, Start};
 
-use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 

@@ -6,13 +6,13 @@ use anyhow::Context as _;
 use clap::Args;
 use towline_proto::v1::{self, Desired};
 use towline_sdk::processes;
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::guest::Guest;
+use towline_workspace::{parse, sandbox};
 
-use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::output::json;
-use crate::tunnel::guest::Guest;
-use crate::{parse, sandbox};
 
 /// Time allowed for the guest agent to kill the processes, before an ordinary stop takes over.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -63,7 +63,7 @@ async fn kill(
             .with_context(|| format!("could not signal sandbox {name}"))?;
         return Ok(found);
     }
-    if super::ps::has_stopped(&found) {
+    if sandbox::has_stopped(&found) {
         return Err(Failure::new(format!("sandbox {name} is not running")).into());
     }
     let killed = tokio::time::timeout(KILL_TIMEOUT, processes::kill_all(&guest)).await;

@@ -9,11 +9,11 @@ use towline_proto::remedy::Remedy;
 use towline_rpc::enroll::EnrollError;
 use towline_sdk::login::{self, JoinToken, SignOnCode};
 use towline_sdk::{ErrorKind, Reason};
+use towline_workspace::hints::advice;
+use towline_workspace::user;
 
-use crate::advice::advice;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::user;
 
 /// Maximum number of bytes read for a token.
 const TOKEN_BYTES_MAX: u64 = 4096;

@@ -6,16 +6,18 @@ use std::time::Duration;
 use clap::Args;
 use serde::Serialize;
 use tokio_stream::StreamExt as _;
-use towline_proto::v1::{self, watch_event::Event};
+use towline_proto::v1;
+use towline_proto::v1::watch_event::Event;
 use towline_sdk::human;
 use towline_sdk::sandboxes::AsOf;
 use towline_sdk::views::SandboxView;
+use towline_workspace::cluster::{Cluster, Start, operator_admin};
+use towline_workspace::sandbox;
 
-use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::output::{gpus, json};
-use crate::sandbox;
+use crate::sandbox_list::{AGE, HEADING, row, table};
 
 /// Arguments of `tow ls`.
 #[derive(Debug, Args)]
@@ -37,9 +39,6 @@ pub struct LsArgs {
     pub all_projects: bool,
 }
 
-const HEADING: [&str; 7] = ["NAME", "STATUS", "IMAGE", "CPUS", "MEMORY", "AGE", "FOLDER"];
-/// Index of the age column, which changes without an event.
-const AGE: usize = 5;
 /// Fixed column widths for `--watch`, where later rows are unknown.
 const WIDTHS: [usize; 7] = [20, 10, 12, 4, 8, 4, 0];
 /// Idle timeout of the watch stream. The control plane sends an event at least every five seconds.
@@ -47,9 +46,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of consecutive attempts to reopen the watch stream.
 const MAX_RECONNECTS: u32 = 60;
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
-
-/// Maximum length of a reason in the table. `tow inspect` shows it in full.
-const MAX_REASON_CHARS: usize = 40;
 
 #[derive(Serialize)]
 struct Entry {
@@ -98,16 +94,9 @@ pub(super) async fn run(args: LsArgs, env: &Env) -> Outcome {
     Ok(Exit::OK)
 }
 
-pub(super) fn table(all: &[v1::Sandbox]) -> Vec<String> {
-    let mut rows = vec![HEADING.map(str::to_owned).to_vec()];
-    rows.extend(all.iter().map(row));
-    gpus::insert_column(&mut rows, AGE, "GPUS", all.iter().map(gpus::of_sandbox));
-    human::table(&rows)
-}
-
 /// Lists every sandbox that the caller may see, in order of project and name.
 async fn list_all_projects(cluster: &Cluster, names_only: bool, env: &Env) -> Outcome {
-    let admin = crate::operator::admin(cluster).await?;
+    let admin = operator_admin(cluster, env).await?;
     let mut all = admin.list_sandboxes().await?;
     all.sort_by_cached_key(|one| (one.project.clone(), sandbox::name(one)));
     let nodes: BTreeMap<Vec<u8>, String> =
@@ -256,31 +245,6 @@ fn show(
     let cells = row.iter().zip(WIDTHS);
     let cells = cells.map(|(cell, width)| format!("{:width$}", human::printable(cell)));
     Ok(env.printer.answer(cells.collect::<Vec<_>>().join("  ").trim_end())?)
-}
-
-/// Formats the phase, with the reason for an unrequested stop: `stopped (timeout 2h)`.
-fn status(one: &v1::Sandbox) -> String {
-    let (phase, reason) = (json::phase(one), sandbox::reason(one));
-    let ended = matches!(sandbox::phase(one), v1::Phase::Stopped | v1::Phase::Failed);
-    match reason.as_str() {
-        "" | "stopped" => phase,
-        reason if ended => format!("{phase} ({})", human::shortened(reason, MAX_REASON_CHARS)),
-        _ => phase,
-    }
-}
-
-fn row(one: &v1::Sandbox) -> Vec<String> {
-    let spec = one.spec.clone().unwrap_or_default();
-    let shape = spec.shape.unwrap_or_default();
-    vec![
-        sandbox::name(one),
-        status(one),
-        json::image(&spec),
-        shape.cpus.to_string(),
-        human::mib(shape.memory_mib),
-        human::age(one.created_ms),
-        spec.folder.map(|folder| json::bytes(&folder.path)).unwrap_or_default(),
-    ]
 }
 
 #[cfg(test)]

@@ -5,10 +5,10 @@ pub mod gateway;
 pub mod install;
 mod reaper;
 pub mod serve;
-mod workspace;
 
 use clap::{Args, Subcommand};
 
+use crate::args::CheckWords;
 use crate::env::Env;
 use crate::error::Outcome;
 
@@ -36,12 +36,12 @@ pub enum McpVerb {
     Reap,
 }
 
-pub(super) async fn run(args: McpArgs, env: &Env) -> Outcome {
+pub(super) async fn run(args: McpArgs, check: CheckWords, env: &Env) -> Outcome {
     match args.verb {
         McpVerb::Serve(args) => Box::pin(serve::run(*args, env)).await,
         McpVerb::Gateway(args) => Box::pin(gateway::run(*args, env)).await,
         McpVerb::Catalog(args) => catalog::run(args, env),
         McpVerb::Reap => Box::pin(reaper::run(env)).await,
-        McpVerb::Install(args) => install::run(&args, env),
+        McpVerb::Install(args) => install::run(&args, check, env),
     }
 }

@@ -7,11 +7,11 @@ use towline_proto::v1::{self, MemberChange, MemberRole, TokenRole};
 use towline_sdk::admin::TokenOptions;
 use towline_sdk::human;
 use towline_sdk::views::MemberView;
+use towline_workspace::parse;
 
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::operator::OperatorArgs;
-use crate::parse;
 
 /// Timeout for a membership change. A member that is far behind needs time to catch up.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);

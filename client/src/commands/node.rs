@@ -6,12 +6,13 @@ mod label;
 use clap::{Args, Subcommand};
 use towline_proto::v1;
 use towline_sdk::human;
+use towline_workspace::cluster::{Cluster, Start};
 
-use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::operator::OperatorArgs;
-use crate::output::{gpus, json};
+use crate::output::lines::drivers;
+use crate::output::{gpus, json, object};
 
 /// Subcommands of `tow node`.
 #[derive(Debug, Subcommand)]
@@ -118,7 +119,7 @@ async fn inspect(args: NodeInspectArgs, env: &Env) -> Outcome {
             let text = format!("there is no node `{}`", human::printable(name));
             Failure::new(text).hint("`tow node ls` lists them")
         })?;
-        super::inspect::print(env, &json::node(node))?;
+        object::print(&env.printer, &json::node(node))?;
     }
     Ok(Exit::OK)
 }
@@ -158,7 +159,7 @@ fn row(node: &v1::Node) -> Vec<String> {
         capacity.cpus.to_string(),
         human::mib(capacity.memory_mib),
         human::mib(reserved.memory_mib),
-        super::status::drivers(node),
+        drivers(node),
         label::describe(node),
     ]
 }

@@ -4,14 +4,14 @@ use clap::Args;
 use towline_proto::v1;
 use towline_sdk::human;
 use towline_sdk::views::OfferView;
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::folder::{FolderConfig, ProjectFolder};
+use towline_workspace::user;
 
-use crate::cluster::{Cluster, Start};
+use crate::args::SpecArgs;
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
-use crate::folder::{FolderConfig, ProjectFolder};
 use crate::output::gpus;
-use crate::spec::SpecArgs;
-use crate::user;
 
 /// Arguments of `tow offer`.
 #[derive(Debug, Args)]
@@ -28,7 +28,7 @@ pub(super) async fn run(args: OfferArgs, env: &Env) -> Outcome {
     let folder = ProjectFolder::find(&std::env::current_dir()?, user::home().as_deref()).ok();
     let config =
         folder.as_ref().map_or_else(|| Ok(FolderConfig::default()), ProjectFolder::config)?;
-    let spec = args.spec.to_spec(folder.as_ref(), &config)?;
+    let spec = args.spec.options().to_spec(folder.as_ref(), &config)?;
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let mut offers = cluster.list_offers(spec).await?;
     if let Some(pool) = &args.spec.pool {

@@ -6,12 +6,12 @@ use towline_proto::v1::PoolSpec;
 use towline_sdk::admin::Expect;
 use towline_sdk::human;
 use towline_sdk::views::PoolView;
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::parse;
 
-use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::operator::OperatorArgs;
-use crate::parse;
 
 /// Subcommands of `tow pool`.
 #[derive(Debug, Subcommand)]

@@ -9,16 +9,16 @@ use serde::Serialize;
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::{self, ListPorts, ListeningPort, Phase, PortMapping, PublishedPort};
 use towline_sdk::human;
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::folder::ProjectFolder;
+use towline_workspace::guest::Guest;
+use towline_workspace::ports::{self, PortSpec};
+use towline_workspace::select::folder_sandbox;
+use towline_workspace::{sandbox, user};
 
-use crate::cluster::{Cluster, Start};
-use crate::commands::run::folder_sandbox;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::folder::ProjectFolder;
-use crate::output::json::{SandboxRef, id_text};
-use crate::ports::{self, PortSpec};
-use crate::tunnel::guest::{Guest, open_failed};
-use crate::{sandbox, user};
+use crate::output::json::{self, SandboxRef, id_text};
 
 /// Timeout for the guest's list of listening ports.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -73,11 +73,11 @@ pub(super) async fn run(args: PortsArgs, env: &Env) -> Outcome {
     if !args.unpublish.is_empty() {
         let request =
             v1::UnpublishPorts { sandbox_id: found.id.clone(), ports: mappings(&args.unpublish) };
-        daemon.unpublish(request).await.map_err(open_failed)?;
+        daemon.unpublish(request).await?;
     }
     ports::publish(daemon, &found, &mappings(&args.publish), env).await?;
     let request = ListPorts { sandbox_id: found.id.clone() };
-    let published = daemon.list_ports(request).await.map_err(open_failed)?;
+    let published = daemon.list_ports(request).await?;
     let listening = match sandbox::phase(&found) {
         Phase::Running => listening(&guest).await?,
         _ => {
@@ -99,7 +99,7 @@ async fn current_sandbox(cluster: &Cluster) -> Option<v1::Sandbox> {
 /// Prints the published ports of all sandboxes.
 async fn all(cluster: &Cluster, env: &Env) -> Outcome {
     let guest = Guest::of(env, cluster.clone(), &v1::Sandbox::default())?;
-    let published = guest.daemon().list_ports(ListPorts::default()).await.map_err(open_failed)?;
+    let published = guest.daemon().list_ports(ListPorts::default()).await?;
     if env.printer.json() {
         for port in &published {
             let sandbox = SandboxRef {
@@ -109,8 +109,8 @@ async fn all(cluster: &Cluster, env: &Env) -> Outcome {
             env.printer.view(&PortView {
                 sandbox,
                 port: port.asked.as_ref().map(|asked| asked.port),
-                protocol: port.asked.as_ref().map(|asked| ports::protocol(asked.udp)),
-                published: vec![ports::object(port)],
+                protocol: port.asked.as_ref().map(|asked| json::protocol(asked.udp)),
+                published: vec![json::port(port)],
                 listening: Vec::new(),
             })?;
         }
@@ -194,8 +194,8 @@ fn view(found: &v1::Sandbox, (number, udp): Number, port: &Port) -> PortView {
     PortView {
         sandbox: found.into(),
         port: Some(number),
-        protocol: Some(ports::protocol(udp)),
-        published: port.published.iter().map(ports::object).collect(),
+        protocol: Some(json::protocol(udp)),
+        published: port.published.iter().map(json::port).collect(),
         listening: port.listening.iter().map(listener).collect(),
     }
 }

@@ -6,10 +6,11 @@ use towline_sdk::admin::{Expect, Object};
 use towline_sdk::human;
 use towline_sdk::views::ProjectView;
 
-use super::access::{UserRole, describe_left_behind};
+use crate::args::UserRole;
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
 use crate::operator::OperatorArgs;
+use crate::output::lines::describe_left_behind;
 
 /// Maximum number of user names in a row of the table. JSON has all.
 const USERS_NAMED: usize = 5;
@@ -119,7 +120,7 @@ async fn add_user(args: &ProjectAddUserArgs, env: &Env) -> anyhow::Result<()> {
         )),
         Some(_) => return Ok(()),
     }
-    describe_left_behind(user, &admin.left_behind(user, &args.project).await?, env);
+    describe_left_behind(user, &admin.left_behind(user, &args.project).await?, &env.printer);
     Ok(())
 }
 

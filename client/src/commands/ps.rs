@@ -1,14 +1,13 @@
 //! `tow ps`: lists sandboxes with the defaults and flags of `docker ps`.
 
 use clap::Args;
-use towline_proto::v1::{self, Phase};
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::sandbox;
 
-use super::ls;
-use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
 use crate::output::json;
-use crate::sandbox;
+use crate::sandbox_list;
 
 /// Arguments of `tow ps`.
 #[derive(Debug, Args)]
@@ -25,17 +24,13 @@ pub struct PsArgs {
 pub(super) async fn run(args: PsArgs, quiet: bool, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let mut listed = cluster.list_sandboxes(None).await?;
-    listed.retain(|one| args.all || !has_stopped(one));
+    listed.retain(|one| args.all || !sandbox::has_stopped(one));
     if env.printer.json() {
         listed.iter().try_for_each(|one| env.printer.object(&json::sandbox(one)))?;
     } else if quiet {
         listed.iter().try_for_each(|one| env.printer.answer(sandbox::name(one)))?;
     } else {
-        ls::table(&listed).iter().try_for_each(|line| env.printer.answer(line))?;
+        sandbox_list::table(&listed).iter().try_for_each(|line| env.printer.answer(line))?;
     }
     Ok(Exit::OK)
-}
-
-pub(super) fn has_stopped(one: &v1::Sandbox) -> bool {
-    matches!(sandbox::phase(one), Phase::Stopped | Phase::Failed | Phase::Lost)
 }

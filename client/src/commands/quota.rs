@@ -4,13 +4,13 @@ use clap::{Args, Subcommand};
 use towline_proto::v1::{self, Amounts};
 use towline_sdk::views::ProjectView;
 use towline_sdk::{gpus, human};
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::parse;
 
-use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::operator::OperatorArgs;
 use crate::output::gpus::insert_column;
-use crate::parse;
 
 /// Subcommands of `tow quota`.
 #[derive(Debug, Subcommand)]

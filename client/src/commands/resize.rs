@@ -3,12 +3,12 @@
 use clap::Args;
 use towline_proto::v1;
 use towline_sdk::{gpus, human};
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::{parse, sandbox};
 
-use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
 use crate::output::json;
-use crate::{parse, sandbox};
 
 /// Arguments of `tow resize`.
 #[derive(Debug, Args)]

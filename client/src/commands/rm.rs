@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use clap::Args;
 use towline_proto::v1;
-use towline_sdk::human;
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::removal::{self, Facts, Intent, Refusal};
+use towline_workspace::sandbox;
 
-use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::output::json;
-use crate::removal::{self, Facts, Intent, Refusal};
-use crate::sandbox;
+use crate::output::lines::disk_note;
 
 /// Time after which the user is told how to skip a slow examination.
 const HINT_DELAY: Duration = Duration::from_secs(10);
@@ -72,18 +72,9 @@ pub(super) async fn run(args: RmArgs, env: &Env) -> Outcome {
 async fn examine(cluster: &Cluster, found: &v1::Sandbox, env: &Env) -> anyhow::Result<Facts> {
     let mut examining = Box::pin(removal::examine(cluster, found.clone(), env));
     if let Ok(facts) = tokio::time::timeout(HINT_DELAY, &mut examining).await {
-        return facts;
+        return Ok(facts?);
     }
     let name = sandbox::name(found);
     env.printer.hint(format!("checking {name} for unsaved work; `--force` skips the check"));
-    examining.await
-}
-
-/// Describes the removed disk, as a suffix for `removed NAME`.
-pub(super) fn disk_note(found: &v1::Sandbox, freed: Option<u64>) -> String {
-    if let Some(freed) = freed {
-        return format!(" and its disk ({} freed)", human::bytes(freed));
-    }
-    let disk = found.spec.as_ref().and_then(|spec| spec.shape).unwrap_or_default().disk_mib;
-    format!(" and its disk (up to {})", human::mib(disk))
+    Ok(examining.await?)
 }

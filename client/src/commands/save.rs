@@ -13,17 +13,16 @@ use towline_proto::v1::{
 use towline_sdk::config::EMBEDDED;
 use towline_sdk::images::export::Destination;
 use towline_sdk::{env_vars, human};
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::folder::ProjectFolder;
+use towline_workspace::guest::Guest;
+use towline_workspace::images::second_copy::{self, SecondCopy};
+use towline_workspace::images::{attest, check_name, describe, export, names, push};
+use towline_workspace::{sandbox, sync};
 
-use super::image;
-use super::image::attest::{self, AttestedView};
-use super::image::second_copy::{self, SecondCopy};
-use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::folder::ProjectFolder;
-use crate::output::json::SandboxRef;
-use crate::tunnel::guest::Guest;
-use crate::{sandbox, sync};
+use crate::output::json::{AttestedView, SandboxRef};
 
 /// Arguments of `tow save`.
 #[derive(Debug, Args)]
@@ -106,12 +105,12 @@ pub enum Packing {
 }
 
 pub(super) async fn run(args: SaveArgs, env: &Env) -> Outcome {
-    image::check_name(&args.image)?;
+    check_name(&args.image)?;
     let mut open = args.open()?;
     // Validate the destinations before creating the image.
     let output = args.output.as_deref().map(destination).transpose()?;
     let registry = match args.push {
-        true => Some(image::push::destination(&args.image)?),
+        true => Some(push::destination(&args.image)?),
         false => None,
     };
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
@@ -127,7 +126,7 @@ pub(super) async fn run(args: SaveArgs, env: &Env) -> Outcome {
     }
     let progress = env.printer.progress(format!("saving {}", args.name));
     let show = |step: &v1::ImageImportProgress| {
-        progress.set(image::describe("saving", &args.name, step));
+        progress.set(describe("saving", &args.name, step));
     };
     let outcome = towline_sdk::images::save(&guest, open, &show).await?;
     drop(progress);
@@ -174,15 +173,15 @@ pub(super) async fn run(args: SaveArgs, env: &Env) -> Outcome {
     }
     let saved_anyway = || format!("{} was saved anyway; `tow image ls` lists it", args.image);
     if let Some(output) = output {
-        image::export::write(&cluster, &image, (&output, true), env)
+        export::write(&cluster, &image, &output, export::Attestations::Include, env)
             .await
             .with_context(saved_anyway)?;
     }
     if let Some(registry) = registry {
-        let (_, images) = image::list(env).await?;
-        let to = (&args.image[..], &registry);
-        let pushed = image::push::send(&cluster, (&image, &images), to, args.insecure, env);
-        env.printer.hint(image::push::summary(&pushed.await.with_context(saved_anyway)?));
+        let (_, images) = names::connect_and_list(env).await?;
+        let pushed =
+            push::send(&cluster, &image, &images, &args.image, &registry, args.insecure, env);
+        env.printer.hint(push::summary(&pushed.await.with_context(saved_anyway)?));
     }
     if let SecondCopy::Unconfirmed(why) = copy {
         let text =
@@ -204,7 +203,8 @@ async fn name_and_attest(
     node: &[u8],
     env: &Env,
 ) -> anyhow::Result<(v1::Image, Option<v1::Attested>)> {
-    let name = || image::names::put(cluster, (&args.image, args.shared), saved, env);
+    let name =
+        || names::put(cluster, &args.image, names::Scope::shared_if(args.shared), saved, env);
     if !args.attest {
         return Ok((name().await?, None));
     }

@@ -12,8 +12,8 @@ use towline_proto::v1;
 use towline_sdk::admin::{Expect, Object};
 use towline_sdk::human;
 use towline_sdk::views::SecretView;
+use towline_workspace::cluster::{Cluster, Start};
 
-use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 

@@ -4,15 +4,15 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 use towline_proto::{services, v1};
 use towline_sdk::human;
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::sandbox;
+use towline_workspace::select::named_or_current;
+use towline_workspace::service::{self, ServiceConfig};
 
-use super::run::named_or_current;
-use crate::cluster::{Cluster, Start};
+use crate::args::EnvArgs;
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
 use crate::output::json;
-use crate::sandbox;
-use crate::service::{self, ServiceConfig};
-use crate::spec::EnvArgs;
 
 /// Arguments of `tow service`.
 #[derive(Debug, Args)]

@@ -5,22 +5,21 @@ use clap::Args;
 use towline_proto::v1;
 use towline_sdk::ids;
 use towline_sdk::user::UserSpec;
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::command::{apply_config, shell, stop_reason};
+use towline_workspace::devcontainer::{self, Lifecycle, Occasion};
+use towline_workspace::folder::ProjectFolder;
+use towline_workspace::guest::Guest;
+use towline_workspace::sync::hooks;
+use towline_workspace::workspace::{Options, current_or_new};
+use towline_workspace::{blocked, ports, preferences, sandbox};
 
-use super::exec::{apply_config, finish, start_and_follow};
-use super::run::{RunArgs, current_or_new_with};
-use super::sync_hooks;
-use crate::cluster::{Cluster, Start};
-use crate::devcontainer::{self, DevcontainerArgs, Lifecycle};
+use crate::args::{AutoPublishArgs, DevcontainerArgs, EnvArgs, ForwardArgs, SpecArgs};
 use crate::env::Env;
 use crate::error::{Failure, Outcome};
-use crate::folder::ProjectFolder;
-use crate::forward::ForwardArgs;
-use crate::ports::{self, AutoPublishArgs};
-use crate::spec::{EnvArgs, SpecArgs};
+use crate::foreground::{Terminal, finish, start_and_follow};
 use crate::tunnel::exec::Dialer as _;
-use crate::tunnel::guest::Guest;
 use crate::tunnel::tty::TtyArgs;
-use crate::{preferences, sandbox};
 
 /// Arguments of `tow shell`.
 #[derive(Debug, Args)]
@@ -58,13 +57,16 @@ pub struct ShellArgs {
 }
 
 pub(super) async fn run(args: ShellArgs, env: &Env) -> Outcome {
-    args.forward.check().await?;
+    let forwards = args.forward.forwards();
+    forwards.check().await?;
     let variables = args.env.collect()?;
     let (cluster, found) = match &args.name {
         None => {
-            let ShellArgs { spec, devcontainer, no_sync, .. } = args;
-            let flags = RunArgs { spec, devcontainer, no_sync, ..RunArgs::default() };
-            Box::pin(current_or_new_with(flags, env)).await?
+            let mut options = Options::default();
+            options.spec = args.spec.options();
+            options.devcontainer = args.devcontainer.options();
+            options.no_sync = args.no_sync;
+            Box::pin(current_or_new(options, env)).await?
         }
         Some(_) if args.spec != SpecArgs::default() || args.devcontainer.devcontainer.is_some() => {
             let text = "flags that describe a new sandbox cannot be combined with NAME";
@@ -96,34 +98,20 @@ pub(super) async fn run(args: ShellArgs, env: &Env) -> Outcome {
     let found = sandbox::ensure_running(&cluster, found, &env.printer).await?;
     let folder = folder.filter(|_| !args.no_sync);
     let synced = folder.as_ref().map(|folder| (&found, folder));
-    let _lease = sync_hooks::sync_before(&guest, synced, env).await?;
+    let _lease = hooks::sync_before(&guest, synced, env).await?;
     let lifecycle = Box::pin(Lifecycle::lock(&guest, &found, &env.printer)).await?;
     let wanted = devcontainer::with_ports(&found, &[])?;
     let _ports = ports::lease(guest.daemon(), &found, &wanted, env).await?;
-    Box::pin(lifecycle.run(&guest, &found, true, &env.printer)).await?;
+    Box::pin(lifecycle.run(&guest, &found, Occasion::Attach, &Terminal::for_hooks(env))).await?;
     devcontainer::add_env(&found, &mut start)?;
-    let forwarding = args.forward.start(&guest, &mut start, &env.printer).await?;
+    let forwarding = forwards.start(&guest, &mut start, &env.printer).await?;
     let exec_id = ids::exec_id();
     let follow = forwarding.during(start_and_follow(&guest, exec_id, start, io));
-    let given = args.forward.ports_here();
+    let given = forwards.ports_here();
     let appear = !args.appear.no_auto_publish;
     let follow = Box::pin(ports::with_auto_publish(appear, &guest, env, given, follow));
-    let ended = crate::tunnel::blocked::showing_held(&guest, &env.printer, follow).await?;
-    let ended = sync_hooks::sync_after(&guest, synced, ended, env).await?;
-    super::exec::stop_reason::report(&guest, &ended, env).await;
+    let ended = blocked::showing_held(&guest, &env.printer, follow).await?;
+    let ended = hooks::sync_after(&guest, synced, ended, env).await?;
+    stop_reason::report(&guest, &ended, env).await;
     Ok(finish(env, &ended, &guest.again(exec_id.as_bytes())))
-}
-
-/// Returns the user's own shell for the local image, and otherwise bash with a fallback to sh.
-pub(super) fn shell(found: &v1::Sandbox, login: bool) -> Vec<Vec<u8>> {
-    let user = found.spec.as_ref().and_then(|spec| spec.user.as_ref());
-    let mut argv = match user.map(|user| user.shell.clone()).filter(|shell| !shell.is_empty()) {
-        Some(shell) => vec![shell],
-        None => {
-            let best = r#"command -v bash >/dev/null 2>&1 && exec bash "$@"; exec /bin/sh "$@""#;
-            ["/bin/sh", "-c", best, "sh"].map(Vec::from).into()
-        }
-    };
-    argv.extend(login.then(|| b"-l".to_vec()));
-    argv
 }

@@ -9,11 +9,11 @@ use anyhow::Context as _;
 use clap::Args;
 use towline_sdk::config::write_private;
 use towline_sdk::{env_vars, small_file};
-use towline_ssh::HostKey;
 use towline_ssh::config::{self, FILE_NAME};
 
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
+use crate::ssh_key::{host_key, key_directory, write};
 
 /// Maximum size of the user's SSH configuration.
 const CONFIG_MAX: u64 = 16 << 20;
@@ -77,28 +77,6 @@ fn host_block(env: &Env) -> anyhow::Result<String> {
 
 fn text(path: &Path) -> anyhow::Result<&str> {
     path.to_str().with_context(|| format!("`{}` is not UTF-8", path.display()))
-}
-
-fn key_directory() -> anyhow::Result<PathBuf> {
-    Ok(env_vars::config_dir()?.join("ssh"))
-}
-
-/// Returns the user's host key, which it creates on first use.
-pub(super) fn host_key() -> anyhow::Result<HostKey> {
-    let path = key_directory()?.join("host_key");
-    if !path.exists() {
-        write(&path, &HostKey::generate().encode()?)?;
-    }
-    let read = || anyhow::Ok(HostKey::parse(&small_file::read(&path, small_file::CONFIG_MAX)?)?);
-    read().map_err(|error| {
-        let failure = Failure::new(format!("could not read `{}`", path.display()));
-        failure.hint("remove it and run `tow ssh-config`").because(error).into()
-    })
-}
-
-fn write(path: &Path, text: &str) -> anyhow::Result<()> {
-    write_private(path, text.as_bytes())
-        .with_context(|| format!("could not write `{}`", path.display()))
 }
 
 /// Replaces a file atomically if `change` alters it. Keeps its mode and owner, and a symbolic link

@@ -7,21 +7,22 @@ use std::os::fd::{AsFd as _, BorrowedFd};
 use anyhow::Context as _;
 use clap::Args;
 use tokio::io::BufReader;
-use towline_proto::v1::{self, forward_open::Listener, stream_open::Kind};
+use towline_proto::v1;
+use towline_proto::v1::forward_open::Listener;
+use towline_proto::v1::stream_open::Kind;
 use towline_sdk::transport::{OpenedStream, Transport};
 use towline_ssh::Listening;
 use towline_ssh::config::HOST_SUFFIX;
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::folder::ProjectFolder;
+use towline_workspace::guest::Guest;
+use towline_workspace::signal::Termination;
+use towline_workspace::sync::{self, Leased, hooks};
+use towline_workspace::{command, forward, preferences, sandbox};
 
-use super::{exec, shell, ssh_config, sync_hooks};
-use crate::cluster::{Cluster, Start};
 use crate::env::Env;
-use crate::error::{self, Exit, Failure, Outcome};
-use crate::folder::ProjectFolder;
-use crate::signal::Termination;
-use crate::sync::{self, Leased};
-use crate::tunnel::exec::{Dialer as _, Verdict};
-use crate::tunnel::guest::Guest;
-use crate::{forward, preferences, sandbox};
+use crate::error::{self, Exit, Failure, Outcome, to_failure};
+use crate::ssh_key;
 
 /// The size of reads from the SSH client.
 const READ_BYTES: usize = 256 << 10;
@@ -60,7 +61,7 @@ pub(super) async fn run(args: SshProxyArgs, env: &Env) -> Outcome {
     let stop = async {
         signals.next().await;
     };
-    Box::pin(towline_ssh::serve(stream, ssh_config::host_key()?, &target, stop)).await?;
+    Box::pin(towline_ssh::serve(stream, ssh_key::host_key()?, &target, stop)).await?;
     Ok(Exit::OK)
 }
 
@@ -85,18 +86,18 @@ impl towline_ssh::Sandbox for Target<'_> {
     type Error = anyhow::Error;
 
     fn shell(&self) -> Vec<Vec<u8>> {
-        shell::shell(&self.found, false)
+        command::shell(&self.found, false)
     }
 
     async fn before(&self, start: &mut v1::ExecStart) -> anyhow::Result<()> {
         start.preferences = Some(preferences::current());
-        exec::check(start)?;
+        command::check(start)?;
         let Some(folder) = &self.folder else { return Ok(()) };
         if ProjectFolder::current().as_ref() == Some(folder) {
-            exec::apply_config(&self.guest, &self.found, folder, start, self.env).await?;
+            command::apply_config(&self.guest, &self.found, folder, start, self.env).await?;
         }
         let synced = Some((&self.found, folder));
-        if let Some(lease) = sync_hooks::sync_before(&self.guest, synced, self.env).await? {
+        if let Some(lease) = hooks::sync_before(&self.guest, synced, self.env).await? {
             let _ = self.lease.set(lease);
         }
         Ok(())
@@ -114,25 +115,17 @@ impl towline_ssh::Sandbox for Target<'_> {
     }
 
     async fn explain(&self, error: anyhow::Error) -> String {
-        let error = match Box::pin(self.guest.verdict()).await {
-            Verdict::Gone(reason) => reason,
-            Verdict::MayComeBack if error.chain().next().is_some_and(is_sdk_error) => {
-                match error.downcast() {
-                    Ok(error) => sandbox::explain_unsupported(error, &self.guest.name()),
-                    Err(error) => error,
-                }
-            }
-            Verdict::MayComeBack => error,
+        let error = match Box::pin(self.guest.why_gone()).await {
+            Some(reason) => reason,
+            None => match to_failure(error).into_inner() {
+                Ok(error) => sandbox::explain_unsupported(error, &self.guest.name()),
+                Err(error) => error,
+            },
         };
-        error::render(&error)
+        error::render(&error.into())
     }
 
     fn warn(&self, text: &str) {
         self.env.printer.warning(text.strip_prefix("error: ").unwrap_or(text));
     }
-}
-
-/// Whether the error is the SDK's own. `anyhow::Error::downcast` would also discard a context.
-fn is_sdk_error(error: &(dyn std::error::Error + 'static)) -> bool {
-    error.is::<towline_sdk::Error>()
 }

@@ -1,12 +1,12 @@
 //! `tow start`: starts stopped sandboxes and waits until they are running.
 
 use clap::Args;
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::sandbox;
 
-use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
 use crate::output::json;
-use crate::sandbox;
 
 /// Arguments of `tow start`.
 #[derive(Debug, Args)]
@@ -24,7 +24,13 @@ pub(super) async fn run(args: StartArgs, env: &Env) -> Outcome {
     for name in &args.names {
         let found = sandbox::find(&cluster, name).await?;
         let running = sandbox::ensure_running(&cluster, found, &env.printer).await?;
-        Box::pin(crate::service::ensure_all(&cluster, &running, &Default::default(), env)).await?;
+        Box::pin(towline_workspace::service::ensure_all(
+            &cluster,
+            &running,
+            &Default::default(),
+            env,
+        ))
+        .await?;
         match env.printer.json() {
             true => env.printer.object(&json::sandbox(&running))?,
             false => env.printer.answer(sandbox::name(&running))?,

@@ -10,14 +10,14 @@ use serde::Serialize;
 use towline_proto::v1::{self, Phase};
 use towline_sdk::views::GpuUsageView;
 use towline_sdk::{human, processes};
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::guest::Guest;
+use towline_workspace::sandbox;
 
-use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::output::gpus;
 use crate::output::json::SandboxRef;
-use crate::sandbox;
-use crate::tunnel::guest::Guest;
 
 const HEADING: [&str; 6] = ["NAME", "CPU %", "MEMORY", "MEMORY %", "DISK", "PIDS"];
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);

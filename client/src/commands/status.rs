@@ -7,12 +7,13 @@ use towline_proto::v1;
 use towline_sdk::config::{Config, EMBEDDED};
 use towline_sdk::human;
 use towline_sdk::views::{ClusterView, NodeView};
+use towline_workspace::cluster::{Cluster, Start};
 
-use crate::cluster::{Cluster, Start};
 use crate::embedded::{self, Holder, Layout};
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
 use crate::output::json as objects;
+use crate::output::lines::drivers;
 
 /// Arguments of `tow status`.
 #[derive(Debug, Args)]
@@ -154,16 +155,6 @@ fn text(status: &Status) -> Vec<String> {
 fn relays(node: &v1::Node) -> String {
     let Some(relayed) = Relayed::read(&node.link_endpoint) else { return String::new() };
     format!(", reached through {}", human::printable(&relayed.relays.join(" or ")))
-}
-
-/// Describes a node's drivers, and flags emulation, which is not a security boundary.
-pub(super) fn drivers(node: &v1::Node) -> String {
-    let one = |driver: &v1::Driver| match driver.accel.as_str() {
-        "tcg" => format!("{} emulated (not a security boundary)", driver.name),
-        "" => driver.name.clone(),
-        accel => format!("{} {accel}", driver.name),
-    };
-    human::printable(&node.drivers.iter().map(one).collect::<Vec<_>>().join(", "))
 }
 
 #[cfg(test)]

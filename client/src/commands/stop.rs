@@ -2,12 +2,12 @@
 
 use clap::Args;
 use towline_proto::v1::{Desired, Phase};
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::sandbox;
 
-use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
 use crate::output::json;
-use crate::sandbox;
 
 /// Arguments of `tow stop`.
 #[derive(Debug, Args)]

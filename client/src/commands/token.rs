@@ -8,11 +8,12 @@ use towline_proto::v1::TokenRole;
 use towline_sdk::admin::TokenOptions;
 use towline_sdk::views::{NewTokenView, TokenView, token_role};
 use towline_sdk::{Admin, human};
+use towline_workspace::parse;
 
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::operator::OperatorArgs;
-use crate::parse;
+use crate::output::lines::describe_left_behind;
 
 /// The default of `--ttl`.
 const DEFAULT_TTL_S: u64 = 3600;
@@ -135,7 +136,7 @@ async fn create(args: TokenCreateArgs, env: &Env) -> Outcome {
     let created = admin.create_token(&options).await?;
     if let Some(current) = current {
         describe_effect(&options, &current, env);
-        super::access::describe_left_behind(&options.name, &left_behind, env);
+        describe_left_behind(&options.name, &left_behind, &env.printer);
     }
     if env.printer.json() {
         env.printer.view(&NewTokenView::from(&created))?;

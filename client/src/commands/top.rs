@@ -4,14 +4,14 @@ use clap::Args;
 use serde::Serialize;
 use towline_proto::v1;
 use towline_sdk::{human, processes};
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::guest::Guest;
+use towline_workspace::sandbox;
+use towline_workspace::select::named_or_current;
 
-use super::run::named_or_current;
-use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
 use crate::output::json::{self, SandboxRef};
-use crate::sandbox;
-use crate::tunnel::guest::Guest;
 
 const HEADING: [&str; 8] = ["PID", "PPID", "USER", "STATE", "CPU TIME", "MEMORY", "AGE", "COMMAND"];
 /// Maximum characters of a command line in the table.

@@ -7,8 +7,8 @@ use clap::{Args, ValueEnum};
 use serde::Serialize;
 use towline_sdk::views::{ResourceUsageView, SandboxUsageView, usage_by_project};
 use towline_sdk::{gpus, human};
+use towline_workspace::cluster::{Cluster, Start};
 
-use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
 

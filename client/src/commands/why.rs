@@ -15,15 +15,16 @@ use towline_proto::ids::ExecId;
 use towline_proto::v1::{self, EgressDecision, Phase};
 use towline_sdk::views::{AllowanceView, EgressView, SandboxView};
 use towline_sdk::{feed, human};
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::guest::Guest;
+use towline_workspace::select::named_or_current;
+use towline_workspace::{access, sandbox};
 
-use super::run::named_or_current;
-use crate::cluster::{Cluster, Start};
+use crate::args::SpecArgs;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::output::{events, json, time};
-use crate::spec::SpecArgs;
-use crate::tunnel::guest::Guest;
-use crate::{access, sandbox};
+use crate::output::lines::exec_line;
+use crate::output::{events, json};
 
 /// Timeout for listing the guest's commands.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -83,7 +84,7 @@ pub(super) async fn run(args: WhyArgs, env: &Env) -> Outcome {
     };
     let entries = async { feed::read(&guest, 0).await.map_err(|error| logged(error.into())).ok() };
     let (execs, entries) = tokio::join!(execs, entries);
-    let held = events::held(entries.as_deref().unwrap_or_default(), time::now_ms());
+    let held = events::held(entries.as_deref().unwrap_or_default(), human::now_ms());
     let blocked = entries.map(|entries| events::blocked(&entries));
     let why = Why { sandbox: found, node, execs, blocked, held };
     match env.printer.json() {
@@ -105,13 +106,8 @@ async fn node_of(cluster: &Cluster, found: &v1::Sandbox) -> Option<v1::Node> {
 
 /// Returns the running commands.
 async fn execs(guest: &Guest<'_>) -> anyhow::Result<Vec<v1::ExecInfo>> {
-    let all = all_execs(guest).await?;
+    let all = towline_sdk::processes::commands(guest).await?;
     Ok(all.into_iter().filter(|exec| exec.exited.is_none()).collect())
-}
-
-/// Returns all commands that the guest tracks, oldest first.
-pub(super) async fn all_execs(guest: &Guest<'_>) -> anyhow::Result<Vec<v1::ExecInfo>> {
-    Ok(towline_sdk::processes::commands(guest).await?)
 }
 
 #[derive(Serialize)]
@@ -284,19 +280,6 @@ fn lifetime(why: &Why, spec: &v1::SandboxSpec) -> Vec<String> {
         );
     }
     all
-}
-
-/// Formats a running command as one line.
-pub(super) fn exec_line(exec: &v1::ExecInfo) -> String {
-    let argv: Vec<String> =
-        exec.argv.iter().map(|word| human::printable(&json::bytes(word))).collect();
-    let runs = match human::age(exec.started_unix_ms) {
-        age if age.is_empty() => "runs".into(),
-        age => format!("runs for {age}"),
-    };
-    let detached = if exec.detached { " (detached)" } else { "" };
-    let id = ExecId::try_from(&exec.exec_id[..]).map(|id| format!(", {id}")).unwrap_or_default();
-    format!("{runs}: {}{detached}{id}", argv.join(" "))
 }
 
 fn blocked_lines(unix_ms: u64, decision: &EgressDecision) -> [String; 2] {

@@ -98,7 +98,7 @@ async fn enroll_user(
     layout: &Layout,
     endpoint: &str,
 ) -> anyhow::Result<Context> {
-    let name = crate::user::identity_name();
+    let name = towline_workspace::user::identity_name();
     let token = create_token(admin, v1::TokenRole::User, &name, USER_TOKEN_TTL).await?;
     let token: JoinToken = token.parse().context("parsing the join token")?;
     let enrolled = enroll::enroll(endpoint, &token, &name)

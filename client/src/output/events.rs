@@ -4,14 +4,16 @@
 //! replaced.
 
 use serde_json::Value;
-use towline_proto::events;
-use towline_proto::v1::{self, EgressDecision, FeedEntry, feed_entry::What};
-pub use towline_sdk::connections::blocked;
-pub(crate) use towline_sdk::connections::held;
-use towline_sdk::human::{self, printable};
+use towline_proto::v1::{self, EgressDecision, FeedEntry};
+use towline_sdk::human;
 use towline_sdk::views::{EgressView, EventView};
 
 use super::json;
+
+pub use towline_sdk::connections::blocked;
+pub(crate) use towline_sdk::connections::held;
+pub use towline_workspace::events::{blocked_lines, line, what};
+pub(crate) use towline_workspace::events::{egress, held_line};
 
 /// Returns an entry as `tow events --json` and `tow logs --json` print it.
 pub fn entry(entry: &FeedEntry) -> Value {
@@ -26,55 +28,6 @@ pub fn phase(sandbox: &v1::Sandbox) -> Value {
 /// Returns a decision of the network policy.
 pub fn decision(decision: &EgressDecision) -> Value {
     json::value(EgressView::from(decision))
-}
-
-/// Returns the entry's decision, if it is one.
-pub(crate) fn egress(entry: &FeedEntry) -> Option<&EgressDecision> {
-    match &entry.what {
-        Some(What::Egress(decision)) => Some(decision),
-        _ => None,
-    }
-}
-
-/// Describes the attempted operation, such as `connect to mirror.example:443 (10.0.0.1)` or
-/// `GET api.example:443/user`.
-pub fn what(decision: &EgressDecision) -> String {
-    printable(&events::operation(decision))
-}
-
-/// Formats an entry as one line, without its timestamp. An entry from inside the sandbox starts with
-/// its source, so that it cannot pass for one of the node.
-pub fn line(entry: &FeedEntry) -> String {
-    let summary = printable(&events::summary(entry));
-    match events::source_name(entry) {
-        "node" | "client" => summary,
-        source => format!("[{source}] {summary}"),
-    }
-}
-
-/// Formats a call through the MCP gateway as a line.
-pub(crate) fn mcp_line(call: &v1::McpCall) -> String {
-    line(&FeedEntry { what: Some(What::Mcp(call.clone())), ..FeedEntry::default() })
-}
-
-/// Formats a held connection as a line, with the command that approves it.
-pub(crate) fn held_line(decision: &EgressDecision) -> String {
-    let held = EgressDecision { held: true, ..decision.clone() };
-    line(&FeedEntry { what: Some(What::Egress(held)), ..FeedEntry::default() })
-}
-
-fn times(count: u32) -> String {
-    if count > 1 { format!(", {count} times") } else { String::new() }
-}
-
-/// Formats each distinct blocked connection as a line, with a hint on allowing it.
-pub fn blocked_lines(entries: &[FeedEntry]) -> Vec<String> {
-    let line = |(_, decision): &(u64, EgressDecision)| {
-        let (rule, hint) = (printable(&decision.rule), printable(&decision.hint));
-        let count = times(decision.count);
-        format!("blocked: {} by rule `{rule}`{count}; {hint}", what(decision))
-    };
-    blocked(entries).iter().map(line).collect()
 }
 
 /// Formats the time of day in UTC, such as `14:03:07Z`.
@@ -94,6 +47,7 @@ pub fn ago(unix_ms: u64) -> String {
 #[cfg(test)]
 mod tests {
     use towline_proto::v1::EgressProtocol;
+    use towline_proto::v1::feed_entry::What;
 
     use super::*;
 

@@ -49,10 +49,7 @@ pub fn sandbox_with_ports(sandbox: &v1::Sandbox, ports: &[v1::PublishedPort]) ->
         sandbox: SandboxView,
         ports: Vec<Value>,
     }
-    value(WithPorts {
-        sandbox: sandbox.into(),
-        ports: ports.iter().map(crate::ports::object).collect(),
-    })
+    value(WithPorts { sandbox: sandbox.into(), ports: ports.iter().map(port).collect() })
 }
 
 /// Returns a node as `tow node ls --json` prints it.
@@ -123,6 +120,61 @@ pub fn exit_status(status: &v1::ExitStatus) -> Value {
 /// Converts bytes to text, replacing invalid UTF-8.
 pub fn bytes(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
+}
+
+/// Returns the protocol name for JSON output.
+pub fn protocol(udp: bool) -> &'static str {
+    if udp { "udp" } else { "tcp" }
+}
+
+/// Returns the JSON representation of a published port.
+pub fn port(port: &v1::PublishedPort) -> Value {
+    let asked = port.asked.clone().unwrap_or_default();
+    value(PortView {
+        port: asked.port,
+        protocol: protocol(asked.udp),
+        host_port: port.host_port,
+        asked_port: asked.host_port,
+        addresses: &port.addresses,
+        connections: port.connections,
+        problem: &port.problem,
+        leased: port.leased,
+        sandbox: &port.sandbox_name,
+        sandbox_id: id_text::<SandboxId>(&port.sandbox_id),
+    })
+}
+
+/// The `--json` form of a published port.
+#[derive(Serialize)]
+struct PortView<'a> {
+    port: u32,
+    protocol: &'a str,
+    host_port: u32,
+    asked_port: u32,
+    addresses: &'a [String],
+    connections: u32,
+    problem: &'a str,
+    leased: bool,
+    sandbox: &'a str,
+    sandbox_id: String,
+}
+
+/// The JSON view of new attestations.
+#[derive(Debug, Serialize)]
+pub(crate) struct AttestedView<'a> {
+    key: &'a str,
+    predicate_types: &'a [String],
+    omitted: &'a [String],
+}
+
+impl<'a> From<&'a v1::Attested> for AttestedView<'a> {
+    fn from(attested: &'a v1::Attested) -> Self {
+        Self {
+            key: &attested.key_id,
+            predicate_types: &attested.predicate_types,
+            omitted: &attested.omitted,
+        }
+    }
 }
 
 #[cfg(test)]

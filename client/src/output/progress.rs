@@ -6,57 +6,37 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
-use towline_sdk::{human, sandboxes, v1};
+pub use towline_workspace::frontend::Progress;
+use towline_workspace::frontend::ProgressLine;
 
 /// The visible lines. Concurrent operations get one each.
 static LINES: LazyLock<MultiProgress> = LazyLock::new(MultiProgress::new);
 
-/// A progress line. Dropping it clears the line.
+/// A visible progress line. Dropping it clears the line.
 #[derive(Debug)]
-pub struct Progress(Option<ProgressBar>);
+pub(super) struct Spinner(ProgressBar);
 
-impl Progress {
-    pub(super) fn start(shown: bool, text: String) -> Self {
-        if !shown {
-            return Self(None);
-        }
+impl Spinner {
+    pub(super) fn start(text: String) -> Self {
         let bar = LINES.add(ProgressBar::new_spinner());
         let style = ProgressStyle::with_template("{spinner} {msg} ({elapsed})")
             .unwrap_or_else(|_| ProgressStyle::default_spinner());
         bar.set_style(style);
         bar.set_message(text);
         bar.enable_steady_tick(Duration::from_millis(100));
-        Self(Some(bar))
-    }
-
-    /// Returns whether the line is visible.
-    pub(crate) fn is_shown(&self) -> bool {
-        self.0.is_some()
-    }
-
-    /// Replaces the message.
-    pub fn set(&self, text: impl Into<String>) {
-        if let Some(bar) = &self.0 {
-            bar.set_message(text.into());
-        }
+        Self(bar)
     }
 }
 
-impl towline_sdk::Progress for Progress {
-    fn sandbox(&self, sandbox: &v1::Sandbox) {
-        self.set(sandboxes::describe(sandbox));
-    }
-
-    fn copied(&self, bytes: u64) {
-        self.set(format!("copying: {}", human::bytes(bytes)));
+impl ProgressLine for Spinner {
+    fn set(&self, text: String) {
+        self.0.set_message(text);
     }
 }
 
-impl Drop for Progress {
+impl Drop for Spinner {
     fn drop(&mut self) {
-        if let Some(bar) = self.0.take() {
-            bar.finish_and_clear();
-            LINES.remove(&bar);
-        }
+        self.0.finish_and_clear();
+        LINES.remove(&self.0);
     }
 }

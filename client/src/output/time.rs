@@ -8,11 +8,6 @@ fn timestamp(unix_ms: u64) -> Timestamp {
     valid.unwrap_or(Timestamp::MAX)
 }
 
-/// Returns the current Unix time in milliseconds.
-pub(crate) fn now_ms() -> u64 {
-    u64::try_from(Timestamp::now().as_millisecond()).unwrap_or(0)
-}
-
 /// Formats a time in the local time zone, such as `2026-01-31 09:00:00 CET`.
 pub(crate) fn local(unix_ms: u64) -> String {
     in_zone(unix_ms, TimeZone::system())

@@ -9,15 +9,15 @@ mod detach;
 mod dialer;
 mod driver;
 mod outage;
-mod outcome;
 mod output;
+mod sandbox;
 mod signals;
 mod stdin;
 
 pub use dialer::{DialError, Dialer, ExecStream, Verdict};
 pub use driver::{Io, follow, run};
 pub use outage::reconnect_timeout;
-pub use outcome::{CommandState, Ended};
+pub use towline_workspace::command::outcome::{CommandState, Ended};
 
 #[doc(hidden)]
 pub use crate::compat::exec::*;

@@ -5,10 +5,10 @@ use std::io::IsTerminal as _;
 use clap::Args;
 use towline_proto::v1;
 use towline_sdk::env_vars;
+use towline_workspace::parse;
 
 use super::exec::Io;
 use super::terminal;
-use crate::parse;
 
 /// Flags that control the command's terminal.
 #[derive(Debug, Clone, Default, Args)]

@@ -162,7 +162,7 @@ pub fn registry_answers(bytes: &[u8]) {
 /// Fuzzes the `manifest.json` of a `docker save` archive, and the client's Docker configuration.
 pub fn docker_documents(bytes: &[u8]) {
     towline_images::fuzzing::docker_manifest(bytes);
-    let Ok(config) = towline_client::registry_login::Config::parse(bytes) else { return };
+    let Ok(config) = towline_workspace::registry_login::Config::parse(bytes) else { return };
     for (registry, repository) in [("docker.io", "library/x"), ("quay.io", "team/x"), ("", "")] {
         drop(config.stored(registry, repository));
         let helper = config.helper(registry);
@@ -247,7 +247,7 @@ pub fn dns_questions(bytes: &[u8]) {
 
 /// Fuzzes the scan of a Dockerfile for the images and files that it refers to.
 pub fn dockerfiles(bytes: &[u8]) {
-    towline_client::fuzz_dockerfile(bytes);
+    towline_workspace::recipe::fuzz_dockerfile(bytes);
 }
 
 /// Fuzzes the programs and libraries of an image that is hardened or rebased.

@@ -103,11 +103,40 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         "client/sync",
         &["towline-sdk", "towline-streams", "towline-filesync", "towline-policy", "towline-proto"],
     ),
-    ("towline-mcp", "client/mcp", &["towline-sdk", "towline-policy", "towline-proto"]),
+    (
+        "towline-mcp",
+        "client/mcp",
+        &["towline-workspace", "towline-sync", "towline-sdk", "towline-policy", "towline-proto"],
+    ),
     (
         "towline-supply-chain",
         "client/supply-chain",
-        &["towline-attest", "towline-sdk", "towline-policy", "towline-proto"],
+        &[
+            "towline-workspace",
+            "towline-harden",
+            "towline-images",
+            "towline-attest",
+            "towline-sdk",
+            "towline-policy",
+            "towline-proto",
+        ],
+    ),
+    (
+        "towline-workspace",
+        "client/workspace",
+        &[
+            "towline-attest",
+            "towline-daemon",
+            "towline-harden",
+            "towline-sync",
+            "towline-sdk",
+            "towline-rpc",
+            "towline-streams",
+            "towline-filesync",
+            "towline-images",
+            "towline-policy",
+            "towline-proto",
+        ],
     ),
     ("towline-ssh", "client/ssh", &["towline-sdk", "towline-proto"]),
     (
@@ -139,6 +168,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
             "towline-mcp",
             "towline-ssh",
             "towline-supply-chain",
+            "towline-workspace",
             "towline-sdk",
             "towline-link",
             "towline-rpc",
@@ -182,7 +212,8 @@ pub const FOLDERS: &[(&str, &[&str])] = &[
 ];
 
 /// Libraries that return typed results, and leave arguments, output and error reports to a program.
-pub const LIBRARIES: &[&str] = &["towline-sdk", "towline-harden", "towline-supply-chain"];
+pub const LIBRARIES: &[&str] =
+    &["towline-sdk", "towline-harden", "towline-supply-chain", "towline-workspace", "towline-mcp"];
 /// The crates that those libraries may not depend on directly.
 pub const FORBIDDEN_IN_LIBRARIES: &[&str] = &["anyhow", "clap", "indicatif"];
 

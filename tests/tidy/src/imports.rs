@@ -1,13 +1,13 @@
-//! Checks the direction of imports between the top-level modules of a crate.
+//! Checks the direction of imports between the modules of a crate.
 //!
-//! The checker reads tokens, not syntax trees. It finds every path that starts at the crate root:
-//! `crate::a`, `crate::{a, b::c}`, and `super::` chains that climb to the root. Comments and
-//! literals are ignored. `lib.rs`, `main.rs`, `bin/` and `compat.rs` may import anything, and any
+//! `lib.rs`, `main.rs`, `bin/` and `compat.rs` may import anything, and any
 //! module may re-export its old names from `compat`.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::{fmt, fs, io};
+
+use crate::graph::{cycles, imports, module_path};
 
 /// A constraint on the imports of one crate.
 #[derive(Debug, Clone, Copy)]
@@ -23,14 +23,24 @@ pub enum Rule {
         /// The modules that may import them.
         importers: &'static [&'static str],
     },
+    /// No child of this top-level module imports another of its children.
+    SeparateChildren(&'static str),
+    /// At most this many files import each other, however indirectly.
+    CycleAtMost(usize),
 }
 
 /// The checked crates: source directory, relative to the workspace root, and rules.
 pub const TABLE: &[(&str, &[Rule])] = &[
     (
         "client/src",
-        &[Rule::Restricted { modules: &["commands", "cli"], importers: &["commands", "cli"] }],
+        &[
+            Rule::Restricted { modules: &["commands", "cli"], importers: &["commands", "cli"] },
+            Rule::SeparateChildren("commands"),
+            Rule::CycleAtMost(4),
+        ],
     ),
+    ("client/workspace/src", &[Rule::CycleAtMost(4)]),
+    ("client/supply-chain/src", &[Rule::CycleAtMost(4)]),
     ("node-agent/src", &[Rule::Layers(NODE_AGENT_LAYERS), Rule::NoRootItems]),
 ];
 
@@ -118,19 +128,41 @@ pub fn check(sources: &[Source], rules: &[Rule]) -> Vec<Violation> {
         if rules.iter().any(omits) {
             report(1, format!("`{from}` is missing from the layers in tests/tidy/src/imports.rs"));
         }
-        for Token { text: to, line } in root_imports(text, path.len()) {
-            for message in rules.iter().filter_map(|rule| rule.breach(from, to, &modules)) {
-                report(line, message);
+        for import in imports(text, &path) {
+            for message in
+                rules.iter().filter_map(|rule| rule.breach(&path, &import.path, &modules))
+            {
+                report(import.line, message);
             }
+        }
+    }
+    for rule in rules {
+        let Rule::CycleAtMost(limit) = rule else { continue };
+        let checked = sources.iter().filter(|(file, _)| !EXEMPT.contains(&module_path(file)[0]));
+        for files in
+            cycles(&checked.collect::<Vec<_>>()).into_iter().filter(|files| files.len() > *limit)
+        {
+            let message =
+                format!("more than {limit} files import each other: {}", files.join(", "));
+            violations.push(Violation { file: files[0].to_owned(), line: 1, message });
         }
     }
     violations
 }
 
 impl Rule {
-    /// Describes the breach, if this rule forbids module `from` to import `crate::<to>`.
-    fn breach(&self, from: &str, to: &str, all: &BTreeSet<&str>) -> Option<String> {
+    /// Describes the breach, if this rule forbids the module at `importer` to import `imported`.
+    fn breach(&self, importer: &[&str], imported: &[&str], all: &BTreeSet<&str>) -> Option<String> {
+        let from = importer[0];
+        let to = *imported.first()?;
         match self {
+            Self::CycleAtMost(_) => None,
+            Self::SeparateChildren(parent) => {
+                let own = importer.get(1)?;
+                let other = imported.get(1)?;
+                (from == *parent && to == *parent && own != other)
+                    .then(|| format!("`{parent}::{own}` may not import `{parent}::{other}`"))
+            }
             Self::Layers(order) => {
                 let layer = |name| order.iter().position(|module| *module == name);
                 (layer(to)? < layer(from)?)
@@ -144,118 +176,5 @@ impl Rule {
                     .then(|| format!("`{from}` may not import `{to}`"))
             }
         }
-    }
-}
-
-/// Returns the module path of a file: `["a", "b"]` for both `a/b.rs` and `a/b/mod.rs`.
-fn module_path(file: &str) -> Vec<&str> {
-    let path = file.strip_suffix("/mod.rs").or_else(|| file.strip_suffix(".rs"));
-    path.unwrap_or(file).split('/').collect()
-}
-
-/// A word, `::`, or a single punctuation character.
-#[derive(Debug, Clone, Copy)]
-struct Token<'a> {
-    text: &'a str,
-    line: usize,
-}
-
-/// Returns the first segment of each path from the crate root, in a file `depth` modules deep.
-fn root_imports(source: &str, depth: usize) -> Vec<Token<'_>> {
-    let tokens = tokenize(source);
-    // For each open brace, whether it opens an inline module.
-    let (mut braces, mut found) = (Vec::new(), Vec::new());
-    for (at, token) in tokens.iter().enumerate() {
-        let before = |back| at.checked_sub(back).map(|at: usize| tokens[at].text);
-        match token.text {
-            "{" => braces.push(before(2) == Some("mod")),
-            "}" => drop(braces.pop()),
-            "crate" | "super" if before(1) != Some("::") => {
-                let depth = depth + braces.iter().filter(|is_module| **is_module).count();
-                follow(&tokens[at..], depth, &mut found);
-            }
-            _ => {}
-        }
-    }
-    found
-}
-
-/// Follows a path or use tree that starts `depth` modules below the root, and records the names
-/// that it takes from the root.
-fn follow<'a>(tokens: &[Token<'a>], depth: usize, found: &mut Vec<Token<'a>>) {
-    match tokens {
-        [Token { text: "crate", .. }, Token { text: "::", .. }, rest @ ..] => {
-            follow(rest, 0, found);
-        }
-        [Token { text: "super", .. }, Token { text: "::", .. }, rest @ ..] => {
-            follow(rest, depth.saturating_sub(1), found);
-        }
-        [Token { text: "{", .. }, ..] => {
-            let mut nesting = 0;
-            for (at, token) in tokens.iter().enumerate() {
-                match token.text {
-                    "{" => nesting += 1,
-                    "}" if nesting == 1 => break,
-                    "}" => nesting -= 1,
-                    _ => {}
-                }
-                if nesting == 1 && matches!(token.text, "{" | ",") {
-                    follow(&tokens[at + 1..], depth, found);
-                }
-            }
-        }
-        [name, ..] if depth == 0 && name.text != "}" => found.push(*name),
-        _ => {}
-    }
-}
-
-/// Splits source text into tokens, without comments and string or character literals.
-fn tokenize(source: &str) -> Vec<Token<'_>> {
-    let (mut tokens, mut rest, mut line) = (Vec::new(), source, 1);
-    while let Some(first) = rest.chars().next() {
-        let is_word = |c: char| c.is_alphanumeric() || c == '_';
-        let (len, is_token) = match ignored_len(rest) {
-            Some(len) => (len, false),
-            None if is_word(first) => (rest.find(|c| !is_word(c)).unwrap_or(rest.len()), true),
-            None if rest.starts_with("::") => (2, true),
-            None => (first.len_utf8(), !first.is_whitespace()),
-        };
-        let (text, after) = rest.split_at(len);
-        if is_token {
-            tokens.push(Token { text, line });
-        }
-        line += text.matches('\n').count();
-        rest = after;
-    }
-    tokens
-}
-
-/// Returns the length of the comment or literal at the start of `text`, if there is one.
-fn ignored_len(text: &str) -> Option<usize> {
-    let through = |from: usize, end: &str| {
-        text[from..].find(end).map_or(text.len(), |at| from + at + end.len())
-    };
-    if let Some(raw) = ["r", "br", "cr"].iter().find_map(|prefix| text.strip_prefix(prefix)) {
-        let body = raw.trim_start_matches('#');
-        let end = format!("\"{}", &raw[..raw.len() - body.len()]);
-        return body.starts_with('"').then(|| through(text.len() - body.len() + 1, &end));
-    }
-    let mut chars = text.char_indices();
-    match (chars.next()?.1, chars.next()?.1) {
-        ('/', '/') => Some(through(2, "\n")),
-        ('/', '*') => Some(through(2, "*/")),
-        ('\'', '\\') => Some(through(chars.nth(1)?.0, "'")),
-        // Without a closing quote it is a lifetime.
-        ('\'', _) => chars.next().filter(|(_, c)| *c == '\'').map(|(at, _)| at + 1),
-        ('"', _) => {
-            let mut escaped = false;
-            let end = text[1..].find(|c| {
-                let closes = c == '"' && !escaped;
-                escaped = c == '\\' && !escaped;
-                closes
-            });
-            Some(end.map_or(text.len(), |at| at + 2))
-        }
-        _ => None,
     }
 }

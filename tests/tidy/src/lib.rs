@@ -2,8 +2,10 @@
 //! that checks it is current. protox compiles the schema, so protoc is not needed.
 
 pub mod dependencies;
+mod graph;
 pub mod imports;
 pub mod links;
+mod tokens;
 
 use std::path::{Path, PathBuf};
 

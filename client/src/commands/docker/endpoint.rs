@@ -13,10 +13,10 @@ use sha2::{Digest as _, Sha256};
 use tokio::net::UnixListener;
 use towline_daemon::runtime_dir::RuntimeDir;
 use towline_sdk::{config, env_vars, small_file};
+use towline_workspace::{lock, user};
 
 use crate::error::Failure;
 use crate::output::Printer;
-use crate::{lock, user};
 
 /// The description of a context, by which Towline recognises its own.
 const DESCRIPTION: &str = "A Towline sandbox, while `tow docker` runs";

@@ -9,14 +9,14 @@ use towline_proto::ids::SandboxId;
 use towline_proto::v1::{self, FeedEntry, RemovedSandbox, RemovedSandboxesOpen};
 use towline_sdk::feed::{self, Filter};
 use towline_sdk::{ErrorKind, human};
+use towline_workspace::cluster::Cluster;
+use towline_workspace::folder::ProjectFolder;
+use towline_workspace::guest::Guest;
+use towline_workspace::select::{folder_sandbox, named_or_current};
 
-use crate::cluster::Cluster;
-use crate::commands::run::{folder_sandbox, named_or_current};
 use crate::env::Env;
 use crate::error::Failure;
-use crate::folder::ProjectFolder;
 use crate::output::{events, json};
-use crate::tunnel::guest::Guest;
 
 /// Maximum number of nodes that are searched, and that are asked at once.
 const NODES_MAX: usize = 256;

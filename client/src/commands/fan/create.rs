@@ -4,25 +4,18 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::Context as _;
 use clap::{Args, ValueEnum};
-use towline_proto::limits::{ATTEMPTS_MAX, RUN_SET_BYTES_MAX, RUN_SET_NAME_MAX};
-use towline_proto::v1::{self, AllowedSecret, LayerCompression, SaveOpen};
-use towline_sdk::config::EMBEDDED;
-use towline_sdk::images::{self, SaveOutcome};
+use towline_proto::limits::{ATTEMPTS_MAX, RUN_SET_BYTES_MAX};
+use towline_proto::v1::{self};
 use towline_sdk::views::RunSetView;
-use towline_sdk::{ErrorKind, human, small_file};
+use towline_sdk::{human, run_sets, small_file};
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::{parse, run_set, sandbox};
 
 use super::show;
-use crate::cluster::{Cluster, Start};
-use crate::commands::image;
+use crate::args::EnvArgs;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::folder::ProjectFolder;
-use crate::spec::{self, EnvArgs};
-use crate::sync::fork::Inheritance;
-use crate::tunnel::guest::Guest;
-use crate::{local_image, parse, review, sandbox};
 
 /// Size limit of a file of `--each`. Its text must fit in one environment variable.
 const PROMPT_BYTES_MAX: u64 = 120 << 10;
@@ -88,49 +81,19 @@ fn wait_s(text: &str) -> Result<u64, String> {
 }
 
 pub(super) async fn run(args: NewRunSetArgs, env: &Env) -> Outcome {
-    let mut spec = args.to_spec()?;
+    let spec = args.to_spec()?;
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let source = sandbox::find(&cluster, args.source.as_deref().unwrap_or_default()).await?;
-    if cluster.context() != EMBEDDED && source.spec.as_ref().is_some_and(local_image::is_exported) {
-        let text = "a run set cannot use the local image on a remote cluster: it would depend on \
-                    this machine";
-        return Err(Failure::new(text).hint("create the sandbox with another `--image`").into());
-    }
-    spec.name = choose_name(&cluster, args.name.as_deref(), &source).await?;
-    spec.source_id = source.id.clone();
-    let source = sandbox::ensure_running(&cluster, source, &env.printer).await?;
-    let guest = Guest::of(env, cluster.clone(), &source)?;
-    let state_id = review::base::run_set_state_id(&spec);
-    if let Some(folder) = source.spec.as_ref().and_then(ProjectFolder::of_sandbox) {
-        let synced = Box::pin(Inheritance::after_sync(&guest, &source, &folder, env)).await?;
-        let _progress = env.printer.progress("recording the folder's state");
-        towline_sync::forget(&state_id)?;
-        synced.write_state(&state_id)?;
-        synced.write_base(&folder, &state_id).await?;
-    }
-    if spec::host::is_local(&source) {
-        let toolchains = spec::host::for_command(&source);
-        spec.items.iter_mut().for_each(|item| item.env = [&toolchains[..], &item.env].concat());
-    }
-    match Box::pin(image_for_copies(&cluster, &guest, &source, &args, env)).await {
-        Ok(digest) => spec.image_digest = digest,
-        Err(error) => return towline_sync::forget(&state_id).and(Err(error)),
-    }
-    let set = match cluster.create_run_set(spec.clone()).await {
-        Ok(set) => set,
-        // After any other error, the set may exist.
-        Err(error) if matches!(error.kind(), ErrorKind::Refused(_) | ErrorKind::InvalidInput) => {
-            return towline_sync::forget(&state_id).and(Err(error.into()));
-        }
-        Err(error) => return Err(error.into()),
-    };
-    let name = &spec.name;
+    let name = args.name.as_deref();
+    let set =
+        Box::pin(run_set::create(&cluster, source, spec, name, &args.allow_secret, env)).await?;
+    let name = &run_sets::name(&set);
     if !args.detach {
         env.printer
             .hint(format!("run set {name} continues without this command: `tow fan show {name}`"));
         return Ok(show::verdict(&Box::pin(show::show(&cluster, set, true, env)).await?));
     }
-    wait_for_snapshot(&cluster, &set, env).await?;
+    run_set::wait_for_snapshot(&cluster, &set, env).await?;
     match env.printer.json() {
         true => env.printer.view(&RunSetView::from(&set))?,
         false => env.printer.answer(name)?,
@@ -206,108 +169,4 @@ fn item_for(file: &Path, plain: &v1::RunSetItem) -> Result<v1::RunSetItem, Failu
     item.env.push([b"TOWLINE_ITEM=", file.as_os_str().as_bytes()].concat());
     item.env.push(format!("TOWLINE_PROMPT={text}").into_bytes());
     Ok(item)
-}
-
-/// Returns the requested name if it is free. The default is the source's name, with a suffix if that
-/// is needed to keep the names of the set and its sandboxes unique.
-async fn choose_name(
-    cluster: &Cluster,
-    requested: Option<&str>,
-    source: &v1::Sandbox,
-) -> anyhow::Result<String> {
-    if let Some(name) = requested {
-        if cluster.find_run_set(name).await?.is_none() {
-            return Ok(name.to_owned());
-        }
-        let hint = format!("choose another `--name`, or remove it: `tow fan rm {name}`");
-        return Err(Failure::new(format!("run set {name} already exists")).hint(hint).into());
-    }
-    let (sets, sandboxes) = (cluster.list_run_sets().await?, cluster.list_sandboxes(None).await?);
-    let is_free = |name: &String| {
-        let is_own = |rest: &str| rest == "base" || rest.parse::<u32>().is_ok();
-        let mut taken = sandboxes.iter().filter_map(|it| Some(it.spec.as_ref()?.name.as_str()));
-        !sets.iter().filter_map(|it| it.spec.as_ref()).any(|it| it.name == *name)
-            && !taken.any(|it| it.strip_prefix(&format!("{name}-")).is_some_and(is_own))
-    };
-    let stem: String =
-        sandbox::name(source).chars().take(RUN_SET_NAME_MAX - "-fan999".len()).collect();
-    let stem = stem.trim_end_matches(|it: char| !it.is_ascii_alphanumeric());
-    let numbered = (2..1000).map(|number| format!("{stem}-fan{number}"));
-    let name = std::iter::once(stem.to_owned()).chain(numbered).find(is_free);
-    name.context("no default name is free; choose one with `--name`")
-}
-
-/// Saves the source as an image if attempts may have to start from one, and returns its digest. It is
-/// empty if all attempts will be forks.
-async fn image_for_copies(
-    cluster: &Cluster,
-    guest: &Guest<'_>,
-    source: &v1::Sandbox,
-    args: &NewRunSetArgs,
-    env: &Env,
-) -> anyhow::Result<String> {
-    let is_process =
-        source.spec.as_ref().is_some_and(|it| it.isolation() == v1::Isolation::Process);
-    let can_fork = !is_process && source.gpus.is_empty();
-    // A user who may not list nodes may still have several.
-    let is_alone = async || cluster.list_nodes().await.is_ok_and(|nodes| nodes.len() < 2);
-    if can_fork && (spec::host::is_local(source) || is_alone().await) {
-        return Ok(String::new());
-    }
-    let name = sandbox::name(source);
-    match save(guest, source, args, env).await {
-        Err(error) if can_fork => {
-            env.printer.warning(format!("attempts will run only on the node of {name}: {error:#}"));
-            Ok(String::new())
-        }
-        saved => saved.with_context(|| format!("sandbox {name} can be neither forked nor saved")),
-    }
-}
-
-async fn save(
-    guest: &Guest<'_>,
-    source: &v1::Sandbox,
-    args: &NewRunSetArgs,
-    env: &Env,
-) -> anyhow::Result<String> {
-    let allow =
-        |path: &String| AllowedSecret { path: path.clone().into(), reason: "run set".into() };
-    let folder = source.spec.as_ref().and_then(|spec| spec.folder.as_ref());
-    anyhow::ensure!(
-        !folder.is_some_and(|folder| folder.path.starts_with(b"/tmp/")),
-        "its folder is in /tmp, which images exclude; move the folder elsewhere"
-    );
-    let open = SaveOpen {
-        keep_times: true,
-        compression: LayerCompression::Zstd.into(),
-        with_folder: folder.is_some(),
-        allowed_secrets: args.allow_secret.iter().map(allow).collect(),
-        ..SaveOpen::default()
-    };
-    let name = sandbox::name(source);
-    let progress = env.printer.progress(format!("saving {name}"));
-    let show =
-        |step: &v1::ImageImportProgress| progress.set(image::describe("saving", &name, step));
-    let secrets = match images::save(guest, open, &show).await? {
-        SaveOutcome::Saved(saved) => return Ok(saved.digest),
-        SaveOutcome::Secrets(secrets) => secrets,
-    };
-    let places = secrets.findings.iter().take(5);
-    let places: Vec<_> =
-        places.map(|it| human::excerpt(&String::from_utf8_lossy(&it.place))).collect();
-    anyhow::bail!(
-        "its image would expose secrets in {}; `--allow-secret PATH` allows one",
-        places.join(", ")
-    )
-}
-
-/// Waits until the set no longer depends on the state of its source.
-async fn wait_for_snapshot(cluster: &Cluster, set: &v1::RunSet, env: &Env) -> anyhow::Result<()> {
-    if !set.base_id.is_empty()
-        && let Some(base) = cluster.sandbox_by_id(&set.base_id).await?
-    {
-        // The controller handles a base that fails, and removes one that it no longer needs.
-        let _ = sandbox::wait_running(cluster, &base, &env.printer).await;
-    }
-    Ok(())
 }

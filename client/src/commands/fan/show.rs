@@ -9,15 +9,15 @@ use towline_proto::ids::RunSetId;
 use towline_proto::v1::{self, AttemptState};
 use towline_sdk::run_sets;
 use towline_sdk::views::RunSetView;
+use towline_workspace::cluster::Cluster;
+use towline_workspace::review::Interrupted;
+use towline_workspace::review::base::of_run_set;
+use towline_workspace::run_set::changes;
 
-use super::changes;
 use super::table::{self, Summaries, Summary};
-use crate::cluster::Cluster;
 use crate::env::Env;
 use crate::error::{Exit, Failure};
 use crate::output::json;
-use crate::review::Interrupted;
-use crate::review::base::of_run_set;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time for which an unreachable control plane is polled.
@@ -88,7 +88,7 @@ pub(super) async fn show(
             tried.insert((attempt.number, is_final));
             match Box::pin(changes::of(cluster, &set, attempt, reading)).await {
                 Ok((_, changes)) => table::add(&mut summaries, attempt.number, &changes),
-                Err(error) if error.is::<Interrupted>() => return Err(error),
+                Err(error) if error.find::<Interrupted>().is_some() => return Err(error.into()),
                 Err(error) if is_final || !follow => errors.push(error),
                 Err(error) => tracing::debug!(%error, "could not read an attempt's changes"),
             }

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::Serialize;
-use towline_proto::v1::{self, AttemptState, exit_status::How};
+use towline_proto::v1::exit_status::How;
+use towline_proto::v1::{self, AttemptState};
 use towline_sdk::{human, run_sets, views};
 use towline_sync::review::Changes;
-
-use crate::review::output::summary;
+use towline_workspace::review::summary;
 
 /// The size and identity of one attempt's changes.
 #[derive(Debug, Serialize)]

@@ -6,13 +6,14 @@ use serde::Serialize;
 use towline_attest::predicate;
 use towline_proto::v1::{self, AttestationVerdict};
 use towline_sdk::human;
-use towline_sdk::images::{attest_image, read_attestation};
+use towline_sdk::images::read_attestation;
+use towline_workspace::images::attest::{attach, summary};
+use towline_workspace::images::names::{connect_and_list, pick};
+use towline_workspace::images::nodes::on_node_with_image;
 
-use super::{describe, is_missing_on_node, list, on_node_with_image, pick, short};
-use crate::cluster::Cluster;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::tunnel::guest::Guest;
+use crate::output::json::AttestedView;
 
 /// Arguments of `tow image attest`.
 #[derive(Debug, Args)]
@@ -65,20 +66,6 @@ pub struct ProvenanceArgs {
     pub json: bool,
 }
 
-/// The JSON view of new attestations.
-#[derive(Debug, Serialize)]
-pub(in crate::commands) struct AttestedView<'a> {
-    key: &'a str,
-    predicate_types: &'a [String],
-    omitted: &'a [String],
-}
-
-impl<'a> From<&'a v1::Attested> for AttestedView<'a> {
-    fn from(it: &'a v1::Attested) -> Self {
-        Self { key: &it.key_id, predicate_types: &it.predicate_types, omitted: &it.omitted }
-    }
-}
-
 pub(super) async fn run(args: AttestArgs, env: &Env) -> Outcome {
     #[derive(Serialize)]
     #[serde(tag = "schema", rename = "towline.attested-image/1")]
@@ -88,7 +75,7 @@ pub(super) async fn run(args: AttestArgs, env: &Env) -> Outcome {
         #[serde(flatten)]
         attested: AttestedView<'a>,
     }
-    let (cluster, images) = list(env).await?;
+    let (cluster, images) = connect_and_list(env).await?;
     let image = pick(&images, &args.name)?;
     let request = v1::AttestImage {
         name: image.name.clone(),
@@ -108,56 +95,6 @@ pub(super) async fn run(args: AttestArgs, env: &Env) -> Outcome {
     Ok(Exit::OK)
 }
 
-/// Attests an image on the node that has just saved it, or else on any that has it. Warns about what
-/// was left out.
-pub(in crate::commands) async fn attach(
-    cluster: &Cluster,
-    digest: &str,
-    node: Option<&[u8]>,
-    request: &v1::AttestImage,
-    env: &Env,
-) -> anyhow::Result<v1::Attested> {
-    let progress = env.printer.progress(format!("attesting {}", human::printable(&request.name)));
-    let show = |step: &_| progress.set(describe("attesting", &request.name, step));
-    let send = async |request: &v1::AttestImage| {
-        let attest = async |guest: &Guest<'_>| {
-            anyhow::Ok(attest_image(guest, digest, request.clone(), &show).await?)
-        };
-        match node {
-            Some(id) => attest(&Guest::image_store_of(env, cluster.context(), id.to_vec())?).await,
-            None => on_node_with_image(cluster, env, attest).await,
-        }
-    };
-    let attested = match Box::pin(send(request)).await {
-        Err(error) if request.provenance && is_missing_on_node(&error) => {
-            let request = v1::AttestImage { provenance: false, ..request.clone() };
-            let mut attested = Box::pin(send(&request)).await?;
-            let why = match node {
-                Some(_) => "the sandbox has not changed its image",
-                None => "no ready node has saved this image from one of the project's sandboxes",
-            };
-            attested.omitted.push(format!("the provenance was left out: {why}"));
-            attested
-        }
-        attested => attested?,
-    };
-    drop(progress);
-    for omitted in &attested.omitted {
-        env.printer.warning(human::printable(omitted));
-    }
-    Ok(attested)
-}
-
-/// Describes new attestations in one line.
-pub(in crate::commands) fn summary(attested: &v1::Attested) -> String {
-    let names: Vec<_> = attested.predicate_types.iter().map(|it| predicate::name(it)).collect();
-    human::printable(&format!(
-        "attached with key {}: {}",
-        short(&attested.key_id),
-        names.join(", ")
-    ))
-}
-
 pub(super) async fn sbom(args: SbomArgs, env: &Env) -> Outcome {
     let predicate_type = match args.format {
         SbomFormat::Cyclonedx => predicate::CYCLONEDX,
@@ -173,7 +110,7 @@ pub(super) async fn provenance(args: ProvenanceArgs, env: &Env) -> Outcome {
 
 /// Prints a predicate, with a warning unless a trusted key has signed it.
 async fn print(name: &str, predicate_type: &str, hint: &str, env: &Env) -> Outcome {
-    let (cluster, images) = list(env).await?;
+    let (cluster, images) = connect_and_list(env).await?;
     let image = pick(&images, name)?;
     let (name, what) = (human::printable(name), predicate::name(predicate_type));
     let show = |_: &v1::ImageImportProgress| {};

@@ -5,8 +5,10 @@ use clap::builder::PossibleValuesParser;
 use serde_json::json;
 use towline_harden::check::{self, Finding, IDS};
 use towline_sdk::human;
+use towline_supply_chain::trial;
+use towline_supply_chain::unpacked::{self, Unpacked};
+use towline_workspace::images::names::connect_and_list;
 
-use super::unpacked::{self, Unpacked};
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
 
@@ -27,7 +29,7 @@ pub struct CheckArgs {
 }
 
 pub(super) async fn run(args: CheckArgs, env: &Env) -> Outcome {
-    let (cluster, images) = super::list(env).await?;
+    let (cluster, images) = connect_and_list(env).await?;
     let record = unpacked::find(&images, &args.image)?;
     let work = Box::pin(async {
         let copy = Unpacked::read(&cluster, record, env).await?;
@@ -37,7 +39,7 @@ pub(super) async fn run(args: CheckArgs, env: &Env) -> Outcome {
         };
         unpacked::compute("checking the image".into(), env, run).await
     });
-    let mut found = super::trial::interruptible(work).await?;
+    let mut found = trial::interruptible(work).await?;
     found.retain(|finding| !args.ignore.iter().any(|id| id == finding.id));
     if env.printer.json() {
         for Finding { id, path, detail } in &found {

@@ -11,12 +11,12 @@ use towline_sdk::config::EMBEDDED;
 use towline_sdk::human;
 use towline_sdk::images::scan;
 use towline_supply_chain::scan::describe_stale;
+use towline_workspace::cluster::{Cluster, Start, operator_admin};
+use towline_workspace::images::describe;
+use towline_workspace::images::nodes::on_scanning_node;
 
-use super::scan::on_scanning_node;
-use crate::cluster::{Cluster, Start};
 use crate::env::Env;
-use crate::error::{Exit, Failure, Outcome};
-use crate::operator;
+use crate::error::{Exit, Failure, Outcome, to_failure};
 use crate::output::time;
 
 /// The next step when the database is missing or stale.
@@ -102,9 +102,9 @@ async fn import(args: &DatabaseImportArgs, env: &Env) -> Outcome {
         return Err(Failure::new("only an operator may import a vulnerability database").into());
     }
     let progress = env.printer.progress("importing the database");
-    let on_step = |step: &_| progress.set(super::describe("importing", "the database", step));
+    let on_step = |step: &_| progress.set(describe("importing", "the database", step));
     let imported = on_scanning_node(&cluster, &[], env, async |guest| {
-        Ok(scan::import_database(guest, open(path)?, &on_step).await?)
+        Ok(scan::import_database(guest, open(path).map_err(to_failure)?, &on_step).await?)
     });
     let database = imported.await?;
     drop(progress);
@@ -114,7 +114,7 @@ async fn import(args: &DatabaseImportArgs, env: &Env) -> Outcome {
         let text = format!("this database was built on {new}, before the cluster's ({current})");
         return Err(Failure::new(text).hint("--allow-older imports it anyway").into());
     }
-    operator::admin(&cluster).await?.set_scan_database(database, args.allow_older).await?;
+    operator_admin(&cluster, env).await?.set_scan_database(database, args.allow_older).await?;
     show(&cluster, env).await?;
     env.printer.hint("nodes now rescan their images; `tow image ls --overdue` shows what is late");
     Ok(Exit::OK)

@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use towline_proto::v1;
 use towline_sdk::human;
-use towline_sdk::images::export::{self, Destination};
+use towline_sdk::images::export::Destination;
+use towline_workspace::images::export::{self, Attestations};
+use towline_workspace::images::names::{connect_and_list, pick};
 
-use crate::cluster::Cluster;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::output::json;
@@ -27,34 +27,17 @@ pub struct ExportArgs {
     pub json: bool,
 }
 
-/// Exports an image and returns the size of the archive.
-pub(in crate::commands) async fn write(
-    cluster: &Cluster,
-    image: &v1::Image,
-    (to, with_attestations): (&Destination, bool),
-    env: &Env,
-) -> anyhow::Result<u64> {
-    let progress = env.printer.progress(format!("exporting {}", image.name));
-    let show = |step: &_| progress.set(super::describe("exporting", &image.name, step));
-    super::on_node_with_image(cluster, env, async |guest| {
-        let (digest, name) = (&image.digest, &image.name);
-        Ok(match with_attestations {
-            true => export::run_with_attestations(guest, digest, name, to, &show).await?,
-            false => export::run(guest, digest, name, to, &show).await?,
-        })
-    })
-    .await
-}
-
 pub(super) async fn run(args: ExportArgs, env: &Env) -> Outcome {
     if args.json && args.path == Path::new("-") {
         let failure = Failure::usage("cannot write both the archive and JSON to stdout");
         return Err(failure.hint("specify a file, or omit --json").into());
     }
     let to = Destination::at(&args.path)?;
-    let (cluster, images) = super::list(env).await?;
-    let image = super::pick(&images, &args.name)?;
-    let bytes = write(&cluster, image, (&to, !args.no_attestations), env).await?;
+    let (cluster, images) = connect_and_list(env).await?;
+    let image = pick(&images, &args.name)?;
+    let attestations =
+        if args.no_attestations { Attestations::Omit } else { Attestations::Include };
+    let bytes = export::write(&cluster, image, &to, attestations, env).await?;
     let shown = args.path.display();
     match (to, env.printer.json()) {
         (Destination::Stdout, _) => {}

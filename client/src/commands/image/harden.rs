@@ -9,10 +9,13 @@ use towline_harden::{check, documents};
 use towline_images::rootfs::Files;
 use towline_proto::v1;
 use towline_sdk::human;
+use towline_supply_chain::trial::{self, Trial};
+use towline_supply_chain::unpacked::{self, Unpacked};
+use towline_workspace::cluster::Cluster;
+use towline_workspace::images::check_name;
+use towline_workspace::images::names::connect_and_list;
 
-use super::trial::{self, TestArgs, Trial};
-use super::unpacked::{self, Unpacked};
-use crate::cluster::Cluster;
+use super::testing::TestArgs;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 
@@ -49,10 +52,11 @@ fn absolute(text: &str) -> Result<PathBuf, &'static str> {
 }
 
 pub(super) async fn run(args: HardenArgs, env: &Env) -> Outcome {
-    super::check_name(&args.new)?;
-    let (cluster, images) = super::list(env).await?;
+    check_name(&args.new)?;
+    let (cluster, images) = connect_and_list(env).await?;
     let source = unpacked::find(&images, &args.image)?;
-    let mut trial = Trial::new(&cluster, &args.testing, env)?;
+    let test = args.testing.to_test();
+    let mut trial = Trial::new(&cluster, &test, env)?;
     let done = trial::interruptible(Box::pin(work(&args, source, &cluster, &mut trial, env))).await;
     trial.finish().await;
     done
@@ -106,7 +110,7 @@ async fn work(
         "findings": findings.iter().take(LISTED_MAX).collect::<Vec<_>>(),
         "tests": [before, after],
     });
-    let accepted = trial.accept((&candidate, &args.new), v1::ClientResultKind::Hardening, &result);
+    let accepted = trial.accept(&candidate, &args.new, v1::ClientResultKind::Hardening, &result);
     let (named, is_attested) = Box::pin(accepted).await?;
     if env.printer.json() {
         result["schema"] = json!("towline.hardened/1");

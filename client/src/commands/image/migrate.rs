@@ -10,18 +10,21 @@ use serde_json::json;
 use towline_harden::needs::System;
 use towline_proto::v1;
 use towline_sdk::{human, small_file};
+use towline_supply_chain::trial::{self, Run, Trial};
+use towline_supply_chain::unpacked::{self, Unpacked};
+use towline_workspace::build::{self, Build};
+use towline_workspace::cluster::Cluster;
+use towline_workspace::folder::ProjectFolder;
+use towline_workspace::images::check_name;
+use towline_workspace::images::names::connect_and_list;
+use towline_workspace::queue::Wait;
+use towline_workspace::recipe::migration::Migration;
+use towline_workspace::recipe::{Recipe, TEXT_MAX, shown};
+use towline_workspace::user;
 
-use super::trial::{self, Run, TestArgs, Trial};
-use super::unpacked::{self, Unpacked};
-use crate::cluster::Cluster;
-use crate::commands::build::{self, Build};
-use crate::commands::queue::WaitArgs;
+use super::testing::TestArgs;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::folder::ProjectFolder;
-use crate::recipe::migration::Migration;
-use crate::recipe::{Recipe, TEXT_MAX, shown};
-use crate::user;
 
 /// Arguments of `tow image migrate`.
 #[derive(Debug, Args)]
@@ -59,15 +62,16 @@ fn read(path: &Path) -> Result<String, Failure> {
 }
 
 pub(super) async fn run(args: MigrateArgs, env: &Env) -> Outcome {
-    super::check_name(&args.onto)?;
+    check_name(&args.onto)?;
     let text = read(&args.dockerfile)?;
     let values = build::build_args(&args.build_arg)?;
     let migration =
         Migration::new(&text, &values, args.target.as_deref(), &args.onto).map_err(|why| {
             Failure::usage(format!("`{}`: {}", shown(&args.dockerfile), human::excerpt(&why)))
         })?;
-    let (cluster, images) = super::list(env).await?;
-    let mut trial = Trial::new(&cluster, &args.testing, env)?;
+    let (cluster, images) = connect_and_list(env).await?;
+    let test = args.testing.to_test();
+    let mut trial = Trial::new(&cluster, &test, env)?;
     let work = work(&args, (&text, &migration), &images, &cluster, &mut trial, env);
     let done = trial::interruptible(Box::pin(work)).await;
     trial.finish().await;
@@ -87,8 +91,8 @@ async fn work(
     let recipe = patched_recipe(args, migration, temporary.path())?;
     let folder = ProjectFolder::find(&recipe.context, user::home().as_deref())
         .map_err(|error| Failure::usage(error.to_string()).hint("name a project's Dockerfile"))?;
-    let like = args.testing.spec(&base.digest)?;
-    let build = Box::pin(Build::read(cluster, &folder, &recipe, &like, env)).await?;
+    let template = args.testing.to_test().spec(&base.digest)?;
+    let build = Box::pin(Build::read(cluster, &folder, &recipe, &template, env)).await?;
     let new = Box::pin(Unpacked::read(cluster, base, env)).await?;
     let old = match unpacked::find(images, &migration.from) {
         Ok(old) => Some(Box::pin(Unpacked::read(cluster, old, env)).await?),
@@ -116,7 +120,7 @@ async fn work(
         print_patch(&patch, env)?;
     }
     let is_complete = missing.is_empty() || args.allow_missing;
-    let run = match is_complete && args.testing.has_test() {
+    let run = match is_complete && !args.testing.to_test().commands.is_empty() {
         true => Some(Box::pin(build_and_test(&build, cluster, trial, env)).await),
         false => None,
     };
@@ -159,14 +163,10 @@ fn patched_recipe(
         std::os::unix::fs::symlink(ignore, folder.join("Dockerfile.dockerignore"))?;
     }
     let context = args.build_context.as_deref().or(original.parent()).unwrap_or(folder);
-    Ok(Recipe {
-        context: std::path::absolute(context)?,
-        dockerfile,
-        target: args.target.clone(),
-        args: build::build_args(&args.build_arg)?,
-        is_typed: true,
-        all_files: false,
-    })
+    let mut recipe = Recipe::new(std::path::absolute(context)?, Some(dockerfile));
+    recipe.target.clone_from(&args.target);
+    recipe.args = build::build_args(&args.build_arg)?;
+    Ok(recipe)
 }
 
 async fn build_and_test(
@@ -175,13 +175,13 @@ async fn build_and_test(
     trial: &mut Trial<'_>,
     env: &Env,
 ) -> anyhow::Result<Run> {
-    let built = Box::pin(build.run(cluster, "migration", WaitArgs::default(), env)).await?;
+    let built = Box::pin(build.run(cluster, "migration", Wait::default(), env)).await?;
     let candidate = trial.nominate(&built).await?;
     let settings = match trial.needs_settings() {
         true => Box::pin(Unpacked::read(cluster, &candidate, env)).await?.image.settings,
         false => towline_images::ImageConfig::default(),
     };
-    Box::pin(trial.test(&candidate, &settings, false)).await
+    Ok(Box::pin(trial.test(&candidate, &settings, false)).await?)
 }
 
 /// Returns a unified diff for `patch -p1` in the working directory, or nothing if the texts are equal.

@@ -3,12 +3,11 @@
 use towline_proto::v1;
 use towline_sdk::human;
 use towline_sdk::views::{ImageTrustView, is_scanned};
+use towline_workspace::cluster::{Cluster, Start, operator_admin};
+use towline_workspace::images::short;
 
-use super::short;
-use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::operator;
 
 /// Maximum number of names in a cell or a warning.
 const NAMES_MAX: usize = 3;
@@ -16,7 +15,7 @@ const NAMES_MAX: usize = 3;
 pub(super) async fn run(all_projects: bool, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let listed = match all_projects {
-        true => operator::admin(&cluster).await?.list_image_trust().await?,
+        true => operator_admin(&cluster, env).await?.list_image_trust().await?,
         false => cluster.list_image_trust(false, false).await?,
     };
     if listed.database.is_none() {

@@ -4,13 +4,12 @@
 //! current version. Existing sandboxes keep their image.
 
 use clap::Args;
+use towline_workspace::cluster::{self, Cluster, Start};
+use towline_workspace::images::pull::fetch;
+use towline_workspace::images::{check_name, names};
 
-use super::names;
-use crate::cluster::{self, Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
-use crate::images::pull::fetch;
-pub(in crate::commands) use crate::images::pull::{ensure, login, may_need, reference};
 use crate::output::json;
 
 /// Arguments of `tow image pull`.
@@ -31,11 +30,13 @@ pub struct PullArgs {
 }
 
 pub(super) async fn run(args: PullArgs, env: &Env) -> Outcome {
-    super::check_name(&args.name)?;
+    check_name(&args.name)?;
     let context = cluster::ensure(env, Start::Always).await?;
     let imported = fetch(&args.name, args.insecure, &context, env).await?;
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let image = names::put(&cluster, (&args.name, args.shared), &imported, env).await?;
+    let image =
+        names::put(&cluster, &args.name, names::Scope::shared_if(args.shared), &imported, env)
+            .await?;
     match env.printer.json() {
         true => env.printer.object(&json::image_record(&image))?,
         false => env.printer.answer(&image.digest)?,

@@ -4,18 +4,13 @@
 //! mounted across repositories instead of uploaded.
 
 use clap::Args;
-use oci_spec::distribution::Reference;
-use towline_proto::v1;
 use towline_sdk::human;
+use towline_workspace::images::names::{connect_and_list, pick};
+use towline_workspace::images::push::{destination, send, summary};
 
-use super::pull;
-use crate::cluster::Cluster;
 use crate::env::Env;
-use crate::error::{Exit, Failure, Outcome};
+use crate::error::{Exit, Outcome};
 use crate::output::json;
-
-/// Maximum number of repositories offered as sources for cross-repository mounts.
-const MAX_MOUNT_SOURCES: usize = 8;
 
 /// Arguments of `tow image push`.
 #[derive(Debug, Args)]
@@ -35,9 +30,9 @@ pub struct PushArgs {
 pub(super) async fn run(args: PushArgs, env: &Env) -> Outcome {
     let target = args.target.as_deref().unwrap_or(&args.name);
     let reference = destination(target)?;
-    let (cluster, images) = super::list(env).await?;
-    let image = super::pick(&images, &args.name)?;
-    let pushed = send(&cluster, (image, &images), (target, &reference), args.insecure, env).await?;
+    let (cluster, images) = connect_and_list(env).await?;
+    let image = pick(&images, &args.name)?;
+    let pushed = send(&cluster, image, &images, target, &reference, args.insecure, env).await?;
     if env.printer.json() {
         env.printer.object(&json::image_pushed(&image.name, &pushed))?;
     } else {
@@ -45,101 +40,4 @@ pub(super) async fn run(args: PushArgs, env: &Env) -> Outcome {
         env.printer.hint(summary(&pushed));
     }
     Ok(Exit::OK)
-}
-
-/// Pushes `image`. The other `images` are candidates for cross-repository mounts.
-pub(in crate::commands) async fn send(
-    cluster: &Cluster,
-    (image, images): (&v1::Image, &[v1::Image]),
-    (target, reference): (&str, &Reference),
-    insecure: bool,
-    env: &Env,
-) -> anyhow::Result<v1::ImagePushed> {
-    let credentials = pull::login(reference, env).await;
-    let open = v1::ImagePushOpen {
-        digest: image.digest.clone(),
-        reference: target.to_owned(),
-        credentials,
-        insecure,
-        mount_from: mount_from(reference, image, images),
-    };
-    let progress = env.printer.progress(format!("pushing {target}"));
-    let show = |step: &_| progress.set(super::describe("pushing", target, step));
-    let pushed = super::on_node_with_image(cluster, env, async |guest| {
-        Ok(towline_sdk::images::push(guest, open.clone(), &show).await?)
-    })
-    .await?;
-    drop(progress);
-    if pushed.attestations == 0
-        && let Ok(trust) = cluster.image_trust(&image.digest).await
-        && trust.image.is_some_and(|image| !image.attestations.is_empty())
-    {
-        env.printer.warning("the attestations were not pushed: upgrade the node, and push again");
-    }
-    Ok(pushed)
-}
-
-pub(in crate::commands) fn summary(pushed: &v1::ImagePushed) -> String {
-    let (present, mounted) = (pushed.blobs_there, pushed.blobs_mounted);
-    let sent = human::bytes(pushed.bytes_sent);
-    let reference = human::printable(&pushed.reference);
-    let attestations = match pushed.attestations {
-        0 => String::new(),
-        1 => ", 1 attestation".into(),
-        count => format!(", {count} attestations"),
-    };
-    format!(
-        "pushed {reference}: {} blobs uploaded ({sent}), {present} already present, {mounted} mounted{attestations}",
-        pushed.blobs_sent
-    )
-}
-
-/// Parses the target of a push.
-pub(in crate::commands) fn destination(target: &str) -> anyhow::Result<Reference> {
-    if target.starts_with("sha256:") {
-        let failure = Failure::usage("an image that is named by its digest needs a TARGET");
-        return Err(failure.hint("for example ghcr.io/owner/name:tag").into());
-    }
-    pull::reference(target)
-}
-
-/// Returns the names in other repositories of the same registry, those with the same digest first.
-fn mount_from(to: &Reference, image: &v1::Image, images: &[v1::Image]) -> Vec<String> {
-    let is_near = |other: &&v1::Image| {
-        other.name.parse::<Reference>().is_ok_and(|other| {
-            other.registry() == to.registry() && other.repository() != to.repository()
-        })
-    };
-    let mut near: Vec<_> = images.iter().filter(is_near).collect();
-    near.sort_by_key(|other| other.digest != image.digest);
-    near.into_iter().take(MAX_MOUNT_SOURCES).map(|other| other.name.clone()).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn layers_are_mounted_within_one_registry_only() {
-        let image = |name: &str, digest: &str| v1::Image {
-            name: name.into(),
-            digest: digest.into(),
-            ..Default::default()
-        };
-        let images = [
-            image("reg:5000/base:1", "sha256:a"),
-            image("debian:12", "sha256:a"),
-            image("reg:5000/mine:2", "sha256:b"),
-            image("reg:5000/same:1", "sha256:b"),
-            image("Not A Name", "sha256:b"),
-        ];
-        let to = destination("reg:5000/mine").unwrap();
-        assert_eq!(mount_from(&to, &images[2], &images), ["reg:5000/same:1", "reg:5000/base:1"]);
-    }
-
-    #[test]
-    fn a_digest_is_not_a_valid_target() {
-        let error = destination(&format!("sha256:{}", "a".repeat(64))).unwrap_err();
-        assert!(error.to_string().contains("needs a TARGET"), "{error}");
-    }
 }

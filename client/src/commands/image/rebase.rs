@@ -7,11 +7,14 @@ use towline_harden::rebase::{Decision, Rebased, Trees};
 use towline_images::rootfs::Files;
 use towline_proto::v1;
 use towline_sdk::human;
+use towline_supply_chain::trial::{self, Trial};
+use towline_supply_chain::unpacked::{self, Unpacked};
+use towline_workspace::cluster::Cluster;
+use towline_workspace::images::check_name;
+use towline_workspace::images::names::connect_and_list;
 
 use super::harden::LISTED_MAX;
-use super::trial::{self, TestArgs, Trial};
-use super::unpacked::{self, Unpacked};
-use crate::cluster::Cluster;
+use super::testing::TestArgs;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 
@@ -44,9 +47,10 @@ pub struct RebaseArgs {
 }
 
 pub(super) async fn run(args: RebaseArgs, env: &Env) -> Outcome {
-    super::check_name(&args.new)?;
-    let (cluster, images) = super::list(env).await?;
-    let mut trial = Trial::new(&cluster, &args.testing, env)?;
+    check_name(&args.new)?;
+    let (cluster, images) = connect_and_list(env).await?;
+    let test = args.testing.to_test();
+    let mut trial = Trial::new(&cluster, &test, env)?;
     let done =
         trial::interruptible(Box::pin(work(&args, &images, &cluster, &mut trial, env))).await;
     trial.finish().await;
@@ -117,7 +121,7 @@ async fn work(
         ))
         .into());
     }
-    let accepted = trial.accept((&candidate, &args.new), v1::ClientResultKind::Rebase, &result);
+    let accepted = trial.accept(&candidate, &args.new, v1::ClientResultKind::Rebase, &result);
     let accepted = Box::pin(accepted).await?;
     report(result, Some(accepted), env)?;
     Ok(Exit::OK)

@@ -9,19 +9,20 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use clap::{Args, ValueEnum};
-use towline_proto::v1::{self, VulnerabilitySeverity};
+use towline_proto::v1::VulnerabilitySeverity;
+use towline_sdk::human;
 use towline_sdk::images::scan;
-use towline_sdk::{ErrorKind, human};
 use towline_supply_chain::sarif;
 use towline_supply_chain::scan::{Scan, describe_stale};
 use towline_supply_chain::vex::{self, Vex};
+use towline_workspace::images::describe;
+use towline_workspace::images::names::{connect_and_list, pick};
+use towline_workspace::images::nodes::on_scanning_node;
+use towline_workspace::input;
 
 use super::database;
-use crate::cluster::Cluster;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::input;
-use crate::tunnel::guest::Guest;
 
 /// Arguments of `tow image scan`.
 #[derive(Debug, Args)]
@@ -107,8 +108,8 @@ fn read_vex(paths: &[PathBuf]) -> Result<Vex, Failure> {
 
 pub(super) async fn run(args: ScanArgs, env: &Env) -> Outcome {
     let vex = read_vex(&args.vex)?;
-    let (cluster, images) = super::list(env).await?;
-    let image = super::pick(&images, &args.image)?;
+    let (cluster, images) = connect_and_list(env).await?;
+    let image = pick(&images, &args.image)?;
     let (current, stale) = database::current(&cluster).await?;
     if stale && !args.allow_stale {
         let hint = format!("{}. --allow-stale scans with this one", database::IMPORT_HINT);
@@ -116,7 +117,7 @@ pub(super) async fn run(args: ScanArgs, env: &Env) -> Outcome {
     }
     let name = human::printable(&image.name);
     let progress = env.printer.progress(format!("scanning {name}"));
-    let on_step = |step: &_| progress.set(super::describe("scanning", &image.name, step));
+    let on_step = |step: &_| progress.set(describe("scanning", &image.name, step));
     let scanning = on_scanning_node(&cluster, &image.holders, env, async |guest| {
         Ok(scan::run(guest, &image.digest, &on_step).await?)
     });
@@ -151,36 +152,4 @@ pub(super) async fn run(args: ScanArgs, env: &Env) -> Outcome {
             Ok(Exit::NO)
         }
     }
-}
-
-/// Runs `work` on the first ready node that has the scanner, trying those in `preferred` first.
-pub(super) async fn on_scanning_node<T>(
-    cluster: &Cluster,
-    preferred: &[Vec<u8>],
-    env: &Env,
-    work: impl AsyncFn(&Guest<'_>) -> anyhow::Result<T>,
-) -> anyhow::Result<T> {
-    let mut nodes = cluster.list_nodes().await?;
-    nodes.retain(|node| node.state() == v1::NodeState::Ready);
-    nodes.sort_by_key(|node| !preferred.contains(&node.id));
-    let unsupported = ErrorKind::Stream(v1::StreamErrorCode::Unsupported);
-    let mut first = None;
-    for node in nodes {
-        let done = work(&Guest::image_store_of(env, cluster.context(), node.id)?).await;
-        let error = match done {
-            Ok(done) => return Ok(done),
-            Err(error) => error,
-        };
-        let kind = error.downcast_ref::<towline_sdk::Error>().map(towline_sdk::Error::kind);
-        if kind != Some(unsupported) {
-            return Err(error);
-        }
-        let name = human::printable(&node.name);
-        first.get_or_insert(
-            error.context(format!("no node can scan; the first tried was `{name}`")),
-        );
-    }
-    Err(first.unwrap_or_else(|| {
-        Failure::new("no node is ready").hint("`tow node ls` shows their state").into()
-    }))
 }

@@ -9,13 +9,15 @@ use towline_proto::v1::{self, AttestationVerdict, CheckedAttestation};
 use towline_sdk::human;
 use towline_sdk::images::{verify_image, verify_remote_image};
 use towline_supply_chain::verify::{self, Requirement, Unverified, kind};
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::guest::Guest;
+use towline_workspace::images::names::{connect_and_list, pick};
+use towline_workspace::images::nodes::on_node_with_image;
+use towline_workspace::images::{describe, pull, short};
+use towline_workspace::input;
 
-use super::{describe, list, on_node_with_image, pick, pull, short};
-use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::input;
-use crate::tunnel::guest::Guest;
 
 /// Maximum size of a file of public keys, in bytes.
 const KEY_FILE_MAX: usize = 64 << 10;
@@ -77,7 +79,7 @@ pub(super) async fn run(args: VerifyArgs, env: &Env) -> Outcome {
     let verified = if args.remote {
         remote(&args, request, &show, env).await?
     } else {
-        let (cluster, images) = list(env).await?;
+        let (cluster, images) = connect_and_list(env).await?;
         let image = pick(&images, &args.name)?;
         on_node_with_image(&cluster, env, async |guest| {
             Ok(verify_image(guest, &image.digest, request.clone(), &show).await?)

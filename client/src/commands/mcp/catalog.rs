@@ -8,10 +8,10 @@ use serde::Serialize;
 use towline_mcp::catalog::{self, CatalogFile, Entries, Entry, Import, Index};
 use towline_policy::Pattern;
 use towline_sdk::human;
+use towline_workspace::parse;
 
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::parse;
 
 /// Maximum width of a description in the table.
 const DESCRIPTION_WIDTH: usize = 60;

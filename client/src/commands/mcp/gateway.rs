@@ -5,14 +5,14 @@ use std::time::Duration;
 use clap::Args;
 use towline_mcp::catalog::CatalogFile;
 use towline_mcp::gateway::{self, Caller, Settings};
+use towline_mcp::local::gateway::{Hosting, for_sandbox};
 use towline_proto::v1;
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::{parse, sandbox, spec};
 
-use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
-use crate::gateway::{Hosting, for_sandbox};
 use crate::mcp::{self, ListenArgs};
-use crate::{parse, sandbox, spec};
 
 /// Arguments of `tow mcp gateway`.
 #[derive(Debug, Args)]

@@ -6,7 +6,7 @@ use towline_mcp::install::{self, Client, Entry, flags};
 use towline_sdk::env_vars;
 use towline_sdk::human::printable;
 
-use crate::cli;
+use crate::args::CheckWords;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 
@@ -52,7 +52,7 @@ pub enum ClientName {
     Gemini,
 }
 
-pub(super) fn run(args: &InstallArgs, env: &Env) -> Outcome {
+pub(super) fn run(args: &InstallArgs, check: CheckWords, env: &Env) -> Outcome {
     let client = match args.client {
         ClientName::Claude => Client::Claude,
         ClientName::Cursor => Client::Cursor,
@@ -61,7 +61,7 @@ pub(super) fn run(args: &InstallArgs, env: &Env) -> Outcome {
         ClientName::Gemini => Client::Gemini,
     };
     let path = client.path()?;
-    let mut entry = entry(args, env)?;
+    let mut entry = entry(args, check, env)?;
     let failed = || format!("`{}` was not changed", path.display());
     let before = install::read(&path).with_context(failed)?;
     let installed = client.installed(&before, &entry.name).with_context(failed)?;
@@ -96,7 +96,7 @@ pub(super) fn run(args: &InstallArgs, env: &Env) -> Outcome {
     Ok(Exit::OK)
 }
 
-fn entry(args: &InstallArgs, env: &Env) -> anyhow::Result<Entry> {
+fn entry(args: &InstallArgs, check: CheckWords, env: &Env) -> anyhow::Result<Entry> {
     let (name, verb) =
         if args.gateway { ("towline-gateway", "gateway") } else { ("towline", "serve") };
     let has = |flag: &str| args.flags.iter().any(|word| word.split('=').next() == Some(flag));
@@ -110,15 +110,12 @@ fn entry(args: &InstallArgs, env: &Env) -> anyhow::Result<Entry> {
         words.push("--folder=${workspaceFolder}".to_owned());
     }
     words.extend(args.flags.iter().cloned());
-    cli::parse(["tow".into()].into_iter().chain(words.iter().map(Into::into))).map_err(
-        |error| {
-            let is_help = !error.use_stderr();
-            let text =
-                if is_help { "these flags start no server".into() } else { error.to_string() };
-            let cause = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
-            Failure::usage(cause).hint(format!("`tow mcp {verb} --help` lists the flags"))
-        },
-    )?;
+    check(&words).map_err(|error| {
+        let is_help = !error.use_stderr();
+        let text = if is_help { "these flags start no server".into() } else { error.to_string() };
+        let cause = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
+        Failure::usage(cause).hint(format!("`tow mcp {verb} --help` lists the flags"))
+    })?;
     let tow = std::env::current_exe().context("finding the path of `tow`")?;
     let variable = |name: &str| Some((name.to_owned(), env_vars::get(name)?.into_string().ok()?));
     Ok(Entry {

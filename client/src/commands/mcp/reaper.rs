@@ -12,14 +12,13 @@ use std::time::Duration;
 use anyhow::Context as _;
 use futures_util::future::join_all;
 use towline_proto::ids::SandboxId;
-use towline_proto::v1::{self, Desired};
+use towline_proto::v1::{self};
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::removal::{self};
 
-use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
 use crate::output::json::id_text;
-use crate::removal::{self, Intent, Loss};
-use crate::sandbox;
 
 /// Timeout for disposing of one sandbox. A stopped one is started to look for changes.
 const DISPOSE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -56,7 +55,8 @@ pub(super) async fn run(env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let ids = tokio::task::spawn_blocking(|| io::read_to_string(io::stdin())).await??;
     let reap = async |id: &str| {
-        let disposed = tokio::time::timeout(DISPOSE_TIMEOUT, Box::pin(dispose(&cluster, id, env)));
+        let disposed =
+            tokio::time::timeout(DISPOSE_TIMEOUT, Box::pin(removal::dispose(&cluster, id, env)));
         let disposed = disposed.await.unwrap_or_else(|elapsed| Err(elapsed.into()));
         let warn =
             |error: &_| env.printer.warning(format!("sandbox {id} was not removed: {error:#}"));
@@ -64,25 +64,4 @@ pub(super) async fn run(env: &Env) -> Outcome {
     };
     let all = join_all(ids.lines().map(&reap)).await;
     Ok(if all.contains(&false) { Exit::NO } else { Exit::OK })
-}
-
-/// Removes a sandbox, or stops it if that might lose changes to its folder. Returns false if it is kept
-/// because it could not be examined.
-async fn dispose(cluster: &Cluster, id: &str, env: &Env) -> anyhow::Result<bool> {
-    let found = cluster.find_sandbox(id).await?;
-    let Some(found) = found.filter(|it| it.desired() != Desired::Deleted) else { return Ok(true) };
-    let name = sandbox::name(&found);
-    let facts = Box::pin(removal::examine(cluster, found, env)).await?;
-    let is_unknown = facts.losses.iter().any(|loss| matches!(loss, Loss::Unknown(_)));
-    let message = match Box::pin(removal::remove(cluster, facts, Intent::Automatic, env)).await? {
-        removal::Outcome::Removed(_) => return Ok(true),
-        removal::Outcome::Kept(refusal) => refusal.warning(),
-        removal::Outcome::Changed => removal::changed(&name),
-    };
-    let current = cluster.find_sandbox(id).await?;
-    if let Some(running) = current.filter(|current| current.desired() == Desired::Running) {
-        cluster.set_desired(&running, Desired::Stopped).await?;
-    }
-    env.printer.note(message);
-    Ok(!is_unknown)
 }

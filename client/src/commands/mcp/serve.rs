@@ -1,23 +1,19 @@
 //! `tow mcp serve`: turns the flags and the folder's configuration into an agent's rights, and serves
 //! the sandbox tools.
 
-use std::cell::Cell;
-use std::path::{Path, PathBuf};
+use std::cell::RefCell;
+use std::path::PathBuf;
 
 use clap::Args;
-use towline_mcp::server::{Rights, Server};
-use towline_sync::git;
+use towline_mcp::local::workspace::{LocalWorkspace, ServerOptions};
+use towline_mcp::server::Server;
+use towline_proto::v1;
 
-use super::workspace::{Project, TowWorkspace};
-use crate::commands::environment::Environment;
-use crate::consent::Consent;
+use super::reaper::Reaper;
+use crate::args::SpecArgs;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::folder::{FolderConfig, ProjectFolder};
-use crate::mcp::{self, ListenArgs, TowHost};
-use crate::spec::SpecArgs;
-use crate::sync::settings::SyncFlags;
-use crate::{sandbox, user};
+use crate::mcp::{self, ListenArgs};
 
 /// Arguments of `tow mcp serve`.
 #[derive(Debug, Args)]
@@ -50,62 +46,50 @@ pub struct ServeArgs {
 }
 
 pub(super) async fn run(args: ServeArgs, env: &Env) -> Outcome {
-    let (rights, workspace) = Box::pin(args.plan(env)).await?;
+    if args.spec.name.is_some() {
+        let failure = Failure::usage("the agent names its sandboxes");
+        return Err(failure.hint("`--sandbox NAME` gives it an existing one").into());
+    }
+    let mut options = ServerOptions::default();
+    options.spec = args.spec.options();
+    options.folder = args.folder;
+    options.no_sync = args.no_sync;
+    options.sandboxes_max = args.max_sandboxes;
+    options.may_pull = args.allow_pull;
+    options.keep = args.keep;
+
+    let reaper = RefCell::new(None);
+    let on_created = |sandboxes: &[v1::Sandbox]| {
+        // If the reaper fails, the sandboxes' timeout still stops them.
+        if !args.keep
+            && let Err(error) = make_temporary(&mut reaper.borrow_mut(), sandboxes, env)
+        {
+            env.printer.warning(format!("sandboxes will outlive this server: {error:#}"));
+        }
+    };
+    let (workspace, rights) = Box::pin(LocalWorkspace::open(options, &on_created, env)).await?;
     let mut given = Vec::new();
     for name in &args.sandbox {
-        given.push(sandbox::find(&workspace.host.cluster().await?, name).await?);
+        given.push(workspace.find(name).await?);
     }
     let server = Server::new(workspace, rights, &given);
     let (handler, calls) = server.handler();
     mcp::serve(&args.listen, handler, Box::pin(server.run(calls)), env).await?;
-    let is_clean = match server.into_workspace().reaper.into_inner() {
+    // This unpublishes the ports.
+    drop(server);
+    let is_clean = match reaper.into_inner() {
         Some(reaper) => reaper.finish().await?,
         None => true,
     };
     Ok(if is_clean { Exit::OK } else { Exit::NO })
 }
 
-impl ServeArgs {
-    /// Reads the folder's configuration once, so that no later edit changes the rights.
-    async fn plan<'a>(&self, env: &'a Env) -> anyhow::Result<(Rights, TowWorkspace<'a>)> {
-        if self.spec.name.is_some() {
-            let failure = Failure::usage("the agent names its sandboxes");
-            return Err(failure.hint("`--sandbox NAME` gives it an existing one").into());
-        }
-        // Clients also start their servers outside any project, such as in the home directory.
-        let start = self.folder.as_deref().unwrap_or(Path::new("."));
-        let (folder, no_folder) = match ProjectFolder::find(start, user::home().as_deref()) {
-            Ok(folder) => (Some(folder), "it was started with `--no-sync`".to_owned()),
-            Err(error) if self.no_sync => (None, format!("{error:#}")),
-            Err(error) => {
-                env.printer.warning(format!("sandboxes get no project folder: {error:#}"));
-                (None, format!("{error:#}"))
-            }
-        };
-        let config = folder.as_ref().map(ProjectFolder::config).transpose()?.unwrap_or_default();
-        // Volumes are outside the folder.
-        let config = FolderConfig { volumes: Vec::new(), ..config };
-        let check = |folder| Consent::check((folder, &config), &self.spec, &env.printer);
-        let consent = folder.as_ref().map(check).transpose()?;
-        let flags = SpecArgs { private: folder.is_some() && !self.no_sync, ..self.spec.clone() };
-        let environment = Environment::new(&Default::default(), &flags, folder.as_ref(), &config)?;
-        let folder = folder.filter(|_| !self.no_sync);
-        let mut spec = environment.to_spec(folder.as_ref())?;
-        spec.git = git::identity(folder.as_ref().map_or(Path::new("."), |it| &it.path)).await;
-        let rights = Rights {
-            spec,
-            variables: config.variables(),
-            no_folder,
-            sandboxes_max: self.max_sandboxes.into(),
-            may_pull: self.allow_pull,
-            keep: self.keep,
-        };
-        let project = folder.map(|folder| {
-            let settings = SyncFlags::default().resolve(&folder, &config)?;
-            anyhow::Ok(Project { folder, config, settings, consent: Cell::new(consent) })
-        });
-        let (project, image) = (project.transpose()?, rights.spec.image.clone());
-        let (host, keep, (ports, reaper)) = (TowHost::new(env), self.keep, Default::default());
-        Ok((rights, TowWorkspace { env, host, project, image, environment, ports, keep, reaper }))
-    }
+/// Hands new sandboxes to the reaper, which starts with the first of them.
+fn make_temporary(
+    slot: &mut Option<Reaper>,
+    sandboxes: &[v1::Sandbox],
+    env: &Env,
+) -> anyhow::Result<()> {
+    let reaper = slot.take().map_or_else(|| Reaper::spawn(env), Ok)?;
+    Ok(slot.insert(reaper).add(sandboxes)?)
 }

@@ -11,12 +11,12 @@ use serde::Serialize;
 use towline_proto::v1;
 use towline_sdk::admin::DrainOptions;
 use towline_sdk::{Admin, human};
+use towline_workspace::{parse, sandbox};
 
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::operator::OperatorArgs;
 use crate::output::json as output;
-use crate::{parse, sandbox};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of sandboxes named in a message.

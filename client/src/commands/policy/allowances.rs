@@ -2,14 +2,13 @@
 
 use clap::Args;
 use towline_policy::Pattern;
-use towline_proto::v1;
 use towline_sdk::human;
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::{access, parse, sandbox};
 
-use crate::cluster::{Cluster, Start};
+use crate::allowances::{grant, print};
 use crate::env::Env;
 use crate::error::Failure;
-use crate::output::json;
-use crate::{access, parse, sandbox};
 
 #[derive(Debug, Args)]
 pub(super) struct AllowArgs {
@@ -40,22 +39,6 @@ pub(super) async fn allow(args: AllowArgs, env: &Env) -> anyhow::Result<()> {
     grant(&cluster, &found, &args.host, args.ttl.unwrap_or(0), env).await
 }
 
-/// Adds an allowance and prints it. A `ttl_s` of 0 means permanent.
-pub(in crate::commands) async fn grant(
-    cluster: &Cluster,
-    found: &v1::Sandbox,
-    pattern: &Pattern,
-    ttl_s: u64,
-    env: &Env,
-) -> anyhow::Result<()> {
-    let changed = access::allow(cluster, found, pattern, ttl_s, &env.printer).await?;
-    let until = match ttl_s {
-        0 => "until it is revoked".into(),
-        seconds => format!("for {}", human::timeout(seconds)),
-    };
-    print(&changed, &format!("allowed {pattern} {until}"), env)
-}
-
 pub(super) async fn revoke(args: RevokeArgs, env: &Env) -> anyhow::Result<()> {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let found = sandbox::find(&cluster, &args.sandbox).await?;
@@ -70,12 +53,4 @@ pub(super) async fn revoke(args: RevokeArgs, env: &Env) -> anyhow::Result<()> {
         return Err(Failure::new(text).hint(hint).into());
     }
     print(&cluster.remove_allowance(&found, &pattern).await?, &format!("revoked {pattern}"), env)
-}
-
-fn print(changed: &v1::Sandbox, change: &str, env: &Env) -> anyhow::Result<()> {
-    match env.printer.json() {
-        true => env.printer.object(&json::sandbox(changed))?,
-        false => env.printer.answer(format!("{}: {change}", sandbox::name(changed)))?,
-    }
-    Ok(())
 }

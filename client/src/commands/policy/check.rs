@@ -4,12 +4,12 @@ use clap::Args;
 use serde::Serialize;
 use towline_policy::{Inspect, Rules};
 use towline_sdk::human;
+use towline_workspace::access::Destination;
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::sandbox;
 
-use crate::access::Destination;
-use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::sandbox;
 
 #[derive(Debug, Args)]
 #[command(override_usage = "tow policy check [OPTIONS] <NAME> [METHOD] <URL|HOST[:PORT]>

@@ -9,13 +9,13 @@ use towline_proto::v1;
 use towline_sdk::admin::{Expect, Object};
 use towline_sdk::views::PolicyView;
 use towline_sdk::{Admin, human};
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::{input, spec};
 
 use super::changes;
-use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::Failure;
 use crate::output::Printer;
-use crate::{input, spec};
 
 #[derive(Debug, Args)]
 pub(super) struct NameArgs {

@@ -4,15 +4,15 @@ use clap::Args;
 use serde::Serialize;
 use towline_proto::v1;
 use towline_sdk::feed;
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::guest::Guest;
+use towline_workspace::select::named_or_current;
 
 use super::documents::print_document;
-use crate::cluster::{Cluster, Start};
-use crate::commands::events::print_entry;
-use crate::commands::run::named_or_current;
 use crate::env::Env;
 use crate::output::events::egress;
 use crate::output::json::SandboxRef;
-use crate::tunnel::guest::Guest;
+use crate::output::lines::print_entry;
 
 #[derive(Debug, Args)]
 pub(super) struct SandboxArgs {

@@ -10,10 +10,10 @@ use std::process::{Command, Stdio};
 use anyhow::Context as _;
 use rustix::termios::{QueueSelector, tcflush};
 use towline_policy::{SECRET_VALUE_MAX, check_secret_value};
+use towline_workspace::input;
+use towline_workspace::signal::Termination;
 
 use crate::error::{Exit, Failure};
-use crate::input;
-use crate::signal::Termination;
 use crate::tunnel::terminal::RawMode;
 
 const INTERRUPT: u8 = 0x03;

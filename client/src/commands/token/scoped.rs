@@ -7,12 +7,12 @@ use towline_proto::v1;
 use towline_sdk::scoped::ScopedTokenOptions;
 use towline_sdk::views::{NewTokenView, ScopedTokenView};
 use towline_sdk::{Admin, ErrorKind, Reason, human};
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::sandbox;
 
-use crate::cluster::{Cluster, Start};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::operator::OperatorArgs;
-use crate::sandbox;
 
 /// The flags that make a token a scoped one.
 const FLAGS: [&str; 8] =

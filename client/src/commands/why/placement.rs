@@ -3,20 +3,20 @@
 use towline_proto::v1;
 use towline_sdk::human;
 use towline_sdk::views::PlacementView;
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::folder::{FolderConfig, ProjectFolder};
+use towline_workspace::user;
 
-use crate::cluster::{Cluster, Start};
+use crate::args::SpecArgs;
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
-use crate::folder::{FolderConfig, ProjectFolder};
-use crate::spec::SpecArgs;
-use crate::user;
 
 /// Explains the placement of the sandbox that `tow create` would request with the same flags.
 pub(super) async fn run(args: &SpecArgs, env: &Env) -> Outcome {
     let folder = ProjectFolder::find(&std::env::current_dir()?, user::home().as_deref()).ok();
     let config =
         folder.as_ref().map_or_else(|| Ok(FolderConfig::default()), ProjectFolder::config)?;
-    let spec = args.to_spec(folder.as_ref(), &config)?;
+    let spec = args.options().to_spec(folder.as_ref(), &config)?;
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let placement = cluster.explain_placement(spec).await?;
     match env.printer.json() {

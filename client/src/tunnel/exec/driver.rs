@@ -18,17 +18,17 @@ use towline_proto::limits::DATA_CHUNK_MAX;
 use towline_proto::v1;
 use towline_sdk::exec::{Event, ExecClient, Outgoing, Stream, close_queue, write_queue};
 use towline_sdk::network;
+use towline_workspace::command::outcome::{CommandState, Ended};
+use towline_workspace::signal::Termination;
 
 use self::suspend::JobControl;
 use super::detach::DetachKeys;
 use super::dialer::{Dialer, ExecStream, Verdict};
 use super::outage::{Outage, interrupts};
-use super::outcome::{CommandState, Ended};
 use super::output::{Output, Written};
 use super::signals::{Received, Signals};
 use super::stdin;
 use crate::error::Failure;
-use crate::signal::Termination;
 use crate::tunnel::terminal::{self, RawMode};
 
 /// Timeout for one attempt to open the stream.
@@ -585,7 +585,7 @@ impl<'a, D: Dialer> Session<'a, D> {
                 // The reader of the output may be stalled indefinitely.
                 received = self.signals.next() => match received {
                     Received::Signal(signal) => return Stop::Ended(Ended::Signalled(signal)),
-                    Received::Suspend => crate::signal::suspend(false),
+                    Received::Suspend => towline_workspace::signal::suspend(false),
                     Received::Resized | Received::Continued => {}
                 },
             }

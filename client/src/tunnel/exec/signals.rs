@@ -6,8 +6,7 @@
 use std::io;
 
 use rustix::process::Signal;
-
-use crate::signal::{Listener, Termination};
+use towline_workspace::signal::{Listener, Termination};
 
 /// A received signal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

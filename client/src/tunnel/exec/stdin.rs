@@ -25,7 +25,7 @@ pub(super) fn spawn() -> io::Result<mpsc::Receiver<Bytes>> {
 
 fn read_all(send: &mpsc::Sender<Bytes>) {
     // In the background, a read of the terminal then fails instead of stopping `tow`.
-    crate::signal::block(rustix::process::Signal::TTIN);
+    towline_workspace::signal::block(rustix::process::Signal::TTIN);
     let stdin = io::stdin();
     loop {
         match read_some(stdin.as_fd()) {

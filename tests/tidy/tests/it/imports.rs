@@ -83,3 +83,33 @@ fn a_restricted_module_is_imported_only_by_its_importers() {
     let found = violations(&rules, "bottom.rs", "use crate::top;");
     assert_eq!(found, ["bottom.rs:1: `bottom` may not import `top`"]);
 }
+
+#[test]
+fn a_child_does_not_import_its_sibling() {
+    let rules = [Rule::SeparateChildren("top")];
+    for (file, text) in [
+        ("top/run.rs", "use super::exec::finish;"),
+        ("top/run.rs", "use crate::{bottom, top::{exec as other}};"),
+        ("top/run/plan.rs", "fn f() { super::super::exec::finish() }"),
+    ] {
+        let expected = format!("{file}:1: `top::run` may not import `top::exec`");
+        assert_eq!(violations(&rules, file, text), [expected], "{text}");
+    }
+    assert_eq!(violations(&rules, "top/run/plan.rs", "use super::{Args, other};"), [""; 0]);
+}
+
+#[test]
+fn a_cycle_is_found_through_parents_children_and_siblings() {
+    let sources = [
+        ("a.rs", "mod b; fn f() { b::g() }"),
+        ("a/b.rs", "use crate::c::{self, Item};"),
+        ("c.rs", "use super::a::f;"),
+        ("declared.rs", "mod only; use crate::a;"),
+        ("declared/only.rs", "use super::Item;"),
+    ];
+    let sources = sources.map(|(file, text)| (file.to_owned(), text.to_owned()));
+    assert_eq!(check(&sources, &[Rule::CycleAtMost(3)]), []);
+    let found = check(&sources, &[Rule::CycleAtMost(1)]);
+    let found: Vec<_> = found.iter().map(ToString::to_string).collect();
+    assert_eq!(found, ["a.rs:1: more than 1 files import each other: a.rs, a/b.rs, c.rs"]);
+}

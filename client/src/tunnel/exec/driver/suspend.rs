@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use tokio::time::Instant;
+use towline_workspace::signal;
 
 use super::{Dialer, Session};
-use crate::signal;
 use crate::tunnel::terminal::{self, FOREGROUND_POLL_INTERVAL, RawMode};
 
 /// Polling interval and timeout for the output and frames that precede a suspension.

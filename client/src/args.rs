@@ -1,0 +1,41 @@
+//! Flags that several commands share, and their conversion to the workspace library's options.
+
+mod creation;
+mod ports;
+mod run;
+mod spec;
+mod sync;
+mod variables;
+
+use clap::ValueEnum;
+use towline_proto::v1::TokenRole;
+
+pub use creation::{DevcontainerArgs, WaitArgs};
+pub use ports::{AutoPublishArgs, ForwardArgs, ForwardKind, PortArgs, refuse_detached};
+pub use run::RunArgs;
+pub use spec::SpecArgs;
+pub use sync::SyncFlags;
+pub(crate) use sync::explain_short_flag;
+pub use variables::EnvArgs;
+
+/// A function that checks the words after `tow`. A command gets it as an argument, because the command
+/// tree imports the command.
+pub(crate) type CheckWords = fn(&[String]) -> Result<(), clap::Error>;
+
+/// The role of a user.
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub enum UserRole {
+    /// Runs their own sandboxes
+    User,
+    /// Administers the cluster and all sandboxes
+    Operator,
+}
+
+impl From<UserRole> for TokenRole {
+    fn from(role: UserRole) -> Self {
+        match role {
+            UserRole::User => Self::User,
+            UserRole::Operator => Self::Operator,
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! Connects a command in a sandbox to this process's terminal, and reports how it ended.
+
+use towline_proto::v1;
+use towline_sdk::exec::{ExecClient, ExecMode};
+use towline_sdk::{human, ids};
+use towline_workspace::cluster::Cluster;
+use towline_workspace::command::outcome::{CommandState, Ended};
+use towline_workspace::command::relay::Relay;
+use towline_workspace::guest::Guest;
+use towline_workspace::sandbox;
+use towline_workspace::session::Finished;
+
+use crate::args::RunArgs;
+use crate::env::Env;
+use crate::error::{Exit, Failure, Outcome, to_failure};
+use crate::gateway;
+use crate::output::json;
+use crate::tunnel::exec::{self, Io};
+use crate::tunnel::tty::{self, TtyArgs};
+
+/// The standard streams and signals of this process.
+#[derive(Debug)]
+pub(crate) struct Terminal<'a> {
+    env: &'a Env,
+    tty: TtyArgs,
+    /// Whether the MCP gateway is served to the command.
+    mcp: bool,
+}
+
+impl<'a> Terminal<'a> {
+    pub(crate) fn new(args: &RunArgs, env: &'a Env) -> Self {
+        Self { env, tty: args.tty.clone(), mcp: args.mcp }
+    }
+
+    /// Returns a terminal for the lifecycle commands of a dev container.
+    pub(crate) fn for_hooks(env: &'a Env) -> Self {
+        Self::new(&RunArgs::default(), env)
+    }
+}
+
+impl Relay for Terminal<'_> {
+    async fn follow(
+        &self,
+        guest: &Guest<'_>,
+        start: v1::ExecStart,
+    ) -> (Result<Ended, Failure>, CommandState) {
+        let io =
+            if start.detached { tty::detached() } else { self.tty.io(start.terminal.is_some()) };
+        let client = ExecClient::new(ids::exec_id().to_vec(), ExecMode::Start(start));
+        let (ended, state) = exec::follow(guest, client, io).await;
+        (ended.map_err(to_failure), state)
+    }
+
+    async fn run_hook(&self, guest: &Guest<'_>, start: v1::ExecStart) -> Result<Ended, Failure> {
+        let io = Io { forward_signals: true, only_start: false, ..tty::detached() };
+        start_and_follow(guest, ids::exec_id(), start, io).await
+    }
+
+    async fn serve_during<T>(
+        &self,
+        guest: &Guest<'_>,
+        running: &v1::Sandbox,
+        command: impl Future<Output = T>,
+    ) -> Result<T, Failure> {
+        gateway::during(self.mcp, guest, running, self.env, command).await.map_err(to_failure)
+    }
+}
+
+/// Starts a command and relays its I/O as configured by `io`.
+pub(crate) async fn start_and_follow(
+    guest: &Guest<'_>,
+    exec_id: towline_proto::ids::ExecId,
+    start: v1::ExecStart,
+    io: Io,
+) -> Result<Ended, Failure> {
+    exec::run(guest, ExecClient::new(exec_id.to_vec(), ExecMode::Start(start)), io)
+        .await
+        .map_err(to_failure)
+}
+
+/// Reports how the command ended and returns the exit code. `again` is the command line that
+/// reattaches to it.
+pub(crate) fn finish(env: &Env, ended: &Ended, again: &str) -> Exit {
+    match ended {
+        Ended::Exited(status) if !status.reason.is_empty() => {
+            env.printer.warning(human::printable(&status.reason));
+        }
+        Ended::Left => env.printer.hint(format!("detached; `{again}` reattaches")),
+        Ended::GaveUp(_) => {
+            env.printer.warning(format!("the command is still running: `{again}` reattaches"));
+        }
+        _ => {}
+    }
+    ended.exit()
+}
+
+/// Reports the end of a session's command, or the start of a detached one, and returns the exit code.
+pub(crate) async fn report(
+    cluster: &Cluster,
+    found: &v1::Sandbox,
+    finished: &Finished,
+    is_detached: bool,
+    env: &Env,
+) -> Outcome {
+    let name = sandbox::name(found);
+    if !is_detached || !matches!(finished.ended, Ended::Left | Ended::Exited(_)) {
+        return Ok(finish(env, &finished.ended, &format!("tow attach {name}")));
+    }
+    if env.printer.json() {
+        let now = cluster.sandbox_by_id(&found.id).await?.unwrap_or_else(|| found.clone());
+        env.printer.object(&json::sandbox_with_ports(&now, &finished.published))?;
+    } else {
+        env.printer.answer(&name)?;
+        env.printer.hint(format!(
+            "`tow logs -f {name}` shows its output, `tow attach {name}` attaches to it"
+        ));
+    }
+    Ok(Exit::OK)
+}

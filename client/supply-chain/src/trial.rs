@@ -1,0 +1,231 @@
+//! Tests an image in a temporary sandbox, and names it only if it passes.
+//!
+//! A sandbox needs a named image, so an untested one has a random name while its test runs.
+
+pub mod commands;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use towline_images::ImageConfig;
+use towline_policy::{Requirement, Rules};
+use towline_proto::v1;
+use towline_sdk::images::import::{self, Source};
+use towline_sdk::{files, ids, sandboxes};
+use towline_workspace::cluster::Cluster;
+use towline_workspace::error::{Context as _, Exit, Failure, Result};
+use towline_workspace::folder::FolderConfig;
+use towline_workspace::frontend::Frontend;
+use towline_workspace::guest::Guest;
+use towline_workspace::images::{attest, describe, names};
+use towline_workspace::sandbox;
+use towline_workspace::signal::Termination;
+use towline_workspace::spec::SpecOptions;
+
+use self::commands::Commands;
+use crate::unpacked::Unpacked;
+
+pub use self::commands::{Run, Words, parse};
+
+/// The repository of the names of untested images.
+const CANDIDATE: &str = "towline-candidate";
+/// The place of `--test-files` in the sandbox.
+const TEST_FILES: &str = "/tmp/test";
+/// Time beyond the test's after which the cluster removes the sandbox of a killed `tow`.
+const SANDBOX_GRACE_S: u64 = 900;
+/// Timeout for removing a sandbox and a candidate's name.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A test and its sandbox. The folder's settings do not apply.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct Test {
+    /// The commands that must succeed.
+    pub commands: Vec<Words>,
+    /// The port on which the image's own command must listen before the commands run.
+    pub serve: Option<u16>,
+    /// The directory that is copied to `/tmp/test`.
+    pub files: Option<PathBuf>,
+    /// Seconds after which the test fails; 0 for no limit.
+    pub timeout_s: u64,
+    /// The settings of the sandbox. The default policy is `none`.
+    pub sandbox: SpecOptions,
+}
+
+impl Test {
+    fn policy(&self) -> &str {
+        self.sandbox.policy.as_deref().unwrap_or("none")
+    }
+
+    /// Returns the spec of a sandbox with these settings and `image`.
+    pub fn spec(&self, image: &str) -> Result<v1::SandboxSpec> {
+        let mut options = self.sandbox.clone();
+        options.image = Some(image.to_owned());
+        options.to_spec(None, &FolderConfig::default())
+    }
+}
+
+/// Runs `work` unless a termination signal arrives first, so that temporary files are removed.
+pub async fn interruptible<T, E: From<Failure>>(
+    work: impl Future<Output = Result<T, E>>,
+) -> Result<T, E> {
+    let done = Termination::listen().context("installing signal handlers")?.or(work).await;
+    done.map_err(|signal| Failure::new("interrupted").code(Exit::of_signal(signal).0))?
+}
+
+/// The temporary resources of one command.
+#[derive(Debug)]
+pub struct Trial<'a> {
+    cluster: &'a Cluster,
+    test: &'a Test,
+    frontend: &'a dyn Frontend,
+    sandbox: Option<v1::Sandbox>,
+    candidate: Option<v1::Image>,
+}
+
+impl<'a> Trial<'a> {
+    /// Starts a trial. [`Self::finish`] must end it.
+    pub fn new(cluster: &'a Cluster, test: &'a Test, frontend: &'a dyn Frontend) -> Result<Self> {
+        if let Some(path) = test.files.as_ref().filter(|path| !path.is_dir()) {
+            let shown = towline_workspace::recipe::shown(path);
+            return Err(Failure::usage(format!("--test-files `{shown}` is not a directory")));
+        }
+        Ok(Self { cluster, test, frontend, sandbox: None, candidate: None })
+    }
+
+    /// Returns whether the test starts the image's own command.
+    pub fn needs_settings(&self) -> bool {
+        self.test.serve.is_some()
+    }
+
+    /// Uploads the image in a layout as the candidate.
+    pub async fn upload(&mut self, layout: &Unpacked, name: &str) -> Result<v1::Image> {
+        let store = Guest::image_store(self.frontend, self.cluster.context())?;
+        let progress = self.frontend.reporter().progress(format!("storing {name}"));
+        let show = |step: &v1::ImageImportProgress| progress.set(describe("storing", name, step));
+        let imported = import::run(&store, name, Source::Folder(layout.path()), &show).await?;
+        self.nominate(&imported).await
+    }
+
+    /// Makes an uploaded image the candidate.
+    pub async fn nominate(&mut self, imported: &v1::ImageImported) -> Result<v1::Image> {
+        let name = format!("{CANDIDATE}:{:016x}", u64::from_le_bytes(ids::random()));
+        let candidate = self.cluster.tag_image(&name, imported).await?;
+        self.candidate = Some(candidate.clone());
+        let access = Box::pin(self.cluster.policy_access("", self.test.policy())).await?;
+        let documents = Rules::new(&access).map_err(Failure::other)?.image_rules();
+        let mut required = documents.iter().flat_map(|(_, rules)| &rules.require);
+        // Admission applies to the test too. Any user of the project may sign its images anyway.
+        if required
+            .any(|requirement| matches!(requirement, Requirement::Signature | Requirement::Sbom))
+        {
+            let request = v1::AttestImage { name, sbom: true, ..Default::default() };
+            Box::pin(attest::attach(
+                self.cluster,
+                &candidate.digest,
+                None,
+                &request,
+                self.frontend,
+            ))
+            .await?;
+        }
+        Ok(candidate)
+    }
+
+    /// Runs the test in a new sandbox of an image. With `is_traced`, the run has the used paths.
+    pub async fn test(
+        &mut self,
+        image: &v1::Image,
+        settings: &ImageConfig,
+        is_traced: bool,
+    ) -> Result<Run> {
+        let Self { cluster, test, frontend, .. } = *self;
+        let mut spec = test.spec(&image.digest)?;
+        spec.policy = test.policy().to_owned();
+        if test.timeout_s > 0 {
+            spec.timeout_s = test.timeout_s.saturating_add(SANDBOX_GRACE_S);
+            spec.remove_on_timeout = true;
+        }
+        let rules = cluster.file_rules("", &spec.policy).await?;
+        let created =
+            self.sandbox.insert(sandbox::create(cluster, spec, frontend.reporter()).await?);
+        let running = Box::pin(sandbox::wait_running(cluster, created, frontend.reporter())).await;
+        let guest = Guest::of(
+            frontend,
+            cluster.clone(),
+            &running.context("the test's sandbox did not start")?,
+        )?;
+        if let Some(from) = &test.files {
+            let from = from.join(".");
+            let progress = frontend.reporter().progress("copying the test's files");
+            let copy = files::upload_restricted(
+                &guest,
+                &from,
+                TEST_FILES.as_ref(),
+                None,
+                rules,
+                &progress,
+            );
+            Box::pin(copy).await.context("could not copy the test's files")?;
+        }
+        let commands = Commands { guest: &guest, test, settings, is_traced, frontend };
+        let run = Box::pin(commands.run(&image.digest)).await?;
+        if let Some(done) = &self.sandbox {
+            cluster.remove_sandbox(done, &()).await?;
+        }
+        self.sandbox = None;
+        Ok(run)
+    }
+
+    /// Attests to the candidate's result, and gives the candidate its name.
+    pub async fn accept(
+        &self,
+        candidate: &v1::Image,
+        name: &str,
+        kind: v1::ClientResultKind,
+        result: &serde_json::Value,
+    ) -> Result<(v1::Image, bool)> {
+        let Self { cluster, frontend, .. } = *self;
+        let results = vec![v1::ClientResult { kind: kind.into(), json: result.to_string() }];
+        let request =
+            v1::AttestImage { name: name.into(), sbom: true, results, ..Default::default() };
+        let attested =
+            Box::pin(attest::attach(cluster, &candidate.digest, None, &request, frontend)).await;
+        if let Err(error) = &attested {
+            frontend.reporter().warning(format!("{name} has no attestations: {error:#}"));
+        }
+        let image = v1::ImageImported {
+            digest: candidate.digest.clone(),
+            bytes: candidate.bytes,
+            ..Default::default()
+        };
+        Ok((
+            names::put(cluster, name, names::Scope::Project, &image, frontend).await?,
+            attested.is_ok(),
+        ))
+    }
+
+    /// Removes the sandbox and the candidate's name.
+    pub async fn finish(self) {
+        let warn = |what: String, error: &dyn std::fmt::Display| {
+            self.frontend
+                .reporter()
+                .warning(format!("could not clean up: {error}; `{what}` does it"));
+        };
+        let cleanup = async {
+            if let Some(image) = &self.candidate
+                && let Err(error) = self.cluster.delete_image(image).await
+            {
+                warn(format!("tow image rm {}", image.name), &error);
+            }
+            if let Some(sandbox) = &self.sandbox
+                && let Err(error) = self.cluster.remove_sandbox(sandbox, &()).await
+            {
+                warn(format!("tow rm {}", sandboxes::name(sandbox)), &error);
+            }
+        };
+        if let Err(error) = tokio::time::timeout(CLEANUP_TIMEOUT, Box::pin(cleanup)).await {
+            warn("tow prune".into(), &error);
+        }
+    }
+}

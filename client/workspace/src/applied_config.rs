@@ -1,0 +1,174 @@
+//! Records the `towline.toml` that was applied to a sandbox, so that a later edit is either applied
+//! or rejected.
+//!
+//! The record is stored next to the sandbox's sync state, out of the sandbox's reach.
+//! `spec/edits.rs` decides which edits the sandbox does not satisfy.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+use towline_daemon::client::DaemonClient;
+use towline_proto::v1;
+use towline_sdk::config;
+
+use crate::error::{Context as _, Failure, Result, TOWLINE_FAILED};
+use crate::folder::{self, FolderConfig, ProjectFolder};
+use crate::frontend::Frontend;
+use crate::spec::SpecOptions;
+use crate::spec::edits::{self, Mismatch};
+use crate::{ports, sandbox, state};
+
+/// The record's name in a sandbox's state directory.
+pub(crate) const FILE: &str = "config.toml";
+const VERSION: u32 = 1;
+
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Record {
+    version: u32,
+    config: FolderConfig,
+}
+
+fn path(found: &v1::Sandbox) -> Result<PathBuf> {
+    Ok(state::directory(&found.id)?.join(FILE))
+}
+
+/// Records the settings that were applied to a sandbox.
+pub fn store(found: &v1::Sandbox, config: &FolderConfig) -> Result<()> {
+    let path = path(found)?;
+    let text = toml::to_string(&Record { version: VERSION, config: config.clone() })?;
+    config::write_private(&path, text.as_bytes())
+        .with_context(|| format!("could not write `{}`", path.display()))
+}
+
+fn load(found: &v1::Sandbox) -> Option<FolderConfig> {
+    let text = std::fs::read_to_string(path(found).ok()?).ok()?;
+    let record: Record = toml::from_str(&text).ok()?;
+    (record.version == VERSION).then_some(record.config)
+}
+
+/// Infers the applied settings of a sandbox without a record, such as one created by an older
+/// version. A file that has not changed since the sandbox's creation was applied; otherwise every
+/// key counts as edited.
+fn assume(found: &v1::Sandbox, folder: &ProjectFolder, now: &FolderConfig) -> FolderConfig {
+    let changed_ms = std::fs::metadata(folder.path.join(folder::FILE))
+        .ok()
+        .and_then(|meta| u64::try_from(meta.ctime() * 1000 + meta.ctime_nsec() / 1_000_000).ok());
+    if changed_ms.is_some_and(|changed| changed <= found.created_ms) {
+        now.clone()
+    } else {
+        FolderConfig::default()
+    }
+}
+
+/// Rejects edits that the sandbox does not satisfy, and unpublishes ports that were removed from
+/// the file. `run_flags` is set for `tow run`, which publishes the file's ports itself.
+pub(crate) async fn check(
+    daemon: &DaemonClient,
+    found: &v1::Sandbox,
+    folder: &ProjectFolder,
+    now: &FolderConfig,
+    run_flags: Option<&SpecOptions>,
+    frontend: &dyn Frontend,
+) -> Result<()> {
+    let stored = load(found);
+    if stored.as_ref() == Some(now) {
+        return Ok(());
+    }
+    let applied = stored.unwrap_or_else(|| assume(found, folder, now));
+    let mut spec = found.spec.clone().unwrap_or_default();
+    crate::devcontainer::remove_container_env(found, &mut spec.env)?;
+    let no_flags = SpecOptions::default();
+    let mismatches = edits::mismatches(&applied, now, &spec, run_flags.unwrap_or(&no_flags))?;
+    let refused: Vec<&Mismatch> =
+        mismatches.iter().filter(|mismatch| !mismatch.is_overridden).collect();
+    if !refused.is_empty() {
+        return Err(refusal(&sandbox::name(found), &refused));
+    }
+    let unpublished = update_ports(daemon, found, &applied, now).await?;
+    let lacks_ports = run_flags.is_none() && unpublished > 0;
+    if lacks_ports {
+        frontend.reporter().warning(format!(
+            "`{}`: ports: {unpublished} added and not published; `tow run` or `tow ports \
+             --publish` publishes them",
+            folder::FILE
+        ));
+    }
+    // A flag overrides an edit for one command only.
+    if mismatches.is_empty() && !lacks_ports { store(found, now) } else { Ok(()) }
+}
+
+/// Unpublishes the ports that were removed, and counts those that were added and are not published.
+async fn update_ports(
+    daemon: &DaemonClient,
+    found: &v1::Sandbox,
+    applied: &FolderConfig,
+    now: &FolderConfig,
+) -> Result<usize> {
+    if applied.ports == now.ports {
+        return Ok(0);
+    }
+    let before = ports::wanted(applied, &[])?;
+    let wanted = ports::wanted(now, &[])?;
+    let list = v1::ListPorts { sandbox_id: found.id.clone() };
+    let published = daemon.list_ports(list).await?;
+    let removed = published.iter().filter_map(|port| {
+        let asked = port
+            .asked
+            .as_ref()
+            .filter(|asked| before.contains(asked) && !wanted.contains(asked))?;
+        Some(v1::PortMapping { host_port: port.host_port, ..asked.clone() })
+    });
+    let ports: Vec<v1::PortMapping> = removed.collect();
+    if !ports.is_empty() {
+        let request = v1::UnpublishPorts { sandbox_id: found.id.clone(), ports };
+        daemon.unpublish(request).await?;
+    }
+    let is_published = |port| published.iter().any(|shown| shown.asked.as_ref() == Some(port));
+    Ok(wanted.iter().filter(|port| !before.contains(port) && !is_published(*port)).count())
+}
+
+fn refusal(name: &str, mismatches: &[&Mismatch]) -> Failure {
+    /// Maximum number of mismatches that one error lists.
+    const LISTED_MAX: usize = 12;
+    let mut text = format!("`{}` was edited, and sandbox {name} does not match it:", folder::FILE);
+    for Mismatch { key, actual, wanted, .. } in mismatches.iter().take(LISTED_MAX) {
+        let wanted = wanted.as_deref().unwrap_or("removed");
+        text.push_str(&format!("\n  {key}: {actual} in the sandbox, {wanted} in the file"));
+    }
+    let in_place = |mismatch: &&Mismatch| match mismatch.key.as_str() {
+        "shape.cpus" | "shape.memory" | "gpus" => {
+            Some(format!("`tow stop {name}` and `tow resize {name}`"))
+        }
+        "timeout" => Some(format!("`tow ttl {name}`")),
+        _ => None,
+    };
+    let mut hint = "`tow run --new` creates a sandbox with these settings".to_owned();
+    if let Some(mut commands) = mismatches.iter().map(in_place).collect::<Option<Vec<_>>>() {
+        commands.dedup();
+        hint.push_str(&format!("; {} can change this one", commands.join(" and ")));
+    }
+    Failure::new(text).hint(format!("{hint}; or undo the edit")).code(TOWLINE_FAILED)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn version_1_is_read_and_written_unchanged() {
+        let golden = include_str!("../tests/golden/applied-config-1.toml");
+        let record: Record = toml::from_str(golden).unwrap();
+        assert_eq!((record.version, record.config.shape.cpus), (VERSION, Some(2)));
+        assert_eq!(toml::to_string(&record).unwrap(), golden);
+    }
+
+    /// The GPU keys are optional, so that records without them stay readable by older versions.
+    #[test]
+    fn version_1_with_gpus_is_read_and_written_unchanged() {
+        let golden = include_str!("../tests/golden/applied-config-1-gpus.toml");
+        let record: Record = toml::from_str(golden).unwrap();
+        assert_eq!(record.config.gpus.as_deref(), Some("H100:2"));
+        assert_eq!(toml::to_string(&record).unwrap(), golden);
+    }
+}

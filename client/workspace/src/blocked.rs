@@ -1,0 +1,83 @@
+//! Reports the connections that the egress policy held or blocked while a command ran.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+use towline_proto::v1::{EgressDecision, FeedEntry};
+use towline_sdk::{connections, feed, human};
+
+use crate::events;
+use crate::frontend::Reporter;
+use crate::guest::Guest;
+
+/// Timeout for each read of the feed. The report is only a hint, so it must not delay the exit.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Like [`showing_held`], and returns one line for each distinct connection that was blocked.
+pub async fn during<T>(
+    guest: &Guest<'_>,
+    reporter: &dyn Reporter,
+    command: impl Future<Output = T>,
+) -> (T, Vec<String>) {
+    let (result, start) = watch(guest, reporter, command).await;
+    let Some(start) = start else { return (result, Vec::new()) };
+    let entries = read(guest, start).await;
+    (result, entries.map(|entries| events::blocked_lines(&entries)).unwrap_or_default())
+}
+
+/// Runs `command`, and meanwhile shows each connection that waits for approval. Reads nothing if
+/// hints are not shown.
+pub async fn showing_held<T>(
+    guest: &Guest<'_>,
+    reporter: &dyn Reporter,
+    command: impl Future<Output = T>,
+) -> T {
+    watch(guest, reporter, command).await.0
+}
+
+async fn read(guest: &Guest<'_>, after: u64) -> Option<Vec<FeedEntry>> {
+    timeout(READ_TIMEOUT, feed::read(guest, after)).await.ok()?.ok()
+}
+
+/// Also returns the feed's position at the start of the command.
+async fn watch<T>(
+    guest: &Guest<'_>,
+    reporter: &dyn Reporter,
+    command: impl Future<Output = T>,
+) -> (T, Option<u64>) {
+    if !reporter.shows_hints() {
+        return (command.await, None);
+    }
+    let (running, ended) = oneshot::channel::<()>();
+    let command = async move {
+        let _running = running;
+        command.await
+    };
+    let mut waiting = BTreeSet::new();
+    let mut show = |decision: &EgressDecision| {
+        let destination = (decision.target.clone(), decision.port);
+        if !decision.held {
+            waiting.remove(&destination);
+        } else if waiting.insert(destination) {
+            reporter.notice(events::held_line(decision));
+        }
+    };
+    let follow = Box::pin(async {
+        let before = read(guest, 0).await?;
+        connections::held(&before, human::now_ms()).iter().for_each(|(_, decision)| show(decision));
+        let start = before.last().map_or(0, |entry| entry.sequence);
+        let follow = feed::follow_after(guest, start, |entry| {
+            events::egress(entry).into_iter().for_each(&mut show);
+            Ok::<_, towline_sdk::Error>(())
+        });
+        tokio::select! {
+            biased;
+            _ = ended => {}
+            broken = follow => tracing::debug!(?broken, "stopped following the event feed"),
+        }
+        Some(start)
+    });
+    tokio::join!(command, follow)
+}

@@ -1,0 +1,294 @@
+//! The builder: a sandbox whose disk holds a folder's layer cache, and which runs only during a
+//! build.
+//!
+//! A Dockerfile can take over its builder, so no two users, folders or policies share one.
+
+use std::fs::File;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+
+use prost::Message as _;
+use tokio::io::{AsyncRead, AsyncWrite, empty, sink};
+use tokio::net::UnixStream;
+use towline_filesync::copy::{self, pack_selected};
+use towline_filesync::tree::Root;
+use towline_proto::v1::{self, CopyDirection, Desired, Isolation, Phase};
+use towline_sdk::images::export::Destination;
+use towline_sdk::images::import::{self, Source};
+use towline_sdk::user::UserSpec;
+use towline_sdk::{config, env_vars, exec, files, sandboxes, views};
+
+use super::log::Log;
+use super::{Build, find, name_for};
+use crate::cluster::Cluster;
+use crate::error::{Context as _, Exit, Failure, Result};
+use crate::frontend::Frontend;
+use crate::guest::Guest;
+use crate::images::{describe, export};
+use crate::queue::Wait;
+use crate::signal::Termination;
+use crate::{docker, lock, sandbox};
+
+/// The name under which a project or an operator provides the builder's image.
+const OWN_IMAGE: &str = "towline-builder";
+/// Docker's official image with dockerd and BuildKit.
+const DEFAULT_IMAGE: &str = "docker:28-dind";
+const SCRIPT: &str = include_str!("builder.sh");
+/// The directory in which [`SCRIPT`] expects the context.
+const CONTEXT: &str = "/var/lib/towline-build/context";
+
+/// A running builder.
+struct Builder<'a> {
+    cluster: &'a Cluster,
+    guest: Guest<'a>,
+    is_vm: bool,
+    root: UserSpec,
+    frontend: &'a dyn Frontend,
+}
+
+/// Runs a build in the folder's builder, and stops the builder afterwards.
+pub(super) async fn build(
+    cluster: &Cluster,
+    build: &Build<'_>,
+    name: &str,
+    wait: Wait,
+    frontend: &dyn Frontend,
+) -> Result<v1::ImageImported> {
+    let spec = spec(cluster, build)?;
+    let _lock = lock::take(&spec.name, "another build in this folder", frontend.reporter()).await?;
+    let is_vm = spec.docker.is_some();
+    let (found, is_new) =
+        Box::pin(find_or_create(cluster, spec, &build.images, wait, frontend)).await?;
+    let mut is_usable = !is_new;
+    let work = Box::pin(async {
+        let starting = cluster.set_desired(&found, Desired::Running).await?;
+        let running = sandbox::wait_running(cluster, &starting, frontend.reporter()).await;
+        let running = running.map_err(|error| {
+            Failure::new("the builder did not start")
+                .hint(format!("the image `{OWN_IMAGE}`, if there is one, needs dockerd or podman"))
+                .because(error)
+        })?;
+        let guest = Guest::of(frontend, cluster.clone(), &running)?;
+        let builder =
+            Builder { cluster, guest, is_vm, root: "0".parse().map_err(Failure::other)?, frontend };
+        builder.step(&["prepare"], build.inputs.dockerfile.as_bytes(), sink()).await?;
+        is_usable = true;
+        if is_vm {
+            Box::pin(docker::wait(&builder.guest, &running, frontend)).await?;
+        }
+        Box::pin(builder.build(build, name)).await
+    });
+    let built = Termination::listen().context("installing signal handlers")?.or(work).await;
+    let stopped = async {
+        if !is_usable {
+            return Ok(cluster.remove_sandbox(&found, &()).await.map(drop)?);
+        }
+        let stopping = cluster.set_desired(&found, Desired::Stopped).await?;
+        sandbox::wait_stopped(cluster, &stopping, frontend.reporter()).await
+    };
+    if let Err(error) = Box::pin(stopped).await {
+        frontend
+            .reporter()
+            .warning(format!("could not stop the builder {}: {error:#}", sandbox::name(&found)));
+    }
+    built.map_err(|signal| {
+        Failure::new("the build was interrupted").code(Exit::of_signal(signal).0)
+    })?
+}
+
+/// Returns the builder's spec. Its name identifies every setting that cannot be changed later.
+fn spec(cluster: &Cluster, build: &Build<'_>) -> Result<v1::SandboxSpec, Failure> {
+    let template = build.template;
+    let is_vm = template.isolation() != Isolation::Process;
+    let image = match find(&build.images, OWN_IMAGE) {
+        Some(image) => image.name.as_str(),
+        None if is_vm => DEFAULT_IMAGE,
+        None => {
+            return Err(Failure::new(
+                "a build with process isolation needs a builder with Buildah",
+            )
+            .hint(format!("`tow image tag REF {OWN_IMAGE}` selects an image that has it")));
+        }
+    };
+    let mut spec = v1::SandboxSpec {
+        isolation: template.isolation,
+        policy: if template.policy == "public" { String::new() } else { template.policy.clone() },
+        allow: template.allow.clone(),
+        pool: template.pool.clone(),
+        node_labels: template.node_labels.clone(),
+        ..v1::SandboxSpec::default()
+    };
+    let disk = template.shape.unwrap_or_default().disk_mib.to_le_bytes();
+    let user = cluster.user();
+    let settings = spec.encode_to_vec();
+    let name = name_for(&build.folder.path, &[user.as_bytes(), &settings, &disk]);
+    spec.name = format!("builder-{name}");
+    spec.image = sandboxes::spec(image).image;
+    spec.shape = template.shape;
+    spec.docker = is_vm.then(v1::DockerSpec::default);
+    Ok(spec)
+}
+
+/// Returns the builder, and whether it is new.
+async fn find_or_create(
+    cluster: &Cluster,
+    spec: v1::SandboxSpec,
+    images: &[v1::Image],
+    wait: Wait,
+    frontend: &dyn Frontend,
+) -> Result<(v1::Sandbox, bool)> {
+    if let Some(found) = cluster.find_sandbox(&spec.name).await? {
+        if found.owner != cluster.user() {
+            let text =
+                format!("the builder's name {} is taken by another user's sandbox", spec.name);
+            return Err(Failure::new(text).hint(format!("`tow inspect {}` shows it", spec.name)));
+        }
+        let image = find(images, &views::image_name(&spec));
+        let has = found.observed.as_ref().map_or("", |observed| &observed.image_digest);
+        let is_outdated = !has.is_empty() && image.is_some_and(|image| image.digest != has);
+        let is_gone = found.desired() == Desired::Deleted || sandbox::phase(&found) == Phase::Lost;
+        if !is_outdated && !is_gone {
+            return Ok((
+                reuse(cluster, found, spec.shape.unwrap_or_default(), frontend).await?,
+                false,
+            ));
+        }
+        cluster
+            .remove_sandbox(&found, &frontend.reporter().progress("replacing the builder"))
+            .await?;
+    }
+    wait.pull(cluster, &spec, frontend).await?;
+    Ok((wait.create(cluster, spec, frontend).await?, true))
+}
+
+/// Ends any build that a killed `tow` left running, and applies the requested size.
+async fn reuse(
+    cluster: &Cluster,
+    mut found: v1::Sandbox,
+    wanted: v1::Shape,
+    frontend: &dyn Frontend,
+) -> Result<v1::Sandbox> {
+    if found.desired() != Desired::Stopped || sandbox::phase(&found) == Phase::Stopping {
+        found = cluster.set_desired(&found, Desired::Stopped).await?;
+        sandbox::wait_stopped(cluster, &found, frontend.reporter()).await?;
+    }
+    let has = found.spec.as_ref().and_then(|spec| spec.shape).unwrap_or_default();
+    let cpus = Some(wanted.cpus).filter(|cpus| *cpus != 0 && *cpus != has.cpus);
+    let memory = Some(wanted.memory_mib).filter(|mib| *mib != 0 && *mib != has.memory_mib);
+    if cpus.is_some() || memory.is_some() {
+        Ok(cluster.resize_sandbox(&found, cpus, memory).await?)
+    } else {
+        Ok(found)
+    }
+}
+
+impl Builder<'_> {
+    async fn build(&self, build: &Build<'_>, name: &str) -> Result<v1::ImageImported> {
+        Box::pin(self.upload(build)).await?;
+        for (name, image) in build.bases() {
+            Box::pin(self.load(&name, image))
+                .await
+                .with_context(|| format!("loading the image {name}"))?;
+        }
+        let recipe = build.recipe;
+        let args = recipe.args.iter().map(|(name, value)| format!("--build-arg={name}={value}"));
+        let flags: Vec<String> = args
+            .chain(recipe.target.iter().map(|stage| format!("--target={stage}")))
+            .chain(build.no_cache.then(|| "--no-cache".to_owned()))
+            .collect();
+        let words: Vec<&str> =
+            ["build"].into_iter().chain(flags.iter().map(String::as_str)).collect();
+        self.step(&words, empty(), sink()).await?;
+        Box::pin(self.save(name)).await
+    }
+
+    async fn upload(&self, build: &Build<'_>) -> Result<()> {
+        let root = Root::open_canonical(&build.inputs.context)?;
+        let paths: std::collections::BTreeSet<_> = build.inputs.files.keys().cloned().collect();
+        let open =
+            files::request(CopyDirection::ToSandbox, Path::new(CONTEXT), Some(self.root.clone()));
+        let progress = self.frontend.reporter().progress("sending the build context");
+        let source = copy::Source { root, name: None };
+        let sent = files::send_archive(
+            &self.guest,
+            open,
+            move |archive| Ok(pack_selected(&source, archive, &|path| paths.contains(path))?),
+            &progress,
+        );
+        sent.await.map(drop).context("could not send the build context")
+    }
+
+    /// Gives the builder one of the project's images, unless it has it.
+    async fn load(&self, name: &str, image: &v1::Image) -> Result<()> {
+        let key = blake3::hash(name.as_bytes()).to_hex();
+        let has = self.command(&["has", key.as_str(), &image.digest])?;
+        if Box::pin(exec::output(&self.guest, has)).await?.status.success() {
+            return Ok(());
+        }
+        let cache = env_vars::cache_dir()?;
+        config::ensure_private_dir(&cache)?;
+        let folder = tempfile::Builder::new().prefix(".build-").tempdir_in(cache)?;
+        let path = folder.path().join("image.tar");
+        let renamed = v1::Image { name: name.to_owned(), ..image.clone() };
+        export::write(
+            self.cluster,
+            &renamed,
+            &Destination::Archive(path.clone()),
+            export::Attestations::Omit,
+            self.frontend,
+        )
+        .await?;
+        let archive = tokio::fs::File::open(&path).await?;
+        drop(folder);
+        let _progress = self.frontend.reporter().progress(format!("loading {name}"));
+        self.step(&["load", key.as_str(), &image.digest, name], archive, sink()).await
+    }
+
+    /// Streams the result from the builder to a node's image store.
+    async fn save(&self, name: &str) -> Result<v1::ImageImported> {
+        let (from, to) = std::os::unix::net::UnixStream::pair()?;
+        to.set_nonblocking(true)?;
+        let store = Guest::image_store(self.frontend, self.cluster.context())?;
+        let progress = self.frontend.reporter().progress(format!("storing {name}"));
+        let show = |step: &v1::ImageImportProgress| progress.set(describe("storing", name, step));
+        let source = Source::Archive(File::from(OwnedFd::from(from)));
+        let (saved, imported) = tokio::join!(
+            self.step(&["save"], empty(), UnixStream::from_std(to)?),
+            import::run(&store, name, source, &show)
+        );
+        match saved {
+            // The store closed the stream, and its result has the reason.
+            Err(error) if crate::error::is_broken_pipe(&error) => Ok(imported?),
+            saved => saved.and_then(|()| Ok(imported?)),
+        }
+    }
+
+    fn command(&self, words: &[&str]) -> Result<v1::ExecStart> {
+        let isolation = if self.is_vm { "vm" } else { "process" };
+        let argv = ["/bin/sh", "-c", SCRIPT, "builder.sh", isolation];
+        let mut command = exec::command(argv.into_iter().chain(words.iter().copied()));
+        self.root.apply(&mut command);
+        crate::command::check(&command)?;
+        Ok(command)
+    }
+
+    /// Runs a step of [`SCRIPT`], and shows its standard error.
+    async fn step(
+        &self,
+        words: &[&str],
+        stdin: impl AsyncRead + Unpin,
+        stdout: impl AsyncWrite + Unpin,
+    ) -> Result<()> {
+        let mut log = Log::new(self.frontend.reporter());
+        let running = exec::run(&self.guest, self.command(words)?, stdin, stdout, &mut log);
+        if Box::pin(running).await?.success() {
+            return Ok(());
+        }
+        let failure = Failure::new("the build failed; no image was changed");
+        let hint = format!(
+            "the builder's disk is full: `tow rm {}` removes its cache, and `--disk` sets the size",
+            self.guest.name()
+        );
+        Err(if log.fail() { failure.hint(hint) } else { failure })
+    }
+}

@@ -1,0 +1,80 @@
+//! Selects the cluster for a command, and starts it if it is the embedded one.
+//!
+//! The SDK's session handles connections, certificate renewal and leader changes. Any command
+//! restarts an embedded cluster whose supervisor died. After `tow down`, only commands that create
+//! something start it.
+
+use std::ops::Deref;
+
+use towline_rpc::status::RpcError;
+use towline_sdk::config::{Config, EMBEDDED, is_down};
+use towline_sdk::{Admin, Client};
+
+use crate::error::Result;
+use crate::frontend::Frontend;
+pub use crate::frontend::Start;
+
+/// A client of the selected cluster.
+#[derive(Debug, Clone)]
+pub struct Cluster {
+    client: Client,
+}
+
+/// Starts the embedded cluster if it is selected and `start` allows it. Returns the name of the
+/// selected context.
+pub async fn ensure(frontend: &dyn Frontend, start: Start) -> Result<String> {
+    towline_sdk::scoped::log_in_from_env(frontend.context()).await?;
+    let config = Config::load()?;
+    let selected = config.selected(frontend.context())?.map(|(name, _)| name);
+    match selected {
+        Some(name) if name != EMBEDDED => Ok(name),
+        known => {
+            frontend.ensure_embedded(start, known.is_some()).await?;
+            Ok(EMBEDDED.to_owned())
+        }
+    }
+}
+
+/// Whether the selected cluster is the embedded one and was stopped by `tow down`.
+pub fn was_taken_down(frontend: &dyn Frontend) -> bool {
+    let Ok(config) = Config::load() else { return false };
+    let selected = config.selected(frontend.context());
+    matches!(selected, Ok(Some((name, _))) if is_down(&name))
+}
+
+impl Cluster {
+    /// Connects to the selected cluster, starting the embedded one if `start` allows it.
+    pub async fn open(frontend: &dyn Frontend, start: Start) -> Result<Self> {
+        let name = ensure(frontend, start).await?;
+        Ok(Self { client: Client::open(Some(&name)).await? })
+    }
+
+    /// Returns the name of the context.
+    pub fn context(&self) -> &str {
+        self.client.context()
+    }
+
+    /// Converts an RPC error into a user-facing error that keeps the server's message.
+    pub fn explain(&self, error: RpcError) -> towline_sdk::Error {
+        towline_sdk::Error::from_rpc(&self.session().context().endpoint, error, None)
+    }
+}
+
+impl Deref for Cluster {
+    type Target = Client;
+
+    fn deref(&self) -> &Client {
+        &self.client
+    }
+}
+
+/// Returns the cluster's administration API.
+///
+/// The owner of an embedded cluster has a user certificate, and is an operator only on its admin
+/// socket.
+pub async fn operator_admin(cluster: &Cluster, frontend: &dyn Frontend) -> Result<Admin> {
+    match cluster.context() {
+        EMBEDDED => Ok(Admin::connect_unix(&frontend.embedded_admin_socket()?).await?),
+        _ => Ok(cluster.admin()),
+    }
+}

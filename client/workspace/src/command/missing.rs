@@ -1,0 +1,178 @@
+//! Explains a command that may have failed for want of something that this machine has: a
+//! dependency directory, or a program that is newer than the local image or outside it.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use towline_proto::v1;
+use towline_sdk::config::write_private;
+use towline_sdk::human;
+
+use crate::command::outcome::Ended;
+use crate::error::{self, CANNOT_EXECUTE, Exit, Failure, NOT_FOUND, Result};
+use crate::frontend::Frontend;
+use crate::guest::Guest;
+use crate::spec::host;
+use crate::{sandbox, state, user};
+
+/// The marker in a sandbox's state directory whose time is that of the last report of changed
+/// programs.
+const REPORTED: &str = "changed-programs";
+
+/// Maximum number of dependency directories in one hint.
+const NAMED_MAX: usize = 3;
+
+/// Adds a hint to the outcome of the command `argv`.
+pub async fn explain(
+    guest: &Guest<'_>,
+    found: &v1::Sandbox,
+    argv: &[Vec<u8>],
+    ended: Result<Ended>,
+    frontend: &dyn Frontend,
+) -> Result<Ended> {
+    let hint = |code| {
+        if !host::is_local(found) {
+            missing_dependencies(&guest.missing_dependencies())
+        } else if code == NOT_FOUND {
+            missing_program(found, argv.first()?)
+        } else {
+            None
+        }
+    };
+    match ended {
+        Ok(Ended::Exited(mut status)) if may_have_read_changed_file(found, &status) => {
+            // The node's notice names the file, but may not have arrived.
+            if let Some(notice) = guest.changed_reason(found).await {
+                status.reason = notice;
+            }
+            Ok(Ended::Exited(status))
+        }
+        Ok(ended @ Ended::Exited(_)) => {
+            let Exit(code) = ended.exit();
+            match (1..=NOT_FOUND).contains(&code).then(|| hint(code)).flatten() {
+                Some(hint) => frontend.reporter().note(hint),
+                None => report_changed_programs(found, frontend),
+            }
+            Ok(ended)
+        }
+        Err(error) => {
+            let code = error::wanted_code(&error)
+                .filter(|code| [CANNOT_EXECUTE, NOT_FOUND].contains(code));
+            match code.and_then(|code| Some((code, hint(code)?))) {
+                Some((code, hint)) => Err(Failure::new(error.to_string()).code(code).hint(hint)),
+                None => Err(error),
+            }
+        }
+        other => other,
+    }
+}
+
+/// Returns whether the guest's explanation of an exit can be that a file of the local image has changed.
+/// A lack of memory takes precedence, and ends a command with SIGKILL.
+fn may_have_read_changed_file(found: &v1::Sandbox, status: &v1::ExitStatus) -> bool {
+    let is_killed = Ended::Exited(status.clone()).exit() == Exit::of_signal(libc::SIGKILL);
+    host::is_local(found) && !status.reason.is_empty() && !is_killed
+}
+
+fn missing_dependencies(paths: &[Vec<u8>]) -> Option<String> {
+    let line = |path: &Vec<u8>| {
+        let mut line = String::from("`up: /");
+        for character in human::printable(&String::from_utf8_lossy(path)).chars() {
+            line.extend(r"\*?[]{}".contains(character).then_some('\\'));
+            line.push(character);
+        }
+        // Yarn's `.pnp.cjs` and `.pnp.loader.mjs` are the only dependencies that are files.
+        let is_file = path.ends_with(b"js");
+        line + if is_file { "`" } else { "/`" }
+    };
+    let lines: Vec<String> = paths.iter().take(NAMED_MAX).map(line).collect();
+    (!lines.is_empty()).then(|| {
+        format!(
+            "this folder's git-ignored dependencies are not in the sandbox; if the command needs \
+             them, install them there, or upload yours by adding {} to .towignore",
+            lines.join(" and ")
+        )
+    })
+}
+
+fn missing_program(found: &v1::Sandbox, command: &[u8]) -> Option<String> {
+    let command = Path::new(OsStr::from_bytes(command));
+    let on_path = || search_path().map(|dir| dir.join(command)).find(|path| path.is_file());
+    let program = match command.components().count() {
+        1 => on_path(),
+        _ => Some(command.to_owned()).filter(|path| path.is_absolute() && path.is_file()),
+    };
+    let folder = found.spec.as_ref().and_then(|spec| spec.folder.as_ref());
+    let is_synced = |path: &Path| {
+        folder.is_some_and(|folder| path.starts_with(OsStr::from_bytes(&folder.path)))
+    };
+    match program {
+        Some(program) if is_synced(&program) => None,
+        Some(program) if !host::is_served(&program, user::home().as_deref()) => Some(format!(
+            "`{}` is not part of the local image; link it from ~/.local/bin, then `tow run --new`",
+            human::printable(&program.to_string_lossy())
+        )),
+        Some(program) if changed_ms(&program) > found.created_ms => Some(changed(&program, found)),
+        // A shell or a script may have looked for another program.
+        _ => Some(changed(&changed_program(found.created_ms)?, found)),
+    }
+}
+
+/// Tells an interactive user once that programs have changed since the sandbox got its image.
+fn report_changed_programs(found: &v1::Sandbox, frontend: &dyn Frontend) {
+    if !frontend.reporter().shows_hints() || !host::is_local(found) {
+        return;
+    }
+    let Ok(state) = state::directory(&found.id) else { return };
+    let marker = state.join(REPORTED);
+    if let Some(program) = changed_program(found.created_ms.max(changed_ms(&marker))) {
+        frontend.reporter().hint(changed(&program, found));
+        // Without the marker, the hint is only repeated.
+        let _ = write_private(&marker, b"");
+    }
+}
+
+fn changed(program: &Path, found: &v1::Sandbox) -> String {
+    format!(
+        "`{}` was installed or changed after sandbox {} was created; `tow run --new` creates one \
+         with your current programs",
+        human::printable(&program.to_string_lossy()),
+        sandbox::name(found)
+    )
+}
+
+/// Returns a program of the local image on the `PATH` that has changed since a time.
+fn changed_program(since_ms: u64) -> Option<PathBuf> {
+    let home = user::home();
+    let dirs = search_path().filter(|dir| host::is_served(dir, home.as_deref()));
+    let entries = dirs.filter(|dir| changed_ms(dir) > since_ms).flat_map(fs::read_dir).flatten();
+    entries.flatten().map(|entry| entry.path()).find(|path| changed_ms(path) > since_ms)
+}
+
+fn search_path() -> impl Iterator<Item = PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&path).collect::<Vec<_>>().into_iter()
+}
+
+/// Returns the time at which a path last changed; 0 if it does not exist.
+fn changed_ms(path: &Path) -> u64 {
+    let ms =
+        path.symlink_metadata().map(|meta| meta.ctime() * 1000 + meta.ctime_nsec() / 1_000_000);
+    ms.ok().and_then(|ms| u64::try_from(ms).ok()).unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_hint_names_lines_that_match_the_paths() {
+        assert_eq!(missing_dependencies(&[]), None);
+        let paths = ["a[1]/node_modules", ".pnp.cjs"].map(|path| path.as_bytes().to_vec());
+        let hint = missing_dependencies(&paths).unwrap();
+        assert!(hint.contains(r"`up: /a\[1\]/node_modules/` and `up: /.pnp.cjs` to"), "{hint}");
+    }
+}

@@ -1,0 +1,80 @@
+//! Explains a command that was killed because the cluster stopped its sandbox: a drain, a timeout or a
+//! preemption. The guest only knows the signal; the reason is in the sandbox's record.
+
+use std::time::Duration;
+
+use rustix::process::Signal;
+use towline_proto::v1::{self, Desired, Phase};
+use towline_sdk::human;
+
+use crate::command::outcome::Ended;
+use crate::frontend::Frontend;
+use crate::guest::Guest;
+use crate::sandbox;
+
+/// Deadline for reading the record. The command has ended, so its caller is waiting.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Prints why the sandbox was stopped, if that ended the command. Other exits cost no call.
+pub async fn report(guest: &Guest<'_>, ended: &Ended, frontend: &dyn Frontend) {
+    let Ended::Exited(status) = ended else { return };
+    let signals = [Signal::TERM, Signal::KILL, Signal::HUP];
+    let killed = signals.iter().any(|signal| i32::from(ended.exit().0) == 128 + signal.as_raw());
+    if !killed || !status.reason.is_empty() {
+        return;
+    }
+    let lookup = tokio::time::timeout(LOOKUP_TIMEOUT, Box::pin(guest.record())).await;
+    let Ok(Ok(Some(record))) = lookup else { return };
+    if let Some(reason) = stop_reason(&record) {
+        let name = sandbox::name(&record);
+        let reason = human::printable(reason);
+        frontend
+            .reporter()
+            .warning(format!("the command ended because sandbox {name} was stopped: {reason}"));
+    }
+}
+
+/// Returns the reason why the cluster is currently stopping or rescheduling the sandbox.
+fn stop_reason(record: &v1::Sandbox) -> Option<&str> {
+    let observed = record.observed.as_ref()?;
+    let reason = match (record.desired(), observed.phase()) {
+        // Stopped, or already starting on another node.
+        (Desired::Stopped, _)
+        | (Desired::Running, Phase::Placed | Phase::Preparing | Phase::Booting) => {
+            &record.desired_reason
+        }
+        // Still on the node that is being vacated.
+        (Desired::Running, Phase::Stopping) => &observed.reason,
+        (Desired::Running, Phase::Running) if observed.generation < record.generation => {
+            &observed.reason
+        }
+        _ => return None,
+    };
+    Some(reason.as_str()).filter(|reason| !reason.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_current_stop_or_move_is_a_reason() {
+        let reason = |desired: Desired, phase: Phase, generation| {
+            let phase = phase.into();
+            let reason = "leaving".to_owned();
+            let record = v1::Sandbox {
+                desired: desired.into(),
+                desired_reason: "drained".into(),
+                generation: 2,
+                observed: Some(v1::Observed { phase, reason, generation, ..Default::default() }),
+                ..Default::default()
+            };
+            stop_reason(&record).map(str::to_owned)
+        };
+        assert_eq!(reason(Desired::Stopped, Phase::Running, 1).unwrap(), "drained");
+        assert_eq!(reason(Desired::Running, Phase::Running, 1).unwrap(), "leaving");
+        assert_eq!(reason(Desired::Running, Phase::Stopping, 2).unwrap(), "leaving");
+        assert_eq!(reason(Desired::Running, Phase::Booting, 2).unwrap(), "drained");
+        assert_eq!(reason(Desired::Running, Phase::Running, 2), None, "it moved earlier");
+    }
+}

@@ -1,0 +1,121 @@
+//! The `${…}` variables of devcontainer.json. Pure. Unknown ones are left for the shell.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use serde_json::Value;
+
+/// Maximum length of a string after its variables are replaced: Linux's limit for one argument.
+const STRING_MAX: usize = 128 << 10;
+
+/// A string that exceeds [`STRING_MAX`], or that no process could receive.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("a value contains a NUL character or is longer than {} KiB", STRING_MAX >> 10)]
+pub(super) struct BadValue;
+
+/// The variables that are known before the sandbox exists.
+pub(super) struct Variables {
+    /// The project folder, which has the same path in the sandbox.
+    folder: String,
+    /// The local variables that the user allowed.
+    pub(super) local: BTreeMap<String, Option<String>>,
+    /// The other local variables that were asked for.
+    pub(super) withheld: BTreeSet<String>,
+}
+
+impl Variables {
+    pub(super) fn new(folder: &Path, local: BTreeMap<String, Option<String>>) -> Self {
+        Self { folder: folder.to_string_lossy().into_owned(), local, withheld: BTreeSet::new() }
+    }
+
+    /// Replaces the variables in every string of a value.
+    pub(super) fn apply(&mut self, value: &mut Value) -> Result<(), BadValue> {
+        match value {
+            Value::String(text) => *text = replace(text, |variable| self.lookup(variable))?,
+            Value::Array(all) => all.iter_mut().try_for_each(|item| self.apply(item))?,
+            Value::Object(all) => all.values_mut().try_for_each(|item| self.apply(item))?,
+            Value::Null | Value::Bool(_) | Value::Number(_) => {}
+        }
+        Ok(())
+    }
+
+    fn lookup(&mut self, variable: &str) -> Option<String> {
+        match variable {
+            "localWorkspaceFolder" | "containerWorkspaceFolder" => Some(self.folder.clone()),
+            "localWorkspaceFolderBasename" | "containerWorkspaceFolderBasename" => {
+                self.folder.rsplit('/').next().map(str::to_owned)
+            }
+            "devcontainerId" => {
+                Some(blake3::hash(self.folder.as_bytes()).to_hex()[..32].to_owned())
+            }
+            _ => {
+                let rest =
+                    variable.strip_prefix("localEnv:").or_else(|| variable.strip_prefix("env:"))?;
+                let (name, default) = rest.split_once(':').unwrap_or((rest, ""));
+                if !self.local.contains_key(name) {
+                    self.withheld.insert(name.to_owned());
+                }
+                Some(self.local.get(name).cloned().flatten().unwrap_or_else(|| default.to_owned()))
+            }
+        }
+    }
+}
+
+/// Replaces `${containerEnv:NAME}` and `${containerEnv:NAME:DEFAULT}`. The variables in `environ`
+/// are separated by NUL.
+pub(super) fn with_container_env(text: &str, environ: &str) -> Result<String, BadValue> {
+    replace(text, |variable| {
+        let rest = variable.strip_prefix("containerEnv:")?;
+        let (name, default) = rest.split_once(':').unwrap_or((rest, ""));
+        let value =
+            environ.split('\0').find_map(|variable| variable.strip_prefix(name)?.strip_prefix('='));
+        Some(value.unwrap_or(default).to_owned())
+    })
+}
+
+fn replace(text: &str, mut lookup: impl FnMut(&str) -> Option<String>) -> Result<String, BadValue> {
+    let mut parts = text.split("${");
+    let mut replaced = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        match part.split_once('}').and_then(|(variable, rest)| Some((lookup(variable)?, rest))) {
+            Some((value, rest)) => replaced.extend([value.as_str(), rest]),
+            None => replaced.extend(["${", part]),
+        }
+        if replaced.len() > STRING_MAX {
+            return Err(BadValue);
+        }
+    }
+    if replaced.len() > STRING_MAX || replaced.contains('\0') {
+        Err(BadValue)
+    } else {
+        Ok(replaced)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_allowed_local_variables_are_read() {
+        let local = [("A".to_owned(), Some("a".to_owned())), ("B".to_owned(), None)];
+        let mut variables = Variables::new(Path::new("/work/app"), local.into());
+        let mut value = Value::from(
+            "${localWorkspaceFolder} ${containerWorkspaceFolderBasename} ${localEnv:A} \
+             ${localEnv:B:b:c} [${localEnv:PATH}${env:HOME}] ${HOME} ${containerEnv:X} ${",
+        );
+        variables.apply(&mut value).unwrap();
+        assert_eq!(value, "/work/app app a b:c [] ${HOME} ${containerEnv:X} ${");
+        assert_eq!(Vec::from_iter(variables.withheld), ["HOME", "PATH"]);
+    }
+
+    #[test]
+    fn container_variables_are_bounded() {
+        let text = "${containerEnv:PATH}:${containerEnv:P:/x}";
+        assert_eq!(with_container_env(text, "PATHS=1\0PATH=/bin\0").unwrap(), "/bin:/x");
+        assert_eq!(
+            with_container_env(text, &format!("P={}", "x".repeat(STRING_MAX))),
+            Err(BadValue)
+        );
+    }
+}

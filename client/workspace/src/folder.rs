@@ -1,0 +1,340 @@
+//! Finds the project folder and reads its `towline.toml`.
+//!
+//! A folder is identified by its canonical path, device and inode. `/`, the home directory and its
+//! ancestors are never project folders. File sync is in `sync.rs`.
+
+mod scalars;
+
+use std::collections::BTreeMap;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+use towline_proto::v1;
+use towline_sdk::{small_file, suggest};
+
+use crate::error::{Failure, Result};
+pub use crate::recipe::BuildConfig;
+use crate::service::plan::ServiceConfig;
+
+/// Name of the folder's configuration file.
+pub const FILE: &str = "towline.toml";
+
+/// Maximum length of a string in the file, because errors repeat these strings. Values under
+/// `[env]` are exempt.
+const VALUE_MAX: usize = 1024;
+
+/// A project folder.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ProjectFolder {
+    /// The canonical path.
+    pub path: PathBuf,
+    /// The device number.
+    pub device: u64,
+    /// The inode number.
+    pub inode: u64,
+}
+
+/// The contents of `towline.toml`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct FolderConfig {
+    /// An imported image, or `local`.
+    pub image: Option<String>,
+    /// The Dockerfile that produces the image instead.
+    pub build: Option<BuildConfig>,
+    /// Name of the policy of new sandboxes.
+    pub policy: Option<String>,
+    /// Size of new sandboxes.
+    #[serde(default)]
+    pub shape: ShapeConfig,
+    /// GPUs of new sandboxes, as for `--gpus`.
+    pub gpus: Option<String>,
+    /// Time without use of its GPUs after which the sandbox is stopped, as for `--gpu-idle`.
+    pub gpu_idle: Option<String>,
+    /// Time after each start at which the sandbox is stopped, as for `--timeout`.
+    pub timeout: Option<String>,
+    /// Action if the sandbox's node is lost, as for `--on-node-loss`.
+    pub on_node_loss: Option<String>,
+    /// Node pool for new sandboxes.
+    pub pool: Option<String>,
+    /// Node labels that new sandboxes require, as for `--node-label`.
+    #[serde(default)]
+    pub node_labels: Vec<String>,
+    /// Preemption priority, as for `--priority`.
+    pub priority: Option<String>,
+    /// Whether new sandboxes start a container engine, as for `--docker`.
+    pub docker: Option<bool>,
+    /// Environment of every command.
+    #[serde(default)]
+    pub env: BTreeMap<String, String>,
+    /// Ports to publish, as for `-p`.
+    #[serde(default)]
+    pub ports: Vec<String>,
+    /// Further folders to sync, as for `--volume`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<String>,
+    /// Whether a sandbox with the local image gets the folder's dependency directories.
+    pub dependencies: Option<bool>,
+    /// Services of the folder's sandboxes, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub services: BTreeMap<String, ServiceConfig>,
+}
+
+impl FolderConfig {
+    /// Returns `[env]` as `NAME=value`.
+    pub fn variables(&self) -> Vec<Vec<u8>> {
+        self.env.iter().map(|(name, value)| format!("{name}={value}").into_bytes()).collect()
+    }
+
+    /// Returns the first key with a string over [`VALUE_MAX`].
+    fn too_long(&self) -> Option<&'static str> {
+        let Self {
+            image,
+            build: _,
+            policy,
+            shape: ShapeConfig { cpus: _, memory, disk },
+            gpus,
+            gpu_idle,
+            timeout,
+            on_node_loss,
+            pool,
+            node_labels,
+            priority,
+            docker: _,
+            env,
+            ports,
+            volumes,
+            dependencies: _,
+            services,
+        } = self;
+        let names: Vec<String> = env.keys().cloned().collect();
+        let of_services = services.iter().flat_map(|(name, service)| {
+            [&service.kind, &service.image, &service.memory, &service.disk]
+                .into_iter()
+                .flatten()
+                .chain([name])
+        });
+        let of_services: Vec<String> = of_services.cloned().collect();
+        let strings = [
+            ("services", of_services.as_slice()),
+            ("image", image.as_slice()),
+            ("policy", policy.as_slice()),
+            ("shape.memory", memory.as_slice()),
+            ("shape.disk", disk.as_slice()),
+            ("gpus", gpus.as_slice()),
+            ("gpu_idle", gpu_idle.as_slice()),
+            ("timeout", timeout.as_slice()),
+            ("on_node_loss", on_node_loss.as_slice()),
+            ("pool", pool.as_slice()),
+            ("node_labels", node_labels.as_slice()),
+            ("priority", priority.as_slice()),
+            ("a name under [env]", names.as_slice()),
+            ("ports", ports.as_slice()),
+            ("volumes", volumes.as_slice()),
+        ];
+        let found = strings.iter().find(|(_, all)| all.iter().any(|text| text.len() > VALUE_MAX));
+        found.map(|(key, _)| *key)
+    }
+}
+
+/// The `[shape]` table: the size of new sandboxes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ShapeConfig {
+    /// Virtual CPUs.
+    pub cpus: Option<u32>,
+    /// Memory size, as for `--memory`.
+    pub memory: Option<String>,
+    /// Disk size, as for `--disk`.
+    pub disk: Option<String>,
+}
+
+impl ProjectFolder {
+    /// Returns the project folder for a command that runs in `cwd`.
+    pub fn find(cwd: &Path, home: Option<&Path>) -> Result<Self> {
+        let cwd = fs::canonicalize(cwd).map_err(|error| {
+            Failure::new(format!("cannot resolve the working directory `{}`", cwd.display()))
+                .because(error)
+        })?;
+        let path = find_root(&cwd);
+        let home = home.and_then(|home| fs::canonicalize(home).ok());
+        reject_too_broad(&path, home.as_deref())?;
+        Self::at(&path)
+    }
+
+    /// Returns the project folder of the working directory, if it has a valid one.
+    pub fn current() -> Option<Self> {
+        Self::find(&std::env::current_dir().ok()?, crate::user::home().as_deref()).ok()
+    }
+
+    fn at(path: &Path) -> Result<Self> {
+        let meta = fs::metadata(path).map_err(|error| {
+            Failure::new(format!("cannot access the folder `{}`", path.display())).because(error)
+        })?;
+        Ok(Self { path: path.to_owned(), device: meta.dev(), inode: meta.ino() })
+    }
+
+    /// Returns a sandbox's folder if it still exists on this machine with the same identity.
+    pub fn of_sandbox(spec: &v1::SandboxSpec) -> Option<Self> {
+        let folder = spec.folder.as_ref()?;
+        let path = Path::new(std::ffi::OsStr::from_bytes(&folder.path));
+        let local = Self::at(path).ok()?;
+        (local.to_proto() == *folder).then_some(local)
+    }
+
+    /// Converts the folder to its wire representation.
+    pub fn to_proto(&self) -> v1::Folder {
+        v1::Folder {
+            path: self.path.as_os_str().as_bytes().to_vec(),
+            device: self.device,
+            inode: self.inode,
+        }
+    }
+
+    /// Returns the path of the folder's git repository if it is outside the folder, as for a linked
+    /// worktree or a submodule.
+    pub fn repository_elsewhere(&self) -> Option<PathBuf> {
+        let text = small_file::read_config(&self.path.join(".git")).ok()?;
+        let gitdir = text.strip_prefix("gitdir:")?.trim();
+        let repository = fs::canonicalize(self.path.join(gitdir)).ok()?;
+        (!repository.starts_with(&self.path)).then_some(repository)
+    }
+
+    /// Returns a shell command that changes to a folder containing `repository`: the enclosing
+    /// checkout if there is one, otherwise a new clone.
+    pub fn to_have_git(&self, repository: &Path) -> String {
+        let dot_git = repository.ancestors().find(|above| above.ends_with(".git"));
+        let main = dot_git.and_then(Path::parent).filter(|main| self.path.starts_with(main));
+        let local = self.path.display();
+        match main {
+            Some(main) => format!("cd '{}'", main.display()),
+            None => format!("git clone '{local}' '{local}.clone' && cd '{local}.clone'"),
+        }
+    }
+
+    /// Reads the folder's `towline.toml`. A missing file yields the defaults.
+    pub fn config(&self) -> Result<FolderConfig> {
+        let path = self.path.join(FILE);
+        let text = match small_file::read_config(&path) {
+            Ok(text) => text,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Ok(FolderConfig::default());
+            }
+            Err(error) => {
+                let text = format!("could not read `{}`", path.display());
+                return Err(Failure::new(text).because(error));
+            }
+        };
+        let invalid = |why: String| Failure::usage(format!("`{}`: {why}", path.display()));
+        let config = scalars::parse(&text).map_err(|error| {
+            let failure = invalid(suggest::explain_toml(&error));
+            match scalars::paste_advice(&text, &error) {
+                Some(advice) => failure.hint(advice),
+                None => failure,
+            }
+        })?;
+        match config.too_long() {
+            Some(key) => Err(invalid(format!("{key}: longer than {VALUE_MAX} bytes"))),
+            None => Ok(config),
+        }
+    }
+}
+
+/// Returns the nearest ancestor with a `towline.toml`, else with `.git`, else `cwd` itself.
+fn find_root(cwd: &Path) -> PathBuf {
+    let with = |name: &str| {
+        cwd.ancestors().find(|dir| dir.join(name).symlink_metadata().is_ok()).map(Path::to_owned)
+    };
+    with(FILE).or_else(|| with(".git")).unwrap_or_else(|| cwd.to_owned())
+}
+
+fn reject_too_broad(path: &Path, home: Option<&Path>) -> Result<(), Failure> {
+    let what = match home {
+        _ if path == Path::new("/") => "the root directory",
+        Some(home) if path == home => "your home directory",
+        Some(home) if home.starts_with(path) => "above your home directory",
+        _ => return Ok(()),
+    };
+    let text = format!("`{}` is {what}: too broad to be a project folder", path.display());
+    Err(Failure::usage(text).hint(
+        "change to a project folder, or use `--no-sync` to run without one (`-w DIR` sets the working directory)",
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn towline_toml_wins_over_git_wins_over_cwd() {
+        let root = tempfile::tempdir().unwrap();
+        let root = root.path().canonicalize().unwrap();
+        let deep = root.join("a/b/c");
+        fs::create_dir_all(&deep).unwrap();
+        assert_eq!(ProjectFolder::find(&deep, None).unwrap().path, deep);
+        fs::create_dir(root.join("a/b/.git")).unwrap();
+        assert_eq!(ProjectFolder::find(&deep, None).unwrap().path, root.join("a/b"));
+        fs::write(root.join("a").join(FILE), "").unwrap();
+        assert_eq!(ProjectFolder::find(&deep, None).unwrap().path, root.join("a"));
+    }
+
+    #[test]
+    fn the_repository_of_a_worktree_is_elsewhere() {
+        let root = tempfile::tempdir().unwrap();
+        let folder = ProjectFolder::find(root.path(), None).unwrap();
+        assert_eq!(folder.repository_elsewhere(), None);
+        let repository = tempfile::tempdir().unwrap().keep().canonicalize().unwrap();
+        fs::write(root.path().join(".git"), format!("gitdir: {}\n", repository.display())).unwrap();
+        assert_eq!(folder.repository_elsewhere(), Some(repository.clone()));
+        let above = folder.path.parent().unwrap();
+        let inside = folder.to_have_git(&above.join(".git/worktrees/w"));
+        assert_eq!(inside, format!("cd '{}'", above.display()));
+        assert!(folder.to_have_git(&repository).starts_with("git clone '"));
+        fs::remove_dir(repository).unwrap();
+        fs::create_dir(root.path().join("real")).unwrap();
+        fs::write(root.path().join(".git"), "gitdir: real\n").unwrap();
+        assert_eq!(folder.repository_elsewhere(), None);
+    }
+
+    #[test]
+    fn root_home_and_its_ancestors_are_refused_also_through_a_link() {
+        let root = tempfile::tempdir().unwrap();
+        let home = root.path().join("home/me");
+        fs::create_dir_all(home.join("project")).unwrap();
+        let link = root.path().join("link");
+        std::os::unix::fs::symlink(&home, &link).unwrap();
+        for wide in [Path::new("/"), &home, &link, &root.path().join("home")] {
+            let error = ProjectFolder::find(wide, Some(&home)).unwrap_err();
+            assert!(error.to_string().contains("too broad"), "{error}");
+            assert_eq!(crate::error::wanted_code(&error), Some(2));
+        }
+        assert!(ProjectFolder::find(&home.join("project"), Some(&home)).is_ok());
+    }
+
+    #[test]
+    fn unknown_keys_get_a_suggestion() {
+        let root = tempfile::tempdir().unwrap();
+        let folder = ProjectFolder::find(root.path(), None).unwrap();
+        fs::write(root.path().join(FILE), "[shape]\nmemroy = '1g'\n").unwrap();
+        let error = folder.config().unwrap_err().to_string();
+        assert!(error.contains("did you mean `memory`"), "{error}");
+        fs::write(root.path().join(FILE), "image = 'a'\nshape.cpus = 2\nenv.A = 'b'\n").unwrap();
+        let config = folder.config().unwrap();
+        assert_eq!((config.image.as_deref(), config.shape.cpus), (Some("a"), Some(2)));
+    }
+
+    #[test]
+    fn a_replaced_folder_does_not_match_the_sandbox() {
+        let root = tempfile::tempdir().unwrap();
+        let path = root.path().join("p");
+        fs::create_dir(&path).unwrap();
+        let folder = ProjectFolder::find(&path, None).unwrap();
+        let mut spec = v1::SandboxSpec { folder: Some(folder.to_proto()), ..Default::default() };
+        assert_eq!(ProjectFolder::of_sandbox(&spec), Some(folder));
+        spec.folder.as_mut().unwrap().inode += 1;
+        assert_eq!(ProjectFolder::of_sandbox(&spec), None);
+    }
+}

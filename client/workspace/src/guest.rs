@@ -1,0 +1,291 @@
+//! Opens streams to one sandbox through the daemon, and diagnoses their failures.
+//!
+//! The daemon handles tickets and links. This module queries the control plane only after a
+//! failure, so a successful exec makes no RPC.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::OnceCell;
+use towline_daemon::client::{DaemonClient, OpenError};
+use towline_daemon::runtime_dir::RuntimeDir;
+use towline_proto::ids::SandboxId;
+use towline_proto::v1::stream_open::Kind;
+use towline_proto::v1::{self, Desired, Phase};
+use towline_sdk::transport::{OpenedStream, Transport, TransportError};
+use towline_sdk::{human, ids};
+
+use crate::cluster::{self, Cluster, Start};
+use crate::error::{Failure, Result};
+use crate::frontend::{Frontend, Reporter};
+use crate::sandbox;
+
+/// Timeout for fetching a sandbox's record.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(3);
+/// The shorter timeout after a stream broke, because the query delays reconnection.
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Number and interval of polls for a state change that the node has just reported.
+const REPORT_POLLS: u32 = 10;
+const REPORT_POLL_INTERVAL: Duration = Duration::from_millis(150);
+
+/// Timeout for the optional query for a status reason after a command failed.
+const REASON_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A handle for opening streams to one sandbox.
+#[derive(Debug)]
+pub struct Guest<'a> {
+    frontend: &'a dyn Frontend,
+    daemon: DaemonClient,
+    sandbox: v1::OpenSandboxStream,
+    /// The id that the name resolved to for the first stream. Later streams need no lookup, and
+    /// never reach another sandbox that has since taken the name.
+    found: OnceCell<SandboxId>,
+    cluster: OnceCell<Cluster>,
+    /// The dependency directories that the sandbox lacked at the latest barrier.
+    missing_dependencies: Mutex<Vec<Vec<u8>>>,
+}
+
+impl<'a> Guest<'a> {
+    /// Creates a handle from a name or id. Starts the embedded cluster if it should be running.
+    pub async fn named(frontend: &'a dyn Frontend, text: &str) -> Result<Self> {
+        use v1::get_sandbox_request::Which;
+        let sandbox = match towline_sdk::sandboxes::selector(text).which {
+            Some(Which::Id(sandbox_id)) => {
+                v1::OpenSandboxStream { sandbox_id, ..Default::default() }
+            }
+            _ => v1::OpenSandboxStream { sandbox_name: text.to_owned(), ..Default::default() },
+        };
+        let context = cluster::ensure(frontend, Start::UnlessDown).await?;
+        Self::new(frontend, &context, sandbox)
+    }
+
+    /// Creates a handle from a sandbox's record.
+    pub fn of(frontend: &'a dyn Frontend, cluster: Cluster, found: &v1::Sandbox) -> Result<Self> {
+        let sandbox_id = found.id.clone();
+        let sandbox_name = sandbox::name(found);
+        let sandbox = v1::OpenSandboxStream { sandbox_id, sandbox_name, ..Default::default() };
+        let guest = Self::new(frontend, cluster.context(), sandbox)?;
+        Ok(Self { cluster: OnceCell::new_with(Some(cluster)), ..guest })
+    }
+
+    /// Creates a handle for the image store of any node instead of a sandbox.
+    pub fn image_store(frontend: &'a dyn Frontend, context: &str) -> Result<Self> {
+        Self::new(frontend, context, v1::OpenSandboxStream::default())
+    }
+
+    /// Creates a handle for the image store of a specific node.
+    pub fn image_store_of(
+        frontend: &'a dyn Frontend,
+        context: &str,
+        node_id: Vec<u8>,
+    ) -> Result<Self> {
+        Self::new(frontend, context, v1::OpenSandboxStream { node_id, ..Default::default() })
+    }
+
+    fn new(
+        frontend: &'a dyn Frontend,
+        context: &str,
+        sandbox: v1::OpenSandboxStream,
+    ) -> Result<Self> {
+        let daemon = DaemonClient::new(RuntimeDir::discover()?, context).map_err(Failure::other)?;
+        Ok(Self {
+            frontend,
+            daemon,
+            sandbox,
+            found: OnceCell::new(),
+            cluster: OnceCell::new(),
+            missing_dependencies: Mutex::default(),
+        })
+    }
+
+    pub(crate) fn set_missing_dependencies(&self, paths: &[Vec<u8>]) {
+        *self.missing_dependencies.lock() = paths.to_vec();
+    }
+
+    /// Returns the dependency directories that the sandbox lacked at the latest barrier.
+    pub(crate) fn missing_dependencies(&self) -> Vec<Vec<u8>> {
+        self.missing_dependencies.lock().clone()
+    }
+
+    /// Returns the client of the daemon that carries the streams.
+    pub fn daemon(&self) -> &DaemonClient {
+        &self.daemon
+    }
+
+    /// Returns the sandbox's name, or its id if it was selected by id.
+    pub fn name(&self) -> String {
+        if self.sandbox.sandbox_name.is_empty() {
+            ids::id_text::<SandboxId>(&self.sandbox.sandbox_id)
+        } else {
+            human::printable(&self.sandbox.sandbox_name)
+        }
+    }
+
+    /// Opens a stream of any kind.
+    pub async fn open(&self, kind: Kind) -> Result<OpenedStream, OpenError> {
+        let opened = open(&self.daemon, &self.which(), kind).await?;
+        if let Some(id) = opened.sandbox_id {
+            let _ = self.found.set(id);
+        }
+        Ok(opened)
+    }
+
+    fn which(&self) -> v1::OpenSandboxStream {
+        let mut which = self.sandbox.clone();
+        if let Some(id) = self.found.get() {
+            which.sandbox_id = id.to_vec();
+        }
+        which
+    }
+
+    /// Returns an owned handle to the same sandbox, for use in another task.
+    pub fn opener(&self) -> Opener {
+        Opener { daemon: self.daemon.clone(), sandbox: self.which() }
+    }
+
+    /// Opens a stream to a node's image store with a ticket that was issued for this operation.
+    pub async fn open_images(
+        &self,
+        node_id: Vec<u8>,
+        ticket: Vec<u8>,
+        kind: Kind,
+    ) -> Result<OpenedStream, OpenError> {
+        let open = Some(v1::StreamOpen { ticket, kind: Some(kind), ..Default::default() });
+        let request = v1::OpenSandboxStream { node_id, open, ..Default::default() };
+        self.daemon.open(request).await
+    }
+
+    async fn cluster(&self) -> Result<&Cluster> {
+        self.cluster.get_or_try_init(|| Cluster::open(self.frontend, Start::UnlessDown)).await
+    }
+
+    /// Fetches the sandbox's record from the control plane, with a timeout.
+    pub async fn record(&self) -> Result<Option<v1::Sandbox>> {
+        self.record_within(RECORD_TIMEOUT).await
+    }
+
+    async fn record_within(&self, timeout: Duration) -> Result<Option<v1::Sandbox>> {
+        // Restart the embedded cluster's supervisor if it was killed; nothing else would.
+        cluster::ensure(self.frontend, Start::UnlessDown).await?;
+        let cluster = self.cluster().await?;
+        let fetch = async {
+            let which = self.which();
+            if !which.sandbox_id.is_empty() {
+                Ok(cluster.sandbox_by_id(&which.sandbox_id).await?)
+            } else {
+                sandbox::find(cluster, &which.sandbox_name).await.map(Some)
+            }
+        };
+        tokio::time::timeout(timeout, fetch).await?
+    }
+
+    /// Explains why a sandbox is not running. Prefers the reason in its record, and falls back to
+    /// the node's error, since the node learns of the change first.
+    pub async fn not_running(&self, refused: TransportError) -> Failure {
+        let mut name = self.name();
+        for _ in 0..REPORT_POLLS {
+            match self.record().await {
+                Ok(Some(found)) => match why_gone(&found) {
+                    Some(error) => return error,
+                    None => name = sandbox::name(&found),
+                },
+                Ok(None) => return Failure::new("the sandbox was removed"),
+                Err(_) => break,
+            }
+            tokio::time::sleep(REPORT_POLL_INTERVAL).await;
+        }
+        Failure::new(human::printable(&refused.message))
+            .hint(format!("`tow inspect {name}` shows its state, `tow start {name}` starts it"))
+    }
+
+    /// Returns the reason why no command can be running in the sandbox any more, if there is one.
+    pub async fn why_gone(&self) -> Option<Failure> {
+        match self.record_within(VERDICT_TIMEOUT).await {
+            Ok(Some(found)) => why_gone(&found),
+            Ok(None) => Some(Failure::new("the sandbox was removed")),
+            Err(error) if cluster::was_taken_down(self.frontend) => Some(error),
+            Err(error) => {
+                tracing::debug!(%error, "could not fetch the sandbox's record");
+                None
+            }
+        }
+    }
+
+    /// Returns the receiver of messages about the sandbox.
+    pub fn reporter(&self) -> &dyn Reporter {
+        self.frontend.reporter()
+    }
+
+    /// Returns the running sandbox's status reason if it has changed since `before`. Requires an
+    /// existing connection to the control plane and a prompt response.
+    pub async fn changed_reason(&self, before: &v1::Sandbox) -> Option<String> {
+        let fetch = self.cluster.get()?.sandbox_by_id(&before.id);
+        let now = tokio::time::timeout(REASON_TIMEOUT, fetch).await.ok()?.ok()??;
+        let reason = sandbox::reason(&now);
+        let is_unchanged = reason.is_empty() || reason == sandbox::reason(before);
+        (!is_unchanged && sandbox::phase(&now) == Phase::Running).then_some(reason)
+    }
+}
+
+/// Opens streams to one sandbox.
+#[derive(Debug, Clone)]
+pub struct Opener {
+    daemon: DaemonClient,
+    sandbox: v1::OpenSandboxStream,
+}
+
+impl Opener {
+    /// Opens a stream of any kind.
+    pub async fn open(&self, kind: Kind) -> Result<OpenedStream, OpenError> {
+        open(&self.daemon, &self.sandbox, kind).await
+    }
+}
+
+async fn open(
+    daemon: &DaemonClient,
+    sandbox: &v1::OpenSandboxStream,
+    kind: Kind,
+) -> Result<OpenedStream, OpenError> {
+    let open = Some(v1::StreamOpen { kind: Some(kind), ..Default::default() });
+    daemon.open(v1::OpenSandboxStream { open, ..sandbox.clone() }).await
+}
+
+impl Transport for Guest<'_> {
+    async fn open_stream(&self, kind: Kind) -> towline_sdk::Result<OpenedStream> {
+        Ok(self.open(kind).await?)
+    }
+}
+
+fn why_gone(found: &v1::Sandbox) -> Option<Failure> {
+    let name = sandbox::name(found);
+    let reason = found.observed.as_ref().map_or("", |observed| &observed.reason);
+    let because = match reason {
+        "" | "stopped" => String::new(),
+        reason => format!(": {}", human::printable(reason)),
+    };
+    let again = || format!("`tow start {name}` starts it again; its disk is kept");
+    match sandbox::phase(found) {
+        _ if found.desired() == Desired::Deleted => {
+            Some(Failure::new(format!("sandbox {name} was removed")))
+        }
+        Phase::Paused => {
+            let text = format!("sandbox {name} is paused{because}");
+            let hint = format!("`tow resume {name}` resumes it");
+            Some(Failure::new(text).hint(hint))
+        }
+        Phase::Stopped => {
+            let text = format!("sandbox {name} is stopped{because}");
+            Some(Failure::new(text).hint(again()))
+        }
+        Phase::Failed => {
+            let text = format!("sandbox {name} failed{because}");
+            Some(Failure::new(text).hint(again()))
+        }
+        Phase::Lost => Some(
+            Failure::new(format!("sandbox {name} is lost with its node{because}"))
+                .hint(format!("`tow rm {name}` removes its record")),
+        ),
+        _ => None,
+    }
+}

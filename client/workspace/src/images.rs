@@ -1,0 +1,58 @@
+//! Operations on images: their names in the control plane, and transfers from and to nodes.
+
+pub mod attest;
+pub mod export;
+pub mod names;
+pub mod nodes;
+pub mod pull;
+pub mod push;
+pub mod second_copy;
+
+use oci_spec::distribution::Reference;
+use towline_proto::v1;
+use towline_sdk::human;
+
+use crate::error::{Failure, Result};
+
+/// Formats the progress of a transfer.
+pub fn describe(doing: &str, name: &str, step: &v1::ImageImportProgress) -> String {
+    let name = human::printable(name);
+    let stage = human::printable(&step.stage);
+    match (step.done, step.total) {
+        (0, 0) => format!("{doing} {name}: {stage}"),
+        (done, 0) => format!("{doing} {name}: {stage} {}", human::bytes(done)),
+        (done, total) => {
+            format!("{doing} {name}: {stage} {} of {}", human::bytes(done), human::bytes(total))
+        }
+    }
+}
+
+/// Fails unless `name` is a valid image reference that is not reserved.
+pub fn check_name(name: &str) -> Result<()> {
+    let is_taken = name == crate::spec::LOCAL || name.starts_with("sha256:");
+    if is_taken || name.parse::<Reference>().is_err() {
+        let text = format!("invalid image name `{name}`");
+        return Err(Failure::usage(text).hint("use a name such as debian:12 or team/web:2"));
+    }
+    Ok(())
+}
+
+/// Shortens a digest for display.
+pub fn short(digest: &str) -> String {
+    digest.chars().take("sha256:".len() + 12).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::check_name;
+
+    #[test]
+    fn image_names_must_be_valid_references() {
+        for good in ["debian:12", "debian", "team/web:2", "127.0.0.1:5000/a/b:C_1", "ghcr.io/a/b"] {
+            check_name(good).unwrap();
+        }
+        for bad in ["", "local", "sha256:1", "Bad Ref", "Debian:12", "a:b:c", "a//b", "a:", "-a"] {
+            assert!(check_name(bad).is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! Finds a node that can do some work on an image.
+
+use towline_proto::v1;
+use towline_sdk::{ErrorKind, human};
+
+use crate::cluster::Cluster;
+use crate::error::{Failure, Result};
+use crate::frontend::Frontend;
+use crate::guest::Guest;
+
+/// Runs `work` on the first ready node that has the image.
+pub async fn on_node_with_image<T>(
+    cluster: &Cluster,
+    frontend: &dyn Frontend,
+    work: impl AsyncFn(&Guest<'_>) -> Result<T>,
+) -> Result<T> {
+    let mut nodes = cluster.list_nodes().await?;
+    nodes.retain(|node| node.state() == v1::NodeState::Ready);
+    let mut missing = None;
+    for node in nodes {
+        let guest = Guest::image_store_of(frontend, cluster.context(), node.id)?;
+        match work(&guest).await {
+            Err(error) if is_missing_on_node(&error) => missing = Some(error),
+            done => return done,
+        }
+    }
+    Err(missing.unwrap_or_else(|| {
+        Failure::new("no node is ready").hint("`tow node ls` shows their state")
+    }))
+}
+
+/// Runs `work` on the first ready node that has the scanner, trying those in `preferred` first.
+pub async fn on_scanning_node<T>(
+    cluster: &Cluster,
+    preferred: &[Vec<u8>],
+    frontend: &dyn Frontend,
+    work: impl AsyncFn(&Guest<'_>) -> Result<T>,
+) -> Result<T> {
+    let mut nodes = cluster.list_nodes().await?;
+    nodes.retain(|node| node.state() == v1::NodeState::Ready);
+    nodes.sort_by_key(|node| !preferred.contains(&node.id));
+    let unsupported = ErrorKind::Stream(v1::StreamErrorCode::Unsupported);
+    let mut first = None;
+    for node in nodes {
+        let done = work(&Guest::image_store_of(frontend, cluster.context(), node.id)?).await;
+        let error = match done {
+            Ok(done) => return Ok(done),
+            Err(error) => error,
+        };
+        if error.sdk_kind() != Some(unsupported) {
+            return Err(error);
+        }
+        let name = human::printable(&node.name);
+        first.get_or_insert(
+            error.context(format!("no node can scan; the first tried was `{name}`")),
+        );
+    }
+    Err(first.unwrap_or_else(|| {
+        Failure::new("no node is ready").hint("`tow node ls` shows their state")
+    }))
+}
+
+/// Returns whether a node lacks the image.
+pub(super) fn is_missing_on_node(error: &Failure) -> bool {
+    error.sdk_kind() == Some(ErrorKind::Stream(v1::StreamErrorCode::NotFound))
+}

@@ -1,0 +1,62 @@
+//! A project folder and its sandboxes: the rules that `tow` and the MCP server share.
+//!
+//! Start with [`workspace`], which finds or creates a folder's sandbox, and [`session`], which runs
+//! a command in it. This crate parses no command line and prints nothing. It reports through the
+//! traits in [`frontend`], and returns typed results or a [`Failure`](error::Failure).
+
+#![warn(missing_docs, clippy::match_bool)]
+
+// The program that uses this crate, and its connections.
+pub mod cluster;
+pub mod error;
+pub mod frontend;
+pub mod guest;
+pub mod hints;
+pub mod signal;
+
+// A folder and its settings.
+pub mod applied_config;
+pub mod consent;
+pub mod devcontainer;
+pub mod environment;
+pub mod folder;
+pub mod input;
+pub mod parse;
+pub mod preferences;
+pub mod spec;
+pub mod user;
+
+// Its sandboxes.
+pub mod access;
+pub mod agent;
+pub mod docker;
+pub mod lock;
+pub mod queue;
+pub mod sandbox;
+pub mod select;
+pub mod service;
+pub mod state;
+pub mod workspace;
+
+// Commands in a sandbox.
+pub mod blocked;
+pub mod command;
+pub mod events;
+pub mod forward;
+pub mod ports;
+pub mod session;
+pub mod sync;
+
+// Private copies of the folder, and the work in them.
+pub mod fork;
+pub mod prune;
+pub mod removal;
+pub mod review;
+pub mod run_set;
+
+// Images.
+pub mod build;
+pub mod images;
+pub mod local_image;
+pub mod recipe;
+pub mod registry_login;

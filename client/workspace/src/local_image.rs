@@ -1,0 +1,134 @@
+//! Exports this machine's system as the image of sandboxes on other machines. A manifest of its
+//! files is written when a sandbox is created, and the daemon then serves the files.
+//!
+//! The user must opt in with `--image local` at creation. That consent is recorded locally, so no
+//! response from a cluster can trigger an export. A node on this machine reads the files directly.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt as _;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use towline_daemon::client::DaemonClient;
+use towline_daemon::runtime_dir::RuntimeDir;
+use towline_images::local;
+use towline_proto::v1;
+use towline_proto::v1::image_ref::Source;
+use towline_sdk::config::{self, EMBEDDED};
+use towline_sdk::env_vars;
+use towline_sdk::session::RpcClient;
+
+use crate::cluster::Cluster;
+use crate::error::{Context as _, Failure, Result};
+use crate::frontend::Reporter;
+use crate::{state, user};
+
+pub use towline_daemon::MANIFEST;
+
+/// The marker in a sandbox's state directory that records the user's consent to the export.
+const CONSENT_MARKER: &str = "local.allowed";
+
+/// Whether the spec of a new sandbox opts in to exporting this system.
+pub fn is_exported(spec: &v1::SandboxSpec) -> bool {
+    let image = spec.image.as_ref().and_then(|image| image.source.as_ref());
+    matches!(image, Some(Source::Local(image)) if image.lent)
+}
+
+/// Records the user's consent for newly created sandboxes, if `spec` opts in.
+pub fn allow(cluster: &Cluster, spec: &v1::SandboxSpec, created: &[v1::Sandbox]) -> Result<()> {
+    if cluster.context() == EMBEDDED || !is_exported(spec) {
+        return Ok(());
+    }
+    for sandbox in created {
+        let folder = state::directory(&sandbox.id)?;
+        config::ensure_private_dir(&folder)
+            .and_then(|()| fs::write(folder.join(CONSENT_MARKER), b""))
+            .with_context(|| format!("could not write to `{}`", folder.display()))?;
+    }
+    Ok(())
+}
+
+/// Makes the daemon export this system to each of the sandboxes that uses it as its image.
+pub async fn export(
+    cluster: &Cluster,
+    sandboxes: &[v1::Sandbox],
+    reporter: &dyn Reporter,
+) -> Result<()> {
+    // The embedded cluster's node is on this machine.
+    if cluster.context() == EMBEDDED {
+        return Ok(());
+    }
+    let mut written = None;
+    for sandbox in sandboxes {
+        let image = sandbox.spec.as_ref().and_then(|spec| spec.image.as_ref());
+        if !matches!(image.and_then(|image| image.source.as_ref()), Some(Source::Local(_))) {
+            continue;
+        }
+        let manifest = manifest_of(&sandbox.id)?;
+        if !manifest.exists() {
+            let Some(from) = prepare_manifest(cluster, sandbox, &mut written, reporter).await?
+            else {
+                continue;
+            };
+            persist(&from, &manifest)
+                .with_context(|| format!("could not write `{}`", manifest.display()))?;
+        }
+        let sandbox_id = sandbox.id.clone();
+        let manifest = manifest.into_os_string().into_vec();
+        let daemon = DaemonClient::new(RuntimeDir::discover()?, cluster.context())
+            .map_err(Failure::other)?;
+        daemon.lend(v1::LendSystem { sandbox_id, manifest }).await?;
+    }
+    Ok(())
+}
+
+fn manifest_of(sandbox_id: &[u8]) -> Result<PathBuf> {
+    Ok(state::directory(sandbox_id)?.join(MANIFEST))
+}
+
+/// Returns the manifest for a sandbox that has none yet, or `None` if this system is not exported
+/// to it. Sandboxes that are created together share one manifest, cached in `written`.
+async fn prepare_manifest(
+    cluster: &Cluster,
+    sandbox: &v1::Sandbox,
+    written: &mut Option<PathBuf>,
+    reporter: &dyn Reporter,
+) -> Result<Option<PathBuf>> {
+    if let Some(origin) = &sandbox.forked_from {
+        return Ok(Some(manifest_of(&origin.sandbox_id)?).filter(|source| source.exists()));
+    }
+    // A sandbox that already has an image uses another machine's system, or runs on this machine.
+    let observed = sandbox.observed.as_ref();
+    let has_one = observed.is_some_and(|observed| !observed.image_digest.is_empty());
+    if has_one || !state::directory(&sandbox.id)?.join(CONSENT_MARKER).exists() {
+        return Ok(None);
+    }
+    if written.is_none() {
+        let call =
+            |mut client: RpcClient| async move { client.list_nodes(v1::ListNodesRequest {}).await };
+        let nodes = cluster.call(call).await?.nodes;
+        if nodes.iter().any(|node| node.embedded && node.id == sandbox.node_id) {
+            return Ok(None);
+        }
+        let _progress = reporter.progress("scanning this machine's system");
+        let home = PathBuf::from(OsString::from_vec(user::current()?.home));
+        let cache = env_vars::cache_dir()?;
+        let build = move || local::build(&cache, Path::new("/"), &home, &mut |_| {});
+        let built = tokio::task::spawn_blocking(build).await?;
+        *written = Some(built.context("could not scan this machine's system")?.path);
+    }
+    Ok(written.clone())
+}
+
+/// Links or copies a manifest out of the cache, from which it is eventually evicted.
+fn persist(from: &Path, to: &Path) -> io::Result<()> {
+    if let Some(folder) = to.parent() {
+        config::ensure_private_dir(folder)?;
+    }
+    match fs::hard_link(from, to) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        // The cache is on another file system.
+        Err(_) => config::write_private(to, &fs::read(from)?),
+        Ok(()) => Ok(()),
+    }
+}

@@ -1,0 +1,139 @@
+//! Parsers for sizes, durations, times, line counts and signals.
+
+use std::time::Duration;
+
+use jiff::tz::TimeZone;
+use jiff::{Timestamp, civil};
+
+/// The smallest number that is read as a Unix time (1973). A smaller one lacks its unit.
+const UNIX_TIME_MIN: u64 = 100_000_000;
+
+/// An invalid value. Each message follows the value's text.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(super) enum ValueError {
+    #[error("is not a size: use for example 512m or 1.5g")]
+    Size,
+    #[error("is ambiguous: use a point for decimals and no thousands separator, as in 1.5g")]
+    Comma,
+    #[error("is too large")]
+    TooLarge,
+    #[error("is ambiguous: write `m` for minutes or `months` for months")]
+    Months,
+    #[error("is not a duration: use for example 30m, 2h, 1d or never")]
+    Duration,
+    #[error("is not a time: use for example 10m, 2h, 2026-01-31 or 2026-01-31T09:00:00Z")]
+    Time,
+    #[error("is neither a number of lines nor `all`")]
+    Lines,
+    #[error("is neither a number of GPUs, such as 8 or 0.5, nor `none`")]
+    Gpus,
+    #[error("is not a signal: use a name such as HUP or SIGTERM, or a number from 1 to 64")]
+    Signal,
+}
+
+/// An invalid value with its text.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("`{0}` {1}")]
+pub struct Invalid(String, ValueError);
+
+impl ValueError {
+    pub(super) fn of(self, text: &str) -> Invalid {
+        Invalid(towline_sdk::human::excerpt(text), self)
+    }
+}
+
+/// Parses a decimal number with an optional binary unit, and returns bytes, rounded up.
+pub(super) fn bytes(text: &str) -> Result<u64, ValueError> {
+    let lower = text.trim().to_ascii_lowercase();
+    let unit = lower.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.' || c == ',');
+    let number = &lower[..lower.len() - unit.len()];
+    let shift = match unit.trim_start() {
+        "" | "b" => 0,
+        "k" | "kb" | "ki" | "kib" => 10,
+        "m" | "mb" | "mi" | "mib" => 20,
+        "g" | "gb" | "gi" | "gib" => 30,
+        "t" | "tb" | "ti" | "tib" => 40,
+        _ => return Err(ValueError::Size),
+    };
+    if number.contains(',') {
+        return Err(ValueError::Comma);
+    }
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+    let digits: u128 = format!("{whole}{fraction}").parse().map_err(|_| ValueError::Size)?;
+    let divisor = u32::try_from(fraction.len()).ok().and_then(|len| 10_u128.checked_pow(len));
+    let scaled = digits.checked_mul(1 << shift).ok_or(ValueError::TooLarge)?;
+    let bytes = scaled.div_ceil(divisor.ok_or(ValueError::Size)?);
+    u64::try_from(bytes).map_err(|_| ValueError::TooLarge)
+}
+
+/// Parses a duration such as `90s` or `1d12h`. `M` could mean minutes or months.
+pub(super) fn duration(text: &str) -> Result<Duration, ValueError> {
+    let duration = humantime::parse_duration(&text.to_ascii_lowercase());
+    let duration = duration.map_err(|_| ValueError::Duration)?;
+    let is_ambiguous = text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M");
+    if is_ambiguous { Err(ValueError::Months) } else { Ok(duration) }
+}
+
+/// Parses a time in the past and returns Unix milliseconds.
+pub fn since_ms(text: &str) -> Result<u64, Invalid> {
+    since(text.trim(), Timestamp::now(), TimeZone::system()).map_err(|error| error.of(text))
+}
+
+fn since(text: &str, now: Timestamp, zone: TimeZone) -> Result<u64, ValueError> {
+    let unix_ms = |time: Timestamp| u64::try_from(time.as_millisecond()).unwrap_or(0);
+    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    if let Ok(seconds) = text.parse::<f64>() {
+        let time = Duration::try_from_secs_f64(seconds).map_err(|_| ValueError::Time)?;
+        let is_time = time.is_zero() || time.as_secs() >= UNIX_TIME_MIN;
+        return is_time.then(|| millis(time)).ok_or(ValueError::Time);
+    }
+    match duration(text.strip_suffix(" ago").unwrap_or(text)) {
+        Ok(age) => return Ok(unix_ms(now).saturating_sub(millis(age))),
+        Err(ValueError::Months) => return Err(ValueError::Months),
+        Err(_) => {}
+    }
+    let local = || Some(text.parse::<civil::DateTime>().ok()?.to_zoned(zone).ok()?.timestamp());
+    text.parse().ok().or_else(local).map(unix_ms).ok_or(ValueError::Time)
+}
+
+/// Parses a number of lines. `all` is `usize::MAX`.
+pub fn line_count(text: &str) -> Result<usize, Invalid> {
+    if text == "all" {
+        Ok(usize::MAX)
+    } else {
+        text.parse().map_err(|_| ValueError::Lines.of(text))
+    }
+}
+
+/// Parses a signal: `HUP`, `SIGHUP`, `hup`, `1` or `RTMIN+3`.
+pub fn signal(text: &str) -> Result<i32, Invalid> {
+    towline_proto::signal::parse(text).ok_or_else(|| ValueError::Signal.of(text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_are_relative_local_or_absolute() {
+        let now: Timestamp = "2026-01-31T08:10:00Z".parse().unwrap();
+        let since = |text| since(text, now, TimeZone::posix("CET-1").unwrap());
+        let same = [
+            "10m",
+            "10 minutes ago",
+            "2026-01-31T08:00:00Z",
+            "2026-01-31T03:00:00.000-05:00",
+            "2026-01-31 09:00",
+            "1769846400",
+        ];
+        for text in same {
+            assert_eq!(since(text), Ok(1_769_846_400_000), "{text}");
+        }
+        assert_eq!(since("2026-01-31"), Ok(1_769_846_400_000 - 9 * 3_600_000));
+        assert_eq!(since("999years"), Ok(0));
+        assert_eq!(since("10M"), Err(ValueError::Months));
+        for text in ["", "10", "-5", "nan", "20260131", "01/02/2026", "soon"] {
+            assert_eq!(since(text), Err(ValueError::Time), "{text}");
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! Creates sandboxes once a node has room for them, and shows why they wait.
+
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use towline_proto::v1;
+use towline_sdk::{ErrorKind, Progress as _, Reason, human};
+
+use crate::cluster::Cluster;
+use crate::error::{Failure, Result};
+use crate::frontend::{Frontend, Progress, Reporter};
+use crate::images::pull;
+use crate::{local_image, sandbox, state};
+
+/// Interval between checks for a node that can pull an image.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The time for which a creation waits for room. The default does not wait.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Wait(Duration);
+
+impl Wait {
+    /// Waits for at most `timeout`.
+    pub fn new(timeout: Duration) -> Self {
+        Self(timeout)
+    }
+
+    /// Returns the time to wait.
+    pub(crate) fn timeout(self) -> Duration {
+        self.0
+    }
+
+    /// Pulls the spec's image if it is missing. If that has to wait for a node, [`Self::create`]
+    /// does it instead.
+    pub(crate) async fn pull(
+        self,
+        cluster: &Cluster,
+        spec: &v1::SandboxSpec,
+        frontend: &dyn Frontend,
+    ) -> Result<()> {
+        if self.timeout().is_zero() || has_node(cluster).await? {
+            pull::ensure(cluster, spec, frontend).await?;
+        }
+        Ok(())
+    }
+
+    /// Creates one sandbox.
+    pub(crate) async fn create(
+        self,
+        cluster: &Cluster,
+        spec: v1::SandboxSpec,
+        frontend: &dyn Frontend,
+    ) -> Result<v1::Sandbox> {
+        if self.timeout().is_zero() {
+            return sandbox::create(cluster, spec, frontend.reporter()).await;
+        }
+        let mut created = Box::pin(self.queue(cluster, &spec, 1, frontend)).await?;
+        created.pop().ok_or_else(|| Failure::new("the control plane returned no sandbox"))
+    }
+
+    /// Creates `count` sandboxes atomically.
+    pub(crate) async fn create_gang(
+        self,
+        cluster: &Cluster,
+        spec: v1::SandboxSpec,
+        count: u32,
+        frontend: &dyn Frontend,
+    ) -> Result<Vec<v1::Sandbox>> {
+        if self.timeout().is_zero() {
+            sandbox::create_gang(cluster, spec, count).await
+        } else {
+            Box::pin(self.queue(cluster, &spec, count, frontend)).await
+        }
+    }
+
+    async fn queue(
+        self,
+        cluster: &Cluster,
+        spec: &v1::SandboxSpec,
+        count: u32,
+        frontend: &dyn Frontend,
+    ) -> Result<Vec<v1::Sandbox>> {
+        let began = Instant::now();
+        let left = || self.timeout().saturating_sub(began.elapsed());
+        let mut status = Status::new(frontend.reporter());
+        let mut may_pull = pull::may_need(spec);
+        crate::sync::file_rules::check_image(cluster, spec).await?;
+        loop {
+            let created = match count {
+                1 => cluster
+                    .create_sandbox_waiting(spec.clone(), left(), &status)
+                    .await
+                    .map(|one| vec![one]),
+                _ => cluster.create_gang_waiting(spec, count, left(), &status).await,
+            };
+            let error = match created {
+                Ok(created) => {
+                    local_image::allow(cluster, spec, &created)?;
+                    created.iter().try_for_each(state::mark_if_private)?;
+                    return Ok(created);
+                }
+                Err(error) => error,
+            };
+            match error.kind() {
+                ErrorKind::Refused(Reason::NotFound) if may_pull && has_node(cluster).await? => {
+                    drop(status);
+                    pull::ensure(cluster, spec, frontend).await?;
+                    status = Status::new(frontend.reporter());
+                    may_pull = false;
+                }
+                ErrorKind::Refused(Reason::NotFound) if may_pull => {
+                    let reason = "the image has to be pulled, and no node is ready";
+                    if left().is_zero() {
+                        return Err(self.timed_out(reason));
+                    }
+                    status.waiting(reason);
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+                ErrorKind::Refused(Reason::NoCapacity) => {
+                    return Err(self.timed_out(&error.to_string()));
+                }
+                _ => return Err(error.into()),
+            }
+        }
+    }
+
+    fn timed_out(self, reason: &str) -> Failure {
+        let waited = human::timeout(self.timeout().as_secs());
+        Failure::new(format!("gave up after waiting {waited}: {reason}"))
+            .hint("`tow pool ls` shows whether the pool is growing; `tow why` checks each node")
+    }
+}
+
+async fn has_node(cluster: &Cluster) -> Result<bool> {
+    let nodes = cluster.list_nodes().await?;
+    Ok(nodes.iter().any(|node| node.state() == v1::NodeState::Ready && !node.released))
+}
+
+/// Shows the reason for waiting: in the progress line or, where that is hidden, as one line for
+/// each new reason.
+struct Status<'a> {
+    reporter: &'a dyn Reporter,
+    line: Progress,
+    last: Mutex<String>,
+}
+
+impl<'a> Status<'a> {
+    fn new(reporter: &'a dyn Reporter) -> Self {
+        Self { reporter, line: reporter.progress("scheduling"), last: Mutex::default() }
+    }
+}
+
+impl towline_sdk::Progress for Status<'_> {
+    fn waiting(&self, reason: &str) {
+        let mut last = self.last.lock();
+        if *last == reason {
+            return;
+        }
+        reason.clone_into(&mut last);
+        let text = format!("waiting for a node: {reason}");
+        if self.line.is_shown() {
+            self.line.set(text);
+        } else if !self.reporter.is_quiet() {
+            self.reporter.note(text);
+        }
+    }
+}

@@ -1,0 +1,302 @@
+//! Changes the base of a Dockerfile's stage, and finds the requirements that the new base lacks.
+//!
+//! Nothing is run, so a program that an earlier instruction may have installed counts as present.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use towline_filesync::Kind as FileKind;
+use towline_harden::check::is_package_manager;
+use towline_harden::needs::{Kind, Missing, MissingSet, System};
+use towline_images::rootfs::Content;
+use towline_sdk::small_file;
+
+use super::Inputs;
+use super::dockerfile::{self, Instruction};
+use super::patterns::Patterns;
+
+/// Maximum size of a copied program whose libraries are checked.
+const PROGRAM_MAX: u64 = 256 << 20;
+/// Words that a shell handles itself, and after which another command starts.
+const PREFIXES: &str = "if then else elif do while until exec time ! { (";
+/// Commands that a shell handles itself.
+const BUILTINS: &str = ". : [ alias break case cd command continue done echo esac eval exit export \
+    false fi for printf pwd read return set shift source test trap true type ulimit umask unset wait";
+
+/// A Dockerfile with a new base.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Migration {
+    /// The number of the changed `FROM` line.
+    pub line: usize,
+    /// The old base.
+    pub from: String,
+    /// The new text.
+    pub patched: String,
+    /// The instructions that run on the base, through all stages up to the target.
+    steps: Vec<Instruction>,
+}
+
+impl Migration {
+    /// Replaces the image at the root of the `target` stage, or of the last.
+    pub fn new(
+        text: &str,
+        args: &BTreeMap<String, String>,
+        target: Option<&str>,
+        onto: &str,
+    ) -> Result<Self, String> {
+        let all = dockerfile::instructions(text.trim_start_matches('\u{feff}'));
+        let globals = dockerfile::globals(&all, args);
+        let mut stages: Vec<_> = all.chunk_by(|_, next| next.verb != "FROM").collect();
+        stages.retain(|stage| stage[0].verb == "FROM");
+        let named = |stages: &[&[Instruction]], name: &str| {
+            let is_it = |stage: &&str| stage.eq_ignore_ascii_case(name);
+            stages.iter().rposition(|stage| stage[0].words().1.get(2).is_some_and(is_it))
+        };
+        let mut index = match target {
+            Some(name) => {
+                named(&stages, name).ok_or_else(|| format!("it has no stage `{name}`"))?
+            }
+            None => stages.len().checked_sub(1).ok_or("it has no FROM instruction")?,
+        };
+        let mut steps = Vec::new();
+        loop {
+            let from = &stages[index][0];
+            let rest = &stages[index][1..];
+            steps.splice(0..0, rest.iter().cloned());
+            let word = *from.words().1.first().ok_or("a FROM instruction has no image")?;
+            let image = super::variables::expand(word, &globals).unwrap_or_else(|| word.to_owned());
+            match named(&stages[..index], &image) {
+                Some(parent) => index = parent,
+                None => {
+                    let (line, patched) = replace(text, from, word, onto)
+                        .ok_or("the image of its FROM instruction spans several lines")?;
+                    return Ok(Self { line, from: image, patched, steps });
+                }
+            }
+        }
+    }
+
+    /// Returns the line of the first `RUN` that no `USER` precedes.
+    pub fn first_run_as_base_user(&self) -> Option<usize> {
+        let first = self.steps.iter().find(|step| step.verb == "RUN" || step.verb == "USER")?;
+        (first.verb == "RUN").then_some(first.line)
+    }
+
+    /// Returns the requirements that `new` lacks. The old base, if known, settles doubtful programs.
+    pub fn missing(
+        &self,
+        inputs: &Inputs,
+        new: &mut System<'_>,
+        old: Option<&System<'_>>,
+    ) -> towline_harden::Result<Vec<Missing>> {
+        let mut missing = MissingSet::default();
+        self.check_instructions(new, old, &mut missing);
+        let copies = self.steps.iter().filter(|step| matches!(&*step.verb, "COPY" | "ADD"));
+        let local = copies.filter(|step| step.flag("--from=").is_none());
+        let sources: Vec<_> = local.flat_map(|step| dockerfile::sources(&step.words().1)).collect();
+        let sources = Patterns::of_sources(&sources).unwrap_or_default();
+        for (path, entry) in &inputs.files {
+            let path = path.as_path();
+            // A script that is copied by name may be made executable later.
+            let may_run = entry.mode & 0o111 != 0 || sources.names(path);
+            if entry.kind != FileKind::File || !may_run || !sources.covers(path) {
+                continue;
+            }
+            let Ok(bytes) = small_file::read(&inputs.context.join(path), PROGRAM_MAX) else {
+                continue;
+            };
+            let content = Content::from(bytes);
+            let mut needs = new.libraries(&Path::new("/").join(path), &content);
+            needs.extend(new.interpreters(&content)?);
+            for need in needs.iter().filter(|need| need.found.is_none()) {
+                let is_certain = need.kind == Kind::Shell || !self.steps.iter().any(may_install);
+                let had =
+                    || old.is_some_and(|old| old.program(&need.name, need.kind).found.is_some());
+                if (is_certain || had()) && !mentions(&self.steps, &need.name) {
+                    missing.add(need.kind, &need.name, path.to_string_lossy().into_owned());
+                }
+            }
+        }
+        Ok(missing.into_list())
+    }
+
+    fn check_instructions(
+        &self,
+        new: &System<'_>,
+        old: Option<&System<'_>>,
+        missing: &mut MissingSet,
+    ) {
+        let mut shell = "/bin/sh".to_owned();
+        let has_entrypoint = self.steps.iter().any(|step| step.verb == "ENTRYPOINT");
+        for (index, step) in self.steps.iter().enumerate() {
+            let earlier = &self.steps[..index];
+            let place = || format!("line {} ({})", step.line, step.verb);
+            let arguments = step.words().1.join(" ");
+            let user = if step.verb == "USER" { Some(&*arguments) } else { step.flag("--chown=") };
+            if let Some(user) = user.filter(|user| !user.contains('$') && !new.has_user(user))
+                && !earlier.iter().any(|instruction| {
+                    instruction.verb != "USER" && creates_users(&instruction.rest)
+                })
+            {
+                missing.add(Kind::User, user, place());
+            }
+            let command = match &*step.verb {
+                "RUN" | "CMD" | "ENTRYPOINT" | "SHELL" => &*arguments,
+                "HEALTHCHECK" => arguments.strip_prefix("CMD").unwrap_or("[]").trim(),
+                _ => continue,
+            };
+            let programs = match serde_json::from_str::<Vec<String>>(command) {
+                Ok(_) if step.verb == "CMD" && has_entrypoint => continue,
+                Ok(argv) if step.verb == "SHELL" => {
+                    shell = argv.into_iter().next().unwrap_or(shell);
+                    continue;
+                }
+                Ok(argv) => argv.into_iter().take(1).collect(),
+                Err(_) => [vec![shell.clone()], programs(command)].concat(),
+            };
+            // A command runs after the last instruction, wherever it is written.
+            let earlier = if step.verb == "RUN" { earlier } else { &self.steps };
+            for need in programs.iter().map(|name| new.program(name, Kind::Program)) {
+                let is_copied = need.name.contains('/')
+                    && earlier
+                        .iter()
+                        .any(|instruction| instruction.verb == "COPY" || instruction.verb == "ADD");
+                let is_certain = need.kind == Kind::Shell
+                    || is_package_manager(&need.name)
+                    || !(is_copied || earlier.iter().any(may_install));
+                let had =
+                    || old.is_some_and(|old| old.program(&need.name, need.kind).found.is_some());
+                if need.found.is_none() && (is_certain || had()) && !mentions(earlier, &need.name) {
+                    missing.add(need.kind, &need.name, place());
+                }
+            }
+        }
+    }
+}
+
+/// Replaces `word` in the lines of an instruction. Returns the line's number and the new text.
+fn replace(
+    text: &str,
+    instruction: &Instruction,
+    word: &str,
+    new: &str,
+) -> Option<(usize, String)> {
+    let mut offset = 0;
+    for (number, line) in (1..=instruction.last_line).zip(text.split_inclusive('\n')) {
+        let is_whole = |at: &usize| {
+            let before = line[..*at].chars().next_back();
+            let after = line[at + word.len()..].chars().next();
+            before.is_none_or(char::is_whitespace)
+                && after.is_none_or(|c| c.is_whitespace() || c == '\\')
+        };
+        let is_inside = number >= instruction.line && !line.trim_start().starts_with('#');
+        if let Some(at) = line
+            .match_indices(word)
+            .map(|occurrence| occurrence.0)
+            .find(is_whole)
+            .filter(|_| is_inside)
+        {
+            return Some((
+                number,
+                [&text[..offset + at], new, &text[offset + at + word.len()..]].concat(),
+            ));
+        }
+        offset += line.len();
+    }
+    None
+}
+
+/// Returns whether an instruction can add programs to the search path.
+fn may_install(step: &Instruction) -> bool {
+    step.verb == "RUN"
+        || step.flag("--from=").is_some()
+        || step.verb == "ENV" && step.rest.contains("PATH")
+}
+
+fn creates_users(text: &str) -> bool {
+    ["useradd", "adduser", "/etc/passwd"].iter().any(|word| text.contains(word))
+}
+
+/// Returns whether an instruction installs or copies something with this program's name.
+fn mentions(steps: &[Instruction], program: &str) -> bool {
+    let name = |path: &'_ str| {
+        path.trim_matches(['"', ',', '[', ']', ';']).rsplit('/').next().map(str::to_owned)
+    };
+    let is_it = |word: &str| {
+        name(word) == name(program)
+            || word.strip_prefix("python3-") == Some(program.trim_end_matches('3'))
+    };
+    steps.iter().any(|step| {
+        let mut words = step.rest.split_whitespace();
+        match &*step.verb {
+            "COPY" | "ADD" => {
+                (step.flag("--from=").is_some() || step.rest.contains("bin")) && words.any(is_it)
+            }
+            "RUN" => {
+                words.any(|word| word == "install" || word == "add")
+                    && words.take_while(|word| *word != "&&").any(is_it)
+            }
+            _ => false,
+        }
+    })
+}
+
+/// Returns the programs that a shell command starts, as far as they are plain words.
+fn programs(command: &str) -> Vec<String> {
+    let is_in = |list: &str, word: &str| list.split_whitespace().any(|listed| listed == word);
+    let mut found = Vec::<String>::new();
+    let mut is_first = true;
+    for word in shlex::split(command).unwrap_or_default() {
+        let name = word.trim_end_matches(';');
+        if is_first && (is_in(PREFIXES, name) || name.contains('=')) && name == word {
+            continue;
+        }
+        let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "._/+-".contains(c));
+        if is_first
+            && is_plain
+            && !name.is_empty()
+            && !is_in(BUILTINS, name)
+            && !found.iter().any(|program| program == name)
+        {
+            found.push(name.to_owned());
+        }
+        is_first = matches!(&*word, "&&" | "||" | "|") || word.ends_with(';');
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use towline_images::ImageConfig;
+    use towline_images::rootfs::Files;
+
+    use super::*;
+
+    fn migrate(text: &str) -> Migration {
+        Migration::new(text, &BTreeMap::new(), None, "new:1").unwrap()
+    }
+
+    #[test]
+    fn only_the_root_of_the_last_stage_changes() {
+        let text = "\u{feff}ARG V=1\r\nFROM old:$V AS tools\r\nFROM --platform=x \\\r\n  old:$V as Run\r\n\
+                    RUN <<EOF\r\nfrom os import path\r\nEOF\r\nFROM run\r\n";
+        let migration = migrate(text);
+        assert_eq!((migration.line, &*migration.from), (4, "old:1"));
+        assert_eq!(migration.patched, text.replace("  old:$V", "  new:1"));
+        assert!(Migration::new("RUN true", &BTreeMap::new(), None, "new:1").is_err());
+    }
+
+    #[test]
+    fn an_empty_base_lacks_the_shell_the_package_manager_and_the_user() {
+        let text = "FROM old\nRUN set -e; A=1 apt-get install -y curl && echo 'a && b'\nRUN curl x\n\
+                    USER web\nENTRYPOINT [\"curl\"]\nCMD [\"bash\"]\n";
+        let files = Files::default();
+        let mut missing = MissingSet::default();
+        let system = System::new(&files, &ImageConfig::default()).unwrap();
+        migrate(text).check_instructions(&system, None, &mut missing);
+        let named: Vec<_> =
+            missing.into_list().into_iter().map(|need| (need.name, need.count)).collect();
+        assert_eq!(named, [("/bin/sh".into(), 2), ("apt-get".into(), 1), ("web".into(), 1)]);
+    }
+}

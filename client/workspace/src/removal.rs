@@ -1,0 +1,193 @@
+//! Removal as `tow` performs it: [`towline_sdk::removal`], plus the facts that only this machine has,
+//! warnings and hints.
+
+mod examine;
+
+use towline_proto::v1::{self, Desired};
+use towline_sdk::ErrorKind;
+use towline_sdk::removal::{ATTEMPTS_MAX, Decision, FolderKind, decide, describe};
+
+use crate::cluster::Cluster;
+use crate::error::{Failure, Result};
+use crate::frontend::Frontend;
+use crate::{review, sandbox, state};
+
+pub use towline_sdk::removal::{Facts, Intent, Loss};
+
+pub use examine::{examine, known};
+pub(crate) use examine::{of_barrier, of_changes, of_private_copy, of_repositories};
+
+/// The result of an attempt to remove a sandbox.
+#[derive(Debug)]
+pub enum Outcome {
+    /// The sandbox is gone. Holds the freed bytes, if they are known.
+    Removed(Option<u64>),
+    /// The sandbox stays, because it has work that exists nowhere else.
+    Kept(Refusal),
+    /// The sandbox has changed since it was examined, and stays.
+    Changed,
+}
+
+/// The reason for keeping a sandbox.
+#[derive(Debug)]
+pub struct Refusal {
+    name: String,
+    losses: Vec<Loss>,
+    /// `tow rm` would keep the sandbox too.
+    needs_force: bool,
+}
+
+impl Refusal {
+    /// Returns the reason why a removal would keep a sandbox, if it would.
+    pub fn of(facts: &Facts, intent: Intent) -> Option<Self> {
+        match decide(facts, intent) {
+            Decision::Remove(_) => None,
+            Decision::Keep(losses) => Some(Self::new(facts, losses)),
+        }
+    }
+
+    fn new(facts: &Facts, losses: Vec<Loss>) -> Self {
+        let needs_force = matches!(decide(facts, Intent::Requested), Decision::Keep(_));
+        Self { name: sandbox::name(&facts.sandbox), losses, needs_force }
+    }
+
+    /// Returns the error of a command that was to remove the sandbox.
+    pub fn failure(&self) -> Failure {
+        let text = format!("sandbox {} has {}", self.name, describe(&self.losses));
+        Failure::new(text).hint(self.advice())
+    }
+
+    /// Returns the warning of a command that continues without removing the sandbox.
+    pub fn warning(&self) -> String {
+        let losses = describe(&self.losses);
+        format!("sandbox {} was not removed: it has {losses}. {}", self.name, self.advice())
+    }
+
+    /// Returns the commands that save the work, and the one that discards it.
+    fn advice(&self) -> String {
+        let name = &self.name;
+        let mut steps: Vec<String> = Vec::new();
+        for step in self.losses.iter().filter_map(|loss| remedy(loss, name)) {
+            if !steps.contains(&step) {
+                steps.push(step);
+            }
+        }
+        let force = if self.needs_force { " --force" } else { "" };
+        steps.push(format!("`tow rm{force} {name}` removes the sandbox"));
+        steps.join(", ")
+    }
+}
+
+/// Returns the commands that prevent a loss.
+fn remedy(loss: &Loss, name: &str) -> Option<String> {
+    let sync = format!("tow sync --sandbox {name}");
+    Some(match loss {
+        Loss::Held(_) => format!("`{sync}` lists held files, `{sync} accept PATH` accepts one"),
+        Loss::Conflicts => format!(
+            "`{sync}` lists conflicts, `{sync} resolve PATH --keep theirs` (or mine) resolves one"
+        ),
+        Loss::Unsynced | Loss::Volumes => format!("`{sync}` syncs its changes"),
+        Loss::SyncPaused => format!("`{sync} resume` syncs its changes"),
+        Loss::RunningCommand => format!("`tow attach {name}` attaches to it"),
+        Loss::LeftProject => "an operator can start it so that you can sync it".to_owned(),
+        Loss::Unapplied(_) => review::advice(name),
+        Loss::Oversized(_) | Loss::Uncommitted(_) | Loss::Commits(_) | Loss::Unknown(_) => {
+            format!("`tow shell {name}` opens a shell in it, `tow cp {name}:PATH .` copies files")
+        }
+        _ => return None,
+    })
+}
+
+/// Removes the examined generation of a sandbox if the facts allow it, warns about what is lost with
+/// it, and waits until it is gone.
+pub async fn remove_examined(
+    cluster: &Cluster,
+    facts: &Facts,
+    intent: Intent,
+    frontend: &dyn Frontend,
+) -> Result<Outcome> {
+    let removal = match decide(facts, intent) {
+        Decision::Remove(removal) => removal,
+        Decision::Keep(losses) => return Ok(Outcome::Kept(Refusal::new(facts, losses))),
+    };
+    let deleting = match Box::pin(cluster.request_removal(&removal)).await {
+        Err(error) if error.kind() == ErrorKind::SandboxChanged => return Ok(Outcome::Changed),
+        deleting => deleting?,
+    };
+    warn(facts, frontend);
+    let freed = Box::pin(sandbox::wait_gone(cluster, &deleting, frontend.reporter())).await?;
+    state::forget(&deleting.id)?;
+    Ok(Outcome::Removed(freed))
+}
+
+/// Like [`remove_examined`], but examines the sandbox again if it has changed.
+pub async fn remove(
+    cluster: &Cluster,
+    mut facts: Facts,
+    intent: Intent,
+    frontend: &dyn Frontend,
+) -> Result<Outcome> {
+    for _ in 1..ATTEMPTS_MAX {
+        match remove_examined(cluster, &facts, intent, frontend).await? {
+            Outcome::Changed => {}
+            outcome => return Ok(outcome),
+        }
+        let Some(current) = cluster.sandbox_by_id(&facts.sandbox.id).await? else {
+            return Ok(Outcome::Removed(None));
+        };
+        facts = examine(cluster, current, frontend).await?;
+    }
+    remove_examined(cluster, &facts, intent, frontend).await
+}
+
+/// Removes a sandbox without examining it.
+pub async fn discard(
+    cluster: &Cluster,
+    found: &v1::Sandbox,
+    frontend: &dyn Frontend,
+) -> Result<()> {
+    remove_examined(cluster, &Facts::of(found.clone()), Intent::Forced, frontend).await.map(drop)
+}
+
+/// Tells the user what is lost with a sandbox.
+pub fn warn(facts: &Facts, frontend: &dyn Frontend) {
+    if facts.losses.is_empty() {
+        return;
+    }
+    let kind = if facts.folder == FolderKind::Fork { "the fork" } else { "sandbox" };
+    let name = sandbox::name(&facts.sandbox);
+    // A long list is cut short, which must not hide a service.
+    let (services, work): (Vec<Loss>, Vec<Loss>) =
+        facts.losses.iter().cloned().partition(|loss| matches!(loss, Loss::ServiceData(_)));
+    for losses in services.chunks(1).chain([&work[..]]).filter(|losses| !losses.is_empty()) {
+        frontend.reporter().warning(format!("{kind} {name} is removed with {}", describe(losses)));
+    }
+}
+
+/// Returns the message for [`Outcome::Changed`].
+pub fn changed(name: &str) -> String {
+    format!("sandbox {name} was not removed: it was started or changed in the meantime")
+}
+
+/// Removes a sandbox, or stops it if that might lose changes to its folder. Returns false if it is kept
+/// because it could not be examined.
+pub async fn dispose(cluster: &Cluster, id: &str, frontend: &dyn Frontend) -> Result<bool> {
+    let found = cluster.find_sandbox(id).await?;
+    let Some(found) = found.filter(|found| found.desired() != Desired::Deleted) else {
+        return Ok(true);
+    };
+    let name = sandbox::name(&found);
+    let facts = Box::pin(examine(cluster, found, frontend)).await?;
+    let is_unknown = facts.losses.iter().any(|loss| matches!(loss, Loss::Unknown(_)));
+    let message = match Box::pin(remove(cluster, facts, Intent::Automatic, frontend)).await? {
+        Outcome::Removed(_) => return Ok(true),
+        Outcome::Kept(refusal) => refusal.warning(),
+        Outcome::Changed => changed(&name),
+    };
+    let current = cluster.find_sandbox(id).await?;
+    if let Some(running) = current.filter(|current| current.desired() == Desired::Running) {
+        cluster.set_desired(&running, Desired::Stopped).await?;
+    }
+    frontend.reporter().note(message);
+    Ok(!is_unknown)
+}

@@ -1,0 +1,202 @@
+//! Finds out what removing a sandbox would lose. Whatever cannot be found out is [`Loss::Unknown`].
+
+use std::time::Duration;
+
+use towline_proto::v1::{self, Phase};
+use towline_sdk::removal::{Facts, FolderKind, Loss, working_trees};
+use towline_sdk::{human, processes};
+use towline_sync::Target;
+use towline_sync::review::{Changes, Review};
+
+use crate::cluster::Cluster;
+use crate::error::{Context as _, Failure, Result};
+use crate::folder::ProjectFolder;
+use crate::frontend::Frontend;
+use crate::guest::Guest;
+use crate::review::{self, Interrupted};
+use crate::sync::{self, fork};
+use crate::{sandbox, state};
+
+/// Timeout for a running sandbox's first response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for the final sync. A guest could otherwise send keepalives forever.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+/// Timeout for listing the git repositories of the folder or of one volume.
+const REPOSITORIES_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Returns the facts that take no request to the sandbox, and the folder if it remains to be examined.
+pub fn known(found: v1::Sandbox) -> (Facts, Option<ProjectFolder>) {
+    let mut facts = Facts::of(found);
+    let found = &*facts.sandbox;
+    if facts.folder == FolderKind::Synced && state::is_fork(found) {
+        facts.folder = FolderKind::Fork;
+    }
+    if !facts.has_folder_to_examine() || state::awaits_upload(found) {
+        return (facts, None);
+    }
+    let is_synced = facts.folder == FolderKind::Synced;
+    let state = state::directory(&found.id).ok().filter(|state| state.exists());
+    let cause = match (found.spec.as_ref().and_then(ProjectFolder::of_sandbox), state) {
+        (None, _) => "its folder was moved or deleted, or is on another machine",
+        (_, None) if is_synced => "another user or machine syncs its folder",
+        (_, Some(state)) if is_synced && !sync::has_synced(&state) => return (facts, None),
+        _ if sandbox::phase(found) == Phase::Unknown => "its node does not answer",
+        (folder, _) => return (facts, folder),
+    };
+    facts.losses.push(Loss::Unknown(cause.to_owned()));
+    (facts, None)
+}
+
+/// Examines a sandbox. One that syncs gets a final sync. A stopped one is started for that, and stopped
+/// again. Fails only if a signal interrupts it.
+pub async fn examine(
+    cluster: &Cluster,
+    found: v1::Sandbox,
+    frontend: &dyn Frontend,
+) -> Result<Facts> {
+    let (mut facts, folder) = known(found);
+    let Some(folder) = folder else { return Ok(facts) };
+    let is_synced = facts.folder == FolderKind::Synced;
+    let read = async |running: &v1::Sandbox| {
+        let guest = Guest::of(frontend, cluster.clone(), running)?;
+        let response = tokio::time::timeout(RESPONSE_TIMEOUT, processes::commands(&guest));
+        Box::pin(response).await.context("it does not answer")??;
+        if is_synced {
+            Box::pin(of_synced_folder(&guest, running, &folder, frontend)).await
+        } else {
+            Box::pin(of_private_copy(cluster, running, frontend)).await
+        }
+    };
+    let losses = async {
+        if !is_synced {
+            // Without a base, starting the sandbox would be of no use.
+            Box::pin(review::check_base(cluster, &facts.sandbox)).await?;
+        }
+        Box::pin(review::while_running(cluster, &mut facts.sandbox, frontend, read)).await
+    };
+    match losses.await {
+        Ok(losses) => facts.losses.extend(losses),
+        Err(error) if error.find::<Interrupted>().is_some() => return Err(error),
+        Err(error) => facts.losses.push(unknown(&error)),
+    }
+    Ok(facts)
+}
+
+fn unknown(error: &Failure) -> Loss {
+    if error.find().is_some_and(towline_sdk::Error::is_left_project) {
+        return Loss::LeftProject;
+    }
+    Loss::Unknown(human::excerpt(&format!("{error:#}")))
+}
+
+async fn of_synced_folder(
+    guest: &Guest<'_>,
+    running: &v1::Sandbox,
+    folder: &ProjectFolder,
+    frontend: &dyn Frontend,
+) -> Result<Vec<Loss>> {
+    let mut losses = vec![Loss::SyncPaused];
+    if !sync::is_paused(running)? {
+        let request = v1::SyncFolder { after: true, ..v1::SyncFolder::default() };
+        let barrier = Box::pin(sync::sync_once(guest, running, folder, frontend, request));
+        let synced = tokio::time::timeout(SYNC_TIMEOUT, barrier).await;
+        losses = match synced.context("its last sync did not finish").flatten() {
+            Ok(synced) => {
+                if !sync::is_complete(&synced) || sync::outcome(&synced).conflicts > 0 {
+                    sync::report(&synced, frontend);
+                }
+                of_barrier(&synced)
+            }
+            Err(error) => {
+                frontend.reporter().warning(format!("{error:#}"));
+                vec![Loss::Unsynced]
+            }
+        };
+    }
+    losses.splice(..0, of_repositories(guest, running, folder).await);
+    Ok(losses)
+}
+
+/// Returns what a final sync has left in the sandbox.
+pub(crate) fn of_barrier(synced: &v1::FolderSynced) -> Vec<Loss> {
+    let mut losses = Vec::new();
+    if let Some(held) = synced.held.first() {
+        losses.push(Loss::Held(human::excerpt(&String::from_utf8_lossy(&held.path))));
+    }
+    if sync::outcome(synced).conflicts > 0 {
+        losses.push(Loss::Conflicts);
+    }
+    if synced.only_there || !sync::is_complete(synced) {
+        losses.push(Loss::Unsynced);
+    }
+    losses
+}
+
+/// Returns the git work in the folder and the volumes of a sandbox that has just been synced.
+pub(crate) async fn of_repositories(
+    guest: &Guest<'_>,
+    running: &v1::Sandbox,
+    folder: &ProjectFolder,
+) -> Vec<Loss> {
+    let trees = match sync::downloaded_trees(running, folder) {
+        Ok(trees) => trees,
+        Err(error) => return vec![unknown(&error)],
+    };
+    let mut losses = Vec::new();
+    for (target, in_sandbox) in trees {
+        match Box::pin(git_work(guest, target, &in_sandbox, None)).await {
+            Ok(found) => losses.extend(found.unwrap_or_default()),
+            Err(error) => losses.push(unknown(&error)),
+        }
+    }
+    losses
+}
+
+/// Returns the git work in one tree; `None` if the guest agent is too old to report it.
+async fn git_work(
+    guest: &Guest<'_>,
+    target: Target,
+    in_sandbox: &std::path::Path,
+    changes: Option<Changes>,
+) -> Result<Option<Vec<Loss>>> {
+    let listed = tokio::time::timeout(REPOSITORIES_TIMEOUT, working_trees(guest, in_sandbox)).await;
+    let Some(trees) = listed.context("it did not finish listing its git repositories")?? else {
+        return Ok(None);
+    };
+    Ok(Some(Review::new(target).git_work(trees, changes).await?))
+}
+
+/// Returns the work in a running fork or private sandbox.
+pub(crate) async fn of_private_copy(
+    cluster: &Cluster,
+    running: &v1::Sandbox,
+    frontend: &dyn Frontend,
+) -> Result<Vec<Loss>> {
+    let changes = Box::pin(review::changes(cluster, running, frontend)).await?;
+    let review = review::of(running)?;
+    let mut losses = of_changes(&review, &changes);
+    let has_only_commits = changes.is_empty() && losses.is_empty() && review.is_unsaved(&changes);
+    if fork::has_writable_volumes(running)? {
+        losses.push(Loss::Volumes);
+    }
+    let guest = Guest::of(frontend, cluster.clone(), running)?;
+    let target = review.target().clone();
+    let folder = target.folder.clone();
+    match Box::pin(git_work(&guest, target, &folder, Some(changes))).await {
+        Ok(Some(found)) => losses.extend(found),
+        Ok(None) if has_only_commits => losses.push(Loss::Commits(folder.display().to_string())),
+        Ok(None) => {}
+        Err(error) => losses.push(unknown(&error)),
+    }
+    Ok(losses)
+}
+
+/// Returns the changed files of a private copy that were never applied.
+pub(crate) fn of_changes(review: &Review, changes: &Changes) -> Vec<Loss> {
+    let mut losses = Vec::new();
+    if !changes.is_empty() && review.is_unsaved(changes) {
+        losses.push(Loss::Unapplied(review::summary(changes)));
+    }
+    losses.extend(changes.oversized().map(|path| Loss::Oversized(path.to_string())));
+    losses
+}

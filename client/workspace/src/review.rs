@@ -1,0 +1,231 @@
+//! Review of a fork or a private sandbox, as `tow` performs it: [`towline_sync::review`], plus starting
+//! the sandbox, progress and hints.
+
+pub mod base;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use towline_filesync::restrictions::Restrictions;
+use towline_proto::builtin::{REPOSITORIES, program_name};
+use towline_proto::v1::{self, Desired, Phase};
+use towline_sdk::{ErrorKind, processes};
+use towline_sync::review::{Applied, Changes, Review, ReviewError, Selection};
+
+use crate::cluster::Cluster;
+use crate::error::{Context as _, Failure, Result};
+use crate::folder::ProjectFolder;
+use crate::frontend::{Frontend, Reporter};
+use crate::guest::Guest;
+use crate::signal::Termination;
+use crate::{sandbox, state};
+
+pub(crate) use base::check_base;
+
+/// Timeout for reading a sandbox's changes. A guest could otherwise send keepalives forever.
+const READ_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+
+/// A termination signal that arrived while a sandbox was started for a review.
+#[derive(Debug, thiserror::Error)]
+#[error("interrupted by signal {0}")]
+pub struct Interrupted(i32);
+
+/// Returns a sandbox's review, or explains why it has none.
+pub(crate) fn of(found: &v1::Sandbox) -> Result<Review> {
+    let name = sandbox::name(found);
+    let Some(folder) = found.spec.as_ref().and_then(ProjectFolder::of_sandbox) else {
+        let text = format!("sandbox {name} has no project folder on this machine");
+        return Err(Failure::new(text).hint(format!("`tow cp {name}:PATH .` copies files")));
+    };
+    let review = state::review(&folder, &found.id)?;
+    let failure = if review.has_base() {
+        return Ok(review);
+    } else if !state::is_fork(found) {
+        Failure::new(format!(
+            "sandbox {name} syncs with its folder, so its changes are already here"
+        ))
+        .hint("`git diff` shows them; `tow run --private` and `tow fork` make private copies")
+    } else if state::awaits_upload(found) {
+        Failure::new(format!("sandbox {name} has not received the folder yet"))
+            .hint(format!("`tow run --name {name} -- CMD` uploads it"))
+    } else {
+        Failure::new(format!("this machine has no record of the files that {name} started with"))
+            .hint(format!(
+                "`tow sync --sandbox {name}` merges it with the folder, without a review"
+            ))
+    };
+    Err(failure)
+}
+
+/// Returns the file rules of a sandbox's policy.
+pub(crate) async fn rules(cluster: &Cluster, found: &v1::Sandbox) -> Result<Restrictions> {
+    let policy = found.spec.as_ref().map_or("", |spec| &spec.policy);
+    Ok(cluster.file_rules(&found.project, policy).await?)
+}
+
+/// Reads a sandbox's changes. A stopped sandbox is started for that, and stopped again.
+pub async fn changes(
+    cluster: &Cluster,
+    found: &v1::Sandbox,
+    frontend: &dyn Frontend,
+) -> Result<Changes> {
+    Box::pin(check_base(cluster, found)).await?;
+    let name = sandbox::name(found);
+    let rules = rules(cluster, found).await?;
+    let read = async |running: &v1::Sandbox| {
+        let provide = tokio::time::timeout(READ_TIMEOUT, base::provide(cluster, running, frontend));
+        Box::pin(provide).await.context("the sandbox did not finish listing its files")??;
+        let review = of(running)?;
+        let guest = Guest::of(frontend, cluster.clone(), running)?;
+        let shown =
+            Arc::new(frontend.reporter().progress(format!("reading the changes of {name}")));
+        let prefix = name.clone();
+        let progress = Arc::new(move |doing: String| shown.set(format!("{prefix}: {doing}")));
+        let read =
+            tokio::time::timeout(READ_TIMEOUT, review.changes(&guest, rules.clone(), progress));
+        let read =
+            Box::pin(read).await.context("the sandbox did not finish listing its changes")?;
+        read.map_err(|error| explain(error, &name))
+    };
+    let changes = Box::pin(while_running(cluster, &mut found.clone(), frontend, read)).await;
+    changes.with_context(|| format!("could not read the changes of sandbox {name}"))
+}
+
+/// Runs `work` on a running sandbox. A stopped sandbox is started for that, and stopped again unless
+/// somebody else has begun to use it. Only after that stop is `found` replaced by the new record, so a
+/// request that is conditional on it fails if anybody else has changed or used the sandbox.
+pub(crate) async fn while_running<T>(
+    cluster: &Cluster,
+    found: &mut v1::Sandbox,
+    frontend: &dyn Frontend,
+    work: impl AsyncFnOnce(&v1::Sandbox) -> Result<T>,
+) -> Result<T> {
+    let phase = sandbox::phase(found);
+    if found.desired() == Desired::Paused {
+        sandbox::must_run(found, "read")?;
+        return Err(Failure::new(format!("sandbox {} is being paused", sandbox::name(found))));
+    }
+    if found.desired() != Desired::Stopped && !matches!(phase, Phase::Stopped | Phase::Failed) {
+        return work(&sandbox::ensure_running(cluster, found.clone(), frontend.reporter()).await?)
+            .await;
+    }
+    if matches!(phase, Phase::Running | Phase::Stopping) {
+        sandbox::wait_stopped(cluster, found, frontend.reporter()).await?;
+    }
+    let mut signals = Termination::listen().context("installing signal handlers")?;
+    let starting = Box::pin(cluster.set_desired_if_unchanged(found, Desired::Running)).await?;
+    let mut is_used = false;
+    let run = async {
+        let running = sandbox::wait_running(cluster, &starting, frontend.reporter()).await?;
+        let done = work(&running).await;
+        is_used = has_commands(&Guest::of(frontend, cluster.clone(), &running)?).await;
+        done
+    };
+    let done = signals.or(Box::pin(run)).await;
+    drop(signals);
+    let done = done.unwrap_or_else(|signal| Err(Failure::other(Interrupted(signal))));
+    if is_used {
+        return done;
+    }
+    let stop = async {
+        match Box::pin(cluster.set_desired_if_unchanged(&starting, Desired::Stopped)).await {
+            Err(error) if error.kind() == ErrorKind::SandboxChanged => return Ok(()),
+            stopping => *found = stopping?,
+        }
+        sandbox::wait_stopped(cluster, found, frontend.reporter()).await
+    };
+    let stopped = stop.await;
+    done.and_then(|done| stopped.map(|()| done))
+}
+
+/// Returns whether a command is running, other than one that examines the sandbox.
+async fn has_commands(guest: &Guest<'_>) -> bool {
+    let own = program_name(REPOSITORIES).into_bytes();
+    let commands = processes::commands(guest).await.unwrap_or_default();
+    commands.iter().any(|command| command.exited.is_none() && command.argv.first() != Some(&own))
+}
+
+/// Returns the commands that review and apply a sandbox's changes.
+pub fn advice(name: &str) -> String {
+    format!("`tow diff {name} --folder` shows its changes, `tow apply {name}` applies them")
+}
+
+/// Adds the next step to an error.
+pub(crate) fn explain(error: ReviewError, name: &str) -> Failure {
+    let hint = match &error {
+        ReviewError::Conflict(_) => {
+            "nothing was changed; `--branch NAME` commits the changes to a \
+             new branch for `git merge`, and `--exclude PATH` leaves a path out"
+                .to_owned()
+        }
+        ReviewError::Held(_) => "nothing was changed; after reading a change, `--accept PATH` \
+             applies it, and `--exclude PATH` leaves it out"
+            .to_owned(),
+        ReviewError::TooLarge(_) => format!(
+            "add large files to `.gitignore` or delete them in the sandbox; `tow cp {name}:PATH .` \
+             copies them"
+        ),
+        ReviewError::BranchExists(_) => "choose another name".to_owned(),
+        ReviewError::NoRepository => "omit `--branch`".to_owned(),
+        ReviewError::BranchName(_) => return Failure::usage(error.to_string()),
+        _ => return error.into(),
+    };
+    Failure::new(error.to_string()).hint(hint)
+}
+
+/// Returns the totals, such as `2 files, +10 -3`.
+pub fn summary(changes: &Changes) -> String {
+    let (added, removed) = changes.lines();
+    match changes.files.len() {
+        0 => "no changes".to_owned(),
+        1 => format!("1 file, +{added} -{removed}"),
+        files => format!("{files} files, +{added} -{removed}"),
+    }
+}
+
+/// The request to apply a sandbox's changes. The default applies all that are not guarded.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct ApplyOptions {
+    /// The changes to apply.
+    pub selection: Selection,
+    /// The new branch that gets a commit instead of the working tree.
+    pub branch: Option<String>,
+    /// The digest that the changes must have.
+    pub expected_digest: Option<String>,
+}
+
+/// Applies a sandbox's changes to its folder. Returns `None` if a branch would get no changes.
+pub async fn apply(
+    cluster: &Cluster,
+    found: &v1::Sandbox,
+    changes: &Changes,
+    options: ApplyOptions,
+    reporter: &dyn Reporter,
+) -> Result<Option<Applied>> {
+    let ApplyOptions { selection, branch, expected_digest } = options;
+    let name = sandbox::name(found);
+    if expected_digest.is_some_and(|expected| expected != changes.digest()) {
+        let text = format!("the changes of sandbox {name} do not have the expected digest");
+        let hint = format!("nothing was changed; `tow diff {name} --folder` shows them");
+        return Err(Failure::new(text).hint(hint));
+    }
+    let review = of(found)?;
+    let rules = rules(cluster, found).await?;
+    let _progress = reporter.progress("applying the changes");
+    let applied = match branch {
+        None => review.apply(changes.clone(), rules, selection).await,
+        Some(branch) => {
+            let selected = changes.files.iter().filter(|change| !selection.excludes(&change.path));
+            let files: Vec<_> =
+                selected.map(|change| (change.path.clone(), change.status())).collect();
+            if files.is_empty() {
+                return Ok(None);
+            }
+            let message = format!("Apply the changes of sandbox {name}\n");
+            let committed = review.commit(changes.clone(), rules, selection, branch, message);
+            committed.await.map(|()| Applied { files, backup: None })
+        }
+    };
+    applied.map(Some).map_err(|error| explain(error, &name))
+}

@@ -1,0 +1,184 @@
+//! Sandbox operations as `tow` performs them: the SDK's calls, plus progress on stderr and serving the
+//! `local` image to remote nodes.
+
+use std::slice::from_ref;
+
+use towline_proto::v1::{self, Desired, Phase};
+use towline_sdk::sandboxes::{describe, lost};
+use towline_sdk::{human, views};
+
+use crate::cluster::Cluster;
+use crate::error::{Failure, Result};
+use crate::frontend::Reporter;
+use crate::local_image::{allow, export};
+use crate::state;
+
+pub use towline_sdk::sandboxes::{name, phase, reason};
+
+/// Fails unless the sandbox is running. `action` is a past participle, such as `saved`.
+pub fn must_run(sandbox: &v1::Sandbox, action: &str) -> Result<(), Failure> {
+    let name = name(sandbox);
+    let hint = match phase(sandbox) {
+        // If the state is unknown, the operation itself finds out.
+        Phase::Running | Phase::Unknown => return Ok(()),
+        Phase::Paused => format!("`tow resume {name}`"),
+        _ => format!("`tow start {name}`"),
+    };
+    let text = format!("sandbox {name} is not running: only a running sandbox can be {action}");
+    Err(Failure::new(text).hint(hint))
+}
+
+/// Converts the error of a request that an older node or guest agent may not know.
+pub fn explain_unsupported(error: towline_sdk::Error, name: &str) -> Failure {
+    if error.kind() != towline_sdk::ErrorKind::Stream(v1::StreamErrorCode::Unsupported) {
+        return error.into();
+    }
+    Failure::new(format!("sandbox {name} runs an older version of Towline"))
+        .hint(format!("after its node is upgraded, run `tow stop {name}` and `tow start {name}`"))
+        .because(error)
+}
+
+/// Returns the sandbox with this id or name, or fails if there is none.
+pub async fn find(cluster: &Cluster, id_or_name: &str) -> Result<v1::Sandbox> {
+    cluster.find_own_sandbox(id_or_name).await?.ok_or_else(|| {
+        let text = format!("there is no sandbox `{}`", human::printable(id_or_name));
+        Failure::new(text).hint("`tow ls` lists sandboxes")
+    })
+}
+
+/// Creates a sandbox, and records whether it may read this machine's system as its image.
+pub async fn create(
+    cluster: &Cluster,
+    spec: v1::SandboxSpec,
+    reporter: &dyn Reporter,
+) -> Result<v1::Sandbox> {
+    // Placement can take a while if it preempts other sandboxes.
+    let _progress = reporter.progress("scheduling");
+    crate::sync::file_rules::check_image(cluster, &spec).await?;
+    let created = cluster.create_sandbox(spec.clone()).await?;
+    allow(cluster, &spec, from_ref(&created))?;
+    state::mark_if_private(&created)?;
+    Ok(created)
+}
+
+/// Like [`create`], for `count` sandboxes that are created atomically.
+pub async fn create_gang(
+    cluster: &Cluster,
+    spec: v1::SandboxSpec,
+    count: u32,
+) -> Result<Vec<v1::Sandbox>> {
+    let created = cluster.create_gang(&spec, count).await?;
+    allow(cluster, &spec, &created)?;
+    Ok(created)
+}
+
+/// Starts or resumes a sandbox if necessary, and waits until it is running.
+pub async fn ensure_running(
+    cluster: &Cluster,
+    sandbox: v1::Sandbox,
+    reporter: &dyn Reporter,
+) -> Result<v1::Sandbox> {
+    let sandbox = match phase(&sandbox) {
+        _ if sandbox.desired() == Desired::Paused => {
+            reporter.hint(format!("sandbox {} is paused; resuming it", name(&sandbox)));
+            cluster.set_desired(&sandbox, Desired::Running).await?
+        }
+        Phase::Running if sandbox.desired() == Desired::Running => {
+            // The daemon may have restarted since the sandbox started.
+            export(cluster, from_ref(&sandbox), reporter).await?;
+            return Ok(sandbox);
+        }
+        Phase::Paused if let Some(reason) = towline_sdk::feed::paused_by_rule(&sandbox) => {
+            let name = name(&sandbox);
+            let reason = human::printable(reason);
+            let hint =
+                format!("`tow trace {name}` shows what it did; `tow resume {name}` resumes it");
+            return Err(Failure::new(format!("sandbox {name} is paused: {reason}")).hint(hint));
+        }
+        Phase::Lost => return Err(lost(&sandbox).into()),
+        Phase::Stopped | Phase::Failed | Phase::Stopping => {
+            start(cluster, sandbox, reporter).await?
+        }
+        _ if sandbox.desired() != Desired::Running => start(cluster, sandbox, reporter).await?,
+        _ => sandbox,
+    };
+    let running = wait_running(cluster, &sandbox, reporter).await?;
+    // The reason of a sandbox that has just started is a notice, such as that of a disk repair.
+    let notice = reason(&running);
+    if !notice.is_empty() {
+        reporter.warning(format!("sandbox {}: {notice}", name(&running)));
+    }
+    Ok(running)
+}
+
+async fn start(
+    cluster: &Cluster,
+    sandbox: v1::Sandbox,
+    reporter: &dyn Reporter,
+) -> Result<v1::Sandbox> {
+    let reason = reason(&sandbox);
+    let why = if reason.is_empty() { String::new() } else { format!(" ({reason})") };
+    reporter.hint(format!("sandbox {} was stopped{why}; starting it", name(&sandbox)));
+    Ok(cluster.set_desired(&sandbox, Desired::Running).await?)
+}
+
+/// Resumes a paused sandbox and waits until it is running.
+pub async fn resume(
+    cluster: &Cluster,
+    sandbox: v1::Sandbox,
+    reporter: &dyn Reporter,
+) -> Result<v1::Sandbox> {
+    if !matches!(sandbox.desired(), Desired::Paused | Desired::Running) {
+        let name = name(&sandbox);
+        let text = format!("sandbox {name} is not paused: it is {}", views::phase(&sandbox));
+        return Err(Failure::new(text).hint(format!("`tow start {name}`")));
+    }
+    let resuming = cluster.start_or_resume(&sandbox).await?;
+    wait_running(cluster, &resuming, reporter).await
+}
+
+/// Waits until a sandbox is running.
+pub async fn wait_running(
+    cluster: &Cluster,
+    sandbox: &v1::Sandbox,
+    reporter: &dyn Reporter,
+) -> Result<v1::Sandbox> {
+    export(cluster, from_ref(sandbox), reporter).await?;
+    Ok(cluster.wait_running(sandbox, &reporter.progress(describe(sandbox))).await?)
+}
+
+/// Waits until a sandbox is paused.
+pub async fn wait_paused(
+    cluster: &Cluster,
+    sandbox: &v1::Sandbox,
+    reporter: &dyn Reporter,
+) -> Result<v1::Sandbox> {
+    let progress = reporter.progress(format!("pausing {}", name(sandbox)));
+    Ok(cluster.wait_paused(sandbox, &progress).await?)
+}
+
+/// Waits until a sandbox has stopped.
+pub async fn wait_stopped(
+    cluster: &Cluster,
+    sandbox: &v1::Sandbox,
+    reporter: &dyn Reporter,
+) -> Result<()> {
+    let progress = reporter.progress(format!("stopping {}", name(sandbox)));
+    cluster.wait_stopped(sandbox, &progress).await?;
+    Ok(())
+}
+
+/// Waits until a deleted sandbox is gone. Returns the freed bytes if the node reported them.
+pub async fn wait_gone(
+    cluster: &Cluster,
+    sandbox: &v1::Sandbox,
+    reporter: &dyn Reporter,
+) -> Result<Option<u64>> {
+    let progress = reporter.progress(format!("removing {}", name(sandbox)));
+    Ok(cluster.wait_removed(sandbox, &progress).await?)
+}
+
+/// Returns whether a sandbox has stopped, failed or been lost.
+pub fn has_stopped(sandbox: &v1::Sandbox) -> bool {
+    matches!(phase(sandbox), Phase::Stopped | Phase::Failed | Phase::Lost)
+}

@@ -1,0 +1,217 @@
+//! Turns the description of a service into the spec of its sandbox and the variables of its owner.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use towline_proto::{services, v1};
+use towline_sdk::{human, sandboxes};
+
+use crate::error::Failure;
+use crate::parse;
+
+const MEMORY_DEFAULT_MIB: u64 = 512;
+const DISK_DEFAULT_MIB: u64 = 4096;
+/// Maximum length of a sandbox's name.
+const SANDBOX_NAME_MAX: usize = 63;
+pub(super) const POSTGRES_PORT: u16 = 5432;
+
+/// A `[services.NAME]` table.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ServiceConfig {
+    /// `postgres` or `redis`. By default it follows from the image, or else the service's name.
+    pub kind: Option<String>,
+    /// The image. By default that of the kind.
+    pub image: Option<String>,
+    /// The TCP port. By default that of the kind.
+    pub port: Option<u16>,
+    /// The server's environment.
+    #[serde(default)]
+    pub env: BTreeMap<String, String>,
+    /// The server's command. By default the image's.
+    #[serde(default)]
+    pub command: Vec<String>,
+    /// Memory size, as for `--memory`.
+    pub memory: Option<String>,
+    /// Disk size, as for `--disk`.
+    pub disk: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Postgres,
+    Redis,
+}
+
+impl Kind {
+    fn of(word: &str) -> Option<Self> {
+        match word {
+            "postgres" | "postgresql" | "pgvector" | "postgis" => Some(Self::Postgres),
+            "redis" | "valkey" => Some(Self::Redis),
+            _ => None,
+        }
+    }
+
+    fn image_and_port(self) -> (&'static str, u16) {
+        match self {
+            Self::Postgres => ("postgres:17", POSTGRES_PORT),
+            Self::Redis => ("redis:7", 6379),
+        }
+    }
+}
+
+/// Returns the last part of an image's repository: `redis` for `registry.example/a/redis:7`.
+pub fn short_name(image: &str) -> &str {
+    let last = image.split('@').next().unwrap_or(image).rsplit('/').next().unwrap_or(image);
+    last.split(':').next().unwrap_or(last)
+}
+
+impl ServiceConfig {
+    /// Returns the spec of the service's sandbox. `password` is for a server that needs one.
+    pub(super) fn to_spec(
+        &self,
+        name: &str,
+        owner: &v1::Sandbox,
+        password: &str,
+    ) -> Result<v1::SandboxSpec, Failure> {
+        let invalid =
+            |why: String| Failure::usage(format!("service `{}`: {why}", human::printable(name)));
+        services::check_name(name).map_err(|error| invalid(error.to_string()))?;
+        let kind = match &self.kind {
+            Some(word) => Some(Kind::of(word).ok_or_else(|| {
+                invalid("unknown kind: expected `postgres` or `redis`".into())
+                    .hint("any other server needs only an image and a port")
+            })?),
+            None => Kind::of(self.image.as_deref().map_or(name, short_name)),
+        };
+        let (image, port) = kind.map(Kind::image_and_port).unzip();
+        let image = self.image.as_deref().or(image).ok_or_else(|| {
+            invalid("it has no image".into())
+                .hint("set `image`, or `kind` to `postgres` or `redis`")
+        })?;
+        let port = self.port.or(port).filter(|port| *port != 0).ok_or_else(|| {
+            invalid("its port is unknown".into())
+                .hint("give the server's TCP port with `--port` or `port`")
+        })?;
+        let size = |key: &str, text: &Option<String>, default| match text {
+            Some(text) => parse::size_mib(text).map_err(|error| invalid(format!("{key}: {error}"))),
+            None => Ok(default),
+        };
+        let shape = v1::Shape {
+            cpus: 1,
+            memory_mib: size("memory", &self.memory, MEMORY_DEFAULT_MIB)?,
+            disk_mib: size("disk", &self.disk, DISK_DEFAULT_MIB)?,
+            processes_max: 0,
+        };
+        let mut env = self.env.clone();
+        if kind == Some(Kind::Postgres) {
+            env.entry("POSTGRES_PASSWORD".into()).or_insert_with(|| password.into());
+        }
+        let of_owner = owner.spec.clone().unwrap_or_default();
+        let owner_name: String =
+            of_owner.name.chars().take(SANDBOX_NAME_MAX - 1 - name.len()).collect();
+        Ok(v1::SandboxSpec {
+            name: format!("{owner_name}.{name}"),
+            shape: Some(shape),
+            isolation: of_owner.isolation,
+            pool: of_owner.pool,
+            // The owner can run programs in most servers, and must not gain a network by that.
+            policy: "none".into(),
+            env: env.iter().map(|(name, value)| format!("{name}={value}").into_bytes()).collect(),
+            service: Some(v1::ServiceSpec {
+                owner_id: owner.id.clone(),
+                name: name.into(),
+                ports: vec![port.into()],
+                owner_env: variables(name, kind, port, &env),
+                argv: self.command.iter().map(|word| word.clone().into_bytes()).collect(),
+            }),
+            ..sandboxes::spec(image)
+        })
+    }
+}
+
+/// Returns the variables for the owner's commands, with the URL first.
+fn variables(
+    name: &str,
+    kind: Option<Kind>,
+    port: u16,
+    env: &BTreeMap<String, String>,
+) -> Vec<String> {
+    let host = services::host(name);
+    let prefix = name.to_uppercase().replace('-', "_");
+    let setting = |key: &str| env.get(key).map(|value| url_part(value));
+    let (url, usual) = match kind {
+        Some(Kind::Postgres) => {
+            let user = setting("POSTGRES_USER").unwrap_or_else(|| "postgres".into());
+            let database = setting("POSTGRES_DB").unwrap_or_else(|| user.clone());
+            let password = setting("POSTGRES_PASSWORD").unwrap_or_default();
+            (format!("postgresql://{user}:{password}@{host}:{port}/{database}"), Some("DATABASE"))
+        }
+        Some(Kind::Redis) => (format!("redis://{host}:{port}"), Some("REDIS")),
+        None => (format!("tcp://{host}:{port}"), None),
+    };
+    let mut all = vec![
+        format!("{prefix}_URL={url}"),
+        format!("{prefix}_HOST={host}"),
+        format!("{prefix}_PORT={port}"),
+    ];
+    all.extend(usual.filter(|usual| *usual != prefix).map(|usual| format!("{usual}_URL={url}")));
+    all
+}
+
+fn url_part(text: &str) -> String {
+    percent_encoding::utf8_percent_encode(text, percent_encoding::NON_ALPHANUMERIC).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn spec(name: &str, table: &str) -> Result<v1::SandboxSpec, Failure> {
+        let spec = Some(v1::SandboxSpec { name: "web".into(), ..Default::default() });
+        let owner = v1::Sandbox { spec, ..Default::default() };
+        toml::from_str::<ServiceConfig>(table).unwrap().to_spec(name, &owner, "random")
+    }
+
+    fn url(name: &str, table: &str) -> String {
+        spec(name, table).unwrap().service.unwrap().owner_env.remove(0)
+    }
+
+    #[test]
+    fn the_kind_follows_from_the_image_or_the_name() {
+        let postgres =
+            "POSTGRES_URL=postgresql://postgres:random@postgres.service.internal:5432/postgres";
+        assert_eq!(url("postgres", ""), postgres);
+        let image = "image = 'registry.example:5000/a/valkey:8'";
+        assert_eq!(url("my-cache", image), "MY_CACHE_URL=redis://my-cache.service.internal:6379");
+        assert_eq!(
+            url("redis", "image = 'x'\nport = 80"),
+            "REDIS_URL=tcp://redis.service.internal:80"
+        );
+    }
+
+    #[test]
+    fn own_credentials_are_escaped_in_the_url() {
+        let table =
+            "kind = 'postgres'\nenv = { POSTGRES_USER = 'app', POSTGRES_PASSWORD = 'p@/ss' }";
+        assert_eq!(
+            url("db", table),
+            "DB_URL=postgresql://app:p%40%2Fss@db.service.internal:5432/app"
+        );
+    }
+
+    #[test]
+    fn a_service_has_no_network() {
+        let spec = spec("redis", "").unwrap();
+        assert_eq!((spec.name.as_str(), spec.policy.as_str()), ("web.redis", "none"));
+    }
+
+    #[test]
+    fn incomplete_descriptions_are_refused() {
+        let cases =
+            [("db", ""), ("db", "image = 'x'"), ("db", "kind = 'x'"), ("Db", "kind = 'redis'")];
+        for (name, table) in cases {
+            assert!(spec(name, table).is_err(), "{name}: {table}");
+        }
+    }
+}

@@ -1,0 +1,222 @@
+//! Runs one command in a workspace's sandbox: starts the sandbox and its services, syncs the folder,
+//! forwards ports, syncs the changes back, and removes a temporary sandbox.
+
+mod auto_remove;
+mod start;
+
+use towline_proto::v1;
+
+use crate::cluster::Cluster;
+use crate::command::outcome::{CommandState, Ended};
+use crate::command::relay::Relay;
+use crate::command::{missing, report_failure_cause};
+use crate::devcontainer::{self, Lifecycle, Occasion};
+use crate::error::{Context as _, Result};
+use crate::forward::{Forwarding, Forwards};
+use crate::frontend::Frontend;
+use crate::guest::Guest;
+use crate::signal::Termination;
+use crate::sync::{self, hooks};
+use crate::workspace::Workspace;
+use crate::{blocked, ports, review, sandbox, service, spec};
+use auto_remove::{CLEANUP_TIMEOUT, Findings, findings_without_sync};
+
+pub use start::{Readiness, start};
+
+/// A command, and what it may reach on this machine.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Command {
+    /// The request to the guest.
+    pub start: v1::ExecStart,
+    /// The local services that are forwarded to it.
+    pub forwards: Forwards,
+    /// Whether the ports that it listens on are published while it runs.
+    pub auto_publish: bool,
+}
+
+impl Command {
+    /// Creates a command without any forwarding.
+    pub fn new(start: v1::ExecStart) -> Self {
+        Self { start, forwards: Forwards::default(), auto_publish: false }
+    }
+}
+
+/// The result of [`run`].
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Finished {
+    /// The way in which the command ended.
+    pub ended: Ended,
+    /// The ports that stay published for a detached command.
+    pub published: Vec<v1::PublishedPort>,
+}
+
+/// Runs a command in a sandbox of `workspace`. A termination signal ends the session, but not before
+/// a temporary sandbox has been removed or reported.
+pub async fn run(
+    workspace: &Workspace<'_>,
+    cluster: &Cluster,
+    found: &v1::Sandbox,
+    command: &Command,
+    relay: &impl Relay,
+) -> Result<Finished> {
+    let frontend = workspace.frontend;
+    let session = Session { workspace, cluster, command, frontend };
+    let mut signals = Termination::listen().context("installing signal handlers")?;
+    let mut findings = Findings::default();
+    let finished = Box::pin(session.run(found, relay, &mut signals, &mut findings)).await;
+    if workspace.options.remove {
+        let is_signalled = matches!(finished, Ok(Finished { ended: Ended::Signalled(_), .. }));
+        findings.apply(cluster, found, frontend, &mut signals, is_signalled).await;
+    }
+    drop(signals);
+    if let Some(installer) = workspace.agent.as_ref().and_then(|agent| agent.installer.as_ref()) {
+        installer.clean_up(cluster, frontend).await;
+    }
+    finished
+}
+
+struct Session<'a> {
+    workspace: &'a Workspace<'a>,
+    cluster: &'a Cluster,
+    command: &'a Command,
+    frontend: &'a dyn Frontend,
+}
+
+/// A sandbox that is ready for the command.
+struct Prepared {
+    running: v1::Sandbox,
+    start: v1::ExecStart,
+    lifecycle: Lifecycle,
+    forwarding: Forwarding,
+    published: Vec<v1::PublishedPort>,
+    sync_lease: Option<sync::Leased>,
+    port_lease: Option<ports::Leased>,
+}
+
+impl Session<'_> {
+    /// Runs the command. On any outcome, including an error, leaves the facts for the removal of a
+    /// temporary sandbox in `findings`.
+    async fn run(
+        &self,
+        found: &v1::Sandbox,
+        relay: &impl Relay,
+        signals: &mut Termination,
+        findings: &mut Findings,
+    ) -> Result<Finished> {
+        let Self { workspace, command, frontend, .. } = *self;
+        let reporter = frontend.reporter();
+        if let Some(settings) = &workspace.settings {
+            settings.apply(found)?;
+        }
+        let guest = Guest::of(frontend, self.cluster.clone(), found)?;
+        let prepared = match signals.or(Box::pin(self.prepare(&guest, found))).await {
+            Ok(prepared) => prepared?,
+            Err(signal) => {
+                return Ok(Finished { ended: Ended::Signalled(signal), published: Vec::new() });
+            }
+        };
+        let Prepared { running, start, lifecycle, forwarding, published, sync_lease, port_lease } =
+            prepared;
+        let _leases = (sync_lease, port_lease);
+        Box::pin(lifecycle.run(&guest, &running, Occasion::Start, relay)).await?;
+
+        let follow = forwarding.during(async {
+            let followed = relay.follow(&guest, start).await;
+            // Discard earlier signals, which were forwarded to the command.
+            if let Ok(fresh) = Termination::listen() {
+                *signals = fresh;
+            }
+            followed
+        });
+        let reserved = command.forwards.ports_here();
+        let follow =
+            ports::with_auto_publish(command.auto_publish, &guest, frontend, reserved, follow);
+        let follow = relay.serve_during(&guest, &running, Box::pin(follow));
+        let (followed, blocked) = Box::pin(blocked::during(&guest, reporter, follow)).await;
+        let (ended, state) = followed?;
+
+        // The command is abandoned if a signal terminated this process or its output was closed.
+        let is_abandoned = matches!(ended, Ok(Ended::Signalled(_) | Ended::OutputClosed));
+        let has_folder = workspace.synced_folder().is_some();
+        *findings = findings_without_sync(state, is_abandoned, has_folder);
+        let final_sync = Box::pin(self.final_sync(&guest, &running, findings));
+        let ended = match ended {
+            Ok(ended @ (Ended::Exited(_) | Ended::OutputClosed)) if has_folder => {
+                hooks::wait(final_sync, signals).await.end(ended, reporter)
+            }
+            Ok(Ended::Signalled(_))
+                if workspace.options.remove && state != CommandState::NeverBegan =>
+            {
+                // After a failure or a timeout the sandbox is kept, and that is reported.
+                let _ = tokio::time::timeout(CLEANUP_TIMEOUT, final_sync).await;
+                ended
+            }
+            ended => ended,
+        };
+        let argv = &command.start.argv;
+        let ended = Box::pin(missing::explain(&guest, &running, argv, ended, frontend)).await;
+        if let Ok(ended) = &ended {
+            report_failure_cause(&guest, &running, ended, frontend).await;
+        }
+        blocked.iter().for_each(|line| reporter.hint(line));
+        Ok(Finished { ended: ended?, published })
+    }
+
+    /// Starts the sandbox and its services, syncs the folder and forwards ports. Cancel-safe.
+    async fn prepare(&self, guest: &Guest<'_>, found: &v1::Sandbox) -> Result<Prepared> {
+        let Self { workspace, cluster, command, frontend } = *self;
+        let reporter = frontend.reporter();
+        let starting = Box::pin(async {
+            let running = sandbox::ensure_running(cluster, found.clone(), reporter).await?;
+            service::ensure_all(cluster, &running, &workspace.config.services, frontend).await?;
+            Ok(running)
+        });
+        let synced = workspace.synced_folder().map(|folder| (found, folder));
+        let (running, sync_lease) =
+            hooks::start_and_sync(starting, guest, synced, frontend).await?;
+
+        let mut start = command.start.clone();
+        start.env.splice(..0, spec::host::for_command(&running));
+        let lifecycle = Box::pin(Lifecycle::lock(guest, &running, reporter)).await?;
+        devcontainer::add_env(&running, &mut start)?;
+        let wanted = devcontainer::with_ports(&running, &workspace.ports)?;
+        if let Some(agent) = &workspace.agent {
+            Box::pin(agent.prepare(cluster, &running, guest, &mut start, frontend)).await?;
+        }
+        let mut published = Vec::new();
+        let mut port_lease = None;
+        if start.detached {
+            published = ports::publish(guest.daemon(), &running, &wanted, frontend).await?;
+        } else {
+            port_lease = Some(ports::lease(guest.daemon(), &running, &wanted, frontend).await?);
+        }
+        let forwarding = command.forwards.start(guest, &mut start, reporter).await?;
+        Ok(Prepared { running, start, lifecycle, forwarding, published, sync_lease, port_lease })
+    }
+
+    /// Syncs the command's changes back, and examines a temporary sandbox. Returns false if changes
+    /// that were reported remain in the sandbox.
+    async fn final_sync(
+        &self,
+        guest: &Guest<'_>,
+        running: &v1::Sandbox,
+        findings: &mut Findings,
+    ) -> Result<bool> {
+        let Self { workspace, cluster, frontend, .. } = *self;
+        let Some(folder) = workspace.synced_folder() else { return Ok(true) };
+        let is_private = running.spec.as_ref().is_some_and(|spec| spec.private_folder);
+        if !workspace.options.remove {
+            if !is_private {
+                return sync::after(guest, running, folder, frontend).await;
+            }
+            frontend.reporter().hint(review::advice(&sandbox::name(running)));
+        } else if is_private {
+            *findings = Findings::of_private_copy(cluster, running, frontend).await;
+        } else {
+            *findings = Findings::of_synced_folder(guest, running, folder, frontend).await?;
+        }
+        Ok(true)
+    }
+}

@@ -1,0 +1,161 @@
+//! Removes the sandbox of `tow run --rm`, but only if that loses none of the user's work.
+//!
+//! Only this module acts on `remove_on_exit`. A sandbox that it retains stays until `tow rm`.
+
+use std::time::Duration;
+
+use towline_proto::v1;
+use towline_sdk::human;
+use towline_sdk::removal::FolderKind;
+
+use crate::cluster::Cluster;
+use crate::command::outcome::CommandState;
+use crate::error::Result;
+use crate::folder::ProjectFolder;
+use crate::frontend::Frontend;
+use crate::guest::Guest;
+use crate::removal::{self, Facts, Intent, Loss, Outcome};
+use crate::signal::Termination;
+use crate::{sandbox, sync};
+
+/// Timeout for the final sync, and again for the removal, after a termination signal.
+pub(super) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The findings of a run about its sandbox.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Findings {
+    losses: Vec<Loss>,
+    /// A description of the ignored paths, which are discarded with the sandbox.
+    ignored: String,
+}
+
+impl From<Loss> for Findings {
+    fn from(loss: Loss) -> Self {
+        Self { losses: vec![loss], ..Self::default() }
+    }
+}
+
+impl Findings {
+    /// Runs the final sync, and looks at what it leaves behind.
+    pub(super) async fn of_synced_folder(
+        guest: &Guest<'_>,
+        running: &v1::Sandbox,
+        folder: &ProjectFolder,
+        frontend: &dyn Frontend,
+    ) -> Result<Self> {
+        let Some(synced) = sync::final_barrier(guest, running, folder, frontend).await? else {
+            return Ok(Loss::SyncPaused.into());
+        };
+        let mut losses = removal::of_barrier(&synced);
+        // A worktree or a repository that does not sync leaves held or ignored paths.
+        if !losses.is_empty() || !synced.ignored.is_empty() {
+            losses.splice(..0, removal::of_repositories(guest, running, folder).await);
+        }
+        Ok(Self { losses, ignored: synced.ignored })
+    }
+
+    /// Looks at the changes of a private sandbox.
+    pub(super) async fn of_private_copy(
+        cluster: &Cluster,
+        running: &v1::Sandbox,
+        frontend: &dyn Frontend,
+    ) -> Self {
+        match Box::pin(removal::of_private_copy(cluster, running, frontend)).await {
+            Ok(losses) => Self { losses, ..Self::default() },
+            Err(error) => Loss::Unknown(format!("{error:#}")).into(),
+        }
+    }
+
+    /// Removes the sandbox or prints why it is retained. Neither affects the exit code.
+    ///
+    /// `found` is its record from before the command. `signalled` is true if a termination signal has
+    /// already arrived.
+    pub(super) async fn apply(
+        self,
+        cluster: &Cluster,
+        found: &v1::Sandbox,
+        frontend: &dyn Frontend,
+        signals: &mut Termination,
+        signalled: bool,
+    ) {
+        let name = sandbox::name(found);
+        let mut facts = Facts::of(found.clone());
+        // A private sandbox never syncs, so one that was not examined may have unapplied changes.
+        if facts.folder == FolderKind::Private && self.losses == [Loss::Unsynced] {
+            facts.losses.push(Loss::Unapplied("if any; they were not read".to_owned()));
+        } else {
+            facts.losses.extend(self.losses);
+        }
+        let deadline = async {
+            if !signalled {
+                signals.next().await;
+            }
+            tokio::time::sleep(CLEANUP_TIMEOUT).await;
+        };
+        let remove = async {
+            if removal::Refusal::of(&facts, Intent::Automatic).is_none() {
+                // Services were added after the record was read.
+                if let Some(current) = cluster.sandbox_by_id(&found.id).await? {
+                    facts.losses = Facts::of(current).losses;
+                }
+                if !self.ignored.is_empty() {
+                    let ignored = human::printable(&self.ignored);
+                    frontend
+                        .reporter()
+                        .warning(format!("`--rm` discards ignored output: {ignored}"));
+                }
+            }
+            removal::remove(cluster, facts, Intent::Automatic, frontend).await
+        };
+        let retry = format!("`tow rm {name}` removes it");
+        let problem = tokio::select! {
+            removed = Box::pin(remove) => match removed {
+                Ok(Outcome::Removed(_)) => return,
+                Ok(Outcome::Kept(refusal)) => refusal.warning(),
+                Ok(Outcome::Changed) => format!("{}; {retry}", removal::changed(&name)),
+                Err(error) => format!("could not remove sandbox {name}: {error:#}; {retry}"),
+            },
+            () = deadline => format!("interrupted before sandbox {name} was removed; {retry}"),
+        };
+        frontend.reporter().warning(problem);
+        if !found.gpus.is_empty() {
+            frontend.reporter().warning(format!("{name} holds its GPUs until `tow stop {name}`"));
+        }
+    }
+}
+
+/// Returns the findings for `--rm` that apply unless the sandbox is examined after the command.
+pub(super) fn findings_without_sync(
+    fate: CommandState,
+    is_abandoned: bool,
+    has_folder: bool,
+) -> Findings {
+    match fate {
+        CommandState::NeverBegan => Findings::default(),
+        CommandState::MayRun if !is_abandoned => Loss::RunningCommand.into(),
+        CommandState::MayRun | CommandState::Over if has_folder => Loss::Unsynced.into(),
+        CommandState::MayRun | CommandState::Over => Findings::default(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sandbox_is_removed_only_if_no_work_is_lost() {
+        let cases = [
+            (CommandState::NeverBegan, true, true, None),
+            (CommandState::MayRun, false, false, Some(Loss::RunningCommand)),
+            (CommandState::MayRun, true, true, Some(Loss::Unsynced)),
+            (CommandState::MayRun, true, false, None),
+            (CommandState::Over, false, true, Some(Loss::Unsynced)),
+            (CommandState::Over, false, false, None),
+        ];
+        for (fate, is_abandoned, has_folder, loss) in cases {
+            let findings = findings_without_sync(fate, is_abandoned, has_folder);
+            let expected = loss.map(Findings::from).unwrap_or_default();
+            assert_eq!(findings, expected, "{fate:?} {is_abandoned} {has_folder}");
+        }
+    }
+}

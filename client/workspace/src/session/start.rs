@@ -1,0 +1,57 @@
+//! Makes a new sandbox ready for use without running a command in it.
+
+use std::slice::from_ref;
+
+use towline_proto::v1;
+
+use crate::cluster::Cluster;
+use crate::command::relay::Relay;
+use crate::devcontainer::{self, Lifecycle, Occasion};
+use crate::error::Result;
+use crate::guest::Guest;
+use crate::workspace::Workspace;
+use crate::{local_image, ports, sandbox, service, sync};
+
+/// The state that a new sandbox must reach before [`start`] returns.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Readiness {
+    /// It exists, and starts in the background.
+    Created,
+    /// It runs, has its private copy of the folder, and has run its lifecycle commands.
+    Running,
+}
+
+/// Adds a new sandbox's services and publishes its ports. Returns its record and those ports.
+pub async fn start(
+    workspace: &Workspace<'_>,
+    cluster: &Cluster,
+    mut created: v1::Sandbox,
+    readiness: Readiness,
+    relay: &impl Relay,
+) -> Result<(v1::Sandbox, Vec<v1::PublishedPort>)> {
+    let frontend = workspace.frontend;
+    let reporter = frontend.reporter();
+    if let Some(settings) = &workspace.settings {
+        settings.apply(&created)?;
+    }
+    match readiness {
+        Readiness::Created => local_image::export(cluster, from_ref(&created), reporter).await?,
+        Readiness::Running => created = sandbox::wait_running(cluster, &created, reporter).await?,
+    }
+    Box::pin(service::ensure_all(cluster, &created, &workspace.config.services, frontend)).await?;
+    let guest = Guest::of(frontend, cluster.clone(), &created)?;
+    if let Some(folder) = workspace.synced_folder().filter(|_| readiness == Readiness::Running) {
+        if devcontainer::made(&created) {
+            let _lease = Box::pin(sync::before(&guest, &created, folder, frontend)).await?;
+            let lifecycle = Box::pin(Lifecycle::lock(&guest, &created, reporter)).await?;
+            Box::pin(lifecycle.run(&guest, &created, Occasion::Start, relay)).await?;
+            Box::pin(sync::after(&guest, &created, folder, frontend)).await?;
+        }
+        if workspace.options.spec.private {
+            Box::pin(sync::before(&guest, &created, folder, frontend)).await?;
+        }
+    }
+    let wanted = devcontainer::with_ports(&created, &workspace.ports)?;
+    let published = ports::publish(guest.daemon(), &created, &wanted, frontend).await?;
+    Ok((created, published))
+}

@@ -1,0 +1,477 @@
+//! Builds the spec of a new sandbox. Flags take precedence over environment variables, and those
+//! over the folder's `towline.toml`.
+//!
+//! This module only validates input and produces a [`v1::SandboxSpec`]. The control plane decides
+//! whether the cluster can satisfy it.
+
+pub(crate) mod edits;
+pub mod host;
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt as _;
+use std::path::Path;
+
+use towline_policy::Pattern;
+use towline_proto::{labels, v1};
+use towline_sdk::{env_vars, gpus, human, views};
+
+use crate::error::{Failure, Result};
+use crate::folder::{FolderConfig, ProjectFolder};
+use crate::parse;
+use crate::user;
+
+/// The image name that selects this machine's own system.
+pub const LOCAL: &str = "local";
+
+/// The settings of a sandbox that the user chose. They take precedence over `towline.toml`.
+#[derive(Debug, Clone, Default, PartialEq)]
+#[non_exhaustive]
+pub struct SpecOptions {
+    /// The image, or `local` for this machine's own system.
+    pub image: Option<String>,
+    /// The sandbox's name.
+    pub name: Option<String>,
+    /// Whether the sandbox gets a private copy of the folder.
+    pub private: bool,
+    /// The number of virtual CPUs.
+    pub cpus: Option<u32>,
+    /// The memory size in MiB.
+    pub memory: Option<u64>,
+    /// The disk size in MiB.
+    pub disk: Option<u64>,
+    /// The GPUs.
+    pub gpus: Option<v1::GpuRequest>,
+    /// Seconds without use of its GPUs after which the sandbox is stopped.
+    pub gpu_idle: Option<u64>,
+    /// Seconds after each start at which the sandbox is stopped.
+    pub timeout: Option<u64>,
+    /// The policy's name.
+    pub policy: Option<String>,
+    /// Destinations in addition to the policy's.
+    pub allow: Vec<Pattern>,
+    /// The names of secrets.
+    pub secret: Vec<String>,
+    /// The action if the node is lost.
+    pub on_node_loss: Option<v1::OnNodeLoss>,
+    /// The node pool.
+    pub pool: Option<String>,
+    /// The required node labels.
+    pub node_label: Vec<String>,
+    /// The preemption priority.
+    pub priority: Option<v1::Priority>,
+    /// Whether the sandbox starts a container engine.
+    pub docker: bool,
+    /// The kind of isolation.
+    pub isolation: Option<v1::Isolation>,
+}
+
+/// Parses the name of a policy.
+pub fn policy(text: &str) -> Result<String, String> {
+    match text {
+        // Docker's names for its default network.
+        "bridge" | "default" => Ok("public".to_owned()),
+        "host" => {
+            Err("a sandbox cannot share this machine's network: use `-p` to reach its ports, \
+                       and `--reverse` to let it reach yours"
+                .into())
+        }
+        _ if Path::new(text).extension().is_some_and(|extension| extension == "toml") => {
+            Err("expected a name; `tow policy apply NAME FILE` gives a file one".into())
+        }
+        _ => match towline_policy::check_policy_name(text) {
+            Ok(()) => Ok(text.to_owned()),
+            Err(error) => Err(error.to_string()),
+        },
+    }
+}
+
+/// Parses the action on the loss of a node.
+pub fn on_node_loss(text: &str) -> Result<v1::OnNodeLoss, String> {
+    match text {
+        "wait" => Ok(v1::OnNodeLoss::Wait),
+        "replace" => Ok(v1::OnNodeLoss::Replace),
+        _ => Err("expected `wait` or `replace`".into()),
+    }
+}
+
+/// Parses a node label.
+pub fn node_label(text: &str) -> Result<String, String> {
+    labels::check(text).map(|()| text.to_owned())
+}
+
+/// Parses a priority.
+pub fn priority(text: &str) -> Result<v1::Priority, String> {
+    match text {
+        "low" => Ok(v1::Priority::Low),
+        "normal" => Ok(v1::Priority::Normal),
+        _ => Err("expected `low` or `normal`".into()),
+    }
+}
+
+/// Parses a kind of isolation.
+pub fn isolation(text: &str) -> Result<v1::Isolation, String> {
+    match text {
+        "vm" => Ok(v1::Isolation::Vm),
+        "process" => Ok(v1::Isolation::Process),
+        _ => Err(format!("unknown isolation `{text}`: expected `vm` or `process`")),
+    }
+}
+
+impl SpecOptions {
+    /// Returns the spec for a new sandbox, bound to `folder` if one is given.
+    pub fn to_spec(
+        &self,
+        folder: Option<&ProjectFolder>,
+        config: &FolderConfig,
+    ) -> Result<v1::SandboxSpec> {
+        let (image, user) = self.image(config)?;
+        self.check_private(folder, config)?;
+        let local = user.is_some();
+        let mut env = if local {
+            host::for_sandbox(folder.map(|folder| folder.path.as_path()))
+        } else {
+            Vec::new()
+        };
+        env.extend(config.variables());
+        let gpus = self.gpus(config)?;
+        let idle_s = self.gpu_idle_s(config)?;
+        // The control plane refuses an idle time without GPUs, so the key is then ignored.
+        let gpu_idle_s = if gpus.is_some() || self.gpu_idle.is_some() { idle_s } else { 0 };
+        Ok(v1::SandboxSpec {
+            name: self.name.clone().unwrap_or_default(),
+            image: Some(image),
+            shape: Some(self.shape(config)?),
+            isolation: self.isolation.unwrap_or(v1::Isolation::Vm).into(),
+            policy: self.policy(config)?,
+            folder: folder.map(ProjectFolder::to_proto),
+            user,
+            env,
+            remove_on_exit: false,
+            remove_on_timeout: false,
+            timeout_s: self.timeout_s(config)?,
+            git: None,
+            on_node_loss: self.on_node_loss(config)?.into(),
+            pool: self.pool.clone().or_else(|| config.pool.clone()).unwrap_or_default(),
+            gpus,
+            gpu_idle_s,
+            allow: distinct(self.allow.iter().map(Pattern::to_string)),
+            secrets: self.secrets()?,
+            docker: self.docker(config)?,
+            priority: self.priority(config)?.into(),
+            node_labels: if self.node_label.is_empty() {
+                config.node_labels.clone()
+            } else {
+                self.node_label.clone()
+            },
+            private_folder: self.private,
+            ..Default::default()
+        })
+    }
+
+    fn check_private(&self, folder: Option<&ProjectFolder>, config: &FolderConfig) -> Result<()> {
+        let text = if self.private && folder.is_none() {
+            "`--private` needs a project folder, which `--no-sync` and `-n` exclude"
+        } else if self.private && self.on_node_loss(config)? == v1::OnNodeLoss::Replace {
+            "`--private` needs `--on-node-loss wait`: a replacement would not have the folder"
+        } else {
+            return Ok(());
+        };
+        Err(Failure::usage(text))
+    }
+
+    /// Returns the requested image name, if any.
+    pub fn wanted_image(&self, config: &FolderConfig) -> Option<String> {
+        self.explicit_image().or_else(|| config.image.clone())
+    }
+
+    /// Returns the image from `--image` or `TOWLINE_IMAGE`, ignoring the folder's configuration.
+    fn explicit_image(&self) -> Option<String> {
+        let from_env =
+            || Some(env_vars::get(env_vars::TOWLINE_IMAGE)?.to_string_lossy().into_owned());
+        self.image.clone().or_else(from_env)
+    }
+
+    fn image(&self, config: &FolderConfig) -> Result<(v1::ImageRef, Option<v1::User>)> {
+        use v1::image_ref::Source;
+        let wanted = self.wanted_image(config).unwrap_or_else(|| LOCAL.to_owned());
+        if wanted.is_empty() {
+            return Err(Failure::usage("the image name is empty"));
+        }
+        if wanted != LOCAL {
+            return Ok((v1::ImageRef { source: Some(Source::Oci(wanted)) }, None));
+        }
+        let user = user::current()?;
+        // Only an explicit `--image local` exports this system to other machines. The default and
+        // `towline.toml` never do.
+        let local = v1::LocalImage { home: user.home.clone(), lent: self.image.is_some() };
+        Ok((v1::ImageRef { source: Some(Source::Local(local)) }, Some(user)))
+    }
+
+    /// Returns the policy from the flag or the folder. An empty string selects the control plane's
+    /// default.
+    pub(crate) fn policy(&self, config: &FolderConfig) -> Result<String> {
+        match (&self.policy, &config.policy) {
+            (Some(name), _) => Ok(name.clone()),
+            (None, Some(name)) => policy(name).map_err(|error| {
+                Failure::usage(format!("`{}`: policy: {error}", crate::folder::FILE))
+            }),
+            (None, None) => Ok(String::new()),
+        }
+    }
+
+    fn docker(&self, config: &FolderConfig) -> Result<Option<v1::DockerSpec>, Failure> {
+        if !self.docker && config.docker != Some(true) {
+            return Ok(None);
+        }
+        if self.isolation == Some(v1::Isolation::Process) {
+            return Err(Failure::usage(
+                "Docker needs a kernel of its own, which `--isolation process` lacks",
+            )
+            .hint("use `--isolation vm`, or remove `--docker` and `docker = true`"));
+        }
+        Ok(Some(v1::DockerSpec::default()))
+    }
+
+    /// Validates the names here, because clap would repeat a value that was given by mistake.
+    fn secrets(&self) -> Result<Vec<String>, Failure> {
+        self.secret.iter().try_for_each(|name| towline_policy::check_secret_name(name)).map_err(
+            |error| {
+                Failure::usage(format!("--secret: {error}"))
+                    .hint("`tow secret set NAME --host HOST` stores a value under a name")
+            },
+        )?;
+        Ok(distinct(self.secret.iter().cloned()))
+    }
+
+    fn on_node_loss(&self, config: &FolderConfig) -> Result<v1::OnNodeLoss> {
+        match (self.on_node_loss, &config.on_node_loss) {
+            (Some(what), _) => Ok(what),
+            (None, Some(text)) => on_node_loss(text).map_err(|error| {
+                Failure::usage(format!("`{}`: on_node_loss: {error}", crate::folder::FILE))
+            }),
+            (None, None) => Ok(v1::OnNodeLoss::Unspecified),
+        }
+    }
+
+    fn priority(&self, config: &FolderConfig) -> Result<v1::Priority> {
+        match (self.priority, &config.priority) {
+            (Some(which), _) => Ok(which),
+            (None, Some(text)) => priority(text).map_err(|error| {
+                Failure::usage(format!("`{}`: priority: {error}", crate::folder::FILE))
+            }),
+            (None, None) => Ok(v1::Priority::Unspecified),
+        }
+    }
+
+    fn shape(&self, config: &FolderConfig) -> Result<v1::Shape> {
+        let size = |flag: Option<u64>, text: &Option<String>, key: &str| match (flag, text) {
+            (Some(mib), _) => Ok(mib),
+            (None, Some(text)) => parse::size_mib(text).map_err(|error| {
+                Failure::usage(format!("`{}`: shape.{key}: {error}", crate::folder::FILE))
+            }),
+            (None, None) => Ok(0),
+        };
+        Ok(v1::Shape {
+            cpus: self.cpus.or(config.shape.cpus).unwrap_or(0),
+            memory_mib: size(self.memory, &config.shape.memory, "memory")?,
+            disk_mib: size(self.disk, &config.shape.disk, "disk")?,
+            processes_max: 0,
+        })
+    }
+
+    fn timeout_s(&self, config: &FolderConfig) -> Result<u64> {
+        match (self.timeout, &config.timeout) {
+            (Some(seconds), _) => Ok(seconds),
+            (None, Some(text)) => parse::timeout_s(text).map_err(|error| {
+                Failure::usage(format!("`{}`: timeout: {error}", crate::folder::FILE))
+            }),
+            (None, None) => Ok(0),
+        }
+    }
+
+    fn gpus(&self, config: &FolderConfig) -> Result<Option<v1::GpuRequest>> {
+        let request = match (&self.gpus, &config.gpus) {
+            (Some(request), _) => request.clone(),
+            (None, Some(text)) => gpus::parse(text).map_err(|error| {
+                Failure::usage(format!("`{}`: gpus: {error}", crate::folder::FILE))
+            })?,
+            (None, None) => return Ok(None),
+        };
+        Ok(gpus::for_spec(request))
+    }
+
+    fn gpu_idle_s(&self, config: &FolderConfig) -> Result<u64> {
+        match (self.gpu_idle, &config.gpu_idle) {
+            (Some(seconds), _) => Ok(seconds),
+            (None, Some(text)) => parse::timeout_s(text).map_err(|error| {
+                Failure::usage(format!("`{}`: gpu_idle: {error}", crate::folder::FILE))
+            }),
+            (None, None) => Ok(0),
+        }
+    }
+
+    /// Describes the first flag that an existing sandbox does not satisfy, as a phrase that follows
+    /// "has": `1 GiB of memory; 2 GiB requested`.
+    pub fn contradicts(&self, spec: &v1::SandboxSpec) -> Option<String> {
+        let shape = spec.shape.unwrap_or_default();
+        let has = views::image_name(spec);
+        let differs = |what: &str, wanted: String, has: String| {
+            (wanted != has).then(|| format!("{what} {has}; {wanted} requested"))
+        };
+        let size = |what: &str, wanted: Option<u64>, has: u64| {
+            let wanted = exact_size(wanted.filter(|wanted| *wanted != has)?);
+            Some(format!("{} of {what}; {wanted} requested", exact_size(has)))
+        };
+        self.image
+            .clone()
+            .and_then(|wanted| differs("image", wanted, has))
+            .or_else(|| {
+                let wanted = self.policy.clone();
+                wanted.and_then(|wanted| differs("policy", wanted, spec.policy.clone()))
+            })
+            .or_else(|| {
+                let word = |isolation: v1::Isolation| {
+                    isolation.as_str_name().trim_start_matches("ISOLATION_").to_lowercase()
+                };
+                let wanted = self.isolation?;
+                differs("isolation", word(wanted), word(spec.isolation()))
+            })
+            .or_else(|| {
+                let wanted = views::on_node_loss(self.on_node_loss?);
+                let has = views::on_node_loss(spec.on_node_loss());
+                differs("on-node-loss", wanted.into(), has.into())
+            })
+            .or_else(|| {
+                let wanted = views::priority(self.priority?);
+                let has = views::priority(spec.priority());
+                differs("priority", wanted.into(), has.into())
+            })
+            .or_else(|| {
+                let missing = self.secret.iter().find(|name| !spec.secrets.contains(name))?;
+                Some(format!("no secret {missing}"))
+            })
+            .or_else(|| {
+                let text = "a folder that is not private; `--private` requested";
+                (self.private && !spec.private_folder).then(|| text.to_owned())
+            })
+            .or_else(|| (self.docker && spec.docker.is_none()).then(|| "no Docker".to_owned()))
+            .or_else(|| differs("pool", self.pool.clone()?, spec.pool.clone()))
+            .or_else(|| {
+                let missing =
+                    self.node_label.iter().find(|label| !spec.node_labels.contains(label))?;
+                Some(format!("no node label {missing}"))
+            })
+            .or_else(|| {
+                let wanted = self.cpus.filter(|wanted| *wanted != shape.cpus)?;
+                let unit = if shape.cpus == 1 { "CPU" } else { "CPUs" };
+                Some(format!("{} {unit}; {wanted} requested", shape.cpus))
+            })
+            .or_else(|| size("memory", self.memory, shape.memory_mib))
+            .or_else(|| size("disk", self.disk, shape.disk_mib))
+            .or_else(|| {
+                let wanted = gpus::format(gpus::for_spec(self.gpus.clone()?).as_ref());
+                differs("gpus", wanted, gpus::format(spec.gpus.as_ref()))
+            })
+            .or_else(|| {
+                differs("gpu-idle", human::timeout(self.gpu_idle?), human::timeout(spec.gpu_idle_s))
+            })
+            .or_else(|| {
+                differs("timeout", human::timeout(self.timeout?), human::timeout(spec.timeout_s))
+            })
+    }
+}
+
+fn distinct(items: impl Iterator<Item = String>) -> Vec<String> {
+    items.collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+/// Formats a size without rounding, so that different sizes never look equal.
+fn exact_size(mib: u64) -> String {
+    if mib.is_multiple_of(1024) { format!("{} GiB", mib / 1024) } else { format!("{mib} MiB") }
+}
+
+/// Converts command arguments to their wire representation.
+pub fn argv(words: Vec<OsString>) -> Vec<Vec<u8>> {
+    words.into_iter().map(OsString::into_vec).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::local_image;
+
+    #[test]
+    fn flags_override_the_folder_and_mismatches_are_described() {
+        let args = SpecOptions {
+            image: Some("debian:12".into()),
+            memory: Some(512),
+            ..Default::default()
+        };
+        let config: FolderConfig = toml::from_str(
+            "image='local'\ntimeout='2h'\nshape.cpus=3\nshape.memory='1g'\nenv.A='b'",
+        )
+        .unwrap();
+        let spec = args.to_spec(None, &config).unwrap();
+        let shape = spec.shape.unwrap();
+        assert_eq!((shape.cpus, shape.memory_mib, shape.disk_mib), (3, 512, 0));
+        assert_eq!(views::image_name(&spec), "debian:12");
+        assert_eq!((spec.env.as_slice(), spec.timeout_s), ([b"A=b".to_vec()].as_slice(), 7200));
+        assert!(args.contradicts(&spec).is_none());
+        let other = SpecOptions { isolation: Some(v1::Isolation::Process), ..Default::default() };
+        assert_eq!(other.contradicts(&spec).unwrap(), "isolation vm; process requested");
+        assert_eq!(other.to_spec(None, &config).unwrap().isolation(), v1::Isolation::Process);
+        let other = SpecOptions { memory: Some(1024), ..Default::default() };
+        assert_eq!(other.contradicts(&spec).unwrap(), "512 MiB of memory; 1 GiB requested");
+        let other = SpecOptions { timeout: Some(0), ..Default::default() };
+        assert_eq!(other.contradicts(&spec).unwrap(), "timeout 2h; never requested");
+        let replaced: FolderConfig = toml::from_str("on_node_loss = 'replace'").unwrap();
+        let spec = SpecOptions::default().to_spec(None, &replaced).unwrap();
+        assert_eq!(spec.on_node_loss(), v1::OnNodeLoss::Replace);
+        let waiting =
+            SpecOptions { on_node_loss: Some(v1::OnNodeLoss::Wait), ..Default::default() };
+        assert_eq!(waiting.contradicts(&spec).unwrap(), "on-node-loss replace; wait requested");
+        let closed: FolderConfig = toml::from_str("policy = 'none'").unwrap();
+        let spec = SpecOptions::default().to_spec(None, &closed).unwrap();
+        assert_eq!(spec.policy, "none");
+        let open = SpecOptions { policy: Some("public".into()), ..Default::default() };
+        assert_eq!(open.to_spec(None, &closed).unwrap().policy, "public");
+        assert_eq!(open.contradicts(&spec).unwrap(), "policy none; public requested");
+        let unknown: FolderConfig = toml::from_str("policy = 'web.toml'").unwrap();
+        let error = SpecOptions::default().to_spec(None, &unknown).unwrap_err().to_string();
+        assert!(error.contains("`towline.toml`: policy: expected a name"), "{error}");
+        let secret = SpecOptions { secret: vec!["TOKEN".into()], ..Default::default() };
+        assert_eq!(secret.contradicts(&spec).unwrap(), "no secret TOKEN");
+        assert_eq!(secret.contradicts(&secret.to_spec(None, &closed).unwrap()), None);
+    }
+
+    #[test]
+    fn the_gpu_flag_overrides_the_folder_also_with_none() {
+        let config: FolderConfig = toml::from_str("gpus = 'h100:2'\ngpu_idle = '15m'").unwrap();
+        let spec = SpecOptions::default().to_spec(None, &config).unwrap();
+        assert_eq!((gpus::format(spec.gpus.as_ref()), spec.gpu_idle_s), ("H100:2".into(), 900));
+        let none = SpecOptions { gpus: Some(gpus::parse("0").unwrap()), ..Default::default() };
+        let without = none.to_spec(None, &config).unwrap();
+        assert_eq!((none.contradicts(&without), without.gpus, without.gpu_idle_s), (None, None, 0));
+        assert_eq!(none.contradicts(&spec).unwrap(), "gpus H100:2; none requested");
+    }
+
+    #[test]
+    fn a_local_image_inherits_the_user_but_not_the_environment() {
+        let spec = SpecOptions::default().to_spec(None, &FolderConfig::default()).unwrap();
+        assert_eq!(views::image_name(&spec), LOCAL);
+        assert_eq!(spec.user.unwrap().uid, rustix::process::getuid().as_raw());
+        assert!(spec.env.iter().any(|v| v.starts_with(b"PATH=")));
+        assert!(!spec.env.iter().any(|v| v.starts_with(b"CARGO_MANIFEST_DIR=")));
+    }
+
+    #[test]
+    fn only_an_explicit_flag_exports_the_local_image() {
+        let folders: FolderConfig = toml::from_str("image = 'local'").unwrap();
+        let typed = SpecOptions { image: Some(LOCAL.into()), ..Default::default() };
+        for (args, lent) in [(SpecOptions::default(), false), (typed, true)] {
+            let spec = args.to_spec(None, &folders).unwrap();
+            assert_eq!(local_image::is_exported(&spec), lent);
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! The state that this machine keeps about a sandbox, out of the sandbox's reach.
+
+use std::path::{Path, PathBuf};
+
+use towline_proto::v1;
+use towline_sdk::config::write_private;
+use towline_sync::Target;
+use towline_sync::review::Review;
+
+use crate::error::{Context as _, Failure, Result};
+use crate::folder::ProjectFolder;
+
+/// The file that holds the sync state.
+pub(crate) const SYNC_STATE: &str = "state";
+
+/// An empty marker file in the state directory of a sandbox created by `tow run --no-sync`.
+pub(crate) const NO_SYNC_MARKER: &str = "no-sync";
+
+/// An empty marker file in the state directory of a private sandbox, until its folder is uploaded.
+pub(crate) const UPLOAD_MARKER: &str = "awaits-upload";
+
+/// Whether a sandbox's folder is a private copy. The marker also covers a fork whose origin was lost
+/// in a recovery.
+pub fn is_fork(found: &v1::Sandbox) -> bool {
+    found.forked_from.is_some()
+        || found.spec.as_ref().is_some_and(|spec| spec.private_folder)
+        || directory(&found.id).is_ok_and(|state| towline_sync::is_fork(&state))
+}
+
+/// Makes the first command in a new private sandbox upload the folder.
+pub(crate) fn mark_if_private(created: &v1::Sandbox) -> Result<()> {
+    if !created.spec.as_ref().is_some_and(|spec| spec.private_folder && spec.folder.is_some()) {
+        return Ok(());
+    }
+    write(&directory(&created.id)?.join(UPLOAD_MARKER), b"")
+}
+
+/// Whether a private sandbox has yet to receive the folder.
+pub(crate) fn awaits_upload(found: &v1::Sandbox) -> bool {
+    directory(&found.id).is_ok_and(|state| state.join(UPLOAD_MARKER).exists())
+}
+
+/// Whether a sandbox has its private copy, so that commands upload nothing more.
+pub(crate) fn is_detached(found: &v1::Sandbox) -> bool {
+    is_fork(found) && !awaits_upload(found)
+}
+
+/// Records that a sandbox was created without the folder's files, so that forking it uploads none.
+pub(crate) fn mark_no_sync(found: &v1::Sandbox) -> Result<()> {
+    write(&directory(&found.id)?.join(NO_SYNC_MARKER), b"")
+}
+
+/// Writes a file that only the user can read.
+pub(crate) fn write(path: &Path, bytes: &[u8]) -> Result<()> {
+    write_private(path, bytes).with_context(|| format!("could not write `{}`", path.display()))
+}
+
+/// Returns a sandbox's state directory, which may not exist yet.
+pub(crate) fn directory(id: &[u8]) -> Result<PathBuf> {
+    towline_sync::state_directory(id).map_err(Failure::other)
+}
+
+/// Deletes a sandbox's state directory.
+pub(crate) fn forget(id: &[u8]) -> Result<()> {
+    towline_sync::forget(id).map_err(Failure::other)
+}
+
+/// Returns the review of a sandbox's copy of a folder, which may have no base yet.
+pub(crate) fn review(folder: &ProjectFolder, id: &[u8]) -> Result<Review> {
+    Ok(Review::new(Target::new(&folder.path, id).map_err(Failure::other)?))
+}
+
+/// The file in a sandbox's state directory that names the agent that it was created for.
+pub(crate) const AGENT_MARKER: &str = "agent";
+
+/// Returns the agent that a sandbox was created for on this machine.
+pub(crate) fn agent(found: &v1::Sandbox) -> Option<String> {
+    std::fs::read_to_string(directory(&found.id).ok()?.join(AGENT_MARKER)).ok()
+}

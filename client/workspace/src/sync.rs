@@ -1,0 +1,398 @@
+//! The sync barriers before and after a command, and their output.
+//!
+//! The daemon does the work, and syncs continuously from the first barrier on. Before a command,
+//! all local edits are in the sandbox. After it, all of its changes that are not ignored are in the
+//! local folder. Forks are exempt: see [`fork`]. Each request also covers the sandbox's volumes.
+
+pub mod conflicts;
+pub mod file_rules;
+pub mod fork;
+pub mod hooks;
+pub mod settings;
+mod trees;
+mod volumes;
+
+use std::cell::Cell;
+use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use towline_daemon::client::{DaemonClient, OpenError};
+use towline_proto::v1;
+use towline_sdk::{ErrorKind, config, env_vars, human};
+use towline_sync::Target;
+
+use crate::error::{Context as _, Failure, Result};
+use crate::folder::ProjectFolder;
+use crate::frontend::Frontend;
+use crate::guest::Guest;
+use crate::state;
+
+/// Number of attempts if the daemon dies during a request.
+const ATTEMPTS: u32 = 3;
+
+/// Delay before a retry, and before continuous sync is requested so that short commands pay nothing
+/// for it.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Time after which a slow barrier is logged. It is logged again each time the elapsed time has
+/// doubled.
+const LOG_AFTER: Duration = Duration::from_secs(10);
+
+/// The file in a state directory that each sync session locks.
+const STATE_LOCK: &str = "lock";
+
+/// Returns the current project folder if it has ever been synced with a sandbox. Checks only the
+/// file system, so that `tow exec` in other directories makes no RPC.
+pub fn known_folder() -> Option<ProjectFolder> {
+    let folder = ProjectFolder::current()?;
+    mark(&folder.path).ok()?.exists().then_some(folder)
+}
+
+fn mark(folder: &Path) -> Result<PathBuf> {
+    let hash = blake3::hash(folder.as_os_str().as_bytes()).to_hex();
+    Ok(env_vars::state_dir()?.join("folders").join(&hash.as_str()[..32]))
+}
+
+fn set_mark(folder: &Path) -> Result<()> {
+    let mark = mark(folder)?;
+    if !mark.exists() {
+        config::write_private(&mark, folder.as_os_str().as_bytes())
+            .with_context(|| format!("could not write `{}`", mark.display()))?;
+    }
+    Ok(())
+}
+
+/// A guard that keeps a folder syncing until it is dropped, even across daemon restarts.
+#[derive(Debug, Default)]
+pub struct Leased {
+    task: JoinSet<()>,
+}
+
+impl Leased {
+    fn new(daemon: &DaemonClient, request: &v1::SyncFolder) -> Result<Self> {
+        let mut task = JoinSet::new();
+        for tree in trees::split(request)? {
+            task.spawn(keep_syncing(daemon.clone(), tree.request));
+        }
+        Ok(Self { task })
+    }
+
+    /// Whether nothing is being synced, because sync is paused or the sandbox is a fork.
+    fn is_empty(&self) -> bool {
+        self.task.is_empty()
+    }
+}
+
+async fn keep_syncing(daemon: DaemonClient, request: v1::SyncFolder) {
+    loop {
+        tokio::time::sleep(RETRY_DELAY).await;
+        if towline_sync::pause_mark(&request.sandbox_id).is_ok_and(|mark| mark.exists()) {
+            continue;
+        }
+        match daemon.sync(request.clone(), |_| {}).await {
+            Ok((_, mut lease)) => lease.lost().await,
+            Err(error) => tracing::debug!(%error, "could not resume continuous sync"),
+        }
+    }
+}
+
+/// Runs the barrier before a command, then syncs continuously until the returned guard is dropped.
+pub async fn before(
+    guest: &Guest<'_>,
+    found: &v1::Sandbox,
+    folder: &ProjectFolder,
+    frontend: &dyn Frontend,
+) -> Result<Leased> {
+    if state::is_fork(found) {
+        if state::awaits_upload(found) {
+            set_mark(&folder.path)?;
+            let once = fork::merge(guest, found, folder, frontend, v1::SyncFolder::default());
+            report(&Box::pin(once).await?, frontend);
+        }
+        return Ok(Leased::default());
+    }
+    set_mark(&folder.path)?;
+    if is_paused(found)? {
+        frontend.reporter().warning("this folder's sync is paused: `tow sync resume` resumes it");
+        return Ok(Leased::default());
+    }
+    let synced = sync_once(guest, found, folder, frontend, v1::SyncFolder::default()).await?;
+    report(&synced, frontend);
+    let keep = request(found, folder, v1::SyncFolder { keep: true, ..Default::default() })?;
+    Leased::new(guest.daemon(), &keep)
+}
+
+/// Builds a request to the daemon. Every sync except [`fork::merge`] passes through this function,
+/// so that no command syncs a fork by accident.
+fn request(
+    found: &v1::Sandbox,
+    folder: &ProjectFolder,
+    options: v1::SyncFolder,
+) -> Result<v1::SyncFolder> {
+    if state::is_fork(found) {
+        return Err(fork::refusal(found));
+    }
+    address(found, folder, options)
+}
+
+/// Fills in the sandbox and the paths.
+fn address(
+    found: &v1::Sandbox,
+    folder: &ProjectFolder,
+    options: v1::SyncFolder,
+) -> Result<v1::SyncFolder> {
+    Ok(v1::SyncFolder {
+        sandbox_id: found.id.clone(),
+        folder: folder.path.as_os_str().as_bytes().to_vec(),
+        state: state::directory(&found.id)?.into_os_string().into_vec(),
+        ..options
+    })
+}
+
+/// Whether the user has paused sync for a sandbox.
+pub fn is_paused(found: &v1::Sandbox) -> Result<bool> {
+    Ok(towline_sync::pause_mark(&found.id).map_err(Failure::other)?.exists())
+}
+
+/// Stops continuous sync and disables the barriers around commands.
+pub async fn pause(
+    guest: &Guest<'_>,
+    found: &v1::Sandbox,
+    folder: &ProjectFolder,
+    frontend: &dyn Frontend,
+) -> Result<()> {
+    let request = request(found, folder, v1::SyncFolder { pause: true, ..Default::default() })?;
+    let mark = towline_sync::pause_mark(&found.id).map_err(Failure::other)?;
+    config::write_private(&mark, b"")
+        .with_context(|| format!("could not write `{}`", mark.display()))?;
+    send(Duration::ZERO, guest, request, frontend).await?;
+    Ok(())
+}
+
+/// Re-enables sync, starting with the next barrier.
+pub fn resume(found: &v1::Sandbox) -> Result<()> {
+    let mark = towline_sync::pause_mark(&found.id).map_err(Failure::other)?;
+    match std::fs::remove_file(&mark) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        other => other.with_context(|| format!("could not remove `{}`", mark.display())),
+    }
+}
+
+/// Runs the barrier after a command, waiting for an unreachable sandbox as long as an exec would.
+/// Returns whether all changes that should be synced have arrived.
+pub async fn after(
+    guest: &Guest<'_>,
+    found: &v1::Sandbox,
+    folder: &ProjectFolder,
+    frontend: &dyn Frontend,
+) -> Result<bool> {
+    let Some(synced) = final_barrier(guest, found, folder, frontend).await? else {
+        return Ok(false);
+    };
+    if !synced.ignored.is_empty() {
+        frontend.reporter().hint(human::printable(&synced.ignored));
+    }
+    Ok(!synced.only_there)
+}
+
+/// Like [`after`], but returns the result and leaves ignored paths to the caller. Returns `None` if
+/// sync is paused or the sandbox is a fork.
+pub async fn final_barrier(
+    guest: &Guest<'_>,
+    found: &v1::Sandbox,
+    folder: &ProjectFolder,
+    frontend: &dyn Frontend,
+) -> Result<Option<v1::FolderSynced>> {
+    if state::is_fork(found) || is_paused(found)? {
+        return Ok(None);
+    }
+    let after = request(found, folder, v1::SyncFolder { after: true, ..Default::default() })?;
+    let synced = send(frontend.reconnect_timeout(), guest, after, frontend).await?;
+    report(&synced, frontend);
+    Ok(Some(synced))
+}
+
+/// Whether no path failed to sync or is still being written.
+pub fn is_complete(synced: &v1::FolderSynced) -> bool {
+    outcome(synced).unsynced == 0
+}
+
+/// Returns the result of a barrier for decisions. A command that outlives an upgrade or a downgrade can
+/// meet a daemon that sends only its messages, whose released wording is then read here.
+pub fn outcome(synced: &v1::FolderSynced) -> v1::SyncOutcome {
+    if let Some(outcome) = &synced.outcome {
+        return outcome.clone();
+    }
+    let count = |label| synced.lines.iter().filter(|line| line.starts_with(label)).count() as u64;
+    let is_other = |line: &&String| !line.starts_with("held: ") && !line.starts_with("conflict: ");
+    v1::SyncOutcome {
+        conflicts: count("conflict: "),
+        unsynced: count("not synced"),
+        why_is_blocked: ["held", "not synced"].iter().any(|label| synced.why.starts_with(label)),
+        other_lines: synced.lines.iter().filter(is_other).cloned().collect(),
+    }
+}
+
+/// Returns whether a sync session has ever used a state directory.
+pub(crate) fn has_synced(state: &Path) -> bool {
+    state.join(STATE_LOCK).exists()
+}
+
+/// Returns the folder and each volume whose changes sync back, with their paths in the sandbox.
+pub(crate) fn downloaded_trees(
+    found: &v1::Sandbox,
+    folder: &ProjectFolder,
+) -> Result<Vec<(Target, PathBuf)>> {
+    let own = Target::new(&folder.path, &found.id).map_err(Failure::other)?;
+    let mut trees = vec![(own.clone(), folder.path.clone())];
+    for volume in volumes::of_sandbox(&found.id)?.iter().filter(|volume| !volume.is_upload_only()) {
+        let target = Target { folder: volume.host.clone(), state: volume.state(&own.state) };
+        trees.push((target, volume.guest.clone()));
+    }
+    Ok(trees)
+}
+
+/// Syncs once with the given options. The sandbox and the paths are filled in.
+pub async fn sync_once(
+    guest: &Guest<'_>,
+    found: &v1::Sandbox,
+    folder: &ProjectFolder,
+    frontend: &dyn Frontend,
+    options: v1::SyncFolder,
+) -> Result<v1::FolderSynced> {
+    send(Duration::ZERO, guest, request(found, folder, options)?, frontend).await
+}
+
+/// Sends a request for the folder and for each volume, and merges the results. A tree that fails
+/// does not keep the others from syncing, unless it is the folder.
+async fn send(
+    retry_for: Duration,
+    guest: &Guest<'_>,
+    request: v1::SyncFolder,
+    frontend: &dyn Frontend,
+) -> Result<v1::FolderSynced> {
+    let mut all = v1::FolderSynced::default();
+    let mut failure = None;
+    for trees::Tree { request, volume } in trees::split(&request)? {
+        let synced = Box::pin(send_tree(retry_for, guest, request, frontend)).await;
+        let Some(volume) = volume else {
+            all = synced?;
+            all.outcome = Some(outcome(&all));
+            guest.set_missing_dependencies(&all.missing_dependencies);
+            continue;
+        };
+        match synced {
+            Ok(synced) => trees::merge(&mut all, &volume, synced),
+            Err(error) if volume.origin == volumes::Origin::Virtualenv => {
+                let line = format!("the activated virtualenv is not uploaded: {error:#}");
+                all.outcome.get_or_insert_default().other_lines.push(line.clone());
+                all.lines.push(line);
+            }
+            Err(error) => failure = failure.or(Some(volume_failed(&volume, error, guest))),
+        }
+    }
+    if failure.is_some() {
+        report(&all, frontend);
+    }
+    failure.map_or(Ok(all), Err)
+}
+
+fn volume_failed(volume: &volumes::Volume, error: Failure, guest: &Guest<'_>) -> Failure {
+    let failure = Failure::new(format!("could not sync the volume `{}`", volume.text()));
+    let name = guest.name();
+    let kind = error.sdk_kind();
+    let hint = if !volume.host.is_dir() {
+        "restore the folder, or create a sandbox without it: `tow run --new`".to_owned()
+    } else if kind == Some(ErrorKind::Stream(v1::StreamErrorCode::Unsupported)) {
+        format!("the sandbox predates volumes: upgrade its node, then `tow stop {name}` and repeat")
+    } else {
+        return failure.because(error);
+    };
+    failure.hint(hint).because(error)
+}
+
+/// Sends a request to the daemon, and retries for `retry_for` while the sandbox is unreachable.
+async fn send_tree(
+    retry_for: Duration,
+    guest: &Guest<'_>,
+    request: v1::SyncFolder,
+    frontend: &dyn Frontend,
+) -> Result<v1::FolderSynced> {
+    let what = match (request.after, &request.volume) {
+        (true, _) => "syncing changes back",
+        (false, None) => "syncing the folder",
+        (false, Some(_)) => "syncing a volume",
+    };
+    let shown = frontend.reporter().progress(what);
+    let begin = Instant::now();
+    let log_at = Cell::new(LOG_AFTER);
+    // The daemon reports progress every few seconds.
+    let on_progress = |status: String| {
+        let status = format!("{what}: {}", human::printable(&status));
+        let waited = begin.elapsed();
+        if !frontend.reporter().is_terminal() && is_due(&log_at, waited) {
+            let waited = human::duration(waited);
+            frontend.reporter().warning(format!("still syncing after {waited}: {status}"));
+        }
+        shown.set(status);
+    };
+    let mut attempt = 1;
+    loop {
+        match guest.daemon().sync(request.clone(), &on_progress).await {
+            // The next attempt starts a new daemon.
+            Err(OpenError::Daemon(error)) if attempt < ATTEMPTS => {
+                tracing::debug!(%error, attempt, "the daemon exited");
+                attempt += 1;
+            }
+            Err(OpenError::Refused(failure)) if failure.retry && begin.elapsed() < retry_for => {
+                on_progress(format!("{failure}, trying again"));
+                if let Some(error) = Box::pin(guest.why_gone()).await {
+                    return Err(error);
+                }
+                tokio::time::sleep(RETRY_DELAY).await;
+                attempt = 1;
+            }
+            done => return done.map(|(synced, _)| synced).map_err(Failure::from),
+        }
+    }
+}
+
+/// Returns whether a progress line is due, and if so schedules the next one.
+fn is_due(log_at: &Cell<Duration>, waited: Duration) -> bool {
+    let is_due = waited >= log_at.get();
+    if is_due {
+        log_at.set(waited * 2);
+    }
+    is_due
+}
+
+/// Prints a warning for each path that was not synced.
+pub(crate) fn report(synced: &v1::FolderSynced, frontend: &dyn Frontend) {
+    synced.lines.iter().for_each(|line| frontend.reporter().warning(human::printable(line)));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_are_read_only_if_the_daemon_sends_no_outcome() {
+        let lines = ["conflict: a", "held: b", "not synced yet: c", "stayed here: d"];
+        let older = v1::FolderSynced { lines: lines.map(Into::into).into(), ..Default::default() };
+        let read = outcome(&older);
+        assert_eq!((read.conflicts, read.unsynced), (1, 1));
+        assert_eq!(read.other_lines, lines[2..]);
+        let current = v1::FolderSynced { outcome: Some(v1::SyncOutcome::default()), ..older };
+        assert_eq!(outcome(&current), v1::SyncOutcome::default());
+    }
+
+    #[test]
+    fn slow_barriers_are_logged_at_doubling_intervals() {
+        let log_at = Cell::new(LOG_AFTER);
+        let told = (0..60).filter(|second| is_due(&log_at, Duration::from_secs(*second)));
+        assert_eq!(told.collect::<Vec<_>>(), [10, 20, 40]);
+    }
+}

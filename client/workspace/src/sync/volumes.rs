@@ -1,0 +1,295 @@
+//! Volumes: further folders that sync with a sandbox, each like the project folder.
+//!
+//! A sandbox's volumes are recorded in its state directory, so no cluster and no sandbox can name
+//! one.
+
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Component, Path, PathBuf};
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+use towline_filesync::{TreePath, guard};
+use towline_proto::limits::VOLUMES_MAX;
+use towline_proto::v1;
+use towline_sdk::config::write_private;
+use towline_sdk::human;
+
+use crate::error::{Context as _, Failure, Result};
+use crate::state;
+
+/// The record's name in a sandbox's state directory.
+pub(super) const RECORD: &str = "volumes.toml";
+const VERSION: u32 = 1;
+
+/// Maximum length of a volume's description.
+const TEXT_MAX: usize = 4096;
+
+/// Directories of the sandbox that the guest agent mounts.
+const RESERVED: &[&str] = &["/proc", "/sys", "/dev", "/run", "/var/run"];
+/// Directories of the sandbox that a volume must not hide.
+const SYSTEM: &[&str] = &["/", "/etc", "/usr", "/bin", "/sbin", "/lib", "/lib64", "/var"];
+/// Directories in the home whose files grant access or run code, whatever their names.
+const SENSITIVE: &[&str] = &[".ssh", ".gnupg", ".config", ".local/bin", "bin"];
+
+/// A volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Volume {
+    /// The canonical path on this machine.
+    pub host: PathBuf,
+    /// The mount point in the sandbox.
+    pub(super) guest: PathBuf,
+    pub(super) read_only: bool,
+    pub(super) origin: Origin,
+}
+
+/// The reason why a sandbox has a volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Origin {
+    /// `--volume`.
+    Flag,
+    /// `towline.toml`.
+    File,
+    /// It is an activated virtualenv outside the folder: writable, but upload-only.
+    Virtualenv,
+}
+
+/// The directories on this machine against which a volume is checked. All are canonical.
+#[derive(Debug)]
+pub(super) struct Surroundings {
+    pub(super) folder: PathBuf,
+    pub(super) home: Option<PathBuf>,
+    /// Towline's own, which hold keys and sync state.
+    pub(super) own: Vec<PathBuf>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Record {
+    version: u32,
+    #[serde(default)]
+    volumes: Vec<Volume>,
+}
+
+impl Volume {
+    /// Parses `HOST:GUEST[:ro|rw]` and resolves `HOST`, relative to `base`.
+    pub(super) fn parse(
+        text: &str,
+        origin: Origin,
+        base: &Path,
+        around: &Surroundings,
+    ) -> Result<Self, Failure> {
+        if text.len() > TEXT_MAX {
+            return Err(Failure::usage(format!("a volume is longer than {TEXT_MAX} bytes")));
+        }
+        let invalid =
+            |why: &str| Failure::usage(format!("volume `{}`: {why}", human::printable(text)));
+        let (host, guest, read_only) = match text.split(':').collect::<Vec<_>>()[..] {
+            [host, guest] | [host, guest, "rw"] if !host.is_empty() => (host, guest, false),
+            [host, guest, "ro"] if !host.is_empty() => (host, guest, true),
+            _ => {
+                return Err(invalid("expected HOST:GUEST or HOST:GUEST:ro, such as ../data:/data"));
+            }
+        };
+        let guest: PathBuf = Path::new(guest).components().collect();
+        if !guest.is_absolute()
+            || guest.components().any(|component| component == Component::ParentDir)
+        {
+            return Err(invalid("the path in the sandbox must be absolute, without `..`"));
+        }
+        let typed = match (Path::new(host).strip_prefix("~"), &around.home) {
+            (Ok(rest), Some(home)) => home.join(rest),
+            _ => base.join(host),
+        };
+        let host = fs::canonicalize(&typed).map_err(|error| {
+            let failure = invalid(&format!("cannot access `{}`", typed.display())).because(error);
+            failure.hint("a volume is an existing folder on this machine; create it first")
+        })?;
+        if !host.is_dir() {
+            return Err(invalid("a volume must be a folder").hint("`tow cp` copies a single file"));
+        }
+        // A sandbox can create such a link, to a directory that is withheld from it.
+        let is_own_link = |path: &Path| path.starts_with(&around.folder) && path.is_symlink();
+        if host.starts_with(&around.folder) && typed.ancestors().any(is_own_link) {
+            let failure = invalid("the path is a symbolic link within the project folder");
+            return Err(failure.hint(format!("name its target, `{}`", host.display())));
+        }
+        Ok(Self { host, guest, read_only, origin })
+    }
+
+    /// Rejects a volume that is unsafe, or that overlaps the project folder or one of `others`.
+    pub(super) fn check(&self, around: &Surroundings, others: &[Self]) -> Result<(), Failure> {
+        let invalid = |why: &str| Failure::usage(format!("volume `{}`: {why}", self.text()));
+        let host = &self.host;
+        let guest = &self.guest;
+        let folder = &around.folder;
+        let overlap = |a: &Path, b: &Path| a.starts_with(b) || b.starts_with(a);
+        if others.len() >= VOLUMES_MAX {
+            return Err(invalid(&format!("a sandbox has at most {VOLUMES_MAX} volumes")));
+        }
+        if around.home.as_ref().is_some_and(|home| home.starts_with(host)) {
+            let failure = invalid("your home directory and its parents are too broad to sync");
+            return Err(failure.hint("name the folder that the command needs"));
+        }
+        if folder.starts_with(host) {
+            let hint = format!("the project folder is always synced, to `{}`", folder.display());
+            return Err(invalid("it is or contains the project folder").hint(hint));
+        }
+        if let Some(own) = around.own.iter().find(|own| overlap(own, host)) {
+            return Err(invalid(&format!(
+                "it overlaps Towline's own files in `{}`",
+                own.display()
+            )));
+        }
+        if !self.is_upload_only() && is_guarded(host, around.home.as_deref()) {
+            let failure = invalid("a sandbox that writes there could run code on this machine");
+            return Err(failure.hint("add `:ro`"));
+        }
+        if RESERVED.iter().any(|reserved| guest.starts_with(reserved))
+            || SYSTEM.iter().any(|system| guest == Path::new(system))
+        {
+            let failure = invalid("the sandbox's system needs that directory");
+            return Err(failure.hint("choose another, such as /data or /mnt/data"));
+        }
+        if overlap(guest, folder) {
+            let why =
+                format!("it overlaps the project folder, `{}` in the sandbox", folder.display());
+            return Err(invalid(&why).hint("choose a path outside it, such as /data"));
+        }
+        let clashes = |other: &&Self| {
+            let are_inputs = self.is_upload_only() && other.is_upload_only();
+            overlap(guest, &other.guest) || overlap(host, &other.host) && !are_inputs
+        };
+        match others.iter().find(clashes) {
+            Some(other) => Err(invalid(&format!("it overlaps the volume `{}`", other.text()))),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the volume as `--volume` takes it.
+    pub(super) fn text(&self) -> String {
+        let mode = if self.read_only { ":ro" } else { "" };
+        human::printable(&format!("{}:{}{mode}", self.host.display(), self.guest.display()))
+    }
+
+    pub(super) fn is_upload_only(&self) -> bool {
+        self.read_only || self.origin == Origin::Virtualenv
+    }
+
+    /// Returns whether both describe the same mount.
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        (&self.host, &self.guest, self.read_only) == (&other.host, &other.guest, other.read_only)
+    }
+
+    fn id(&self) -> Vec<u8> {
+        blake3::hash(self.guest.as_os_str().as_bytes()).as_bytes()[..16].to_vec()
+    }
+
+    /// Returns the volume's state directory, given its sandbox's.
+    pub(super) fn state(&self, sandbox_state: &Path) -> PathBuf {
+        towline_sync::volume_state(sandbox_state, &self.id())
+    }
+
+    pub(super) fn to_proto(&self) -> v1::SyncVolume {
+        let mount = v1::Volume {
+            id: self.id(),
+            path: self.guest.as_os_str().as_bytes().to_vec(),
+            read_only: self.read_only,
+            upload_only: self.is_upload_only(),
+        };
+        v1::SyncVolume { folder: self.host.as_os_str().as_bytes().to_vec(), mount: Some(mount) }
+    }
+}
+
+/// Returns whether files directly in a directory are guarded for the directory's name. A volume's
+/// own guards see only the names below it.
+fn is_guarded(host: &Path, home: Option<&Path>) -> bool {
+    let in_home = home.and_then(|home| host.strip_prefix(home).ok());
+    let is_held = |path: TreePath| guard::guarded(&path, |_| false).is_some();
+    let config = host.strip_prefix("/").unwrap_or(host).join("config");
+    in_home.is_some_and(|path| SENSITIVE.iter().any(|name| path.starts_with(name)))
+        || TreePath::from_bytes(config.as_os_str().as_bytes()).ok().is_none_or(is_held)
+}
+
+/// Returns the volumes of a sandbox.
+pub(super) fn of_sandbox(sandbox_id: &[u8]) -> Result<Vec<Volume>> {
+    load(&state::directory(sandbox_id)?.join(RECORD))
+}
+
+/// Reads a record. An unreadable one is an error, because `--rm` must not overlook a volume.
+pub(super) fn load(path: &Path) -> Result<Vec<Volume>> {
+    let failed = || format!("could not read `{}`", path.display());
+    let text = match fs::read_to_string(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        text => text.with_context(failed)?,
+    };
+    let record: Record = toml::from_str(&text).with_context(failed)?;
+    if record.version != VERSION {
+        return Err(Failure::new(format!("{}: a newer `tow` wrote it", failed())));
+    }
+    Ok(record.volumes)
+}
+
+pub(super) fn store(path: &Path, volumes: Vec<Volume>) -> Result<()> {
+    let failed = || format!("could not write `{}`", path.display());
+    let text = toml::to_string(&Record { version: VERSION, volumes }).with_context(failed)?;
+    write_private(path, text.as_bytes()).with_context(failed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unsafe_and_overlapping_volumes_are_refused() {
+        let scratch = tempfile::tempdir().unwrap();
+        let home = scratch.path().canonicalize().unwrap();
+        for path in ["p/data", "p/.git/hooks", "data/sub", "other", ".ssh", ".state/towline"] {
+            fs::create_dir_all(home.join(path)).unwrap();
+        }
+        fs::write(home.join("file"), "").unwrap();
+        std::os::unix::fs::symlink("data", home.join("p/link")).unwrap();
+        let folder = home.join("p");
+        let own = vec![home.join(".state/towline")];
+        let around = Surroundings { folder: folder.clone(), home: Some(home.clone()), own };
+        let parse = |text: &str| Volume::parse(text, Origin::Flag, &folder, &around);
+        let first = [parse("../data:/data/").unwrap()];
+        assert_eq!(first[0].text(), format!("{}/data:/data", home.display()));
+        let check = |text: &str| parse(text).and_then(|volume| volume.check(&around, &first));
+        for text in ["~/other:/mnt/o:rw", "data:/d", "~/.ssh:/keys:ro", ".git/hooks:/h:ro"] {
+            assert!(check(text).is_ok(), "{text}");
+        }
+        let in_folder = format!("../other:{}/x", folder.display());
+        for (text, why) in [
+            ("../other", "expected HOST:GUEST"),
+            (":/x", "expected HOST:GUEST"),
+            ("../other:/x:z", "expected HOST:GUEST"),
+            ("../other:x", "must be absolute"),
+            ("../other:/a/../proc", "must be absolute"),
+            ("absent:/x", "cannot access"),
+            ("../file:/x", "must be a folder"),
+            ("link:/x", "symbolic link"),
+            ("~:/x", "too broad"),
+            (".:/app", "project folder"),
+            ("~/.state:/x:ro", "Towline's own"),
+            ("~/.ssh:/x", "could run code"),
+            (".git/hooks:/x", "could run code"),
+            ("../other:/", "system needs"),
+            ("../other:/proc/x", "system needs"),
+            (in_folder.as_str(), "overlaps the project folder"),
+            ("../other:/data/x", "overlaps the volume"),
+            ("../data/sub:/x:ro", "overlaps the volume"),
+        ] {
+            let error = check(text).unwrap_err().to_string();
+            assert!(error.contains(why), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn version_1_is_read_and_written_unchanged() {
+        let golden = include_str!("../../tests/golden/volumes-1.toml");
+        let record: Record = toml::from_str(golden).unwrap();
+        assert_eq!(record.volumes[0].text(), "/home/ann/data:/data:ro");
+        assert_eq!(toml::to_string(&record).unwrap(), golden);
+    }
+}

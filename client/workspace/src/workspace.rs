@@ -1,0 +1,329 @@
+//! A project folder with the user's options: finds or creates its sandbox.
+
+use std::path::{Path, PathBuf};
+
+use towline_proto::v1;
+use towline_sync::git;
+
+use crate::agent::launch::Launch;
+use crate::cluster::{Cluster, Start};
+use crate::consent::Consent;
+use crate::devcontainer::DevcontainerOptions;
+use crate::environment::Environment;
+use crate::error::{Context as _, Failure, Result, TOWLINE_FAILED};
+use crate::folder::{FolderConfig, ProjectFolder};
+use crate::frontend::Frontend;
+use crate::guest::Guest;
+use crate::images::pull;
+use crate::ports::{self, PortSpec};
+use crate::queue::Wait;
+use crate::spec::SpecOptions;
+use crate::sync::settings::{Settings, SyncOptions};
+use crate::{access, applied_config, lock, sandbox, select, state, user};
+
+/// The user's choices for a folder's sandbox. The default reuses the sandbox and syncs the folder.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct Options {
+    /// The settings of the sandbox.
+    pub spec: SpecOptions,
+    /// The devcontainer.json that describes a new sandbox.
+    pub devcontainer: Option<DevcontainerOptions>,
+    /// The volumes and dependency directories.
+    pub sync: SyncOptions,
+    /// The ports to publish, in addition to those of `towline.toml`.
+    pub ports: Vec<PortSpec>,
+    /// The time to wait for a node with room.
+    pub wait: Wait,
+    /// Whether to create a sandbox even if the folder has one.
+    pub new: bool,
+    /// Whether to create a sandbox and remove it after its command, unless that would lose work.
+    pub remove: bool,
+    /// Whether the folder's files stay on this machine.
+    pub no_sync: bool,
+    /// Whether a new sandbox waits for the folder before it boots. This is faster, but the caller must
+    /// sync while the sandbox starts, as [`session::run`](crate::session::run) does.
+    pub initial_upload: bool,
+}
+
+impl Options {
+    /// Returns whether no existing sandbox is reused.
+    pub(crate) fn is_always_new(&self) -> bool {
+        self.new || self.remove || self.spec.private && self.spec.name.is_none()
+    }
+}
+
+/// A folder's configuration, merged with the user's options and validated.
+#[derive(Debug)]
+pub struct Workspace<'a> {
+    pub(crate) frontend: &'a dyn Frontend,
+    pub(crate) options: Options,
+    /// The spec of a new sandbox.
+    spec: v1::SandboxSpec,
+    /// The folder that a sandbox is bound to.
+    folder: Option<ProjectFolder>,
+    /// The folder that `config` came from, even if the sandbox is not bound to it.
+    config_folder: Option<ProjectFolder>,
+    pub(crate) config: FolderConfig,
+    environment: Environment,
+    /// `None` without sync.
+    pub(crate) settings: Option<Settings>,
+    pub(crate) ports: Vec<v1::PortMapping>,
+    pub(crate) agent: Option<Launch>,
+}
+
+impl<'a> Workspace<'a> {
+    /// Opens the project folder that contains `directory`. Without sync, there need not be one.
+    pub fn open(directory: &Path, options: Options, frontend: &'a dyn Frontend) -> Result<Self> {
+        let folder = match ProjectFolder::find(directory, user::home().as_deref()) {
+            Ok(folder) => Some(folder),
+            Err(_) if options.no_sync => None,
+            Err(error) => return Err(error),
+        };
+        Self::new(folder, options, frontend)
+    }
+
+    /// Opens a known folder. Without one, only the options describe a sandbox.
+    pub fn new(
+        config_folder: Option<ProjectFolder>,
+        options: Options,
+        frontend: &'a dyn Frontend,
+    ) -> Result<Self> {
+        let config = config_folder.as_ref().map(ProjectFolder::config).transpose()?;
+        let config = config.unwrap_or_default();
+        if options.spec.private && options.no_sync {
+            return Err(Failure::usage(
+                "`--private` uploads the folder, which `--no-sync` forbids",
+            ));
+        }
+        // Without sync, the folder only serves to find the sandbox again. A new sandbox needs none,
+        // and starts in its image's working directory.
+        let folder =
+            config_folder.clone().filter(|_| !(options.no_sync && options.is_always_new()));
+        let synced = folder.as_ref().filter(|_| !options.no_sync);
+        let settings = synced.map(|folder| options.sync.resolve(folder, &config)).transpose()?;
+        let devcontainer = options.devcontainer.as_ref();
+        let environment =
+            Environment::new(devcontainer, &options.spec, config_folder.as_ref(), &config)?;
+        let mut spec = environment.to_spec(folder.as_ref())?;
+        spec.remove_on_exit = options.remove;
+        spec.initial_upload = options.initial_upload && synced.is_some() && !spec.private_folder;
+        let ports = ports::wanted(&config, &options.ports)?;
+        Ok(Self {
+            frontend,
+            options,
+            spec,
+            folder,
+            config_folder,
+            config,
+            environment,
+            settings,
+            ports,
+            agent: None,
+        })
+    }
+
+    /// Makes this the workspace of a coding agent, which is installed before each command.
+    #[must_use]
+    pub fn with_agent(self, agent: Launch) -> Self {
+        Self { agent: Some(agent), ..self }
+    }
+
+    /// Returns the folder's `towline.toml`.
+    pub fn config(&self) -> &FolderConfig {
+        &self.config
+    }
+
+    /// Returns the folder if it syncs with its sandbox.
+    pub(crate) fn synced_folder(&self) -> Option<&ProjectFolder> {
+        self.folder.as_ref().filter(|_| !self.options.no_sync)
+    }
+
+    /// Returns the path of a local directory in the sandbox, if it is within the folder.
+    pub fn path_in_sandbox(&self, directory: &Path) -> Option<PathBuf> {
+        let real = std::fs::canonicalize(directory).unwrap_or_else(|_| directory.to_owned());
+        real.starts_with(&self.folder.as_ref()?.path).then_some(real)
+    }
+
+    /// Returns whether the options select the local image, and reuse no sandbox of another image.
+    pub async fn uses_local_image(&self) -> bool {
+        if pull::may_need(&self.spec) {
+            return false;
+        }
+        let Ok(cluster) = Cluster::open(self.frontend, Start::UnlessDown).await else {
+            return true;
+        };
+        let found = self.find(&cluster).await.ok().flatten();
+        found.and_then(|found| found.spec).is_none_or(|spec| !pull::may_need(&spec))
+    }
+
+    /// Returns the sandbox that the options reuse, if there is one.
+    async fn find(&self, cluster: &Cluster) -> Result<Option<v1::Sandbox>> {
+        match (&self.folder, self.options.spec.name.as_deref()) {
+            _ if self.options.is_always_new() => Ok(None),
+            (Some(folder), name) => select::folder_sandbox(cluster, folder, name).await,
+            (None, Some(name)) => {
+                let all = cluster.list_sandboxes(None).await?;
+                let has_name =
+                    |found: &v1::Sandbox| found.spec.as_ref().is_some_and(|spec| spec.name == name);
+                Ok(all.into_iter().filter(select::usable).find(has_name))
+            }
+            (None, None) => Ok(None),
+        }
+    }
+
+    /// Finds or creates the folder's sandbox. A lock makes concurrent callers share one.
+    pub async fn find_or_create(&self, cluster: &Cluster) -> Result<v1::Sandbox> {
+        // Pull or build before taking the lock: that can take long, and others would have to wait.
+        let mut spec = self.spec.clone();
+        if pull::may_need(&spec) && self.find(cluster).await?.is_none() {
+            spec = self.spec_with_image(cluster).await?;
+        }
+        let _lock = match &self.folder {
+            Some(folder) => Some(lock::take_folder(folder, self.options.wait.timeout()).await?),
+            None => None,
+        };
+        if let Some(found) = self.find(cluster).await? {
+            Box::pin(self.reuse(cluster, &found)).await?;
+            return Ok(found);
+        }
+        let created = Box::pin(self.create_with(cluster, spec, self.consent()?)).await?;
+        self.frontend.reporter().hint(format!("created sandbox {}", sandbox::name(&created)));
+        self.report_git_limits();
+        Ok(created)
+    }
+
+    /// Creates a sandbox, even if the folder has one.
+    pub async fn create(&self, cluster: &Cluster) -> Result<v1::Sandbox> {
+        let consent = self.consent()?;
+        let spec = self.spec_with_image(cluster).await?;
+        Box::pin(self.create_with(cluster, spec, consent)).await
+    }
+
+    /// Creates `count` sandboxes atomically.
+    pub async fn create_gang(&self, cluster: &Cluster, count: u32) -> Result<Vec<v1::Sandbox>> {
+        if !self.ports.is_empty() {
+            let text = "cannot publish a local port to more than one sandbox";
+            return Err(Failure::usage(text).hint("publish them later: `tow ports NAME`"));
+        }
+        let spec = self.with_git_identity(self.spec_with_image(cluster).await?).await;
+        let created = self.options.wait.create_gang(cluster, spec, count, self.frontend).await?;
+        if let Some(first) = created.first() {
+            access::review(cluster, first, self.frontend.reporter()).await;
+        }
+        Ok(created)
+    }
+
+    /// Fails unless an existing sandbox satisfies the options and the configuration, and applies
+    /// those that can change.
+    async fn reuse(&self, cluster: &Cluster, found: &v1::Sandbox) -> Result<()> {
+        let frontend = self.frontend;
+        let wanted = &self.options.spec;
+        if let Some(difference) = wanted.contradicts(&found.spec.clone().unwrap_or_default()) {
+            let name = sandbox::name(found);
+            let text = format!("this folder's sandbox {name} has {difference}");
+            let hint = format!(
+                "`--new` creates another one; `tow resize {name}` changes CPUs, memory and GPUs, \
+                 and `tow rm {name}` removes this one"
+            );
+            return Err(Failure::new(text).hint(hint).code(TOWLINE_FAILED));
+        }
+        if let Some(folder) = &self.folder {
+            let guest = Guest::of(frontend, cluster.clone(), found)?;
+            applied_config::check(
+                guest.daemon(),
+                found,
+                folder,
+                &self.config,
+                Some(wanted),
+                frontend,
+            )
+            .await?;
+        }
+        self.environment.check(cluster, found, frontend).await?;
+        access::extend(cluster, found, &wanted.allow, frontend.reporter()).await
+    }
+
+    fn consent(&self) -> Result<Option<Consent>> {
+        let reporter = self.frontend.reporter();
+        let check = |folder| Consent::check(folder, &self.config, &self.options.spec, reporter);
+        self.config_folder.as_ref().map(check).transpose()
+    }
+
+    /// Builds or pulls the image of a new sandbox, and returns the sandbox's spec.
+    async fn spec_with_image(&self, cluster: &Cluster) -> Result<v1::SandboxSpec> {
+        let mut spec = self.spec.clone();
+        let wait = self.options.wait;
+        Box::pin(self.environment.provide_image(cluster, &mut spec, wait, self.frontend)).await?;
+        Ok(spec)
+    }
+
+    async fn with_git_identity(&self, spec: v1::SandboxSpec) -> v1::SandboxSpec {
+        let directory = self.folder.as_ref().map_or(Path::new("."), |folder| &folder.path);
+        v1::SandboxSpec { git: git::identity(directory).await, ..spec }
+    }
+
+    /// Creates a sandbox, and records on this machine what it was created from.
+    async fn create_with(
+        &self,
+        cluster: &Cluster,
+        spec: v1::SandboxSpec,
+        consent: Option<Consent>,
+    ) -> Result<v1::Sandbox> {
+        let spec = self.with_git_identity(spec).await;
+        let created = self.options.wait.create(cluster, spec, self.frontend).await?;
+        if let Some(consent) = consent {
+            consent.store(&self.spec)?;
+        }
+        self.environment.created(&created, self.frontend)?;
+        if let Some(agent) = &self.agent {
+            agent.claim(&created)?;
+        }
+        if self.folder.is_some() {
+            applied_config::store(&created, &self.config)?;
+            if self.options.no_sync {
+                state::mark_no_sync(&created)?;
+            }
+        }
+        access::review(cluster, &created, self.frontend.reporter()).await;
+        Ok(created)
+    }
+
+    /// Tells the user where git behaves differently in a sandbox of this folder.
+    fn report_git_limits(&self) {
+        let Some(folder) = &self.folder else { return };
+        let reporter = self.frontend.reporter();
+        if let Some(repository) = folder.repository_elsewhere() {
+            reporter.notice(format!(
+                "git does not work in the sandbox: the repository `{}` is outside the folder",
+                repository.display()
+            ));
+            let first = folder.to_have_git(&repository);
+            reporter
+                .notice(format!("to use git in a sandbox, run `{first}` and repeat the command"));
+        }
+        for notice in git::notices(&folder.path) {
+            reporter.notice(notice);
+        }
+    }
+}
+
+/// Returns the current folder's sandbox, which is created if there is none.
+pub async fn current_or_new(
+    options: Options,
+    frontend: &dyn Frontend,
+) -> Result<(Cluster, v1::Sandbox)> {
+    let directory = std::env::current_dir().context("finding the working directory")?;
+    // Without a folder or a name, a new sandbox could not be found again.
+    if options.spec.name.is_none()
+        && let Err(error) = ProjectFolder::find(&directory, user::home().as_deref())
+    {
+        let hint = "change to a project folder; or use `tow shell NAME` for an existing sandbox, \
+                    or `--no-sync --name NAME` for a new one";
+        return Err(Failure::usage(error.to_string()).hint(hint));
+    }
+    let workspace = Workspace::open(&directory, options, frontend)?;
+    let cluster = Cluster::open(frontend, Start::Always).await?;
+    let found = Box::pin(workspace.find_or_create(&cluster)).await?;
+    Ok((cluster, found))
+}
