@@ -26,9 +26,6 @@ pub(crate) async fn grant(
 }
 
 pub(crate) fn print(changed: &v1::Sandbox, change: &str, env: &Env) -> anyhow::Result<()> {
-    match env.printer.json() {
-        true => env.printer.object(&json::sandbox(changed))?,
-        false => env.printer.answer(format!("{}: {change}", sandbox::name(changed)))?,
-    }
+    env.printer.result(&json::sandbox(changed), format!("{}: {change}", sandbox::name(changed)))?;
     Ok(())
 }

@@ -86,6 +86,11 @@ impl Printer {
         self.answer(object.to_string())
     }
 
+    /// Writes a result to stdout: `view` if JSON was requested, and otherwise `line`.
+    pub(crate) fn result(&self, view: &impl Serialize, line: impl AsRef<str>) -> io::Result<()> {
+        if self.json() { self.view(view) } else { self.answer(line) }
+    }
+
     /// Writes advice to stderr if hints are enabled.
     pub fn hint(&self, text: impl AsRef<str>) {
         if self.hints() {

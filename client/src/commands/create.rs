@@ -72,10 +72,6 @@ pub(super) async fn run(args: CreateArgs, env: &Env) -> Outcome {
     let terminal = Terminal::for_hooks(env);
     let (created, published) =
         Box::pin(session::start(&workspace, &cluster, created, readiness, &terminal)).await?;
-    if env.printer.json() {
-        env.printer.object(&json::sandbox_with_ports(&created, &published))?;
-    } else {
-        env.printer.answer(sandbox::name(&created))?;
-    }
+    env.printer.result(&json::sandbox_with_ports(&created, &published), sandbox::name(&created))?;
     Ok(Exit::OK)
 }

@@ -133,10 +133,10 @@ async fn apply_fixes(checks: &[Check], layout: &Layout, env: &Env) -> anyhow::Re
             Ok(text) => ("fixed  ", true, text),
             Err(error) => ("FAILED ", false, format!("{error:#}")),
         };
-        match env.printer.json() {
-            true => env.printer.view(&FixView { name: check.name, fixed, did: &text })?,
-            false => env.printer.answer(format!("{mark} {}: {text}", check.name))?,
-        }
+        env.printer.result(
+            &FixView { name: check.name, fixed, did: &text },
+            format!("{mark} {}: {text}", check.name),
+        )?;
     }
     Ok(any)
 }

@@ -125,10 +125,7 @@ pub(super) async fn trace(args: TraceArgs, env: &Env) -> Outcome {
         env.printer.hint("the sandbox has run no command in this period");
     }
     for line in lines {
-        match env.printer.json() {
-            true => env.printer.view(&line.view())?,
-            false => env.printer.answer(line.text())?,
-        }
+        env.printer.result(&line.view(), line.text())?;
     }
     Ok(Exit::OK)
 }

@@ -204,10 +204,7 @@ async fn cancel(cluster: &Cluster, name: &str, env: &Env) -> Outcome {
         set = show::next(cluster, &set).await?;
     }
     drop(progress);
-    match env.printer.json() {
-        true => env.printer.view(&RunSetView::from(&set))?,
-        false => env.printer.answer(table::headline(&set))?,
-    }
+    env.printer.result(&RunSetView::from(&set), table::headline(&set))?;
     Ok(Exit::OK)
 }
 
@@ -231,10 +228,7 @@ async fn remove(cluster: &Cluster, names: &[String], env: &Env) -> Outcome {
             env.printer.warning(format!("{more} more attempts are removed with their changes"));
         }
         changes::forget(set)?;
-        match env.printer.json() {
-            true => env.printer.view(&RunSetView::from(set))?,
-            false => env.printer.answer(format!("removed {name} and its sandboxes"))?,
-        }
+        env.printer.result(&RunSetView::from(set), format!("removed {name} and its sandboxes"))?;
     }
     Ok(Exit::OK)
 }

@@ -211,10 +211,7 @@ async fn import(args: ImportArgs, env: &Env) -> Outcome {
     let image =
         names::put(&cluster, &args.name, names::Scope::shared_if(args.shared), &imported, env)
             .await?;
-    match env.printer.json() {
-        true => env.printer.object(&json::image_record(&image))?,
-        false => env.printer.answer(&image.digest)?,
-    }
+    env.printer.result(&json::image_record(&image), &image.digest)?;
     Ok(Exit::OK)
 }
 
@@ -248,10 +245,7 @@ async fn inspect(args: ImageNamesArgs, env: &Env) -> Outcome {
     let (_, images) = args.candidates(env).await?;
     for name in &args.names {
         let object = json::image_record(pick(&images, name)?);
-        match env.printer.json() {
-            true => env.printer.object(&object)?,
-            false => env.printer.answer(serde_json::to_string_pretty(&object)?)?,
-        }
+        env.printer.result(&object, serde_json::to_string_pretty(&object)?)?;
     }
     Ok(Exit::OK)
 }
@@ -268,10 +262,7 @@ async fn tag(args: TagArgs, env: &Env) -> Outcome {
     };
     let image =
         names::put(&cluster, &args.name, names::Scope::shared_if(args.shared), &same, env).await?;
-    match env.printer.json() {
-        true => env.printer.object(&json::image_record(&image))?,
-        false => env.printer.answer(&image.digest)?,
-    }
+    env.printer.result(&json::image_record(&image), &image.digest)?;
     Ok(Exit::OK)
 }
 
@@ -281,10 +272,7 @@ async fn rm(args: ImageNamesArgs, env: &Env) -> Outcome {
         let image = pick(&images, name)?;
         let deleted = names::delete(&cluster, image, args.project.is_some(), env).await;
         deleted.with_context(|| format!("removing image `{name}`"))?;
-        match env.printer.json() {
-            true => env.printer.object(&json::image_record(image))?,
-            false => env.printer.answer(format!("removed image {}", image.name))?,
-        }
+        env.printer.result(&json::image_record(image), format!("removed image {}", image.name))?;
     }
     Ok(Exit::OK)
 }

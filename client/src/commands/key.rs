@@ -101,10 +101,7 @@ pub(super) async fn run(verb: KeyVerb, env: &Env) -> Outcome {
             }
             let keys = cluster.rotate_signing_key(project).await?.keys;
             let current = pick(&keys, None)?;
-            match env.printer.json() {
-                true => env.printer.view(&output(current)?)?,
-                false => env.printer.answer(&current.id)?,
-            }
+            env.printer.result(&output(current)?, &current.id)?;
             if keys.len() > 1 {
                 env.printer.hint("sign each image again with `tow image attest --resign NAME`");
             }

@@ -27,10 +27,7 @@ pub(super) async fn pause(args: PauseArgs, env: &Env) -> Outcome {
         let found = sandbox::find(&cluster, name).await?;
         let wanted = cluster.set_desired(&found, Desired::Paused).await?;
         let paused = sandbox::wait_paused(&cluster, &wanted, &env.printer).await?;
-        match env.printer.json() {
-            true => env.printer.object(&json::sandbox(&paused))?,
-            false => env.printer.answer(sandbox::name(&paused))?,
-        }
+        env.printer.result(&json::sandbox(&paused), sandbox::name(&paused))?;
     }
     Ok(Exit::OK)
 }
@@ -40,10 +37,7 @@ pub(super) async fn resume(args: PauseArgs, env: &Env) -> Outcome {
     for name in &args.names {
         let found = sandbox::find(&cluster, name).await?;
         let running = sandbox::resume(&cluster, found, &env.printer).await?;
-        match env.printer.json() {
-            true => env.printer.object(&json::sandbox(&running))?,
-            false => env.printer.answer(sandbox::name(&running))?,
-        }
+        env.printer.result(&json::sandbox(&running), sandbox::name(&running))?;
     }
     Ok(Exit::OK)
 }

@@ -60,11 +60,8 @@ pub(super) async fn run(args: RmArgs, env: &Env) -> Outcome {
                 return Err(Failure::new(removal::changed(&name)).hint(hint).into());
             }
         };
-        if env.printer.json() {
-            env.printer.object(&json::sandbox(found))?;
-        } else {
-            env.printer.answer(format!("removed {name}{}", disk_note(found, freed)))?;
-        }
+        env.printer
+            .result(&json::sandbox(found), format!("removed {name}{}", disk_note(found, freed)))?;
     }
     Ok(Exit::OK)
 }

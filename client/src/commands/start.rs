@@ -31,10 +31,7 @@ pub(super) async fn run(args: StartArgs, env: &Env) -> Outcome {
             env,
         ))
         .await?;
-        match env.printer.json() {
-            true => env.printer.object(&json::sandbox(&running))?,
-            false => env.printer.answer(sandbox::name(&running))?,
-        }
+        env.printer.result(&json::sandbox(&running), sandbox::name(&running))?;
     }
     Ok(Exit::OK)
 }

@@ -28,10 +28,8 @@ pub(super) async fn run(args: StopArgs, env: &Env) -> Outcome {
         if !matches!(sandbox::phase(&wanted), Phase::Stopped | Phase::Failed | Phase::Lost) {
             sandbox::wait_stopped(&cluster, &wanted, &env.printer).await?;
         }
-        match env.printer.json() {
-            true => env.printer.object(&json::sandbox(&sandbox::find(&cluster, name).await?))?,
-            false => env.printer.answer(sandbox::name(&found))?,
-        }
+        env.printer
+            .result(&json::sandbox(&sandbox::find(&cluster, name).await?), sandbox::name(&found))?;
     }
     Ok(Exit::OK)
 }

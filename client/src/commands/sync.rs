@@ -169,10 +169,8 @@ pub(super) async fn run(args: SyncArgs, env: &Env) -> Outcome {
 
 fn list(conflicts: &[ConflictCopy], env: &Env) -> Outcome {
     for conflict in conflicts {
-        match env.printer.json() {
-            true => env.printer.view(&ConflictEntry { conflict: conflict.into() })?,
-            false => env.printer.answer(conflict_line(conflict))?,
-        }
+        env.printer
+            .result(&ConflictEntry { conflict: conflict.into() }, conflict_line(conflict))?;
     }
     env.printer.hint(if conflicts.is_empty() { "no conflicts" } else { RESOLVE_HINT });
     Ok(Exit::OK)

@@ -138,11 +138,7 @@ async fn create(args: TokenCreateArgs, env: &Env) -> Outcome {
         describe_effect(&options, &current, env);
         describe_left_behind(&options.name, &left_behind, &env.printer);
     }
-    if env.printer.json() {
-        env.printer.view(&NewTokenView::from(&created))?;
-    } else {
-        env.printer.answer(&created.token)?;
-    }
+    env.printer.result(&NewTokenView::from(&created), &created.token)?;
     Ok(Exit::OK)
 }
 

@@ -31,10 +31,7 @@ pub(super) async fn run(args: TtlArgs, env: &Env) -> Outcome {
     if let Some(ttl_s) = args.duration {
         found = cluster.set_ttl(&found, ttl_s).await?;
     }
-    match env.printer.json() {
-        true => env.printer.object(&json::sandbox(&found))?,
-        false => env.printer.answer(text(&found))?,
-    }
+    env.printer.result(&json::sandbox(&found), text(&found))?;
     Ok(Exit::OK)
 }
 

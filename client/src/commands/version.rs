@@ -22,9 +22,6 @@ struct VersionView {
 
 pub(super) fn run(_: &VersionArgs, env: &Env) -> Outcome {
     let version = env!("CARGO_PKG_VERSION");
-    match env.printer.json() {
-        true => env.printer.view(&VersionView { tow: version })?,
-        false => env.printer.answer(format!("tow {version}"))?,
-    }
+    env.printer.result(&VersionView { tow: version }, format!("tow {version}"))?;
     Ok(Exit::OK)
 }

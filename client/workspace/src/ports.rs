@@ -318,9 +318,9 @@ impl AutoPublisher {
                     && self.reported.insert((port, found.host_port))
                 {
                     if frontend.reporter().shows_hints() {
-                        frontend.reporter().notice(describe_remapping(found))
+                        frontend.reporter().notice(describe_remapping(found));
                     } else {
-                        frontend.reporter().warning(describe_remapping(found))
+                        frontend.reporter().warning(describe_remapping(found));
                     }
                 }
             }

@@ -37,3 +37,14 @@ macro_rules! skipped {
         return;
     }};
 }
+
+/// Returns a fixture, or skips the test with the reason why this machine cannot provide it.
+#[macro_export]
+macro_rules! or_skip {
+    ($fixture:expr) => {
+        match $fixture {
+            Ok(fixture) => fixture,
+            Err(why) => $crate::skipped!("{why}"),
+        }
+    };
+}

@@ -3,8 +3,6 @@
 //! A server that the caller's policy names gets what its catalog entry lists. Any other server gets
 //! nothing that the caller lacks. Apart from [`Rights::read`], this module is sans-IO.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use towline_policy::{Pattern, Rules};
 use towline_proto::v1;
 use towline_sdk::Client;
@@ -56,8 +54,7 @@ impl Rights {
                 (client.sandbox_access(&now).await?, Some(now))
             }
         };
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        access.now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
+        access.now_ms = towline_sdk::human::now_ms();
         let is_user = matches!(caller, Caller::User);
         Ok(Self { rules: Rules::new(&access)?, access, is_user, sandbox })
     }

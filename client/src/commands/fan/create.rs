@@ -94,10 +94,7 @@ pub(super) async fn run(args: NewRunSetArgs, env: &Env) -> Outcome {
         return Ok(show::verdict(&Box::pin(show::show(&cluster, set, true, env)).await?));
     }
     run_set::wait_for_snapshot(&cluster, &set, env).await?;
-    match env.printer.json() {
-        true => env.printer.view(&RunSetView::from(&set))?,
-        false => env.printer.answer(name)?,
-    }
+    env.printer.result(&RunSetView::from(&set), name)?;
     env.printer.hint(format!("`tow fan show {name}` shows its attempts"));
     Ok(Exit::OK)
 }

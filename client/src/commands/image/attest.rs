@@ -87,10 +87,7 @@ pub(super) async fn run(args: AttestArgs, env: &Env) -> Outcome {
     };
     let attested = attach(&cluster, &image.digest, None, &request, env).await?;
     let (name, digest) = (&image.name[..], &image.digest[..]);
-    match env.printer.json() {
-        true => env.printer.view(&View { name, digest, attested: (&attested).into() })?,
-        false => env.printer.answer(digest)?,
-    }
+    env.printer.result(&View { name, digest, attested: (&attested).into() }, digest)?;
     env.printer.hint(summary(&attested));
     Ok(Exit::OK)
 }

@@ -37,9 +37,6 @@ pub(super) async fn run(args: PullArgs, env: &Env) -> Outcome {
     let image =
         names::put(&cluster, &args.name, names::Scope::shared_if(args.shared), &imported, env)
             .await?;
-    match env.printer.json() {
-        true => env.printer.object(&json::image_record(&image))?,
-        false => env.printer.answer(&image.digest)?,
-    }
+    env.printer.result(&json::image_record(&image), &image.digest)?;
     Ok(Exit::OK)
 }

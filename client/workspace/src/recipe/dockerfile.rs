@@ -1,7 +1,8 @@
 //! Finds the images and the files that a Dockerfile refers to. Pure.
 //!
 //! The builder interprets and validates the Dockerfile. This scan never fails: a source that it
-//! cannot read stands for the whole context.
+//! cannot read stands for the whole context. The `parse-dockerfile` crate (0.1.9) is no substitute,
+//! because it rejects a here-document after a command, as in `RUN cat <<EOF > /file`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

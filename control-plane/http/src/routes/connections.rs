@@ -1,7 +1,7 @@
 //! Blocked and held connections, and the allowances that let them through.
 
 use std::collections::HashMap;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use axum::Json;
 use axum::extract::Query;
@@ -93,8 +93,8 @@ fn explain(mut access: v1::SandboxAccess, blocked: &[(u64, EgressDecision)]) -> 
 }
 
 fn held(entries: &[FeedEntry]) -> Vec<Connection> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    connections::held(entries, now.as_secs() * 1000).iter().rev().map(Connection::new).collect()
+    let now_ms = towline_sdk::human::now_ms();
+    connections::held(entries, now_ms).iter().rev().map(Connection::new).collect()
 }
 
 async fn decisions(client: &Client, sandbox: &v1::Sandbox) -> towline_sdk::Result<Vec<FeedEntry>> {

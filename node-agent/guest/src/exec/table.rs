@@ -7,14 +7,15 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use towline_proto::limits::EXECS_MAX;
+use towline_proto::v1::guest_event::Event;
 use towline_proto::v1::{
     ExecEnded, ExecInfo, ExecList, ExecStart, ExitStatus, GuestEvent, OutOfMemory, StreamErrorCode,
-    guest_event::Event,
 };
 
 use super::end::Ending;
 use super::start::{outputs, start};
 use super::{Exec, ExecKey, Phase};
+use crate::log::unix_ms;
 use crate::refusal::Refusal;
 use crate::settings::Settings;
 use crate::workload::{Workload, signal_group, signal_process};
@@ -294,10 +295,4 @@ fn listed(argv: &[Vec<u8>]) -> Vec<Vec<u8>> {
         }
     }
     listed
-}
-
-fn unix_ms() -> u64 {
-    std::time::SystemTime::now()
-        .duration_since(std::time::UNIX_EPOCH)
-        .map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }

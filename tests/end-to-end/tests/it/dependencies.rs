@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use towline_end_to_end::cluster::BOOT;
 use towline_end_to_end::run::Running;
-use towline_end_to_end::{Cluster, skipped};
+use towline_end_to_end::{Cluster, or_skip, skipped};
 
 const PYTHON: &str = "/usr/bin/python3";
 
@@ -33,10 +33,7 @@ fn virtualenvs_and_own_programs_follow_each_command() {
     if !Path::new(PYTHON).exists() {
         skipped!("no Python: make test installs it");
     }
-    let cluster = match Cluster::up_without_vms() {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::up_without_vms());
     let (home, folder) = (cluster.home(), cluster.folder("project"));
     script(&home.join("bin/own"), "own");
     script(&home.join("bin/unread"), "old");
@@ -85,10 +82,7 @@ fn virtualenvs_and_own_programs_follow_each_command() {
 
 #[test]
 fn with_an_oci_image_a_failure_names_the_line_to_add() {
-    let cluster = match Cluster::up_without_vms().and_then(Cluster::on_busybox) {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::up_without_vms().and_then(Cluster::on_busybox));
     let folder = cluster.folder("project");
     fs::write(folder.join(".gitignore"), "node_modules\n").unwrap();
     script(&folder.join("web/node_modules/.bin/tool"), "tool");

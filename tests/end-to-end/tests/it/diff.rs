@@ -10,7 +10,7 @@ use std::fs;
 use serde_json::{Value, json};
 use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::oci::{File, layer, layout};
-use towline_end_to_end::{Cluster, skipped};
+use towline_end_to_end::{Cluster, or_skip, skipped};
 
 /// A busybox script that makes every kind of change.
 const CHANGES: &str = r"
@@ -36,10 +36,7 @@ fn diff_lists_the_same_changes_for_vms_and_processes() {
     let Ok(busybox) = fs::read("/bin/busybox") else {
         skipped!("/bin/busybox (busybox-static) is not installed: make test installs it");
     };
-    let cluster = match Cluster::prepare() {
-        Ok(cluster) => cluster.allowing("process"),
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::prepare()).allowing("process");
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
     let file = |path, content| File { path, mode: 0o644, content };
     let lower = layer(&[
@@ -119,10 +116,7 @@ fn diff_lists_the_same_changes_for_vms_and_processes() {
 /// of the local image are compared through the client.
 #[test]
 fn new_local_image_sandbox_has_no_changes() {
-    let cluster = match Cluster::up() {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::up());
     let folder = cluster.folder("untouched");
     fs::write(folder.join("file"), "of the project").unwrap();
     let run = |script: &str| {

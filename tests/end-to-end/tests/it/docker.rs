@@ -13,7 +13,7 @@ use serde_json::json;
 use tar::EntryType;
 use towline_end_to_end::cluster::{BOOT, SHORT, in_path};
 use towline_end_to_end::form::is_long;
-use towline_end_to_end::{Cluster, Running, oci, skipped};
+use towline_end_to_end::{Cluster, Running, oci, or_skip, skipped};
 
 const SCENARIOS: &str = include_str!("docker/scenarios.sh");
 const RECORDING: &str = include_str!("docker/podman.txt");
@@ -128,10 +128,9 @@ fn results(text: &str) -> BTreeMap<(&str, &str), &str> {
 
 #[test]
 fn a_sandbox_differs_from_podman_only_as_documented() {
-    let cluster = match Cluster::up().and_then(import_image) {
-        Ok(cluster) => cluster.with("TZ", "JST-9").with("GIT_CONFIG_NOSYSTEM", "1"),
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::up().and_then(import_image))
+        .with("TZ", "JST-9")
+        .with("GIT_CONFIG_NOSYSTEM", "1");
     let create = "create --no-sync --name box --image app:1 --cpus 1 --memory 256m --policy none";
     cluster.tow(create.split(' ')).finish(BOOT).ok();
     // The home directory is not a project folder, so `tow run` finds the sandbox by its name.
@@ -166,10 +165,7 @@ fn the_recording_is_what_podman_does() {
         skipped!("podman is slow under emulation: make test-podman runs it");
     }
     assert!(in_path("podman") && in_path("crun"), "make test-podman installs podman and crun");
-    let cluster = match Cluster::up() {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::up());
     let folder = cluster.folder("podman");
     write_image(&folder.join("layout")).unwrap();
     let run = "run --memory 1g --policy none -u root -- sh -c".split(' ');

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::run::{Finished, wait_for};
-use towline_end_to_end::{Cluster, skipped};
+use towline_end_to_end::{Cluster, or_skip};
 
 /// Prints a line for each signal, and a last one when it is stopped.
 const SERVER: &str = "trap 'echo reloaded' HUP; trap 'echo bye; exit' TERM; \
@@ -22,10 +22,7 @@ fn wait_for_log(cluster: &Cluster, expected: &str) {
 
 #[test]
 fn logs_top_stats_and_kill_work_as_in_docker() {
-    let cluster = match Cluster::up_without_vms().and_then(Cluster::on_busybox) {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::up_without_vms().and_then(Cluster::on_busybox));
     let run = "run -d --no-sync --name web --network none --memory 0.25g sh -c".split(' ');
     cluster.tow(run.clone().chain([SERVER])).finish(BOOT).ok();
     let web = cluster.inspect("web");
@@ -94,10 +91,7 @@ fn write_utf16(path: &Path, text: &str) {
 
 #[test]
 fn files_are_read_as_people_save_them() {
-    let cluster = match Cluster::up_without_vms().and_then(Cluster::on_busybox) {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::up_without_vms().and_then(Cluster::on_busybox));
     let folder = cluster.folder("windows");
     let config = "ports = [18471]\n[shape]\nmemory = \"0.5GiB\"\n[env]\nCI = true\nPY = 3.10\n";
     write_utf16(&folder.join("towline.toml"), config);

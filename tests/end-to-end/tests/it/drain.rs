@@ -11,7 +11,7 @@ use towline_end_to_end::busybox::{Busybox, create};
 use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::form::short_or_long;
 use towline_end_to_end::run::{StopOnDrop, wait_for};
-use towline_end_to_end::{Fleet, skipped};
+use towline_end_to_end::{Fleet, or_skip};
 
 const MEMBERS: [&str; 3] = ["m1", "m2", "m3"];
 const NODES: [&str; 2] = ["n1", "n2"];
@@ -22,14 +22,8 @@ const SLOW_EXIT: &str = "trap 'sleep 2; exit' TERM; while :; do sleep 0.1; done"
 
 #[test]
 fn drain_respects_its_limit_across_leader_changes() {
-    let busybox = match Busybox::find() {
-        Ok(busybox) => busybox,
-        Err(why) => skipped!("{why}"),
-    };
-    let fleet = match Fleet::on_lan(&MEMBERS, &NODES) {
-        Ok(fleet) => fleet,
-        Err(why) => skipped!("{why}"),
-    };
+    let busybox = or_skip!(Busybox::find());
+    let fleet = or_skip!(Fleet::on_lan(&MEMBERS, &NODES));
     let laptop = &fleet.laptop;
     busybox.import(laptop);
     fleet.log_in("ops", "operator");

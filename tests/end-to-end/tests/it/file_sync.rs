@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use towline_end_to_end::busybox::Busybox;
 use towline_end_to_end::cluster::BOOT;
-use towline_end_to_end::{Cluster, Finished, skipped};
+use towline_end_to_end::{Cluster, Finished, or_skip};
 
 struct Project {
     cluster: Cluster,
@@ -48,10 +48,7 @@ impl Project {
 
 #[test]
 fn writes_just_before_a_stop_cause_no_conflict() {
-    let project = match Project::new(&["notes", "state"]) {
-        Ok(project) => project,
-        Err(why) => skipped!("{why}"),
-    };
+    let project = or_skip!(Project::new(&["notes", "state"]));
     project.run("echo sandbox >notes; echo first >state");
     // The open descriptor defers syncing, so the last write is not synced before the stop.
     let server = "exec 3>>state; echo last >&3; echo >/tmp/written; sleep 600";
@@ -76,10 +73,7 @@ fn writes_just_before_a_stop_cause_no_conflict() {
 
 #[test]
 fn a_database_conflict_and_a_broken_hard_link_are_reported() {
-    let project = match Project::new(&["app.db", "one"]) {
-        Ok(project) => project,
-        Err(why) => skipped!("{why}"),
-    };
+    let project = or_skip!(Project::new(&["app.db", "one"]));
     project.run("true");
     project.tow("sync pause");
     project.run("echo log >app.db-wal");

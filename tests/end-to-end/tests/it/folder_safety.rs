@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use towline_end_to_end::busybox::Busybox;
 use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::run::wait_for;
-use towline_end_to_end::{Cluster, Finished, Running, skipped};
+use towline_end_to_end::{Cluster, Finished, Running, or_skip};
 
 const CONFIG: &str =
     "image = 'base:1'\nshape.cpus = 1\nshape.memory = '128m'\nshape.disk = '256m'\n";
@@ -72,10 +72,7 @@ fn assert_stderr_contains(done: &Finished, words: &str) {
 
 #[test]
 fn a_fork_syncs_only_on_request_and_only_once() {
-    let project = match Project::new() {
-        Ok(project) => project,
-        Err(why) => skipped!("{why}"),
-    };
+    let project = or_skip!(Project::new());
     // The source has not synced yet: `tow fork` must bring the files in.
     project.tow("create --name source --memory 256m").ok();
     project.write("a", "original");
@@ -111,10 +108,7 @@ fn a_fork_syncs_only_on_request_and_only_once() {
 
 #[test]
 fn rm_keeps_a_sandbox_with_work_that_did_not_sync() {
-    let project = match Project::new() {
-        Ok(project) => project,
-        Err(why) => skipped!("{why}"),
-    };
+    let project = or_skip!(Project::new());
     let run = |name: &str| format!("run --rm --isolation process --name {name}");
     project.write(".towignore", "*.log\n");
     let done = project.sh(&run("clean"), "echo 1 >result; echo 2 >build.log").ok();
@@ -156,10 +150,7 @@ fn rm_keeps_a_sandbox_with_work_that_did_not_sync() {
 
 #[test]
 fn an_edit_of_towline_toml_is_applied_or_refused() {
-    let project = match Project::new() {
-        Ok(project) => project,
-        Err(why) => skipped!("{why}"),
-    };
+    let project = or_skip!(Project::new());
     let edit = |lines: &str| project.write("towline.toml", &format!("{CONFIG}{lines}"));
     edit("env.A = '1'\nports = ['127.0.0.1::8080']");
     project.sh("run -d --name box --isolation process --memory 192m", "true").ok();
@@ -196,10 +187,7 @@ fn an_edit_of_towline_toml_is_applied_or_refused() {
 
 #[test]
 fn sigterm_ends_exec_while_the_node_does_not_answer() {
-    let project = match Project::new() {
-        Ok(project) => project,
-        Err(why) => skipped!("{why}"),
-    };
+    let project = or_skip!(Project::new());
     project.sh("run --name box --isolation process", "true").ok();
     let handles = "trap 'sleep 2; exit 7' TERM; echo >handles; sleep 600 & wait";
     let tow = project.start("exec box", handles);

@@ -4,7 +4,7 @@
 use towline_end_to_end::busybox::{Busybox, create};
 use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::run::Finished;
-use towline_end_to_end::{Fleet, skipped};
+use towline_end_to_end::{Fleet, or_skip};
 
 /// Enrolls a user with a context of the same name, which becomes current.
 fn enroll(fleet: &Fleet, name: &str, role: &str, project: &str) {
@@ -20,14 +20,8 @@ fn enroll(fleet: &Fleet, name: &str, role: &str, project: &str) {
 
 #[test]
 fn images_belong_to_their_project_and_a_saved_one_is_on_two_nodes() {
-    let busybox = match Busybox::find() {
-        Ok(busybox) => busybox,
-        Err(why) => skipped!("{why}"),
-    };
-    let fleet = match Fleet::on_lan(&["m1"], &["n1", "n2"]) {
-        Ok(fleet) => fleet,
-        Err(why) => skipped!("{why}"),
-    };
+    let busybox = or_skip!(Busybox::find());
+    let fleet = or_skip!(Fleet::on_lan(&["m1"], &["n1", "n2"]));
     let laptop = &fleet.laptop;
     let tow = |user: &str, line: &str| -> Finished {
         laptop.tow(["--context", user].into_iter().chain(line.split(' '))).finish(BOOT)

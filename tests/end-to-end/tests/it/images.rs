@@ -8,17 +8,14 @@ use std::path::Path;
 use serde_json::json;
 use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::oci::{File, layer, layout};
-use towline_end_to_end::{Cluster, skipped};
+use towline_end_to_end::{Cluster, or_skip, skipped};
 
 #[test]
 fn imported_image_applies_its_config() {
     let Ok(busybox) = fs::read("/bin/busybox") else {
         skipped!("/bin/busybox (busybox-static) is not installed: make test installs it");
     };
-    let cluster = match Cluster::up() {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::up());
     let lower = layer(&[
         File { path: "bin/busybox", mode: 0o755, content: &busybox },
         File { path: "bin/sh", mode: 0o755, content: &busybox },

@@ -21,7 +21,7 @@ use towline_end_to_end::form::{is_long, short_or_long};
 use towline_end_to_end::http::{SERVER, get};
 use towline_end_to_end::random::kills;
 use towline_end_to_end::run::wait_for;
-use towline_end_to_end::{Cluster, Finished, skipped};
+use towline_end_to_end::{Cluster, Finished, or_skip, skipped};
 
 /// A kind of isolation.
 struct Kind {
@@ -82,14 +82,8 @@ fn sandbox_is_unknown_while_its_guest_agent_hangs() {
     if !rustix::process::geteuid().is_root() {
         skipped!("the `process` driver needs root");
     }
-    let cluster = match Cluster::prepare() {
-        Ok(cluster) => cluster.allowing("process"),
-        Err(why) => skipped!("{why}"),
-    };
-    let busybox = match Busybox::find() {
-        Ok(busybox) => busybox,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::prepare()).allowing("process");
+    let busybox = or_skip!(Busybox::find());
     cluster.configure_node("guest_ping_s = 1\n");
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
     busybox.import(&cluster);
@@ -115,10 +109,7 @@ fn sandbox_is_unknown_while_its_guest_agent_hangs() {
 }
 
 fn check_lifecycle(kind: Kind) {
-    let mut cluster = match Cluster::prepare() {
-        Ok(cluster) => cluster.allowing(kind.name),
-        Err(why) => skipped!("{why}"),
-    };
+    let mut cluster = or_skip!(Cluster::prepare()).allowing(kind.name);
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
     if !is_long() {
         let tools = ["/usr/bin/bash", "/usr/bin/perl"];

@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::random::{Rng, kills};
 use towline_end_to_end::run::wait_for;
-use towline_end_to_end::{Cluster, Running, skipped};
+use towline_end_to_end::{Cluster, Running, or_skip, skipped};
 
 /// The last acknowledged state of each sandbox, or `None` if the last request failed.
 type Acknowledged = BTreeMap<String, Option<&'static str>>;
@@ -115,10 +115,7 @@ fn load(
 
 #[test]
 fn kill_of_node_agent_and_daemon_loses_no_byte() {
-    let cluster = match Cluster::up().and_then(Cluster::on_busybox) {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::up().and_then(Cluster::on_busybox));
     let folder = cluster.folder("stream");
     let name =
         cluster.tow_in(&folder, ["run", "-d", "--", "sleep", "10000"]).finish(BOOT).ok().out();

@@ -12,7 +12,7 @@ use towline_end_to_end::cluster::{BOOT, SHORT, in_path};
 use towline_end_to_end::random::Rng;
 use towline_end_to_end::run::wait_for;
 use towline_end_to_end::terminal::Terminal;
-use towline_end_to_end::{Cluster, Finished, Fleet, skipped};
+use towline_end_to_end::{Cluster, Finished, Fleet, or_skip, skipped};
 
 const NODE: &str = "n1";
 const VIM: &str = "/usr/bin/vim.tiny";
@@ -58,10 +58,7 @@ fn heal(fleet: &Fleet) {
 fn exec_and_sync_reconnect_without_the_control_plane() {
     // `make soak` uses the default of 30 seconds.
     let timeout = std::env::var("TOWLINE_LINK_TIMEOUT").unwrap_or("4".into());
-    let fleet = match fleet_with("base:1", &[], &[("TOWLINE_LINK_TIMEOUT", &timeout)]) {
-        Ok(fleet) => fleet,
-        Err(why) => skipped!("{why}"),
-    };
+    let fleet = or_skip!(fleet_with("base:1", &[], &[("TOWLINE_LINK_TIMEOUT", &timeout)]));
     let (laptop, folder) = (&fleet.laptop, fleet.laptop.folder("project"));
     let run = ["run", "--isolation", "process", "--image", "base:1", "--name", "it"];
     laptop
@@ -85,10 +82,7 @@ fn exec_and_sync_reconnect_without_the_control_plane() {
 #[test]
 fn chunks_are_uploaded_once_per_user() {
     const SIZE: u64 = 8 << 20;
-    let fleet = match fleet("base:1", &[]) {
-        Ok(fleet) => fleet,
-        Err(why) => skipped!("{why}"),
-    };
+    let fleet = or_skip!(fleet("base:1", &[]));
     let (laptop, folder) = (&fleet.laptop, fleet.laptop.folder("project"));
     let make = format!("head -c {SIZE} /dev/urandom > data && sha256sum data > sum");
     assert!(laptop.command("sh", &folder).args(["-c", &make]).status().unwrap().success());
@@ -115,10 +109,7 @@ fn remote_editor_matches_a_local_one_across_an_outage() {
         skipped!("tmux is not installed: make test installs it");
     }
     let terminals = ["/lib/terminfo/s/screen", "/lib/terminfo/x/xterm-256color"];
-    let fleet = match fleet("vim:1", &[&[VIM][..], &terminals].concat()) {
-        Ok(fleet) => fleet,
-        Err(why) => skipped!("{why}"),
-    };
+    let fleet = or_skip!(fleet("vim:1", &[&[VIM][..], &terminals].concat()));
     let laptop = &fleet.laptop;
     let [folder, local] = ["there", "here"].map(|name| laptop.folder(name));
     let create = ["create", "--quiet", "--no-sync", "--isolation", "process", "--image", "vim:1"];
@@ -301,14 +292,8 @@ fn files(root: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 #[test]
 fn repository_stays_consistent_with_work_on_both_sides() {
-    let source = match source() {
-        Ok(source) => source,
-        Err(why) => skipped!("{why}"),
-    };
-    let fleet = match fleet("git:1", &[GIT]) {
-        Ok(fleet) => fleet,
-        Err(why) => skipped!("{why}"),
-    };
+    let source = or_skip!(source());
+    let fleet = or_skip!(fleet("git:1", &[GIT]));
     let laptop = &fleet.laptop;
     let folder = laptop.root().join("work/repository");
     let mut clone = Command::new("git");

@@ -9,7 +9,7 @@ use std::path::Path;
 use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::form::short_or_long;
 use towline_end_to_end::run::{Finished, wait_for};
-use towline_end_to_end::{Cluster, Fleet, On, skipped};
+use towline_end_to_end::{Cluster, Fleet, On, or_skip, skipped};
 
 const MARK: &str = "planted-secret-do-not-leak";
 
@@ -41,10 +41,7 @@ const SECRETS: &[&str] = &[
 
 #[test]
 fn secrets_are_excluded_and_changed_files_are_never_mixed() {
-    let cluster = match Cluster::prepare() {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::prepare());
     plant_secrets(&cluster.home());
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
     let folder = cluster.folder("work");
@@ -56,10 +53,7 @@ fn secrets_are_excluded_and_changed_files_are_never_mixed() {
 /// A remote node has only the files that the client's daemon exports.
 #[test]
 fn remote_node_gets_the_clients_tools_but_no_secrets() {
-    let laptop = match Cluster::prepare() {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let laptop = or_skip!(Cluster::prepare());
     plant_secrets(&laptop.home());
     let fleet = Fleet::of(laptop, &["m1"], &["n1"], On::OtherMachine);
     // `towline.toml` alone does not export the image; the user must pass the flag.

@@ -11,7 +11,7 @@ use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::form::short_or_long;
 use towline_end_to_end::run::wait_for;
 use towline_end_to_end::wire::{Side, Wire};
-use towline_end_to_end::{Cluster, Fleet, On, skipped};
+use towline_end_to_end::{Cluster, Fleet, On, or_skip};
 
 /// The recorder's address, which sandboxes can reach.
 const RECORDER: &str = "11.77.0.1";
@@ -35,18 +35,9 @@ const HEARTBEAT: &str =
 
 #[test]
 fn lost_nodes_sandbox_is_replaced_and_the_old_one_is_fenced() {
-    let busybox = match Busybox::find() {
-        Ok(busybox) => busybox,
-        Err(why) => skipped!("{why}"),
-    };
-    let mut wire = match Wire::new(&["11.77.0.2"], &[RECORDER]) {
-        Ok(wire) => wire,
-        Err(why) => skipped!("{why}"),
-    };
-    let laptop = match Cluster::prepare() {
-        Ok(laptop) => laptop.within(wire.name(Side::Node)),
-        Err(why) => skipped!("{why}"),
-    };
+    let busybox = or_skip!(Busybox::find());
+    let mut wire = or_skip!(Wire::new(&["11.77.0.2"], &[RECORDER]));
+    let laptop = or_skip!(Cluster::prepare()).within(wire.name(Side::Node));
     let log = laptop.root().join("log");
     let mut recorder = wire.command(Side::Far, "python3");
     recorder.args(["-c", RECORD]).stdout(std::fs::File::create(&log).unwrap());

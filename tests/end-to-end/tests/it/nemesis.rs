@@ -25,7 +25,7 @@ use towline_end_to_end::lan::Link;
 use towline_end_to_end::random::Rng;
 use towline_end_to_end::recorder::{HEARTBEAT, Recorder};
 use towline_end_to_end::run::{StopOnDrop, wait_for};
-use towline_end_to_end::{Fleet, skipped};
+use towline_end_to_end::{Fleet, or_skip};
 use towline_proto::limits::NODE_LEASE;
 
 const MEMBERS: [&str; 3] = ["m1", "m2", "m3"];
@@ -48,14 +48,8 @@ const DETECTION_TIMEOUT: Duration = Duration::from_secs(3 * NODE_LEASE.as_secs()
 
 #[test]
 fn cluster_stays_linearizable_under_faults() {
-    let busybox = match Busybox::find() {
-        Ok(busybox) => busybox,
-        Err(why) => skipped!("{why}"),
-    };
-    let fleet = match Fleet::on_lan(&MEMBERS, &NODES) {
-        Ok(fleet) => fleet,
-        Err(why) => skipped!("{why}"),
-    };
+    let busybox = or_skip!(Busybox::find());
+    let fleet = or_skip!(Fleet::on_lan(&MEMBERS, &NODES));
     busybox.import(&fleet.laptop);
     NODES.into_iter().for_each(|node| fleet.until_has_image(node));
     for (name, on_loss) in

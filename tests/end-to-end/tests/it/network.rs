@@ -9,7 +9,7 @@ use serde_json::Value;
 use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::run::wait_for;
 use towline_end_to_end::wire::{Side, Wire};
-use towline_end_to_end::{Cluster, Running, skipped};
+use towline_end_to_end::{Cluster, Running, or_skip, skipped};
 
 /// Probes each target with TCP, UDP and raw packets, and prints those that answered.
 const PROBE: &str = include_str!("network/probe.py");
@@ -63,14 +63,8 @@ fn watch(wire: &mut Wire, netns: Side, device: &str, file: &Path) {
 #[test]
 fn guest_root_cannot_reach_forbidden_addresses() {
     let far: Vec<_> = FORBIDDEN.iter().copied().chain([PUBLIC]).collect();
-    let mut wire = match Wire::new(OWN, &far) {
-        Ok(wire) => wire,
-        Err(why) => skipped!("{why}"),
-    };
-    let cluster = match Cluster::prepare() {
-        Ok(cluster) => cluster.within(wire.name(Side::Node)),
-        Err(why) => skipped!("{why}"),
-    };
+    let mut wire = or_skip!(Wire::new(OWN, &far));
+    let cluster = or_skip!(Cluster::prepare()).within(wire.name(Side::Node));
     let [far, near] = ["far", "near"].map(|name| cluster.root().join(name));
     watch(&mut wire, Side::Far, Wire::DEVICE, &far);
     watch(&mut wire, Side::Node, "lo", &near);
@@ -165,10 +159,7 @@ fn pip_download_follows_the_egress_policy() {
         skipped!("this machine itself cannot download a package by pip");
     }
     let Some(index) = index() else { skipped!("pip does not report its index") };
-    let cluster = match Cluster::prepare() {
-        Ok(cluster) => cluster.without_vms(),
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::prepare()).without_vms();
     let rules: String = index
         .iter()
         .map(|name| format!("[[egress.allow]]\nname = \"{name}\"\nports = [443]\n"))

@@ -5,7 +5,7 @@ use serde_json::Value;
 use towline_end_to_end::busybox::{Busybox, create};
 use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::run::wait_for;
-use towline_end_to_end::{Cluster, Fleet, skipped};
+use towline_end_to_end::{Cluster, Fleet, or_skip};
 
 /// Starts one member and one node. The current context is `ops`, an operator; `alice` is a user of
 /// project `web`.
@@ -44,10 +44,7 @@ fn create_stopped(laptop: &Cluster, name: &str) {
 
 #[test]
 fn prune_removes_other_users_sandboxes_only_with_all_projects() {
-    let fleet = match fleet() {
-        Ok(fleet) => fleet,
-        Err(why) => skipped!("{why}"),
-    };
+    let fleet = or_skip!(fleet());
     let laptop = &fleet.laptop;
     switch_to(laptop, "alice");
     create_stopped(laptop, "hers");
@@ -75,10 +72,7 @@ fn prune_removes_other_users_sandboxes_only_with_all_projects() {
 
 #[test]
 fn a_drain_explains_the_command_it_kills_and_prevents_a_start() {
-    let fleet = match fleet() {
-        Ok(fleet) => fleet,
-        Err(why) => skipped!("{why}"),
-    };
+    let fleet = or_skip!(fleet());
     let laptop = &fleet.laptop;
     create(laptop, "work", &[]).unwrap();
     let exec = |script: &str| laptop.tow(["exec", "--no-sync", "work", "--", "sh", "-c", script]);

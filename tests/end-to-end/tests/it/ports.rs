@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::http::{SERVER, get};
 use towline_end_to_end::run::wait_for;
-use towline_end_to_end::{Cluster, skipped};
+use towline_end_to_end::{Cluster, or_skip, skipped};
 
 fn port_of(object: &serde_json::Value) -> u16 {
     let port = object["ports"][0]["host_port"].as_u64().unwrap_or_else(|| panic!("{object}"));
@@ -21,10 +21,7 @@ fn port_of(object: &serde_json::Value) -> u16 {
 
 #[test]
 fn published_port_survives_node_agent_and_daemon_restarts() {
-    let cluster = match Cluster::up_without_vms() {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::up_without_vms());
     let folder = cluster.folder("web");
     let big: Vec<u8> = (0..3_000_000u32).flat_map(u32::to_le_bytes).collect();
     std::fs::write(folder.join("big"), &big).unwrap();
@@ -132,10 +129,7 @@ const MEMORY_MAX: u64 = 256 << 10;
 
 #[test]
 fn loopback_servers_are_reachable_with_thousands_of_connections() {
-    let cluster = match Cluster::up_without_vms() {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::up_without_vms());
     let folder = cluster.folder("loopbacks");
     let run = ["run", "-d", "--", "python3", "-c", LOOPBACKS];
     let name = cluster.tow_in(&folder, run).finish(BOOT).ok().out();
@@ -196,10 +190,7 @@ fn loopback_servers_are_reachable_with_thousands_of_connections() {
 
 #[test]
 fn listening_ports_are_published_automatically_unless_disabled() {
-    let cluster = match Cluster::up_without_vms() {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::up_without_vms());
     let folder = cluster.folder("appears");
     std::fs::write(folder.join("hello"), "hello").unwrap();
     let free = || {
@@ -268,10 +259,7 @@ print(sum(one.makefile().read() == f'echo: {number}' for number, one in enumerat
 
 #[test]
 fn reverse_tcp_forward_lasts_as_long_as_its_command() {
-    let cluster = match Cluster::up_without_vms() {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::up_without_vms());
     let folder = cluster.folder("reverse");
     let service = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let here = service.local_addr().unwrap().port();
@@ -329,10 +317,7 @@ for size in (0, 1, 65507):
 
 #[test]
 fn reverse_udp_forward_answers_each_peer() {
-    let cluster = match Cluster::up_without_vms() {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::up_without_vms());
     let folder = cluster.folder("reverse");
     let service = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let port = format!("{}:5353/udp", service.local_addr().unwrap().port());
@@ -353,10 +338,7 @@ fn reverse_udp_forward_answers_each_peer() {
 
 #[test]
 fn busy_port_is_reported_and_a_foreground_port_closes_with_its_command() {
-    let cluster = match Cluster::up_without_vms() {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::up_without_vms());
     let folder = cluster.folder("web");
     std::fs::write(folder.join("hello"), "hello").unwrap();
     let holder = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -384,10 +366,7 @@ fn busy_port_is_reported_and_a_foreground_port_closes_with_its_command() {
 
 #[test]
 fn git_identity_and_ssh_agent_are_forwarded() {
-    let cluster = match Cluster::up_without_vms() {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::up_without_vms());
     let folder = cluster.folder("commits");
     let git = |args: &[&str]| cluster.command("git", &folder).args(args).output();
     if git(&["init", "--quiet"]).is_err() {
@@ -429,10 +408,7 @@ fn git_identity_and_ssh_agent_are_forwarded() {
 
 #[test]
 fn cp_copies_both_ways_like_docker() {
-    let cluster = match Cluster::up_without_vms() {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::up_without_vms());
     let folder = cluster.folder("copies");
     let name =
         cluster.tow_in(&folder, ["run", "-d", "--", "sleep", "1000"]).finish(BOOT).ok().out();

@@ -8,7 +8,7 @@ use towline_end_to_end::busybox::Busybox;
 use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::fleet::On;
 use towline_end_to_end::run::{Finished, wait_for};
-use towline_end_to_end::{Cluster, Fleet, skipped};
+use towline_end_to_end::{Cluster, Fleet, or_skip};
 
 /// Flags for a small sandbox of the busybox image.
 const SMALL: &str = "--no-sync --image base:1 --cpus 1 --memory 128m --disk 256m";
@@ -40,10 +40,7 @@ fn log_in_tenant(fleet: &Fleet, project: &str, user: &str) {
 
 #[test]
 fn operators_manage_projects_and_tenants_stay_strangers() {
-    let (fleet, busybox) = match fleet(&["n1"]) {
-        Ok(started) => started,
-        Err(why) => skipped!("{why}"),
-    };
+    let (fleet, busybox) = or_skip!(fleet(&["n1"]));
     let laptop = &fleet.laptop;
     log_in_tenant(&fleet, "ml", "ada");
     busybox.import(laptop);
@@ -94,10 +91,7 @@ fn until_hook_got(log: &Path, desired_size: u32, remove: &[&str]) {
 
 #[test]
 fn a_pool_shrinks_to_zero_and_grows_for_a_waiting_command() {
-    let (fleet, busybox) = match fleet(&[]) {
-        Ok(started) => started,
-        Err(why) => skipped!("{why}"),
-    };
+    let (fleet, busybox) = or_skip!(fleet(&[]));
     let (laptop, log) = (&fleet.laptop, fleet.laptop.root().join("hook.log"));
     fleet.extend_config("m1", &format!("autoscale_hook = [\"/usr/bin/tee\", \"-a\", {log:?}]\n"));
     fleet.kill("m1");

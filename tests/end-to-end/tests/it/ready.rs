@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::form::short_or_long;
 use towline_end_to_end::run::wait_for;
-use towline_end_to_end::{Cluster, Finished, skipped};
+use towline_end_to_end::{Cluster, Finished, or_skip};
 
 /// Timeout for a ready guest to appear. Its template is built at the lowest priority after the
 /// default shape's, and each takes minutes when nested.
@@ -52,16 +52,10 @@ fn folders(cluster: &Cluster) -> Vec<PathBuf> {
 
 #[test]
 fn claimed_ready_guest_is_an_ordinary_sandbox() {
-    let cluster = match Cluster::prepare() {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::prepare());
     cluster.configure_node("ready_guests = 1\n");
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
-    let cluster = match cluster.on_busybox_unless_long() {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(cluster.on_busybox_unless_long());
     let first = claim(&cluster, "first");
     let second = claim(&cluster, "second");
     let values = [&first, &second].map(|name| exec(&cluster, name, UNIQUE_VALUES).out());

@@ -8,15 +8,12 @@ use towline_end_to_end::busybox::Busybox;
 use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::form::short_or_long;
 use towline_end_to_end::run::wait_for;
-use towline_end_to_end::{Fleet, skipped};
+use towline_end_to_end::{Fleet, or_skip, skipped};
 
 #[test]
 fn recovery_from_one_member_loses_no_sandbox() {
     let members = ["m1", "m2", "m3"];
-    let fleet = match Fleet::start(&members) {
-        Ok(fleet) => fleet,
-        Err(why) => skipped!("{why}"),
-    };
+    let fleet = or_skip!(Fleet::start(&members));
     match Busybox::find() {
         Ok(busybox) => busybox.import(&fleet.laptop),
         Err(why) => skipped!("{why}"),

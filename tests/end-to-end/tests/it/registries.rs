@@ -10,7 +10,7 @@ use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::oci::{File, layer, layout};
 use towline_end_to_end::registry::Registry;
 use towline_end_to_end::run::{Running, wait_for};
-use towline_end_to_end::{Cluster, skipped};
+use towline_end_to_end::{Cluster, or_skip, skipped};
 
 /// Writes an image whose output shows every config setting, with a layer of incompressible data.
 fn image(folder: &Path, busybox: &[u8]) -> PathBuf {
@@ -53,14 +53,8 @@ fn pull_survives_corrupt_blobs_and_registry_outages() {
     let Ok(busybox) = fs::read("/bin/busybox") else {
         skipped!("/bin/busybox (busybox-static) is not installed: make test installs it");
     };
-    let cluster = match Cluster::prepare().map(Cluster::with_own_images) {
-        Ok(cluster) => cluster.without_vms(),
-        Err(why) => skipped!("{why}"),
-    };
-    let mut registry = match Registry::start(&cluster.root().join("registry"), false) {
-        Ok(registry) => registry,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::prepare().map(Cluster::with_own_images)).without_vms();
+    let mut registry = or_skip!(Registry::start(&cluster.root().join("registry"), false));
     let layout = image(cluster.root(), &busybox);
     registry.push(&layout, "x");
     let name = format!("{}/x", registry.address());
@@ -108,14 +102,8 @@ fn pull_uses_docker_credentials_and_import_reads_docker_archives() {
     let Ok(busybox) = fs::read("/bin/busybox") else {
         skipped!("/bin/busybox (busybox-static) is not installed: make test installs it");
     };
-    let cluster = match Cluster::prepare().map(Cluster::with_own_images) {
-        Ok(cluster) => cluster.without_vms(),
-        Err(why) => skipped!("{why}"),
-    };
-    let registry = match Registry::start(&cluster.root().join("registry"), true) {
-        Ok(registry) => registry,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::prepare().map(Cluster::with_own_images)).without_vms();
+    let registry = or_skip!(Registry::start(&cluster.root().join("registry"), true));
     let layout = image(cluster.root(), &busybox);
     registry.push(&layout, "x");
     let name = format!("{}/x", registry.address());
@@ -171,14 +159,8 @@ fn pull_uses_docker_credentials_and_import_reads_docker_archives() {
 
 #[test]
 fn image_is_pushed_and_exported() {
-    let cluster = match Cluster::prepare().map(Cluster::with_own_images) {
-        Ok(cluster) => cluster.without_vms(),
-        Err(why) => skipped!("{why}"),
-    };
-    let registry = match Registry::start(&cluster.root().join("registry"), true) {
-        Ok(registry) => registry,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::prepare().map(Cluster::with_own_images)).without_vms();
+    let registry = or_skip!(Registry::start(&cluster.root().join("registry"), true));
     let layout = image(cluster.root(), b"no program");
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
     let import = |path: &Path, name: &str| {
@@ -278,10 +260,7 @@ fn saved_image_runs_on_another_cluster_and_pushes_only_new_layers() {
     };
     for login in [false, true] {
         let folder = here.root().join(format!("registry-{login}"));
-        let registry = match Registry::start(&folder, login) {
-            Ok(registry) => registry,
-            Err(why) => skipped!("{why}"),
-        };
+        let registry = or_skip!(Registry::start(&folder, login));
         if login {
             for cluster in [&here, &elsewhere] {
                 log_in(cluster, &registry);

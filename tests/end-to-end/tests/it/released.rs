@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use towline_end_to_end::cluster::{BOOT, SHORT};
-use towline_end_to_end::{Cluster, Running, skipped};
+use towline_end_to_end::{Cluster, Running, or_skip, skipped};
 
 const ARCHIVES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../system/upgrade");
 
@@ -61,10 +61,10 @@ fn opens_whole(release: &str, name: &str, device: &str, check_more: impl Fn(&Clu
     let project = &Path::new("/tmp").join(name).join("work/project");
     // A run that was killed leaves its mount behind.
     drop(Mounted(project.into()));
-    let cluster = match Cluster::prepare_named(name) {
-        Ok(cluster) => cluster.allowing("process").with("TOWLINE_WARM", "off").with_own_images(),
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::prepare_named(name))
+        .allowing("process")
+        .with("TOWLINE_WARM", "off")
+        .with_own_images();
     let mut unpack = cluster.command("sh", cluster.root());
     unpack.args(["-ec", UNPACK, &format!("{ARCHIVES}/{release}.tar.zst"), device]);
     Running::start(&mut unpack, None).finish(SHORT).ok();

@@ -6,14 +6,11 @@ use std::process::Command;
 
 use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::run::wait_for;
-use towline_end_to_end::{Cluster, Running, skipped};
+use towline_end_to_end::{Cluster, Running, or_skip};
 
 #[test]
 fn run_behaves_like_a_local_command() {
-    let cluster = match Cluster::up() {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::up());
     let folder = cluster.folder("plain");
     exit_codes(&cluster, &folder);
     streams(&cluster, &folder);

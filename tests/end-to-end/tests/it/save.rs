@@ -17,7 +17,7 @@ use towline_end_to_end::form::short_or_long;
 use towline_end_to_end::oci::{File, layer, layout};
 use towline_end_to_end::registry::Registry;
 use towline_end_to_end::run::wait_for;
-use towline_end_to_end::{Cluster, skipped};
+use towline_end_to_end::{Cluster, or_skip, skipped};
 
 /// A busybox script that makes every kind of change.
 const CHANGES: &str = r#"
@@ -56,10 +56,7 @@ fn saved_image_matches_the_sandbox() {
     let Ok(busybox) = fs::read("/bin/busybox") else {
         skipped!("/bin/busybox (busybox-static) is not installed: make test installs it");
     };
-    let cluster = match Cluster::prepare() {
-        Ok(cluster) => cluster.allowing("process"),
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::prepare()).allowing("process");
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
     let file = |path, content| File { path, mode: 0o644, content };
     let base = layer(&[
@@ -160,10 +157,10 @@ fn saved_image_matches_the_sandbox() {
         return;
     }
     // A different node, driver and time give the same digest.
-    let there = match Cluster::prepare() {
-        Ok(cluster) => cluster.allowing("process").with("TOWLINE_WARM", "off").with_own_images(),
-        Err(why) => skipped!("{why}"),
-    };
+    let there = or_skip!(Cluster::prepare())
+        .allowing("process")
+        .with("TOWLINE_WARM", "off")
+        .with_own_images();
     there.tow(["up", "--detach"]).finish(BOOT).ok();
     there.tow(["image", "import", folder.to_str().unwrap(), "base:1"]).finish(SHORT).ok();
     let there = SaveFixture(&there);
@@ -218,10 +215,7 @@ fn project_folder_is_saved_on_request() {
     let Ok(busybox) = fs::read("/bin/busybox") else {
         skipped!("/bin/busybox (busybox-static) is not installed: make test installs it");
     };
-    let cluster = match Cluster::prepare() {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::prepare());
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
     let programs = ["bin/busybox", "bin/sh"];
     let base = layer(&programs.map(|path| File { path, mode: 0o755, content: &busybox }));
@@ -291,10 +285,7 @@ fn interrupted_save_leaves_the_sandbox_unchanged() {
     let Ok(busybox) = fs::read("/bin/busybox") else {
         skipped!("/bin/busybox (busybox-static) is not installed: make test installs it");
     };
-    let cluster = match Cluster::prepare() {
-        Ok(cluster) => cluster.allowing("process").with_own_images(),
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::prepare()).allowing("process").with_own_images();
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
     let base = layer(&[
         File { path: "bin/busybox", mode: 0o755, content: &busybox },

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use towline_end_to_end::cluster::{BOOT, in_path};
 use towline_end_to_end::form::is_long;
 use towline_end_to_end::run::Running;
-use towline_end_to_end::{Cluster, debian, oci, skipped};
+use towline_end_to_end::{Cluster, debian, oci, or_skip, skipped};
 
 const CHANGES: &str = include_str!("save_debian/changes.sh");
 const MORE_CHANGES: &str = include_str!("save_debian/changes.pl");
@@ -45,10 +45,7 @@ fn saved_debian_unpacks_to_the_sandboxs_tree() {
         Ok(archive) => archive,
         Err(why) => skipped!("no Debian: {why}"),
     };
-    let cluster = match Cluster::prepare() {
-        Ok(cluster) => cluster.allowing("process").with_own_images(),
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::prepare()).allowing("process").with_own_images();
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
     let base = untar(&archive, &cluster.root().join("untarred"));
     let (layout, path) = (cluster.root().join("base"), "PATH=/usr/sbin:/usr/bin:/sbin:/bin");

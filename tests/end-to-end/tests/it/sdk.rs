@@ -6,7 +6,7 @@ use std::path::Path;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use towline_end_to_end::busybox::Busybox;
 use towline_end_to_end::cluster::{BOOT, SHORT};
-use towline_end_to_end::{Cluster, Running, skipped};
+use towline_end_to_end::{Cluster, Running, or_skip};
 use towline_sdk::exec::{self, ExitStatus};
 use towline_sdk::v1::{self, StreamErrorCode};
 use towline_sdk::{Client, ErrorKind, Reason, files, sandboxes};
@@ -22,10 +22,7 @@ fn start(cluster: Cluster) -> Result<Cluster, String> {
 
 #[test]
 fn example_creates_a_sandbox_runs_a_command_and_removes_it() {
-    let cluster = match Cluster::prepare().and_then(start) {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::prepare().and_then(start));
     let mut example = cluster.command(cluster.bin().join("examples/run"), cluster.root());
     example.args(["base:1", "sh", "-c", "cat /etc/passwd; echo done >&2"]);
     let finished = Running::start(&mut example, None).finish(BOOT).ok();
@@ -38,10 +35,7 @@ fn example_creates_a_sandbox_runs_a_command_and_removes_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_files_and_typed_errors() {
-    let cluster = match Cluster::prepare().map(Cluster::without_vms).and_then(start) {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::prepare().map(Cluster::without_vms).and_then(start));
     let config = cluster.root().join("config/towline/config.toml");
     let client = Client::from_config(&config, None).await.unwrap();
     let mut spec = v1::SandboxSpec { name: "web".into(), ..sandboxes::spec("base:1") };

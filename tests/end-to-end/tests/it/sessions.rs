@@ -8,14 +8,11 @@ use serde_json::Value;
 use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::run::wait_for;
 use towline_end_to_end::terminal::Terminal;
-use towline_end_to_end::{Cluster, skipped};
+use towline_end_to_end::{Cluster, or_skip, skipped};
 
 #[test]
 fn detached_command_supports_logs_and_attach() {
-    let cluster = match Cluster::up() {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::up());
     let folder = cluster.folder("detached");
     let script = "echo started; trap 'echo got-it' USR1; while :; do sleep 1; done";
     let name =
@@ -58,10 +55,7 @@ fn exec(cluster: &Cluster, name: &str, script: &str) -> String {
 
 #[test]
 fn terminal_forwards_size_interrupt_and_detach() {
-    let cluster = match Cluster::up_without_vms() {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::up_without_vms());
     if !towline_end_to_end::cluster::in_path("tmux") {
         skipped!("tmux is not installed: make test installs it");
     }
@@ -112,10 +106,7 @@ fn detach(terminal: &Terminal, tow: &str, cluster: &Cluster, folder: &Path) {
 
 #[test]
 fn kill_of_each_component_is_survived_or_reported() {
-    let cluster = match Cluster::up().and_then(Cluster::on_busybox_unless_long) {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::up().and_then(Cluster::on_busybox_unless_long));
     let folder = cluster.folder("killed");
     let name =
         cluster.tow_in(&folder, ["run", "-d", "--", "sleep", "1000"]).finish(BOOT).ok().out();

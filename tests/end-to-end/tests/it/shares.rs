@@ -4,7 +4,7 @@
 use serde_json::Value;
 use towline_end_to_end::busybox::Busybox;
 use towline_end_to_end::cluster::{BOOT, SHORT};
-use towline_end_to_end::{Cluster, skipped};
+use towline_end_to_end::{Cluster, or_skip};
 
 /// Capacity for four sandboxes of 512 MiB.
 const NODE: &str = "memory_mib = 2048\n";
@@ -13,14 +13,8 @@ const OFFER: [&str; 8] =
 
 #[test]
 fn gangs_preemption_and_quotas_on_a_small_node() {
-    let busybox = match Busybox::find() {
-        Ok(busybox) => busybox,
-        Err(why) => skipped!("{why}"),
-    };
-    let cluster = match Cluster::prepare() {
-        Ok(cluster) => cluster.allowing("process").with("TOWLINE_WARM", "off"),
-        Err(why) => skipped!("{why}"),
-    };
+    let busybox = or_skip!(Busybox::find());
+    let cluster = or_skip!(Cluster::prepare()).allowing("process").with("TOWLINE_WARM", "off");
     cluster.configure_node(NODE);
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
     busybox.import(&cluster);

@@ -6,16 +6,13 @@ use std::path::Path;
 use towline_end_to_end::cluster::{BOOT, SHORT, in_path};
 use towline_end_to_end::run::wait_for;
 use towline_end_to_end::terminal::Terminal;
-use towline_end_to_end::{Cluster, Finished, Running, skipped};
+use towline_end_to_end::{Cluster, Finished, Running, or_skip, skipped};
 
 use crate::docker::import_image;
 
 #[test]
 fn shell_preferences_and_job_control_work_as_they_do_locally() {
-    let cluster = match Cluster::up_without_vms().and_then(import_image) {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::up_without_vms().and_then(import_image));
     if !in_path("tmux") {
         skipped!("tmux is not installed: make test installs it");
     }

@@ -11,7 +11,7 @@ use towline_end_to_end::form::short_or_long;
 use towline_end_to_end::leftovers::Leftovers;
 use towline_end_to_end::random::{Rng, kills};
 use towline_end_to_end::run::wait_for;
-use towline_end_to_end::{Cluster, Finished, Running, skipped};
+use towline_end_to_end::{Cluster, Finished, Running, or_skip, skipped};
 
 const NODE_AGENT: &[&str] = &["towline-node-agent", "--config"];
 const DAEMON: &[&str] = &["tow", "daemon"];
@@ -37,10 +37,7 @@ fn kill_of_anything_leaves_nothing_of_process_sandboxes_behind() {
 
 fn check_no_leaks(isolation: usize) {
     let (isolation, sandbox) = ISOLATIONS[isolation];
-    let cluster = match Cluster::prepare() {
-        Ok(cluster) => cluster.allowing(isolation),
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::prepare()).allowing(isolation);
     // Otherwise the events of removed sandboxes stay, by design.
     cluster.configure_node("events_retention_s = 0\n");
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
@@ -189,10 +186,7 @@ const LINES: u32 = 60;
 
 #[test]
 fn kill_of_node_agent_and_daemon_shows_each_line_once() {
-    let cluster = match Cluster::up().and_then(Cluster::on_busybox) {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::up().and_then(Cluster::on_busybox));
     let create = [&["create", "--no-sync", "--name", "lines"][..], SHAPE].concat();
     cluster.tow(&create).finish(BOOT).ok();
     let mut rng = Rng::default();
@@ -238,10 +232,7 @@ fn numbered(lines: u32) -> String {
 
 #[test]
 fn kill_of_a_node_agent_whose_folder_was_removed_ends_its_vms() {
-    let cluster = match Cluster::up().and_then(Cluster::on_busybox) {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::up().and_then(Cluster::on_busybox));
     let create = [&["create", "--no-sync", "--name", "orphan"][..], SHAPE].concat();
     cluster.tow(&create).finish(BOOT).ok();
     let vm = cluster.process(QEMU);
@@ -261,10 +252,7 @@ fn kill_of_a_node_agent_whose_folder_was_removed_ends_its_vms() {
 
 #[test]
 fn timeout_stops_a_sandbox_with_a_reason() {
-    let cluster = match Cluster::up_without_vms().and_then(Cluster::on_busybox) {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::up_without_vms().and_then(Cluster::on_busybox));
     let create = [&["create", "--no-sync", "--name", "brief"][..], SHAPE].concat();
     cluster.tow(&create).finish(BOOT).ok();
     assert_eq!(cluster.tow(["ttl", "brief"]).finish(SHORT).ok().out(), "never");
@@ -282,10 +270,7 @@ fn timeout_stops_a_sandbox_with_a_reason() {
 
 #[test]
 fn prune_removes_stopped_sandboxes_and_reports_freed_space() {
-    let cluster = match Cluster::up_without_vms().and_then(Cluster::on_busybox) {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::up_without_vms().and_then(Cluster::on_busybox));
     for name in ["rests", "runs"] {
         let create = [&["create", "--no-sync", "--name", name][..], SHAPE].concat();
         cluster.tow(&create).finish(BOOT).ok();
@@ -309,10 +294,7 @@ fn prune_removes_stopped_sandboxes_and_reports_freed_space() {
 #[test]
 fn doctor_fix_restarts_dead_components() {
     use std::os::unix::fs::PermissionsExt;
-    let cluster = match Cluster::up_without_vms() {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::up_without_vms());
     let supervisor = cluster.process(&["up --supervise"]);
     supervisor.kill();
     wait_for("the supervisor's end", SHORT, || (!supervisor.alive()).then_some(()));

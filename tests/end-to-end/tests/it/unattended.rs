@@ -13,7 +13,7 @@ use serde_json::json;
 use towline_end_to_end::busybox::{Busybox, create};
 use towline_end_to_end::cluster::{BOOT, SHORT};
 use towline_end_to_end::run::{StopOnDrop, wait_for};
-use towline_end_to_end::{Fleet, skipped};
+use towline_end_to_end::{Fleet, or_skip};
 use towline_test_support::is_offline;
 
 /// Prints numbered lines until `/stop` exists.
@@ -34,10 +34,7 @@ fn keys_are_rotated_while_a_sandbox_is_in_use() {
     if !is_offline() {
         return;
     }
-    let fleet = match start(&["m1", "m2", "m3"], &[("n1", "")]) {
-        Ok(fleet) => fleet,
-        Err(why) => skipped!("{why}"),
-    };
+    let fleet = or_skip!(start(&["m1", "m2", "m3"], &[("n1", "")]));
     let laptop = &fleet.laptop;
     let tow = |arguments: &[&str]| laptop.tow(arguments).finish(BOOT);
     fleet.log_in_with_secret("idle").ok();
@@ -135,10 +132,7 @@ fn nodes_drain_themselves_and_are_replaced_without_an_operator() {
     }
     let (url, has_notice) = metadata_service();
     let spot = |cloud: &str| format!("spot_notice = {cloud:?}\nspot_notice_url = {url:?}");
-    let fleet = match start(&["m1"], &[("n1", &spot("aws")), ("n2", &spot("google"))]) {
-        Ok(fleet) => fleet,
-        Err(why) => skipped!("{why}"),
-    };
+    let fleet = or_skip!(start(&["m1"], &[("n1", &spot("aws")), ("n2", &spot("google"))]));
     let laptop = &fleet.laptop;
     let tow = |arguments: &[&str]| laptop.tow(arguments).finish(BOOT).ok();
     let is_draining = |node: &str| !fleet.node(node)["drain"].is_null();

@@ -11,7 +11,7 @@ use towline_end_to_end::busybox::{Busybox, SMALL, create};
 use towline_end_to_end::cluster::{BOOT, SHORT, bin_dir};
 use towline_end_to_end::lan::Lan;
 use towline_end_to_end::run::{StopOnDrop, wait_for};
-use towline_end_to_end::{Cluster, Fleet, Running, skipped};
+use towline_end_to_end::{Cluster, Fleet, Running, or_skip, skipped};
 
 const MEMBERS: [&str; 3] = ["m1", "m2", "m3"];
 const NODES: [&str; 2] = ["n1", "n2"];
@@ -21,14 +21,8 @@ fn a_cluster_is_upgraded_and_back_under_load() {
     let Some(old) = std::env::var_os("TOWLINE_OLD_BIN_DIR").map(PathBuf::from) else {
         skipped!("TOWLINE_OLD_BIN_DIR names no older binaries: make test-upgrade builds them");
     };
-    let busybox = match Busybox::find() {
-        Ok(busybox) => busybox,
-        Err(why) => skipped!("{why}"),
-    };
-    let fleet = match Fleet::on_lan_with_build(Some(&old), &MEMBERS, &NODES) {
-        Ok(fleet) => fleet,
-        Err(why) => skipped!("{why}"),
-    };
+    let busybox = or_skip!(Busybox::find());
+    let fleet = or_skip!(Fleet::on_lan_with_build(Some(&old), &MEMBERS, &NODES));
     let laptop = &fleet.laptop;
     busybox.import(laptop);
     create(laptop, "kept", &[]).unwrap();

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use towline_end_to_end::cluster::BOOT;
-use towline_end_to_end::{Cluster, skipped};
+use towline_end_to_end::{Cluster, or_skip};
 
 const SHAPE: &str = "shape.cpus = 1\nshape.memory = '128m'\nshape.disk = '256m'\n";
 
@@ -15,10 +15,7 @@ fn write(path: &Path, text: &str) {
 
 #[test]
 fn volumes_sync_like_the_project_folder() {
-    let cluster = match Cluster::up().and_then(Cluster::on_busybox) {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::up().and_then(Cluster::on_busybox));
     let folder = cluster.folder("project");
     let [data, input] = ["data", "input"].map(|name| folder.with_file_name(name));
     let read = |name: &str| fs::read_to_string(data.join(name)).unwrap_or_default();

@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use towline_end_to_end::cluster::{BOOT, SHORT};
-use towline_end_to_end::{Cluster, skipped};
+use towline_end_to_end::{Cluster, or_skip};
 
 /// Timeout for a template, which is built at the lowest priority on a loaded machine.
 const TEMPLATE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -23,10 +23,7 @@ fn start(cluster: &Cluster, name: &str) -> String {
 
 #[test]
 fn later_sandbox_of_the_same_shape_starts_warm_unless_disabled() {
-    let cluster = match Cluster::up().and_then(Cluster::on_busybox_unless_long) {
-        Ok(cluster) => cluster,
-        Err(why) => skipped!("{why}"),
-    };
+    let cluster = or_skip!(Cluster::up().and_then(Cluster::on_busybox_unless_long));
     let until = Instant::now() + TEMPLATE_TIMEOUT;
     let mut number = 0;
     while start(&cluster, &format!("box{number}")) != "warm" {
