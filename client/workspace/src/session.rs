@@ -150,7 +150,9 @@ impl Session<'_> {
                 if workspace.options.remove && state != CommandState::NeverBegan =>
             {
                 // After a failure or a timeout the sandbox is kept, and that is reported.
-                let _ = tokio::time::timeout(CLEANUP_TIMEOUT, final_sync).await;
+                if let Ok(Err(error)) = tokio::time::timeout(CLEANUP_TIMEOUT, final_sync).await {
+                    reporter.warning(format!("the last sync failed: {error:#}"));
+                }
                 ended
             }
             ended => ended,
