@@ -8,7 +8,7 @@ BENCHES := $(OPTIMIZED)/towline-benches --bin-dir $(OPTIMIZED)
 optimized-benches: setup guest
 	cargo build --profile optimized $(BINARIES) -p towline-benches
 
-bench: optimized-benches ## Benchmark against comparable tools and update docs/performance.md
+bench: optimized-benches ## Benchmark against comparable tools and update docs/reference/performance.md
 	@tests/setup/packages.sh bench
 	$(BENCHES) $(ARGS)
 

@@ -41,7 +41,7 @@ for component; do
     client)
       program tow
       manual tow
-      sed -n 's/^### tow //p' "$here/../docs/cli.md" | while read -r command; do manual tow "$command"; done
+      sed -n 's/^### tow //p' "$here/../docs/reference/cli.md" | while read -r command; do manual tow "$command"; done
       "$binaries/tow" completions bash | put share/bash-completion/completions/tow
       "$binaries/tow" completions fish | put share/fish/vendor_completions.d/tow.fish
       # Debian's zsh reads packages' completions from a directory of their own.

@@ -69,4 +69,4 @@ jobs:
       - uses: actions/upload-artifact@v4
         with:
           name: performance
-          path: docs/performance.md
+          path: docs/reference/performance.md

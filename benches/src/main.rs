@@ -1,8 +1,8 @@
-//! `make bench`: the benchmarks of docs/performance.md, each measured against a baseline in the
+//! `make bench`: the benchmarks of docs/reference/performance.md, each measured against a baseline in the
 //! same run.
 //!
 //! It prints medians, ratios and goals, and writes the table between the markers in
-//! docs/performance.md. A missed goal does not fail the run.
+//! docs/reference/performance.md. A missed goal does not fail the run.
 
 mod bare_boot;
 mod chart;
@@ -93,7 +93,7 @@ struct Args {
     /// Run only the benchmarks that depend on the VMM, with the goals for nested KVM
     #[arg(long)]
     nested: bool,
-    /// Write the table into docs/performance.md
+    /// Write the table into docs/reference/performance.md
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set)]
     write: bool,
 }

@@ -1,4 +1,4 @@
-//! Writes tables between their markers in docs/performance.md, and redraws its chart.
+//! Writes tables between their markers in docs/reference/performance.md, and redraws its chart.
 
 use std::path::PathBuf;
 
@@ -15,7 +15,7 @@ pub(crate) const FIRST_SYNC: &str = "make bench-link (first)";
 pub(crate) fn write(table: &str, name: &str) -> anyhow::Result<()> {
     let docs = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../docs");
     let page = docs.join("performance.md");
-    let text = std::fs::read_to_string(&page).context("reading docs/performance.md")?;
+    let text = std::fs::read_to_string(&page).context("reading docs/reference/performance.md")?;
     let (before, _, after) = split(&text, name)?;
     let text = [before, table, after].concat();
     let charted = [split(&text, START)?.1, split(&text, FIRST_SYNC)?.1].concat();

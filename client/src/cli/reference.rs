@@ -1,4 +1,4 @@
-//! Generates `docs/cli.md` from clap's command tree and checks that the committed file matches.
+//! Generates `docs/reference/cli.md` from clap's command tree and checks that the committed file matches.
 //!
 //! To rewrite the file, run `TOWLINE_UPDATE_DOCS=1 cargo test -p towline-client --lib reference`.
 
@@ -110,14 +110,14 @@ fn prose(text: &str) -> String {
 
 #[test]
 fn the_committed_reference_is_up_to_date() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/cli.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/cli.md");
     let rendered = render();
     if std::env::var_os("TOWLINE_UPDATE_DOCS").is_some_and(|value| value == "1") {
         std::fs::write(&path, &rendered).unwrap();
     }
     assert!(
         std::fs::read_to_string(&path).unwrap() == rendered,
-        "docs/cli.md is out of date; run \
+        "docs/reference/cli.md is out of date; run \
          `TOWLINE_UPDATE_DOCS=1 cargo test -p towline-client --lib reference`"
     );
 }

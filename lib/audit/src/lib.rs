@@ -2,7 +2,7 @@
 //!
 //! Each entry's hash covers the entry and the hash before it, so the last hash commits to the whole
 //! log. A checkpoint signs that hash together with the start of a range, which exposes a cut at
-//! either end. The encodings are released formats: `docs/audit.md` specifies them.
+//! either end. The encodings are released formats: `docs/operating/audit.md` specifies them.
 
 mod chain;
 mod checkpoint;

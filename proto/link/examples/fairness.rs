@@ -1,4 +1,4 @@
-//! Prints the fairness tables of docs/performance.md: Towline's controller against Cubic, and
+//! Prints the fairness tables of docs/reference/performance.md: Towline's controller against Cubic, and
 //! against a later flow of its own, on simulated links. The output is deterministic.
 //!
 //!     cargo run --release -p towline-link --example fairness

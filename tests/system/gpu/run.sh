@@ -1,6 +1,6 @@
 #!/bin/sh
 # Checks a node with a real NVIDIA GPU, through the current context's cluster. The node is set up as
-# docs/gpus.md describes, and has a free GPU.
+# docs/concepts/gpus.md describes, and has a free GPU.
 #
 #   tests/system/gpu/run.sh BIN_DIR
 #

@@ -230,7 +230,7 @@ fn debug_output_never_contains_the_secret() {
 
 #[test]
 fn docs_list_exactly_the_rules() {
-    let page = include_str!("../../../../docs/secrets-in-saved-images.md");
+    let page = include_str!("../../../../docs/concepts/secrets-in-saved-images.md");
     let rows = page.lines().filter_map(|line| {
         let (id, finds) = line.strip_prefix("| `")?.strip_suffix(" |")?.split_once("` | ")?;
         Some((id.to_owned(), finds.to_owned()))

@@ -17,7 +17,7 @@ use towline_end_to_end::{Cluster, Running, oci, or_skip, skipped};
 
 const SCENARIOS: &str = include_str!("docker/scenarios.sh");
 const RECORDING: &str = include_str!("docker/podman.txt");
-const MANUAL: &str = include_str!("../../../../docs/docker.md");
+const MANUAL: &str = include_str!("../../../../docs/reference/docker-commands.md");
 
 /// The documented differences: a row of the manual's table, and the probes that show it.
 const DIFFERENCES: &[(&str, &[&str])] = &[
@@ -155,7 +155,7 @@ fn a_sandbox_differs_from_podman_only_as_documented() {
     assert!(undocumented.is_empty(), "{}\n{}", undocumented.join("\n"), done.err());
     assert!(unused.is_empty(), "documented, but the same as under podman: {unused:?}");
     for (row, _) in DIFFERENCES {
-        assert!(MANUAL.contains(&format!("\n| {row} |")), "docs/docker.md has no row `{row}`");
+        assert!(MANUAL.contains(&format!("\n| {row} |")), "docs/reference/docker-commands.md has no row `{row}`");
     }
 }
 
