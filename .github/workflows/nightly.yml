@@ -69,4 +69,7 @@ jobs:
       - uses: actions/upload-artifact@v4
         with:
           name: performance
-          path: docs/reference/performance.md
+          path: |
+            docs/reference/performance.md
+            docs/internals/benchmarks.md
+            docs/images/*.svg

@@ -1,66 +1,129 @@
-//! Draws the tables of start and first sync as an SVG bar chart: each figure as a multiple of its
-//! peer.
+//! Draws the bar charts of the page on performance from the results in its tables.
 
 use std::fmt::Write as _;
 
-const WIDTH: f64 = 860.0;
-/// The left edge of the bars, and the length of the longest.
-const LEFT: f64 = 370.0;
-const LENGTH: f64 = 420.0;
-const TOP: f64 = 56.0;
-const ROW: f64 = 42.0;
+use anyhow::Context as _;
 
-/// A table row that has a peer.
-#[derive(Debug, PartialEq)]
-struct Bar {
-    label: String,
-    goal: String,
-    ratio: f64,
-    met: bool,
+use crate::page;
+
+/// The left edge of the bars, and the length of the longest in each group.
+const LEFT: f64 = 190.0;
+const LENGTH: f64 = 440.0;
+const ROW: usize = 24;
+const OURS: &str = "#0969da";
+const PEERS: &str = "#8c959f";
+
+/// An SVG file, relative to the manual.
+pub(crate) struct Chart {
+    pub(crate) file: &'static str,
+    groups: &'static [Group],
 }
 
-/// Reads a row whose goal starts with `≤` and whose figure starts with a ratio.
-fn bar(line: &str) -> Option<Bar> {
-    let cells: Vec<_> = line.strip_prefix("| ")?.split(" | ").collect();
-    let [label, goal, measured, met] = cells[..] else { return None };
-    let text = |cell: &str| cell.replace('`', "").replace('&', "&amp;").replace('<', "&lt;");
-    let ratio = measured.split_once(" ×")?.0.parse().ok().filter(|_| goal.starts_with('≤'))?;
-    Some(Bar { label: text(label), goal: text(goal), ratio, met: met.starts_with("yes") })
+/// The bars of one result. Towline's is the first.
+struct Group {
+    title: &'static str,
+    unit: &'static str,
+    /// The label of the result.
+    label: &'static str,
+    /// The name of each bar, and the position of its value among the result's numbers.
+    bars: &'static [(&'static str, usize)],
 }
 
-/// Returns the chart of the rows of Markdown tables.
-pub(crate) fn draw(tables: &str) -> Result<String, std::fmt::Error> {
-    let bars: Vec<_> = tables.lines().filter_map(bar).collect();
-    let scale = LENGTH / bars.iter().map(|bar| bar.ratio).fold(1.0, f64::max);
-    let (bottom, peer) = (TOP + ROW * bars.len() as f64, LEFT + scale);
-    let mut svg = String::new();
-    writeln!(
-        svg,
-        r##"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" font-family="sans-serif" font-size="13" fill="#1f2328">
+pub(crate) const CHARTS: [Chart; 2] = [
+    Chart { file: "images/start.svg", groups: START },
+    Chart { file: "images/link.svg", groups: LINK },
+];
+
+const START: &[Group] = &[
+    Group {
+        title: "Start a new sandbox from an OCI image",
+        unit: "s",
+        label: "new sandbox, OCI image",
+        bars: &[("Towline", 1), ("Bare QEMU restore", 2)],
+    },
+    Group {
+        title: "Run a command in a running sandbox",
+        unit: "ms",
+        label: "`tow exec NAME -- true` in a running sandbox, p50",
+        bars: &[("Towline", 1), ("ssh", 2)],
+    },
+    Group {
+        title: "Copy 100,000 small files on one machine",
+        unit: "s",
+        label: "100,000 files into a new local microVM",
+        bars: &[("Towline, new microVM", 1), ("rsync -a", 2)],
+    },
+    Group {
+        title: "Copy 10,000 source files over a network",
+        unit: "s",
+        label: "10,000 files into a new `process` sandbox at 20 ms",
+        bars: &[("Towline, process sandbox", 1), ("rsync -az", 3), ("tar | zstd | ssh", 4)],
+    },
+];
+
+const LINK: &[Group] = &[
+    Group {
+        title: "Run a command directly after an edit",
+        unit: "s",
+        label: "a command directly after an edit among those files",
+        bars: &[("Towline", 0), ("rsync -az, then ssh", 2)],
+    },
+    Group {
+        title: "Echo a keystroke during an upload, p99",
+        unit: "ms",
+        label: "keystroke echo during a bulk upload, 20 ms",
+        bars: &[("Towline", 1), ("ssh", 3)],
+    },
+    Group {
+        title: "Copy 200 MB with 1 % packet loss",
+        unit: "s",
+        label: "a file of 200 MB with 1 % lost",
+        bars: &[("Towline", 0), ("rsync -az", 2), ("tar | zstd | ssh", 4)],
+    },
+];
+
+impl Chart {
+    /// Returns the SVG for the results in `pages`.
+    pub(crate) fn draw(&self, pages: &str) -> anyhow::Result<String> {
+        let (mut body, mut y) = (String::new(), 0);
+        for Group { title, unit, label, bars } in self.groups {
+            let result =
+                page::result(pages, label).with_context(|| format!("no row has `{label}`"))?;
+            let numbers = numbers(result);
+            let values: Option<Vec<_>> =
+                bars.iter().map(|(_, at)| numbers.get(*at).copied()).collect();
+            let values = values.with_context(|| format!("`{result}` has too few numbers"))?;
+            let longest = values.iter().map(|(_, value)| *value).fold(f64::MIN_POSITIVE, f64::max);
+            y += ROW + 8;
+            writeln!(body, r#"<text x="12" y="{y}" font-weight="bold">{title}</text>"#)?;
+            for (number, ((name, _), (text, value))) in bars.iter().zip(values).enumerate() {
+                y += ROW;
+                let (top, length) = (y - 14, value / longest * LENGTH);
+                let (colour, end) = (if number == 0 { OURS } else { PEERS }, LEFT + length + 6.0);
+                writeln!(body, r#"<text x="12" y="{y}">{name}</text>"#)?;
+                writeln!(
+                    body,
+                    r#"<rect x="{LEFT}" y="{top}" width="{length:.0}" height="18" fill="{colour}"/>"#
+                )?;
+                writeln!(body, r#"<text x="{end:.0}" y="{y}">{text} {unit}</text>"#)?;
+            }
+        }
+        let height = y + ROW;
+        Ok(format!(
+            r##"<svg xmlns="http://www.w3.org/2000/svg" width="720" viewBox="0 0 720 {height}" font-family="sans-serif" font-size="13" fill="#1f2328">
 <rect width="100%" height="100%" fill="#fff"/>
-<text x="12" y="22" font-weight="bold">Time or memory as a multiple of the peer's. Shorter is better. Blue: goal met. Orange: goal missed.</text>"##,
-        height = bottom + 8.0,
-    )?;
-    for (number, Bar { label, goal, ratio, met }) in bars.iter().enumerate() {
-        let (y, length) = (TOP + ROW * number as f64, ratio * scale);
-        let colour = if *met { "#0969da" } else { "#d4770c" };
-        writeln!(
-            svg,
-            r##"<text x="12" y="{}">{label}</text><text x="12" y="{}" font-size="11" fill="#59636e">{goal}</text>
-<rect x="{LEFT}" y="{}" width="{length:.1}" height="22" fill="{colour}"/><text x="{:.1}" y="{}">{ratio:.2} ×</text>"##,
-            y + 14.0,
-            y + 29.0,
-            y + 6.0,
-            (LEFT + length).max(peer) + 6.0,
-            y + 22.0,
-        )?;
+{body}</svg>
+"##
+        ))
     }
-    let line =
-        format!(r##"<path d="M{peer:.1} {TOP}V{bottom}" stroke="#1f2328" stroke-dasharray="4"/>"##);
-    let caption =
-        format!(r#"<text x="{peer:.1}" y="{}" text-anchor="middle">peer</text>"#, TOP - 6.0);
-    writeln!(svg, "{line}{caption}\n</svg>")?;
-    Ok(svg)
+}
+
+/// Returns each number of a result, as it is written and as a value. `~` marks an estimate.
+fn numbers(result: &str) -> Vec<(&str, f64)> {
+    let words = result.split([' ', '(', ')', ',', ';']);
+    words
+        .filter_map(|word| Some((word, word.trim_start_matches('~').parse::<f64>().ok()?)))
+        .collect()
 }
 
 #[cfg(test)]
@@ -68,13 +131,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_rows_with_a_peer_become_bars() {
-        let tables = "| figure | goal | measured | met |\n|---|---|---|---|\n\
-            | `a` < b | ≤ 2 × c | 0.50 × (1 against 2 s); `tar \\| ssh` | yes |\n\
-            | scaling | at most 12 × | 3.00 × (3 against 1 s) | **no** |\n";
-        let expected =
-            Bar { label: "a &lt; b".into(), goal: "≤ 2 × c".into(), ratio: 0.5, met: true };
-        assert_eq!(tables.lines().filter_map(bar).collect::<Vec<_>>(), [expected]);
-        assert!(draw(tables).unwrap().contains(r#"width="210.0""#));
+    fn only_whole_words_are_numbers() {
+        assert_eq!(
+            numbers("p50 1.5 s (`zstd -3` ~20, 4)"),
+            [("1.5", 1.5), ("~20", 20.0), ("4", 4.0)]
+        );
+    }
+
+    #[test]
+    fn the_charts_show_the_results_in_the_manual() {
+        let pages = page::PAGES.map(|file| page::read(file).unwrap()).concat();
+        for chart in CHARTS {
+            assert_eq!(
+                chart.draw(&pages).unwrap(),
+                page::read(chart.file).unwrap(),
+                "{}",
+                chart.file
+            );
+        }
     }
 }

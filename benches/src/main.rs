@@ -1,8 +1,7 @@
-//! `make bench`: the benchmarks of docs/reference/performance.md, each measured against a baseline in the
-//! same run.
+//! `make bench`: the benchmarks of the manual, each measured against a baseline in the same run.
 //!
-//! It prints medians, ratios and goals, and writes the table between the markers in
-//! docs/reference/performance.md. A missed goal does not fail the run.
+//! It prints medians, ratios and goals, and writes the results into docs/reference/performance.md
+//! and docs/internals/benchmarks.md. A missed goal does not fail the run.
 
 mod bare_boot;
 mod chart;
@@ -33,8 +32,6 @@ use clap::Parser;
 use towline_end_to_end::Cluster;
 
 use towline_end_to_end::cluster::BOOT;
-
-use page::write;
 
 /// Benchmark Towline against baseline tools
 #[derive(Debug, Parser)]
@@ -93,7 +90,7 @@ struct Args {
     /// Run only the benchmarks that depend on the VMM, with the goals for nested KVM
     #[arg(long)]
     nested: bool,
-    /// Write the table into docs/reference/performance.md
+    /// Write the results into the manual
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set)]
     write: bool,
 }
@@ -141,10 +138,8 @@ fn main() -> anyhow::Result<()> {
     }
     if args.control {
         let rows = control::measure(&bin_dir, &args.control_args)?;
-        let table = table(&rows, None);
-        println!("{table}");
         let writes = args.write && args.control_args.parts.is_empty();
-        return if writes { write(&table, "make bench-control") } else { Ok(()) };
+        return publish(&rows, None, writes.then_some("make bench-control"));
     }
     if args.link {
         let (first, others) = link::measure(&args.link_args)?;
@@ -192,15 +187,14 @@ fn main() -> anyhow::Result<()> {
 
 const EMULATED: &str = "QEMU with emulation (TCG)";
 
-/// Prints the table of any rows, and writes it after the marker with this name.
+/// Prints the table of any rows, and writes them into the manual if the benchmark has a `name`.
 #[expect(clippy::print_stdout, reason = "the program's output is the table")]
-fn publish(rows: &[Row], vmm: Option<&str>, marker: Option<&str>) -> anyhow::Result<()> {
+fn publish(rows: &[Row], vmm: Option<&str>, name: Option<&str>) -> anyhow::Result<()> {
     if rows.is_empty() {
         return Ok(());
     }
-    let table = table(rows, vmm);
-    println!("{table}");
-    marker.map_or(Ok(()), |marker| write(&table, marker))
+    println!("{}", table(rows, vmm));
+    name.map_or(Ok(()), |name| page::write(name, &machine::describe(vmm), rows))
 }
 
 /// Goals that differ between emulated guests and nested KVM.

@@ -1,34 +1,90 @@
-//! Writes tables between their markers in docs/reference/performance.md, and redraws its chart.
+//! Writes results into the tables of the manual, and redraws its charts.
+//!
+//! The pages own their wording and order. A table row ends with `| RESULT <!-- LABEL --> |`, and only
+//! its result is replaced. Results that share a label fill that label's rows in order.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 
-use crate::chart;
+use crate::{Row, chart};
 
-const END: &str = "<!-- end of figures -->";
-/// The names in the markers of the tables that the chart shows.
+pub(crate) const PAGES: [&str; 2] = ["reference/performance.md", "internals/benchmarks.md"];
+/// The labels of the rows that describe the machine of these benchmarks.
 pub(crate) const START: &str = "make bench (start)";
 pub(crate) const FIRST_SYNC: &str = "make bench-link (first)";
 
-/// Replaces the table whose marker has this name.
-pub(crate) fn write(table: &str, name: &str) -> anyhow::Result<()> {
-    let docs = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../docs");
-    let page = docs.join("performance.md");
-    let text = std::fs::read_to_string(&page).context("reading docs/reference/performance.md")?;
-    let (before, _, after) = split(&text, name)?;
-    let text = [before, table, after].concat();
-    let charted = [split(&text, START)?.1, split(&text, FIRST_SYNC)?.1].concat();
-    std::fs::write(docs.join("images/start.svg"), chart::draw(&charted)?)
-        .context("writing the chart")?;
-    std::fs::write(&page, text).context("writing the table")
+/// Writes the results of the benchmark `name`, and the machine that it ran on.
+#[expect(clippy::print_stderr, reason = "a warning")]
+pub(crate) fn write(name: &str, machine: &str, rows: &[Row]) -> anyhow::Result<()> {
+    let mut results = vec![(name, machine.trim_start_matches("Machine: "))];
+    for row in rows {
+        results.push((row.label, row.measured.as_str()));
+    }
+    let mut pages = String::new();
+    for file in PAGES {
+        let text = fill(&read(file)?, &mut results);
+        std::fs::write(path(file), &text).with_context(|| format!("writing docs/{file}"))?;
+        pages += &text;
+    }
+    for (label, _) in results {
+        eprintln!("no table in the manual has a row for `{label}`");
+    }
+    for chart in chart::CHARTS {
+        std::fs::write(path(chart.file), chart.draw(&pages)?).context("writing a chart")?;
+    }
+    Ok(())
 }
 
-/// Returns a table, between the text up to its first marker and the text from its second.
-fn split<'a>(text: &'a str, name: &str) -> anyhow::Result<(&'a str, &'a str, &'a str)> {
-    let begin = format!("<!-- figures: written by {name} -->\n");
-    let at = text.find(&begin).with_context(|| format!("the marker of `{name}` is missing"))?;
-    let (before, rest) = text.split_at(at + begin.len());
-    let (table, after) = rest.split_at(rest.find(END).context("end marker not found")?);
-    Ok((before, table, after))
+/// Reads a file of the manual.
+pub(crate) fn read(file: &str) -> anyhow::Result<String> {
+    std::fs::read_to_string(path(file)).with_context(|| format!("reading docs/{file}"))
+}
+
+fn path(file: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(file)
+}
+
+/// Returns the first result with this label.
+pub(crate) fn result<'a>(text: &'a str, label: &str) -> Option<&'a str> {
+    text.lines().filter_map(split).find(|row| row.2 == label).map(|row| row.1)
+}
+
+/// Splits a table row into its leading cells, its result and its label.
+fn split(line: &str) -> Option<(&str, &str, &str)> {
+    let (cells, label) = line.strip_suffix(" --> |")?.rsplit_once(" <!-- ")?;
+    let (leading, result) = cells.rsplit_once(" | ")?;
+    Some((leading, result, label))
+}
+
+/// Moves each labelled result into its row, and leaves those that have none.
+fn fill(text: &str, results: &mut Vec<(&str, &str)>) -> String {
+    let mut filled = String::new();
+    for line in text.lines() {
+        let new = split(line).and_then(|(leading, _, label)| {
+            let at = results.iter().position(|result| result.0 == label)?;
+            Some(format!("{leading} | {} <!-- {label} --> |", results.remove(at).1))
+        });
+        filled += new.as_deref().unwrap_or(line);
+        filled.push('\n');
+    }
+    filled
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn results_fill_the_rows_with_their_label_in_order() {
+        let text = "Text\n| A | 1 \\| 2 <!-- a --> |\n| B | 3 <!-- b --> |\n| C | 4 <!-- a --> |\n";
+        let mut results = vec![("a", "5"), ("c", "6"), ("a", "7")];
+        let filled = fill(text, &mut results);
+        assert_eq!(
+            filled,
+            "Text\n| A | 5 <!-- a --> |\n| B | 3 <!-- b --> |\n| C | 7 <!-- a --> |\n"
+        );
+        assert_eq!(results, [("c", "6")]);
+        assert_eq!(result(text, "a"), Some("1 \\| 2"));
+    }
 }

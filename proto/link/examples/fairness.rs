@@ -1,5 +1,5 @@
-//! Prints the fairness tables of docs/reference/performance.md: Towline's controller against Cubic, and
-//! against a later flow of its own, on simulated links. The output is deterministic.
+//! Prints the fairness tables that docs/internals/benchmarks.md draws on: Towline's controller against
+//! Cubic, and against a later flow of its own, on simulated links. The output is deterministic.
 //!
 //!     cargo run --release -p towline-link --example fairness
 
