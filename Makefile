@@ -62,7 +62,7 @@ include benches/benches.mk
 
 # Parts of the targets above, and of the suites in tests/suites.toml.
 .PHONY: setup test-setup dist-tools peers guest guest-dev optimized kernel test-build test-guests
-.PHONY: suite-names lint lint-terraform docs sim fuzz
+.PHONY: suite-names lint lint-terraform manual docs sim fuzz
 
 setup:
 	@tests/setup/packages.sh
@@ -124,8 +124,11 @@ lint:
 lint-terraform: test-build
 	@tests/system/terraform/lint.sh $(TARGET)/debug
 
+manual:
+	/usr/bin/python3 tests/tidy/manual.py $(TARGET)/manual
+
 # With --examples, dependencies get the same features as under clippy, so they are not checked again.
-docs:
+docs: manual
 	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" cargo doc --quiet --workspace --lib --examples --no-deps --document-private-items
 
 sim:

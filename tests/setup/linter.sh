@@ -1,7 +1,7 @@
 #!/bin/sh
-# Runs a linter from the PATH, or else a pinned version that micromamba installs into a cache directory.
+# Runs a linter or mdBook from the PATH, or else a pinned version that micromamba installs into a cache.
 #
-#   tests/setup/linter.sh actionlint|cargo-deny [ARGUMENT]...
+#   tests/setup/linter.sh actionlint|cargo-deny|mdbook [ARGUMENT]...
 set -eu
 program=$1
 shift
@@ -13,6 +13,7 @@ fi
 case $program in
   actionlint) version=1.7.12 ;;
   cargo-deny) version=0.19.0 ;;
+  mdbook) version=0.5.2 ;;
 esac
 dir="${XDG_CACHE_HOME:-$HOME/.cache}/towline-lint/$program-$version"
 if [ ! -x "$dir/bin/$program" ]; then
