@@ -1,0 +1,174 @@
+"""The commands of First steps and of the guides work as written. guides.py has the rules."""
+import functools
+import os
+import stat
+import unittest
+from pathlib import Path
+
+import container_images
+import harness
+import images
+import supply_chain
+from clusters import CAPACITY, Fleet
+from guides import DOCS, Machine, missing_line
+from harness import HERE, PYTHON, long_only, wait_for
+from network import BUNDLE, MEMBERS, network, unique
+
+PROJECT = ("git config --global user.name Me && git config --global user.email me@corp.example && "
+           "git init -qb main ~/hello && cd ~/hello && echo 'Helo, world' >README.md && git add . && git commit -qm Start")
+PULL = {"tow image pull debian:12": "tow image import ~/.image debian:12"}
+
+
+@functools.cache
+def debian():
+    return images.build("debian", files=supply_chain.debian({"base-files": "12.4"}))
+
+
+@functools.cache
+def fleet():
+    """Starts a cluster whose node has a GPU that is only a device file, and no driver."""
+    card, spec = harness.root / "card", harness.root / "cdi.yaml"
+    os.mknod(card, stat.S_IFCHR | 0o666, os.makedev(60, 0))
+    spec.write_text('{"cdiVersion": "0.5.0", "kind": "nvidia.com/gpu", "devices": [{"name": "0", '
+                    f'"containerEdits": {{"deviceNodes": [{{"path": "/dev/card", "hostPath": "{card}"}}]}}}}]}}')
+    return Fleet(node=f'[gpus]\nisolation = "process"\ndevices = "auto"\ncdi = "{spec}"\n')
+
+
+class Guide(unittest.TestCase):
+    """The test `test_a_b` runs the page `guides/a-b.md`."""
+
+    def start(self, user="me"):
+        self.machine = self.enterContext(Machine(user))
+        return self.machine
+
+    def follow(self, **options):
+        self.machine.follow(f"guides/{self._testMethodName.removeprefix('test_').replace('_', '-')}.md", **options)
+
+    def import_image(self, layout, name):
+        """Imports a stand-in under a public image's name, so that nothing is pulled."""
+        self.machine.give(layout, ".image")
+        self.machine.prepare(f"tow up --detach && tow image import ~/.image {name} && rm -r ~/.image")
+
+    def add_flags(self, verb, flags):
+        self.machine.prepare(f'tow() {{ [ $1 != {verb} ] || set -- {verb} {flags} "${{@:2}}"; command tow "$@"; }}')
+
+    def join_fleet(self):
+        token = fleet().token("--project", unique())
+        self.machine.prepare(f"echo {token} >~/me.token")
+        (self.machine.folder / "etc/hosts").write_text(f"127.0.0.1 localhost\n{MEMBERS} cp1.corp.example\n")
+
+
+class Pages(unittest.TestCase):
+    def test_each_guide_is_short_and_has_a_test(self):
+        tests = {name for case in Guide.__subclasses__() for name in vars(case)}
+        for page in (DOCS / "guides").glob("*.md"):
+            self.assertLess(len(page.read_text().split()), 600, page.name)
+            self.assertIn(f"test_{page.stem.replace('-', '_')}", tests)
+
+    def test_only_what_varies_may_differ(self):
+        output = "one\nsaved  0123456789ab in 1.5 s\n3 rows\n"
+        self.assertIsNone(missing_line(["saved ba9876543210 in 20 ms", "…", "3 …"], output))
+        for lines in [["4 rows"], ["saved"], ["3 rows", "one"]]:
+            self.assertEqual(missing_line(lines, output), lines[-1])
+
+
+class FirstSteps(unittest.TestCase):
+    def test_first_steps(self):
+        with Machine() as machine:
+            machine.give(debian(), ".image")
+            machine.follow("getting-started/first-steps.md", instead=PULL)
+
+
+@long_only
+class Sandboxes(Guide):
+    def test_review_changes(self):
+        self.start().prepare(f"{PROJECT} && tow up --detach")
+        self.follow()
+
+    def test_restrict_the_network(self):
+        self.start().prepare(f"{PROJECT} && tow up --detach")
+        self.follow()
+
+    def test_use_a_secret(self):
+        self.start().prepare(f"{PROJECT} && tow up --detach")
+        self.machine.answers[": "] = network().token
+        self.follow()
+
+    def test_add_a_database(self):
+        self.start().prepare(PROJECT)
+        self.import_image(images.postgres(), "postgres:17")
+        self.follow()
+
+
+@long_only
+class Tools(Guide):
+    def test_dev_containers_and_editors(self):
+        self.start().prepare(PROJECT)
+        self.import_image(debian(), "debian:12")
+        self.follow()
+
+    def test_ship_a_signed_image(self):
+        self.start().prepare(PROJECT)
+        for name in ["syft", "grype"]:
+            self.machine.give(supply_chain.tool(name), f".cache/towline/tools/bin/{name}")
+        self.machine.give(supply_chain.tool("cosign"), ".tools/cosign")
+        self.machine.prepare("PATH=$PATH:~/.tools")
+        self.import_image(debian(), "debian:12")
+        container_images.registry()
+        self.follow()
+
+    def test_run_a_coding_agent(self):
+        """The real Claude Code asks a mock model. It is too slow under emulation, so it gets a process sandbox."""
+        packages = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "towline-agent-clis")
+        self.start("root").prepare(f"{PROJECT} && TOWLINE_ISOLATION_PROCESS=1 tow up --detach")
+        network().serve("models", PYTHON, "-B", HERE / "model_api.py", packages)
+        wait_for("the mock", lambda: network().events("models-ready"))
+        (network().folder / "command").write_text("sed -i s/Helo/Hello/ README.md")
+        self.machine.answers[": "] = network().token
+        self.add_flags("agent", f"--isolation process -e NODE_EXTRA_CA_CERTS={BUNDLE}")
+        self.follow()
+
+
+@long_only
+class SharedCluster(Guide):
+    def test_offload_a_build(self):
+        self.start()
+        self.join_fleet()
+        self.follow()
+
+    def test_train_on_a_gpu(self):
+        """Only a process sandbox can get the stand-in GPU. The image's `python` just writes a checkpoint."""
+        python = "#!/bin/sh -e\ntest -c /dev/card\nmkdir -p checkpoints\necho weights >checkpoints/model.pt\n"
+        image = images.build("pytorch", files={"/bin/python": python, "/bin/nvidia-smi": "#!/bin/sh\nls /dev/card\n"})
+        fleet().operator.tow("image", "import", "--shared", image, "pytorch/pytorch")
+        self.start().prepare(f"{PROJECT} && touch train.py && echo checkpoints/ >.gitignore")
+        self.join_fleet()
+        self.machine.prepare("tow login cp1.corp.example:7420 --token-file ~/me.token --user trainer")
+        self.add_flags("run", "--isolation process")
+        self.follow()
+
+
+@long_only
+class NewCluster(Guide):
+    def test_set_up_a_cluster(self):
+        """One machine has all three roles. The test does the work of the packages and of systemd."""
+        self.start("root").give(debian(), ".image")
+        (self.machine.folder / "etc/hosts").write_text("127.0.0.1 localhost cp1.corp.example node1.corp.example\n")
+        self.machine.prepare(
+            "for it in /var/lib /var/cache /run; do mount -t tmpfs -o mode=755 empty $it; done; mkdir -p /etc/towline /run/towline"
+            " && install -dm 700 -o towline-control /var/lib/towline/member && install -dm 700 -o towline /var/lib/towline/node"
+            " && mv ~/.cache/towline /var/cache && chown -R towline: /var/cache/towline")
+        (self.machine.folder / "etc/towline/node-helper.toml").write_text(
+            'agent_uid = 1501\nagent_gid = 1501\nprograms = ["/usr/bin/qemu-system-x86_64"]\n')
+
+        def service(name, user, ready="true"):
+            return (f"(setpriv --reuid {user} --regid {user} --clear-groups env HOME=/ towline-{name} "
+                    f"--config /etc/towline/{name}.toml </dev/null &>~/{name}.log &); until {ready}; do sleep 1; done")
+
+        self.follow(instead={
+            "systemctl enable --now towline-control-plane":
+                service("control-plane", "towline-control", "curl -sf localhost:7421/readyz"),
+            "systemctl enable --now towline-node-helper towline-node-agent":
+                f"echo '{CAPACITY}accel = \"tcg\"' >>/etc/towline/node-agent.toml; "
+                f'{service("node-helper", "root", "[ -S /run/towline/helper.sock ]")}; {service("node-agent", "towline")}',
+            **PULL})
