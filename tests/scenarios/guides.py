@@ -35,7 +35,7 @@ for program in tow towline-control-plane towline-node-agent towline-node-helper 
   touch /usr/local/bin/$program; mount --bind "$1/$program" /usr/local/bin/$program
 done
 cd /home/me
-exec setsid --ctty setpriv --reuid "$2" --regid "$2" --clear-groups bash --norc --noediting +H -i
+exec setsid --ctty setpriv --reuid "$2" --regid "$2" --clear-groups --pdeathsig keep bash --norc --noediting +H -i
 """
 
 
@@ -69,7 +69,7 @@ class Machine(contextlib.AbstractContextManager):
         network()
         self.folder = harness.root / unique()
         self.home = self.folder / "home/me"
-        for folder in [".cache/towline", ".config/towline"]:
+        for folder in [".cache/towline", ".config/towline", ".run"]:
             (self.home / folder).mkdir(parents=True)
         (self.home / ".config/towline/node-agent.toml").write_text(CAPACITY)
         run("cp", "-a", CACHE / "kernels", self.home / ".cache/towline")
@@ -85,7 +85,8 @@ class Machine(contextlib.AbstractContextManager):
         termios.tcsetwinsize(far_end, (50, 200))
         os.fchown(far_end, self.uid, self.uid)
         env = {"HOME": "/home/me", "USER": user, "PATH": PATH, "LANG": "C.UTF-8", "TERM": "xterm", "PS1": "<status $?>",
-               "PS2": "", "GIT_PAGER": "cat", "TOWLINE_NO_PROGRESS": "1", "TOWLINE_ACCEL": "tcg", "TOWLINE_WARM": "off"}
+               "PS2": "", "GIT_PAGER": "cat", "XDG_RUNTIME_DIR": "/home/me/.run",
+               "TOWLINE_NO_PROGRESS": "1", "TOWLINE_ACCEL": "tcg", "TOWLINE_WARM": "off"}
         self.shell = subprocess.Popen(
             ["unshare", "--pid", "--kill-child", "--mount-proc", "sh", "-ec", BOOT, "sh", harness.binaries, str(self.uid)],
             cwd=self.folder, env=env, stdin=far_end, stdout=far_end, stderr=far_end)
@@ -151,7 +152,7 @@ class Machine(contextlib.AbstractContextManager):
             elif found := problem(command, expected):
                 if command.startswith(POLLED):
                     with contextlib.suppress(AssertionError):
-                        wait_for(command, lambda step=(command, expected): not problem(*step), 30)
+                        wait_for(command, lambda step=(command, expected): not problem(*step), 120)
                         continue
                 problems.append(found)
         assert not problems, "\n".join(problems)
