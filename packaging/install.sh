@@ -22,7 +22,9 @@ put() { mkdir -p "$(dirname "$to/$1")" && cat >"$to/$1"; }
 manual() {
   [ -n "$has_help2man" ] || return 0
   summary=$("$binaries/$1" ${2:+"$2"} -h | head -n 1)
-  page=$(help2man --no-info --name "$summary" --source Towline --help-option "${2:-} --help" "$binaries/$1")
+  option="${2:-} --help"
+  [ "$*" != tow ] || option="help --all"
+  page=$(help2man --no-info --name "$summary" --source Towline --help-option "$option" "$binaries/$1")
   title="$1${2:+-$2}"
   printf '%s\n' "$page" | sed -e "/^\.TH /s/^\.TH [^ ]*/.TH $(echo "$title" | tr '[:lower:]' '[:upper:]')/" \
     -e "/^\.SH NAME/{n;s/^$1 /$title /;}" | gzip -9n | put "share/man/man1/$title.1.gz"
@@ -41,6 +43,8 @@ for component; do
     client)
       program tow
       manual tow
+      # An earlier release had this page.
+      manual tow keys
       sed -n 's/^### tow //p' "$here/../docs/reference/cli.md" | while read -r command; do manual tow "$command"; done
       "$binaries/tow" completions bash | put share/bash-completion/completions/tow
       "$binaries/tow" completions fish | put share/fish/vendor_completions.d/tow.fish

@@ -18,6 +18,12 @@ pub use sync::SyncFlags;
 pub(crate) use sync::explain_short_flag;
 pub use variables::EnvArgs;
 
+/// The variable with which a shell asks `tow` for completions. Its value is the shell's name.
+pub(crate) const COMPLETE_VARIABLE: &str = "TOWLINE_COMPLETE";
+
+/// The sandbox of `tow exec` if no word precedes `--`. No real argument can contain a NUL.
+pub(crate) const UNNAMED: &str = "\0";
+
 /// A function that checks the words after `tow`. A command gets it as an argument, because the command
 /// tree imports the command.
 pub(crate) type CheckWords = fn(&[String]) -> Result<(), clap::Error>;

@@ -1,19 +1,26 @@
 //! The command tree and the global options.
 //!
-//! Each command's own arguments are in its file in `commands/`. Planned commands are not in the
-//! tree; [`parse`] reports them as unavailable instead of unknown.
+//! Each command's own arguments are in its file in `commands/`. `conventions.rs` adds what all
+//! commands have in common, and `habits.rs` explains the commands that `tow` does not have.
 
+mod complete;
+mod conventions;
 mod examples;
 mod groups;
+mod habits;
 #[cfg(test)]
 mod reference;
+#[cfg(test)]
+mod rules;
 
 use std::ffi::OsString;
 
-use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use clap_complete::CompleteEnv;
 
+use crate::args::COMPLETE_VARIABLE;
 use crate::commands;
+use conventions::CommandLine;
 
 /// Run commands in remote microVM sandboxes as if they were local
 #[derive(Debug, Parser)]
@@ -46,6 +53,8 @@ pub enum Verb {
     /// Run a command in this folder's sandbox
     #[command(after_help = examples::RUN)]
     Run(Box<commands::run::RunArgs>),
+    /// Write a towline.toml that suits this folder
+    Init(commands::init::InitArgs),
     /// Run a coding agent in a sandbox for this folder
     #[command(after_help = examples::AGENT)]
     Agent(Box<commands::agent::AgentArgs>),
@@ -60,7 +69,7 @@ pub enum Verb {
     Shell(Box<commands::shell::ShellArgs>),
     /// Attach to a running command
     Attach(commands::attach::AttachArgs),
-    /// List sandboxes
+    /// List sandboxes; with -q, only their names
     Ls(commands::ls::LsArgs),
     /// List running sandboxes; with -q, only their names
     Ps(commands::ps::PsArgs),
@@ -131,6 +140,8 @@ pub enum Verb {
     Kill(commands::kill::KillArgs),
     /// Start stopped sandboxes
     Start(commands::start::StartArgs),
+    /// Stop sandboxes and start them again
+    Restart(commands::restart::RestartArgs),
     /// Change the CPUs, memory or GPUs of a stopped sandbox
     Resize(commands::resize::ResizeArgs),
     /// Remove sandboxes and their disks
@@ -145,10 +156,15 @@ pub enum Verb {
     Completions(commands::completions::CompletionsArgs),
     /// Show version information
     Version(commands::version::VersionArgs),
-    /// Show the help of a command
+    /// Show the help of a command, or with --all list every command
     Help(commands::help::HelpArgs),
     /// List images (same as `tow image ls`)
     Images(commands::image::ImageLsArgs),
+    /// The names of images, which `tow images -q` prints.
+    #[command(skip)]
+    ImageNames(commands::image::ImageLsArgs),
+    /// Remove images (same as `tow image rm`)
+    Rmi(commands::image::ImageNamesArgs),
     /// Pull an image from a registry (same as `tow image pull`)
     Pull(commands::image::pull::PullArgs),
     /// Push an image to a registry (same as `tow image push`)
@@ -190,7 +206,7 @@ pub enum Verb {
     #[command(subcommand, after_help = examples::KEY)]
     Key(commands::key::KeyVerb),
     /// Rotate the cluster's CA and ticket key
-    #[command(subcommand)]
+    #[command(subcommand, name = "ca", alias = "keys")]
     Keys(commands::keys::KeysVerb),
     /// Manage join tokens, and scoped tokens for agents and CI
     #[command(subcommand)]
@@ -266,6 +282,9 @@ impl Verb {
             Self::Fan(args) => args.json,
             Self::Stop(args) => args.json,
             Self::Start(args) => args.json,
+            Self::Restart(args) => args.json,
+            Self::Init(args) => args.json,
+            Self::Rmi(args) => args.json,
             Self::Resize(args) => args.json,
             Self::Rm(args) => args.json,
             Self::Prune(args) => args.json,
@@ -293,36 +312,55 @@ impl Verb {
     }
 }
 
-/// Returns the command tree, with the grouped command list in its help.
+/// Returns the command tree. Its help lists the daily commands.
 pub(crate) fn command() -> Command {
-    let root = Cli::command();
-    let template = groups::help_template(&root);
+    let root = conventions::apply(Cli::command());
+    let template = groups::short_help(&root);
     root.help_template(template)
+}
+
+/// Like [`command`], with a help that lists every command.
+pub(crate) fn command_with_all_help() -> Command {
+    let root = command();
+    let template = groups::full_help(&root);
+    root.help_template(template)
+}
+
+/// Prints completions if a shell has asked for them, and returns whether it has.
+pub(crate) fn complete(args: &[OsString]) -> Result<bool, clap::Error> {
+    let completer = CompleteEnv::with_factory(|| complete::add_candidates(command()));
+    let directory = std::env::current_dir().ok();
+    completer.var(COMPLETE_VARIABLE).try_complete(args, directory.as_deref())
 }
 
 /// Parses the command line.
 pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Error> {
-    let matches = command().try_get_matches_from(args);
-    let mut matches = matches.map_err(|error| unavailable(&error).unwrap_or(error))?;
-    Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command()))
+    let args: Vec<OsString> = args.into_iter().collect();
+    let line = CommandLine::new(&args);
+    let mut matches = command().try_get_matches_from(&args);
+    if let Some(rewritten) = line.rewrite(matches.as_ref()) {
+        matches = command().try_get_matches_from(rewritten);
+    }
+    let mut matches = matches.map_err(|error| habits::explain(&line, &error).unwrap_or(error))?;
+    let mut cli =
+        Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command()))?;
+    if line.has_own_quiet() && !cli.verb.json() {
+        cli.verb = match cli.verb {
+            Verb::Ls(args) if !args.watch => Verb::Ls(commands::ls::LsArgs { names: true, ..args }),
+            Verb::Images(args) | Verb::Image(commands::image::ImageVerb::Ls(args))
+                if !args.overdue =>
+            {
+                Verb::ImageNames(args)
+            }
+            verb => verb,
+        };
+    }
+    Ok(cli)
 }
 
 /// Parses the words after `tow`, and returns only the error.
 pub(crate) fn check(words: &[String]) -> Result<(), clap::Error> {
     parse(["tow".into()].into_iter().chain(words.iter().map(Into::into))).map(drop)
-}
-
-const PLANNED_COMMANDS: &[&str] = &["checkpoint", "restore", "drain"];
-
-/// Returns a more specific error if `error` is about a planned command.
-fn unavailable(error: &clap::Error) -> Option<clap::Error> {
-    let Some(ContextValue::String(verb)) = error.get(ContextKind::InvalidSubcommand) else {
-        return None;
-    };
-    let is_planned =
-        error.kind() == ErrorKind::InvalidSubcommand && PLANNED_COMMANDS.contains(&verb.as_str());
-    let text = format!("`{verb}` is not in this version of tow; `tow --help` lists the commands\n");
-    is_planned.then(|| clap::Error::raw(error.kind(), text))
 }
 
 #[cfg(test)]
@@ -375,6 +413,11 @@ mod tests {
     #[test]
     fn help_is_as_reviewed() {
         insta::assert_snapshot!(command().render_long_help().to_string());
+    }
+
+    #[test]
+    fn help_of_all_commands_is_as_reviewed() {
+        insta::assert_snapshot!(command_with_all_help().render_help().to_string());
     }
 
     #[test]

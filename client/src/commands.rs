@@ -24,6 +24,7 @@ pub mod fan;
 pub mod fork;
 pub mod help;
 pub mod image;
+pub mod init;
 pub mod inspect;
 pub mod key;
 pub mod keys;
@@ -45,6 +46,7 @@ pub mod ps;
 pub mod queue;
 pub mod quota;
 pub mod resize;
+pub mod restart;
 pub mod rm;
 pub mod run;
 pub mod save;
@@ -65,8 +67,6 @@ pub mod up;
 pub mod usage;
 pub mod version;
 pub mod why;
-
-use clap::CommandFactory as _;
 
 use crate::cli::{self, Cli, Verb};
 #[doc(hidden)]
@@ -92,7 +92,7 @@ pub async fn run(cli: Cli, env: Env) -> Outcome {
         Verb::Stats(args) => Box::pin(stats::run(args, &env)).await,
         Verb::Top(args) => Box::pin(top::run(args, &env)).await,
         Verb::Kill(args) => Box::pin(kill::run(args, &env)).await,
-        Verb::Help(args) => help::run(&args, cli::command(), cli::check),
+        Verb::Help(args) => help::run(&args, cli::command_with_all_help(), cli::check),
         Verb::Images(args) => image::run(image::ImageVerb::Ls(args), &env).await,
         Verb::Pull(args) => image::run(image::ImageVerb::Pull(args), &env).await,
         Verb::Push(args) => image::run(image::ImageVerb::Push(args), &env).await,
@@ -118,12 +118,16 @@ pub async fn run(cli: Cli, env: Env) -> Outcome {
         Verb::Fan(args) => Box::pin(fan::run(*args, &env)).await,
         Verb::Stop(args) => stop::run(args, &env).await,
         Verb::Start(args) => start::run(args, &env).await,
+        Verb::Restart(args) => Box::pin(restart::run(args, &env)).await,
+        Verb::Init(args) => init::run(&args, &env),
+        Verb::Rmi(args) => image::run(image::ImageVerb::Rm(args), &env).await,
+        Verb::ImageNames(args) => image::print_names(&args, &env).await,
         Verb::Resize(args) => resize::run(args, &env).await,
         Verb::Rm(args) => rm::run(args, &env).await,
         Verb::Prune(args) => Box::pin(prune::run(args, &env)).await,
         Verb::Ttl(args) => ttl::run(args, &env).await,
         Verb::Doctor(args) => doctor::run(args, &env).await,
-        Verb::Completions(args) => completions::run(&args, Cli::command()),
+        Verb::Completions(args) => completions::run(&args),
         Verb::Version(args) => version::run(&args, &env),
         Verb::Image(verb) => image::run(verb, &env).await,
         Verb::Policy(args) => Box::pin(policy::run(args, &env)).await,

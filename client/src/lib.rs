@@ -23,6 +23,7 @@ mod logs;
 mod mcp;
 pub mod operator;
 pub mod output;
+mod prompt;
 mod sandbox_list;
 mod ssh_key;
 pub mod tunnel;
@@ -45,6 +46,14 @@ pub use crate::compat::workspace::*;
 /// Runs `tow` with these arguments.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let args: Vec<OsString> = args.into_iter().collect();
+    match cli::complete(&args) {
+        Ok(false) => {}
+        Ok(true) => return ExitCode::SUCCESS,
+        Err(error) => {
+            let _ = error.print();
+            return ExitCode::from(error::USAGE);
+        }
+    }
     let cli = match cli::parse(args.clone()) {
         Ok(cli) => cli,
         Err(error) => {

@@ -23,7 +23,7 @@ pub struct SpecArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub cpus: Option<u32>,
     /// Memory size, for example 512m or 2g
-    #[arg(long, value_name = "SIZE", value_parser = parse::size_mib)]
+    #[arg(short, long, value_name = "SIZE", value_parser = parse::size_mib)]
     pub memory: Option<u64>,
     /// Disk size, for example 20g
     #[arg(long, value_name = "SIZE", value_parser = parse::size_mib)]

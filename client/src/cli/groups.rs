@@ -1,31 +1,40 @@
-//! The headings under which `tow --help` lists commands.
+//! The commands that `tow --help` lists, and the headings of `tow help --all`.
 //!
 //! clap has no headings for subcommands, so the list is rendered into a help template. The
 //! summaries come from clap's command tree; this module only assigns each command to a group.
 
 use clap::Command;
 
+/// The commands of `tow --help`, which must fit on one screen.
+const DAILY: &[&str] = &[
+    "init", "run", "shell", "agent", "ls", "logs", "ports", "cp", "stop", "rm", "save", "why",
+    "doctor",
+];
+
 /// Each heading with its commands, in display order.
 const GROUPS: &[(&str, &[&str])] = &[
-    ("Common commands", &["run", "agent", "exec", "shell", "create", "ls", "ps", "logs", "rm"]),
+    (
+        "Common commands",
+        &["init", "run", "agent", "exec", "shell", "create", "ls", "ps", "logs", "rm"],
+    ),
     (
         "Sandbox commands",
         &[
-            "attach", "start", "stop", "kill", "pause", "resume", "fork", "fan", "resize", "ttl",
-            "inspect", "stats", "usage", "top", "events", "trace", "why", "prune",
+            "attach", "start", "stop", "restart", "kill", "pause", "resume", "fork", "fan",
+            "resize", "ttl", "inspect", "stats", "usage", "top", "events", "trace", "why", "prune",
         ],
     ),
     (
         "File and port commands",
         &["sync", "cp", "diff", "apply", "ports", "docker", "ssh-config", "service"],
     ),
-    ("Image commands", &["image", "images", "pull", "push", "build", "save", "key"]),
+    ("Image commands", &["image", "images", "rmi", "pull", "push", "build", "save", "key"]),
     ("Policy commands", &["policy", "approve", "secret"]),
     ("Agent commands", &["mcp"]),
     ("Cluster commands", &["up", "down", "login", "context", "status", "console", "offer"]),
     (
         "Administration commands",
-        &["node", "pool", "project", "quota", "member", "keys", "token", "access", "audit"],
+        &["node", "pool", "project", "quota", "member", "ca", "token", "access", "audit"],
     ),
     ("Other commands", &["doctor", "completions", "version", "help"]),
 ];
@@ -37,12 +46,32 @@ pub(super) fn of(root: &Command) -> impl Iterator<Item = (&'static str, Vec<&Com
     })
 }
 
-/// Returns a help template for `root` that lists its subcommands by group.
-pub(super) fn help_template(root: &Command) -> String {
-    let (header, literal) = (root.get_styles().get_header(), root.get_styles().get_literal());
+/// Returns a help template for `root` that lists the daily commands.
+pub(super) fn short_help(root: &Command) -> String {
+    let daily = DAILY.iter().filter_map(|name| root.find_subcommand(name)).collect();
+    list(root, [("Daily commands", daily)].into_iter())
+        + "\n`tow help --all` lists every command and the global options.\n\
+           `tow COMMAND --help` describes one command, with examples."
+}
+
+/// Returns a help template for `root` that lists all of its subcommands by group.
+pub(super) fn full_help(root: &Command) -> String {
+    let header = root.get_styles().get_header();
+    list(root, of(root))
+        + &format!("\n{header}Options:{header:#}\n{{options}}\n\n")
+        + "Commands that destroy nothing use this folder's sandbox if you name none.\n\
+           Run `tow COMMAND --help` for more information on a command."
+}
+
+fn list<'a>(
+    root: &Command,
+    groups: impl Iterator<Item = (&'static str, Vec<&'a Command>)>,
+) -> String {
+    let header = root.get_styles().get_header();
+    let literal = root.get_styles().get_literal();
     let width = root.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
     let mut text = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
-    for (heading, commands) in of(root) {
+    for (heading, commands) in groups {
         text.push_str(&format!("\n{header}{heading}:{header:#}\n"));
         for command in commands {
             let name = command.get_name();
@@ -50,8 +79,7 @@ pub(super) fn help_template(root: &Command) -> String {
             text.push_str(&format!("  {literal}{name:width$}{literal:#}  {about}\n"));
         }
     }
-    text.push_str(&format!("\n{header}Options:{header:#}\n{{options}}\n\n"));
-    text + "Run `tow COMMAND --help` for more information on a command."
+    text
 }
 
 #[cfg(test)]
@@ -73,10 +101,17 @@ mod tests {
         assert_eq!(grouped, visible);
     }
 
+    #[test]
+    fn the_short_help_fits_on_one_screen() {
+        let help = crate::cli::command().term_width(80).render_long_help().to_string();
+        assert!(help.lines().count() < 24, "{help}");
+        assert!(DAILY.iter().all(|name| help.contains(&format!("\n  {name} "))), "{help}");
+    }
+
     /// clap does not wrap the text of a template.
     #[test]
     fn the_command_list_fits_in_80_columns() {
-        let help = crate::cli::command().term_width(80).render_help().to_string();
+        let help = crate::cli::command_with_all_help().term_width(80).render_help().to_string();
         for line in help.lines() {
             assert!(line.chars().count() <= 80, "{line}");
         }

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use towline_workspace::cluster::{Cluster, Start};
-use towline_workspace::{review, sandbox};
+use towline_workspace::{review, select};
 
 pub use crate::changes::apply::ApplyOptions;
 use crate::env::Env;
@@ -25,7 +25,7 @@ pub struct ApplyArgs {
 pub(super) async fn run(args: ApplyArgs, env: &Env) -> Outcome {
     args.options.selection()?;
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let found = sandbox::find(&cluster, &args.name).await?;
+    let found = select::for_review(&cluster, &args.name).await?;
     let changes = Box::pin(review::changes(&cluster, &found, env)).await?;
     args.options.apply(&cluster, &found, changes, env).await
 }

@@ -8,7 +8,7 @@ use towline_proto::v1::FeedEntry;
 use towline_sdk::{feed, human};
 use towline_workspace::cluster::{Cluster, Start};
 use towline_workspace::guest::Guest;
-use towline_workspace::{parse, sandbox};
+use towline_workspace::{parse, sandbox, select};
 
 use crate::allowances::grant;
 use crate::env::Env;
@@ -33,8 +33,17 @@ pub struct ApproveArgs {
     pub json: bool,
 }
 
-pub(super) async fn run(args: ApproveArgs, env: &Env) -> Outcome {
+pub(super) async fn run(mut args: ApproveArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
+    // A single argument may be the destination for the folder's sandbox.
+    if args.host.is_none()
+        && args.sandbox.contains(['.', ':'])
+        && let Ok(host) = Pattern::parse(&args.sandbox)
+        && !select::is_sandbox(&cluster, &args.sandbox).await?
+    {
+        args.sandbox = select::CURRENT.to_owned();
+        args.host = Some(host);
+    }
     let found = sandbox::find(&cluster, &args.sandbox).await?;
     let pattern = match args.host {
         Some(pattern) => pattern,

@@ -47,7 +47,7 @@ pub struct AttachArgs {
     /// Automatic port forwarding flags.
     #[command(flatten)]
     pub appear: AutoPublishArgs,
-    /// Name or ID of the sandbox [default: the current folder's]
+    /// Name or ID of the sandbox [default: this folder's]
     #[arg(value_name = "NAME")]
     pub name: Option<String>,
 }

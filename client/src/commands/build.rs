@@ -45,7 +45,7 @@ pub struct BuildArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub cpus: Option<u32>,
     /// Memory size of the builder, for example 4g
-    #[arg(long, value_name = "SIZE", value_parser = parse::size_mib)]
+    #[arg(short, long, value_name = "SIZE", value_parser = parse::size_mib)]
     pub memory: Option<u64>,
     /// Disk size of the builder, for example 40g
     #[arg(long, value_name = "SIZE", value_parser = parse::size_mib)]

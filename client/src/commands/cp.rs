@@ -13,12 +13,13 @@ use towline_sdk::human;
 use towline_sdk::user::UserSpec;
 use towline_workspace::cluster::{Cluster, Start};
 use towline_workspace::guest::Guest;
-use towline_workspace::sandbox;
 use towline_workspace::sync::file_rules;
+use towline_workspace::{sandbox, select};
 
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::output::Progress;
+use crate::output::lines::counted;
 
 /// Arguments of `tow cp`.
 #[derive(Debug, Args)]
@@ -70,7 +71,8 @@ fn side_with(text: &OsStr, slashes: usize) -> Side {
     let name = colon.and_then(|at| std::str::from_utf8(&bytes[..at]).ok());
     match (name, colon) {
         (Some(name), Some(at))
-            if name.matches('/').count() <= slashes && !name.starts_with(['.', '/']) =>
+            if name == select::CURRENT
+                || name.matches('/').count() <= slashes && !name.starts_with(['.', '/']) =>
         {
             let path = bytes[at + 1..].to_vec();
             // As in Docker, an empty path means the root directory.
@@ -118,7 +120,11 @@ pub(super) async fn run(args: CpArgs, env: &Env) -> Outcome {
         let text = format!("{} {skipped} were skipped", totals.skipped);
         env.printer.warning(text);
     }
-    env.printer.hint(format!("copied {} files, {}", totals.files, human::bytes(totals.bytes)));
+    env.printer.hint(format!(
+        "copied {}, {}",
+        counted(totals.files, "file"),
+        human::bytes(totals.bytes)
+    ));
     Ok(Exit::OK)
 }
 

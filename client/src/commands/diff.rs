@@ -10,7 +10,7 @@ use towline_sdk::diff::diff;
 use towline_sdk::human;
 use towline_workspace::cluster::{Cluster, Start};
 use towline_workspace::guest::Guest;
-use towline_workspace::{review, sandbox};
+use towline_workspace::{review, sandbox, select, state};
 
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
@@ -35,11 +35,18 @@ pub struct DiffArgs {
 
 pub(super) async fn run(args: DiffArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let found = sandbox::find(&cluster, &args.name).await?;
     if args.folder {
+        let found = select::for_review(&cluster, &args.name).await?;
         let changes = Box::pin(review::changes(&cluster, &found, env)).await?;
         crate::changes::print(&found, &changes, args.stat, &env.printer)?;
         return Ok(Exit::OK);
+    }
+    let found = sandbox::find(&cluster, &args.name).await?;
+    if state::is_fork(&found) && !env.printer.quiet() {
+        let name = sandbox::name(&found);
+        env.printer.note(format!(
+            "this leaves out the project folder; `tow diff {name} --folder` shows the changes to it"
+        ));
     }
     sandbox::must_run(&found, "compared")?;
     let guest = Guest::of(env, cluster, &found)?;

@@ -29,7 +29,7 @@ use towline_workspace::guest::Guest;
 use towline_workspace::signal::Termination;
 use towline_workspace::sync::hooks;
 use towline_workspace::workspace::{Options, current_or_new};
-use towline_workspace::{ports, sandbox};
+use towline_workspace::{ports, sandbox, select};
 
 use crate::args::{AutoPublishArgs, PortArgs, SpecArgs};
 use crate::env::Env;
@@ -59,7 +59,7 @@ pub struct DockerArgs {
     /// Disable file sync
     #[arg(long)]
     pub no_sync: bool,
-    /// Name or ID of the sandbox [default: the current folder's, created if missing]
+    /// Name or ID of the sandbox [default: this folder's, created if missing]
     #[arg(id = "sandbox", value_name = "NAME")]
     pub name: Option<String>,
     /// Run this command on this machine with DOCKER_HOST set, and exit with it
@@ -69,7 +69,7 @@ pub struct DockerArgs {
 
 pub(super) async fn run(args: DockerArgs, env: &Env) -> Outcome {
     let wanted = ports::wanted(&FolderConfig::default(), &args.ports.publish)?;
-    let (cluster, found) = match &args.name {
+    let (cluster, found) = match args.name.as_ref().filter(|name| *name != select::CURRENT) {
         None => {
             let mut options = Options::default();
             options.spec = args.spec.options();

@@ -41,7 +41,7 @@ pub struct EventsArgs {
     /// Print one JSON object per event
     #[arg(long)]
     pub json: bool,
-    /// Name or ID of the sandbox [default: the current folder's]
+    /// Name or ID of the sandbox [default: this folder's]
     #[arg(value_name = "NAME")]
     pub name: Option<String>,
 }
@@ -58,7 +58,7 @@ pub struct TraceArgs {
     /// Print one JSON object per line of the tree
     #[arg(long)]
     pub json: bool,
-    /// Name or ID of the sandbox [default: the current folder's]
+    /// Name or ID of the sandbox [default: this folder's]
     #[arg(value_name = "NAME")]
     pub name: Option<String>,
 }

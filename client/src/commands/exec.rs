@@ -14,9 +14,9 @@ use towline_workspace::command::{apply_config, check, missing, report_failure_ca
 use towline_workspace::folder::{self, ProjectFolder};
 use towline_workspace::guest::Guest;
 use towline_workspace::sync::{self, hooks};
-use towline_workspace::{blocked, ports, preferences, sandbox, spec};
+use towline_workspace::{blocked, ports, preferences, sandbox, select, spec};
 
-use crate::args::{AutoPublishArgs, EnvArgs, ForwardArgs, refuse_detached};
+use crate::args::{AutoPublishArgs, EnvArgs, ForwardArgs, UNNAMED, refuse_detached};
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
 use crate::foreground::{finish, start_and_follow};
@@ -25,6 +25,8 @@ use crate::tunnel::tty::{self, TtyArgs};
 
 /// Arguments of `tow exec`.
 #[derive(Debug, Args)]
+#[command(override_usage = "tow exec [OPTIONS] <NAME> <CMD>...
+       tow exec [OPTIONS] -- <CMD>...")]
 pub struct ExecArgs {
     /// Terminal flags.
     #[command(flatten)]
@@ -50,7 +52,7 @@ pub struct ExecArgs {
     /// Run the command in the background and print its ID
     #[arg(short, long)]
     pub detach: bool,
-    /// Name or ID of the sandbox
+    /// Name or ID of the sandbox [default: this folder's, if `--` precedes the command]
     #[arg(value_name = "NAME")]
     pub name: String,
     /// Command and arguments
@@ -63,7 +65,10 @@ pub struct ExecArgs {
     pub command: Vec<OsString>,
 }
 
-pub(super) async fn run(args: ExecArgs, env: &Env) -> Outcome {
+pub(super) async fn run(mut args: ExecArgs, env: &Env) -> Outcome {
+    if args.name == UNNAMED {
+        args.name = Box::pin(take_name(&mut args.command, env)).await?;
+    }
     let terminal = if args.detach { None } else { args.tty.terminal() };
     refuse_detached(&args.forward, args.detach)?;
     let forwards = args.forward.forwards();
@@ -115,6 +120,19 @@ pub(super) async fn run(args: ExecArgs, env: &Env) -> Outcome {
     }
     blocked.iter().for_each(|line| env.printer.hint(line));
     Ok(finish(env, &ended, &guest.again(exec_id.as_bytes())))
+}
+
+/// Returns the sandbox of `tow exec -- WORDS`: the current folder's, unless the first word names one.
+async fn take_name(words: &mut Vec<OsString>, env: &Env) -> anyhow::Result<String> {
+    if let [first, _, ..] = &words[..]
+        && let Some(name) = first.to_str().map(str::to_owned)
+        && !name.starts_with(['.', '/'])
+        && select::is_sandbox(&Cluster::open(env, Start::UnlessDown).await?, &name).await?
+    {
+        words.remove(0);
+        return Ok(name);
+    }
+    Ok(select::CURRENT.to_owned())
 }
 
 /// Connects to the sandbox, and returns its folder for syncing if the working directory is inside

@@ -9,12 +9,16 @@ use crate::error::{Exit, Failure, Outcome};
 /// Arguments of `tow help`.
 #[derive(Debug, Args)]
 pub struct HelpArgs {
-    /// The command and any subcommand, for example `run` or `image pull`
-    #[arg(value_name = "COMMAND")]
+    /// The command and any subcommand, for example `run` or `image pull`; `--all` lists every command
+    #[arg(value_name = "COMMAND", allow_hyphen_values = true)]
     pub words: Vec<String>,
 }
 
 pub(super) fn run(args: &HelpArgs, mut command: clap::Command, check: CheckWords) -> Outcome {
+    if matches!(&args.words[..], [word] if word == "--all" || word == "-a") {
+        command.print_help()?;
+        return Ok(Exit::OK);
+    }
     // Building gives each subcommand its full name.
     command.build();
     for word in &args.words {
@@ -23,7 +27,14 @@ pub(super) fn run(args: &HelpArgs, mut command: clap::Command, check: CheckWords
             let known: Vec<&str> = command.get_subcommands().map(clap::Command::get_name).collect();
             let hint = match suggest::nearest(word, &known) {
                 Some(near) => format!("did you mean `{parent} {near}`?"),
-                None => format!("see `{parent} --help`"),
+                None => format!(
+                    "see `{}`",
+                    if parent == "tow" {
+                        "tow help --all".to_owned()
+                    } else {
+                        format!("{parent} --help")
+                    }
+                ),
             };
             let text = format!("there is no command `{parent} {}`", human::excerpt(word));
             return Err(Failure::usage(text).hint(hint).into());

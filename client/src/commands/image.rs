@@ -276,3 +276,11 @@ async fn rm(args: ImageNamesArgs, env: &Env) -> Outcome {
     }
     Ok(Exit::OK)
 }
+
+/// Lists only the names of images, for `-q`.
+pub(super) async fn print_names(args: &ImageLsArgs, env: &Env) -> Outcome {
+    let cluster = Cluster::open(env, Start::UnlessDown).await?;
+    let images = names::list(&cluster, args.all_projects, env).await?;
+    images.iter().try_for_each(|image| env.printer.answer(human::printable(&image.name)))?;
+    Ok(Exit::OK)
+}

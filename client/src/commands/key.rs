@@ -1,6 +1,4 @@
-//! `tow key`: the key with which a project's images are signed. `tow keys` is for the cluster's CA.
-
-use std::io::{self, IsTerminal as _, Write as _};
+//! `tow key`: the key with which a project's images are signed. `tow ca` is for the cluster's CA.
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
@@ -13,6 +11,7 @@ use towline_workspace::cluster::{Cluster, Start};
 
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
+use crate::prompt;
 
 /// Subcommands of `tow key`.
 #[derive(Debug, Subcommand)]
@@ -97,7 +96,9 @@ pub(super) async fn run(verb: KeyVerb, env: &Env) -> Outcome {
         KeyVerb::Ls(_) => list(&cluster.signing_keys(project, false).await?.keys, env)?,
         KeyVerb::Rotate(rotate) => {
             if !rotate.yes {
-                confirm()?;
+                prompt::confirm(
+                    "Images signed with the current key will no longer verify. Rotate?",
+                )?;
             }
             let keys = cluster.rotate_signing_key(project).await?.keys;
             let current = pick(&keys, None)?;
@@ -108,23 +109,6 @@ pub(super) async fn run(verb: KeyVerb, env: &Env) -> Outcome {
         }
     }
     Ok(Exit::OK)
-}
-
-/// Asks on a terminal, because a rotation cannot be undone and `tow keys rotate` is one letter away.
-fn confirm() -> anyhow::Result<()> {
-    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
-        return Ok(());
-    }
-    write!(
-        io::stderr(),
-        "Images signed with the current key will no longer verify. Rotate? [y/N] "
-    )?;
-    let mut answer = String::new();
-    io::stdin().read_line(&mut answer)?;
-    match answer.trim() {
-        "y" | "Y" | "yes" => Ok(()),
-        _ => Err(Failure::new("nothing was changed").into()),
-    }
 }
 
 /// Returns the key whose id starts with `id`, or else the current one.

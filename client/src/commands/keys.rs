@@ -1,4 +1,4 @@
-//! `tow keys`: rotates the cluster's CA and ticket key.
+//! `tow ca`: rotates the cluster's CA and ticket key.
 
 use std::time::{Duration, Instant};
 
@@ -10,6 +10,7 @@ use towline_sdk::views::KeysView;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::operator::OperatorArgs;
+use crate::prompt;
 
 /// Time that members and nodes have to confirm one phase.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(60);
@@ -18,28 +19,33 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of names in a message.
 const NAMES_MAX: usize = 5;
 
-/// Subcommands of `tow keys`.
+/// Subcommands of `tow ca`.
 #[derive(Debug, Subcommand)]
 pub enum KeysVerb {
     /// Show the trusted keys and the phase of a rotation
+    #[command(mut_arg("yes", |yes| yes.hide(true)))]
     Status(KeysArgs),
     /// Create a new CA and ticket key and start using them; the old ones stay trusted
     Rotate(KeysArgs),
     /// Stop trusting the old CA and ticket key, a day or more after the rotation
+    #[command(mut_arg("yes", |yes| yes.hide(true)))]
     Retire(KeysRetireArgs),
 }
 
-/// Arguments of `tow keys status` and `rotate`.
+/// Arguments of `tow ca status` and `rotate`.
 #[derive(Debug, Args)]
 pub struct KeysArgs {
     /// Print the status as JSON
     #[arg(long)]
     pub json: bool,
+    /// Do not ask for confirmation on a terminal
+    #[arg(short, long)]
+    yes: bool,
     #[command(flatten)]
     operator: OperatorArgs,
 }
 
-/// Arguments of `tow keys retire`.
+/// Arguments of `tow ca retire`.
 #[derive(Debug, Args)]
 pub struct KeysRetireArgs {
     /// Do not wait for users and unresponsive nodes; those without the new CA must join again
@@ -66,15 +72,20 @@ pub(super) async fn run(verb: KeysVerb, env: &Env) -> Outcome {
     let admin = verb.args().operator.connect(env).await?;
     let status = match verb {
         KeysVerb::Status(_) => admin.key_status().await?,
-        KeysVerb::Rotate(_) => {
+        KeysVerb::Rotate(args) => {
             let before = admin.key_status().await?;
             if before.phase() == KeyPhase::Rotated && pending(&before).is_none() {
                 let message =
                     "no keys were created: the previous rotation's old keys are still trusted";
-                return Err(Failure::new(message).hint("run `tow keys retire` first").into());
+                return Err(Failure::new(message).hint("run `tow ca retire` first").into());
+            }
+            if !args.yes && before.phase() == KeyPhase::Stable {
+                prompt::confirm(
+                    "This replaces the CA of the whole cluster, not the key that signs images. Rotate?",
+                )?;
             }
             let status = reach(KeyPhase::Rotated, env, || admin.rotate_keys()).await?;
-            env.printer.hint("the old keys stay trusted until `tow keys retire`");
+            env.printer.hint("the old keys stay trusted until `tow ca retire`");
             status
         }
         KeysVerb::Retire(args) => {

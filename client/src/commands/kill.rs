@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Args;
-use towline_proto::v1::{self, Desired};
+use towline_proto::v1::{self};
 use towline_sdk::processes;
 use towline_workspace::cluster::{Cluster, Start};
 use towline_workspace::guest::Guest;
@@ -71,7 +71,5 @@ async fn kill(
         tracing::debug!(?killed, "could not kill the processes");
         env.printer.note(format!("could not kill the processes of {name}; stopping it normally"));
     }
-    let stopping = cluster.set_desired(&found, Desired::Stopped).await?;
-    sandbox::wait_stopped(cluster, &stopping, &env.printer).await?;
-    Ok(cluster.sandbox_by_id(&found.id).await?.unwrap_or(stopping))
+    Ok(sandbox::stop(cluster, &found, &env.printer).await?)
 }

@@ -26,6 +26,7 @@ pub enum MemberVerb {
     /// Promote a learner to voter
     Promote(MemberNameArgs),
     /// Remove a member from the control plane
+    #[command(name = "rm")]
     Remove(MemberNameArgs),
     /// Transfer leadership to a member
     Transfer(MemberNameArgs),

@@ -30,7 +30,7 @@ pub(super) async fn run(args: OfferArgs, env: &Env) -> Outcome {
         folder.as_ref().map_or_else(|| Ok(FolderConfig::default()), ProjectFolder::config)?;
     let spec = args.spec.options().to_spec(folder.as_ref(), &config)?;
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let mut offers = cluster.list_offers(spec).await?;
+    let mut offers = cluster.list_offers(spec.clone()).await?;
     if let Some(pool) = &args.spec.pool {
         offers.retain(|offer| offer.pool == *pool);
     }
@@ -39,7 +39,15 @@ pub(super) async fn run(args: OfferArgs, env: &Env) -> Outcome {
         false => table(&offers).iter().try_for_each(|line| env.printer.answer(line))?,
     }
     if offers.iter().all(|offer| offer.sandboxes == 0) {
-        env.printer.hint("`tow why --placement` with the same flags shows why no node fits");
+        let refusal = cluster.explain_placement(spec).await.map(|placement| placement.refusal);
+        // An older control plane cannot explain.
+        if let Some(refusal) =
+            refusal.ok().filter(|refusal| !refusal.is_empty() && !env.printer.quiet())
+        {
+            env.printer.note(human::printable(&refusal));
+        }
+        env.printer
+            .hint("`tow why --placement` with the same flags shows the reason for each node");
     }
     Ok(Exit::OK)
 }

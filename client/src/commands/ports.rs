@@ -26,7 +26,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Arguments of `tow ports`.
 #[derive(Debug, Args)]
 pub struct PortsArgs {
-    /// Name or ID of the sandbox [default: the current folder's]
+    /// Name or ID of the sandbox [default: this folder's]
     #[arg(value_name = "NAME")]
     pub name: Option<String>,
     /// Publish a port until it is unpublished or the sandbox is removed

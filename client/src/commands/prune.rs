@@ -4,7 +4,7 @@
 //! command prompts for confirmation, so without a terminal it requires `--force`. The control plane
 //! determines which images are in use, and each node reports the space that it freed.
 
-use std::io::{BufRead as _, IsTerminal as _, Write as _};
+use std::io::Write as _;
 
 use clap::Args;
 use serde::Serialize;
@@ -14,13 +14,13 @@ use towline_sdk::human;
 use towline_workspace::cluster::{Cluster, Start};
 use towline_workspace::images::names;
 use towline_workspace::prune::{self, Plan, Scope};
-use towline_workspace::removal::{self};
-use towline_workspace::sandbox;
+use towline_workspace::{removal, sandbox};
 
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::output::json as objects;
 use crate::output::lines::disk_note;
+use crate::prompt;
 
 /// Arguments of `tow prune`.
 #[derive(Debug, Args)]
@@ -34,8 +34,8 @@ pub struct PruneArgs {
     /// Include other users' sandboxes, other projects' images and shared images (operators only)
     #[arg(long)]
     pub all_projects: bool,
-    /// Do not prompt for confirmation
-    #[arg(short, long, visible_short_alias = 'y')]
+    /// Do not ask for confirmation
+    #[arg(short = 'y', long = "yes", alias = "force", short_alias = 'f')]
     pub force: bool,
     /// Print one JSON object per removed item
     #[arg(long)]
@@ -122,16 +122,13 @@ fn confirm(plan: &Plan) -> anyhow::Result<bool> {
     for line in describe(plan) {
         writeln!(err, "{line}")?;
     }
-    if !std::io::stdin().is_terminal() || !std::io::stderr().is_terminal() {
+    if !prompt::can_ask() {
         return Err(Failure::new("nothing was removed: confirmation requires a terminal")
-            .hint("`tow prune --force` skips the confirmation")
+            .hint("`tow prune --yes` skips the confirmation")
             .into());
     }
-    write!(err, "Remove them? [y/N] ")?;
-    err.flush()?;
-    let mut answer = String::new();
-    std::io::stdin().lock().read_line(&mut answer)?;
-    Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
+    drop(err);
+    Ok(prompt::ask("Remove them?")?)
 }
 
 /// Removes a sandbox as it was listed, and returns the freed bytes; `None` if it stays.

@@ -42,7 +42,7 @@ pub struct QuotaSetArgs {
     #[arg(long, value_name = "N", value_parser = parse::count_or_none)]
     pub cpus: Option<u64>,
     /// Maximum total memory of running sandboxes, for example 64g
-    #[arg(long, value_name = "SIZE", value_parser = parse::size_or_none)]
+    #[arg(short, long, value_name = "SIZE", value_parser = parse::size_or_none)]
     pub memory: Option<u64>,
     /// Maximum total disk space of sandboxes and images
     #[arg(long, value_name = "SIZE", value_parser = parse::size_or_none)]

@@ -1,6 +1,6 @@
 //! `tow resize`: changes the CPUs, memory and GPUs of a stopped sandbox.
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use towline_proto::v1;
 use towline_sdk::{gpus, human};
 use towline_workspace::cluster::{Cluster, Start};
@@ -12,7 +12,9 @@ use crate::output::json;
 
 /// Arguments of `tow resize`.
 #[derive(Debug, Args)]
-#[group(required = true, multiple = true, args = ["cpus", "memory", "gpus"])]
+#[command(group = ArgGroup::new("size").required(true).multiple(true).args(["cpus", "memory", "gpus"]))]
+#[command(override_usage = "tow resize [OPTIONS] <--cpus <N>|--memory <SIZE>|--gpus <GPUS>> <NAME>
+       tow resize [OPTIONS] <--cpus <N>|--memory <SIZE>|--gpus <GPUS>>")]
 pub struct ResizeArgs {
     /// Name or ID of a stopped sandbox
     #[arg(value_name = "NAME")]
@@ -21,7 +23,7 @@ pub struct ResizeArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub cpus: Option<u32>,
     /// Memory size, for example 512m or 2g
-    #[arg(long, value_name = "SIZE", value_parser = parse::size_mib)]
+    #[arg(short, long, value_name = "SIZE", value_parser = parse::size_mib)]
     pub memory: Option<u64>,
     /// GPUs on the sandbox's node, as for `tow run --gpus`; `none` removes them
     #[arg(long, value_name = "GPUS", value_parser = gpus::parse)]

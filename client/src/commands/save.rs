@@ -11,18 +11,20 @@ use towline_proto::v1::{
     SaveSecrets, Saved,
 };
 use towline_sdk::config::EMBEDDED;
+use towline_sdk::images::ImageName;
 use towline_sdk::images::export::Destination;
 use towline_sdk::{env_vars, human};
 use towline_workspace::cluster::{Cluster, Start};
 use towline_workspace::folder::ProjectFolder;
 use towline_workspace::guest::Guest;
 use towline_workspace::images::second_copy::{self, SecondCopy};
-use towline_workspace::images::{attest, check_name, describe, export, names, push};
-use towline_workspace::{sandbox, sync};
+use towline_workspace::images::{attest, check_name, check_savable, describe, export, names, push};
+use towline_workspace::{sandbox, select, sync};
 
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::output::json::{AttestedView, SandboxRef};
+use crate::output::lines::counted;
 
 /// Arguments of `tow save`.
 #[derive(Debug, Args)]
@@ -104,7 +106,7 @@ pub enum Packing {
     Gzip,
 }
 
-pub(super) async fn run(args: SaveArgs, env: &Env) -> Outcome {
+pub(super) async fn run(mut args: SaveArgs, env: &Env) -> Outcome {
     check_name(&args.image)?;
     let mut open = args.open()?;
     // Validate the destinations before creating the image.
@@ -114,7 +116,12 @@ pub(super) async fn run(args: SaveArgs, env: &Env) -> Outcome {
         false => None,
     };
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
+    if args.name == select::CURRENT {
+        check_single_argument(&cluster, &args).await?;
+    }
     let found = sandbox::find(&cluster, &args.name).await?;
+    args.name = sandbox::name(&found);
+    check_savable(&found)?;
     sandbox::must_run(&found, "saved")?;
     let guest = Guest::of(env, cluster, &found)?;
     let folder = found.spec.as_ref().and_then(ProjectFolder::of_sandbox);
@@ -190,6 +197,31 @@ pub(super) async fn run(args: SaveArgs, env: &Env) -> Outcome {
         return Err(Failure::new(text).hint(hint).into());
     }
     Ok(Exit::OK)
+}
+
+/// Refuses to give the folder's sandbox a name that the user probably meant as something else.
+async fn check_single_argument(cluster: &Cluster, args: &SaveArgs) -> anyhow::Result<()> {
+    let word = &args.image;
+    if !word.contains([':', '/']) && select::is_sandbox(cluster, word).await? {
+        let failure =
+            Failure::usage(format!("`{word}` is a sandbox, and the image's name is missing"));
+        return Err(failure.hint(format!("`tow save {word} {word}:1`")).into());
+    }
+    // `docker save --output FILE IMAGE` writes an existing image.
+    if let Some(output) = &args.output
+        && cluster
+            .list_images()
+            .await?
+            .iter()
+            .any(|image| ImageName::resolves_to(word, &image.name))
+    {
+        let output = output.display();
+        let hint = format!(
+            "`tow image export {word} {output}` writes it to a file; to replace it, name the sandbox"
+        );
+        return Err(Failure::usage(format!("the image {word} already exists")).hint(hint).into());
+    }
+    Ok(())
 }
 
 /// Names a saved image and, with `--attest`, attests it on its node.
@@ -340,13 +372,13 @@ fn summary(name: &str, squash: bool, saved: &Saved) -> String {
     if saved.layer_bytes == 0 {
         return format!("{name} has the layers of the sandbox's image: no file has changed");
     }
-    let (files, below) = match squash {
-        true => ("files", ""),
-        false => ("changes", ", on top of the sandbox's image"),
+    let (noun, below) = match squash {
+        true => ("file", ""),
+        false => ("change", ", on top of the sandbox's image"),
     };
     format!(
-        "{name}: one layer of {} {files}, {} ({} unpacked){below}",
-        saved.entries,
+        "{name}: one layer of {}, {} ({} unpacked){below}",
+        counted(saved.entries, noun),
         human::bytes(saved.layer_bytes),
         human::bytes(saved.layer_unpacked_bytes)
     )

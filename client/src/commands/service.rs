@@ -53,7 +53,7 @@ struct AddArgs {
     #[arg(long, value_name = "PORT")]
     port: Option<u16>,
     /// Memory size [default: 512m]
-    #[arg(long, value_name = "SIZE")]
+    #[arg(short, long, value_name = "SIZE")]
     memory: Option<String>,
     /// Disk size [default: 4g]
     #[arg(long, value_name = "SIZE")]

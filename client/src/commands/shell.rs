@@ -51,7 +51,7 @@ pub struct ShellArgs {
     /// Disable file sync
     #[arg(long)]
     pub no_sync: bool,
-    /// Name or ID of the sandbox [default: the current folder's, created if missing]
+    /// Name or ID of the sandbox [default: this folder's, created if missing]
     #[arg(id = "sandbox", value_name = "NAME")]
     pub name: Option<String>,
 }

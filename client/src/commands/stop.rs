@@ -1,7 +1,6 @@
 //! `tow stop`: stops sandboxes and preserves their disks.
 
 use clap::Args;
-use towline_proto::v1::{Desired, Phase};
 use towline_workspace::cluster::{Cluster, Start};
 use towline_workspace::sandbox;
 
@@ -24,12 +23,8 @@ pub(super) async fn run(args: StopArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     for name in &args.names {
         let found = sandbox::find(&cluster, name).await?;
-        let wanted = cluster.set_desired(&found, Desired::Stopped).await?;
-        if !matches!(sandbox::phase(&wanted), Phase::Stopped | Phase::Failed | Phase::Lost) {
-            sandbox::wait_stopped(&cluster, &wanted, &env.printer).await?;
-        }
-        env.printer
-            .result(&json::sandbox(&sandbox::find(&cluster, name).await?), sandbox::name(&found))?;
+        let stopped = sandbox::stop(&cluster, &found, &env.printer).await?;
+        env.printer.result(&json::sandbox(&stopped), sandbox::name(&stopped))?;
     }
     Ok(Exit::OK)
 }

@@ -23,7 +23,7 @@ const PROCESSES_MAX: usize = 32_768;
 /// Arguments of `tow top`.
 #[derive(Debug, Args)]
 pub struct TopArgs {
-    /// Name or ID of the sandbox [default: the current folder's]
+    /// Name or ID of the sandbox [default: this folder's]
     #[arg(value_name = "NAME")]
     pub name: Option<String>,
     /// Print one JSON object per process

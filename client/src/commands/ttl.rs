@@ -4,7 +4,7 @@ use clap::Args;
 use towline_proto::v1;
 use towline_sdk::human;
 use towline_workspace::cluster::{Cluster, Start};
-use towline_workspace::{parse, sandbox};
+use towline_workspace::{parse, sandbox, select};
 
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
@@ -25,8 +25,16 @@ pub struct TtlArgs {
     pub json: bool,
 }
 
-pub(super) async fn run(args: TtlArgs, env: &Env) -> Outcome {
+pub(super) async fn run(mut args: TtlArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
+    // A single argument may be the duration for the folder's sandbox.
+    if args.duration.is_none()
+        && let Ok(ttl_s) = parse::timeout_s(&args.name)
+        && !select::is_sandbox(&cluster, &args.name).await?
+    {
+        args.name = select::CURRENT.to_owned();
+        args.duration = Some(ttl_s);
+    }
     let mut found = sandbox::find(&cluster, &args.name).await?;
     if let Some(ttl_s) = args.duration {
         found = cluster.set_ttl(&found, ttl_s).await?;

@@ -37,7 +37,7 @@ pub struct WhyArgs {
     /// Print JSON
     #[arg(long)]
     pub json: bool,
-    /// Name or ID of the sandbox [default: the current folder's]
+    /// Name or ID of the sandbox [default: this folder's]
     #[arg(value_name = "NAME")]
     pub sandbox: Option<String>,
     /// Show for each node whether a new sandbox would fit. Implied by the flags that follow

@@ -24,7 +24,7 @@ pub(crate) fn exec_line(exec: &v1::ExecInfo) -> String {
 pub(crate) fn drivers(node: &v1::Node) -> String {
     let one = |driver: &v1::Driver| match driver.accel.as_str() {
         "tcg" => format!("{} emulated (not a security boundary)", driver.name),
-        "" => driver.name.clone(),
+        "" | "none" => driver.name.clone(),
         accel => format!("{} {accel}", driver.name),
     };
     human::printable(&node.drivers.iter().map(one).collect::<Vec<_>>().join(", "))
@@ -63,4 +63,9 @@ pub(crate) fn describe_left_behind(user: &str, holdings: &[Holding], printer: &P
 /// Returns each holding on a new line.
 pub(crate) fn holding_lines(holdings: &[Holding]) -> String {
     holdings.iter().map(|holding| format!("\n  {holding}")).collect::<Vec<_>>().concat()
+}
+
+/// Formats a count with its noun, such as `1 file` or `2 files`.
+pub(crate) fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }

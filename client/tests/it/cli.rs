@@ -121,7 +121,7 @@ fn results_go_to_stdout_and_json_names_its_schema() {
     assert_eq!(object["ready"], false);
 
     let script = home.tow(&folder, &["completions", "bash"]);
-    assert!(script.status.success() && text(&script.stdout).contains("inspect"));
+    assert!(script.status.success() && text(&script.stdout).contains("complete "));
 
     let doctor = home.tow(&folder, &["doctor", "--json"]);
     assert!(!doctor.stdout.is_empty());

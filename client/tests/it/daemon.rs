@@ -146,10 +146,14 @@ async fn bulk_data_arrives_intact_with_bounded_memory() {
     assert_eq!(reader.next().await.unwrap(), None);
     sender.await.unwrap();
     let status = setup.daemon.client.status().await.unwrap().unwrap();
-    let peak = std::fs::read_to_string(format!("/proc/{}/status", status.pid)).unwrap();
-    let peak = peak.lines().find(|l| l.starts_with("VmHWM")).unwrap().to_owned();
-    let kib: u64 = peak.split_whitespace().nth(1).unwrap().parse().unwrap();
-    assert!(kib < 64 << 10, "the daemon buffered too much: {peak}");
+    let status = std::fs::read_to_string(format!("/proc/{}/status", status.pid)).unwrap();
+    let kib = |field: &str| -> u64 {
+        let line = status.lines().find(|line| line.starts_with(field)).unwrap();
+        line.split_whitespace().nth(1).unwrap().parse().unwrap()
+    };
+    // The pages of the program itself grow with every feature, and hold no data.
+    let peak = kib("VmHWM") - kib("RssFile");
+    assert!(peak < 32 << 10, "the daemon buffered too much: {peak} KiB");
     setup.end().await;
 }
 

@@ -18,7 +18,7 @@ use towline_sdk::{human, ids};
 use crate::cluster::{self, Cluster, Start};
 use crate::error::{Failure, Result};
 use crate::frontend::{Frontend, Reporter};
-use crate::sandbox;
+use crate::{sandbox, select};
 
 /// Timeout for fetching a sandbox's record.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(3);
@@ -50,6 +50,11 @@ impl<'a> Guest<'a> {
     /// Creates a handle from a name or id. Starts the embedded cluster if it should be running.
     pub async fn named(frontend: &'a dyn Frontend, text: &str) -> Result<Self> {
         use v1::get_sandbox_request::Which;
+        if text == select::CURRENT {
+            let cluster = Cluster::open(frontend, Start::UnlessDown).await?;
+            let found = sandbox::find(&cluster, text).await?;
+            return Self::of(frontend, cluster, &found);
+        }
         let sandbox = match towline_sdk::sandboxes::selector(text).which {
             Some(Which::Id(sandbox_id)) => {
                 v1::OpenSandboxStream { sandbox_id, ..Default::default() }

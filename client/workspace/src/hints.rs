@@ -64,7 +64,7 @@ pub(crate) fn for_error(error: &Error) -> Option<String> {
         }
         (ErrorKind::SandboxChanged, Some(name)) => format!("`tow why {name}`"),
         (ErrorKind::Stream(StreamErrorCode::Unsupported), _) => {
-            "an older version started the sandbox: stop and start it".into()
+            "if its node was upgraded while the sandbox ran, `tow restart` upgrades the sandbox too".into()
         }
         (ErrorKind::Stream(StreamErrorCode::NoSpace), _) => "`tow prune` frees unused space".into(),
         _ => return None,

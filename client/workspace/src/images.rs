@@ -42,6 +42,19 @@ pub fn short(digest: &str) -> String {
     digest.chars().take("sha256:".len() + 12).collect()
 }
 
+/// Fails if a sandbox has the local image, which has no layers that a saved image could extend.
+pub fn check_savable(sandbox: &v1::Sandbox) -> Result<()> {
+    let image = sandbox.spec.as_ref().and_then(|spec| spec.image.as_ref()?.source.as_ref());
+    if !matches!(image, Some(v1::image_ref::Source::Local(_))) {
+        return Ok(());
+    }
+    let name = towline_sdk::sandboxes::name(sandbox);
+    let text =
+        format!("sandbox {name} uses this machine's own system, which cannot be saved as an image");
+    Err(Failure::new(text)
+        .hint("`tow run --new --image debian:12 -- CMD` creates a sandbox that can be saved"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::check_name;

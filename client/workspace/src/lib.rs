@@ -20,6 +20,7 @@ pub mod consent;
 pub mod devcontainer;
 pub mod environment;
 pub mod folder;
+pub mod init;
 pub mod input;
 pub mod parse;
 pub mod preferences;

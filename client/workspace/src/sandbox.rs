@@ -1,6 +1,8 @@
 //! Sandbox operations as `tow` performs them: the SDK's calls, plus progress on stderr and serving the
 //! `local` image to remote nodes.
 
+mod waiting;
+
 use std::slice::from_ref;
 
 use towline_proto::v1::{self, Desired, Phase};
@@ -11,7 +13,8 @@ use crate::cluster::Cluster;
 use crate::error::{Failure, Result};
 use crate::frontend::Reporter;
 use crate::local_image::{allow, export};
-use crate::state;
+use crate::{select, state};
+use waiting::Status;
 
 pub use towline_sdk::sandboxes::{name, phase, reason};
 
@@ -38,8 +41,12 @@ pub fn explain_unsupported(error: towline_sdk::Error, name: &str) -> Failure {
         .because(error)
 }
 
-/// Returns the sandbox with this id or name, or fails if there is none.
+/// Returns the sandbox with this id or name, or the current folder's for [`select::CURRENT`]. Fails if
+/// there is none.
 pub async fn find(cluster: &Cluster, id_or_name: &str) -> Result<v1::Sandbox> {
+    if id_or_name == select::CURRENT {
+        return Box::pin(select::current(cluster)).await;
+    }
     cluster.find_own_sandbox(id_or_name).await?.ok_or_else(|| {
         let text = format!("there is no sandbox `{}`", human::printable(id_or_name));
         Failure::new(text).hint("`tow ls` lists sandboxes")
@@ -117,9 +124,25 @@ async fn start(
     reporter: &dyn Reporter,
 ) -> Result<v1::Sandbox> {
     let reason = reason(&sandbox);
-    let why = if reason.is_empty() { String::new() } else { format!(" ({reason})") };
+    let why = match reason.as_str() {
+        "" | "stopped" => String::new(),
+        reason => format!(" ({reason})"),
+    };
     reporter.hint(format!("sandbox {} was stopped{why}; starting it", name(&sandbox)));
     Ok(cluster.set_desired(&sandbox, Desired::Running).await?)
+}
+
+/// Stops a sandbox, waits until it has stopped, and returns its new record.
+pub async fn stop(
+    cluster: &Cluster,
+    sandbox: &v1::Sandbox,
+    reporter: &dyn Reporter,
+) -> Result<v1::Sandbox> {
+    let stopping = cluster.set_desired(sandbox, Desired::Stopped).await?;
+    if !has_stopped(&stopping) {
+        wait_stopped(cluster, &stopping, reporter).await?;
+    }
+    Ok(cluster.sandbox_by_id(&sandbox.id).await?.unwrap_or(stopping))
 }
 
 /// Resumes a paused sandbox and waits until it is running.
@@ -144,7 +167,8 @@ pub async fn wait_running(
     reporter: &dyn Reporter,
 ) -> Result<v1::Sandbox> {
     export(cluster, from_ref(sandbox), reporter).await?;
-    Ok(cluster.wait_running(sandbox, &reporter.progress(describe(sandbox))).await?)
+    let status = Status::new(describe(sandbox), reporter);
+    Ok(status.during(cluster.wait_running(sandbox, &status)).await?)
 }
 
 /// Waits until a sandbox is paused.
@@ -153,8 +177,8 @@ pub async fn wait_paused(
     sandbox: &v1::Sandbox,
     reporter: &dyn Reporter,
 ) -> Result<v1::Sandbox> {
-    let progress = reporter.progress(format!("pausing {}", name(sandbox)));
-    Ok(cluster.wait_paused(sandbox, &progress).await?)
+    let status = Status::new(format!("pausing {}", name(sandbox)), reporter);
+    Ok(status.during(cluster.wait_paused(sandbox, &status)).await?)
 }
 
 /// Waits until a sandbox has stopped.
@@ -163,8 +187,8 @@ pub async fn wait_stopped(
     sandbox: &v1::Sandbox,
     reporter: &dyn Reporter,
 ) -> Result<()> {
-    let progress = reporter.progress(format!("stopping {}", name(sandbox)));
-    cluster.wait_stopped(sandbox, &progress).await?;
+    let status = Status::new(format!("stopping {}", name(sandbox)), reporter);
+    status.during(cluster.wait_stopped(sandbox, &status)).await?;
     Ok(())
 }
 
@@ -174,8 +198,8 @@ pub async fn wait_gone(
     sandbox: &v1::Sandbox,
     reporter: &dyn Reporter,
 ) -> Result<Option<u64>> {
-    let progress = reporter.progress(format!("removing {}", name(sandbox)));
-    Ok(cluster.wait_removed(sandbox, &progress).await?)
+    let status = Status::new(format!("removing {}", name(sandbox)), reporter);
+    Ok(status.during(cluster.wait_removed(sandbox, &status)).await?)
 }
 
 /// Returns whether a sandbox has stopped, failed or been lost.

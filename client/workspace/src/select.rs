@@ -1,11 +1,15 @@
 //! Selects an existing sandbox for a folder.
 
 use towline_proto::v1::{self, Desired};
+use towline_sdk::ErrorKind;
 
 use crate::cluster::Cluster;
-use crate::error::{Failure, Result};
+use crate::error::{Context as _, Failure, Result};
 use crate::folder::ProjectFolder;
 use crate::{sandbox, state, user};
+
+/// The name that stands for the current folder's sandbox.
+pub const CURRENT: &str = ".";
 
 /// Returns the folder's newest sandbox, optionally restricted to one name.
 pub async fn folder_sandbox(
@@ -23,19 +27,6 @@ pub async fn folder_sandbox(
     let rank =
         |found: &v1::Sandbox| (state::agent(found).is_none(), found.created_ms, found.id.clone());
     Ok(all.into_iter().filter(usable).filter(named).max_by_key(rank))
-}
-
-/// Returns the named sandbox, or the current folder's.
-pub async fn named_or_current(cluster: &Cluster, name: Option<&str>) -> Result<v1::Sandbox> {
-    if let Some(name) = name {
-        return sandbox::find(cluster, name).await;
-    }
-    let folder = ProjectFolder::find(&std::env::current_dir()?, user::home().as_deref())?;
-    let found = folder_sandbox(cluster, &folder, None).await?;
-    found.ok_or_else(|| {
-        let text = format!("there is no sandbox for the folder `{}`", folder.path.display());
-        Failure::new(text).hint("`tow run -- CMD` creates one; `tow ls` lists all")
-    })
 }
 
 /// Returns whether `tow run` can reuse the sandbox: it is neither being removed nor created by
@@ -70,9 +61,73 @@ pub async fn running_for_sync(
         }
         [found] => Ok(found.clone()),
         several => {
-            let names: Vec<String> = several.iter().map(sandbox::name).collect();
-            let text = format!("this folder has several running sandboxes: {}", names.join(", "));
+            let text = format!("this folder has several running sandboxes: {}", names(several));
             Err(Failure::usage(text).hint("name one with `--sandbox`"))
         }
     }
+}
+
+/// Returns the named sandbox, or the current folder's.
+pub async fn named_or_current(cluster: &Cluster, name: Option<&str>) -> Result<v1::Sandbox> {
+    sandbox::find(cluster, name.unwrap_or(CURRENT)).await
+}
+
+/// Returns the sandbox that `tow run` would use in the current folder.
+pub(crate) async fn current(cluster: &Cluster) -> Result<v1::Sandbox> {
+    let folder = current_folder()?;
+    if let Some(found) = folder_sandbox(cluster, &folder, None).await? {
+        return Ok(found);
+    }
+    let copies = private_copies(cluster, &folder).await?;
+    let hint = if copies.is_empty() {
+        "`tow run -- CMD` creates one; `tow ls` lists all".to_owned()
+    } else {
+        format!("name one of its private copies: {}", names(&copies))
+    };
+    let text = format!("there is no sandbox for the folder `{}`", folder.path.display());
+    Err(Failure::new(text).hint(hint))
+}
+
+/// Returns the sandbox whose changes are to be reviewed. Without a name, that is the current folder's
+/// only fork or private sandbox.
+pub async fn for_review(cluster: &Cluster, name: &str) -> Result<v1::Sandbox> {
+    if name != CURRENT {
+        return sandbox::find(cluster, name).await;
+    }
+    match &private_copies(cluster, &current_folder()?).await?[..] {
+        [] => current(cluster).await,
+        [only] => Ok(only.clone()),
+        several => {
+            let text = format!("this folder has several private copies: {}", names(several));
+            Err(Failure::usage(text).hint("name one of them"))
+        }
+    }
+}
+
+/// Returns whether a word is the name or the id of a sandbox. A command whose sandbox can be omitted
+/// asks this before it takes the word for its next argument.
+pub async fn is_sandbox(cluster: &Cluster, word: &str) -> Result<bool> {
+    match cluster.find_own_sandbox(word).await {
+        Ok(found) => Ok(found.is_some()),
+        Err(error) if error.kind() == ErrorKind::InvalidInput => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn current_folder() -> Result<ProjectFolder> {
+    let directory = std::env::current_dir().context("finding the working directory")?;
+    ProjectFolder::find(&directory, user::home().as_deref()).map_err(|error| {
+        Failure::usage(format!("no sandbox was named, and {error}"))
+            .hint("name one that `tow ls` lists, or change to its project folder")
+    })
+}
+
+async fn private_copies(cluster: &Cluster, folder: &ProjectFolder) -> Result<Vec<v1::Sandbox>> {
+    let mut all = cluster.list_sandboxes(Some(folder.to_proto())).await?;
+    all.retain(|found| found.desired() != Desired::Deleted && state::is_fork(found));
+    Ok(all)
+}
+
+fn names(sandboxes: &[v1::Sandbox]) -> String {
+    sandboxes.iter().map(sandbox::name).collect::<Vec<_>>().join(", ")
 }

@@ -193,7 +193,11 @@ pub async fn after(
         return Ok(false);
     };
     if !synced.ignored.is_empty() {
-        frontend.reporter().hint(human::printable(&synced.ignored));
+        frontend.reporter().hint(format!(
+            "{}; `tow cp {}:PATH .` fetches one, and `!PATH` in .towignore syncs it",
+            human::printable(&synced.ignored),
+            guest.name()
+        ));
     }
     Ok(!synced.only_there)
 }

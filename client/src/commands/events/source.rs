@@ -12,7 +12,7 @@ use towline_sdk::{ErrorKind, human};
 use towline_workspace::cluster::Cluster;
 use towline_workspace::folder::ProjectFolder;
 use towline_workspace::guest::Guest;
-use towline_workspace::select::{folder_sandbox, named_or_current};
+use towline_workspace::select::{self, folder_sandbox, named_or_current};
 
 use crate::env::Env;
 use crate::error::Failure;
@@ -56,7 +56,7 @@ impl Source {
         env: &Env,
     ) -> anyhow::Result<Self> {
         let mut which = RemovedSandboxesOpen::default();
-        let live = match (name, ProjectFolder::current()) {
+        let live = match (name.filter(|name| *name != select::CURRENT), ProjectFolder::current()) {
             (Some(name), _) => {
                 name.clone_into(&mut which.name);
                 cluster.find_sandbox(name).await?

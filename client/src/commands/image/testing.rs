@@ -27,7 +27,7 @@ pub struct TestArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1024))]
     cpus: Option<u32>,
     /// Memory size for the test, for example 4g
-    #[arg(long, value_name = "SIZE", value_parser = parse::size_mib)]
+    #[arg(short, long, value_name = "SIZE", value_parser = parse::size_mib)]
     memory: Option<u64>,
     /// Disk size for the test, for example 40g
     #[arg(long, value_name = "SIZE", value_parser = parse::size_mib)]

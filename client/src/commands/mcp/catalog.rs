@@ -80,7 +80,7 @@ struct AddArgs {
     #[arg(short, long, value_name = "NAME=VALUE")]
     env: Vec<String>,
     /// Memory size [default: 512m]
-    #[arg(long, value_name = "SIZE", value_parser = parse::size_mib)]
+    #[arg(short, long, value_name = "SIZE", value_parser = parse::size_mib)]
     memory: Option<u64>,
     /// Run as this user instead of the image's
     #[arg(short, long, value_name = "USER")]

@@ -4,7 +4,7 @@ use clap::Args;
 use towline_policy::Pattern;
 use towline_sdk::human;
 use towline_workspace::cluster::{Cluster, Start};
-use towline_workspace::{access, parse, sandbox};
+use towline_workspace::{access, parse, sandbox, select};
 
 use crate::allowances::{grant, print};
 use crate::env::Env;
@@ -35,6 +35,12 @@ pub(super) struct RevokeArgs {
 
 pub(super) async fn allow(args: AllowArgs, env: &Env) -> anyhow::Result<()> {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
+    let host = args.host.to_string();
+    if args.sandbox == select::CURRENT && select::is_sandbox(&cluster, &host).await? {
+        let failure =
+            Failure::usage(format!("`{host}` is a sandbox, and the destination is missing"));
+        return Err(failure.hint(format!("`tow policy allow {host} HOST`")).into());
+    }
     let found = sandbox::find(&cluster, &args.sandbox).await?;
     grant(&cluster, &found, &args.host, args.ttl.unwrap_or(0), env).await
 }

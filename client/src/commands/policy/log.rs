@@ -16,7 +16,7 @@ use crate::output::lines::print_entry;
 
 #[derive(Debug, Args)]
 pub(super) struct SandboxArgs {
-    /// Name or ID of the sandbox [default: the current folder's]
+    /// Name or ID of the sandbox [default: this folder's]
     #[arg(value_name = "SANDBOX")]
     sandbox: Option<String>,
 }

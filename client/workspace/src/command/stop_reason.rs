@@ -1,5 +1,5 @@
-//! Explains a command that was killed because the cluster stopped its sandbox: a drain, a timeout or a
-//! preemption. The guest only knows the signal; the reason is in the sandbox's record.
+//! Explains a command that was killed because its sandbox was stopped, removed or lost. The guest only
+//! knows the signal; the reason is in the sandbox's record.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use towline_sdk::human;
 use crate::command::outcome::Ended;
 use crate::frontend::Frontend;
 use crate::guest::Guest;
-use crate::sandbox;
+use crate::{cluster, sandbox};
 
 /// Deadline for reading the record. The command has ended, so its caller is waiting.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -24,14 +24,34 @@ pub async fn report(guest: &Guest<'_>, ended: &Ended, frontend: &dyn Frontend) {
         return;
     }
     let lookup = tokio::time::timeout(LOOKUP_TIMEOUT, Box::pin(guest.record())).await;
-    let Ok(Ok(Some(record))) = lookup else { return };
-    if let Some(reason) = stop_reason(&record) {
-        let name = sandbox::name(&record);
-        let reason = human::printable(reason);
-        frontend
-            .reporter()
-            .warning(format!("the command ended because sandbox {name} was stopped: {reason}"));
+    let name = guest.name();
+    let cause = match lookup {
+        Ok(Ok(Some(record))) => cause(&record),
+        Ok(Ok(None)) => Some(format!("sandbox {name} was removed")),
+        _ if cluster::was_taken_down(frontend) => {
+            Some(format!("`tow down` stopped sandbox {name}"))
+        }
+        _ => None,
+    };
+    if let Some(cause) = cause {
+        frontend.reporter().warning(format!("the command ended because {cause}"));
     }
+}
+
+/// Describes what happened to a sandbox, if that ends its commands.
+fn cause(record: &v1::Sandbox) -> Option<String> {
+    let name = sandbox::name(record);
+    Some(match (stop_reason(record), record.desired()) {
+        _ if sandbox::phase(record) == Phase::Lost => {
+            format!("the node of sandbox {name} was lost")
+        }
+        (Some(reason), _) => format!("sandbox {name} was stopped: {}", human::printable(reason)),
+        (None, Desired::Stopped) => {
+            format!("sandbox {name} was stopped with `tow stop` or `tow down`")
+        }
+        (None, Desired::Deleted) => format!("sandbox {name} was removed"),
+        (None, _) => return None,
+    })
 }
 
 /// Returns the reason why the cluster is currently stopping or rescheduling the sandbox.

@@ -65,7 +65,7 @@ pub fn advice(remedy: &Remedy) -> String {
             format!("run `tow node label {} {}=VALUE`", quote(node), quote(key))
         }
         Remedy::RemoveLabels { node } => format!("run `tow node label {} KEY-`", quote(node)),
-        Remedy::RemoveMember { member } => format!("run `tow member remove {}`", quote(member)),
+        Remedy::RemoveMember { member } => format!("run `tow member rm {}`", quote(member)),
         Remedy::LogIn => "run `tow login` with a join token".into(),
         Remedy::SignOn => "run `tow login --sso URL` with the address of the web console".into(),
         Remedy::CreateToken => "an operator can run `tow token create`".into(),

@@ -518,9 +518,10 @@ fn verdict(
         Rejection::NoDriver if want.isolation == Isolation::Process => (
             (6, 0),
             "does not allow isolation `process`".to_owned(),
-            "omit --isolation to get a VM, or set `isolation_process = true` in the node agent's \
-             configuration"
-                .to_owned(),
+            format!(
+                "omit --isolation to get a VM, or {}",
+                allow_processes(node.embedded, "that node")
+            ),
         ),
         Rejection::NoDriver => {
             let hint = "`towline-node-agent doctor` on that node reports the cause".to_owned();
@@ -652,12 +653,13 @@ fn no_driver(
     match want.isolation {
         Isolation::Process => {
             let others = rejected.iter().filter(|(.., why)| *why == Rejection::NoDriver);
+            let is_embedded = others.clone().all(|(_, node, ..)| node.embedded);
             let names = others.map(|(_, node, ..)| format!("`{}`", node.name)).take(NODES_NAMED);
             let names: Vec<String> = names.collect();
             Refusal::no_capacity(format!(
                 "isolation `process` shares the node's kernel, and no node allows it: use VM \
-             isolation, or set `isolation_process = true` in the node agent configuration of {}",
-                names.join(", ")
+             isolation, or {}",
+                allow_processes(is_embedded, &names.join(", "))
             ))
             .with_remedy(Remedy::UseVmIsolation)
         }
@@ -670,3 +672,13 @@ fn no_driver(
 #[cfg(test)]
 #[path = "placement_tests.rs"]
 mod tests;
+
+/// Returns the way to allow process isolation on some nodes. The embedded node's configuration file has
+/// no such key.
+fn allow_processes(is_embedded: bool, nodes: &str) -> String {
+    if is_embedded {
+        "start the embedded cluster as root with TOWLINE_ISOLATION_PROCESS=1".to_owned()
+    } else {
+        format!("set `isolation_process = true` in the node agent configuration of {nodes}")
+    }
+}

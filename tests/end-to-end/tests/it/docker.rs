@@ -155,7 +155,10 @@ fn a_sandbox_differs_from_podman_only_as_documented() {
     assert!(undocumented.is_empty(), "{}\n{}", undocumented.join("\n"), done.err());
     assert!(unused.is_empty(), "documented, but the same as under podman: {unused:?}");
     for (row, _) in DIFFERENCES {
-        assert!(MANUAL.contains(&format!("\n| {row} |")), "docs/reference/docker-commands.md has no row `{row}`");
+        assert!(
+            MANUAL.contains(&format!("\n| {row} |")),
+            "docs/reference/docker-commands.md has no row `{row}`"
+        );
     }
 }
 

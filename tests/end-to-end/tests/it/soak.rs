@@ -278,7 +278,7 @@ fn prune_removes_stopped_sandboxes_and_reports_freed_space() {
     cluster.tow(["stop", "rests"]).finish(BOOT).ok();
     let refused = cluster.tow(["prune"]).finish(SHORT).expect(1);
     assert!(refused.err().contains("rests"), "{}", refused.err());
-    assert!(refused.err().contains("tow prune --force"), "{}", refused.err());
+    assert!(refused.err().contains("tow prune --yes"), "{}", refused.err());
     let done = cluster.json(["prune", "--sandboxes", "--force", "--json"]);
     let freed = |kind: &str| {
         let of = done.iter().find(|one| one["kind"] == kind);

@@ -1,0 +1,176 @@
+//! Tests the conventions of the command line over the whole tree, so that a new command follows them.
+
+use std::ffi::OsString;
+
+use clap::{Arg, Command, CommandFactory as _, FromArgMatches as _};
+
+use super::conventions::{Omitted, SANDBOX_COMMANDS};
+use super::{Cli, Verb, command, parse};
+
+/// Returns each visible command with its words after `tow`.
+fn all_commands() -> Vec<(String, Command)> {
+    let mut pending = vec![(String::new(), command())];
+    let mut all = Vec::new();
+    while let Some((path, parent)) = pending.pop() {
+        for child in parent.get_subcommands().filter(|child| !child.is_hide_set()) {
+            let path = format!("{path} {}", child.get_name()).trim_start().to_owned();
+            pending.push((path.clone(), child.clone()));
+            all.push((path, child.clone()));
+        }
+    }
+    all
+}
+
+fn help(argument: &Arg) -> String {
+    argument.get_help().map(ToString::to_string).unwrap_or_default().to_lowercase()
+}
+
+/// Returns the parsed command, or the error.
+fn parsed(line: &str) -> Result<String, String> {
+    let words = ["tow"].into_iter().chain(line.split_whitespace()).map(OsString::from);
+    parse(words).map(|cli| format!("{:?}", cli.verb)).map_err(|error| error.to_string())
+}
+
+#[test]
+fn every_command_whose_argument_is_a_sandbox_follows_the_convention() {
+    for (path, command) in all_commands() {
+        let Some(first) = command.get_positionals().next().map(help) else { continue };
+        let is_sandbox =
+            first.contains("sandbox") && (first.contains(" id") || first.starts_with("sandbox"));
+        let is_listed = SANDBOX_COMMANDS.iter().any(|(listed, _)| *listed == path);
+        assert_eq!(is_sandbox, is_listed, "`tow {path}` and SANDBOX_COMMANDS disagree: {first}");
+    }
+}
+
+#[test]
+fn a_sandbox_is_named_in_the_same_way_everywhere_and_only_rm_requires_it() {
+    for (path, omitted) in SANDBOX_COMMANDS {
+        let rest = match *path {
+            "exec" => "-- ls -l",
+            "fan" => "--cmd true",
+            "policy allow" | "policy revoke" => "api.example",
+            "resize" => "--cpus 1",
+            "save" => "app:1",
+            _ => "",
+        };
+        let named = parsed(&format!("{path} web {rest}")).unwrap();
+        assert!(named.contains("\"web\""), "{named}");
+        for form in ["--sandbox web", "--sandbox=web", "--context other --sandbox web"] {
+            assert_eq!(parsed(&format!("{path} {form} {rest}")).unwrap(), named, "{path} {form}");
+        }
+        let unnamed = parsed(&format!("{path} {rest}"));
+        assert_eq!(unnamed.is_err(), *path == "rm", "{path}: {unnamed:?}");
+        if *omitted == Omitted::Current {
+            assert_eq!(unnamed, parsed(&format!("{path} . {rest}")), "{path}");
+        }
+    }
+}
+
+/// The derived tree is the released one, without the conventions.
+#[test]
+fn the_conventions_change_no_line_that_was_valid_without_them() {
+    let words = ["web", "app:1", "--json", "--"];
+    let mut lines = vec![String::new()];
+    for index in 0..1 + 4 + 16 {
+        lines.extend(words.map(|word| format!("{} {word}", lines[index])));
+    }
+    let mut released = Cli::command();
+    for (path, _) in SANDBOX_COMMANDS {
+        for line in lines.iter().map(|line| format!("{path}{line}")) {
+            let matches = released.try_get_matches_from_mut(format!("tow {line}").split(' '));
+            // `tow exec` decides about `-- NAME CMD` once it has asked the cluster.
+            let Some(matches) = matches.ok().filter(|_| !line.starts_with("exec -- ")) else {
+                continue;
+            };
+            let expected = format!("{:?}", Cli::from_arg_matches(&matches).unwrap().verb);
+            assert_eq!(parsed(&line), Ok(expected), "{line}");
+        }
+    }
+}
+
+#[test]
+fn each_idea_has_one_spelling() {
+    for (path, command) in all_commands() {
+        let name = command.get_name();
+        assert!(
+            !["remove", "delete", "destroy", "list"].contains(&name),
+            "`tow {path}`: use `rm` or `ls`"
+        );
+        let has_long =
+            |long| command.get_arguments().any(|argument| argument.get_long() == Some(long));
+        for argument in command.get_arguments() {
+            let flag = (argument.get_short(), argument.get_long());
+            let context = format!("`tow {path}`: {flag:?}");
+            let skips_a_question =
+                help(argument).contains("confirmation") || help(argument).contains("asking");
+            if skips_a_question || flag.0 == Some('y') || flag.1 == Some("yes") {
+                assert_eq!(flag, (Some('y'), Some("yes")), "{context}");
+            }
+            if argument.get_value_names().is_some_and(|names| names[0] == "PROJECT") {
+                assert!(has_long("project"), "{context}: a project is named with `--project`");
+            }
+            assert!(flag.1 != Some("memory") || flag.0 == Some('m'), "{context}");
+            assert!(flag.0 != Some('q') && flag.1 != Some("quiet"), "{context}: `-q` is global");
+        }
+    }
+}
+
+#[test]
+fn other_spellings_mean_the_same() {
+    for (other, line) in [
+        ("keys rotate", "ca rotate"),
+        ("member remove a", "member rm a"),
+        ("prune --force", "prune --yes"),
+        ("prune -f", "prune -y"),
+        ("quota set --cpus 1 --project a", "quota set a --cpus 1"),
+        ("commit --sandbox web app:1", "save web app:1"),
+        ("ttl 2h --sandbox web", "ttl web 2h"),
+        ("exec -e A=1 --sandbox web ls -l", "exec -e A=1 web ls -l"),
+        ("run -m 1g make", "run --memory 1g make"),
+        ("ls -a", "ls"),
+        ("ls -aq", "ls --names"),
+        ("-q ls", "ls"),
+        ("image ls -q", "images --quiet"),
+        ("secret list", "secret ls"),
+    ] {
+        assert_eq!(parsed(other).unwrap(), parsed(line).unwrap(), "{other}");
+    }
+}
+
+#[test]
+fn the_words_of_a_remote_command_are_never_rewritten() {
+    for (line, name, words) in [
+        ("exec web tool --sandbox other", "web", "tool --sandbox other"),
+        ("exec web -- tool --sandbox other", "web", "tool --sandbox other"),
+        ("exec web tool -- other", "web", "tool -- other"),
+        ("exec -- tool --sandbox other", crate::args::UNNAMED, "tool --sandbox other"),
+        ("exec -u root -- tool", crate::args::UNNAMED, "tool"),
+    ] {
+        let cli = parse(format!("tow {line}").split(' ').map(OsString::from)).unwrap();
+        let Verb::Exec(args) = cli.verb else { panic!("{line}") };
+        assert_eq!(args.name, name, "{line}");
+        assert_eq!(args.command, words.split(' ').collect::<Vec<_>>(), "{line}");
+    }
+}
+
+#[test]
+fn a_docker_habit_gets_a_command_that_parses() {
+    for (habit, equivalent) in [
+        ("compose up -d", "docker -- docker compose up -d"),
+        ("container ls -a", "ps -a"),
+        ("container stop web", "stop web"),
+        ("tag a b", "image tag a b"),
+        ("system prune -f", "prune -f"),
+        ("stop -t 0 web", "kill web"),
+        ("stop --time=30 web", "stop web"),
+        ("ps -a --format {{.Names}}", "ps -a -q"),
+        ("ps --format json", "ps --json"),
+        ("inspect -f {{.State}} web", "inspect web --json"),
+        ("save -o app.tar app:1", "image export app:1 app.tar"),
+        ("build .", "build -t app:latest ."),
+    ] {
+        let error = parsed(habit).unwrap_err();
+        assert!(error.contains(&format!("hint: `tow {equivalent}`")), "{habit}: {error}");
+        parsed(equivalent).unwrap();
+    }
+}

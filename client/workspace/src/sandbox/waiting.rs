@@ -1,0 +1,97 @@
+//! The progress of a wait for a sandbox's node.
+//!
+//! Without a terminal there is no progress line, so a node that stays silent gets a note instead.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep_until};
+use towline_proto::v1::{self, Phase};
+use towline_sdk::{human, sandboxes};
+
+use crate::frontend::{Progress, Reporter};
+
+/// Time after which a silent node is first reported. It is reported again each time the wait has
+/// doubled.
+const NOTE_AFTER: Duration = Duration::from_secs(10);
+
+/// A receiver of the sandbox's states during one wait.
+pub(super) struct Status<'a> {
+    reporter: &'a dyn Reporter,
+    line: Progress,
+    /// The sandbox's name, while its node has not acknowledged the request.
+    unanswered: Mutex<Option<String>>,
+}
+
+impl<'a> Status<'a> {
+    pub(super) fn new(text: String, reporter: &'a dyn Reporter) -> Self {
+        Self { reporter, line: reporter.progress(text), unanswered: Mutex::default() }
+    }
+
+    /// Runs a wait that reports to this status.
+    pub(super) async fn during<T>(&self, wait: impl Future<Output = T>) -> T {
+        let mut wait = Box::pin(wait);
+        let is_logged = !self.line.is_shown() && !self.reporter.is_quiet();
+        let began = Instant::now();
+        let mut waited = NOTE_AFTER;
+        loop {
+            tokio::select! {
+                done = &mut wait => return done,
+                () = sleep_until(began + waited), if is_logged => {}
+            }
+            if let Some(name) = &*self.unanswered.lock() {
+                self.reporter.note(format!(
+                    "the node of sandbox {name} has not answered for {}; still waiting (`tow node ls` \
+                     shows its state)",
+                    human::duration(waited)
+                ));
+            }
+            waited *= 2;
+        }
+    }
+}
+
+impl towline_sdk::Progress for Status<'_> {
+    fn sandbox(&self, sandbox: &v1::Sandbox) {
+        self.line.sandbox(sandbox);
+        let seen = sandbox.observed.as_ref().map_or(0, |observed| observed.generation);
+        let is_silent = seen < sandbox.generation || sandboxes::phase(sandbox) == Phase::Unknown;
+        *self.unanswered.lock() = is_silent.then(|| sandboxes::name(sandbox));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use towline_sdk::Progress as _;
+
+    use super::*;
+    use crate::frontend::Level;
+
+    #[derive(Debug, Default)]
+    struct Notes(Mutex<Vec<String>>);
+
+    impl Reporter for Notes {
+        fn report(&self, _level: Level, text: &str) {
+            self.0.lock().push(text.to_owned());
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_silent_node_is_reported_and_ever_less_often() {
+        for (seen, phase, count) in
+            [(1, Phase::Running, 3), (2, Phase::Unknown, 3), (2, Phase::Booting, 0)]
+        {
+            let notes = Notes::default();
+            let status = Status::new(String::new(), &notes);
+            let observed =
+                v1::Observed { generation: seen, phase: phase.into(), ..Default::default() };
+            status.sandbox(&v1::Sandbox {
+                generation: 2,
+                observed: Some(observed),
+                ..Default::default()
+            });
+            status.during(tokio::time::sleep(Duration::from_secs(60))).await;
+            assert_eq!(notes.0.lock().len(), count, "{seen} {phase:?}");
+        }
+    }
+}
