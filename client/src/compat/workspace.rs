@@ -13,7 +13,7 @@ macro_rules! forward {
     };
 }
 
-/// Like [`forward`], for asynchronous functions.
+/// Like `forward!`, for asynchronous functions.
 macro_rules! forward_async {
     ($module:ident: $($name:ident($($argument:ident: $type:ty),*) -> $output:ty;)+) => {
         $(pub async fn $name($($argument: $type),*) -> anyhow::Result<$output> {
@@ -23,7 +23,7 @@ macro_rules! forward_async {
     };
 }
 
-/// Like [`forward_async`], for a function whose first arguments are a sandbox and its folder.
+/// Like `forward_async!`, for a function whose first arguments are a sandbox and its folder.
 macro_rules! forward_barrier {
     ($module:ident::$name:ident($($argument:ident: $type:ty)?) -> $output:ty) => {
         pub async fn $name(
