@@ -118,7 +118,11 @@ impl Proposal {
                 );
             }
             None => {
-                section("Without an image, a sandbox uses this machine's own tools.", false, &image)
+                section(
+                    "Without an image, a sandbox uses this machine's own tools.",
+                    false,
+                    &image,
+                );
             }
         }
         section(
