@@ -2,7 +2,7 @@
 import subprocess
 import unittest
 
-from clusters import embedded
+from clusters import embedded, fleet
 from harness import run, wait_for
 from network import unique
 
@@ -57,6 +57,16 @@ class CommandLine(unittest.TestCase):
             wait_for("the command to start", (self.folder / "started").exists)
             self.tow("stop")
             self.assertIn(f"sandbox {self.name} was stopped", running.communicate(timeout=60)[1])
+
+    def test_another_users_sandbox_must_be_named(self):
+        project, operator = unique(), fleet().operator
+        owner = fleet().user(project)
+        self.addCleanup(owner.remove_all)
+        owner.tow("run", "--name", self.name, *owner.flags(), "--", "true", cwd=self.folder)
+        for command in [["stop"], ["exec", "--", "true"], ["apply"]]:
+            self.assertIn(f"{project}/{self.name}", operator.tow(*command, cwd=self.folder, check=False).err)
+        owner.tow("exec", "--", "true", cwd=self.folder)
+        operator.tow("stop", f"{project}/{self.name}")
 
     def test_an_offer_without_capacity_has_a_reason(self):
         self.assertIn("of memory", self.tow("offer", "--memory", "900g").err)

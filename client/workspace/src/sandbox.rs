@@ -45,7 +45,7 @@ pub fn explain_unsupported(error: towline_sdk::Error, name: &str) -> Failure {
 /// there is none.
 pub async fn find(cluster: &Cluster, id_or_name: &str) -> Result<v1::Sandbox> {
     if id_or_name == select::CURRENT {
-        return Box::pin(select::current(cluster)).await;
+        return Box::pin(select::own_current(cluster)).await;
     }
     cluster.find_own_sandbox(id_or_name).await?.ok_or_else(|| {
         let text = format!("there is no sandbox `{}`", human::printable(id_or_name));

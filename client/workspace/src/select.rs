@@ -69,11 +69,30 @@ pub async fn running_for_sync(
 
 /// Returns the named sandbox, or the current folder's.
 pub async fn named_or_current(cluster: &Cluster, name: Option<&str>) -> Result<v1::Sandbox> {
-    sandbox::find(cluster, name.unwrap_or(CURRENT)).await
+    match name {
+        Some(name) => sandbox::find(cluster, name).await,
+        None => current(cluster).await,
+    }
+}
+
+/// Returns the sandbox that [`CURRENT`] stands for.
+pub(crate) async fn own_current(cluster: &Cluster) -> Result<v1::Sandbox> {
+    require_own(cluster, current(cluster).await?)
+}
+
+/// Refuses another user's sandbox. An operator sees every user's sandboxes for a folder, and must
+/// not stop or change one without naming it.
+fn require_own(cluster: &Cluster, found: v1::Sandbox) -> Result<v1::Sandbox> {
+    if found.owner == cluster.user() {
+        return Ok(found);
+    }
+    let text = format!("this folder's sandbox belongs to the user {}", found.owner);
+    let hint = format!("name it to use it: {}/{}", found.project, sandbox::name(&found));
+    Err(Failure::usage(text).hint(hint))
 }
 
 /// Returns the sandbox that `tow run` would use in the current folder.
-pub(crate) async fn current(cluster: &Cluster) -> Result<v1::Sandbox> {
+async fn current(cluster: &Cluster) -> Result<v1::Sandbox> {
     let folder = current_folder()?;
     if let Some(found) = folder_sandbox(cluster, &folder, None).await? {
         return Ok(found);
@@ -95,8 +114,8 @@ pub async fn for_review(cluster: &Cluster, name: &str) -> Result<v1::Sandbox> {
         return sandbox::find(cluster, name).await;
     }
     match &private_copies(cluster, &current_folder()?).await?[..] {
-        [] => current(cluster).await,
-        [only] => Ok(only.clone()),
+        [] => own_current(cluster).await,
+        [only] => require_own(cluster, only.clone()),
         several => {
             let text = format!("this folder has several private copies: {}", names(several));
             Err(Failure::usage(text).hint("name one of them"))
