@@ -1,4 +1,4 @@
-//! What all commands have in common: the way to name a sandbox or a project, and the spellings of
+//! The conventions of all commands: the way to name a sandbox or a project, and the spellings of
 //! `ls` and `rm`. `rules.rs` tests these over the whole tree.
 //!
 //! A command takes its sandbox as its first argument, `NAME`, or as `--sandbox NAME`. The flag is
@@ -58,11 +58,11 @@ pub(super) const SANDBOX_COMMANDS: &[(&str, Omitted)] = &[
     ("why", Omitted::Own),
 ];
 
-/// Those of [`SANDBOX_COMMANDS`] in which a required argument follows the optional sandbox, with its name.
+/// The commands in which a required argument follows the optional sandbox, each with that argument's name.
 const FOLLOWED: &[(&str, &str)] =
     &[("policy allow", "HOST"), ("policy revoke", "HOST"), ("save", "REF")];
 
-/// Other names of commands. Those of `rm` apply at every level.
+/// Other names of commands. The aliases of `rm` apply at every level.
 const ALIASES: &[(&str, &str)] = &[
     ("commit", "save"),
     ("port", "ports"),
