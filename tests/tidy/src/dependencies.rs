@@ -4,11 +4,12 @@
 /// `*` means any.
 pub const TABLE: &[(&str, &str, &[&str])] = &[
     ("towline-proto", "proto", &[]),
-    ("towline-filesync", "lib/filesync", &["towline-proto"]),
+    ("towline-filesync", "lib/filesync", &["towline-system", "towline-proto"]),
     ("towline-policy", "lib/policy", &["towline-proto"]),
     ("towline-streams", "proto/streams", &["towline-proto"]),
     ("towline-telemetry", "lib/telemetry", &[]),
     ("towline-proxy", "lib/proxy", &[]),
+    ("towline-system", "lib/system", &[]),
     ("towline-rpc", "proto/rpc", &["towline-proto", "towline-proxy", "towline-telemetry"]),
     (
         "towline-link",
@@ -89,6 +90,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         "towline-sdk",
         "sdk",
         &[
+            "towline-system",
             "towline-link",
             "towline-rpc",
             "towline-telemetry",
@@ -101,7 +103,14 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
     (
         "towline-sync",
         "client/sync",
-        &["towline-sdk", "towline-streams", "towline-filesync", "towline-policy", "towline-proto"],
+        &[
+            "towline-system",
+            "towline-sdk",
+            "towline-streams",
+            "towline-filesync",
+            "towline-policy",
+            "towline-proto",
+        ],
     ),
     (
         "towline-mcp",
@@ -125,6 +134,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         "towline-workspace",
         "client/workspace",
         &[
+            "towline-system",
             "towline-attest",
             "towline-daemon",
             "towline-harden",
@@ -138,11 +148,12 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
             "towline-proto",
         ],
     ),
-    ("towline-ssh", "client/ssh", &["towline-sdk", "towline-proto"]),
+    ("towline-ssh", "client/ssh", &["towline-system", "towline-sdk", "towline-proto"]),
     (
         "towline-daemon",
         "client/daemon",
         &[
+            "towline-system",
             "towline-sync",
             "towline-sdk",
             "towline-link",
@@ -160,6 +171,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         "towline-client",
         "client",
         &[
+            "towline-system",
             "towline-attest",
             "towline-audit",
             "towline-harden",

@@ -1,0 +1,33 @@
+//! The system calls that differ between Linux and other systems.
+//!
+//! Each operation has an implementation for Linux, and a portable one that macOS uses. Linux can run
+//! the portable one too, so that its tests cover nearly all the code that runs on a Mac.
+
+use std::sync::LazyLock;
+
+/// The variable that selects the portable calls on Linux, if its value is `portable`.
+pub const CALLS_VARIABLE: &str = "TOWLINE_SYSTEM_CALLS";
+
+/// An implementation of the system calls.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Calls {
+    /// Calls that only Linux has, such as `openat2`, leases and inotify.
+    #[cfg(target_os = "linux")]
+    Linux,
+    /// The calls of POSIX, and a few of macOS where POSIX has none.
+    Portable,
+}
+
+impl Calls {
+    /// Returns the implementation that this process uses.
+    pub fn selected() -> Self {
+        static SELECTED: LazyLock<Calls> = LazyLock::new(|| {
+            #[cfg(target_os = "linux")]
+            if std::env::var_os(CALLS_VARIABLE).is_none_or(|value| value != "portable") {
+                return Calls::Linux;
+            }
+            Calls::Portable
+        });
+        *SELECTED
+    }
+}
