@@ -7,6 +7,7 @@ TARGET := $(or $(CARGO_TARGET_DIR),target)
 OPTIMIZED := $(TARGET)/optimized
 PREFIX ?= /usr/local
 SUITE ?= gate
+PLATFORMS ?= aarch64-macos x86_64-macos aarch64-linux x86_64-linux
 GUEST_TRIPLE := x86_64-unknown-linux-gnu
 BINARIES := -p towline-client -p towline-control-plane -p towline-node-agent -p towline-node-helper
 STATIC := RUSTFLAGS="-C target-feature=+crt-static" cargo build --quiet --target $(GUEST_TRIPLE)
@@ -31,9 +32,9 @@ release: setup ## Build the binaries of `cargo install` into target/release
 install: $(if $(shell command -v cargo),release) ## Install under PREFIX (default /usr/local)
 	packaging/install.sh $(or $(FROM),$(TARGET)/release) "$(PREFIX)"
 
-dist: dist-tools guest ## Build the tarball, Debian packages, kernel archive and Terraform provider
+dist: dist-tools guest ## Build the release files, with clients for PLATFORMS (default: all)
 	cargo build --profile optimized --locked $(BINARIES) -p terraform-provider-towline
-	@packaging/dist.sh $(OPTIMIZED)
+	@packaging/dist.sh $(OPTIMIZED) $(PLATFORMS)
 
 check: test-setup ## Lint, and run the tests of changed crates that need no VM
 	@$(RUNNER) run check
@@ -62,7 +63,7 @@ include benches/benches.mk
 
 # Parts of the targets above, and of the suites in tests/suites.toml.
 .PHONY: setup test-setup dist-tools peers guest guest-dev optimized kernel test-build test-guests
-.PHONY: suite-names lint lint-terraform manual docs sim fuzz
+.PHONY: check-client suite-names lint lint-terraform manual docs sim fuzz
 
 setup:
 	@tests/setup/packages.sh
@@ -111,6 +112,14 @@ test-build:
 test-guests: guest-dev test-build
 	$(STATIC) -p towline-streams --example echo_guest --profile guest-dev
 	$(TARGET)/debug/towline-node-agent prepare
+
+# What a machine that cannot run the servers can test, such as a Mac.
+CLIENTS := -p towline-client -p terraform-provider-towline
+check-client:
+	cargo clippy --locked $(CLIENTS) -- -D warnings
+	cargo build --locked $(CLIENTS)
+	$(TARGET)/debug/tow doctor --self-test
+	cargo test --locked -p towline-system -p towline-filesync
 
 suite-names:
 	@$(RUNNER) names

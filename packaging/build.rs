@@ -41,7 +41,10 @@ fn main() -> Result<(), Box<dyn Error>> {
 /// Returns the reason why this machine cannot build the guest agent, if there is one.
 fn missing_requirement(target: &str) -> Option<String> {
     if target != "x86_64-unknown-linux-gnu" {
-        return Some(format!("Towline runs only on x86-64 Linux with glibc, not on {target}"));
+        return Some(format!(
+            "Towline's servers run only on x86-64 Linux with glibc, not on {target}: to install \
+             `tow` alone, name the package `towline-client` instead of `towline`"
+        ));
     }
     let linker = env::var("RUSTC_LINKER").unwrap_or_else(|_| "cc".to_owned());
     let found = Command::new(linker).arg("-print-file-name=libc.a").output().ok()?;

@@ -1,12 +1,15 @@
 #!/bin/sh
 # Builds the release files into target/dist: the tarball, the Debian packages, the guest kernel
-# archive, the Terraform provider's mirror, and their checksums.
+# archive, the Terraform provider's mirror, the clients of each platform, the install script, the
+# Homebrew formula, and their checksums. RELEASE_URL is where they will be published.
 #
-#   packaging/dist.sh BINARIES
+#   [RELEASE_URL=URL] packaging/dist.sh BINARIES [PLATFORM]...
 set -eu
 binaries=$(cd "$1" && pwd)
+shift
 cd "$(dirname "$0")/.."
 dist=target/dist
+url=${RELEASE_URL:-$(/usr/bin/python3 -c 'import pathlib; print(pathlib.Path("target/dist").resolve().as_uri())')}
 version=$("$binaries/tow" --version | cut -d' ' -f2)
 name="towline-$version-x86_64-linux"
 rm -rf "$dist"
@@ -23,11 +26,15 @@ packaging/debs.sh "$binaries" "$dist"
 echo "building the guest kernel archive" >&2
 "$binaries/towline-node-agent" kernel pack "$dist/towline-kernel-$version.tar.zst"
 
+# The platform x86_64-linux replaces this provider with one that needs no glibc.
 install -D --strip "$binaries/terraform-provider-towline" \
   "$dist/terraform/towline.local/towline/towline/$version/linux_amd64/terraform-provider-towline_v$version"
+tar --create --xz --file "$dist/terraform-provider-towline-$version-x86_64-linux.tar.xz" --sort=name --owner=0 --group=0 \
+  --numeric-owner --directory "$dist" terraform
+
+for platform; do packaging/client/archives.sh "$binaries" "$dist" "$platform"; done
+packaging/client/installers.sh "$dist" "$version" "$url"
 
 cd "$dist"
-tar --create --xz --file "terraform-provider-towline-$version-x86_64-linux.tar.xz" --sort=name --owner=0 --group=0 \
-  --numeric-owner terraform
-sha256sum -- *.tar.* *.deb >SHA256SUMS
+sha256sum -- *.tar.* *.deb install.sh tow.rb >SHA256SUMS
 du -h -- *.tar.* *.deb

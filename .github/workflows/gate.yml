@@ -28,3 +28,11 @@ jobs:
         with:
           name: test-reports
           path: target/test-reports
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - uses: Swatinem/rust-cache@v2
+      - run: make check-client

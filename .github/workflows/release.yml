@@ -9,7 +9,7 @@ permissions:
 jobs:
   build:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 180
     # Debian 12's glibc is the oldest that the binaries support.
     container:
       image: rust:1.95-bookworm
@@ -18,6 +18,8 @@ jobs:
       - uses: actions/checkout@v5
       # This runs `make dist`, and installs its files as a new user would.
       - run: make test SUITE=install/dist
+        env:
+          RELEASE_URL: ${{ github.server_url }}/${{ github.repository }}/releases/download/${{ github.ref_name }}
       - uses: actions/upload-artifact@v4
         with:
           name: dist
@@ -25,10 +27,24 @@ jobs:
           path: |
             target/dist/*.tar.*
             target/dist/*.deb
+            target/dist/install.sh
+            target/dist/tow.rb
             target/dist/SHA256SUMS
 
-  publish:
+  macos:
     needs: build
+    strategy:
+      matrix:
+        runner: [macos-15, macos-15-intel]
+    runs-on: ${{ matrix.runner }}
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          name: dist
+      - run: sh install.sh && ~/.local/bin/tow doctor --self-test
+
+  publish:
+    needs: macos
     runs-on: ubuntu-24.04
     permissions:
       contents: write

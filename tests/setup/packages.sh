@@ -17,6 +17,7 @@ case "${1:-}" in
   policies) needed="$needed /usr/bin/npm:npm /usr/bin/javac:default-jdk-headless /usr/bin/go:golang-go" ;;
   bench-policy) needed="$needed mitmdump:mitmproxy busybox:busybox-static ip:iproute2 openssl:openssl" ;;
   dist) needed="$needed help2man:help2man dpkg-shlibdeps:dpkg-dev xz:xz-utils strip:binutils" ;;
+  platforms) needed="$needed qemu-aarch64:qemu-user ruby:ruby" ;;
   machines) needed="$needed mmdebstrap:mmdebstrap systemd-nspawn:systemd-container ip:iproute2 pgrep:procps umoci:umoci git:git ssh-agent:openssh-client" ;;
   vfio) needed="$needed busybox:busybox-static cpio:cpio jq:jq setpriv:util-linux strip:binutils" ;;
   services) needed="$needed /usr/lib/postgresql/15/bin/postgres:postgresql-15 redis-server:redis-server" ;;
@@ -31,8 +32,8 @@ missing=""
 for pair in $needed; do
   PATH="$PATH:/usr/sbin:/sbin" command -v "${pair%%:*}" >/dev/null 2>&1 || missing="$missing ${pair#*:}"
 done
-# The network test runs the system's pip in a sandbox.
-[ "${1:-}" != test ] || [ -d /usr/lib/python3/dist-packages/pip ] || missing="$missing python3-pip"
+# The network test runs the system's pip in a sandbox, and pip installs the cross linker.
+case "${1:-}" in test | dist) [ -d /usr/lib/python3/dist-packages/pip ] || missing="$missing python3-pip" ;; esac
 [ "${1:-}" != test ] || [ -d /usr/lib/python3/dist-packages/pytest ] || missing="$missing python3-pytest"
 # The tests' file system that ignores case is written in Python.
 [ "${1:-}" != test ] || [ -e /usr/lib/python3/dist-packages/fusepy.py ] || missing="$missing python3-fusepy"

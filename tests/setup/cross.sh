@@ -1,0 +1,69 @@
+#!/bin/sh
+# Checks or builds crates for another platform, with zig as the C compiler and linker. It needs no
+# SDK from Apple. Its tools and its output are in a cache of their own.
+#
+#   tests/setup/cross.sh clippy TARGET CARGO_ARGUMENT...
+#   tests/setup/cross.sh build TARGET CARGO_ARGUMENT...
+#   tests/setup/cross.sh directory TARGET                  prints where the profiles' directories are
+set -eu
+action=$1 target=$2
+shift 2
+cd "$(dirname "$0")/../.."
+zig=0.15.2 zigbuild=0.24.1
+cache=${XDG_CACHE_HOME:-$HOME/.cache}/towline-cross
+export CARGO_TARGET_DIR="$cache/target" CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false
+if [ "$action" = directory ]; then exec echo "$CARGO_TARGET_DIR/$target"; fi
+
+tools=$cache/zig-$zig-$zigbuild
+if [ ! -e "$tools/installed" ]; then
+  echo "installing zig $zig and cargo-zigbuild $zigbuild" >&2
+  /usr/bin/python3 -m pip install --quiet --upgrade --root-user-action=ignore --target "$tools" \
+    "ziglang==$zig" "cargo-zigbuild==$zigbuild"
+  touch "$tools/installed"
+fi
+export PATH="$tools/bin:$PATH" CARGO_ZIGBUILD_ZIG_PATH="$tools/ziglang/zig"
+
+# With micromamba, cargo builds a missing standard library from source, so that the suites also run
+# where rustup cannot download one. That takes unstable options, which `rustup target add` avoids.
+has_library() { [ -d "$(rustc --print target-libdir --target "$target")" ]; }
+has_library || command -v micromamba >/dev/null || rustup target add "$target"
+if ! has_library; then
+  version=$(rustc --version | cut -d' ' -f2)
+  library=$cache/rust-src-$version/lib/rustlib/src/rust/library
+  if [ ! -d "$library" ]; then
+    echo "installing the source of Rust's standard library" >&2
+    micromamba create --quiet --yes --prefix "$cache/rust-src-$version" --channel conda-forge --no-deps "rust-src=$version" >&2
+  fi
+  export RUSTC_BOOTSTRAP=1 __CARGO_TESTS_ONLY_SRC_ROOT="$library" CARGO_UNSTABLE_BUILD_STD=std,panic_abort
+fi
+
+# The linker gets a stub of each framework. Because a stub names its symbols, every symbol is bound to
+# one library, and a symbol that is in none fails the link.
+write_stubs() {
+  sed -n 's/^\([A-Za-z]*\): */\1 /p' packaging/apple-frameworks.txt | while read -r framework symbols; do
+    mkdir -p "$1/$framework.framework"
+    cat >"$1/$framework.framework/$framework.tbd" <<END
+--- !tapi-tbd
+tbd-version: 4
+targets: [ x86_64-macos, arm64-macos ]
+install-name: '/System/Library/Frameworks/$framework.framework/Versions/A/$framework'
+exports:
+  - targets: [ x86_64-macos, arm64-macos ]
+    symbols: [ $(echo "$symbols" | sed 's/[^ ][^ ]*/_&/g; s/  */, /g') ]
+...
+END
+  done
+}
+case $target in
+  *-apple-darwin)
+    write_stubs "$cache/frameworks"
+    export MACOSX_DEPLOYMENT_TARGET=12.0 CARGO_ENCODED_RUSTFLAGS="-Lframework=$cache/frameworks"
+    ;;
+esac
+
+case $action in
+  clippy) exec cargo-zigbuild clippy --locked --target "$target" "$@" -- -D warnings ;;
+  build) exec cargo-zigbuild zigbuild --locked --target "$target" --config "profile.dev.package.towline-client.strip=true" \
+    --config "profile.dev.package.terraform-provider-towline.strip=true" --config "profile.release.strip=true" "$@" ;;
+  *) echo "error: unknown action \`$action\`: use clippy, build or directory" >&2; exit 1 ;;
+esac
