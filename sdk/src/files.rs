@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use rustix::fs::{Mode, OFlags, ResolveFlags};
+use rustix::fs::{Mode, OFlags};
 use tokio::task::{JoinError, spawn_blocking};
 use tokio::time::timeout;
 pub use towline_filesync::copy::Totals;
@@ -211,7 +211,7 @@ fn working_directory() -> Result<Base> {
     let directory = rustix::fs::open(".", flags, Mode::empty()).map_err(|error| {
         Error::io("could not open the working directory", io::Error::from(error))
     })?;
-    Ok(Base { directory, resolve: ResolveFlags::empty() })
+    Ok(Base::unrestricted(directory))
 }
 
 fn local_result(joined: Result<Result<Totals, BoxError>, JoinError>) -> Result<Totals> {

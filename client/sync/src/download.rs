@@ -15,7 +15,7 @@ use std::path::PathBuf;
 use towline_filesync::decide::Side;
 use towline_filesync::direction::SyncDirection;
 use towline_filesync::reconcile::Step;
-use towline_filesync::tree::{Outcome, Scan, StagedFile};
+use towline_filesync::tree::{Outcome, Scan, Stage, StagedFile};
 use towline_filesync::wire::{self, FilesKind};
 use towline_filesync::{ContentId, Entry, Kind, TreePath, guard};
 use towline_proto::v1;
@@ -115,8 +115,17 @@ impl Engine {
                 )
             })
             .and_then(|()| self.fetch_groups(steps, local, &mut stage, out, incoming));
-        let Some(open) = stage.0 else { return done };
+        let Some(mut open) = stage.0 else { return done };
+        self.report_rescued(&mut open);
         done.and(open.close().map_err(SyncError::local("finish changes in the folder")))
+    }
+
+    /// Reports the replaced files that a program had opened for writing after all.
+    pub(super) fn report_rescued(&mut self, stage: &mut Stage) {
+        for rescued in stage.rescue() {
+            self.schedule_flush(&rescued.kept);
+            self.report.failed.push((rescued.path.clone(), rescued.to_string()));
+        }
     }
 
     /// Applies deletions, bottom-up.

@@ -6,6 +6,7 @@
 //! and is saved only after its file is durable on both disks.
 
 mod round;
+mod scanning;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -15,7 +16,9 @@ use towline_filesync::compression::WINDOW_LOG;
 use towline_filesync::direction::SyncDirection;
 use towline_filesync::guard::{self, Held};
 use towline_filesync::reconcile::Step;
-use towline_filesync::tree::{LISTED_MAX, Listing, Parts, Root, Scan, content_of, read_index};
+use towline_filesync::tree::{
+    Calls, LISTED_MAX, Listing, Parts, Root, Scan, content_of, read_index,
+};
 use towline_filesync::wire::{self, FilesKind, ReceivedPrefix};
 use towline_filesync::{ContentId, Entry, Kind, Stamp, TreePath};
 use towline_proto::limits::GUEST_PROTOCOL;
@@ -28,6 +31,7 @@ use super::groups::Groups;
 use super::link::{Receiver, Sender, SyncError};
 use super::live::{self, SyncRequest};
 use super::one_way::OneWay;
+use super::polling::{Moment, Polling};
 use super::recovery::Unverified;
 use super::report::Report;
 use super::repository::Repositories;
@@ -80,6 +84,7 @@ pub(super) struct Engine {
     pub(super) git: Layout,
     pub(super) repositories: Repositories,
     pub(super) local: Listing,
+    pub(super) polling: Polling,
     /// The local side was already scanned for the pending request.
     is_scanned: bool,
     /// Paths that may have changed since both sides agreed; `None` for all.
@@ -115,7 +120,7 @@ pub(super) struct Engine {
     pub(super) files_removed: usize,
     /// The guest's disk must be flushed.
     pub(super) is_remote_unflushed: bool,
-    /// Local files to flush. The list stops growing above [`INDIVIDUAL_FLUSH_MAX`].
+    /// Local files to flush. With Linux's calls the list stops growing above [`INDIVIDUAL_FLUSH_MAX`].
     pub(super) unflushed_local: Vec<TreePath>,
     /// The response count at the guest's last response for each path. Earlier notifications are
     /// stale.
@@ -162,6 +167,7 @@ impl Engine {
             git: Layout::new(target),
             repositories: Repositories::new(&target.state),
             local: Listing::default(),
+            polling: Polling::new(Moment::now()),
             is_scanned: false,
             dirty_paths: None,
             one_way: OneWay::default(),
@@ -243,7 +249,7 @@ impl Engine {
             // This is a different tree, however similar: its missing files are not deletions, and
             // secrets are no longer exempt for having been synced.
             if !self.state.bases.is_empty() {
-                self.local = Listing::default();
+                self.local.clear();
                 self.is_scanned = false;
             }
             self.state.reset(ready.incarnation);
@@ -441,11 +447,6 @@ impl Engine {
         Ok(!self.raced.is_empty() || round_mode == RoundMode::Live && !self.deferred.is_empty())
     }
 
-    /// Returns whether detecting local edits requires full scans.
-    pub(super) fn watcher_degraded(&self) -> bool {
-        self.local.watcher_degraded()
-    }
-
     /// Returns whether anything must be flushed or saved.
     pub(super) fn is_unsaved(&self) -> bool {
         self.is_remote_unflushed
@@ -482,20 +483,27 @@ impl Engine {
     }
 
     fn flush_local(&mut self) -> Result<(), SyncError> {
-        let written = std::mem::take(&mut self.unflushed_local);
-        if written.len() > INDIVIDUAL_FLUSH_MAX {
-            self.root.sync().map_err(SyncError::local("flush the disk"))?;
+        let written = &self.unflushed_local;
+        let individual_max = if self.is_flushed_by_path() { 0 } else { INDIVIDUAL_FLUSH_MAX };
+        if written.len() > individual_max {
+            self.root.sync_paths(written).map_err(SyncError::local("flush the disk"))?;
         } else {
             // One that is gone by now needs no flush.
             written.iter().for_each(|path| drop(self.root.flush(path)));
         }
+        self.unflushed_local = Vec::new();
         Ok(())
+    }
+
+    /// Returns whether a flush covers only the paths that it is given.
+    fn is_flushed_by_path(&self) -> bool {
+        self.root.calls() == Calls::Portable
     }
 
     /// Schedules a path to be flushed on both sides, so that a file lost in a power failure does
     /// not look like a deletion.
     pub(super) fn schedule_flush(&mut self, path: &TreePath) {
-        if self.unflushed_local.len() <= INDIVIDUAL_FLUSH_MAX {
+        if self.unflushed_local.len() <= INDIVIDUAL_FLUSH_MAX || self.is_flushed_by_path() {
             self.unflushed_local.push(path.clone());
         }
         self.is_remote_unflushed = true;

@@ -23,8 +23,8 @@ mod initial;
 mod link;
 mod live;
 mod lookup;
-pub mod memory;
 mod one_way;
+mod polling;
 mod progress;
 mod reasons;
 mod recovery;
@@ -40,7 +40,7 @@ mod upload;
 mod uploadable;
 mod withheld;
 
-#[cfg(test)]
+#[cfg(all(test, target_os = "linux"))]
 mod tests;
 
 use std::ffi::OsString;
@@ -62,6 +62,7 @@ pub use reasons::{Wait, conflict_reason};
 pub use report::Report;
 pub use repository::REPOSITORIES;
 pub use restrictions::RestrictionSource;
+pub use towline_system::memory;
 pub use uploadable::Uploadable;
 
 /// A callback that receives short progress messages.

@@ -21,6 +21,7 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use towline_filesync::{Entry, TreePath, entry};
 use towline_proto::v1;
+use towline_system::files::flush_drive;
 
 use super::link::SyncError;
 use crate::memory;
@@ -244,7 +245,7 @@ impl Store {
         }
         file.write_all(record)?;
         if flush {
-            file.sync_data()?;
+            flush_drive(&file)?;
         }
         Ok(true)
     }
@@ -261,7 +262,7 @@ impl Store {
             file.write_all(&record)?;
             length += record.len() as u64;
         }
-        file.sync_data()?;
+        flush_drive(&file)?;
         fs::rename(&new, &path)?;
         Ok(length)
     }

@@ -10,6 +10,7 @@
 //! - [`wire`], [`compression`] and [`chunks`]: frames, their compression and deduplication.
 //! - [`initial`]: the listing of a folder that a node has written into a new disk.
 //! - [`tree`]: file system access.
+//! - [`self_test`]: checks of the system calls, for `tow doctor`.
 //! - [`copy`]: the tar archives of `tow cp`.
 //!
 //! Streams, sessions and persistent state belong to the two ends.
@@ -38,6 +39,7 @@ pub mod path;
 pub mod patterns;
 pub mod reconcile;
 pub mod restrictions;
+pub mod self_test;
 pub mod tree;
 pub mod wire;
 

@@ -1,18 +1,22 @@
 //! File system access to a folder through its root descriptor.
 //!
-//! Every path is resolved beneath that descriptor by `openat2`, without following symlinks, and
+//! Every path is resolved beneath that descriptor, without following symlinks, and
 //! never resolved again. `scan.rs` lists a tree, `listing.rs` updates a listing incrementally,
 //! `read.rs` reads, `apply.rs` writes, and `part.rs` retains partial files. `spelling.rs` keeps
 //! names exact where the file system ignores case, and `features.rs` probes what else it stores.
 
 mod apply;
+mod compare;
 mod copy;
 mod database;
 mod dependencies;
 mod directories;
+mod displaced;
 mod features;
 mod finder_files;
+mod flush;
 mod git_lock;
+mod hints;
 mod listing;
 mod part;
 mod read;
@@ -26,20 +30,25 @@ mod writers;
 
 use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
-use rustix::fs::{self as sys, Access, AtFlags, FileType, Mode, OFlags, ResolveFlags, Stat};
+use rustix::fs::{self as sys, Access, AtFlags, FileType, Mode, OFlags, Stat};
 use rustix::io::Errno;
+use towline_system::files::{self, Purpose, changed_ns, modified_ns, permissions};
 
 pub use apply::{Outcome, Owner, Stage, Staged, StagedFile};
+pub use displaced::{REPLACED, Rescued};
 pub use features::Features;
-pub use listing::Listing;
+pub use hints::{HintSource, Running};
+pub use listing::{Listing, Watching};
 pub use part::{PARTIAL_FILE_TIMEOUT, Part, Parts};
 pub use read::{FileReader, Read, content_of, read_blocks, read_small};
 pub use rule_files::read_index;
 pub use scan::{ENTRIES_MAX, Exclusion, LISTED_MAX, Scan, ScanOptions, scan};
 pub use spelling::NameCollision;
+pub use towline_system::Calls;
 pub use writers::read_after_save;
 
 use crate::entry::{Entry, EntryData, Kind, Stamp};
@@ -54,57 +63,71 @@ const RACY_NS: i128 = 20_000_000;
 /// The resolution of times on FAT, the coarsest file system that stores whole seconds.
 const COARSE_TIME_NS: i128 = 2_000_000_000;
 
-const RESOLVE: ResolveFlags =
-    ResolveFlags::BENEATH.union(ResolveFlags::NO_SYMLINKS).union(ResolveFlags::NO_MAGICLINKS);
-
 /// A folder's root.
 #[derive(Debug)]
 pub struct Root {
     fd: OwnedFd,
-    device: u64,
+    device: sys::Dev,
+    calls: Calls,
     spelling: Arc<spelling::Spelling>,
+    open_files: Arc<writers::OpenFiles>,
 }
 
 impl Root {
     /// Opens a folder. The path is the user's own, so it may contain symlinks.
     pub fn open(path: &Path) -> io::Result<Self> {
+        Self::open_with(path, Calls::selected())
+    }
+
+    /// Like [`Self::open`], but with these system calls.
+    pub fn open_with(path: &Path, calls: Calls) -> io::Result<Self> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        Self::from_directory(sys::open(path, flags, Mode::empty())?)
+        Self::new(sys::open(path, flags, Mode::empty())?, calls)
     }
 
     /// Opens a folder by its canonical path. Fails if any component is a symlink, which a sandbox
     /// may have put there.
     pub fn open_canonical(path: &Path) -> io::Result<Self> {
-        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let fd = sys::openat2(sys::CWD, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS)?;
-        Self::from_directory(fd)
+        Self::from_directory(Calls::selected().open_without_symlinks(path.as_os_str().as_bytes())?)
     }
 
     /// Wraps a directory descriptor.
     pub fn from_directory(fd: OwnedFd) -> io::Result<Self> {
+        Self::new(fd, Calls::selected())
+    }
+
+    fn new(fd: OwnedFd, calls: Calls) -> io::Result<Self> {
         let device = sys::fstat(&fd)?.st_dev;
-        let spelling = Arc::new(spelling::Spelling::of(&fd));
-        Ok(Self { fd, device, spelling })
+        let spelling = Arc::new(spelling::Spelling::of(&fd, calls));
+        Ok(Self { fd, device, calls, spelling, open_files: Arc::default() })
+    }
+
+    /// Returns the system calls that this handle uses.
+    pub fn calls(&self) -> Calls {
+        self.calls
     }
 
     /// Returns the directory's current path, without symlinks.
     pub(crate) fn canonical_path(&self) -> io::Result<std::path::PathBuf> {
-        std::fs::read_link(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&self.fd)))
+        files::path_of(&self.fd)
     }
 
     /// Duplicates the handle.
     pub fn try_clone(&self) -> io::Result<Self> {
-        Ok(Self { fd: self.fd.try_clone()?, device: self.device, spelling: self.spelling.clone() })
+        let spelling = self.spelling.clone();
+        Ok(Self {
+            fd: self.fd.try_clone()?,
+            spelling,
+            open_files: self.open_files.clone(),
+            ..*self
+        })
     }
 
     /// Returns the inode and birth time of the root, which differ for a recreated tree.
     pub fn birth(&self) -> io::Result<[u8; 16]> {
-        let mask = sys::StatxFlags::BTIME | sys::StatxFlags::INO;
-        let stat = sys::statx(&self.fd, c"", AtFlags::EMPTY_PATH, mask)?;
+        let (inode, born) = files::birth(&self.fd)?;
         let mut birth = [0; 16];
-        birth[..8].copy_from_slice(&stat.stx_ino.to_le_bytes());
-        let born =
-            stat.stx_btime.tv_sec.wrapping_mul(1_000_000_000) + i64::from(stat.stx_btime.tv_nsec);
+        birth[..8].copy_from_slice(&inode.to_le_bytes());
         birth[8..].copy_from_slice(&born.to_le_bytes());
         Ok(birth)
     }
@@ -134,7 +157,7 @@ impl Root {
     /// tell.
     pub fn is_open_for_writing(&self, path: &TreePath) -> bool {
         let parent = self.parent(path);
-        parent.is_ok_and(|parent| writers::is_open_for_writing(parent.as_fd(), path.name()))
+        parent.is_ok_and(|parent| self.has_writer(parent.as_fd(), path.name()))
     }
 
     /// Returns whether a file has several hard links.
@@ -157,15 +180,6 @@ impl Root {
         }
     }
 
-    /// Flushes a file's data, or the directory entry of any other type, to disk.
-    pub fn flush(&self, path: &TreePath) -> io::Result<()> {
-        if let Ok((file, _)) = read::open_file(self, path) {
-            return Ok(sys::fdatasync(&file)?);
-        }
-        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        Ok(sys::fsync(sys::openat(self.parent(path)?, c".", flags, Mode::empty())?)?)
-    }
-
     /// Returns the error if the root is read-only or not writable by this user.
     pub fn why_unwritable(&self) -> Option<io::Error> {
         let asked = sys::accessat(&self.fd, c".", Access::WRITE_OK, AtFlags::EACCESS);
@@ -178,23 +192,20 @@ impl Root {
         Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
     }
 
-    /// Flushes the whole file system to disk.
-    pub fn sync(&self) -> io::Result<()> {
-        Ok(sys::syncfs(&self.fd)?)
-    }
-
     /// Opens the parent directory of a path that is expected to exist.
     pub(crate) fn parent(&self, path: &TreePath) -> io::Result<OwnedFd> {
         if self.may_fold() {
             return self.exact_parent(path);
         }
-        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        match path.parent() {
-            None => Ok(sys::openat(&self.fd, c".", flags, Mode::empty())?),
-            Some(parent) => {
-                Ok(sys::openat2(&self.fd, parent.as_bytes(), flags, Mode::empty(), RESOLVE)?)
-            }
-        }
+        self.directory(path.parent().as_ref(), Purpose::Search)
+    }
+
+    /// Opens a directory in any spelling; `None` is the root.
+    fn directory(&self, path: Option<&TreePath>, purpose: Purpose) -> io::Result<OwnedFd> {
+        Ok(match path {
+            None => self.calls.open_directory(&self.fd, b".", purpose),
+            Some(path) => self.calls.open_beneath(&self.fd, path.as_bytes(), purpose),
+        }?)
     }
 }
 
@@ -218,11 +229,6 @@ fn stat_at(directory: BorrowedFd<'_>, name: &[u8]) -> io::Result<StatResult> {
     Ok(StatResult { stat, entry })
 }
 
-#[expect(clippy::cast_possible_wrap, reason = "nanoseconds are below 2^30")]
-fn nanoseconds(seconds: i64, nanoseconds: u64) -> i64 {
-    seconds.saturating_mul(1_000_000_000).saturating_add(nanoseconds as i64)
-}
-
 /// Converts a stat to an entry without a symlink target; `None` for file types that are not synced.
 fn entry_of(stat: &Stat) -> Option<Entry> {
     let kind = match FileType::from_raw_mode(stat.st_mode) {
@@ -231,14 +237,14 @@ fn entry_of(stat: &Stat) -> Option<Entry> {
         FileType::Symlink => Kind::Symlink,
         _ => return None,
     };
-    let mut entry = Entry::new(kind, if kind == Kind::Symlink { 0 } else { stat.st_mode & 0o777 });
+    let mut entry = Entry::new(kind, if kind == Kind::Symlink { 0 } else { permissions(stat) });
     entry.stamp.inode = stat.st_ino;
     if kind == Kind::File {
         entry.stamp = Stamp {
             inode: stat.st_ino,
             size: u64::try_from(stat.st_size).unwrap_or(0),
-            mtime_ns: nanoseconds(stat.st_mtime, stat.st_mtime_nsec),
-            ctime_ns: nanoseconds(stat.st_ctime, stat.st_ctime_nsec),
+            mtime_ns: modified_ns(stat),
+            ctime_ns: changed_ns(stat),
         };
         let now = rustix::time::clock_gettime(rustix::time::ClockId::Realtime);
         let age = i128::from(now.tv_sec) * 1_000_000_000 + i128::from(now.tv_nsec)

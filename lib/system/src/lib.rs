@@ -3,7 +3,24 @@
 //! Each operation has an implementation for Linux, and a portable one that macOS uses. Linux can run
 //! the portable one too, so that its tests cover nearly all the code that runs on a Mac.
 
+pub mod watch;
+
+pub mod account;
+pub mod descriptors;
+mod platform;
+pub mod process;
+pub mod routes;
+pub mod socket;
+
+pub mod files;
+mod identity;
+pub mod memory;
+
 use std::sync::LazyLock;
+
+pub use identity::{boot_id, kernel_boot_id, random};
+
+pub use platform::Platform;
 
 /// The variable that selects the portable calls on Linux, if its value is `portable`.
 pub const CALLS_VARIABLE: &str = "TOWLINE_SYSTEM_CALLS";

@@ -12,6 +12,8 @@ use std::path::{Path, PathBuf};
 use prost::Message as _;
 use towline_filesync::{ContentId, Entry, TreePath};
 use towline_proto::v1;
+use towline_system::boot_id;
+use towline_system::files::flush_drive;
 
 use super::snapshot::{File, Snapshot};
 
@@ -80,7 +82,7 @@ impl Ancestors {
     ) -> io::Result<()> {
         let file = self.file(repository);
         let record = v1::SyncRepository {
-            boot_id: boot_id(),
+            boot_id: boot_id().to_vec(),
             index_id: index_id.to_vec(),
             ..to_wire(ancestor)
         };
@@ -102,7 +104,7 @@ impl Ancestors {
     /// Makes the new versions permanent. Both disks must have been flushed.
     pub(crate) fn flush(&mut self) -> io::Result<()> {
         for file in std::mem::take(&mut self.unflushed) {
-            fs::File::open(file.with_extension("new"))?.sync_data()?;
+            flush_drive(fs::File::open(file.with_extension("new"))?)?;
             fs::rename(file.with_extension("new"), file)?;
         }
         Ok(())
@@ -125,10 +127,6 @@ impl Ancestors {
         self.unflushed.clear();
         let _ = fs::remove_dir_all(&self.directory);
     }
-}
-
-fn boot_id() -> Vec<u8> {
-    fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_default()
 }
 
 fn encode_record(record: &v1::SyncRepository) -> Vec<u8> {

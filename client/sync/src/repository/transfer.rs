@@ -146,6 +146,7 @@ impl Engine {
             match (outcome.map_err(blocked(&path))?, &edit.file) {
                 (Outcome::Done(Some(entry)), Some(file)) => {
                     self.report.came_down += 1;
+                    self.schedule_flush(&path);
                     laptop.0.insert(edit.path.clone(), File { entry, bytes: file.bytes.clone() });
                 }
                 (Outcome::Done(None), None) => {
@@ -157,6 +158,7 @@ impl Engine {
                 _ => return Err(Stop::Raced),
             }
         }
+        self.report_rescued(&mut stage);
         stage.close().map_err(failed())
     }
 

@@ -14,6 +14,7 @@ use towline_filesync::restrictions::Restrictions;
 use towline_filesync::tree::{content_of, read_small};
 use towline_filesync::{ContentId, Entry, Kind, TreePath};
 use towline_proto::v1;
+use towline_system::files::flush_drive;
 
 use super::changes::{Mode, Version, git_id};
 use super::local::Local;
@@ -115,7 +116,7 @@ pub(super) fn write<'a>(
         }
         out.write_all(&manifest.encode_to_vec())?;
         out.write_all(&end.to_le_bytes())?;
-        out.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()?;
+        flush_drive(out.into_inner().map_err(io::IntoInnerError::into_error)?)?;
         file.persist(path).map(drop).map_err(|error| error.error)
     };
     write().map_err(failed("write", path))

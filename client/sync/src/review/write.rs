@@ -7,7 +7,7 @@ use std::io;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use towline_filesync::reconcile::below;
-use towline_filesync::tree::{Outcome, Stage, Staged};
+use towline_filesync::tree::{Outcome, REPLACED, Stage, Staged};
 use towline_filesync::{BLOCK, Entry, Kind, TreePath};
 
 use super::changes::{Mode, Version, status};
@@ -16,9 +16,6 @@ use super::merge::Edit;
 use super::repository::Repository;
 use super::{Applied, ReviewError, failed};
 use crate::engine::ancestors;
-
-/// The parent of the directories that hold replaced versions.
-const REPLACED: &str = ".tow/replaced";
 
 pub(super) fn write(local: &mut Local, edits: &[Edit]) -> Result<Applied, ReviewError> {
     if edits.is_empty() {
@@ -62,8 +59,9 @@ impl Writer<'_> {
             steps.push((edit, staged.map_err(failed("write", edit.path.as_path()))?));
         }
         let folder = &self.local.folder;
-        let backup = self.back_up(edits).map_err(failed("write to", &folder.join(REPLACED)))?;
-        self.local.root.sync().map_err(failed("flush", folder))?;
+        let (backup, copies) =
+            self.back_up(edits).map_err(failed("write to", &folder.join(REPLACED)))?;
+        self.stage.sync_with(&copies).map_err(failed("flush", folder))?;
         // Deletions make room for paths that change between file and directory.
         steps.sort_by_key(|(_, staged)| staged.is_some());
         let mut done = Vec::new();
@@ -77,7 +75,10 @@ impl Writer<'_> {
             }
         }
         edits.iter().filter(|it| it.new.is_none()).for_each(|it| self.prune(&it.path));
-        self.local.root.sync().map_err(failed("flush", folder))?;
+        self.local
+            .root
+            .sync_paths(edits.iter().map(|it| &it.path))
+            .map_err(failed("flush", folder))?;
         Ok(backup)
     }
 
@@ -103,12 +104,14 @@ impl Writer<'_> {
     }
 
     /// Copies the files that are about to be replaced, unless the current commit has them.
-    fn back_up(&mut self, edits: &[Edit]) -> io::Result<Option<TreePath>> {
+    /// Returns the directory of the copies, if there are any, and their paths.
+    fn back_up(&mut self, edits: &[Edit]) -> io::Result<(Option<TreePath>, Vec<TreePath>)> {
         let repository = Repository::of(&self.local.folder);
         let committed = repository.map(|it| it.blobs("HEAD")).unwrap_or_default();
         let name = format!("{REPLACED}/{}", self.now_ns / 1_000_000);
         let inside = |path: &[u8]| TreePath::from_bytes(path).map_err(io::Error::other);
         let mut directory = None;
+        let mut copies = Vec::new();
         for edit in edits {
             let Some(old) = edit.old.as_ref().map(|it| &it.version) else { continue };
             if committed.get(&edit.path).is_some_and(|(_, id)| *id == old.git_id) {
@@ -119,12 +122,13 @@ impl Writer<'_> {
             if self.stage.try_aside(&copy, staged)?.is_some() {
                 return Err(io::ErrorKind::AlreadyExists.into());
             }
+            copies.push(copy);
             directory = Some(inside(name.as_bytes())?);
         }
         if let Some(own) = directory.as_ref().and_then(|it| ancestors(it).last()) {
             self.stage.hide(&own)?;
         }
-        Ok(directory)
+        Ok((directory, copies))
     }
 
     /// Replaces or deletes the expected version of a path. Returns the new entry.

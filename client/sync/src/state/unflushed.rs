@@ -9,6 +9,8 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 
+use towline_system::files::flush_drive;
+
 use super::{State, Store, apply, changes, first_record, record};
 
 impl Store {
@@ -20,7 +22,7 @@ impl Store {
         let mut file = options.open(self.unflushed_file())?;
         file.write_all(blake3::hash(&saved).as_bytes())?;
         file.write_all(&record(&changes(state)))?;
-        file.sync_data()
+        flush_drive(&file)
     }
 
     /// Applies the kept changes, once, to the state that was decoded from the bytes `saved`.

@@ -8,6 +8,7 @@ use std::os::unix::ffi::OsStrExt as _;
 
 use rustix::fs::{self as sys, AtFlags, FileType, Mode, OFlags, Stat};
 use tar::{Builder, EntryType, Header};
+use towline_system::files::permissions;
 
 use super::resolve::Source;
 use super::{CopyError, ENTRIES_MAX, Totals, at, restricted, rules_at};
@@ -156,7 +157,7 @@ impl<W: Write> Packer<'_, W> {
 fn header(kind: EntryType, stat: &Stat) -> Header {
     let mut header = Header::new_gnu();
     header.set_entry_type(kind);
-    header.set_mode(stat.st_mode & 0o777);
+    header.set_mode(permissions(stat));
     header.set_mtime(u64::try_from(stat.st_mtime).unwrap_or(0));
     header.set_uid(0);
     header.set_gid(0);

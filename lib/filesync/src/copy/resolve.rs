@@ -3,7 +3,9 @@
 use std::io;
 use std::os::fd::OwnedFd;
 
-use rustix::fs::{self as sys, AtFlags, FileType, Mode, OFlags, ResolveFlags};
+#[cfg(target_os = "linux")]
+use rustix::fs::ResolveFlags;
+use rustix::fs::{self as sys, AtFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
 
 use crate::tree::Root;
@@ -14,6 +16,7 @@ pub struct Base {
     /// The directory that relative paths start from.
     pub directory: OwnedFd,
     /// The `openat2` restrictions on resolution.
+    #[cfg(target_os = "linux")]
     pub resolve: ResolveFlags,
 }
 
@@ -57,9 +60,22 @@ fn split(path: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 impl Base {
+    /// Returns a base whose paths may lead anywhere.
+    pub fn unrestricted(directory: OwnedFd) -> Self {
+        Self {
+            directory,
+            #[cfg(target_os = "linux")]
+            resolve: ResolveFlags::empty(),
+        }
+    }
+
     fn open(&self, path: &[u8]) -> io::Result<OwnedFd> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        Ok(sys::openat2(&self.directory, path, flags, Mode::empty(), self.resolve)?)
+        #[cfg(target_os = "linux")]
+        if !self.resolve.is_empty() {
+            return Ok(sys::openat2(&self.directory, path, flags, Mode::empty(), self.resolve)?);
+        }
+        Ok(sys::openat(&self.directory, path, flags, Mode::empty())?)
     }
 
     /// Opens a source. A final symlink is copied as a symlink, unless the path ends in a slash.

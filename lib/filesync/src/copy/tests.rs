@@ -2,14 +2,14 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 use std::path::Path;
 
-use rustix::fs::{Mode, OFlags, ResolveFlags};
+use rustix::fs::{Mode, OFlags};
 
 use super::*;
 
 fn base(path: &Path) -> Base {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY;
     let directory = rustix::fs::open(path, flags, Mode::empty()).unwrap();
-    Base { directory, resolve: ResolveFlags::empty() }
+    Base::unrestricted(directory)
 }
 
 /// Copies between two directories as `tow cp` does.
@@ -116,9 +116,7 @@ fn modes_times_links_and_long_names_are_kept() {
 #[test]
 fn special_files_are_left_out_and_counted() {
     let (from, to) = source_and_destination();
-    let pipe = from.path().join("d/pipe");
-    let kind = rustix::fs::FileType::Fifo;
-    rustix::fs::mknodat(rustix::fs::CWD, &pipe, kind, Mode::from_raw_mode(0o644), 0).unwrap();
+    std::os::unix::net::UnixListener::bind(from.path().join("d/socket")).unwrap();
     let source = base(from.path()).source(b"d").unwrap();
     assert_eq!(pack(&source, io::sink()).unwrap().skipped, 1);
     drop(to);

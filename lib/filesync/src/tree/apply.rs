@@ -4,18 +4,20 @@
 //! New files are created in a staging directory on the same file system and renamed into place, so
 //! no partial file is visible and no concurrent edit is lost.
 
-use std::ffi::CStr;
 use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 
 use rustix::fs::{self as sys, AtFlags, Gid, Mode, OFlags, RenameFlags, Timespec, Timestamps, Uid};
 use rustix::io::Errno;
+use towline_system::files::{Purpose, copy_attributes, flush_drive, is_unsupported, to_mode};
+use towline_system::{Calls, random};
 
 use super::directories::{empty, hide, open_own_directory, remove_tree};
+use super::displaced::Displaced;
 use super::finder_files::remove_directory;
 use super::git_lock::GitLock;
-use super::writers::{is_open_for_writing, take_read_lease};
-use super::{Root, is_absence, stat_at};
+use super::read::open_file;
+use super::{Root, content_of, is_absence, stat_at};
 use crate::content::BLOCK;
 use crate::entry::{Entry, Kind};
 use crate::path::TreePath;
@@ -46,10 +48,11 @@ pub struct Stage {
     /// The directory that contains [`STAGE`]: the folder or its parent.
     home: OwnedFd,
     pub(super) fd: OwnedFd,
-    name: Vec<u8>,
+    pub(super) name: Vec<u8>,
     owner: Owner,
     durable: bool,
     made: u64,
+    pub(super) displaced: Displaced,
     /// The stage holds a user's file that could not be restored.
     pub(super) stray: bool,
 }
@@ -71,29 +74,30 @@ impl Stage {
     /// Creates a staging directory for this session. With `durable`, each file is flushed before it
     /// is renamed into place.
     pub fn open(root: &Root, owner: Owner, durable: bool) -> io::Result<Self> {
-        Self::open_in(c".", root, owner, durable)
+        Self::open_in(b".", root, owner, durable)
     }
 
     /// Creates the staging directory next to the folder, where programs in the folder do not see
     /// it. The folder must not be a mount point.
     pub fn open_beside(root: &Root, owner: Owner, durable: bool) -> io::Result<Self> {
-        Self::open_in(c"..", root, owner, durable)
+        Self::open_in(b"..", root, owner, durable)
     }
 
-    fn open_in(home: &CStr, root: &Root, owner: Owner, durable: bool) -> io::Result<Self> {
+    fn open_in(home: &[u8], root: &Root, owner: Owner, durable: bool) -> io::Result<Self> {
         let root = root.try_clone()?;
-        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let home = sys::openat(&root.fd, home, flags, Mode::empty())?;
+        let home = root.calls.open_directory(&root.fd, home, Purpose::Search)?;
         let all = open_own_directory(home.as_fd(), STAGE)?;
-        let mut random = [0u8; 8];
-        rustix::rand::getrandom(&mut random[..], rustix::rand::GetRandomFlags::empty())?;
-        let name: Vec<u8> =
-            random.iter().flat_map(|byte| format!("{byte:02x}").into_bytes()).collect();
+        let name = hex::encode(random::<8>()?).into_bytes();
         let fd = open_own_directory(all.as_fd(), &name)?;
-        sys::flock(&fd, sys::FlockOperation::NonBlockingLockExclusive)?;
+        match sys::flock(&fd, sys::FlockOperation::NonBlockingLockExclusive) {
+            // Then no other session can lock the stage and take it for stale.
+            Err(error) if is_unsupported(error) => {}
+            other => other?,
+        }
         // Deletions must still work on a full disk.
         hide(&fd).ok();
-        let stage = Self { root, home, fd, name, owner, durable, made: 0, stray: false };
+        let displaced = Displaced::default();
+        let stage = Self { root, home, fd, name, owner, durable, made: 0, displaced, stray: false };
         stage.remove_stale_stages(&all);
         Ok(stage)
     }
@@ -117,7 +121,7 @@ impl Stage {
         self.set_mode(&file.fd, mode)?;
         sys::futimens(&file.fd, &times(mtime_ns))?;
         if self.durable {
-            sys::fdatasync(&file.fd)?;
+            flush_drive(&file.fd)?;
         }
         Ok(Staged(file.name))
     }
@@ -136,9 +140,14 @@ impl Stage {
     pub fn symlink(&mut self, target: &[u8]) -> io::Result<Staged> {
         let name = self.fresh_name();
         match sys::symlinkat(target, &self.fd, &name) {
-            Err(Errno::PERM | Errno::NOSYS | Errno::OPNOTSUPP) => {
+            Err(error) if is_refused(error) => {
                 let why = "this folder's file system has no symbolic links; use a copy instead";
                 return Err(io::Error::new(io::ErrorKind::Unsupported, why));
+            }
+            // macOS stores at most 1,023 bytes.
+            Err(Errno::NAMETOOLONG) => {
+                let why = "the symbolic link's target is too long for this machine; shorten it";
+                return Err(io::Error::new(io::ErrorKind::InvalidFilename, why));
             }
             other => other?,
         }
@@ -204,7 +213,7 @@ impl Stage {
     /// Removes a directory recursively, without crossing mount points.
     pub fn remove_all(&mut self, path: &TreePath) -> io::Result<()> {
         let parent = self.root.parent(path)?;
-        remove_tree(&parent, path.name(), 0)?;
+        remove_tree(self.root.calls, &parent, path.name(), 0)?;
         self.root.forget_directories();
         Ok(())
     }
@@ -233,21 +242,21 @@ impl Stage {
 
     /// Adds a `.gitignore` that hides one of Towline's directories from git.
     pub fn hide(&self, directory: &TreePath) -> io::Result<()> {
-        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let path = directory.as_bytes();
-        hide(&sys::openat2(&self.root.fd, path, flags, Mode::empty(), super::RESOLVE)?)
+        hide(&self.root.directory(Some(directory), Purpose::Read)?)
     }
 
     /// Removes the staging directory. If it holds a file that could not be restored, it stays and
-    /// the error names it.
-    pub fn close(self) -> io::Result<()> {
+    /// the error names it. The error also names a file that had to be [rescued](Self::rescue).
+    pub fn close(mut self) -> io::Result<()> {
+        let rescued = self.rescue();
         if self.stray {
             let place = format!(".tow-stage/{}", String::from_utf8_lossy(&self.preserved_name()));
             return Err(io::Error::other(format!(
                 "a file that changed while it was replaced could not be restored; it is in `{place}`"
             )));
         }
-        self.clear()
+        self.clear()?;
+        rescued.first().map_or(Ok(()), |it| Err(io::Error::other(format!("`{}`: {it}", it.path))))
     }
 
     /// Returns the name for a stage that holds a user's file, which other sessions do not clean up.
@@ -256,12 +265,7 @@ impl Stage {
     }
 
     fn clear(&self) -> io::Result<()> {
-        let stage = sys::openat(
-            &self.home,
-            STAGE,
-            OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC,
-            Mode::empty(),
-        )?;
+        let stage = self.root.calls.open_directory(&self.home, STAGE, Purpose::Search)?;
         empty(&self.fd);
         let _ = sys::unlinkat(&stage, &self.name, AtFlags::REMOVEDIR);
         let _ = sys::unlinkat(&self.home, STAGE, AtFlags::REMOVEDIR);
@@ -320,15 +324,13 @@ impl Stage {
     /// Renames without replacing, by the best means that the file system has.
     fn rename_new(&self, staged: &[u8], parent: &OwnedFd, name: &[u8]) -> Result<(), Errno> {
         match sys::renameat_with(&self.fd, staged, parent, name, RenameFlags::NOREPLACE) {
-            Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {}
+            Err(error) if lacks_flag(error) => {}
             other => return other,
         }
         // A hard link also refuses to overwrite.
         match sys::linkat(&self.fd, staged, parent, name, AtFlags::empty()) {
             // The kernel has found the name free before it refuses the link, so a short race remains.
-            Err(Errno::PERM | Errno::NOSYS | Errno::OPNOTSUPP) => {
-                sys::renameat(&self.fd, staged, parent, name)
-            }
+            Err(error) if is_refused(error) => sys::renameat(&self.fd, staged, parent, name),
             linked => linked.and_then(|()| sys::unlinkat(&self.fd, staged, AtFlags::empty())),
         }
     }
@@ -349,7 +351,7 @@ impl Stage {
         path: &TreePath,
         created: Result<(), Errno>,
     ) -> io::Result<()> {
-        let is_refused = || {
+        let is_invalid = || {
             let has_parent = path.parent().map_or(Ok(true), |parent| self.root.exists(&parent));
             self.root.may_fold()
                 && matches!((has_parent, self.root.exists(path)), (Ok(true), Ok(false)))
@@ -359,7 +361,7 @@ impl Stage {
                 self.root.note_change(parent, path, true);
                 Ok(())
             }
-            Err(Errno::NOENT | Errno::EXIST | Errno::INVAL | Errno::ILSEQ) if is_refused() => {
+            Err(Errno::NOENT | Errno::EXIST | Errno::INVAL | Errno::ILSEQ) if is_invalid() => {
                 let why = "this folder's file system does not accept the name; rename it";
                 Err(io::Error::new(io::ErrorKind::InvalidFilename, why))
             }
@@ -377,27 +379,42 @@ impl Stage {
         expected: &Entry,
     ) -> io::Result<bool> {
         let name = path.name();
-        if !is_replaceable(parent.as_fd(), name, expected)? {
+        if !self.is_replaceable(parent.as_fd(), name, expected)? {
             return Ok(false);
+        }
+        let is_portable = self.root.calls == Calls::Portable;
+        if is_portable {
+            let _ = self.inherit_attributes(path, staged);
         }
         let new = stat_at(self.fd.as_fd(), &staged.0)?.entry;
         match self.swap(parent, name, staged) {
-            Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
-                return self.replace_without_exchange(parent, name, staged, expected);
+            Err(error) if lacks_flag(error) => {
+                return self.replace_without_exchange(parent, path, staged, expected);
             }
             other => other?,
         }
-        if self.is_unchanged(&staged.0, expected)? {
-            sys::unlinkat(&self.fd, &staged.0, AtFlags::empty())?;
+        if self.delete_if_unchanged(&staged.0, path, expected)? {
             return Ok(true);
         }
         if self.swap(parent, name, staged).is_err() {
             self.put_back(parent, name, &staged.0)?;
+        } else if is_portable && let Some(new) = &new {
+            let moved = self.fresh_name();
+            sys::renameat(&self.fd, &staged.0, &self.fd, &moved)?;
+            self.delete_later(moved, path, new);
         } else if !new.is_some_and(|new| self.is_unchanged(&staged.0, &new).unwrap_or(false)) {
             // The new version was edited while it was briefly in place.
             self.stray = true;
         }
         Ok(false)
+    }
+
+    /// Gives a staged file the extended attributes of the file that it replaces.
+    fn inherit_attributes(&self, path: &TreePath, staged: &Staged) -> io::Result<()> {
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let new = sys::openat(&self.fd, &staged.0, flags, Mode::empty())?;
+        copy_attributes(open_file(&self.root, path)?.0, new);
+        Ok(())
     }
 
     /// Returns the order of the arguments matters: inotify reports the move of the first name
@@ -408,24 +425,50 @@ impl Stage {
     }
 
     /// Returns whether a file moved into the stage is the expected version and has no writer.
-    fn is_unchanged(&self, name: &[u8], expected: &Entry) -> io::Result<bool> {
-        is_replaceable(self.fd.as_fd(), name, expected)
+    pub(super) fn is_unchanged(&self, name: &[u8], expected: &Entry) -> io::Result<bool> {
+        self.is_replaceable(self.fd.as_fd(), name, expected)
+    }
+
+    /// Returns whether a name has the expected version and no writer. Checked before it is moved,
+    /// so that watchers and writers see no change that is then undone, and afterwards, when no new
+    /// writer can open it.
+    fn is_replaceable(
+        &self,
+        directory: BorrowedFd<'_>,
+        name: &[u8],
+        expected: &Entry,
+    ) -> io::Result<bool> {
+        // In this order: a writer that closed it before the first check has written before the second.
+        let open = expected.kind == Kind::File && self.root.has_writer(directory, name);
+        let now = stat_at(directory, name)?.entry;
+        Ok(!open && now.is_some_and(|now| now.survived_as(expected)))
     }
 
     /// Replaces a file on file systems without `RENAME_EXCHANGE`, where a short race remains.
     fn replace_without_exchange(
-        &self,
+        &mut self,
         parent: &OwnedFd,
-        name: &[u8],
+        path: &TreePath,
         staged: &Staged,
         expected: &Entry,
     ) -> io::Result<bool> {
+        let name = path.name();
         let now = stat_at(parent.as_fd(), name)?.entry;
         if !now.is_some_and(|now| now.survived_as(expected)) {
             return Ok(false);
         }
-        sys::renameat(&self.fd, &staged.0, parent, name)?;
-        Ok(true)
+        if self.root.calls != Calls::Portable {
+            sys::renameat(&self.fd, &staged.0, parent, name)?;
+            return Ok(true);
+        }
+        // The listing of writers is not current, so the old file must survive until the next one.
+        let old = self.fresh_name();
+        sys::renameat(parent, name, &self.fd, &old)?;
+        let placed = self.rename_new(&staged.0, parent, name);
+        if placed.is_ok() || self.rename_new(&old, parent, name).is_err() {
+            self.delete_later(old, path, expected);
+        }
+        Ok(placed.map(|()| true)?)
     }
 
     fn put_back(&mut self, parent: &OwnedFd, name: &[u8], staged: &[u8]) -> io::Result<()> {
@@ -458,37 +501,36 @@ impl Stage {
         expected: &Entry,
     ) -> io::Result<Outcome> {
         let parent = self.root.parent(path)?;
-        // An `O_PATH` descriptor pins the checked inode regardless of its permissions.
-        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let fd = sys::openat(&parent, path.name(), flags, Mode::empty())?;
+        let pinned = self.root.calls.pin(parent.as_fd(), path.name())?;
         let is_expected = || -> io::Result<bool> {
-            Ok(super::entry_of(&sys::fstat(&fd)?).is_some_and(|now| {
+            Ok(super::entry_of(&pinned.stat()?).is_some_and(|now| {
                 now.kind == expected.kind && (now.kind != Kind::File || now.survived_as(expected))
             }))
         };
         if expected.kind == Kind::Symlink || !is_expected()? {
             return Ok(Outcome::Changed(self.root.stat(path)?));
         }
-        let pinned = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&fd));
-        // Setting the time would hide a concurrent edit.
+        // Setting the time would hide a concurrent edit. Without a lease, only the content shows it.
         let sets_time = expected.kind == Kind::File && mtime_ns != expected.stamp.mtime_ns;
-        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let alone = sets_time.then(|| sys::open(&pinned, flags, Mode::empty()).ok()).flatten();
+        let alone = sets_time.then(|| pinned.open()).flatten();
+        let content = || content_of(&self.root, path).ok().flatten();
+        let before = (alone.is_some() && self.root.calls == Calls::Portable).then(content);
         if let Some(file) = &alone
-            && !(take_read_lease(file) && is_expected()?)
+            && !(self.root.exclude_writers(file) && is_expected()?)
         {
             return Ok(Outcome::Changed(self.root.stat(path)?));
         }
         if self.root.features().has_modes {
-            sys::chmod(&pinned, Mode::from_raw_mode(mode & 0o777))?;
+            pinned.set_permissions(mode)?;
         }
         if sets_time {
-            sys::utimensat(sys::CWD, &pinned, &times(mtime_ns), AtFlags::empty())?;
+            pinned.set_times(&times(mtime_ns))?;
         }
         // The caller treats `Done` as proof that the content is the expected one.
         let is_untouched = |now: &Entry| {
             (now.stamp.inode, now.stamp.size) == (expected.stamp.inode, expected.stamp.size)
                 && (sets_time || now.stamp.mtime_ns == expected.stamp.mtime_ns)
+                && before.is_none_or(|before| before.is_some() && before == content())
         };
         Ok(match stat_at(parent.as_fd(), path.name())?.entry {
             Some(now) if expected.kind != Kind::File || is_untouched(&now) => {
@@ -508,13 +550,12 @@ impl Stage {
             return Ok(Outcome::Done(None));
         }
         let _lock = GitLock::take(&parent, path)?;
-        if !is_replaceable(parent.as_fd(), path.name(), expected)? {
+        if !self.is_replaceable(parent.as_fd(), path.name(), expected)? {
             return Ok(Outcome::Changed(self.root.stat(path)?));
         }
         let name = self.fresh_name();
         sys::renameat(&parent, path.name(), &self.fd, &name)?;
-        if self.is_unchanged(&name, expected)? {
-            sys::unlinkat(&self.fd, &name, AtFlags::empty())?;
+        if self.delete_if_unchanged(&name, path, expected)? {
             self.root.note_change(&parent, path, false);
             return Ok(Outcome::Done(None));
         }
@@ -550,8 +591,8 @@ impl Stage {
 
     /// Sets the mode of a file. FAT refuses that even to its owner.
     pub(super) fn set_mode(&self, fd: &OwnedFd, mode: u32) -> io::Result<()> {
-        match sys::fchmod(fd, Mode::from_raw_mode(mode & 0o777)) {
-            Err(Errno::PERM | Errno::NOSYS | Errno::OPNOTSUPP) if self.root.may_fold() => Ok(()),
+        match sys::fchmod(fd, to_mode(mode)) {
+            Err(error) if is_refused(error) && self.root.may_fold() => Ok(()),
             other => Ok(other?),
         }
     }
@@ -586,6 +627,7 @@ impl Stage {
 impl Drop for Stage {
     /// Cleans up after an interrupted session too, except for files that could not be restored.
     fn drop(&mut self) {
+        self.rescue();
         let _ = if self.stray { self.leave_stray() } else { self.clear() };
     }
 }
@@ -622,14 +664,14 @@ impl StagedFile {
     }
 }
 
-/// Returns whether a name has the expected version and no writer. Checked before it is moved, so
-/// that watchers and writers see no change that is then undone, and afterwards, when no new writer
-/// can open it.
-fn is_replaceable(directory: BorrowedFd<'_>, name: &[u8], expected: &Entry) -> io::Result<bool> {
-    // In this order: a writer that closed it before the first check has written before the second.
-    let open = expected.kind == Kind::File && is_open_for_writing(directory, name);
-    let now = stat_at(directory, name)?.entry;
-    Ok(!open && now.is_some_and(|now| now.survived_as(expected)))
+/// Returns whether a file system has no symlinks, hard links or modes.
+fn is_refused(error: Errno) -> bool {
+    error == Errno::PERM || is_unsupported(error)
+}
+
+/// Returns whether a file system lacks a flag of `rename`.
+fn lacks_flag(error: Errno) -> bool {
+    error == Errno::INVAL || is_unsupported(error)
 }
 
 pub(super) fn times(mtime_ns: i64) -> Timestamps {

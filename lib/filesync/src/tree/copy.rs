@@ -6,6 +6,7 @@ use std::os::fd::AsFd as _;
 
 use rustix::fs::{self as sys, Mode, OFlags};
 use rustix::io::Errno;
+use towline_system::files::Purpose;
 
 use super::apply::times;
 use super::{Root, Stage, Staged, stat_at};
@@ -18,13 +19,7 @@ const NAMES_MAX: usize = 1_000_000;
 impl Root {
     /// Returns the names in a directory; `None` is the root.
     pub fn names(&self, directory: Option<&TreePath>) -> io::Result<Vec<Vec<u8>>> {
-        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let fd = match directory {
-            Some(path) => {
-                sys::openat2(&self.fd, path.as_bytes(), flags, Mode::empty(), super::RESOLVE)?
-            }
-            None => sys::openat(&self.fd, c".", flags, Mode::empty())?,
-        };
+        let fd = self.directory(directory, Purpose::Read)?;
         let mut names = Vec::new();
         for item in sys::Dir::read_from(&fd)? {
             let item = item?;

@@ -49,6 +49,7 @@ impl Root {
         database: &TreePath,
         expected: &[(&TreePath, Option<&Entry>)],
     ) -> io::Result<bool> {
+        self.forget_writers();
         if self.is_group_open(database) {
             return Ok(false);
         }

@@ -3,8 +3,9 @@
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 
-use rustix::fs::{self as sys, AtFlags, Mode, OFlags, ResolveFlags};
+use rustix::fs::{self as sys, AtFlags, Mode, OFlags};
 use rustix::io::Errno;
+use towline_system::Calls;
 
 /// Maximum depth of a recursive removal; each level holds a descriptor.
 const DEPTH_MAX: usize = 512;
@@ -27,26 +28,29 @@ pub(super) fn open_own_directory(parent: BorrowedFd<'_>, name: &[u8]) -> io::Res
 }
 
 /// Removes a tree recursively without following symlinks.
-pub(super) fn remove_tree(parent: &OwnedFd, name: &[u8], depth: usize) -> io::Result<()> {
+pub(super) fn remove_tree(
+    calls: Calls,
+    parent: &OwnedFd,
+    name: &[u8],
+    depth: usize,
+) -> io::Result<()> {
     match sys::unlinkat(parent, name, AtFlags::empty()) {
+        // macOS refuses a directory with `EPERM`.
         Err(Errno::ISDIR | Errno::PERM) => {}
         other => return Ok(other?),
     }
     if depth > DEPTH_MAX {
         return Err(io::Error::other("a directory is nested too deeply to be removed"));
     }
-    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let beneath = ResolveFlags::BENEATH | ResolveFlags::NO_XDEV;
-    let fd =
-        sys::openat2(parent, name, flags, Mode::empty(), beneath).map_err(|error| match error {
-            Errno::XDEV => io::Error::other("it contains a mount point"),
-            error => error.into(),
-        })?;
+    let fd = calls.open_on_same_mount(parent, name).map_err(|error| match error {
+        Errno::XDEV => io::Error::other("it contains a mount point"),
+        error => error.into(),
+    })?;
     for item in sys::Dir::read_from(&fd)? {
         let item = item?;
         let inner = item.file_name().to_bytes();
         if inner != b"." && inner != b".." {
-            remove_tree(&fd, inner, depth + 1)?;
+            remove_tree(calls, &fd, inner, depth + 1)?;
         }
     }
     Ok(sys::unlinkat(parent, name, AtFlags::REMOVEDIR)?)

@@ -3,10 +3,11 @@
 use std::io;
 
 use rustix::fs::{self as sys, Mode, OFlags};
+use towline_system::files::{modified_ns, permissions};
 
 use super::apply::times;
 use super::scan::names;
-use super::{Root, Stage, nanoseconds};
+use super::{Root, Stage};
 
 /// The name of the probe's file, in both cases.
 const NAME: &[u8] = b"Probe";
@@ -51,9 +52,9 @@ impl Features {
         stage.set_mode(&file, MODE)?;
         sys::futimens(&file, &times(TIME_NS))?;
         let stat = sys::fstat(&file)?;
-        let stored_ns = nanoseconds(stat.st_mtime, stat.st_mtime_nsec);
+        let stored_ns = modified_ns(&stat);
         Ok(Self {
-            has_modes: stat.st_mode & 0o777 == MODE,
+            has_modes: permissions(&stat) == MODE,
             time_step_ns: (TIME_NS - stored_ns).max(0) + 1,
             keeps_spelling: names(&stage.fd)?.iter().any(|name| name == NAME),
         })

@@ -8,7 +8,8 @@ use std::ops::Range;
 use std::os::fd::AsFd as _;
 use std::os::fd::OwnedFd;
 
-use rustix::fs::{self as sys, Mode, OFlags, SeekFrom};
+use rustix::fs::{self as sys, Mode, OFlags};
+use towline_system::Calls;
 
 use super::{Root, entry_of};
 use crate::content::{BLOCK, ContentHasher, ContentId, is_zero};
@@ -28,6 +29,7 @@ pub struct Read {
 /// An open file that has not been read yet.
 #[derive(Debug)]
 pub struct FileReader {
+    calls: Calls,
     fd: OwnedFd,
     entry: Entry,
     /// The offset at which to start emitting blocks.
@@ -39,7 +41,7 @@ impl FileReader {
     /// Opens a file.
     pub fn open(root: &Root, path: &TreePath) -> io::Result<Self> {
         let (fd, entry) = open_file(root, path)?;
-        Ok(Self { fd, entry, from: 0, hasher: ContentHasher::default() })
+        Ok(Self { calls: root.calls, fd, entry, from: 0, hasher: ContentHasher::default() })
     }
 
     /// Skips the prefix that the peer has, if it matches this file. `passing` receives the offset
@@ -57,7 +59,7 @@ impl FileReader {
             return Ok(());
         }
         let mut hasher = ContentHasher::default();
-        each_block(&self.fd, size, 0..has.bytes, |start, block| {
+        each_block(self.calls, &self.fd, size, 0..has.bytes, |start, block| {
             hasher.block(start, block);
             passing(start);
             Ok(())
@@ -75,12 +77,12 @@ impl FileReader {
         self,
         mut sink: impl FnMut(&Entry, u64, &[u8]) -> io::Result<()>,
     ) -> io::Result<Read> {
-        let Self { fd, mut entry, from, mut hasher } = self;
+        let Self { calls, fd, mut entry, from, mut hasher } = self;
         let size = entry.stamp.size;
         if from > 0 {
             sink(&entry, from, &[])?;
         }
-        each_block(&fd, size, from..size, |start, block| {
+        each_block(calls, &fd, size, from..size, |start, block| {
             if is_zero(block) {
                 return Ok(());
             }
@@ -145,6 +147,7 @@ pub(super) fn open_file(root: &Root, path: &TreePath) -> io::Result<(OwnedFd, En
 
 /// Reads the blocks of a range, without holes, until the file ends.
 fn each_block(
+    calls: Calls,
     fd: &OwnedFd,
     size: u64,
     range: Range<u64>,
@@ -152,7 +155,7 @@ fn each_block(
 ) -> io::Result<()> {
     let mut buffer = vec![0; BLOCK.min(usize::try_from(size).unwrap_or(BLOCK))];
     let mut offset = range.start;
-    while let Some(start) = next_data(fd, offset, range.end)? {
+    while let Some(start) = next_data(calls, fd, offset, range.end) {
         let length = usize::try_from((size - start).min(BLOCK as u64)).unwrap_or(BLOCK);
         let block = &mut buffer[..length];
         if !fill(fd, start, block)? {
@@ -165,22 +168,16 @@ fn each_block(
 }
 
 /// Returns the offset of the next block with data, skipping holes.
-fn next_data(fd: &OwnedFd, offset: u64, size: u64) -> io::Result<Option<u64>> {
+fn next_data(calls: Calls, fd: &OwnedFd, offset: u64, size: u64) -> Option<u64> {
     if offset >= size {
-        return Ok(None);
+        return None;
     }
     // Most files have one block, and reading it costs no more than looking for a hole.
     if size <= BLOCK as u64 {
-        return Ok(Some(offset));
+        return Some(offset);
     }
-    match sys::seek(fd, SeekFrom::Data(offset)) {
-        Ok(data) => Ok(Some(data - data % BLOCK as u64)
-            .map(|start| start.max(offset))
-            .filter(|start| *start < size)),
-        Err(rustix::io::Errno::NXIO) => Ok(None),
-        // No holes on this file system.
-        Err(_) => Ok(Some(offset)),
-    }
+    let data = calls.next_data(fd, offset)?;
+    Some((data - data % BLOCK as u64).max(offset)).filter(|start| *start < size)
 }
 
 /// Reads a whole block. Returns false if the file ends early.

@@ -6,7 +6,8 @@
 use std::io;
 
 use super::read::{open_file, read_small};
-use super::{Root, ScanOptions, is_absence, read_after_save};
+use super::writers::read_after_save_with;
+use super::{Root, ScanOptions, is_absence};
 use crate::classes::{Rules, Worktree};
 use crate::entry::Kind;
 use crate::git_index::{INDEX_BYTES_MAX, Index, Tracked};
@@ -77,7 +78,9 @@ pub(super) fn read_ignore_file(root: &Root, path: &TreePath) -> Result<Vec<u8>, 
             return Err(Problem::TooLarge.in_file(path));
         }
         Ok(Some(_)) => open_file(root, path)
-            .and_then(|(file, _)| read_after_save(file.into(), RULES_BYTES_MAX + 1))
+            .and_then(|(file, _)| {
+                read_after_save_with(root.calls, file.into(), RULES_BYTES_MAX + 1)
+            })
             .map(Some),
         Err(error) => Err(error),
     };

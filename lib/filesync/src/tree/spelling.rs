@@ -10,22 +10,16 @@ use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
-use rustix::fs::{self as sys, AtFlags, FsWord, Mode, OFlags};
+use rustix::fs::{self as sys, AtFlags, Mode};
 use rustix::io::Errno;
+use towline_system::Calls;
+use towline_system::files::{Purpose, changed_ns, modified_ns};
 use unicode_normalization::{UnicodeNormalization as _, is_nfc};
 
 use super::scan::{DIRECTORY, child, names};
-use super::{Features, Root, nanoseconds};
+use super::{Features, Root};
 use crate::names::fold;
 use crate::path::TreePath;
-
-/// File systems that compare names byte by byte, unless a directory has [`CASEFOLD`]
-/// (`linux/magic.h`): Btrfs, ext4, F2FS, OverlayFS, tmpfs, XFS.
-const EXACT_FILE_SYSTEMS: [FsWord; 6] =
-    [0x9123_683e, 0xef53, 0xf2f5_2010, 0x794c_7630, 0x0102_1994, 0x5846_5342];
-
-/// `FS_CASEFOLD_FL` of `linux/fs.h`.
-const CASEFOLD: u32 = 0x4000_0000;
 
 /// The error for a new path whose name the file system takes for that of another file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -89,10 +83,9 @@ enum Resolved {
 
 impl Spelling {
     /// Creates the state for a root directory.
-    pub(super) fn of(root: &OwnedFd) -> Self {
-        let kind = sys::fstatfs(root).map(|found| found.f_type);
-        let is_exact = kind.is_ok_and(|kind| EXACT_FILE_SYSTEMS.contains(&kind));
-        Self { may_fold: AtomicBool::new(!is_exact || has_casefold(root)), ..Self::default() }
+    pub(super) fn of(root: &OwnedFd, calls: Calls) -> Self {
+        let may_fold = !calls.compares_bytes(root) || calls.has_casefold(root);
+        Self { may_fold: AtomicBool::new(may_fold), ..Self::default() }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -185,7 +178,7 @@ impl Root {
 
     /// Notices a directory that folds names although the root does not.
     pub(super) fn check_for_casefold(&self, directory: &OwnedFd) {
-        if !self.may_fold() && has_casefold(directory) {
+        if !self.may_fold() && self.calls.has_casefold(directory) {
             self.spelling.may_fold.store(true, Ordering::Relaxed);
         }
     }
@@ -253,12 +246,11 @@ impl Root {
     }
 
     fn resolve(&self, path: &TreePath) -> io::Result<Resolved> {
-        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let mut parent = sys::openat(&self.fd, c".", flags, Mode::empty())?;
+        let mut parent = self.directory(None, Purpose::Search)?;
         let mut directory: Option<TreePath> = None;
         for name in path.components() {
             if let Some(directory) = &directory {
-                parent = sys::openat(&parent, directory.name(), flags, Mode::empty())?;
+                parent = self.calls.open_directory(&parent, directory.name(), Purpose::Search)?;
             }
             let listed = self.listed_as(directory.as_ref(), &parent, name)?;
             match listed.and_then(|listed| child(directory.as_ref(), &listed)) {
@@ -315,10 +307,6 @@ fn loose(path: &TreePath) -> Option<TreePath> {
     child(path.parent().as_ref(), name.as_bytes())
 }
 
-fn has_casefold(directory: &OwnedFd) -> bool {
-    sys::ioctl_getflags(directory).is_ok_and(|flags| flags.bits() & CASEFOLD != 0)
-}
-
 fn open(parent: &OwnedFd, name: &[u8]) -> Result<OwnedFd, Errno> {
     sys::openat(parent, name, DIRECTORY, Mode::empty())
 }
@@ -329,6 +317,5 @@ fn inode(directory: &OwnedFd, name: &[u8]) -> Result<u64, Errno> {
 
 fn version(directory: &OwnedFd) -> io::Result<Version> {
     let stat = sys::fstat(directory)?;
-    let modified = nanoseconds(stat.st_mtime, stat.st_mtime_nsec);
-    Ok((stat.st_ino, modified, nanoseconds(stat.st_ctime, stat.st_ctime_nsec)))
+    Ok((stat.st_ino, modified_ns(&stat), changed_ns(&stat)))
 }

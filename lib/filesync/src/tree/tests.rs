@@ -1,5 +1,7 @@
 //! Attacks and races against changes to a real tree.
 
+mod portable;
+
 use std::fs;
 use std::io::Write as _;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -20,10 +22,13 @@ struct Scratch {
 
 impl Scratch {
     fn new() -> Self {
-        let dir = tempfile::tempdir().unwrap();
+        Self::with(Calls::selected(), tempfile::tempdir().unwrap())
+    }
+
+    fn with(calls: Calls, dir: tempfile::TempDir) -> Self {
         fs::create_dir(dir.path().join("root")).unwrap();
         fs::create_dir(dir.path().join("outside")).unwrap();
-        let root = Root::open(&dir.path().join("root")).unwrap();
+        let root = Root::open_with(&dir.path().join("root"), calls).unwrap();
         let stage = Stage::open(&root, None, false).unwrap();
         Self { dir, root, stage }
     }

@@ -6,7 +6,7 @@ use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::Path;
 
 use towline_filesync::initial;
-use towline_filesync::tree::{Listing, Root};
+use towline_filesync::tree::{Calls, Listing, Root};
 use towline_proto::v1::User;
 
 /// Makes the listing the folder's index, under the id that the client knows. Must be called before
@@ -26,7 +26,7 @@ pub(crate) fn adopt(folder: &Path, id: [u8; 16], owner: &User) -> io::Result<()>
         let (uid, gid) = (Some(owner.uid), Some(owner.gid));
         return entries.keys().try_for_each(|path| lchown(folder.join(path.as_path()), uid, gid));
     }
-    let listing = Listing::adopt(&Root::open(folder)?, entries)?;
+    let listing = Listing::adopt(&Root::open_with(folder, Calls::Linux)?, entries)?;
     super::index::of(folder).blocking_lock().adopt(id, listing);
     Ok(())
 }

@@ -14,7 +14,7 @@ use prost::Message as _;
 use towline_filesync::compression::WINDOW_LOG;
 use towline_filesync::layout::{self, GitLayout};
 use towline_filesync::tree::{
-    FileReader, LISTED_MAX, Part, Parts, Root, Scan, ScanOptions, Stage, content_of,
+    Calls, FileReader, LISTED_MAX, Part, Parts, Root, Scan, ScanOptions, Stage, content_of,
 };
 use towline_filesync::wire::{self, FilesKind, PAGE_BYTES, PAGE_ENTRIES_MAX, ReceivedPrefix};
 use towline_filesync::{BLOCK, Entry, Kind, Stamp, TreePath, entry, guard};
@@ -91,7 +91,7 @@ pub(super) struct Session {
 
 impl Session {
     pub(super) fn new(root: &Path, uid: u32, gid: u32, tree_lock: TreeLock) -> io::Result<Self> {
-        let root = Root::open(root)?;
+        let root = Root::open_with(root, Calls::Linux)?;
         let (git, excludes, live) = (false, Vec::new(), false);
         let (reported, hello_sequence, reported_locked, flushed) = (0, 0, false, false);
         Ok(Self {
