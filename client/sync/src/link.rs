@@ -381,7 +381,7 @@ impl Receiver {
         !self.notifications.is_empty()
     }
 
-    /// Subscribes to the inotify events of a freshly refreshed listing.
+    /// Subscribes to the watcher of a freshly refreshed listing.
     pub(super) fn watch(&mut self, local: &Listing) -> Result<(), SyncError> {
         if let Some(alarm) = &self.alarm {
             alarm.rearm(Duration::ZERO);

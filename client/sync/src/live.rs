@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use towline_filesync::TreePath;
 use towline_filesync::guard::Held;
-use towline_filesync::tree::{PARTIAL_FILE_TIMEOUT, Parts};
+use towline_filesync::tree::{HintSource, Listing, PARTIAL_FILE_TIMEOUT, Parts, Watching};
 use towline_proto::limits::{GUEST_PROTOCOL, VOLUME_PROTOCOL};
 use towline_proto::v1::{FilesOpen, Volume};
 use towline_sdk::human;
@@ -25,6 +25,7 @@ use towline_streams::{FrameReader, FrameWriter};
 
 use super::engine::{Direction, Engine, RoundMode};
 use super::link::{self, Next, Receiver, Sender, SyncError};
+use super::polling::Moment;
 use super::state::Store;
 use super::{Progress, Report, RestrictionSource, Target};
 use crate::memory;
@@ -55,7 +56,7 @@ const OUTAGE_REPORT_DELAY: Duration = Duration::from_secs(60);
 /// The folder counts as idle after this long without a change.
 const IDLE_DELAY: Duration = Duration::from_secs(1);
 
-/// Maximum pause between two scans during continuous changes: incremental scans, then full scans.
+/// Maximum pause between two scans during continuous changes: with an exact watcher, and without.
 const MAX_THROTTLE: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
 
 /// Both disks are flushed after this much idle time, and at the latest after [`MAX_FLUSH_DELAY`].
@@ -110,6 +111,12 @@ pub trait Opener: Send + Sync + 'static {
     /// Returns the volume to sync; `None` for the project folder.
     fn volume(&self) -> Option<&Volume> {
         None
+    }
+
+    /// Returns the watcher of the local folder; `None` for an exact one. Tests replace it.
+    #[doc(hidden)]
+    fn hints(&self) -> Option<HintSource> {
+        HintSource::selected()
     }
 }
 
@@ -231,6 +238,7 @@ async fn run_session(
     };
     engine.git.upload_only = opener.volume().is_some_and(|volume| volume.upload_only);
     engine.restriction_source = opener.restrictions();
+    engine.local = Listing::with_hints(opener.hints());
     let is_new = engine.state.head.incarnation.is_empty();
     let looking = prescan(engine, progress.clone());
     let (mut engine, mut opened) = tokio::join!(looking, open(&opener, false, is_new));
@@ -495,9 +503,10 @@ fn serve(
         } else if flushed_at.elapsed() > MAX_FLUSH_DELAY {
             engine.flush(out, incoming)?;
         }
+        let idle_delay = IDLE_DELAY.max(engine.polling.retry_interval(engine.local.watching()));
         let timeout =
-            if waits { Some(IDLE_DELAY) } else { engine.is_unsaved().then_some(FLUSH_DELAY) };
-        match incoming.wait(timeout)? {
+            if waits { Some(idle_delay) } else { engine.is_unsaved().then_some(FLUSH_DELAY) };
+        match wait(engine, incoming, timeout)? {
             Next::Request(request) => {
                 engine.progress = request.progress.clone();
                 let done = engine.handle_request(&request.options, out, incoming);
@@ -520,7 +529,7 @@ fn serve(
                 let began = Instant::now();
                 waits = engine.follow(RoundMode::Live, out, incoming)?;
                 // Limit a constantly changing sandbox to half of one local CPU.
-                let longest = MAX_THROTTLE[usize::from(engine.watcher_degraded())];
+                let longest = MAX_THROTTLE[usize::from(engine.local.watching() != Watching::Exact)];
                 incoming.pause(began.elapsed().min(longest))?;
             }
             Next::Idle if waits => waits = engine.follow(RoundMode::Idle, out, incoming)?,
@@ -530,11 +539,30 @@ fn serve(
     }
 }
 
+/// Waits for the next event, and polls the folder meanwhile. A poll that finds nothing is no event.
+fn wait(
+    engine: &mut Engine,
+    incoming: &mut Receiver,
+    timeout: Option<Duration>,
+) -> Result<Next, SyncError> {
+    let began = Instant::now();
+    loop {
+        let idle = timeout.map(|timeout| timeout.saturating_sub(began.elapsed()));
+        let poll = engine.polling.wait(engine.local.watching(), Moment::now());
+        let poll = poll.filter(|poll| idle.is_none_or(|idle| *poll < idle));
+        match incoming.wait(poll.or(idle))? {
+            Next::Idle if poll.is_some() => {
+                if engine.poll()? {
+                    return Ok(Next::Changed);
+                }
+            }
+            next => return Ok(next),
+        }
+    }
+}
+
 pub(super) fn session_id() -> anyhow::Result<Vec<u8>> {
-    let mut id = vec![0; 16];
-    rustix::rand::getrandom(&mut id[..], rustix::rand::GetRandomFlags::empty())
-        .context("could not generate a session id")?;
-    Ok(id)
+    Ok(towline_system::random::<16>().context("could not generate a session id")?.to_vec())
 }
 
 #[cfg(test)]

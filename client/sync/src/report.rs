@@ -15,6 +15,14 @@ const NAMED_PATHS_MAX: usize = 3;
 /// Maximum number of reasons shown under one label.
 const REASONS_MAX: usize = 20;
 
+/// The reasons for which a folder has no watcher on this system.
+const UNWATCHED_CAUSES: &str = if cfg!(target_os = "linux") {
+    "it is on a network, FUSE or Windows file system, or a limit of `sysctl fs.inotify` is reached \
+     (raise `max_user_watches` or `max_user_instances`)"
+} else {
+    "it is not on a local volume, or FSEvents is unavailable"
+};
+
 /// The result of a barrier.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct Report {
@@ -61,9 +69,9 @@ pub struct Report {
     pub orphans: Vec<TreePath>,
     /// Hard-linked files that were replaced, and on which side.
     pub unlinked: Vec<(TreePath, Side)>,
-    /// Local edits sync only at barriers, because some or all directories are unwatched.
+    /// Local edits are found by polling, because some or all directories are unwatched.
     pub unwatched: bool,
-    /// Edits in the sandbox sync only at barriers, for the same reason.
+    /// Edits in the sandbox may sync only at barriers, because directories are unwatched there.
     pub unwatched_there: bool,
     /// Data that should have been downloaded exists only in the sandbox.
     pub only_there: bool,
@@ -142,12 +150,10 @@ impl Report {
             }
         }
         if self.unwatched {
-            lines.push(
-                "edits here reach the sandbox with the next command only: the folder is on a \
-                 network or FUSE file system, or a limit of `sysctl fs.inotify` is reached (raise \
-                 `max_user_watches` or `max_user_instances`)"
-                    .to_owned(),
-            );
+            lines.push(format!(
+                "edits here reach a running command with a delay, because the folder is polled: \
+                 {UNWATCHED_CAUSES}"
+            ));
         }
         if self.unwatched_there {
             lines.push(

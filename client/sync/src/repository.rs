@@ -70,6 +70,11 @@ impl Repositories {
         }
     }
 
+    /// Returns whether a round syncs no repository unless one of its files changes.
+    pub(crate) fn are_synced(&self) -> bool {
+        self.pending.as_ref().is_some_and(BTreeSet::is_empty) && self.pruned.is_empty()
+    }
+
     pub(crate) fn begin_stream(&mut self, owner: Option<v1::FilesOwner>) {
         self.owner = owner;
         self.pending = None;

@@ -2,6 +2,7 @@
 
 mod chunks;
 mod churn;
+mod conditions;
 mod databases;
 mod dependencies;
 mod disks;
@@ -9,6 +10,7 @@ mod edge_cases;
 mod faults;
 mod git;
 mod hard_links;
+mod hints;
 mod hostile;
 mod ignored;
 mod live;

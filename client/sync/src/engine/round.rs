@@ -11,7 +11,7 @@ use towline_filesync::reconcile::{PlanContext, Step, reconcile};
 use towline_filesync::tree::{Listing, Parts, Scan, content_of};
 use towline_filesync::{Entry, Kind, TreePath};
 
-use super::{Direction, Engine, RoundMode, content_id, open, paths_of};
+use super::{Direction, Engine, RoundMode, content_id, paths_of};
 use crate::link::{Receiver, Sender, SyncError};
 use crate::lookup::lookup;
 use crate::state::{Base, State};
@@ -33,7 +33,7 @@ impl Engine {
         self.own_modes.clear();
         let mut local = std::mem::take(&mut self.local);
         let done = self
-            .scan_local(&mut local)
+            .scan_for_round(&mut local, round_mode == RoundMode::Live)
             .and_then(|()| incoming.watch(&local))
             .and_then(
                 |()| if self.git.is_unsent() { self.scan_guest(out, incoming) } else { Ok(()) },
@@ -48,25 +48,6 @@ impl Engine {
         let is_pending =
             |path: &TreePath| self.raced.contains(path) || self.deferred.contains(path);
         self.remote_changes.retain(is_pending);
-        Ok(())
-    }
-
-    pub(super) fn scan_local(&mut self, local: &mut Listing) -> Result<(), SyncError> {
-        if std::mem::take(&mut self.is_scanned) {
-            return Ok(());
-        }
-        (self.progress)("scanning local files".to_owned());
-        // The folder may have been replaced. A missing folder is an error, not an empty one.
-        let earlier = std::mem::replace(&mut self.root, open(&self.folder, self.is_volume)?);
-        self.root.continue_from(&earlier, self.state.bases.keys());
-        let bases = &self.state.bases;
-        let keep = |path: &TreePath| bases.contains_key(path);
-        let changed =
-            self.withheld.with_scan(&self.root, || self.git.refresh(&self.root, local, &keep))?;
-        let changed = changed.map_err(SyncError::local("list the folder"))?;
-        if let Some(dirty_paths) = &mut self.dirty_paths {
-            dirty_paths.extend(changed);
-        }
         Ok(())
     }
 
@@ -114,6 +95,10 @@ impl Engine {
             let (base, laptop) = (self.state.bases.get(&path), listing.scan().entries.get(&path));
             let sandbox = self.state.guest.get(&path);
             tracing::info!(%path, ?base, ?laptop, ?sandbox, ?round_mode, "sync conflict");
+        }
+        if !claims.is_empty() || !steps.values().all(leaves_folder) {
+            // The hints about this round's own changes may be late.
+            listing.distrust_hints();
         }
         let local = listing.scan();
         let postponed =
@@ -309,4 +294,12 @@ impl Engine {
             }
         }
     }
+}
+
+/// Returns whether a step leaves the local folder as it is.
+fn leaves_folder(step: &Step) -> bool {
+    matches!(
+        step,
+        Step::Adopt | Step::Forget | Step::ToGuest(_) | Step::RemoveGuest | Step::Held(_)
+    )
 }

@@ -2,8 +2,12 @@
 //! and both sides converge. Where the folder ignores case, they converge once the user has renamed
 //! the paths that sync reports.
 //!
-//! `TOWLINE_SYNC_SEEDS` sets the number of seeds; `TOWLINE_SYNC_SEED` replays one.
+//! `TOWLINE_SYNC_SEEDS` sets the number of seeds, and `TOWLINE_SYNC_STEPS` their length.
+//! `TOWLINE_SYNC_SEED` replays one. `conditions.rs` has further variables. With a faulty watcher, the
+//! session stays open between barriers, and syncs live while the edits pause.
 #![allow(clippy::print_stderr, reason = "prints the seed of a failure")]
+
+mod live_session;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -17,14 +21,16 @@ use rustix::mount::{MountFlags, mount_remount};
 use towline_proto::v1::FilesOpen;
 use towline_test_support::file_systems::{FileSystem, Mount};
 
+use self::live_session::LiveSession;
+use super::conditions::{self, FaultyWatcher};
 use super::faults::cut_after;
-use super::support::{Pair, Random, tree};
+use super::support::{Pair, Random, number, tree};
 use crate::{Direction, Report};
 
 /// Steps per seed.
-const STEPS: usize = 500;
+const STEPS: u64 = 500;
 /// Steps per seed on a FUSE file system, which is slower.
-const MOUNTED_STEPS: usize = 150;
+const MOUNTED_STEPS: u64 = 150;
 const SEEDS: u64 = 1;
 /// Maximum number of barriers until both sides settle.
 const ROUNDS: usize = 12;
@@ -37,7 +43,7 @@ const TIMES: [u64; 4] = [0, 1_000_000_000, 1_999_999_999, 4_000_000_000];
 
 #[test]
 fn random_work_converges_and_loses_nothing() {
-    play_seeds(None);
+    play_seeds(conditions::file_system());
 }
 
 #[test]
@@ -61,7 +67,6 @@ fn play_seeds(file_system: Option<FileSystem>) {
     if file_system.is_some() && mount.is_none() {
         return;
     }
-    let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let seeds = match number("TOWLINE_SYNC_SEED") {
         Some(seed) => seed..=seed,
         None => 1..=number("TOWLINE_SYNC_SEEDS").unwrap_or(SEEDS),
@@ -97,6 +102,8 @@ struct Work {
     random: Random,
     pair: Pair,
     file_system: Option<FileSystem>,
+    watcher: Option<FaultyWatcher>,
+    live: Option<LiveSession>,
     written: u32,
     /// Numbers that were deliberately overwritten or deleted, and so may be gone.
     gone: BTreeSet<u32>,
@@ -109,12 +116,26 @@ struct Work {
 async fn play(seed: u64, pair: Pair, file_system: Option<FileSystem>) -> u32 {
     let (gone, reported, seen_remotely) = Default::default();
     let random = Random::new(seed);
-    let mut work = Work { random, pair, file_system, written: 0, gone, reported, seen_remotely };
-    for _ in 0..file_system.map_or(STEPS, |_| MOUNTED_STEPS) {
+    let watcher = conditions::faulty_watcher(seed);
+    let pair = watcher.iter().fold(pair, |pair, watcher| pair.with_hints(watcher.source()));
+    let mut work = Work {
+        random,
+        pair,
+        file_system,
+        watcher,
+        live: None,
+        written: 0,
+        gone,
+        reported,
+        seen_remotely,
+    };
+    for _ in 0..number("TOWLINE_SYNC_STEPS").unwrap_or(file_system.map_or(STEPS, |_| MOUNTED_STEPS))
+    {
         work.step().await;
         work.drop_kernel_cache();
     }
     work.settle().await;
+    work.end_session().await;
     work.written
 }
 
@@ -139,8 +160,39 @@ impl Work {
             }
             92..96 => self.cut().await,
             96..98 => self.kill_daemon().await,
-            _ => self.pair.restart_guest(),
+            _ => {
+                self.end_session().await;
+                self.pair.restart_guest();
+            }
         }
+        if self.live.is_some() && self.below(4) == 0 {
+            self.sync_live().await;
+        }
+    }
+
+    /// Lets the open session run for a moment, and rarely until the folder is idle.
+    async fn sync_live(&mut self) {
+        let time = if self.below(40) == 0 { 1200 } else { self.below(30) as u64 };
+        let before = self.files(self.pair.laptop());
+        self.note_remote_files();
+        let live = self.live.as_ref().unwrap();
+        live.run(tokio::time::sleep(Duration::from_millis(time))).await;
+        self.check_removals(&before);
+    }
+
+    async fn end_session(&mut self) {
+        let Some(live) = self.live.take() else { return };
+        self.note_remote_files();
+        live.end().await;
+        self.note_remote_files();
+        self.reported.extend(conflict_copies(self.pair.laptop()));
+    }
+
+    /// Asserts that sync has removed only local files that the sandbox once had.
+    fn check_removals(&mut self, before: &BTreeSet<(PathBuf, u32)>) {
+        self.note_remote_files();
+        let removed = &(before - &self.files(self.pair.laptop())) - &self.seen_remotely;
+        assert!(removed.is_empty(), "the sandbox never had {removed:?} under that name");
     }
 
     /// Makes the kernel forget names. The FUSE drivers of NTFS and exFAT let it cache each spelling
@@ -245,10 +297,17 @@ impl Work {
     async fn barrier(&mut self, direction: Direction) -> Report {
         let before = self.files(self.pair.laptop());
         self.note_remote_files();
-        let report = self.pair.attempt(direction, self.pair.opener()).await.unwrap();
-        self.note_remote_files();
-        let removed = &(&before - &self.files(self.pair.laptop())) - &self.seen_remotely;
-        assert!(removed.is_empty(), "the sandbox never had {removed:?} under that name");
+        let report = match &self.watcher {
+            Some(watcher) => {
+                let live = self.live.get_or_insert_with(|| LiveSession::start(&self.pair, watcher));
+                live.barrier(direction).await
+            }
+            None => self.pair.attempt(direction, self.pair.opener()).await.unwrap(),
+        };
+        self.check_removals(&before);
+        if direction == Direction::Down && report.reasons().next().is_none() {
+            self.assert_same(&report);
+        }
         let saved: Vec<PathBuf> =
             report.conflicts.iter().map(|(_, copy)| self.as_listed(copy)).collect();
         self.reported.extend(saved);
@@ -319,6 +378,7 @@ impl Work {
 
     /// Runs a barrier whose stream breaks at a random point and cannot be reopened.
     async fn cut(&mut self) {
+        self.end_session().await;
         let (direction, bytes, up) = (self.direction(), self.below(20_000), self.below(2) == 0);
         let (opened, guest) = (AtomicU32::new(0), self.pair.guest().to_owned());
         let open = move |open: FilesOpen| match opened.fetch_add(1, Ordering::Relaxed) {
@@ -333,10 +393,22 @@ impl Work {
 
     /// Simulates a daemon that dies after changing both sides but before reporting or saving.
     async fn kill_daemon(&mut self) {
+        self.end_session().await;
         let saved = self.pair.saved_state();
         self.cut().await;
         self.pair.restore_state(saved);
         self.reported.extend(conflict_copies(self.pair.laptop()));
+    }
+
+    fn assert_same(&self, last: &Report) {
+        let [local, remote] =
+            [self.pair.laptop(), self.pair.guest()].map(|side| self.describe(side));
+        let differ = |path: &&PathBuf| local.get(*path) != remote.get(*path);
+        let differing = local.keys().chain(remote.keys()).filter(differ);
+        let differing: BTreeMap<&PathBuf, _> =
+            differing.map(|path| (path, [local.get(path), remote.get(path)])).collect();
+        let all = format!("{differing:#?}: {last:?}").replace(&"n".repeat(255), "nn");
+        assert!(differing.is_empty(), "both sides differ: {all}");
     }
 
     async fn settle(&mut self) {
@@ -351,14 +423,8 @@ impl Work {
                 self.rename_twins(&last);
             }
         }
-        let (laptop, guest) = (self.pair.laptop(), self.pair.guest());
-        let [local, remote] = [laptop, guest].map(|side| self.describe(side));
-        let differ = |path: &&PathBuf| local.get(*path) != remote.get(*path);
-        let differing = local.keys().chain(remote.keys()).filter(differ);
-        let differing: BTreeMap<&PathBuf, _> =
-            differing.map(|path| (path, [local.get(path), remote.get(path)])).collect();
-        let all = format!("{differing:#?}: {last:?}").replace(&"n".repeat(255), "nn");
-        assert!(differing.is_empty(), "both sides differ: {all}");
+        self.assert_same(&last);
+        let laptop = self.pair.laptop();
         assert_eq!((last.held.len(), last.failed.len()), (0, 0), "{last:?}");
         let remote = texts(laptop);
         let lost: Vec<u32> = (1..=self.written)

@@ -1,7 +1,7 @@
 //! Hostile guests that try for minutes to escape the folder or reach its guarded or ignored files,
 //! by sending false frames and by swapping directories for symlinks during operations.
 //!
-//! `TOWLINE_SIEGE_S` sets the duration.
+//! `TOWLINE_SIEGE_S` sets the duration. `conditions.rs` has further variables.
 #![allow(clippy::print_stderr, reason = "prints the failing round")]
 
 use std::collections::BTreeMap;
@@ -21,7 +21,8 @@ use towline_proto::limits::GUEST_PROTOCOL;
 use towline_proto::v1;
 use towline_test_support::file_systems::{FileSystem, Mount};
 
-use super::support::{Pair, Random, framed, serve, tree, write};
+use super::conditions;
+use super::support::{Pair, Random, barrier_request, framed, number, serve, tree, write};
 use crate::Direction;
 
 /// The duration without `TOWLINE_SIEGE_S`.
@@ -34,6 +35,8 @@ const ROUNDS: usize = 20;
 const SEEDS_FOR_BOTH: u64 = 10;
 /// The hostile guest closes a stream that is idle for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time between two barriers of one session.
+const LIVE_TIME: Duration = Duration::from_millis(20);
 /// Content outside the folder and in ignored files, which must not leak.
 const SECRET: &[u8] = b"what is outside of the folder";
 const IGNORED: [&str; 2] = ["ignored", "sub/ignored/x"];
@@ -87,23 +90,26 @@ const TARGETS: [&[u8]; 8] = [
 
 #[test]
 fn a_hostile_guest_reaches_nothing_outside_and_nothing_guarded() {
-    besiege(DEFAULT_DURATION, Pair::quick);
+    besiege(DEFAULT_DURATION, conditions::file_system());
 }
 
 #[test]
 fn a_hostile_guest_gains_nothing_from_a_folder_that_ignores_case() {
-    let Some(mount) = Mount::new(FileSystem::Folding) else { return };
-    besiege(FOLDING_DURATION, || Pair::on(&mount));
+    besiege(FOLDING_DURATION, Some(FileSystem::Folding));
 }
 
-fn besiege(default_duration: Duration, new_pair: impl Fn() -> Pair) {
-    let asked = std::env::var("TOWLINE_SIEGE_S").ok().and_then(|text| text.parse().ok());
+fn besiege(default_duration: Duration, file_system: Option<FileSystem>) {
+    let mount = file_system.and_then(Mount::new);
+    if file_system.is_some() && mount.is_none() {
+        return;
+    }
+    let asked = number("TOWLINE_SIEGE_S");
     let end = Instant::now() + asked.map_or(default_duration, Duration::from_secs);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let (mut seed, mut made, mut refused) = (0, 0, 0);
     loop {
         seed += 1;
-        let besieged = VictimFolder::new(new_pair());
+        let besieged = VictimFolder::new(Pair::for_seed(seed, mount.as_ref()));
         for round in 0..ROUNDS {
             let mut random = Random::new(seed * 1000 + round as u64);
             match runtime.block_on(besieged.attack(&mut random)) {
@@ -184,7 +190,19 @@ impl VictimFolder {
             }
             Ok(framed(near))
         };
-        let done = self.pair.attempt(direction, open).await;
+        let session = self.pair.start_session(open);
+        let request = async || {
+            let state =
+                session.handle().request(barrier_request(direction), Arc::new(|_| {})).await;
+            state.unwrap_or_else(|| Err(anyhow::anyhow!("the session has ended")))
+        };
+        let mut done = request().await;
+        if done.is_ok() && seed.is_multiple_of(4) {
+            // The attack goes on against live rounds, and against a listing that is kept.
+            tokio::time::sleep(LIVE_TIME).await;
+            done = request().await;
+        }
+        session.end().await;
         is_over.store(true, Ordering::Relaxed);
         if let Some(swapper) = swapper {
             swapper.join().unwrap();

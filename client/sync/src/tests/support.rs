@@ -12,10 +12,12 @@ use proptest::prelude::Rng as _;
 use proptest::test_runner::{RngAlgorithm, TestRng};
 use tempfile::TempDir;
 use tokio::io::{DuplexStream, ReadHalf, WriteHalf, duplex, split};
+use towline_filesync::tree::HintSource;
 use towline_proto::v1::FilesOpen;
 use towline_streams::{FrameReader, FrameWriter};
 use towline_test_support::file_systems::Mount;
 
+use super::conditions::faulty_watcher;
 use crate::{
     Direction, OpenError, Opener, Progress, Report, RestrictionSource, State, Stream, SyncHandle,
     SyncRequest, SyncSession, Target,
@@ -50,6 +52,8 @@ pub(super) struct Pair {
     guest: PathBuf,
     restarts: u32,
     target: Target,
+    /// The client's watcher; `None` is an exact one.
+    hints: Option<HintSource>,
 }
 
 impl Pair {
@@ -78,7 +82,22 @@ impl Pair {
         let guest = scratch.path().join("guest");
         fs::create_dir(&target.folder).unwrap();
         fs::create_dir(&guest).unwrap();
-        Self { scratch: Arc::new(scratch), mounted: None, guest, restarts: 0, target }
+        let hints = HintSource::selected();
+        Self { scratch: Arc::new(scratch), mounted: None, guest, restarts: 0, target, hints }
+    }
+
+    /// Creates the trees of a generated test, with a faulty watcher if the environment asks for one.
+    pub(super) fn for_seed(seed: u64, mount: Option<&Mount>) -> Self {
+        let pair = mount.map_or_else(Self::quick, Self::on);
+        match faulty_watcher(seed) {
+            Some(watcher) => pair.with_hints(watcher.source()),
+            None => pair,
+        }
+    }
+
+    /// Replaces the client's watcher.
+    pub(super) fn with_hints(self, hints: HintSource) -> Self {
+        Self { hints: Some(hints), ..self }
     }
 
     /// Another sandbox of the same folder.
@@ -92,6 +111,7 @@ impl Pair {
             guest,
             restarts: 0,
             target,
+            hints: self.hints.clone(),
         }
     }
 
@@ -165,17 +185,19 @@ impl Pair {
         &self,
         open: impl Fn(FilesOpen) -> anyhow::Result<Ends> + Send + Sync + 'static,
     ) -> SyncSession {
-        SyncSession::start(self.target.clone(), Opening(open, None), false)
+        SyncSession::start(self.target.clone(), Opening(open, None, self.hints.clone()), false)
     }
 
     /// Starts a session under a policy's file rules.
     pub(super) fn start_restricted(&self, rules: RestrictionSource) -> SyncSession {
-        SyncSession::start(self.target.clone(), Opening(self.opener(), Some(rules)), false)
+        let opening = Opening(self.opener(), Some(rules), self.hints.clone());
+        SyncSession::start(self.target.clone(), opening, false)
     }
 
     /// Starts a session that immediately takes over from a dead daemon.
     pub(super) fn resume_session(&self) -> SyncSession {
-        SyncSession::start(self.target.clone(), Opening(self.opener(), None), true)
+        let opening = Opening(self.opener(), None, self.hints.clone());
+        SyncSession::start(self.target.clone(), opening, true)
     }
 
     /// Returns an opener of streams to a real guest end.
@@ -200,7 +222,7 @@ pub(super) fn serve(root: PathBuf, open: FilesOpen, far: DuplexStream) {
     });
 }
 
-struct Opening<F>(F, Option<RestrictionSource>);
+struct Opening<F>(F, Option<RestrictionSource>, Option<HintSource>);
 
 impl<F: Fn(FilesOpen) -> anyhow::Result<Ends> + Send + Sync + 'static> Opener for Opening<F> {
     type Reader = ReadHalf<DuplexStream>;
@@ -217,6 +239,10 @@ impl<F: Fn(FilesOpen) -> anyhow::Result<Ends> + Send + Sync + 'static> Opener fo
 
     fn restrictions(&self) -> Option<RestrictionSource> {
         self.1.clone()
+    }
+
+    fn hints(&self) -> Option<HintSource> {
+        self.2.clone()
     }
 }
 
@@ -244,6 +270,11 @@ fn quiet() -> Progress {
 /// Returns `long` if `TOWLINE_LONG=1`, as in `make soak`, and otherwise `short`.
 pub(super) fn sized(short: usize, long: usize) -> usize {
     if std::env::var_os("TOWLINE_LONG").is_some_and(|value| value == "1") { long } else { short }
+}
+
+/// Returns the number in an environment variable.
+pub(super) fn number(variable: &str) -> Option<u64> {
+    std::env::var(variable).ok()?.parse().ok()
 }
 
 /// Polls until a condition holds.

@@ -1,7 +1,8 @@
 //! An incrementally updated scan.
 //!
-//! inotify reports the paths to rescan (`watch.rs`). A change to the rules or a lost event triggers
-//! a full rescan, so the result always equals that of a new scan.
+//! The paths to rescan come from an exact watcher (`watch.rs`), or from a comparison with the disk
+//! (`compare.rs`). A change to the rules or a lost event triggers a full rescan, so the result equals
+//! that of a new scan. The exception is a refresh from hints alone (`hints.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,15 +13,17 @@ use std::sync::Arc;
 use rustix::fs::{self as sys, Mode};
 use rustix::io::Errno;
 
+use super::compare::differences;
+use super::hints::{HintSource, Hints};
 use super::rule_files::{rules, track};
-use super::scan::{DIRECTORY, Exclusion, UNREADABLE, Walk};
+use super::scan::{DIRECTORY, Exclusion, RULE_FILES, UNREADABLE, Walk, differ};
 use super::watch::{DirtyPaths, Extent, Watch};
 use super::{Root, Scan, ScanOptions, stat_at};
 use crate::classes::{Class, Rules, is_never_synced};
 use crate::content::ContentId;
 use crate::entry::{Entry, Kind};
 use crate::guard::goes_up_only;
-use crate::layout::GitLayout;
+use crate::layout::{GitLayout, plain_worktree};
 use crate::names::fold;
 use crate::path::TreePath;
 use crate::reconcile::{below, zip_trees};
@@ -35,9 +38,27 @@ pub struct Listing {
     restrictions: Restrictions,
     /// Changed paths that `refresh` has not returned yet.
     changed: BTreeSet<TreePath>,
-    recheck_hard_links: bool,
+    /// [`Self::invalidate`] was called since the last refresh.
+    is_invalidated: bool,
+    /// The next refresh must not rely on the watcher.
+    must_scan: bool,
+    /// The last refresh rescanned only the paths that hints named.
+    is_from_hints: bool,
     /// The watcher of an adopted tree, until the first refresh loads its rules.
     adopted: Option<Watch>,
+    /// If set, they take the place of an exact watcher.
+    hints: Option<Hints>,
+}
+
+/// The way in which a listing learns of changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Watching {
+    /// A watcher reports every change in time for the next refresh.
+    Exact,
+    /// A watcher reports most changes, soon.
+    Hints,
+    /// Some or all directories are unwatched, so every refresh scans.
+    Unwatched,
 }
 
 /// The state needed for an incremental rescan.
@@ -50,13 +71,25 @@ struct ScanState {
     composes: bool,
     layout: Option<Arc<GitLayout>>,
     rules: Rules,
-    /// `None` if inotify is unavailable.
+    /// The versions of git's indexes and exclude files before they were read.
+    git_files: Vec<(TreePath, Option<Entry>)>,
+    /// `None` without an exact watcher.
     watch: Option<Watch>,
     /// Files modified so shortly before the scan that a later change could leave the same stamp.
     racy: Vec<TreePath>,
 }
 
 impl Listing {
+    /// Creates an empty listing that uses hints; `None`: an exact watcher, if the system has one.
+    pub fn with_hints(source: Option<HintSource>) -> Self {
+        Self { hints: source.map(Hints::new), ..Self::default() }
+    }
+
+    /// Forgets everything but the source of hints.
+    pub fn clear(&mut self) {
+        *self = Self { hints: self.hints.take(), ..Self::default() };
+    }
+
     /// Watches a tree whose entries are known, without scanning it. Nothing may have changed the
     /// tree since it was written, and nothing may change it during this call.
     pub fn adopt(root: &Root, entries: BTreeMap<TreePath, Entry>) -> io::Result<Self> {
@@ -91,17 +124,43 @@ impl Listing {
         self.restrictions = restrictions;
     }
 
-    /// Returns a descriptor that becomes readable on a change; `None` if inotify is unavailable.
+    /// Returns a descriptor that becomes readable on a change; `None` without a watcher.
     pub fn descriptor(&self) -> Option<OwnedFd> {
+        if let Some(hints) = &self.hints {
+            return hints.descriptor();
+        }
         let watch = self.state.as_ref().map_or(&self.adopted, |state| &state.watch);
         watch.as_ref()?.descriptor().ok()
     }
 
     /// Returns whether some or all directories are unwatched.
     pub fn watcher_degraded(&self) -> bool {
-        self.state
-            .as_ref()
-            .is_some_and(|state| state.watch.as_ref().is_none_or(Watch::watcher_degraded))
+        self.state.is_some() && self.watching() == Watching::Unwatched
+    }
+
+    /// Returns how changes are noticed since the last refresh.
+    pub fn watching(&self) -> Watching {
+        let watch = self.state.as_ref().and_then(|state| state.watch.as_ref());
+        match (&self.hints, watch) {
+            (Some(hints), _) if hints.is_running() => Watching::Hints,
+            (None, Some(watch)) if !watch.watcher_degraded() => Watching::Exact,
+            _ => Watching::Unwatched,
+        }
+    }
+
+    /// Returns whether the last refresh relied on hints, and so may have missed changes.
+    pub fn is_from_hints(&self) -> bool {
+        self.is_from_hints
+    }
+
+    /// Makes the next refresh look at every path, whatever the watcher reports.
+    pub fn request_scan(&mut self) {
+        self.must_scan = true;
+    }
+
+    /// Makes the next refresh look at every path, unless the watcher is exact.
+    pub fn distrust_hints(&mut self) {
+        self.must_scan |= self.hints.is_some();
     }
 
     /// Records an entry that the caller has observed.
@@ -113,9 +172,11 @@ impl Listing {
         self.scan.linked.remove(path);
     }
 
-    /// Re-stats hard-linked files in the next refresh: inotify misses writes through other links.
+    /// Makes the next refresh find what a watcher can miss, such as a write through another hard
+    /// link. It also retries a watcher that has failed.
     pub fn invalidate(&mut self) {
-        self.recheck_hard_links = true;
+        self.is_invalidated = true;
+        self.distrust_hints();
     }
 
     /// Explains why a path is not listed; `None` if it is listed or does not exist.
@@ -205,6 +266,7 @@ impl Listing {
         keep: &dyn Fn(&TreePath) -> bool,
     ) -> io::Result<BTreeSet<TreePath>> {
         if let Some(watch) = self.adopted.take() {
+            let git_files = self.git_files(root);
             let mut rules = self.load_rules(root, options)?;
             Walk { root, rules: &mut rules, keep, scan: &mut self.scan, watch: None }.enter(
                 None,
@@ -212,14 +274,15 @@ impl Listing {
                 |_| true,
             )?;
             rules.leave();
-            self.set_state(root, options, rules, Some(watch))?;
+            self.set_state(root, options, rules, git_files, Some(watch))?;
         }
         let mut before = self.state.take();
+        self.is_from_hints = false;
         if let Some(state) = &mut before
             && state.layout == self.layout
             && *state.rules.directions().restrictions() == self.restrictions
             && state.is_of(root, options)?
-            && let Some(mut dirty) = state.take_dirty(root, &self.scan)
+            && let Some(mut dirty) = self.take_dirty(root, state)
             && self.incremental_scan(
                 root,
                 state,
@@ -231,16 +294,76 @@ impl Listing {
         } else {
             // Reuse the inotify instance, because a caller may be polling its descriptor.
             let watch = before.and_then(|state| state.watch).and_then(Watch::cleared);
-            let watch = watch.or_else(|| Watch::new(root));
+            let watch = watch.or_else(|| self.hints.is_none().then(|| Watch::new(root))?);
+            if let Some(hints) = &mut self.hints {
+                hints.follow(root);
+                hints.take_dirty(&self.scan);
+            }
+            self.is_from_hints = false;
             self.full_scan(root, options, keep, watch)?;
         }
-        self.recheck_hard_links = false;
+        self.hints.iter().for_each(|hints| hints.ignore_as(&self.scan));
+        self.is_invalidated = false;
+        self.must_scan = false;
         Ok(std::mem::take(&mut self.changed))
+    }
+
+    /// Returns the paths to rescan; `None` if a full scan is needed.
+    fn take_dirty(&mut self, root: &Root, state: &mut ScanState) -> Option<DirtyPaths> {
+        let dirty = match &mut state.watch {
+            Some(watch) if !watch.watcher_degraded() => {
+                let reported = watch.take_dirty().filter(|_| !self.must_scan)?;
+                in_all_spellings(root, &self.scan, reported)
+            }
+            _ => self.take_unwatched(root, state)?,
+        };
+        state.widen(dirty)
+    }
+
+    /// Like [`Self::take_dirty`], for a tree without an exact watcher.
+    fn take_unwatched(&mut self, root: &Root, state: &mut ScanState) -> Option<DirtyPaths> {
+        let may_be_watched =
+            || self.hints.is_none() && (state.watch.is_some() || Watch::new(root).is_some());
+        if !state.secrets_stay || self.is_invalidated && may_be_watched() {
+            return None;
+        }
+        if let Some(watch) = &mut state.watch {
+            watch.take_dirty();
+        }
+        if let Some(hints) = self.hints.as_mut().filter(|_| self.is_invalidated) {
+            hints.follow(root);
+        }
+        let hinted = self.hints.as_ref().and_then(|hints| hints.take_dirty(&self.scan));
+        root.forget_directories();
+        let mut git_files = DirtyPaths::new();
+        for (path, before) in &mut state.git_files {
+            let now = root.stat(path).ok().flatten();
+            if differ(before.as_ref(), now.as_ref()) {
+                git_files.insert(path.clone(), Extent::Entry);
+            }
+            *before = now;
+        }
+        if let Some(hinted) = hinted.filter(|_| !self.must_scan && git_files.is_empty()) {
+            self.is_from_hints = true;
+            return Some(in_all_spellings(root, &self.scan, hinted));
+        }
+        git_files.extend(differences(root, &self.scan)?);
+        Some(git_files)
+    }
+
+    /// Stats the indexes and exclude files of the working trees.
+    fn git_files(&self, root: &Root) -> Vec<(TreePath, Option<Entry>)> {
+        let plain = [plain_worktree()];
+        let worktrees = self.layout.as_ref().map_or(&plain[..], |layout| &layout.worktrees[..]);
+        let files = worktrees.iter().flat_map(|worktree| [&worktree.index, &worktree.exclude]);
+        let paths = files.filter_map(|file| TreePath::from_bytes(file).ok());
+        paths.map(|path| (path.clone(), root.stat(&path).ok().flatten())).collect()
     }
 
     /// Adds files that were modified through an unwatched hard link.
     fn add_changed_hard_links<'a>(&self, root: &Root, dirty: &'a mut DirtyPaths) -> &'a DirtyPaths {
-        for path in self.scan.linked.keys().filter(|_| self.recheck_hard_links) {
+        for path in self.scan.linked.keys().filter(|_| self.is_invalidated && self.hints.is_none())
+        {
             let now = root.stat(path).ok().flatten();
             if differ(self.scan.entries.get(path), now.as_ref()) {
                 dirty.entry(path.clone()).or_insert(Extent::Entry);
@@ -257,6 +380,7 @@ impl Listing {
         mut watch: Option<Watch>,
     ) -> io::Result<()> {
         root.forget_directories();
+        let git_files = self.git_files(root);
         let (mut scan, mut rules) = (Scan::default(), self.load_rules(root, options)?);
         let watched = watch.as_mut();
         Walk { root, rules: &mut rules, keep, scan: &mut scan, watch: watched }.walk_all()?;
@@ -267,7 +391,7 @@ impl Listing {
         let both = zip_trees(&before, &self.scan.entries, &nothing);
         let changed = both.filter(|(_, before, now, _)| differ(*before, *now));
         self.changed.extend(changed.map(|(path, ..)| path.clone()));
-        self.set_state(root, options, rules, watch)
+        self.set_state(root, options, rules, git_files, watch)
     }
 
     fn load_rules(&self, root: &Root, options: ScanOptions<'_>) -> io::Result<Rules> {
@@ -282,6 +406,7 @@ impl Listing {
         root: &Root,
         options: ScanOptions<'_>,
         rules: Rules,
+        git_files: Vec<(TreePath, Option<Entry>)>,
         watch: Option<Watch>,
     ) -> io::Result<()> {
         let racy = self.scan.entries.iter().filter(|(_, entry)| entry.racy);
@@ -293,6 +418,7 @@ impl Listing {
             composes: root.composes(),
             layout: self.layout.clone(),
             rules,
+            git_files,
             watch,
             racy: racy.map(|(path, _)| path.clone()).collect(),
         });
@@ -353,14 +479,8 @@ impl ScanState {
         Ok(before == options && self.composes == root.composes() && self.birth == root.birth()?)
     }
 
-    /// Returns the paths to rescan; `None` if a full scan is needed.
-    fn take_dirty(&mut self, root: &Root, scan: &Scan) -> Option<DirtyPaths> {
-        let mut dirty = self.watch.as_mut()?.take_dirty()?;
-        if root.may_fold() {
-            // Only now, so that no directory is older than the events.
-            root.forget_directories();
-            add_other_spellings(root, scan, &mut dirty);
-        }
+    /// Adds the racy paths and the scopes of changed rules; `None` if a full scan is needed.
+    fn widen(&mut self, mut dirty: DirtyPaths) -> Option<DirtyPaths> {
         for path in std::mem::take(&mut self.racy) {
             dirty.entry(path).or_insert(Extent::Entry);
         }
@@ -371,7 +491,7 @@ impl ScanState {
         }
         let mut rules = Vec::new();
         for path in dirty.keys() {
-            if [&b".gitignore"[..], b".towignore"].contains(&path.name()) {
+            if RULE_FILES.contains(&path.name()) {
                 rules.push(path.parent()?);
             }
         }
@@ -491,9 +611,14 @@ impl Rescan<'_> {
 
 /// Adds the paths that the dirty ones may stand for. An event has the spelling that a program used,
 /// which may be neither the one that was listed nor the one that is listed now.
-fn add_other_spellings(root: &Root, scan: &Scan, dirty: &mut DirtyPaths) {
+fn in_all_spellings(root: &Root, scan: &Scan, mut dirty: DirtyPaths) -> DirtyPaths {
+    if !root.may_fold() {
+        return dirty;
+    }
+    // Only now, so that no directory is older than the events.
+    root.forget_directories();
     let mut directories: BTreeMap<Option<TreePath>, BTreeMap<String, Extent>> = BTreeMap::new();
-    for (path, extent) in dirty.iter() {
+    for (path, extent) in &dirty {
         let names = directories.entry(path.parent()).or_default();
         let known = names.entry(fold(path.name())).or_insert(*extent);
         *known = (*extent).max(*known);
@@ -510,6 +635,7 @@ fn add_other_spellings(root: &Root, scan: &Scan, dirty: &mut DirtyPaths) {
             }
         }
     }
+    dirty
 }
 
 /// Returns the paths directly in a directory; `None` is the root.
@@ -536,16 +662,6 @@ fn take_all<T>(tree: &mut BTreeMap<TreePath, T>, path: &TreePath) -> BTreeMap<Tr
     let mut gone: Vec<TreePath> = below(tree, path).cloned().collect();
     gone.push(path.clone());
     gone.into_iter().filter_map(|path| tree.remove_entry(&path)).collect()
-}
-
-fn differ(before: Option<&Entry>, now: Option<&Entry>) -> bool {
-    match (before, now) {
-        (Some(before), Some(now)) => {
-            !now.is_version(before) || now.only_ignored != before.only_ignored
-        }
-        (None, None) => false,
-        _ => true,
-    }
 }
 
 #[cfg(test)]

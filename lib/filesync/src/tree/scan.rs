@@ -52,6 +52,12 @@ pub enum Exclusion {
     Unfit(String),
 }
 
+/// The names of the files that hold a directory's rules.
+pub(super) const RULE_FILES: [&[u8]; 2] = [b".gitignore", b".towignore"];
+
+/// The entries of a directory's [`RULE_FILES`].
+pub(super) type RuleStamps = [Option<Entry>; 2];
+
 /// A listed tree.
 #[derive(Debug, Default)]
 pub struct Scan {
@@ -69,6 +75,9 @@ pub struct Scan {
     pub(super) ignored_directories: BTreeMap<TreePath, ()>,
     /// The files that an editor or the Finder left. They are never synced.
     pub(super) clutter: BTreeMap<TreePath, ()>,
+    /// On the client: the versions of the rule files before they were read, by directory. A rule file
+    /// applies even if it is not synced.
+    pub(super) rule_stamps: BTreeMap<Option<TreePath>, RuleStamps>,
 }
 
 impl Scan {
@@ -178,6 +187,12 @@ impl Walk<'_> {
         }
         let names = self.root.read_names(path, fd)?;
         let has = |name: &[u8]| names.iter().any(|other| other == name);
+        if self.rules.is_laptop() {
+            match rule_stamps(fd.as_fd(), has) {
+                [None, None] => self.scan.rule_stamps.remove(&path.cloned()),
+                stamps => self.scan.rule_stamps.insert(path.cloned(), stamps),
+            };
+        }
         self.enter(path, ignored, has)?;
         for name in &names {
             self.name(path, fd.as_fd(), name)?;
@@ -329,6 +344,22 @@ impl Walk<'_> {
         if self.scan.left.len() < ENTRIES_MAX {
             self.scan.left.insert(path, why);
         }
+    }
+}
+
+/// Stats the rule files of a directory. `has` reports whether it lists a name.
+pub(super) fn rule_stamps(directory: BorrowedFd<'_>, has: impl Fn(&[u8]) -> bool) -> RuleStamps {
+    RULE_FILES.map(|name| has(name).then(|| stat_at(directory, name).ok()?.entry)?)
+}
+
+/// Returns whether a path may have changed between two looks at it.
+pub(super) fn differ(before: Option<&Entry>, now: Option<&Entry>) -> bool {
+    match (before, now) {
+        (Some(before), Some(now)) => {
+            !now.is_version(before) || now.only_ignored != before.only_ignored
+        }
+        (None, None) => false,
+        _ => true,
     }
 }
 

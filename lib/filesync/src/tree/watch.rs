@@ -1,48 +1,18 @@
-//! Watches a tree with inotify(7) to find the paths to rescan.
+//! Watches a tree exactly, where the system can, to find the paths to rescan.
 //!
-//! Every listed directory is watched. A failed watch or a lost event forces a full scan, so
-//! watching is only an optimisation and correctness never depends on it.
+//! Every listed directory is watched. A failed watch or a lost event forces a scan, so watching is
+//! only an optimisation and correctness never depends on it.
 
 use std::collections::BTreeMap;
-use std::mem::MaybeUninit;
-use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::io;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::Path;
 
-use rustix::fs::FsWord;
-use rustix::fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags};
-use rustix::io::Errno;
+use towline_system::watch::{DirectoryWatcher, Event, is_local};
 
 use super::Root;
 use crate::path::TreePath;
 use crate::reconcile::below;
-
-const EVENTS: WatchFlags = WatchFlags::CREATE
-    .union(WatchFlags::DELETE)
-    .union(WatchFlags::MOVE)
-    .union(WatchFlags::MODIFY)
-    .union(WatchFlags::CLOSE_WRITE)
-    .union(WatchFlags::ATTRIB)
-    .union(WatchFlags::ONLYDIR)
-    .union(WatchFlags::EXCL_UNLINK);
-
-/// File systems that can change without this kernel's knowledge (`linux/magic.h`): 9p, AFS, Ceph,
-/// CIFS, Coda, FUSE, NFS, SMB.
-const NETWORK_FILE_SYSTEMS: [FsWord; 9] = [
-    0x0102_1997,
-    0x5346_414f,
-    0x00c3_6400,
-    0xff53_4d42,
-    0x7375_7245,
-    0x6573_5546,
-    0x6969,
-    0xfe53_4d42,
-    0x517b,
-];
-
-const MOVED: ReadFlags = ReadFlags::MOVED_FROM.union(ReadFlags::MOVED_TO);
-
-/// Maximum number of events per read, far above the kernel's default queue size.
-const EVENTS_MAX: usize = 1 << 20;
 
 /// The extent of a possible change at a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,7 +29,7 @@ pub(super) type DirtyPaths = BTreeMap<TreePath, Extent>;
 /// Watches the directories of one tree.
 #[derive(Debug)]
 pub(super) struct Watch {
-    fd: OwnedFd,
+    watcher: DirectoryWatcher,
     /// The directory of each watch; `None` is the root.
     directories: BTreeMap<i32, Option<TreePath>>,
     watches: BTreeMap<TreePath, i32>,
@@ -68,29 +38,26 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    /// Creates an empty watcher; `None` if inotify is unavailable or would miss changes.
+    /// Creates an empty watcher; `None` if none is available or it would miss changes.
     pub(super) fn new(root: &Root) -> Option<Self> {
-        let kind = rustix::fs::fstatfs(&root.fd).ok()?.f_type;
-        if NETWORK_FILE_SYSTEMS.contains(&kind) {
-            return None;
-        }
-        Self::on_any_file_system()
+        is_local(root.fd.as_fd()).ok()?.then(Self::on_any_file_system)?
     }
 
     /// Creates an empty watcher, which sees only the changes that are made through this kernel.
     pub(super) fn on_any_file_system() -> Option<Self> {
-        let fd = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok()?;
-        Some(Self { fd, directories: BTreeMap::new(), watches: BTreeMap::new(), degraded: false })
+        let watcher = DirectoryWatcher::new().ok()?;
+        let (directories, watches) = Default::default();
+        Some(Self { watcher, directories, watches, degraded: false })
     }
 
     /// Removes all watches and discards pending events.
     pub(super) fn cleared(mut self) -> Option<Self> {
         for watch in std::mem::take(&mut self.directories).into_keys() {
-            let _ = inotify::remove_watch(&self.fd, watch);
+            self.watcher.remove(watch);
         }
         self.watches.clear();
         self.degraded = false;
-        events(&self.fd)?;
+        self.watcher.events().ok()?;
         Some(self)
     }
 
@@ -100,18 +67,22 @@ impl Watch {
     }
 
     /// Returns a descriptor that is readable while events are pending.
-    pub(super) fn descriptor(&self) -> std::io::Result<OwnedFd> {
-        self.fd.try_clone()
+    pub(super) fn descriptor(&self) -> io::Result<OwnedFd> {
+        self.watcher.as_fd().try_clone_to_owned()
     }
 
     /// Watches a directory; `None` is the root.
     pub(super) fn add(&mut self, path: Option<&TreePath>, directory: &OwnedFd) {
-        self.add_at(path, format!("/proc/self/fd/{}", directory.as_raw_fd()).as_ref());
+        self.note(path, self.watcher.add(directory.as_fd()).ok());
     }
 
     /// Like [`Self::add`], for a directory that `place` is known to lead to.
     pub(super) fn add_at(&mut self, path: Option<&TreePath>, place: &Path) {
-        let Ok(watch) = inotify::add_watch(&self.fd, place, EVENTS) else {
+        self.note(path, self.watcher.add_at(place).ok());
+    }
+
+    fn note(&mut self, path: Option<&TreePath>, watch: Option<i32>) {
+        let Some(watch) = watch else {
             // Usually the system's watch limit is reached.
             self.degraded = true;
             return;
@@ -131,73 +102,40 @@ impl Watch {
             // If the directory was moved, the watch may belong to its new path by now.
             if self.directories.get(&watch) == Some(&Some(path)) {
                 self.directories.remove(&watch);
-                let _ = inotify::remove_watch(&self.fd, watch);
+                self.watcher.remove(watch);
             }
         }
     }
 
-    /// Returns the changes since the last call; `None` if a full scan is needed.
+    /// Returns the changes since the last call; `None` if they are not all known.
     pub(super) fn take_dirty(&mut self) -> Option<DirtyPaths> {
         let mut dirty = DirtyPaths::new();
-        for event in events(&self.fd)? {
-            self.take(&event, &mut dirty);
+        for event in self.watcher.events().ok()? {
+            self.take(event, &mut dirty);
         }
         (!self.degraded).then_some(dirty)
     }
 
-    fn take(&mut self, event: &Event, dirty: &mut DirtyPaths) {
-        if event.kinds.intersects(ReadFlags::QUEUE_OVERFLOW | ReadFlags::UNMOUNT) {
-            self.degraded = true;
-            return;
-        }
-        if event.kinds.contains(ReadFlags::IGNORED) {
-            if let Some(Some(path)) = self.directories.remove(&event.watch)
-                && self.watches.get(&path) == Some(&event.watch)
-            {
-                self.watches.remove(&path);
+    fn take(&mut self, event: Event, dirty: &mut DirtyPaths) {
+        match event {
+            Event::Lost => self.degraded = true,
+            Event::Ended(watch) => {
+                if let Some(Some(path)) = self.directories.remove(&watch)
+                    && self.watches.get(&path) == Some(&watch)
+                {
+                    self.watches.remove(&path);
+                }
             }
-            return;
-        }
-        let path = match self.directories.get(&event.watch) {
-            Some(Some(directory)) => directory.join(&event.name),
-            Some(None) => TreePath::from_components(&[&event.name]),
-            None => return,
-        };
-        // A directory's own events have no name; its parent has them as well.
-        let Ok(path) = path else { return };
-        let came_or_went = MOVED.union(ReadFlags::CREATE).union(ReadFlags::DELETE);
-        let whole = event.kinds.contains(ReadFlags::ISDIR) && event.kinds.intersects(came_or_went);
-        if whole {
-            self.forget(&path);
-        }
-        let extent = if whole { Extent::Subtree } else { Extent::Entry };
-        let known = dirty.entry(path).or_insert(extent);
-        *known = extent.max(*known);
-    }
-}
-
-struct Event {
-    watch: i32,
-    kinds: ReadFlags,
-    name: Vec<u8>,
-}
-
-/// Reads the pending events; `None` on an error or if they do not end.
-fn events(fd: &OwnedFd) -> Option<Vec<Event>> {
-    let mut buffer = [MaybeUninit::uninit(); 16 << 10];
-    let mut reader = Reader::new(fd, &mut buffer);
-    let mut events = Vec::new();
-    while events.len() < EVENTS_MAX {
-        match reader.next() {
-            Ok(event) => events.push(Event {
-                watch: event.wd(),
-                kinds: event.events(),
-                name: event.file_name().map(|name| name.to_bytes().to_vec()).unwrap_or_default(),
-            }),
-            Err(Errno::AGAIN) => return Some(events),
-            Err(Errno::INTR) => {}
-            Err(_) => return None,
+            Event::Changed { watch, name, is_whole_directory } => {
+                let Some(directory) = self.directories.get(&watch) else { return };
+                let Some(path) = super::scan::child(directory.as_ref(), &name) else { return };
+                if is_whole_directory {
+                    self.forget(&path);
+                }
+                let extent = if is_whole_directory { Extent::Subtree } else { Extent::Entry };
+                let known = dirty.entry(path).or_insert(extent);
+                *known = extent.max(*known);
+            }
         }
     }
-    None
 }

@@ -1,14 +1,18 @@
 //! Random git commands on both sides, with pauses, outages and killed daemons.
 //!
 //! `TOWLINE_GIT_SEEDS` sets the number of seeds; `TOWLINE_GIT_SEED` replays one.
+//! `TOWLINE_GIT_STEPS` shortens the first test, and `conditions.rs` has further variables.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use towline_test_support::file_systems::Mount;
+
 use super::{assert_same, create, describe, ref_formats, sh, sides, try_sh};
+use crate::tests::conditions;
 use crate::tests::faults::cut_after;
-use crate::tests::support::{Pair, Random, barrier};
+use crate::tests::support::{Pair, Random, barrier, number};
 use crate::{Direction, Report, SyncSession};
 
 const FILES: [&str; 5] = ["shared", "library", "added", "d/one", "d/two"];
@@ -22,7 +26,6 @@ const QUIT: &str =
 
 /// Returns each seed to play, with the options of `git init` for it.
 fn seeds() -> Vec<(u64, &'static str)> {
-    let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let all = 1..=number("TOWLINE_GIT_SEEDS").unwrap_or(2);
     let seeds = number("TOWLINE_GIT_SEED").map_or(all, |seed| seed..=seed);
     let mut formats = ref_formats();
@@ -38,6 +41,8 @@ struct Game {
     live: Option<SyncSession>,
     /// The steps so far, which a failure prints.
     history: Vec<String>,
+    /// The file system of the laptop's folder, which must outlive the pair.
+    _mount: Option<Mount>,
 }
 
 impl Drop for Game {
@@ -54,8 +59,18 @@ impl Drop for Game {
 
 impl Game {
     async fn new(seed: u64, format: &str) -> Self {
-        let pair = super::synced(format).await;
-        Self { seed, random: Random::new(seed), pair, live: None, history: Vec::new() }
+        let mount = conditions::file_system().and_then(Mount::new);
+        let pair = Pair::for_seed(seed, mount.as_ref());
+        create(pair.laptop(), format);
+        pair.push().await;
+        Self {
+            seed,
+            random: Random::new(seed),
+            pair,
+            live: None,
+            history: Vec::new(),
+            _mount: mount,
+        }
     }
 
     /// Returns a random script. It may fail, as many do during an operation.
@@ -174,7 +189,7 @@ async fn random_commands_on_alternating_sides_give_what_one_repository_gives() {
         let mut game = Game::new(seed, format).await;
         let plain = tempfile::tempdir().unwrap();
         create(plain.path(), format);
-        for _ in 0..30 {
+        for _ in 0..number("TOWLINE_GIT_STEPS").unwrap_or(30) {
             if game.random.below(3) == 0 {
                 game.pause().await;
             }

@@ -1,0 +1,72 @@
+//! A session that is held between two rounds, so that a test knows what its own edits replace.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use towline_filesync::restrictions::Restrictions;
+
+use crate::tests::conditions::FaultyWatcher;
+use crate::tests::support::{Pair, barrier};
+use crate::{Direction, Report, SyncSession};
+
+#[derive(Clone, Copy, PartialEq)]
+enum Gate {
+    Open,
+    Closed,
+    /// It is closed, and a round waits at it.
+    Reached,
+}
+
+pub(super) struct LiveSession {
+    session: SyncSession,
+    watcher: FaultyWatcher,
+    gate: watch::Sender<Gate>,
+}
+
+impl LiveSession {
+    /// Starts a session, which begins with the first barrier.
+    pub(super) fn start(pair: &Pair, watcher: &FaultyWatcher) -> Self {
+        let gate = watch::Sender::new(Gate::Open);
+        let shared = gate.clone();
+        // Each round begins by reading the policy's rules.
+        let session = pair.start_restricted(Arc::new(move || {
+            let gate = shared.clone();
+            Box::pin(async move {
+                let mut changes = gate.subscribe();
+                while *changes.borrow_and_update() != Gate::Open {
+                    gate.send_if_modified(|gate| {
+                        let is_closed = *gate == Gate::Closed;
+                        *gate = if is_closed { Gate::Reached } else { *gate };
+                        is_closed
+                    });
+                    changes.changed().await?;
+                }
+                Ok(Restrictions::default())
+            })
+        }));
+        Self { session, watcher: watcher.clone(), gate }
+    }
+
+    pub(super) async fn barrier(&self, direction: Direction) -> Report {
+        self.run(barrier(&self.session.handle(), direction)).await
+    }
+
+    /// Syncs while a future runs, and then until the current round has ended.
+    pub(super) async fn run<T>(&self, during: impl Future<Output = T>) -> T {
+        self.gate.send_replace(Gate::Open);
+        let done = during.await;
+        self.gate.send_replace(Gate::Closed);
+        self.watcher.report("a path that starts a round");
+        let mut changes = self.gate.subscribe();
+        let reached = changes.wait_for(|gate| *gate == Gate::Reached);
+        let reached = tokio::time::timeout(Duration::from_secs(60), reached).await;
+        assert!(reached.is_ok(), "the session has stopped");
+        done
+    }
+
+    pub(super) async fn end(self) {
+        self.gate.send_replace(Gate::Open);
+        self.session.end().await;
+    }
+}
