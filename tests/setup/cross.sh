@@ -40,7 +40,9 @@ fi
 # The linker gets a stub of each framework. Because a stub names its symbols, every symbol is bound to
 # one library, and a symbol that is in none fails the link.
 write_stubs() {
-  sed -n 's/^\([A-Za-z]*\): */\1 /p' packaging/apple-frameworks.txt | while read -r framework symbols; do
+  list=packaging/apple-frameworks.txt
+  sed -n 's/^\[\(.*\)\]$/\1/p' "$list" | while read -r framework; do
+    symbols=$(sed -n "/^\[$framework\]$/,/^$/s/^[A-Za-z]/_&/p" "$list" | paste -s -d, -)
     mkdir -p "$1/$framework.framework"
     cat >"$1/$framework.framework/$framework.tbd" <<END
 --- !tapi-tbd
@@ -49,7 +51,7 @@ targets: [ x86_64-macos, arm64-macos ]
 install-name: '/System/Library/Frameworks/$framework.framework/Versions/A/$framework'
 exports:
   - targets: [ x86_64-macos, arm64-macos ]
-    symbols: [ $(echo "$symbols" | sed 's/[^ ][^ ]*/_&/g; s/  */, /g') ]
+    symbols: [ $symbols ]
 ...
 END
   done
@@ -57,13 +59,19 @@ END
 case $target in
   *-apple-darwin)
     write_stubs "$cache/frameworks"
-    export MACOSX_DEPLOYMENT_TARGET=12.0 CARGO_ENCODED_RUSTFLAGS="-Lframework=$cache/frameworks"
+    export MACOSX_DEPLOYMENT_TARGET=12.0
+    flag=-Lframework=$cache/frameworks
     ;;
+  # zig brings musl and its start files.
+  *) flag=-Clink-self-contained=no ;;
 esac
+export CARGO_ENCODED_RUSTFLAGS="$flag"
 
 case $action in
   clippy) exec cargo-zigbuild clippy --locked --target "$target" "$@" -- -D warnings ;;
-  build) exec cargo-zigbuild zigbuild --locked --target "$target" --config "profile.dev.package.towline-client.strip=true" \
-    --config "profile.dev.package.terraform-provider-towline.strip=true" --config "profile.release.strip=true" "$@" ;;
+  build)
+    CARGO_ENCODED_RUSTFLAGS=$(printf '%s\037%s' "$flag" -Cstrip=symbols)
+    exec cargo-zigbuild zigbuild --locked --target "$target" "$@"
+    ;;
   *) echo "error: unknown action \`$action\`: use clippy, build or directory" >&2; exit 1 ;;
 esac
