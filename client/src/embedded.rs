@@ -17,6 +17,7 @@ mod lock;
 mod start;
 mod stop;
 mod supervisor;
+mod support;
 
 pub(crate) use configs::{configured_kernel, configured_scanners};
 pub use enroll::renew_user;
@@ -27,3 +28,4 @@ pub use lock::Holder;
 pub use start::{ensure_started, own_session, start_detached};
 pub use stop::{Stopped, stop};
 pub use supervisor::{Reporter, supervise};
+pub(crate) use support::Unsupported;

@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use towline_workspace::cluster::Start;
 use towline_workspace::frontend::{Frontend, Reporter};
 
-use crate::embedded::{self, Holder, Layout};
+use crate::embedded::{self, Holder, Layout, Unsupported};
 use crate::error::{Failure, to_failure};
 use crate::output::Printer;
 use crate::tunnel::exec::reconnect_timeout;
@@ -54,6 +54,10 @@ async fn ensure_embedded(env: &Env, start: Start, has_context: bool) -> anyhow::
     // context, the cluster is still starting for the first time.
     if has_context && Holder::find(&layout.lock())?.is_some() {
         return Ok(());
+    }
+    if !has_context && let Some(unsupported) = Unsupported::find() {
+        let failure = Failure::new(format!("no cluster is configured; {unsupported}"));
+        return Err(failure.hint(unsupported.hint()).into());
     }
     if start == Start::UnlessDown {
         if !has_context {

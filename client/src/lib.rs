@@ -19,6 +19,7 @@ pub mod env;
 pub mod error;
 mod foreground;
 mod gateway;
+mod host;
 mod logs;
 mod mcp;
 pub mod operator;
@@ -42,6 +43,9 @@ use crate::output::{Printer, Style};
 pub use crate::compat::root::*;
 #[doc(hidden)]
 pub use crate::compat::workspace::*;
+
+/// The limit on descriptors that Linux gives a program by default.
+const DESCRIPTORS_MIN: u64 = 1024;
 
 /// Runs `tow` with these arguments.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
@@ -88,11 +92,14 @@ fn run(cli: Cli, printer: Printer) -> Outcome {
         }
         _ => tokio::runtime::Builder::new_current_thread(),
     };
+    // macOS starts programs with 256, which forwarded connections soon exhaust.
+    let _ = towline_system::descriptors::raise_limit(DESCRIPTORS_MIN);
     let runtime = builder.enable_all().build()?;
     let env = Env { printer, context: cli.context.clone() };
     let verbose = cli.verbose;
     let outcome = runtime.block_on(async {
-        let is_long_running = matches!(cli.verb, Verb::Daemon(_) | Verb::Up(_));
+        let is_long_running = matches!(cli.verb, Verb::Daemon(_))
+            || matches!(&cli.verb, Verb::Up(args) if args.host.is_empty());
         let level = if verbose || is_long_running { "info" } else { "off" };
         let telemetry = towline_telemetry::logging::init_at("tow", level);
         // Long-running commands (`daemon`, `up`) get no root span.

@@ -75,7 +75,7 @@ pub(crate) async fn serve<T>(
     let (served, answered) = loop {
         match signals.or(&mut both).await {
             Ok(done) => break done,
-            Err(libc::SIGINT) if stop.is_cancelled() => {
+            Err(towline_proto::signal::INT) if stop.is_cancelled() => {
                 let failure = Failure::new("interrupted while cleaning up");
                 return Err(failure.hint("`tow ls` lists what remains").into());
             }

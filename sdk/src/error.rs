@@ -8,11 +8,12 @@ use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, StreamErrorCode};
 use towline_rpc::details::ErrorDetails;
 use towline_rpc::status::RpcError;
+use towline_system::Platform;
 
 use crate::config::ConfigError;
-use crate::human;
 use crate::session::SessionError;
 use crate::transport::TransportError;
+use crate::{human, network};
 
 /// The result of an SDK operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -141,7 +142,8 @@ impl Error {
     pub fn from_rpc(endpoint: &str, error: RpcError, details: Option<ErrorDetails>) -> Self {
         let by_code = match error {
             RpcError::Unreachable(_) => {
-                let message = format!("could not reach the control plane at `{endpoint}`");
+                let advice = network::privacy_advice(Platform::current(), endpoint);
+                let message = format!("could not reach the control plane at `{endpoint}`{advice}");
                 return Self::new(ErrorKind::Unreachable, message).with_source(error);
             }
             RpcError::NotFound(_) => Reason::NotFound,

@@ -1,21 +1,20 @@
 //! Reconnect delays that end early when the network comes back.
 //!
-//! A delay ends as soon as rtnetlink(7) reports an address or route change, or any task in this
+//! A delay ends as soon as the kernel reports an address or route change, or any task in this
 //! process connects to a node. This is only an optimisation: without notifications, each delay runs
 //! to its end.
 
-use std::os::fd::OwnedFd;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Once;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use rustix::io::Errno;
-use rustix::net::netlink::SocketAddrNetlink;
-use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 use towline_proto::backoff::Backoff;
+use towline_system::Platform;
+use towline_system::routes::RouteMonitor;
 
 /// Debounce interval: an address and its routes are announced in separate messages.
 const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(20);
@@ -31,7 +30,8 @@ pub async fn changed() {
     static LISTENING: Once = Once::new();
     LISTENING.call_once(|| {
         let thread = std::thread::Builder::new().name("network".into());
-        if let Err(error) = subscribe().and_then(|socket| thread.spawn(move || listen(&socket))) {
+        let spawn = |monitor| thread.spawn(move || listen(&monitor));
+        if let Err(error) = RouteMonitor::open().and_then(spawn) {
             tracing::debug!(%error, "could not subscribe to network changes");
         }
     });
@@ -117,29 +117,36 @@ impl ReconnectBackoff {
     }
 }
 
-fn subscribe() -> std::io::Result<OwnedFd> {
-    let groups = libc::RTMGRP_IPV4_IFADDR
-        | libc::RTMGRP_IPV4_ROUTE
-        | libc::RTMGRP_IPV6_IFADDR
-        | libc::RTMGRP_IPV6_ROUTE;
-    let (family, flags) = (AddressFamily::NETLINK, SocketFlags::CLOEXEC);
-    let socket = rustix::net::socket_with(family, SocketType::RAW, flags, None)?;
-    rustix::net::bind(&socket, &SocketAddrNetlink::new(0, groups.cast_unsigned()))?;
-    Ok(socket)
+/// Signals each burst of changes.
+fn listen(monitor: &RouteMonitor) -> std::io::Result<()> {
+    loop {
+        monitor.wait()?;
+        std::thread::sleep(DEBOUNCE_INTERVAL);
+        monitor.drain()?;
+        notify_changed();
+    }
 }
 
-/// Signals each burst of netlink messages. Their contents are ignored, so an overflow of the
-/// socket's buffer (`ENOBUFS`) counts as an ordinary change.
-fn listen(socket: &OwnedFd) {
-    let receive = |flags| {
-        let received = rustix::net::recv(socket, &mut [0u8; 16], flags);
-        matches!(received, Ok(_) | Err(Errno::INTR | Errno::NOBUFS))
+/// Acts as if the network had changed.
+pub(crate) fn notify_changed() {
+    CHANGED.notify_waiters();
+}
+
+/// Returns a clause for the error about an unreachable `HOST:PORT`, or an empty string.
+///
+/// macOS refuses connections to the local network without the user's permission. The refusal looks
+/// like a missing route, and over UDP like silence.
+pub(crate) fn privacy_advice(platform: Platform, endpoint: &str) -> &'static str {
+    let may_be_local = match endpoint.parse::<SocketAddr>().map(|it| it.ip().to_canonical()) {
+        Ok(IpAddr::V4(ip)) => ip.is_private() || ip.is_link_local(),
+        Ok(IpAddr::V6(ip)) => !ip.is_loopback(),
+        Err(_) => !endpoint.starts_with("localhost:"),
     };
-    while receive(RecvFlags::empty()) {
-        std::thread::sleep(DEBOUNCE_INTERVAL);
-        while receive(RecvFlags::DONTWAIT) {}
-        CHANGED.notify_waiters();
+    if platform != Platform::MacOs || !may_be_local {
+        return "";
     }
+    " (on a local network, macOS must allow your terminal under System Settings > Privacy & \
+     Security > Local Network)"
 }
 
 #[cfg(test)]
@@ -176,6 +183,17 @@ mod tests {
         assert_eq!(waits, [50, 100, 200, 200, 50, 50, 100]);
     }
 
+    #[test]
+    fn only_macos_needs_permission_and_only_for_the_local_network() {
+        for local in ["192.168.1.7:7400", "[fe80::1]:7400", "box.local:7400", "10.0.0.1:1"] {
+            assert!(privacy_advice(Platform::MacOs, local).contains("Local Network"), "{local}");
+            assert_eq!(privacy_advice(Platform::Linux, local), "");
+        }
+        for other in ["127.0.0.1:7400", "[::1]:7400", "localhost:7400", "203.0.113.9:7400"] {
+            assert_eq!(privacy_advice(Platform::MacOs, other), "", "{other}");
+        }
+    }
+
     #[tokio::test]
     async fn a_new_connection_ends_pending_pauses() {
         let mut waiting = Box::pin(pause(Duration::from_secs(3600)));
@@ -196,8 +214,8 @@ mod tests {
             return eprintln!("SKIPPED: no network namespace: {error}");
         }
         // Another test may have subscribed already, in the original namespace.
-        let socket = subscribe().unwrap();
-        std::thread::spawn(move || listen(&socket));
+        let monitor = RouteMonitor::open().unwrap();
+        std::thread::spawn(move || listen(&monitor));
         let mut waiting = Box::pin(pause(Duration::from_secs(3600)));
         assert!((&mut waiting).now_or_never().is_none());
         let add = ["address", "add", "192.0.2.1/24", "dev", "lo"];

@@ -40,7 +40,7 @@ pub async fn signal(transport: &impl Transport, signal: i32) -> Result<()> {
 
 /// Kills all processes in the sandbox, which itself keeps running.
 pub async fn kill_all(transport: &impl Transport) -> Result<()> {
-    let open = Kind::Kill(KillOpen { signal: libc::SIGKILL, all: true });
+    let open = Kind::Kill(KillOpen { signal: towline_proto::signal::KILL, all: true });
     request(transport, open, FrameKind::Killed, "kill request").await.map(drop)
 }
 

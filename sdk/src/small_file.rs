@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
+use towline_system::descriptors::{self, Operation};
 
 use crate::human;
 
@@ -36,7 +37,7 @@ pub fn read(path: &Path, max: u64) -> io::Result<Vec<u8>> {
     let began = Instant::now();
     // A FIFO without a writer reads as empty.
     let mut may_lack_writer =
-        file.metadata()?.file_type().is_fifo() && !is_readable(&file, began + WRITER_TIMEOUT)?;
+        file.metadata()?.file_type().is_fifo() && !has_writer(&file, began + WRITER_TIMEOUT)?;
     let mut bytes = Vec::new();
     let mut limited = (&file).take(max + 1);
     while let Err(error) = limited.read_to_end(&mut bytes) {
@@ -44,7 +45,8 @@ pub fn read(path: &Path, max: u64) -> io::Result<Vec<u8>> {
             return Err(error);
         }
         may_lack_writer = false;
-        if !is_readable(&file, began + READ_TIMEOUT)? {
+        let left = READ_TIMEOUT.saturating_sub(began.elapsed());
+        if left.is_zero() || !descriptors::wait(&file, Operation::Read, Some(left))? {
             let text = format!("it did not end within {}", human::duration(READ_TIMEOUT));
             return Err(io::Error::new(io::ErrorKind::TimedOut, text));
         }
@@ -59,8 +61,10 @@ pub fn read(path: &Path, max: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Waits until a read would not block. Returns `false` if the deadline passes first.
-fn is_readable(file: &File, deadline: Instant) -> io::Result<bool> {
+/// Waits until a FIFO has been written to. Returns `false` if the deadline passes first.
+///
+/// This uses `poll`, because the `select` of macOS finds a FIFO without a writer readable.
+fn has_writer(file: &File, deadline: Instant) -> io::Result<bool> {
     while let Some(left) = deadline.checked_duration_since(Instant::now()) {
         let left = Timespec::try_from(left).map_err(io::Error::other)?;
         match poll(&mut [PollFd::new(file, PollFlags::IN)], Some(&left)) {

@@ -8,6 +8,7 @@ mod connector;
 mod copy;
 mod error;
 mod links;
+mod sleep;
 mod tickets;
 
 use std::sync::Arc;
@@ -62,6 +63,7 @@ impl Transport for DirectTransport {
     async fn open_stream(&self, kind: Kind) -> Result<OpenedStream> {
         let (ours, mut theirs) =
             UnixStream::pair().map_err(|error| Error::io("could not create a socket", error))?;
+        [&ours, &theirs].into_iter().for_each(towline_system::socket::enlarge_buffers);
         let open = Some(v1::StreamOpen { kind: Some(kind), ..Default::default() });
         let request = v1::OpenSandboxStream { open, ..self.target.clone() };
         let pending = Box::pin(self.connector.open(request)).await?;

@@ -289,7 +289,8 @@ impl DaemonClient {
         let log =
             open_log(&self.runtime_dir.log()).with_context(|| format!("opening {}", self.log()))?;
         let (program, args) = self.program.split_first().context("no program to start")?;
-        super::descriptors::cloexec_inherited_fds();
+        // The only consequence of an error is a leaked descriptor.
+        let _ = towline_system::descriptors::close_all_on_exec();
         let mut child = Command::new(program)
             .args(args)
             .stdin(Stdio::null())
@@ -342,7 +343,12 @@ type Response = (Answer, FrameReader<OwnedReadHalf>, FrameWriter<OwnedWriteHalf>
 
 /// Sends a request and reads the response. Returns `None` if the daemon closed the connection.
 async fn exchange(stream: UnixStream, request: &Frame) -> anyhow::Result<Option<Response>> {
-    let uid = stream.peer_cred().context("reading the daemon's peer credentials")?.uid();
+    let uid = match stream.peer_cred() {
+        // macOS has no credentials of a peer that has gone.
+        Err(error) if error.kind() == io::ErrorKind::NotConnected => return Ok(None),
+        peer => peer.context("reading the daemon's peer credentials")?.uid(),
+    };
+    towline_system::socket::enlarge_buffers(&stream);
     if uid != rustix::process::geteuid().as_raw() {
         bail!("the daemon's socket is served by uid {uid}");
     }

@@ -13,9 +13,11 @@
 //! - `folders`: live sync of project folders.
 //! - `host_image`: serving this machine's system as an image to remote nodes.
 
+// The proof that a forwarded connection's future is `Send` nests about as deep as the default allows.
+#![recursion_limit = "256"]
+
 pub mod client;
 mod clusters;
-mod descriptors;
 pub mod file_rules;
 mod folders;
 mod host_image;

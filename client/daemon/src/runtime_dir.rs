@@ -9,9 +9,11 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use towline_sdk::env_vars;
+use towline_system::socket;
 
-/// Maximum length of a socket path: `sun_path` has 108 bytes, including the final NUL.
-const SOCKET_PATH_MAX: usize = 107;
+const DAEMON_SOCKET: &str = "daemon.sock";
+/// Length of the longest name of a socket in the directory.
+const SOCKET_NAME_MAX: usize = 32;
 
 /// The daemon's runtime directory, verified to be private to this user.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,7 +47,8 @@ pub enum RuntimeDirError {
     },
     /// The socket path would exceed the limit for Unix sockets.
     #[error(
-        "`{0}` is too long for a socket (107 bytes at most): set XDG_RUNTIME_DIR to a shorter folder"
+        "`{0}` is too long for a socket ({max} bytes at most): set XDG_RUNTIME_DIR to a shorter folder",
+        max = socket::path_max()
     )]
     TooLong(PathBuf),
 }
@@ -58,7 +61,7 @@ impl RuntimeDir {
             Some(runtime) => Self::at(runtime.join("towline")),
             None => {
                 let uid = rustix::process::geteuid().as_raw();
-                Self::at(std::env::temp_dir().join(format!("towline-{uid}")))
+                Self::at(temporary(&std::env::temp_dir(), uid, socket::path_max()))
             }
         }
     }
@@ -76,15 +79,22 @@ impl RuntimeDir {
         }
         check(&dir)?;
         let runtime_dir = Self { dir };
-        if runtime_dir.socket().as_os_str().len() > SOCKET_PATH_MAX {
-            return Err(RuntimeDirError::TooLong(runtime_dir.socket()));
-        }
+        runtime_dir.socket_named(DAEMON_SOCKET)?;
         Ok(runtime_dir)
     }
 
     /// Returns the path of the daemon's socket.
     pub fn socket(&self) -> PathBuf {
-        self.dir.join("daemon.sock")
+        self.dir.join(DAEMON_SOCKET)
+    }
+
+    /// Returns the path of another socket, if this system can bind it.
+    pub fn socket_named(&self, name: &str) -> Result<PathBuf, RuntimeDirError> {
+        let path = self.dir.join(name);
+        match path.as_os_str().len() <= socket::path_max() {
+            true => Ok(path),
+            false => Err(RuntimeDirError::TooLong(path)),
+        }
     }
 
     /// Returns the path of the file of published ports.
@@ -104,6 +114,16 @@ impl RuntimeDir {
     /// Returns the path of the log, which is the daemon's standard error.
     pub fn log(&self) -> PathBuf {
         self.dir.join("daemon.log")
+    }
+}
+
+/// Returns the user's directory in `base`, or in `/tmp` if its sockets' paths would be too long there.
+fn temporary(base: &Path, uid: u32, path_max: usize) -> PathBuf {
+    let name = format!("towline-{uid}");
+    let dir = base.join(&name);
+    match dir.as_os_str().len() + 1 + SOCKET_NAME_MAX <= path_max {
+        true => dir,
+        false => Path::new("/tmp").join(name),
     }
 }
 
@@ -127,6 +147,16 @@ fn check(dir: &Path) -> Result<(), RuntimeDirError> {
 mod tests {
     use super::*;
     use std::os::unix::fs::PermissionsExt;
+
+    #[test]
+    fn every_socket_fits_whatever_the_temporary_directory() {
+        let apple = Path::new("/var/folders/zz/zyxvpxvq6csfxvn_n0000000000000/T/");
+        assert_eq!(temporary(apple, 501, 103), apple.join("towline-501"));
+        for length in 1..200 {
+            let dir = temporary(&Path::new("/").join("x".repeat(length)), u32::MAX, 103);
+            assert!(dir.join("s".repeat(SOCKET_NAME_MAX)).as_os_str().len() <= 103, "{length}");
+        }
+    }
 
     #[test]
     fn only_a_private_directory_is_accepted() {

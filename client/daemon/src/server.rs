@@ -129,7 +129,10 @@ async fn serve(
     lock: fs::File,
     signals: &mut [Signal],
 ) -> anyhow::Result<()> {
-    raise_files_limit();
+    // Each forwarded connection needs a descriptor.
+    if let Err(error) = towline_system::descriptors::raise_limit(u64::MAX) {
+        tracing::warn!(%error, "could not raise the limit on descriptors");
+    }
     let clusters = Arc::<Clusters>::default();
     let ports = Ports::new(Arc::clone(&clusters), runtime_dir.ports()?);
     ports.restore().await;
@@ -223,6 +226,7 @@ fn admit(stream: &UnixStream, connections: usize) -> bool {
 }
 
 async fn connection(stream: UnixStream, shared: Arc<Shared>, shutdown: mpsc::Sender<Shutdown>) {
+    towline_system::socket::enlarge_buffers(&stream);
     let mut reader = FrameReader::new(stream);
     let request = match timeout(REQUEST_TIMEOUT, reader.next()).await {
         Ok(Ok(Some(frame))) if frame.is(FrameKind::DaemonRequest) => {
@@ -394,13 +398,6 @@ async fn answer_ports(stream: &mut UnixStream, ports: Result<Vec<PublishedPort>,
         Err(failure) => Answer::Error(failure.into()),
     };
     answer(stream, response).await;
-}
-
-/// Raises `RLIMIT_NOFILE` to the hard limit, since each forwarded connection needs a descriptor.
-fn raise_files_limit() {
-    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-    let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
 }
 
 /// A guard that decrements the stream count when dropped.

@@ -91,6 +91,9 @@ impl Client {
         Ok(match self {
             Self::Claude => or_home("CLAUDE_CONFIG_DIR", "")?.join(".claude.json"),
             Self::Cursor => or_home(env_vars::HOME, "")?.join(".cursor/mcp.json"),
+            Self::VsCode if cfg!(target_os = "macos") => {
+                or_home(env_vars::HOME, "")?.join("Library/Application Support/Code/User/mcp.json")
+            }
             Self::VsCode => {
                 or_home(env_vars::XDG_CONFIG_HOME, ".config")?.join("Code/User/mcp.json")
             }

@@ -4,8 +4,8 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use rustix::process::Signal;
 use serde::Serialize;
+use towline_proto::signal;
 use towline_proto::v1::exit_status::How;
 use towline_sdk::human;
 use towline_workspace::agent::definition::{self, Agent};
@@ -114,9 +114,9 @@ pub(super) async fn run(args: AgentArgs, env: &Env) -> Outcome {
 /// Describes an end that the user did not ask for. `sh -e` and a crash end without a message.
 fn failure(ended: &Ended) -> Option<String> {
     let Ended::Exited(status) = ended else { return None };
-    let is_asked = [Signal::HUP, Signal::INT, Signal::PIPE, Signal::TERM]
-        .iter()
-        .any(|signal| ended.exit() == Exit::of_signal(signal.as_raw()));
+    let is_asked = [signal::HUP, signal::INT, signal::PIPE, signal::TERM]
+        .map(Exit::of_signal)
+        .contains(&ended.exit());
     match status.how? {
         _ if is_asked => None,
         How::Code(0) => None,

@@ -9,12 +9,11 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::ffi::OsString;
 use std::io::IsTerminal as _;
-use std::os::unix::process::ExitStatusExt as _;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Args;
-use rustix::process::{Pid, Signal};
+use rustix::process::Pid;
 use tokio::net::UnixListener;
 use tokio::task::JoinSet;
 use towline_daemon::tcp::{self, Target};
@@ -26,7 +25,7 @@ use towline_workspace::cluster::{Cluster, Start};
 use towline_workspace::docker::{self, SOCKET, problem};
 use towline_workspace::folder::{FolderConfig, ProjectFolder};
 use towline_workspace::guest::Guest;
-use towline_workspace::signal::Termination;
+use towline_workspace::signal::{self, Termination};
 use towline_workspace::sync::hooks;
 use towline_workspace::workspace::{Options, current_or_new};
 use towline_workspace::{ports, sandbox, select};
@@ -186,17 +185,14 @@ async fn run_here(
     loop {
         match signals.or(child.wait()).await {
             Ok(status) => {
-                let status = status.context("waiting for the command")?;
-                return Ok(status
-                    .signal()
-                    .map_or(How::Code(status.code().unwrap_or(1)), How::Signal));
+                return Ok(signal::how_it_ended(status.context("waiting for the command")?));
             }
             // The terminal sends ctrl-c to the command too.
-            Err(number) if has_terminal && number == Signal::INT.as_raw() => {}
+            Err(number) if has_terminal && number == towline_proto::signal::INT => {}
             Err(number) => {
-                if let Some((pid, signal)) = pid.zip(Signal::from_named_raw(number)) {
+                if let Some(pid) = pid {
                     // It fails only if the command has exited.
-                    let _ = rustix::process::kill_process(pid, signal);
+                    let _ = signal::send(pid, number);
                 }
             }
         }

@@ -56,7 +56,7 @@ async fn kill(
 ) -> anyhow::Result<v1::Sandbox> {
     let found = sandbox::find(cluster, name).await?;
     let (guest, name) = (Guest::of(env, cluster.clone(), &found)?, sandbox::name(&found));
-    if signal != libc::SIGKILL {
+    if signal != towline_proto::signal::KILL {
         sandbox::must_run(&found, "signalled")?;
         let sent = processes::signal(&guest, signal).await;
         sent.map_err(|error| sandbox::explain_unsupported(error, &name))

@@ -9,7 +9,7 @@ use towline_sdk::human;
 use towline_sdk::views::{ClusterView, NodeView};
 use towline_workspace::cluster::{Cluster, Start};
 
-use crate::embedded::{self, Holder, Layout};
+use crate::embedded::{self, Holder, Layout, Unsupported};
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
 use crate::output::json as objects;
@@ -76,7 +76,10 @@ async fn query_embedded(status: &mut Status) -> anyhow::Result<()> {
     let layout = Layout::new()?;
     status.supervisor = Holder::find(&layout.lock())?.map(|holder| holder.pid);
     if status.supervisor.is_none() {
-        status.problem = Some("it is down; `tow up --detach` starts it".into());
+        status.problem = Some(match Unsupported::find() {
+            Some(unsupported) => format!("{unsupported}; {}", unsupported.hint()),
+            None => "it is down; `tow up --detach` starts it".into(),
+        });
         return Ok(());
     }
     let health = embedded::health(&layout).await?;

@@ -11,13 +11,12 @@ use std::process::{ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use rustix::process::{
-    Pid, Signal, getpid, getppid, kill_process, set_parent_process_death_signal,
-};
+use rustix::process::{Pid, Signal, getpid, kill_process};
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use towline_proto::backoff::Backoff;
+use towline_system::process::die_with;
 
 /// Initial delay before a restart.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
@@ -98,15 +97,6 @@ fn spawn(spec: &Spec) -> anyhow::Result<Child> {
         command.pre_exec(move || die_with(parent));
     }
     command.spawn().with_context(|| format!("could not start `{}`", spec.program.display()))
-}
-
-fn die_with(parent: Pid) -> io::Result<()> {
-    set_parent_process_death_signal(Some(Signal::KILL))?;
-    match getppid() == Some(parent) {
-        true => Ok(()),
-        // The parent died before the call above, so the signal would never arrive.
-        false => Err(io::ErrorKind::BrokenPipe.into()),
-    }
 }
 
 async fn stop(spec: &Spec, child: &mut Child) -> anyhow::Result<()> {

@@ -5,15 +5,14 @@
 
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, Write as _};
-use std::os::fd::OwnedFd;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FlockOperation, flock};
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::process::{Pid, Signal};
 use towline_sdk::config::ensure_private_dir;
+use towline_system::process::Process;
 
 /// The lock, held until dropped.
 #[derive(Debug)]
@@ -39,7 +38,7 @@ impl Lock {
 pub struct Holder {
     /// The supervisor's pid.
     pub pid: u32,
-    fd: OwnedFd,
+    process: Process,
 }
 
 impl Holder {
@@ -48,25 +47,19 @@ impl Holder {
         let Some(pid) = read_held(path)? else { return Ok(None) };
         let raw = i32::try_from(pid).ok().and_then(Pid::from_raw);
         let Some(raw) = raw else { return Ok(None) };
-        let fd = match pidfd_open(raw, PidfdFlags::empty()) {
-            Ok(fd) => fd,
-            Err(rustix::io::Errno::SRCH) => return Ok(None),
-            Err(error) => return Err(error.into()),
-        };
+        let Some(process) = Process::open(raw)? else { return Ok(None) };
         // The pid may have been reused before the pidfd was opened.
-        Ok((read_held(path)? == Some(pid)).then_some(Self { pid, fd }))
+        Ok((read_held(path)? == Some(pid)).then_some(Self { pid, process }))
     }
 
     /// Sends SIGTERM to the supervisor.
     pub fn terminate(&self) -> io::Result<()> {
-        Ok(pidfd_send_signal(&self.fd, Signal::TERM)?)
+        self.process.signal(Signal::TERM)
     }
 
     /// Waits for the supervisor to exit. Returns `false` on timeout.
     pub fn wait(&self, timeout: Duration) -> io::Result<bool> {
-        let timeout = Timespec::try_from(timeout).map_err(io::Error::other)?;
-        let mut fds = [PollFd::new(&self.fd, PollFlags::IN)];
-        Ok(poll(&mut fds, Some(&timeout))? > 0)
+        self.process.wait(timeout)
     }
 }
 

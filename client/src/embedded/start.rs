@@ -16,6 +16,7 @@ use super::child::open_log;
 use super::health;
 use super::layout::Layout;
 use super::lock::Holder;
+use super::support;
 use crate::error::Failure;
 use crate::output::Printer;
 
@@ -30,6 +31,7 @@ pub async fn ensure_started(layout: &Layout, printer: &Printer) -> anyhow::Resul
         wait_for_other(layout, printer).await?;
         return Ok(false);
     }
+    support::check()?;
     printer.hint("starting the embedded cluster on this machine (`tow down` stops it)");
     start_detached(layout, printer).await?;
     Ok(true)
@@ -37,6 +39,7 @@ pub async fn ensure_started(layout: &Layout, printer: &Printer) -> anyhow::Resul
 
 /// Starts a supervisor in the background; returns once the cluster is ready.
 pub async fn start_detached(layout: &Layout, printer: &Printer) -> anyhow::Result<()> {
+    support::check()?;
     let log = layout.log("supervisor");
     let tow = std::env::current_exe().context("locating the `tow` executable")?;
     let mut child = Command::new(tow)

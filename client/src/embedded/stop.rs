@@ -10,6 +10,7 @@ use towline_sdk::session::new_key;
 use super::enroll::{self, Admin};
 use super::layout::Layout;
 use super::lock::Holder;
+use super::support::Unsupported;
 use crate::error::Failure;
 use crate::output::Printer;
 
@@ -31,7 +32,13 @@ pub enum Stopped {
 /// Stops the cluster if it is running.
 pub async fn stop(layout: &Layout, printer: &Printer) -> anyhow::Result<Stopped> {
     let Some(holder) = Holder::find(&layout.lock())? else {
-        return Ok(Stopped::WasDown);
+        return match Unsupported::find() {
+            None | Some(Unsupported::NoServers) => Ok(Stopped::WasDown),
+            Some(unsupported) => {
+                let hint = "`tow down --host USER@MACHINE` stops the cluster on another machine";
+                Err(unsupported.failure().hint(hint).into())
+            }
+        };
     };
     let progress = printer.progress("stopping sandboxes");
     let stopped = match stop_sandboxes(layout).await {

@@ -72,6 +72,7 @@ pub async fn supervise(
     verbose: bool,
     on_ready: impl FnOnce(),
 ) -> anyhow::Result<bool> {
+    super::support::check()?;
     let Some(_lock) = Lock::try_take(&layout.lock()).context("locking the embedded cluster")?
     else {
         return Ok(false);

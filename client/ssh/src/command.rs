@@ -47,7 +47,7 @@ pub(crate) async fn run(
         closed.await;
         for _ in 0..HANGUPS_MAX {
             tokio::time::sleep(HANGUP_INTERVAL).await;
-            let _ = sender.try_send(Control::Signal(libc::SIGHUP));
+            let _ = sender.try_send(Control::Signal(towline_proto::signal::HUP));
         }
     };
     let running = Box::pin(exec::run_controlled(sandbox, start, stdin, stdout, stderr, controls));

@@ -4,6 +4,7 @@ use russh::server::{Handle, Msg};
 use russh::{Channel, ChannelReadHalf, ChannelWriteHalf, Sig};
 use tokio::sync::oneshot;
 use towline_proto::builtin::{LOGIN, SFTP_SERVER, program_name};
+use towline_proto::signal;
 use towline_proto::v1::{self, forward_open::Listener};
 use towline_sdk::exec::ExitStatus;
 
@@ -20,20 +21,9 @@ const FAILED: i32 = 255;
 const CONNECTION: [&str; 2] =
     ["SSH_CLIENT=127.0.0.1 65535 22", "SSH_CONNECTION=127.0.0.1 65535 127.0.0.1 22"];
 /// The signals that RFC 4254 names.
-const SIGNALS: [(&str, i32); 13] = [
-    ("ABRT", libc::SIGABRT),
-    ("ALRM", libc::SIGALRM),
-    ("FPE", libc::SIGFPE),
-    ("HUP", libc::SIGHUP),
-    ("ILL", libc::SIGILL),
-    ("INT", libc::SIGINT),
-    ("KILL", libc::SIGKILL),
-    ("PIPE", libc::SIGPIPE),
-    ("QUIT", libc::SIGQUIT),
-    ("SEGV", libc::SIGSEGV),
-    ("TERM", libc::SIGTERM),
-    ("USR1", libc::SIGUSR1),
-    ("USR2", libc::SIGUSR2),
+const SIGNALS: [&str; 13] = [
+    "ABRT", "ALRM", "FPE", "HUP", "ILL", "INT", "KILL", "PIPE", "QUIT", "SEGV", "TERM", "USR1",
+    "USR2",
 ];
 
 /// The program of a session.
@@ -61,7 +51,7 @@ pub(crate) fn signal_number(signal: &Sig) -> Option<i32> {
         Sig::Custom(name) => name.clone(),
         known => format!("{known:?}"),
     };
-    SIGNALS.iter().find(|(known, _)| *known == name).map(|(_, number)| *number)
+    signal::parse(&name).filter(|_| SIGNALS.contains(&name.as_str()))
 }
 
 /// Completes a command. Programs expect to start in the home directory, as under sshd. A person at
@@ -177,9 +167,11 @@ async fn relay(
 async fn report_exit(handle: &Handle, writer: &ChannelWriteHalf<Msg>, status: ExitStatus) {
     let code = match status {
         ExitStatus::Code(code) => code,
-        ExitStatus::Signal(signal) => match SIGNALS.iter().find(|(_, number)| *number == signal) {
-            Some((name, _)) => {
-                let (name, none) = (Sig::Custom((*name).to_owned()), String::new);
+        ExitStatus::Signal(signal) => match signal::name(signal)
+            .filter(|name| SIGNALS.contains(name))
+        {
+            Some(name) => {
+                let (name, none) = (Sig::Custom(name.to_owned()), String::new);
                 let _ = handle.exit_signal_request(writer.id(), name, false, none(), none()).await;
                 return;
             }
@@ -207,8 +199,8 @@ mod tests {
 
     #[test]
     fn signals_have_their_numbers() {
-        assert_eq!(signal_number(&Sig::TERM), Some(libc::SIGTERM));
-        assert_eq!(signal_number(&Sig::Custom("USR2".into())), Some(libc::SIGUSR2));
+        assert_eq!(signal_number(&Sig::TERM), Some(15));
+        assert_eq!(signal_number(&Sig::Custom("USR2".into())), Some(12));
         assert_eq!(signal_number(&Sig::Custom("INFO@openssh.com".into())), None);
     }
 }

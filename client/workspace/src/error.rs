@@ -31,9 +31,10 @@ impl Exit {
     /// A negative result, such as a failed check or an unhealthy cluster.
     pub const NO: Self = Self(1);
 
-    /// Returns the code that a shell reports for a command that was killed by `signal`.
+    /// Returns the code that a shell on this machine reports for a command that was killed by
+    /// `signal`, which is a number of the wire.
     pub fn of_signal(signal: i32) -> Self {
-        Self(u8::try_from(128 + (signal & 0x7f)).unwrap_or(u8::MAX))
+        Self(u8::try_from(128 + (crate::signal::host_number(signal) & 0x7f)).unwrap_or(u8::MAX))
     }
 }
 

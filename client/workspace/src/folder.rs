@@ -14,6 +14,7 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 use towline_proto::v1;
 use towline_sdk::{small_file, suggest};
+use towline_system::Platform;
 
 use crate::error::{Failure, Result};
 pub use crate::recipe::BuildConfig;
@@ -161,7 +162,7 @@ impl ProjectFolder {
         })?;
         let path = find_root(&cwd);
         let home = home.and_then(|home| fs::canonicalize(home).ok());
-        reject_too_broad(&path, home.as_deref())?;
+        reject_too_broad(&path, home.as_deref(), Platform::current())?;
         Self::at(&path)
     }
 
@@ -251,11 +252,14 @@ fn find_root(cwd: &Path) -> PathBuf {
     with(FILE).or_else(|| with(".git")).unwrap_or_else(|| cwd.to_owned())
 }
 
-fn reject_too_broad(path: &Path, home: Option<&Path>) -> Result<(), Failure> {
+fn reject_too_broad(path: &Path, home: Option<&Path>, platform: Platform) -> Result<(), Failure> {
     let what = match home {
         _ if path == Path::new("/") => "the root directory",
         Some(home) if path == home => "your home directory",
         Some(home) if home.starts_with(path) => "above your home directory",
+        Some(home) if platform == Platform::MacOs && path == home.join("Library") => {
+            "the library of your settings and keys"
+        }
         _ => return Ok(()),
     };
     let text = format!("`{}` is {what}: too broad to be a project folder", path.display());
@@ -312,6 +316,8 @@ mod tests {
             assert_eq!(crate::error::wanted_code(&error), Some(2));
         }
         assert!(ProjectFolder::find(&home.join("project"), Some(&home)).is_ok());
+        let library = |platform| reject_too_broad(&home.join("Library"), Some(&home), platform);
+        assert!(library(Platform::MacOs).is_err() && library(Platform::Linux).is_ok());
     }
 
     #[test]

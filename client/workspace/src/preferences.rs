@@ -37,13 +37,21 @@ pub fn current() -> v1::Preferences {
     let zones = get("TZDIR").map_or_else(|| ZONES.into(), PathBuf::from);
     let (time_zone, time_zone_rule) =
         time_zone(get("TZ").as_deref(), &zones, Path::new(SYSTEM_ZONE));
-    let variable =
-        |name: &str| Some(format!("{name}={}", get(name).filter(|value| !value.is_empty())?));
+    let variable = |name: &str| locale_variable(name, &get(name)?);
     v1::Preferences {
         locale: LOCALE_VARIABLES.into_iter().filter_map(variable).collect(),
         time_zone,
         time_zone_rule,
         color_term: get("COLORTERM").unwrap_or_default(),
+    }
+}
+
+/// Returns a locale variable as Linux spells it. Terminals on macOS set `LC_CTYPE=UTF-8`.
+fn locale_variable(name: &str, value: &str) -> Option<String> {
+    match value {
+        "" => None,
+        "UTF-8" => Some(format!("{name}=C.UTF-8")),
+        _ => Some(format!("{name}={value}")),
     }
 }
 
@@ -82,6 +90,12 @@ fn rule_of(file: &Path) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_locale_without_a_language_of_macos_is_translated() {
+        assert_eq!(locale_variable("LC_CTYPE", "UTF-8").unwrap(), "LC_CTYPE=C.UTF-8");
+        assert_eq!(locale_variable("LANG", "de_DE.UTF-8").unwrap(), "LANG=de_DE.UTF-8");
+    }
 
     #[test]
     fn the_time_zone_comes_from_tz_or_the_system() {

@@ -2,15 +2,57 @@
 //!
 //! tokio never removes a handler, so every wait after the last listener would swallow the signal.
 //! Dropping the last [`Listener`] of a signal restores the action that the process started with.
+//!
+//! This is the only module of the client that sees the host's signal numbers. Every number that it
+//! takes or returns is the wire's, except where a function says otherwise.
 #![expect(unsafe_code, reason = "tokio has no way to uninstall a signal handler")]
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::ExitStatus;
 use std::{io, mem, ptr};
 
 use parking_lot::{Mutex, MutexGuard};
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal};
 use tokio::signal::unix::{self, SignalKind};
+use towline_proto::signal::{self as wire, Numbering};
+use towline_proto::v1::exit_status::How;
+
+/// The signals that both Linux and macOS have.
+#[rustfmt::skip]
+const HOST: Numbering = Numbering(&[
+    ("HUP", libc::SIGHUP), ("INT", libc::SIGINT), ("QUIT", libc::SIGQUIT), ("ILL", libc::SIGILL),
+    ("TRAP", libc::SIGTRAP), ("ABRT", libc::SIGABRT), ("BUS", libc::SIGBUS), ("FPE", libc::SIGFPE),
+    ("KILL", libc::SIGKILL), ("USR1", libc::SIGUSR1), ("SEGV", libc::SIGSEGV),
+    ("USR2", libc::SIGUSR2), ("PIPE", libc::SIGPIPE), ("ALRM", libc::SIGALRM),
+    ("TERM", libc::SIGTERM), ("CHLD", libc::SIGCHLD), ("CONT", libc::SIGCONT),
+    ("STOP", libc::SIGSTOP), ("TSTP", libc::SIGTSTP), ("TTIN", libc::SIGTTIN),
+    ("TTOU", libc::SIGTTOU), ("URG", libc::SIGURG), ("XCPU", libc::SIGXCPU),
+    ("XFSZ", libc::SIGXFSZ), ("VTALRM", libc::SIGVTALRM), ("PROF", libc::SIGPROF),
+    ("WINCH", libc::SIGWINCH), ("IO", libc::SIGIO), ("SYS", libc::SIGSYS),
+]);
+
+/// Returns the number by which this machine's shells know a signal. One that the host lacks keeps
+/// its number.
+pub(crate) fn host_number(signal: i32) -> i32 {
+    HOST.to_host(signal).unwrap_or(signal)
+}
+
+/// Sends a signal to a process on this machine.
+pub fn send(pid: Pid, signal: i32) -> io::Result<()> {
+    let signal = HOST.to_host(signal).and_then(Signal::from_named_raw);
+    Ok(rustix::process::kill_process(pid, signal.ok_or(io::ErrorKind::Unsupported)?)?)
+}
+
+/// Converts the exit status of a process on this machine. A signal that the wire lacks becomes the
+/// code that a shell would report.
+pub fn how_it_ended(status: ExitStatus) -> How {
+    match status.signal() {
+        Some(host) => HOST.to_wire(host).map_or(How::Code(128 + host), How::Signal),
+        None => How::Code(status.code().unwrap_or(1)),
+    }
+}
 
 /// The two actions of one signal.
 struct Actions {
@@ -72,7 +114,9 @@ pub fn block(signal: Signal) {
 /// A listener that receives one signal until it is dropped.
 #[derive(Debug)]
 pub struct Listener {
+    /// The host's number.
     number: i32,
+    on_wire: i32,
     stream: unix::Signal,
 }
 
@@ -80,6 +124,7 @@ impl Listener {
     /// Installs the handler of a signal.
     pub fn new(signal: Signal) -> io::Result<Self> {
         let number = signal.as_raw();
+        let on_wire = HOST.to_wire(number).ok_or(io::ErrorKind::Unsupported)?;
         let mut all = actions();
         let original = sigaction(number, None)?;
         let stream = unix::signal(SignalKind::from_raw(number))?;
@@ -91,13 +136,13 @@ impl Listener {
         };
         sigaction(number, Some(&actions.tokio))?;
         actions.listeners += 1;
-        Ok(Self { number, stream })
+        Ok(Self { number, on_wire, stream })
     }
 
     /// Waits for the signal and returns its number. Cancel-safe.
     pub async fn recv(&mut self) -> i32 {
         self.stream.recv().await;
-        self.number
+        self.on_wire
     }
 }
 
@@ -133,7 +178,7 @@ impl Termination {
 
     /// Whether `number` is a termination signal.
     pub fn includes(number: i32) -> bool {
-        [Signal::INT, Signal::TERM, Signal::HUP].iter().any(|signal| signal.as_raw() == number)
+        [wire::INT, wire::TERM, wire::HUP].contains(&number)
     }
 
     /// Waits for the next signal and returns its number. Cancel-safe.
@@ -158,6 +203,13 @@ impl Termination {
 mod tests {
     use super::*;
 
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn on_linux_the_translation_changes_no_number() {
+        assert!(HOST.0.iter().all(|&(_, number)| HOST.to_wire(number) == Some(number)));
+        assert!((1..=64).all(|number| host_number(number) == number));
+    }
+
     #[tokio::test]
     async fn the_handler_is_installed_only_while_a_listener_lives() {
         // No other test uses this signal, and its default action is to ignore it.
@@ -169,7 +221,7 @@ mod tests {
             drop(first);
             assert!(is_handled());
             rustix::process::kill_process(rustix::process::getpid(), signal).unwrap();
-            assert_eq!(second.recv().await, signal.as_raw());
+            assert_eq!(wire::name(second.recv().await), Some("URG"));
             drop(second);
             assert!(!is_handled());
         }

@@ -1,7 +1,6 @@
 //! The local user: name, ids, home and shell, from the system's user database.
 
 use std::ffi::OsString;
-use std::fs;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -10,6 +9,7 @@ use rustix::process::{getgid, getgroups, getuid};
 use towline_proto::v1;
 use towline_sdk::env_vars;
 use towline_sdk::user::UserSpec;
+use towline_system::account::Account;
 
 use crate::error::{Failure, Result};
 
@@ -19,7 +19,7 @@ const NAME_MAX: usize = towline_rpc::identity::NAME_MAX;
 /// Returns the user that runs `tow`.
 pub fn current() -> Result<v1::User> {
     let uid = getuid().as_raw();
-    let record = from_file(uid).or_else(|| from_name_service(uid)).ok_or_else(|| {
+    let record = from_library(uid).or_else(|| from_name_service(uid)).ok_or_else(|| {
         Failure::new(format!("uid {uid} is not in the user database"))
             .hint("run `tow` as a user that `getent passwd` lists, or use an image with --image")
     })?;
@@ -65,11 +65,13 @@ pub fn identity_name() -> String {
     }
 }
 
-fn from_file(uid: u32) -> Option<v1::User> {
-    parse(&fs::read("/etc/passwd").ok()?, uid)
+fn from_library(uid: u32) -> Option<v1::User> {
+    let Account { name, home, shell } = Account::of(uid)?;
+    let shell = if shell.is_empty() { b"/bin/sh".to_vec() } else { shell };
+    Some(v1::User { name: String::from_utf8(name).ok()?, uid, home, shell, ..Default::default() })
 }
 
-/// Looks up the user with `getent`, which supports directories such as LDAP.
+/// Looks up the user with `getent`, because musl supports no directories such as LDAP.
 fn from_name_service(uid: u32) -> Option<v1::User> {
     let output = Command::new("getent")
         .args(["passwd", &uid.to_string()])

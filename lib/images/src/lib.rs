@@ -11,6 +11,7 @@
 
 pub mod artifact;
 mod collect;
+#[cfg(target_os = "linux")]
 #[doc(hidden)]
 mod compat;
 pub mod digest;
@@ -24,6 +25,7 @@ mod import;
 mod layer;
 mod layout;
 pub mod limits;
+#[cfg_attr(not(target_os = "linux"), path = "local_unsupported.rs")]
 pub mod local;
 mod prepare;
 pub mod referrers;
@@ -40,7 +42,7 @@ pub use digest::Digest;
 pub use document::ImageConfig;
 pub use error::ImageError;
 pub use export::{export, export_with_referrers};
-pub use import::{Imported, import, import_layout, import_with_referrers};
+pub use import::{Imported, check_platform, import, import_layout, import_with_referrers};
 pub use layout::link_layout;
 pub use prepare::{Prepared, prepare};
 pub use store::{OnProgress, Progress, Store, StoredImage};

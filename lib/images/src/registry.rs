@@ -42,7 +42,9 @@ pub use pull::{PullRequest, PulledReferrers, Puller};
 pub use push::{PushRequest, Pushed, Pusher};
 pub use push_error::PushError;
 pub use retry::RetryPolicy;
+pub use trust::system_roots;
 
+#[cfg(target_os = "linux")]
 #[doc(hidden)]
 pub use crate::compat::registry::*;
 

@@ -13,7 +13,6 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use rustls_pki_types::ServerName;
-use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream, ToSocketAddrs, UdpSocket};
 use tokio::task::{AbortHandle, JoinSet};
@@ -160,7 +159,7 @@ pub(crate) async fn handshake(
 
 fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_MAX)
+    towline_system::socket::limit_unsent(stream, UNSENT_MAX)
 }
 
 /// Returns a UDP socket connected to `other`.

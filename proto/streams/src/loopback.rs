@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use bytes::Bytes;
 use rustix::io::Errno;
-use rustix::net::{SendFlags, send};
+use rustix::net::{SendFlags, send, sockopt};
 use tokio::net::UdpSocket;
 use towline_proto::limits::DATAGRAM_MAX;
 
@@ -77,6 +77,10 @@ fn connect(ip: IpAddr, port: u16) -> io::Result<UdpSocket> {
     if socket.local_addr()?.port() == port {
         // The socket would connect to itself. Binding again while it is open yields another port.
         socket = std::net::UdpSocket::bind((ip, 0))?;
+    }
+    // macOS sends no datagram that is larger than the buffer, which starts at 9 KiB.
+    if sockopt::socket_send_buffer_size(&socket)? < DATAGRAM_MAX {
+        sockopt::set_socket_send_buffer_size(&socket, DATAGRAM_MAX)?;
     }
     socket.connect((ip, port))?;
     socket.set_nonblocking(true)?;

@@ -43,7 +43,7 @@ pub async fn follow(
     let mut exec = Exec { client, controls, ..Exec::new(Default::default(), io.0, io.1, io.2) };
     let kill = async {
         kill.await;
-        let _ = signals.send(Control::Signal(libc::SIGKILL)).await;
+        let _ = signals.send(Control::Signal(towline_proto::signal::KILL)).await;
         std::future::pending().await
     };
     tokio::select! {

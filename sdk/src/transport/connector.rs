@@ -21,9 +21,10 @@ use towline_proto::v1::{
     GetSandboxRequest, ListNodesRequest, NodeState, OpenSandboxStream, StreamError,
     StreamErrorCode, StreamOpen, get_sandbox_request,
 };
+use towline_system::socket::is_disconnected;
 use towline_telemetry::trace;
 
-use super::copy::{copy_both, is_disconnected};
+use super::copy::copy_both;
 use super::error::TransportError;
 use super::links::{LinkLease, Links};
 use super::tickets::{INTERACTIVE_RETRIES, Purpose, Target, Ticket, Tickets};
@@ -382,7 +383,7 @@ async fn first_frame(
                 Ok(None) | Err(_) => FirstResponse::Ended,
             },
             read = client.read_buf(early), if !*finished => match read {
-                Ok(0) if is_disconnected(client) => return FirstResponse::ClientGone,
+                Ok(0) if is_disconnected(&*client) => return FirstResponse::ClientGone,
                 Ok(0) => {
                     *finished = true;
                     let _ = writer.finish().await;

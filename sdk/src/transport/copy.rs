@@ -6,11 +6,11 @@
 use std::io::{self, IoSlice};
 
 use bytes::{Bytes, BytesMut};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::net::unix::{ReadHalf, WriteHalf};
 use towline_link::stream::{LinkRecv, LinkSend, RESET_CANCELLED};
+use towline_system::socket::is_disconnected;
 
 /// Size of the buffer for reads from the client.
 const READ_BUFFER_SIZE: usize = 64 << 10;
@@ -101,11 +101,4 @@ async fn write_all(write: &mut WriteHalf<'_>, chunks: &mut [Bytes]) -> io::Resul
         }
     }
     Ok(())
-}
-
-/// Returns whether the peer has closed the socket, as opposed to shutting down writing.
-pub(super) fn is_disconnected(client: &UnixStream) -> bool {
-    let mut fds = [PollFd::new(client, PollFlags::empty())];
-    let now = Timespec { tv_sec: 0, tv_nsec: 0 };
-    poll(&mut fds, Some(&now)).is_ok() && fds[0].revents().contains(PollFlags::HUP)
 }

@@ -3,7 +3,9 @@
 use towline_link::endpoint::LinkError;
 use towline_proto::v1::{DaemonError, StreamErrorCode};
 use towline_rpc::status::RpcError;
+use towline_system::Platform;
 
+use crate::network::privacy_advice;
 use crate::session::SessionError;
 
 /// A failure to open or forward a stream.
@@ -46,7 +48,8 @@ impl TransportError {
     pub fn from_control_plane(endpoint: &str, error: RpcError) -> Self {
         match error {
             RpcError::Unreachable(reason) => Self::transient(format!(
-                "the control plane at {endpoint} does not answer: {reason}"
+                "the control plane at {endpoint} does not answer: {reason}{}",
+                privacy_advice(Platform::current(), endpoint)
             ))
             .hint("tow status"),
             RpcError::Busy { reason, .. } | RpcError::Elsewhere { reason, .. } => {
@@ -69,7 +72,11 @@ impl TransportError {
 impl From<LinkError> for TransportError {
     fn from(error: LinkError) -> Self {
         let source = std::error::Error::source(&error).map(|e| format!(": {e}"));
-        Self::transient(format!("{error}{}", source.unwrap_or_default())).hint("tow status")
+        let advice = match &error {
+            LinkError::Connection { address, .. } => privacy_advice(Platform::current(), address),
+            _ => "",
+        };
+        Self::transient(format!("{error}{}{advice}", source.unwrap_or_default())).hint("tow status")
     }
 }
 

@@ -12,16 +12,21 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout};
 use towline_link::endpoint::{CLOSE_DONE, CLOSE_GOING_AWAY, LinkClient, LinkConnection, LinkError};
 use towline_proto::ids::NodeId;
 use towline_proto::v1::ListNodesRequest;
 
+use super::sleep::{Clocks, Sleep};
 use crate::network;
 use crate::session::{RpcClient, Session};
+use crate::ssh_routes::SshRoutes;
 
 /// Timeout for connecting to a node. It is short because a user is waiting.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same for a node with an SSH route, which may need a login.
+const SSH_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time after which a link without streams is closed.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(300);
 /// Interval between liveness checks of a link.
@@ -31,6 +36,8 @@ const MISSED_CHECKS_MAX: u32 = 2;
 
 /// Time that a suspect link has to receive a packet once its node has accepted a new connection.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time that a link has to answer after a long sleep, in addition to a few round trips.
+const WAKE_TIMEOUT: Duration = Duration::from_millis(250);
 
 type Key = (NodeId, String);
 
@@ -48,6 +55,8 @@ type Slot = tokio::sync::Mutex<Option<Link>>;
 #[derive(Debug, Clone)]
 struct Link {
     connection: LinkConnection,
+    /// The node's name, or an empty string if the control plane sent none.
+    name: String,
     uses: Arc<AtomicU32>,
 }
 
@@ -112,7 +121,7 @@ impl Links {
             return Ok(link.lease());
         }
         let connection = network::race_on_change(|| self.connect(endpoint, name)).await?;
-        let link = Link { connection, uses: Arc::default() };
+        let link = Link { connection, name: name.to_owned(), uses: Arc::default() };
         let lease = link.lease();
         tokio::spawn(probe_on_network_change(link.connection.clone()));
         tokio::spawn(monitor(Arc::downgrade(self), (node, endpoint.to_owned()), link.clone()));
@@ -132,12 +141,20 @@ impl Links {
     }
 
     async fn connect(&self, endpoint: &str, name: &str) -> Result<LinkConnection, LinkError> {
+        let routes = SshRoutes::load(self.session.context()).ok().flatten();
+        let route = routes.and_then(|routes| routes.to_node(name, endpoint));
         let name = Some(name).filter(|name| !name.is_empty());
-        match timeout(CONNECT_TIMEOUT, self.client.connect(endpoint, name)).await {
+        let limit = if route.is_some() { SSH_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
+        // The concrete types are nested too deeply for the compiler's check that callers are `Send`.
+        let connecting: BoxFuture<'_, _> = match &route {
+            Some(route) => Box::pin(self.client.connect_via(route, name)),
+            None => Box::pin(self.client.connect(endpoint, name)),
+        };
+        match timeout(limit, connecting).await {
             Ok(connected) => connected,
             Err(_) => Err(LinkError::Connection {
                 address: endpoint.into(),
-                reason: format!("the node did not answer within {} s", CONNECT_TIMEOUT.as_secs()),
+                reason: format!("the node did not answer within {} s", limit.as_secs()),
             }),
         }
     }
@@ -180,6 +197,7 @@ async fn monitor(links: std::sync::Weak<Links>, key: Key, link: Link) {
     let (mut received, mut sent) = (0, 0);
     let mut missed = 0;
     let mut last_used = Instant::now();
+    let mut clocks = Clocks::now();
     loop {
         if timeout(CHECK_INTERVAL, link.connection.closed()).await.is_ok() {
             break;
@@ -188,6 +206,16 @@ async fn monitor(links: std::sync::Weak<Links>, key: Key, link: Link) {
             link.connection.close(CLOSE_DONE, "");
             return;
         };
+        let sleep = clocks.advance(Clocks::now());
+        if sleep != Sleep::None {
+            tracing::info!(node = %key.0, ?sleep, "woke from sleep");
+            network::notify_changed();
+        }
+        if sleep == Sleep::Long && !answers_at_once(&link.connection).await {
+            tracing::info!(node = %key.0, endpoint = key.1, "closing link after sleep");
+            link.connection.close(CLOSE_GOING_AWAY, "asleep");
+            continue;
+        }
         if link.uses.load(Ordering::Relaxed) > 0 {
             last_used = Instant::now();
         } else if last_used.elapsed() > UNUSED_TIMEOUT {
@@ -217,12 +245,20 @@ async fn monitor(links: std::sync::Weak<Links>, key: Key, link: Link) {
     }
 }
 
+/// Returns whether a packet arrives soon after a probe.
+async fn answers_at_once(connection: &LinkConnection) -> bool {
+    let received = connection.stats().udp_rx.datagrams;
+    connection.probe();
+    tokio::time::sleep(WAKE_TIMEOUT + connection.rtt() * 4).await;
+    connection.stats().udp_rx.datagrams > received
+}
+
 /// Returns whether the node has moved, or accepts new connections but ignores this link.
 async fn is_stale(links: &Links, key: &Key, link: &Link, received: u64) -> bool {
     if links.endpoint_of(key.0).await.is_some_and(|endpoint| endpoint != key.1) {
         return true;
     }
-    let Ok(fresh) = links.connect(&key.1, "").await else { return false };
+    let Ok(fresh) = links.connect(&key.1, &link.name).await else { return false };
     fresh.close(CLOSE_DONE, "probe");
     // The network may have just recovered, so give the link time to recover too.
     link.connection.probe();

@@ -14,7 +14,14 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
     (
         "towline-link",
         "proto/link",
-        &["towline-proto", "towline-proxy", "towline-rpc", "towline-streams", "towline-telemetry"],
+        &[
+            "towline-system",
+            "towline-proto",
+            "towline-proxy",
+            "towline-rpc",
+            "towline-streams",
+            "towline-telemetry",
+        ],
     ),
     (
         "towline-control-core",
@@ -148,7 +155,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
             "towline-proto",
         ],
     ),
-    ("towline-ssh", "client/ssh", &["towline-system", "towline-sdk", "towline-proto"]),
+    ("towline-ssh", "client/ssh", &["towline-sdk", "towline-proto"]),
     (
         "towline-daemon",
         "client/daemon",
@@ -209,6 +216,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
     ("towline-tidy", "tests/tidy", &[]),
     ("towline", "packaging", &["*"]),
     ("towline-benches", "benches", &["*"]),
+    ("towline-bench-barrier", "benches/barrier", &["*"]),
     ("towline-bench-policy", "benches/policy", &["towline-policy", "towline-proto"]),
 ];
 

@@ -132,7 +132,11 @@ fn listen(address: SocketAddr, udp: bool) -> io::Result<Listener> {
         // No `SO_REUSEADDR` for UDP: it would let another socket intercept the datagrams.
         let socket = std::net::UdpSocket::bind(address)?;
         socket.set_nonblocking(true)?;
+        towline_system::socket::enlarge_buffers(&socket);
         return UdpSocket::from_std(socket).map(Listener::Udp);
+    }
+    if towline_system::socket::would_shadow(address) {
+        return Err(io::ErrorKind::AddrInUse.into());
     }
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     // Allow rebinding a port whose old connections are in `TIME_WAIT`.

@@ -43,7 +43,7 @@ impl Endpoint {
             true => format!("docker-{}", &blake3::hash(sandbox.as_bytes()).to_hex()[..10]),
             false => format!("docker-{}", std::process::id()),
         };
-        let socket = RuntimeDir::discover()?.socket().with_file_name(format!("{stem}.sock"));
+        let socket = RuntimeDir::discover()?.socket_named(&format!("{stem}.sock"))?;
         let busy = || {
             Failure::new(format!("another `tow docker` is serving sandbox {sandbox}"))
                 .hint(format!("use DOCKER_HOST=unix://{}", socket.display()))

@@ -10,7 +10,8 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::process::{Pid, Signal};
+use towline_system::process::Process;
 
 use crate::embedded::{self, Layout};
 use crate::output::Printer;
@@ -119,8 +120,8 @@ pub(super) fn orphans(layout: &Layout) -> Vec<i32> {
 }
 
 fn kill(pid: i32) -> bool {
-    let fd = Pid::from_raw(pid).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
-    fd.is_some_and(|fd| pidfd_send_signal(&fd, Signal::KILL).is_ok())
+    let process = Pid::from_raw(pid).and_then(|pid| Process::open(pid).ok()?);
+    process.is_some_and(|process| process.signal(Signal::KILL).is_ok())
 }
 
 #[cfg(test)]

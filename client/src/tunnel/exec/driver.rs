@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::limits::DATA_CHUNK_MAX;
-use towline_proto::v1;
+use towline_proto::{signal, v1};
 use towline_sdk::exec::{Event, ExecClient, Outgoing, Stream, close_queue, write_queue};
 use towline_sdk::network;
 use towline_workspace::command::outcome::{CommandState, Ended};
@@ -291,8 +291,7 @@ impl<'a, D: Dialer> Session<'a, D> {
         let may_run = self.client.started() || self.start_requests > 0;
         let is_interactive =
             self.outage.as_ref().map_or_else(terminal::is_interactive, Outage::is_interactive);
-        let takes_two =
-            signal == rustix::process::Signal::INT.as_raw() && may_run && is_interactive;
+        let takes_two = signal == signal::INT && may_run && is_interactive;
         Termination::includes(signal) && !takes_two
     }
 
@@ -313,7 +312,7 @@ impl<'a, D: Dialer> Session<'a, D> {
         if self.outage.as_ref().is_some_and(Outage::is_reported) {
             let pressed = bytes.as_deref().map_or(0, interrupts);
             if pressed + usize::from(self.signalled) > 1 {
-                return Some(self.leave(rustix::process::Signal::INT.as_raw()));
+                return Some(self.leave(signal::INT));
             }
             self.signalled |= pressed > 0;
         }
@@ -490,7 +489,7 @@ impl<'a, D: Dialer> Session<'a, D> {
             self.input = None;
             if self.raw.is_some() {
                 // The terminal is gone. Treat this as a hangup, even if SIGHUP arrives later.
-                return Some(Ended::Signalled(rustix::process::Signal::HUP.as_raw()));
+                return Some(Ended::Signalled(signal::HUP));
             }
             self.client.on_input_end();
             return None;
@@ -541,7 +540,7 @@ impl<'a, D: Dialer> Session<'a, D> {
         if !self.closed[index(stream)] {
             tracing::debug!(?stream, %error, "output closed");
             self.closed[index(stream)] = true;
-            self.client.signal(rustix::process::Signal::PIPE.as_raw());
+            self.client.signal(signal::PIPE);
             self.output_closed_at.get_or_insert_with(Instant::now);
         }
     }
@@ -600,7 +599,7 @@ impl<'a, D: Dialer> Session<'a, D> {
 }
 
 fn by_sigpipe(status: &v1::ExitStatus) -> bool {
-    status.how == Some(v1::exit_status::How::Signal(rustix::process::Signal::PIPE.as_raw()))
+    status.how == Some(v1::exit_status::How::Signal(signal::PIPE))
 }
 
 fn index(stream: Stream) -> usize {

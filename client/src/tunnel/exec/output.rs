@@ -8,9 +8,9 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::mpsc as blocking;
 
 use bytes::Bytes;
-use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use tokio::sync::mpsc;
+use towline_system::descriptors::{self, Operation};
 
 use towline_sdk::exec::Stream;
 
@@ -74,7 +74,7 @@ fn write_all(fd: BorrowedFd<'_>, mut bytes: &[u8]) -> Result<(), Errno> {
             Ok(len) => bytes = &bytes[len..],
             Err(Errno::INTR) => {}
             Err(Errno::AGAIN) => {
-                poll(&mut [PollFd::new(&fd, PollFlags::OUT)], None)?;
+                descriptors::wait(fd, Operation::Write, None)?;
             }
             Err(error) => return Err(error),
         }

@@ -6,10 +6,10 @@ use std::io;
 use std::os::fd::AsFd;
 
 use bytes::Bytes;
-use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use tokio::sync::mpsc;
 use towline_proto::limits::DATA_CHUNK_MAX;
+use towline_system::descriptors::{self, Operation};
 
 use crate::tunnel::terminal::{FOREGROUND_POLL_INTERVAL, is_foreground};
 
@@ -67,7 +67,7 @@ fn read_some(fd: impl AsFd) -> Result<Vec<u8>, Errno> {
             Err(Errno::IO) if !is_retry => is_retry = true,
             // Another process that shares the descriptor made it non-blocking.
             Err(Errno::AGAIN) => {
-                poll(&mut [PollFd::new(&fd, PollFlags::IN)], None)?;
+                descriptors::wait(&fd, Operation::Read, None)?;
             }
             Err(error) => return Err(error),
         }

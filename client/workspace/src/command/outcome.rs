@@ -1,6 +1,6 @@
 //! The results of an exec session and their exit codes.
 
-use towline_proto::v1;
+use towline_proto::{signal, v1};
 
 use crate::error::Exit;
 
@@ -32,7 +32,7 @@ impl Ended {
             },
             Self::Left => Exit::OK,
             Self::Signalled(signal) | Self::GaveUp(signal) => Exit::of_signal(*signal),
-            Self::OutputClosed => Exit::of_signal(rustix::process::Signal::PIPE.as_raw()),
+            Self::OutputClosed => Exit::of_signal(signal::PIPE),
         }
     }
 }

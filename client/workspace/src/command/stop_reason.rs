@@ -3,11 +3,12 @@
 
 use std::time::Duration;
 
-use rustix::process::Signal;
+use towline_proto::signal;
 use towline_proto::v1::{self, Desired, Phase};
 use towline_sdk::human;
 
 use crate::command::outcome::Ended;
+use crate::error::Exit;
 use crate::frontend::Frontend;
 use crate::guest::Guest;
 use crate::{cluster, sandbox};
@@ -18,8 +19,8 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Prints why the sandbox was stopped, if that ended the command. Other exits cost no call.
 pub async fn report(guest: &Guest<'_>, ended: &Ended, frontend: &dyn Frontend) {
     let Ended::Exited(status) = ended else { return };
-    let signals = [Signal::TERM, Signal::KILL, Signal::HUP];
-    let killed = signals.iter().any(|signal| i32::from(ended.exit().0) == 128 + signal.as_raw());
+    let signals = [signal::TERM, signal::KILL, signal::HUP];
+    let killed = signals.map(Exit::of_signal).contains(&ended.exit());
     if !killed || !status.reason.is_empty() {
         return;
     }

@@ -1,6 +1,7 @@
 //! Turns the remedies that the control plane suggests into hints with `tow` commands and flags.
 
 use towline_proto::remedy::Remedy;
+use towline_system::Platform;
 
 /// Returns the hint for a remedy. The commands in it are safe to print and to paste into a shell.
 pub fn advice(remedy: &Remedy) -> String {
@@ -28,9 +29,13 @@ pub fn advice(remedy: &Remedy) -> String {
         Remedy::OmitNodeLabels => "omit --node-label".into(),
         Remedy::UseVmIsolation => "create the sandbox without `--isolation process`".into(),
         Remedy::UseNamedImage => "use `--image REF`, or omit `--on-node-loss replace`".into(),
-        Remedy::ExportLocalImage => {
-            "use `--image REF`, or `--image local` to export this system to the cluster".into()
-        }
+        Remedy::ExportLocalImage => match Platform::current() {
+            Platform::MacOs => "use `--image REF`".into(),
+            _ => {
+                "use `--image REF`, or `--image local` to export this system to the cluster".into()
+            }
+        },
+        Remedy::AvoidLocalImage => "use `--image REF`, such as `--image debian:12`".into(),
         Remedy::DisableRescheduling => "omit `--on-node-loss replace`".into(),
         Remedy::DisableTimeout => "the value `never` disables the timeout".into(),
         Remedy::AddImage => {
@@ -40,7 +45,7 @@ pub fn advice(remedy: &Remedy) -> String {
         Remedy::RaiseQuota { project } => {
             format!("an operator can raise it with `tow quota set {}`", quote(project))
         }
-        Remedy::AddNode => "`tow up` starts a node on this machine".into(),
+        Remedy::AddNode => "`tow up --host USER@MACHINE` adds a node".into(),
         Remedy::WaitForNode => "`--wait 10m` waits for a node".into(),
         Remedy::RemoveSandboxes => {
             "`tow ls --all-projects` lists the sandboxes, `tow rm PROJECT/NAME` removes one, and \

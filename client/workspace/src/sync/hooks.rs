@@ -144,7 +144,7 @@ impl SyncResult {
 
 #[cfg(test)]
 mod tests {
-    use rustix::process::Signal;
+    use towline_proto::signal;
 
     use super::*;
 
@@ -161,7 +161,7 @@ mod tests {
             (exit(SyncResult::Partial, 3), exit(SyncResult::Complete, 0)),
             (Some(3), Some(0))
         );
-        assert_eq!(exit(SyncResult::Signalled(Signal::TERM.as_raw()), 0), Some(143));
+        assert_eq!(exit(SyncResult::Signalled(signal::TERM), 0), Some(143));
     }
 
     #[tokio::test]

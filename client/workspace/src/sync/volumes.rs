@@ -13,6 +13,7 @@ use towline_proto::limits::VOLUMES_MAX;
 use towline_proto::v1;
 use towline_sdk::config::write_private;
 use towline_sdk::human;
+use towline_system::Platform;
 
 use crate::error::{Context as _, Failure, Result};
 use crate::state;
@@ -30,6 +31,9 @@ const RESERVED: &[&str] = &["/proc", "/sys", "/dev", "/run", "/var/run"];
 const SYSTEM: &[&str] = &["/", "/etc", "/usr", "/bin", "/sbin", "/lib", "/lib64", "/var"];
 /// Directories in the home whose files grant access or run code, whatever their names.
 const SENSITIVE: &[&str] = &[".ssh", ".gnupg", ".config", ".local/bin", "bin"];
+/// The same on macOS, and the folders in them that hold ordinary documents.
+const SENSITIVE_ON_MACOS: &[&str] = &["Library", "Applications"];
+const DOCUMENTS_ON_MACOS: &[&str] = &["Library/CloudStorage", "Library/Mobile Documents"];
 
 /// A volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -207,8 +211,15 @@ fn is_guarded(host: &Path, home: Option<&Path>) -> bool {
     let in_home = home.and_then(|home| host.strip_prefix(home).ok());
     let is_held = |path: TreePath| guard::guarded(&path, |_| false).is_some();
     let config = host.strip_prefix("/").unwrap_or(host).join("config");
-    in_home.is_some_and(|path| SENSITIVE.iter().any(|name| path.starts_with(name)))
+    in_home.is_some_and(|path| is_sensitive(path, Platform::current()))
         || TreePath::from_bytes(config.as_os_str().as_bytes()).ok().is_none_or(is_held)
+}
+
+/// Returns whether the system runs or trusts the files of a directory, given relative to the home.
+fn is_sensitive(path: &Path, platform: Platform) -> bool {
+    let is_in = |names: &[&str]| names.iter().any(|name| path.starts_with(name));
+    is_in(SENSITIVE)
+        || platform == Platform::MacOs && is_in(SENSITIVE_ON_MACOS) && !is_in(DOCUMENTS_ON_MACOS)
 }
 
 /// Returns the volumes of a sandbox.
@@ -239,6 +250,15 @@ pub(super) fn store(path: &Path, volumes: Vec<Volume>) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_library_of_macos_is_sensitive_except_for_cloud_drives() {
+        for path in ["Library", "Library/LaunchAgents", "Library/Application Support/Code/User"] {
+            assert!(is_sensitive(Path::new(path), Platform::MacOs), "{path}");
+            assert!(!is_sensitive(Path::new(path), Platform::Linux), "{path}");
+        }
+        assert!(!is_sensitive(Path::new("Library/CloudStorage/Dropbox/data"), Platform::MacOs));
+    }
 
     #[test]
     fn unsafe_and_overlapping_volumes_are_refused() {

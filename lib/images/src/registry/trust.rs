@@ -19,6 +19,16 @@ use super::error::PullError;
 /// user's are relative to `$XDG_CONFIG_HOME`.
 const SYSTEM_DIRS: [&str; 2] = ["/etc/docker/certs.d", "/etc/containers/certs.d"];
 const USER_DIRS: [&str; 2] = ["docker/certs.d", "containers/certs.d"];
+/// The same for Docker on macOS, relative to the home directory.
+const DOCKER_DESKTOP_DIR: &str = ".docker/certs.d";
+
+/// Returns the CAs that the system trusts, and the errors in reading them. Blocks meanwhile.
+pub fn system_roots() -> (RootCertStore, Vec<String>) {
+    let found = rustls_native_certs::load_native_certs();
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(found.certs);
+    (roots, found.errors.iter().map(ToString::to_string).collect())
+}
 
 /// Builds the TLS configuration for `registry`, a validated `HOST[:PORT]`. With `insecure`, any
 /// certificate is accepted. Blocks while it reads the certificates.
@@ -42,7 +52,9 @@ fn registry_certificates(registry: &str) -> Vec<CertificateDer<'static>> {
     let dir = |name| std::env::var_os(name).map(PathBuf::from).filter(|dir| dir.is_absolute());
     let config = dir("XDG_CONFIG_HOME").or_else(|| Some(dir("HOME")?.join(".config")));
     let user_dirs = config.iter().flat_map(|config| USER_DIRS.map(|dir| config.join(dir)));
-    let dirs = SYSTEM_DIRS.map(PathBuf::from).into_iter().chain(user_dirs);
+    let desktop = dir("HOME").filter(|_| cfg!(target_os = "macos"));
+    let desktop = desktop.map(|home| home.join(DOCKER_DESKTOP_DIR));
+    let dirs = SYSTEM_DIRS.map(PathBuf::from).into_iter().chain(user_dirs).chain(desktop);
     let entries = dirs.filter_map(|dir| dir.join(registry).read_dir().ok()).flatten().flatten();
     let mut certificates = Vec::new();
     for path in entries.map(|entry| entry.path()) {

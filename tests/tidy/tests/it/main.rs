@@ -4,4 +4,5 @@ mod dependencies;
 mod docs;
 mod generated;
 mod imports;
+mod signals;
 mod suites;

@@ -7,8 +7,8 @@
 use std::io;
 use std::time::Duration;
 
-use rustix::process::Signal;
 use tokio::time::Instant;
+use towline_proto::signal::{CONT, STOP};
 use towline_workspace::signal;
 
 use super::{Dialer, Session};
@@ -65,7 +65,7 @@ impl<D: Dialer> Session<'_, D> {
     pub(super) fn on_suspend_signal(&mut self) {
         if self.io.forward_signals {
             // The kernel would discard SIGTSTP, because the command's process group is orphaned.
-            self.client.signal(Signal::STOP.as_raw());
+            self.client.signal(STOP);
         }
         self.suspend_soon(Cause::Signal);
     }
@@ -94,7 +94,7 @@ impl<D: Dialer> Session<'_, D> {
             // Outside raw mode, ctrl-z would have stopped the whole job, such as a calling script.
             signal::suspend(cause == Cause::Command);
             if cause == Cause::Command || self.io.forward_signals {
-                self.client.signal(Signal::CONT.as_raw());
+                self.client.signal(CONT);
             }
         }
         if uses_terminal && self.raw.is_none() {
