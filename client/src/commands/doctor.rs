@@ -1,11 +1,12 @@
 //! `tow doctor`: checks this machine and suggests fixes.
 //!
-//! Exits with 1 if a requirement of the embedded cluster is missing. Changes nothing without
-//! `--fix`.
+//! Exits with 1 if a requirement is missing: one of the embedded cluster, unless this machine is only
+//! a client. Changes nothing without `--fix`.
 
 mod fix;
 mod kernel;
 mod scanners;
+mod self_test;
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -19,7 +20,7 @@ use towline_rpc::identity::CertificateInfo;
 use towline_sdk::config::{Config, EMBEDDED};
 use towline_sdk::{env_vars, human};
 
-use crate::embedded::{self, Holder, INSTALL_HINT, Layout};
+use crate::embedded::{self, Holder, INSTALL_HINT, Layout, Unsupported};
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
 use crate::output::lines::drivers;
@@ -31,6 +32,9 @@ pub struct DoctorArgs {
     /// Fix the problems that need no extra privileges, and report each change
     #[arg(long)]
     pub fix: bool,
+    /// Test this build's system calls instead, in a scratch folder and without a cluster
+    #[arg(long, conflicts_with = "fix")]
+    pub self_test: bool,
     /// Print one JSON object per check
     #[arg(long)]
     pub json: bool,
@@ -101,6 +105,9 @@ impl Check {
 }
 
 pub(super) async fn run(args: DoctorArgs, env: &Env) -> Outcome {
+    if args.self_test {
+        return self_test::run(&env.printer).await;
+    }
     let layout = Layout::new()?;
     let mut checks = check_all(&layout).await;
     if args.fix && apply_fixes(&checks, &layout, env).await? {
@@ -154,6 +161,10 @@ fn install(checks: &[Check]) -> Option<String> {
 }
 
 async fn check_all(layout: &Layout) -> Vec<Check> {
+    if let Some(unsupported) = Unsupported::find() {
+        let mode = Check::note("client only", unsupported.to_string(), "");
+        return vec![mode, folders(layout), daemon().await, cluster(layout).await];
+    }
     let mut checks = vec![kernel::architecture()];
     checks.extend(PROGRAMS.iter().map(|(name, package)| program(name, *package)));
     checks.extend(["towline-control-plane", "towline-node-agent"].map(binary));
@@ -459,6 +470,9 @@ async fn cluster(layout: &Layout) -> Check {
     }
     match Holder::find(&layout.lock()) {
         Ok(None) => {
+            if let Some(unsupported) = Unsupported::find() {
+                return Check::note(NAME, "no cluster is configured", unsupported.hint());
+            }
             let check = Check::note(NAME, "the embedded cluster is down", "tow up --detach");
             // Restart only a cluster that crashed, not one that was stopped or never started.
             let died = config.context.contains_key(EMBEDDED) && !layout.down_mark().exists();

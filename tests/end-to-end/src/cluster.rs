@@ -23,6 +23,8 @@ pub(crate) const DISK_CAPACITY: &str = "disk_mib = 1048576\n";
 
 /// The variable that names the node helper's socket.
 const HELPER: &str = "TOWLINE_HELPER";
+/// The variable that selects the portable system calls. Commands inherit it from the test.
+pub const CALLS: &str = "TOWLINE_SYSTEM_CALLS";
 
 /// An embedded cluster. Dropping it kills all of its processes.
 #[derive(Debug)]
@@ -235,6 +237,7 @@ impl Cluster {
         }
         // A user who cannot start VMMs directly needs the helper.
         command.envs(std::env::var_os(HELPER).map(|helper| (HELPER, helper)));
+        command.envs(std::env::var_os(CALLS).map(|calls| (CALLS, calls)));
         command.envs(self.variables.iter().cloned());
         command
     }

@@ -19,6 +19,7 @@ mod lost_node;
 mod nemesis;
 mod network;
 mod operators;
+mod portable;
 mod ports;
 mod projects;
 mod proxy;

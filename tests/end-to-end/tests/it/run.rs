@@ -21,7 +21,7 @@ fn run_behaves_like_a_local_command() {
     live_sync(&cluster, &folder);
 }
 
-fn exit_codes(cluster: &Cluster, folder: &std::path::Path) {
+pub(crate) fn exit_codes(cluster: &Cluster, folder: &std::path::Path) {
     cluster.sh(folder, "exit 7").expect(7);
     cluster.sh(folder, "kill -TERM $$").expect(143);
     let missing = cluster.tow_in(folder, ["run", "--", "no-such-command"]).finish(BOOT).expect(127);
@@ -31,7 +31,7 @@ fn exit_codes(cluster: &Cluster, folder: &std::path::Path) {
     cluster.tow_in(folder, ["run", "--no-such-flag"]).finish(SHORT).expect(2);
 }
 
-fn streams(cluster: &Cluster, folder: &std::path::Path) {
+pub(crate) fn streams(cluster: &Cluster, folder: &std::path::Path) {
     let mut od = cluster.tow_command(folder, ["run", "--", "od", "-An", "-c"]);
     let shown = Running::start(&mut od, Some(b"a\0b".to_vec())).finish(BOOT).ok();
     assert_eq!(shown.out().split_whitespace().collect::<Vec<_>>(), ["a", "\\0", "b"]);

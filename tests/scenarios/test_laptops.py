@@ -1,0 +1,98 @@
+"""A client without the servers, its self-test, and a laptop that sleeps."""
+import glob
+import json
+import os
+import shutil
+import signal
+import unittest
+
+import harness
+from clusters import Client, fleet
+from harness import wait_for
+from network import unique
+
+
+class Alone(Client):
+    """A machine that has only `tow`, as every Mac does."""
+
+    def __init__(self):
+        super().__init__(unique())
+        self.program = shutil.copy(harness.binaries / "tow", self.root)
+
+    def command(self, *words):
+        return [self.program, *map(str, words)]
+
+
+class ClientOnly(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        cls.client = Alone()
+
+    def test_commands_name_both_ways_to_a_cluster(self):
+        for words, code in [(["run", "--", "true"], 125), (["ls"], 1), (["up"], 1), (["up", "-d"], 1), (["status"], 1)]:
+            done = self.client.tow(*words, check=False)
+            self.assertEqual(done.returncode, code, words)
+            for text in ["installed alone", "`tow up --host USER@MACHINE`", "`tow login`"]:
+                self.assertIn(text, done.out + done.err, words)
+        self.assertEqual(list((self.client.root / "data").iterdir()), [])
+
+    def test_the_doctor_asks_for_nothing_that_only_a_node_needs(self):
+        checks = {check["name"]: check for check in self.client.json("doctor")}
+        self.assertEqual(list(checks), ["client only", "folders", "daemon", "cluster"])
+        self.assertIn("tow up --host", checks["cluster"]["todo"])
+
+
+class SelfTest(unittest.TestCase):
+    def self_test(self, **variables):
+        """Returns the exit code, the platform and the checks by name. The test must leave no file behind."""
+        client = Client(unique())
+        scratch = client.root / "work" / variables.pop("TMPDIR", "tmp")
+        scratch.mkdir()
+        client.env |= {"TMPDIR": str(scratch), "SSL_CERT_FILE": "/etc/ssl/certs/ca-certificates.crt"} | variables
+        before = sorted(client.root.rglob("*"))
+        done = client.tow("doctor", "--self-test", "--json", check=False)
+        self.assertEqual(sorted(client.root.rglob("*")), before)
+        platform, *checks = map(json.loads, done.out.splitlines())
+        return done.returncode, platform, {check["name"]: check for check in checks}
+
+    def test_both_sets_of_calls_pass(self):
+        for calls, socket_path in [("", "107"), ("portable", "103")]:
+            code, platform, checks = self.self_test(TOWLINE_SYSTEM_CALLS=calls, TMPDIR="a long name " * 10)
+            self.assertEqual((code, [check for check in checks.values() if not check["passed"]]), (0, []))
+            self.assertEqual((platform["portable_calls"], platform["kernel"]), (bool(calls), os.uname().release))
+            self.assertIn(socket_path, checks["daemon socket"]["found"])
+            self.assertLess({"terminal", "signals", "hang-up", "user", "quic"}, set(checks))
+
+    def test_a_failed_check_fails_the_command_and_the_others_still_run(self):
+        code, _, checks = self.self_test(SSL_CERT_FILE="/dev/null")
+        self.assertEqual((code, [name for name, check in checks.items() if not check["passed"]]), (1, ["certificates"]))
+
+
+class Sleep(unittest.TestCase):
+    def test_a_jump_of_the_wall_clock_replaces_only_a_dead_link(self):
+        [library] = glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
+        client = fleet().user(unique())
+        clock, log = client.root / "clock", client.root / "run/towline/daemon.log"
+
+        def set_clock(offset):
+            clock.with_suffix(".new").write_text(offset)
+            clock.with_suffix(".new").replace(clock)
+
+        set_clock("+0")
+        client.env |= {"LD_PRELOAD": library, "FAKETIME_TIMESTAMP_FILE": str(clock), "FAKETIME_NO_CACHE": "1",
+                       "FAKETIME_DONT_FAKE_MONOTONIC": "1", "NO_FAKE_STAT": "1"}
+        sandbox = client.create()
+        sandbox.sh("true")
+        set_clock("+60")
+        wait_for("the daemon to notice", lambda: "woke from sleep" in log.read_text())
+        self.assertEqual(sandbox.sh("sleep 2; echo awake"), "awake")
+        self.assertNotIn("closing link", log.read_text())
+
+        node = fleet().servers["node"]
+        node.send_signal(signal.SIGSTOP)
+        try:
+            set_clock("+120")
+            wait_for("the link to close", lambda: "closing link after sleep" in log.read_text())
+        finally:
+            node.send_signal(signal.SIGCONT)
+        self.assertEqual(sandbox.sh("echo again"), "again")
