@@ -7,6 +7,7 @@
 //! Versioning: fields are added and never reused. Readers ignore unknown fields, except in the
 //! commands of the replicated log.
 
+pub mod architecture;
 pub mod backoff;
 pub mod builtin;
 mod cause;

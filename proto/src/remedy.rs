@@ -113,6 +113,8 @@ remedies! {
     UseNamedImage = "USE_NAMED_IMAGE",
     /// Export the local system to the cluster, or use a named image.
     ExportLocalImage = "EXPORT_LOCAL_IMAGE",
+    /// Use a named image, because no node can run the local system.
+    AvoidLocalImage = "AVOID_LOCAL_IMAGE",
     /// Disable rescheduling on node loss.
     DisableRescheduling = "DISABLE_RESCHEDULING",
     /// Disable the timeout instead of setting a very long one.

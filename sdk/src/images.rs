@@ -7,6 +7,7 @@
 
 mod attestations;
 pub mod config;
+mod default;
 pub mod export;
 mod image_name;
 pub mod import;
@@ -22,6 +23,7 @@ use crate::transport::{Transport, receive};
 use crate::{Progress, Result};
 
 pub use attestations::{attest_image, read_attestation, verify_image, verify_remote_image};
+pub use default::{DefaultImage, GENERAL_IMAGE};
 pub use image_name::ImageName;
 
 /// The result of saving a sandbox.

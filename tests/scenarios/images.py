@@ -16,7 +16,7 @@ def libraries(program):
     return [word for word in run("ldd", program, check=False).out.split() if word.startswith("/") and word[-1] != ":"]
 
 
-def build(name, programs=(), trees=(), files=None, config=None):
+def build(name, programs=(), trees=(), files=None, config=None, architecture="amd64"):
     """Returns the OCI layout of an image with busybox.
 
     It also has `programs` with their libraries, the directories `trees`, and `files`, which maps
@@ -50,7 +50,7 @@ def build(name, programs=(), trees=(), files=None, config=None):
 
     layer = blob("layer.v1.tar", layer.getvalue())
     config = blob("config.v1+json", {
-        "architecture": "amd64", "os": "linux", "config": {"Env": ["PATH=/bin:/usr/bin"]} | (config or {}),
+        "architecture": architecture, "os": "linux", "config": {"Env": ["PATH=/bin:/usr/bin"]} | (config or {}),
         "history": [{"created": "2020-01-01T00:00:00Z", "created_by": "images.py"}],
         "rootfs": {"type": "layers", "diff_ids": [layer["digest"]]}})
     manifest = blob("manifest.v1+json", {"schemaVersion": 2, "config": config, "layers": [layer]})

@@ -37,6 +37,7 @@ class Proxy(http.server.BaseHTTPRequestHandler):
             listed = list(registry.referrers.get((repository, name), {}).values())
             status, headers = 200, [("Content-Type", INDEX)]
             content = json.dumps({"schemaVersion": 2, "mediaType": INDEX, "manifests": listed}).encode()
+            headers.append(("Content-Length", len(content)))
         else:
             status, headers, content = request(self.command, self.path, body, self.headers.items())
         if (self.command, kind, status) == ("PUT", "manifests", 201) and "subject" in (manifest := json.loads(body)):

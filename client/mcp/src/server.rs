@@ -39,6 +39,12 @@ const NOT_SYNCED_MAX: usize = 20;
 
 /// The operations of the server that involve the user's machine.
 pub trait Workspace: Host {
+    /// Gives a spec without an image the default one.
+    fn choose_image(
+        &self,
+        spec: &mut v1::SandboxSpec,
+    ) -> impl Future<Output = Result<(), HostError>>;
+
     /// Pulls or builds the image of a spec if it is missing. A build changes the image's name.
     fn provide_image(
         &self,

@@ -72,7 +72,7 @@ const ALIASES: &[(&str, &str)] = &[
 ];
 
 /// The commands whose first argument is a project, which `--project` can name too.
-const PROJECT_COMMANDS: &[&str] = &["project add-user", "quota set"];
+const PROJECT_COMMANDS: &[&str] = &["project add-user", "project set", "quota set"];
 
 /// The id of `--sandbox` or `--project`, where it stands for the first argument.
 const AS_FLAG: &str = "first-argument";

@@ -29,7 +29,7 @@ use towline_sdk::images::import::{self, Source};
 use towline_workspace::cluster::{self, Cluster, Start};
 use towline_workspace::guest::Guest;
 use towline_workspace::images::names::{self, connect_and_list, pick};
-use towline_workspace::images::{check_name, describe, short};
+use towline_workspace::images::{archive, check_name, describe, short};
 
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
@@ -200,6 +200,9 @@ pub(super) async fn run(verb: ImageVerb, env: &Env) -> Outcome {
 async fn import(args: ImportArgs, env: &Env) -> Outcome {
     check_name(&args.name)?;
     let source = Source::open(&args.path)?;
+    if !matches!(source, Source::Stdin) {
+        archive::check_platform(&args.path)?;
+    }
     let context = cluster::ensure(env, Start::Always).await?;
     let guest = Guest::image_store(env, &context)?;
     let progress = env.printer.progress(format!("importing {}", args.name));

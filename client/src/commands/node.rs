@@ -4,7 +4,7 @@ mod drain;
 mod label;
 
 use clap::{Args, Subcommand};
-use towline_proto::v1;
+use towline_proto::{architecture, v1};
 use towline_sdk::human;
 use towline_workspace::cluster::{Cluster, Start};
 
@@ -134,6 +134,15 @@ async fn list(env: &Env) -> Outcome {
     let mut rows = vec![heading.map(str::to_owned).to_vec()];
     rows.extend(nodes.iter().map(row));
     gpus::insert_column(&mut rows, 6, "GPUS", nodes.iter().map(gpus::of_node));
+    let architectures = nodes.iter().map(|node| architecture::stated(&node.architecture));
+    if architectures.clone().any(|name| name != architecture::AMD64) {
+        gpus::insert_column(
+            &mut rows,
+            3,
+            "ARCH",
+            architectures.map(|name| Some(human::printable(name))),
+        );
+    }
     human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;
     Ok(Exit::OK)
 }

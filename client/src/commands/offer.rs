@@ -6,6 +6,7 @@ use towline_sdk::human;
 use towline_sdk::views::OfferView;
 use towline_workspace::cluster::{Cluster, Start};
 use towline_workspace::folder::{FolderConfig, ProjectFolder};
+use towline_workspace::images::default;
 use towline_workspace::user;
 
 use crate::args::SpecArgs;
@@ -28,8 +29,9 @@ pub(super) async fn run(args: OfferArgs, env: &Env) -> Outcome {
     let folder = ProjectFolder::find(&std::env::current_dir()?, user::home().as_deref()).ok();
     let config =
         folder.as_ref().map_or_else(|| Ok(FolderConfig::default()), ProjectFolder::config)?;
-    let spec = args.spec.options().to_spec(folder.as_ref(), &config)?;
+    let mut spec = args.spec.options().to_spec(folder.as_ref(), &config)?;
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
+    default::complete(&cluster, &mut spec).await?;
     let mut offers = cluster.list_offers(spec.clone()).await?;
     if let Some(pool) = &args.spec.pool {
         offers.retain(|offer| offer.pool == *pool);

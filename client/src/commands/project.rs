@@ -3,13 +3,16 @@
 use clap::{Args, Subcommand};
 use towline_proto::v1::{ProjectSpec, TokenRole, UserSpec};
 use towline_sdk::admin::{Expect, Object};
-use towline_sdk::human;
 use towline_sdk::views::ProjectView;
+use towline_sdk::{Admin, human};
+use towline_workspace::images::check_name;
+use towline_workspace::spec::LOCAL;
 
 use crate::args::UserRole;
 use crate::env::Env;
-use crate::error::{Exit, Outcome};
+use crate::error::{Exit, Failure, Outcome};
 use crate::operator::OperatorArgs;
+use crate::output::gpus::insert_column;
 use crate::output::lines::describe_left_behind;
 
 /// Maximum number of user names in a row of the table. JSON has all.
@@ -22,6 +25,8 @@ pub enum ProjectVerb {
     Create(ProjectCreateArgs),
     /// List projects with their users; users see only their own
     Ls(ProjectLsArgs),
+    /// Change a project's default image or description
+    Set(ProjectSetArgs),
     /// Remove an empty project and its quota
     Rm(ProjectRmArgs),
     /// Create a user in a project, or move an existing user to it
@@ -36,6 +41,26 @@ pub struct ProjectCreateArgs {
     pub name: String,
     /// A description, shown by `tow project ls`
     #[arg(long, value_name = "TEXT")]
+    pub description: Option<String>,
+    /// Image of a new sandbox whose user and folder name none
+    #[arg(long, value_name = "REF")]
+    pub default_image: Option<String>,
+    #[command(flatten)]
+    operator: OperatorArgs,
+}
+
+/// Arguments of `tow project set`.
+#[derive(Debug, Args)]
+#[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
+pub struct ProjectSetArgs {
+    /// Name of the project
+    #[arg(value_name = "PROJECT")]
+    pub project: String,
+    /// Image of a new sandbox whose user and folder name none; '' removes the setting
+    #[arg(long, value_name = "REF", group = "change")]
+    pub default_image: Option<String>,
+    /// A description, shown by `tow project ls`
+    #[arg(long, value_name = "TEXT", group = "change")]
     pub description: Option<String>,
     #[command(flatten)]
     operator: OperatorArgs,
@@ -86,11 +111,15 @@ impl ProjectVerb {
 pub(super) async fn run(verb: ProjectVerb, env: &Env) -> Outcome {
     match verb {
         ProjectVerb::Create(args) => {
+            let default_image = args.default_image.unwrap_or_default();
+            check_default_image(&default_image)?;
             let admin = args.operator.connect(env).await?;
-            let spec = ProjectSpec { description: args.description.unwrap_or_default() };
-            admin.put(&args.name, spec, Expect::Absent).await?;
+            let spec =
+                ProjectSpec { description: args.description.unwrap_or_default(), default_image };
+            put(&admin, &args.name, spec, Expect::Absent).await?;
             env.printer.hint(format!("`tow project add-user {} USER` adds a user", args.name));
         }
+        ProjectVerb::Set(args) => Box::pin(set(args, env)).await?,
         ProjectVerb::Ls(args) => list(&args, env).await?,
         ProjectVerb::Rm(args) => {
             let admin = args.operator.connect(env).await?;
@@ -99,6 +128,39 @@ pub(super) async fn run(verb: ProjectVerb, env: &Env) -> Outcome {
         ProjectVerb::AddUser(args) => Box::pin(add_user(&args, env)).await?,
     }
     Ok(Exit::OK)
+}
+
+/// Checks a name's syntax. The control plane explains why `local` is no default.
+fn check_default_image(name: &str) -> anyhow::Result<()> {
+    if !name.is_empty() && name != LOCAL && !name.starts_with("sha256:") {
+        check_name(name)?;
+    }
+    Ok(())
+}
+
+async fn put(admin: &Admin, name: &str, spec: ProjectSpec, expect: Expect) -> anyhow::Result<()> {
+    let stored = admin.put(name, spec.clone(), expect).await?;
+    if stored.spec.default_image != spec.default_image {
+        let text = format!(
+            "project `{name}` was saved without its default image: the control plane is too old"
+        );
+        return Err(Failure::new(text).hint("upgrade it, then use `tow project set`").into());
+    }
+    Ok(())
+}
+
+async fn set(args: ProjectSetArgs, env: &Env) -> anyhow::Result<()> {
+    args.default_image.iter().try_for_each(|name| check_default_image(name))?;
+    let admin = args.operator.connect(env).await?;
+    let before = admin.get::<ProjectSpec>(&args.project).await?.ok_or_else(|| {
+        let text = format!("there is no project `{}`", human::printable(&args.project));
+        Failure::new(text).hint("`tow project ls` lists them")
+    })?;
+    let spec = ProjectSpec {
+        description: args.description.unwrap_or(before.spec.description),
+        default_image: args.default_image.unwrap_or(before.spec.default_image),
+    };
+    put(&admin, &args.project, spec, Expect::Version(before.version)).await
 }
 
 async fn add_user(args: &ProjectAddUserArgs, env: &Env) -> anyhow::Result<()> {
@@ -163,5 +225,8 @@ fn table(projects: &[ProjectView]) -> Vec<String> {
             project.description.clone().unwrap_or_default(),
         ]
     }));
+    let images =
+        projects.iter().map(|project| project.default_image.as_deref().map(human::printable));
+    insert_column(&mut rows, 3, "DEFAULT IMAGE", images);
     human::table(&rows)
 }

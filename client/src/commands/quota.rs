@@ -140,7 +140,12 @@ mod tests {
             gpus_milli: Some(0),
         };
         let quota = Amounts { cpus: Some(16), disk_mib: Some(1 << 20), ..Amounts::default() };
-        let project = v1::Project { name: "web".into(), quota: Some(quota), used: Some(used) };
+        let project = v1::Project {
+            name: "web".into(),
+            quota: Some(quota),
+            used: Some(used),
+            ..Default::default()
+        };
         insta::assert_snapshot!(table(std::slice::from_ref(&project)).join("\n"), @r"
         PROJECT  SANDBOXES  CPUS      MEMORY  DISK
         web      3          12 of 16  6 GiB   60 GiB of 1 TiB

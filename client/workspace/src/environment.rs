@@ -2,6 +2,7 @@
 //! `towline.toml`, and `--devcontainer`.
 
 use towline_proto::v1;
+use towline_sdk::images::DefaultImage;
 use towline_sdk::{human, sandboxes, views};
 
 use crate::build::cached::{Builds, REGISTRY, Role};
@@ -11,11 +12,11 @@ use crate::devcontainer::{self, Devcontainer, DevcontainerOptions, Record};
 use crate::error::{Failure, Result};
 use crate::folder::{FILE, FolderConfig, ProjectFolder};
 use crate::frontend::Frontend;
-use crate::images::check_name;
+use crate::images::{check_name, default};
 use crate::queue::Wait;
 use crate::recipe::{Recipe, shown};
-use crate::sandbox;
 use crate::spec::SpecOptions;
+use crate::{sandbox, state};
 
 /// The sources of a sandbox's image and settings.
 #[derive(Debug)]
@@ -34,11 +35,16 @@ pub(crate) struct Provided {
     pub(crate) spec: v1::SandboxSpec,
     /// The record of a dev container.
     record: Option<Record>,
+    /// The default image, if the user named none.
+    default: Option<DefaultImage>,
 }
 
 impl Provided {
     /// Records the settings of a sandbox that was created from this spec.
     pub(crate) fn record(&self, created: &v1::Sandbox) -> Result<()> {
+        if self.default == Some(DefaultImage::General) {
+            state::mark_general_image(created)?;
+        }
         self.record.iter().try_for_each(|record| record.store(created))
     }
 }
@@ -107,28 +113,41 @@ impl Environment {
         let mut spec = template.clone();
         let may_build = self.recipe.is_some() || self.devcontainer.is_some();
         let Some(folder) = self.folder.as_ref().filter(|_| may_build) else {
-            wait.pull(cluster, &spec, frontend).await?;
-            return Ok(Provided { spec, record: None });
+            let chosen = default::complete(cluster, &mut spec).await?;
+            match &chosen {
+                Some(chosen) => {
+                    default::announce(chosen, self.ignores_devcontainer(), frontend.reporter());
+                    default::pull(cluster, &spec, chosen, wait, frontend).await?;
+                }
+                None => wait.pull(cluster, &spec, frontend).await?,
+            }
+            return Ok(Provided { spec, record: None, default: chosen });
         };
         // The builder gets the sandbox's policy, so it needs the same consent.
         drop(Consent::check(folder, &self.config, &self.flags, frontend.reporter())?);
         let builds = Builds { cluster, folder, template, wait, frontend };
         if let Some(file) = &self.devcontainer {
             let (spec, record) = Box::pin(file.resolve(builds, &self.flags, &self.config)).await?;
-            return Ok(Provided { spec, record: Some(record) });
+            return Ok(Provided { spec, record: Some(record), default: None });
         }
         if let Some(recipe) = &self.recipe {
             let description = format!("`{}`", shown(&recipe.dockerfile));
             let role = Role { key: &[0], description: &description, extends: "" };
             spec.image = sandboxes::spec(&builds.provide(recipe, role).await?).image;
         }
-        Ok(Provided { spec, record: None })
+        Ok(Provided { spec, record: None, default: None })
     }
 
-    /// Mentions a devcontainer.json that a new sandbox does not use.
-    pub(crate) fn mention_devcontainer(&self, frontend: &dyn Frontend) {
+    fn ignores_devcontainer(&self) -> bool {
         let has_file = |folder: &ProjectFolder| !devcontainer::candidates(&folder.path).is_empty();
-        if self.devcontainer.is_none() && self.folder.as_ref().is_some_and(has_file) {
+        self.devcontainer.is_none() && self.folder.as_ref().is_some_and(has_file)
+    }
+
+    /// Mentions a devcontainer.json that a new sandbox does not use, unless the announcement of its
+    /// default image has.
+    pub(crate) fn mention_devcontainer(&self, provided: &Provided, frontend: &dyn Frontend) {
+        let is_announced = provided.default.as_ref().and_then(DefaultImage::name).is_some();
+        if !is_announced && self.ignores_devcontainer() {
             frontend.reporter().hint(
                 "this folder has a devcontainer.json: `tow run --new --devcontainer` uses it",
             );

@@ -1,6 +1,8 @@
 //! Operations on images: their names in the control plane, and transfers from and to nodes.
 
+pub mod archive;
 pub mod attest;
+pub mod default;
 pub mod export;
 pub mod names;
 pub mod nodes;

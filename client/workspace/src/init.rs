@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 use crate::devcontainer;
 use crate::error::{Context as _, Failure, Result};
 use crate::folder::FILE;
+use crate::frontend::Frontend;
+use crate::images::default;
 
 /// A kind of project.
 #[derive(Debug)]
@@ -73,15 +75,15 @@ pub struct Proposal {
 }
 
 impl Proposal {
-    /// Looks at a folder, and at the programs on this process's `PATH`.
-    pub fn for_folder(folder: &Path) -> Self {
+    /// Looks at a folder, the selected cluster, and the programs on this process's `PATH`.
+    pub fn for_folder(folder: &Path, frontend: &dyn Frontend) -> Self {
         let path = std::env::var_os("PATH").unwrap_or_default();
-        Self::new(folder, |program| {
+        Self::new(folder, default::is_surely_local(frontend), |program| {
             std::env::split_paths(&path).any(|directory| directory.join(program).is_file())
         })
     }
 
-    fn new(folder: &Path, is_installed: impl Fn(&str) -> bool) -> Self {
+    fn new(folder: &Path, is_local: bool, is_installed: impl Fn(&str) -> bool) -> Self {
         let has = |name: &&str| folder.join(name).is_file();
         let languages: Vec<_> =
             LANGUAGES.iter().filter(|language| language.markers.iter().any(has)).collect();
@@ -108,6 +110,13 @@ impl Proposal {
         let image =
             format!("image = \"{}\"", language.map_or("debian:12", |language| language.image));
         match language.filter(|language| !is_installed(language.program)) {
+            _ if !is_local => {
+                section(
+                    "Without an image, a sandbox uses the cluster's default, which may lack your tools.",
+                    language.is_some(),
+                    &image,
+                );
+            }
             Some(Language { program, .. }) => {
                 section(
                     &format!(
@@ -197,7 +206,7 @@ mod tests {
         for bits in 0..1_u32 << (MARKERS.len() + 1) {
             let chosen = (0..MARKERS.len()).filter(|index| bits & 2 << index != 0);
             let directory = folder_with(chosen.map(|index| MARKERS[index]));
-            let proposal = Proposal::new(directory.path(), |_| bits & 1 == 0);
+            let proposal = Proposal::new(directory.path(), true, |_| bits & 1 == 0);
             assert_eq!(proposal.detected.len(), (bits >> 1).count_ones() as usize);
             proposal.write(directory.path()).unwrap();
             let folder = ProjectFolder::find(directory.path(), None).unwrap();
@@ -216,19 +225,21 @@ mod tests {
     fn an_image_is_chosen_only_where_the_local_one_would_fail() {
         let config = |files: &[&str], is_installed: bool| {
             let proposal =
-                Proposal::new(folder_with(files.iter().copied()).path(), |_| is_installed);
+                Proposal::new(folder_with(files.iter().copied()).path(), true, |_| is_installed);
             let config: FolderConfig = toml::from_str(&proposal.text).unwrap();
             (config.image, config.build.is_some())
         };
         assert_eq!(config(&["go.mod", "Dockerfile"], true), (None, false));
         assert_eq!(config(&["go.mod", "package.json"], false), (Some("golang:1".into()), false));
         assert_eq!(config(&["Dockerfile"], true), (None, true));
+        let remote = Proposal::new(folder_with(["go.mod"]).path(), false, |_| true);
+        assert!(remote.text.contains("\nimage = \"golang:1\""), "{}", remote.text);
     }
 
     #[test]
     fn an_existing_file_is_kept() {
         let folder = folder_with([FILE]);
-        assert!(Proposal::for_folder(folder.path()).write(folder.path()).is_err());
+        assert!(Proposal::new(folder.path(), true, |_| true).write(folder.path()).is_err());
         assert_eq!(std::fs::read(folder.path().join(FILE)).unwrap(), b"");
     }
 }

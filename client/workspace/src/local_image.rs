@@ -12,11 +12,12 @@ use std::{fs, io};
 use towline_daemon::client::DaemonClient;
 use towline_daemon::runtime_dir::RuntimeDir;
 use towline_images::local;
-use towline_proto::v1;
 use towline_proto::v1::image_ref::Source;
+use towline_proto::{architecture, v1};
 use towline_sdk::config::{self, EMBEDDED};
 use towline_sdk::env_vars;
 use towline_sdk::session::RpcClient;
+use towline_system::Platform;
 
 use crate::cluster::Cluster;
 use crate::error::{Context as _, Failure, Result};
@@ -27,6 +28,42 @@ pub use towline_daemon::MANIFEST;
 
 /// The marker in a sandbox's state directory that records the user's consent to the export.
 const CONSENT_MARKER: &str = "local.allowed";
+
+/// Fails on a system whose programs no sandbox could run.
+pub(crate) fn check_platform() -> Result<()> {
+    match Platform::current() {
+        Platform::Linux | Platform::Wsl => Ok(()),
+        Platform::MacOs => Err(Failure::usage("the local image needs Linux, and this is macOS")
+            .hint(
+                "choose an image with `--image REF` or in towline.toml; without a cluster, \
+             `tow up --host USER@MACHINE` makes one and `tow login` joins one",
+            )),
+    }
+}
+
+/// Returns the architecture of this system's programs, or `None` if they are not for Linux.
+pub(crate) fn architecture() -> Option<&'static str> {
+    check_platform().is_ok().then(architecture::of_this_machine)
+}
+
+/// Returns whether nodes can run this system's programs.
+pub(crate) fn suits_nodes() -> bool {
+    architecture() == Some(architecture::AMD64)
+}
+
+/// Fails unless a sandbox's node can run a system of this architecture. An older control plane places
+/// sandboxes without regard to it.
+fn check_node(sandbox: &v1::Sandbox, nodes: &[v1::Node], ours: &str) -> Result<()> {
+    let node = nodes.iter().find(|node| node.id == sandbox.node_id);
+    let theirs = architecture::stated(node.map_or("", |node| &node.architecture));
+    if theirs == ours {
+        return Ok(());
+    }
+    let name = towline_sdk::sandboxes::name(sandbox);
+    let theirs = towline_sdk::human::printable(theirs);
+    let text = format!("the local image is {ours}, and the node of sandbox {name} is {theirs}");
+    Err(Failure::new(text).hint(format!("remove it with `tow rm {name}`, and use `--image REF`")))
+}
 
 /// Whether the spec of a new sandbox opts in to exporting this system.
 pub fn is_exported(spec: &v1::SandboxSpec) -> bool {
@@ -110,6 +147,7 @@ async fn prepare_manifest(
         if nodes.iter().any(|node| node.embedded && node.id == sandbox.node_id) {
             return Ok(None);
         }
+        check_node(sandbox, &nodes, architecture::of_this_machine())?;
         let _progress = reporter.progress("scanning this machine's system");
         let home = PathBuf::from(OsString::from_vec(user::current()?.home));
         let cache = env_vars::cache_dir()?;
@@ -130,5 +168,22 @@ fn persist(from: &Path, to: &Path) -> io::Result<()> {
         // The cache is on another file system.
         Err(_) => config::write_private(to, &fs::read(from)?),
         Ok(()) => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_system_is_exported_only_to_a_node_of_its_architecture() {
+        let sandbox = v1::Sandbox { node_id: vec![1], ..Default::default() };
+        let older = [v1::Node { id: vec![1], ..Default::default() }];
+        check_node(&sandbox, &older, "amd64").unwrap();
+        let error = check_node(&sandbox, &older, "arm64").unwrap_err().to_string();
+        assert!(
+            error.starts_with("the local image is arm64,") && error.ends_with("amd64"),
+            "{error}"
+        );
     }
 }

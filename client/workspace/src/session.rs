@@ -18,7 +18,7 @@ use crate::guest::Guest;
 use crate::signal::Termination;
 use crate::sync::{self, hooks};
 use crate::workspace::Workspace;
-use crate::{blocked, ports, review, sandbox, service, spec};
+use crate::{blocked, ports, review, sandbox, service, spec, state};
 use auto_remove::{CLEANUP_TIMEOUT, Findings, findings_without_sync};
 
 pub use start::{Readiness, resume, start};
@@ -203,6 +203,8 @@ impl Session<'_> {
         let Self { workspace, cluster, command, frontend } = *self;
         let mut start = command.start.clone();
         start.env.splice(..0, spec::host::for_command(running));
+        // That image's entrypoint would pass a missing command to Node.js as a script.
+        start.no_entrypoint |= !start.argv.is_empty() && state::has_general_image(running);
         devcontainer::add_env(running, &mut start)?;
         if let Some(agent) = &workspace.agent {
             Box::pin(agent.prepare(cluster, running, guest, &mut start, frontend)).await?;

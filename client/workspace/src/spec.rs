@@ -8,13 +8,13 @@ pub(crate) mod edits;
 pub mod host;
 
 use std::collections::BTreeSet;
-use std::ffi::OsString;
-use std::os::unix::ffi::OsStringExt as _;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::Path;
 
 use towline_policy::Pattern;
-use towline_proto::{labels, v1};
-use towline_sdk::{env_vars, gpus, human, views};
+use towline_proto::{architecture, labels, v1};
+use towline_sdk::{env_vars, gpus, human, sandboxes, views};
 
 use crate::error::{Failure, Result};
 use crate::folder::{FolderConfig, ProjectFolder};
@@ -119,34 +119,25 @@ pub fn isolation(text: &str) -> Result<v1::Isolation, String> {
 }
 
 impl SpecOptions {
-    /// Returns the spec for a new sandbox, bound to `folder` if one is given.
+    /// Returns the spec for a new sandbox, bound to `folder` if one is given. If the user names no
+    /// image, the spec has none until [`default::complete`](crate::images::default::complete).
     pub fn to_spec(
         &self,
         folder: Option<&ProjectFolder>,
         config: &FolderConfig,
     ) -> Result<v1::SandboxSpec> {
-        let (image, user) = self.image(config)?;
         self.check_private(folder, config)?;
-        let local = user.is_some();
-        let mut env = if local {
-            host::for_sandbox(folder.map(|folder| folder.path.as_path()))
-        } else {
-            Vec::new()
-        };
-        env.extend(config.variables());
         let gpus = self.gpus(config)?;
         let idle_s = self.gpu_idle_s(config)?;
         // The control plane refuses an idle time without GPUs, so the key is then ignored.
         let gpu_idle_s = if gpus.is_some() || self.gpu_idle.is_some() { idle_s } else { 0 };
-        Ok(v1::SandboxSpec {
+        let mut spec = v1::SandboxSpec {
             name: self.name.clone().unwrap_or_default(),
-            image: Some(image),
             shape: Some(self.shape(config)?),
             isolation: self.isolation.unwrap_or(v1::Isolation::Vm).into(),
             policy: self.policy(config)?,
             folder: folder.map(ProjectFolder::to_proto),
-            user,
-            env,
+            env: config.variables(),
             remove_on_exit: false,
             remove_on_timeout: false,
             timeout_s: self.timeout_s(config)?,
@@ -166,7 +157,16 @@ impl SpecOptions {
             },
             private_folder: self.private,
             ..Default::default()
-        })
+        };
+        match self.wanted_image(config).as_deref() {
+            None => {}
+            Some("") => return Err(Failure::usage("the image name is empty")),
+            // Only an explicit `--image local` exports this system to other machines. The default and
+            // `towline.toml` never do.
+            Some(LOCAL) => use_local_image(&mut spec, self.image.is_some())?,
+            Some(name) => spec.image = sandboxes::spec(name).image,
+        }
+        Ok(spec)
     }
 
     fn check_private(&self, folder: Option<&ProjectFolder>, config: &FolderConfig) -> Result<()> {
@@ -190,22 +190,6 @@ impl SpecOptions {
         let from_env =
             || Some(env_vars::get(env_vars::TOWLINE_IMAGE)?.to_string_lossy().into_owned());
         self.image.clone().or_else(from_env)
-    }
-
-    fn image(&self, config: &FolderConfig) -> Result<(v1::ImageRef, Option<v1::User>)> {
-        use v1::image_ref::Source;
-        let wanted = self.wanted_image(config).unwrap_or_else(|| LOCAL.to_owned());
-        if wanted.is_empty() {
-            return Err(Failure::usage("the image name is empty"));
-        }
-        if wanted != LOCAL {
-            return Ok((v1::ImageRef { source: Some(Source::Oci(wanted)) }, None));
-        }
-        let user = user::current()?;
-        // Only an explicit `--image local` exports this system to other machines. The default and
-        // `towline.toml` never do.
-        let local = v1::LocalImage { home: user.home.clone(), lent: self.image.is_some() };
-        Ok((v1::ImageRef { source: Some(Source::Local(local)) }, Some(user)))
     }
 
     /// Returns the policy from the flag or the folder. An empty string selects the control plane's
@@ -382,6 +366,22 @@ impl SpecOptions {
     }
 }
 
+/// Makes this machine's own system the image of a spec, with its user and its variables.
+pub fn use_local_image(spec: &mut v1::SandboxSpec, is_exported: bool) -> Result<()> {
+    crate::local_image::check_platform()?;
+    let user = user::current()?;
+    let local = v1::LocalImage {
+        home: user.home.clone(),
+        lent: is_exported,
+        architecture: architecture::of_this_machine().into(),
+    };
+    spec.image = Some(v1::ImageRef { source: Some(v1::image_ref::Source::Local(local)) });
+    spec.user = Some(user);
+    let folder = spec.folder.as_ref().map(|folder| Path::new(OsStr::from_bytes(&folder.path)));
+    spec.env.splice(..0, host::for_sandbox(folder));
+    Ok(())
+}
+
 fn distinct(items: impl Iterator<Item = String>) -> Vec<String> {
     items.collect::<BTreeSet<_>>().into_iter().collect()
 }
@@ -458,10 +458,14 @@ mod tests {
 
     #[test]
     fn a_local_image_inherits_the_user_but_not_the_environment() {
-        let spec = SpecOptions::default().to_spec(None, &FolderConfig::default()).unwrap();
+        let config: FolderConfig = toml::from_str("env.PATH = '/bin'").unwrap();
+        let mut spec = SpecOptions::default().to_spec(None, &config).unwrap();
+        assert_eq!((&spec.image, &spec.user, spec.env.len()), (&None, &None, 1));
+        use_local_image(&mut spec, false).unwrap();
         assert_eq!(views::image_name(&spec), LOCAL);
+        assert_eq!(spec.env.last().unwrap(), b"PATH=/bin", "the folder takes precedence");
         assert_eq!(spec.user.unwrap().uid, rustix::process::getuid().as_raw());
-        assert!(spec.env.iter().any(|v| v.starts_with(b"PATH=")));
+        assert_eq!(spec.env.iter().filter(|v| v.starts_with(b"PATH=")).count(), 2);
         assert!(!spec.env.iter().any(|v| v.starts_with(b"CARGO_MANIFEST_DIR=")));
     }
 

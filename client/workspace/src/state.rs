@@ -50,6 +50,22 @@ pub(crate) fn mark_no_sync(found: &v1::Sandbox) -> Result<()> {
     write(&directory(&found.id)?.join(NO_SYNC_MARKER), b"")
 }
 
+/// An empty marker file in the state directory of a sandbox that got the general-purpose image by
+/// default.
+const GENERAL_IMAGE_MARKER: &str = "general-image";
+
+/// Records that a sandbox has the general-purpose image, although the user named none.
+pub(crate) fn mark_general_image(created: &v1::Sandbox) -> Result<()> {
+    write(&directory(&created.id)?.join(GENERAL_IMAGE_MARKER), b"")
+}
+
+/// Whether [`mark_general_image`] has marked a sandbox, or the one that it was forked from.
+pub(crate) fn has_general_image(found: &v1::Sandbox) -> bool {
+    let origin = found.forked_from.iter().map(|origin| &origin.sandbox_id);
+    let mut states = origin.chain([&found.id]).flat_map(|id| directory(id));
+    states.any(|state| state.join(GENERAL_IMAGE_MARKER).exists())
+}
+
 /// Writes a file that only the user can read.
 pub(crate) fn write(path: &Path, bytes: &[u8]) -> Result<()> {
     write_private(path, bytes).with_context(|| format!("could not write `{}`", path.display()))

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use towline_proto::v1;
+use towline_sdk::config::EMBEDDED;
 use towline_sync::git;
 
 use crate::agent::launch::Launch;
@@ -14,7 +15,7 @@ use crate::error::{Context as _, Failure, Result, TOWLINE_FAILED};
 use crate::folder::{FolderConfig, ProjectFolder};
 use crate::frontend::Frontend;
 use crate::guest::Guest;
-use crate::images::pull;
+use crate::images::{default, pull};
 use crate::ports::{self, PortSpec};
 use crate::queue::Wait;
 use crate::spec::SpecOptions;
@@ -151,10 +152,13 @@ impl<'a> Workspace<'a> {
             return false;
         }
         let Ok(cluster) = Cluster::open(self.frontend, Start::UnlessDown).await else {
-            return true;
+            return self.spec.image.is_some() || default::is_surely_local(self.frontend);
         };
-        let found = self.find(&cluster).await.ok().flatten();
-        found.and_then(|found| found.spec).is_none_or(|spec| !pull::may_need(&spec))
+        if let Some(spec) = self.find(&cluster).await.ok().flatten().and_then(|found| found.spec) {
+            return !pull::may_need(&spec);
+        }
+        let mut spec = self.spec.clone();
+        default::complete(&cluster, &mut spec).await.is_ok() && !pull::may_need(&spec)
     }
 
     /// Returns the sandbox that the options reuse, if there is one.
@@ -176,7 +180,9 @@ impl<'a> Workspace<'a> {
     pub async fn find_or_create(&self, cluster: &Cluster) -> Result<v1::Sandbox> {
         // Pull or build before taking the lock: that can take long, and others would have to wait.
         let mut provided = None;
-        if pull::may_need(&self.spec) && self.find(cluster).await?.is_none() {
+        let has_remote_default = self.spec.image.is_none() && cluster.context() != EMBEDDED;
+        if (has_remote_default || pull::may_need(&self.spec)) && self.find(cluster).await?.is_none()
+        {
             provided = Some(self.provide(cluster).await?);
         }
         let _lock = match &self.folder {
@@ -280,7 +286,7 @@ impl<'a> Workspace<'a> {
             consent.store(&self.spec)?;
         }
         provided.record(&created)?;
-        self.environment.mention_devcontainer(self.frontend);
+        self.environment.mention_devcontainer(&provided, self.frontend);
         if let Some(agent) = &self.agent {
             agent.claim(&created)?;
         }

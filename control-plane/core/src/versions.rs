@@ -71,6 +71,8 @@ pub(crate) enum Feature {
     /// Policies and ceilings that include host lists. An older member could neither expand them for
     /// nodes nor read their limits.
     HostLists,
+    /// The default images of projects, and nodes and local images that are not `amd64`.
+    Laptops,
 }
 
 /// One row of the version table.
@@ -84,7 +86,7 @@ pub(crate) struct Versions {
 
 impl Feature {
     /// The newest feature of this build.
-    pub(crate) const LATEST: Self = Self::HostLists;
+    pub(crate) const LATEST: Self = Self::Laptops;
 
     /// The version table. Released rows never change.
     pub(crate) const fn versions(self) -> Versions {
@@ -111,6 +113,7 @@ impl Feature {
             Self::InitialUpload => (20, 19),
             Self::Ownership => (21, 20),
             Self::HostLists => (22, 21),
+            Self::Laptops => (23, 22),
         };
         Versions { command, snapshot }
     }
@@ -204,8 +207,9 @@ fn of_gpu_request(request: &v1::GpuRequest) -> Feature {
 fn of_image_ref(v1::ImageRef { source }: &v1::ImageRef) -> Feature {
     use v1::image_ref::Source;
     match source {
-        None | Some(Source::Oci(_) | Source::Local(v1::LocalImage { home: _, lent: _ })) => {
-            Feature::Base
+        None | Some(Source::Oci(_)) => Feature::Base,
+        Some(Source::Local(v1::LocalImage { home: _, lent: _, architecture })) => {
+            Feature::Laptops.when(!architecture.is_empty())
         }
     }
 }
@@ -352,12 +356,14 @@ fn of_resource_spec(v1::ResourceSpec { kind }: &v1::ResourceSpec) -> Feature {
     Feature::Resources.max(match kind {
         None
         | Some(
-            Kind::Project(v1::ProjectSpec { description: _ })
-            | Kind::User(v1::UserSpec { project: _, role: _ })
+            Kind::User(v1::UserSpec { project: _, role: _ })
             | Kind::Node(v1::NodeSpec { labels: _, cordoned: _ })
             | Kind::Token(v1::TokenSpec {})
             | Kind::Image(v1::ImageSpec { digest: _, bytes: _ }),
         ) => Feature::Base,
+        Some(Kind::Project(v1::ProjectSpec { description: _, default_image })) => {
+            Feature::Laptops.when(!default_image.is_empty())
+        }
         Some(Kind::Quota(quota)) => of_amounts(quota),
         Some(Kind::Pool(pool)) => of_pool_spec(pool),
         Some(Kind::Policy(policy) | Kind::Ceiling(policy)) => of_policy_spec(policy),

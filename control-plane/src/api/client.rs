@@ -216,6 +216,14 @@ impl ControlPlane for Service {
         expect!(answer, Answer::Projects(projects) => v1::ListProjectsResponse { projects })
     }
 
+    async fn get_own_project(
+        &self,
+        request: Request<v1::GetOwnProjectRequest>,
+    ) -> Reply<v1::Project> {
+        let answer = self.read(&request, CoreRequest::GetOwnProject).await?;
+        expect!(answer, Answer::Project(project) => project)
+    }
+
     async fn list_offers(
         &self,
         request: Request<v1::ListOffersRequest>,

@@ -152,6 +152,8 @@ async fn register(
     }
     towline_rpc::identity::check_name(&node.name)
         .map_err(|error| Status::invalid_argument(format!("the node's name: {error}")))?;
+    towline_proto::architecture::normalize(&mut node.architecture)
+        .map_err(Status::invalid_argument)?;
     if !node.pool.is_empty() {
         towline_rpc::identity::check_name(&node.pool)
             .map_err(|error| Status::invalid_argument(format!("the node's pool: {error}")))?;

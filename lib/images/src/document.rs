@@ -1,11 +1,16 @@
 //! Parses an image's untrusted JSON documents (index, manifest and config) into validated types.
+//!
+//! Clients read these too, so the wanted platform is that of nodes, and never that of this machine.
+
+use std::collections::BTreeSet;
 
 use oci_spec::image::{Descriptor, ImageConfiguration, ImageIndex, ImageManifest, MediaType};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
+use towline_proto::architecture::AMD64;
 
 use crate::Digest;
-use crate::error::{ImageError, host_architecture};
+use crate::error::ImageError;
 use crate::limits;
 
 /// An image's settings for starting processes.
@@ -91,7 +96,7 @@ pub(crate) fn kind(bytes: &[u8]) -> Result<Kind, ImageError> {
     }
 }
 
-/// The entries of an index: manifests that match this platform, and nested indexes.
+/// The entries of an index: manifests that match the nodes' platform, and nested indexes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Index {
     /// Best match first: the exact platform, then a variant of it, then no platform.
@@ -99,8 +104,17 @@ pub(crate) struct Index {
     pub(crate) indexes: Vec<Digest>,
     /// The manifests that are not images, with their artifact types.
     pub(crate) artifacts: Vec<(Digest, String)>,
-    /// The other platforms in the index, for the error message.
-    pub(crate) others: Vec<String>,
+    /// The manifests of other platforms, for the error message.
+    pub(crate) others: Vec<(Digest, String)>,
+}
+
+/// Returns the error for an index that offers only these manifests.
+pub(crate) fn no_image(others: Vec<(Digest, String)>) -> ImageError {
+    let platforms: BTreeSet<String> = others.into_iter().map(|(_, platform)| platform).collect();
+    if platforms.is_empty() {
+        return ImageError::document("index", "it lists no image");
+    }
+    ImageError::OtherPlatform { found: Vec::from_iter(platforms).join(", ") }
 }
 
 pub(crate) fn index(bytes: &[u8]) -> Result<Index, ImageError> {
@@ -128,9 +142,11 @@ pub(crate) fn index(bytes: &[u8]) -> Result<Index, ImageError> {
                 Some(platform) if platform.os().to_string() == "unknown" => {}
                 Some(platform)
                     if platform.os().to_string() != "linux"
-                        || platform.architecture().to_string() != host_architecture() =>
+                        || platform.architecture().to_string() != AMD64 =>
                 {
-                    found.others.push(format!("{}/{}", platform.os(), platform.architecture()));
+                    found
+                        .others
+                        .push((digest, format!("{}/{}", platform.os(), platform.architecture())));
                 }
                 Some(platform) => ours.push((u8::from(platform.variant().is_some()), digest)),
                 None => ours.push((2, digest)),
@@ -195,7 +211,7 @@ pub(crate) fn config(bytes: &[u8]) -> Result<Config, ImageError> {
     let config: ImageConfiguration =
         serde_json::from_slice(bytes).map_err(|e| ImageError::document("config", e))?;
     let (os, architecture) = (config.os().to_string(), config.architecture().to_string());
-    if os != "linux" || architecture != host_architecture() {
+    if os != "linux" || architecture != AMD64 {
         return Err(ImageError::OtherPlatform { found: format!("{os}/{architecture}") });
     }
     if config.rootfs().diff_ids().len() > limits::LAYERS_MAX {

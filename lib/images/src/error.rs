@@ -3,6 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
+use towline_proto::architecture::AMD64;
+
 use crate::Digest;
 
 /// An image could not be imported or prepared.
@@ -19,8 +21,11 @@ pub enum ImageError {
         /// The violation.
         why: String,
     },
-    /// No image in the layout matches this platform.
-    #[error("the image is for {found}; this node runs linux/{}", host_architecture())]
+    /// No image in the layout matches the platform of nodes.
+    #[error(
+        "the image is for {found}, and nodes run linux/{AMD64}: use one that was built or pulled \
+         with `--platform linux/{AMD64}`"
+    )]
     OtherPlatform {
         /// The platforms that are available.
         found: String,
@@ -158,13 +163,4 @@ impl ImageError {
 pub(crate) fn free_mib(path: &std::path::Path) -> u64 {
     let there = path.ancestors().find_map(|path| rustix::fs::statvfs(path).ok());
     there.map_or(0, |vfs| vfs.f_bavail.saturating_mul(vfs.f_frsize) >> 20)
-}
-
-/// Returns this machine's architecture by its OCI name.
-pub(crate) fn host_architecture() -> &'static str {
-    match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
-    }
 }

@@ -199,7 +199,7 @@ fn documents(image: &Stored, name: &str, referrers: &[Descriptor]) -> [(&'static
         "mediaType": image.media_type,
         "digest": image.digest.to_string(),
         "size": image.bytes.len(),
-        "platform": { "os": "linux", "architecture": crate::error::host_architecture() },
+        "platform": { "os": "linux", "architecture": towline_proto::architecture::AMD64 },
     });
     let names = registry::names(name);
     if let Some((short, whole)) = &names {

@@ -126,13 +126,13 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// Creates a layout of `layers` for this platform.
+    /// Creates a layout of `layers` for the nodes' platform.
     pub fn new(layers: Vec<Vec<u8>>) -> Layout {
         Layout {
             layers,
             compression: Compression::Gzip,
             config: "{}".into(),
-            platform: format!("linux/{}", crate::error::host_architecture()),
+            platform: format!("linux/{}", towline_proto::architecture::AMD64),
         }
     }
 

@@ -1,6 +1,7 @@
 //! Imports an OCI image layout (a tar stream or a directory) or a `docker save` archive. Blobs are
 //! verified as they are copied, and the image is recorded only after its layer disks are built.
 
+mod choice;
 pub(crate) mod docker;
 
 use std::collections::BTreeMap;
@@ -21,8 +22,7 @@ use crate::referrers;
 use crate::store::{OnProgress, Progress, Scratch, Store, StoredImage, copy_blob, read_document};
 use crate::tar::{Reader, TarError, Type};
 
-/// Maximum depth of nested indexes.
-const INDEX_DEPTH_MAX: usize = 4;
+pub use choice::check_platform;
 
 /// An image that has been added to the store, with its layer disks built.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -347,7 +347,7 @@ impl<'s> Staged<'s> {
         Ok((Imported { digest, bytes, layers }, referrers))
     }
 
-    /// Follows the index to the single image for this platform.
+    /// Follows the index to the single image for the nodes' platform.
     fn choose(&mut self) -> Result<Digest, ImageError> {
         let Some(index) = self.index.take() else {
             if self.docker.has_manifest() {
@@ -357,39 +357,12 @@ impl<'s> Staged<'s> {
             return Err(ImageError::NotALayout(why.into()));
         };
         self.check_layout()?;
-        let mut indexes = vec![(document::index(&index)?, 0)];
-        let mut manifests = Vec::new();
-        let mut others = Vec::new();
-        while let Some((index, depth)) = indexes.pop() {
-            manifests.extend(index.manifests);
-            others.extend(index.others);
-            self.artifacts.extend(index.artifacts);
-            for digest in index.indexes {
-                if depth >= INDEX_DEPTH_MAX || indexes.len() >= limits::BLOBS_MAX {
-                    return Err(ImageError::document("index", "indexes are nested too deeply"));
-                }
-                self.require(digest, "index")?;
-                let bytes = self.read(&digest, "index")?;
-                indexes.push((document::index(&bytes)?, depth + 1));
-            }
-        }
-        manifests.sort();
-        manifests.dedup();
-        match &manifests[..] {
-            [digest] => {
-                self.require(*digest, "manifest")?;
-                Ok(*digest)
-            }
-            [] if others.is_empty() => Err(ImageError::document("index", "it lists no image")),
-            [] => {
-                others.dedup();
-                Err(ImageError::OtherPlatform { found: others.join(", ") })
-            }
-            several => Err(ImageError::document(
-                "index",
-                format!("it lists {} images: export a single image", several.len()),
-            )),
-        }
+        let chosen = choice::choose(&index, &mut |digest, what| {
+            self.require(digest, what)?;
+            self.read(&digest, what)
+        })?;
+        self.artifacts = chosen.artifacts;
+        Ok(chosen.manifest)
     }
 
     fn check_layout(&self) -> Result<(), ImageError> {

@@ -113,6 +113,7 @@ fn registration(
         machine_cpus: host::machine_cpus()?,
         pool: config.pool.clone(),
         labels: config.labels.clone(),
+        architecture: towline_proto::architecture::of_this_machine().into(),
         keeps_leases: true,
         enforces_policies: true,
         features: [

@@ -548,6 +548,9 @@ pub struct LocalImage {
     /// Requests only: the user allows exporting the system to a node on another machine.
     #[prost(bool, tag = "2")]
     pub lent: bool,
+    /// The system's architecture, as in `Node`. The sandbox runs only on a node that has the same.
+    #[prost(string, tag = "3")]
+    pub architecture: ::prost::alloc::string::String,
 }
 /// The client's project folder. A sandbox belongs to (user, real path, device and inode).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -902,6 +905,9 @@ pub struct Project {
     pub quota: ::core::option::Option<Amounts>,
     #[prost(message, optional, tag = "3")]
     pub used: ::core::option::Option<Amounts>,
+    /// `ProjectSpec.default_image`.
+    #[prost(string, tag = "4")]
+    pub default_image: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Node {
@@ -971,6 +977,9 @@ pub struct Node {
     /// it needs.
     #[prost(enumeration = "NodeFeature", repeated, tag = "23")]
     pub features: ::prost::alloc::vec::Vec<i32>,
+    /// The processor's architecture by its OCI name. Empty: `amd64`, which is always stored that way.
+    #[prost(string, tag = "24")]
+    pub architecture: ::prost::alloc::string::String,
 }
 /// A GPU, or a static partition of one (MIG) with its own model name.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3098,6 +3107,8 @@ pub struct ListProjectsResponse {
     #[prost(message, repeated, tag = "1")]
     pub projects: ::prost::alloc::vec::Vec<Project>,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetOwnProjectRequest {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetQuotaRequest {
     #[prost(bytes = "vec", tag = "1")]
@@ -3198,6 +3209,9 @@ pub mod resource_spec {
 pub struct ProjectSpec {
     #[prost(string, tag = "1")]
     pub description: ::prost::alloc::string::String,
+    /// The image that clients choose for a new sandbox if the user names none. Empty: their own default.
+    #[prost(string, tag = "2")]
+    pub default_image: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UserSpec {
@@ -6889,6 +6903,8 @@ pub struct RegisterNode {
     pub enforces_policies: bool,
     #[prost(enumeration = "NodeFeature", repeated, tag = "14")]
     pub features: ::prost::alloc::vec::Vec<i32>,
+    #[prost(string, tag = "15")]
+    pub architecture: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Heartbeat {
@@ -7357,6 +7373,8 @@ pub struct ProjectRecord {
     pub quota: ::core::option::Option<Amounts>,
     #[prost(string, tag = "4")]
     pub description: ::prost::alloc::string::String,
+    #[prost(string, tag = "5")]
+    pub default_image: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PoolRecord {

@@ -5,7 +5,7 @@ use serde::Serialize;
 use towline_proto::ids::TokenId;
 use towline_proto::v1::{self, MemberRole, TokenRole};
 
-use super::non_zero;
+use super::{non_empty, non_zero};
 
 /// The control plane's status, as reported by one member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
@@ -191,6 +191,8 @@ pub struct ProjectView {
     pub description: Option<String>,
     /// The names of the users that the caller may see. Null where only the quota is listed.
     pub users: Option<Vec<String>>,
+    /// The image of a sandbox whose user and folder name none; null if no operator has set one.
+    pub default_image: Option<String>,
 }
 
 impl From<&v1::Project> for ProjectView {
@@ -202,6 +204,7 @@ impl From<&v1::Project> for ProjectView {
             quota: project.quota.unwrap_or_default().into(),
             description: None,
             users: None,
+            default_image: non_empty(&project.default_image),
         }
     }
 }

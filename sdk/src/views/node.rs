@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::Serialize;
 use towline_proto::ids::NodeId;
-use towline_proto::{labels, v1};
+use towline_proto::{architecture, labels, v1};
 
 use super::{enum_name, non_empty, non_zero};
 use crate::admin::Object;
@@ -51,6 +51,8 @@ pub struct NodeView {
     pub embedded: bool,
     /// The node agent's version.
     pub version: String,
+    /// The processor's architecture, such as `amd64`.
+    pub architecture: String,
     /// The available sandbox drivers.
     pub drivers: Vec<DriverView>,
     /// The GPUs that are present.
@@ -82,6 +84,7 @@ impl From<&v1::Node> for NodeView {
             link_endpoint: node.link_endpoint.clone(),
             embedded: node.embedded,
             version: node.version.clone(),
+            architecture: architecture::stated(&node.architecture).into(),
             drivers: node.drivers.iter().map(Into::into).collect(),
             gpus: node.gpus.iter().filter(|gpu| !gpu.gone).map(Into::into).collect(),
         }

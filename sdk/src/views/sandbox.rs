@@ -268,6 +268,8 @@ pub struct ImageView {
     pub project: Option<String>,
     /// Whether all projects can use the name.
     pub shared: bool,
+    /// The architecture. A cluster accepts only images for `amd64`.
+    pub architecture: String,
 }
 
 impl From<&v1::Image> for ImageView {
@@ -280,6 +282,7 @@ impl From<&v1::Image> for ImageView {
             created_ms: image.created_ms,
             project: non_empty(&image.project),
             shared: image.project.is_empty(),
+            architecture: towline_proto::architecture::AMD64.into(),
         }
     }
 }

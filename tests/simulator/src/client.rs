@@ -220,7 +220,9 @@ impl Client {
         let mark = format!("{}-{}", self.name, self.operation);
         let source = match self.on_other_machines {
             true => Source::Oci(IMAGE.to_owned()),
-            false => Source::Local(v1::LocalImage { home: b"/home/x".to_vec(), lent: false }),
+            false => {
+                Source::Local(v1::LocalImage { home: b"/home/x".to_vec(), ..Default::default() })
+            }
         };
         let replaced = self.on_other_machines && self.rng.percent(70);
         let on_node_loss = if replaced { OnNodeLoss::Replace } else { OnNodeLoss::Unspecified };

@@ -186,6 +186,7 @@ impl Node {
             keeps_leases: true,
             enforces_policies: true,
             features: vec![v1::NodeFeature::Jobs.into()],
+            architecture: String::new(),
         }
     }
 

@@ -5,7 +5,8 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use towline_proto::v1;
-use towline_sdk::{Client, connections, human};
+use towline_sdk::images::DefaultImage;
+use towline_sdk::{Client, connections, human, views};
 use towline_sync::git;
 use towline_workspace::consent::Consent;
 use towline_workspace::environment::Environment;
@@ -13,7 +14,7 @@ use towline_workspace::error::{Context as _, Failure, Result};
 use towline_workspace::folder::{FolderConfig, ProjectFolder};
 use towline_workspace::frontend::Frontend;
 use towline_workspace::guest::Guest;
-use towline_workspace::images::pull;
+use towline_workspace::images::{default, pull};
 use towline_workspace::queue::Wait;
 use towline_workspace::removal::{self, Intent, Loss};
 use towline_workspace::spec::{self, SpecOptions};
@@ -61,8 +62,10 @@ pub struct LocalWorkspace<'a> {
     frontend: &'a dyn Frontend,
     host: LocalHost<'a>,
     project: Option<Project>,
-    /// The default image, which `environment` builds or pulls.
+    /// The image that the user named, which `environment` builds or pulls.
     image: Option<v1::ImageRef>,
+    /// The latest choice of an image for want of one.
+    chosen: RefCell<Option<DefaultImage>>,
     environment: Environment,
     /// The leases of the published ports, each with its sandbox's id.
     ports: RefCell<Vec<(Vec<u8>, ports::Leased)>>,
@@ -125,6 +128,7 @@ impl<'a> LocalWorkspace<'a> {
             host: LocalHost::new(frontend),
             project,
             image: rights.spec.image.clone(),
+            chosen: RefCell::default(),
             environment,
             ports: RefCell::default(),
             on_created,
@@ -197,10 +201,24 @@ impl<'a> Host for LocalWorkspace<'a> {
 }
 
 impl Workspace for LocalWorkspace<'_> {
+    async fn choose_image(&self, spec: &mut v1::SandboxSpec) -> Result<(), HostError> {
+        explained(async {
+            self.chosen.replace(default::complete(&self.host.cluster().await?, spec).await?);
+            Ok(())
+        })
+        .await
+    }
+
     async fn provide_image(&self, spec: &mut v1::SandboxSpec) -> Result<(), HostError> {
         explained(async {
             let cluster = self.host.cluster().await?;
             let env = self.frontend;
+            let name = views::image_name(spec);
+            let chosen = self.chosen.borrow().clone();
+            if let Some(chosen) = chosen.filter(|chosen| chosen.name() == Some(&name)) {
+                default::announce(&chosen, false, env.reporter());
+                return default::pull(&cluster, spec, &chosen, Wait::default(), env).await;
+            }
             match spec.image == self.image {
                 true => {
                     Box::pin(self.environment.provide_image(&cluster, spec, Wait::default(), env))

@@ -33,6 +33,13 @@ impl Drop for Reservation<'_> {
 }
 
 impl<W: Workspace> Server<W> {
+    /// Returns the agent's rights, with the default image if the user named none.
+    async fn rights_with_image(&self) -> Result<super::Rights, Error> {
+        let mut rights = self.rights.clone();
+        self.workspace.choose_image(&mut rights.spec).await?;
+        Ok(rights)
+    }
+
     pub(super) async fn create(
         &self,
         request: tools::Create,
@@ -40,7 +47,7 @@ impl<W: Workspace> Server<W> {
     ) -> Result<results::Sandbox, Error> {
         let prepare = Box::pin(async {
             let images = self.workspace.client().await?.list_images().await?;
-            let mut spec = self.rights.spec_for(request, &images)?;
+            let mut spec = self.rights_with_image().await?.spec_for(request, &images)?;
             if self.has_leases() {
                 spec.timeout_s = LEASE_S;
             }
@@ -126,7 +133,7 @@ impl<W: Workspace> Server<W> {
     }
 
     pub(super) async fn list(&self, _: tools::List) -> Result<results::List, Error> {
-        let default = views::image_name(&self.rights.spec);
+        let default = views::image_name(&self.rights_with_image().await?.spec);
         let known = self.workspace.client().await?.list_images().await?;
         let others = known.into_iter().map(|image| image.name).filter(|name| *name != default);
         let images = [default.clone()].into_iter().chain(others).take(IMAGES_MAX).collect();

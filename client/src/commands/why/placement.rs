@@ -5,6 +5,7 @@ use towline_sdk::human;
 use towline_sdk::views::PlacementView;
 use towline_workspace::cluster::{Cluster, Start};
 use towline_workspace::folder::{FolderConfig, ProjectFolder};
+use towline_workspace::images::default;
 use towline_workspace::user;
 
 use crate::args::SpecArgs;
@@ -16,8 +17,9 @@ pub(super) async fn run(args: &SpecArgs, env: &Env) -> Outcome {
     let folder = ProjectFolder::find(&std::env::current_dir()?, user::home().as_deref()).ok();
     let config =
         folder.as_ref().map_or_else(|| Ok(FolderConfig::default()), ProjectFolder::config)?;
-    let spec = args.options().to_spec(folder.as_ref(), &config)?;
+    let mut spec = args.options().to_spec(folder.as_ref(), &config)?;
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
+    default::complete(&cluster, &mut spec).await?;
     let placement = cluster.explain_placement(spec).await?;
     match env.printer.json() {
         true => env.printer.view(&PlacementView::from(&placement))?,

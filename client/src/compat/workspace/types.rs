@@ -254,7 +254,12 @@ impl SpecArgs {
         folder: Option<&ProjectFolder>,
         config: &FolderConfig,
     ) -> Result<v1::SandboxSpec> {
-        Ok(self.options().to_spec(folder.map(ProjectFolder::to_library).as_ref(), config)?)
+        let mut spec =
+            self.options().to_spec(folder.map(ProjectFolder::to_library).as_ref(), config)?;
+        if spec.image.is_none() {
+            towline_workspace::spec::use_local_image(&mut spec, false)?;
+        }
+        Ok(spec)
     }
 
     pub fn wanted_image(&self, config: &FolderConfig) -> Option<String> {

@@ -16,7 +16,7 @@ use crate::error::{self, CANNOT_EXECUTE, Exit, Failure, NOT_FOUND, Result};
 use crate::frontend::Frontend;
 use crate::guest::Guest;
 use crate::spec::host;
-use crate::{sandbox, state, user};
+use crate::{local_image, sandbox, state, user};
 
 /// The marker in a sandbox's state directory whose time is that of the last report of changed
 /// programs.
@@ -35,7 +35,7 @@ pub async fn explain(
 ) -> Result<Ended> {
     let hint = |code| {
         if !host::is_local(found) {
-            missing_dependencies(&guest.missing_dependencies())
+            missing_dependencies(&guest.missing_dependencies(), local_image::suits_nodes())
         } else if code == NOT_FOUND {
             missing_program(found, argv.first()?)
         } else {
@@ -73,11 +73,12 @@ pub async fn explain(
 /// Returns whether the guest's explanation of an exit can be that a file of the local image has changed.
 /// A lack of memory takes precedence, and ends a command with SIGKILL.
 fn may_have_read_changed_file(found: &v1::Sandbox, status: &v1::ExitStatus) -> bool {
-    let is_killed = Ended::Exited(status.clone()).exit() == Exit::of_signal(libc::SIGKILL);
+    let is_killed =
+        Ended::Exited(status.clone()).exit() == Exit::of_signal(towline_proto::signal::KILL);
     host::is_local(found) && !status.reason.is_empty() && !is_killed
 }
 
-fn missing_dependencies(paths: &[Vec<u8>]) -> Option<String> {
+fn missing_dependencies(paths: &[Vec<u8>], can_upload: bool) -> Option<String> {
     let line = |path: &Vec<u8>| {
         let mut line = String::from("`up: /");
         for character in human::printable(&String::from_utf8_lossy(path)).chars() {
@@ -89,11 +90,16 @@ fn missing_dependencies(paths: &[Vec<u8>]) -> Option<String> {
         line + if is_file { "`" } else { "/`" }
     };
     let lines: Vec<String> = paths.iter().take(NAMED_MAX).map(line).collect();
+    // Packages that were built for macOS or for another processor do not run in a sandbox.
+    let upload = if can_upload {
+        format!(", or upload yours by adding {} to .towignore", lines.join(" and "))
+    } else {
+        String::new()
+    };
     (!lines.is_empty()).then(|| {
         format!(
             "this folder's git-ignored dependencies are not in the sandbox; if the command needs \
-             them, install them there, or upload yours by adding {} to .towignore",
-            lines.join(" and ")
+             them, install them there{upload}"
         )
     })
 }
@@ -170,9 +176,10 @@ mod tests {
 
     #[test]
     fn the_hint_names_lines_that_match_the_paths() {
-        assert_eq!(missing_dependencies(&[]), None);
+        assert_eq!(missing_dependencies(&[], true), None);
         let paths = ["a[1]/node_modules", ".pnp.cjs"].map(|path| path.as_bytes().to_vec());
-        let hint = missing_dependencies(&paths).unwrap();
+        assert!(!missing_dependencies(&paths, false).unwrap().contains("up:"));
+        let hint = missing_dependencies(&paths, true).unwrap();
         assert!(hint.contains(r"`up: /a\[1\]/node_modules/` and `up: /.pnp.cjs` to"), "{hint}");
     }
 }

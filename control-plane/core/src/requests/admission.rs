@@ -2,6 +2,7 @@
 //! scheduler checks capacity, and the state machine checks name conflicts.
 
 use prost::Message;
+use towline_proto::architecture;
 use towline_proto::labels;
 use towline_proto::limits::SPEC_BYTES_MAX;
 use towline_proto::remedy::Remedy;
@@ -26,7 +27,7 @@ const PATH_MAX: usize = 4096;
 /// Maximum length of the name or email of a git identity.
 const GIT_TEXT_MAX: usize = 256;
 /// Maximum length of an image name or a user name.
-const TEXT_MAX: usize = 512;
+pub(super) const TEXT_MAX: usize = 512;
 /// Linux's limit on a user's groups.
 const GROUPS_MAX: usize = 65536;
 /// Longest `NAME=value` that Linux passes to a program (`MAX_ARG_STRLEN` less the NUL).
@@ -65,7 +66,7 @@ pub(crate) fn check_spec(spec: &mut SandboxSpec) -> Result<Requirements, Refusal
     }
     policies::check_rights(spec)?;
     check_isolation(spec)?;
-    let local_image = check_image(spec.image.as_ref())?;
+    let local_image = check_image(spec.image.as_mut())?;
     check_on_node_loss(spec.on_node_loss, local_image)?;
     let shape = spec.shape.unwrap_or_default();
     check_shape(&shape)?;
@@ -118,8 +119,8 @@ fn check_isolation(spec: &mut SandboxSpec) -> Result<(), Refusal> {
     }
 }
 
-fn check_image(image: Option<&v1::ImageRef>) -> Result<bool, Refusal> {
-    match image.and_then(|image| image.source.as_ref()) {
+fn check_image(image: Option<&mut v1::ImageRef>) -> Result<bool, Refusal> {
+    match image.and_then(|image| image.source.as_mut()) {
         None => Err(image_required()),
         Some(Source::Oci(name)) if name.is_empty() || name.len() > TEXT_MAX => {
             Err(Refusal::invalid(format!("an image name has 1 to {TEXT_MAX} bytes")))
@@ -127,6 +128,7 @@ fn check_image(image: Option<&v1::ImageRef>) -> Result<bool, Refusal> {
         Some(Source::Oci(_)) => Ok(false),
         Some(Source::Local(local)) => {
             check_path("the home directory", &local.home)?;
+            architecture::normalize(&mut local.architecture).map_err(Refusal::invalid)?;
             Ok(true)
         }
     }

@@ -182,6 +182,7 @@ fn is_follower_readable(request: &Request) -> bool {
             | Request::GetSession(_)
             | Request::GetInventory
             | Request::ListProjects
+            | Request::GetOwnProject
             | Request::ListScopedTokens
     )
 }

@@ -8,7 +8,7 @@ use towline_proto::v1::resource::Status;
 use towline_proto::v1::resource_spec::Kind;
 use towline_proto::v1::{self, Desired, ResourceId, ResourceKind, TokenRole, command::What};
 
-use super::admission::{check_shape, check_timeout, excerpt};
+use super::admission::{TEXT_MAX, check_shape, check_timeout, excerpt};
 use super::enrollment::is_local;
 use super::images::check_digest;
 use super::policies::{check_document, check_own_policy, check_secret};
@@ -239,10 +239,7 @@ fn check_new_name(id: &ResourceId) -> Result<(), Refusal> {
 /// Validates a spec, and sorts its labels so that equal specs have equal versions.
 fn check_spec(name: &str, spec: &mut Kind) -> Result<(), Refusal> {
     match spec {
-        Kind::Project(v1::ProjectSpec { description }) => require(
-            description.len() <= DESCRIPTION_MAX && !description.chars().any(char::is_control),
-            &format!("a description has at most {DESCRIPTION_MAX} bytes, on one line"),
-        ),
+        Kind::Project(project) => check_project(project),
         Kind::Quota(quota) => require(
             *quota != v1::Amounts::default(),
             "a quota needs at least one limit: set one, or delete the quota",
@@ -275,6 +272,24 @@ fn check_spec(name: &str, spec: &mut Kind) -> Result<(), Refusal> {
             check_timeout(timeout_s)
         }
     }
+}
+
+fn check_project(project: &v1::ProjectSpec) -> Result<(), Refusal> {
+    let v1::ProjectSpec { description, default_image } = project;
+    require(
+        description.len() <= DESCRIPTION_MAX && !description.chars().any(char::is_control),
+        &format!("a description has at most {DESCRIPTION_MAX} bytes, on one line"),
+    )?;
+    require(
+        default_image != "local",
+        "the local image cannot be a project's default, because only its user may export it: name \
+         another image",
+    )?;
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:@[]".contains(&byte);
+    require(
+        default_image.len() <= TEXT_MAX && default_image.bytes().all(is_plain),
+        &format!("a default image is a name such as `debian:12`, of at most {TEXT_MAX} bytes"),
+    )
 }
 
 fn check_pool(pool: &mut v1::PoolSpec) -> Result<(), Refusal> {

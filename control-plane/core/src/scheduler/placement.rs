@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use towline_proto::ids::NodeId;
 use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, Isolation, NodeState};
-use towline_proto::{labels, limits};
+use towline_proto::{architecture, labels, limits};
 
 #[doc(hidden)]
 pub use crate::compat::Want;
@@ -59,6 +59,8 @@ pub struct Requirements {
     pub isolation: Isolation,
     /// Whether the node must be on the client's own machine.
     pub local_image: bool,
+    /// The image's architecture, which the node must have. Empty means `amd64`.
+    pub architecture: String,
     /// Whole GPUs, or a share of one.
     pub gpus: Option<v1::GpuRequest>,
     /// The required node pool. Empty selects nodes outside all pools.
@@ -89,6 +91,10 @@ impl Requirements {
                 known => known,
             },
             local_image: matches!(source, Some(Source::Local(image)) if !image.lent),
+            architecture: match source {
+                Some(Source::Local(image)) => image.architecture.clone(),
+                Some(Source::Oci(_)) | None => String::new(),
+            },
             gpus: spec.gpus.clone(),
             pool: spec.pool.clone(),
             replaced: is_replaced(spec),
@@ -128,6 +134,7 @@ enum Rejection {
     Cordoned,
     NoDriver,
     Gpus(Mismatch),
+    OtherArchitecture,
     NotLocal,
     NoLeases,
     NoPolicies,
@@ -283,6 +290,9 @@ fn consider(
     }
     if node.cordoned || node.released {
         return Err(Rejection::Cordoned);
+    }
+    if architecture::stated(&node.architecture) != architecture::stated(&want.architecture) {
+        return Err(Rejection::OtherArchitecture);
     }
     if want.local_image && !node.embedded {
         return Err(Rejection::NotLocal);
@@ -527,6 +537,12 @@ fn verdict(
             let hint = "`towline-node-agent doctor` on that node reports the cause".to_owned();
             ((6, 0), "cannot run VMs".to_owned(), hint)
         }
+        Rejection::OtherArchitecture => {
+            let has = architecture::stated(&node.architecture);
+            let reason =
+                format!("is {has}; the image is {}", architecture::stated(&want.architecture));
+            ((7, 1), reason, format!("use an image for {has} (`--image REF`)"))
+        }
         Rejection::NotLocal => {
             let hint =
                 "name an image (`--image REF`), or export this system to it (`--image local`)";
@@ -610,8 +626,27 @@ fn refusal_without_shortage(
             return features::unsupported(node, *feature);
         }
     }
+    if let Some((_, node, ..)) = any(Rejection::OtherArchitecture) {
+        return other_architecture(node, want);
+    }
     Refusal::no_capacity("every node is cordoned or drained: uncordon one")
         .with_remedy(Remedy::UncordonAnyNode)
+}
+
+fn other_architecture(node: &v1::Node, want: &Requirements) -> Refusal {
+    let has = architecture::stated(&node.architecture);
+    let wanted = architecture::stated(&want.architecture);
+    let name = &node.name;
+    if wanted == architecture::AMD64 {
+        let message = format!(
+            "the image is {wanted}, and node `{name}` is {has}: add a node that is {wanted}"
+        );
+        return Refusal::no_capacity(message).with_remedy(Remedy::AddNode);
+    }
+    Refusal::no_capacity(format!(
+        "the local image is {wanted}, and node `{name}` is {has}: use an image for {has}"
+    ))
+    .with_remedy(Remedy::AvoidLocalImage)
 }
 
 fn no_pool(want: &Requirements, rejected: &[(NodeId, &v1::Node, Resources, Rejection)]) -> Refusal {

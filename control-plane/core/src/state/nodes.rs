@@ -203,6 +203,7 @@ impl State {
             released: known.released,
             enforces_policies: reported.enforces_policies,
             features: reported.features.clone(),
+            architecture: reported.architecture.clone(),
         };
         let (boot_id, since_ms) = (reported.boot_id.clone(), self.now_ms);
         let mut record =

@@ -66,6 +66,7 @@ impl Projects {
             created_ms: now_ms,
             quota: None,
             description: String::new(),
+            default_image: String::new(),
         });
     }
 
@@ -89,6 +90,7 @@ impl State {
         self.projects.ensure(name, self.now_ms);
         if let Some(record) = self.projects.by_name.get_mut(name) {
             record.description.clone_from(&spec.description);
+            record.default_image.clone_from(&spec.default_image);
         }
         Ok(())
     }

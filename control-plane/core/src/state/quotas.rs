@@ -149,8 +149,12 @@ impl State {
 
     /// Returns a project as the API shows it.
     pub(crate) fn project(&self, name: &str) -> v1::Project {
-        let quota = self.projects.by_name.get(name).and_then(|record| record.quota);
-        let used = Some(self.used_by(name).into());
-        v1::Project { name: name.to_owned(), quota, used }
+        let record = self.projects.by_name.get(name);
+        v1::Project {
+            name: name.to_owned(),
+            quota: record.and_then(|record| record.quota),
+            used: Some(self.used_by(name).into()),
+            default_image: record.map(|record| record.default_image.clone()).unwrap_or_default(),
+        }
     }
 }

@@ -65,9 +65,10 @@ impl State {
         let name = id.name.as_str();
         Some(match id.kind() {
             ResourceKind::Project => {
-                let description = self.projects.by_name.get(name)?.description.clone();
+                let v1::ProjectRecord { description, default_image, .. } =
+                    self.projects.by_name.get(name)?.clone();
                 (
-                    Kind::Project(v1::ProjectSpec { description }),
+                    Kind::Project(v1::ProjectSpec { description, default_image }),
                     Status::Project(self.project(name)),
                 )
             }

@@ -164,8 +164,10 @@ fn of_registration(node: &v1::RegisterNode) -> Feature {
         // would end the option of a downgrade before any of the features is used.
         enforces_policies: _,
         features: _,
+        architecture,
     } = node;
     newest([
+        Feature::Laptops.when(!architecture.is_empty()),
         newest(drivers.iter().map(of_driver)),
         Feature::LostNodes.when(!pool.is_empty()),
         newest(gpus.iter().map(of_gpu)),

@@ -100,9 +100,7 @@ pub(crate) fn of_dedup_record(record: &v1::DedupRecord) -> Feature {
         What::RunSet(set) => run_sets::of_run_set(set),
         What::Resource(resource) => of_resource(resource),
         What::Node(node) => Feature::Members.max(of_node(node)),
-        What::Project(v1::Project { name: _, quota, used }) => {
-            Feature::Scheduling.max(newest(quota.iter().chain(used).map(of_amounts)))
-        }
+        What::Project(project) => Feature::Scheduling.max(of_project(project)),
     }
 }
 
@@ -174,8 +172,10 @@ fn of_node(node: &v1::Node) -> Feature {
         // See `of_registration`.
         enforces_policies: _,
         features: _,
+        architecture,
     } = node;
     newest([
+        Feature::Laptops.when(!architecture.is_empty()),
         match node.state() {
             v1::NodeState::Unspecified | v1::NodeState::Ready | v1::NodeState::Suspect => {
                 Feature::Base
@@ -195,8 +195,17 @@ fn of_node(node: &v1::Node) -> Feature {
 }
 
 fn of_project_record(project: &v1::ProjectRecord) -> Feature {
-    let v1::ProjectRecord { name: _, created_ms: _, quota, description } = project;
-    Feature::Resources.when(!description.is_empty()).max(newest(quota.iter().map(of_amounts)))
+    let v1::ProjectRecord { name: _, created_ms: _, quota, description, default_image } = project;
+    newest([
+        Feature::Resources.when(!description.is_empty()),
+        Feature::Laptops.when(!default_image.is_empty()),
+        newest(quota.iter().map(of_amounts)),
+    ])
+}
+
+fn of_project(v1::Project { name: _, quota, used, default_image }: &v1::Project) -> Feature {
+    let amounts = newest(quota.iter().chain(used).map(of_amounts));
+    Feature::Laptops.when(!default_image.is_empty()).max(amounts)
 }
 
 fn of_pool_record(pool: &v1::PoolRecord) -> Feature {
@@ -218,7 +227,7 @@ fn of_resource(resource: &v1::Resource) -> Feature {
     use v1::resource::Status;
     let v1::Resource { id, version: _, spec, status } = resource;
     let status = status.iter().map(|status| match status {
-Status::Project(v1::Project { name: _, quota, used }) => newest(quota.iter().chain(used).map(of_amounts)),
+Status::Project(project) => of_project(project),
 Status::Node(node) => of_node(node),
 Status::Image(image) => of_image(image),
 Status::Policy(v1::PolicyStatus { sandboxes: _, updated_ms: _ })

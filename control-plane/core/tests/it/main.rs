@@ -10,6 +10,7 @@ mod golden;
 mod group;
 mod images;
 mod labels;
+mod laptops;
 mod large_specs;
 mod lifecycle;
 mod members;

@@ -329,7 +329,7 @@ fn an_older_node_agent_runs_nothing_that_it_would_not_enforce() {
 }
 
 /// Returns a cluster with a second member, which supports commands up to this version.
-fn with_member(understands: u32) -> World {
+pub(crate) fn with_member(understands: u32) -> World {
     let mut world = World::new();
     let request = v1::JoinRequest {
         idempotency_key: world.key(),

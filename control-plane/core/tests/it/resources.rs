@@ -81,7 +81,7 @@ impl World {
 }
 
 fn project(description: &str) -> Kind {
-    Kind::Project(v1::ProjectSpec { description: description.into() })
+    Kind::Project(v1::ProjectSpec { description: description.into(), ..Default::default() })
 }
 
 fn user(project: &str, role: TokenRole) -> Kind {

@@ -136,7 +136,7 @@ pub(crate) fn key() -> Vec<u8> {
 }
 
 pub(crate) fn spec(name: &str) -> v1::SandboxSpec {
-    let local = v1::LocalImage { home: b"/home/ada".to_vec(), lent: false };
+    let local = v1::LocalImage { home: b"/home/ada".to_vec(), ..Default::default() };
     let source = Some(v1::image_ref::Source::Local(local));
     let shape = v1::Shape { memory_mib: 128, disk_mib: 256, ..Default::default() };
     v1::SandboxSpec {
@@ -248,6 +248,7 @@ pub(crate) fn register(memory_mib: u64) -> v1::NodeReport {
         keeps_leases: true,
         enforces_policies: true,
         features: Vec::new(),
+        architecture: "amd64".into(),
         labels: Vec::new(),
         gpus: Vec::new(),
     }))

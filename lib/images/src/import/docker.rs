@@ -33,6 +33,12 @@ struct Entry {
     layers: Option<Vec<String>>,
 }
 
+/// Returns the path of the config in a `manifest.json` that lists a single image.
+pub(super) fn config_path(manifest: &[u8]) -> Option<String> {
+    let [entry]: [Entry; 1] = serde_json::from_slice(manifest).ok()?;
+    Some(entry.config)
+}
+
 /// Returns whether a file could be a config or a layer.
 pub(super) fn is_part(path: &[u8]) -> bool {
     let name = path.rsplit(|byte| *byte == b'/').next().unwrap_or(path);

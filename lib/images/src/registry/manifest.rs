@@ -66,16 +66,11 @@ pub(crate) async fn resolve(
 
 /// Returns the index's best manifest for this platform, or else a nested index.
 fn next(index: &[u8]) -> Result<Digest, ImageError> {
-    let mut index = document::index(index)?;
+    let index = document::index(index)?;
     if let Some(found) = index.manifests.first().or(index.indexes.first()) {
         return Ok(*found);
     }
-    if index.others.is_empty() {
-        return Err(ImageError::document("index", "it lists no image"));
-    }
-    index.others.sort();
-    index.others.dedup();
-    Err(ImageError::OtherPlatform { found: index.others.join(", ") })
+    Err(document::no_image(index.others))
 }
 
 /// Returns a manifest from the store, so that a pull by digest need not fetch it again.
@@ -151,7 +146,7 @@ mod tests {
 
     #[test]
     fn exact_platform_match_is_preferred() {
-        let ours = crate::error::host_architecture();
+        let ours = towline_proto::architecture::AMD64;
         let platform = |os: &str, architecture: &str, more: &str| {
             format!(r#","platform":{{"os":"{os}","architecture":"{architecture}"{more}}}"#)
         };
@@ -166,7 +161,7 @@ mod tests {
         let windows = platform("windows", ours, "");
         let error = next(&index(&[(&arm, 'a'), (&windows, 'b'), (&unknown, 'c')])).unwrap_err();
         let expected =
-            format!("the image is for linux/s390x, windows/{ours}; this node runs linux/{ours}");
-        assert_eq!(error.to_string(), expected);
+            format!("the image is for linux/s390x, windows/{ours}, and nodes run linux/{ours}:");
+        assert!(error.to_string().starts_with(&expected), "{error}");
     }
 }

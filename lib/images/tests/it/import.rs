@@ -385,7 +385,7 @@ fn the_image_for_this_machine_is_chosen() {
     let mut layout = Layout::new(vec![Layer::new().file("a", 0o644, b"a").finish()]);
     layout.platform = "linux/s390x".into();
     let error = refused(&layout).to_string();
-    assert!(error.starts_with("the image is for linux/s390x; this node runs linux/"), "{error}");
+    assert!(error.starts_with("the image is for linux/s390x, and nodes run linux/"), "{error}");
     if !has_tools() {
         return;
     }

@@ -258,7 +258,7 @@ async fn manifests_are_not_trusted() {
     let cases: Vec<(Reply, &str)> = vec![
         (Reply::new(200, "{}"), "neither an image nor an index"),
         (Reply::new(200, r#"{"schemaVersion":1,"fsLayers":[]}"#), "schema 1"),
-        (Reply::new(200, index("s390x")), "the image is for linux/s390x; this node runs"),
+        (Reply::new(200, index("s390x")), "the image is for linux/s390x, and nodes run"),
         (
             Reply::new(200, r#"{"schemaVersion":2,"manifests":[],"layers":[]}"#),
             "both an index and an image",

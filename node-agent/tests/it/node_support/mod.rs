@@ -59,7 +59,7 @@ pub(crate) fn sandbox(n: u8) -> SandboxId {
 
 /// Returns the desired record of a sandbox that uses a small local image.
 pub(crate) fn desired(n: u8, generation: u64, desired: Desired) -> DesiredSandbox {
-    let local = LocalImage { home: b"/home/ada".to_vec(), lent: false };
+    let local = LocalImage { home: b"/home/ada".to_vec(), ..Default::default() };
     let shape = Shape { cpus: 1, memory_mib: 128, disk_mib: 16, processes_max: 100 };
     DesiredSandbox {
         reason: String::new(),

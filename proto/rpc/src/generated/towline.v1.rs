@@ -1981,6 +1981,31 @@ pub mod control_plane_client {
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListProjects"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns the project in which the caller creates sandboxes.
+        pub async fn get_own_project(
+            &mut self,
+            request: impl tonic::IntoRequest<::towline_proto::v1::GetOwnProjectRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Project>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/GetOwnProject",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "GetOwnProject"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Sets a project's quota. Existing sandboxes are not affected.
         pub async fn set_quota(
             &mut self,
@@ -2703,6 +2728,14 @@ pub mod control_plane_server {
             request: tonic::Request<::towline_proto::v1::ListProjectsRequest>,
         ) -> std::result::Result<
             tonic::Response<::towline_proto::v1::ListProjectsResponse>,
+            tonic::Status,
+        >;
+        /// Returns the project in which the caller creates sandboxes.
+        async fn get_own_project(
+            &self,
+            request: tonic::Request<::towline_proto::v1::GetOwnProjectRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Project>,
             tonic::Status,
         >;
         /// Sets a project's quota. Existing sandboxes are not affected.
@@ -5838,6 +5871,54 @@ pub mod control_plane_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListProjectsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/towline.v1.ControlPlane/GetOwnProject" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetOwnProjectSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::GetOwnProjectRequest,
+                    > for GetOwnProjectSvc<T> {
+                        type Response = ::towline_proto::v1::Project;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::GetOwnProjectRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::get_own_project(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetOwnProjectSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -11,8 +11,9 @@ const DESCRIPTION: &str = r#"A project, which owns sandboxes and image names. It
 
 ```hcl
 resource "towline_project" "ml" {
-  name        = "ml"
-  description = "Model training"
+  name          = "ml"
+  description   = "Model training"
+  default_image = "python:3.12"
 }
 ```
 
@@ -29,18 +30,30 @@ impl Declarative for Project {
             accepts: |text| text.len() <= 256 && !text.contains(char::is_control),
             expected: "one line of up to 256 bytes",
         };
+        let image = Format {
+            accepts: |text| {
+                text.len() <= 512
+                    && text != "local"
+                    && text.bytes().all(|byte| byte.is_ascii_graphic())
+            },
+            expected: "an image name such as `debian:12`, other than `local`",
+        };
         let attributes = [
             Attribute::required("name", Type::NAME, "The name.").replaces(),
             Attribute::optional("description", Type::Text(line), "A note for people.").or(""),
+Attribute::optional("default_image", Type::Text(image), "The image of a sandbox whose user and folder name none. A client pulls it on first use. If empty, clients use their own default.").or(""),
         ];
         Schema::new("towline_project", DESCRIPTION, attributes)
     }
 
     fn spec(planned: &Value) -> v1::ProjectSpec {
-        v1::ProjectSpec { description: planned.text("description").into() }
+        v1::ProjectSpec {
+            description: planned.text("description").into(),
+            default_image: planned.text("default_image").into(),
+        }
     }
 
     fn observe(project: &Object<v1::ProjectSpec>) -> Value {
-        object! { description: project.spec.description.as_str() }
+        object! { description: project.spec.description.as_str(), default_image: project.spec.default_image.as_str() }
     }
 }

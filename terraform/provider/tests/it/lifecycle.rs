@@ -127,6 +127,7 @@ fn every_resource(program: &'static str) {
 fn check_creation(site: &Site, workspace: &Workspace<'_>) {
     let laptop = &site.fleet.laptop;
     assert_eq!(site.get::<ProjectSpec>("ml").unwrap().spec.description, "\"quoted\" ${text}");
+    assert_eq!(site.get::<ProjectSpec>("ml").unwrap().spec.default_image, "team/web:1");
     let cluster = &workspace.instances("towline_cluster")[0];
     assert_eq!(cluster["members"].as_array().unwrap().len(), 3);
     assert!(cluster["leader"].as_str().unwrap().starts_with('m'));
@@ -154,7 +155,7 @@ fn check_creation(site: &Site, workspace: &Workspace<'_>) {
 }
 
 fn check_update(site: &Site) {
-    assert_eq!(site.get::<ProjectSpec>("ml").unwrap().spec.description, "");
+    assert_eq!(site.get::<ProjectSpec>("ml").unwrap().spec, ProjectSpec::default());
     let quota = site.get::<Amounts>("ml").unwrap().spec;
     assert_eq!((quota.cpus, quota.sandboxes), (None, Some(0)));
     assert_eq!(site.get::<UserSpec>("ada").unwrap().spec.role(), TokenRole::Operator);

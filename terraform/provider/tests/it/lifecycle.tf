@@ -8,8 +8,9 @@ variable "updated" {
 }
 
 resource "towline_project" "ml" {
-  name        = "ml"
-  description = var.updated ? null : "\"quoted\" $${text}"
+  name          = "ml"
+  description   = var.updated ? null : "\"quoted\" $${text}"
+  default_image = var.updated ? null : "team/web:1"
 }
 
 resource "towline_quota" "ml" {

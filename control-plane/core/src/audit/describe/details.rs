@@ -124,7 +124,8 @@ pub(super) fn settings(settings: v1::AuditSettings) -> String {
 
 pub(super) fn resource(spec: &Kind) -> String {
     match spec {
-        Kind::Project(_) | Kind::Token(_) => String::new(),
+        Kind::Token(_) => String::new(),
+        Kind::Project(project) => pairs([("default_image", project.default_image.clone())]),
         Kind::Quota(quota) => amounts(quota),
         Kind::User(user) => {
             pairs([("project", user.project.clone()), ("role", word(user.role().as_str_name()))])

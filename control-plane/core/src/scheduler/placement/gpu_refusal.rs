@@ -50,6 +50,9 @@ pub(super) fn refusal(want: &Requirements, rejected: &[Rejected<'_>]) -> Option<
             Rejection::OtherPool => Some(Remedy::ChoosePool),
             Rejection::OtherLabels => Some(Remedy::OmitNodeLabels),
             Rejection::Silent => Some(Remedy::CheckStatus),
+            Rejection::OtherArchitecture if !want.architecture.is_empty() => {
+                Some(Remedy::AvoidLocalImage)
+            }
             Rejection::NotLocal => Some(Remedy::ExportLocalImage),
             _ => None,
         };
