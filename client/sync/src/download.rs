@@ -124,7 +124,8 @@ impl Engine {
     pub(super) fn report_rescued(&mut self, stage: &mut Stage) {
         for rescued in stage.rescue() {
             self.schedule_flush(&rescued.kept);
-            self.report.failed.push((rescued.path.clone(), rescued.to_string()));
+            tracing::warn!(path = %rescued.path, "{rescued}");
+            self.rescued.push(rescued);
         }
     }
 

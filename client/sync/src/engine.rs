@@ -17,7 +17,7 @@ use towline_filesync::direction::SyncDirection;
 use towline_filesync::guard::{self, Held};
 use towline_filesync::reconcile::Step;
 use towline_filesync::tree::{
-    Calls, LISTED_MAX, Listing, Parts, Root, Scan, content_of, read_index,
+    Calls, LISTED_MAX, Listing, Parts, Rescued, Root, Scan, content_of, read_index,
 };
 use towline_filesync::wire::{self, FilesKind, ReceivedPrefix};
 use towline_filesync::{ContentId, Entry, Kind, Stamp, TreePath};
@@ -118,6 +118,8 @@ pub(super) struct Engine {
     pub(super) deferred: BTreeSet<TreePath>,
     /// Number of local files that the sandbox has deleted since its last command ended.
     pub(super) files_removed: usize,
+    /// The files that were kept for a late writer since the last barrier.
+    pub(super) rescued: Vec<Rescued>,
     /// The guest's disk must be flushed.
     pub(super) is_remote_unflushed: bool,
     /// Local files to flush. With Linux's calls the list stops growing above [`INDIVIDUAL_FLUSH_MAX`].
@@ -187,6 +189,7 @@ impl Engine {
             files_removed: 0,
             is_remote_unflushed,
             unflushed_local: Vec::new(),
+            rescued: Vec::new(),
             answered: BTreeMap::new(),
             remote_changes: BTreeSet::new(),
             parts: Parts::default(),
@@ -316,6 +319,9 @@ impl Engine {
         self.report.waits = self.waits(out, incoming)?;
         self.report.orphans.clone_from(&self.groups.orphans);
         self.report.failed.extend(self.repositories.blocked.iter().cloned());
+        self.report
+            .failed
+            .extend(self.rescued.drain(..).map(|it| (it.path.clone(), it.to_string())));
         self.report.only_there = !self.failed_locally.is_empty()
             || !self.repositories.blocked.is_empty()
             || self.raced.iter().any(|path| self.changed_remotely(path))

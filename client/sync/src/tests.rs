@@ -1,5 +1,6 @@
 //! Runs both ends in one process over an in-memory stream, each with a real tree.
 
+mod calls;
 mod chunks;
 mod churn;
 mod conditions;
