@@ -1,5 +1,7 @@
 //! Exercises the system calls that differ between systems, for `tow doctor --self-test`.
 
+mod watcher;
+
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
@@ -37,6 +39,7 @@ const TESTS: &[(&str, Test)] = &[
     ("flushes", flushes),
     ("open files", open_files),
     ("names", names),
+    ("watcher", watcher::check),
 ];
 
 /// Runs every check, each in a new directory inside the empty folder `scratch`.

@@ -17,7 +17,10 @@ async fn with_silent_watcher(files: &[(&str, &str)]) -> (Pair, FaultyWatcher, Sy
     let pair = Pair::quick().with_hints(watcher.source());
     files.iter().for_each(|(name, text)| write(&pair.laptop().join(name), text));
     let session = pair.start_session(pair.opener());
-    barrier(&session.handle(), Direction::Up).await;
+    // The round after the first barrier scans.
+    for _ in 0..2 {
+        barrier(&session.handle(), Direction::Up).await;
+    }
     (pair, watcher, session)
 }
 

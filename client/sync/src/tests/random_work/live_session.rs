@@ -1,13 +1,12 @@
 //! A session that is held between two rounds, so that a test knows what its own edits replace.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::sync::watch;
 use towline_filesync::restrictions::Restrictions;
 
 use crate::tests::conditions::FaultyWatcher;
-use crate::tests::support::{Pair, barrier};
+use crate::tests::support::{Pair, barrier, eventually};
 use crate::{Direction, Report, SyncSession};
 
 #[derive(Clone, Copy, PartialEq)]
@@ -21,7 +20,16 @@ enum Gate {
 pub(super) struct LiveSession {
     session: SyncSession,
     watcher: FaultyWatcher,
-    gate: watch::Sender<Gate>,
+    gate: Keeper,
+}
+
+/// Opens the gate when it is dropped, so that a failed test can end.
+struct Keeper(watch::Sender<Gate>);
+
+impl Drop for Keeper {
+    fn drop(&mut self) {
+        self.0.send_replace(Gate::Open);
+    }
 }
 
 impl LiveSession {
@@ -45,7 +53,7 @@ impl LiveSession {
                 Ok(Restrictions::default())
             })
         }));
-        Self { session, watcher: watcher.clone(), gate }
+        Self { session, watcher: watcher.clone(), gate: Keeper(gate) }
     }
 
     pub(super) async fn barrier(&self, direction: Direction) -> Report {
@@ -54,19 +62,19 @@ impl LiveSession {
 
     /// Syncs while a future runs, and then until the current round has ended.
     pub(super) async fn run<T>(&self, during: impl Future<Output = T>) -> T {
-        self.gate.send_replace(Gate::Open);
+        self.gate.0.send_replace(Gate::Open);
         let done = during.await;
-        self.gate.send_replace(Gate::Closed);
-        self.watcher.report("a path that starts a round");
-        let mut changes = self.gate.subscribe();
-        let reached = changes.wait_for(|gate| *gate == Gate::Reached);
-        let reached = tokio::time::timeout(Duration::from_secs(60), reached).await;
-        assert!(reached.is_ok(), "the session has stopped");
+        self.gate.0.send_replace(Gate::Closed);
+        eventually("the next round", || {
+            self.watcher.report("a path that starts a round");
+            *self.gate.0.borrow() == Gate::Reached
+        })
+        .await;
         done
     }
 
     pub(super) async fn end(self) {
-        self.gate.send_replace(Gate::Open);
+        drop(self.gate);
         self.session.end().await;
     }
 }

@@ -3,6 +3,8 @@
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, UNIX_EPOCH};
 
 use proptest::prelude::*;
 use proptest::test_runner::{TestCaseResult, TestRunner};
@@ -37,7 +39,8 @@ fn place(names: &'static [&'static str]) -> impl Strategy<Value = PathBuf> {
 
 fn edit(names: &'static [&'static str]) -> impl Strategy<Value = Edit> {
     let place = || place(names);
-    let rules = prop::sample::select(vec!["*.o\n", "a\n", "!x.o\n/b/\n", ""]);
+    let directory = prop::option::weighted(0.8, place()).prop_map(Option::unwrap_or_default);
+    let rules = prop::sample::select(vec!["*.o\n", "a\n", "!x.o\n/b/\n", "", "*\n", ".*\nc/\n"]);
     prop_oneof![
         4 => (place(), any::<u8>()).prop_map(|(at, text)| Edit::Write(at, text)),
         1 => place().prop_map(Edit::Link),
@@ -45,15 +48,26 @@ fn edit(names: &'static [&'static str]) -> impl Strategy<Value = Edit> {
         2 => place().prop_map(Edit::Remove),
         3 => (place(), place()).prop_map(|(from, to)| Edit::Rename(from, to)),
         1 => (place(), prop::sample::select(vec![0o700, 0o755])).prop_map(|(at, mode)| Edit::Mode(at, mode)),
-        1 => (place(), rules).prop_map(|(at, rules)| Edit::Ignore(at, rules)),
+        1 => (directory, rules).prop_map(|(at, rules)| Edit::Ignore(at, rules)),
         4 => Just(Edit::Refresh),
     ]
+}
+
+/// Writes a file. Most get a unique time in the past, because a recent file is rescanned anyway.
+fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    static TIME: AtomicU64 = AtomicU64::new(1 << 30);
+    fs::write(path, bytes)?;
+    if bytes.first().is_some_and(|byte| *byte >= 192) {
+        return Ok(());
+    }
+    let time = UNIX_EPOCH + Duration::new(TIME.fetch_add(1, Ordering::Relaxed), 1);
+    fs::File::options().write(true).open(path)?.set_modified(time)
 }
 
 /// Applies an edit, ignoring failures.
 fn apply(root: &Path, edit: &Edit) {
     let _ = match edit {
-        Edit::Write(at, text) => fs::write(root.join(at), [*text; 3]),
+        Edit::Write(at, text) => write(&root.join(at), &[*text; 3]),
         Edit::Link(at) => symlink("a", root.join(at)),
         Edit::MakeDirectories(at) => fs::create_dir_all(root.join(at)),
         Edit::Remove(at) => {
@@ -63,7 +77,7 @@ fn apply(root: &Path, edit: &Edit) {
         Edit::Mode(at, mode) => {
             fs::set_permissions(root.join(at), fs::Permissions::from_mode(*mode))
         }
-        Edit::Ignore(at, rules) => fs::write(root.join(at).join(".gitignore"), rules),
+        Edit::Ignore(at, rules) => write(&root.join(at).join(".gitignore"), rules.as_bytes()),
         Edit::Refresh => Ok(()),
     };
 }
@@ -105,6 +119,47 @@ proptest! {
         };
         follow(scratch.path(), listing, edits.into_iter())?;
     }
+
+    #[test]
+    fn a_comparison_equals_a_new_scan(edits in prop::collection::vec(edit(NAMES), 1..60)) {
+        let scratch = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+        follow(scratch.path(), unwatched(), edits.into_iter())?;
+    }
+}
+
+fn unwatched() -> Listing {
+    Listing::with_hints(Some(HintSource::new(|_, _| Err(io::ErrorKind::Unsupported.into()))))
+}
+
+#[test]
+fn a_comparison_equals_a_new_scan_in_a_folding_folder() {
+    let Some(mount) = Mount::new(FileSystem::Folding) else { return };
+    let config =
+        ProptestConfig { cases: 15, failure_persistence: None, ..ProptestConfig::default() };
+    let done = TestRunner::new(config).run(&prop::collection::vec(edit(TWINS), 20..60), |edits| {
+        let scratch = tempfile::tempdir_in(mount.path()).unwrap();
+        follow(scratch.path(), unwatched(), edits.into_iter())
+    });
+    done.unwrap();
+}
+
+#[test]
+fn a_comparison_on_several_threads_finds_exactly_the_changes() {
+    let scratch = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+    let file = |number: usize| format!("{}/{}/{number}", number % 7, number % 50);
+    for number in 0..3000 {
+        let at = scratch.path().join(file(number));
+        fs::create_dir_all(at.parent().unwrap()).unwrap();
+        write(&at, b"old").unwrap();
+    }
+    write(&scratch.path().join(".gitignore"), b"7\n8\n").unwrap();
+    let root = Root::open(scratch.path()).unwrap();
+    let listed = scan(&root, OPTIONS, &|_| false).unwrap();
+    assert_eq!(differences(&root, &listed), Some(DirtyPaths::new()));
+    let edited: BTreeSet<String> = (0..3000).step_by(125).map(file).collect();
+    edited.iter().for_each(|name| write(&scratch.path().join(name), b"newer").unwrap());
+    let found = differences(&root, &listed).unwrap();
+    assert_eq!(found.keys().map(TreePath::to_string).collect::<BTreeSet<_>>(), edited);
 }
 
 #[test]
