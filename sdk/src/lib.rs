@@ -38,6 +38,7 @@ pub mod scoped;
 pub mod session;
 pub mod sessions;
 pub mod small_file;
+pub mod ssh_routes;
 pub mod suggest;
 mod supply_chain;
 pub mod transport;

@@ -5,6 +5,7 @@ use towline_rpc::identity::check_name;
 
 use crate::config::{self, Config, EMBEDDED};
 use crate::session::store_enrolled;
+use crate::ssh_routes::SshRoutes;
 use crate::{Error, ErrorKind, Result};
 
 pub use towline_rpc::enroll::JoinToken;
@@ -59,12 +60,29 @@ pub async fn login(
     token: &JoinToken,
     user: &str,
 ) -> Result<String> {
+    login_via(context, members, token, user, None).await
+}
+
+/// Like [`login`], for a cluster that may be reachable only through SSH. The context keeps `routes`.
+pub async fn login_via(
+    context: &str,
+    members: &[String],
+    token: &JoinToken,
+    user: &str,
+    routes: Option<&SshRoutes>,
+) -> Result<String> {
     check_context_name(context)?;
-    let enrolled = enroll::enroll_at_leader(members, token, user).await;
+    let router = routes.map(SshRoutes::router).unwrap_or_default();
+    let enrolled = enroll::enroll_at_leader_via(members, token, user, &router).await;
     let (endpoint, enrolled) = enrolled.map_err(|error| convert(error, &members.join(", ")))?;
     let dir = config::login_dir(context)?;
-    let stored = store_enrolled(&dir, &endpoint, &enrolled)
-        .map_err(|error| Error::io(format!("could not write to `{}`", dir.display()), error))?;
+    let failed = |error| Error::io(format!("could not write to `{}`", dir.display()), error);
+    let stored = store_enrolled(&dir, &endpoint, &enrolled).map_err(failed)?;
+    match routes {
+        Some(routes) => routes.store(&stored).map_err(failed)?,
+        // An earlier context of this name may have had routes.
+        None => drop(std::fs::remove_file(SshRoutes::path(&stored))),
+    }
     let mut config = Config::load()?;
     config.context.insert(context.to_owned(), stored);
     config.current = Some(context.to_owned());
@@ -72,11 +90,30 @@ pub async fn login(
     Ok(enrolled.identity.name().to_owned())
 }
 
+/// Removes a context and the credentials that [`login`] stored for it.
+pub fn logout(context: &str) -> Result<()> {
+    let mut config = Config::load()?;
+    config.selected(Some(context))?;
+    config.context.remove(context);
+    config.current = config.current.filter(|current| current != context);
+    // Store the configuration first, so that it never refers to deleted files.
+    config.store()?;
+    let dir = config::login_dir(context)?;
+    match std::fs::remove_dir_all(&dir) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            Err(Error::io(format!("could not remove `{}`", dir.display()), error))
+        }
+        _ => Ok(()),
+    }
+}
+
 pub(crate) fn convert(error: EnrollError, members: &str) -> Error {
     match error {
         EnrollError::Refused(error) if !error.may_retry() => Error::from_rpc(members, error, None),
         error => {
-            let message = format!("could not join the cluster at {members}");
+            let advice =
+                crate::network::privacy_advice(towline_system::Platform::current(), members);
+            let message = format!("could not join the cluster at {members}{advice}");
             Error::new(ErrorKind::Unreachable, message).with_source(error)
         }
     }

@@ -29,11 +29,13 @@ use towline_rpc::grpc::{self, ControlPlaneClient, RpcTransportError};
 use towline_rpc::identity::{CertificateInfo, IdentityError, Role};
 use towline_rpc::members::Members;
 use towline_rpc::retry::{RetryBudget, RetryPolicy, retry};
+use towline_rpc::route::Router;
 use towline_rpc::status::RpcError;
 use towline_rpc::tls::{self, ALPN_H2, CertStore, TlsError, Trust};
 
 use crate::BoxError;
 use crate::config::{self, Config, ConfigError, Context};
+use crate::ssh_routes::SshRoutes;
 use members::Channels;
 use renewal::renew_expired;
 
@@ -159,7 +161,10 @@ impl Session {
             tls::client_config(Some(&store), trust, Role::Member, &[ALPN_H2]).map_err(tls)?;
         let others = read(&context.members_file()).unwrap_or_default();
         let others = others.lines().map(str::to_owned);
-        let channels = Channels::new(Members::new(&context.endpoint, others), config)?;
+        SshRoutes::load(context)
+            .map_err(|source| file_error("read", name, &SshRoutes::path(context), source))?;
+        let members = Members::new(&context.endpoint, others);
+        let channels = Channels::new(members, config, SshRoutes::router_of(context))?;
         Ok(Self {
             name: name.into(),
             context: context.clone(),
@@ -193,7 +198,8 @@ impl Session {
             key_file: PathBuf::new(),
             cluster_id: name.clone(),
         };
-        let channels = Channels::new(Members::new(&context.endpoint, members), config)?;
+        let channels =
+            Channels::new(Members::new(&context.endpoint, members), config, Router::default())?;
         let (budget, announced) = Default::default();
         Ok(Self { name, context, ca, store, channels, budget, announced, is_stored: false })
     }

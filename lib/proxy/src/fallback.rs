@@ -51,11 +51,13 @@ impl Fallback {
             let failed = |error| io::Error::other(format!("through the proxy {proxy}: {error}"));
             handshake(stream).await.map_err(failed)
         };
-        race(head_start, patience, direct, proxied).await
+        race("the proxy", head_start, patience, direct, proxied).await
     }
 }
 
-async fn race<T>(
+/// Races the direct route against the one that errors call `other`.
+pub(crate) async fn race<T>(
+    other: &str,
     head_start: Duration,
     patience: Duration,
     direct: impl Future<Output = io::Result<T>>,
@@ -71,7 +73,7 @@ async fn race<T>(
             result = &mut proxied => {
                 let Err(proxy_error) = result else { return result };
                 let result = timeout_at(deadline, direct).await.unwrap_or_else(|_| timed_out());
-                return result.map_err(|error| both(&error, &proxy_error));
+                return result.map_err(|error| both(&error, other, &proxy_error));
             }
         },
     };
@@ -81,15 +83,15 @@ async fn race<T>(
     } else {
         proxied.await
     };
-    result.map_err(|error| both(&direct_error, &error))
+    result.map_err(|error| both(&direct_error, other, &error))
 }
 
 fn timed_out<T>() -> io::Result<T> {
     Err(io::ErrorKind::TimedOut.into())
 }
 
-fn both(direct: &io::Error, proxied: &io::Error) -> io::Error {
-    let message = format!("both the direct route ({direct}) and the proxy failed: {proxied}");
+fn both(direct: &io::Error, other: &str, proxied: &io::Error) -> io::Error {
+    let message = format!("both the direct route ({direct}) and {other} failed: {proxied}");
     io::Error::new(direct.kind(), message)
 }
 
@@ -110,9 +112,15 @@ mod tests {
     #[tokio::test]
     async fn the_proxy_is_used_only_if_the_direct_route_fails_or_stalls() {
         let unused = async { unreachable!("the proxy is dialled") };
-        assert_eq!(race(LONG, LONG, ready(Ok("direct")), unused).await.unwrap(), "direct");
-        assert_eq!(race(LONG, LONG, fail("no route"), ready(Ok("proxy"))).await.unwrap(), "proxy");
-        assert_eq!(race(NONE, LONG, pending(), ready(Ok("proxy"))).await.unwrap(), "proxy");
+        assert_eq!(race("proxy", LONG, LONG, ready(Ok("direct")), unused).await.unwrap(), "direct");
+        assert_eq!(
+            race("proxy", LONG, LONG, fail("no route"), ready(Ok("proxy"))).await.unwrap(),
+            "proxy"
+        );
+        assert_eq!(
+            race("proxy", NONE, LONG, pending(), ready(Ok("proxy"))).await.unwrap(),
+            "proxy"
+        );
     }
 
     #[tokio::test]
@@ -123,14 +131,15 @@ mod tests {
             refused.send("direct").unwrap();
             fail("refused").await
         };
-        assert_eq!(race(NONE, LONG, direct, proxied).await.unwrap(), "direct");
+        assert_eq!(race("proxy", NONE, LONG, direct, proxied).await.unwrap(), "direct");
     }
 
     #[tokio::test]
     async fn the_error_has_both_causes() {
-        let error = race(LONG, LONG, fail("no route"), fail("403")).await.unwrap_err().to_string();
+        let error =
+            race("proxy", LONG, LONG, fail("no route"), fail("403")).await.unwrap_err().to_string();
         assert!(error.contains("no route") && error.contains("403"), "{error}");
-        let error = race(NONE, NONE, pending(), fail("403")).await.unwrap_err();
+        let error = race("proxy", NONE, NONE, pending(), fail("403")).await.unwrap_err();
         assert!(error.kind() == io::ErrorKind::TimedOut && error.to_string().contains("403"));
     }
 

@@ -20,6 +20,7 @@ use quinn::{
 };
 use rustls_pki_types::CertificateDer;
 use socket2::{Domain, Protocol, Socket, Type};
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -29,7 +30,7 @@ use crate::congestion::Algorithm;
 use crate::relay::{self, Relay, Relayed};
 use crate::stream::{LinkStream, Priority};
 use crate::tcp_fallback::{self, DIRECT_HEAD_START, DIRECT_TIMEOUT, PACKET_MAX};
-use towline_proxy::{Fallback, Proxies};
+use towline_proxy::{Fallback, Proxies, SshRoute};
 use towline_rpc::authority::CaCertificate;
 use towline_rpc::identity::Role;
 use towline_rpc::peer::Peer;
@@ -390,6 +391,34 @@ impl LinkClient {
         check_name(link, name)
     }
 
+    /// Like [`Self::connect`], but takes the TCP fallback through SSH unless the route's direct address
+    /// works.
+    pub async fn connect_via(
+        &self,
+        route: &SshRoute,
+        name: Option<&str>,
+    ) -> Result<LinkConnection, LinkError> {
+        let direct = |node| async move { self.connect(node, name).await.map_err(io::Error::other) };
+        let link = route.connect(direct, |stream| self.connect_through(stream, "SSH")).await;
+        check_name(link.map_err(|error| connection_error(&route.destination, &error))?, name)
+    }
+
+    /// Runs the TCP fallback on a connection that leads to a node through `carrier`.
+    async fn connect_through(
+        &self,
+        stream: TcpStream,
+        carrier: &str,
+    ) -> io::Result<LinkConnection> {
+        let port = self.endpoint.local_addr()?.port();
+        let tls = TlsConnector::from(Arc::clone(&self.fallback));
+        let stream = tcp_fallback::handshake(stream, &tls).await?;
+        let local = tcp_fallback::spawn_client_proxy(stream, port).await?;
+        let link = self.connect_directly(local).await.map_err(io::Error::other)?;
+        let node = link.peer().identity.as_ref().map(|identity| identity.name());
+        tracing::info!(node, "link over TCP through {carrier}: this is slower");
+        Ok(link)
+    }
+
     /// Races the direct routes against the TCP fallback through an HTTP proxy.
     async fn connect_with_proxy(
         &self,
@@ -397,15 +426,7 @@ impl LinkClient {
         proxy: &Fallback,
     ) -> Result<LinkConnection, LinkError> {
         let direct = async { self.connect_to_any_address(node).await.map_err(io::Error::other) };
-        let proxied = |stream| async move {
-            let port = self.endpoint.local_addr()?.port();
-            let tls = TlsConnector::from(Arc::clone(&self.fallback));
-            let stream = tcp_fallback::handshake(stream, &tls).await?;
-            let local = tcp_fallback::spawn_client_proxy(stream, port).await?;
-            let link = self.connect_directly(local).await.map_err(io::Error::other)?;
-            tracing::info!(node, "link over TCP through the proxy: this is slower");
-            io::Result::Ok(link)
-        };
+        let proxied = |stream| self.connect_through(stream, "the proxy");
         let link = Box::pin(proxy.race(DIRECT_HEAD_START, DIRECT_TIMEOUT, direct, proxied)).await;
         link.map_err(|e| connection_error(node, &e))
     }

@@ -16,6 +16,7 @@ use crate::grpc::{self, RpcTransportError};
 use crate::identity::{Identity, IdentityError, LeafKey, Role};
 use crate::members::Members;
 use crate::retry::{RetryPolicy, RetrySchedule};
+use crate::route::Router;
 use crate::status::RpcError;
 use crate::tls::{self, ALPN_H2, CertStore, TlsError, Trust};
 
@@ -153,9 +154,20 @@ pub async fn enroll_with(
     key: &LeafKey,
     former_pem: &str,
 ) -> Result<Enrolled, EnrollError> {
-    let pin = Box::pin(pin_for(endpoint, token)).await?;
+    enroll_via(endpoint, token, name, key, former_pem, &Router::default()).await
+}
+
+async fn enroll_via(
+    endpoint: &str,
+    token: &JoinToken,
+    name: &str,
+    key: &LeafKey,
+    former_pem: &str,
+    router: &Router,
+) -> Result<Enrolled, EnrollError> {
+    let pin = Box::pin(pin_for(endpoint, token, router)).await?;
     let tls = tls::client_config(None, Trust::Pin(pin), Role::Member, &[ALPN_H2])?;
-    let channel = grpc::connect(endpoint, tls).await?;
+    let channel = grpc::connect_via(endpoint, tls, router).await?;
     let request = EnrollRequest {
         token: token.to_string(),
         csr_pem: key.csr_pem()?,
@@ -177,11 +189,15 @@ pub async fn enroll_with(
 }
 
 /// Returns the pin of the CA to trust: the token's own, or the one that the member proves.
-async fn pin_for(endpoint: &str, token: &JoinToken) -> Result<[u8; 32], EnrollError> {
+async fn pin_for(
+    endpoint: &str,
+    token: &JoinToken,
+    router: &Router,
+) -> Result<[u8; 32], EnrollError> {
     if !token.is_secret() {
         return Ok(token.pin);
     }
-    let statement = crate::secret::identify(endpoint, token).await?;
+    let statement = crate::secret::identify_via(endpoint, token, router).await?;
     if statement.ca_pem.is_empty() {
         let reason = format!("member `{}` has not joined a cluster yet", statement.name);
         return Err(RpcError::Elsewhere { reason, ask: None }.into());
@@ -196,6 +212,16 @@ pub async fn enroll_at_leader(
     token: &JoinToken,
     name: &str,
 ) -> Result<(String, Enrolled), EnrollError> {
+    enroll_at_leader_via(endpoints, token, name, &Router::default()).await
+}
+
+/// Like [`enroll_at_leader`], and takes the SSH routes of `router`.
+pub async fn enroll_at_leader_via(
+    endpoints: &[String],
+    token: &JoinToken,
+    name: &str,
+    router: &Router,
+) -> Result<(String, Enrolled), EnrollError> {
     let Some((first, others)) = endpoints.split_first() else {
         return Err(RpcError::Invalid("no member address was given".into()).into());
     };
@@ -205,7 +231,7 @@ pub async fn enroll_at_leader(
     let mut unreached = 0;
     loop {
         let endpoint = members.current().to_owned();
-        let error = match enroll_with(&endpoint, token, name, &key, "").await {
+        let error = match enroll_via(&endpoint, token, name, &key, "", router).await {
             Ok(enrolled) => return Ok((endpoint, enrolled)),
             Err(EnrollError::Refused(error)) if error.may_retry() => {
                 unreached = 0;
@@ -268,6 +294,17 @@ pub async fn renew_expired(
     key_pem: &str,
     certificate_pem: &str,
 ) -> Result<(String, Vec<String>), EnrollError> {
+    renew_expired_via(endpoint, ca, key_pem, certificate_pem, &Router::default()).await
+}
+
+/// Like [`renew_expired`], and takes the SSH routes of `router`.
+pub async fn renew_expired_via(
+    endpoint: &str,
+    ca: &CaCertificate,
+    key_pem: &str,
+    certificate_pem: &str,
+    router: &Router,
+) -> Result<(String, Vec<String>), EnrollError> {
     let tls = tls::client_config(None, Trust::Ca(ca.clone()), Role::Member, &[ALPN_H2])?;
     let request = EnrollRequest {
         csr_pem: LeafKey::from_pem(key_pem)?.csr_pem()?,
@@ -277,7 +314,7 @@ pub async fn renew_expired(
     let mut endpoint = endpoint.to_owned();
     let mut followed = false;
     loop {
-        let channel = grpc::connect(&endpoint, tls.clone()).await?;
+        let channel = grpc::connect_via(&endpoint, tls.clone(), router).await?;
         let answer = grpc::control_plane(channel).enroll(request.clone()).await;
         match answer.map_err(RpcError::from) {
             Ok(answer) => {

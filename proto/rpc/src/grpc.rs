@@ -37,6 +37,7 @@ pub use crate::generated::replication_client::ReplicationClient;
 pub use crate::generated::replication_server::{Replication, ReplicationServer};
 use crate::peer::Peer;
 use crate::retry::hedge;
+use crate::route::Router;
 pub use traced::TracedChannel;
 use traced::TracedService;
 
@@ -284,7 +285,16 @@ impl AsyncWrite for PeerStream {
 /// The channel reconnects on its next use after a failure. Create clients for it with
 /// [`control_plane`] or [`node_uplink`].
 pub async fn connect(endpoint: &str, tls: Arc<ClientConfig>) -> Result<Channel, RpcTransportError> {
-    dial(target(endpoint)?, endpoint, tls, Proxies::from_env).await
+    connect_via(endpoint, tls, &Router::default()).await
+}
+
+/// Like [`connect`], and takes the SSH route that `router` has for the server.
+pub async fn connect_via(
+    endpoint: &str,
+    tls: Arc<ClientConfig>,
+    router: &Router,
+) -> Result<Channel, RpcTransportError> {
+    dial(target(endpoint)?, endpoint, tls, Proxies::from_env, router.clone()).await
 }
 
 /// Like [`connect`], but detects a dead connection within seconds and never uses a proxy. Meant
@@ -297,7 +307,7 @@ pub async fn connect_with_fast_keepalive(
         .connect_timeout(FAST_KEEPALIVE_TIMEOUT)
         .http2_keep_alive_interval(FAST_KEEPALIVE_INTERVAL)
         .keep_alive_timeout(FAST_KEEPALIVE_TIMEOUT);
-    dial(target, endpoint, tls, Proxies::default).await
+    dial(target, endpoint, tls, Proxies::default, Router::default()).await
 }
 
 async fn dial(
@@ -305,11 +315,11 @@ async fn dial(
     endpoint: &str,
     tls: Arc<ClientConfig>,
     proxies: fn() -> Proxies,
+    router: Router,
 ) -> Result<Channel, RpcTransportError> {
-    let connector =
-        tower::service_fn(tls_connector(endpoint.to_owned(), tls, CONNECT_TIMEOUT, proxies));
+    let connector = tls_connector(endpoint.to_owned(), tls, CONNECT_TIMEOUT, proxies, router);
     target
-        .connect_with_connector(connector)
+        .connect_with_connector(tower::service_fn(connector))
         .await
         .map_err(|source| RpcTransportError::Connect { endpoint: endpoint.into(), source })
 }
@@ -317,8 +327,18 @@ async fn dial(
 /// Like [`connect`], but connects on the first call, which fails with `Unreachable` if the server
 /// is down. Connection attempts are hedged, for clients on unreliable networks.
 pub fn connect_lazy(endpoint: &str, tls: Arc<ClientConfig>) -> Result<Channel, RpcTransportError> {
+    connect_lazy_via(endpoint, tls, &Router::default())
+}
+
+/// Like [`connect_lazy`], and takes the SSH route that `router` has for the server.
+pub fn connect_lazy_via(
+    endpoint: &str,
+    tls: Arc<ClientConfig>,
+    router: &Router,
+) -> Result<Channel, RpcTransportError> {
     let target = target(endpoint)?;
-    let connector = tls_connector(endpoint.to_owned(), tls, HEDGE_INTERVAL, Proxies::from_env);
+    let connector =
+        tls_connector(endpoint.to_owned(), tls, HEDGE_INTERVAL, Proxies::from_env, router.clone());
     Ok(target.connect_with_connector_lazy(tower::service_fn(connector)))
 }
 
@@ -330,25 +350,42 @@ fn tls_connector(
     tls: Arc<ClientConfig>,
     hedge_interval: Duration,
     proxies: fn() -> Proxies,
+    router: Router,
 ) -> impl FnMut(http::Uri) -> Connecting + Clone + Send + 'static {
     move |_| {
         let (address, connector) = (address.clone(), TlsConnector::from(Arc::clone(&tls)));
-        let fallback = Fallback::to(&address, &proxies());
+        let (route, proxies) = (router.route(&address), proxies());
         Box::pin(async move {
-            let handshake = |tcp| connect_tls(tcp, connector.clone());
-            let direct = async {
-                let addresses: Vec<_> = tokio::net::lookup_host(&address).await?.collect();
-                let tcp = hedge(hedge_interval, || TcpStream::connect(&addresses[..])).await?;
-                handshake(tcp).await
-            };
-            let stream = match fallback {
-                Some(proxy) => {
-                    Box::pin(proxy.race(DIRECT_HEAD_START, DIRECT_TIMEOUT, direct, handshake)).await
+            let direct =
+                |address| connect_without_ssh(address, &connector, hedge_interval, &proxies);
+            let stream = match &route {
+                Some(route) => {
+                    route.connect(direct, |tcp| connect_tls(tcp, connector.clone())).await
                 }
-                None => direct.await,
+                None => direct(&address).await,
             };
             stream.map(TokioIo::new)
         })
+    }
+}
+
+async fn connect_without_ssh(
+    address: &str,
+    connector: &TlsConnector,
+    hedge_interval: Duration,
+    proxies: &Proxies,
+) -> io::Result<tokio_rustls::client::TlsStream<TcpStream>> {
+    let handshake = |tcp| connect_tls(tcp, connector.clone());
+    let direct = async {
+        let addresses: Vec<_> = tokio::net::lookup_host(address).await?.collect();
+        let tcp = hedge(hedge_interval, || TcpStream::connect(&addresses[..])).await?;
+        handshake(tcp).await
+    };
+    match Fallback::to(address, proxies) {
+        Some(proxy) => {
+            Box::pin(proxy.race(DIRECT_HEAD_START, DIRECT_TIMEOUT, direct, handshake)).await
+        }
+        None => direct.await,
     }
 }
 

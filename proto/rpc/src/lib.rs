@@ -15,6 +15,7 @@ pub mod members;
 pub mod peer;
 pub mod retry;
 pub mod revoked;
+pub mod route;
 pub mod secret;
 pub mod status;
 pub mod ticket;

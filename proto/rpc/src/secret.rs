@@ -16,6 +16,7 @@ use towline_proto::v1::{IdentifyRequest, IdentifyResponse, MemberStatement};
 use crate::enroll::{EnrollError, JoinToken};
 use crate::generated::bootstrap_client::BootstrapClient;
 use crate::identity::hex;
+use crate::route::Router;
 use crate::status::RpcError;
 use crate::{grpc, tls};
 
@@ -57,11 +58,19 @@ pub fn prove(secret: &JoinToken, nonce: &[u8], statement: &MemberStatement) -> I
 
 /// Asks the member at `endpoint` to describe itself, and verifies that it knows `secret`.
 pub async fn identify(endpoint: &str, secret: &JoinToken) -> Result<MemberStatement, EnrollError> {
+    identify_via(endpoint, secret, &Router::default()).await
+}
+
+pub(crate) async fn identify_via(
+    endpoint: &str,
+    secret: &JoinToken,
+    router: &Router,
+) -> Result<MemberStatement, EnrollError> {
     let mut nonce = [0; NONCE_LEN];
     SystemRandom::new()
         .fill(&mut nonce)
         .map_err(|_| RpcError::Internal("the system random number generator failed".into()))?;
-    let channel = grpc::connect(endpoint, tls::unverified_client_config()?).await?;
+    let channel = grpc::connect_via(endpoint, tls::unverified_client_config()?, router).await?;
     let request = IdentifyRequest { secret_id: secret.id.to_vec(), nonce: nonce.to_vec() };
     let response = BootstrapClient::new(channel).identify(request).await.map_err(|status| {
         match status.code() {

@@ -8,6 +8,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tonic::transport::Channel;
 use towline_rpc::grpc::{self, RpcTransportError};
 use towline_rpc::members::Members;
+use towline_rpc::route::Router;
 use towline_rpc::status::RpcError;
 use towline_rpc::tls::ClientConfig;
 
@@ -15,6 +16,7 @@ use towline_rpc::tls::ClientConfig;
 #[derive(Debug)]
 pub(super) struct Channels {
     tls: Arc<ClientConfig>,
+    router: Router,
     known: Mutex<State>,
     /// The time of the last refresh of the member list.
     refreshed_at: Mutex<Option<Instant>>,
@@ -31,9 +33,13 @@ struct State {
 
 impl Channels {
     /// Creates the set without connecting. Fails if the first endpoint is invalid.
-    pub(super) fn new(members: Members, tls: Arc<ClientConfig>) -> Result<Self, RpcTransportError> {
+    pub(super) fn new(
+        members: Members,
+        tls: Arc<ClientConfig>,
+        router: Router,
+    ) -> Result<Self, RpcTransportError> {
         let known = Mutex::new(State { members, channels: BTreeMap::new() });
-        let channels = Self { tls, known, refreshed_at: Mutex::default() };
+        let channels = Self { tls, router, known, refreshed_at: Mutex::default() };
         channels.current()?;
         Ok(channels)
     }
@@ -62,7 +68,7 @@ impl Channels {
         if let Some(channel) = known.channels.get(&endpoint) {
             return Ok((endpoint, channel.clone()));
         }
-        let channel = grpc::connect_lazy(&endpoint, Arc::clone(&self.tls))?;
+        let channel = grpc::connect_lazy_via(&endpoint, Arc::clone(&self.tls), &self.router)?;
         known.channels.insert(endpoint.clone(), channel.clone());
         Ok((endpoint, channel))
     }

@@ -11,6 +11,7 @@ use towline_rpc::status::RpcError;
 
 use super::{SessionError, read};
 use crate::config::{Context, EMBEDDED};
+use crate::ssh_routes::SshRoutes;
 
 /// The reason why an expired certificate was not renewed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -77,8 +78,9 @@ pub(super) async fn renew_expired(
     let mut members = vec![context.endpoint.as_str()];
     members.extend(others.lines().filter(|other| *other != context.endpoint));
     let mut reasons = Vec::new();
+    let router = SshRoutes::router_of(context);
     for endpoint in members {
-        let work = enroll::renew_expired(endpoint, &ca, &key, &expired);
+        let work = enroll::renew_expired_via(endpoint, &ca, &key, &expired, &router);
         reasons.push(match tokio::time::timeout(timeout, work).await {
             Ok(Ok(renewed)) => return Ok(renewed),
             Ok(Err(EnrollError::Refused(error))) if is_final(&error) => {
