@@ -43,10 +43,10 @@ pub struct Cli {
 /// The top-level commands.
 #[derive(Debug, Subcommand)]
 pub enum Verb {
-    /// Start the embedded cluster on this machine
+    /// Start a cluster on this machine, or on others with --host
     #[command(after_help = examples::UP)]
     Up(commands::up::UpArgs),
-    /// Stop the embedded cluster and its sandboxes, keeping their disks
+    /// Stop the embedded cluster or a --host, keeping the sandboxes' disks
     Down(commands::down::DownArgs),
     /// Show the health of the cluster
     Status(commands::status::StatusArgs),
@@ -248,6 +248,8 @@ impl Verb {
     /// Whether `--json` was given.
     pub fn json(&self) -> bool {
         match self {
+            Self::Up(args) => args.json,
+            Self::Down(args) => args.json,
             Self::Status(args) => args.json,
             Self::Console(args) => args.json,
             Self::Run(args) => args.json,

@@ -271,7 +271,9 @@ Examples:
 
 pub(super) const UP: &str = "\
 Examples:
-  # Run in the background until `tow down`
+  # Make a cluster of a machine that you can reach with ssh
+  tow up --host me@gpu1.example
+  # Run on this machine, in the background until `tow down`
   tow up --detach
   # Run in the foreground and show the servers' logs
   tow up -v";

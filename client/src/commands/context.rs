@@ -2,8 +2,8 @@
 
 use clap::{Args, Subcommand};
 use serde::Serialize;
-use towline_sdk::config::{self, Config, EMBEDDED};
-use towline_sdk::human;
+use towline_sdk::config::{Config, EMBEDDED};
+use towline_sdk::{human, login};
 
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
@@ -67,18 +67,8 @@ pub(super) fn run(verb: ContextVerb, env: &Env) -> Outcome {
                 .hint("`tow down` stops it")
                 .into());
             }
-            config.context.remove(&args.name);
-            config.current = config.current.filter(|current| *current != args.name);
-            // Store the configuration first, so that it never refers to deleted files.
-            config.store()?;
-            let dir = config::login_dir(&args.name)?;
-            return match std::fs::remove_dir_all(&dir) {
-                Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                    let text = format!("could not remove `{}`", dir.display());
-                    Err(Failure::new(text).because(error).into())
-                }
-                _ => Ok(Exit::OK),
-            };
+            login::logout(&args.name)?;
+            return Ok(Exit::OK);
         }
     }
     config.store()?;

@@ -1,16 +1,39 @@
-//! `tow down`: stops the embedded cluster and reports how many sandboxes were stopped.
+//! `tow down`: stops the embedded cluster and reports how many sandboxes were stopped, or removes the
+//! services from other machines.
 
 use clap::Args;
+use towline_sdk::ssh_routes::SshDestination;
 
 use crate::embedded::{self, Layout, Stopped};
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
+use crate::host;
 
 /// Arguments of `tow down`.
 #[derive(Debug, Args)]
-pub struct DownArgs {}
+pub struct DownArgs {
+    /// Remove the services from this machine over SSH instead, keeping their data
+    #[arg(long, value_name = "USER@MACHINE")]
+    pub host: Vec<SshDestination>,
+    /// Also delete the machine's sandboxes, images and cluster state
+    #[arg(long, requires = "host")]
+    pub purge: bool,
+    /// Do not ask for confirmation
+    #[arg(short, long, requires = "host")]
+    pub yes: bool,
+    /// Print one JSON object per machine
+    #[arg(long, requires = "host")]
+    pub json: bool,
+}
 
-pub(super) async fn run(_: DownArgs, env: &Env) -> Outcome {
+pub(super) async fn run(args: DownArgs, env: &Env) -> Outcome {
+    if !args.host.is_empty() {
+        let down = host::down(&args.host, args.purge, args.yes, env.printer, |view| {
+            let data = if view.purged { "deleted" } else { "kept for the next `tow up --host`" };
+            env.printer.result(view, format!("{} is down, and its data is {data}", view.host))
+        });
+        return Box::pin(down).await.map(|()| Exit::OK);
+    }
     let text = match embedded::stop(&Layout::new()?, &env.printer).await? {
         Stopped::WasDown => "the embedded cluster was down already".to_owned(),
         Stopped::Now(0) => "the embedded cluster is down".to_owned(),

@@ -1,10 +1,16 @@
-//! `tow up`: starts the embedded cluster in the foreground or in the background.
+//! `tow up`: starts the embedded cluster in the foreground or in the background, or sets up other
+//! machines.
+
+use std::path::PathBuf;
 
 use clap::Args;
+use towline_sdk::login;
+use towline_sdk::ssh_routes::SshDestination;
 
 use crate::embedded::{self, Holder, Layout, Reporter};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
+use crate::host;
 
 /// Arguments of `tow up`.
 #[derive(Debug, Args)]
@@ -15,9 +21,24 @@ pub struct UpArgs {
     /// Run as the background supervisor of `--detach`
     #[arg(long, hide = true)]
     pub supervise: bool,
+    /// Set up, upgrade or repair this machine over SSH instead; further machines become nodes
+    #[arg(long, value_name = "USER@MACHINE", conflicts_with_all = ["detach", "supervise"])]
+    pub host: Vec<SshDestination>,
+    /// Context to create or add to [default: the machines' own, else the current one if --host made it]
+    #[arg(long, value_name = "NAME", requires = "host")]
+    pub name: Option<String>,
+    /// Install the Debian packages and the kernel archive in this directory
+    #[arg(long, value_name = "DIR", requires = "host")]
+    pub packages: Option<PathBuf>,
+    /// Print one JSON object per machine
+    #[arg(long, requires = "host")]
+    pub json: bool,
 }
 
 pub(super) async fn run(args: UpArgs, env: &Env) -> Outcome {
+    if !args.host.is_empty() {
+        return Box::pin(on_hosts(&args, env)).await;
+    }
     let layout = Layout::new()?;
     if args.supervise {
         return background(&layout).await;
@@ -37,6 +58,26 @@ pub(super) async fn run(args: UpArgs, env: &Env) -> Outcome {
         return Ok(Exit::OK);
     }
     foreground(&layout, env).await
+}
+
+async fn on_hosts(args: &UpArgs, env: &Env) -> Outcome {
+    let context = args.name.as_deref().or(env.context.as_deref());
+    if let Some(name) = context {
+        login::check_context_name(name)
+            .map_err(|error| Failure::usage(error.to_string()).hint("choose a name with --name"))?;
+    }
+    let options = host::Options { hosts: &args.host, context, packages: args.packages.as_deref() };
+    host::up(&options, env.printer, |view| {
+        let route = if view.route == "ssh" { "through SSH" } else { "directly" };
+        let line = format!(
+            "{} is up as node `{}` of context `{}`, and is reached {route}",
+            view.host, view.node, view.context
+        );
+        env.printer.result(view, line)
+    })
+    .await?;
+    env.printer.hint("this is now the current context: try `tow run -- uname -a`");
+    Ok(Exit::OK)
 }
 
 async fn foreground(layout: &Layout, env: &Env) -> Outcome {

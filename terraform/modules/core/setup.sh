@@ -6,16 +6,17 @@ export DEBIAN_FRONTEND=noninteractive
 scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
 service_action=start
+retry_attempts=120
 
 fail() { echo "towline-setup: $*" >&2; exit 1; }
 
-# Runs a command until it succeeds, for up to ten minutes, and saves its output in $scratch/output.
-# Permissions, addresses and disks can arrive after the machine has booted.
+# Runs a command until it succeeds, up to $retry_attempts times, and saves its output in
+# $scratch/output. Permissions, addresses and disks can arrive minutes after the machine has booted.
 retry() {
   attempts=0
   until "$@" >"$scratch/output" </dev/null; do
     attempts=$((attempts + 1))
-    [ "$attempts" -lt 120 ] || fail "\`$*\` still fails after $attempts attempts"
+    [ "$attempts" -lt "$retry_attempts" ] || fail "\`$*\` still fails after $attempts attempts"
     sleep 5
   done
 }
@@ -133,9 +134,14 @@ start_member() {
 
 # start_node CONFIGURATION enable|disable
 start_node() {
-  write_file /etc/towline/node-agent.toml 644 "name = \"$name\"
+  run_node "name = \"$name\"
 link_advertise = \"$address\"
-$1"
+$1" "$2"
+}
+
+# run_node CONFIGURATION enable|disable. The configuration has the node's name and address.
+run_node() {
+  write_file /etc/towline/node-agent.toml 644 "$1"
   systemctl "$service_action" towline-node-agent
   # Stopping the drain unit would drain the node, so a disabled one stays until the next boot.
   systemctl --quiet "$2" towline-node-drain

@@ -1,0 +1,52 @@
+//! The user's contexts, as far as `tow up --host` and `tow down --host` read and change them.
+
+use std::io;
+
+use anyhow::Context as _;
+use towline_sdk::config::{self, Config, Context};
+use towline_sdk::ssh_routes::SshRoutes;
+
+use super::plan::Known;
+
+/// Describes all contexts.
+pub(super) fn list() -> anyhow::Result<Vec<Known>> {
+    let config = Config::load()?;
+    let selected = config.selected(None).ok().flatten().map(|(name, _)| name);
+    let describe = |(name, context): (&String, &Context)| Known {
+        name: name.clone(),
+        cluster: context.cluster_id.clone(),
+        member: SshRoutes::load(context).ok().flatten().map(|routes| routes.member.destination),
+        is_selected: selected.as_ref() == Some(name),
+    };
+    Ok(config.context.iter().map(describe).collect())
+}
+
+/// Returns a context and its routes, if it has any.
+pub(super) fn load(name: &str) -> anyhow::Result<Option<(Context, SshRoutes)>> {
+    let Some(context) = Config::load()?.context.remove(name) else { return Ok(None) };
+    Ok(SshRoutes::load(&context).ok().flatten().map(|routes| (context, routes)))
+}
+
+/// Stores the routes of an existing context, and selects it.
+pub(super) fn select(name: &str, routes: &SshRoutes) -> anyhow::Result<()> {
+    let mut config = Config::load()?;
+    let context =
+        config.context.get_mut(name).with_context(|| format!("context `{name}` was removed"))?;
+    let stored = || -> io::Result<()> {
+        routes.store(context)?;
+        // A former address of the member would delay each failover.
+        if context.endpoint != endpoint(routes) {
+            config::write_private(&context.members_file(), routes.advertised.as_bytes())?;
+        }
+        Ok(())
+    };
+    stored().with_context(|| format!("could not write the files of context `{name}`"))?;
+    context.endpoint = endpoint(routes);
+    config.current = Some(name.to_owned());
+    Ok(config.store()?)
+}
+
+/// Returns the `host:port` that the context of a cluster shows.
+pub(super) fn endpoint(routes: &SshRoutes) -> String {
+    routes.member.direct.clone().unwrap_or_else(|| routes.advertised.clone())
+}

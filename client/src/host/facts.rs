@@ -1,0 +1,201 @@
+//! What the scripts report about a machine, and the checks of it. This module does no IO.
+//!
+//! A fact is a line `towline KEY VALUE`. Other lines come from login scripts, and are ignored.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use towline_rpc::authority::CaCertificate;
+use towline_rpc::identity::{CertificateInfo, Identity};
+use towline_sdk::human;
+
+use super::VERSION;
+use super::configs::ServerConfig;
+use crate::error::Failure;
+
+/// Free space that an installation needs, and free space below which few sandboxes fit.
+const DISK_MIN: u64 = 2 << 30;
+const DISK_ADVISED: u64 = 20 << 30;
+
+/// Returns the values of a fact in a script's output.
+pub(super) fn values<'a>(output: &'a str, key: &str) -> impl Iterator<Item = &'a str> {
+    let prefix = format!("towline {key} ");
+    output.lines().filter_map(move |line| Some(line.split_once(&prefix)?.1.trim()))
+}
+
+/// A machine's hardware and operating system.
+#[derive(Debug, Default)]
+pub(super) struct System {
+    pub(super) is_root: bool,
+    pub(super) has_sudo: bool,
+    pub(super) has_kvm: bool,
+    pub(super) hostname: String,
+    pub(super) gpus: usize,
+    /// The addresses at which other machines may reach it, the most likely first.
+    pub(super) addresses: Vec<IpAddr>,
+    platform: String,
+    distribution: String,
+    has_systemd: bool,
+    free_bytes: Option<u64>,
+}
+
+impl System {
+    pub(super) fn parse(output: &str) -> Self {
+        let text = |key| human::excerpt(values(output, key).next().unwrap_or_default());
+        let addresses = values(output, "address").filter_map(|text| text.parse::<IpAddr>().ok());
+        let is_shared = |address: &IpAddr| match address {
+            IpAddr::V4(address) => !address.is_loopback() && !address.is_link_local(),
+            IpAddr::V6(address) => !address.is_loopback() && !address.is_unicast_link_local(),
+        };
+        Self {
+            is_root: text("uid") == "0",
+            has_sudo: text("sudo") == "yes",
+            has_kvm: text("kvm") == "yes",
+            hostname: text("hostname"),
+            gpus: values(output, "gpu").count(),
+            addresses: addresses.map(|address| address.to_canonical()).filter(is_shared).collect(),
+            platform: text("platform"),
+            distribution: text("system"),
+            has_systemd: text("systemd") == "yes",
+            free_bytes: text("disk").parse::<u64>().ok().map(|kib| kib.saturating_mul(1024)),
+        }
+    }
+
+    /// Returns the address to advertise.
+    pub(super) fn address(&self) -> IpAddr {
+        self.addresses.first().copied().unwrap_or(Ipv4Addr::LOCALHOST.into())
+    }
+
+    /// Fails unless the packages can run on the machine.
+    pub(super) fn check(&self) -> Result<(), Failure> {
+        let Self { platform, distribution, .. } = self;
+        if platform != "Linux x86_64" {
+            let refusal = Failure::new(format!("it is `{platform}`"));
+            return Err(refusal.hint("use an x86-64 machine with Debian or Ubuntu"));
+        }
+        if !distribution.split(' ').any(|id| matches!(id, "debian" | "ubuntu")) {
+            let refusal = Failure::new(format!("it runs `{distribution}`, not Debian or Ubuntu"));
+            return Err(
+                refusal.hint("install Towline on it by hand, as in the guide \"Set up a cluster\"")
+            );
+        }
+        if !self.has_systemd {
+            let refusal = Failure::new("it does not run systemd, and so is probably a container");
+            return Err(refusal.hint("use a physical or virtual machine"));
+        }
+        Ok(())
+    }
+
+    /// Fails if a first installation would not fit, and returns a warning if space is short.
+    pub(super) fn check_disk(&self, state: &State) -> Result<Option<String>, Failure> {
+        let Some(free) = self.free_bytes.filter(|free| *free < DISK_ADVISED) else {
+            return Ok(None);
+        };
+        let text = format!("only {} is free for /var/lib/towline", human::bytes(free));
+        if free < DISK_MIN && state.installed.is_empty() {
+            let remedy = format!("free {}, or mount a larger disk there", human::bytes(DISK_MIN));
+            return Err(Failure::new(text).hint(remedy));
+        }
+        Ok(Some(format!("{text}, which holds the sandboxes' disks")))
+    }
+}
+
+/// The state of Towline on a machine.
+#[derive(Debug, Default)]
+pub(super) struct State {
+    pub(super) member_config: Option<ServerConfig>,
+    pub(super) member_ca: Option<CaCertificate>,
+    pub(super) node_config: Option<ServerConfig>,
+    pub(super) node_identity: Option<Identity>,
+    /// The digests of the packages and kernels that are installed and intact.
+    pub(super) installed: Vec<String>,
+    /// The version of a package that is newer than this program.
+    newer: Option<String>,
+}
+
+impl State {
+    pub(super) fn parse(output: &str) -> Result<Self, Failure> {
+        let file = |key| {
+            let bytes = hex::decode(values(output, key).next()?).ok()?;
+            Some(String::from_utf8_lossy(&bytes).into_owned())
+        };
+        let config = |key, path| file(key).map(|text| ServerConfig::parse(path, text)).transpose();
+        let damaged = |path: &str| {
+            Failure::new(format!("{path} is damaged"))
+                .hint("restore the file, or remove its directory")
+        };
+        let member_ca = file("member_ca").map(|pem| CaCertificate::from_pem(&pem)).transpose();
+        // The member's file does not follow key rotations, but that of a node does.
+        let node_ca = file("node_ca").and_then(|pem| CaCertificate::from_pem(&pem).ok());
+        if let (Ok(Some(first)), Some(latest)) = (&member_ca, &node_ca) {
+            first.update(latest);
+        }
+        let node = file("node_certificate").and_then(|pem| CertificateInfo::from_pem(&pem).ok());
+        Ok(Self {
+            member_config: config("member_config", "/etc/towline/control-plane.toml")?,
+            member_ca: member_ca.map_err(|_| damaged("/var/lib/towline/member/ca/ca.pem"))?,
+            node_config: config("node_config", "/etc/towline/node-agent.toml")?,
+            node_identity: node.map(|certificate| certificate.identity),
+            installed: values(output, "installed").map(str::to_owned).collect(),
+            newer: values(output, "newer").next().map(human::excerpt),
+        })
+    }
+
+    /// Returns whether the machine has a member, or the start of one.
+    pub(super) fn has_member(&self) -> bool {
+        self.member_config.is_some() || self.member_ca.is_some()
+    }
+
+    /// Returns the name of the machine's node, if it has one.
+    pub(super) fn node_name(&self) -> Option<&str> {
+        let configured = self.node_config.as_ref().and_then(|config| config.text_of("name"));
+        configured.or(self.node_identity.as_ref().map(Identity::name))
+    }
+
+    /// Fails if an installation would be a downgrade, which may not be able to read the data.
+    pub(super) fn check_version(&self) -> Result<(), Failure> {
+        let Some(newer) = &self.newer else { return Ok(()) };
+        let refusal = Failure::new(format!("it has Towline {newer}, and this `tow` is {VERSION}"));
+        Err(refusal.hint(format!("upgrade `tow` to {newer} or later")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GOOD: &str = "Welcome!\nno newline towline uid 0\ntowline platform Linux x86_64\n\
+        towline system pop ubuntu debian\ntowline systemd yes\ntowline disk   30000000\n\
+        towline address 127.0.0.1\ntowline address fe80::1\ntowline address ::ffff:10.0.0.5\n\
+        towline gpu 0000:01:00.0\ntowline gpu 0000:02:00.0\n";
+
+    #[test]
+    fn facts_are_read_between_the_lines_of_login_scripts() {
+        let system = System::parse(GOOD);
+        system.check().unwrap();
+        assert!(system.is_root && !system.has_kvm);
+        assert_eq!((system.gpus, system.address().to_string()), (2, "10.0.0.5".to_owned()));
+    }
+
+    #[test]
+    fn each_missing_requirement_is_named() {
+        for (good, bad, named) in [
+            ("x86_64", "aarch64", "aarch64"),
+            ("Linux", "Darwin", "Darwin"),
+            ("pop ubuntu debian", "rocky rhel", "rocky"),
+            ("systemd yes", "", "systemd"),
+        ] {
+            let error = System::parse(&GOOD.replace(good, bad)).check().unwrap_err();
+            assert!(error.to_string().contains(named), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_full_disk_stops_only_the_first_installation() {
+        let with = |kib| System::parse(&GOOD.replace("30000000", kib));
+        let (fresh, used) = (State::default(), State::parse("towline installed ab").unwrap());
+        assert_eq!(with("30000000").check_disk(&fresh).unwrap(), None);
+        assert!(with("3000000").check_disk(&fresh).unwrap().is_some());
+        assert!(with("300").check_disk(&fresh).is_err());
+        assert!(with("300").check_disk(&used).unwrap().is_some());
+    }
+}

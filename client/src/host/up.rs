@@ -1,0 +1,499 @@
+//! The steps of `tow up --host`: check every machine, start the member, log in, and start each node.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use futures_util::future::join_all;
+use serde::Serialize;
+use tokio::time::{Instant, sleep, timeout};
+use towline_link::endpoint::LinkClient;
+use towline_proto::ids::TokenId;
+use towline_proto::v1::{self, NodeState, TokenRole};
+use towline_rpc::authority::CaCertificate;
+use towline_rpc::grpc;
+use towline_rpc::identity::Role;
+use towline_rpc::tls::{self, ALPN_H2, Trust};
+use towline_sdk::admin::TokenOptions;
+use towline_sdk::login::{self, JoinToken};
+use towline_sdk::ssh_routes::{SshDestination, SshRoute, SshRoutes};
+use towline_sdk::{Client, ids};
+
+use super::configs::{ServerConfig, endpoint, port_of};
+use super::facts::State;
+use super::machine::{self, Machine, REPEAT, Step, call};
+use super::packages::{Packages, Part};
+use super::plan::{self, Host};
+use super::{VERSION, contexts};
+use crate::error::Failure;
+use crate::output::Printer;
+
+/// Time that a server has to answer without SSH. Closed ports often drop packets silently.
+const DIRECT_TIMEOUT: Duration = Duration::from_secs(4);
+/// Time that a started node has to report that it is ready, and the interval between checks.
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
+const READY_INTERVAL: Duration = Duration::from_millis(300);
+/// Lifetime of a node's join token. It is revoked as soon as the node is ready.
+const TOKEN_TTL_S: u64 = 3600;
+
+/// The arguments of `tow up --host`.
+#[derive(Debug)]
+pub(crate) struct Options<'a> {
+    pub(crate) hosts: &'a [SshDestination],
+    /// The context to create or extend.
+    pub(crate) context: Option<&'a str>,
+    pub(crate) packages: Option<&'a Path>,
+}
+
+/// A machine that is up.
+#[derive(Debug, Serialize)]
+#[serde(tag = "schema", rename = "towline.host/1")]
+pub(crate) struct HostView {
+    pub(crate) host: String,
+    pub(crate) context: String,
+    pub(crate) node: String,
+    /// Whether the machine also has the cluster's member.
+    pub(crate) member: bool,
+    /// `direct` or `ssh`: how this client reaches the node.
+    pub(crate) route: &'static str,
+    kvm: bool,
+    /// The GPUs that the machine has, whether or not the node offers them.
+    gpus: usize,
+}
+
+/// The cluster that nodes are added to.
+struct Cluster {
+    client: Client,
+    routes: SshRoutes,
+}
+
+/// Sets up the hosts, and passes each to `done` when it is ready.
+pub(crate) async fn up(
+    options: &Options<'_>,
+    printer: Printer,
+    done: impl Fn(&HostView) -> std::io::Result<()>,
+) -> anyhow::Result<()> {
+    let packages = Packages::find(options.packages)?;
+    let (mut machines, mut hosts) = (Vec::new(), Vec::new());
+    for destination in options.hosts {
+        let machine = Machine::open(destination, printer).await?;
+        hosts.push(examine(&machine, &printer).await?);
+        machines.push(machine);
+    }
+    let plan = plan::choose(&hosts, &contexts::list()?, options.context)?;
+    let mut cluster = match plan.member {
+        Some(at) => start_member(&machines[at], &packages, &plan.context, &printer).await?,
+        None => open_cluster(&plan.context, &options.hosts[0], &printer).await?,
+    };
+    for machine in &machines {
+        done(&start_node(machine, &packages, &mut cluster, &printer).await?)?;
+    }
+    for machine in &machines {
+        warn_of_unreachable_nodes(machine, &cluster, &printer).await?;
+    }
+    Ok(())
+}
+
+/// Checks that a machine can be set up, and returns its part in any cluster.
+async fn examine(machine: &Machine, printer: &Printer) -> anyhow::Result<Host> {
+    let destination = machine.destination.clone();
+    let state = machine.inspect(&machine.step("looking for an installation")).await?;
+    let refused = |error: Failure| error.context(format!("{destination} cannot be set up"));
+    state.check_version().map_err(refused)?;
+    if let Some(warning) = machine.system.check_disk(&state).map_err(refused)? {
+        printer.warning(format!("{destination}: {warning}"));
+    }
+    Ok(Host {
+        destination,
+        has_member: state.has_member(),
+        member_of: state.member_ca.map(|ca| ca.cluster().to_owned()),
+        node_of: state.node_identity.map(|identity| identity.cluster().to_owned()),
+    })
+}
+
+/// Uploads and installs the parts that the machine lacks.
+async fn install(
+    machine: &Machine,
+    state: &State,
+    what: &str,
+    parts: &[&Part],
+) -> Result<(), Failure> {
+    let missing: Vec<_> =
+        parts.iter().filter(|part| !state.installed.contains(&part.digest)).collect();
+    if missing.is_empty() {
+        return Ok(());
+    }
+    let step = machine.step(&format!("uploading {what}"));
+    machine.run(&step, &[call!["prepare_uploads"]], REPEAT).await?;
+    for upload in missing.iter().flat_map(|part| &part.uploads) {
+        machine.upload(&step, upload).await?;
+    }
+    drop(step);
+    let mut calls = vec![call!["prepare_apt"], call!["update_lists"]];
+    calls.extend(missing.iter().flat_map(|part| part.calls.clone()));
+    calls.push(call!["remove_uploads"]);
+    let remedy = "`apt-get update` and `apt-get install qemu-system-x86` must work on the machine, which needs \
+                  Debian 12, Ubuntu 24.04 or newer; then repeat the command";
+    machine.run(&machine.step(&format!("installing {what}")), &calls, remedy).await.map(drop)
+}
+
+/// Starts the member, and returns the cluster with a login that is selected.
+async fn start_member(
+    machine: &Machine,
+    packages: &Packages,
+    context: &str,
+    printer: &Printer,
+) -> anyhow::Result<Cluster> {
+    let state = machine.inspect(&machine.step("preparing the control plane")).await?;
+    install(machine, &state, "the control plane", &[&packages.member]).await?;
+    let step = machine.step("starting the control plane");
+    let config = ServerConfig::member(state.member_config, &machine.system)?;
+    let remedy = log_remedy("towline-control-plane");
+    machine.run(&step, &[call!["run_member", config.text, config.port()]], &remedy).await?;
+    let ca = machine.inspect(&step).await?.member_ca;
+    let ca = ca
+        .context("/var/lib/towline/member has no ca/ca.pem")
+        .map_err(|error| step.failed(error, &remedy))?;
+    drop(step);
+
+    let step = machine.step("logging in to the cluster");
+    let advertised = config.advertised();
+    let candidates = candidates(&machine.destination, &advertised, config.port()).await;
+    let direct =
+        first_working(candidates, async |candidate| is_member_at(candidate, &ca).await).await;
+    let member = route(machine, config.port(), direct);
+    let known = contexts::load(context)?;
+    let is_replaced = known.as_ref().is_some_and(|(known, _)| known.cluster_id != ca.cluster());
+    let mut cluster = None;
+    if let Some((_, mut routes)) = known.filter(|_| !is_replaced) {
+        (routes.advertised, routes.member) = (advertised.clone(), member.clone());
+        contexts::select(context, &routes)?;
+        cluster = Some(routes);
+    }
+    if let Some(routes) = &cluster
+        && let Ok(client) = Client::open(Some(context)).await
+        && client.admin().list_tokens().await.is_ok()
+    {
+        return Ok(Cluster { client, routes: routes.clone() });
+    }
+    let routes = cluster.unwrap_or_else(|| SshRoutes::new(advertised, member));
+    log_in(machine, &step, context, &routes).await?;
+    drop(step);
+    if is_replaced {
+        printer.warning(format!(
+            "{} no longer has the cluster of context `{context}`, which now names its new one",
+            machine.destination
+        ));
+    }
+    Ok(Cluster { client: Client::open(Some(context)).await?, routes })
+}
+
+/// Logs in as an operator, with a secret that the member has only for that long.
+async fn log_in(
+    machine: &Machine,
+    step: &Step,
+    context: &str,
+    routes: &SshRoutes,
+) -> anyhow::Result<()> {
+    let secret = hex::encode(ids::random::<32>());
+    let token: JoinToken = secret.parse()?;
+    let (members, user) = ([contexts::endpoint(routes)], towline_workspace::user::identity_name());
+    let login = Box::pin(login::login_via(context, &members, &token, &user, Some(routes)));
+    let calls = [call!["use_secret", secret], call!["admit_operator"]];
+    let logged_in = machine.while_running(step, &calls, login).await?;
+    logged_in.map_err(|error| {
+        let remedy = match error.kind() {
+            towline_sdk::ErrorKind::Unreachable => closed_remedy("TCP", &routes.member),
+            _ => REPEAT.to_owned(),
+        };
+        step.failed(error, &remedy)
+    })?;
+    Ok(())
+}
+
+/// Opens a cluster whose member's machine is not on the command line.
+async fn open_cluster(
+    context: &str,
+    host: &SshDestination,
+    printer: &Printer,
+) -> anyhow::Result<Cluster> {
+    let (_, routes) =
+        contexts::load(context)?.with_context(|| format!("context `{context}` was removed"))?;
+    let step = Step::begin(printer, host, &format!("joining the cluster of context `{context}`"));
+    let remedy = format!(
+        "add `--host {}` to repair or upgrade that cluster, or start another one with --name",
+        routes.member.destination
+    );
+    let opened = async {
+        let client = Client::open(Some(context)).await?;
+        let version = client.cluster_status().await?.version;
+        anyhow::ensure!(
+            version == VERSION,
+            "it runs Towline {version}, and this `tow` is {VERSION}"
+        );
+        Ok(client)
+    };
+    let client = opened.await.map_err(|error| step.failed(error, &remedy))?;
+    Ok(Cluster { client, routes })
+}
+
+async fn start_node(
+    machine: &Machine,
+    packages: &Packages,
+    cluster: &mut Cluster,
+    printer: &Printer,
+) -> anyhow::Result<HostView> {
+    let step = machine.step("preparing the node");
+    let state = machine.inspect(&step).await?;
+    let member = find_member(machine, &step, &state, &cluster.routes).await?;
+    let nodes = cluster.client.list_nodes().await.map_err(|error| step.failed(error, REPEAT))?;
+    let is_taken = |name: &str| nodes.iter().any(|node| node.name == name);
+    let name = state
+        .node_name()
+        .map_or_else(|| plan::free_name(&machine.system.hostname, is_taken), str::to_owned);
+    let config = ServerConfig::node(state.node_config.clone(), &machine.system, &name, &member)?;
+    drop(step);
+    let parts: Vec<&Part> = [&packages.node].into_iter().chain(&packages.kernel).collect();
+    install(machine, &state, "the node", &parts).await?;
+    let remedy = format!(
+        "put towline-kernel-{VERSION}.tar.zst beside the Debian packages, and name their directory with --packages"
+    );
+    machine
+        .run(&machine.step("preparing the guest kernel"), &[call!["prepare_kernel"]], &remedy)
+        .await?;
+
+    let step = machine.step("starting the node");
+    let node = enroll(machine, &step, &cluster.client, &name, &config).await?;
+    drop(step);
+    let step = machine.step("connecting to the node");
+    let route = find_route(machine, &cluster.client, &node, config.port()).await;
+    let closed = closed_remedy("UDP and TCP", &self::route(machine, config.port(), None));
+    let route = route.map_err(|error| step.failed(error, &closed))?;
+    cluster.routes.set_node(&name, Some(route.clone()));
+    contexts::select(cluster.client.context(), &cluster.routes)?;
+    let uses_ssh =
+        route.direct.is_none() || state.has_member() && cluster.routes.member.direct.is_none();
+    let needs_prompt = uses_ssh && !machine::logs_in_unattended(&machine.destination).await;
+    drop(step);
+
+    let view = HostView {
+        host: machine.destination.to_string(),
+        context: cluster.client.context().to_owned(),
+        node: name,
+        member: state.has_member(),
+        route: if route.direct.is_some() { "direct" } else { "ssh" },
+        kvm: node.drivers.iter().any(|driver| driver.accel == "kvm"),
+        gpus: machine.system.gpus,
+    };
+    for warning in warnings(machine, &node, &view, needs_prompt) {
+        printer.warning(format!("{}: {warning}", view.host));
+    }
+    Ok(view)
+}
+
+fn warnings(
+    machine: &Machine,
+    node: &v1::Node,
+    view: &HostView,
+    needs_prompt: bool,
+) -> Vec<String> {
+    let kvm = match machine.system.has_kvm {
+        true => "`towline-node-agent doctor` there shows why /dev/kvm does not work",
+        false => "enable virtualisation in its firmware, or nested virtualisation at its provider",
+    };
+    let all = [
+        (
+            !view.kvm,
+            format!(
+                "without KVM, QEMU emulates its VMs, which is slow and not a security boundary; {kvm}"
+            ),
+        ),
+        (
+            view.gpus > 0 && node.gpus.is_empty(),
+            format!(
+                "its GPUs ({}) are not offered to sandboxes until you follow \"Set up a node\" on the manual's page \"GPUs\"",
+                view.gpus
+            ),
+        ),
+        (
+            node.cordoned,
+            format!("the node takes no new sandboxes until `tow node uncordon {}`", node.name),
+        ),
+        (
+            needs_prompt,
+            format!(
+                "`ssh` asks for a password or passphrase, which later commands cannot do once this login has \
+             been idle for ten minutes; use `ssh-copy-id {}` and `ssh-add`, or repeat this command then",
+                view.host
+            ),
+        ),
+    ];
+    all.into_iter().filter(|(applies, _)| *applies).map(|(_, warning)| warning).collect()
+}
+
+/// Returns the `host:port` at which a machine reaches the member.
+async fn find_member(
+    machine: &Machine,
+    step: &Step,
+    state: &State,
+    routes: &SshRoutes,
+) -> Result<String, Failure> {
+    if state.has_member() {
+        return Ok(routes.member.target.clone());
+    }
+    let (first, advertised) = (&routes.member.destination, &routes.advertised);
+    let port = port_of(&routes.member.target).unwrap_or_default();
+    let mut endpoints = state.node_config.as_ref().map(ServerConfig::members).unwrap_or_default();
+    endpoints.extend(candidates(first, advertised, port).await.into_iter().rev());
+    machine.reachable(step, &endpoints).await?.into_iter().next().ok_or_else(|| {
+        let cause =
+            anyhow::anyhow!("it cannot reach the control plane at {}", endpoints.join(" or "));
+        step.failed(
+            cause,
+            &format!("open TCP port {port} of {first} to this machine, and repeat the command"),
+        )
+    })
+}
+
+/// Starts the node with a join token, and waits until it is ready.
+async fn enroll(
+    machine: &Machine,
+    step: &Step,
+    client: &Client,
+    name: &str,
+    config: &ServerConfig,
+) -> Result<v1::Node, Failure> {
+    let (admin, remedy) = (client.admin(), log_remedy("towline-node-agent"));
+    // A node that is killed while it enrolls uses its token again.
+    let options = TokenOptions {
+        role: TokenRole::Node,
+        name: name.to_owned(),
+        project: String::new(),
+        ttl_s: TOKEN_TTL_S,
+        uses: 8,
+    };
+    let token =
+        admin.create_token(&options).await.map_err(|error| step.failed(error, REPEAT))?.token;
+    let calls = [call!["use_secret", token], call!["join_node", config.text, config.port()]];
+    machine.run(step, &calls, &remedy).await?;
+    let deadline = Instant::now() + READY_TIMEOUT;
+    let is_ready = |node: &v1::Node| {
+        node.name == name && node.state() == NodeState::Ready && node.version == VERSION
+    };
+    let node = loop {
+        let nodes = client.list_nodes().await.map_err(|error| step.failed(error, REPEAT))?;
+        if let Some(node) = nodes.into_iter().find(is_ready) {
+            break node;
+        }
+        if Instant::now() > deadline {
+            let cause =
+                anyhow::anyhow!("node `{name}` is not ready after {} s", READY_TIMEOUT.as_secs());
+            return Err(step.failed(cause, &remedy));
+        }
+        sleep(READY_INTERVAL).await;
+    };
+    // This includes the tokens of killed runs. A token that stays valid expires soon.
+    for token in admin.list_tokens().await.unwrap_or_default() {
+        if token.role() == TokenRole::Node
+            && token.name == name
+            && let Ok(id) = TokenId::try_from(token.id.as_slice())
+        {
+            let _ = admin.revoke_token(id).await;
+        }
+    }
+    Ok(node)
+}
+
+/// Returns a route to a node, over which a link has been made.
+async fn find_route(
+    machine: &Machine,
+    client: &Client,
+    node: &v1::Node,
+    port: u16,
+) -> anyhow::Result<SshRoute> {
+    let links = LinkClient::new(client.session().store(), client.session().ca())?;
+    let candidates = candidates(&machine.destination, &node.link_endpoint, port).await;
+    let is_node_at =
+        async |candidate: &str| Box::pin(links.connect(candidate, Some(&node.name))).await.is_ok();
+    let route = route(machine, port, first_working(candidates, is_node_at).await);
+    if route.direct.is_none() {
+        Box::pin(links.connect_via(&route, Some(&node.name))).await?;
+    }
+    links.close().await;
+    Ok(route)
+}
+
+/// Nodes copy images from each other, which the client's SSH cannot carry.
+async fn warn_of_unreachable_nodes(
+    machine: &Machine,
+    cluster: &Cluster,
+    printer: &Printer,
+) -> anyhow::Result<()> {
+    let mut nodes = cluster.client.list_nodes().await?;
+    nodes.retain(|node| node.state() == NodeState::Ready && !node.link_endpoint.contains('@'));
+    if nodes.len() < 2 {
+        return Ok(());
+    }
+    let endpoints: Vec<String> = nodes.iter().map(|node| node.link_endpoint.clone()).collect();
+    let reached =
+        machine.reachable(&machine.step("connecting to the other nodes"), &endpoints).await?;
+    for node in nodes.iter().filter(|node| !reached.contains(&node.link_endpoint)) {
+        printer.warning(format!(
+            "{} cannot copy images from node `{}` at {}; open that port for UDP and TCP, or set \
+             `link_advertise` in that node's /etc/towline/node-agent.toml",
+            machine.destination, node.name, node.link_endpoint
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the addresses at which a server may be reachable. Behind NAT, the one that `ssh` dials
+/// differs from the one that the server advertises.
+async fn candidates(destination: &SshDestination, advertised: &str, port: u16) -> Vec<String> {
+    let is_local = |host: &String| {
+        host == "localhost"
+            || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
+    };
+    let dialled = machine::dialled_host(destination).await.filter(|host| !is_local(host));
+    let mut candidates: Vec<String> =
+        dialled.map(|host| endpoint(&host, port)).into_iter().collect();
+    candidates.push(advertised.to_owned());
+    candidates.dedup();
+    candidates
+}
+
+/// Tries all candidates at once, and returns the first in the list that works in time.
+async fn first_working(
+    candidates: Vec<String>,
+    works: impl AsyncFn(&str) -> bool,
+) -> Option<String> {
+    let tries = candidates.iter().map(|candidate| timeout(DIRECT_TIMEOUT, works(candidate)));
+    let at = join_all(tries).await.iter().position(|result| *result == Ok(true))?;
+    candidates.into_iter().nth(at)
+}
+
+async fn is_member_at(endpoint: &str, ca: &CaCertificate) -> bool {
+    let Ok(tls) = tls::client_config(None, Trust::Ca(ca.clone()), Role::Member, &[ALPN_H2]) else {
+        return false;
+    };
+    grpc::connect(endpoint, tls).await.is_ok()
+}
+
+fn route(machine: &Machine, port: u16, direct: Option<String>) -> SshRoute {
+    SshRoute {
+        destination: machine.destination.clone(),
+        target: endpoint("127.0.0.1", port),
+        direct,
+    }
+}
+
+fn log_remedy(service: &str) -> String {
+    format!("`journalctl -u {service}` on the machine shows more; then repeat the command")
+}
+
+fn closed_remedy(protocols: &str, route: &SshRoute) -> String {
+    let port = port_of(&route.target).unwrap_or_default();
+    format!(
+        "open the machine's port {port} for {protocols}, or set `AllowTcpForwarding yes` for its sshd; then repeat the command"
+    )
+}
