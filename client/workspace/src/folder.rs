@@ -175,7 +175,9 @@ impl ProjectFolder {
         let meta = fs::metadata(path).map_err(|error| {
             Failure::new(format!("cannot access the folder `{}`", path.display())).because(error)
         })?;
-        Ok(Self { path: path.to_owned(), device: meta.dev(), inode: meta.ino() })
+        // macOS numbers volumes as they appear, so a restart would separate a folder from its sandbox.
+        let device = if Platform::current() == Platform::MacOs { 0 } else { meta.dev() };
+        Ok(Self { path: path.to_owned(), device, inode: meta.ino() })
     }
 
     /// Returns a sandbox's folder if it still exists on this machine with the same identity.

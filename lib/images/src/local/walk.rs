@@ -542,6 +542,7 @@ pub(crate) fn identity(stat: &Stat) -> Identity {
         size: u64::try_from(stat.st_size).unwrap_or_default(),
         mtime_ns: nanoseconds(stat.st_mtime, stat.st_mtime_nsec),
         ctime_ns: nanoseconds(stat.st_ctime, stat.st_ctime_nsec),
+        #[allow(clippy::useless_conversion, reason = "the type differs between architectures")]
         links: u32::try_from(stat.st_nlink).unwrap_or(u32::MAX),
     }
 }
