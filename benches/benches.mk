@@ -2,7 +2,7 @@
 BENCHES := $(OPTIMIZED)/towline-benches --bin-dir $(OPTIMIZED)
 
 .PHONY: optimized-benches bench bench-attest bench-console bench-containers bench-control bench-events
-.PHONY: bench-link bench-mcp bench-nested bench-policy bench-save bench-terraform
+.PHONY: bench-barrier bench-link bench-mcp bench-nested bench-policy bench-save bench-terraform
 
 # A build of the benchmarks alone would select other features, and compile many crates again.
 optimized-benches: setup guest
@@ -17,6 +17,11 @@ bench-attest: optimized
 	@tests/setup/packages.sh test
 	@tests/setup/supply-chain.sh >/dev/null
 	/usr/bin/python3 benches/attest/sign.py $(OPTIMIZED) $(ARGS)
+
+# Benchmark a barrier with the portable calls against git status.
+bench-barrier: setup
+	cargo build --profile optimized -p towline-bench-barrier
+	TOWLINE_SYSTEM_CALLS=portable $(OPTIMIZED)/towline-bench-barrier
 
 # Benchmark the console's first paint and search with 10,000 hollow nodes (needs root).
 bench-console: optimized-benches
