@@ -21,7 +21,7 @@ fn repeat(test: &str) {
 
 #[test]
 fn pipes_and_exit_codes() {
-    let cluster = or_skip!(Cluster::prepare()).with(CALLS, "portable").without_vms().started();
+    let cluster = or_skip!(Cluster::up_without_vms()).with(CALLS, "portable");
     let folder = cluster.folder("plain");
     crate::run::exit_codes(&cluster, &folder);
     crate::run::streams(&cluster, &folder);
