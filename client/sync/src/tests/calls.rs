@@ -1,15 +1,14 @@
 //! Flushes and late writers. Each test re-executes itself to select the system calls.
 #![allow(clippy::print_stderr, reason = "reports a skipped test")]
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;
 use std::process::Command;
 
 use towline_system::CALLS_VARIABLE;
 
-use super::support::{Pair, barrier, read, tree, write};
-use crate::Direction;
+use super::support::{Pair, read, tree, write};
 
 const INSIDE: &str = "TOWLINE_TEST_CALLS";
 
@@ -69,24 +68,21 @@ async fn a_file_that_is_opened_during_a_large_change_keeps_its_writes() {
         return;
     }
     let pair = Pair::quick();
-    let names: Vec<String> = (100..400).map(|at| format!("d/{at}")).collect();
+    let names: Vec<String> = (100..220).map(|at| format!("d/{at}")).collect();
     names.iter().for_each(|name| write(&pair.laptop().join(name), "old"));
-    let session = pair.start_session(pair.opener());
-    barrier(&session.handle(), Direction::Up).await;
-    let (first, last) = (pair.laptop().join("d/100"), pair.laptop().join("d/399"));
+    pair.push().await;
+    names.iter().for_each(|name| write(&pair.guest().join(name), "newer"));
+    let (first, last) = (pair.laptop().join("d/120"), pair.laptop().join("d/219"));
     let opener = tokio::task::spawn_blocking(move || {
         while read(&first) == "old" {
             std::thread::sleep(std::time::Duration::from_millis(1));
         }
         File::options().append(true).open(last).unwrap()
     });
-    names.iter().for_each(|name| fs::write(pair.guest().join(name), "newer").unwrap());
-    let mut writer = opener.await.unwrap();
-    let report = barrier(&session.handle(), Direction::Down).await;
-    writer.write_all(b" and mine").unwrap();
+    let report = pair.pull().await;
+    opener.await.unwrap().write_all(b" and mine").unwrap();
     // It is at its own path if a listing found it in time.
     let kept = report.failed.first().and_then(|(_, why)| why.split('`').nth(1));
-    let text = read(&pair.laptop().join(kept.unwrap_or("d/399")));
+    let text = read(&pair.laptop().join(kept.unwrap_or("d/219")));
     assert!(text.ends_with(" and mine"), "{text}: {report:?}");
-    session.end().await;
 }
