@@ -46,7 +46,7 @@ pub enum Verb {
     /// Start a cluster on this machine, or on others with --host
     #[command(after_help = examples::UP)]
     Up(commands::up::UpArgs),
-    /// Stop the embedded cluster or a --host, keeping the sandboxes' disks
+    /// Stop the embedded cluster or a --host, keeping sandboxes' disks
     Down(commands::down::DownArgs),
     /// Show the health of the cluster
     Status(commands::status::StatusArgs),

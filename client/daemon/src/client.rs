@@ -235,7 +235,10 @@ impl DaemonClient {
             context: self.context.clone(),
             config: self.config.clone().into_os_string().into_encoded_bytes(),
             traceparent: towline_telemetry::trace::traceparent(),
-            proxy_variables: towline_proxy::Proxies::variables(),
+            proxy_variables: towline_proxy::Proxies::variables()
+                .into_iter()
+                .chain(towline_proxy::ssh_agent_variable())
+                .collect(),
             request: Some(request),
         };
         let versionless =

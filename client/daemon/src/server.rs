@@ -240,13 +240,14 @@ async fn connection(stream: UnixStream, shared: Arc<Shared>, shutdown: mpsc::Sen
         context,
         config,
         traceparent,
-        proxy_variables,
+        mut proxy_variables,
         request: Some(request),
     }) = request
     else {
         let failure = TransportError::invalid("malformed request");
         return answer(&mut stream, Answer::Error(failure.into())).await;
     };
+    towline_proxy::inherit_ssh_agent(&mut proxy_variables);
     towline_proxy::Proxies::inherit(&proxy_variables);
     let is_continuation = is_continuation(&request);
     match request {

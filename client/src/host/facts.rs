@@ -12,9 +12,9 @@ use super::VERSION;
 use super::configs::ServerConfig;
 use crate::error::Failure;
 
-/// Free space that an installation needs, and free space below which few sandboxes fit.
+/// Free space that an installation needs, and free space below which a sandbox of the default size may not fit.
 const DISK_MIN: u64 = 2 << 30;
-const DISK_ADVISED: u64 = 20 << 30;
+const DISK_ADVISED: u64 = 25 << 30;
 
 /// Returns the values of a fact in a script's output.
 pub(super) fn values<'a>(output: &'a str, key: &str) -> impl Iterator<Item = &'a str> {
@@ -95,7 +95,7 @@ impl System {
             let remedy = format!("free {}, or mount a larger disk there", human::bytes(DISK_MIN));
             return Err(Failure::new(text).hint(remedy));
         }
-        Ok(Some(format!("{text}, which holds the sandboxes' disks")))
+        Ok(Some(format!("{text}, so sandboxes may need a smaller --disk")))
     }
 }
 

@@ -15,4 +15,6 @@ mod tunnel;
 pub use error::ProxyError;
 pub use fallback::Fallback;
 pub use settings::{Proxies, Proxy};
-pub use ssh::{InvalidDestination, SshDestination, SshRoute};
+pub use ssh::{
+    InvalidDestination, SshDestination, SshRoute, inherit_ssh_agent, ssh_agent_variable,
+};

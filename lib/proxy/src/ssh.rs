@@ -56,6 +56,26 @@ const MESSAGE_MAX: u64 = 4096;
 /// The time and message of recent failures, by destination and target.
 static FAILURES: Mutex<BTreeMap<(String, String), (Instant, String)>> = Mutex::new(BTreeMap::new());
 
+/// The variable with the socket of the SSH agent, and a value that replaces this process's own.
+const AGENT_VARIABLE: &str = "SSH_AUTH_SOCK";
+static INHERITED_AGENT: Mutex<Option<String>> = Mutex::new(None);
+
+/// Returns this process's SSH agent as `NAME=VALUE`, for [`inherit_ssh_agent`].
+pub fn ssh_agent_variable() -> Option<String> {
+    let socket = std::env::var(AGENT_VARIABLE).ok().filter(|socket| !socket.is_empty())?;
+    Some(format!("{AGENT_VARIABLE}={socket}"))
+}
+
+/// Takes another process's SSH agent out of `variables`, and uses it for new logins. For a background
+/// process that outlives the shell that started it.
+pub fn inherit_ssh_agent(variables: &mut Vec<String>) {
+    variables.retain(|variable| {
+        let Some((AGENT_VARIABLE, socket)) = variable.split_once('=') else { return true };
+        *INHERITED_AGENT.lock() = Some(socket.to_owned());
+        false
+    });
+}
+
 /// A machine as `ssh` names it: `[USER@]HOST`, an alias or `ssh://[USER@]HOST[:PORT]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SshDestination(String);
@@ -120,6 +140,7 @@ impl SshDestination {
         let mut command = self.command(&[options, &["-oBatchMode=yes"]].concat());
         // The `ssh` of a jump host inherits these variables, but no option.
         command.env("SSH_ASKPASS", "false").env("SSH_ASKPASS_REQUIRE", "force");
+        command.envs(INHERITED_AGENT.lock().as_ref().map(|socket| (AGENT_VARIABLE, socket)));
         // Keys such as ctrl-c are meant for the caller.
         command.process_group(0);
         command

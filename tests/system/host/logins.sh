@@ -61,7 +61,7 @@ step "the uploaded programs run a sandbox behind NAT"
 close_logins
 busybox_image "$work/image"
 tow image import "$work/image" busybox
-equal "$(tow run --rm --image busybox --memory 256m -- echo inside </dev/null)" inside
+equal "$(tow run --rm --image busybox --memory 256m --disk 1g -- echo inside </dev/null)" inside
 
 step "with closed ports, a password is a warning, and forbidden forwarding an error"
 only_ssh one

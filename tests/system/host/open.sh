@@ -4,6 +4,7 @@ new_machine one 10.74.0.10
 host=root@10.74.0.10
 member_id() { sed -n 's/^cluster_id = "\(.*\)"/\1/p' "$work/one/var/lib/towline/member/member.toml"; }
 has_no_login_secret() { [ ! -s "$work/one/etc/towline/member/login.secret" ]; }
+has_processes() { on one pgrep qemu-system || on one pgrep towline-; }
 
 step "\`up\` is killed at each step, and repeated"
 for at in "connecting with ssh" "checking the machine" "looking for an installation" "preparing the control plane" \
@@ -75,9 +76,10 @@ on one systemctl is-enabled --quiet towline-node-agent
 equal "$(cluster_id) $(inside kept -- cat /proc/sys/kernel/random/boot_id)" "$founded $boot"
 
 step "\`down\` keeps the data, and \`up\` finds it"
+has_processes
 tow down --host $host </dev/null
 equal "$(main_pids one)" "0 0 0"
-! on one pgrep 'qemu-system|towline-' || fail "a process is left"
+! has_processes || fail "a process is left"
 tow down --host $host </dev/null
 up --host $host
 tow ls | grep -q '^kept  *stopped' || fail "the sandbox was not stopped in order: $(tow ls)"
@@ -86,6 +88,6 @@ equal "$(cluster_id) $(inside kept -- cat /kept)" "$founded data"
 
 step "\`down --purge\` leaves nothing"
 equal "$(tow down --host $host --purge --json </dev/null)" '{"host":"'$host'","purged":true,"schema":"towline.host-down/1"}'
-! on one pgrep 'qemu-system|towline-' || fail "a process is left"
+! has_processes || fail "a process is left"
 equal "$(on one find /etc /usr /var /tmp -name '*tow*line*' ! -name towline-test-packages)" ""
 equal "$(tow context ls --json)" ""

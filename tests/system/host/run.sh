@@ -64,7 +64,6 @@ chmod +x "$work/path/ssh"
 ssh-keygen -q -t ed25519 -N '' -f "$work/key"
 cat >"$work/ssh_config" <<END
 IdentityFile $work/key
-IdentityAgent none
 UserKnownHostsFile $work/known_hosts
 StrictHostKeyChecking accept-new
 LogLevel ERROR
@@ -84,7 +83,7 @@ bundle_packages() {
 # laptop NAME: makes that laptop's files the current ones.
 laptop() {
   export HOME="$work/laptop-$1" XDG_RUNTIME_DIR="$run/$1"
-  unset XDG_CONFIG_HOME XDG_DATA_HOME XDG_CACHE_HOME XDG_STATE_HOME TOWLINE_CONTEXT TOWLINE_TOKEN
+  unset XDG_CONFIG_HOME XDG_DATA_HOME XDG_CACHE_HOME XDG_STATE_HOME TOWLINE_CONTEXT TOWLINE_TOKEN SSH_AUTH_SOCK
   mkdir -p "$HOME/project" "$XDG_RUNTIME_DIR"
   cd "$HOME/project"
   # The scratch directory is inside this checkout, which would otherwise be the project folder.
@@ -163,7 +162,7 @@ build() {
   printf '#include <stdio.h>\nconst char *name(void);\nint main(void) { puts(name()); }\n' >main.c
   printf 'const char *name(void) { return "%s"; }\n' "$1" >name.c
   printf 'CC = gcc\nmain: main.o name.o\n' >Makefile
-  tow run --image compiler --memory 512m --cpus 1 --name "$@" -- make -B </dev/null
+  tow run --image compiler --memory 512m --cpus 1 --disk 1g --name "$@" -- make -B </dev/null
   equal "$(./main)" "$1"
   tar --list --file "$kernel" "boot/vmlinux-$(inside "$1" -- cat /proc/sys/kernel/osrelease)" || fail "$1 does not run the guest kernel"
 }

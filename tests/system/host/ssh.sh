@@ -56,7 +56,14 @@ says "second is up as node \`two\` of context \`first\`, and is reached through 
 [ ! -e "$work/two/etc/towline/control-plane.toml" ] || fail "there is a second member"
 tow node cordon one
 build other
-tow inspect other --json | grep -q '"two"' || fail "the sandbox is not on the second node"
+on two journalctl --unit=towline-node-agent | grep -q "vm started" || fail "the sandbox is not on the second node"
+
+step "the daemon logs in with the SSH agent of the latest command"
+mv "$work/key" "$work/agent-key"
+close_logins
+# shellcheck disable=SC2016
+equal "$(ssh-agent sh -c 'ssh-add -q "$1" && tow exec other -- echo reached' - "$work/agent-key" </dev/null)" reached
+mv "$work/agent-key" "$work/key"
 
 step "a second laptop reaches that node from the first machine"
 laptop two
