@@ -352,6 +352,16 @@ class Features(Case):
         code = re.search('#code=([^"]+)', page)[1]
         self.assertEqual(Api(operator().url).status("POST", "session", {"code": code}), 200)
 
+    def test_under_wsl_the_file_goes_to_explorer(self):
+        client = new_user()[1]
+        scripts = {"wslpath": 'echo "W:$1$2"', "explorer.exe": f'printf %s "$1" > {client.root}/opened; exit 1'}
+        for name, script in scripts.items():
+            (client.root / name).write_text(f"#!/bin/sh\n{script}\n")
+            (client.root / name).chmod(0o755)
+        client.env |= {"WSL_DISTRO_NAME": "Debian", "PATH": f"{client.root}:{client.env['PATH']}"}
+        self.assertEqual(client.tow("console").out, "")
+        self.assertEqual((client.root / "opened").read_text(), f"W:-w{client.root}/state/towline/redirect.html")
+
 
 @long_only
 class Members(unittest.TestCase):
