@@ -2,6 +2,7 @@
 import functools
 import hashlib
 import os
+import re
 import struct
 import tarfile
 import unittest
@@ -108,6 +109,8 @@ def laptop(platform):
 
 
 class Linux:
+    not_emulated = frozenset()
+
     def test_the_programs_are_static(self):
         for path, program in programs(self.platform).items():
             (file := harness.root / unique()).write_bytes(program)
@@ -116,7 +119,9 @@ class Linux:
             self.assertNotRegex(headers, "INTERP|NEEDED", path)
 
     def test_the_self_test_passes(self):
-        self.assertEqual(laptop(self.platform).tow("doctor", "--self-test").returncode, 0)
+        report = laptop(self.platform).tow("doctor", "--self-test", check=False).out
+        self.assertRegex(report, "(?m)^ok +watcher")
+        self.assertLessEqual(set(re.findall("(?m)^FAILED (.*?):", report)), self.not_emulated, report)
 
     def test_a_synced_command_serves_a_port(self):
         client = laptop(self.platform)
@@ -147,6 +152,8 @@ class LinuxOnIntel(Linux, unittest.TestCase):
 @long_only
 class LinuxOnArm(Linux, unittest.TestCase):
     platform, processor = "aarch64-linux", "AArch64"
+    # QEMU 7.2 lacks the ioctl TCGETS2. It also lacks openat2, so `tow` falls back to the portable calls.
+    not_emulated = frozenset({"terminal"})
 
     def test_the_laptops_system_is_not_exported_to_the_node(self):
         client = laptop(self.platform)

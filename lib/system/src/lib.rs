@@ -40,11 +40,24 @@ impl Calls {
     pub fn selected() -> Self {
         static SELECTED: LazyLock<Calls> = LazyLock::new(|| {
             #[cfg(target_os = "linux")]
-            if std::env::var_os(CALLS_VARIABLE).is_none_or(|value| value != "portable") {
+            if std::env::var_os(CALLS_VARIABLE).is_none_or(|value| value != "portable")
+                && has_openat2()
+            {
                 return Calls::Linux;
             }
             Calls::Portable
         });
         *SELECTED
     }
+}
+
+/// Returns false before Linux 5.6, and under emulators and seccomp filters of that age.
+#[cfg(target_os = "linux")]
+fn has_openat2() -> bool {
+    use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
+    use rustix::io::Errno;
+
+    let flags = OFlags::PATH | OFlags::CLOEXEC;
+    let opened = openat2(CWD, c"/", flags, Mode::empty(), ResolveFlags::empty());
+    !matches!(opened, Err(Errno::NOSYS | Errno::PERM))
 }
