@@ -15,6 +15,3 @@ mod up;
 
 pub(crate) use down::down;
 pub(crate) use up::{Options, up};
-
-/// The version of this program, which the machines get too.
-const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -8,10 +8,11 @@ use towline_rpc::authority::CaCertificate;
 use towline_rpc::identity::{CertificateInfo, Identity};
 use towline_sdk::human;
 
-use super::VERSION;
 use super::configs::ServerConfig;
 use crate::error::Failure;
 
+/// The version of this program, which the machines get too.
+pub(super) const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Free space that an installation needs, and free space below which a sandbox of the default size may not fit.
 const DISK_MIN: u64 = 2 << 30;
 const DISK_ADVISED: u64 = 25 << 30;

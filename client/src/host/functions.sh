@@ -57,8 +57,9 @@ prepare_apt() {
   dpkg --configure --pending >/dev/null 2>&1 </dev/null || true
 }
 
-# One broken source of packages need not stop the installation.
-update_lists() { (install_prerequisites) 2>/dev/null || true; }
+# One broken source of packages need not stop the installation. A new machine may be updating its
+# lists itself.
+update_lists() { (retry_attempts=3 && install_prerequisites) 2>/dev/null || true; }
 
 # install_upload DIGEST
 install_upload() {

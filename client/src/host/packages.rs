@@ -10,7 +10,7 @@ use std::process::Command;
 use anyhow::Context as _;
 use sha2::{Digest as _, Sha256};
 
-use super::VERSION;
+use super::facts::VERSION;
 use crate::error::Failure;
 
 /// Builds a [`Recipe`]'s file from its path in the package and in `packaging`.

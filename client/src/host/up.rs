@@ -20,11 +20,11 @@ use towline_sdk::ssh_routes::{SshDestination, SshRoute, SshRoutes};
 use towline_sdk::{Client, ids};
 
 use super::configs::{ServerConfig, endpoint, port_of};
-use super::facts::State;
+use super::contexts;
+use super::facts::{State, VERSION};
 use super::machine::{self, Machine, REPEAT, Step, call};
 use super::packages::{Packages, Part};
 use super::plan::{self, Host};
-use super::{VERSION, contexts};
 use crate::error::Failure;
 use crate::output::Printer;
 

@@ -16,7 +16,7 @@ retry() {
   attempts=0
   until "$@" >"$scratch/output" </dev/null; do
     attempts=$((attempts + 1))
-    [ "$attempts" -lt "$retry_attempts" ] || fail "\`$*\` still fails after $attempts attempts"
+    [ "$attempts" -lt "$retry_attempts" ] || fail "\`$*\` failed on attempt $attempts"
     sleep 5
   done
 }
