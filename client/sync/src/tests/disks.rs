@@ -7,7 +7,7 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
 
-use super::support::{Pair, read, tree, write};
+use super::support::{Pair, barrier, eventually, read, tree, write};
 use crate::Direction;
 
 const INSIDE: &str = "TOWLINE_TEST_INSIDE";
@@ -131,4 +131,24 @@ async fn folders_that_cannot_be_watched_sync_at_barriers_with_one_warning() {
     assert_eq!(tree(pair.laptop()), tree(pair.guest()));
     assert!(before.len() == 1 && before[0].starts_with("edits here"), "{before:?}");
     assert!(after.len() == 1 && after[0].starts_with("edits in the sandbox"), "{after:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_folder_above_the_limit_of_watches_is_polled_until_the_limit_is_raised() {
+    if !is_inside("a_folder_above_the_limit_of_watches") {
+        return;
+    }
+    let limit = |watches| fs::write("/proc/sys/user/max_inotify_watches", watches).unwrap();
+    limit("1");
+    let pair = Pair::new();
+    write(&pair.laptop().join("d/file"), "old");
+    let session = pair.start_session(pair.opener());
+    assert!(barrier(&session.handle(), Direction::Up).await.unwatched);
+    for text in ["first", "second"] {
+        write(&pair.laptop().join("d/file"), text);
+        eventually(text, || read(&pair.guest().join("d/file")) == text).await;
+    }
+    limit("1000");
+    assert!(!barrier(&session.handle(), Direction::Up).await.unwatched);
+    session.end().await;
 }
