@@ -146,8 +146,10 @@ kill_at() {
     kill -0 "$victim" 2>/dev/null || says ": $at"
     sleep 0.02
   done
-  # The pause varies the point within the step.
-  sleep "0.$(($(od -An -N1 -tu1 /dev/urandom) % 4))"
+  # A pause varies the point within the step, unless it could let an installation begin and so end.
+  case $at in
+    installing* | starting* | logging* | *kernel | *"to the node") sleep "0.$(($(od -An -N1 -tu1 /dev/urandom) % 4))" ;;
+  esac
   kill -KILL "-$victim" 2>/dev/null || true
   wait "$victim" 2>/dev/null || true
   echo "killed at: $at"
