@@ -1,7 +1,7 @@
 #!/bin/sh
 # Builds `tow` and the Terraform provider for one platform, and packs each into an archive in DIST.
-# The archive of `tow` also holds the servers' Debian packages from DIST, which `tow up --host`
-# installs. BINARIES has this machine's `tow`, which writes the man pages and completions.
+# The archive of `tow` also holds the servers' Debian packages and the kernel archive from DIST, which
+# `tow up --host` installs. BINARIES has this machine's `tow`, which writes the man pages and completions.
 #
 #   packaging/client/archives.sh BINARIES DIST PLATFORM [release|dev]
 set -eu
@@ -29,6 +29,7 @@ packaging/install.sh "$binaries" "$stage/$name" client
 install "$built/tow" "$stage/$name/bin/tow"
 install -D -m 644 LICENSE "$stage/$name/share/doc/towline/LICENSE"
 install -D -m 644 -t "$stage/$name/share/towline/packages" "$dist"/towline-control-plane_*.deb "$dist"/towline-node_*.deb
+find "$dist" -maxdepth 1 -name 'towline-kernel-*.tar.zst' -exec install -m 644 -t "$stage/$name/share/towline/packages" {} +
 pack "$dist/$name.tar.gz" --directory "$stage" "$name"
 
 plugin=terraform/towline.local/towline/towline/$version/$terraform

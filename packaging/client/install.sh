@@ -109,7 +109,7 @@ main() {
   mkdir "$work/files"
   tar -xf "$work/archive" -C "$work/files" --strip-components=1
   "$work/files/bin/tow" --version >/dev/null || fail "tow does not start on this machine, so nothing was installed"
-  rm -f "$prefix"/share/towline/packages/towline-*.deb
+  rm -f "$prefix"/share/towline/packages/towline-*
   (cd "$work/files" && find . -type f) | while read -r file; do
     mkdir -p "$prefix/${file%/*}"
     mv -f "$work/files/$file" "$prefix/$file"

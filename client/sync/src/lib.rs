@@ -40,7 +40,8 @@ mod upload;
 mod uploadable;
 mod withheld;
 
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests;
 
 use std::ffi::OsString;

@@ -6023,8 +6023,8 @@ pub struct DaemonRequest {
     /// W3C `traceparent` of the caller's span. Empty: not traced.
     #[prost(string, tag = "15")]
     pub traceparent: ::prost::alloc::string::String,
-    /// The caller's proxy variables as `NAME=VALUE`, which may hold a password. The daemon uses them
-    /// for new connections. Empty: it keeps its settings.
+    /// The caller's proxy variables and `SSH_AUTH_SOCK` as `NAME=VALUE`, which may hold a password.
+    /// The daemon uses them for new connections. Empty: it keeps its settings.
     #[prost(string, repeated, tag = "16")]
     pub proxy_variables: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(oneof = "daemon_request::Request", tags = "3, 4, 5, 7, 8, 9, 10, 11")]
