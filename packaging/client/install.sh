@@ -47,9 +47,10 @@ download() {
   case $from in
     *://*)
       if command -v curl >/dev/null; then
-        curl --fail --location --retry 3 --connect-timeout 30 --progress-bar --output "$work/archive" --url "$from/$archive"
+        curl --fail --location --retry 3 --connect-timeout 30 --speed-limit 1 --speed-time 60 \
+          --progress-bar --output "$work/archive" --url "$from/$archive"
       elif command -v wget >/dev/null; then
-        wget -O "$work/archive" -- "$from/$archive"
+        wget -T 60 -O "$work/archive" -- "$from/$archive"
       else
         fail "downloading needs curl or wget: install one, or download $archive and pass its directory to --from"
       fi

@@ -1,4 +1,4 @@
-//! What the scripts report about a machine, and the checks of it. This module does no IO.
+//! Parses and checks the facts that the scripts report about a machine. This module does no IO.
 //!
 //! A fact is a line `towline KEY VALUE`. Other lines come from login scripts, and are ignored.
 

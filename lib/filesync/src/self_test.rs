@@ -21,7 +21,7 @@ use crate::tree::{Outcome, Root, Stage};
 pub struct Check {
     /// The subject, in lower case.
     pub name: &'static str,
-    /// What was observed, or what went wrong.
+    /// The check's observation, or the cause of its failure.
     pub outcome: Result<String, String>,
 }
 

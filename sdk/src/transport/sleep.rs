@@ -17,7 +17,7 @@ pub(super) struct Clocks {
     wall: SystemTime,
 }
 
-/// What has happened to a link between two readings of the clocks.
+/// The machine's sleep between two readings of the clocks, by its effect on a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Sleep {
     /// The machine was awake.
