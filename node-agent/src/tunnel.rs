@@ -414,7 +414,10 @@ impl Tunnel {
             (Some(Kind::RemovedSandboxes(_) | Kind::RemovedFeed(_)), TicketTarget::Sandbox(_)) => {
                 Refused::new(StreamErrorCode::Ticket, "this needs a ticket for the node")
             }
-            (Some(Kind::Layer(_) | Kind::GuestEvents(_)), _) => {
+            (Some(Kind::CheckpointObject(_) | Kind::DiskExport(_) | Kind::DiskImport(_)), _) => {
+                Refused::new(StreamErrorCode::Unsupported, "STUB")
+            }
+            (Some(Kind::Layer(_) | Kind::GuestEvents(_) | Kind::Freeze(_)), _) => {
                 Refused::new(StreamErrorCode::Unsupported, "only nodes open such streams")
             }
             (None, _) => Refused::new(

@@ -155,6 +155,16 @@ pub enum FrameKind {
     Scanned = 191,
     /// `ScanDatabase`.
     ScanDatabaseImported = 192,
+    /// Empty: the file systems are frozen.
+    Frozen = 220,
+    /// Empty: the file systems are thawed.
+    Thawed = 221,
+    /// `DiskExtent`.
+    DiskExtent = 222,
+    /// `DiskEnd`.
+    DiskEnd = 223,
+    /// `DiskPosition`.
+    DiskPosition = 224,
 }
 
 /// One frame.

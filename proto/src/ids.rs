@@ -130,6 +130,10 @@ id!(/// The id of a join token.
     TokenId, "token_");
 id!(/// The id of a fork, shared by all clones of the same snapshot.
     ForkId, "fork_");
+id!(/// The id of a checkpoint of a sandbox's disks.
+    CheckpointId, "ckpt_");
+id!(/// The id of a named disk.
+    DiskId, "disk_");
 id!(/// The id of a ticket.
     TicketId, "ticket_");
 id!(/// The id of a sync session between a folder and a sandbox.

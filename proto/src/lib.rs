@@ -30,6 +30,7 @@ mod run_sets;
 mod secret;
 pub mod services;
 pub mod signal;
+pub mod storage;
 pub mod text;
 
 /// Messages generated from `schema/towline/v1`; `tests/tidy` checks that they are current.

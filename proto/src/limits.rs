@@ -119,6 +119,21 @@ pub const LINK_LIFE: Duration = Duration::from_secs(5 * 60);
 /// Lifetime of a session of the HTTP API.
 pub const SESSION_LIFE: Duration = Duration::from_secs(12 * 3600);
 
+/// Shortest interval between a sandbox's automatic checkpoints.
+pub const CHECKPOINT_INTERVAL_MIN: Duration = Duration::from_secs(2);
+/// Longest interval between a sandbox's automatic checkpoints.
+pub const CHECKPOINT_INTERVAL_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
+/// Checkpoints of one project that stay until a user deletes them.
+pub const CHECKPOINTS_MAX: usize = 1000;
+/// Named disks of one project.
+pub const DISKS_MAX: usize = 256;
+/// Named disks of one sandbox.
+pub const DISK_MOUNTS_MAX: usize = 8;
+/// Size of the smallest named disk.
+pub const DISK_MIB_MIN: u64 = 16;
+/// Size of the largest named disk.
+pub const DISK_MIB_MAX: u64 = 8 << 20;
+
 /// Problems that the report of a disk repair lists.
 pub const REPAIR_PROBLEMS_MAX: usize = 100;
 /// The smallest journal of an ext4 file system with blocks of 4 KiB.

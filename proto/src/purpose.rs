@@ -25,6 +25,7 @@ pub fn of(kind: Option<&Kind>) -> &'static str {
         Some(Kind::ImageExport(_)) => "export",
         Some(Kind::ImagePull(_)) => "pull",
         Some(Kind::ImagePush(_)) => "push",
+        Some(Kind::DiskExport(_) | Kind::DiskImport(_)) => "move",
         _ => "other",
     }
 }
@@ -32,7 +33,7 @@ pub fn of(kind: Option<&Kind>) -> &'static str {
 /// Returns whether a client requests a new ticket for each stream of this purpose to another user's
 /// sandbox, so that each has its own entry in the audit log.
 pub fn is_recorded_each_time(purpose: &str) -> bool {
-    matches!(purpose, "exec" | "attach" | "cp" | "save" | "kill")
+    matches!(purpose, "exec" | "attach" | "cp" | "save" | "kill" | "move")
 }
 
 /// Returns whether an owner who has left a sandbox's project may open streams of this purpose. They

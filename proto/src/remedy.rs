@@ -67,6 +67,33 @@ remedies! {
     /// Look up the project's name.
     ListProjects = "LIST_PROJECTS",
 
+    /// Look up the checkpoint's name.
+    ListCheckpoints = "LIST_CHECKPOINTS",
+    /// Delete checkpoints that are no longer needed.
+    RemoveCheckpoints = "REMOVE_CHECKPOINTS",
+    /// Look up the disk's name, or create the disk.
+    ListDisks = "LIST_DISKS",
+    /// Mount a private clone of the disk, which has a writer already.
+    CloneDisk {
+        /// The disk's name.
+        disk,
+    } = "CLONE_DISK",
+    /// Restore the sandbox from one of its checkpoints.
+    RestoreSandbox {
+        /// The sandbox's name.
+        sandbox,
+    } = "RESTORE_SANDBOX",
+    /// Wait for the sandbox's move or restore, or cancel it.
+    CancelMove {
+        /// The sandbox's name.
+        sandbox,
+    } = "CANCEL_MOVE",
+    /// Finish or abort the sandbox's move between clusters, from its source.
+    FinishTransit {
+        /// The sandbox's name.
+        sandbox,
+    } = "FINISH_TRANSIT",
+
     /// Start the sandbox first.
     StartSandbox {
         /// The sandbox's name.
@@ -217,7 +244,7 @@ mod tests {
     fn every_remedy_round_trips() {
         for name in Remedy::NAMES {
             let mut all = metadata(&[("remedy", name)]);
-            for key in ["sandbox", "project", "node", "key", "member", "user"] {
+            for key in ["sandbox", "project", "node", "key", "member", "user", "disk"] {
                 all.insert(key.to_owned(), format!("some {key}"));
             }
             let remedy = Remedy::from_metadata(&all).unwrap();

@@ -4,11 +4,17 @@
 
 use std::fmt;
 
-use crate::v1::{MemberKeys, RegistryCredentials, SecretSpec};
+use crate::v1::{LineageKey, MemberKeys, RegistryCredentials, SecretSpec};
 
 impl fmt::Debug for RegistryCredentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("RegistryCredentials(redacted)")
+    }
+}
+
+impl fmt::Debug for LineageKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("LineageKey(redacted)")
     }
 }
 

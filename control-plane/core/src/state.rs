@@ -133,6 +133,10 @@ pub enum ApplyResult {
     Member(v1::MemberRecord),
     /// The created, cancelled or deleted run set, without its commands.
     RunSet(Box<v1::RunSet>),
+    /// The ordered checkpoint.
+    Checkpoint(Box<v1::Checkpoint>),
+    /// The created named disk.
+    Disk(Box<v1::Disk>),
     /// Success without a payload.
     Nothing,
 }
@@ -269,7 +273,7 @@ impl State {
             Some(What::RemoveUser(remove)) => self.remove_user(remove, changes),
             Some(What::RecordRemoval(name)) => self.record_missed_removal(name),
             Some(What::Transfer(transfer)) => self.transfer(transfer, changes),
-            None => Err(Refusal::invalid("the command is empty")),
+            Some(What::Storage(_)) | None => Err(Refusal::invalid("the command is empty")),
         }
     }
 

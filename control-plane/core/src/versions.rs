@@ -73,6 +73,8 @@ pub(crate) enum Feature {
     HostLists,
     /// The default images of projects, and nodes and local images that are not `amd64`.
     Laptops,
+    /// Checkpoints, named disks, and sandboxes that move with their disks.
+    Checkpoints,
 }
 
 /// One row of the version table.
@@ -86,7 +88,7 @@ pub(crate) struct Versions {
 
 impl Feature {
     /// The newest feature of this build.
-    pub(crate) const LATEST: Self = Self::Laptops;
+    pub(crate) const LATEST: Self = Self::Checkpoints;
 
     /// The version table. Released rows never change.
     pub(crate) const fn versions(self) -> Versions {
@@ -114,6 +116,7 @@ impl Feature {
             Self::Ownership => (21, 20),
             Self::HostLists => (22, 21),
             Self::Laptops => (23, 22),
+            Self::Checkpoints => (24, 23),
         };
         Versions { command, snapshot }
     }
@@ -158,8 +161,10 @@ fn of_spec(spec: &v1::SandboxSpec) -> Feature {
         folder_from_image,
         remove_on_timeout,
         initial_upload,
+        storage,
     } = spec;
     newest([
+        Feature::Checkpoints.when(storage.is_some()),
         Feature::InitialUpload.when(*initial_upload),
         newest(docker.iter().map(|v1::DockerSpec { disk_mib: _ }| Feature::Agents)),
         newest(service.iter().map(
@@ -186,6 +191,7 @@ fn of_spec(spec: &v1::SandboxSpec) -> Feature {
         match spec.on_node_loss() {
             OnNodeLoss::Unspecified | OnNodeLoss::Wait => Feature::Base,
             OnNodeLoss::Replace => Feature::LostNodes,
+            OnNodeLoss::Restore => Feature::Checkpoints,
         },
         match spec.priority() {
             Priority::Unspecified => Feature::Base,

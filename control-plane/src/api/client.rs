@@ -385,6 +385,7 @@ impl ControlPlane for Service {
         let is_restricted = is_foreign || owner_left;
         let purpose = if is_restricted { request.into_inner().purpose } else { String::new() };
         let ticket = v1::Ticket {
+            lineages: Vec::new(),
             purpose,
             owner,
             identity_revision,
@@ -617,6 +618,79 @@ impl ControlPlane for Service {
         let answer =
             self.call(&request, CoreRequest::DeclareNodeLost(request.get_ref().clone())).await?;
         expect!(answer, Answer::Node(node) => *node)
+    }
+
+    async fn create_checkpoint(
+        &self,
+        _: Request<v1::CreateCheckpointRequest>,
+    ) -> Reply<v1::Checkpoint> {
+        Err(Status::unimplemented("STUB"))
+    }
+
+    async fn get_checkpoint(&self, _: Request<v1::GetCheckpointRequest>) -> Reply<v1::Checkpoint> {
+        Err(Status::unimplemented("STUB"))
+    }
+
+    async fn list_checkpoints(
+        &self,
+        _: Request<v1::ListCheckpointsRequest>,
+    ) -> Reply<v1::ListCheckpointsResponse> {
+        Err(Status::unimplemented("STUB"))
+    }
+
+    async fn delete_checkpoint(
+        &self,
+        _: Request<v1::DeleteCheckpointRequest>,
+    ) -> Reply<v1::DeleteCheckpointResponse> {
+        Err(Status::unimplemented("STUB"))
+    }
+
+    async fn restore_sandbox(&self, _: Request<v1::RestoreSandboxRequest>) -> Reply<v1::Sandbox> {
+        Err(Status::unimplemented("STUB"))
+    }
+
+    async fn move_sandbox(&self, _: Request<v1::MoveSandboxRequest>) -> Reply<v1::Sandbox> {
+        Err(Status::unimplemented("STUB"))
+    }
+
+    async fn set_transit(&self, _: Request<v1::SetTransitRequest>) -> Reply<v1::Sandbox> {
+        Err(Status::unimplemented("STUB"))
+    }
+
+    async fn create_disk(&self, _: Request<v1::CreateDiskRequest>) -> Reply<v1::Disk> {
+        Err(Status::unimplemented("STUB"))
+    }
+
+    async fn list_disks(&self, _: Request<v1::ListDisksRequest>) -> Reply<v1::ListDisksResponse> {
+        Err(Status::unimplemented("STUB"))
+    }
+
+    async fn delete_disk(
+        &self,
+        _: Request<v1::DeleteDiskRequest>,
+    ) -> Reply<v1::DeleteDiskResponse> {
+        Err(Status::unimplemented("STUB"))
+    }
+
+    async fn report_checkpoint(
+        &self,
+        _: Request<v1::ReportCheckpointRequest>,
+    ) -> Reply<v1::ReportCheckpointResponse> {
+        Err(Status::unimplemented("STUB"))
+    }
+
+    async fn open_checkpoint(
+        &self,
+        _: Request<v1::OpenCheckpointRequest>,
+    ) -> Reply<v1::OpenCheckpointResponse> {
+        Err(Status::unimplemented("STUB"))
+    }
+
+    async fn list_bucket_roots(
+        &self,
+        _: Request<v1::ListBucketRootsRequest>,
+    ) -> Reply<v1::ListBucketRootsResponse> {
+        Err(Status::unimplemented("STUB"))
     }
 
     async fn drain_self(&self, request: Request<v1::DrainSelfRequest>) -> Reply<v1::Node> {

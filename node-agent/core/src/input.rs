@@ -152,6 +152,7 @@ impl From<&Assignment> for DesiredSandbox {
             owner: assignment.owner.clone(),
             gpus: assignment.gpus.clone(),
             job: assignment.job.clone(),
+            storage: None,
         }
     }
 }

@@ -270,6 +270,7 @@ impl Uplink {
         directive: NodeDirective,
     ) -> Result<(), SessionError> {
         match directive.directive {
+            Some(Directive::CheckpointDuties(_)) => Ok(()),
             Some(Directive::Desired(desired)) => match Assignment::try_from(desired) {
                 Ok(assignment) => {
                     if assignment.desired == Desired::Running {

@@ -60,6 +60,9 @@ impl Priority {
                 | Kind::Log(_)
                 | Kind::GuestEvents(_)
                 | Kind::RemovedFeed(_)
+                | Kind::CheckpointObject(_)
+                | Kind::DiskExport(_)
+                | Kind::DiskImport(_)
                 | Kind::Save(_)
                 | Kind::Layer(_),
             ) => Self::Bulk,
@@ -76,6 +79,7 @@ impl Priority {
                 | Kind::Feed(_)
                 | Kind::Stats(_)
                 | Kind::Kill(_)
+                | Kind::Freeze(_)
                 | Kind::McpCall(_)
                 | Kind::RemovedSandboxes(_)
                 | Kind::PortList(_)

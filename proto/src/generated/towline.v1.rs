@@ -493,6 +493,200 @@ pub struct NamedSecret {
     #[prost(message, optional, tag = "2")]
     pub spec: ::core::option::Option<SecretSpec>,
 }
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StorageSpec {
+    /// Take a checkpoint at this interval and at each stop, and keep a copy off the node. 0: never.
+    #[prost(uint64, tag = "1")]
+    pub checkpoint_every_s: u64,
+    /// The id of the checkpoint that the sandbox's disks start from.
+    #[prost(bytes = "vec", tag = "2")]
+    pub from_checkpoint: ::prost::alloc::vec::Vec<u8>,
+    /// The named disks. They are the last ranges of the sandbox's disk file, in this order. A stored
+    /// `Shape.disk_mib` includes them, and that of a request does not.
+    #[prost(message, repeated, tag = "3")]
+    pub disks: ::prost::alloc::vec::Vec<DiskMount>,
+    /// The id of the move that brings the sandbox from another cluster, 16 bytes. The sandbox is
+    /// created stopped, with `TRANSIT_STATE_ARRIVING`.
+    #[prost(bytes = "vec", tag = "4")]
+    pub arriving_move_id: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DiskMount {
+    /// The name of a disk of the project.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The absolute path at which the sandbox mounts it.
+    #[prost(string, tag = "2")]
+    pub path: ::prost::alloc::string::String,
+    /// The sandbox has a private copy, whose changes never reach the disk. Otherwise it is the disk's
+    /// only writer until it is removed.
+    #[prost(bool, tag = "3")]
+    pub clone: bool,
+    /// The control plane sets these two.
+    #[prost(bytes = "vec", tag = "4")]
+    pub disk_id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(uint64, tag = "5")]
+    pub size_mib: u64,
+}
+/// The control plane's record of a sandbox's storage.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StorageStatus {
+    /// `Checkpoint.captured_ms` of the newest ready checkpoint. 0: there is none.
+    #[prost(uint64, tag = "1")]
+    pub checkpoint_ms: u64,
+    /// The same for the newest one that has a copy off the sandbox's node. The loss of the node loses
+    /// nothing that was on the disk at that time.
+    #[prost(uint64, tag = "2")]
+    pub protected_ms: u64,
+    /// The reason why the latest checkpoint, copy, move or restore failed. The next success clears it.
+    #[prost(string, tag = "3")]
+    pub problem: ::prost::alloc::string::String,
+    /// The ids of the checkpoints that the node builds the disk from. Empty once the sandbox has run.
+    #[prost(bytes = "vec", repeated, tag = "4")]
+    pub source_ids: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// The latest time that the disk went back to a checkpoint.
+    #[prost(message, optional, tag = "5")]
+    pub restored: ::core::option::Option<Restoration>,
+    /// Set while the sandbox moves or is being restored.
+    #[prost(message, optional, tag = "6")]
+    pub relocation: ::core::option::Option<Relocation>,
+    /// Set while the sandbox moves between clusters.
+    #[prost(message, optional, tag = "7")]
+    pub transit: ::core::option::Option<Transit>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Restoration {
+    /// The checkpoint's name and `captured_ms`.
+    #[prost(string, tag = "1")]
+    pub checkpoint: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub captured_ms: u64,
+    /// Replicated time of the restore. It differs for each restore of a sandbox.
+    #[prost(uint64, tag = "3")]
+    pub restored_ms: u64,
+    /// The name of the node whose loss caused the restore. Empty: a user requested it.
+    #[prost(string, tag = "4")]
+    pub lost_node: ::prost::alloc::string::String,
+    /// The name of the checkpoint of the disk that was replaced. Empty: none was taken.
+    #[prost(string, tag = "5")]
+    pub replaced: ::prost::alloc::string::String,
+}
+/// A move or a restore in progress. It ends with a higher epoch, or with `StorageStatus.problem`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Relocation {
+    #[prost(enumeration = "RelocationStep", tag = "1")]
+    pub step: i32,
+    /// The target node. For a restore it may be the sandbox's own.
+    #[prost(bytes = "vec", tag = "2")]
+    pub node_id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(string, tag = "3")]
+    pub node_name: ::prost::alloc::string::String,
+    /// The id of the checkpoint that the current step waits for.
+    #[prost(bytes = "vec", tag = "4")]
+    pub checkpoint_id: ::prost::alloc::vec::Vec<u8>,
+    /// For a restore: the id of the checkpoint that the sandbox continues from.
+    #[prost(bytes = "vec", tag = "5")]
+    pub restore_id: ::prost::alloc::vec::Vec<u8>,
+    /// As in `RestoreSandboxRequest`.
+    #[prost(bool, tag = "6")]
+    pub discard: bool,
+    /// Replicated time of the start of the current step.
+    #[prost(uint64, tag = "7")]
+    pub since_ms: u64,
+}
+/// One side of a move between clusters. A sandbox in transit is stopped, and refuses to start.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Transit {
+    #[prost(enumeration = "TransitState", tag = "1")]
+    pub state: i32,
+    #[prost(bytes = "vec", tag = "2")]
+    pub move_id: ::prost::alloc::vec::Vec<u8>,
+    /// With `LEAVING`: the destination's cluster and sandbox, and its context on the client that moves.
+    #[prost(string, tag = "3")]
+    pub cluster_id: ::prost::alloc::string::String,
+    #[prost(bytes = "vec", tag = "4")]
+    pub sandbox_id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(string, tag = "5")]
+    pub context: ::prost::alloc::string::String,
+}
+/// The part of `StorageStatus` that a node acts on.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DesiredStorage {
+    /// If the sandbox has no disk at this epoch, the node builds it from the parts of these
+    /// checkpoints. A range that none of them has starts as an empty file system.
+    #[prost(bytes = "vec", repeated, tag = "1")]
+    pub source_ids: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// `Restoration.restored_ms`, or 0. The guest mixes it into the identity of its synced folders.
+    #[prost(uint64, tag = "2")]
+    pub restored_ms: u64,
+    /// `TRANSIT_STATE_ARRIVING`: the node accepts the disk from the owner's client.
+    #[prost(bool, tag = "3")]
+    pub arriving: bool,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum RelocationStep {
+    Unspecified = 0,
+    /// The target fetches a checkpoint while the sandbox still runs.
+    Copying = 1,
+    /// The source stops the sandbox.
+    Stopping = 2,
+    /// The source takes the final checkpoint, and the target of a move fetches and verifies it.
+    Sending = 3,
+}
+impl RelocationStep {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "RELOCATION_STEP_UNSPECIFIED",
+            Self::Copying => "RELOCATION_STEP_COPYING",
+            Self::Stopping => "RELOCATION_STEP_STOPPING",
+            Self::Sending => "RELOCATION_STEP_SENDING",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "RELOCATION_STEP_UNSPECIFIED" => Some(Self::Unspecified),
+            "RELOCATION_STEP_COPYING" => Some(Self::Copying),
+            "RELOCATION_STEP_STOPPING" => Some(Self::Stopping),
+            "RELOCATION_STEP_SENDING" => Some(Self::Sending),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum TransitState {
+    Unspecified = 0,
+    Leaving = 1,
+    Arriving = 2,
+}
+impl TransitState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "TRANSIT_STATE_UNSPECIFIED",
+            Self::Leaving => "TRANSIT_STATE_LEAVING",
+            Self::Arriving => "TRANSIT_STATE_ARRIVING",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "TRANSIT_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "TRANSIT_STATE_LEAVING" => Some(Self::Leaving),
+            "TRANSIT_STATE_ARRIVING" => Some(Self::Arriving),
+            _ => None,
+        }
+    }
+}
 /// The resources of a sandbox. In a request, zero selects the default; stored specs are complete.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Shape {
@@ -578,7 +772,7 @@ pub struct User {
     #[prost(bytes = "vec", tag = "6")]
     pub shell: ::prost::alloc::vec::Vec<u8>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SandboxSpec {
     /// Unique among the project's live sandboxes. If empty, the control plane generates one.
     #[prost(string, tag = "1")]
@@ -651,6 +845,8 @@ pub struct SandboxSpec {
     /// writes into the disk (files.proto). It is a hint, and a cluster may clear it.
     #[prost(bool, tag = "25")]
     pub initial_upload: bool,
+    #[prost(message, optional, boxed, tag = "26")]
+    pub storage: ::core::option::Option<::prost::alloc::boxed::Box<StorageSpec>>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DockerSpec {
@@ -848,6 +1044,9 @@ pub struct Sandbox {
     /// The name of the run set that created the sandbox, and that removes it.
     #[prost(string, tag = "70")]
     pub run_set: ::prost::alloc::string::String,
+    /// Absent until the sandbox uses checkpoints or named disks, or moves with its disk.
+    #[prost(message, optional, boxed, tag = "20")]
+    pub storage: ::core::option::Option<::prost::alloc::boxed::Box<StorageStatus>>,
 }
 /// A sandbox's allocation of one GPU.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1005,8 +1204,8 @@ pub struct Gpu {
     #[prost(string, tag = "7")]
     pub problem: ::prost::alloc::string::String,
 }
-/// A drain in progress. Replaceable sandboxes move to other nodes; the rest run until they stop or
-/// the deadline passes.
+/// A drain in progress. Sandboxes move to other nodes; those that cannot run until they stop or the
+/// deadline passes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Drain {
     /// Identifies the drain. Nodes that are drained together share it.
@@ -1115,6 +1314,8 @@ pub enum OnNodeLoss {
     /// Restart the sandbox from its image on another node. A node without a lease fences the sandbox,
     /// so that it never runs twice.
     Replace = 2,
+    /// Like `REPLACE`, but from the newest checkpoint that has a copy off the node.
+    Restore = 3,
 }
 impl OnNodeLoss {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1126,6 +1327,7 @@ impl OnNodeLoss {
             Self::Unspecified => "ON_NODE_LOSS_UNSPECIFIED",
             Self::Wait => "ON_NODE_LOSS_WAIT",
             Self::Replace => "ON_NODE_LOSS_REPLACE",
+            Self::Restore => "ON_NODE_LOSS_RESTORE",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1134,6 +1336,7 @@ impl OnNodeLoss {
             "ON_NODE_LOSS_UNSPECIFIED" => Some(Self::Unspecified),
             "ON_NODE_LOSS_WAIT" => Some(Self::Wait),
             "ON_NODE_LOSS_REPLACE" => Some(Self::Replace),
+            "ON_NODE_LOSS_RESTORE" => Some(Self::Restore),
             _ => None,
         }
     }
@@ -1333,6 +1536,8 @@ pub enum NodeFeature {
     Services = 2,
     /// `Sandbox.job` and `SandboxSpec.folder_from_image`.
     Jobs = 3,
+    /// `SandboxSpec.storage`, `DesiredStorage` and `CheckpointDuties`.
+    Checkpoints = 4,
     /// The `\[images\]` section of policies and ceilings.
     ImageAdmission = 65,
     /// The `\[[on_event]\]` rules of policies.
@@ -1349,6 +1554,7 @@ impl NodeFeature {
             Self::Docker => "NODE_FEATURE_DOCKER",
             Self::Services => "NODE_FEATURE_SERVICES",
             Self::Jobs => "NODE_FEATURE_JOBS",
+            Self::Checkpoints => "NODE_FEATURE_CHECKPOINTS",
             Self::ImageAdmission => "NODE_FEATURE_IMAGE_ADMISSION",
             Self::EventRules => "NODE_FEATURE_EVENT_RULES",
         }
@@ -1360,8 +1566,724 @@ impl NodeFeature {
             "NODE_FEATURE_DOCKER" => Some(Self::Docker),
             "NODE_FEATURE_SERVICES" => Some(Self::Services),
             "NODE_FEATURE_JOBS" => Some(Self::Jobs),
+            "NODE_FEATURE_CHECKPOINTS" => Some(Self::Checkpoints),
             "NODE_FEATURE_IMAGE_ADMISSION" => Some(Self::ImageAdmission),
             "NODE_FEATURE_EVENT_RULES" => Some(Self::EventRules),
+            _ => None,
+        }
+    }
+}
+/// The disks of a sandbox at one instant, without its memory.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Checkpoint {
+    /// 16 bytes. Ids sort by time.
+    #[prost(bytes = "vec", tag = "1")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    /// Unique in the project.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub project: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub owner: ::prost::alloc::string::String,
+    #[prost(enumeration = "CheckpointKind", tag = "5")]
+    pub kind: i32,
+    #[prost(enumeration = "CheckpointState", tag = "6")]
+    pub state: i32,
+    /// The sandbox, which may have been removed since, and the placement that was captured.
+    #[prost(bytes = "vec", tag = "7")]
+    pub sandbox_id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(uint64, tag = "8")]
+    pub epoch: u64,
+    #[prost(bytes = "vec", tag = "9")]
+    pub node_id: ::prost::alloc::vec::Vec<u8>,
+    /// The sandbox's spec without its environment, and its image, which stays in use.
+    #[prost(message, optional, tag = "10")]
+    pub spec: ::core::option::Option<SandboxSpec>,
+    #[prost(string, tag = "11")]
+    pub image_digest: ::prost::alloc::string::String,
+    /// Replicated time of the order. The capture is later, so it has everything written until then.
+    #[prost(uint64, tag = "12")]
+    pub captured_ms: u64,
+    #[prost(message, repeated, tag = "13")]
+    pub parts: ::prost::alloc::vec::Vec<CheckpointPart>,
+    /// The nodes that have stored and verified a complete copy.
+    #[prost(bytes = "vec", repeated, tag = "14")]
+    pub holders: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// The nodes that have been told to fetch a copy, and do not have it yet.
+    #[prost(bytes = "vec", repeated, tag = "15")]
+    pub fetchers: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// The bucket has a complete copy.
+    #[prost(bool, tag = "16")]
+    pub in_bucket: bool,
+    /// The bytes that count against the project's quota: those that no older checkpoint has.
+    #[prost(uint64, tag = "17")]
+    pub charged_bytes: u64,
+    /// The reason why the checkpoint failed, or why its latest copy did.
+    #[prost(string, tag = "18")]
+    pub problem: ::prost::alloc::string::String,
+    /// The sandbox's generation, if it was stopped when the checkpoint was ordered. Otherwise 0.
+    #[prost(uint64, tag = "19")]
+    pub stopped_generation: u64,
+    /// Responses only: the transfer in progress, as last reported to the leader.
+    #[prost(message, optional, tag = "20")]
+    pub progress: ::core::option::Option<TransferProgress>,
+}
+/// One range of a sandbox's disk file: a named disk, or everything before the named disks.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CheckpointPart {
+    /// The id of the named disk. Empty: the sandbox's own file system and its Docker disk.
+    #[prost(bytes = "vec", tag = "1")]
+    pub disk_id: ::prost::alloc::vec::Vec<u8>,
+    /// The id of the disk or the sandbox. The objects of a lineage share a key and a directory.
+    #[prost(bytes = "vec", tag = "2")]
+    pub lineage: ::prost::alloc::vec::Vec<u8>,
+    /// The BLAKE3 digest of the manifest, which authenticates all of the content.
+    #[prost(bytes = "vec", tag = "3")]
+    pub manifest: ::prost::alloc::vec::Vec<u8>,
+    /// The size of all objects that the manifest needs, and of those that its parent did not have.
+    #[prost(uint64, tag = "4")]
+    pub stored_bytes: u64,
+    #[prost(uint64, tag = "5")]
+    pub added_bytes: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TransferProgress {
+    #[prost(uint64, tag = "1")]
+    pub done_bytes: u64,
+    /// 0: unknown.
+    #[prost(uint64, tag = "2")]
+    pub total_bytes: u64,
+}
+/// A named disk. Its content is that of its newest checkpoint, or an empty file system.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Disk {
+    #[prost(bytes = "vec", tag = "1")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub project: ::prost::alloc::string::String,
+    /// The user who created it. All members of the project may mount it.
+    #[prost(string, tag = "4")]
+    pub owner: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "5")]
+    pub size_mib: u64,
+    #[prost(uint64, tag = "6")]
+    pub created_ms: u64,
+    /// The sandbox that may write it.
+    #[prost(bytes = "vec", tag = "7")]
+    pub writer_id: ::prost::alloc::vec::Vec<u8>,
+    /// The checkpoint with its content, and that checkpoint's `captured_ms` and `stored_bytes`.
+    #[prost(bytes = "vec", tag = "8")]
+    pub checkpoint_id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(uint64, tag = "9")]
+    pub saved_ms: u64,
+    #[prost(uint64, tag = "10")]
+    pub stored_bytes: u64,
+    /// Responses only: the writer's name, and the number of sandboxes that have a clone.
+    #[prost(string, tag = "11")]
+    pub writer_name: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "12")]
+    pub clones: u32,
+}
+/// Returns a pending checkpoint. `GetCheckpoint` shows when it is ready.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CreateCheckpointRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub sandbox_id: ::prost::alloc::vec::Vec<u8>,
+    /// Empty: generated.
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetCheckpointRequest {
+    #[prost(oneof = "get_checkpoint_request::Which", tags = "1, 2")]
+    pub which: ::core::option::Option<get_checkpoint_request::Which>,
+}
+/// Nested message and enum types in `GetCheckpointRequest`.
+pub mod get_checkpoint_request {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Which {
+        #[prost(bytes, tag = "1")]
+        Id(::prost::alloc::vec::Vec<u8>),
+        /// `NAME` in the caller's project, or `PROJECT/NAME`.
+        #[prost(string, tag = "2")]
+        Name(::prost::alloc::string::String),
+    }
+}
+/// Lists the caller's checkpoints, or everybody's for an operator, oldest first.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListCheckpointsRequest {
+    /// Empty: those of all sandboxes.
+    #[prost(bytes = "vec", tag = "1")]
+    pub sandbox_id: ::prost::alloc::vec::Vec<u8>,
+    /// As in `ListSandboxesRequest`.
+    #[prost(uint32, tag = "2")]
+    pub limit: u32,
+    #[prost(bytes = "vec", tag = "3")]
+    pub page: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListCheckpointsResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub checkpoints: ::prost::alloc::vec::Vec<Checkpoint>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub next_page: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteCheckpointRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteCheckpointResponse {}
+/// Starts a restore. The sandbox stays on its node, unless that node does not respond.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RestoreSandboxRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    /// A checkpoint of this sandbox.
+    #[prost(bytes = "vec", tag = "3")]
+    pub checkpoint_id: ::prost::alloc::vec::Vec<u8>,
+    /// Do not take a checkpoint of the disk that is replaced.
+    #[prost(bool, tag = "4")]
+    pub discard: bool,
+}
+/// Starts or cancels a move to another node.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MoveSandboxRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    /// The target's name. Empty: the scheduler chooses.
+    #[prost(string, tag = "3")]
+    pub node: ::prost::alloc::string::String,
+    /// The sandbox's new pool. Absent: that of `node`, else unchanged.
+    #[prost(string, optional, tag = "4")]
+    pub pool: ::core::option::Option<::prost::alloc::string::String>,
+    /// As in `ResizeSandboxRequest`.
+    #[prost(message, optional, tag = "5")]
+    pub gpus: ::core::option::Option<GpuRequest>,
+    /// Cancel the move or the restore in progress. The sandbox continues on its node.
+    #[prost(bool, tag = "6")]
+    pub cancel: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetTransitRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(enumeration = "TransitAction", tag = "3")]
+    pub action: i32,
+    /// Its `state` is ignored. Except for `LEAVE`, only `move_id` is used, as a precondition.
+    #[prost(message, optional, tag = "4")]
+    pub transit: ::core::option::Option<Transit>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CreateDiskRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub size_mib: u64,
+    /// Operators only. Empty: the caller's project.
+    #[prost(string, tag = "4")]
+    pub project: ::prost::alloc::string::String,
+}
+/// Lists the disks of the caller's project, or of all projects for an operator.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListDisksRequest {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListDisksResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub disks: ::prost::alloc::vec::Vec<Disk>,
+}
+/// Fails while a sandbox has the disk or a clone of it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteDiskRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteDiskResponse {}
+/// Everything that a node must take and keep. It replaces the previous list, and follows the desired
+/// records that it refers to.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CheckpointDuties {
+    #[prost(message, repeated, tag = "1")]
+    pub take: ::prost::alloc::vec::Vec<CheckpointOrder>,
+    #[prost(message, repeated, tag = "2")]
+    pub hold: ::prost::alloc::vec::Vec<CheckpointCopy>,
+}
+/// The node answers with `taken`, `no_disk` or `failed`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CheckpointOrder {
+    #[prost(bytes = "vec", tag = "1")]
+    pub checkpoint_id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub sandbox_id: ::prost::alloc::vec::Vec<u8>,
+    /// The node captures only the disk of this placement.
+    #[prost(uint64, tag = "3")]
+    pub epoch: u64,
+    /// The sandbox is stopped, and the node captures it only if it has no VM.
+    #[prost(bool, tag = "4")]
+    pub stopped: bool,
+    /// Upload it to the node's bucket, if it has one, before the report.
+    #[prost(bool, tag = "5")]
+    pub to_bucket: bool,
+    /// Parts that this node holds, for the new ones to share objects with. At most one per lineage.
+    #[prost(message, repeated, tag = "6")]
+    pub parents: ::prost::alloc::vec::Vec<CheckpointPart>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CheckpointCopy {
+    #[prost(bytes = "vec", tag = "1")]
+    pub checkpoint_id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(message, repeated, tag = "2")]
+    pub parts: ::prost::alloc::vec::Vec<CheckpointPart>,
+    /// The node is among the `fetchers`. It answers with `held` or `failed`.
+    #[prost(bool, tag = "3")]
+    pub fetch: bool,
+    /// The id of a sandbox that may soon start here from this checkpoint. The node keeps its disk file
+    /// ready, and updates the previous one. With `fetch`, it does so before it answers.
+    #[prost(bytes = "vec", tag = "4")]
+    pub ready_for: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReportCheckpointRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub checkpoint_id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(oneof = "report_checkpoint_request::Outcome", tags = "2, 3, 4, 5, 6")]
+    pub outcome: ::core::option::Option<report_checkpoint_request::Outcome>,
+}
+/// Nested message and enum types in `ReportCheckpointRequest`.
+pub mod report_checkpoint_request {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Outcome {
+        #[prost(message, tag = "2")]
+        Taken(super::CheckpointTaken),
+        /// The sandbox has never had a disk at this epoch.
+        #[prost(bool, tag = "3")]
+        NoDisk(bool),
+        /// The node has a complete, verified copy on its disk.
+        #[prost(bool, tag = "4")]
+        Held(bool),
+        /// The reason why the node could not take or fetch the checkpoint.
+        #[prost(string, tag = "5")]
+        Failed(::prost::alloc::string::String),
+        /// The leader keeps this in memory only.
+        #[prost(message, tag = "6")]
+        Progress(super::TransferProgress),
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CheckpointTaken {
+    #[prost(message, repeated, tag = "1")]
+    pub parts: ::prost::alloc::vec::Vec<CheckpointPart>,
+    #[prost(bool, tag = "2")]
+    pub in_bucket: bool,
+    /// The reason why the upload to the bucket failed. Another node then gets a copy.
+    #[prost(string, tag = "3")]
+    pub bucket_problem: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportCheckpointResponse {}
+/// A node may open a checkpoint that is among its duties.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OpenCheckpointRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub checkpoint_id: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct OpenCheckpointResponse {
+    #[prost(message, optional, tag = "1")]
+    pub checkpoint: ::core::option::Option<Checkpoint>,
+    /// Only for a node that takes the checkpoint, keeps it ready, or runs its sandbox or one that starts
+    /// from it. For a pending checkpoint, these are the keys of the sandbox and its named disks.
+    #[prost(message, repeated, tag = "2")]
+    pub keys: ::prost::alloc::vec::Vec<LineageKey>,
+    /// The other holders, those that respond first.
+    #[prost(message, repeated, tag = "3")]
+    pub sources: ::prost::alloc::vec::Vec<CheckpointSource>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
+pub struct LineageKey {
+    #[prost(bytes = "vec", tag = "1")]
+    pub lineage: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub key: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CheckpointSource {
+    /// As in `IssueTicketResponse`. The ticket has the lineages of the checkpoint's parts.
+    #[prost(bytes = "vec", tag = "1")]
+    pub ticket: ::prost::alloc::vec::Vec<u8>,
+    #[prost(string, tag = "2")]
+    pub link_endpoint: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub node_name: ::prost::alloc::string::String,
+}
+/// Lists the manifests that the bucket must keep in these lineages. The read is linearizable.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListBucketRootsRequest {
+    #[prost(bytes = "vec", repeated, tag = "1")]
+    pub lineages: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListBucketRootsResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub parts: ::prost::alloc::vec::Vec<CheckpointPart>,
+    /// The end of the latest data loss window, or 0. Objects that were written before it may belong to
+    /// checkpoints that the control plane has forgotten.
+    #[prost(uint64, tag = "2")]
+    pub forgotten_until_ms: u64,
+}
+/// Node to node: one object of the checkpoint store. Answered by EXPORT_DATA frames.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CheckpointObjectOpen {
+    #[prost(bytes = "vec", tag = "1")]
+    pub lineage: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub digest: ::prost::alloc::vec::Vec<u8>,
+    #[prost(uint64, tag = "3")]
+    pub offset: u64,
+}
+/// Node to guest: freezes the sandbox's file systems. Answered by FROZEN. The guest thaws them when
+/// the stream ends or the time is over, and then sends THAWED.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FreezeOpen {
+    #[prost(uint32, tag = "1")]
+    pub hold_ms_max: u32,
+    /// Only write back what is cached, so that a later freeze is short.
+    #[prost(bool, tag = "2")]
+    pub only_sync: bool,
+}
+/// Client to node: the content of one of the sandbox's checkpoints. Answered by DISK_EXTENT frames,
+/// in the order of their offsets, and DISK_END.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DiskExportOpen {
+    #[prost(bytes = "vec", tag = "1")]
+    pub checkpoint_id: ::prost::alloc::vec::Vec<u8>,
+    /// Send only the differences from this checkpoint. Empty: from a disk of zeros.
+    #[prost(bytes = "vec", tag = "2")]
+    pub base_id: ::prost::alloc::vec::Vec<u8>,
+    /// Resume at this offset of the disk file.
+    #[prost(uint64, tag = "3")]
+    pub offset: u64,
+}
+/// Client to node: writes the disk of an arriving sandbox. The node answers with DISK_POSITION. The
+/// client then sends DISK_EXTENT frames and DISK_END, which the node confirms with DISK_POSITION.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DiskImportOpen {
+    /// As in `DiskExportOpen`. The node uses them only to name the rounds.
+    #[prost(bytes = "vec", tag = "1")]
+    pub checkpoint_id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub base_id: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DiskExtent {
+    #[prost(uint64, tag = "1")]
+    pub offset: u64,
+    #[prost(uint64, tag = "2")]
+    pub length: u64,
+    /// Compressed with zstd. Empty: zeros.
+    #[prost(bytes = "vec", tag = "3")]
+    pub data: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DiskEnd {
+    #[prost(uint64, tag = "1")]
+    pub size: u64,
+    /// A digest of the whole disk's content, which the receiver verifies.
+    #[prost(bytes = "vec", tag = "2")]
+    pub digest: ::prost::alloc::vec::Vec<u8>,
+    /// The small files that belong to the disk, such as the sandbox's history.
+    #[prost(message, repeated, tag = "3")]
+    pub attachments: ::prost::alloc::vec::Vec<DiskAttachment>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DiskAttachment {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(bytes = "vec", tag = "2")]
+    pub content: ::prost::alloc::vec::Vec<u8>,
+}
+/// The state of an import, as far as it is on the node's disk.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DiskPosition {
+    /// The checkpoint of the latest round that was verified. Empty: there is none.
+    #[prost(bytes = "vec", tag = "1")]
+    pub complete_id: ::prost::alloc::vec::Vec<u8>,
+    /// The checkpoint of an unfinished round, and the offset at which it continues.
+    #[prost(bytes = "vec", tag = "2")]
+    pub partial_id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(uint64, tag = "3")]
+    pub offset: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StorageCommand {
+    /// The required owner of the sandbox, checkpoint or disk. Empty: an operator or the control plane.
+    #[prost(string, tag = "1")]
+    pub owner: ::prost::alloc::string::String,
+    #[prost(
+        oneof = "storage_command::What",
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12"
+    )]
+    pub what: ::core::option::Option<storage_command::What>,
+}
+/// Nested message and enum types in `StorageCommand`.
+pub mod storage_command {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum What {
+        #[prost(message, tag = "2")]
+        Order(super::OrderCheckpointCommand),
+        /// The id of a checkpoint.
+        #[prost(bytes, tag = "3")]
+        DeleteCheckpoint(::prost::alloc::vec::Vec<u8>),
+        #[prost(message, tag = "4")]
+        Report(super::ReportCheckpointCommand),
+        #[prost(message, tag = "5")]
+        Copy(super::CopyCheckpointCommand),
+        #[prost(message, tag = "6")]
+        Relocate(super::RelocateCommand),
+        #[prost(message, tag = "7")]
+        Cancel(super::CancelRelocationCommand),
+        #[prost(message, tag = "8")]
+        Recover(super::RecoverSandboxCommand),
+        /// With a name, a project, an owner and a size.
+        #[prost(message, tag = "9")]
+        CreateDisk(super::Disk),
+        /// The id of a disk.
+        #[prost(bytes, tag = "10")]
+        DeleteDisk(::prost::alloc::vec::Vec<u8>),
+        /// Without its idempotency key.
+        #[prost(message, tag = "11")]
+        Transit(super::SetTransitRequest),
+        /// Deletes the checkpoints that are no longer needed among these ids.
+        #[prost(message, tag = "12")]
+        Prune(super::PruneCheckpointsCommand),
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OrderCheckpointCommand {
+    #[prost(bytes = "vec", tag = "1")]
+    pub sandbox_id: ::prost::alloc::vec::Vec<u8>,
+    /// `MANUAL` or `AUTOMATIC`.
+    #[prost(enumeration = "CheckpointKind", tag = "2")]
+    pub kind: i32,
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReportCheckpointCommand {
+    /// The name in the reporting node's certificate.
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub report: ::core::option::Option<ReportCheckpointRequest>,
+}
+/// Changes the nodes that keep a checkpoint.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CopyCheckpointCommand {
+    #[prost(bytes = "vec", tag = "1")]
+    pub checkpoint_id: ::prost::alloc::vec::Vec<u8>,
+    /// The id of a node that is to fetch a copy.
+    #[prost(bytes = "vec", tag = "2")]
+    pub add: ::prost::alloc::vec::Vec<u8>,
+    /// The id of a node whose copy is not needed or is lost. Refused for the last copy.
+    #[prost(bytes = "vec", tag = "3")]
+    pub remove: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PruneCheckpointsCommand {
+    #[prost(bytes = "vec", repeated, tag = "1")]
+    pub ids: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+}
+/// Starts a move or a restore.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RelocateCommand {
+    #[prost(bytes = "vec", tag = "1")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(uint64, tag = "2")]
+    pub expect_epoch: u64,
+    #[prost(bytes = "vec", tag = "3")]
+    pub node_id: ::prost::alloc::vec::Vec<u8>,
+    /// `Drain.number`. 0: a user requested it.
+    #[prost(uint64, tag = "4")]
+    pub drain: u64,
+    /// As in `MoveSandboxRequest`.
+    #[prost(string, optional, tag = "5")]
+    pub pool: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(message, optional, tag = "6")]
+    pub gpus: ::core::option::Option<GpuRequest>,
+    /// As in `Relocation`.
+    #[prost(bytes = "vec", tag = "7")]
+    pub restore_id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bool, tag = "8")]
+    pub discard: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CancelRelocationCommand {
+    #[prost(bytes = "vec", tag = "1")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    /// The `Relocation.since_ms` that the decision is based on. 0: any.
+    #[prost(uint64, tag = "2")]
+    pub expect_since_ms: u64,
+    /// Empty: a user requested it.
+    #[prost(string, tag = "3")]
+    pub problem: ::prost::alloc::string::String,
+}
+/// Restores a sandbox of a lost node on another one.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecoverSandboxCommand {
+    #[prost(bytes = "vec", tag = "1")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(uint64, tag = "2")]
+    pub expect_epoch: u64,
+    #[prost(bytes = "vec", tag = "3")]
+    pub node_id: ::prost::alloc::vec::Vec<u8>,
+    /// Empty: the sandbox has no checkpoint of its own, and starts as it did at its creation.
+    #[prost(bytes = "vec", tag = "4")]
+    pub checkpoint_id: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StorageSnapshot {
+    #[prost(message, repeated, tag = "1")]
+    pub checkpoints: ::prost::alloc::vec::Vec<Checkpoint>,
+    #[prost(message, repeated, tag = "2")]
+    pub disks: ::prost::alloc::vec::Vec<Disk>,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum CheckpointKind {
+    Unspecified = 0,
+    /// A user requested it. It stays until it is deleted, even after its sandbox is removed.
+    Manual = 1,
+    /// It was taken at an interval or at a stop. Newer ones replace it, and it goes with its sandbox.
+    Automatic = 2,
+    /// It has the disk that a restore replaced. It stays until it is deleted or its sandbox is removed.
+    BeforeRestore = 3,
+    /// It carries a sandbox to another node, and is otherwise treated as an automatic one.
+    Move = 4,
+    /// It has only the part of one named disk, and belongs to that disk.
+    Disk = 5,
+}
+impl CheckpointKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "CHECKPOINT_KIND_UNSPECIFIED",
+            Self::Manual => "CHECKPOINT_KIND_MANUAL",
+            Self::Automatic => "CHECKPOINT_KIND_AUTOMATIC",
+            Self::BeforeRestore => "CHECKPOINT_KIND_BEFORE_RESTORE",
+            Self::Move => "CHECKPOINT_KIND_MOVE",
+            Self::Disk => "CHECKPOINT_KIND_DISK",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "CHECKPOINT_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "CHECKPOINT_KIND_MANUAL" => Some(Self::Manual),
+            "CHECKPOINT_KIND_AUTOMATIC" => Some(Self::Automatic),
+            "CHECKPOINT_KIND_BEFORE_RESTORE" => Some(Self::BeforeRestore),
+            "CHECKPOINT_KIND_MOVE" => Some(Self::Move),
+            "CHECKPOINT_KIND_DISK" => Some(Self::Disk),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum CheckpointState {
+    Unspecified = 0,
+    /// The node has been told to take it.
+    Pending = 1,
+    Ready = 2,
+    /// See `problem`. The record stays for a few minutes.
+    Failed = 3,
+}
+impl CheckpointState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "CHECKPOINT_STATE_UNSPECIFIED",
+            Self::Pending => "CHECKPOINT_STATE_PENDING",
+            Self::Ready => "CHECKPOINT_STATE_READY",
+            Self::Failed => "CHECKPOINT_STATE_FAILED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "CHECKPOINT_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "CHECKPOINT_STATE_PENDING" => Some(Self::Pending),
+            "CHECKPOINT_STATE_READY" => Some(Self::Ready),
+            "CHECKPOINT_STATE_FAILED" => Some(Self::Failed),
+            _ => None,
+        }
+    }
+}
+/// Each action can be repeated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum TransitAction {
+    Unspecified = 0,
+    /// On the source: stop the sandbox, and refuse to start or remove it.
+    Leave = 1,
+    /// On the destination: make the sandbox usable. This commits the move, and fails after `VOID`.
+    Arrive = 2,
+    /// On the destination: remove the sandbox. This aborts the move, and fails after `ARRIVE`.
+    Void = 3,
+    /// On the source, after `VOID`: make the sandbox usable again.
+    Stay = 4,
+    /// On the source, after `ARRIVE`: remove the sandbox.
+    Finish = 5,
+}
+impl TransitAction {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "TRANSIT_ACTION_UNSPECIFIED",
+            Self::Leave => "TRANSIT_ACTION_LEAVE",
+            Self::Arrive => "TRANSIT_ACTION_ARRIVE",
+            Self::Void => "TRANSIT_ACTION_VOID",
+            Self::Stay => "TRANSIT_ACTION_STAY",
+            Self::Finish => "TRANSIT_ACTION_FINISH",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "TRANSIT_ACTION_UNSPECIFIED" => Some(Self::Unspecified),
+            "TRANSIT_ACTION_LEAVE" => Some(Self::Leave),
+            "TRANSIT_ACTION_ARRIVE" => Some(Self::Arrive),
+            "TRANSIT_ACTION_VOID" => Some(Self::Void),
+            "TRANSIT_ACTION_STAY" => Some(Self::Stay),
+            "TRANSIT_ACTION_FINISH" => Some(Self::Finish),
             _ => None,
         }
     }
@@ -2646,7 +3568,7 @@ pub struct Revocation {
     #[prost(uint64, tag = "4")]
     pub admitted_ms: u64,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateSandboxRequest {
     #[prost(bytes = "vec", tag = "1")]
     pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
@@ -3036,7 +3958,7 @@ pub struct DrainSelfRequest {
     #[prost(uint64, tag = "3")]
     pub stop_after_s: u64,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ExplainPlacementRequest {
     /// As in `CreateSandboxRequest`.
     #[prost(message, optional, tag = "1")]
@@ -3065,7 +3987,7 @@ pub struct NodeVerdict {
     #[prost(string, tag = "4")]
     pub hint: ::prost::alloc::string::String,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListOffersRequest {
     #[prost(message, optional, tag = "1")]
     pub spec: ::core::option::Option<SandboxSpec>,
@@ -3453,6 +4375,9 @@ pub struct Ticket {
     /// for good: records of the name up to this revision belong to another.
     #[prost(uint64, tag = "11")]
     pub identity_revision: u64,
+    /// If present, the ticket only allows reading the objects of these lineages of checkpoints.
+    #[prost(bytes = "vec", repeated, tag = "12")]
+    pub lineages: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -4162,7 +5087,7 @@ pub struct StreamOpen {
     pub traceparent: ::prost::alloc::string::String,
     #[prost(
         oneof = "stream_open::Kind",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 24, 30, 31, 50, 51, 52, 53, 80, 81, 82, 60, 70"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 24, 30, 31, 50, 51, 52, 53, 80, 81, 82, 60, 70, 90, 91, 92, 93"
     )]
     pub kind: ::core::option::Option<stream_open::Kind>,
 }
@@ -4264,6 +5189,17 @@ pub mod stream_open {
         /// Client to node: scans an image, or imports the vulnerability database.
         #[prost(message, tag = "70")]
         Scan(super::ScanOpen),
+        /// Node to node: an object of the checkpoint store.
+        #[prost(message, tag = "90")]
+        CheckpointObject(super::CheckpointObjectOpen),
+        /// Node to guest: freezes the file systems for a checkpoint.
+        #[prost(message, tag = "91")]
+        Freeze(super::FreezeOpen),
+        /// Client to node: the two ends of a move between clusters.
+        #[prost(message, tag = "92")]
+        DiskExport(super::DiskExportOpen),
+        #[prost(message, tag = "93")]
+        DiskImport(super::DiskImportOpen),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4332,6 +5268,9 @@ pub struct ExecStart {
     /// Run a program of the guest agent instead of `argv`, such as `sftp-server`.
     #[prost(string, tag = "24")]
     pub builtin: ::prost::alloc::string::String,
+    /// With `main` and `detached`: start the command again at each boot, until it exits by itself.
+    #[prost(bool, tag = "25")]
+    pub restart: bool,
 }
 /// The settings of the client's user. They apply where the image supports them, and where neither
 /// the image, the sandbox nor `env` has its own.
@@ -5272,7 +6211,7 @@ pub struct GuestHello {
     pub frozen: bool,
 }
 /// Node to guest, once per boot.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GuestConfigure {
     /// The secret marker for later session preambles, 32 bytes.
     #[prost(bytes = "vec", tag = "1")]
@@ -5346,6 +6285,22 @@ pub struct GuestConfigure {
     /// The disk was repaired since the sandbox last ran, so files may have changed or vanished.
     #[prost(bool, tag = "39")]
     pub disk_was_repaired: bool,
+    /// As in `DesiredStorage`.
+    #[prost(uint64, tag = "40")]
+    pub restored_ms: u64,
+    /// The named disks, which follow the Docker disk.
+    #[prost(message, repeated, tag = "41")]
+    pub disks: ::prost::alloc::vec::Vec<GuestDisk>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GuestDisk {
+    #[prost(string, tag = "1")]
+    pub path: ::prost::alloc::string::String,
+    /// The range of the sandbox's disk that holds the file system.
+    #[prost(uint64, tag = "2")]
+    pub offset_mib: u64,
+    #[prost(uint64, tag = "3")]
+    pub size_mib: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GuestGpus {
@@ -6939,7 +7894,7 @@ pub struct NodeDirective {
     pub traceparent: ::prost::alloc::string::String,
     #[prost(
         oneof = "node_directive::Directive",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 65, 66"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 65, 66, 10"
     )]
     pub directive: ::core::option::Option<node_directive::Directive>,
 }
@@ -6971,6 +7926,8 @@ pub mod node_directive {
         ImageDuties(super::ImageDuties),
         #[prost(message, tag = "66")]
         ImageEvent(super::ImageEvent),
+        #[prost(message, tag = "10")]
+        CheckpointDuties(super::CheckpointDuties),
     }
 }
 /// The complete revocation list, replacing the previous one. The node closes the links of revoked
@@ -7070,6 +8027,8 @@ pub struct DesiredSandbox {
     pub gpus: ::prost::alloc::vec::Vec<GpuPart>,
     #[prost(message, optional, tag = "14")]
     pub job: ::core::option::Option<Job>,
+    #[prost(message, optional, tag = "15")]
+    pub storage: ::core::option::Option<DesiredStorage>,
 }
 /// Everything up to `revision` has been sent. After the first bookmark, any sandbox not listed is
 /// unwanted on this node.
@@ -7273,6 +8232,8 @@ pub struct StateSnapshot {
     pub run_sets: ::prost::alloc::vec::Vec<RunSetRecord>,
     #[prost(message, repeated, tag = "100")]
     pub removed_users: ::prost::alloc::vec::Vec<RemovedUser>,
+    #[prost(message, optional, tag = "110")]
+    pub storage: ::core::option::Option<StorageSnapshot>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RunSetRecord {
@@ -7330,7 +8291,7 @@ pub struct SandboxRecord {
     /// CPU and memory are reserved. The disk stays reserved until the record is deleted.
     #[prost(bool, tag = "3")]
     pub computing: bool,
-    /// Set while the sandbox moves off a draining node.
+    /// Set while the sandbox moves to another node.
     #[prost(message, optional, tag = "4")]
     pub r#move: ::core::option::Option<Move>,
 }
@@ -7345,6 +8306,11 @@ pub struct Move {
     /// The GPU reservations on the destination node.
     #[prost(message, repeated, tag = "3")]
     pub gpus: ::prost::alloc::vec::Vec<GpuPart>,
+    /// As in `RelocateCommand`. They take effect on the destination node.
+    #[prost(string, optional, tag = "4")]
+    pub pool: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(message, optional, tag = "5")]
+    pub gpu_request: ::core::option::Option<GpuRequest>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeRecord {
@@ -7450,7 +8416,7 @@ pub struct DedupRecord {
 /// The result of a command, stored to answer a repeated request.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Outcome {
-    #[prost(oneof = "outcome::What", tags = "1, 2, 3, 4, 5, 6, 7, 8, 20, 70")]
+    #[prost(oneof = "outcome::What", tags = "1, 2, 3, 4, 5, 6, 7, 8, 20, 70, 110, 111")]
     pub what: ::core::option::Option<outcome::What>,
 }
 /// Nested message and enum types in `Outcome`.
@@ -7478,6 +8444,10 @@ pub mod outcome {
         Resource(super::Resource),
         #[prost(message, tag = "70")]
         RunSet(super::RunSet),
+        #[prost(message, tag = "110")]
+        Checkpoint(super::Checkpoint),
+        #[prost(message, tag = "111")]
+        Disk(super::Disk),
     }
 }
 /// One log entry: a batch of commands, each applied or rejected independently.
@@ -7502,7 +8472,7 @@ pub struct Command {
     pub idempotency: ::core::option::Option<Idempotency>,
     #[prost(
         oneof = "command::What",
-        tags = "2, 3, 90, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 50, 51, 60, 61, 70, 71, 72, 65, 85, 86, 87, 100, 101, 102"
+        tags = "2, 3, 90, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 50, 51, 60, 61, 70, 71, 72, 65, 85, 86, 87, 100, 101, 102, 110"
     )]
     pub what: ::core::option::Option<command::What>,
 }
@@ -7633,6 +8603,9 @@ pub mod command {
         RecordRemoval(::prost::alloc::string::String),
         #[prost(message, tag = "102")]
         Transfer(super::Transfer),
+        /// From version 24 on.
+        #[prost(message, tag = "110")]
+        Storage(super::StorageCommand),
     }
 }
 /// As in `SignOnRequest`.
@@ -7797,7 +8770,7 @@ pub struct Idempotency {
     #[prost(uint64, tag = "3")]
     pub fingerprint: u64,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateSandboxCommand {
     #[prost(bytes = "vec", tag = "1")]
     pub id: ::prost::alloc::vec::Vec<u8>,

@@ -392,6 +392,7 @@ pub fn on_node_loss(policy: v1::OnNodeLoss) -> &'static str {
     match policy {
         v1::OnNodeLoss::Unspecified | v1::OnNodeLoss::Wait => "wait",
         v1::OnNodeLoss::Replace => "replace",
+        v1::OnNodeLoss::Restore => "restore",
     }
 }
 

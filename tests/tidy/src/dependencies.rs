@@ -57,6 +57,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         "node-agent/scanner",
         &["towline-images", "towline-node-helper", "towline-proto"],
     ),
+    ("towline-checkpoints", "node-agent/checkpoints", &["towline-proto"]),
     ("towline-harden", "client/harden", &["towline-images"]),
     (
         "towline-http",
@@ -78,6 +79,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         "node-agent",
         &[
             "towline-attest",
+            "towline-checkpoints",
             "towline-scanner",
             "towline-node-core",
             "towline-node-helper",

@@ -23,8 +23,12 @@ pub const MESSAGES_DIR: &str = "proto/src/generated";
 pub const SERVICES_DIR: &str = "proto/rpc/src/generated";
 
 /// Messages that must not be printed; `proto/src/secret.rs` has their `Debug`.
-const SECRET: [&str; 3] =
-    [".towline.v1.MemberKeys", ".towline.v1.RegistryCredentials", ".towline.v1.SecretSpec"];
+const SECRET: [&str; 4] = [
+    ".towline.v1.LineageKey",
+    ".towline.v1.MemberKeys",
+    ".towline.v1.RegistryCredentials",
+    ".towline.v1.SecretSpec",
+];
 
 /// Compiles the schema under `root` and writes the generated code to the two directories.
 pub fn generate(root: &Path, messages: &Path, services: &Path) -> Result<()> {
@@ -40,6 +44,9 @@ pub fn generate(root: &Path, messages: &Path, services: &Path) -> Result<()> {
     prost_build::Config::new()
         .out_dir(messages)
         .bytes([".towline.v1.LogEntry"])
+        // Most sandboxes have neither, and the control plane holds a million of them.
+        .boxed(".towline.v1.SandboxSpec.storage")
+        .boxed(".towline.v1.Sandbox.storage")
         .btree_map(["."])
         .skip_debug(SECRET)
         .compile_fds(without_services(descriptors.clone()))

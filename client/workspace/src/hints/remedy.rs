@@ -6,6 +6,13 @@ use towline_system::Platform;
 /// Returns the hint for a remedy. The commands in it are safe to print and to paste into a shell.
 pub fn advice(remedy: &Remedy) -> String {
     match remedy {
+        Remedy::ListCheckpoints
+        | Remedy::RemoveCheckpoints
+        | Remedy::ListDisks
+        | Remedy::CloneDisk { .. }
+        | Remedy::RestoreSandbox { .. }
+        | Remedy::CancelMove { .. }
+        | Remedy::FinishTransit { .. } => "STUB".into(),
         Remedy::CheckStatus => "`tow status` shows the health of the cluster".into(),
         Remedy::ListNodes => "`tow node ls` lists the nodes".into(),
         Remedy::ListMembers => "`tow member ls` lists the members".into(),

@@ -213,6 +213,7 @@ pub(super) fn of_command(state: &State, command: &v1::Command) -> Option<AuditEv
         |action, id, node| AuditEvent { detail: node_name(state, node), ..sandbox(action, id) };
     Some(match command.what.as_ref()? {
         What::InitCluster(id) => system_event("cluster.create", id),
+        What::Storage(_) => return None,
         What::ReplaceSandbox(it) => moved("sandbox.reschedule", &it.id, &it.node_id),
         What::LeaveNode(it) => moved("sandbox.evict", &it.id, &it.node_id),
         What::PreemptSandbox(it) => sandbox("sandbox.preempt", &it.id),

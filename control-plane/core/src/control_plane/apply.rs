@@ -328,6 +328,7 @@ fn to_answer(done: ApplyResult) -> Answer {
         ApplyResult::Resource(resource) => Answer::Resource(resource),
         ApplyResult::Project(project) => Answer::Project(project),
         ApplyResult::Admitted { role, project } => Answer::Admitted { role, project },
+        ApplyResult::Checkpoint(_) | ApplyResult::Disk(_) => Answer::Done,
         ApplyResult::Node { .. } | ApplyResult::Nothing => Answer::Done,
     }
 }

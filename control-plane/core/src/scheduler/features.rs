@@ -10,6 +10,7 @@ pub(crate) fn needed_features(spec: &v1::SandboxSpec) -> Vec<NodeFeature> {
         (spec.docker.is_some(), NodeFeature::Docker),
         (spec.service.is_some(), NodeFeature::Services),
         (spec.folder_from_image, NodeFeature::Jobs),
+        (spec.storage.is_some(), NodeFeature::Checkpoints),
     ];
     needs.into_iter().filter_map(|(is_needed, feature)| is_needed.then_some(feature)).collect()
 }
@@ -26,6 +27,7 @@ pub(crate) fn name(feature: NodeFeature) -> &'static str {
         NodeFeature::Docker => "Docker",
         NodeFeature::Services => "services",
         NodeFeature::Jobs => "run sets",
+        NodeFeature::Checkpoints => "checkpoints and named disks",
         NodeFeature::ImageAdmission => "the `[images]` section of a policy or ceiling",
         NodeFeature::EventRules => "a policy's rules on events",
     }

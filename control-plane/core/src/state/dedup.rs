@@ -131,6 +131,8 @@ fn to_outcome(done: &ApplyResult) -> Option<Outcome> {
             outcome::What::Resource(resource)
         }
         ApplyResult::RunSet(set) => outcome::What::RunSet((**set).clone()),
+        ApplyResult::Checkpoint(checkpoint) => outcome::What::Checkpoint((**checkpoint).clone()),
+        ApplyResult::Disk(disk) => outcome::What::Disk((**disk).clone()),
         ApplyResult::Nothing => outcome::What::Done(true),
         ApplyResult::Admitted { .. } | ApplyResult::Node { .. } => return None,
     };
@@ -150,6 +152,10 @@ fn from_outcome(outcome: Option<&Outcome>) -> ApplyResult {
         Some(outcome::What::Node(node)) => ApplyResult::Judged(Box::new(node)),
         Some(outcome::What::Resource(resource)) => ApplyResult::Resource(Box::new(resource)),
         Some(outcome::What::RunSet(set)) => ApplyResult::RunSet(Box::new(set)),
+        Some(outcome::What::Checkpoint(checkpoint)) => {
+            ApplyResult::Checkpoint(Box::new(checkpoint))
+        }
+        Some(outcome::What::Disk(disk)) => ApplyResult::Disk(Box::new(disk)),
         Some(outcome::What::Done(_)) | None => ApplyResult::Nothing,
     }
 }

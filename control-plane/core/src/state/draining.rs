@@ -166,7 +166,7 @@ impl State {
         let gpus = self.reserve_on_target(to, &sandbox)?;
         self.revision += 1;
         let revision = self.revision;
-        let moves = Move { to: to.to_vec(), drain: drain.number, gpus };
+        let moves = Move { to: to.to_vec(), drain: drain.number, gpus, ..Move::default() };
         if let Some(record) = self.sandboxes.by_id.get_mut(&id) {
             record.r#move = Some(moves);
             let sandbox = record.sandbox.get_or_insert_default();

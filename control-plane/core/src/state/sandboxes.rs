@@ -293,6 +293,7 @@ impl State {
             services: Vec::new(),
             job: None,
             run_set: String::new(),
+            storage: None,
         };
         sandbox.expires_ms = expiry(&sandbox, self.now_ms);
         sandbox

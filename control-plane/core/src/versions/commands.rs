@@ -16,6 +16,7 @@ pub(crate) fn of_command(command: &v1::Command) -> Feature {
     } = command;
     let Some(what) = what else { return Feature::Base };
     match what {
+        What::Storage(_) => Feature::Checkpoints,
         What::InitCluster(_)
         | What::AdvanceTime(_)
         | What::DeleteImage(_)
@@ -195,8 +196,10 @@ fn of_desired_sandbox(sandbox: &v1::DesiredSandbox) -> Feature {
         owner: _,
         gpus,
         job,
+        storage,
     } = sandbox;
     newest([
+        Feature::Checkpoints.when(storage.is_some()),
         newest(job.iter().map(of_job)),
         of_desired(sandbox.desired()),
         newest(spec.iter().map(of_spec)),

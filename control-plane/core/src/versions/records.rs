@@ -38,8 +38,10 @@ pub(crate) fn of_snapshot(snapshot: &v1::StateSnapshot) -> Feature {
         supply_chain,
         run_sets,
         removed_users,
+        storage,
     } = snapshot;
     newest([
+        Feature::Checkpoints.when(storage.is_some()),
         newest(removed_users.iter().map(of_removed_user)),
         newest(scoped_tokens.iter().map(of_scoped_token)),
         newest(supply_chain.iter().map(super::supply_chain::of_snapshot)),
@@ -73,8 +75,11 @@ pub(crate) fn of_snapshot(snapshot: &v1::StateSnapshot) -> Feature {
 /// Returns the newest feature in a row of the sandbox table.
 pub(crate) fn of_sandbox_record(record: &v1::SandboxRecord) -> Feature {
     let v1::SandboxRecord { sandbox, image_digest: _, computing: _, r#move } = record;
-    let of_move = |v1::Move { to: _, drain: _, gpus }: &v1::Move| {
-        Feature::Drains.max(newest(gpus.iter().map(of_gpu_part)))
+    let of_move = |v1::Move { to: _, drain: _, gpus, pool, gpu_request }: &v1::Move| {
+        let is_changed = pool.is_some() || gpu_request.is_some();
+        Feature::Drains
+            .max(Feature::Checkpoints.when(is_changed))
+            .max(newest(gpus.iter().map(of_gpu_part)))
     };
     newest(sandbox.iter().map(of_sandbox).chain(r#move.iter().map(of_move)))
 }
@@ -92,6 +97,7 @@ pub(crate) fn of_dedup_record(record: &v1::DedupRecord) -> Feature {
     match what {
         What::TokenId(_) | What::Done(_) => Feature::Base,
         What::Sandbox(sandbox) => of_sandbox(sandbox),
+        What::Checkpoint(_) | What::Disk(_) => Feature::Checkpoints,
         What::Image(image) => of_image(image),
         What::Forked(v1::ForkSandboxResponse { sandboxes }) => {
             Feature::Forks.max(newest(sandboxes.iter().map(of_sandbox)))
@@ -128,8 +134,10 @@ fn of_sandbox(sandbox: &v1::Sandbox) -> Feature {
         job,
         run_set,
         services,
+        storage,
     } = sandbox;
     newest([
+        Feature::Checkpoints.when(storage.is_some()),
         newest(job.iter().map(of_job)),
         Feature::Agents.when(!run_set.is_empty() || !services.is_empty()),
         newest(

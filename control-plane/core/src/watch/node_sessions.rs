@@ -249,5 +249,6 @@ fn desired(state: &State, id: SandboxId) -> Option<v1::NodeDirective> {
         owner: sandbox.owner.clone(),
         gpus: sandbox.gpus.clone(),
         job: sandbox.job.clone(),
+        storage: None,
     })))
 }

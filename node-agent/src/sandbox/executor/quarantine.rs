@@ -21,7 +21,7 @@ impl EffectExecutor {
         let sandbox = record.assignment.sandbox;
         let dir = self.store.sandbox(sandbox);
         let limit = match record.assignment.spec.on_node_loss() {
-            OnNodeLoss::Replace => CRASHES_MAX_REPLACED,
+            OnNodeLoss::Replace | OnNodeLoss::Restore => CRASHES_MAX_REPLACED,
             OnNodeLoss::Unspecified | OnNodeLoss::Wait => CRASHES_MAX,
         };
         // If the count cannot be stored, quarantine at once to avoid a crash loop.

@@ -62,6 +62,7 @@ pub(crate) fn desired(n: u8, generation: u64, desired: Desired) -> DesiredSandbo
     let local = LocalImage { home: b"/home/ada".to_vec(), ..Default::default() };
     let shape = Shape { cpus: 1, memory_mib: 128, disk_mib: 16, processes_max: 100 };
     DesiredSandbox {
+        storage: None,
         reason: String::new(),
         ran: false,
         sandbox_id: sandbox(n).to_vec(),

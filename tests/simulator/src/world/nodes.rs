@@ -111,6 +111,7 @@ impl World {
                     let until = answer.sent_boottime_ms + answer.lease_ms;
                     NodeInput::Lease { session, until: Duration::from_millis(until) }
                 }
+                Some(Directive::CheckpointDuties(_)) => continue,
                 Some(Directive::ImageDuties(_) | Directive::ImageEvent(_)) => continue,
                 Some(Directive::HeldImages(_) | Directive::Revoked(_)) | None => continue,
             };

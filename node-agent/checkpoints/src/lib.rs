@@ -1,0 +1,1 @@
+//! Stores disks as incremental, compressed and encrypted checkpoints.

@@ -1,0 +1,65 @@
+//! The layout of a sandbox's disk file, and accessors for its storage records.
+//!
+//! The file holds the sandbox's own file system, then its Docker disk, then its named disks. A fork
+//! or a checkpoint therefore copies all of them at one instant.
+
+use std::ops::Range;
+
+use crate::v1::{DiskMount, OnNodeLoss, Relocation, Sandbox, SandboxSpec, Transit};
+
+/// The range of a sandbox's disk file that one `CheckpointPart` covers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PartRange<'spec> {
+    /// The named disk, or `None` for the sandbox's own file system with its Docker disk.
+    pub mount: Option<&'spec DiskMount>,
+    /// The range, in MiB.
+    pub mib: Range<u64>,
+}
+
+impl SandboxSpec {
+    /// Returns the sandbox's named disks.
+    pub fn disk_mounts(&self) -> &[DiskMount] {
+        self.storage.as_ref().map_or(&[], |storage| &storage.disks)
+    }
+
+    /// Returns the total size of the named disks, which a stored `Shape.disk_mib` includes.
+    pub fn named_disks_mib(&self) -> u64 {
+        self.disk_mounts().iter().fold(0, |sum, mount| sum.saturating_add(mount.size_mib))
+    }
+
+    /// Returns the ranges of the disk file of a stored spec, in order.
+    pub fn part_ranges(&self) -> Vec<PartRange<'_>> {
+        let disk_mib = self.shape.unwrap_or_default().disk_mib;
+        let mut end = disk_mib.saturating_sub(self.named_disks_mib());
+        let mut ranges = vec![PartRange { mount: None, mib: 0..end }];
+        for mount in self.disk_mounts() {
+            let start = end;
+            end = start.saturating_add(mount.size_mib);
+            ranges.push(PartRange { mount: Some(mount), mib: start..end });
+        }
+        ranges
+    }
+
+    /// Returns the interval between automatic checkpoints in seconds, or 0 if there are none.
+    pub fn checkpoint_every_s(&self) -> u64 {
+        self.storage.as_ref().map_or(0, |storage| storage.checkpoint_every_s)
+    }
+
+    /// Returns whether the sandbox starts elsewhere when its node is lost, and so runs only while
+    /// that node holds a lease.
+    pub fn needs_lease(&self) -> bool {
+        matches!(self.on_node_loss(), OnNodeLoss::Replace | OnNodeLoss::Restore)
+    }
+}
+
+impl Sandbox {
+    /// Returns the move or the restore in progress.
+    pub fn relocation(&self) -> Option<&Relocation> {
+        self.storage.as_ref()?.relocation.as_ref()
+    }
+
+    /// Returns the move between clusters that is in progress.
+    pub fn transit(&self) -> Option<&Transit> {
+        self.storage.as_ref()?.transit.as_ref()
+    }
+}
