@@ -55,6 +55,10 @@ pub enum ErrorKind {
     SandboxChanged,
     /// The sandbox was not removed, because it may have the only copy of some work.
     WouldLoseWork,
+    /// The node could not take the checkpoint.
+    CheckpointFailed,
+    /// The move or the restore failed or was cancelled.
+    RelocationFailed,
 }
 
 /// A failed SDK operation. Text from a node or a guest has its control characters replaced.

@@ -43,6 +43,12 @@ pub fn command(argv: impl IntoIterator<Item: Into<Vec<u8>>>) -> v1::ExecStart {
     v1::ExecStart { no_entrypoint: !argv.is_empty(), argv, ..Default::default() }
 }
 
+/// Makes a command the sandbox's main command, which starts again at each boot until it exits by
+/// itself. It then continues after a move or a restore. Start it with [`start_detached`].
+pub fn restarting(command: v1::ExecStart) -> v1::ExecStart {
+    v1::ExecStart { main: true, detached: true, restart: true, ..command }
+}
+
 /// How a command ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExitStatus {

@@ -9,11 +9,13 @@
 //! ```
 
 pub mod admin;
+pub mod checkpoints;
 mod client;
 mod cluster;
 pub mod config;
 pub mod connections;
 pub mod diff;
+pub mod disks;
 pub mod env_vars;
 mod error;
 pub mod exec;
@@ -30,6 +32,7 @@ pub mod ports;
 pub mod processes;
 mod progress;
 mod queue;
+pub mod relocation;
 pub mod removal;
 mod rpc;
 pub mod run_sets;
@@ -39,6 +42,7 @@ pub mod session;
 pub mod sessions;
 pub mod small_file;
 pub mod ssh_routes;
+pub mod storage;
 pub mod suggest;
 mod supply_chain;
 pub mod transport;

@@ -18,6 +18,9 @@ pub trait Progress {
     /// Called while a node pulls, pushes, imports, exports or saves an image.
     fn image(&self, _progress: &v1::ImageImportProgress) {}
 
+    /// Called while a checkpoint that is being waited for is taken or copied.
+    fn checkpoint(&self, _checkpoint: &v1::Checkpoint) {}
+
     /// Called for each thing that may be lost with a sandbox that is being removed.
     fn discarded(&self, _loss: &Loss) {}
 }

@@ -3,6 +3,7 @@
 //! The request is repeated with one idempotency key, by which the control plane counts it as one
 //! waiting sandbox when it sizes a pool. A caller that gives up leaves nothing behind.
 
+use std::slice::from_ref;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -12,7 +13,7 @@ use towline_proto::v1;
 use crate::rpc::call;
 use crate::sandboxes::gang_specs;
 use crate::session::new_key;
-use crate::{Client, ErrorKind, Progress, Result, human};
+use crate::{Client, ErrorKind, Progress, Result, human, storage};
 
 /// Interval between attempts.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -26,9 +27,13 @@ impl Client {
         timeout: Duration,
         progress: &impl Progress,
     ) -> Result<v1::Sandbox> {
+        let spec = storage::complete(spec);
+        let has_storage = spec.storage.is_some();
         let request = v1::CreateSandboxRequest { idempotency_key: new_key(), spec: Some(spec) };
-        repeat(timeout, progress, || call!(self.control_plane(), create_sandbox, request.clone()))
-            .await
+        let attempt = || call!(self.control_plane(), create_sandbox, request.clone());
+        let created = Box::new(repeat(timeout, progress, attempt).await?);
+        self.check_storage_kept(has_storage, from_ref(&created)).await?;
+        Ok(*created)
     }
 
     /// Like [`Self::create_gang`], waiting up to `timeout` until all sandboxes fit.
@@ -39,10 +44,13 @@ impl Client {
         timeout: Duration,
         progress: &impl Progress,
     ) -> Result<Vec<v1::Sandbox>> {
-        let request =
-            v1::CreateGangRequest { idempotency_key: new_key(), specs: gang_specs(spec, count) };
+        let specs = gang_specs(&storage::complete(spec.clone()), count);
+        let has_storage = specs.iter().any(|spec| spec.storage.is_some());
+        let request = v1::CreateGangRequest { idempotency_key: new_key(), specs };
         let attempt = || call!(self.control_plane(), create_gang, request.clone());
-        Ok(repeat(timeout, progress, attempt).await?.sandboxes)
+        let created = repeat(timeout, progress, attempt).await?.sandboxes;
+        self.check_storage_kept(has_storage, &created).await?;
+        Ok(created)
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use tonic::{Response, Status};
+use tonic::{Code, Response, Status};
 use towline_rpc::details::ErrorDetails;
 
 use crate::session::{RpcClient, Session};
@@ -21,6 +21,29 @@ macro_rules! call {
     }};
 }
 pub(crate) use call;
+
+/// Like [`call`], for the calls about checkpoints and disks, which an older control plane lacks.
+macro_rules! call_storage {
+    ($control_plane:expr, $method:ident, $request:expr) => {{
+        let request = $request;
+        $control_plane.call(move |mut rpc: $crate::session::RpcClient| {
+            let request = Clone::clone(&request);
+            async move { rpc.$method(request).await.map_err($crate::rpc::explain_unimplemented) }
+        })
+    }};
+}
+pub(crate) use call_storage;
+
+/// The error for a control plane that predates checkpoints.
+pub(crate) const NO_STORAGE: &str = "this cluster's version has no checkpoints, moves or named \
+                                     disks: ask an operator to upgrade its control plane";
+
+pub(crate) fn explain_unimplemented(status: Status) -> Status {
+    match status.code() {
+        Code::Unimplemented => Status::failed_precondition(NO_STORAGE),
+        _ => status,
+    }
+}
 
 /// A connection to the control plane.
 #[derive(Debug, Clone)]

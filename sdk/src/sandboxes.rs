@@ -3,6 +3,8 @@
 //! A write returns once the control plane has committed it. Use [`Client::wait_running`] and its
 //! siblings to wait until the node has acted on it.
 
+use std::time::Duration;
+
 use tonic::Streaming;
 use towline_proto::ids::SandboxId;
 use towline_proto::reason::Reason;
@@ -13,7 +15,7 @@ use towline_rpc::status::RpcError;
 
 use crate::rpc::{ControlPlane, call};
 use crate::session::{RpcClient, new_key};
-use crate::{Client, ErrorKind, Result, human, ids};
+use crate::{Client, ErrorKind, Result, human, ids, relocation, storage};
 
 /// Returns a request for the sandbox with this id or name.
 pub fn selector(id_or_name: &str) -> v1::GetSandboxRequest {
@@ -48,7 +50,11 @@ pub fn reason(sandbox: &v1::Sandbox) -> String {
 
 /// Returns a one-line status, such as `web: preparing image`.
 pub fn describe(sandbox: &v1::Sandbox) -> String {
+    if let Some(step) = relocation::describe(sandbox) {
+        return format!("{}: {step}", name(sandbox));
+    }
     let status = match phase(sandbox) {
+        _ if is_saving_disks(sandbox) => "saving its named disks",
         Phase::Unspecified | Phase::Placed => "waiting for the node",
         Phase::Preparing => "preparing image",
         Phase::Booting => "booting",
@@ -65,6 +71,14 @@ pub fn describe(sandbox: &v1::Sandbox) -> String {
         "" => format!("{}: {status}", name(sandbox)),
         reason => format!("{}: {status}: {reason}", name(sandbox)),
     }
+}
+
+/// Returns whether the sandbox's removal waits for the final checkpoint of the disks that it writes.
+pub(crate) fn is_saving_disks(sandbox: &v1::Sandbox) -> bool {
+    let mounts = sandbox.spec.as_ref().map_or(&[][..], v1::SandboxSpec::disk_mounts);
+    sandbox.desired() == Desired::Deleted
+        && phase(sandbox) != Phase::Gone
+        && mounts.iter().any(|mount| !mount.clone)
 }
 
 /// Returns the spec of a sandbox that runs an OCI image with the cluster's defaults.
@@ -96,8 +110,7 @@ impl Client {
     ///
     /// The cluster does not act on `spec.remove_on_exit`. Call [`Self::remove_sandbox`].
     pub async fn create_sandbox(&self, spec: v1::SandboxSpec) -> Result<v1::Sandbox> {
-        let request = v1::CreateSandboxRequest { idempotency_key: new_key(), spec: Some(spec) };
-        call!(self.control_plane(), create_sandbox, request).await
+        self.create_sandbox_waiting(spec, Duration::ZERO, &()).await
     }
 
     /// Creates `count` sandboxes atomically. A named spec yields `NAME-1`, `NAME-2` and so on.
@@ -106,9 +119,7 @@ impl Client {
         spec: &v1::SandboxSpec,
         count: u32,
     ) -> Result<Vec<v1::Sandbox>> {
-        let specs = gang_specs(spec, count);
-        let request = v1::CreateGangRequest { idempotency_key: new_key(), specs };
-        Ok(call!(self.control_plane(), create_gang, request).await?.sandboxes)
+        self.create_gang_waiting(spec, count, Duration::ZERO, &()).await
     }
 
     /// Creates `count` copies of a running sandbox's memory and disk. An empty `name` is generated.
@@ -224,13 +235,13 @@ impl Client {
         &self,
         spec: v1::SandboxSpec,
     ) -> Result<v1::ExplainPlacementResponse> {
-        let request = v1::ExplainPlacementRequest { spec: Some(spec) };
+        let request = v1::ExplainPlacementRequest { spec: Some(storage::complete(spec)) };
         call!(self.control_plane(), explain_placement, request).await
     }
 
     /// Returns for each pool how many sandboxes with this spec currently fit.
     pub async fn list_offers(&self, spec: v1::SandboxSpec) -> Result<Vec<v1::Offer>> {
-        let request = v1::ListOffersRequest { spec: Some(spec) };
+        let request = v1::ListOffersRequest { spec: Some(storage::complete(spec)) };
         Ok(call!(self.control_plane(), list_offers, request).await?.offers)
     }
 
@@ -316,9 +327,17 @@ impl ControlPlane {
     }
 }
 
+/// Returns whether the sandbox has a checkpoint with a copy off its node.
+pub fn is_protected(sandbox: &v1::Sandbox) -> bool {
+    sandbox.storage.as_ref().is_some_and(|storage| storage.protected_ms != 0)
+}
+
 /// Returns the error for an operation on a sandbox whose node is lost.
 pub fn lost(sandbox: &v1::Sandbox) -> crate::Error {
     let name = name(sandbox);
-    let message = format!("sandbox {name} is lost: its node and its disk are gone");
+    let mut message = format!("sandbox {name} is lost: its node and its disk are gone");
+    if is_protected(sandbox) {
+        message.push_str(", but it can be restored from a checkpoint");
+    }
     crate::Error::new(ErrorKind::SandboxLost, message).with_sandbox(name)
 }

@@ -13,6 +13,7 @@ mod policy;
 mod run_set;
 mod sandbox;
 mod scoped_token;
+mod storage;
 mod supply_chain;
 mod usage;
 
@@ -35,6 +36,10 @@ pub use sandbox::{
     UsageView, UserView, desired, image_name, isolation, on_node_loss, phase, priority,
 };
 pub use scoped_token::ScopedTokenView;
+pub use storage::{
+    CheckpointView, DiskMountView, DiskView, RelocationView, RestorationView, StorageView,
+    checkpoint_kind, checkpoint_state,
+};
 pub use supply_chain::{
     FindingCountsView, FindingView, ImageTrustView, ImageUseView, SigningKeyView, is_scanned,
 };
@@ -81,6 +86,8 @@ mod tests {
         assert_same_keys(&SandboxView::from(&v1::Sandbox::default()));
         assert_same_keys(&RunSetView::from(&v1::RunSet::default()));
         assert_same_keys(&AttemptView::from(&v1::Attempt::default()));
+        assert_same_keys(&CheckpointView::from(&v1::Checkpoint::default()));
+        assert_same_keys(&DiskView::from(&v1::Disk::default()));
         assert_same_keys(&NodeView::from(&v1::Node::default()));
         assert_same_keys(&ImageView::from(&v1::Image::default()));
         assert_same_keys(&MemberView::from(&v1::Member::default()));

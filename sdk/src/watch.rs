@@ -5,11 +5,14 @@
 
 use std::time::Duration;
 
+use tokio::time::Instant;
 use tokio_stream::StreamExt as _;
 use towline_proto::v1::{self, Desired, Phase};
 use towline_rpc::status::RpcError;
 
-use crate::sandboxes::{describe, id_selector, lost, name, phase, reason};
+use crate::checkpoints::{POLL_INTERVAL, TRANSFER_STALL_TIMEOUT};
+use crate::relocation::{has_succeeded, is_interrupted};
+use crate::sandboxes::{describe, id_selector, is_saving_disks, lost, name, phase, reason};
 use crate::{Client, Error, ErrorKind, Progress, Result, human};
 
 /// Longest wait without any change. An emulated boot on a busy machine takes tens of seconds. A
@@ -33,8 +36,9 @@ impl Client {
         progress: &impl Progress,
     ) -> Result<v1::Sandbox> {
         self.wait(sandbox, progress, |now, is_current| match phase(now) {
+            _ if now.desired() == Desired::Running && is_interrupted(now) => Ok(false),
             Phase::Running if is_current => Ok(true),
-            Phase::Failed | Phase::Stopped if is_current => Err(failed(now)),
+            Phase::Failed | Phase::Stopped if is_current && stays_down(now) => Err(failed(now)),
             Phase::Lost => Err(lost(now)),
             Phase::Paused if is_current && let Some(reason) = crate::feed::paused_by_rule(now) => {
                 let reason = human::printable(reason);
@@ -86,16 +90,31 @@ impl Client {
         .await
     }
 
-    /// Waits until a sandbox is stopped, has failed or is lost.
+    /// Waits until a sandbox is stopped, has failed or is lost. The stop within a move does not count.
     pub async fn wait_stopped(
         &self,
         sandbox: &v1::Sandbox,
         progress: &impl Progress,
     ) -> Result<v1::Sandbox> {
         self.wait(sandbox, progress, |now, is_current| {
-            Ok(is_current && matches!(phase(now), Phase::Stopped | Phase::Failed | Phase::Lost))
+            let is_down = matches!(phase(now), Phase::Stopped | Phase::Failed | Phase::Lost);
+            Ok(is_current && is_down && stays_down(now))
         })
         .await
+    }
+
+    /// Waits until a move or a restore has ended, and then until the sandbox runs if it is to run.
+    /// `sandbox` is the record that the request returned.
+    pub async fn wait_relocated(
+        &self,
+        sandbox: &v1::Sandbox,
+        progress: &impl Progress,
+    ) -> Result<v1::Sandbox> {
+        let placed = self.wait(sandbox, progress, |now, _| has_succeeded(sandbox, now)).await?;
+        match placed.desired() {
+            Desired::Running => Box::pin(self.wait_running(&placed, progress)).await,
+            _ => Ok(placed),
+        }
     }
 
     /// Waits until a deleted sandbox is gone. Returns the freed bytes if the node reported them.
@@ -150,10 +169,14 @@ impl Client {
             let observed = now.observed.as_ref().map_or(0, |observed| observed.generation);
             is_done(now, observed >= sandbox.generation)
         };
+        let mut last = Box::new(sandbox.clone());
         let mut restarts = 0;
         loop {
-            match self.watch_once(sandbox, &check).await? {
+            let revision = last.revision;
+            match Box::pin(self.watch_once(&mut last, progress, &check)).await? {
                 WatchEnd::Done(now) => return Ok(*now),
+                // A long move may outlast any number of leaders.
+                WatchEnd::Interrupted(_) if last.revision > revision => restarts = 0,
                 WatchEnd::Interrupted(error) if restarts == MAX_RESTARTS => return Err(error),
                 WatchEnd::Interrupted(error) => tracing::debug!(%error, "watch interrupted"),
             }
@@ -162,30 +185,33 @@ impl Client {
         }
     }
 
+    /// Follows one watch stream, and keeps `last` up to date.
     async fn watch_once(
         &self,
-        sandbox: &v1::Sandbox,
+        last: &mut v1::Sandbox,
+        progress: &impl Progress,
         is_done: &impl Fn(&v1::Sandbox) -> Result<bool>,
     ) -> Result<WatchEnd> {
-        let removed = || {
-            Error::new(ErrorKind::SandboxRemoved, format!("sandbox {} was removed", name(sandbox)))
-        };
-        let mut changes = match self.session().watch(id_selector(&sandbox.id)).await {
+        let message = format!("sandbox {} was removed", name(last));
+        let removed = || Error::new(ErrorKind::SandboxRemoved, &message);
+        let mut changes = match self.session().watch(id_selector(&last.id)).await {
             Ok(changes) => changes,
             Err(RpcError::NotFound(_)) => return Err(removed()),
             Err(e) if e.may_retry() => return Ok(WatchEnd::Interrupted(self.rpc_error(e))),
             Err(error) => return Err(self.rpc_error(error)),
         };
-        let mut last: Option<v1::Sandbox> = None;
         loop {
-            let next = tokio::time::timeout(STALL_TIMEOUT, changes.next()).await;
-            let next = next.map_err(|_| stalled(last.as_ref().unwrap_or(sandbox)))?;
+            let next = tokio::select! {
+                next = changes.next() => next,
+                error = self.until_stalled(last, progress) => return Err(error),
+            };
             match next.map(|next| next.map_err(RpcError::from)) {
                 Some(Ok(now)) if is_done(&now)? => return Ok(WatchEnd::Done(Box::new(now))),
-                Some(Ok(now)) => last = Some(now),
+                Some(Ok(now)) => *last = now,
                 Some(Err(RpcError::NotFound(_))) => return Err(removed()),
                 Some(Err(error)) => return Ok(WatchEnd::Interrupted(self.rpc_error(error))),
-                None if last.as_ref().is_some_and(|now| now.desired() == Desired::Deleted) => {
+                // A writer's removal can outlast a leader. The next watch tells whether it is gone.
+                None if last.desired() == Desired::Deleted && !is_saving_disks(last) => {
                     return Err(removed());
                 }
                 None => {
@@ -196,14 +222,57 @@ impl Client {
         }
     }
 
+    /// Returns an error once a sandbox has made no progress for too long. The progress of a transfer
+    /// is not part of its record, so this polls and reports the checkpoint that it waits for.
+    async fn until_stalled(&self, sandbox: &v1::Sandbox, progress: &impl Progress) -> Error {
+        let sources = sandbox.storage.as_ref().map_or(&[][..], |storage| &storage.source_ids);
+        if sandbox.relocation().is_none() && sources.is_empty() && !is_saving_disks(sandbox) {
+            tokio::time::sleep(STALL_TIMEOUT).await;
+            return stalled(sandbox, STALL_TIMEOUT);
+        }
+        let is_silent = phase(sandbox) == Phase::Unknown;
+        let timeout = if is_silent { STALL_TIMEOUT } else { TRANSFER_STALL_TIMEOUT };
+        let (mut seen, mut changed_at) = (None, Instant::now());
+        while changed_at.elapsed() < timeout {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let awaited = match (sandbox.relocation(), sources.first()) {
+                (Some(relocation), _) if relocation.checkpoint_id.is_empty() => continue,
+                (Some(relocation), _) => self.checkpoint_by_id(&relocation.checkpoint_id).await,
+                (None, Some(source)) => self.checkpoint_by_id(source).await,
+                (None, None) => {
+                    self.list_checkpoints(Some(&sandbox.id)).await.map(|mut all| all.pop())
+                }
+            };
+            if let Ok(Some(awaited)) = awaited
+                && awaited.progress != seen
+            {
+                (seen, changed_at) = (awaited.progress, Instant::now());
+                progress.checkpoint(&awaited);
+            }
+        }
+        stalled(sandbox, timeout)
+    }
+
     fn rpc_error(&self, error: RpcError) -> Error {
         Error::from_rpc(&self.session().context().endpoint, error, None)
     }
 }
 
-fn stalled(sandbox: &v1::Sandbox) -> Error {
-    let (seconds, name, status) = (STALL_TIMEOUT.as_secs(), name(sandbox), describe(sandbox));
-    let message = format!("sandbox {name} made no progress for {seconds} s ({status})");
+/// Returns whether a sandbox that is not running stays so. A move or a restore starts it again, also
+/// if it is cancelled.
+fn stays_down(sandbox: &v1::Sandbox) -> bool {
+    let observed = sandbox.observed.as_ref().map_or(0, |observed| observed.generation);
+    sandbox.desired() != Desired::Running
+        || (!is_interrupted(sandbox) && observed >= sandbox.generation)
+}
+
+fn stalled(sandbox: &v1::Sandbox, timeout: Duration) -> Error {
+    let (seconds, name, status) = (timeout.as_secs(), name(sandbox), describe(sandbox));
+    let problem = match sandbox.storage.as_ref().map_or("", |storage| &storage.problem) {
+        "" => String::new(),
+        problem => format!(": {}", human::printable(problem)),
+    };
+    let message = format!("sandbox {name} made no progress for {seconds} s ({status}){problem}");
     Error::new(ErrorKind::TimedOut, message).with_sandbox(name)
 }
 

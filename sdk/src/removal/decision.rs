@@ -2,9 +2,9 @@
 
 use std::fmt;
 
-use towline_proto::v1::{self, Desired, Phase};
+use towline_proto::v1::{self, Desired, Phase, TransitState};
 
-use crate::{human, sandboxes};
+use crate::{human, relocation, sandboxes};
 
 /// Maximum number of losses in one description.
 const DESCRIBED_MAX: usize = 8;
@@ -67,6 +67,12 @@ pub enum Loss {
     LeftProject,
     /// The data of the service with this name.
     ServiceData(String),
+    /// Whatever it will do after the move or the restore that has stopped it.
+    Relocating,
+    /// What may be its only copy, while it leaves for another cluster.
+    InTransit,
+    /// The checkpoints from which a sandbox of a lost node can be restored.
+    Restorable,
 }
 
 /// Formats a noun phrase that completes "the sandbox has".
@@ -97,6 +103,9 @@ impl fmt::Display for Loss {
                     .to_owned()
             }
             Self::ServiceData(name) => format!("the service {name} and its data"),
+            Self::Relocating => "a move or a restore in progress".to_owned(),
+            Self::InTransit => "an unfinished move between clusters".to_owned(),
+            Self::Restorable => "checkpoints from which it can still be restored".to_owned(),
         };
         f.write_str(&human::printable(&text))
     }
@@ -133,13 +142,31 @@ impl Facts {
             Some(_) => FolderKind::Synced,
         };
         let services = sandbox.services.iter().filter(|_| has_disk(&sandbox));
-        let losses = services.map(|service| Loss::ServiceData(service.name.clone())).collect();
+        let losses = services.map(|service| Loss::ServiceData(service.name.clone()));
+        let losses = losses.chain(storage_loss(&sandbox)).collect();
         Self { sandbox: Box::new(sandbox), folder, losses }
     }
 
-    /// Returns whether the sandbox has a copy of a folder that a removal would destroy.
+    /// Returns whether the sandbox has a copy of a folder that a removal would destroy. One in transit
+    /// cannot be started, so it cannot be examined.
     pub fn has_folder_to_examine(&self) -> bool {
-        self.folder != FolderKind::None && has_disk(&self.sandbox)
+        self.folder != FolderKind::None
+            && has_disk(&self.sandbox)
+            && self.sandbox.transit().is_none()
+    }
+}
+
+fn storage_loss(sandbox: &v1::Sandbox) -> Option<Loss> {
+    let is_lost = sandboxes::phase(sandbox) == Phase::Lost;
+    match sandbox.desired() {
+        Desired::Deleted => None,
+        // The source still has an arriving sandbox, and the removal aborts the move.
+        _ if let Some(transit) = sandbox.transit() => match transit.state() {
+            TransitState::Arriving => Some(Loss::Relocating),
+            _ => Some(Loss::InTransit),
+        },
+        Desired::Running if relocation::is_interrupted(sandbox) => Some(Loss::Relocating),
+        _ => (is_lost && sandboxes::is_protected(sandbox)).then_some(Loss::Restorable),
     }
 }
 
@@ -196,6 +223,8 @@ fn prevents(loss: &Loss, folder: FolderKind, intent: Intent) -> bool {
         (Intent::RunSet, _) => false,
         // A service exists only for its owner.
         _ if matches!(loss, Loss::ServiceData(_)) => false,
+        // Only the client that drives the move knows which of the two copies counts.
+        _ if *loss == Loss::InTransit => true,
         // An operator's change must not make a removal lose what it would otherwise have synced.
         _ if *loss == Loss::LeftProject => true,
         (Intent::Automatic, _) | (_, FolderKind::Private) | (Intent::Prune, FolderKind::Fork) => {

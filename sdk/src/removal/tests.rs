@@ -76,6 +76,35 @@ fn a_sandbox_that_a_former_member_cannot_start_needs_force() {
 }
 
 #[test]
+fn a_sandbox_that_only_looks_stopped_is_not_removed_unasked() {
+    let step = |step: v1::RelocationStep| v1::StorageStatus {
+        relocation: Some(v1::Relocation { step: step.into(), ..Default::default() }),
+        ..Default::default()
+    };
+    let transit = v1::StorageStatus { transit: Some(Default::default()), ..Default::default() };
+    let protected = v1::StorageStatus { protected_ms: 1, ..Default::default() };
+    // The last number counts the intents that keep the sandbox, from the least direct.
+    let cases = [
+        (Desired::Running, Phase::Running, step(v1::RelocationStep::Copying), 0),
+        (Desired::Running, Phase::Stopped, step(v1::RelocationStep::Sending), 2),
+        (Desired::Stopped, Phase::Stopped, step(v1::RelocationStep::Sending), 0),
+        (Desired::Stopped, Phase::Stopped, transit, 3),
+        (Desired::Stopped, Phase::Stopped, protected.clone(), 0),
+        (Desired::Stopped, Phase::Lost, protected, 2),
+    ];
+    for (desired, phase, storage, count) in cases {
+        let facts = Facts::of(v1::Sandbox {
+            desired: desired.into(),
+            observed: Some(v1::Observed { phase: phase.into(), ..Default::default() }),
+            storage: Some(Box::new(storage)),
+            ..Default::default()
+        });
+        let kept = INTENTS.iter().rev().take_while(|intent| keeps(&facts, **intent));
+        assert_eq!(kept.count(), count, "{facts:?}");
+    }
+}
+
+#[test]
 fn a_refusal_has_a_cause_and_a_removal_is_conditional_unless_forced() {
     for facts in all_facts("a") {
         for intent in INTENTS {

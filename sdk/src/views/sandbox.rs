@@ -6,8 +6,8 @@ use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::v1::{self, exit_status::How};
 
 use super::{
-    AllowanceView, CapacityView, FreeGpusView, GpuPartView, GpuRequestView, enum_name, lossy,
-    non_empty,
+    AllowanceView, CapacityView, FreeGpusView, GpuPartView, GpuRequestView, StorageView, enum_name,
+    lossy, non_empty,
 };
 use crate::ids::id_text;
 
@@ -33,7 +33,7 @@ pub struct SandboxView {
     pub reason: String,
     /// The control plane's reason for changing the desired state; may be empty.
     pub desired_reason: String,
-    /// `wait` or `replace`.
+    /// `wait`, `replace` or `restore`.
     pub on_node_loss: &'static str,
     /// The requested pool; empty for none.
     pub pool: String,
@@ -79,6 +79,8 @@ pub struct SandboxView {
     pub gpu_idle_s: Option<u64>,
     /// Whether the sandbox starts a container engine.
     pub docker: bool,
+    /// Its checkpoints, named disks and moves; null if it has never had any.
+    pub storage: Option<StorageView>,
     /// The path of the project folder.
     pub folder: Option<String>,
     /// The default user of commands.
@@ -132,6 +134,7 @@ impl From<&v1::Sandbox> for SandboxView {
             gpu_devices: sandbox.gpus.iter().map(Into::into).collect(),
             gpu_idle_s: super::non_zero(spec.gpu_idle_s),
             docker: spec.docker.is_some(),
+            storage: StorageView::of(sandbox),
             folder: spec.folder.as_ref().map(|folder| lossy(&folder.path)),
             user: spec.user.as_ref().map(Into::into),
             forked_from: sandbox
@@ -154,7 +157,7 @@ pub struct ShapeView {
     pub cpus: u32,
     /// Memory size.
     pub memory_mib: u64,
-    /// Size of the writable disk.
+    /// Size of the writable disk, including any named disks.
     pub disk_mib: u64,
     /// Maximum number of processes.
     pub processes_max: u32,
