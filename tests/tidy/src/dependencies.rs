@@ -57,7 +57,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         "node-agent/scanner",
         &["towline-images", "towline-node-helper", "towline-proto"],
     ),
-    ("towline-checkpoints", "node-agent/checkpoints", &["towline-proto"]),
+    ("towline-checkpoints", "node-agent/checkpoints", &["towline-proto", "towline-proxy"]),
     ("towline-harden", "client/harden", &["towline-images"]),
     (
         "towline-http",

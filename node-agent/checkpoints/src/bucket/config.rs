@@ -1,0 +1,108 @@
+//! The settings of a bucket, and its file of credentials.
+
+use std::fs::File;
+use std::io::Read;
+use std::path::PathBuf;
+
+use object_store::aws::AwsCredential;
+use reqwest::Url;
+use serde::{Deserialize, Serialize};
+
+use crate::error::{Error, Result};
+
+const CREDENTIALS_BYTES_MAX: u64 = 64 << 10;
+const TIMEOUT_S_MAX: u64 = 600;
+
+/// The settings of an S3-compatible bucket.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BucketConfig {
+    /// The bucket's URL, with its name in the host or as the path.
+    pub url: String,
+    /// The region that requests are signed for.
+    #[serde(default = "default_region")]
+    pub region: String,
+    /// The folder within the bucket.
+    #[serde(default)]
+    pub prefix: String,
+    /// A TOML file with `access_key_id`, `secret_access_key` and optionally `session_token`. It is
+    /// read for each transfer, and is the only source of credentials.
+    pub credentials_file: PathBuf,
+    /// A PEM file with the CAs to trust instead of the system's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca_file: Option<PathBuf>,
+    /// The limit on one request, in seconds.
+    #[serde(default = "default_timeout_s")]
+    pub timeout_s: u64,
+}
+
+fn default_region() -> String {
+    "us-east-1".into()
+}
+
+fn default_timeout_s() -> u64 {
+    60
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Credentials {
+    access_key_id: String,
+    secret_access_key: String,
+    session_token: Option<String>,
+}
+
+pub(super) fn invalid(key: &str, rule: impl std::fmt::Display) -> Error {
+    Error::Invalid(format!("the bucket's `{key}` {rule}"))
+}
+
+/// Returns whether a value can be part of a header.
+fn is_token(value: &str) -> bool {
+    !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_graphic())
+}
+
+impl BucketConfig {
+    /// Checks the settings other than the files and the prefix, and returns the URL.
+    pub(super) fn validate(&self) -> Result<Url> {
+        if !(1..=TIMEOUT_S_MAX).contains(&self.timeout_s) {
+            return Err(invalid("timeout_s", format_args!("must be from 1 to {TIMEOUT_S_MAX}")));
+        }
+        if !is_token(&self.region) {
+            return Err(invalid("region", "must be a name such as us-east-1"));
+        }
+        let url = Url::parse(&self.url).ok().filter(|url| matches!(url.scheme(), "https" | "http"));
+        let url = url.ok_or_else(|| {
+            invalid("url", "must have the form https://HOST/BUCKET or https://BUCKET.HOST")
+        })?;
+        if !url.username().is_empty() || url.password().is_some() {
+            return Err(invalid("url", "must have no credentials: put them in `credentials_file`"));
+        }
+        if url.query().or(url.fragment()).is_some() || url.path().trim_matches('/').contains('/') {
+            return Err(invalid("url", "must end with the bucket: put a folder in `prefix`"));
+        }
+        Ok(url)
+    }
+
+    pub(super) fn credentials(&self) -> Result<AwsCredential> {
+        let path = self.credentials_file.display();
+        let mut text = String::new();
+        let file = File::open(&self.credentials_file);
+        file.and_then(|file| file.take(CREDENTIALS_BYTES_MAX).read_to_string(&mut text)).map_err(
+            |error| invalid("credentials_file", format_args!("{path} cannot be read: {error}")),
+        )?;
+        // The parser's message would quote the secret.
+        let credentials = toml::from_str(&text).ok().filter(|found: &Credentials| {
+            let required = [&found.access_key_id, &found.secret_access_key];
+            required.into_iter().chain(&found.session_token).all(|value| is_token(value))
+        });
+        let found = credentials.ok_or_else(|| {
+            let keys = "`access_key_id`, `secret_access_key` and optionally `session_token`";
+            invalid("credentials_file", format_args!("{path} must be TOML with the strings {keys}"))
+        })?;
+        Ok(AwsCredential {
+            key_id: found.access_key_id,
+            secret_key: found.secret_access_key,
+            token: found.session_token,
+        })
+    }
+}

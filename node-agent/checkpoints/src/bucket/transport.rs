@@ -1,0 +1,107 @@
+//! The HTTP client for a bucket. It follows no redirects, and limits the size of responses.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http_body_util::{BodyExt, Limited};
+use object_store::ClientOptions;
+use object_store::client::{
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse,
+    HttpResponseBody, HttpService,
+};
+use reqwest::Url;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use rustls::{ClientConfig, RootCertStore};
+use towline_proxy::Proxies;
+
+use super::config::{BucketConfig, invalid};
+use crate::error::{Error, Result};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The limit on a listing or an error. The reader of an object applies its own.
+const DOCUMENT_BYTES_MAX: usize = 4 << 20;
+
+#[derive(Debug, Clone)]
+pub(super) struct Transport(reqwest::Client);
+
+impl Transport {
+    pub(super) fn new(config: &BucketConfig, url: &Url) -> Result<Transport> {
+        let unusable = |error: &dyn std::error::Error| Error::Bucket { detail: error.to_string() };
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let tls =
+            ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+        let tls =
+            tls.map_err(|error| unusable(&error))?.with_root_certificates(roots(config, url)?);
+        let mut builder = reqwest::Client::builder()
+            .tls_backend_preconfigured(tls.with_no_client_auth())
+            .user_agent(concat!("towline/", env!("CARGO_PKG_VERSION")))
+            .redirect(reqwest::redirect::Policy::none())
+            .retry(reqwest::retry::never())
+            .http1_only()
+            .connect_timeout(CONNECT_TIMEOUT)
+            .timeout(Duration::from_secs(config.timeout_s))
+            .no_proxy();
+        let proxies = Proxies::from_env();
+        let host = url.host_str().unwrap_or_default();
+        let port = url.port_or_known_default().unwrap_or_default();
+        let proxy = match url.scheme() {
+            "https" => proxies.for_https(host, port),
+            _ => proxies.for_http(host, port),
+        };
+        if let Some(proxy) = proxy.map_err(|error| unusable(&error))? {
+            let proxy = reqwest::Proxy::all(proxy.url_with_credentials());
+            builder = builder.proxy(proxy.map_err(|error| unusable(&error.without_url()))?);
+        }
+        builder.build().map(Transport).map_err(|error| unusable(&error))
+    }
+}
+
+fn roots(config: &BucketConfig, url: &Url) -> Result<RootCertStore> {
+    let mut roots = RootCertStore::empty();
+    if let Some(path) = &config.ca_file {
+        let certificates = CertificateDer::pem_file_iter(path).into_iter().flatten().flatten();
+        roots.add_parsable_certificates(certificates);
+        if roots.is_empty() {
+            let path = path.display();
+            return Err(invalid(
+                "ca_file",
+                format_args!("{path} must be a readable PEM file of CAs"),
+            ));
+        }
+    } else if url.scheme() == "https" {
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    }
+    Ok(roots)
+}
+
+impl HttpConnector for Transport {
+    fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
+        Ok(HttpClient::new(self.clone()))
+    }
+}
+
+type Response = std::result::Result<HttpResponse, HttpError>;
+
+impl HttpService for Transport {
+    fn call<'this: 'call, 'call>(
+        &'this self,
+        request: HttpRequest,
+    ) -> Pin<Box<dyn Future<Output = Response> + Send + 'call>> {
+        let is_object = request.method() == reqwest::Method::GET && request.uri().query().is_none();
+        Box::pin(async move {
+            let response = self.0.call(request).await?;
+            if is_object && response.status().is_success() {
+                return Ok(response);
+            }
+            Ok(response.map(|body| {
+                let limited = Limited::new(body, DOCUMENT_BYTES_MAX).map_err(|error| {
+                    let other = |error| HttpError::new_boxed(HttpErrorKind::Decode, error);
+                    error.downcast::<HttpError>().map_or_else(other, |error| *error)
+                });
+                HttpResponseBody::new(limited)
+            }))
+        })
+    }
+}

@@ -1,0 +1,97 @@
+//! Reads a part's content.
+
+use std::fs::File;
+
+use towline_proto::v1::DiskAttachment;
+
+use crate::error::{Error, Result, failed};
+use crate::extents::{WRITE_DISK, apply_extent, decompress};
+use crate::format::decode_attachments;
+use crate::pack::PartReader;
+use crate::sparse::punch;
+use crate::{ContentHasher, Digest, Key, Part, Progress, Store};
+
+/// The size and the attachments of a part.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Contents {
+    /// The length of its range, in bytes.
+    pub size: u64,
+    /// The small files that belong to the disk.
+    pub attachments: Vec<DiskAttachment>,
+}
+
+impl Contents {
+    fn read(part: &mut PartReader) -> Result<Contents> {
+        let attachments =
+            decode_attachments(&part.attachments()?).ok_or_else(|| part.malformed())?;
+        Ok(Contents { size: part.manifest.size, attachments })
+    }
+}
+
+impl Store {
+    /// Returns the size and the attachments of a part.
+    pub fn contents(&self, key: &Key, part: Part) -> Result<Contents> {
+        let _pin = self.pin(part);
+        Contents::read(&mut PartReader::open(self, key, part)?)
+    }
+
+    /// Writes a part to `file` at `offset`, extends the file if it is too short, and syncs it.
+    ///
+    /// If the range has the content of the manifest `base`, only the differences are written. A base
+    /// that cannot be read is ignored. After an error or a crash, the range's content is undefined.
+    pub fn read_part(
+        &self,
+        key: &Key,
+        part: Part,
+        base: Option<Digest>,
+        file: &File,
+        offset: u64,
+        progress: &Progress,
+    ) -> Result<Contents> {
+        let survey = |base| {
+            let mut changes = self.changes(key, part, base, 0)?;
+            Ok::<_, Error>((changes.data_bytes()?, changes))
+        };
+        let difference = base.and_then(|base| survey(Some(base)).ok());
+        let is_whole = difference.is_none();
+        let (data_bytes, mut changes) = difference.map_or_else(|| survey(None), Ok)?;
+        progress.add_total(data_bytes);
+        let contents = Contents::read(&mut changes.target)?;
+
+        let length = file.metadata().map_err(failed(WRITE_DISK))?.len();
+        let end = offset.saturating_add(contents.size);
+        if is_whole {
+            punch(file, offset..end.min(length)).map_err(failed(WRITE_DISK))?;
+        }
+        if length < end {
+            file.set_len(end).map_err(failed(WRITE_DISK))?;
+        }
+        for extent in changes {
+            let mut extent = extent?;
+            extent.offset += offset;
+            apply_extent(file, &extent)?;
+            progress.advance(if extent.data.is_empty() { 0 } else { extent.length })?;
+        }
+        file.sync_all().map_err(failed(WRITE_DISK))?;
+        Ok(contents)
+    }
+
+    /// Adds a part's content to `hasher`, as if it were at `offset` of a disk file.
+    pub fn hash_part(
+        &self,
+        key: &Key,
+        part: Part,
+        offset: u64,
+        hasher: &mut ContentHasher,
+        progress: &Progress,
+    ) -> Result<()> {
+        let mut blocks = self.changes(key, part, None, 0)?;
+        progress.add_total(blocks.data_bytes()?);
+        for extent in blocks {
+            let extent = extent?;
+            hasher.add_block(offset + extent.offset, &decompress(&extent)?);
+            progress.advance(extent.length)?;
+        }
+        Ok(())
+    }
+}
