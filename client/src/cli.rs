@@ -133,6 +133,18 @@ pub enum Verb {
     /// Run and compare several attempts in copies of a sandbox
     #[command(after_help = examples::FAN)]
     Fan(Box<commands::fan::FanArgs>),
+    /// Save a sandbox's disks as a checkpoint, or manage checkpoints
+    #[command(after_help = examples::CHECKPOINT)]
+    Checkpoint(commands::checkpoint::CheckpointArgs),
+    /// Take a sandbox's disks back to a checkpoint
+    #[command(after_help = examples::RESTORE)]
+    Restore(commands::restore::RestoreArgs),
+    /// Move a sandbox with its disks; its processes end
+    #[command(after_help = examples::MOVE)]
+    Move(Box<commands::move_sandbox::MoveArgs>),
+    /// Manage named disks, which outlive sandboxes
+    #[command(after_help = examples::DISK)]
+    Disk(commands::disk::DiskArgs),
     /// Stop sandboxes, keeping their disks
     Stop(commands::stop::StopArgs),
     /// Stop sandboxes at once, or signal their main commands
@@ -282,6 +294,10 @@ impl Verb {
             Self::Pause(args) | Self::Resume(args) => args.json,
             Self::Fork(args) => args.json,
             Self::Fan(args) => args.json,
+            Self::Checkpoint(args) => args.json,
+            Self::Restore(args) => args.json,
+            Self::Move(args) => args.json,
+            Self::Disk(args) => args.json,
             Self::Stop(args) => args.json,
             Self::Start(args) => args.json,
             Self::Restart(args) => args.json,
@@ -377,12 +393,6 @@ mod tests {
     #[test]
     fn the_command_tree_is_valid() {
         command().debug_assert();
-    }
-
-    #[test]
-    fn planned_commands_are_reported_as_unavailable() {
-        let text = parse_error(&["checkpoint", "a"]);
-        assert!(text.contains("not in this version"), "{text}");
     }
 
     #[test]

@@ -8,6 +8,7 @@ pub mod approve;
 pub mod attach;
 pub mod audit;
 pub mod build;
+pub mod checkpoint;
 pub mod completions;
 pub mod console;
 pub mod context;
@@ -15,6 +16,7 @@ pub mod cp;
 pub mod create;
 pub mod daemon;
 pub mod diff;
+pub mod disk;
 pub mod docker;
 pub mod doctor;
 pub mod down;
@@ -34,6 +36,7 @@ pub mod logs;
 pub mod ls;
 pub mod mcp;
 pub mod member;
+pub mod move_sandbox;
 pub mod node;
 pub mod offer;
 pub mod pause;
@@ -47,6 +50,7 @@ pub mod queue;
 pub mod quota;
 pub mod resize;
 pub mod restart;
+pub mod restore;
 pub mod rm;
 pub mod run;
 pub mod save;
@@ -116,6 +120,10 @@ pub async fn run(cli: Cli, env: Env) -> Outcome {
         Verb::Resume(args) => pause::resume(args, &env).await,
         Verb::Fork(args) => Box::pin(fork::run(args, &env)).await,
         Verb::Fan(args) => Box::pin(fan::run(*args, &env)).await,
+        Verb::Checkpoint(args) => Box::pin(checkpoint::run(args, &env)).await,
+        Verb::Restore(args) => Box::pin(restore::run(args, &env)).await,
+        Verb::Move(args) => Box::pin(move_sandbox::run(*args, &env)).await,
+        Verb::Disk(args) => Box::pin(disk::run(args, &env)).await,
         Verb::Stop(args) => stop::run(args, &env).await,
         Verb::Start(args) => start::run(args, &env).await,
         Verb::Restart(args) => Box::pin(restart::run(args, &env)).await,

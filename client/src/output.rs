@@ -16,6 +16,7 @@ pub mod json;
 pub(crate) mod lines;
 pub(crate) mod object;
 pub mod progress;
+pub(crate) mod storage;
 pub(crate) mod time;
 
 pub use progress::Progress;

@@ -1,14 +1,14 @@
 //! Prints sandboxes: as a table, or one by one as they become ready.
 
 use towline_proto::v1;
-use towline_sdk::human;
+use towline_sdk::{human, relocation};
 use towline_workspace::cluster::Cluster;
 use towline_workspace::session::Readiness;
 use towline_workspace::{local_image, sandbox};
 
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
-use crate::output::{gpus, json};
+use crate::output::{gpus, json, storage};
 
 pub(crate) const HEADING: [&str; 7] =
     ["NAME", "STATUS", "IMAGE", "CPUS", "MEMORY", "AGE", "FOLDER"];
@@ -19,6 +19,7 @@ pub(crate) const AGE: usize = 5;
 pub(crate) fn table(all: &[v1::Sandbox]) -> Vec<String> {
     let mut rows = vec![HEADING.map(str::to_owned).to_vec()];
     rows.extend(all.iter().map(row));
+    gpus::insert_column(&mut rows, AGE + 1, "CHECKPOINT", all.iter().map(storage::checkpoint));
     gpus::insert_column(&mut rows, AGE, "GPUS", all.iter().map(gpus::of_sandbox));
     human::table(&rows)
 }
@@ -37,15 +38,19 @@ pub(crate) fn row(one: &v1::Sandbox) -> Vec<String> {
     ]
 }
 
-/// Formats the phase, with the reason for an unrequested stop: `stopped (timeout 2h)`.
+/// Formats the phase, with the reason for an unrequested stop: `stopped (timeout 2h)`. A move takes
+/// the place of the phase. Without a reason, a problem with checkpoints is shown.
 pub(crate) fn status(one: &v1::Sandbox) -> String {
+    if let Some(step) = relocation::describe(one) {
+        return step;
+    }
     let phase = json::phase(one);
     let reason = sandbox::reason(one);
     let ended = matches!(sandbox::phase(one), v1::Phase::Stopped | v1::Phase::Failed);
-    match reason.as_str() {
-        "" | "stopped" => phase,
-        reason if ended => format!("{phase} ({})", human::shortened(reason, MAX_REASON_CHARS)),
-        _ => phase,
+    let reason = Some(reason).filter(|reason| ended && !matches!(reason.as_str(), "" | "stopped"));
+    match reason.or_else(|| storage::problem(one)) {
+        Some(reason) => format!("{phase} ({})", human::shortened(&reason, MAX_REASON_CHARS)),
+        None => phase,
     }
 }
 

@@ -76,6 +76,9 @@ pub struct RunArgs {
     /// Run the command in the background and print the sandbox's name
     #[arg(short, long)]
     pub detach: bool,
+    /// With -d, start the command again after each move, restore or restart, until it exits
+    #[arg(long, requires = "detach")]
+    pub restart: bool,
     /// With -d, print the sandbox as JSON
     #[arg(long)]
     pub json: bool,
@@ -137,6 +140,7 @@ impl RunArgs {
             terminal: if self.detach { None } else { self.tty.terminal() },
             detached: self.detach,
             main: true,
+            restart: self.restart,
             stdin_closed: self.detach,
             no_entrypoint: self.entrypoint.is_some(),
             preferences: Some(preferences::current()),

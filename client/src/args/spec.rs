@@ -3,7 +3,7 @@
 use clap::Args;
 use towline_policy::Pattern;
 use towline_proto::v1;
-use towline_sdk::gpus;
+use towline_sdk::{disks, gpus, storage};
 use towline_workspace::parse;
 use towline_workspace::spec::{SpecOptions, isolation, node_label, on_node_loss, policy, priority};
 
@@ -49,8 +49,17 @@ pub struct SpecArgs {
     /// Put the placeholder of a secret from `tow secret ls` in $NAME (repeatable)
     #[arg(long, value_name = "NAME")]
     pub secret: Vec<String>,
-    /// Action if the node is lost: `wait` for the node and its disk (the default), or `replace` the
-    /// sandbox with a new one from its image on another node
+    /// Create a sandbox with the image and disks of a checkpoint
+    #[arg(long, value_name = "CHECKPOINT", conflicts_with = "disk_mount")]
+    pub from: Option<String>,
+    /// Take a checkpoint at this interval and at each stop, and keep a copy off the node
+    #[arg(long, value_name = "DURATION", value_parser = storage::parse_interval)]
+    pub checkpoint_every: Option<u64>,
+    /// Mount a disk from `tow disk ls` as its only writer, or a private clone of it (repeatable)
+    #[arg(long, value_name = "DISK:PATH[:clone]", value_parser = disks::parse_mount)]
+    pub disk_mount: Vec<v1::DiskMount>,
+    /// Action if the node is lost: `wait` for the node and its disk (the default), `restore` the
+    /// sandbox from a checkpoint on another node, or `replace` it with a new one from its image
     #[arg(long, value_name = "ACTION", value_parser = on_node_loss)]
     pub on_node_loss: Option<v1::OnNodeLoss>,
     /// Run on a node in this pool (default: a node in no pool)
@@ -87,6 +96,9 @@ impl SpecArgs {
         options.policy = flags.policy;
         options.allow = flags.allow;
         options.secret = flags.secret;
+        options.from = flags.from;
+        options.checkpoint_every = flags.checkpoint_every;
+        options.disk_mounts = flags.disk_mount;
         options.on_node_loss = flags.on_node_loss;
         options.pool = flags.pool;
         options.node_label = flags.node_label;

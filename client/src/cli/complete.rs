@@ -1,4 +1,4 @@
-//! The names of sandboxes, images and policies, as completions.
+//! The names of sandboxes, images, policies, checkpoints and disks, as completions.
 //!
 //! A completion never starts a cluster or prints an error. Without a prompt answer it offers nothing.
 
@@ -41,6 +41,8 @@ enum Kind {
     Sandbox,
     Image,
     Policy,
+    Checkpoint,
+    Disk,
 }
 
 /// Gives each argument that names one of these objects its candidates.
@@ -55,11 +57,15 @@ pub(super) fn add_candidates(root: Command) -> Command {
 }
 
 fn kind(path: &str, argument: &Arg, first: Option<&clap::Id>) -> Option<Kind> {
+    let is_checkpoint = argument.get_value_names().is_some_and(|names| names[0] == "CHECKPOINT");
     match argument.get_long() {
         Some("sandbox") => Some(Kind::Sandbox),
         Some("image" | "onto") => Some(Kind::Image),
         Some("policy") => Some(Kind::Policy),
+        Some("from") if is_checkpoint => Some(Kind::Checkpoint),
         _ if Some(argument.get_id()) != first => None,
+        _ if is_checkpoint => Some(Kind::Checkpoint),
+        _ if path == "disk rm" => Some(Kind::Disk),
         _ if SANDBOX_COMMANDS.iter().any(|(command, _)| *command == path) => Some(Kind::Sandbox),
         _ if IMAGE_COMMANDS.contains(&path) => Some(Kind::Image),
         _ => POLICY_COMMANDS.contains(&path).then_some(Kind::Policy),
@@ -99,6 +105,10 @@ async fn names(kind: Kind) -> anyhow::Result<Vec<String>> {
     Ok(match kind {
         Kind::Sandbox => client.list_sandboxes(None).await?.iter().map(sandboxes::name).collect(),
         Kind::Image => client.list_images().await?.into_iter().map(|image| image.name).collect(),
+        Kind::Checkpoint => {
+            client.list_checkpoints(None).await?.into_iter().map(|it| it.name).collect()
+        }
+        Kind::Disk => client.list_disks().await?.into_iter().map(|disk| disk.name).collect(),
         Kind::Policy => {
             let policies = client.admin().list::<v1::PolicySpec>().await?;
             policies.into_iter().map(|policy| policy.name).collect()

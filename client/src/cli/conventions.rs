@@ -28,6 +28,8 @@ pub(super) const SANDBOX_COMMANDS: &[(&str, Omitted)] = &[
     ("apply", Omitted::Current),
     ("approve", Omitted::Current),
     ("attach", Omitted::Own),
+    ("checkpoint", Omitted::Current),
+    ("checkpoint ls", Omitted::Own),
     ("diff", Omitted::Current),
     ("docker", Omitted::Own),
     ("events", Omitted::Own),
@@ -37,6 +39,7 @@ pub(super) const SANDBOX_COMMANDS: &[(&str, Omitted)] = &[
     ("inspect", Omitted::Current),
     ("kill", Omitted::Current),
     ("logs", Omitted::Current),
+    ("move", Omitted::Current),
     ("pause", Omitted::Current),
     ("policy allow", Omitted::Current),
     ("policy log", Omitted::Own),
@@ -61,6 +64,9 @@ pub(super) const SANDBOX_COMMANDS: &[(&str, Omitted)] = &[
 /// The commands in which a required argument follows the optional sandbox, each with that argument's name.
 const FOLLOWED: &[(&str, &str)] =
     &[("policy allow", "HOST"), ("policy revoke", "HOST"), ("save", "REF")];
+
+/// The commands that take either a sandbox or a subcommand, whose name a sandbox may have too.
+const WITH_SUBCOMMANDS: &[&str] = &["checkpoint", "fan"];
 
 /// Other names of commands. The aliases of `rm` apply at every level.
 const ALIASES: &[(&str, &str)] = &[
@@ -196,13 +202,16 @@ impl<'a> CommandLine<'a> {
         let lacks_argument =
             parsed.is_err_and(|error| error.kind() == ErrorKind::MissingRequiredArgument);
         let has_flag = innermost.is_some_and(|matches| matches.ids().any(|id| id == AS_FLAG));
+        let is_nested = parsed.is_ok_and(|root| {
+            root.subcommand().is_some_and(|(_, command)| command.subcommand().is_some())
+        });
         if (has_flag || lacks_argument)
-            && let Some(words) = self.with_flag_as_argument()
+            && let Some(words) = self.with_flag_as_argument(is_nested)
         {
             return Some(words);
         }
         if lacks_argument
-            && let Some((path, start)) = self.known_command()
+            && let Some((path, start)) = self.known_command(false)
             && omitted(&path) == Some(Omitted::Current)
         {
             let is_followed = FOLLOWED.iter().any(|(command, _)| *command == path);
@@ -224,20 +233,23 @@ impl<'a> CommandLine<'a> {
         })
     }
 
-    /// Returns the command if one of the tables has it, and the position of the word after it.
-    fn known_command(&self) -> Option<(String, usize)> {
+    /// Returns the command if one of the tables has it, and the position of the word after it. With
+    /// `is_nested`, it is known to be a subcommand.
+    fn known_command(&self, is_nested: bool) -> Option<(String, usize)> {
         let typed = self.command(0);
         let alias = ALIASES.iter().find(|(alias, _)| *alias == typed);
         let name = alias.map_or(typed, |(_, name)| name);
-        let paths = [name.to_owned(), format!("{name} {}", self.command(1))];
+        let nested = Some(self.command(1)).filter(|typed| *typed != "list").unwrap_or("ls");
+        let paths = [name.to_owned(), format!("{name} {nested}")];
         let is_known = |path: &str| omitted(path).is_some() || PROJECT_COMMANDS.contains(&path);
-        let (path, at) = paths.into_iter().zip(&self.commands).find(|(path, _)| is_known(path))?;
+        let mut candidates = paths.into_iter().zip(&self.commands).skip(is_nested.into());
+        let (path, at) = candidates.find(|(path, _)| is_known(path))?;
         Some((path, at + 1))
     }
 
     /// Moves the value of `--sandbox` or `--project` to the place of the first argument.
-    fn with_flag_as_argument(&self) -> Option<Vec<OsString>> {
-        let (path, start) = self.known_command()?;
+    fn with_flag_as_argument(&self, is_nested: bool) -> Option<Vec<OsString>> {
+        let (path, start) = self.known_command(is_nested)?;
         let flag = if omitted(&path).is_some() { "--sandbox" } else { "--project" };
         let mut words = self.words.to_vec();
         let value_of =
@@ -248,7 +260,11 @@ impl<'a> CommandLine<'a> {
             Some(value) => value,
             None => (at < words.len()).then(|| words.remove(at))?,
         };
-        words.insert(start, value);
+        if WITH_SUBCOMMANDS.contains(&path.as_str()) {
+            words.extend(["--".into(), value]);
+        } else {
+            words.insert(start, value);
+        }
         Some(words)
     }
 }

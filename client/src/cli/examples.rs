@@ -236,6 +236,37 @@ Examples:
   # Start any other server
   tow service add registry.example.com/search:2 --port 9200 --memory 2g";
 
+pub(super) const CHECKPOINT: &str = "\
+Examples:
+  # Save the disks of this folder's sandbox before a risky step
+  tow checkpoint --name before-upgrade
+  # List the checkpoints of the sandbox web
+  tow checkpoint ls web
+  # Create another sandbox from a checkpoint
+  tow create --from before-upgrade --name copy";
+
+pub(super) const RESTORE: &str = "\
+Examples:
+  # Take this folder's sandbox back to your newest checkpoint of it
+  tow restore
+  # Go back to a checkpoint, without keeping the current disks
+  tow restore before-upgrade --discard";
+
+pub(super) const MOVE: &str = "\
+Examples:
+  # Move the sandbox web to another node
+  tow move web --node n2
+  # Continue on a GPU
+  tow move web --pool gpu --gpus H100:1";
+
+pub(super) const DISK: &str = "\
+Examples:
+  # Create a disk, and fill it
+  tow disk create datasets --size 200g
+  tow run --rm --disk-mount datasets:/data ./download.sh
+  # Give any number of sandboxes a private copy
+  tow run --new --disk-mount datasets:/data:clone python train.py";
+
 pub(super) const SECRET: &str = "\
 Examples:
   # Store a key, typing it at the prompt

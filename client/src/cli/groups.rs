@@ -28,6 +28,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         "File and port commands",
         &["sync", "cp", "diff", "apply", "ports", "docker", "ssh-config", "service"],
     ),
+    ("Disk commands", &["checkpoint", "restore", "move", "disk"]),
     ("Image commands", &["image", "images", "rmi", "pull", "push", "build", "save", "key"]),
     ("Policy commands", &["policy", "approve", "secret"]),
     ("Agent commands", &["mcp"]),

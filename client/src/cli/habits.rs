@@ -5,9 +5,6 @@ use towline_sdk::human;
 
 use super::conventions::CommandLine;
 
-/// Commands that a later version will have.
-const PLANNED: &[&str] = &["checkpoint", "restore"];
-
 /// Commands that take the same arguments under another name.
 const RENAMED: &[(&str, &str)] = &[
     ("compose", "docker -- docker compose"),
@@ -22,10 +19,6 @@ pub(super) fn explain(line: &CommandLine<'_>, error: &clap::Error) -> Option<cla
     let rest: Vec<_> = line.rest().iter().map(|word| word.to_string_lossy()).collect();
     let rest: Vec<&str> = rest.iter().map(AsRef::as_ref).collect();
     let (problem, hint) = match (error.kind(), error.get(ContextKind::InvalidArg)) {
-        (ErrorKind::InvalidSubcommand, _) if PLANNED.contains(&command) => (
-            format!("`{command}` is not in this version of tow"),
-            "`tow help --all` lists the commands".to_owned(),
-        ),
         (ErrorKind::InvalidSubcommand, _) => {
             (format!("there is no command `tow {command}`"), other_command(command, &rest)?)
         }

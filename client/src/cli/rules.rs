@@ -49,6 +49,7 @@ fn a_sandbox_is_named_in_the_same_way_everywhere_and_only_rm_requires_it() {
             "exec" => "-- ls -l",
             "fan" => "--cmd true",
             "policy allow" | "policy revoke" => "api.example",
+            "move" => "--node n2",
             "resize" => "--cpus 1",
             "save" => "app:1",
             _ => "",
@@ -64,6 +65,19 @@ fn a_sandbox_is_named_in_the_same_way_everywhere_and_only_rm_requires_it() {
             assert_eq!(unnamed, parsed(&format!("{path} . {rest}")), "{path}");
         }
     }
+}
+
+#[test]
+fn a_sandbox_may_have_the_name_of_a_subcommand() {
+    for (flagged, line) in [
+        ("checkpoint --sandbox ls", "checkpoint -- ls"),
+        ("checkpoint --name ls --sandbox rm", "checkpoint --name ls -- rm"),
+        ("checkpoint list --sandbox ls", "checkpoint ls ls"),
+        ("fan --sandbox ls --cmd true", "fan --cmd true -- ls"),
+    ] {
+        assert_eq!(parsed(flagged).unwrap(), parsed(line).unwrap(), "{flagged}");
+    }
+    assert!(parsed("checkpoint -- ls").unwrap().contains("verb: None"));
 }
 
 /// The derived tree is the released one, without the conventions.

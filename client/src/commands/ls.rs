@@ -16,7 +16,7 @@ use towline_workspace::sandbox;
 
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
-use crate::output::{gpus, json};
+use crate::output::{gpus, json, storage};
 use crate::sandbox_list::{AGE, HEADING, row, table};
 
 /// Arguments of `tow ls`.
@@ -123,6 +123,8 @@ async fn list_all_projects(cluster: &Cluster, names_only: bool, env: &Env) -> Ou
     }
     if !env.printer.json() && !names_only {
         let before_age = rows[0].len() - 1;
+        let ages = all.iter().map(storage::checkpoint);
+        gpus::insert_column(&mut rows, before_age + 1, "CHECKPOINT", ages);
         gpus::insert_column(&mut rows, before_age, "GPUS", all.iter().map(gpus::of_sandbox));
         human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;
     }

@@ -128,6 +128,7 @@ struct WhyView {
     held: Vec<BlockedView>,
     allowances: Vec<AllowanceView>,
     secrets: Vec<String>,
+    storage: Option<towline_sdk::views::StorageView>,
 }
 
 #[derive(Serialize)]
@@ -189,6 +190,7 @@ fn view(why: &Why) -> WhyView {
         held: why.held.iter().map(blocked).collect(),
         allowances: access::allowances(&why.sandbox).map(|it| (&it).into()).collect(),
         secrets: sandbox.secrets,
+        storage: sandbox.storage,
     }
 }
 
@@ -197,6 +199,7 @@ fn lines(why: &Why) -> Vec<String> {
     let mut all = vec![state(&why.sandbox)];
     all.extend(why.node.as_ref().map(|node| node_choice::line(node, &why.sandbox)));
     all.extend(lifetime(why, &spec));
+    all.extend(crate::output::storage::lines(&why.sandbox));
     all.push(match spec.policy.as_str() {
         "public" => {
             "network policy `public`: the public internet, plus destinations allowed by the node's operator"

@@ -61,8 +61,13 @@ impl Environment {
             let failure = Failure::usage(format!("`{FILE}` has both `image` and `[build]`"));
             return Err(failure.hint("remove one; a Dockerfile names its base in FROM"));
         }
+        if flags.from.is_some() && devcontainer.is_some() {
+            let failure = Failure::usage("`--from` and `--devcontainer` both choose the image");
+            return Err(failure.hint("omit one of them"));
+        }
+        folder.into_iter().try_for_each(|folder| flags.check_disk_consent(folder, config))?;
         let devcontainer = devcontainer.map(|options| options.read(folder)).transpose()?;
-        let has_flag = flags.wanted_image(&FolderConfig::default()).is_some();
+        let has_flag = flags.chooses_image();
         if let Some(name) = devcontainer.as_ref().and_then(Devcontainer::image_name)
             && !has_flag
         {
@@ -111,6 +116,11 @@ impl Environment {
         frontend: &dyn Frontend,
     ) -> Result<Provided> {
         let mut spec = template.clone();
+        if let Some(origin) = self.flags.apply_origin(cluster, &self.config, &mut spec).await? {
+            let origin = v1::Sandbox { id: origin.sandbox_id, ..Default::default() };
+            let default = state::has_general_image(&origin).then_some(DefaultImage::General);
+            return Ok(Provided { spec, record: None, default });
+        }
         let may_build = self.recipe.is_some() || self.devcontainer.is_some();
         let Some(folder) = self.folder.as_ref().filter(|_| may_build) else {
             let chosen = default::complete(cluster, &mut spec).await?;
@@ -169,7 +179,7 @@ impl Environment {
             None if devcontainer::made(found) => None,
             None => self.recipe.clone(),
         };
-        let has_flag = self.flags.wanted_image(&FolderConfig::default()).is_some();
+        let has_flag = self.flags.chooses_image();
         let Some(recipe) = recipe.filter(|_| !has_flag) else { return Ok(()) };
         // The sandbox does not need the build, so a broken Dockerfile must not lock the user out.
         let problem = match builds.is_current(&recipe, &views::image_name(&spec)).await {

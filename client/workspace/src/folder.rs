@@ -59,6 +59,11 @@ pub struct FolderConfig {
     pub timeout: Option<String>,
     /// Action if the sandbox's node is lost, as for `--on-node-loss`.
     pub on_node_loss: Option<String>,
+    /// Interval between automatic checkpoints, as for `--checkpoint-every`.
+    pub checkpoint_every: Option<String>,
+    /// Named disks of new sandboxes, as for `--disk-mount`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub disk_mounts: Vec<String>,
     /// Node pool for new sandboxes.
     pub pool: Option<String>,
     /// Node labels that new sandboxes require, as for `--node-label`.
@@ -101,6 +106,8 @@ impl FolderConfig {
             gpu_idle,
             timeout,
             on_node_loss,
+            checkpoint_every,
+            disk_mounts,
             pool,
             node_labels,
             priority,
@@ -129,6 +136,8 @@ impl FolderConfig {
             ("gpu_idle", gpu_idle.as_slice()),
             ("timeout", timeout.as_slice()),
             ("on_node_loss", on_node_loss.as_slice()),
+            ("checkpoint_every", checkpoint_every.as_slice()),
+            ("disk_mounts", disk_mounts.as_slice()),
             ("pool", pool.as_slice()),
             ("node_labels", node_labels.as_slice()),
             ("priority", priority.as_slice()),

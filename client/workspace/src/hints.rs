@@ -60,9 +60,15 @@ pub(crate) fn for_error(error: &Error) -> Option<String> {
             format!("`tow start {name}` tries again, `tow rm {name}` removes it")
         }
         (ErrorKind::SandboxLost, Some(name)) => {
-            format!("`tow rm {name}` removes its record; `tow run` then creates a new sandbox")
+            format!(
+                "`tow rm {name}` removes its record; `tow run` then creates a new sandbox. With a \
+                 checkpoint, `tow restore --sandbox {name}` brings it back"
+            )
         }
         (ErrorKind::SandboxChanged, Some(name)) => format!("`tow why {name}`"),
+        (ErrorKind::CheckpointFailed | ErrorKind::RelocationFailed, Some(name)) => {
+            format!("it is safe to try again; `tow why {name}` shows the sandbox's state")
+        }
         (ErrorKind::Stream(StreamErrorCode::Unsupported), _) => {
             "if its node was upgraded while the sandbox ran, `tow restart` upgrades the sandbox too".into()
         }

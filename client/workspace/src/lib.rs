@@ -30,6 +30,7 @@ pub mod user;
 // Its sandboxes.
 pub mod access;
 pub mod agent;
+pub mod checkpoint;
 pub mod docker;
 pub mod lock;
 pub mod queue;

@@ -104,6 +104,8 @@ fn is_prunable(found: &v1::Sandbox) -> bool {
     found.desired() != Desired::Deleted
         && found.spec.as_ref().is_none_or(|spec| spec.service.is_none())
         && current
+        && found.relocation().is_none()
+        && found.transit().is_none()
         && matches!(observed.phase(), Phase::Stopped | Phase::Failed | Phase::Lost)
 }
 

@@ -3,6 +3,7 @@
 
 mod examine;
 
+use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, Desired};
 use towline_sdk::ErrorKind;
 use towline_sdk::removal::{ATTEMPTS_MAX, Decision, FolderKind, decide, describe};
@@ -10,7 +11,7 @@ use towline_sdk::removal::{ATTEMPTS_MAX, Decision, FolderKind, decide, describe}
 use crate::cluster::Cluster;
 use crate::error::{Failure, Result};
 use crate::frontend::Frontend;
-use crate::{review, sandbox, state};
+use crate::{hints, review, sandbox, state};
 
 pub use towline_sdk::removal::{Facts, Intent, Loss};
 
@@ -90,6 +91,8 @@ fn remedy(loss: &Loss, name: &str) -> Option<String> {
         Loss::SyncPaused => format!("`{sync} resume` syncs its changes"),
         Loss::RunningCommand => format!("`tow attach {name}` attaches to it"),
         Loss::LeftProject => "an operator can start it so that you can sync it".to_owned(),
+        Loss::InTransit => hints::advice(&Remedy::FinishTransit { sandbox: name.to_owned() }),
+        Loss::Restorable => format!("`tow restore --sandbox {name}` restores it on another node"),
         Loss::Unapplied(_) => review::advice(name),
         Loss::Oversized(_) | Loss::Uncommitted(_) | Loss::Commits(_) | Loss::Unknown(_) => {
             format!("`tow shell {name}` opens a shell in it, `tow cp {name}:PATH .` copies files")

@@ -105,7 +105,9 @@ pub(crate) async fn while_running<T>(
         sandbox::must_run(found, "read")?;
         return Err(Failure::new(format!("sandbox {} is being paused", sandbox::name(found))));
     }
-    if found.desired() != Desired::Stopped && !matches!(phase, Phase::Stopped | Phase::Failed) {
+    let is_down =
+        matches!(phase, Phase::Stopped | Phase::Failed) && !sandbox::is_between_runs(found);
+    if found.desired() != Desired::Stopped && !is_down {
         return work(&sandbox::ensure_running(cluster, found.clone(), frontend.reporter()).await?)
             .await;
     }

@@ -7,7 +7,7 @@ use std::slice::from_ref;
 
 use towline_proto::v1::{self, Desired, Phase};
 use towline_sdk::sandboxes::{describe, lost};
-use towline_sdk::{human, views};
+use towline_sdk::{human, relocation, views};
 
 use crate::cluster::Cluster;
 use crate::error::{Failure, Result};
@@ -90,6 +90,7 @@ pub async fn ensure_running(
             reporter.hint(format!("sandbox {} is paused; resuming it", name(&sandbox)));
             cluster.set_desired(&sandbox, Desired::Running).await?
         }
+        _ if is_between_runs(&sandbox) => sandbox,
         Phase::Running if sandbox.desired() == Desired::Running => {
             // The daemon may have restarted since the sandbox started.
             export(cluster, from_ref(&sandbox), reporter).await?;
@@ -171,6 +172,28 @@ pub async fn wait_running(
     Ok(status.during(cluster.wait_running(sandbox, &status)).await?)
 }
 
+/// Waits until a move or a restore has ended, and then until the sandbox runs if it is to run.
+pub async fn wait_relocated(
+    cluster: &Cluster,
+    sandbox: &v1::Sandbox,
+    reporter: &dyn Reporter,
+) -> Result<v1::Sandbox> {
+    export(cluster, from_ref(sandbox), reporter).await?;
+    let status = Status::new(describe(sandbox), reporter);
+    Ok(status.during(cluster.wait_relocated(sandbox, &status)).await?)
+}
+
+/// Takes a checkpoint of a sandbox, and waits until it is ready. An empty name is generated.
+pub async fn checkpoint(
+    cluster: &Cluster,
+    sandbox: &v1::Sandbox,
+    checkpoint_name: &str,
+    reporter: &dyn Reporter,
+) -> Result<v1::Checkpoint> {
+    let status = Status::new(format!("{}: taking a checkpoint", name(sandbox)), reporter);
+    Ok(status.during(cluster.create_checkpoint(sandbox, checkpoint_name, &status)).await?)
+}
+
 /// Waits until a sandbox is paused.
 pub async fn wait_paused(
     cluster: &Cluster,
@@ -205,4 +228,10 @@ pub async fn wait_gone(
 /// Returns whether a sandbox has stopped, failed or been lost.
 pub fn has_stopped(sandbox: &v1::Sandbox) -> bool {
     matches!(phase(sandbox), Phase::Stopped | Phase::Failed | Phase::Lost)
+        && !is_between_runs(sandbox)
+}
+
+/// Returns whether a move or a restore stops a sandbox, and will start it again.
+pub(crate) fn is_between_runs(sandbox: &v1::Sandbox) -> bool {
+    sandbox.desired() == Desired::Running && relocation::is_interrupted(sandbox)
 }

@@ -11,7 +11,7 @@ use crate::command::outcome::{CommandState, Ended};
 use crate::command::relay::Relay;
 use crate::command::{missing, report_failure_cause};
 use crate::devcontainer::{self, Lifecycle, Occasion};
-use crate::error::{Context as _, Result};
+use crate::error::{Context as _, Failure, Result};
 use crate::forward::{Forwarding, Forwards};
 use crate::frontend::Frontend;
 use crate::guest::Guest;
@@ -75,6 +75,20 @@ pub async fn run(
         installer.clean_up(cluster, frontend).await;
     }
     finished
+}
+
+/// Fails if the sandbox's node is so old that its guest agent would ignore `ExecStart.restart`.
+async fn check_restart(cluster: &Cluster, running: &v1::Sandbox) -> Result<()> {
+    // A scoped token may not list nodes.
+    let nodes = cluster.list_nodes().await.unwrap_or_default();
+    let is_too_old = |node: &v1::Node| {
+        node.id == running.node_id && !node.features().any(|it| it == v1::NodeFeature::Checkpoints)
+    };
+    if !nodes.iter().any(is_too_old) {
+        return Ok(());
+    }
+    let text = format!("the node of sandbox {} is too old for `--restart`", sandbox::name(running));
+    Err(Failure::new(text).hint("ask an operator to upgrade it, or omit `--restart`"))
 }
 
 struct Session<'a> {
@@ -202,6 +216,9 @@ impl Session<'_> {
     ) -> Result<(v1::ExecStart, Forwarding)> {
         let Self { workspace, cluster, command, frontend } = *self;
         let mut start = command.start.clone();
+        if start.restart {
+            Box::pin(check_restart(cluster, running)).await?;
+        }
         start.env.splice(..0, spec::host::for_command(running));
         // That image's entrypoint would pass a missing command to Node.js as a script.
         start.no_entrypoint |= !start.argv.is_empty() && state::has_general_image(running);

@@ -6,6 +6,7 @@
 
 pub(crate) mod edits;
 pub mod host;
+pub(crate) mod storage;
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -14,7 +15,8 @@ use std::path::Path;
 
 use towline_policy::Pattern;
 use towline_proto::{architecture, labels, v1};
-use towline_sdk::{env_vars, gpus, human, sandboxes, views};
+use towline_sdk::storage::own_disk_mib;
+use towline_sdk::{disks, env_vars, gpus, human, sandboxes, views};
 
 use crate::error::{Failure, Result};
 use crate::folder::{FolderConfig, ProjectFolder};
@@ -54,6 +56,12 @@ pub struct SpecOptions {
     pub secret: Vec<String>,
     /// The action if the node is lost.
     pub on_node_loss: Option<v1::OnNodeLoss>,
+    /// The name or id of the checkpoint that the disks start from. See [`Self::apply_origin`].
+    pub from: Option<String>,
+    /// Seconds between automatic checkpoints, or 0 for none.
+    pub checkpoint_every: Option<u64>,
+    /// The named disks.
+    pub disk_mounts: Vec<v1::DiskMount>,
     /// The node pool.
     pub pool: Option<String>,
     /// The required node labels.
@@ -91,7 +99,8 @@ pub fn on_node_loss(text: &str) -> Result<v1::OnNodeLoss, String> {
     match text {
         "wait" => Ok(v1::OnNodeLoss::Wait),
         "replace" => Ok(v1::OnNodeLoss::Replace),
-        _ => Err("expected `wait` or `replace`".into()),
+        "restore" => Ok(v1::OnNodeLoss::Restore),
+        _ => Err("expected `wait`, `restore` or `replace`".into()),
     }
 }
 
@@ -158,6 +167,14 @@ impl SpecOptions {
             private_folder: self.private,
             ..Default::default()
         };
+        let storage = self.storage(config)?;
+        storage.apply(&mut spec).map_err(|error| Failure::usage(error.to_string()))?;
+        if self.from.is_some() {
+            // The checkpoint has the image and the disks.
+            spec.docker = None;
+            spec.shape.get_or_insert_default().disk_mib = 0;
+            return Ok(spec);
+        }
         match self.wanted_image(config).as_deref() {
             None => {}
             Some("") => return Err(Failure::usage("the image name is empty")),
@@ -183,6 +200,11 @@ impl SpecOptions {
     /// Returns the requested image name, if any.
     pub fn wanted_image(&self, config: &FolderConfig) -> Option<String> {
         self.explicit_image().or_else(|| config.image.clone())
+    }
+
+    /// Returns whether the options replace the folder's image.
+    pub(crate) fn chooses_image(&self) -> bool {
+        self.explicit_image().is_some() || self.from.is_some()
     }
 
     /// Returns the image from `--image` or `TOWLINE_IMAGE`, ignoring the folder's configuration.
@@ -327,6 +349,15 @@ impl SpecOptions {
                 differs("on-node-loss", wanted.into(), has.into())
             })
             .or_else(|| {
+                let wanted = human::timeout(self.checkpoint_every?);
+                differs("checkpoint-every", wanted, human::timeout(spec.checkpoint_every_s()))
+            })
+            .or_else(|| {
+                let has: Vec<String> = spec.disk_mounts().iter().map(disks::format_mount).collect();
+                let mut wanted = self.disk_mounts.iter().map(disks::format_mount);
+                Some(format!("no disk mount {}", wanted.find(|mount| !has.contains(mount))?))
+            })
+            .or_else(|| {
                 let wanted = views::priority(self.priority?);
                 let has = views::priority(spec.priority());
                 differs("priority", wanted.into(), has.into())
@@ -352,7 +383,7 @@ impl SpecOptions {
                 Some(format!("{} {unit}; {wanted} requested", shape.cpus))
             })
             .or_else(|| size("memory", self.memory, shape.memory_mib))
-            .or_else(|| size("disk", self.disk, shape.disk_mib))
+            .or_else(|| size("disk", self.disk, own_disk_mib(spec)))
             .or_else(|| {
                 let wanted = gpus::format(gpus::for_spec(self.gpus.clone()?).as_ref());
                 differs("gpus", wanted, gpus::format(spec.gpus.as_ref()))

@@ -50,7 +50,8 @@ pub struct Options {
 impl Options {
     /// Returns whether no existing sandbox is reused.
     pub(crate) fn is_always_new(&self) -> bool {
-        self.new || self.remove || self.spec.private && self.spec.name.is_none()
+        let is_separate = self.spec.private || self.spec.from.is_some();
+        self.new || self.remove || is_separate && self.spec.name.is_none()
     }
 }
 
@@ -108,7 +109,8 @@ impl<'a> Workspace<'a> {
             Environment::new(devcontainer, &options.spec, config_folder.as_ref(), &config)?;
         let mut spec = environment.to_spec(folder.as_ref())?;
         spec.remove_on_exit = options.remove;
-        spec.initial_upload = options.initial_upload && synced.is_some() && !spec.private_folder;
+        let is_plain = !spec.private_folder && options.spec.from.is_none();
+        spec.initial_upload = options.initial_upload && synced.is_some() && is_plain;
         let ports = ports::wanted(&config, &options.ports)?;
         Ok(Self {
             frontend,
@@ -148,7 +150,7 @@ impl<'a> Workspace<'a> {
 
     /// Returns whether the options select the local image, and reuse no sandbox of another image.
     pub async fn uses_local_image(&self) -> bool {
-        if pull::may_need(&self.spec) {
+        if pull::may_need(&self.spec) || self.options.spec.from.is_some() {
             return false;
         }
         let Ok(cluster) = Cluster::open(self.frontend, Start::UnlessDown).await else {
@@ -231,7 +233,9 @@ impl<'a> Workspace<'a> {
     async fn reuse(&self, cluster: &Cluster, found: &v1::Sandbox) -> Result<()> {
         let frontend = self.frontend;
         let wanted = &self.options.spec;
-        if let Some(difference) = wanted.contradicts(&found.spec.clone().unwrap_or_default()) {
+        let spec = found.spec.clone().unwrap_or_default();
+        let other_origin = Box::pin(wanted.contradicts_origin(cluster, &spec)).await?;
+        if let Some(difference) = other_origin.or_else(|| wanted.contradicts(&spec)) {
             let name = sandbox::name(found);
             let text = format!("this folder's sandbox {name} has {difference}");
             let hint = format!(

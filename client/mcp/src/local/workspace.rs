@@ -86,6 +86,10 @@ impl<'a> LocalWorkspace<'a> {
         on_created: &'a dyn Fn(&[v1::Sandbox]),
         frontend: &'a dyn Frontend,
     ) -> Result<(Self, Rights)> {
+        if options.spec.from.is_some() {
+            let text = "the MCP server creates sandboxes from images, and does not take `--from`";
+            return Err(towline_workspace::error::Failure::usage(text));
+        }
         // Clients also start their servers outside any project, such as in the home directory.
         let start = options.folder.as_deref().unwrap_or(Path::new("."));
         let (folder, no_folder) = match ProjectFolder::find(start, user::home().as_deref()) {

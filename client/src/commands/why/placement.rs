@@ -17,8 +17,10 @@ pub(super) async fn run(args: &SpecArgs, env: &Env) -> Outcome {
     let folder = ProjectFolder::find(&std::env::current_dir()?, user::home().as_deref()).ok();
     let config =
         folder.as_ref().map_or_else(|| Ok(FolderConfig::default()), ProjectFolder::config)?;
-    let mut spec = args.options().to_spec(folder.as_ref(), &config)?;
+    let options = args.options();
+    let mut spec = options.to_spec(folder.as_ref(), &config)?;
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
+    Box::pin(options.apply_origin(&cluster, &config, &mut spec)).await?;
     default::complete(&cluster, &mut spec).await?;
     let placement = cluster.explain_placement(spec).await?;
     match env.printer.json() {

@@ -85,7 +85,7 @@ async fn existing(
     let folder = match (&options.spec.name, folder) {
         _ if options.new || options.remove => return Ok(None),
         (Some(name), _) => return Ok(cluster.find_sandbox(name).await?),
-        (None, Some(folder)) if !options.spec.private => folder,
+        (None, Some(folder)) if !options.spec.private && options.spec.from.is_none() => folder,
         (None, _) => return Ok(None),
     };
     let is_suitable = |found: &v1::Sandbox| {

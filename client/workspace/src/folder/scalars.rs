@@ -9,10 +9,20 @@ use toml::de::{DeTable, DeValue, Deserializer, Error};
 use super::FolderConfig;
 
 /// The keys outside `[env]` that hold a string.
-const STRINGS: [&str; 9] =
-    ["image", "policy", "timeout", "pool", "priority", "memory", "disk", "gpus", "gpu_idle"];
+const STRINGS: [&str; 10] = [
+    "image",
+    "policy",
+    "timeout",
+    "pool",
+    "priority",
+    "memory",
+    "disk",
+    "gpus",
+    "gpu_idle",
+    "checkpoint_every",
+];
 /// The keys that hold a list of strings. One value may stand for a list.
-const LISTS: [&str; 3] = ["ports", "node_labels", "volumes"];
+const LISTS: [&str; 4] = ["ports", "node_labels", "volumes", "disk_mounts"];
 
 /// Parses the file.
 pub(super) fn parse(text: &str) -> Result<FolderConfig, Error> {
@@ -59,7 +69,7 @@ fn convert<'a>(table: &mut DeTable<'a>, text: &'a str) {
             (_, DeValue::Array(list)) if LISTS.contains(&key) => {
                 list.iter_mut().for_each(|value| to_string(value, text));
             }
-            ("timeout" | "gpu_idle", never @ DeValue::Boolean(false)) => {
+            ("timeout" | "gpu_idle" | "checkpoint_every", never @ DeValue::Boolean(false)) => {
                 *never = DeValue::String("never".into());
             }
             ("gpus", flag @ DeValue::Boolean(false)) => *flag = DeValue::String("0".into()),

@@ -6,19 +6,31 @@ use towline_system::Platform;
 /// Returns the hint for a remedy. The commands in it are safe to print and to paste into a shell.
 pub fn advice(remedy: &Remedy) -> String {
     match remedy {
-        Remedy::ListCheckpoints
-        | Remedy::RemoveCheckpoints
-        | Remedy::ListDisks
-        | Remedy::CloneDisk { .. }
-        | Remedy::RestoreSandbox { .. }
-        | Remedy::CancelMove { .. }
-        | Remedy::FinishTransit { .. } => "STUB".into(),
         Remedy::CheckStatus => "`tow status` shows the health of the cluster".into(),
         Remedy::ListNodes => "`tow node ls` lists the nodes".into(),
         Remedy::ListMembers => "`tow member ls` lists the members".into(),
         Remedy::ListProjects => {
             "`tow project ls` lists the projects; `tow project create` adds one".into()
         }
+        Remedy::ListCheckpoints => "`tow checkpoint ls` lists the checkpoints".into(),
+        Remedy::RemoveCheckpoints => {
+            "`tow checkpoint ls` lists the checkpoints; `tow checkpoint rm` removes one".into()
+        }
+        Remedy::ListDisks => "`tow disk ls` lists the disks; `tow disk create` adds one".into(),
+        Remedy::CloneDisk { disk } => {
+            format!("`--disk-mount {}:PATH:clone` mounts a private copy", quote(disk))
+        }
+        Remedy::RestoreSandbox { sandbox } => {
+            format!("`tow restore --sandbox {}` restores it from a checkpoint", quote(sandbox))
+        }
+        Remedy::CancelMove { sandbox } => {
+            format!("wait for it, or cancel it with `tow move {} --cancel`", quote(sandbox))
+        }
+        Remedy::FinishTransit { sandbox } => format!(
+            "on the source, `tow move {0} --to CONTEXT` finishes the move, and `tow move {0} \
+             --cancel` aborts it",
+            quote(sandbox)
+        ),
         Remedy::StartSandbox { sandbox } => format!("run `tow start {}` first", quote(sandbox)),
         Remedy::ResumeSandbox { sandbox } => format!("run `tow resume {}` first", quote(sandbox)),
         Remedy::StopAndResize { sandbox } => {
@@ -35,7 +47,7 @@ pub fn advice(remedy: &Remedy) -> String {
         Remedy::OmitPool => "omit --pool".into(),
         Remedy::OmitNodeLabels => "omit --node-label".into(),
         Remedy::UseVmIsolation => "create the sandbox without `--isolation process`".into(),
-        Remedy::UseNamedImage => "use `--image REF`, or omit `--on-node-loss replace`".into(),
+        Remedy::UseNamedImage => "use `--image REF`, or omit `--on-node-loss`".into(),
         Remedy::ExportLocalImage => match Platform::current() {
             Platform::MacOs => "use `--image REF`".into(),
             _ => {
@@ -43,7 +55,7 @@ pub fn advice(remedy: &Remedy) -> String {
             }
         },
         Remedy::AvoidLocalImage => "use `--image REF`, such as `--image debian:12`".into(),
-        Remedy::DisableRescheduling => "omit `--on-node-loss replace`".into(),
+        Remedy::DisableRescheduling => "omit `--on-node-loss`".into(),
         Remedy::DisableTimeout => "the value `never` disables the timeout".into(),
         Remedy::AddImage => {
             "`tow image pull` or `tow image import` adds an image; `tow image ls` lists them".into()

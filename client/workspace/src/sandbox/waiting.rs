@@ -1,13 +1,13 @@
 //! The progress of a wait for a sandbox's node.
 //!
-//! Without a terminal there is no progress line, so a node that stays silent gets a note instead.
+//! Without a terminal there is no progress line, so a silent node or a long transfer gets a note instead.
 
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 use towline_proto::v1::{self, Phase};
-use towline_sdk::{human, sandboxes};
+use towline_sdk::{checkpoints, human, sandboxes};
 
 use crate::frontend::{Progress, Reporter};
 
@@ -21,11 +21,17 @@ pub(super) struct Status<'a> {
     line: Progress,
     /// The sandbox's name, while its node has not acknowledged the request.
     unanswered: Mutex<Option<String>>,
+    /// The description of the sandbox's state.
+    state: Mutex<String>,
+    /// That description with the progress of a transfer, if there is one.
+    transfer: Mutex<Option<String>>,
 }
 
 impl<'a> Status<'a> {
     pub(super) fn new(text: String, reporter: &'a dyn Reporter) -> Self {
-        Self { reporter, line: reporter.progress(text), unanswered: Mutex::default() }
+        let line = reporter.progress(&text);
+        let (unanswered, transfer) = Default::default();
+        Self { reporter, line, unanswered, state: Mutex::new(text), transfer }
     }
 
     /// Runs a wait that reports to this status.
@@ -39,7 +45,9 @@ impl<'a> Status<'a> {
                 done = &mut wait => return done,
                 () = sleep_until(began + waited), if is_logged => {}
             }
-            if let Some(name) = &*self.unanswered.lock() {
+            if let Some(transfer) = &*self.transfer.lock() {
+                self.reporter.note(transfer);
+            } else if let Some(name) = &*self.unanswered.lock() {
                 self.reporter.note(format!(
                     "the node of sandbox {name} has not answered for {}; still waiting (`tow node ls` \
                      shows its state)",
@@ -54,9 +62,18 @@ impl<'a> Status<'a> {
 impl towline_sdk::Progress for Status<'_> {
     fn sandbox(&self, sandbox: &v1::Sandbox) {
         self.line.sandbox(sandbox);
+        *self.state.lock() = sandboxes::describe(sandbox);
+        *self.transfer.lock() = None;
         let seen = sandbox.observed.as_ref().map_or(0, |observed| observed.generation);
         let is_silent = seen < sandbox.generation || sandboxes::phase(sandbox) == Phase::Unknown;
         *self.unanswered.lock() = is_silent.then(|| sandboxes::name(sandbox));
+    }
+
+    fn checkpoint(&self, checkpoint: &v1::Checkpoint) {
+        let Some(progress) = checkpoints::describe_progress(checkpoint) else { return };
+        let text = format!("{}: {progress}", self.state.lock());
+        self.line.set(&text);
+        *self.transfer.lock() = Some(text);
     }
 }
 

@@ -4,7 +4,7 @@
 //! resize` or `tow ttl` may have given the sandbox values that differ from an unedited file.
 
 use towline_proto::{limits, v1};
-use towline_sdk::{gpus, human, views};
+use towline_sdk::{disks, gpus, human, storage, views};
 
 use super::host::TOOLCHAIN_VARIABLES;
 use super::{LOCAL, SpecOptions};
@@ -70,6 +70,8 @@ fn keys(config: &FolderConfig, spec: &v1::SandboxSpec, flags: &SpecOptions) -> R
         gpu_idle,
         timeout,
         on_node_loss,
+        checkpoint_every,
+        disk_mounts,
         pool,
         node_labels,
         priority,
@@ -81,7 +83,7 @@ fn keys(config: &FolderConfig, spec: &v1::SandboxSpec, flags: &SpecOptions) -> R
         services: _,
     } = config;
     let no_flags = SpecOptions::default();
-    let file = v1::SandboxSpec {
+    let mut file = v1::SandboxSpec {
         image: image
             .clone()
             .map(|name| v1::ImageRef { source: Some(v1::image_ref::Source::Oci(name)) }),
@@ -97,6 +99,7 @@ fn keys(config: &FolderConfig, spec: &v1::SandboxSpec, flags: &SpecOptions) -> R
         docker: no_flags.docker(config)?,
         ..v1::SandboxSpec::default()
     };
+    no_flags.storage(config)?.apply(&mut file)?;
     let key = |name, is_set: bool, is_overridden, show: fn(&v1::SandboxSpec) -> String| Key {
         name,
         in_file: is_set.then(|| show(&file)),
@@ -131,6 +134,17 @@ fn keys(config: &FolderConfig, spec: &v1::SandboxSpec, flags: &SpecOptions) -> R
         key("on_node_loss", on_node_loss.is_some(), flags.on_node_loss.is_some(), |spec| {
             views::on_node_loss(spec.on_node_loss()).into()
         }),
+        key(
+            "checkpoint_every",
+            checkpoint_every.is_some(),
+            flags.checkpoint_every.is_some(),
+            |spec| human::timeout(spec.checkpoint_every_s()),
+        ),
+        key("disk_mounts", !disk_mounts.is_empty(), !flags.disk_mounts.is_empty(), |spec| {
+            let mut mounts: Vec<_> = spec.disk_mounts().iter().map(disks::format_mount).collect();
+            mounts.sort();
+            or(&mounts.join(","), "(none)")
+        }),
         key("docker", docker.is_some(), flags.docker, |spec| spec.docker.is_some().to_string()),
         key("pool", pool.is_some(), flags.pool.is_some(), |spec| or(&spec.pool, "(none)")),
         key("node_labels", !node_labels.is_empty(), !flags.node_label.is_empty(), |spec| {
@@ -156,7 +170,7 @@ fn shape(spec: &v1::SandboxSpec) -> v1::Shape {
     v1::Shape {
         cpus: if shape.cpus == 0 { limits::CPUS_DEFAULT } else { shape.cpus },
         memory_mib: or(shape.memory_mib, limits::MEMORY_DEFAULT_MIB),
-        disk_mib: or(shape.disk_mib, DISK_DEFAULT_MIB),
+        disk_mib: or(storage::own_disk_mib(spec), DISK_DEFAULT_MIB),
         ..shape
     }
 }
@@ -199,7 +213,7 @@ mod tests {
     use super::*;
 
     /// Each key with a non-default value and a second, different value.
-    const LINES: [(&str, &str, &str); 11] = [
+    const LINES: [(&str, &str, &str); 13] = [
         ("gpus", "'1'", "'L4:1'"),
         ("policy", "'none'", "'public'"),
         ("image", "'a:1'", "'a:2'"),
@@ -208,6 +222,8 @@ mod tests {
         ("shape.disk", "'1g'", "'3g'"),
         ("timeout", "'1h'", "'2h'"),
         ("on_node_loss", "'replace'", "'wait'"),
+        ("checkpoint_every", "'1m'", "'never'"),
+        ("disk_mounts", "['a:/a', 'b:/b']", "['a:/a:clone', 'b:/b']"),
         ("pool", "'a'", "'b'"),
         ("node_labels", "['a=1', 'b=2']", "['a=1']"),
         ("priority", "'low'", "'normal'"),

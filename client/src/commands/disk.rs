@@ -1,0 +1,107 @@
+//! `tow disk`: manages named disks, which outlive sandboxes.
+
+use clap::{Args, Subcommand};
+use towline_proto::v1;
+use towline_sdk::human;
+use towline_sdk::views::DiskView;
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::parse;
+
+use crate::env::Env;
+use crate::error::{Exit, Failure, Outcome};
+
+/// Arguments of `tow disk`.
+#[derive(Debug, Args)]
+pub struct DiskArgs {
+    /// Print one JSON object per disk
+    #[arg(long, global = true)]
+    pub json: bool,
+    #[command(subcommand)]
+    verb: DiskVerb,
+}
+
+#[derive(Debug, Subcommand)]
+enum DiskVerb {
+    /// Create an empty disk
+    Create {
+        /// Name of the disk
+        #[arg(value_name = "DISK")]
+        name: String,
+        /// Size of the disk, for example 50g
+        #[arg(long, value_name = "SIZE", value_parser = parse::size_mib)]
+        size: u64,
+        /// Create it in this project; for operators [default: yours]
+        #[arg(long, value_name = "PROJECT")]
+        project: Option<String>,
+    },
+    /// List the project's disks
+    Ls,
+    /// Remove disks with their content
+    Rm {
+        /// Names or IDs of the disks
+        #[arg(required = true, value_name = "DISK")]
+        names: Vec<String>,
+    },
+}
+
+pub(super) async fn run(args: DiskArgs, env: &Env) -> Outcome {
+    match args.verb {
+        DiskVerb::Create { name, size, project } => {
+            let cluster = Cluster::open(env, Start::Always).await?;
+            let disk = cluster.create_disk(&name, size, project.as_deref()).await?;
+            let name = human::printable(&disk.name);
+            env.printer.result(&DiskView::from(&disk), &name)?;
+            env.printer.hint(format!("`tow run --new --disk-mount {name}:/data` mounts it"));
+        }
+        DiskVerb::Ls => list(env).await?,
+        DiskVerb::Rm { names } => remove(&names, env).await?,
+    }
+    Ok(Exit::OK)
+}
+
+async fn list(env: &Env) -> anyhow::Result<()> {
+    let all = Cluster::open(env, Start::UnlessDown).await?.list_disks().await?;
+    if env.printer.json() {
+        return Ok(all.iter().try_for_each(|disk| env.printer.view(&DiskView::from(disk)))?);
+    }
+    let heading = ["NAME", "SIZE", "STORED", "SAVED", "WRITER", "CLONES"];
+    let mut rows = vec![heading.map(str::to_owned).to_vec()];
+    // An operator sees the disks of all projects.
+    let has_several_projects = all.iter().any(|disk| disk.project != all[0].project);
+    rows.extend(all.iter().map(DiskView::from).map(|disk| {
+        vec![
+            if has_several_projects {
+                format!("{}/{}", disk.project, disk.name)
+            } else {
+                disk.name
+            },
+            human::mib(disk.size_mib),
+            human::bytes(disk.stored_bytes),
+            disk.saved_ms.map_or("never".into(), |time| format!("{} ago", human::age(time))),
+            disk.writer.unwrap_or_else(|| "-".into()),
+            disk.clones.to_string(),
+        ]
+    }));
+    Ok(human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?)
+}
+
+async fn remove(names: &[String], env: &Env) -> anyhow::Result<()> {
+    let cluster = Cluster::open(env, Start::UnlessDown).await?;
+    // Nothing is removed if any of the names is wrong.
+    let mut all: Vec<v1::Disk> = Vec::new();
+    for name in names {
+        let disk = cluster.find_disk(name).await?.ok_or_else(|| {
+            let text = format!("there is no disk `{}`", human::excerpt(name));
+            Failure::new(text).hint("`tow disk ls` lists them")
+        })?;
+        if !all.iter().any(|other| other.id == disk.id) {
+            all.push(disk);
+        }
+    }
+    for disk in &all {
+        cluster.delete_disk(disk).await?;
+        let line = format!("removed {}", human::printable(&disk.name));
+        env.printer.result(&DiskView::from(disk), line)?;
+    }
+    Ok(())
+}
