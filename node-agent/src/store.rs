@@ -458,7 +458,7 @@ mod tests {
     use super::*;
     use towline_node_core::Fork;
     use towline_proto::ids::ForkId;
-    use towline_proto::v1::{Desired, GpuPart, SandboxSpec};
+    use towline_proto::v1::{Desired, DesiredStorage, GpuPart, SandboxSpec};
 
     fn id() -> SandboxId {
         SandboxId::from_bytes([5; 16])
@@ -498,6 +498,7 @@ mod tests {
                 project: "default".into(),
                 owner: "ada".into(),
                 job: None,
+                storage: DesiredStorage { restored_ms: 7, ..DesiredStorage::default() },
                 gpus: vec![GpuPart { number: 1, id: "0000:41:00.0".into(), milli: 1000 }],
             },
             came_up: true,

@@ -127,6 +127,12 @@ impl NodeAgent {
         self.sandboxes.get(&sandbox).is_some_and(Sandbox::needs_lease)
     }
 
+    /// Returns whether the control plane has stopped listing the sandbox without deleting it here,
+    /// as it does for one that was placed elsewhere while this node was away.
+    pub fn is_unlisted(&self, sandbox: SandboxId) -> bool {
+        self.sandboxes.get(&sandbox).is_some_and(|it| it.unwanted && !it.is_deleted())
+    }
+
     /// Returns this node's id once it has registered.
     pub fn node(&self) -> Option<NodeId> {
         self.node
@@ -410,8 +416,13 @@ fn recover_one(sandbox: &mut Sandbox, vm: FoundVm, cx: &mut Context<'_>) {
     let came_up = sandbox.record.came_up;
     match (sandbox.record.assignment.desired, vm) {
         (Desired::Deleted, _) => sandbox.destroy(cx),
+        // The clone may still have its source's identity.
         (_, FoundVm::Alive) if !came_up && sandbox.record.assignment.pending_fork().is_some() => {
-            sandbox.kill_unfinished_clone(cx);
+            sandbox.kill_unfinished("the clone was being created", cx);
+        }
+        // The VM may still run on the disk of an earlier epoch.
+        (_, FoundVm::Alive) if !came_up && sandbox.record.assignment.has_sources() => {
+            sandbox.kill_unfinished("the disk was being restored", cx);
         }
         (_, FoundVm::Alive) => {
             sandbox.record.rest = None;
@@ -472,7 +483,7 @@ fn dispatch(sandbox: &mut Sandbox, input: Input, cx: &mut Context<'_>) {
     match input {
         Input::Persisted { version, .. } => sandbox.persisted(version, cx),
         Input::PersistFailed { version, reason, .. } => sandbox.persist_failed(version, &reason),
-        Input::PrepareProgress { text, .. } => sandbox.set_progress(text),
+        Input::PrepareProgress { text, .. } => sandbox.set_progress(text, cx),
         Input::Prepared { image_digest, .. } => sandbox.prepared(image_digest, cx),
         Input::PrepareFailed { failure, .. } | Input::VmFailed { failure, .. } => {
             sandbox.failed(failure, cx);

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use towline_proto::ids::{ForkId, IdError, NodeId, SandboxId};
 use towline_proto::v1::{
-    Capacity, Desired, DesiredSandbox, ExitStatus, Forgotten, ForgottenSandbox, ForkOrigin,
-    GpuPart, Job, JobStatus, Observed, SandboxSpec,
+    Capacity, Desired, DesiredSandbox, DesiredStorage, ExitStatus, Forgotten, ForgottenSandbox,
+    ForkOrigin, GpuPart, Job, JobStatus, Observed, SandboxSpec,
 };
 
 /// Identifies one start of a sandbox's VM. Unique for the lifetime of the core.
@@ -51,6 +51,8 @@ pub struct Assignment {
     pub gpus: Vec<GpuPart>,
     /// The command that a run set has assigned.
     pub job: Option<Job>,
+    /// The origin of the sandbox's disk at this epoch.
+    pub storage: DesiredStorage,
 }
 
 /// The origin of a cloned sandbox.
@@ -65,14 +67,32 @@ pub struct Fork {
 impl Assignment {
     /// Returns the fork that the next start clones. Only the first start is a clone.
     pub fn pending_fork(&self) -> Option<Fork> {
-        self.fork.filter(|_| !self.ran)
+        self.fork.filter(|_| !self.ran && !self.has_sources())
+    }
+
+    /// Returns whether the disk of this epoch is built from checkpoints. It then replaces the disk
+    /// of any earlier epoch.
+    pub fn has_sources(&self) -> bool {
+        !self.storage.source_ids.is_empty()
+    }
+
+    /// Returns whether the disk of this epoch is imported from another cluster.
+    pub fn is_imported(&self) -> bool {
+        let storage = self.spec.storage.as_ref();
+        self.epoch == 1 && storage.is_some_and(|storage| !storage.arriving_move_id.is_empty())
+    }
+
+    /// Returns whether the first start of this epoch needs a disk with content from elsewhere.
+    pub fn brings_disk(&self) -> bool {
+        self.has_sources() || self.is_imported()
     }
 
     /// Returns whether a client is about to upload the folder for the first start. Forks and
     /// replacements inherit the spec, but have no such client.
     pub fn awaits_upload(&self) -> bool {
         let is_original = self.fork.is_none() && self.epoch == 1 && !self.spec.folder_from_image;
-        self.spec.initial_upload && self.spec.folder.is_some() && is_original && !self.ran
+        let is_empty = !self.ran && !self.brings_disk();
+        self.spec.initial_upload && self.spec.folder.is_some() && is_original && is_empty
     }
 }
 
@@ -128,6 +148,7 @@ impl TryFrom<DesiredSandbox> for Assignment {
             owner: message.owner,
             gpus: message.gpus,
             job: message.job,
+            storage: message.storage.unwrap_or_default(),
         })
     }
 }
@@ -152,7 +173,7 @@ impl From<&Assignment> for DesiredSandbox {
             owner: assignment.owner.clone(),
             gpus: assignment.gpus.clone(),
             job: assignment.job.clone(),
-            storage: None,
+            storage: Some(assignment.storage.clone()).filter(|it| *it != DesiredStorage::default()),
         }
     }
 }

@@ -7,12 +7,14 @@
 //! ```
 //! The core does no IO, reads no clock and uses no randomness. Suggested reading order: `input`,
 //! `lifecycle` (one sandbox), `agent` (all sandboxes), `reports`, `capacity`, `metrics`,
-//! `invariants`. The pool of ready guests in `ready` is independent.
+//! `invariants`. The pool of ready guests in `ready` and the checkpoint work in `duties` are
+//! independent.
 
 mod agent;
 mod capacity;
 #[doc(hidden)]
 mod compat;
+mod duties;
 mod gpu_idle;
 mod input;
 mod invariants;
@@ -25,6 +27,7 @@ pub use agent::NodeAgent;
 pub use capacity::Promised;
 #[doc(hidden)]
 pub use compat::*;
+pub use duties::{Duties, Duty, DutyEffect, DutyInput, JobId};
 pub use gpu_idle::GpuIdleTimer;
 pub use input::{
     Assignment, AssignmentError, Effect, Failure, Fork, Found, FoundVm, Gate, Input, Record, Rest,

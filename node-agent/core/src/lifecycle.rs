@@ -228,6 +228,11 @@ impl Sandbox {
         !matches!(self.stage, Stage::Resting | Stage::Destroying { .. } | Stage::Gone)
     }
 
+    /// Returns whether a preparation or a VM may be using the sandbox's disk.
+    fn has_run(&self) -> bool {
+        self.holds_memory() && !matches!(self.stage, Stage::Placed { .. } | Stage::Waiting { .. })
+    }
+
     /// Returns whether the sandbox's disk exists or is about to.
     pub(crate) fn holds_disk(&self) -> bool {
         !matches!(self.stage, Stage::Destroying { .. } | Stage::Gone)
@@ -379,12 +384,23 @@ impl Sandbox {
         if self.record.held.take().is_some() {
             self.note.clear();
         }
-        let ran = match self.replaced {
+        let replaces_disk = new_epoch && assignment.has_sources();
+        if replaces_disk {
+            self.record.came_up = false;
+        }
+        let ran = match self.replaced || replaces_disk {
             true => assignment.ran,
             false => assignment.ran || self.record.assignment.ran || self.record.came_up,
         };
         self.record.assignment = Assignment { ran, ..assignment };
         match self.record.assignment.desired {
+            Desired::Running | Desired::Stopped | Desired::Paused
+                if replaces_disk && self.has_run() =>
+            {
+                self.gate_shut("the sandbox's disk is being restored", cx);
+                self.kill(Cause::Wanted, cx);
+                self.persist(cx);
+            }
             Desired::Running => self.want_running(new_epoch, refusal, cx),
             Desired::Stopped => self.want_stopped(cx),
             Desired::Paused => self.want_paused(new_epoch, refusal, cx),

@@ -27,6 +27,7 @@ fn assignment(policy: &str) -> Assignment {
         project: String::new(),
         owner: String::new(),
         job: None,
+        storage: Default::default(),
         gpus: Vec::new(),
     }
 }

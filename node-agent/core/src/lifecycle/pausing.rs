@@ -4,7 +4,7 @@
 //! A sandbox is paused on request, by a rule on its events, or because it needs a lease and the node
 //! has none.
 
-use towline_proto::v1::{Desired, OnNodeLoss};
+use towline_proto::v1::Desired;
 
 use super::bounds::{PAUSE_TIMEOUT, RESUME_TIMEOUT};
 use super::{Cause, Context, Sandbox, Stage};
@@ -16,7 +16,7 @@ const FENCED_REASON: &str = "its node lost contact with the control plane; it re
 impl Sandbox {
     /// Returns whether the sandbox is replaceable on another node, and so runs only under a lease.
     pub(crate) fn needs_lease(&self) -> bool {
-        self.record.assignment.spec.on_node_loss() == OnNodeLoss::Replace
+        self.record.assignment.spec.needs_lease()
     }
 
     /// Returns whether the sandbox must be paused when the lease is about to expire.

@@ -55,11 +55,10 @@ impl Sandbox {
         }
     }
 
-    /// Kills a clone that an earlier node agent started and that may still have its source's
-    /// identity.
-    pub(crate) fn kill_unfinished_clone(&mut self, cx: &mut Context<'_>) {
+    /// Kills a VM of an earlier node agent that must not be adopted, and starts again.
+    pub(crate) fn kill_unfinished(&mut self, what: &str, cx: &mut Context<'_>) {
         self.adopt(cx);
-        let reason = "the node agent restarted while the clone was being created".to_owned();
+        let reason = format!("the node agent restarted while {what}");
         self.kill(Cause::Failing(Failure { reason, transient: true }), cx);
     }
 
@@ -100,8 +99,12 @@ impl Sandbox {
         }
     }
 
-    pub(crate) fn set_progress(&mut self, text: String) {
-        if matches!(self.stage, Stage::Preparing { .. }) {
+    pub(crate) fn set_progress(&mut self, text: String, cx: &Context<'_>) {
+        if let Stage::Preparing { deadline } = &mut self.stage {
+            // Building a disk of any size may take its time, as long as it advances.
+            if self.record.assignment.has_sources() && text != self.note {
+                *deadline = cx.now + PREPARE_TIMEOUT;
+            }
             self.note = text;
         }
     }

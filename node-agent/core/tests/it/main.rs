@@ -1,6 +1,8 @@
 //! Integration tests of the sans-IO node agent. One binary, because each link costs seconds.
 
 mod common;
+mod duties;
 mod jobs;
 mod lifecycle;
 mod properties;
+mod restores;

@@ -40,6 +40,7 @@ pub(crate) fn assignment(n: u8, epoch: u64, generation: u64, desired: Desired) -
         owner: "ada".to_owned(),
         gpus: Vec::new(),
         job: None,
+        storage: Default::default(),
     }
 }
 
