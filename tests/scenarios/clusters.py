@@ -118,15 +118,40 @@ class Fleet:
         self.operator.tow("image", "import", "--shared", image(), "base:1")
 
     def server(self, name):
-        """Returns the command of the `member` or the `node`."""
+        """Returns the command of the `member`, the `node` or a node of `add_node`."""
         program = "towline-control-plane" if name == "member" else "towline-node-agent"
-        prefix = network().far if name == "member" else []
+        machine = ["unshare", "--pid", "--kill-child", "--mount-proc", "sh", "-c", '"$@" & wait', "sh"]
+        prefix = {"member": network().far, "node": []}.get(name, machine)
         return [*prefix, harness.binaries / program, "--config", self.root / f"{name}.toml"]
 
     def start(self, name):
         env = self.operator.env | {"TOWLINE_LOG": "debug"} | (self.node_env if name == "node" else {})
         with open(self.root / f"{name}.log", "a") as log:
             self.servers[name] = subprocess.Popen(self.server(name), env=env, stdout=log, stderr=log)
+
+    def add_node(self, name, keys=""):
+        """Starts a further node in a PID namespace of its own, so that `power_off` ends all of it."""
+        port = int(self.endpoint.rpartition(":")[2]) + 10 + len(self.servers)
+        (self.root / f"{name}.token").write_text(self.token("--role=node", f"--name={name}"))
+        (self.root / f"{name}.toml").write_text(
+            f'name = "{name}"\ndata_dir = "{self.root / name}"\ncontrol_plane = ["{self.endpoint}"]\n'
+            f'cache_dir = "{own_cache(self.root / f"{name}-cache")}"\nlink_listen = "{NODE}:{port}"\n'
+            f'token_file = "{self.root / name}.token"\nisolation_process = true\nwarm = false\n'
+            f'accel = "tcg"\n{CAPACITY}{keys}')
+        self.start(name)
+        wait_for(f"node {name}", lambda: self.nodes().get(name, {}).get("state") == "ready", 180)
+
+    def power_off(self, name):
+        """Kills a node of `add_node` with its sandboxes."""
+        self.servers[name].kill()
+        self.servers[name].wait()
+
+    def nodes(self):
+        return {node["name"]: node for node in self.operator.json("node", "ls")}
+
+    def node_of(self, sandbox):
+        """Returns the name of a sandbox's node, given its JSON."""
+        return next(name for name, node in self.nodes().items() if node["id"] == sandbox["node"])
 
     def restart(self, name):
         self.servers[name].kill()
