@@ -3,6 +3,7 @@
 //! An unknown key is an error that suggests the nearest known key, so a typo never silently selects
 //! a default.
 
+mod checkpoints;
 mod relay;
 mod spot;
 
@@ -89,6 +90,7 @@ const KEYS: &[&str] = &[
     "egress",
     "isolation_process",
     "gpus",
+    "checkpoints",
 ];
 /// Keys of `[egress]`.
 const EGRESS_KEYS: &[&str] = &["allow", "proxy", "proxy_names"];
@@ -242,6 +244,8 @@ pub struct Config {
     pub isolation_process: bool,
     /// The GPUs to offer.
     pub gpus: GpuConfig,
+    /// The bucket for copies of checkpoints. Without one, other nodes keep them.
+    pub checkpoint_bucket: Option<towline_checkpoints::BucketConfig>,
 }
 
 /// The value of `vmm`.
@@ -318,6 +322,8 @@ struct File {
     #[serde(default)]
     isolation_process: bool,
     gpus: Option<GpusFile>,
+    #[serde(default)]
+    checkpoints: checkpoints::CheckpointsFile,
 }
 
 impl Config {
@@ -439,6 +445,10 @@ impl Config {
                 .map_err(|error| value(error.to_string()))?,
             egress: OperatorRules::parse(file.egress.allow).map_err(value)?,
             isolation_process: file.isolation_process,
+            checkpoint_bucket: file
+                .checkpoints
+                .read(&dir)
+                .map_err(|error| value(format!("`checkpoints.bucket`: {error}")))?,
         })
     }
 }
@@ -531,6 +541,10 @@ fn unknown_key(table: &toml::Table) -> Option<(String, &'static str)> {
     let rules = allow.into_iter().flatten().filter_map(toml::Value::as_table);
     unknown(table, KEYS)
         .or_else(|| unknown(table.get("gpus")?.as_table()?, gpus::KEYS))
+        .or_else(|| unknown(table.get("checkpoints")?.as_table()?, checkpoints::KEYS))
+        .or_else(|| {
+            unknown(table.get("checkpoints")?.get("bucket")?.as_table()?, checkpoints::BUCKET_KEYS)
+        })
         .or_else(|| unknown(egress?, EGRESS_KEYS))
         .or_else(|| rules.into_iter().find_map(|rule| unknown(rule, rules::KEYS)))
 }

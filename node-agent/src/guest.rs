@@ -6,6 +6,7 @@
 
 mod commands;
 mod events;
+mod halting;
 mod limits;
 pub mod local_image;
 pub(crate) mod log;
@@ -16,6 +17,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -80,6 +82,10 @@ pub struct Guest {
     pub vm: Arc<Vm>,
     /// Whether the VM is paused. Hold the lock while pausing or resuming it.
     pub orders: tokio::sync::Mutex<bool>,
+    /// Held while the VM is halted for a fork or a checkpoint. Take it before `orders`.
+    pub(crate) saving: tokio::sync::Mutex<()>,
+    /// Whether the guest has been told to shut down.
+    pub(crate) is_stopping: AtomicBool,
     is_saved: watch::Sender<bool>,
     link: watch::Sender<Option<MuxHandle>>,
     commands: mpsc::Sender<GuestCommand>,
@@ -145,14 +151,14 @@ impl Guest {
         }
     }
 
-    /// Waits until the guest is being saved for a fork. It is paused then and cannot respond.
+    /// Waits until the guest is being saved. It is paused then and cannot respond.
     pub async fn until_saved(&self) {
         let mut is_saved = self.is_saved.subscribe();
         // `self` holds the sender, so this cannot fail.
         let _ = is_saved.wait_for(|is_saved| *is_saved).await;
     }
 
-    /// Sets whether the guest is being saved. The caller must hold `orders`.
+    /// Sets whether the guest is being saved. The caller must hold `saving`.
     pub(crate) fn set_saved(&self, is_saved: bool) {
         self.is_saved.send_replace(is_saved);
     }
@@ -248,6 +254,8 @@ pub fn supervise(
         run: supervisor.run,
         vm: Arc::clone(&supervisor.vm),
         orders: tokio::sync::Mutex::default(),
+        saving: tokio::sync::Mutex::default(),
+        is_stopping: AtomicBool::default(),
         is_saved: watch::Sender::default(),
         link: watch::Sender::new(Some(link.handle.clone())),
         commands,
@@ -408,8 +416,9 @@ impl GuestSupervisor {
             let saves = guest.is_saved.subscribe();
             let link = GuestLink::connect(&self.vm, self.secret, RECONNECT_TIMEOUT).await;
             // A guest that was paused for a fork in the meantime could not respond.
-            let was_halted =
-                saves.has_changed().unwrap_or(false) || guest.orders.try_lock().is_err();
+            let was_halted = saves.has_changed().unwrap_or(false)
+                || *saves.borrow()
+                || guest.orders.try_lock().is_err();
             if !(was_halted && matches!(link, Err(GuestLinkError::TimedOut { .. }))) {
                 break link?;
             }

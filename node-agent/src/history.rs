@@ -127,6 +127,11 @@ impl Known {
     }
 }
 
+/// Returns the file of a sandbox whose disk was written elsewhere.
+pub(crate) fn lost() -> Vec<u8> {
+    serde_json::to_vec(&Entry::Lost).unwrap_or_default()
+}
+
 impl History {
     pub(crate) fn new(path: PathBuf) -> Self {
         Self { path, known: Mutex::default() }
@@ -140,6 +145,11 @@ impl History {
             self.add(Entry::Created { version: VERSION, unix_ms: now_ms() });
         }
         self.add(Entry::Started(start));
+    }
+
+    /// Forgets what the file had, after it was replaced together with the disk.
+    pub(crate) fn reload(&self) {
+        *self.known.lock() = None;
     }
 
     /// Records a stream to the guest, if it starts a command or copies files in.

@@ -12,11 +12,12 @@
 //! VMs keep running, and the next node agent adopts them.
 //!
 //! A module imports only modules after it in this order: [`doctor`], [`node`], [`sandbox`],
-//! [`tunnel`], [`image`], [`cluster`], [`config`], [`gpu`], [`guest`], `usage`, [`egress`], [`access`],
-//! [`feed`], [`gpu_driver`], [`vm`], and then the single-file utilities. `tests/tidy` checks the
-//! order.
+//! [`tunnel`], [`checkpoint`], [`image`], [`cluster`], [`config`], [`gpu`], [`guest`], `usage`,
+//! [`egress`], [`access`], [`feed`], [`gpu_driver`], [`vm`], and then the single-file utilities.
+//! `tests/tidy` checks the order.
 
 pub mod access;
+pub mod checkpoint;
 pub mod cluster;
 #[doc(hidden)]
 mod compat;

@@ -22,6 +22,7 @@ use towline_node_helper::client::Helper;
 use towline_proto::v1::Isolation;
 
 use crate::access::Accesses;
+use crate::checkpoint::{self, Checkpoints};
 use crate::cluster::uplink;
 use crate::config::Config;
 use crate::egress::Egress;
@@ -50,6 +51,9 @@ pub use drivers::prepare;
 
 /// Time allowed at shutdown for ready guests to exit. It expires only if one cannot be killed.
 const READY_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Time allowed at shutdown for resuming VMs that were paused for a checkpoint.
+const RESUME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The host's network, as egress needs it.
 #[derive(Debug)]
@@ -130,6 +134,7 @@ pub async fn run(
         gpus: executor.gpus.inventory(),
         feeds: Arc::clone(&executor.feeds),
         usage: Arc::clone(&executor.guests.usage),
+        checkpoints: Arc::clone(&executor.checkpoints),
     };
     let driver = Driver::new(Parts {
         core: NodeAgent::new(capacity)
@@ -173,7 +178,11 @@ pub async fn run(
         never = Arc::clone(&executor.guests.usage).monitor() => match never {},
         never = Arc::clone(&executor.gpus).monitor() => match never {},
         never = Arc::clone(&executor.feeds.removed).sweep() => match never {},
+        never = Box::pin(Arc::clone(&executor.checkpoints).run()) => match never {},
     };
+    if timeout(RESUME_SHUTDOWN_TIMEOUT, executor.checkpoints.until_resumed()).await.is_err() {
+        tracing::warn!("a vm is still paused for a checkpoint; the next node agent will resume it");
+    }
     // Unclaimed ready guests must not outlive the node agent.
     drop(stop_ready);
     if let Some(pool) = ready_pool
@@ -209,12 +218,20 @@ fn executor(
     let vmm = vms.and_then(|vms| crate::vm::Vmm::of_driver(vms.capabilities().driver));
     let helper = config.helper.as_deref();
     let gpus = Gpus::new(config.gpus.clone(), helper, &config.data_dir, kernel, vmm);
+    let services = checkpoint::Services {
+        sandboxes: Arc::clone(&store),
+        guests: Arc::default(),
+        hypervisors: hypervisors.clone(),
+        images: Arc::new(images),
+        peers: Arc::default(),
+    };
     Ok(Arc::new(EffectExecutor {
         gpus: Arc::new(gpus),
-        images: Arc::new(images),
-        neighbours: Arc::default(),
+        images: Arc::clone(&services.images),
+        neighbours: Arc::clone(&services.peers),
         hypervisors,
-        guests: Arc::default(),
+        guests: Arc::clone(&services.guests),
+        checkpoints: Checkpoints::open(config, services).context("opening the checkpoints")?,
         egress: Egress::with_proxy(
             config.egress.clone(),
             network.own,
@@ -250,6 +267,7 @@ fn tunnel(config: &Config, executor: &EffectExecutor) -> Arc<Tunnel> {
         Arc::clone(&executor.neighbours),
     );
     tunnel.follow_owners(Arc::clone(&executor.access));
+    tunnel.serve_checkpoints(Arc::clone(&executor.checkpoints));
     tunnel
 }
 

@@ -7,6 +7,8 @@
 //! - `state`: the state of its latest start.
 //! - `vm/`: the VMM's directory, or a symlink to `ready/<name>/vm` if it took a ready guest.
 //! - `upper.img`: its writable disk.
+//! - `disk_epoch.v1`: if that came from elsewhere, the epoch that it was built for, in decimal.
+//! - `arriving.img`, `arriving.v1`: a disk that comes from another cluster (see `tunnel/transit`).
 //! - `feed*`: its event log (see `feed.rs`), which its removal moves to `<data_dir>/events`.
 //! - `history`: its commands and hosts since its creation (see `history.rs`).
 //! - `log`: the newest output of its main command (see `guest/log.rs`).
@@ -30,7 +32,7 @@ use prost::Message;
 use rustix::fs::{FlockOperation, flock};
 use towline_node_core::{Assignment, Record, Rest};
 use towline_proto::ids::SandboxId;
-use towline_proto::v1::{DesiredSandbox, ExitStatus, JobStatus, NodeRegistered};
+use towline_proto::v1::{DesiredSandbox, DiskAttachment, ExitStatus, JobStatus, NodeRegistered};
 
 /// File name of a sandbox's writable disk.
 pub const UPPER: &str = "upper.img";
@@ -39,6 +41,10 @@ pub const VM: &str = "vm";
 /// File name of a sandbox's CA.
 pub(crate) const AUTHORITY: &str = "ca.pem";
 const ACCESS: &str = "access";
+const DISK_EPOCH: &str = "disk_epoch.v1";
+pub(crate) const HISTORY: &str = "history";
+/// The files that belong with a disk, and go wherever it goes.
+const ATTACHMENTS: [&str; 2] = [HISTORY, AUTHORITY];
 const READY: &str = "ready";
 const SPEC: &str = "spec";
 const STATE: &str = "state";
@@ -228,6 +234,16 @@ impl SandboxDir {
         fs::canonicalize(self.root.join(target.parent()?)).ok()
     }
 
+    /// Returns the path of a file that another module keeps here.
+    pub(crate) fn file(&self, name: &str) -> PathBuf {
+        self.root.join(name)
+    }
+
+    /// Writes such a file durably.
+    pub(crate) fn write(&self, name: &str, bytes: &[u8]) -> Result<(), StoreError> {
+        write(&self.root, name, bytes)
+    }
+
     /// Returns the path of the writable disk.
     pub fn upper(&self) -> PathBuf {
         self.root.join(UPPER)
@@ -240,6 +256,42 @@ impl SandboxDir {
         flushed.map_err(failed("write", &self.root))?;
         // A ready guest's directory has a second name for the old disk.
         self.taken().map_or(Ok(()), |folder| remove_file(&folder.join(UPPER)))
+    }
+
+    /// Returns the epoch for which the disk was built from checkpoints, if it was.
+    pub(crate) fn disk_epoch(&self) -> Option<u64> {
+        fs::read_to_string(self.root.join(DISK_EPOCH)).ok()?.parse().ok()
+    }
+
+    /// Writes that epoch durably.
+    pub(crate) fn set_disk_epoch(&self, epoch: u64) -> Result<(), StoreError> {
+        write(&self.root, DISK_EPOCH, epoch.to_string().as_bytes())
+    }
+
+    /// Reads the files that belong with the disk.
+    pub(crate) fn attachments(&self) -> Result<Vec<DiskAttachment>, StoreError> {
+        let read = |name: &str| {
+            let path = self.root.join(name);
+            match fs::read(&path) {
+                Ok(content) => Some(Ok(DiskAttachment { name: name.to_owned(), content })),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+                Err(error) => Some(Err(failed("read", &path)(error))),
+            }
+        };
+        ATTACHMENTS.into_iter().filter_map(read).collect()
+    }
+
+    /// Replaces those files durably. Unknown names are ignored.
+    pub(crate) fn set_attachments(&self, all: &[DiskAttachment]) -> Result<(), StoreError> {
+        ATTACHMENTS.into_iter().try_for_each(|name| match all.iter().find(|it| it.name == name) {
+            Some(attachment) => write(&self.root, name, &attachment.content),
+            None => remove_file(&self.root.join(name)),
+        })
+    }
+
+    /// Creates a file beside the disk that has no name, and so never outlives this process.
+    pub(crate) fn unnamed_file(&self) -> io::Result<File> {
+        tempfile::tempfile_in(&self.root)
     }
 
     /// Returns the notice of a disk repair after which the sandbox has not run yet.
@@ -281,7 +333,7 @@ impl SandboxDir {
 
     /// Returns the path of the sandbox's history.
     pub(crate) fn history(&self) -> PathBuf {
-        self.root.join("history")
+        self.root.join(HISTORY)
     }
 
     /// Returns the path of the main command's log.
@@ -475,6 +527,28 @@ mod tests {
         assert_eq!(dir.local_cutoff_ns(), Some(1_798_329_600_123_456_789));
         dir.set_local_cutoff_ns(None).unwrap();
         assert_eq!(dir.local_cutoff_ns(), None);
+    }
+
+    #[test]
+    fn the_disk_epoch_matches_its_golden_file() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = SandboxDir { root: root.path().to_owned() };
+        assert_eq!(dir.disk_epoch(), None);
+        dir.set_disk_epoch(12).unwrap();
+        let stored = fs::read(root.path().join("disk_epoch.v1")).unwrap();
+        assert_eq!(stored, include_bytes!("../tests/golden/disk-epoch-1.txt"));
+        assert_eq!(dir.disk_epoch(), Some(12));
+    }
+
+    #[test]
+    fn attachments_replace_each_other_and_write_no_other_file() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = SandboxDir { root: root.path().to_owned() };
+        let named = |name: &str| DiskAttachment { name: name.into(), content: name.into() };
+        dir.set_attachments(&[HISTORY, AUTHORITY].map(named)).unwrap();
+        dir.set_attachments(&[SPEC, "./access", HISTORY].map(named)).unwrap();
+        assert_eq!(dir.attachments().unwrap(), [named(HISTORY)]);
+        assert_eq!(fs::read_dir(root.path()).unwrap().count(), 1);
     }
 
     #[test]

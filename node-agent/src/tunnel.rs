@@ -9,6 +9,7 @@ pub mod chunks;
 mod owners;
 mod stalled;
 mod traffic;
+mod transit;
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -35,6 +36,7 @@ use towline_streams::{FrameReader, FrameWriter, splice};
 use towline_telemetry::trace::{self, Span};
 
 use crate::access::Accesses;
+use crate::checkpoint::Checkpoints;
 use crate::feed::{self, Feeds};
 use crate::gates::{Gates, Refused};
 use crate::guest::{Guests, log};
@@ -82,6 +84,8 @@ pub struct Tunnel {
     authority: watch::Sender<Option<Arc<Authority>>>,
     revoked: watch::Sender<Revoked>,
     access: OnceLock<Arc<Accesses>>,
+    checkpoints: OnceLock<Arc<Checkpoints>>,
+    transfers: transit::Transfers,
     carried: Traffic,
     imports: Arc<Semaphore>,
     pulls: Pulls,
@@ -119,6 +123,8 @@ impl Tunnel {
             authority,
             revoked: watch::Sender::default(),
             access: OnceLock::new(),
+            checkpoints: OnceLock::new(),
+            transfers: transit::Transfers::default(),
             carried: Traffic::default(),
             imports,
             pulls,
@@ -140,6 +146,11 @@ impl Tunnel {
             verifier: TicketVerifier::new(&registered.ticket_keys),
         };
         self.authority.send_replace(Some(Arc::new(authority)));
+    }
+
+    /// Sets the node's checkpoints. Only the first call has an effect.
+    pub(crate) fn serve_checkpoints(&self, checkpoints: Arc<Checkpoints>) {
+        let _ = self.checkpoints.set(checkpoints);
     }
 
     /// Returns the sender for the list of revoked identities.
@@ -232,6 +243,11 @@ impl Tunnel {
     ) {
         let access = || ImageAccess::new(&self.peers, &checked.identity);
         let refusal = match (&open.kind, checked.target) {
+            // Only a ticket's lineages permit this stream, and its purpose then permits no other.
+            (Some(Kind::CheckpointObject(object)), _) => match self.checkpoints.get() {
+                Some(all) => return Box::pin(all.serve(object, &open.ticket, stream)).await,
+                None => Refused::new(StreamErrorCode::Unsupported, "this node has no checkpoints"),
+            },
             (kind, _)
                 if checked.identity.role() == Role::Node
                     && !matches!(kind, Some(Kind::ImageExport(_))) =>
@@ -414,8 +430,14 @@ impl Tunnel {
             (Some(Kind::RemovedSandboxes(_) | Kind::RemovedFeed(_)), TicketTarget::Sandbox(_)) => {
                 Refused::new(StreamErrorCode::Ticket, "this needs a ticket for the node")
             }
-            (Some(Kind::CheckpointObject(_) | Kind::DiskExport(_) | Kind::DiskImport(_)), _) => {
-                Refused::new(StreamErrorCode::Unsupported, "STUB")
+            (Some(Kind::DiskExport(open)), TicketTarget::Sandbox(sandbox)) => {
+                return Box::pin(self.export_disk(sandbox, open, stream)).await;
+            }
+            (Some(Kind::DiskImport(open)), TicketTarget::Sandbox(sandbox)) => {
+                return Box::pin(self.import_disk(sandbox, open, stream)).await;
+            }
+            (Some(Kind::DiskExport(_) | Kind::DiskImport(_)), TicketTarget::Images) => {
+                Refused::new(StreamErrorCode::Ticket, "this needs a ticket for a sandbox")
             }
             (Some(Kind::Layer(_) | Kind::GuestEvents(_) | Kind::Freeze(_)), _) => {
                 Refused::new(StreamErrorCode::Unsupported, "only nodes open such streams")

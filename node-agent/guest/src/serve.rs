@@ -153,6 +153,11 @@ where
             Ok(()) => return answer(&mut writer, &Frame::raw(FrameKind::Killed, &b""[..])).await,
             Err(refusal) => refusal,
         },
+        // The node copies the disk at one instant, so the file systems need not be frozen.
+        Ok(Kind::Freeze(open)) if open.only_sync => {
+            let _ = tokio::task::spawn_blocking(rustix::fs::sync).await;
+            return answer(&mut writer, &Frame::raw(FrameKind::Frozen, &b""[..])).await;
+        }
         Ok(Kind::Tcp(open)) => return tcp::serve(&services.tcp, open, reader, writer).await,
         Ok(Kind::Udp(open)) => return udp::serve(&services.udp, open, reader, writer).await,
         Ok(Kind::Forward(open)) => {

@@ -230,6 +230,13 @@ impl Cgroup {
         Ok(())
     }
 
+    /// Starts freezing the cgroup, without waiting for processes that are blocked in the kernel.
+    pub fn start_freezing(&self) -> io::Result<()> {
+        let hierarchy = self.tree.iter().find(|hierarchy| hierarchy.freezes());
+        let hierarchy = hierarchy.ok_or_else(|| io::Error::other("freezing requires cgroup v2"))?;
+        fs::write(hierarchy.path(self.name.as_str()).join("cgroup.freeze"), "1")
+    }
+
     /// Returns the pids in the cgroup.
     pub fn processes(&self) -> Vec<i32> {
         let unified = self.tree.iter().find(|hierarchy| hierarchy.freezes());

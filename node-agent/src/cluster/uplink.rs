@@ -76,6 +76,8 @@ pub struct Uplink {
     pub held_images: watch::Sender<Vec<String>>,
     /// Publishes the images that this node must scan, and the attestations that it must replicate.
     pub image_duties: watch::Sender<towline_proto::v1::ImageDuties>,
+    /// Publishes the checkpoints that this node must take and keep.
+    pub checkpoint_duties: watch::Sender<Option<towline_proto::v1::CheckpointDuties>>,
     /// Publishes the registration response, before the core receives its input.
     pub registered: watch::Sender<Option<NodeRegistered>>,
     /// Publishes the revoked identities.
@@ -270,7 +272,6 @@ impl Uplink {
         directive: NodeDirective,
     ) -> Result<(), SessionError> {
         match directive.directive {
-            Some(Directive::CheckpointDuties(_)) => Ok(()),
             Some(Directive::Desired(desired)) => match Assignment::try_from(desired) {
                 Ok(assignment) => {
                     if assignment.desired == Desired::Running {
@@ -311,6 +312,10 @@ impl Uplink {
             }
             Some(Directive::ImageDuties(duties)) => {
                 self.image_duties.send_replace(duties);
+                Ok(())
+            }
+            Some(Directive::CheckpointDuties(duties)) => {
+                self.checkpoint_duties.send_replace(Some(duties));
                 Ok(())
             }
             Some(Directive::ImageEvent(event)) => {

@@ -186,7 +186,8 @@ impl Peers {
         }
     }
 
-    async fn membership(&self) -> Option<Membership> {
+    /// Returns this node's identity. Waits a while for a new node to get one.
+    pub(crate) async fn membership(&self) -> Option<Membership> {
         let mut known = self.membership.subscribe();
         let known = timeout(MEMBERSHIP_TIMEOUT, known.wait_for(Option::is_some)).await;
         known.ok().and_then(Result::ok).and_then(|known| known.clone())

@@ -73,6 +73,7 @@ impl Join<'_> {
             inputs: executor.inputs.clone(),
             held_images,
             image_duties: executor.neighbours.duties.clone(),
+            checkpoint_duties: executor.checkpoints.duties.clone(),
             feeds: Arc::clone(&executor.feeds),
             registered,
             revoked: tunnel.revoked(),
@@ -122,6 +123,7 @@ fn registration(
             NodeFeature::Jobs,
             NodeFeature::EventRules,
             NodeFeature::ImageAdmission,
+            NodeFeature::Checkpoints,
         ]
         .map(Into::into)
         .to_vec(),

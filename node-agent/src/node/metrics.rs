@@ -27,6 +27,7 @@ pub(crate) struct MetricsSource {
     pub(crate) starts: Outcomes,
     pub(crate) gpus: watch::Receiver<Inventory>,
     pub(crate) usage: Arc<Usage>,
+    pub(crate) checkpoints: Arc<crate::checkpoint::Checkpoints>,
     pub(crate) exporter: Option<Arc<EventExporter>>,
     pub(crate) feeds: Arc<crate::feed::Feeds>,
 }
@@ -82,6 +83,7 @@ impl MetricsSource {
         let counts = counts.map(|(state, gpus)| (state.to_owned(), gpus.len() as u64));
         named.gauge_family("node_gpus", "GPUs of the node, by health", "state", counts);
         self.usage.add_metrics(&mut named);
+        self.checkpoints.add_metrics(&mut named);
         if let Some(exporter) = &self.exporter {
             super::otlp::add_metrics(exporter, &mut named);
         }

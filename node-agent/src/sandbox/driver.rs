@@ -111,6 +111,7 @@ impl Driver {
     ) -> anyhow::Result<()> {
         if let Some(registered) = self.executor.store.registered() {
             self.tunnel.registered(&registered);
+            self.executor.checkpoints.registered(&registered);
             self.executor.egress.add_control_plane(&registered.members);
         }
         let found = self.find().await?;
@@ -189,6 +190,7 @@ impl Driver {
         let registered = self.registered.borrow_and_update().clone();
         let Some(registered) = registered else { return };
         self.tunnel.registered(&registered);
+        self.executor.checkpoints.registered(&registered);
         self.executor.egress.add_control_plane(&registered.members);
         let store = Arc::clone(&self.executor.store);
         tracing::info!(node, epoch = registered.epoch, "node registered");
@@ -237,8 +239,12 @@ impl Driver {
                 // Flush the record queue first: a later write would recreate the directory.
                 let (written, all) = oneshot::channel();
                 let _ = self.records.send(Job::Barrier(written)).await;
+                let is_unlisted = self.core.is_unlisted(sandbox);
                 self.abort_then(sandbox, async move {
                     let _ = all.await;
+                    if is_unlisted {
+                        executor.keep_displaced(sandbox).await;
+                    }
                     executor.destroy(sandbox).await;
                 });
             }

@@ -18,6 +18,7 @@ mod upload;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -35,6 +36,7 @@ use towline_streams::Priority;
 use towline_telemetry::metrics::Outcomes;
 
 use crate::access::Accesses;
+use crate::checkpoint::Checkpoints;
 use crate::egress::Egress;
 use crate::error::{chain, permanent};
 use crate::feed::Feeds;
@@ -115,6 +117,8 @@ pub struct EffectExecutor {
     pub feeds: Arc<Feeds>,
     /// Fork snapshots.
     pub forks: Arc<Forks>,
+    /// Checkpoints, from which disks are built.
+    pub checkpoints: Arc<Checkpoints>,
     /// Admission control for streams.
     pub gates: Arc<Gates>,
     /// The core's input queue.
@@ -229,6 +233,7 @@ impl EffectExecutor {
     pub fn stop(&self, sandbox: SandboxId, grace: Duration) {
         let Some(guest) = self.guests.get(sandbox) else { return };
         drop(self.guests.usage.settle(sandbox));
+        guest.is_stopping.store(true, Ordering::Relaxed);
         let grace_ms = u32::try_from(grace.as_millis()).unwrap_or(u32::MAX);
         let command = Some(guest_command::Command::Shutdown(Shutdown { grace_ms }));
         if !guest.command(GuestCommand { command }) {
@@ -264,6 +269,22 @@ impl EffectExecutor {
             }
         };
         self.notify(input).await;
+    }
+
+    /// Ends the VM of a sandbox that is no longer listed, and sets its disk aside if that may be newer
+    /// than the checkpoint that it was restored from elsewhere.
+    pub(crate) async fn keep_displaced(&self, sandbox: SandboxId) {
+        let checkpoints = Arc::clone(&self.checkpoints);
+        let keep = async {
+            if checkpoints.has_checkpoints(sandbox) {
+                self.end_vm(sandbox).await?;
+                tokio::task::spawn_blocking(move || checkpoints.keep_displaced(sandbox)).await??;
+            }
+            Ok::<_, TeardownError>(())
+        };
+        if let Err(error) = keep.await {
+            tracing::warn!(%sandbox, reason = chain(&error), "displaced disk not kept");
+        }
     }
 
     async fn remove(&self, sandbox: SandboxId) -> Result<u64, TeardownError> {

@@ -19,7 +19,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use towline_node_core::{Failure, Fork};
 use towline_proto::ids::ForkId;
 use towline_proto::v1::{GuestCommand, SetClock, Thaw, guest_command::Command};
@@ -70,9 +70,8 @@ const PAUSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for writing all guest memory to a busy disk. It is shorter than the core's timeout for a
 /// preparation.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(480);
-/// Timeout of one attempt to resume the source, and the delay before the next.
+/// Time for the resumed source to accept a command.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(30);
-const RESUME_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A snapshot of a running sandbox, from which clones start.
 #[derive(Debug)]
@@ -288,6 +287,7 @@ impl Source {
         let compat_key = self.driver.snapshot_compat_key();
         let compat_key =
             compat_key.ok_or_else(|| permanent("its driver cannot save memory".into()))?.to_owned();
+        let _saving = self.guest.saving.lock().await;
         // The lock excludes other pauses and resumes.
         let paused = self.guest.orders.lock().await;
         if *paused {
@@ -323,21 +323,10 @@ impl Source {
         saved
     }
 
-    /// Resumes and thaws the source. Retries for as long as its VM lives: Cloud Hypervisor cannot
-    /// cancel a snapshot and does not respond until it is written. `tow stop` and `tow rm` end the
-    /// wait.
+    /// Resumes and thaws the source.
     async fn resume(&self) {
-        let (sandbox, vm) = (self.guest.sandbox, &self.guest.vm);
-        loop {
-            let resumed = timeout(RESUME_TIMEOUT, vm.resume()).await;
-            // From now on a guest that does not answer is reported as `unknown`.
-            self.guest.set_saved(false);
-            if matches!(resumed, Ok(Ok(_))) || !vm.is_running() {
-                break;
-            }
-            tracing::warn!(%sandbox, ?resumed, "vm not resumed after a fork, trying again");
-            sleep(RESUME_RETRY_INTERVAL).await;
-        }
+        let sandbox = self.guest.sandbox;
+        self.guest.resume_saved().await;
         let _ = fs::remove_file(self.dir.saving_marker());
         let clock = Command::SetClock(SetClock { unix_ns: unix_ns() });
         for command in [clock, Command::Thaw(Thaw {})] {

@@ -3,17 +3,18 @@
 
 use std::collections::HashSet;
 use std::io;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use prost::Message;
 use rustix::rand::{GetRandomFlags, getrandom};
 use sha2::{Digest, Sha256};
+use towline_filesync::restoration::COPIED;
 use towline_images::ImageConfig;
 use towline_node_core::Assignment;
 use towline_proto::ids::ForkId;
 use towline_proto::limits::FRAME_BODY_MAX;
 use towline_proto::v1::{Become, DockerSpec, GuestConfigure, Isolation, SandboxSpec};
 
+pub use crate::host::unix_ns;
 use crate::image::Image;
 use crate::vm::disks;
 
@@ -70,6 +71,8 @@ pub fn guest_configure(
         ca_certificate: Vec::new(),
         docker: disks::docker_mib(spec).map(|disk_mib| DockerSpec { disk_mib }),
         folder_from_image: spec.folder_from_image,
+        restored_ms: restored_ms(assignment),
+        disks: disks::guest_disks(spec),
         ..GuestConfigure::default()
     };
     let size = configure.encoded_len();
@@ -82,6 +85,21 @@ pub fn guest_configure(
         return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
     }
     Ok(configure)
+}
+
+/// Returns a value that changes whenever the disk comes from a checkpoint, or 0 if it never has. That
+/// includes the first disk of a sandbox that was made from another, or came from another cluster.
+fn restored_ms(assignment: &Assignment) -> u64 {
+    const ARRIVED: u64 = 1;
+    let storage = assignment.spec.storage.as_ref().filter(|_| assignment.fork.is_none());
+    match (assignment.storage.restored_ms, storage) {
+        (0, Some(storage)) if !storage.arriving_move_id.is_empty() => ARRIVED,
+        (0, Some(storage)) if !storage.from_checkpoint.is_empty() => {
+            let id = machine_id(assignment);
+            COPIED | u64::from_le_bytes(std::array::from_fn(|byte| id[byte]))
+        }
+        (restored_ms, _) => restored_ms,
+    }
 }
 
 /// Builds the message that gives a clone its new identity.
@@ -99,12 +117,6 @@ pub fn guest_become(
         entropy: random::<ENTROPY>()?.to_vec(),
         machine_id: machine_id(assignment),
     })
-}
-
-/// Returns the current Unix time in nanoseconds, for a guest's clock.
-pub fn unix_ns() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_nanos()).unwrap_or(u64::MAX)
 }
 
 fn machine_id(assignment: &Assignment) -> Vec<u8> {

@@ -40,7 +40,7 @@ const DIRECTORY_RUN: u32 = 512;
 const BUFFER_BYTES: usize = 1 << 20;
 
 /// The start of a disk that has no file system yet. ext4 does not use these bytes.
-pub(super) const UNFINISHED: &[u8; 32] = b"towline: disk is being written\n\0";
+pub(crate) const UNFINISHED: &[u8; 32] = b"towline: disk is being written\n\0";
 
 /// Returns whether a disk still needs a file system.
 pub(crate) fn is_unfinished(disk: &Path) -> io::Result<bool> {

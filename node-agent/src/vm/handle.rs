@@ -353,6 +353,23 @@ impl Vm {
         }
     }
 
+    /// Like [`Self::pause`], but does not wait for a process that is blocked in the host's kernel.
+    pub(crate) async fn halt(&self) -> io::Result<()> {
+        let Kind::Sandbox { cgroup, .. } = &self.kind else { return self.pause().await };
+        cgroup.lock().as_ref().map_or(Ok(()), Cgroup::start_freezing)
+    }
+
+    /// Has the host's kernel write what it caches for a process sandbox to that sandbox's disk.
+    pub(crate) async fn flush_mounts(&self) {
+        if self.is_process_sandbox() {
+            let pid = self.identity.pid;
+            let flushed = tokio::task::spawn_blocking(move || process::flush_mounts(pid)).await;
+            if let Ok(Err(error)) = flushed {
+                tracing::debug!(%error, dir = %self.dir.display(), "mounts not flushed");
+            }
+        }
+    }
+
     /// Resumes the VM. Returns whether it was paused.
     pub async fn resume(&self) -> io::Result<bool> {
         match &self.kind {

@@ -7,6 +7,7 @@
 
 mod connections;
 mod filter;
+mod flush;
 mod spawn;
 
 use std::ffi::{CString, OsStr};
@@ -31,6 +32,8 @@ use super::{
     Accel, Capabilities, GpuDevices, Hypervisor, HypervisorError, LINK_SOCKET, Vm, VmSpec,
 };
 use spawn::Stdio;
+
+pub(super) use flush::flush_mounts;
 
 /// The executable of a sandbox's first process as /proc shows it: the guest agent, from a memfd.
 pub(super) const PROGRAM: &str = "/memfd:towline-guest-agent";

@@ -49,6 +49,7 @@ const NODE_AGENT_LAYERS: &[&str] = &[
     "node",
     "sandbox",
     "tunnel",
+    "checkpoint",
     "image",
     "cluster",
     "config",

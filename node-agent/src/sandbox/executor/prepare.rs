@@ -7,6 +7,7 @@ use towline_node_core::{Assignment, Failure, Input, Run};
 use towline_telemetry::trace::Span;
 
 use super::EffectExecutor;
+use crate::checkpoint;
 use crate::crashes;
 use crate::error::{chain, permanent, transient};
 use crate::sandbox::forks::ForkSnapshot;
@@ -51,8 +52,29 @@ impl EffectExecutor {
         let driver = self.driver(&assignment)?;
         self.admit(run, &assignment).await?;
         let snapshot = self.prepare_fork(run, &assignment, driver).await?;
-        self.fetch_image(run, &assignment, step).await?;
+        let disk = Box::pin(self.restore_disk(run, &assignment, step));
+        tokio::try_join!(self.fetch_image(run, &assignment, step), disk)?;
         self.prepare_blocking(run, assignment, snapshot, step).await
+    }
+
+    /// Builds the sandbox's disk from its checkpoints, unless it has one for this epoch.
+    async fn restore_disk(
+        &self,
+        run: Run,
+        assignment: &Assignment,
+        step: &Span,
+    ) -> Result<(), Failure> {
+        let sandbox = assignment.sandbox;
+        if !checkpoint::needs_build(&self.store.sandbox(sandbox), assignment) {
+            return Ok(());
+        }
+        let notify = |text: String| {
+            let _ = self.inputs.try_send(Input::PrepareProgress { sandbox, run, text });
+        };
+        let part = step.child("restore disk");
+        let built = part.instrument(self.checkpoints.build_disk(assignment, notify)).await;
+        self.access.of(sandbox).history.reload();
+        built
     }
 
     /// Fetches the sandbox's image from another node if it is missing. For a remote image, fetches
@@ -88,7 +110,7 @@ impl EffectExecutor {
             let sandbox = assignment.sandbox;
             let dir = executor.store.sandbox(sandbox);
             dir.create().map_err(|error| transient(&error))?;
-            if assignment.ran && !dir.upper().exists() {
+            if (assignment.ran || assignment.brings_disk()) && !dir.upper().exists() {
                 return Err(permanent(LOST_DISK.into()));
             }
             if let Some(snapshot) = &snapshot {
@@ -104,7 +126,8 @@ impl EffectExecutor {
             drop(part);
             let _part = step.child("disk");
             let spec = &assignment.spec;
-            let created = match upload::is_expected(&assignment) && spec.docker.is_none() {
+            let is_plain = spec.docker.is_none() && spec.disk_mounts().is_empty();
+            let created = match upload::is_expected(&assignment) && is_plain {
                 true => disks::create_unfinished(&dir.upper(), disks::own_mib(spec)),
                 false => disks::create_for(&executor.cache_dir, &dir.upper(), spec),
             };

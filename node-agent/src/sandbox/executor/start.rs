@@ -190,8 +190,9 @@ impl EffectExecutor {
             return Ok(StartedBy::Boot);
         }
         let mut upload = None;
-        // A ready guest's disk has no Docker disk in it.
-        if driver.capabilities().snapshot && self.warm && assignment.spec.docker.is_none() {
+        // A ready guest's disk is one empty file system.
+        let is_plain = assignment.spec.docker.is_none() && assignment.spec.disk_mounts().is_empty();
+        if driver.capabilities().snapshot && self.warm && is_plain && !assignment.brings_disk() {
             let kind = ready_kind(assignment, &spec);
             let ready = if first { self.ready.claim(&kind) } else { None };
             self.ready.started(kind);
@@ -411,6 +412,8 @@ impl EffectExecutor {
             if let Some(secret) = starting {
                 let state = state(&assignment, secret);
                 dir.set_state(&state).map_err(|error| transient(&error))?;
+                crate::vm::disks::list_named(&dir.vm(), &assignment.spec)
+                    .map_err(|error| transient(&error))?;
             }
             let shape = assignment.spec.shape.unwrap_or_default();
             let spec = VmSpec {
@@ -507,6 +510,7 @@ impl EffectExecutor {
         configure.require_journal = require_journal;
         let is_slow = configure.gpus.is_some()
             || configure.folder_from_image
+            || !configure.disks.is_empty()
             || !configure.folder_index.is_empty();
         let bound = if is_slow { GPU_START_TIMEOUT } else { CONFIGURE_TIMEOUT };
         let opened = supervisor.configure(link, &configure, bound).await?;

@@ -9,12 +9,11 @@ use std::path::Path;
 use towline_node_core::Failure;
 
 use super::{RETRY_HINT, save_failure};
+pub(crate) use crate::checkpoint::RESERVE_BYTES;
 use crate::error::permanent;
 
 /// Maximum memory that a fork saves. The source is paused while it is written.
 const SNAPSHOT_GIB_MAX: u64 = 256;
-/// Disk space left free for running sandboxes.
-pub(crate) const RESERVE_BYTES: u64 = 256 << 20;
 
 /// Checks that `snapshot_bytes` of memory and a copy of `disk` can be written to `folder`.
 pub(super) fn check(folder: &Path, snapshot_bytes: u64, disk: &Path) -> Result<(), Failure> {

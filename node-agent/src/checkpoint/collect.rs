@@ -1,0 +1,170 @@
+//! Background care of what checkpoints leave on a node and in the bucket.
+
+use std::convert::Infallible;
+use std::fs::{self, File};
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use tokio::sync::watch;
+use tokio::time::sleep;
+use towline_checkpoints::{Lineage, Part};
+use towline_proto::ids::SandboxId;
+use towline_proto::v1::{CheckpointPart, Forgotten, ListBucketRootsRequest};
+use towline_rpc::grpc;
+
+use super::work::{RESERVE_BYTES, check_space};
+use super::{CheckpointError, Checkpoints};
+use crate::crashes::spawn_blocking;
+use crate::error::chain;
+use crate::store::private_dir;
+use crate::vm::launch::blocking;
+
+/// Interval between collections of the node's store.
+const NODE_INTERVAL: Duration = Duration::from_secs(10);
+/// Time for which an object stays after the last duty that needed it.
+const GRACE: Duration = Duration::from_secs(25);
+/// Interval between collections of the bucket.
+const BUCKET_INTERVAL: Duration = Duration::from_secs(600);
+/// Interval between checks that the node's copies are complete.
+const MEND_INTERVAL: Duration = Duration::from_secs(300);
+/// Time for which the objects from before a data loss window of the control plane stay.
+const FORGOTTEN_LIFE: Duration = Duration::from_secs(7 * 24 * 3600);
+/// The directory for the disks of sandboxes that were restored on another node, and their time there.
+const DISPLACED: &str = "displaced";
+const DISPLACED_LIFE: Duration = Duration::from_secs(24 * 3600);
+
+impl Checkpoints {
+    /// Frees the node's space regularly.
+    pub(super) async fn collect_node(
+        self: &Arc<Self>,
+        roots: watch::Receiver<Option<Vec<CheckpointPart>>>,
+    ) -> Infallible {
+        loop {
+            let (all, roots) = (Arc::clone(self), roots.borrow().clone());
+            if let Ok(Err(error)) = spawn_blocking(move || all.collect_once(roots)).await {
+                tracing::warn!(reason = chain(&error), "checkpoints not collected");
+            }
+            sleep(NODE_INTERVAL).await;
+        }
+    }
+
+    fn collect_once(&self, roots: Option<Vec<CheckpointPart>>) -> Result<(), CheckpointError> {
+        self.forget_captures();
+        self.sweep_displaced();
+        let forgotten = self.registered.borrow().as_ref().map(|known| known.forgotten.clone());
+        if let (Some(roots), Some(forgotten)) = (roots, forgotten) {
+            let roots: Vec<_> = roots.iter().map(Part::try_from).collect::<Result<_, _>>()?;
+            self.store.collect(&roots, GRACE, keep_before(&forgotten, SystemTime::now()))?;
+        }
+        self.metrics.stored_bytes.store(self.store.used_bytes()?, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Drops the clones of sandboxes that are gone or have had no checkpoint for a while.
+    fn forget_captures(&self) {
+        let all = self.previous.lock().clone();
+        // The copy of the table frees the files, after the lock is released.
+        for (sandbox, previous) in &all {
+            if previous.until < Instant::now() || !self.node.sandboxes.sandbox(*sandbox).exists() {
+                self.previous.lock().remove(sandbox);
+            }
+        }
+    }
+
+    /// Deletes the objects in the bucket that no checkpoint needs, regularly.
+    pub(super) async fn collect_bucket(&self) -> Infallible {
+        let roots = async |lineage: Lineage| {
+            let call = |channel| {
+                let request = ListBucketRootsRequest { lineages: vec![lineage.0.to_vec()] };
+                async move { grpc::control_plane(channel).list_bucket_roots(request).await }
+            };
+            self.call(call).await.ok()
+        };
+        loop {
+            sleep(BUCKET_INTERVAL).await;
+            if let Ok(Some(bucket)) = self.bucket().await
+                && let Err(error) = bucket.collect(&roots).await
+            {
+                tracing::warn!(%error, "bucket not collected");
+            }
+        }
+    }
+
+    /// Fetches what the node's copies have lost, such as objects that were found to be damaged.
+    pub(super) async fn mend_copies(&self) -> Infallible {
+        let is_complete = |part: &CheckpointPart| {
+            let missing = Part::try_from(part).and_then(|part| self.store.missing(part));
+            missing.is_ok_and(|missing| missing.is_empty())
+        };
+        loop {
+            sleep(MEND_INTERVAL).await;
+            let held = self.duties.borrow().clone().unwrap_or_default().hold;
+            for copy in held.iter().filter(|copy| !copy.fetch) {
+                if !blocking(|| copy.parts.iter().all(is_complete))
+                    && let Err(error) = Box::pin(self.open_local(&copy.checkpoint_id)).await
+                {
+                    tracing::error!(reason = chain(&error), "a copy of a checkpoint is incomplete");
+                }
+            }
+        }
+    }
+
+    /// Returns whether a sandbox may have been restored elsewhere from a checkpoint of this node.
+    pub(crate) fn has_checkpoints(&self, sandbox: SandboxId) -> bool {
+        let record = self.node.sandboxes.sandbox(sandbox).record();
+        record.is_some_and(|record| record.assignment.spec.checkpoint_every_s() > 0)
+            || self.store.has_lineage(Lineage(*sandbox.as_bytes()))
+    }
+
+    /// Moves the disk of a sandbox that has no VM to where it outlives the sandbox. Blocks.
+    pub(crate) fn keep_displaced(&self, sandbox: SandboxId) -> io::Result<()> {
+        let dir = self.node.sandboxes.sandbox(sandbox);
+        let Some(record) = dir.record().filter(|_| dir.upper().exists()) else { return Ok(()) };
+        let folder = self.data_dir.join(DISPLACED);
+        private_dir(&folder).map_err(io::Error::other)?;
+        let path = folder.join(format!("{sandbox}-{}.img", record.assignment.epoch));
+        File::open(dir.upper())?.set_modified(SystemTime::now())?;
+        fs::rename(dir.upper(), &path)?;
+        tracing::warn!(%sandbox, path = %path.display(), "keeping a displaced disk for a day");
+        Ok(())
+    }
+
+    /// Deletes displaced disks after their time, or as soon as running sandboxes need the space.
+    fn sweep_displaced(&self) {
+        for entry in fs::read_dir(self.data_dir.join(DISPLACED)).into_iter().flatten().flatten() {
+            let kept = entry.metadata().and_then(|meta| meta.modified());
+            let is_old =
+                kept.is_ok_and(|kept| kept.elapsed().is_ok_and(|age| age > DISPLACED_LIFE));
+            if is_old || check_space(&self.data_dir, RESERVE_BYTES).is_err() {
+                tracing::info!(path = %entry.path().display(), "removing a displaced disk");
+                let _ = fs::remove_file(entry.path());
+            }
+        }
+    }
+}
+
+/// Returns the time before which objects may belong to checkpoints that the control plane has
+/// forgotten, while those are kept.
+fn keep_before(forgotten: &[Forgotten], now: SystemTime) -> Option<SystemTime> {
+    let until_ms = forgotten.iter().map(|window| window.until_ms).max()?;
+    let until = UNIX_EPOCH.checked_add(Duration::from_millis(until_ms))?;
+    (now.duration_since(until).unwrap_or_default() < FORGOTTEN_LIFE).then_some(until)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn objects_from_before_the_latest_data_loss_stay_for_a_week() {
+        let at = |ms| UNIX_EPOCH + Duration::from_millis(ms);
+        let windows = [(5000, 9000), (1000, 2000)];
+        let windows = windows.map(|(from_ms, until_ms)| Forgotten { from_ms, until_ms });
+        assert_eq!(keep_before(&[], at(0)), None);
+        assert_eq!(keep_before(&windows, at(8000)), Some(at(9000)));
+        assert_eq!(keep_before(&windows, at(8999) + FORGOTTEN_LIFE), Some(at(9000)));
+        assert_eq!(keep_before(&windows, at(9000) + FORGOTTEN_LIFE), None);
+    }
+}

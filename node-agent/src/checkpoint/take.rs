@@ -1,0 +1,395 @@
+//! Takes a checkpoint: captures a sandbox's disk, and writes its parts to the store and the bucket.
+//!
+//! The cheapest method that works is used: a reflink, then reading the disk itself if nothing writes
+//! to it meanwhile, then a copy while the VM is paused.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use rustix::fs::{FlockOperation, flock, ioctl_ficlone};
+use tokio::time::sleep;
+use towline_checkpoints::{Capture, Digest, Key, Lineage, Part, Pin, Progress};
+use towline_node_core::Record;
+use towline_proto::ids::SandboxId;
+use towline_proto::v1::report_checkpoint_request::Outcome;
+use towline_proto::v1::{
+    CheckpointOrder, CheckpointPart, CheckpointTaken, Desired, DiskAttachment, SandboxSpec,
+};
+
+use super::metrics::Flow;
+use super::snapshot::{Stamp, copy_paused};
+use super::work::{Phases, check_space, while_space};
+use super::{CheckpointError, Checkpoints, Opened, needs_build};
+use crate::crashes::spawn_blocking;
+use crate::guest::Guest;
+use crate::store::SandboxDir;
+use crate::vm::launch::blocking;
+use crate::vm::{disks, ext4};
+
+/// Time for the sandbox's record to reach the node's disk, and for its VM to come within reach.
+const SANDBOX_TIMEOUT: Duration = Duration::from_secs(30);
+const SANDBOX_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Time after which no further attempt to capture a changing disk begins.
+const ATTEMPTS_TIMEOUT: Duration = Duration::from_secs(120);
+const ATTEMPT_INTERVAL: Duration = Duration::from_millis(200);
+/// Maximum times that a VM is paused for one checkpoint.
+const PAUSES_MAX: u32 = 2;
+/// Time for which a capture is remembered, beyond the sandbox's interval. A clone takes space.
+const PREVIOUS_LIFE: Duration = Duration::from_secs(600);
+
+/// The latest capture of a sandbox, which makes the next one cheaper.
+#[derive(Debug)]
+pub(super) struct Previous {
+    parts: Vec<CheckpointPart>,
+    /// The reflink clone that the parts were written from.
+    clone: Option<Arc<File>>,
+    /// The version of the disk and the digest of the attachments, if they identify the content.
+    version: Option<(Stamp, blake3::Hash)>,
+    pub(super) until: Instant,
+}
+
+/// The inputs of one checkpoint.
+struct Job<'a> {
+    order: &'a CheckpointOrder,
+    sandbox: SandboxId,
+    dir: SandboxDir,
+    spec: SandboxSpec,
+    opened: Opened,
+    previous: Option<Arc<Previous>>,
+    phases: &'a Phases,
+}
+
+/// A disk in the store. It has no parts if it had no file system yet.
+#[derive(Default)]
+struct Captured {
+    parts: Vec<CheckpointPart>,
+    _pins: Vec<Pin>,
+    clone: Option<Arc<File>>,
+    version: Option<(Stamp, blake3::Hash)>,
+}
+
+/// The inputs for writing one part.
+struct PartPlan {
+    disk_id: Vec<u8>,
+    lineage: Lineage,
+    key: Key,
+    bytes: std::ops::Range<u64>,
+    parent: Option<Digest>,
+    parent_file: Option<Arc<File>>,
+}
+
+impl Checkpoints {
+    /// Executes `Duty::Take`.
+    pub(super) async fn take(
+        &self,
+        order: &CheckpointOrder,
+        phases: &Phases,
+    ) -> Result<Outcome, CheckpointError> {
+        let sandbox = SandboxId::try_from(&order.sandbox_id[..]);
+        let sandbox = sandbox.map_err(|_| CheckpointError::OtherPlacement)?;
+        let capturing = self.capturing.lock(sandbox).await;
+        let dir = self.node.sandboxes.sandbox(sandbox);
+        let record = self.await_sandbox(sandbox, &dir, order).await?;
+        if !has_disk(&dir, &record)? {
+            return Ok(Outcome::NoDisk(true));
+        }
+        let opened = self.open_checkpoint(&order.checkpoint_id).await?;
+        if let Some(guest) = self.node.guests.get(sandbox) {
+            guest.flush().await;
+        }
+        let previous = self.previous.lock().get(&sandbox).cloned();
+        let spec = record.assignment.spec;
+        let job = Job { order, sandbox, dir, spec, opened, previous, phases };
+        let permit = self.captures.acquire().await;
+        let captured = while_space(&self.data_dir, Box::pin(self.capture(&job))).await?;
+        drop(permit);
+        if captured.parts.is_empty() {
+            return Ok(Outcome::NoDisk(true));
+        }
+        self.remember(job, &captured);
+        drop(capturing);
+        let mut taken = CheckpointTaken { parts: captured.parts.clone(), ..Default::default() };
+        if order.to_bucket {
+            match Box::pin(self.upload(&taken.parts, &phases.begin())).await {
+                Ok(in_bucket) => taken.in_bucket = in_bucket,
+                Err(error) => taken.bucket_problem = error.to_string(),
+            }
+        }
+        Ok(Outcome::Taken(taken))
+    }
+
+    /// Waits for the record of the order's epoch, and until the sandbox has a guest or no VM.
+    async fn await_sandbox(
+        &self,
+        sandbox: SandboxId,
+        dir: &SandboxDir,
+        order: &CheckpointOrder,
+    ) -> Result<Record, CheckpointError> {
+        let until = Instant::now() + SANDBOX_TIMEOUT;
+        loop {
+            let is_late = Instant::now() >= until;
+            match blocking(|| dir.record()).filter(|record| record.assignment.epoch >= order.epoch)
+            {
+                Some(record) if record.assignment.epoch > order.epoch => break,
+                Some(record) if is_late || self.is_reachable(sandbox, dir, &record) => {
+                    return Ok(record);
+                }
+                None if is_late => break,
+                _ => sleep(SANDBOX_POLL_INTERVAL).await,
+            }
+        }
+        Err(CheckpointError::OtherPlacement)
+    }
+
+    /// Returns whether nothing has writes for the disk in a cache that cannot be flushed yet: a VM
+    /// that is not adopted, or the mounts of a process sandbox that has just ended.
+    fn is_reachable(&self, sandbox: SandboxId, dir: &SandboxDir, record: &Record) -> bool {
+        if self.node.guests.get(sandbox).is_some() {
+            return true;
+        }
+        blocking(|| match self.node.hypervisors.adopt(&dir.vm()) {
+            Ok(None) => File::open(dir.upper())
+                .map_or(true, |disk| flock(disk, FlockOperation::NonBlockingLockShared).is_ok()),
+            // The guest of a paused VM is not contacted until it resumes.
+            Ok(Some(_)) => record.assignment.desired == Desired::Paused,
+            Err(_) => false,
+        })
+    }
+
+    async fn capture(&self, job: &Job<'_>) -> Result<Captured, CheckpointError> {
+        let until = Instant::now() + ATTEMPTS_TIMEOUT;
+        let mut pauses = 0;
+        while pauses < PAUSES_MAX && Instant::now() < until {
+            let disk = Arc::new(File::open(job.dir.upper())?);
+            if let Some(clone) = self.reflink(job, &disk).await? {
+                let captured = self.write(job, &clone, job.attachments()?).await?;
+                return Ok(Captured { clone: Some(clone), ..captured });
+            }
+            if let Some(captured) = self.read_in_place(job, &disk).await? {
+                return Ok(captured);
+            }
+            let guest = self.node.guests.get(job.sandbox);
+            if let Some(guest) = guest.filter(|guest| !guest.is_stopping.load(Ordering::Relaxed)) {
+                pauses += 1;
+                if let Some(copy) = self.copy(job, guest, disk).await? {
+                    let captured = self.write(job, &copy, job.attachments()?).await;
+                    // Freeing a large file takes a while.
+                    spawn_blocking(move || drop(copy));
+                    return captured;
+                }
+            }
+            sleep(ATTEMPT_INTERVAL).await;
+        }
+        Err(CheckpointError::Unsteady)
+    }
+
+    /// Returns a clone of the disk, if the file system has reflinks. Only the disk's I/O stalls.
+    async fn reflink(&self, job: &Job<'_>, disk: &Arc<File>) -> io::Result<Option<Arc<File>>> {
+        let (dir, disk) = (job.dir.clone(), Arc::clone(disk));
+        let stalls = self.metrics.stalls.clone();
+        let clone = move || {
+            if !disks::has_reflinks(&dir.upper().with_file_name("")) {
+                return Ok(None);
+            }
+            let clone = dir.unnamed_file()?;
+            // The clone writes back what is cached while it blocks the guest, so leave it little.
+            disk.sync_data()?;
+            let began = Instant::now();
+            ioctl_ficlone(&clone, &*disk)?;
+            stalls.observe(began.elapsed().as_secs_f64());
+            Ok(Some(Arc::new(clone)))
+        };
+        spawn_blocking(clone).await?
+    }
+
+    /// Captures the disk without a copy. Returns `None` if it changes meanwhile.
+    async fn read_in_place(
+        &self,
+        job: &Job<'_>,
+        disk: &Arc<File>,
+    ) -> Result<Option<Captured>, CheckpointError> {
+        let stamp = Stamp::take(disk).await?;
+        let attachments = job.attachments()?;
+        let version = stamp.is_settled().then(|| (stamp, digest_of(&attachments)));
+        let same = job.previous.as_ref().filter(|it| version.is_some() && it.version == version);
+        let result = match same.and_then(|previous| self.reuse(job, previous)) {
+            Some(captured) => Ok(captured),
+            None => tokio::select! {
+                result = self.write(job, disk, attachments) => result,
+                () = stamp.until_changed(disk) => return Ok(None),
+            },
+        };
+        if !stamp.holds_for(disk) {
+            return Ok(None);
+        }
+        Ok(Some(Captured { version, ..result? }))
+    }
+
+    /// Returns the previous capture of an unchanged disk, if the order builds on it and it is intact.
+    fn reuse(&self, job: &Job<'_>, previous: &Previous) -> Option<Captured> {
+        let (mut parts, mut _pins) = (Vec::new(), Vec::new());
+        for message in &previous.parts {
+            let part = Part::try_from(message).ok()?;
+            _pins.push(self.store.pin(part));
+            let is_complete = blocking(|| self.store.missing(part)).ok()?.is_empty();
+            if !is_complete || job.parent(part.lineage) != Some(part.manifest) {
+                return None;
+            }
+            parts.push(CheckpointPart { added_bytes: 0, ..message.clone() });
+        }
+        Some(Captured { parts, _pins, ..Captured::default() })
+    }
+
+    /// Copies the disk while its VM is paused. Returns `None` if it changes nevertheless.
+    async fn copy(
+        &self,
+        job: &Job<'_>,
+        guest: Arc<Guest>,
+        disk: Arc<File>,
+    ) -> Result<Option<Arc<File>>, CheckpointError> {
+        check_space(&self.data_dir, disk.metadata()?.blocks() * 512)?;
+        let (copy, phase) = (Arc::new(job.dir.unnamed_file()?), job.phases.begin());
+        let work = copy_paused(guest, disk, Arc::clone(&copy), phase.clone());
+        let pausing = Arc::clone(&self.pauses).read_owned().await;
+        let stalls = self.metrics.stalls.clone();
+        // Use a separate task: cancelling the job must not leave the VM paused.
+        let is_valid = tokio::spawn(async move {
+            let (is_valid, stall) = work.await;
+            stalls.observe(stall.as_secs_f64());
+            drop(pausing);
+            is_valid
+        });
+        Ok(is_valid.await??.then_some(copy))
+    }
+
+    /// Writes each range of a disk to the store.
+    async fn write(
+        &self,
+        job: &Job<'_>,
+        file: &Arc<File>,
+        attachments: Vec<DiskAttachment>,
+    ) -> Result<Captured, CheckpointError> {
+        let (plans, phase) = (job.plan()?, job.phases.begin());
+        let (store, file, progress) = (self.store.clone(), Arc::clone(file), phase.clone());
+        let write = move || {
+            let mut captured = Captured::default();
+            let mut start = [0; ext4::UNFINISHED.len()];
+            file.read_exact_at(&mut start, 0)?;
+            if start == *ext4::UNFINISHED {
+                return Ok(captured);
+            }
+            for plan in plans {
+                let capture = Capture {
+                    lineage: plan.lineage,
+                    file: &file,
+                    range: plan.bytes,
+                    parent: plan.parent,
+                    parent_file: plan.parent_file.as_deref(),
+                    attachments: if plan.disk_id.is_empty() { &attachments } else { &[] },
+                };
+                let written = store.write_part(&plan.key, &capture, &progress)?;
+                captured.parts.push(CheckpointPart {
+                    disk_id: plan.disk_id,
+                    lineage: plan.lineage.0.to_vec(),
+                    manifest: written.part.manifest.0.to_vec(),
+                    stored_bytes: written.stored_bytes,
+                    added_bytes: written.added_bytes,
+                });
+                captured._pins.push(written.pin);
+            }
+            Ok::<_, CheckpointError>(captured)
+        };
+        spawn_blocking(write).await?
+    }
+
+    fn remember(&self, job: Job<'_>, captured: &Captured) {
+        self.metrics.count(Flow::Captured, captured.parts.iter().map(|it| it.added_bytes).sum());
+        let interval = Duration::from_secs(job.spec.checkpoint_every_s());
+        let latest = Previous {
+            parts: captured.parts.clone(),
+            clone: captured.clone.clone(),
+            version: captured.version,
+            until: Instant::now() + interval + PREVIOUS_LIFE,
+        };
+        let older = (self.previous.lock().insert(job.sandbox, Arc::new(latest)), job.previous);
+        spawn_blocking(move || drop(older));
+    }
+
+    /// Uploads the parts, and returns whether the node has a bucket.
+    async fn upload(
+        &self,
+        parts: &[CheckpointPart],
+        progress: &Progress,
+    ) -> Result<bool, towline_checkpoints::Error> {
+        let Some(bucket) = self.bucket().await? else { return Ok(false) };
+        for part in parts {
+            let sent = bucket.upload(&self.store, Part::try_from(part)?, progress).await?;
+            self.metrics.count(Flow::Uploaded, sent);
+        }
+        Ok(true)
+    }
+}
+
+impl Job<'_> {
+    /// Reads the files that belong with the disk, which must have been opened already. Both are
+    /// replaced only after a record of a later epoch was written, so this also proves their epoch.
+    fn attachments(&self) -> Result<Vec<DiskAttachment>, CheckpointError> {
+        let (attachments, record) = blocking(|| (self.dir.attachments(), self.dir.record()));
+        match record.is_some_and(|record| record.assignment.epoch == self.order.epoch) {
+            true => Ok(attachments?),
+            false => Err(CheckpointError::OtherPlacement),
+        }
+    }
+
+    fn parent(&self, lineage: Lineage) -> Option<Digest> {
+        let mut parents = self.order.parents.iter().filter_map(|part| Part::try_from(part).ok());
+        parents.find(|part| part.lineage == lineage).map(|part| part.manifest)
+    }
+
+    fn plan(&self) -> Result<Vec<PartPlan>, CheckpointError> {
+        let mut plans = Vec::new();
+        for (index, range) in self.spec.part_ranges().into_iter().enumerate() {
+            let disk_id = range.mount.map(|mount| mount.disk_id.clone());
+            let lineage = Lineage::try_from(disk_id.as_deref().unwrap_or(&self.order.sandbox_id))?;
+            let parent = self.parent(lineage);
+            let is_parent = |previous: &&Arc<Previous>| {
+                let part = previous.parts.get(index).and_then(|part| Part::try_from(part).ok());
+                part.is_some_and(|part| Some(part.manifest) == parent)
+            };
+            plans.push(PartPlan {
+                disk_id: disk_id.unwrap_or_default(),
+                lineage,
+                key: self.opened.key_of(lineage)?,
+                bytes: range.mib.start << 20..range.mib.end << 20,
+                parent,
+                parent_file: self.previous.iter().find(is_parent).and_then(|it| it.clone.clone()),
+            });
+        }
+        Ok(plans)
+    }
+}
+
+/// Returns whether the sandbox has a disk at its record's epoch. Fails if it had one and lost it.
+fn has_disk(dir: &SandboxDir, record: &Record) -> Result<bool, CheckpointError> {
+    let assignment = &record.assignment;
+    if needs_build(dir, assignment) {
+        return Ok(false);
+    }
+    let has_arrived = assignment.is_imported() && !assignment.storage.arriving;
+    match dir.upper().try_exists()? {
+        false if assignment.ran || record.came_up || has_arrived => Err(CheckpointError::LostDisk),
+        exists => Ok(exists),
+    }
+}
+
+fn digest_of(attachments: &[DiskAttachment]) -> blake3::Hash {
+    let mut hasher = blake3::Hasher::new();
+    for attachment in attachments {
+        hasher.update(&prost::Message::encode_length_delimited_to_vec(attachment));
+    }
+    hasher.finalize()
+}

@@ -1,0 +1,125 @@
+//! What all checkpoint work shares: progress, cancellation, locks and the check of free space.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::ops::Deref;
+use std::path::Path;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::OwnedMutexGuard;
+use tokio::time::sleep;
+use towline_checkpoints::Progress;
+use towline_proto::v1::TransferProgress;
+
+use super::CheckpointError;
+
+/// Disk space left free for running sandboxes, whose disks are sparse.
+pub(crate) const RESERVE_BYTES: u64 = 256 << 20;
+/// Interval between checks of the free space during work whose size is unknown.
+const SPACE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The progress of one job, which passes through phases.
+#[derive(Debug, Default)]
+pub(super) struct Phases(Mutex<Progress>);
+
+impl Phases {
+    /// Begins a phase.
+    pub(super) fn begin(&self) -> Phase {
+        let phase = Phase::default();
+        self.show(&phase);
+        phase
+    }
+
+    /// Shows the progress of work that outlives the job.
+    pub(super) fn show(&self, progress: &Progress) {
+        *self.0.lock() = progress.clone();
+    }
+
+    /// Passes each change of the progress to `report`, at most once per `interval`.
+    pub(super) async fn follow<F: Future<Output = ()>>(
+        &self,
+        interval: Duration,
+        report: impl Fn(TransferProgress) -> F,
+    ) -> Infallible {
+        let mut last = TransferProgress::default();
+        loop {
+            sleep(interval).await;
+            let latest = self.0.lock().get();
+            if std::mem::replace(&mut last, latest) != latest {
+                report(latest).await;
+            }
+        }
+    }
+}
+
+/// The progress of blocking work. Dropping it cancels that work, as it would cancel a future.
+#[derive(Debug, Default)]
+pub(super) struct Phase(Progress);
+
+impl Deref for Phase {
+    type Target = Progress;
+
+    fn deref(&self) -> &Progress {
+        &self.0
+    }
+}
+
+impl Drop for Phase {
+    fn drop(&mut self) {
+        self.0.cancel();
+    }
+}
+
+/// One lock for each key, alive while any task wants it.
+#[derive(Debug)]
+pub(super) struct Locks<K>(Mutex<BTreeMap<K, Weak<tokio::sync::Mutex<()>>>>);
+
+impl<K> Default for Locks<K> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<K: Ord> Locks<K> {
+    pub(super) async fn lock(&self, key: K) -> OwnedMutexGuard<()> {
+        let lock = {
+            let mut locks = self.0.lock();
+            locks.retain(|_, lock| lock.strong_count() > 0);
+            let lock = locks.get(&key).and_then(Weak::upgrade).unwrap_or_default();
+            locks.insert(key, Arc::downgrade(&lock));
+            lock
+        };
+        lock.lock_owned().await
+    }
+}
+
+/// Checks that `bytes` can be written to `folder` without touching the reserve.
+pub(super) fn check_space(folder: &Path, bytes: u64) -> Result<(), CheckpointError> {
+    let stat = rustix::fs::statvfs(folder).map_err(std::io::Error::from)?;
+    let free = stat.f_bavail.saturating_mul(stat.f_frsize);
+    let needed = bytes.saturating_add(RESERVE_BYTES);
+    if needed <= free {
+        return Ok(());
+    }
+    Err(CheckpointError::NoSpace { needed_mib: needed.div_ceil(1 << 20), free_mib: free >> 20 })
+}
+
+/// Runs work that writes to `folder`, and drops it as soon as only the reserve is left.
+pub(super) async fn while_space<T>(
+    folder: &Path,
+    work: impl Future<Output = Result<T, CheckpointError>>,
+) -> Result<T, CheckpointError> {
+    let watch = async {
+        loop {
+            check_space(folder, 0)?;
+            sleep(SPACE_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        full = watch => full,
+        result = work => result,
+    }
+}

@@ -1,0 +1,26 @@
+//! The table `[checkpoints]`.
+
+use std::path::Path;
+
+use serde::Deserialize;
+use towline_checkpoints::{Bucket, BucketConfig, Error};
+
+pub(super) const KEYS: &[&str] = &["bucket"];
+pub(super) const BUCKET_KEYS: &[&str] =
+    &["url", "region", "prefix", "credentials_file", "ca_file", "timeout_s"];
+
+#[derive(Default, Deserialize)]
+pub(super) struct CheckpointsFile {
+    bucket: Option<BucketConfig>,
+}
+
+impl CheckpointsFile {
+    /// Validates the bucket without contacting it. Its paths are relative to `dir`.
+    pub(super) fn read(self, dir: &Path) -> Result<Option<BucketConfig>, Error> {
+        let Some(mut bucket) = self.bucket else { return Ok(None) };
+        bucket.credentials_file = dir.join(bucket.credentials_file);
+        bucket.ca_file = bucket.ca_file.map(|file| dir.join(file));
+        // The cluster's id is not known yet.
+        Bucket::open(&bucket, "cluster").map(|_| Some(bucket))
+    }
+}

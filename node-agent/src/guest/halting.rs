@@ -1,0 +1,72 @@
+//! What a checkpoint or a fork needs of a guest before and after its disk is copied.
+
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+use towline_proto::frame::FrameKind;
+use towline_proto::v1::stream_open::Kind;
+use towline_proto::v1::{FreezeOpen, GuestCommand, SetClock, guest_command::Command};
+
+use super::Guest;
+use crate::host::unix_ns;
+
+/// Time for a guest to write back what it caches.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout of one attempt to resume the VM, and the delay before the next.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(30);
+const RESUME_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Guest {
+    /// Has the sandbox's cached writes written to its disk. A guest that is paused, hung or unwilling
+    /// is skipped: its disk has all that it has synced.
+    pub(crate) async fn flush(&self) {
+        let sync = async {
+            if self.vm.is_process_sandbox() {
+                self.vm.flush_mounts().await;
+                return true;
+            }
+            if *self.orders.lock().await {
+                return true;
+            }
+            let open = FreezeOpen { only_sync: true, ..FreezeOpen::default() };
+            tokio::select! {
+                answer = self.request(Kind::Freeze(open)) => {
+                    answer.is_some_and(|frame| frame.is(FrameKind::Frozen))
+                }
+                _ = self.vm.wait_exit() => true,
+            }
+        };
+        if timeout(FLUSH_TIMEOUT, Box::pin(sync)).await != Ok(true) {
+            tracing::warn!(sandbox = %self.sandbox, "guest did not sync its disk for a checkpoint");
+        }
+    }
+
+    /// Ends a halt for a checkpoint, unless the sandbox is meant to be paused.
+    pub(crate) async fn resume_unless_paused(&self) {
+        let is_paused = self.orders.lock().await;
+        if *is_paused {
+            return self.set_saved(false);
+        }
+        self.resume_saved().await;
+        let command = Some(Command::SetClock(SetClock { unix_ns: unix_ns() }));
+        if !self.vm.is_process_sandbox() && !self.command(GuestCommand { command }) {
+            tracing::warn!(sandbox = %self.sandbox, "guest does not accept commands after a copy");
+        }
+    }
+
+    /// Resumes a VM that was halted to be saved. Retries for as long as it lives: Cloud Hypervisor
+    /// cannot cancel a snapshot and does not respond until it is written. `tow stop` and `tow rm` end
+    /// the wait. The caller must hold `orders`.
+    pub(crate) async fn resume_saved(&self) {
+        loop {
+            let resumed = timeout(RESUME_TIMEOUT, self.vm.resume()).await;
+            // From now on a guest that does not answer is reported as `unknown`.
+            self.set_saved(false);
+            if matches!(resumed, Ok(Ok(_))) || !self.vm.is_running() {
+                break;
+            }
+            tracing::warn!(sandbox = %self.sandbox, ?resumed, "saved vm not resumed, trying again");
+            sleep(RESUME_RETRY_INTERVAL).await;
+        }
+    }
+}
