@@ -47,12 +47,12 @@ enum Verb {
         #[arg(long)]
         json: bool,
     },
-    /// Drain this node before a shutdown and wait until no sandbox runs; a reboot ends the drain
+    /// Drain this node before a shutdown and wait until its sandboxes have moved or stopped; a reboot ends the drain
     Drain {
         /// Stop sandboxes that cannot move after this many seconds
         #[arg(long, value_name = "SECONDS", default_value_t = 10)]
         stop_after: u32,
-        /// Exit with 1 if sandboxes still run after this many seconds
+        /// Exit with 1 if sandboxes still run or move after this many seconds
         #[arg(long, value_name = "SECONDS", default_value_t = 80)]
         timeout: u32,
     },

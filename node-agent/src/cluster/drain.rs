@@ -21,8 +21,8 @@ use crate::config::Config;
 /// Interval for checking whether the node is empty.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Drains this node, and waits until no sandbox runs on it. Sandboxes that cannot move are stopped
-/// after `stop_after`. The node agent must be running.
+/// Drains this node, and waits until no sandbox runs on it and no disk is still to leave it.
+/// Sandboxes that cannot move are stopped after `stop_after`. The node agent must be running.
 pub async fn drain(config: &Config, stop_after: Duration, timeout: Duration) -> Result<()> {
     let mut client = DrainClient::load(config)?;
     let mut in_use = None;
@@ -30,12 +30,13 @@ pub async fn drain(config: &Config, stop_after: Duration, timeout: Duration) -> 
         let mut node = client.start(stop_after).await?;
         loop {
             let memory_mib = node.reserved.unwrap_or_default().memory_mib;
-            if memory_mib == 0 {
+            let unfinished = node.drain.unwrap_or_default().unfinished;
+            if memory_mib == 0 && unfinished == 0 {
                 tracing::info!("the node is drained");
                 return Ok(());
             }
-            if in_use.replace(memory_mib) != Some(memory_mib) {
-                tracing::info!(memory_mib, "waiting for sandboxes to move or stop");
+            if in_use.replace((memory_mib, unfinished)) != Some((memory_mib, unfinished)) {
+                tracing::info!(memory_mib, unfinished, "waiting for sandboxes to move or stop");
             }
             tokio::time::sleep(POLL_INTERVAL).await;
             match client.call(DrainAction::Unspecified, Duration::ZERO).await {
@@ -50,6 +51,10 @@ pub async fn drain(config: &Config, stop_after: Duration, timeout: Duration) -> 
     let seconds = timeout.as_secs();
     match in_use {
         None => bail!("the control plane did not confirm the drain within {seconds} s"),
+        Some((0, unfinished)) => bail!(
+            "the disks of {unfinished} stopped sandboxes have not left this node after {seconds} s, \
+             and the drain continues: allow more time with `--timeout`"
+        ),
         Some(_) => bail!(
             "sandboxes still run after {seconds} s, and the drain continues: check that the node \
              agent is running, and that other nodes have room for sandboxes that move"
