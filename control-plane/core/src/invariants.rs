@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use towline_proto::ids::NodeId;
-use towline_proto::v1::{Attempt, AttemptState, Desired, Sandbox};
+use towline_proto::v1::{Attempt, AttemptState, Desired, Sandbox, SandboxRecord};
 
 use crate::scheduler::resources::Resources;
 use crate::state::State;
@@ -27,6 +27,7 @@ pub fn check(state: &State) -> Result<(), Violation> {
     names_are_unique(state)?;
     timeouts_are_tracked(state)?;
     drains_are_bounded(state)?;
+    storage_is_consistent(state)?;
     projects_are_counted(state)?;
     pools_are_consistent(state)?;
     policies_are_consistent(state)?;
@@ -199,7 +200,9 @@ fn policies_are_consistent(state: &State) -> Result<(), Violation> {
 fn drains_are_bounded(state: &State) -> Result<(), Violation> {
     for (id, _) in state.sandboxes.moving() {
         let record = state.sandboxes.get(id).filter(|record| move_target(record).is_some());
-        if record.is_some_and(|record| !may_be_replaced(record)) {
+        let has_disk =
+            |record: &SandboxRecord| record.sandbox.iter().any(|it| it.relocation().is_some());
+        if record.is_some_and(|record| !has_disk(record) && !may_be_replaced(record)) {
             return Err(Violation(format!("{id} leaves its node and cannot be started anew")));
         }
     }
@@ -213,6 +216,20 @@ fn drains_are_bounded(state: &State) -> Result<(), Violation> {
         }
     }
     Ok(())
+}
+
+fn storage_is_consistent(state: &State) -> Result<(), Violation> {
+    for (id, record) in state.sandboxes.with_storage() {
+        let Some(moving) = record.sandbox.as_ref().and_then(Sandbox::relocation) else { continue };
+        if moving.restore_id.is_empty() != move_target(record).is_some() {
+            return Err(Violation(format!("{id} has a reservation that does not match its move")));
+        }
+    }
+    let written = state.disks.iter().filter(|disk| !disk.writer_id.is_empty());
+    match written.into_iter().find(|disk| state.sandbox(&disk.writer_id).is_none()) {
+        Some(disk) => Err(Violation(format!("disk `{}` has outlived its writer", disk.name))),
+        None => Ok(()),
+    }
 }
 
 fn nothing_is_oversold(state: &State) -> Result<(), Violation> {

@@ -58,6 +58,10 @@ pub enum Planted {
     SlowLeaderKept,
     /// An attempt is retried as soon as its node is unresponsive.
     RetryUnproven,
+    /// A checkpoint of a sandbox's earlier placement is accepted.
+    StaleCheckpointAccepted,
+    /// The source of a move removes the disk before the target has verified its copy.
+    SourceRemovedEarly,
 }
 
 #[cfg(feature = "planted-bugs")]

@@ -4,6 +4,7 @@
 //! `placement`, `ranking`, `fragmentation` and `gpus` choose a node. `create`, `preempt`, `drain`
 //! and `reschedule` run on the leader and propose the resulting commands. `autoscale` does the same
 //! for the sizes that `pool_size` computes, and `run_sets` for the attempts of run sets.
+//! `moves` chooses where a sandbox goes with its disk, and `storage` looks after checkpoints.
 
 pub(crate) mod autoscale;
 mod create;
@@ -14,6 +15,7 @@ pub mod gpus;
 pub(crate) mod image_placement;
 pub(crate) mod image_review;
 pub(crate) mod liveness;
+mod moves;
 pub mod placement;
 mod pool_size;
 pub(crate) mod preempt;
@@ -22,3 +24,4 @@ mod reschedule;
 pub mod resources;
 pub(crate) mod run_sets;
 pub(crate) mod services;
+pub(crate) mod storage;

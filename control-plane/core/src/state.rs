@@ -8,7 +8,9 @@
 pub mod access;
 pub(crate) mod allowances;
 pub mod audit;
+pub mod checkpoints;
 pub mod dedup;
+pub mod disks;
 pub mod draining;
 pub mod expiry;
 pub mod forks;
@@ -26,6 +28,7 @@ pub mod projects;
 pub mod quotas;
 pub mod recovery;
 pub(crate) mod references;
+pub(crate) mod relocation;
 mod removed_users;
 pub mod replacing;
 pub mod resizing;
@@ -36,10 +39,13 @@ pub mod scoped_tokens;
 pub(crate) mod services;
 pub mod sessions;
 mod sign_ons;
+pub(crate) mod storage;
+mod storage_specs;
 pub mod supply_chain;
 pub mod table;
 pub mod tokens;
 mod transfers;
+mod transit;
 mod users;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -62,6 +68,10 @@ pub struct State {
     pub now_ms: u64,
     /// Sandboxes.
     pub sandboxes: sandboxes::Sandboxes,
+    /// Checkpoints of sandboxes and named disks.
+    pub checkpoints: checkpoints::Checkpoints,
+    /// Named disks.
+    pub disks: disks::Disks,
     /// Run sets.
     pub run_sets: run_sets::RunSets,
     /// Nodes.
@@ -150,6 +160,10 @@ pub struct Changes {
     pub desired: BTreeSet<SandboxId>,
     /// Sandboxes whose allowances changed, or whose node must drop the values of their secrets.
     pub access: BTreeSet<SandboxId>,
+    /// Sandboxes whose checkpoints changed.
+    pub storage: BTreeSet<SandboxId>,
+    /// Nodes whose duties for checkpoints may have changed.
+    pub duties: BTreeSet<NodeId>,
     /// Changed policies and ceilings, by project and name.
     pub policies: BTreeSet<(String, String)>,
     /// Changed secrets, by project and name.
@@ -187,7 +201,10 @@ impl State {
         };
         let results = batch.commands.iter().zip(0..).map(apply).collect();
         self.audit.trim(self.now_ms);
+        // A restore stops and starts services, and a service can have named disks.
+        self.reconcile_storage(&mut changes);
         self.reconcile_services(&mut changes);
+        self.reconcile_storage(&mut changes);
         (results, changes)
     }
 
@@ -273,7 +290,8 @@ impl State {
             Some(What::RemoveUser(remove)) => self.remove_user(remove, changes),
             Some(What::RecordRemoval(name)) => self.record_missed_removal(name),
             Some(What::Transfer(transfer)) => self.transfer(transfer, changes),
-            Some(What::Storage(_)) | None => Err(Refusal::invalid("the command is empty")),
+            Some(What::Storage(command)) => self.apply_storage(command, changes),
+            None => Err(Refusal::invalid("the command is empty")),
         }
     }
 
@@ -315,7 +333,7 @@ pub(crate) fn view_of(
     let mut sandbox = record.sandbox.clone().unwrap_or_default();
     let node = NodeId::try_from(sandbox.node_id.as_slice()).ok().and_then(|id| nodes.get(&id));
     let Some(node) = node else { return sandbox };
-    if draining::move_target(record).is_some() {
+    if draining::move_target(record).is_some() && sandbox.relocation().is_none() {
         let name = node.node.as_ref().map_or("", |node| node.name.as_str());
         sandbox.observed.get_or_insert_default().reason =
             format!("it goes on elsewhere: node `{name}` is drained");

@@ -1220,6 +1220,10 @@ pub struct Drain {
     /// The node started the drain, and no operator has cordoned it. The drain ends with a reboot.
     #[prost(bool, tag = "4")]
     pub by_node: bool,
+    /// Only in the answer of `DrainSelf`: the number of the node's sandboxes that are moving, that can
+    /// move, or whose last checkpoint is still on its way off the node.
+    #[prost(uint32, tag = "5")]
+    pub unfinished: u32,
 }
 /// A driver and its capabilities, as used by the scheduler.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2156,7 +2160,6 @@ pub struct RecoverSandboxCommand {
     pub expect_epoch: u64,
     #[prost(bytes = "vec", tag = "3")]
     pub node_id: ::prost::alloc::vec::Vec<u8>,
-    /// Empty: the sandbox has no checkpoint of its own, and starts as it did at its creation.
     #[prost(bytes = "vec", tag = "4")]
     pub checkpoint_id: ::prost::alloc::vec::Vec<u8>,
 }

@@ -340,8 +340,15 @@ impl ControlPlane {
         let records = nodes
             .flat_map(|(id, _)| self.state.sandboxes.on_node(id))
             .filter_map(|id| self.state.sandboxes.get(id));
-        let stranded =
-            records.filter(|record| may_be_replaced(record) && move_target(record).is_none());
+        let leaves = |record: &v1::SandboxRecord| {
+            let node = record.sandbox.as_ref().and_then(|it| self.state.node_record(&it.node_id));
+            let keeps_disk = match node.is_some_and(is_silent) {
+                true => self.state.recovery_point(record).is_some(),
+                false => self.is_moved_by_drain(record),
+            };
+            may_be_replaced(record) || (keeps_disk && record.computing)
+        };
+        let stranded = records.filter(|record| leaves(record) && move_target(record).is_none());
         let specs =
             stranded.filter_map(|record| record.sandbox.as_ref()).map(|it| it.spec.as_ref());
         wants.extend(specs.take(WAITING_MAX).map(Requirements::of_placed));

@@ -6,13 +6,13 @@ use towline_proto::v1::{self, Command, command::What};
 
 use crate::control_plane::ControlPlane;
 use crate::input::{Caller, Effect, RequestId};
-use crate::raft::command::INITIAL_UPLOAD;
+use crate::raft::command::{CHECKPOINTS, INITIAL_UPLOAD};
 use crate::raft::proposals::{Creation, Waiter};
 use crate::refusal::Refusal;
 use crate::requests::admission::check_spec;
 use crate::requests::names;
 use crate::requests::writes::idempotency_for;
-use crate::scheduler::placement::Requirements;
+use crate::scheduler::placement::{Requirements, complete};
 use crate::state::gangs::GANG_MAX;
 
 /// Maximum number of times that a creation is placed again after losing a race.
@@ -60,6 +60,9 @@ impl ControlPlane {
         let mut specs = request.specs;
         if specs.is_empty() || specs.len() > GANG_MAX {
             return Err(Refusal::invalid(format!("a gang has 1 to {GANG_MAX} sandboxes")));
+        }
+        if specs.iter().flat_map(v1::SandboxSpec::disk_mounts).any(|mount| !mount.clone) {
+            return Err(Refusal::invalid("a gang cannot write to a named disk: mount clones"));
         }
         if specs.iter().any(|spec| spec.service.is_some()) {
             return Err(Refusal::invalid("a gang cannot contain a service: create it separately"));
@@ -110,16 +113,29 @@ impl ControlPlane {
         mut spec: v1::SandboxSpec,
         repeated: bool,
     ) -> Result<v1::CreateSandboxCommand, Refusal> {
-        let mut want = check_spec(&mut spec)?;
+        let owner = creation.key.caller.clone();
+        let project = self.state.projects.of_user(&owner).to_owned();
+        let mut want = Requirements::default();
+        // The checkpoint or the disks of a retried request may be gone.
+        if !repeated || spec.storage.is_none() {
+            self.state.resolve_storage(&project, &owner, &mut spec)?;
+            want = check_spec(&mut spec)?;
+        }
+        if spec.storage.is_some() && self.cluster_version() < CHECKPOINTS {
+            return Err(self.version_skew());
+        }
         // Clients set this hint unasked, so it must neither cause a refusal nor rule out a downgrade
         // to the released format. An enabled audit log has already done the latter.
         spec.initial_upload &= self.cluster_version() >= INITIAL_UPLOAD && self.audits();
         let mut node_id = Vec::new();
         if !repeated {
             self.check_new(&creation.key.caller, &spec)?;
-            let project = self.state.projects.of_user(&creation.key.caller);
-            want = self.under_policy(project, Some(&spec), want);
-            want.near = self.near(&self.state.images.resolve(project, spec.image.as_ref())?);
+            want = self.under_policy(&project, Some(&spec), want);
+            want.near = self.near(&self.state.admit_storage(&project, &owner, &spec)?);
+            want.near.extend(self.state.holders_of_sources(&spec));
+            if spec.named_disks_mib() != 0 {
+                want.shape.disk_mib = complete(&want.shape, 1).disk_mib + spec.named_disks_mib();
+            }
             // Prefer a node on the client's own machine. Export the local system to a remote node
             // only if none has capacity.
             let source = spec.image.as_ref().and_then(|image| image.source.as_ref());
@@ -143,8 +159,6 @@ impl ControlPlane {
             creation.placed.push(room);
         }
         let id = SandboxId::from_bytes(self.new_id());
-        let owner = creation.key.caller.clone();
-        let project = self.state.projects.of_user(&owner).to_owned();
         if spec.name.is_empty()
             && self.state.sandboxes.by_name(&project, &names::from_id(id, 0)).is_some()
         {

@@ -9,12 +9,16 @@ use towline_proto::v1::{self, Desired, Drain, command::What};
 
 use crate::control_plane::ControlPlane;
 use crate::planted::{Planted, is_planted};
-use crate::raft::command::{DRAINS, internal};
+use crate::raft::command::{CHECKPOINTS, DRAINS, internal};
 use crate::raft::proposals::Waiter;
+use crate::scheduler::moves::Room;
 use crate::scheduler::placement::Requirements;
 use crate::scheduler::resources::Resources;
+use crate::scheduler::storage::storage_command;
+use crate::state::checkpoints::is_pending;
 use crate::state::draining::drain_of;
 use crate::state::nodes::is_ready;
+use crate::state::relocation::{check_movable, check_portable};
 use crate::state::replacing::may_be_replaced;
 use crate::state::sandboxes::has_ended;
 
@@ -50,41 +54,114 @@ impl ControlPlane {
     fn propose_eviction(&mut self, id: SandboxId, drain: &Drain) -> bool {
         let Some(record) = self.state.sandboxes.get(id) else { return false };
         let Some(sandbox) = &record.sandbox else { return false };
-        if self.evicting.contains_key(&id) || record.r#move.is_some() {
+        if self.evicting.contains_key(&id)
+            || record.r#move.is_some()
+            || sandbox.relocation().is_some()
+        {
             return false;
         }
+        let under_way = self.evicting.values().filter(|number| **number == drain.number).count();
+        let moving = self.state.sandboxes.moving_by(drain.number) + under_way;
+        let has_turn = moving < usize::try_from(drain.at_once).unwrap_or(usize::MAX)
+            || is_planted(Planted::DrainUnbounded);
+        let is_over = drain.stop_at_ms != 0 && drain.stop_at_ms <= self.time_ms();
+        let is_up = sandbox.desired().is_up() && !has_ended(sandbox);
+        let keeps_disk = self.is_moved_by_drain(record);
+        let is_due = self.storage_scan.is_due(id.as_bytes(), self.now.mono_ms);
+        if keeps_disk && has_turn && is_due && check_movable(record).is_ok() {
+            let record = record.clone();
+            if let Some(room) = self.target_for(&record) {
+                self.storage_scan.note_attempt(id.as_bytes(), self.now.mono_ms);
+                let relocate = v1::RelocateCommand {
+                    id: id.to_vec(),
+                    expect_epoch: record.sandbox.map_or(0, |sandbox| sandbox.epoch),
+                    node_id: room.0.to_vec(),
+                    drain: drain.number,
+                    ..Default::default()
+                };
+                let command = storage_command(v1::storage_command::What::Relocate(relocate));
+                self.propose_leave(id, drain, Some(room), command);
+                return true;
+            }
+            // Only older nodes may have room, on which a reschedulable sandbox can still restart.
+            return self.evict_without_disk(id, drain, true, is_over && is_up);
+        }
+        self.evict_without_disk(id, drain, has_turn && (!keeps_disk || is_over), is_over && is_up)
+    }
+
+    /// Proposes to restart a reschedulable sandbox from its image, or to stop another one.
+    fn evict_without_disk(
+        &mut self,
+        id: SandboxId,
+        drain: &Drain,
+        may_restart: bool,
+        may_stop: bool,
+    ) -> bool {
+        let Some(record) = self.state.sandboxes.get(id) else { return false };
+        let Some(sandbox) = &record.sandbox else { return false };
         let expect_epoch = sandbox.epoch;
-        let (node_id, room) = if may_be_replaced(record) {
-            let under_way =
-                self.evicting.values().filter(|number| **number == drain.number).count();
-            let moving = self.state.sandboxes.moving_by(drain.number) + under_way;
-            let full = moving >= usize::try_from(drain.at_once).unwrap_or(usize::MAX);
-            if full && !is_planted(Planted::DrainUnbounded) {
-                return false;
+        let room = match may_be_replaced(record) {
+            true if may_restart => {
+                let near = self.near(&record.image_digest);
+                let want = Requirements { near, ..Requirements::of_placed(sandbox.spec.as_ref()) };
+                let want = self.under_policy(&sandbox.project, sandbox.spec.as_ref(), want);
+                let Some(placed) = self.find_placement(&want) else { return false };
+                Some((placed.node, placed.takes))
             }
-            let near = self.near(&record.image_digest);
-            let want = Requirements { near, ..Requirements::of_placed(sandbox.spec.as_ref()) };
-            let want = self.under_policy(&sandbox.project, sandbox.spec.as_ref(), want);
-            let Some(placed) = self.find_placement(&want) else {
-                return false;
-            };
-            let room = (placed.node, placed.takes);
-            self.proposals.reserve(room);
-            (placed.node.to_vec(), Some(room))
-        } else {
-            let over = drain.stop_at_ms != 0 && drain.stop_at_ms <= self.time_ms();
-            if !over || sandbox.desired() == Desired::Deleted || has_ended(sandbox) {
-                return false;
+            false
+                if may_stop && !sandbox.spec.as_ref().is_some_and(v1::SandboxSpec::needs_lease) =>
+            {
+                None
             }
-            if !sandbox.desired().is_up() {
-                return false;
-            }
-            (Vec::new(), None)
+            _ => return false,
         };
+        let node_id = room.map(|(node, _)| node.to_vec()).unwrap_or_default();
         let leave = v1::LeaveNodeCommand { id: id.to_vec(), expect_epoch, node_id };
-        self.evicting.insert(id, drain.number);
-        self.pending.push((Waiter::Leave(id, room), internal(What::LeaveNode(leave))));
+        self.propose_leave(id, drain, room, internal(What::LeaveNode(leave)));
         true
+    }
+
+    fn propose_leave(
+        &mut self,
+        id: SandboxId,
+        drain: &Drain,
+        room: Option<Room>,
+        command: v1::Command,
+    ) {
+        if let Some(room) = room {
+            self.proposals.reserve(room);
+        }
+        self.evicting.insert(id, drain.number);
+        self.pending.push((Waiter::Leave(id, room), command));
+    }
+
+    /// Returns whether a drain moves a sandbox with its disk. One that is removed when its command
+    /// ends is left to finish, because a move would end the command.
+    pub(crate) fn is_moved_by_drain(&self, record: &v1::SandboxRecord) -> bool {
+        let Some(sandbox) = &record.sandbox else { return false };
+        let is_temporary = |spec: &v1::SandboxSpec| {
+            (spec.remove_on_exit || spec.remove_on_timeout) && !spec.needs_lease()
+        };
+        self.cluster_version() >= CHECKPOINTS
+            && sandbox.desired() != Desired::Deleted
+            && sandbox.transit().is_none()
+            && !(record.computing && sandbox.spec.as_ref().is_some_and(is_temporary))
+            && check_portable(sandbox).is_ok()
+            && self.state.check_storage_node(&sandbox.node_id).is_ok()
+    }
+
+    /// Counts the sandboxes for which a node that is about to shut down should still wait.
+    pub(crate) fn unfinished_on(&self, node: NodeId) -> u32 {
+        let is_unfinished = |record: &&v1::SandboxRecord| {
+            let Some(sandbox) = &record.sandbox else { return false };
+            let mut checkpoints = self.state.checkpoints.of_subject(&sandbox.id);
+            sandbox.relocation().is_some()
+                || checkpoints.any(|found| is_pending(found) || !found.fetchers.is_empty())
+                || (self.is_moved_by_drain(record) && self.has_target(record))
+        };
+        let records =
+            self.state.sandboxes.on_node(node).filter_map(|id| self.state.sandboxes.get(id));
+        u32::try_from(records.filter(is_unfinished).count()).unwrap_or(u32::MAX)
     }
 
     /// Releases the soft state of an eviction whose proposal was applied or failed.

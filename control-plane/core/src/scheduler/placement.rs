@@ -14,7 +14,7 @@ use towline_proto::{architecture, labels, limits};
 
 #[doc(hidden)]
 pub use crate::compat::Want;
-use crate::raft::command::{is_replaced, needs_enforcement};
+use crate::raft::command::needs_enforcement;
 use crate::refusal::Refusal;
 use crate::scheduler::features;
 use crate::scheduler::fragmentation::Demand;
@@ -97,7 +97,7 @@ impl Requirements {
             },
             gpus: spec.gpus.clone(),
             pool: spec.pool.clone(),
-            replaced: is_replaced(spec),
+            replaced: spec.needs_lease(),
             enforces_policies: needs_enforcement(spec),
             features: features::needed_features(spec),
         }

@@ -12,6 +12,7 @@ use crate::raft::command::internal;
 use crate::raft::proposals::{Replacement, Waiter};
 use crate::scheduler::placement::Requirements;
 use crate::scheduler::resources::Resources;
+use crate::scheduler::storage::storage_command;
 use crate::state::draining::move_target;
 use crate::state::nodes::is_ready;
 use crate::state::replacing::may_be_replaced;
@@ -41,11 +42,13 @@ impl ControlPlane {
 
     /// Proposes a new node for a sandbox that needs one. Returns `false` if none fits now.
     fn replace(&mut self, id: SandboxId, from: NodeId) -> bool {
-        let record = self.state.sandboxes.get(id).filter(|record| may_be_replaced(record));
-        let Some(record) = record else { return true };
+        let Some(record) = self.state.sandboxes.get(id) else { return true };
         let Some(sandbox) = &record.sandbox else { return true };
         if self.replacing.get(&from).is_some_and(|moving| moving.contains(&id)) {
             return true;
+        }
+        if !may_be_replaced(record) {
+            return self.recover(id, from);
         }
         let near = self.near(&record.image_digest);
         let want = Requirements { near, ..Requirements::of_placed(sandbox.spec.as_ref()) };
@@ -53,22 +56,52 @@ impl ControlPlane {
         let expect_epoch = sandbox.epoch;
         // A sandbox that was already moving has a reservation on its target.
         let is_ready = |to: &NodeId| self.state.nodes.get(*to).is_some_and(is_ready);
-        let (to, room) = match move_target(record).filter(is_ready) {
-            Some(to) => (to, (to, Resources::default())),
-            None => {
-                let Some(placed) = self.find_placement(&want) else {
-                    return false;
-                };
-                (placed.node, (placed.node, placed.takes))
-            }
-        };
+        let (to, room) =
+            match move_target(record).filter(|to| is_ready(to) && sandbox.relocation().is_none()) {
+                Some(to) => (to, (to, Resources::default())),
+                None => {
+                    let Some(placed) = self.find_placement(&want) else {
+                        return false;
+                    };
+                    (placed.node, (placed.node, placed.takes))
+                }
+            };
         let (id_bytes, node_id) = (id.to_vec(), to.to_vec());
         let command = v1::ReplaceSandboxCommand { id: id_bytes, expect_epoch, node_id };
-        self.proposals.reserve(room);
-        self.replacing.entry(from).or_default().insert(id);
-        let waiter = Waiter::Replace(Replacement { sandbox: id, from, room });
-        self.pending.push((waiter, internal(What::ReplaceSandbox(command))));
+        let command = internal(What::ReplaceSandbox(command));
+        self.propose_replacement(Replacement { sandbox: id, from, room }, command);
         true
+    }
+
+    /// Like `replace`, for a sandbox that is restored from its newest checkpoint. It waits for the
+    /// nodes that have that checkpoint, because an older one would lose more than was reported.
+    fn recover(&mut self, id: SandboxId, from: NodeId) -> bool {
+        let Some(record) = self.state.sandboxes.get(id) else { return true };
+        let is_reachable = |checkpoint: &&v1::Checkpoint| {
+            let mut holders = checkpoint.holders.iter().filter_map(|id| self.state.node_record(id));
+            checkpoint.in_bucket || holders.any(is_ready)
+        };
+        let Some(checkpoint) = self.state.recovery_point(record).filter(is_reachable) else {
+            return true;
+        };
+        let checkpoint_id = checkpoint.id.clone();
+        let record = record.clone();
+        let Some(room) = self.target_for(&record) else { return false };
+        let command =
+            storage_command(v1::storage_command::What::Recover(v1::RecoverSandboxCommand {
+                id: id.to_vec(),
+                expect_epoch: record.sandbox.map_or(0, |sandbox| sandbox.epoch),
+                node_id: room.0.to_vec(),
+                checkpoint_id,
+            }));
+        self.propose_replacement(Replacement { sandbox: id, from, room }, command);
+        true
+    }
+
+    fn propose_replacement(&mut self, replacement: Replacement, command: v1::Command) {
+        self.proposals.reserve(replacement.room);
+        self.replacing.entry(replacement.from).or_default().insert(replacement.sandbox);
+        self.pending.push((Waiter::Replace(replacement), command));
     }
 
     /// Releases the soft state of a replacement whose proposal was applied or failed.

@@ -4,7 +4,6 @@ use towline_proto::services::check_name;
 use towline_proto::v1;
 
 use crate::control_plane::ControlPlane;
-use crate::raft::command::is_replaced;
 use crate::refusal::Refusal;
 use crate::scheduler::placement::{Placement, Requirements, obstacle, try_node};
 use crate::scheduler::resources::Resources;
@@ -32,7 +31,7 @@ pub(crate) fn check_service(spec: &v1::SandboxSpec) -> Result<(), Refusal> {
             "a service's variables for its owner are `NAME=value`, of up to {OWNER_ENV_MAX} bytes in all"
         )));
     }
-    match is_replaced(spec) {
+    match spec.needs_lease() {
         true => Err(Refusal::invalid("a service stays on its owner's node: disable rescheduling")),
         false => Ok(()),
     }

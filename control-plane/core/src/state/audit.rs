@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use towline_audit::{GENESIS, entry_hash};
-use towline_proto::ids::{RunSetId, SandboxId, TokenId};
+use towline_proto::ids::{CheckpointId, DiskId, RunSetId, SandboxId, TokenId};
 use towline_proto::v1::{self, AuditEntry, AuditEvent, AuditRecord, AuditSettings};
 
 use super::run_sets::name_of;
@@ -167,6 +167,8 @@ fn completed(event: &AuditEvent, done: &ApplyResult) -> Vec<AuditEvent> {
             owner: set.owner.clone(),
             ..event()
         }],
+        ApplyResult::Checkpoint(checkpoint) => vec![on_checkpoint(event(), checkpoint)],
+        ApplyResult::Disk(disk) => vec![on_disk(event(), disk)],
         ApplyResult::Token(id) => vec![AuditEvent { target_id: TokenId::to_string(id), ..event() }],
         _ => vec![event()],
     }
@@ -179,6 +181,28 @@ pub(crate) fn on_sandbox(event: AuditEvent, sandbox: &v1::Sandbox) -> AuditEvent
         target_id: id_text::<SandboxId>(&sandbox.id),
         project: sandbox.project.clone(),
         owner: sandbox.owner.clone(),
+        ..event
+    }
+}
+
+/// Makes a checkpoint the target of an event.
+pub(crate) fn on_checkpoint(event: AuditEvent, checkpoint: &v1::Checkpoint) -> AuditEvent {
+    AuditEvent {
+        target: checkpoint.name.clone(),
+        target_id: id_text::<CheckpointId>(&checkpoint.id),
+        project: checkpoint.project.clone(),
+        owner: checkpoint.owner.clone(),
+        ..event
+    }
+}
+
+/// Makes a named disk the target of an event.
+pub(crate) fn on_disk(event: AuditEvent, disk: &v1::Disk) -> AuditEvent {
+    AuditEvent {
+        target: disk.name.clone(),
+        target_id: id_text::<DiskId>(&disk.id),
+        project: disk.project.clone(),
+        owner: disk.owner.clone(),
         ..event
     }
 }

@@ -1,9 +1,10 @@
-//! Node drains. Sandboxes that can be rescheduled move away a few at a time. The others run until
-//! they exit or the drain's deadline stops them.
+//! Node drains. Sandboxes move away a few at a time, with their disks (`relocation`). Those that
+//! cannot move run until they exit or the drain's deadline stops them.
 //!
-//! A move has two steps, so that a sandbox never runs twice. First, resources are reserved on the
-//! target and the source node is directed to stop the sandbox. Then the report of that stop assigns
-//! the sandbox to the target, at a higher epoch. `scheduler::drain` chooses sandboxes and targets.
+//! Where a node or a member is too old for that, a reschedulable sandbox restarts from its image in
+//! two steps. First, resources are reserved on the target and the source node is directed to stop
+//! the sandbox. Then the report of that stop assigns the sandbox to the target, at a higher epoch.
+//! `scheduler::drain` chooses sandboxes and targets.
 //! Invariant: a drain never has more moves in progress than it allows, across leader changes too.
 
 use std::collections::BTreeSet;
@@ -14,6 +15,7 @@ use towline_proto::v1::{self, Desired, Drain, Move, Phase, SandboxRecord};
 
 use super::expiry::expiry;
 use super::nodes::{is_ready, no_node};
+use super::relocation::unfinished;
 use super::replacing::may_be_replaced;
 use super::sandboxes::{
     Sandboxes, has_ended, held_by, no_sandbox, node_id, sandbox_id, shape_with,
@@ -32,7 +34,10 @@ pub(crate) fn move_target(record: &SandboxRecord) -> Option<NodeId> {
 /// Returns the target node of a move and the resources reserved on it.
 pub(crate) fn move_reservation(record: &SandboxRecord) -> Option<(NodeId, Resources)> {
     let gpus = &record.r#move.as_ref()?.gpus;
-    Some((move_target(record)?, shape_with(record.sandbox.as_ref()?, gpus)))
+    let sandbox = record.sandbox.as_ref()?;
+    let all = shape_with(sandbox, gpus);
+    let is_stopped = sandbox.relocation().is_some() && !record.computing;
+    Some((move_target(record)?, if is_stopped { all.storage() } else { all }))
 }
 
 /// Returns the drain that applies to a node.
@@ -95,7 +100,7 @@ impl State {
                 let is_nodes_own = !node.cordoned || drains_itself(node);
                 let by_node = drain.by_node && is_nodes_own;
                 node.cordoned = true;
-                node.drain = Some(Drain { number, at_once, stop_at_ms, by_node });
+                node.drain = Some(Drain { number, at_once, stop_at_ms, by_node, unfinished: 0 });
             }
         }
         Ok(ApplyResult::Nothing)
@@ -116,7 +121,7 @@ impl State {
             Desired::Running | Desired::Paused => has_ended(sandbox),
             Desired::Deleted | Desired::Unspecified => false,
         };
-        if set.desired() != Desired::Running || !is_down {
+        if set.desired() != Desired::Running || !is_down || sandbox.relocation().is_some() {
             return Ok(());
         }
         let node = node_id(&sandbox.node_id).ok().and_then(|id| self.nodes.get(id)?.node.as_ref());
@@ -127,8 +132,8 @@ impl State {
         let (name, node) =
             (sandbox.spec.as_ref().map_or("", |spec| spec.name.as_str()), &node.name);
         Err(Refusal::precondition(format!(
-            "cannot start `{name}`: its disk is on node `{node}`, which is drained. Wait until an \
-             operator uncordons the node, or create a new sandbox"
+            "cannot start `{name}`: its disk is on node `{node}`, which is drained. Wait until it has \
+             moved or an operator uncordons the node, or create a new sandbox"
         ))
         .with_remedy(Remedy::UncordonNode { node: node.clone() }))
     }
@@ -143,7 +148,9 @@ impl State {
         let sandbox = record.sandbox.clone().unwrap_or_default();
         let node = self.nodes.get(node_id(&sandbox.node_id)?).filter(|node| is_ready(node));
         let drain = node.and_then(drain_of).copied();
-        let stays = sandbox.epoch != leave.expect_epoch || move_target(record).is_some();
+        let stays = sandbox.epoch != leave.expect_epoch
+            || move_target(record).is_some()
+            || sandbox.relocation().is_some();
         let Some(drain) = drain.filter(|_| !stays) else {
             return Err(Refusal::precondition(format!("{id} is not due for eviction")));
         };
@@ -204,7 +211,7 @@ impl State {
         let name = from.map(|from| self.nodes.free_and_name(from).1).unwrap_or_default();
         let gpus = self.sandboxes.move_gpus(id);
         let why = format!("node `{name}` was drained: started anew from its image");
-        self.reassign(id, to, gpus, v1::Cause::NodeDrained, why);
+        self.restart_from_image(id, to, gpus, (v1::Cause::NodeDrained, why), changes);
         changes.sandboxes.insert(id);
         changes.desired.insert(id);
         // Delete the remains on the source node.
@@ -216,55 +223,83 @@ impl State {
     }
 
     /// Assigns a sandbox to a node on which its resources are reserved, to restart from its image.
+    pub(super) fn restart_from_image(
+        &mut self,
+        id: SandboxId,
+        to: NodeId,
+        gpus: Vec<v1::GpuPart>,
+        why: (v1::Cause, String),
+        changes: &mut Changes,
+    ) {
+        self.reassign(id, to, gpus, Some(why));
+        if self.sandboxes.with_storage.contains(&id) {
+            self.edit_storage(id, changes, |status| status.source_ids.clear());
+        }
+    }
+
+    /// Places a sandbox at a higher epoch, on a node on which its resources are reserved. With a
+    /// cause and a reason it starts there, and without them it is stopped.
     pub(super) fn reassign(
         &mut self,
         id: SandboxId,
         to: NodeId,
         gpus: Vec<v1::GpuPart>,
-        cause: v1::Cause,
-        reason: String,
+        start: Option<(v1::Cause, String)>,
     ) {
         let Some(mut record) = self.sandboxes.remove(id) else { return };
         let held = held_by(&record);
         self.revision += 1;
         let before = record.sandbox.take().unwrap_or_default();
-        if let Ok(from) = node_id(&before.node_id) {
+        if let Some(from) = node_id(&before.node_id).ok().filter(|from| *from != to) {
             self.nodes.release(from, held);
         }
         let mut sandbox = v1::Sandbox {
             node_id: to.to_vec(),
             epoch: before.epoch + u64::from(!is_planted(Planted::EpochKept)),
             generation: before.generation + 1,
+            desired: Desired::Stopped.into(),
             revision: self.revision,
             since_ms: self.now_ms,
-            desired_reason: reason,
-            desired_cause: cause.into(),
             gpus,
             ..before
         };
-        sandbox.observed = Some(v1::Observed {
+        let mut observed = v1::Observed {
             sandbox_id: id.to_vec(),
             epoch: sandbox.epoch,
             generation: sandbox.generation,
-            phase: Phase::Placed.into(),
+            phase: Phase::Stopped.into(),
             ..Default::default()
-        });
-        sandbox.expires_ms = expiry(&sandbox, self.now_ms);
-        record.computing = true;
-        record.sandbox = Some(sandbox);
-        if let Some(moves) = &mut record.r#move {
-            (moves.to, moves.gpus) = Default::default();
+        };
+        record.computing = start.is_some();
+        if let Some((cause, reason)) = start {
+            sandbox.set_desired(Desired::Running);
+            sandbox.set_desired_cause(cause);
+            sandbox.desired_reason = reason;
+            observed.set_phase(Phase::Placed);
         }
+        sandbox.observed = Some(observed);
+        sandbox.expires_ms = expiry(&sandbox, self.now_ms);
+        record.sandbox = Some(sandbox);
+        // The move counts against its drain's limit until the sandbox runs.
+        let drain = record.r#move.take().filter(|_| record.computing).map(|moved| moved.drain);
+        record.r#move = drain.map(|drain| Move { drain, ..Move::default() });
         // Cannot fail: the same id was removed above.
         let _ = self.sandboxes.insert(record);
     }
 
-    /// Clears a move because the sandbox is running, has exited or has a new desired state.
+    /// Clears a move or a restore, because the sandbox is running, has exited or has a new desired
+    /// state. The caller gives the sandbox a new revision.
     pub(super) fn end_move(&mut self, id: SandboxId) {
         let Some(record) = self.sandboxes.by_id.get_mut(&id) else { return };
         let reservation = move_reservation(record);
         if record.r#move.take().is_some() {
             self.sandboxes.moving.remove(&id);
+        }
+        let status = record.sandbox.as_mut().and_then(|sandbox| sandbox.storage.as_mut());
+        if let Some(status) = status
+            && let Some(moving) = status.relocation.take()
+        {
+            status.problem = unfinished(&moving, "the sandbox was stopped or changed meanwhile");
         }
         if let Some((to, held)) = reservation {
             self.nodes.release(to, held);

@@ -13,8 +13,10 @@ use towline_proto::v1::{self, Desired, Phase, SandboxRecord};
 use super::allowances::unexpired;
 use super::draining::move_target;
 use super::quotas::Usage;
+use super::relocation::check_not_relocating;
 use super::sandboxes::{NewSandbox, no_free_name, node_id, phase_name, sandbox_id, shape_of};
 use super::services::service_of;
+use super::storage::spec_of_copy;
 use super::{ApplyResult, Changes, State};
 use crate::refusal::{Refusal, RefusalKind};
 use crate::requests::names;
@@ -56,6 +58,7 @@ impl State {
                 remove_on_timeout: false,
                 ..origin.spec.clone().unwrap_or_default()
             };
+            let spec = spec_of_copy(spec);
             let new = NewSandbox {
                 id,
                 project: origin.project.clone(),
@@ -86,6 +89,7 @@ impl State {
     }
 
     pub(crate) fn can_be_forked(&self, origin: &v1::Sandbox) -> Result<(), Refusal> {
+        check_not_relocating(origin)?;
         let observed = origin.observed.clone().unwrap_or_default();
         let phase = self.view_phase(origin);
         if origin.desired() != Desired::Running || phase != Phase::Running {

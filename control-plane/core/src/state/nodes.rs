@@ -282,7 +282,7 @@ impl State {
     }
 }
 
-pub(super) fn no_node(name: &str) -> Refusal {
+pub(crate) fn no_node(name: &str) -> Refusal {
     Refusal::not_found(format!("no node `{name}`")).with_remedy(Remedy::ListNodes)
 }
 

@@ -75,9 +75,12 @@ impl State {
         nodes.filter(move |(_, node)| node.pool == pool)
     }
 
-    /// Returns whether a node has no sandbox, not even a stopped one or one that is moving to it.
+    /// Returns whether a node has no sandbox, not even a stopped one or one that is moving to it,
+    /// and no checkpoint depends on it.
     pub(crate) fn is_empty_node(&self, id: NodeId, node: &v1::Node) -> bool {
-        self.sandboxes.on_node(id).next().is_none() && reserved_of(node) == Resources::default()
+        self.sandboxes.on_node(id).next().is_none()
+            && reserved_of(node) == Resources::default()
+            && !self.has_last_copy(id)
     }
 
     /// Returns the part of a pool's status that follows from the replicated state.

@@ -126,6 +126,8 @@ impl State {
         let contents = [
             (usize::try_from(sandboxes).unwrap_or(usize::MAX), "sandbox", "sandboxes"),
             (self.run_sets.count_in(name), "run set", "run sets"),
+            (self.checkpoints.of_project(name).count(), "checkpoint", "checkpoints"),
+            (self.disks.of_project(name).count(), "disk", "disks"),
             (users.count(), "user", "users"),
             (self.images.owned_by(name).count(), "image name", "image names"),
             (tokens.count(), "join token", "join tokens"),

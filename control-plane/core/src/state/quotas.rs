@@ -92,9 +92,11 @@ const KINDS: [Kind; 5] = [
 ];
 
 impl State {
-    /// The resource usage of a project's sandboxes and images.
+    /// The resource usage of a project's sandboxes, images, checkpoints and named disks.
     fn used_by(&self, project: &str) -> Usage {
-        self.sandboxes.used_by(project).plus(Usage::disk(self.images.disk_mib(project)))
+        let disks = self.disks.of_project(project).map(|disk| disk.size_mib);
+        let stored = [self.images.disk_mib(project), self.checkpoints.disk_mib(project)];
+        disks.chain(stored).map(Usage::disk).fold(self.sandboxes.used_by(project), Usage::plus)
     }
 
     /// Refuses `more` if it would take the project over its quota.
@@ -108,7 +110,14 @@ impl State {
             else {
                 continue;
             };
-            let images = if what == DISK { " or images" } else { "" };
+            let has_storage = || {
+                self.checkpoints.disk_mib(project) > 0 || self.disks.of_project(project).count() > 0
+            };
+            let images = match what {
+                DISK if has_storage() => ", images, checkpoints or named disks",
+                DISK => " or images",
+                _ => "",
+            };
             return Err(Refusal::new(
                 RefusalKind::Exhausted,
                 format!(

@@ -35,6 +35,7 @@ impl State {
         self.revision += REVISIONS_LOST;
         let ids: Vec<SandboxId> = self.sandboxes.after(None).map(|(id, _)| id).collect();
         for id in ids {
+            self.abandon_relocation(id, "the control plane was recovered", &mut Changes::default());
             if let Some(record) = self.sandboxes.by_id.get_mut(&id) {
                 renew(record);
             }
@@ -129,6 +130,14 @@ impl State {
         sandbox.epoch = desired.epoch;
         sandbox.generation = generation;
         sandbox.job.clone_from(&desired.job);
+        // A disk that has not been built yet must not become an empty one.
+        if let Some(storage) = &desired.storage {
+            let status = sandbox.storage.get_or_insert_default();
+            status.source_ids.clone_from(&storage.source_ids);
+            let restored =
+                v1::Restoration { restored_ms: storage.restored_ms, ..Default::default() };
+            status.restored = Some(restored).filter(|restored| restored.restored_ms != 0);
+        }
         sandbox.observed = Some(observed);
         sandbox.created_ms = id.unix_ms();
         sandbox.expires_ms = expiry(&sandbox, self.now_ms);

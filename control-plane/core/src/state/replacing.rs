@@ -43,7 +43,7 @@ impl State {
             return Err(Refusal::precondition(format!("{id} or its node has changed")));
         }
         // A sandbox that was already moving to this node has a reservation on it.
-        let gpus = if move_target(record) == Some(to) {
+        let gpus = if move_target(record) == Some(to) && sandbox.relocation().is_none() {
             self.sandboxes.move_gpus(id)
         } else {
             let gpus = self.reserve_on_target(to, &sandbox)?;
@@ -53,7 +53,7 @@ impl State {
         let lost = self.nodes.fence(from);
         changes.fenced.insert(from);
         let why = format!("node `{lost}` was lost: started anew from its image");
-        self.reassign(id, to, gpus, v1::Cause::NodeLost, why);
+        self.restart_from_image(id, to, gpus, (v1::Cause::NodeLost, why), changes);
         changes.sandboxes.insert(id);
         changes.desired.insert(id);
         Ok(ApplyResult::Nothing)
@@ -95,7 +95,8 @@ impl State {
         id: SandboxId,
         changes: &mut Changes,
     ) -> Option<v1::Sandbox> {
-        let record = self.sandboxes.get(id).filter(|record| !may_be_replaced(record))?;
+        let stays = |record: &&_| !may_be_replaced(record) && self.recovery_point(record).is_none();
+        let record = self.sandboxes.get(id).filter(stays)?;
         let sandbox = record.sandbox.clone()?;
         let node = self.node_of(&sandbox).filter(|record| is_declared_lost(record))?;
         let name = node.node.as_ref().map(|node| node.name.clone()).unwrap_or_default();
@@ -147,6 +148,13 @@ impl State {
             return Ok(());
         }
         let name = sandbox.spec.as_ref().map_or("", |spec| spec.name.as_str());
+        if self.newest_off_node(sandbox).is_some() {
+            return Err(Refusal::precondition(format!(
+                "`{name}` was lost with node `{}`, which held its disk: restore it from a checkpoint",
+                node.name
+            ))
+            .with_remedy(Remedy::RestoreSandbox { sandbox: name.to_owned() }));
+        }
         Err(Refusal::precondition(format!(
             "`{name}` was lost with node `{}`, which held its disk: remove it and create it again",
             node.name

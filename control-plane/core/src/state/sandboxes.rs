@@ -9,14 +9,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::remedy::Remedy;
-use towline_proto::v1::{self, Cause, Desired, Phase, SandboxRecord};
+use towline_proto::v1::{self, Cause, Desired, Phase, SandboxRecord, TransitState};
 
 use super::draining::move_target;
 use super::expiry::expiry;
 use super::preemption::is_low;
 use super::quotas::Usage;
 use super::references::References;
+use super::relocation::{check_not_relocating, is_halted};
 use super::table::Table;
+use super::transit::check_not_in_transit;
 use super::{ApplyResult, Changes, State};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::{Refusal, RefusalKind};
@@ -38,8 +40,10 @@ pub struct Sandboxes {
     by_node: BTreeMap<NodeId, BTreeSet<SandboxId>>,
     /// (`expires_ms`, id) of sandboxes with an active timeout.
     pub(super) by_expiry: BTreeSet<(u64, SandboxId)>,
-    /// Sandboxes that are moving off a drained node, until they run on the target.
+    /// Sandboxes that are moving to another node, until they run on the target.
     pub(super) moving: BTreeSet<SandboxId>,
+    /// Sandboxes that have a storage status.
+    pub(super) with_storage: BTreeSet<SandboxId>,
     /// Total usage per project.
     used: BTreeMap<String, Usage>,
     /// Low-priority sandboxes, ordered by node.
@@ -71,6 +75,11 @@ impl Sandboxes {
     /// Iterates over the sandboxes placed on a node.
     pub fn on_node(&self, node: NodeId) -> impl Iterator<Item = SandboxId> + '_ {
         self.by_node.get(&node).into_iter().flatten().copied()
+    }
+
+    /// Iterates over the sandboxes that use checkpoints or named disks, or have moved with their disks.
+    pub fn with_storage(&self) -> impl Iterator<Item = (SandboxId, &SandboxRecord)> {
+        self.with_storage.iter().filter_map(|id| Some((*id, self.get(*id)?)))
     }
 
     /// Returns the total usage of a project's sandboxes.
@@ -135,6 +144,9 @@ impl Sandboxes {
         if record.r#move.is_some() {
             self.moving.insert(id);
         }
+        if sandbox.storage.is_some() {
+            self.with_storage.insert(id);
+        }
         if is_low(sandbox) {
             self.low.insert((node, id));
         }
@@ -147,6 +159,7 @@ impl Sandboxes {
     pub(super) fn remove(&mut self, id: SandboxId) -> Option<SandboxRecord> {
         let record = self.by_id.remove(&id)?;
         self.moving.remove(&id);
+        self.with_storage.remove(&id);
         if let Some(sandbox) = &record.sandbox {
             self.count(&sandbox.project, Usage::of(&record), Usage::default());
             self.free_name(id, sandbox);
@@ -223,7 +236,7 @@ impl State {
         self.check_not_removed(&create.owner)?;
         let mut spec = create.spec.clone().ok_or_else(|| Refusal::invalid("missing spec"))?;
         let shape = spec.shape.ok_or_else(|| Refusal::invalid("missing shape"))?;
-        let image_digest = self.images.resolve(&create.project, spec.image.as_ref())?;
+        let image_digest = self.admit_storage(&create.project, &create.owner, &spec)?;
         if self.sandboxes.by_id.contains_key(&id) {
             return Err(Refusal::new(RefusalKind::AlreadyExists, format!("{id} already exists")));
         }
@@ -258,7 +271,11 @@ impl State {
         self.link_service(&sandbox, changes);
         changes.sandboxes.insert(id);
         changes.desired.insert(id);
-        Ok(ApplyResult::Sandbox(Box::new(sandbox)))
+        if sandbox.storage.is_none() {
+            return Ok(ApplyResult::Sandbox(Box::new(sandbox)));
+        }
+        self.begin_storage(id, changes);
+        Ok(self.sandbox_result(id))
     }
 
     /// Builds a newly placed sandbox. The caller has reserved its resources.
@@ -272,6 +289,7 @@ impl State {
             ..Default::default()
         };
         let mut sandbox = v1::Sandbox {
+            storage: new.spec.storage.as_ref().map(|_| Box::default()),
             id: new.id.to_vec(),
             project: new.project,
             owner: new.owner,
@@ -293,7 +311,6 @@ impl State {
             services: Vec::new(),
             job: None,
             run_set: String::new(),
-            storage: None,
         };
         sandbox.expires_ms = expiry(&sandbox, self.now_ms);
         sandbox
@@ -334,9 +351,17 @@ impl State {
         if desired != Desired::Deleted {
             check_not_deleted(id, &sandbox)?;
         }
-        let again = desired == Desired::Running && has_ended(&sandbox);
+        let again = desired == Desired::Running && has_ended(&sandbox) && !is_halted(record);
         if sandbox.desired() == desired && !again {
             return Ok(ApplyResult::Sandbox(Box::new(self.view(record))));
+        }
+        if desired.is_up() {
+            check_not_relocating(&sandbox)?;
+        }
+        let is_leaving =
+            sandbox.transit().is_some_and(|side| side.state() == TransitState::Leaving);
+        if desired.is_up() || is_leaving {
+            check_not_in_transit(&sandbox)?;
         }
         if desired == Desired::Paused
             && (sandbox.desired() != Desired::Running || has_ended(&sandbox))
@@ -528,23 +553,32 @@ impl State {
         let ended = current && is_end(observed.phase());
         let is_up = current && observed.phase() == Phase::Running;
         let leaves = move_target(record).is_some();
+        // A sandbox that is stopped for a move or a restore must be able to start here again.
+        let keeps_room = is_halted(record);
+        let computing = record.computing;
         let sandbox = record.sandbox.get_or_insert_default();
+        let step = sandbox.relocation().map(v1::Relocation::step);
         sandbox.observed = Some(observed);
         let freed = shape_of(sandbox).compute();
         if ended && sandbox.spec.as_ref().is_some_and(|spec| !spec.secrets.is_empty()) {
             changes.access.insert(id);
         }
-        if ended && (record.computing || is_planted(Planted::ReleasedTwice)) {
+        if ended && step == Some(v1::RelocationStep::Copying) {
+            self.abandon_relocation(id, "the sandbox stopped meanwhile", changes);
+        }
+        if ended && !keeps_room && (computing || is_planted(Planted::ReleasedTwice)) {
             self.sandboxes.set_computing(id, false, Vec::new());
             self.nodes.release(node, freed);
         }
         if ended {
             self.sandboxes.reset_expiry(id, self.now_ms);
         }
-        if ended && leaves {
-            self.complete_move(id, changes);
-        } else if ended || is_up {
-            self.end_move(id);
+        match step {
+            // `advance_relocation` takes the next step.
+            Some(_) => {}
+            None if ended && leaves => self.complete_move(id, changes),
+            None if ended || is_up => self.end_move(id),
+            None => {}
         }
         changes.sandboxes.insert(id);
     }
@@ -591,6 +625,12 @@ pub(crate) fn has_ended(sandbox: &v1::Sandbox) -> bool {
         .observed
         .as_ref()
         .is_some_and(|o| o.generation == sandbox.generation && is_end(o.phase()))
+}
+
+/// Returns whether the sandbox has run at its present epoch. A node reports the driver once it has
+/// started a VM, and the record retains it across starts.
+pub(crate) fn has_run(sandbox: &v1::Sandbox) -> bool {
+    sandbox.observed.as_ref().is_some_and(|observed| !observed.driver.is_empty())
 }
 
 pub(super) fn is_end(phase: Phase) -> bool {

@@ -9,7 +9,6 @@ use towline_proto::v1::{self, Desired};
 
 use super::sandboxes::{check_not_deleted, has_ended, sandbox_id};
 use super::{Changes, State};
-use crate::raft::command::is_replaced;
 use crate::refusal::{Refusal, RefusalKind};
 
 /// The `desired_reason` of a service that was stopped with its owner.
@@ -28,7 +27,9 @@ impl State {
         let spec = owner.spec.clone().unwrap_or_default();
         let obstacle = if spec.service.is_some() {
             "it is a service itself: add the service to its owner"
-        } else if is_replaced(&spec) {
+        } else if owner.relocation().is_some() {
+            "it is being moved or restored: try again when that has ended"
+        } else if spec.needs_lease() {
             "it may move to another node: create it without rescheduling"
         } else if !owner.desired().is_up() || has_ended(&owner) {
             "it is not running: start it first"

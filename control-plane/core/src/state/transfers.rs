@@ -104,5 +104,6 @@ impl State {
         for service in sandbox.services.clone() {
             self.set_owner(&service.sandbox_id, owner, changes);
         }
+        self.transfer_checkpoints(id, owner, changes);
     }
 }

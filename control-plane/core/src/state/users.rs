@@ -105,6 +105,15 @@ impl State {
             );
             return Err(Refusal::in_use(message).with_remedy(Remedy::RemoveSandboxes));
         }
+        // Otherwise a new user of the same name could read them.
+        let checkpoints = self.checkpoints.after(None).filter(|found| found.owner == name).count();
+        if checkpoints > 0 {
+            let owned = count(checkpoints, "checkpoint", "checkpoints");
+            let message = format!(
+                "user `{name}` still owns {owned}: remove them, or only revoke their access"
+            );
+            return Err(Refusal::in_use(message).with_remedy(Remedy::RemoveCheckpoints));
+        }
         let revoke = v1::RevokeIdentityCommand { role: TokenRole::User.into(), name: name.into() };
         self.revoke_identity(&revoke, changes)?;
         self.projects.users.remove(name);

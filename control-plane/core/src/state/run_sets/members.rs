@@ -13,12 +13,17 @@ use crate::state::allowances::unexpired;
 use crate::state::draining::move_target;
 use crate::state::quotas::Usage;
 use crate::state::sandboxes::{NewSandbox, node_id, sandbox_id};
+use crate::state::storage::spec_of_copy;
 use crate::state::{Changes, State};
 
 /// Returns the spec of the sandboxes of a run set with this source. Only the controller stops,
 /// removes or replaces them.
 pub(crate) fn template_of(source: &v1::Sandbox) -> SandboxSpec {
-    let spec = source.spec.clone().unwrap_or_default();
+    let mut spec = spec_of_copy(source.spec.clone().unwrap_or_default());
+    spec.storage.take_if(|storage| {
+        storage.checkpoint_every_s = 0;
+        storage.disks.is_empty()
+    });
     SandboxSpec {
         name: String::new(),
         remove_on_exit: false,
@@ -171,6 +176,7 @@ impl State {
             computing: true,
             r#move: None,
         })?;
+        self.begin_storage(id, changes);
         changes.sandboxes.insert(id);
         changes.desired.insert(id);
         Ok(())

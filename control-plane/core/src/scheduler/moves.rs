@@ -1,0 +1,177 @@
+//! The leader's choice of a node for a sandbox that moves with its disk or is recovered.
+
+use towline_proto::ids::NodeId;
+use towline_proto::v1::storage_command::What;
+use towline_proto::v1::{self, NodeFeature, SandboxRecord, StorageCommand};
+
+use crate::control_plane::ControlPlane;
+use crate::raft::command::CHECKPOINTS;
+use crate::refusal::Refusal;
+use crate::scheduler::placement::{Requirements, obstacle, try_node};
+use crate::scheduler::resources::Resources;
+use crate::state::nodes::{is_declared_lost, no_node};
+use crate::state::relocation::{check_movable, check_portable, should_run, spec_after_move};
+use crate::state::storage::name_of;
+
+/// A node, and the resources that a sandbox takes on it.
+pub(crate) type Room = (NodeId, Resources);
+
+impl ControlPlane {
+    /// Chooses the target of a user's move, or cancels one.
+    pub(crate) fn plan_move(
+        &mut self,
+        request: &v1::MoveSandboxRequest,
+        owner: &str,
+    ) -> Result<StorageCommand, Refusal> {
+        let record = self.record_for_storage(&request.id, owner)?;
+        let command = |what| StorageCommand { owner: owner.to_owned(), what: Some(what) };
+        let id = request.id.clone();
+        if request.cancel {
+            return Ok(command(What::Cancel(v1::CancelRelocationCommand {
+                id,
+                ..Default::default()
+            })));
+        }
+        let sandbox = record.sandbox.clone().unwrap_or_default();
+        self.state.check_storage_node(&sandbox.node_id)?;
+        check_movable(&record)?;
+        let named = match request.node.as_str() {
+            "" => None,
+            name => Some(self.state.nodes.id_of(name).ok_or_else(|| no_node(name))?),
+        };
+        let pool_of = |id| Some(self.state.nodes.get(id)?.node.as_ref()?.pool.clone());
+        let pool = request.pool.clone().or_else(|| named.and_then(pool_of));
+        let spec = sandbox.spec.clone().unwrap_or_default();
+        let spec = spec_after_move(spec, pool.as_ref(), request.gpus.as_ref());
+        let wants = self.wants_of(&record, &spec);
+        let target = match named {
+            Some(node) if sandbox.node_id == node.as_bytes() => {
+                return Err(Refusal::precondition(format!(
+                    "`{}` is on node `{}` already",
+                    spec.name, request.node
+                )));
+            }
+            Some(node) => {
+                let why = |want| obstacle(self.view(), node, want, Resources::default());
+                let obstacles: Option<Vec<Refusal>> = wants.iter().map(why).collect();
+                obstacles.and_then(|mut all| all.pop()).map_or(Ok(node), Err)?
+            }
+            None => {
+                self.find_target(&record, &wants).ok_or_else(|| self.no_target(&sandbox, &wants))?.0
+            }
+        };
+        Ok(command(What::Relocate(v1::RelocateCommand {
+            id,
+            expect_epoch: sandbox.epoch,
+            node_id: target.to_vec(),
+            pool,
+            gpus: request.gpus.clone(),
+            ..Default::default()
+        })))
+    }
+
+    /// Plans a restore: on the sandbox's node, or on another one if that has been declared lost.
+    pub(crate) fn plan_restore(
+        &mut self,
+        request: &v1::RestoreSandboxRequest,
+        owner: &str,
+    ) -> Result<StorageCommand, Refusal> {
+        let record = self.record_for_storage(&request.id, owner)?;
+        let sandbox = record.sandbox.clone().unwrap_or_default();
+        self.state.checkpoint_to_restore(&sandbox, &request.checkpoint_id)?;
+        let what = if self.state.node_record(&sandbox.node_id).is_some_and(is_declared_lost) {
+            check_portable(&sandbox)?;
+            let wants = self.wants_of(&record, &sandbox.spec.clone().unwrap_or_default());
+            let target = self.find_target(&record, &wants);
+            let (target, _) = target.ok_or_else(|| self.no_target(&sandbox, &wants))?;
+            What::Recover(v1::RecoverSandboxCommand {
+                id: sandbox.id,
+                expect_epoch: sandbox.epoch,
+                node_id: target.to_vec(),
+                checkpoint_id: request.checkpoint_id.clone(),
+            })
+        } else {
+            What::Relocate(v1::RelocateCommand {
+                id: sandbox.id,
+                expect_epoch: sandbox.epoch,
+                restore_id: request.checkpoint_id.clone(),
+                discard: request.discard,
+                ..Default::default()
+            })
+        };
+        Ok(StorageCommand { owner: owner.to_owned(), what: Some(what) })
+    }
+
+    fn record_for_storage(&self, id: &[u8], owner: &str) -> Result<SandboxRecord, Refusal> {
+        if self.cluster_version() < CHECKPOINTS {
+            return Err(self.version_skew());
+        }
+        Ok(self.state.sandboxes.owned(id, owner)?.1.clone())
+    }
+
+    /// Chooses another node for a sandbox whose spec stays the same.
+    pub(crate) fn target_for(&mut self, record: &SandboxRecord) -> Option<Room> {
+        let wants = self.wants_of(record, record.sandbox.as_ref()?.spec.as_ref()?);
+        self.find_target(record, &wants)
+    }
+
+    /// Returns whether any other node could take a sandbox now.
+    pub(crate) fn has_target(&self, record: &SandboxRecord) -> bool {
+        let Some(sandbox) = &record.sandbox else { return false };
+        let wants = self.wants_of(record, &sandbox.spec.clone().unwrap_or_default());
+        let mut others = self.state.nodes.iter().filter(|(id, _)| sandbox.node_id != id.as_bytes());
+        others.any(|(id, _)| wants.iter().any(|want| try_node(self.view(), id, want).is_some()))
+    }
+
+    /// Returns a sandbox's requirements, in order of preference. A stopped one prefers a node on
+    /// which it could start, but needs only room for its disk, unless it depends on GPUs.
+    fn wants_of(&self, record: &SandboxRecord, spec: &v1::SandboxSpec) -> Vec<Requirements> {
+        let project = record.sandbox.as_ref().map_or("", |sandbox| &sandbox.project);
+        let near = self.near(&record.image_digest);
+        let want = Requirements { near, ..Requirements::of_placed(Some(spec)) };
+        let mut want = self.under_policy(project, Some(spec), want);
+        if !want.features.contains(&NodeFeature::Checkpoints) {
+            want.features.push(NodeFeature::Checkpoints);
+        }
+        if should_run(record) || want.gpus.is_some() {
+            return vec![want];
+        }
+        let shape = v1::Shape { cpus: 1, memory_mib: 1, ..want.shape };
+        vec![want.clone(), Requirements { shape, ..want }]
+    }
+
+    /// Prefers a node that has a recent checkpoint, and so needs the least data.
+    fn find_target(&mut self, record: &SandboxRecord, wants: &[Requirements]) -> Option<Room> {
+        let sandbox = record.sandbox.as_ref()?;
+        let is_other = |node: &NodeId| sandbox.node_id != node.as_bytes();
+        let holders = self.state.history_of(sandbox).flat_map(|checkpoint| &checkpoint.holders);
+        let holders = holders.filter_map(|node| NodeId::try_from(node.as_slice()).ok());
+        let holders: Vec<NodeId> = holders.filter(is_other).collect();
+        let placed = wants.iter().find_map(|want| {
+            let holder = holders.iter().find_map(|node| try_node(self.view(), *node, want));
+            match holder.map(|(_, placed)| placed).or_else(|| self.find_placement(want)) {
+                Some(placed) if !is_other(&placed.node) => {
+                    let others = self.state.nodes.iter().map(|(node, _)| node).filter(is_other);
+                    let fitting = others.filter_map(|node| try_node(self.view(), node, want));
+                    fitting.min_by_key(|(rank, _)| *rank).map(|(_, placed)| placed)
+                }
+                placed => placed,
+            }
+        })?;
+        Some((placed.node, if should_run(record) { placed.takes } else { placed.takes.storage() }))
+    }
+
+    fn no_target(&self, sandbox: &v1::Sandbox, wants: &[Requirements]) -> Refusal {
+        let own = NodeId::try_from(sandbox.node_id.as_slice()).ok();
+        match (wants.last(), own) {
+            (Some(want), Some(own)) if try_node(self.view(), own, want).is_none() => {
+                self.unschedulable(want)
+            }
+            _ => Refusal::no_capacity(format!(
+                "no node other than `{}` can take `{}`: add a node, or choose another pool",
+                self.state.node_name(&sandbox.node_id),
+                name_of(sandbox)
+            )),
+        }
+    }
+}

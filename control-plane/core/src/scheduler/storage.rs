@@ -1,0 +1,187 @@
+//! The leader's scan of storage. It orders periodic checkpoints, repairs the copies of checkpoints,
+//! and ends the work that waits for an unresponsive node.
+//!
+//! A new leader can resume at any point, and the state machine checks each proposal again.
+
+use std::collections::BTreeMap;
+
+use towline_proto::ids::CheckpointId;
+use towline_proto::v1::report_checkpoint_request::Outcome;
+use towline_proto::v1::storage_command::What;
+use towline_proto::v1::{self, Checkpoint, CheckpointKind, CheckpointState, Phase, RelocationStep};
+
+use crate::control_plane::ControlPlane;
+use crate::raft::command::{CHECKPOINTS, internal};
+use crate::raft::proposals::Waiter;
+use crate::state::State;
+use crate::state::checkpoints::{checkpoint_id, created_ms, is_final, is_pending};
+use crate::state::nodes::is_ready;
+use crate::state::storage::interval_s;
+
+/// Ticks between scans.
+const SCAN_INTERVAL_TICKS: u64 = 5;
+/// Checkpoints that one scan examines. The next scan continues after them.
+const CHECKPOINTS_PER_SCAN: usize = 2000;
+/// Time that a node has to stop a sandbox for a move or a restore.
+const STOP_TIMEOUT_MS: u64 = 5 * 60 * 1000;
+/// Delay before a failed checkpoint of a stopped sandbox is ordered again.
+const RETRY_MS: u64 = 10 * 1000;
+/// Bounds of the delay between repeated attempts, which doubles each time.
+const BACKOFF_MS: std::ops::RangeInclusive<u64> = 1000..=60 * 1000;
+
+/// The leader's soft state.
+#[derive(Debug, Default)]
+pub(crate) struct StorageScan {
+    /// The last checkpoint that was examined.
+    cursor: Option<CheckpointId>,
+    /// The attempts for each checkpoint that needs a copy, and each sandbox that a drain moves.
+    attempts: BTreeMap<Vec<u8>, Attempts>,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Attempts {
+    count: u32,
+    next_ms: u64,
+}
+
+impl StorageScan {
+    /// Returns whether the delay after the previous attempt for a checkpoint or a sandbox is over.
+    pub(crate) fn is_due(&self, id: &[u8], mono_ms: u64) -> bool {
+        self.attempts.get(id).is_none_or(|attempts| attempts.next_ms <= mono_ms)
+    }
+
+    /// Records an attempt, and returns the number of recent ones.
+    pub(crate) fn note_attempt(&mut self, id: &[u8], mono_ms: u64) -> u32 {
+        let attempts = self.attempts.entry(id.to_vec()).or_default();
+        let delay_ms = (BACKOFF_MS.start() << attempts.count.min(8)).min(*BACKOFF_MS.end());
+        attempts.count = attempts.count.saturating_add(1);
+        attempts.next_ms = mono_ms + delay_ms;
+        attempts.count
+    }
+}
+
+/// Wraps a decision of the leader as a command.
+pub(crate) fn storage_command(what: What) -> v1::Command {
+    let command = v1::StorageCommand { owner: String::new(), what: Some(what) };
+    internal(v1::command::What::Storage(command))
+}
+
+impl ControlPlane {
+    pub(crate) fn scan_storage(&mut self) {
+        if !self.ticks.is_multiple_of(SCAN_INTERVAL_TICKS) || self.cluster_version() < CHECKPOINTS {
+            return;
+        }
+        let now_ms = self.time_ms();
+        let mono_ms = self.now.mono_ms;
+        let state = &self.state;
+        let scan = &mut self.storage_scan;
+        scan.attempts.retain(|_, attempts| mono_ms < attempts.next_ms + BACKOFF_MS.end());
+        let sandboxes = state.sandboxes.with_storage();
+        let sandboxes = sandboxes.filter_map(|(_, record)| record.sandbox.as_ref());
+        let mut steps: Vec<What> = sandboxes
+            .filter_map(|sandbox| {
+                stalled(state, sandbox, now_ms).or_else(|| due(state, sandbox, now_ms))
+            })
+            .collect();
+        let batch: Vec<_> =
+            state.checkpoints.after(scan.cursor).take(CHECKPOINTS_PER_SCAN).collect();
+        scan.cursor =
+            batch.get(CHECKPOINTS_PER_SCAN - 1).and_then(|last| checkpoint_id(&last.id).ok());
+        let (obsolete, kept): (Vec<_>, Vec<_>) =
+            batch.into_iter().partition(|checkpoint| state.is_obsolete(checkpoint));
+        steps.extend(
+            kept.into_iter().filter_map(|checkpoint| repair(state, scan, checkpoint, mono_ms)),
+        );
+        if !obsolete.is_empty() {
+            let ids = obsolete.into_iter().map(|checkpoint| checkpoint.id.clone()).collect();
+            steps.push(What::Prune(v1::PruneCheckpointsCommand { ids }));
+        }
+        self.pending
+            .extend(steps.into_iter().map(|step| (Waiter::Internal, storage_command(step))));
+    }
+}
+
+/// Cancels a move or a restore that cannot go on.
+fn stalled(state: &State, sandbox: &v1::Sandbox, now_ms: u64) -> Option<What> {
+    let moving = sandbox.relocation()?;
+    let is_down = |node: &&Vec<u8>| !state.node_record(node).is_some_and(is_ready);
+    let is_late = now_ms > moving.since_ms + STOP_TIMEOUT_MS;
+    let problem = match [&sandbox.node_id, &moving.node_id].into_iter().find(is_down) {
+        Some(node) => format!("node `{}` stopped responding", state.node_name(node)),
+        None if is_late && moving.step() == RelocationStep::Stopping => {
+            "the sandbox did not stop".to_owned()
+        }
+        None => return None,
+    };
+    let id = sandbox.id.clone();
+    Some(What::Cancel(v1::CancelRelocationCommand {
+        id,
+        expect_since_ms: moving.since_ms,
+        problem,
+    }))
+}
+
+/// Orders a sandbox's next automatic checkpoint, if it is due.
+fn due(state: &State, sandbox: &v1::Sandbox, now_ms: u64) -> Option<What> {
+    let all = || state.checkpoints.of_subject(&sandbox.id).rev();
+    let interval_ms = interval_s(sandbox) * 1000;
+    let phase = sandbox.observed.as_ref().map(v1::Observed::phase);
+    let step = sandbox.relocation().map_or(RelocationStep::Copying, v1::Relocation::step);
+    let is_due = if state.saves_at_stop(sandbox) {
+        let is_over = |attempt: &Checkpoint| {
+            attempt.state() == CheckpointState::Failed && now_ms >= created_ms(attempt) + RETRY_MS
+        };
+        all().filter(|checkpoint| is_final(checkpoint, sandbox)).all(is_over)
+    } else {
+        let runs = matches!(phase, Some(Phase::Running | Phase::Paused | Phase::Unknown));
+        let latest = || all().find(|checkpoint| checkpoint.kind() == CheckpointKind::Automatic);
+        // The next one waits for the copy of the previous one, so that copies never fall behind.
+        let is_over = |latest: &Checkpoint| {
+            now_ms >= latest.captured_ms + interval_ms && latest.fetchers.is_empty()
+        };
+        interval_ms != 0
+            && runs
+            && sandbox.desired().is_up()
+            && step == RelocationStep::Copying
+            && latest().is_none_or(is_over)
+    };
+    let is_possible =
+        || !all().any(is_pending) && state.check_storage_node(&sandbox.node_id).is_ok();
+    (is_due && is_possible()).then(|| {
+        What::Order(v1::OrderCheckpointCommand {
+            sandbox_id: sandbox.id.clone(),
+            kind: CheckpointKind::Automatic.into(),
+            name: String::new(),
+        })
+    })
+}
+
+/// Returns the next change that brings a checkpoint's nodes in line with the cluster's.
+fn repair(
+    state: &State,
+    scan: &mut StorageScan,
+    checkpoint: &Checkpoint,
+    mono_ms: u64,
+) -> Option<What> {
+    let checkpoint_id = checkpoint.id.clone();
+    if is_pending(checkpoint) && !state.node_record(&checkpoint.node_id).is_some_and(is_ready) {
+        let outcome = Some(Outcome::Failed("it stopped responding".to_owned()));
+        return Some(What::Report(v1::ReportCheckpointCommand {
+            node: state.node_name(&checkpoint.node_id).to_owned(),
+            report: Some(v1::ReportCheckpointRequest { checkpoint_id, outcome }),
+        }));
+    }
+    let mut copy = v1::CopyCheckpointCommand { checkpoint_id, ..Default::default() };
+    if let Some(node) = state.surplus_nodes(checkpoint).first() {
+        copy.remove.clone_from(node);
+    } else if state.lacks_copy(checkpoint) && scan.is_due(&checkpoint.id, mono_ms) {
+        // Each attempt tries the next node, in case the previous one is full.
+        let attempts = scan.note_attempt(&checkpoint.id, mono_ms) as usize;
+        let failures = attempts - usize::from(checkpoint.problem.is_empty());
+        let peers = state.peers(checkpoint);
+        copy.add = peers.iter().rev().nth(failures.checked_rem(peers.len())?)?.to_vec();
+    } else {
+        return None;
+    }
+    Some(What::Copy(copy))
+}

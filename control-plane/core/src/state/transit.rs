@@ -1,0 +1,113 @@
+//! Moves between clusters, which share no log. The client records each step in one of them.
+//!
+//! The source is unusable before the destination can become usable, and the destination alone
+//! decides between `ARRIVE` and `VOID`. So at most one copy is ever usable.
+
+use towline_proto::ids::SandboxId;
+use towline_proto::remedy::Remedy;
+use towline_proto::v1::{self, Cause, Desired, Phase, Transit, TransitAction, TransitState};
+
+use super::relocation::check_not_relocating;
+use super::sandboxes::{check_not_deleted, node_id, shape_of};
+use super::storage::name_of;
+use super::{ApplyResult, Changes, State};
+use crate::refusal::Refusal;
+
+/// Maximum length of each field of a `Transit`.
+const FIELD_MAX: usize = 256;
+
+/// Refuses a sandbox that is moving between clusters.
+pub(crate) fn check_not_in_transit(sandbox: &v1::Sandbox) -> Result<(), Refusal> {
+    let Some(transit) = sandbox.transit() else { return Ok(()) };
+    let name = name_of(sandbox);
+    let direction = if transit.state() == TransitState::Leaving { "to" } else { "from" };
+    Err(Refusal::precondition(format!(
+        "`{name}` is moving {direction} another cluster: finish or cancel that move first"
+    ))
+    .with_remedy(Remedy::FinishTransit { sandbox: name.to_owned() }))
+}
+
+impl State {
+    /// Turns a new sandbox into a stopped one that waits for its disk.
+    pub(super) fn begin_arrival(&mut self, id: SandboxId, move_id: &[u8], changes: &mut Changes) {
+        let Some(sandbox) = self.sandbox(id.as_bytes()).cloned() else { return };
+        if let Ok(node) = node_id(&sandbox.node_id) {
+            self.nodes.release(node, shape_of(&sandbox).compute());
+        }
+        self.sandboxes.set_computing(id, false, Vec::new());
+        if let Some(record) = self.sandboxes.by_id.get_mut(&id) {
+            let sandbox = record.sandbox.get_or_insert_default();
+            sandbox.set_desired(Desired::Stopped);
+            sandbox.observed.get_or_insert_default().set_phase(Phase::Stopped);
+        }
+        self.sandboxes.reset_expiry(id, self.now_ms);
+        let transit = Transit {
+            state: TransitState::Arriving.into(),
+            move_id: move_id.to_vec(),
+            ..Transit::default()
+        };
+        self.edit_storage(id, changes, |status| status.transit = Some(transit));
+    }
+
+    pub(super) fn set_transit(
+        &mut self,
+        request: &v1::SetTransitRequest,
+        owner: &str,
+        changes: &mut Changes,
+    ) -> Result<ApplyResult, Refusal> {
+        let (id, record) = self.sandboxes.owned(&request.id, owner)?;
+        let sandbox = record.sandbox.clone().unwrap_or_default();
+        let wanted = request.transit.clone().unwrap_or_default();
+        let Transit { move_id, cluster_id, sandbox_id, context, .. } = &wanted;
+        let lengths = [move_id.len(), cluster_id.len(), sandbox_id.len(), context.len()];
+        if move_id.is_empty() || lengths.iter().any(|length| *length > FIELD_MAX) {
+            return Err(Refusal::invalid(format!(
+                "a move needs an id, and each of its fields has at most {FIELD_MAX} bytes"
+            )));
+        }
+        let side = sandbox.transit().filter(|side| side.move_id == *move_id).map(Transit::state);
+        let storage = sandbox.spec.as_ref().and_then(|spec| spec.storage.as_ref());
+        let came_by_this_move = storage.is_some_and(|storage| storage.arriving_move_id == *move_id);
+        let is_deleted = sandbox.desired() == Desired::Deleted;
+        match (request.action(), side) {
+            (TransitAction::Leave, None) => {
+                check_not_deleted(id, &sandbox)?;
+                check_not_in_transit(&sandbox)?;
+                check_not_relocating(&sandbox)?;
+                let transit = Transit { state: TransitState::Leaving.into(), ..wanted };
+                self.edit_storage(id, changes, |status| status.transit = Some(transit));
+                let reason = "it moves to another cluster";
+                self.update_desired(id, Desired::Stopped, Cause::Other, reason, changes);
+            }
+            (TransitAction::Arrive, Some(TransitState::Arriving))
+            | (TransitAction::Stay, Some(TransitState::Leaving))
+                if !is_deleted =>
+            {
+                self.edit_storage(id, changes, |status| status.transit = None);
+                self.update_desired(id, Desired::Stopped, Cause::Unspecified, "", changes);
+            }
+            (TransitAction::Void, Some(TransitState::Arriving))
+            | (TransitAction::Finish, Some(TransitState::Leaving)) => {
+                if !is_deleted {
+                    self.update_desired(id, Desired::Deleted, Cause::Unspecified, "", changes);
+                }
+                if let Some(gone) = self.lose_if_declared(id, changes) {
+                    return Ok(ApplyResult::Sandbox(Box::new(gone)));
+                }
+            }
+            // The step has been taken before.
+            (TransitAction::Leave, Some(TransitState::Leaving)) | (TransitAction::Stay, None) => {}
+            (TransitAction::Arrive, None) if came_by_this_move => {}
+            (TransitAction::Unspecified, _) => {
+                return Err(Refusal::invalid("unknown step of a move"));
+            }
+            _ => {
+                return Err(Refusal::precondition(format!(
+                    "the move of `{}` has been finished or cancelled: read its state again",
+                    name_of(&sandbox)
+                )));
+            }
+        }
+        Ok(self.sandbox_result(id))
+    }
+}
