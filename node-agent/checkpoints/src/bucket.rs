@@ -31,7 +31,8 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(5 * 60);
 const GRACE: Duration = Duration::from_secs(60 * 60);
 /// The age at which the lock of a collection that has crashed is ignored.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5 * 60);
-const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The shortest interval at which a blocked upload tries again. It grows with the wait.
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The number of packs in memory, for all transfers together.
 const TRANSFERS_MAX: usize = 3;
 
@@ -67,12 +68,13 @@ impl Bucket {
             let client = self.client().await?;
             sent += self.send(&client, store, part, manifest).await?;
             let Some(missing) = missing_packs(&client, store, part).await? else {
-                if blocked_since.get_or_insert(started).elapsed() > self.connector.timeout() {
+                let waited = blocked_since.get_or_insert(started).elapsed();
+                if waited > self.connector.timeout() {
                     let detail = "another node is collecting it, or its listings are out of date";
                     return Err(Error::Bucket { detail: detail.into() });
                 }
                 progress.advance(0)?;
-                tokio::time::sleep(LOCK_POLL_INTERVAL).await;
+                tokio::time::sleep(LOCK_POLL_INTERVAL.max(waited / 4)).await;
                 continue;
             };
             blocked_since = None;
