@@ -318,3 +318,7 @@ pub(crate) fn mounts_of(sandbox: &v1::Sandbox) -> &[v1::DiskMount] {
 pub(crate) fn source_ids(sandbox: &v1::Sandbox) -> &[Vec<u8>] {
     sandbox.storage.as_ref().map_or(&[], |storage| &storage.source_ids)
 }
+
+#[cfg(test)]
+#[path = "storage_tests.rs"]
+mod tests;
