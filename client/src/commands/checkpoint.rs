@@ -13,13 +13,13 @@ use crate::error::{Exit, Failure, Outcome};
 
 /// Arguments of `tow checkpoint`.
 #[derive(Debug, Args)]
-#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+#[command(args_conflicts_with_subcommands = true)]
 pub struct CheckpointArgs {
     #[command(subcommand)]
     verb: Option<CheckpointVerb>,
     /// Name or ID of the sandbox
-    #[arg(value_name = "NAME", required = true)]
-    sandbox: Option<String>,
+    #[arg(value_name = "NAME", default_value = select::CURRENT)]
+    sandbox: String,
     /// Name of the checkpoint [default: generated]
     #[arg(long, value_name = "CHECKPOINT")]
     name: Option<String>,
@@ -58,7 +58,7 @@ pub(super) async fn run(args: CheckpointArgs, env: &Env) -> Outcome {
 }
 
 async fn take(cluster: &Cluster, args: &CheckpointArgs, env: &Env) -> anyhow::Result<()> {
-    let word = args.sandbox.as_deref().unwrap_or(select::CURRENT);
+    let word = args.sandbox.as_str();
     if word != select::CURRENT && args.name.is_none() && !select::is_sandbox(cluster, word).await? {
         let word = human::excerpt(word);
         let hint = "`tow ls` lists sandboxes, and `--name` names the checkpoint";

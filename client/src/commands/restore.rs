@@ -58,6 +58,9 @@ fn notes(restored: &v1::Sandbox) -> Vec<String> {
         let replaced = human::printable(&restoration.replaced);
         notes.push(format!("`tow restore {replaced}` undoes this"));
     }
+    if restored.desired() != v1::Desired::Running {
+        notes.push(format!("`tow start {}` starts it", sandbox::name(restored)));
+    }
     if restored.spec.as_ref().is_some_and(|spec| spec.folder.is_some()) {
         notes.push("a restore does not revert the files in your local folder".to_owned());
     }

@@ -85,12 +85,13 @@ pub async fn ensure_running(
     sandbox: v1::Sandbox,
     reporter: &dyn Reporter,
 ) -> Result<v1::Sandbox> {
+    let sandbox = settle(cluster, sandbox, reporter).await?;
+    let sandbox = Box::pin(after_move(cluster, sandbox, reporter)).await?;
     let sandbox = match phase(&sandbox) {
         _ if sandbox.desired() == Desired::Paused => {
             reporter.hint(format!("sandbox {} is paused; resuming it", name(&sandbox)));
             cluster.set_desired(&sandbox, Desired::Running).await?
         }
-        _ if is_between_runs(&sandbox) => sandbox,
         Phase::Running if sandbox.desired() == Desired::Running => {
             // The daemon may have restarted since the sandbox started.
             export(cluster, from_ref(&sandbox), reporter).await?;
@@ -117,6 +118,61 @@ pub async fn ensure_running(
         reporter.warning(format!("sandbox {}: {notice}", name(&running)));
     }
     Ok(running)
+}
+
+/// Waits for the end of any move or restore, successful or not, and returns the record after it. A
+/// command that started earlier would be ended by it.
+pub async fn settle(
+    cluster: &Cluster,
+    mut sandbox: v1::Sandbox,
+    reporter: &dyn Reporter,
+) -> Result<v1::Sandbox> {
+    while sandbox.relocation().is_some() {
+        sandbox = match Box::pin(wait_relocated(cluster, &sandbox, reporter)).await {
+            Err(error) if error.sdk_kind() == Some(towline_sdk::ErrorKind::RelocationFailed) => {
+                let now = cluster.sandbox_by_id(&sandbox.id).await?;
+                match now.filter(|now| now.desired() != Desired::Deleted) {
+                    Some(now) if now.desired() == Desired::Running => {
+                        Box::pin(wait_running(cluster, &now, reporter)).await?
+                    }
+                    Some(now) => now,
+                    None => return Err(error),
+                }
+            }
+            relocated => relocated?,
+        };
+    }
+    Ok(sandbox)
+}
+
+/// Like [`settle`], and also waits for a sandbox that is starting from a checkpoint.
+pub async fn settle_and_wait(
+    cluster: &Cluster,
+    sandbox: v1::Sandbox,
+    reporter: &dyn Reporter,
+) -> Result<v1::Sandbox> {
+    let sandbox = settle(cluster, sandbox, reporter).await?;
+    match crate::placement::is_in_passage(&sandbox) {
+        true => Box::pin(wait_running(cluster, &sandbox, reporter)).await,
+        false => Ok(sandbox),
+    }
+}
+
+/// Waits for the move or the restore of a stopped sandbox, which cannot start until then.
+async fn after_move(
+    cluster: &Cluster,
+    sandbox: v1::Sandbox,
+    reporter: &dyn Reporter,
+) -> Result<v1::Sandbox> {
+    if sandbox.desired() != Desired::Stopped || sandbox.relocation().is_none() {
+        return Ok(sandbox);
+    }
+    match wait_relocated(cluster, &sandbox, reporter).await {
+        Err(error) if error.sdk_kind() == Some(towline_sdk::ErrorKind::RelocationFailed) => {
+            Ok(cluster.sandbox_by_id(&sandbox.id).await?.unwrap_or(sandbox))
+        }
+        moved => moved,
+    }
 }
 
 async fn start(

@@ -290,8 +290,10 @@ pub fn node_state(node: &v1::Node) -> String {
     enum_name(node.state().as_str_name(), "NODE_STATE_")
 }
 
-/// Returns whether a draining node runs no sandboxes. Disks of stopped sandboxes remain on it.
+/// Returns whether a draining node runs no sandboxes, and keeps only the stopped ones that cannot move.
 pub fn is_drained(node: &v1::Node) -> bool {
     let reserved = node.reserved.unwrap_or_default();
-    node.drain.is_some() && reserved.cpus == 0 && reserved.memory_mib == 0
+    node.drain.is_some_and(|drain| drain.unfinished == 0)
+        && reserved.cpus == 0
+        && reserved.memory_mib == 0
 }

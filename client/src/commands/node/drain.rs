@@ -1,26 +1,27 @@
 //! `tow node drain`: starts a drain and shows its progress.
 //!
-//! The control plane drains the nodes even if the client disconnects. It reschedules replaceable
-//! sandboxes a few at a time and waits for the others to stop.
+//! The control plane drains the nodes even if the client disconnects. It moves sandboxes a few at a
+//! time, and waits for those that cannot move to stop.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod plan;
+
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
 use serde::Serialize;
 use towline_proto::v1;
 use towline_sdk::admin::DrainOptions;
-use towline_sdk::{Admin, human};
-use towline_workspace::{parse, sandbox};
+use towline_sdk::{Admin, human, sandboxes};
+use towline_workspace::parse;
 
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::operator::OperatorArgs;
 use crate::output::json as output;
+use plan::{Plan, Staying};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum number of sandboxes named in a message.
-const MAX_LISTED: usize = 5;
 
 /// Arguments of `tow node drain`.
 #[derive(Debug, Args)]
@@ -31,14 +32,13 @@ pub struct NodeDrainArgs {
     /// Drain all nodes that are currently in this pool
     #[arg(long, value_name = "NAME")]
     pub pool: Option<String>,
-    /// Maximum number of sandboxes to reschedule concurrently
+    /// Maximum number of sandboxes to move concurrently
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub at_once: u32,
-    /// Stop sandboxes that cannot be rescheduled after this time, for example 1h [default: wait for
-    /// them]
+    /// Stop sandboxes that cannot move after this time, for example 1h [default: wait for them]
     #[arg(long, value_name = "D", value_parser = parse::timeout_s)]
     pub stop_after: Option<u64>,
-    /// Show which sandboxes would be rescheduled or waited for, without draining
+    /// Show which sandboxes would move, and why others would stay, without draining
     #[arg(long, conflicts_with_all = ["detach", "stop_after"])]
     pub dry_run: bool,
     /// Return immediately; `tow node ls` shows the progress
@@ -56,7 +56,8 @@ pub struct NodeDrainArgs {
 struct PlanView<'a> {
     name: &'a str,
     moves: usize,
-    waits_for: &'a [String],
+    waits_for: Vec<&'a str>,
+    stays: &'a [Staying],
 }
 
 pub(super) async fn run(args: NodeDrainArgs, env: &Env) -> Outcome {
@@ -87,29 +88,33 @@ pub(super) async fn run(args: NodeDrainArgs, env: &Env) -> Outcome {
 
 /// Prints the plan of a drain without starting it.
 async fn dry_run(admin: &Admin, args: &NodeDrainArgs, env: &Env) -> Outcome {
-    let nodes = nodes(admin, |node| match &args.pool {
-        Some(pool) => node.pool == *pool,
-        None => args.names.contains(&node.name),
-    })
-    .await?;
+    let (nodes, others): (Vec<_>, Vec<_>) =
+        admin.list_nodes().await?.into_iter().partition(|node| match &args.pool {
+            Some(pool) => node.pool == *pool,
+            None => args.names.contains(&node.name),
+        });
     let missing = args.names.iter().find(|name| !nodes.iter().any(|node| node.name == **name));
     if let Some(name) = missing {
         let text = format!("there is no node `{}`", human::printable(name));
         return Err(Failure::new(text).hint("`tow node ls` lists them").into());
     }
-    let mut by_node = evictions(admin, &nodes.iter().collect::<Vec<_>>()).await?;
-    for node in &nodes {
-        let Evictions { moving, staying } = by_node.remove(&node.id).unwrap_or_default();
+    let all = admin.list_sandboxes().await?;
+    let plans = plan::of_nodes(&nodes, &others, &all);
+    for (node, Plan { moving, stays }) in nodes.iter().zip(plans) {
+        let running = stays.iter().filter(|staying| staying.running);
+        let waits_for: Vec<&str> = running.map(|staying| staying.name.as_str()).collect();
+        let moves = moving.len();
         if args.json {
-            env.printer.view(&PlanView { name: &node.name, moves: moving, waits_for: &staying })?;
+            env.printer.view(&PlanView { name: &node.name, moves, waits_for, stays: &stays })?;
             continue;
         }
-        let waits = match staying.as_slice() {
+        let waits = match waits_for.as_slice() {
             [] => String::new(),
             names => format!("; waits for {}", names.join(", ")),
         };
         let name = human::printable(&node.name);
-        env.printer.answer(format!("{name}: {moving} move, {} at a time{waits}", args.at_once))?;
+        env.printer.answer(format!("{name}: {moves} move, {} at a time{waits}", args.at_once))?;
+        stays.iter().try_for_each(|staying| env.printer.answer(format!("  {staying}")))?;
     }
     Ok(Exit::OK)
 }
@@ -120,41 +125,51 @@ async fn until_drained(
     args: &NodeDrainArgs,
     env: &Env,
 ) -> anyhow::Result<Vec<v1::Node>> {
-    let progress = env.printer.progress("draining");
-    let mut notified = false;
+    let mut progress = env.printer.progress("draining");
+    let mut may_hint = args.stop_after.is_none();
+    let mut told = BTreeSet::new();
     // A node may be uncordoned again while others are still draining.
     let mut drained = BTreeSet::new();
     loop {
-        let nodes = nodes(admin, |node| which.iter().any(|it| it.id == node.id)).await?;
-        drained
-            .extend(nodes.iter().filter(|node| output::is_drained(node)).map(|it| it.id.clone()));
-        let left: Vec<_> = nodes.iter().filter(|node| !drained.contains(&node.id)).collect();
-        if left.is_empty() {
-            return Ok(nodes);
-        }
-        if left.iter().all(|node| node.drain.is_none()) {
+        // Listed first, so that a sandbox whose move ends meanwhile does not seem to stay.
+        let (nodes, others): (Vec<_>, Vec<_>) = (admin.list_nodes().await?.into_iter())
+            .partition(|node| which.iter().any(|it| it.id == node.id));
+        let mut left = nodes.clone();
+        left.retain(|node| !drained.contains(&node.id));
+        if !left.is_empty() && left.iter().all(|node| node.drain.is_none()) {
             let names = left.iter().map(|node| human::printable(&node.name)).collect::<Vec<_>>();
             let text = format!("uncordoned before the drain finished: {}", names.join(", "));
             return Err(Failure::new(text).hint("`tow node drain` restarts the drain").into());
         }
-        let by_node = evictions(admin, &left).await?;
-        let moving: usize = by_node.values().map(|evictions| evictions.moving).sum();
-        let staying: Vec<String> =
-            by_node.into_values().flat_map(|evictions| evictions.staying).collect();
-        progress.set(format!("draining: {moving} to move, {} to stop", staying.len()));
-        if !notified && moving == 0 && !staying.is_empty() {
-            notified = true;
-            let names = staying.iter().take(MAX_LISTED).cloned().collect::<Vec<_>>().join(", ");
-            let more = staying.len().saturating_sub(MAX_LISTED);
-            let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-            env.printer
-                .notice(format!("waiting for sandboxes that cannot be rescheduled: {names}{more}"));
-            if args.stop_after.is_none() {
+        let all = admin.list_sandboxes().await?;
+        let plans = plan::of_nodes(&left, &others, &all);
+        let moving: Vec<_> = plans.iter().flat_map(|plan| &plan.moving).collect();
+        let stays: Vec<_> = plans.iter().flat_map(|plan| &plan.stays).collect();
+        let waited_for = stays.iter().filter(|staying| staying.running).count();
+        let mut news: Vec<String> = moving.iter().filter_map(|one| plan::news(one)).collect();
+        news.extend(stays.iter().map(ToString::to_string));
+        news.retain(|line| !env.printer.quiet() && told.insert(line.clone()));
+        let hints = may_hint && waited_for > 0;
+        if hints || !news.is_empty() {
+            // The progress line must not be overwritten.
+            drop(progress);
+            news.iter().for_each(|line| env.printer.note(line));
+            if hints {
+                may_hint = false;
                 env.printer.hint(
                     "`--stop-after 1h` stops them after an hour; Ctrl-C does not cancel the drain",
                 );
             }
+            progress = env.printer.progress("draining");
         }
+        drained.extend(left.into_iter().filter(output::is_drained).map(|node| node.id));
+        if nodes.iter().all(|node| drained.contains(&node.id)) {
+            return Ok(nodes);
+        }
+        let current = moving.iter().find(|one| one.relocation().is_some());
+        let current = current.map(|one| format!("; {}", sandboxes::describe(one)));
+        let counts = format!("{} to move, {waited_for} to stop", moving.len());
+        progress.set(format!("draining: {counts}{}", current.unwrap_or_default()));
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -163,71 +178,4 @@ async fn nodes(admin: &Admin, wanted: impl Fn(&v1::Node) -> bool) -> anyhow::Res
     let mut nodes = admin.list_nodes().await?;
     nodes.retain(wanted);
     Ok(nodes)
-}
-
-/// The sandboxes that must leave a node.
-#[derive(Debug, Default, PartialEq)]
-struct Evictions {
-    /// Number of sandboxes that will be rescheduled.
-    moving: usize,
-    /// Names of the sandboxes that cannot be rescheduled and must stop.
-    staying: Vec<String>,
-}
-
-/// Evictions by node id.
-type ByNode = BTreeMap<Vec<u8>, Evictions>;
-
-/// Returns the evictions of each node. Lists the sandboxes once, regardless of the number of nodes.
-async fn evictions(admin: &Admin, nodes: &[&v1::Node]) -> anyhow::Result<ByNode> {
-    let mut by_node: ByNode =
-        nodes.iter().map(|node| (node.id.clone(), Evictions::default())).collect();
-    add(&mut by_node, &admin.list_sandboxes().await?);
-    Ok(by_node)
-}
-
-fn add(by_node: &mut ByNode, sandboxes: &[v1::Sandbox]) {
-    for found in sandboxes.iter().filter(|found| found.desired().is_up()) {
-        let Some(evictions) = by_node.get_mut(&found.node_id) else { continue };
-        match found.spec.as_ref().map(v1::SandboxSpec::on_node_loss) {
-            Some(v1::OnNodeLoss::Replace) => evictions.moving += 1,
-            _ => evictions.staying.push(human::printable(&sandbox::name(found))),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_sandbox_counts_for_its_node() {
-        let sandbox = |name: &str, node: u8, on_node_loss: v1::OnNodeLoss| v1::Sandbox {
-            node_id: vec![node],
-            desired: v1::Desired::Running.into(),
-            spec: Some(v1::SandboxSpec {
-                name: name.into(),
-                on_node_loss: on_node_loss.into(),
-                ..Default::default()
-            }),
-            ..Default::default()
-        };
-        let (waits, moves) = (v1::OnNodeLoss::Wait, v1::OnNodeLoss::Replace);
-        let desired = v1::Desired::Stopped.into();
-        let stopped = v1::Sandbox { desired, ..sandbox("off", 1, waits) };
-        let all = [
-            sandbox("a", 1, waits),
-            sandbox("b", 2, moves),
-            sandbox("c", 1, moves),
-            sandbox("elsewhere", 3, waits),
-            stopped,
-        ];
-        let mut by_node = ByNode::from([1, 2].map(|node| (vec![node], Evictions::default())));
-        add(&mut by_node, &all);
-        let of = |moving, staying: &[&str]| {
-            let staying = staying.iter().map(|name| (*name).to_owned()).collect();
-            Evictions { moving, staying }
-        };
-        let wanted = [(vec![1], of(1, &["a"])), (vec![2], of(1, &[]))];
-        assert_eq!(by_node, ByNode::from(wanted));
-    }
 }

@@ -31,7 +31,11 @@ impl ControlPlane {
         check_id(id)?;
         let id = self.with_project(caller, id.clone());
         let found = self.read_resource(caller, &id);
-        let found = found.or_else(|refusal| self.rules_left_behind(caller, &id).ok_or(refusal))?;
+        let mut found =
+            found.or_else(|refusal| self.rules_left_behind(caller, &id).ok_or(refusal))?;
+        if let Some(v1::resource::Status::Node(node)) = &mut found.status {
+            self.count_unfinished(node);
+        }
         Ok(Answer::Resource(Box::new(found)))
     }
 

@@ -150,6 +150,15 @@ impl ControlPlane {
             && self.state.check_storage_node(&sandbox.node_id).is_ok()
     }
 
+    /// Sets `Drain.unfinished` in a node that is about to be returned. Nothing leaves a silent node.
+    pub(crate) fn count_unfinished(&self, node: &mut v1::Node) {
+        if node.state() == v1::NodeState::Ready
+            && let (Some(drain), Ok(id)) = (&mut node.drain, NodeId::try_from(node.id.as_slice()))
+        {
+            drain.unfinished = self.unfinished_on(id);
+        }
+    }
+
     /// Counts the sandboxes for which a node that is about to shut down should still wait.
     pub(crate) fn unfinished_on(&self, node: NodeId) -> u32 {
         let is_unfinished = |record: &&v1::SandboxRecord| {

@@ -1,0 +1,177 @@
+//! Predicts which sandboxes a drain moves, and explains why the others stay. The control plane
+//! decides; this is only for display.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::Serialize;
+use towline_proto::v1::image_ref::Source;
+use towline_proto::v1::{self, Desired, NodeFeature, OnNodeLoss};
+use towline_sdk::human;
+use towline_workspace::sandbox;
+
+use crate::output::storage;
+
+/// The sandboxes of one node.
+#[derive(Debug, Default)]
+pub(super) struct Plan<'a> {
+    pub(super) moving: Vec<&'a v1::Sandbox>,
+    pub(super) stays: Vec<Staying>,
+}
+
+/// A sandbox that does not move.
+#[derive(Debug, Serialize)]
+pub(super) struct Staying {
+    pub(super) name: String,
+    /// Whether the drain waits for it to stop.
+    pub(super) running: bool,
+    reason: &'static str,
+}
+
+impl fmt::Display for Staying {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { name, reason, .. } = self;
+        match self.running {
+            true => write!(f, "{name} must stop: {reason}"),
+            false => write!(f, "{name} stays on its node with its disk: {reason}"),
+        }
+    }
+}
+
+/// Returns the plan of each of `nodes`. `others` are the remaining nodes of the cluster.
+pub(super) fn of_nodes<'a>(
+    nodes: &[v1::Node],
+    others: &[v1::Node],
+    sandboxes: &'a [v1::Sandbox],
+) -> Vec<Plan<'a>> {
+    let positions: BTreeMap<&[u8], usize> =
+        nodes.iter().enumerate().map(|(at, node)| (node.id.as_slice(), at)).collect();
+    let mut plans: Vec<Plan<'a>> = nodes.iter().map(|_| Plan::default()).collect();
+    for found in sandboxes.iter().filter(|found| found.desired() != Desired::Deleted) {
+        let Some(&at) = positions.get(found.node_id.as_slice()) else { continue };
+        let running = found.desired().is_up() && !sandbox::has_stopped(found);
+        match obstacle(found, running, &nodes[at], others) {
+            None => plans[at].moving.push(found),
+            Some(reason) => {
+                plans[at].stays.push(Staying { name: sandbox::name(found), running, reason });
+            }
+        }
+    }
+    plans
+}
+
+fn obstacle(
+    found: &v1::Sandbox,
+    is_running: bool,
+    node: &v1::Node,
+    others: &[v1::Node],
+) -> Option<&'static str> {
+    let spec = found.spec.as_ref()?;
+    let is_open = |other: &v1::Node| {
+        other.state() == v1::NodeState::Ready && !other.cordoned && other.pool == spec.pool
+    };
+    // Such a sandbox can also restart from its image.
+    let is_replaced =
+        spec.on_node_loss() == OnNodeLoss::Replace && found.desired() == Desired::Running;
+    let is_temporary = (spec.remove_on_exit || spec.remove_on_timeout) && !spec.needs_lease();
+    let source = spec.image.as_ref().and_then(|image| image.source.as_ref());
+    let has_feature = node.features().any(|feature| feature == NodeFeature::Checkpoints);
+    Some(match found.desired() {
+        _ if found.relocation().is_some() => return None,
+        _ if matches!(source, Some(Source::Local(_))) => "it uses the local image",
+        _ if spec.service.is_some() => "it is a service",
+        _ if !found.services.is_empty() => "it has services",
+        _ if !found.run_set.is_empty() => "it belongs to a run set",
+        _ if found.transit().is_some() => "it is moving between clusters",
+        Desired::Paused => "it is paused, and its memory cannot move",
+        _ if is_running && is_temporary => "it is temporary, and a move would end its command",
+        _ if !others.iter().any(is_open) => "its pool has no other open node",
+        _ if is_replaced && !has_feature => return None,
+        _ if !has_feature => "its node agent is too old to move disks",
+        _ if node.state() != v1::NodeState::Ready => "its node does not respond",
+        _ if node.drain.is_some_and(|drain| drain.unfinished == 0) => {
+            "no other node has room for it"
+        }
+        _ => return None,
+    })
+}
+
+/// Describes a move that has begun, or the failure of the latest attempt.
+pub(super) fn news(found: &v1::Sandbox) -> Option<String> {
+    let name = sandbox::name(found);
+    match found.relocation() {
+        Some(moving) if moving.restore_id.is_empty() => {
+            Some(format!("moving {name} to node {}", human::printable(&moving.node_name)))
+        }
+        _ => storage::problem(found).map(|problem| format!("{name}: {problem}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn node(id: u8, pool: &str) -> v1::Node {
+        v1::Node {
+            id: vec![id],
+            pool: pool.into(),
+            state: v1::NodeState::Ready.into(),
+            features: vec![NodeFeature::Checkpoints.into()],
+            ..Default::default()
+        }
+    }
+
+    fn sandbox(name: &str, node: u8, desired: Desired, spec: v1::SandboxSpec) -> v1::Sandbox {
+        v1::Sandbox {
+            node_id: vec![node],
+            desired: desired.into(),
+            spec: Some(v1::SandboxSpec { name: name.into(), ..spec }),
+            ..Default::default()
+        }
+    }
+
+    fn lines(plan: &Plan<'_>) -> Vec<String> {
+        let moving = plan.moving.iter().map(|found| sandbox::name(found));
+        moving.chain(plan.stays.iter().map(ToString::to_string)).collect()
+    }
+
+    #[test]
+    fn each_sandbox_moves_or_has_a_reason_to_stay() {
+        let plain = v1::SandboxSpec::default;
+        let all = [
+            sandbox("up", 1, Desired::Running, plain()),
+            sandbox("off", 1, Desired::Stopped, plain()),
+            sandbox("gone", 1, Desired::Deleted, plain()),
+            sandbox("paused", 1, Desired::Paused, plain()),
+            sandbox(
+                "job",
+                1,
+                Desired::Running,
+                v1::SandboxSpec { remove_on_exit: true, ..plain() },
+            ),
+            sandbox("lone", 2, Desired::Stopped, v1::SandboxSpec { pool: "gpu".into(), ..plain() }),
+            sandbox("elsewhere", 3, Desired::Running, plain()),
+        ];
+        let plans = of_nodes(&[node(1, ""), node(2, "gpu")], &[node(3, "")], &all);
+        let paused = "paused must stop: it is paused, and its memory cannot move";
+        let job = "job must stop: it is temporary, and a move would end its command";
+        assert_eq!(lines(&plans[0]), ["up", "off", paused, job]);
+        let lone = "lone stays on its node with its disk: its pool has no other open node";
+        assert_eq!(lines(&plans[1]), [lone]);
+    }
+
+    #[test]
+    fn an_older_node_reschedules_only_replaceable_sandboxes() {
+        let spec = |action: OnNodeLoss| v1::SandboxSpec {
+            on_node_loss: action.into(),
+            ..Default::default()
+        };
+        let all = [
+            sandbox("a", 1, Desired::Running, spec(OnNodeLoss::Replace)),
+            sandbox("b", 1, Desired::Running, spec(OnNodeLoss::Wait)),
+        ];
+        let old = v1::Node { features: Vec::new(), ..node(1, "") };
+        let plans = of_nodes(&[old], &[node(2, "")], &all);
+        assert_eq!(lines(&plans[0]), ["a", "b must stop: its node agent is too old to move disks"]);
+    }
+}
