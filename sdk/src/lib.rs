@@ -45,6 +45,7 @@ pub mod ssh_routes;
 pub mod storage;
 pub mod suggest;
 mod supply_chain;
+pub mod transit;
 pub mod transport;
 mod usage;
 pub mod user;

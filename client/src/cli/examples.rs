@@ -257,7 +257,10 @@ Examples:
   # Move the sandbox web to another node
   tow move web --node n2
   # Continue on a GPU
-  tow move web --pool gpu --gpus H100:1";
+  tow move web --pool gpu --gpus H100:1
+  # Continue in the cluster of the context prod, and come back
+  tow move web --to prod
+  tow --context prod move web --to embedded";
 
 pub(super) const DISK: &str = "\
 Examples:

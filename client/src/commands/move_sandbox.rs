@@ -1,11 +1,12 @@
-//! `tow move`: moves a sandbox with its disks to another node.
+//! `tow move`: moves a sandbox with its disks to another node or cluster.
 
 use clap::{ArgGroup, Args};
 use towline_proto::v1;
 use towline_sdk::relocation::MoveOptions;
+use towline_sdk::transit::{Goal, TransitOptions};
 use towline_sdk::{gpus, human};
 use towline_workspace::cluster::{Cluster, Start};
-use towline_workspace::{sandbox, session};
+use towline_workspace::{sandbox, session, transit};
 
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
@@ -28,17 +29,37 @@ pub struct MoveArgs {
     /// GPUs on the new node, as for `tow run --gpus`; `none` removes them
     #[arg(long, value_name = "GPUS", value_parser = gpus::parse, group = "target")]
     gpus: Option<v1::GpuRequest>,
+    /// Move to the cluster of this context, through this machine
+    #[arg(long, value_name = "CONTEXT", group = "target", conflicts_with = "node")]
+    to: Option<String>,
+    /// With --to: let that cluster read this machine's system, if it is the sandbox's image
+    #[arg(long, value_name = "IMAGE", value_parser = ["local"], requires = "to")]
+    image: Option<String>,
     /// Cancel the move or the restore in progress
-    #[arg(long, group = "target", conflicts_with_all = ["node", "pool", "gpus"])]
+    #[arg(long, group = "target", conflicts_with_all = ["node", "pool", "gpus", "image"])]
     cancel: bool,
+    /// With --cancel: do not ask the other cluster, which may keep a usable copy
+    #[arg(long, requires = "cancel")]
+    force: bool,
     /// Print the sandbox as JSON
     #[arg(long)]
     pub json: bool,
 }
 
 pub(super) async fn run(args: MoveArgs, env: &Env) -> Outcome {
+    if let Some(to) = args.to.as_deref().filter(|_| !args.force) {
+        return Box::pin(between_clusters(&args, to, env)).await;
+    }
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let found = sandbox::find(&cluster, &args.name).await?;
+    match transit::unfinished(&found).filter(|_| args.cancel) {
+        Some(_) if args.force => {
+            let outcome = Box::pin(transit::abandon(cluster, &found, env)).await?;
+            return Box::pin(report(outcome, env)).await;
+        }
+        Some(to) => return Box::pin(between_clusters(&args, &to, env)).await,
+        None => {}
+    }
     let name = sandbox::name(&found);
     let (mut now, line);
     if args.cancel {
@@ -56,6 +77,40 @@ pub(super) async fn run(args: MoveArgs, env: &Env) -> Outcome {
         line = format!("moved {name} to node {node}");
     }
     env.printer.result(&json::sandbox(&now), line)?;
+    if now.desired() == v1::Desired::Running {
+        Box::pin(session::resume(&cluster, &now, env, &Terminal::for_hooks(env))).await?;
+    }
+    Ok(Exit::OK)
+}
+
+async fn between_clusters(args: &MoveArgs, to: &str, env: &Env) -> Outcome {
+    let mut options = TransitOptions::default();
+    options.pool.clone_from(&args.pool);
+    options.gpus.clone_from(&args.gpus);
+    options.exports_system = args.image.is_some();
+    let goal = if args.cancel { Goal::Cancel } else { Goal::Move };
+    let outcome = Box::pin(transit::run(&args.name, to, goal, options, env)).await?;
+    if args.cancel && outcome.has_moved {
+        env.printer.warning("the move could no longer be cancelled, and was finished instead");
+    }
+    Box::pin(report(outcome, env)).await
+}
+
+async fn report(outcome: transit::Outcome, env: &Env) -> Outcome {
+    let transit::Outcome { cluster, sandbox: now, has_moved, .. } = outcome;
+    let name = sandbox::name(&now);
+    let context = cluster.context();
+    let line = match has_moved {
+        true => format!("moved {name} to context {context}"),
+        false => format!("{name} stays in context {context}"),
+    };
+    env.printer.result(&json::sandbox(&now), line)?;
+    if has_moved {
+        env.printer.note(format!(
+            "its checkpoints, logs and events have stayed behind; reach it with \
+             `tow --context {context} ...`, or after `tow context use {context}`"
+        ));
+    }
     if now.desired() == v1::Desired::Running {
         Box::pin(session::resume(&cluster, &now, env, &Terminal::for_hooks(env))).await?;
     }

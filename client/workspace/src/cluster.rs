@@ -49,6 +49,21 @@ impl Cluster {
         Ok(Self { client: Client::open(Some(&name)).await? })
     }
 
+    /// Like [`Self::open`], for the cluster of another context than the selected one.
+    pub(crate) async fn named(
+        frontend: &dyn Frontend,
+        context: &str,
+        start: Start,
+    ) -> Result<Self> {
+        let config = Config::load()?;
+        if context == EMBEDDED {
+            frontend.ensure_embedded(start, config.context.contains_key(EMBEDDED)).await?;
+        } else {
+            config.selected(Some(context))?;
+        }
+        Ok(Self { client: Client::open(Some(context)).await? })
+    }
+
     /// Returns the name of the context.
     pub fn context(&self) -> &str {
         self.client.context()

@@ -38,6 +38,7 @@ pub mod sandbox;
 pub mod select;
 pub mod service;
 pub mod state;
+pub mod transit;
 pub mod workspace;
 
 // Commands in a sandbox.
@@ -45,6 +46,7 @@ pub mod blocked;
 pub mod command;
 pub mod events;
 pub mod forward;
+mod placement;
 pub mod ports;
 pub mod session;
 pub mod sync;

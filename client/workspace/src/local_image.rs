@@ -27,7 +27,7 @@ use crate::{state, user};
 pub use towline_daemon::MANIFEST;
 
 /// The marker in a sandbox's state directory that records the user's consent to the export.
-const CONSENT_MARKER: &str = "local.allowed";
+pub(crate) const CONSENT_MARKER: &str = "local.allowed";
 
 /// Fails on a system whose programs no sandbox could run.
 pub(crate) fn check_platform() -> Result<()> {
