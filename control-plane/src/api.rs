@@ -14,6 +14,7 @@ mod secrets;
 mod sessions;
 mod signing;
 pub(crate) mod status;
+mod storage;
 pub(crate) mod usage;
 mod watches;
 

@@ -181,6 +181,13 @@ impl Keys {
         Ok(towline_audit::Signer::from_seed(seed.as_ref())?)
     }
 
+    /// Returns the key of the checkpoints of one sandbox or named disk. It derives from the token
+    /// key, so it is never stored and survives a rotation.
+    pub(crate) fn lineage_key(&self, lineage: &[u8]) -> Vec<u8> {
+        let message = [b"towline checkpoint lineage ", lineage].concat();
+        hmac::sign(&self.token_key, &message).as_ref().to_vec()
+    }
+
     /// Returns the directory that holds the keys.
     pub fn dir(&self) -> &Path {
         &self.dir
@@ -269,4 +276,20 @@ fn read_hex(path: &Path) -> Result<Vec<u8>> {
 
 fn describe(what: &str, path: &Path) -> String {
     format!("{what} `{}`", path.display())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A change of the derivation would make every stored checkpoint unreadable.
+    #[test]
+    fn a_golden_lineage_keeps_its_key() {
+        let dir = tempfile::tempdir().unwrap();
+        Keys::load_or_create(dir.path()).unwrap();
+        let token_key = include_str!("../tests/golden/token.hex");
+        std::fs::write(dir.path().join(TOKEN_KEY_FILE), token_key).unwrap();
+        let key = Keys::load_or_create(dir.path()).unwrap().lineage_key(&[7; 16]);
+        assert_eq!(hex(&key), "0178ec844ec18e7a2503839496334c65d1be950bad909140a24ccfd786df5de4");
+    }
 }

@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use tokio::net::TcpListener;
-use towline_control_core::{ImageCounts, Metrics, Resources};
+use towline_control_core::{
+    ImageCounts, Metrics, ProtectedSandbox, Resources, StorageMetrics, StorageOperation,
+};
 use towline_proto::v1;
-use towline_telemetry::metrics::{self, Histogram, Outcomes, Report, histogram, resources};
+use towline_telemetry::metrics::{self, Histogram, Kind, Outcomes, Report, histogram, resources};
 
 use crate::health::Health;
 
@@ -71,6 +73,48 @@ fn image_gauges(all: &mut metrics::Metrics, images: &ImageCounts) {
     }
 }
 
+fn storage_figures(all: &mut metrics::Metrics, storage: &StorageMetrics) {
+    use v1::CheckpointState::{Failed, Pending, Ready};
+    let states =
+        [(Pending, "pending"), (Ready, "ready"), (Failed, "failed")].map(|(state, name)| {
+            (name.to_owned(), storage.checkpoints.get(&state).copied().unwrap_or(0))
+        });
+    all.gauge_family("checkpoints", "Checkpoints by state", "state", states);
+    let help = "Sandboxes whose copy off the node is much older than their interval";
+    all.gauge("checkpoints_overdue", help, storage.overdue);
+    let help = "Sandboxes that are moving or being restored";
+    all.gauge("sandboxes_relocating", help, storage.relocating);
+
+    let mut per_sandbox = |name, help, value: fn(&ProtectedSandbox) -> u64| {
+        let series = storage.protected.iter().map(|sandbox| {
+            let labels =
+                vec![("project", sandbox.project.clone()), ("sandbox", sandbox.name.clone())];
+            (labels, value(sandbox) as f64)
+        });
+        all.family(name, help, Kind::Gauge, series);
+    };
+    let help = "Age of a sandbox's newest checkpoint that has a copy off its node";
+    per_sandbox("checkpoint_age_seconds", help, |sandbox| sandbox.age_s);
+    let help = "Interval between a sandbox's checkpoints";
+    per_sandbox("checkpoint_interval_seconds", help, |sandbox| sandbox.interval_s);
+
+    let operations = [
+        (StorageOperation::Checkpoint, "checkpoint"),
+        (StorageOperation::Copy, "copy"),
+        (StorageOperation::Move, "move"),
+        (StorageOperation::Restore, "restore"),
+        (StorageOperation::Recovery, "recovery"),
+    ];
+    let series = operations.into_iter().flat_map(|(operation, name)| {
+        [(true, "ok"), (false, "failed")].map(|(succeeded, outcome)| {
+            let count = storage.operations.get(&(operation, succeeded)).copied().unwrap_or(0);
+            (vec![("operation", name.to_owned()), ("outcome", outcome.to_owned())], count as f64)
+        })
+    });
+    let help = "Checkpoints, copies, moves, restores and recoveries that ended under this leader";
+    all.family("storage_operations", help, Kind::Counter, series);
+}
+
 fn named(figures: &Metrics, durations: &Durations) -> metrics::Metrics {
     let mut all = metrics::Metrics::default();
     all.gauge("leader", "Whether this member is the leader", figures.leads.into());
@@ -129,6 +173,7 @@ fn named(figures: &Metrics, durations: &Durations) -> metrics::Metrics {
     if let Some(images) = &figures.images {
         image_gauges(&mut all, images);
     }
+    storage_figures(&mut all, &figures.storage);
     all.outcomes("request", "Request latency", &durations.requests);
     all.durations("log_sync", "Log sync latency", &durations.syncs);
     all

@@ -14,6 +14,7 @@ use towline_proto::v1::{self, Command, command::What};
 
 use crate::audit::Auditor;
 use crate::input::{Caller, Effect, Input, Now, Request, RequestId, SessionId, WatchId};
+use crate::metrics::storage::Operations;
 use crate::planted::{Planted, is_planted};
 use crate::raft::clocks::Clocks;
 use crate::raft::command::{
@@ -26,6 +27,7 @@ use crate::random::{IdSource, mix};
 use crate::refusal::{Refusal, RefusalKind};
 use crate::requests::document_features::DocumentFeatures;
 use crate::requests::follower_reads::FollowerReads;
+use crate::requests::storage::Transfers;
 use crate::scheduler::autoscale::Autoscaler;
 use crate::scheduler::fragmentation::Demand;
 use crate::scheduler::image_placement;
@@ -122,10 +124,13 @@ pub struct ControlPlane {
     pub(crate) waiting: Vec<PendingPreemption>,
     /// Sandboxes with a pending eviction proposal, and the number of their drain.
     pub(crate) evicting: BTreeMap<SandboxId, u64>,
+    pub(crate) storage_scan: crate::scheduler::storage::StorageScan,
     /// Whether the last scan found a drained node, or nodes have changed since.
     pub(crate) may_drain: bool,
     pub(crate) autoscaler: Autoscaler,
     pub(crate) auditor: Auditor,
+    pub(crate) transfers: Transfers,
+    pub(crate) operations: Operations,
     pub(crate) run_sets: run_sets::Controller,
     /// The roles in the certificates that users have presented to this member.
     pub(crate) seen_roles: BTreeMap<String, v1::TokenRole>,
@@ -239,9 +244,12 @@ impl ControlPlane {
             replacing: BTreeMap::new(),
             waiting: Vec::new(),
             evicting: BTreeMap::new(),
+            storage_scan: crate::scheduler::storage::StorageScan::default(),
             may_drain: true,
             autoscaler: Autoscaler::default(),
             auditor: Auditor::default(),
+            transfers: Transfers::default(),
+            operations: Operations::default(),
             run_sets: run_sets::Controller::default(),
             seen_roles: BTreeMap::new(),
             led: false,
@@ -400,6 +408,7 @@ impl ControlPlane {
             self.reads.fresh.push(Read::Beats(beats));
         }
         effects.extend(self.sessions.tick(&self.state));
+        self.scan_storage();
         self.replace_lost();
         self.drain();
         self.retry_preemptions(effects);

@@ -5,6 +5,7 @@ use towline_proto::v1;
 
 use crate::raft::snapshot::Unencoded;
 use crate::refusal::Refusal;
+use crate::requests::storage::{StorageAnswer, StorageRequest};
 use crate::requests::supply_chain::{SupplyChainAnswer, SupplyChainRequest};
 
 /// The driver's clocks, sampled once per input.
@@ -77,6 +78,8 @@ pub enum Request {
     ListSandboxes(v1::ListSandboxesRequest),
     /// Looks up the contents of a ticket, which the driver then signs.
     IssueTicket(v1::IssueTicketRequest),
+    /// Reads or changes checkpoints or named disks, or moves or restores a sandbox.
+    Storage(StorageRequest),
     /// Creates a run set.
     CreateRunSet(v1::CreateRunSetRequest),
     /// Gets a run set by id or name.
@@ -249,6 +252,8 @@ pub enum Answer {
         /// The revision up to which records with the caller's name belong to an earlier user.
         identity_revision: u64,
     },
+    /// Checkpoints or named disks.
+    Storage(StorageAnswer),
     /// One run set.
     RunSet(Box<v1::RunSet>),
     /// One page of run sets.

@@ -1,10 +1,13 @@
 //! A member's metrics, computed on demand.
 
+pub(crate) mod storage;
+
 use std::collections::BTreeMap;
 
-use towline_proto::ids::{NodeId, SandboxId};
+use towline_proto::ids::{CheckpointId, NodeId, SandboxId};
 use towline_proto::v1;
 
+use self::storage::StorageMetrics;
 use crate::control_plane::ControlPlane;
 use crate::scheduler::autoscale::ScaledPool;
 use crate::scheduler::gpus::Gpus;
@@ -46,6 +49,8 @@ pub struct Metrics {
     pub pools: Vec<ScaledPool>,
     /// The overdue and unscanned images. Only the leader reports them.
     pub images: Option<ImageCounts>,
+    /// Checkpoints, moves and recoveries.
+    pub storage: StorageMetrics,
 }
 
 /// A point-in-time copy from which metrics can be computed on another thread.
@@ -54,6 +59,7 @@ pub struct MetricsSnapshot {
     metrics: Metrics,
     nodes: Table<NodeId, v1::NodeRecord>,
     sandboxes: Table<SandboxId, v1::SandboxRecord>,
+    checkpoints: Table<CheckpointId, v1::Checkpoint>,
 }
 
 impl ControlPlane {
@@ -69,18 +75,22 @@ impl ControlPlane {
             members: self.members(),
             pools: self.scaled_pools(),
             images: self.image_review.counts.clone().filter(|_| self.leads()),
+            storage: self.storage_metrics(),
             ..Metrics::default()
         };
         let state = self.state();
         let (nodes, sandboxes) = (state.nodes.by_id.clone(), state.sandboxes.by_id.clone());
-        MetricsSnapshot { metrics, nodes, sandboxes }
+        MetricsSnapshot { metrics, nodes, sandboxes, checkpoints: state.checkpoints.by_id.clone() }
     }
 }
 
 impl MetricsSnapshot {
-    /// Counts nodes and sandboxes. Slow for a large state.
+    /// Counts nodes, sandboxes and checkpoints. Slow for a large state.
     pub fn count(self) -> Metrics {
-        let Self { mut metrics, nodes, sandboxes } = self;
+        let Self { mut metrics, nodes, sandboxes, checkpoints } = self;
+        for checkpoint in checkpoints.values() {
+            *metrics.storage.checkpoints.entry(checkpoint.state()).or_default() += 1;
+        }
         for node in nodes.values().filter_map(|record| record.node.as_ref()) {
             let word = match (node.declared_lost, node.state()) {
                 (true, _) => "lost",

@@ -22,6 +22,7 @@ mod run_sets;
 pub(crate) mod scoped;
 mod sessions;
 mod sign_on;
+pub(crate) mod storage;
 pub(crate) mod supply_chain;
 pub(crate) mod writes;
 
@@ -99,6 +100,7 @@ impl ControlPlane {
             }
             Request::SetAllowance(set) => self.set_allowance(id, &caller, &set),
             Request::ResizeSandbox(resize) => self.resize(id, &caller, &resize),
+            Request::Storage(request) => self.storage_request(id, caller, request, effects),
             Request::CreateRunSet(create) => self.create_run_set(id, &caller, create),
             Request::CancelRunSet(cancel) => self.cancel_run_set(id, &caller, cancel),
             Request::DeleteRunSet(delete) => self.delete_run_set(id, &caller, delete),

@@ -13,6 +13,7 @@ mod commands;
 mod negotiation;
 mod records;
 mod run_sets;
+mod storage;
 mod supply_chain;
 
 pub(crate) use audit::of_note;
@@ -164,7 +165,7 @@ fn of_spec(spec: &v1::SandboxSpec) -> Feature {
         storage,
     } = spec;
     newest([
-        Feature::Checkpoints.when(storage.is_some()),
+        newest(storage.as_deref().map(storage::of_storage_spec)),
         Feature::InitialUpload.when(*initial_upload),
         newest(docker.iter().map(|v1::DockerSpec { disk_mib: _ }| Feature::Agents)),
         newest(service.iter().map(

@@ -6,12 +6,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use futures_util::Stream;
 use tonic::{Code, Request, Response, Status};
 use towline_control_core::{Answer, Request as CoreRequest};
-use towline_control_core::{SupplyChainAnswer, SupplyChainRequest};
+use towline_control_core::{StorageAnswer, StorageRequest, SupplyChainAnswer, SupplyChainRequest};
 use towline_proto::ids::TicketId;
 use towline_proto::limits::TICKET_LIFE_MAX;
 use towline_proto::v1::{self, create_outcome::Outcome};
 use towline_rpc::grpc::ControlPlane;
 use towline_rpc::identity::check_name;
+use towline_rpc::peer::Peer;
 use towline_rpc::ticket::keep_digest;
 
 use super::revoked::{is_holder, until_revoked};
@@ -26,7 +27,7 @@ type Reply<T> = Result<Response<T>, Status>;
 type EventStream = Pin<Box<dyn Stream<Item = Result<v1::WatchEvent, Status>> + Send>>;
 type SandboxStream = Pin<Box<dyn Stream<Item = Result<v1::Sandbox, Status>> + Send>>;
 
-fn unexpected(answer: &Answer) -> Status {
+pub(super) fn unexpected(answer: &Answer) -> Status {
     Status::internal(format!("unexpected response from the core: {answer:?}"))
 }
 
@@ -363,41 +364,29 @@ impl ControlPlane for Service {
     ) -> Reply<v1::IssueTicketResponse> {
         let peer = self.peer(&request)?;
         let caller = caller(&peer)?;
-        let (Some(identity), Some(client_key)) = (&peer.identity, peer.spki_sha256) else {
-            return Err(Status::failed_precondition(
-                "a ticket is bound to a certificate: use mutual TLS, not the admin socket",
-            ));
-        };
+        let blank = self.new_ticket(&peer)?;
         let call = CoreRequest::IssueTicket(request.get_ref().clone());
         let answer = self.core.request(caller, call).await?;
         let Answer::Ticket { sandbox, node, keep, owner, owner_left, identity_revision } = answer
         else {
             return Err(unexpected(&answer));
         };
-        let life_end = SystemTime::now() + TICKET_LIFE_MAX;
-        // A ticket does not outlive the certificate it is bound to.
-        let end = peer.not_after.map_or(life_end, |not_after| not_after.min(life_end));
-        let not_after_unix_s = end.duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO).as_secs();
-        let random = random().map_err(|error| Status::internal(error.to_string()))?;
         // The audit log names the purpose of an operator's access, so the node must enforce it.
-        let is_foreign = !is_holder(identity)
-            && sandbox.as_ref().is_some_and(|sandbox| sandbox.owner != identity.name());
+        let is_foreign = peer.identity.as_ref().is_some_and(|identity| {
+            !is_holder(identity)
+                && sandbox.as_ref().is_some_and(|sandbox| sandbox.owner != identity.name())
+        });
         let is_restricted = is_foreign || owner_left;
         let purpose = if is_restricted { request.into_inner().purpose } else { String::new() };
         let ticket = v1::Ticket {
-            lineages: Vec::new(),
             purpose,
             owner,
             identity_revision,
-            cluster_id: self.keys.member.cluster_id.clone(),
-            ticket_id: TicketId::from_parts(unix_ms(), random).to_vec(),
             epoch: sandbox.as_ref().map_or(0, |sandbox| sandbox.epoch),
             sandbox_id: sandbox.map(|sandbox| sandbox.id).unwrap_or_default(),
             node_id: node.id.clone(),
-            client_key_sha256: client_key.to_vec(),
-            not_after_unix_s,
-            identity: identity.to_string(),
             keep_sha256: keep.as_deref().map(keep_digest).unwrap_or_default(),
+            ..blank
         };
         Ok(Response::new(v1::IssueTicketResponse {
             ticket: self.rotation.current().tickets().sign(&ticket),
@@ -405,7 +394,7 @@ impl ControlPlane for Service {
             link_endpoint: node.link_endpoint,
             node_name: node.name,
             node_id: node.id,
-            expires_unix_s: not_after_unix_s,
+            expires_unix_s: ticket.not_after_unix_s,
             keep: keep.unwrap_or_default(),
         }))
     }
@@ -622,75 +611,108 @@ impl ControlPlane for Service {
 
     async fn create_checkpoint(
         &self,
-        _: Request<v1::CreateCheckpointRequest>,
+        request: Request<v1::CreateCheckpointRequest>,
     ) -> Reply<v1::Checkpoint> {
-        Err(Status::unimplemented("STUB"))
+        let call = StorageRequest::CreateCheckpoint(request.get_ref().clone());
+        let answer = self.call(&request, CoreRequest::Storage(call)).await?;
+        expect!(answer, Answer::Storage(StorageAnswer::Checkpoint(checkpoint)) => *checkpoint)
     }
 
-    async fn get_checkpoint(&self, _: Request<v1::GetCheckpointRequest>) -> Reply<v1::Checkpoint> {
-        Err(Status::unimplemented("STUB"))
+    async fn get_checkpoint(
+        &self,
+        request: Request<v1::GetCheckpointRequest>,
+    ) -> Reply<v1::Checkpoint> {
+        let call = StorageRequest::GetCheckpoint(request.get_ref().clone());
+        let answer = self.call(&request, CoreRequest::Storage(call)).await?;
+        expect!(answer, Answer::Storage(StorageAnswer::Checkpoint(checkpoint)) => *checkpoint)
     }
 
     async fn list_checkpoints(
         &self,
-        _: Request<v1::ListCheckpointsRequest>,
+        request: Request<v1::ListCheckpointsRequest>,
     ) -> Reply<v1::ListCheckpointsResponse> {
-        Err(Status::unimplemented("STUB"))
+        let call = StorageRequest::ListCheckpoints(request.get_ref().clone());
+        let answer = self.call(&request, CoreRequest::Storage(call)).await?;
+        expect!(answer, Answer::Storage(StorageAnswer::Checkpoints(page)) => page)
     }
 
     async fn delete_checkpoint(
         &self,
-        _: Request<v1::DeleteCheckpointRequest>,
+        request: Request<v1::DeleteCheckpointRequest>,
     ) -> Reply<v1::DeleteCheckpointResponse> {
-        Err(Status::unimplemented("STUB"))
+        let call = StorageRequest::DeleteCheckpoint(request.get_ref().clone());
+        let answer = self.call(&request, CoreRequest::Storage(call)).await?;
+        expect!(answer, Answer::Done => v1::DeleteCheckpointResponse {})
     }
 
-    async fn restore_sandbox(&self, _: Request<v1::RestoreSandboxRequest>) -> Reply<v1::Sandbox> {
-        Err(Status::unimplemented("STUB"))
+    async fn restore_sandbox(
+        &self,
+        request: Request<v1::RestoreSandboxRequest>,
+    ) -> Reply<v1::Sandbox> {
+        let call = StorageRequest::Restore(request.get_ref().clone());
+        let answer = self.call(&request, CoreRequest::Storage(call)).await?;
+        expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
     }
 
-    async fn move_sandbox(&self, _: Request<v1::MoveSandboxRequest>) -> Reply<v1::Sandbox> {
-        Err(Status::unimplemented("STUB"))
+    async fn move_sandbox(&self, request: Request<v1::MoveSandboxRequest>) -> Reply<v1::Sandbox> {
+        let call = StorageRequest::Move(request.get_ref().clone());
+        let answer = self.call(&request, CoreRequest::Storage(call)).await?;
+        expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
     }
 
-    async fn set_transit(&self, _: Request<v1::SetTransitRequest>) -> Reply<v1::Sandbox> {
-        Err(Status::unimplemented("STUB"))
+    async fn set_transit(&self, request: Request<v1::SetTransitRequest>) -> Reply<v1::Sandbox> {
+        let call = StorageRequest::SetTransit(request.get_ref().clone());
+        let answer = self.call(&request, CoreRequest::Storage(call)).await?;
+        expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
     }
 
-    async fn create_disk(&self, _: Request<v1::CreateDiskRequest>) -> Reply<v1::Disk> {
-        Err(Status::unimplemented("STUB"))
+    async fn create_disk(&self, request: Request<v1::CreateDiskRequest>) -> Reply<v1::Disk> {
+        let call = StorageRequest::CreateDisk(request.get_ref().clone());
+        let answer = self.call(&request, CoreRequest::Storage(call)).await?;
+        expect!(answer, Answer::Storage(StorageAnswer::Disk(disk)) => disk)
     }
 
-    async fn list_disks(&self, _: Request<v1::ListDisksRequest>) -> Reply<v1::ListDisksResponse> {
-        Err(Status::unimplemented("STUB"))
+    async fn list_disks(
+        &self,
+        request: Request<v1::ListDisksRequest>,
+    ) -> Reply<v1::ListDisksResponse> {
+        let call = StorageRequest::ListDisks;
+        let answer = self.call(&request, CoreRequest::Storage(call)).await?;
+        expect!(answer, Answer::Storage(StorageAnswer::Disks(disks)) => v1::ListDisksResponse { disks })
     }
 
     async fn delete_disk(
         &self,
-        _: Request<v1::DeleteDiskRequest>,
+        request: Request<v1::DeleteDiskRequest>,
     ) -> Reply<v1::DeleteDiskResponse> {
-        Err(Status::unimplemented("STUB"))
+        let call = StorageRequest::DeleteDisk(request.get_ref().clone());
+        let answer = self.call(&request, CoreRequest::Storage(call)).await?;
+        expect!(answer, Answer::Done => v1::DeleteDiskResponse {})
     }
 
     async fn report_checkpoint(
         &self,
-        _: Request<v1::ReportCheckpointRequest>,
+        request: Request<v1::ReportCheckpointRequest>,
     ) -> Reply<v1::ReportCheckpointResponse> {
-        Err(Status::unimplemented("STUB"))
+        let call = StorageRequest::Report(request.get_ref().clone());
+        let answer = self.call(&request, CoreRequest::Storage(call)).await?;
+        expect!(answer, Answer::Done => v1::ReportCheckpointResponse {})
     }
 
     async fn open_checkpoint(
         &self,
-        _: Request<v1::OpenCheckpointRequest>,
+        request: Request<v1::OpenCheckpointRequest>,
     ) -> Reply<v1::OpenCheckpointResponse> {
-        Err(Status::unimplemented("STUB"))
+        self.opened_checkpoint(request).await.map(Response::new)
     }
 
     async fn list_bucket_roots(
         &self,
-        _: Request<v1::ListBucketRootsRequest>,
+        request: Request<v1::ListBucketRootsRequest>,
     ) -> Reply<v1::ListBucketRootsResponse> {
-        Err(Status::unimplemented("STUB"))
+        let call = StorageRequest::ListBucketRoots(request.get_ref().clone());
+        let answer = self.call(&request, CoreRequest::Storage(call)).await?;
+        expect!(answer, Answer::Storage(StorageAnswer::BucketRoots(roots)) => roots)
     }
 
     async fn drain_self(&self, request: Request<v1::DrainSelfRequest>) -> Reply<v1::Node> {
@@ -765,6 +787,27 @@ impl ControlPlane for Service {
 }
 
 impl Service {
+    /// Returns a ticket without a target, bound to the peer's certificate.
+    pub(super) fn new_ticket(&self, peer: &Peer) -> Result<v1::Ticket, Status> {
+        let (Some(identity), Some(client_key)) = (&peer.identity, peer.spki_sha256) else {
+            return Err(Status::failed_precondition(
+                "a ticket is bound to a certificate: use mutual TLS, not the admin socket",
+            ));
+        };
+        let life_end = SystemTime::now() + TICKET_LIFE_MAX;
+        // A ticket does not outlive the certificate it is bound to.
+        let end = peer.not_after.map_or(life_end, |not_after| not_after.min(life_end));
+        let random = random().map_err(|error| Status::internal(error.to_string()))?;
+        Ok(v1::Ticket {
+            cluster_id: self.keys.member.cluster_id.clone(),
+            ticket_id: TicketId::from_parts(unix_ms(), random).to_vec(),
+            client_key_sha256: client_key.to_vec(),
+            not_after_unix_s: end.duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO).as_secs(),
+            identity: identity.to_string(),
+            ..Default::default()
+        })
+    }
+
     async fn call<T>(&self, request: &Request<T>, call: CoreRequest) -> Result<Answer, Status> {
         self.core.request(self.caller(request)?, call).await
     }

@@ -2,6 +2,7 @@
 //! seconds.
 
 mod bootstrap;
+mod checkpoints;
 mod common;
 mod errors;
 mod kill;

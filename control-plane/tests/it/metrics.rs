@@ -41,6 +41,8 @@ async fn metrics_and_health_are_served() {
         "towline_reserved{resource=\"memory_bytes\"} 134217728",
         "towline_request_seconds_count{outcome=\"done\"}",
         "towline_log_sync_seconds_count",
+        "towline_checkpoints_overdue 0",
+        "towline_storage_operations_total{operation=\"move\",outcome=\"failed\"} 0",
         "# EOF",
     ] {
         assert!(answer.contains(line), "no `{line}` in {answer}");

@@ -4,6 +4,7 @@
 //! described. An event never has a secret, a token's digest, or a sandbox's environment or command.
 
 mod details;
+mod storage;
 pub(super) mod supply_chain;
 
 use towline_proto::ids::{NodeId, RunSetId, SandboxId, TokenId};
@@ -171,6 +172,9 @@ pub(super) fn of_request(state: &State, caller: &Caller, request: &Request) -> O
             project: it.project.clone(),
             ..event("login", &it.user, format!("single sign-on as {} at {}", it.subject, it.issuer))
         },
+        Request::Storage(request) => {
+            return Some(storage::of_request(state, &by(state, caller), request));
+        }
         Request::SupplyChain(it) => {
             return Some(supply_chain::of_request(state, by(state, caller), it));
         }
@@ -213,7 +217,7 @@ pub(super) fn of_command(state: &State, command: &v1::Command) -> Option<AuditEv
         |action, id, node| AuditEvent { detail: node_name(state, node), ..sandbox(action, id) };
     Some(match command.what.as_ref()? {
         What::InitCluster(id) => system_event("cluster.create", id),
-        What::Storage(_) => return None,
+        What::Storage(command) => storage::of_command(state, command)?,
         What::ReplaceSandbox(it) => moved("sandbox.reschedule", &it.id, &it.node_id),
         What::LeaveNode(it) => moved("sandbox.evict", &it.id, &it.node_id),
         What::PreemptSandbox(it) => sandbox("sandbox.preempt", &it.id),

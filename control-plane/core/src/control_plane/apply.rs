@@ -6,6 +6,7 @@ use towline_proto::v1::{self, command::What, node_directive::Directive};
 use super::{ControlPlane, Read, SNAPSHOT_BYTES};
 use crate::input::{Answer, Effect};
 use crate::invariants;
+use crate::metrics::storage::Operations;
 use crate::planted::{Planted, is_planted};
 use crate::raft::command::{self, Halt};
 use crate::raft::proposals::Waiter;
@@ -14,6 +15,7 @@ use crate::raft::snapshot::{self, Frozen, Unencoded};
 use crate::random::mix;
 use crate::refusal::Refusal;
 use crate::requests::document_features::DocumentFeatures;
+use crate::requests::storage::StorageAnswer;
 use crate::scheduler::ranking::Ranking;
 use crate::state::ApplyResult;
 use crate::watch::node_sessions::{Session, directive, must_reset};
@@ -88,7 +90,9 @@ impl ControlPlane {
             return Ok(());
         }
         let batch = command::decode(entry.index, &entry.data)?;
+        let steps = Operations::steps(&self.state, &batch);
         let (results, changes) = self.state.apply(&batch);
+        self.operations.follow(&self.state, steps, &results, self.ready);
         self.image_placement_stale |= batch.commands.iter().any(affects_image_placement);
         if !batch.commands.iter().all(affects_only_sandboxes) {
             self.liveness.invalidate();
@@ -289,6 +293,7 @@ fn affects_only_sandboxes(command: &v1::Command) -> bool {
                 | What::ReportObserved(_)
                 | What::SetDesired(_)
                 | What::StepRunSet(_)
+                | What::Storage(_)
                 | What::Audit(_)
         )
     )
@@ -328,7 +333,10 @@ fn to_answer(done: ApplyResult) -> Answer {
         ApplyResult::Resource(resource) => Answer::Resource(resource),
         ApplyResult::Project(project) => Answer::Project(project),
         ApplyResult::Admitted { role, project } => Answer::Admitted { role, project },
-        ApplyResult::Checkpoint(_) | ApplyResult::Disk(_) => Answer::Done,
+        ApplyResult::Checkpoint(checkpoint) => {
+            Answer::Storage(StorageAnswer::Checkpoint(checkpoint))
+        }
+        ApplyResult::Disk(disk) => Answer::Storage(StorageAnswer::Disk(*disk)),
         ApplyResult::Node { .. } | ApplyResult::Nothing => Answer::Done,
     }
 }

@@ -33,6 +33,8 @@ pub(crate) const AGENTS: u32 = Feature::Agents.versions().command;
 pub(crate) const INITIAL_UPLOAD: u32 = Feature::InitialUpload.versions().command;
 /// The first version that records the removal of users.
 pub(crate) const OWNERSHIP: u32 = Feature::Ownership.versions().command;
+/// The first version with checkpoints, and with sandboxes that move with their disks.
+pub(crate) const CHECKPOINTS: u32 = Feature::Checkpoints.versions().command;
 
 /// Maximum number of commands in one log entry.
 pub const BATCH_COMMANDS_MAX: usize = 1000;

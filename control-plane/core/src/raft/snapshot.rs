@@ -3,10 +3,10 @@
 
 use prost::Message;
 use prost::encoding::{DecodeContext, decode_key, message, skip_field};
-use towline_proto::ids::{NodeId, RunSetId, SandboxId};
+use towline_proto::ids::{CheckpointId, DiskId, NodeId, RunSetId, SandboxId};
 use towline_proto::v1::{
-    DedupRecord, MembershipRecord, NodeRecord, RunSetRecord, SandboxRecord, SnapshotRecord,
-    StateSnapshot,
+    Checkpoint, DedupRecord, Disk, MembershipRecord, NodeRecord, RunSetRecord, SandboxRecord,
+    SnapshotRecord, StateSnapshot, StorageSnapshot,
 };
 
 use crate::planted::{Planted, is_planted};
@@ -44,6 +44,8 @@ pub struct Frozen {
     supply_chain: SupplyChain,
     audit: AuditLog,
     run_sets: Table<RunSetId, RunSetRecord>,
+    checkpoints: Table<CheckpointId, Checkpoint>,
+    disks: Table<DiskId, Disk>,
 }
 
 /// A snapshot that is not encoded yet.
@@ -111,6 +113,8 @@ impl Frozen {
             policies,
             supply_chain,
             run_sets,
+            checkpoints: state.checkpoints.by_id.clone(),
+            disks: state.disks.by_id.clone(),
         }
     }
 
@@ -122,6 +126,11 @@ impl Frozen {
         whole.run_sets = self.run_sets.values().cloned().collect();
         whole.supply_chain = self.supply_chain.to_snapshot();
         whole.audit = self.audit.to_record();
+        let storage = StorageSnapshot {
+            checkpoints: self.checkpoints.values().cloned().collect(),
+            disks: self.disks.values().cloned().collect(),
+        };
+        whole.storage = Some(storage).filter(|storage| *storage != StorageSnapshot::default());
         whole.version = self.version(&whole);
         let mut bytes = whole.encode_to_vec();
         self.sandboxes.values().for_each(|it| message::encode(SANDBOXES, it, &mut bytes));
@@ -138,6 +147,8 @@ impl Frozen {
             policies: _,
             supply_chain: _,
             run_sets: _,
+            checkpoints: _,
+            disks: _,
             sandboxes,
             nodes,
             dedup,
@@ -207,6 +218,13 @@ fn from_message(snapshot: StateSnapshot, records: &[Encoded<'_>]) -> Result<Stat
     }
     for set in snapshot.run_sets {
         state.run_sets.insert(set)?;
+    }
+    let storage = snapshot.storage.unwrap_or_default();
+    for checkpoint in storage.checkpoints {
+        state.checkpoints.insert(checkpoint)?;
+    }
+    for disk in storage.disks {
+        state.disks.insert(disk)?;
     }
     for policy in snapshot.policies {
         state.policies.documents.insert(key(&policy.project, &policy.name), policy);

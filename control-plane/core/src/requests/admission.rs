@@ -134,7 +134,7 @@ fn check_image(image: Option<&mut v1::ImageRef>) -> Result<bool, Refusal> {
     }
 }
 
-fn check_pool(pool: &str) -> Result<(), Refusal> {
+pub(super) fn check_pool(pool: &str) -> Result<(), Refusal> {
     let good = pool.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b));
     if good && pool.len() <= POOL_MAX {
         return Ok(());
@@ -187,7 +187,7 @@ fn check_gpus(gpus: Option<&mut v1::GpuRequest>) -> Result<(), Refusal> {
 
 fn check_on_node_loss(policy: i32, local_image: bool) -> Result<(), Refusal> {
     match OnNodeLoss::try_from(policy) {
-        Ok(OnNodeLoss::Replace) if local_image => Err(Refusal::invalid(
+        Ok(OnNodeLoss::Replace | OnNodeLoss::Restore) if local_image => Err(Refusal::invalid(
             "a sandbox with the local system image cannot be rescheduled to another node: use a \
              named image, or disable rescheduling",
         )

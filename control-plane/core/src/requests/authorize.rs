@@ -6,6 +6,7 @@
 use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, ResourceKind};
 
+use super::storage::StorageRequest;
 use super::supply_chain::SupplyChainRequest;
 use crate::input::{Caller, Request, Role};
 use crate::refusal::Refusal;
@@ -58,6 +59,7 @@ fn allowed(request: &Request) -> Allowed {
         Request::IssueTicket(ticket) if !ticket.image_digest.is_empty() => Allowed::Nodes,
         Request::RecordImageUpload(_) | Request::AuthorizeImageRead(_) => Allowed::Nodes,
         Request::DrainSelf(_) => Allowed::Nodes,
+        Request::Storage(request) => may_use_storage(request),
         Request::SupplyChain(request) => may_use_supply_chain(request),
         Request::RecordAudit(_) | Request::SignOn { .. } => Allowed::Members,
         Request::ListAudit(list) if !list.checkpoint => Allowed::People,
@@ -125,6 +127,24 @@ fn allowed(request: &Request) -> Allowed {
         | Request::SetQuota(_)
         | Request::RemoveNode(_)
         | Request::DeclareNodeLost(_) => Allowed::Operators,
+    }
+}
+
+fn may_use_storage(request: &StorageRequest) -> Allowed {
+    match request {
+        StorageRequest::CreateCheckpoint(_)
+        | StorageRequest::GetCheckpoint(_)
+        | StorageRequest::ListCheckpoints(_)
+        | StorageRequest::DeleteCheckpoint(_)
+        | StorageRequest::Restore(_)
+        | StorageRequest::Move(_)
+        | StorageRequest::SetTransit(_)
+        | StorageRequest::CreateDisk(_)
+        | StorageRequest::ListDisks
+        | StorageRequest::DeleteDisk(_) => Allowed::People,
+        StorageRequest::Report(_)
+        | StorageRequest::Open(_)
+        | StorageRequest::ListBucketRoots(_) => Allowed::Nodes,
     }
 }
 

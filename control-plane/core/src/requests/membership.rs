@@ -49,6 +49,7 @@ fn used_sandboxes(request: &Request) -> Vec<&Vec<u8>> {
         Request::SetAllowance(set) if !set.remove => vec![&set.id],
         Request::CreateSandbox(create) => create.spec.iter().filter_map(served).collect(),
         Request::CreateGang(gang) => gang.specs.iter().filter_map(served).collect(),
+        Request::Storage(request) => request.used_sandbox().into_iter().collect(),
         Request::CreateRunSet(create) => create.spec.iter().map(|spec| &spec.source_id).collect(),
         Request::CreateScopedToken { request, .. } => {
             request.scope.iter().flat_map(|scope| &scope.sandbox_ids).collect()

@@ -11,7 +11,7 @@ use super::admission::{MEMORY_MIB, check_timeout};
 use super::writes::{idempotency_for, required_owner};
 use crate::control_plane::ControlPlane;
 use crate::input::{Caller, RequestId};
-use crate::raft::command::{AGENTS, POLICIES, needs_enforcement};
+use crate::raft::command::{AGENTS, CHECKPOINTS, POLICIES, needs_enforcement};
 use crate::refusal::Refusal;
 use crate::scheduler::features::needed_features;
 use crate::scheduler::placement::{DEFAULT_MEMORY_MIB, Requirements};
@@ -140,6 +140,7 @@ impl ControlPlane {
         let version = self.cluster_version();
         if needs_enforcement(spec) && version < POLICIES
             || !needed_features(spec).is_empty() && version < AGENTS
+            || spec.storage.is_some() && version < CHECKPOINTS
         {
             return Err(self.version_skew());
         }

@@ -25,10 +25,10 @@ use crate::state::sandboxes::{no_sandbox, node_id, sandbox_id};
 
 /// Maximum number of images in a garbage-collection ticket. The list must fit in one frame.
 const KEEP_MAX: usize = 10_000;
-/// Maximum number of sandboxes per page.
+/// Maximum number of records per page.
 const PAGE_MAX: usize = 1000;
-/// A page ends once its sandboxes have this size, so that large specs fit a gRPC message too.
-const PAGE_BYTES_MAX: usize = 2 << 20;
+/// A page ends once its records have this size, so that large specs fit a gRPC message too.
+pub(super) const PAGE_BYTES_MAX: usize = 2 << 20;
 
 impl ControlPlane {
     /// Serves a read from the applied state.
@@ -58,6 +58,7 @@ impl ControlPlane {
             }
             Request::ListSandboxes(request) => list(&self.state, caller, request),
             Request::IssueTicket(request) => ticket(&self.state, caller, request),
+            Request::Storage(request) => self.read_storage(caller, request),
             Request::GetRunSet(request) => self.get_run_set(caller, &request.name),
             Request::ListRunSets(request) => self.list_run_sets(caller, &request.page),
             Request::ListImages => Ok(self.list_images(caller, false)),
@@ -66,12 +67,19 @@ impl ControlPlane {
             Request::SupplyChain(read) => self.read_supply_chain(caller, read),
             Request::ListNodes => {
                 let nodes = self.state.nodes.iter().filter_map(|(_, record)| record.node.clone());
-                Ok(Answer::Nodes(nodes.collect()))
+                let mut nodes: Vec<v1::Node> = nodes.collect();
+                nodes.iter_mut().for_each(|node| self.count_unfinished(node));
+                Ok(Answer::Nodes(nodes))
             }
             Request::GetNode(name) => {
                 let nodes = &self.state.nodes;
-                let found = nodes.id_of(name).and_then(|id| nodes.get(id)?.node.clone());
-                let node = found.ok_or_else(|| Refusal::not_found(format!("no node `{name}`")))?;
+                let found =
+                    nodes.id_of(name).and_then(|id| Some((id, nodes.get(id)?.node.clone()?)));
+                let (id, mut node) =
+                    found.ok_or_else(|| Refusal::not_found(format!("no node `{name}`")))?;
+                if let Some(drain) = &mut node.drain {
+                    drain.unfinished = self.unfinished_on(id);
+                }
                 Ok(Answer::Node(Box::new(node)))
             }
             Request::ExplainPlacement(request) => {
@@ -145,9 +153,7 @@ impl ControlPlane {
             | Request::RecordAudit(_)
             | Request::SignOn { .. }
             | Request::AddMember { .. }
-            | Request::ChangeMember(_) => {
-                Err(Refusal::invalid("a write was routed as a read").with_reason(Reason::Internal))
-            }
+            | Request::ChangeMember(_) => Err(misrouted()),
         }
     }
 
@@ -174,6 +180,18 @@ impl ControlPlane {
             applied_index: self.applied,
             members: u32::try_from(self.replica.voters().len()).unwrap_or(u32::MAX),
         }
+    }
+}
+
+pub(super) fn misrouted() -> Refusal {
+    Refusal::invalid("a write was routed as a read").with_reason(Reason::Internal)
+}
+
+/// Returns the number of records in a page, for a request's limit.
+pub(super) fn page_limit(requested: u32) -> usize {
+    match usize::try_from(requested).unwrap_or(PAGE_MAX) {
+        0 => PAGE_MAX,
+        limit => limit.min(PAGE_MAX),
     }
 }
 
@@ -215,15 +233,11 @@ fn list(
         [] => None,
         page => Some(sandbox_id(page)?),
     };
-    let limit = match usize::try_from(request.limit).unwrap_or(PAGE_MAX) {
-        0 => PAGE_MAX,
-        limit => limit.min(PAGE_MAX),
-    };
     let mut wanted = state.sandboxes.after(from).filter(|(_, record)| {
         is_visible(state, caller, record) && in_folder(record, request.folder.as_ref())
     });
     let (mut page, mut bytes) = (Vec::new(), 0);
-    for (id, record) in wanted.by_ref().take(limit) {
+    for (id, record) in wanted.by_ref().take(page_limit(request.limit)) {
         bytes += prost::Message::encoded_len(record);
         page.push((id, record));
         if bytes >= PAGE_BYTES_MAX {
@@ -288,8 +302,8 @@ fn ticket(
     Ok(Answer::Ticket { sandbox, node, keep: None, owner, owner_left, identity_revision })
 }
 
-/// Chooses a node from which the calling node can fetch an image: preferably one with a sandbox of
-/// that image, else any ready node that the caller has not excluded.
+/// Chooses a node from which the calling node can fetch an image: preferably one that has or has
+/// captured a sandbox of that image, else any ready node that the caller has not excluded.
 fn node_with_image(
     state: &State,
     caller: &Caller,
@@ -304,9 +318,12 @@ fn node_with_image(
         let observed = record.sandbox.as_ref().and_then(|sandbox| sandbox.observed.as_ref());
         observed.is_some_and(|it| it.image_digest == request.image_digest)
     });
+    let checkpoints = state.checkpoints.after(None);
+    let captured = checkpoints.filter(|checkpoint| checkpoint.image_digest == request.image_digest);
     let users: BTreeSet<&[u8]> = with_image
         .filter_map(|(_, record)| record.sandbox.as_ref())
         .map(|sandbox| sandbox.node_id.as_slice())
+        .chain(captured.map(|checkpoint| checkpoint.node_id.as_slice()))
         .collect();
     let node = ready().find(|node| users.contains(node.id.as_slice())).or_else(|| ready().next());
     node.cloned().ok_or_else(|| {
@@ -317,12 +334,15 @@ fn node_with_image(
     })
 }
 
-/// Returns the digests of all images that a name, a sandbox or an unfinished run set refers to.
+/// Returns the digests of all images that a name, a sandbox, a checkpoint or an unfinished run set
+/// refers to.
 fn used_images(state: &State) -> Result<Vec<String>, Refusal> {
     let named = state.images.iter().map(|image| image.digest.clone());
     let used = state.sandboxes.after(None).map(|(_, record)| record.image_digest.clone());
     let sets = state.run_sets.iter().filter(|set| !set.state().is_final());
     let used = used.chain(sets.map(|set| image_of(set).to_owned()));
+    let checkpoints = state.checkpoints.after(None);
+    let used = used.chain(checkpoints.map(|checkpoint| checkpoint.image_digest.clone()));
     let used = used.chain(state.supply_chain.artifacts());
     let keep: BTreeSet<String> = named.chain(used).filter(|digest| !digest.is_empty()).collect();
     if keep.len() > KEEP_MAX {

@@ -6,11 +6,13 @@
 mod manage;
 
 use towline_proto::ids::{SandboxId, TokenId};
+use towline_proto::v1::get_checkpoint_request::Which;
 use towline_proto::v1::{self, Desired, ResourceKind, ScopedToken, TokenRole, TokenScope, Verb};
 
 use super::admission::{check_key, excerpt};
 use super::policies::check_rights;
 use super::reads::can_see;
+use super::storage::{StorageRequest, find_checkpoint};
 use super::writes::idempotency_for;
 use crate::control_plane::{ControlPlane, Read};
 use crate::input::{Answer, Caller, Request, RequestId, Role};
@@ -92,6 +94,7 @@ fn check_rights_within(scope: &TokenScope, spec: &mut v1::SandboxSpec) -> Result
 /// Returns whether a request only reads. [`ControlPlane::answer_holder`] has the rule for each.
 fn is_read(request: &Request) -> bool {
     reads_project(request)
+        || matches!(request, Request::Storage(request) if request.is_read())
         || matches!(
             request,
             Request::GetSandbox(_)
@@ -114,6 +117,7 @@ fn reads_project(request: &Request) -> bool {
         _ => matches!(
             request,
             Request::ListImages
+                | Request::Storage(StorageRequest::ListDisks)
                 | Request::ListNodes
                 | Request::GetNode(_)
                 | Request::ExplainPlacement(_)
@@ -159,7 +163,7 @@ impl ControlPlane {
         let Some(token) = held else { return Ok(Some((caller, request))) };
         let scope = scope_of(self.valid_token(token)?);
         let user = user_of(&self.state, &caller);
-        let key = self.check_write(token, &scope, &mut request)?;
+        let key = self.check_write(&caller, token, &scope, &mut request)?;
         check_key(key)?;
         *key = marked_key(token, key);
         match request {
@@ -182,6 +186,7 @@ impl ControlPlane {
     /// Checks a write against a scope, and returns its idempotency key.
     fn check_write<'a>(
         &self,
+        caller: &Caller,
         token: TokenId,
         scope: &TokenScope,
         request: &'a mut Request,
@@ -190,7 +195,20 @@ impl ControlPlane {
             self.check_covered(token, id)?;
             require(scope, verb)
         };
+        let on_checkpoint = |verb, id: &[u8]| {
+            find_checkpoint(&self.state, caller, Some(&Which::Id(id.to_vec())))?;
+            require(scope, verb)
+        };
         let create = |spec: &mut v1::SandboxSpec| {
+            if let Some(storage) = &spec.storage {
+                // Named disks hold the data of the whole project.
+                if !storage.disks.is_empty() || !storage.arriving_move_id.is_empty() {
+                    return Err(outside_scope());
+                }
+                if !storage.from_checkpoint.is_empty() {
+                    on_checkpoint(Verb::Create, &storage.from_checkpoint)?;
+                }
+            }
             match &spec.service {
                 Some(service) => on_sandbox(Verb::Create, &service.owner_id)?,
                 None => require(scope, Verb::Create)?,
@@ -216,6 +234,18 @@ impl ControlPlane {
             }
             Request::ResizeSandbox(it) => {
                 on_sandbox(Verb::Stop, &it.id).map(|()| &mut it.idempotency_key)
+            }
+            Request::Storage(StorageRequest::CreateCheckpoint(create)) => {
+                on_sandbox(Verb::Create, &create.sandbox_id).map(|()| &mut create.idempotency_key)
+            }
+            Request::Storage(StorageRequest::DeleteCheckpoint(delete)) => {
+                on_checkpoint(Verb::Remove, &delete.id).map(|()| &mut delete.idempotency_key)
+            }
+            Request::Storage(StorageRequest::Restore(restore)) => {
+                on_sandbox(Verb::Stop, &restore.id).map(|()| &mut restore.idempotency_key)
+            }
+            Request::Storage(StorageRequest::Move(request)) => {
+                on_sandbox(Verb::Stop, &request.id).map(|()| &mut request.idempotency_key)
             }
             Request::PutImage(it) => require(scope, Verb::Images).map(|()| &mut it.idempotency_key),
             Request::CreateScopedToken { request, .. } => Ok(&mut request.idempotency_key),
@@ -251,6 +281,9 @@ impl ControlPlane {
         match request {
             Request::GetSandbox(_) | Request::ListSandboxes(_) | Request::ListScopedTokens => {}
             Request::GetInventory => {}
+            Request::Storage(
+                StorageRequest::GetCheckpoint(_) | StorageRequest::ListCheckpoints(_),
+            ) => {}
             Request::IssueTicket(it) if it.collect || !it.image_digest.is_empty() => {
                 return Err(outside_scope());
             }

@@ -59,6 +59,16 @@ impl Disks {
         Ok(())
     }
 
+    /// Leaves the disks that a removed user has created to the operators.
+    pub(super) fn disown(&mut self, user: &str) {
+        let created = self.by_id.iter().filter(|(_, disk)| disk.owner == user);
+        for id in created.map(|(id, _)| *id).collect::<Vec<_>>() {
+            if let Some(disk) = self.by_id.get_mut(&id) {
+                disk.owner.clear();
+            }
+        }
+    }
+
     fn remove(&mut self, id: DiskId) {
         let Some(disk) = self.by_id.remove(&id) else { return };
         let Some(names) = self.by_name.get_mut(&disk.project) else { return };
@@ -123,8 +133,7 @@ impl State {
         let name = &disk.name;
         if !owner.is_empty() && disk.owner != owner {
             return Err(Refusal::forbidden(format!(
-                "disk `{name}` was created by `{}`: ask them or an operator to remove it",
-                disk.owner
+                "disk `{name}` was created by another user: ask them or an operator to remove it"
             )));
         }
         if let Some(user) = self.mounters(disk).next() {

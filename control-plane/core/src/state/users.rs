@@ -116,6 +116,7 @@ impl State {
         }
         let revoke = v1::RevokeIdentityCommand { role: TokenRole::User.into(), name: name.into() };
         self.revoke_identity(&revoke, changes)?;
+        self.disks.disown(name);
         self.projects.users.remove(name);
         self.sign_ons.remove(name);
         Ok(())

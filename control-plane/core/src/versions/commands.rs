@@ -16,7 +16,7 @@ pub(crate) fn of_command(command: &v1::Command) -> Feature {
     } = command;
     let Some(what) = what else { return Feature::Base };
     match what {
-        What::Storage(_) => Feature::Checkpoints,
+        What::Storage(command) => super::storage::of_command(command),
         What::InitCluster(_)
         | What::AdvanceTime(_)
         | What::DeleteImage(_)
@@ -199,7 +199,7 @@ fn of_desired_sandbox(sandbox: &v1::DesiredSandbox) -> Feature {
         storage,
     } = sandbox;
     newest([
-        Feature::Checkpoints.when(storage.is_some()),
+        newest(storage.iter().map(super::storage::of_desired_storage)),
         newest(job.iter().map(of_job)),
         of_desired(sandbox.desired()),
         newest(spec.iter().map(of_spec)),

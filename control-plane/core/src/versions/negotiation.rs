@@ -7,7 +7,7 @@ use towline_proto::v1::{self, command::What};
 use crate::control_plane::ControlPlane;
 use crate::input::Effect;
 use crate::raft::command::{
-    AGENTS, DEFAULT_PEER_VERSION, GPUS, LABELS, POLICIES, VERSION, internal,
+    AGENTS, CHECKPOINTS, DEFAULT_PEER_VERSION, GPUS, LABELS, POLICIES, VERSION, internal,
 };
 use crate::raft::proposals::Waiter;
 use crate::refusal::Refusal;
@@ -45,6 +45,9 @@ impl ControlPlane {
         }
         if version < AGENTS {
             node.features.clear();
+        }
+        if version < CHECKPOINTS {
+            node.features.retain(|feature| *feature != i32::from(v1::NodeFeature::Checkpoints));
         }
         // A member that is still joining has no version yet. That must not withdraw secrets.
         node.enforces_policies &= version >= POLICIES || !self.state.policies.secrets.is_empty();

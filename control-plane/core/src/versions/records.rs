@@ -41,7 +41,7 @@ pub(crate) fn of_snapshot(snapshot: &v1::StateSnapshot) -> Feature {
         storage,
     } = snapshot;
     newest([
-        Feature::Checkpoints.when(storage.is_some()),
+        newest(storage.iter().map(super::storage::of_snapshot)),
         newest(removed_users.iter().map(of_removed_user)),
         newest(scoped_tokens.iter().map(of_scoped_token)),
         newest(supply_chain.iter().map(super::supply_chain::of_snapshot)),
@@ -97,7 +97,8 @@ pub(crate) fn of_dedup_record(record: &v1::DedupRecord) -> Feature {
     match what {
         What::TokenId(_) | What::Done(_) => Feature::Base,
         What::Sandbox(sandbox) => of_sandbox(sandbox),
-        What::Checkpoint(_) | What::Disk(_) => Feature::Checkpoints,
+        What::Checkpoint(checkpoint) => super::storage::of_checkpoint(checkpoint),
+        What::Disk(disk) => super::storage::of_disk(disk),
         What::Image(image) => of_image(image),
         What::Forked(v1::ForkSandboxResponse { sandboxes }) => {
             Feature::Forks.max(newest(sandboxes.iter().map(of_sandbox)))
@@ -137,7 +138,7 @@ fn of_sandbox(sandbox: &v1::Sandbox) -> Feature {
         storage,
     } = sandbox;
     newest([
-        Feature::Checkpoints.when(storage.is_some()),
+        newest(storage.as_deref().map(super::storage::of_status)),
         newest(job.iter().map(of_job)),
         Feature::Agents.when(!run_set.is_empty() || !services.is_empty()),
         newest(
@@ -192,9 +193,11 @@ fn of_node(node: &v1::Node) -> Feature {
         newest(drivers.iter().map(of_driver)),
         Feature::Members.when(*cordoned),
         Feature::LostNodes.when(*declared_lost || !pool.is_empty()),
-        newest(drain.iter().map(|v1::Drain { number: _, at_once: _, stop_at_ms: _, by_node }| {
-            Feature::Drains.max(Feature::Lifecycle.when(*by_node))
-        })),
+        newest(drain.iter().map(
+            |v1::Drain { number: _, at_once: _, stop_at_ms: _, by_node, unfinished: _ }| {
+                Feature::Drains.max(Feature::Lifecycle.when(*by_node))
+            },
+        )),
         newest(gpus.iter().map(of_gpu)),
         Feature::NodeLabels.when(!labels.is_empty()),
         Feature::OperatorLabels.when(!operator_labels.is_empty()),

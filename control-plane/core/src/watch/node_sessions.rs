@@ -1,20 +1,18 @@
-//! Node sessions. A session starts with the node's full desired state and a bookmark, then streams
-//! each change as a complete record. A node has one session at a time; a new one ends the previous.
+//! Node sessions. A session starts with the node's full desired state, its checkpoint duties and a
+//! bookmark, then streams each change as a complete record. A node has one session at a time; a new
+//! one ends the previous.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use towline_proto::ids::{NodeId, SandboxId};
-use towline_proto::v1::{self, Desired, node_directive::Directive};
+use towline_proto::v1::{self, node_directive::Directive};
 
 use super::access::{Outdated, access, affected};
 use crate::input::{Effect, SessionId};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::Refusal;
-use crate::state::draining::move_target;
+use crate::state::storage::keeps_checkpoints;
 use crate::state::{Changes, State};
-
-/// The stop reason of a sandbox that moves to another node.
-const MOVE_REASON: &str = "its node is drained";
 
 /// A registered session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,6 +27,8 @@ pub(crate) struct Sessions {
     by_node: BTreeMap<NodeId, SessionId>,
     /// The image assignments last sent to each session.
     held: BTreeMap<SessionId, BTreeSet<String>>,
+    /// The checkpoint duties last sent to each node, in its current session.
+    duties: BTreeMap<NodeId, v1::CheckpointDuties>,
     outdated: BTreeMap<SessionId, Outdated>,
 }
 
@@ -74,6 +74,8 @@ impl Sessions {
         }
         let placed = state.sandboxes.on_node(session.node);
         directives.extend(placed.flat_map(|id| assignment(state, session.node, id)));
+        self.duties.retain(|node, _| *node != session.node && self.by_node.contains_key(node));
+        directives.extend(self.changed_duties(state, session.node));
         directives.push(bookmark(state));
         effects.push(Effect::Directives(id, directives));
         effects
@@ -142,7 +144,7 @@ impl Sessions {
     }
 
     /// Sends changed desired state to the affected nodes.
-    pub(crate) fn notify(&self, state: &State, changes: &Changes) -> Vec<Effect> {
+    pub(crate) fn notify(&mut self, state: &State, changes: &Changes) -> Vec<Effect> {
         let mut by_session: BTreeMap<SessionId, Vec<v1::NodeDirective>> = BTreeMap::new();
         let sent = changes.desired.iter().filter(|_| !is_planted(Planted::ChangeUntold));
         for id in sent {
@@ -154,6 +156,13 @@ impl Sessions {
             let Some(session) = node.and_then(|node| self.by_node.get(&node)) else { continue };
             by_session.entry(*session).or_default().push(removal(sandbox));
         }
+        for node in &changes.duties {
+            if let Some(session) = self.by_node.get(node).copied()
+                && let Some(duties) = self.changed_duties(state, *node)
+            {
+                by_session.entry(session).or_default().push(duties);
+            }
+        }
         by_session
             .into_iter()
             .map(|(session, mut directives)| {
@@ -161,6 +170,14 @@ impl Sessions {
                 Effect::Directives(session, directives)
             })
             .collect()
+    }
+
+    /// Returns a node's checkpoint duties, unless it has them already or does not support them.
+    fn changed_duties(&mut self, state: &State, node: NodeId) -> Option<v1::NodeDirective> {
+        state.nodes.get(node)?.node.as_ref().filter(|record| keeps_checkpoints(record))?;
+        let duties = state.checkpoint_duties(node);
+        let is_new = self.duties.insert(node, duties.clone()).as_ref() != Some(&duties);
+        is_new.then(|| directive(Directive::CheckpointDuties(duties)))
     }
 
     fn session_of(&self, state: &State, id: SandboxId) -> Option<(NodeId, SessionId)> {
@@ -228,27 +245,6 @@ fn assignment(
 }
 
 fn desired(state: &State, id: SandboxId) -> Option<v1::NodeDirective> {
-    let record = state.sandboxes.get(id)?;
-    let sandbox = record.sandbox.as_ref()?;
-    let leaves = move_target(record).is_some();
-    Some(directive(Directive::Desired(v1::DesiredSandbox {
-        sandbox_id: sandbox.id.clone(),
-        epoch: sandbox.epoch,
-        generation: sandbox.generation,
-        desired: if leaves { Desired::Stopped.into() } else { sandbox.desired },
-        spec: sandbox.spec.clone(),
-        image_digest: record.image_digest.clone(),
-        revision: sandbox.revision,
-        reason: if leaves { MOVE_REASON.to_owned() } else { sandbox.desired_reason.clone() },
-        // A node reports the driver once it has started a VM, and the record retains it across
-        // starts.
-        ran: sandbox.observed.as_ref().is_some_and(|observed| !observed.driver.is_empty()),
-        // The fork source exists only on the sandbox's first node.
-        forked_from: sandbox.forked_from.clone().filter(|_| sandbox.epoch == 1),
-        project: sandbox.project.clone(),
-        owner: sandbox.owner.clone(),
-        gpus: sandbox.gpus.clone(),
-        job: sandbox.job.clone(),
-        storage: None,
-    })))
+    let desired = state.desired_on_node(state.sandboxes.get(id)?)?;
+    Some(directive(Directive::Desired(desired)))
 }

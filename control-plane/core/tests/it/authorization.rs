@@ -1,7 +1,9 @@
 //! The matrices of requests by role, and by a user's standing in a project.
 #![expect(clippy::unwrap_used, reason = "a test's helpers fail the test")]
 
-use towline_control_core::{Refusal, RefusalKind, Request, Role, SupplyChainRequest};
+use towline_control_core::{
+    Refusal, RefusalKind, Request, Role, StorageRequest, SupplyChainRequest,
+};
 use towline_proto::ids::TokenId;
 use towline_proto::reason::Reason;
 use towline_proto::v1::resource_spec::Kind;
@@ -52,6 +54,7 @@ fn rows() -> Vec<(Request, &'static [Role])> {
         DeleteImage(empty()) => PEOPLE,
         ListAllImages => OPERATORS,
         SupplyChain(SupplyChainRequest::ListKeys(None)) => PEOPLE,
+        Storage(StorageRequest::ListDisks) => PEOPLE,
         RecordImageUpload(empty()) => [Role::Node].as_slice(),
         AuthorizeImageRead(empty()) => [Role::Node].as_slice(),
         ListNodes => PEOPLE,
@@ -95,6 +98,24 @@ fn rows() -> Vec<(Request, &'static [Role])> {
         SignOn { request: empty(), id: token, secret_sha256: empty() } => [Role::Member].as_slice(),
         AddMember { name: empty(), request: empty() } => [Role::Member].as_slice(),
     };
+    let by_people = [
+        StorageRequest::CreateCheckpoint(empty()),
+        StorageRequest::GetCheckpoint(empty()),
+        StorageRequest::ListCheckpoints(empty()),
+        StorageRequest::DeleteCheckpoint(empty()),
+        StorageRequest::Restore(empty()),
+        StorageRequest::Move(empty()),
+        StorageRequest::SetTransit(empty()),
+        StorageRequest::CreateDisk(empty()),
+        StorageRequest::DeleteDisk(empty()),
+    ];
+    rows.extend(by_people.map(|request| (Request::Storage(request), PEOPLE)));
+    let by_nodes = [
+        StorageRequest::Report(empty()),
+        StorageRequest::Open(empty()),
+        StorageRequest::ListBucketRoots(empty()),
+    ];
+    rows.extend(by_nodes.map(|request| (Request::Storage(request), [Role::Node].as_slice())));
     let fetch = v1::IssueTicketRequest { image_digest: "sha256:0".into(), ..empty() };
     rows.push((Request::IssueTicket(fetch), &[Role::Node]));
     rows.push((

@@ -26,4 +26,5 @@ mod services;
 mod shares;
 mod sign_on;
 mod snapshots;
+mod storage;
 mod supply_chain;

@@ -9,15 +9,21 @@ use towline_proto::v1::{self, Desired, Phase, TokenRole, TokenScope, Verb};
 
 use crate::common::{World, sandbox};
 
-const ALL: [Verb; 5] = [Verb::Create, Verb::Exec, Verb::Stop, Verb::Remove, Verb::Images];
+pub(crate) const ALL: [Verb; 5] =
+    [Verb::Create, Verb::Exec, Verb::Stop, Verb::Remove, Verb::Images];
 
-fn scope(verbs: &[Verb], sandboxes_max: u32) -> TokenScope {
+pub(crate) fn scope(verbs: &[Verb], sandboxes_max: u32) -> TokenScope {
     let verbs = verbs.iter().map(|verb| (*verb).into()).collect();
     TokenScope { verbs, sandboxes_max, ..Default::default() }
 }
 
 /// Creates a token, and returns the name of its holder.
-fn issue(world: &mut World, by: &str, scope: TokenScope, ttl_s: u64) -> Result<String, Refusal> {
+pub(crate) fn issue(
+    world: &mut World,
+    by: &str,
+    scope: TokenScope,
+    ttl_s: u64,
+) -> Result<String, Refusal> {
     let (idempotency_key, scope) = (world.key(), Some(scope));
     let id = TokenId::from_parts(world.key, [1; 10]);
     let request =

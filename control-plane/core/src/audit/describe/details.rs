@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use towline_audit::{hex, sha256};
+use towline_proto::ids::CheckpointId;
 use towline_proto::v1::{self, image_ref::Source, resource_spec::Kind};
 
 use crate::audit::DAY_S;
+use crate::state::audit::id_text;
 
 /// Returns the last word of a protobuf enum value, such as `user` for `TOKEN_ROLE_USER`.
 pub(super) fn word(name: &str) -> String {
@@ -44,8 +46,17 @@ pub(super) fn spec(spec: &v1::SandboxSpec) -> String {
         Some(Source::Local(_)) => "local",
         None => "",
     };
+    let storage = spec.storage.clone().unwrap_or_default();
+    let disks = |clone: bool| {
+        let mounts = storage.disks.iter().filter(|mount| mount.clone == clone);
+        mounts.map(|mount| mount.name.as_str()).collect::<Vec<_>>().join(",")
+    };
     pairs([
         ("image", image.to_owned()),
+        ("from", id_text::<CheckpointId>(&storage.from_checkpoint)),
+        ("arriving", hex(&storage.arriving_move_id)),
+        ("disks", disks(false)),
+        ("clones", disks(true)),
         ("policy", spec.policy.clone()),
         ("secrets", spec.secrets.join(",")),
         ("allow", spec.allow.join(",")),
@@ -62,17 +73,40 @@ pub(super) fn allowance(request: &v1::SetAllowanceRequest) -> String {
     pairs([("destination", request.pattern.clone()), ("for", duration(request.ttl_s))])
 }
 
-pub(super) fn resize(request: &v1::ResizeSandboxRequest) -> String {
-    let gpus = request.gpus.as_ref().map(|gpus| match (gpus.all, gpus.share_milli) {
+fn gpus(request: Option<&v1::GpuRequest>) -> String {
+    let amount = request.map(|gpus| match (gpus.all, gpus.share_milli) {
         (true, _) => "all".to_owned(),
         (false, 0) => gpus.count.to_string(),
         (false, share) => format!("{share}m"),
     });
+    amount.unwrap_or_default()
+}
+
+pub(super) fn resize(request: &v1::ResizeSandboxRequest) -> String {
     pairs([
         ("cpus", number(request.cpus)),
         ("memory_mib", number(request.memory_mib)),
-        ("gpus", gpus.unwrap_or_default()),
+        ("gpus", gpus(request.gpus.as_ref())),
     ])
+}
+
+pub(super) fn destination(request: &v1::MoveSandboxRequest) -> String {
+    pairs([
+        ("node", request.node.clone()),
+        ("pool", request.pool.clone().unwrap_or_default()),
+        ("gpus", gpus(request.gpus.as_ref())),
+    ])
+}
+
+pub(super) fn restore(request: &v1::RestoreSandboxRequest) -> String {
+    pairs([
+        ("from", id_text::<CheckpointId>(&request.checkpoint_id)),
+        ("discard", if request.discard { "true" } else { "" }.to_owned()),
+    ])
+}
+
+pub(super) fn recovery(node: String, checkpoint_id: &[u8]) -> String {
+    pairs([("node", node), ("from", id_text::<CheckpointId>(checkpoint_id))])
 }
 
 pub(super) fn labels(request: &v1::LabelNodeRequest) -> String {

@@ -1,0 +1,284 @@
+//! Requests for checkpoints, moves, restores and named disks.
+//!
+//! This module validates a request and builds its command. The state machine checks owners, names,
+//! limits and states.
+
+mod reads;
+
+use prost::Message;
+use towline_proto::limits::DISK_MOUNTS_MAX;
+use towline_proto::v1::report_checkpoint_request::Outcome;
+use towline_proto::v1::storage_command::What as Change;
+use towline_proto::v1::{self, CheckpointKind, StorageCommand, TransitAction, command::What};
+
+pub(crate) use self::reads::{Transfers, find_checkpoint};
+use super::admission::{check_new_gpus, check_pool};
+use super::writes::{check_name, idempotency_for, required_owner};
+use crate::control_plane::{ControlPlane, Read};
+use crate::input::{Answer, Caller, Effect, Request, RequestId, Role};
+use crate::raft::command::CHECKPOINTS;
+use crate::refusal::Refusal;
+use crate::state::checkpoints::checkpoint_id;
+
+/// Length of a lineage.
+const ID_BYTES: usize = 16;
+/// Length of a manifest's digest.
+const DIGEST_BYTES: usize = 32;
+/// Maximum length of a problem that a node reports. A longer one is truncated.
+const PROBLEM_MAX: usize = 512;
+
+/// A request about checkpoints, moves or named disks.
+#[derive(Debug, Clone, PartialEq)]
+pub enum StorageRequest {
+    /// Orders a checkpoint of a sandbox.
+    CreateCheckpoint(v1::CreateCheckpointRequest),
+    /// Gets a checkpoint by id or name.
+    GetCheckpoint(v1::GetCheckpointRequest),
+    /// Lists one page of the caller's checkpoints.
+    ListCheckpoints(v1::ListCheckpointsRequest),
+    /// Deletes a checkpoint.
+    DeleteCheckpoint(v1::DeleteCheckpointRequest),
+    /// Starts to replace a sandbox's disks with one of its checkpoints.
+    Restore(v1::RestoreSandboxRequest),
+    /// Starts or cancels a move to another node.
+    Move(v1::MoveSandboxRequest),
+    /// Records a step of a move between clusters.
+    SetTransit(v1::SetTransitRequest),
+    /// Creates a named disk.
+    CreateDisk(v1::CreateDiskRequest),
+    /// Lists the named disks that the caller can mount.
+    ListDisks,
+    /// Deletes a named disk.
+    DeleteDisk(v1::DeleteDiskRequest),
+    /// A node reports on one of its duties.
+    Report(v1::ReportCheckpointRequest),
+    /// A node looks up a checkpoint that is among its duties.
+    Open(v1::OpenCheckpointRequest),
+    /// A node lists the manifests that the bucket must keep.
+    ListBucketRoots(v1::ListBucketRootsRequest),
+}
+
+/// The response to a [`StorageRequest`], unless that is a sandbox or nothing.
+#[derive(Debug, Clone, PartialEq)]
+pub enum StorageAnswer {
+    /// One checkpoint.
+    Checkpoint(Box<v1::Checkpoint>),
+    /// One page of checkpoints.
+    Checkpoints(v1::ListCheckpointsResponse),
+    /// One named disk.
+    Disk(v1::Disk),
+    /// A list of named disks.
+    Disks(Vec<v1::Disk>),
+    /// What a node may know of a checkpoint. The driver derives the keys and signs the tickets.
+    Opened {
+        /// The record.
+        checkpoint: Box<v1::Checkpoint>,
+        /// The lineages whose keys the node may have.
+        keyed: Vec<Vec<u8>>,
+        /// The other nodes that have a copy, those that respond first.
+        sources: Vec<v1::Node>,
+    },
+    /// The manifests that the bucket must keep.
+    BucketRoots(v1::ListBucketRootsResponse),
+}
+
+impl StorageRequest {
+    /// Returns whether the request changes nothing.
+    pub(crate) fn is_read(&self) -> bool {
+        matches!(
+            self,
+            Self::GetCheckpoint(_)
+                | Self::ListCheckpoints(_)
+                | Self::ListDisks
+                | Self::Open(_)
+                | Self::ListBucketRoots(_)
+        )
+    }
+
+    /// Returns the id of the sandbox that the request runs or derives something from. A former
+    /// member of its project can only cancel, abort or finish what they have started.
+    pub(super) fn used_sandbox(&self) -> Option<&Vec<u8>> {
+        match self {
+            Self::CreateCheckpoint(create) => Some(&create.sandbox_id),
+            Self::Restore(restore) => Some(&restore.id),
+            Self::Move(request) if !request.cancel => Some(&request.id),
+            Self::SetTransit(set) => {
+                matches!(set.action(), TransitAction::Leave | TransitAction::Arrive)
+                    .then_some(&set.id)
+            }
+            _ => None,
+        }
+    }
+}
+
+impl ControlPlane {
+    pub(super) fn storage_request(
+        &mut self,
+        id: RequestId,
+        caller: Caller,
+        request: StorageRequest,
+        effects: &mut Vec<Effect>,
+    ) -> Result<(), Refusal> {
+        let owner = required_owner(&caller);
+        let command = |change| Ok(StorageCommand { owner: owner.clone(), what: Some(change) });
+        match &request {
+            StorageRequest::CreateCheckpoint(create) => {
+                self.write_storage(id, &caller, (&create.idempotency_key, create), |_| {
+                    command(Change::Order(v1::OrderCheckpointCommand {
+                        sandbox_id: create.sandbox_id.clone(),
+                        kind: CheckpointKind::Manual.into(),
+                        name: create.name.clone(),
+                    }))
+                })
+            }
+            StorageRequest::DeleteCheckpoint(delete) => {
+                self.write_storage(id, &caller, (&delete.idempotency_key, delete), |_| {
+                    command(Change::DeleteCheckpoint(delete.id.clone()))
+                })
+            }
+            StorageRequest::Restore(restore) => {
+                self.write_storage(id, &caller, (&restore.idempotency_key, restore), |core| {
+                    core.plan_restore(restore, &owner)
+                })
+            }
+            StorageRequest::Move(request) => {
+                self.write_storage(id, &caller, (&request.idempotency_key, request), |core| {
+                    core.plan_move(&checked_move(request.clone())?, &owner)
+                })
+            }
+            StorageRequest::SetTransit(set) => {
+                self.write_storage(id, &caller, (&set.idempotency_key, set), |_| {
+                    let step = v1::SetTransitRequest { idempotency_key: Vec::new(), ..set.clone() };
+                    command(Change::Transit(step))
+                })
+            }
+            StorageRequest::CreateDisk(create) => {
+                self.write_storage(id, &caller, (&create.idempotency_key, create), |core| {
+                    command(Change::CreateDisk(core.new_disk(&caller, create)?))
+                })
+            }
+            StorageRequest::DeleteDisk(delete) => {
+                self.write_storage(id, &caller, (&delete.idempotency_key, delete), |_| {
+                    command(Change::DeleteDisk(delete.id.clone()))
+                })
+            }
+            StorageRequest::Report(report) => self.report_checkpoint(id, caller, report, effects),
+            StorageRequest::GetCheckpoint(_)
+            | StorageRequest::ListCheckpoints(_)
+            | StorageRequest::ListDisks
+            | StorageRequest::Open(_)
+            | StorageRequest::ListBucketRoots(_) => {
+                let read = Box::new(Request::Storage(request));
+                self.reads.fresh.push(Read::Request(id, caller, read));
+                Ok(())
+            }
+        }
+    }
+
+    /// Queues the command that `plan` returns. A retry is not planned again, because the state may
+    /// no longer permit it: its command is empty, and gets the stored response.
+    fn write_storage(
+        &mut self,
+        id: RequestId,
+        caller: &Caller,
+        (key, request): (&[u8], &impl Message),
+        plan: impl FnOnce(&mut Self) -> Result<StorageCommand, Refusal>,
+    ) -> Result<(), Refusal> {
+        let key = idempotency_for(caller, key, request)?;
+        if self.cluster_version() < CHECKPOINTS {
+            return Err(self.version_skew());
+        }
+        let command = match self.state.dedup.stored_response(&key) {
+            Some(_) => StorageCommand::default(),
+            None => plan(self)?,
+        };
+        self.queue_proposal(id, Some(key), What::Storage(command));
+        Ok(())
+    }
+
+    fn new_disk(
+        &self,
+        caller: &Caller,
+        request: &v1::CreateDiskRequest,
+    ) -> Result<v1::Disk, Refusal> {
+        let own = self.state.projects.of_user(&caller.name);
+        let project = if request.project.is_empty() { own } else { &request.project };
+        if project != own && caller.role != Role::Operator {
+            return Err(Refusal::forbidden(
+                "only an operator may create a disk in another project",
+            ));
+        }
+        Ok(v1::Disk {
+            name: request.name.clone(),
+            project: project.to_owned(),
+            owner: caller.name.clone(),
+            size_mib: request.size_mib,
+            ..Default::default()
+        })
+    }
+
+    fn report_checkpoint(
+        &mut self,
+        id: RequestId,
+        node: Caller,
+        report: &v1::ReportCheckpointRequest,
+        effects: &mut Vec<Effect>,
+    ) -> Result<(), Refusal> {
+        let checkpoint = checkpoint_id(&report.checkpoint_id)?;
+        if let Some(Outcome::Progress(progress)) = report.outcome {
+            self.transfers.record(&self.state, &node.name, checkpoint, progress);
+            effects.push(Effect::Answer(id, Ok(Answer::Done)));
+            return Ok(());
+        }
+        let report = Some(checked_report(report.clone())?);
+        if self.cluster_version() < CHECKPOINTS {
+            // A member that is joining has no version yet. The node must not discard its work.
+            return Err(Refusal::unavailable(self.version_skew().message));
+        }
+        let change = Change::Report(v1::ReportCheckpointCommand { node: node.name, report });
+        let command = StorageCommand { owner: String::new(), what: Some(change) };
+        self.queue_proposal(id, None, What::Storage(command));
+        Ok(())
+    }
+}
+
+fn checked_move(mut request: v1::MoveSandboxRequest) -> Result<v1::MoveSandboxRequest, Refusal> {
+    let has_target = !request.node.is_empty() || request.pool.is_some() || request.gpus.is_some();
+    if request.cancel && has_target {
+        return Err(Refusal::invalid("a cancellation has no target: omit the node, pool and GPUs"));
+    }
+    if !request.node.is_empty() {
+        check_name("a node", &request.node)?;
+    }
+    check_pool(request.pool.as_deref().unwrap_or_default())?;
+    check_new_gpus(request.gpus.as_mut())?;
+    Ok(request)
+}
+
+/// Bounds what a node's report adds to the log.
+fn checked_report(
+    mut report: v1::ReportCheckpointRequest,
+) -> Result<v1::ReportCheckpointRequest, Refusal> {
+    let shorten = |text: &mut String| text.truncate(text.floor_char_boundary(PROBLEM_MAX));
+    let is_well_formed = |part: &v1::CheckpointPart| {
+        matches!(part.disk_id.len(), 0 | ID_BYTES)
+            && part.lineage.len() == ID_BYTES
+            && part.manifest.len() == DIGEST_BYTES
+    };
+    match &mut report.outcome {
+        None => return Err(Refusal::invalid("the report has no outcome")),
+        Some(Outcome::Taken(taken)) => {
+            let parts_max = DISK_MOUNTS_MAX + 1;
+            if taken.parts.len() > parts_max || !taken.parts.iter().all(is_well_formed) {
+                return Err(Refusal::invalid(format!(
+                    "a checkpoint has at most {parts_max} parts, each with a lineage of {ID_BYTES} \
+                     bytes and a digest of {DIGEST_BYTES}"
+                )));
+            }
+            shorten(&mut taken.bucket_problem);
+        }
+        Some(Outcome::Failed(problem)) => shorten(problem),
+        Some(Outcome::NoDisk(_) | Outcome::Held(_) | Outcome::Progress(_)) => {}
+    }
+    Ok(report)
+}

@@ -1,0 +1,178 @@
+//! Reads of checkpoints and named disks. A checkpoint has its owner's files, so users see only their
+//! own; others are reported as missing. A named disk is visible to its whole project.
+
+use std::collections::BTreeMap;
+
+use prost::Message as _;
+use towline_proto::ids::{CheckpointId, NodeId};
+use towline_proto::v1::{self, CheckpointKind, CheckpointState, get_checkpoint_request::Which};
+
+use super::{StorageAnswer, StorageRequest};
+use crate::control_plane::ControlPlane;
+use crate::input::{Answer, Caller, Role};
+use crate::refusal::Refusal;
+use crate::requests::admission::excerpt;
+use crate::requests::reads::{PAGE_BYTES_MAX, misrouted, page_limit};
+use crate::requests::scoped::{held_by, user_of};
+use crate::state::State;
+use crate::state::checkpoints::{checkpoint_id, no_checkpoint};
+use crate::state::nodes::no_node;
+use crate::state::sandboxes::sandbox_id;
+
+/// Maximum number of lineages in one request for the bucket's roots.
+const LINEAGES_MAX: usize = 1000;
+
+/// The latest progress that nodes have reported to this leader, by checkpoint.
+#[derive(Debug, Default)]
+pub(crate) struct Transfers(BTreeMap<CheckpointId, (NodeId, v1::TransferProgress)>);
+
+impl Transfers {
+    /// Remembers a node's progress, if it is taking or fetching the checkpoint.
+    pub(super) fn record(
+        &mut self,
+        state: &State,
+        node: &str,
+        id: CheckpointId,
+        progress: v1::TransferProgress,
+    ) {
+        self.0.retain(|id, (node, _)| is_transferring(state, *node, *id));
+        if let Some(node) = state.nodes.id_of(node)
+            && is_transferring(state, node, id)
+        {
+            self.0.insert(id, (node, progress));
+        }
+    }
+
+    /// Returns a checkpoint as the API shows it.
+    fn view(&self, state: &State, checkpoint: &v1::Checkpoint) -> v1::Checkpoint {
+        let progress = checkpoint_id(&checkpoint.id).ok().and_then(|id| {
+            let (node, progress) = self.0.get(&id)?;
+            is_transferring(state, *node, id).then_some(*progress)
+        });
+        v1::Checkpoint { progress, ..checkpoint.clone() }
+    }
+}
+
+fn is_transferring(state: &State, node: NodeId, id: CheckpointId) -> bool {
+    state.checkpoints.get(id).is_some_and(|checkpoint| match checkpoint.state() {
+        CheckpointState::Pending => checkpoint.node_id == node.as_bytes(),
+        _ => checkpoint.fetchers.iter().any(|fetcher| fetcher == node.as_bytes()),
+    })
+}
+
+impl ControlPlane {
+    pub(crate) fn read_storage(
+        &self,
+        caller: &Caller,
+        request: &StorageRequest,
+    ) -> Result<Answer, Refusal> {
+        let state = &self.state;
+        let answer = match request {
+            StorageRequest::GetCheckpoint(get) => {
+                let checkpoint = find_checkpoint(state, caller, get.which.as_ref())?;
+                StorageAnswer::Checkpoint(Box::new(self.transfers.view(state, checkpoint)))
+            }
+            StorageRequest::ListCheckpoints(list) => self.list_checkpoints(caller, list)?,
+            StorageRequest::ListDisks => {
+                let disks = state.disks.iter().filter(|disk| shares_disk(state, caller, disk));
+                StorageAnswer::Disks(disks.map(|disk| state.disk_view(disk)).collect())
+            }
+            StorageRequest::Open(open) => {
+                let node = state.nodes.id_of(&caller.name).ok_or_else(|| no_node(&caller.name))?;
+                let opened = state.open_checkpoint(node, &open.checkpoint_id)?;
+                let holder = |id: &NodeId| state.nodes.get(*id)?.node.clone();
+                StorageAnswer::Opened {
+                    sources: opened.holders.iter().filter_map(holder).collect(),
+                    keyed: opened.keyed_lineages,
+                    checkpoint: Box::new(opened.checkpoint),
+                }
+            }
+            StorageRequest::ListBucketRoots(list) if list.lineages.len() > LINEAGES_MAX => {
+                return Err(Refusal::invalid(format!(
+                    "a request names at most {LINEAGES_MAX} lineages: split it"
+                )));
+            }
+            StorageRequest::ListBucketRoots(list) => {
+                StorageAnswer::BucketRoots(state.bucket_roots(&list.lineages))
+            }
+            _ => return Err(misrouted()),
+        };
+        Ok(Answer::Storage(answer))
+    }
+
+    fn list_checkpoints(
+        &self,
+        caller: &Caller,
+        request: &v1::ListCheckpointsRequest,
+    ) -> Result<StorageAnswer, Refusal> {
+        let state = &self.state;
+        let from = match request.page.as_slice() {
+            [] => None,
+            page => Some(checkpoint_id(page)?),
+        };
+        let sandbox = match request.sandbox_id.as_slice() {
+            [] => None,
+            id => Some(sandbox_id(id)?),
+        };
+        let is_wanted = |checkpoint: &&v1::Checkpoint| {
+            let had_no_disk =
+                checkpoint.state() == CheckpointState::Ready && checkpoint.parts.is_empty();
+            checkpoint.kind() != CheckpointKind::Disk
+                && !had_no_disk
+                && sandbox.is_none_or(|id| checkpoint.sandbox_id == id.as_bytes())
+                && is_visible(state, caller, checkpoint)
+        };
+        let mut wanted = state.checkpoints.after(from).filter(is_wanted);
+        let mut page = v1::ListCheckpointsResponse::default();
+        let mut bytes = 0;
+        for checkpoint in wanted.by_ref().take(page_limit(request.limit)) {
+            bytes += checkpoint.encoded_len();
+            page.checkpoints.push(self.transfers.view(state, checkpoint));
+            if bytes >= PAGE_BYTES_MAX {
+                break;
+            }
+        }
+        if let (Some(last), Some(_)) = (page.checkpoints.last(), wanted.next()) {
+            page.next_page = last.id.clone();
+        }
+        Ok(StorageAnswer::Checkpoints(page))
+    }
+}
+
+/// Finds a checkpoint that is visible to the caller.
+pub(crate) fn find_checkpoint<'a>(
+    state: &'a State,
+    caller: &Caller,
+    which: Option<&Which>,
+) -> Result<&'a v1::Checkpoint, Refusal> {
+    let (found, description) = match which {
+        Some(Which::Id(bytes)) => {
+            let id = checkpoint_id(bytes)?;
+            (state.checkpoints.get(id), id.to_string())
+        }
+        Some(Which::Name(path)) => {
+            let own = || (state.project_of(&caller.name), path.as_str());
+            let (project, name) = path.rsplit_once('/').unwrap_or_else(own);
+            (state.checkpoints.named(project, name), excerpt(path))
+        }
+        None => return Err(Refusal::invalid("no checkpoint specified: give an id or a name")),
+    };
+    found
+        .filter(|checkpoint| is_visible(state, caller, checkpoint))
+        .ok_or_else(|| no_checkpoint(&description))
+}
+
+/// The holder of a scoped token sees only the checkpoints of the token's sandboxes.
+fn is_visible(state: &State, caller: &Caller, checkpoint: &v1::Checkpoint) -> bool {
+    match held_by(caller) {
+        Some(token) => {
+            state.scoped_tokens.covers(token, &checkpoint.sandbox_id)
+                && checkpoint.owner == user_of(state, caller).name
+        }
+        None => caller.role == Role::Operator || checkpoint.owner == caller.name,
+    }
+}
+
+fn shares_disk(state: &State, caller: &Caller, disk: &v1::Disk) -> bool {
+    caller.role == Role::Operator || disk.project == state.projects.of_user(&caller.name)
+}

@@ -1,0 +1,166 @@
+//! The newest feature in the messages of checkpoints, moves and named disks.
+
+use towline_proto::v1::report_checkpoint_request::Outcome;
+use towline_proto::v1::{self, storage_command::What};
+
+use super::{Feature, newest, of_gpu_request, of_spec};
+
+pub(super) fn of_command(v1::StorageCommand { owner: _, what }: &v1::StorageCommand) -> Feature {
+    Feature::Checkpoints.max(match what {
+        None
+        | Some(
+            What::Order(v1::OrderCheckpointCommand { sandbox_id: _, kind: _, name: _ })
+            | What::DeleteCheckpoint(_)
+            | What::Copy(v1::CopyCheckpointCommand { checkpoint_id: _, add: _, remove: _ })
+            | What::Cancel(v1::CancelRelocationCommand { id: _, expect_since_ms: _, problem: _ })
+            | What::Recover(v1::RecoverSandboxCommand {
+                id: _,
+                expect_epoch: _,
+                node_id: _,
+                checkpoint_id: _,
+            })
+            | What::DeleteDisk(_)
+            | What::Prune(v1::PruneCheckpointsCommand { ids: _ }),
+        ) => Feature::Base,
+        Some(What::Report(v1::ReportCheckpointCommand { node: _, report })) => {
+            newest(report.iter().map(of_report))
+        }
+        Some(What::Relocate(v1::RelocateCommand {
+            id: _,
+            expect_epoch: _,
+            node_id: _,
+            drain: _,
+            pool: _,
+            gpus,
+            restore_id: _,
+            discard: _,
+        })) => newest(gpus.iter().map(of_gpu_request)),
+        Some(What::CreateDisk(disk)) => of_disk(disk),
+        Some(What::Transit(v1::SetTransitRequest {
+            idempotency_key: _,
+            id: _,
+            action: _,
+            transit,
+        })) => newest(transit.iter().map(of_transit)),
+    })
+}
+
+fn of_report(report: &v1::ReportCheckpointRequest) -> Feature {
+    let v1::ReportCheckpointRequest { checkpoint_id: _, outcome } = report;
+    match outcome {
+        Some(Outcome::Taken(v1::CheckpointTaken { parts, in_bucket: _, bucket_problem: _ })) => {
+            newest(parts.iter().map(of_part))
+        }
+        None
+        | Some(Outcome::NoDisk(_) | Outcome::Held(_) | Outcome::Failed(_) | Outcome::Progress(_)) => {
+            Feature::Checkpoints
+        }
+    }
+}
+
+pub(super) fn of_snapshot(
+    v1::StorageSnapshot { checkpoints, disks }: &v1::StorageSnapshot,
+) -> Feature {
+    newest(checkpoints.iter().map(of_checkpoint).chain(disks.iter().map(of_disk)))
+}
+
+pub(super) fn of_checkpoint(checkpoint: &v1::Checkpoint) -> Feature {
+    let v1::Checkpoint {
+        id: _,
+        name: _,
+        project: _,
+        owner: _,
+        kind: _,
+        state: _,
+        sandbox_id: _,
+        epoch: _,
+        node_id: _,
+        spec,
+        image_digest: _,
+        captured_ms: _,
+        parts,
+        holders: _,
+        fetchers: _,
+        in_bucket: _,
+        charged_bytes: _,
+        problem: _,
+        stopped_generation: _,
+        progress: _,
+    } = checkpoint;
+    Feature::Checkpoints.max(newest(spec.iter().map(of_spec).chain(parts.iter().map(of_part))))
+}
+
+fn of_part(part: &v1::CheckpointPart) -> Feature {
+    let v1::CheckpointPart { disk_id: _, lineage: _, manifest: _, stored_bytes: _, added_bytes: _ } =
+        part;
+    Feature::Checkpoints
+}
+
+pub(super) fn of_disk(disk: &v1::Disk) -> Feature {
+    let v1::Disk {
+        id: _,
+        name: _,
+        project: _,
+        owner: _,
+        size_mib: _,
+        created_ms: _,
+        writer_id: _,
+        checkpoint_id: _,
+        saved_ms: _,
+        stored_bytes: _,
+        writer_name: _,
+        clones: _,
+    } = disk;
+    Feature::Checkpoints
+}
+
+pub(super) fn of_storage_spec(spec: &v1::StorageSpec) -> Feature {
+    let v1::StorageSpec { checkpoint_every_s: _, from_checkpoint: _, disks, arriving_move_id: _ } =
+        spec;
+    let of_mount =
+        |v1::DiskMount { name: _, path: _, clone: _, disk_id: _, size_mib: _ }: &v1::DiskMount| {
+            Feature::Checkpoints
+        };
+    Feature::Checkpoints.max(newest(disks.iter().map(of_mount)))
+}
+
+pub(super) fn of_status(status: &v1::StorageStatus) -> Feature {
+    let v1::StorageStatus {
+        checkpoint_ms: _,
+        protected_ms: _,
+        problem: _,
+        source_ids: _,
+        restored:
+            None
+            | Some(v1::Restoration {
+                checkpoint: _,
+                captured_ms: _,
+                restored_ms: _,
+                lost_node: _,
+                replaced: _,
+            }),
+        relocation:
+            None
+            | Some(v1::Relocation {
+                step: _,
+                node_id: _,
+                node_name: _,
+                checkpoint_id: _,
+                restore_id: _,
+                discard: _,
+                since_ms: _,
+            }),
+        transit,
+    } = status;
+    Feature::Checkpoints.max(newest(transit.iter().map(of_transit)))
+}
+
+fn of_transit(transit: &v1::Transit) -> Feature {
+    let v1::Transit { state: _, move_id: _, cluster_id: _, sandbox_id: _, context: _ } = transit;
+    Feature::Checkpoints
+}
+
+pub(super) fn of_desired_storage(storage: &v1::DesiredStorage) -> Feature {
+    let v1::DesiredStorage { source_ids: _, restored_ms: _, arriving: _ } = storage;
+    Feature::Checkpoints
+}

@@ -1,0 +1,49 @@
+//! The keys and tickets with which a node takes, fetches and reads a checkpoint.
+
+use tonic::{Request, Status};
+use towline_control_core::{Answer, Request as CoreRequest, StorageAnswer, StorageRequest};
+use towline_proto::v1;
+
+use super::client::unexpected;
+use super::{Service, caller};
+
+/// The purpose of a ticket for a peer's objects. No kind of stream has it, so the ticket opens
+/// nothing but its lineages, even on a node that does not know that field.
+const PURPOSE: &str = "checkpoint";
+
+impl Service {
+    pub(super) async fn opened_checkpoint(
+        &self,
+        request: Request<v1::OpenCheckpointRequest>,
+    ) -> Result<v1::OpenCheckpointResponse, Status> {
+        let peer = self.peer(&request)?;
+        let call = CoreRequest::Storage(StorageRequest::Open(request.get_ref().clone()));
+        let answer = self.core.request(caller(&peer)?, call).await?;
+        // The node may have been revoked while the read waited.
+        self.peer(&request)?;
+        let Answer::Storage(StorageAnswer::Opened { checkpoint, keyed, sources }) = answer else {
+            return Err(unexpected(&answer));
+        };
+        let lineages: Vec<_> = checkpoint.parts.iter().map(|part| part.lineage.clone()).collect();
+        let source = |node: v1::Node| {
+            let ticket = v1::Ticket {
+                node_id: node.id,
+                purpose: PURPOSE.to_owned(),
+                lineages: lineages.clone(),
+                ..self.new_ticket(&peer)?
+            };
+            Ok(v1::CheckpointSource {
+                ticket: self.rotation.current().tickets().sign(&ticket),
+                link_endpoint: node.link_endpoint,
+                node_name: node.name,
+            })
+        };
+        let key =
+            |lineage: Vec<u8>| v1::LineageKey { key: self.keys.lineage_key(&lineage), lineage };
+        Ok(v1::OpenCheckpointResponse {
+            sources: sources.into_iter().map(source).collect::<Result<_, Status>>()?,
+            keys: keyed.into_iter().map(key).collect(),
+            checkpoint: Some(*checkpoint),
+        })
+    }
+}
