@@ -14,6 +14,15 @@ locals {
   region        = data.aws_region.current.region
   aws           = ["aws", "--region", local.region]
   get_parameter = concat(local.aws, ["ssm", "get-parameter", "--with-decryption", "--query", "Parameter.Value", "--output", "text", "--name"])
+  # A launch template does not know its volumes' ids, and NVMe devices have no fixed order.
+  find_blank_volume = <<-END
+    for disk in /dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_vol????????????????? /dev/xvdf; do
+      [ -b "$disk" ] || continue
+      blkid --probe "$disk" >/dev/null
+      [ $? != 2 ] || exec echo "$disk"
+    done
+    exit 1
+  END
   hook = templatefile("${path.module}/autoscale.sh.tftpl", {
     region         = local.region
     cluster        = var.name
@@ -39,12 +48,13 @@ module "core" {
 
   # The autoscaling hook relies on nodes being named after their instances.
   node_groups = { for name, pool in var.pools : name => {
-    pool            = name
-    name_command    = ["cloud-init", "query", "v1.instance_id"]
-    address_command = ["cloud-init", "query", var.public ? "ds.meta_data.public_hostname" : "ds.meta_data.local_ipv4"]
-    spot_notice     = pool.spot ? "aws" : null
-    extra_config    = pool.extra_config
-    gpu_devices     = pool.gpu_devices
+    pool                = name
+    name_command        = ["cloud-init", "query", "v1.instance_id"]
+    address_command     = ["cloud-init", "query", var.public ? "ds.meta_data.public_hostname" : "ds.meta_data.local_ipv4"]
+    spot_notice         = pool.spot ? "aws" : null
+    extra_config        = pool.extra_config
+    gpu_devices         = pool.gpu_devices
+    data_device_command = ["sh", "-c", local.find_blank_volume]
   } }
 
   prerequisites   = ["awscli"]

@@ -27,8 +27,18 @@ resource "aws_launch_template" "pool" {
     device_name = data.aws_ami.machine.root_device_name
     ebs {
       volume_type = "gp3"
-      volume_size = each.value.disk_gib
+      volume_size = each.value.boot_disk_gib
       encrypted   = true
+    }
+  }
+
+  block_device_mappings {
+    device_name = "/dev/sdf"
+    ebs {
+      volume_type           = "gp3"
+      volume_size           = each.value.disk_gib
+      encrypted             = true
+      delete_on_termination = true
     }
   }
 

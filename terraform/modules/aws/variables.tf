@@ -72,12 +72,13 @@ variable "members" {
 }
 
 variable "pools" {
-  description = "The node pools by name. Turn `nested_virtualization` off for bare-metal instance types. `extra_config` is TOML that is appended to node-agent.toml. `gpu_devices` are the PCI addresses of the GPUs that VMs may get."
+  description = "The node pools by name. `disk_gib` is the size of the XFS disk for sandboxes and images, and `boot_disk_gib` is by default that of the machine image. Turn `nested_virtualization` off for bare-metal instance types. `extra_config` is TOML that is appended to node-agent.toml. `gpu_devices` are the PCI addresses of the GPUs that VMs may get."
   type = map(object({
     instance_type         = string
     min_size              = optional(number, 0)
     max_size              = number
     disk_gib              = optional(number, 200)
+    boot_disk_gib         = optional(number)
     spot                  = optional(bool, false)
     nested_virtualization = optional(bool, true)
     zones                 = optional(set(string))

@@ -61,7 +61,8 @@ locals {
     [["start_member", local.member_configs[name]]],
   ) }
   node_calls = { for key, group in var.node_groups : key => concat(
-    [concat(["install_prerequisites"], var.prerequisites, try(var.cloud_hypervisor.prerequisites, []))],
+    [concat(["install_prerequisites"], var.prerequisites, try(var.cloud_hypervisor.prerequisites, []), group.data_device_command == null ? [] : ["xfsprogs"])],
+    group.data_device_command == null ? [] : [concat(["mount_node_disk"], group.data_device_command)],
     var.packages == null ? [] : [concat(["install_package", var.packages.node.sha256], var.packages.node.command)],
     [for vmm in var.cloud_hypervisor[*] : concat(["install_cloud_hypervisor", vmm.sha256], vmm.command)],
     group.gpu_devices == null ? [] : [["set_helper_devices", jsonencode(group.gpu_devices)]],

@@ -29,16 +29,31 @@ install_prerequisites() {
   [ $# = 0 ] || apt_get install -- "$@"
 }
 
-# mount_disk DEVICE DIRECTORY. Formats the device only if it is blank.
+# mount_disk DEVICE DIRECTORY [MKFS]. Formats the device only if it is blank, by default as ext4.
 mount_disk() {
   retry test -b "$1"
   status=0
   blkid --probe "$1" >/dev/null || status=$?
-  [ "$status" != 2 ] || mkfs.ext4 -q "$1"
+  [ "$status" != 2 ] || ${3:-mkfs.ext4} -q "$1"
   mkdir -p "$2"
-  grep -q " $2 " /etc/fstab || echo "$1 $2 ext4 defaults,nofail 0 2" >>/etc/fstab
+  grep -q " $2 " /etc/fstab || echo "$1 $2 auto defaults,nofail 0 2" >>/etc/fstab
   systemctl daemon-reload
   mountpoint -q "$2" || mount "$2"
+}
+
+# mount_node_disk COMMAND...: keeps a node's data and cache on the device that the command prints.
+# XFS has reflinks, with which checkpoints and forks copy nothing. Existing data stays where it is.
+mount_node_disk() {
+  disk=/var/lib/towline cache=/var/cache/towline
+  if ! mountpoint -q $disk; then
+    [ -z "$(ls -A $disk/node 2>/dev/null)" ] || return 0
+    retry "$@"
+    mount_disk "$(cat "$scratch/output")" $disk "mkfs.xfs -m reflink=1"
+  fi
+  mkdir -p $disk/cache $cache
+  grep -q " $cache " /etc/fstab || echo "$disk/cache $cache none bind,nofail" >>/etc/fstab
+  systemctl daemon-reload
+  mountpoint -q $cache || mount $cache
 }
 
 has_digest() { echo "$2  $1" | sha256sum --check --status 2>/dev/null; }

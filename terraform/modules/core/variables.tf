@@ -25,16 +25,17 @@ variable "members" {
 }
 
 variable "node_groups" {
-  description = "Groups of nodes that share a configuration. Each machine runs the two commands to learn its name and the address that clients dial. `extra_config` is TOML that is appended to node-agent.toml. `gpu_devices` are the PCI addresses for `devices` in node-helper.toml; null leaves that file alone."
+  description = "Groups of nodes that share a configuration. Each machine runs the two commands to learn its name and the address that clients dial. `extra_config` is TOML that is appended to node-agent.toml. `gpu_devices` are the PCI addresses for `devices` in node-helper.toml; null leaves that file alone. `data_device_command` prints the stable path of a disk for the node's data and cache, which is formatted as XFS if it is blank."
   type = map(object({
-    name_command      = list(string)
-    address_command   = list(string)
-    pool              = optional(string)
-    labels            = optional(map(string), {})
-    spot_notice       = optional(string)
-    drain_on_shutdown = optional(bool, true)
-    extra_config      = optional(string, "")
-    gpu_devices       = optional(list(string))
+    name_command        = list(string)
+    address_command     = list(string)
+    pool                = optional(string)
+    labels              = optional(map(string), {})
+    spot_notice         = optional(string)
+    drain_on_shutdown   = optional(bool, true)
+    extra_config        = optional(string, "")
+    gpu_devices         = optional(list(string))
+    data_device_command = optional(list(string))
   }))
   default = {}
 

@@ -80,6 +80,12 @@ resource "google_compute_instance_template" "pool" {
 
   disk {
     source_image = var.image
+    disk_size_gb = each.value.boot_disk_gib
+    disk_type    = coalesce(each.value.disk_type, local.balanced_disk[each.value.machine_type])
+  }
+
+  disk {
+    device_name  = "towline"
     disk_size_gb = each.value.disk_gib
     disk_type    = coalesce(each.value.disk_type, local.balanced_disk[each.value.machine_type])
   }

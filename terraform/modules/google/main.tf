@@ -29,11 +29,12 @@ module "core" {
   } }
 
   node_groups = { for name, pool in var.pools : name => {
-    pool            = name
-    name_command    = ["hostname", "--short"]
-    address_command = ["sh", "-c", "hostname --all-ip-addresses | cut -d ' ' -f 1"]
-    spot_notice     = pool.spot ? "google" : null
-    extra_config    = pool.extra_config
+    pool                = name
+    name_command        = ["hostname", "--short"]
+    address_command     = ["sh", "-c", "hostname --all-ip-addresses | cut -d ' ' -f 1"]
+    spot_notice         = pool.spot ? "google" : null
+    extra_config        = pool.extra_config
+    data_device_command = ["echo", "/dev/disk/by-id/google-towline"]
   } }
 
   secret_commands = { for role, secret in google_secret_manager_secret.secret : role => concat(local.get_secret, [secret.secret_id]) }

@@ -74,11 +74,12 @@ variable "members" {
 }
 
 variable "pools" {
-  description = "The node pools by name, each of a fixed size. `disk_type` is by default pd-balanced, or hyperdisk-balanced if the machine type needs it. `extra_config` is TOML that is appended to node-agent.toml."
+  description = "The node pools by name, each of a fixed size. `disk_gib` is the size of the XFS disk for sandboxes and images, and `boot_disk_gib` is by default that of the machine image. `disk_type` is by default pd-balanced, or hyperdisk-balanced if the machine type needs it. `extra_config` is TOML that is appended to node-agent.toml."
   type = map(object({
     machine_type          = string
     size                  = number
     disk_gib              = optional(number, 200)
+    boot_disk_gib         = optional(number)
     disk_type             = optional(string)
     spot                  = optional(bool, false)
     nested_virtualization = optional(bool, true)

@@ -111,6 +111,11 @@ resources node | grep -q '/cloud-hypervisor$'
 resources member | grep -q ':parameter/tls/key$'
 equal "$(resources node | grep -c ':parameter/')" 1
 
+step "a node finds its blank data volume among the others"
+equal "$(template "BlockDeviceMappings[?DeviceName=='/dev/sdf'].Ebs.VolumeSize")" 200
+template UserData | base64 -d | sed -n "s/^    //p" | sed -n "/^'mount_node_disk'/,/^'\$/p" >"$work/call"
+"$checkout/tests/system/terraform/disks.sh" "$work/call"
+
 step "a member's script finds its package and secrets, which are not in the state"
 member=$(aws ec2 describe-instances --filters Name=tag:Name,Values=towline-cp1 Name=instance-state-name,Values=running --query 'Reservations[0].Instances[0].InstanceId' --output text)
 aws ec2 describe-instance-attribute --instance-id "$member" --attribute userData --query UserData.Value --output text | base64 -d >"$work/user-data"

@@ -53,4 +53,5 @@ tofu quoting apply -auto-approve -var "word=$hostile"
 calls=$(output quoting script | sed -n "/^'install_prerequisites'/,\$p")
 stubs='install_prerequisites() { :; }; write_secret() { :; }; find_address() { :; }; start_node() { :; }'
 equal "$(sh -ec "$stubs; find_name() { printf %s \"\$1\"; }; $calls")" "$hostile"
+"$checkout/tests/system/terraform/disks.sh"
 echo "passed: Terraform format, validation and rendering"

@@ -123,6 +123,10 @@ def test_old_and_current_machine_types_start(cluster):
     }
     assert len(disk_types) == len(pools) and len(cluster.cloud.all("instances")) == 3
     assert (disk_types["towline-p2"], disk_types["towline-ssd"]) == ("pd-balanced", "pd-ssd")
+    template = cluster.cloud.nodes["towline-ssd"][0]["template"]
+    boot, data = template["disks"]
+    assert boot["boot"] and data["autoDelete"] and data["initializeParams"]["diskSizeGb"] == "200"
+    assert f"'/dev/disk/by-id/google-{data['deviceName']}'" in template["metadata"]["items"][0]["value"]
 
 
 def test_an_upgrade_keeps_every_disk_and_ends_the_loss_of_stopped_nodes(cluster, released):

@@ -42,6 +42,16 @@ run "gpu_devices_go_to_the_helper" {
   }
 }
 
+run "a_data_disk_is_mounted_before_the_package_creates_its_folders" {
+  variables {
+    node_groups = { cpu = { name_command = ["hostname"], address_command = ["hostname"], data_device_command = ["echo", "/dev/vdb"] } }
+  }
+  assert {
+    condition     = strcontains(output.node_groups.cpu.script, "'xfsprogs'\n'mount_node_disk' 'echo' '/dev/vdb'\n")
+    error_message = "The script does not mount the data disk."
+  }
+}
+
 run "a_gpu_that_is_no_pci_address_is_refused" {
   command = plan
   variables {
