@@ -59,6 +59,19 @@ groups:
         annotations:
           summary: Events from {{ $labels.instance }} do not reach the OTLP collector.
 
+  - name: towline-checkpoints
+    rules:
+      - alert: TowlineCheckpointOverdue
+        expr: >-
+          towline_checkpoint_age_seconds > 3 * towline_checkpoint_interval_seconds + 60
+          and on (instance) towline_leader == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            Sandbox {{ $labels.project }}/{{ $labels.sandbox }} would lose {{ $value | humanizeDuration }} of work
+            with its node. See `tow inspect {{ $labels.project }}/{{ $labels.sandbox }}`.
+
   - name: towline-images
     rules:
       - alert: TowlineImagesOverdue

@@ -138,7 +138,7 @@ class Long(Monitored):
         run("promtool", "check", "rules", "--lint-fatal", MONITORING / "alerts.yml")
         run("promtool", "test", "rules", HERE / "alerts_test.yml")
         client = self.user()
-        client.create().sh(WORK)
+        client.create("--checkpoint-every=1h").sh(WORK)
         (client.root / "prometheus.yml").write_text(json.dumps({
             "global": {"scrape_interval": "1s"}, "rule_files": [str(MONITORING / "alerts.yml")],
             "scrape_configs": [{"job_name": "towline", "static_configs": [{"targets": [NODE_METRICS, MEMBER_METRICS]}]}]}))
