@@ -160,6 +160,50 @@ class Http(Case):
             self.assertEqual(operator().status("POST", f"{box}/stop", headers=[header]), 403, header)
         self.assertEqual(operator().get(box)["desired"], "running")
 
+    def test_checkpoints_and_disks_restore_files_and_stay_in_their_project(self):
+        api, name = Api.of(new_user()[1]), unique()
+        disk = api.ok("POST", "disks", {"name": name, "size_mib": 16})
+        box = self.create(api, name=name, disks=[{"name": name, "path": "/data"}], on_node_loss="restore")
+        api.sh(box, "echo one | tee /file /data/file")
+        checkpoint = api.ok("POST", f"{box}/checkpoints", {"name": name})
+        wait_for("the checkpoint", lambda: api.get(f"checkpoints/{name}")["state"] == "ready")
+        api.sh(box, "echo two | tee /file /data/file")
+        epoch = api.ok("POST", f"{box}/restore", {"checkpoint": name})["epoch"]
+        wait_for("the restore", lambda: api.get(box)["epoch"] > epoch)
+        api.until_phase(box, "running")
+        self.assertEqual(api.sh(box, "cat /file /data/file")["stdout"], "one\none\n")
+        storage = api.get(box)["storage"]
+        self.assertEqual((storage["checkpoint_every_s"], storage["restored"]["checkpoint"]), (30, name))
+        self.assertIn(storage["restored"]["replaced"], api.names(f"checkpoints?sandbox={name}"))
+        copy = self.create(api, image=None, isolation=None, disk_mib=None, from_checkpoint=name)
+        self.assertEqual(api.sh(copy, "cat /file /data/file")["stdout"], "one\none\n")
+        self.assertEqual([api.status("POST", f"{copy}/restore", {"checkpoint": name}), api.status("POST", f"{box}/move"),
+                          api.status("DELETE", f"disks/{name}")], [400, 409, 409])
+
+        project = unique()
+        embedded().tow("project", "create", project)
+        other = Api.of(new_user("--project", project)[1])
+        requests = [("POST", f"{box}/{verb}", None) for verb in ["checkpoints", "restore", "move"]]
+        requests += [("DELETE", f"{box}/move", None), ("GET", f"checkpoints?sandbox={checkpoint['sandbox_id']}", None)]
+        for kind, owned in [("checkpoints", checkpoint), ("disks", disk)]:
+            for key in [name, f"default%2F{name}", owned["id"]]:
+                requests += [(method, f"{kind}/{key}", None) for method in ["GET", "DELETE"]]
+        requests += [("POST", "sandboxes", {"from_checkpoint": key}) for key in [f"default/{name}", checkpoint["id"]]]
+        requests += [("POST", "sandboxes", SHAPE | {"disks": [{"name": name, "path": "/data", "clone": True}]})]
+        for request in requests:
+            self.assertEqual(other.status(*request), 404, request)
+        self.assertEqual(other.status("POST", "disks", {"name": "a", "size_mib": 16, "project": "default"}), 403)
+        self.assertEqual([other.names("checkpoints"), other.names("disks")], [[], []])
+        other.ok("POST", "disks", {"name": project, "size_mib": 16})
+        self.assertEqual([operator().status("DELETE", f"disks/{key}") for key in [project, f"{project}%2F{project}"]],
+                         [404, 204])
+
+        for path in [copy, box]:
+            api.ok("DELETE", path)
+        wait_for("the removals", lambda: not api.names("sandboxes"))
+        self.assertEqual([api.status("DELETE", f"{kind}/{name}") for kind in ["checkpoints", "disks"]], [204, 204])
+        self.assertEqual([api.names("checkpoints"), api.names("disks")], [[], []])
+
     def test_the_document_is_current_and_every_operation_needs_a_token(self):
         stranger = Api(operator().url)
         with stranger.open("GET", "openapi.json") as response:
@@ -178,6 +222,8 @@ class Http(Case):
         for method, path, body, status, text in [
             ("POST", "sandboxes", {"image": "base:1", "memroy": 1}, 400, "unknown field `memroy`"),
             ("POST", "sandboxes", b"{", 400, "EOF"),
+            ("POST", "sandboxes", {}, 400, "`image` or `from_checkpoint`"),
+            ("POST", "sandboxes", SHAPE | {"on_node_loss": "restore", "checkpoint_every_s": 0}, 400, "needs checkpoints"),
             ("POST", "sandboxes", b"\xef\xbb\xbf" + json.dumps(SHAPE | {"image": "no:1"}).encode(), 404, "no:1"),
             ("POST", "sandboxes", b" " * (257 << 10), 413, "256 KiB"),
             ("GET", "sandboxes?limit=501", None, 400, "1 to 500"),

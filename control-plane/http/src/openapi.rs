@@ -20,7 +20,9 @@ use utoipa_axum::router::OpenApiRouter;
 use crate::error::ErrorBody;
 use crate::gateway::Gateway;
 use crate::page::{List, Page};
-use crate::routes::{self, connections, exec, nodes, reports, sandboxes, session};
+use crate::routes::{
+    self, checkpoints, connections, disks, exec, nodes, reports, sandboxes, session,
+};
 
 /// Declares for each type a marker by which operations refer to its schema, and a function that
 /// adds all of the schemas to a generator.
@@ -50,19 +52,27 @@ macro_rules! schemas {
 
 schemas! { define_requests:
     AllowRequest = connections::AllowRequest,
+    CheckpointRequest = checkpoints::CheckpointRequest,
     CreateRequest = sandboxes::CreateRequest,
+    DiskRequest = disks::DiskRequest,
     DrainRequest = nodes::DrainRequest,
     ExecRequest = exec::ExecRequest,
     ForkRequest = sandboxes::ForkRequest,
     LoginRequest = session::LoginRequest,
+    MoveRequest = checkpoints::MoveRequest,
+    RestoreRequest = checkpoints::RestoreRequest,
 }
 
 schemas! { define_responses:
     Approvals = connections::Approvals,
     Audit = routes::audit::AuditPage,
     Change = routes::events::Change,
+    Checkpoint = views::CheckpointView,
+    Checkpoints = Page<views::CheckpointView>,
     Connections = connections::Connections,
     DeletedSandbox = sandboxes::DeletedSandbox,
+    Disk = views::DiskView,
+    Disks = List<views::DiskView>,
     Event = views::EventView,
     Events = List<views::EventView>,
     ExecResult = exec::ExecResult,

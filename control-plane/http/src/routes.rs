@@ -1,7 +1,9 @@
 //! The handlers, one module per subject. Paths are relative to `/api/v1`.
 
 pub(crate) mod audit;
+pub(crate) mod checkpoints;
 pub(crate) mod connections;
+pub(crate) mod disks;
 pub(crate) mod events;
 pub(crate) mod exec;
 pub(crate) mod images;
@@ -24,6 +26,8 @@ pub(crate) fn all() -> Routes {
     session::router()
         .merge(nodes::router())
         .merge(sandboxes::router())
+        .merge(checkpoints::router())
+        .merge(disks::router())
         .merge(exec::router())
         .merge(events::router())
         .merge(connections::router())

@@ -15,12 +15,13 @@ use towline_proto::ids::SandboxId;
 use towline_proto::v1::{self, Desired, Phase, image_ref::Source};
 use towline_sdk::ids::id_text;
 use towline_sdk::removal::Intent;
+use towline_sdk::storage::StorageOptions;
 use towline_sdk::views::SandboxView;
 use towline_sdk::{ErrorKind, Reason};
 use utoipa::IntoParams;
 use utoipa_axum::routes;
 
-use super::Routes;
+use super::{Routes, checkpoints};
 use crate::auth::User;
 use crate::error::{ApiError, Reply};
 use crate::gateway::Gateway;
@@ -162,8 +163,8 @@ async fn list_sandboxes(user: User, Query(query): Query<SandboxQuery>) -> Reply<
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct CreateRequest {
-    /// The name or digest of an image that the cluster has.
-    image: String,
+    /// The name or digest of an image that the cluster has. Required without `from_checkpoint`.
+    image: Option<String>,
     name: Option<String>,
     cpus: Option<u32>,
     memory_mib: Option<u64>,
@@ -182,6 +183,41 @@ pub(crate) struct CreateRequest {
     env: Option<BTreeMap<String, String>>,
     /// Seconds after each start at which the sandbox is stopped.
     timeout_s: Option<u64>,
+    /// The id or the name of a checkpoint. The sandbox gets its disks and its image, and its size,
+    /// isolation, policy and placement by default.
+    from_checkpoint: Option<String>,
+    /// Seconds between automatic checkpoints, which are copied off the node.
+    checkpoint_every_s: Option<u64>,
+    on_node_loss: Option<OnNodeLoss>,
+    /// The named disks to mount.
+    disks: Option<Vec<DiskMount>>,
+}
+
+/// The response to the loss of the sandbox's node. `replace` restarts the sandbox elsewhere from its
+/// image, and `restore` from its newest checkpoint.
+#[derive(Clone, Copy, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+enum OnNodeLoss {
+    Wait,
+    Replace,
+    Restore,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct DiskMount {
+    /// The name of a disk of the project.
+    name: String,
+    /// The absolute path in the sandbox.
+    path: String,
+    /// Whether the sandbox gets a private copy, instead of becoming the disk's only writer.
+    clone: Option<bool>,
+}
+
+impl From<DiskMount> for v1::DiskMount {
+    fn from(DiskMount { name, path, clone }: DiskMount) -> Self {
+        Self { name, path, clone: clone.unwrap_or_default(), ..Default::default() }
+    }
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -195,7 +231,14 @@ impl From<CreateRequest> for v1::SandboxSpec {
     fn from(request: CreateRequest) -> Self {
         let isolation = match request.isolation {
             Some(Isolation::Process) => v1::Isolation::Process,
-            Some(Isolation::Vm) | None => v1::Isolation::Vm,
+            Some(Isolation::Vm) => v1::Isolation::Vm,
+            None if request.from_checkpoint.is_some() => v1::Isolation::Unspecified,
+            None => v1::Isolation::Vm,
+        };
+        let on_node_loss = match request.on_node_loss {
+            Some(OnNodeLoss::Restore) => v1::OnNodeLoss::Restore,
+            Some(OnNodeLoss::Replace) => v1::OnNodeLoss::Replace,
+            Some(OnNodeLoss::Wait) | None => v1::OnNodeLoss::Unspecified,
         };
         let env = request.env.into_iter().flatten();
         let gpus = request.gpus.filter(|count| *count != 0);
@@ -215,7 +258,8 @@ impl From<CreateRequest> for v1::SandboxSpec {
             secrets: request.secrets.unwrap_or_default(),
             env: env.map(|(name, value)| format!("{name}={value}").into_bytes()).collect(),
             timeout_s: request.timeout_s.unwrap_or_default(),
-            ..towline_sdk::sandboxes::spec(&request.image)
+            on_node_loss: on_node_loss.into(),
+            ..request.image.as_deref().map(towline_sdk::sandboxes::spec).unwrap_or_default()
         }
     }
 }
@@ -225,9 +269,18 @@ impl From<CreateRequest> for v1::SandboxSpec {
     responses((status = 201, description = "The sandbox.", body = doc::Sandbox)))]
 async fn create_sandbox(
     user: User,
-    Json(request): Json<CreateRequest>,
+    Json(mut request): Json<CreateRequest>,
 ) -> Result<(StatusCode, Json<SandboxItem>), ApiError> {
-    let sandbox = user.client.create_sandbox(request.into()).await?;
+    let from = match (&request.from_checkpoint, &request.image) {
+        (Some(name), None) => Some(checkpoints::find(&user, name).await?),
+        (None, Some(_)) => None,
+        _ => return Err(ApiError::invalid("give either `image` or `from_checkpoint`")),
+    };
+    let mounts = request.disks.take().into_iter().flatten().map(Into::into).collect();
+    let storage = StorageOptions { checkpoint_every_s: request.checkpoint_every_s, from, mounts };
+    let mut spec = request.into();
+    storage.apply(&mut spec)?;
+    let sandbox = user.client.create_sandbox(spec).await?;
     Ok((StatusCode::CREATED, SandboxItem::reply(&user, &sandbox).await?))
 }
 
