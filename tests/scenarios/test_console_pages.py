@@ -1,6 +1,7 @@
 """Every page of the web console, with ordinary data and with hostile text."""
 import re
 import shutil
+import signal
 import tempfile
 import urllib.parse
 from pathlib import Path
@@ -13,6 +14,7 @@ from harness import long_only
 from network import unique
 from supply_chain import Advisory
 from test_console import NODES, SiteTest, ada, site
+from test_http import Api
 
 # Each text has no slash, so that it can be a file's name.
 HOSTILE = [
@@ -137,6 +139,35 @@ class Hostile(PagesTest):
                 self.assert_is_text(window, [])
         signed_out = self.window(f"{window.base}/#error={urllib.parse.quote(HOSTILE[0] + ''.join(INVISIBLE))}")
         self.assert_is_text(signed_out, [HOSTILE[0], *INVISIBLE])
+
+
+@long_only
+class Storage(PagesTest):
+    def test_checkpoints_a_restore_and_a_move_are_shown_live(self):
+        box, name = self.named(unique()), unique()
+        window = self.console(ada(), "/sandboxes")
+        ada().tow("checkpoint", box.name, "--name", name)
+        expect(window.row("Sandboxes", box.name)).to_contain_text(re.compile(r"\ds ago Off node"))
+        window.screenshot("checkpoints-list")
+        window.role("link", box.name).click()
+        expect(window.row("Checkpoints", name)).to_contain_text("ManualReadyYes")
+        ada().tow("restore", "--sandbox", box.name, name)
+        main = window.page.get_by_role("main")
+        expect(main).to_contain_text(f"from checkpoint {name}")
+        expect(window.row("Checkpoints", "Before restore")).to_be_visible()
+
+        # A target that does not run keeps the move in its first step.
+        api = Api.of(ada())
+        [target] = {"build-1", "build-2"} - {api.get(f"sandboxes/{box.name}")["node_name"]}
+        site().servers[target].send_signal(signal.SIGSTOP)
+        self.addCleanup(site().until_ready)
+        self.addCleanup(site().servers[target].send_signal, signal.SIGCONT)
+        api.ok("POST", f"sandboxes/{box.name}/move", {"node": target})
+        expect(main).to_contain_text(f"Moving to {target}: copying its disk.")
+        window.screenshot("checkpoints-moving")
+        expect(main).to_contain_text("Storage problem:", timeout=60_000)
+        self.assertEqual(window.accessibility_violations(), [])
+        window.screenshot("checkpoints-problem")
 
 
 @long_only

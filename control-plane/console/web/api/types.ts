@@ -14,5 +14,6 @@ export type Pool = Schemas["PoolView"];
 export type RunSet = Schemas["RunSetView"];
 export type SandboxItem = Schemas["SandboxItem"];
 export type Session = Schemas["Session"];
+export type Storage = Schemas["StorageView"];
 export type Totals = Schemas["Totals"];
 export type Usage = Schemas["SandboxUsageView"];

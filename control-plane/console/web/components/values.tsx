@@ -7,6 +7,7 @@ export type Tone = "good" | "warn" | "bad" | "info" | "neutral";
 const TONES: [Tone, string[]][] = [
   ["good", ["ready", "running", "passed", "healthy", "allowed"]],
   ["info", ["placed", "preparing", "booting", "starting", "restarting", "checking", "draining"]],
+  ["info", ["moving", "restoring", "pending"]],
   ["warn", ["cordoned", "drained", "paused", "unknown", "held", "timed_out", "cancelling"]],
   ["bad", ["suspect", "lost", "failed", "error", "unhealthy"]],
 ];

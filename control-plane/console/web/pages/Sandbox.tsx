@@ -8,11 +8,12 @@ import type { SandboxItem } from "../api/types";
 import { Card, Facts, Page } from "../components/Page";
 import { Loaded, Notice } from "../components/states";
 import { Relative, Status, Tags } from "../components/values";
-import { exit, mib } from "../format";
+import { duration, exit, mib } from "../format";
 import { paths } from "../paths";
 import { Actions } from "./sandbox/Actions";
 import { Allowances, Connections } from "./sandbox/Connections";
 import { Graphs } from "./sandbox/Graphs";
+import { CheckpointAge, Checkpoints, statusOf, StorageNotices } from "./sandbox/Storage";
 import { Timeline } from "./sandbox/Timeline";
 import { resources } from "./Sandboxes";
 
@@ -25,7 +26,7 @@ export function Sandbox({ id }: { id: string }) {
     <Page
       title={query.data ? query.data.name || query.data.id : "Sandbox"}
       parent={{ name: "Sandboxes", path: "/sandboxes" }}
-      status={sandbox && <Status status={sandbox.phase} />}
+      status={sandbox && <Status status={statusOf(sandbox)} />}
       actions={sandbox && <Actions sandbox={sandbox} />}
     >
       <Loaded query={query}>{(sandbox) => <Details key={sandbox.id} sandbox={sandbox} />}</Loaded>
@@ -40,9 +41,11 @@ function Details({ sandbox }: { sandbox: SandboxItem }) {
   return (
     <>
       {reason && <Notice>{reason}</Notice>}
+      {sandbox.storage && <StorageNotices storage={sandbox.storage} />}
       <Graphs sandbox={sandbox} />
       <div className="with-aside">
         <div className="stack">
+          {sandbox.storage && <Checkpoints id={sandbox.id} />}
           {hasEntered ? (
             <>
               <Connections sandbox={sandbox} />
@@ -73,7 +76,11 @@ function Details({ sandbox }: { sandbox: SandboxItem }) {
 }
 
 function facts(sandbox: SandboxItem) {
-  const { owner, project, node_name, run_set, forked_from } = sandbox;
+  const { owner, project, node_name, run_set, forked_from, storage } = sandbox;
+  const interval = storage?.checkpoint_every_s;
+  const mounts = storage?.disks.map(
+    ({ name, path, clone }) => `${name}:${path}${clone ? ":clone" : ""}`,
+  );
   return {
     Owner: <Link href={paths.sandboxes({ owner })}>{owner}</Link>,
     Project: <Link href={paths.sandboxes({ project })}>{project}</Link>,
@@ -81,6 +88,10 @@ function facts(sandbox: SandboxItem) {
     Image: sandbox.image,
     Resources: resources(sandbox),
     Disk: mib(sandbox.shape.disk_mib),
+    "Named disks": mounts?.length && <Tags tags={mounts} />,
+    Checkpoint: storage && <CheckpointAge storage={storage} />,
+    Interval: interval && duration(interval * 1000),
+    "On node loss": storage && sandbox.on_node_loss,
     Isolation: sandbox.isolation,
     Policy: sandbox.policy,
     "Also allows": sandbox.allow.length > 0 && <Tags tags={sandbox.allow} />,

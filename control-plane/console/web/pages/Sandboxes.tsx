@@ -10,6 +10,7 @@ import { Pager, Table } from "../components/Table";
 import { Relative, Status } from "../components/values";
 import { mib, milli, plural, shortImage } from "../format";
 import { paths } from "../paths";
+import { CheckpointAge, statusOf } from "./sandbox/Storage";
 
 // prettier-ignore
 const PHASES = [
@@ -88,12 +89,16 @@ export function SandboxTable({ rows, isFiltered }: { rows: SandboxItem[]; isFilt
           name: "Name",
           cell: ({ id, name }) => <Link href={paths.sandbox(id)}>{name || id}</Link>,
         },
-        { name: "Phase", cell: (sandbox) => <Status status={sandbox.phase} /> },
+        { name: "Phase", cell: (sandbox) => <Status status={statusOf(sandbox)} /> },
         { name: "Project", cell: (sandbox) => sandbox.project },
         { name: "Owner", cell: (sandbox) => sandbox.owner },
         { name: "Image", cell: (sandbox) => shortImage(sandbox.image) },
         { name: "Node", cell: (sandbox) => sandbox.node_name },
         { name: "Resources", cell: resources },
+        rows.some(({ storage }) => storage) && {
+          name: "Checkpoint",
+          cell: ({ storage }) => storage && <CheckpointAge storage={storage} />,
+        },
         { name: "Created", kind: "number", cell: (it) => <Relative ms={it.created_ms} /> },
       ]}
     />
