@@ -6,6 +6,9 @@ from clusters import CAPACITY, Client, image, own_cache
 from harness import wait_for
 from network import unique
 
+# A machine of its own, whose init system restarts the node agent. Killing it ends its sandboxes too.
+MACHINE = ["unshare", "--pid", "--kill-child", "--mount-proc", "sh", "-c", 'while :; do "$@"; sleep 0.5; done', "sh"]
+
 
 class Group:
     """Members that listen on the ports from `port` on. `tables` is appended to their configuration."""
@@ -34,9 +37,10 @@ class Group:
         return [f"http://127.0.0.1:{port + 10 + number}" for number in range(size)]
 
     def start(self, name):
-        program = harness.binaries / ("towline-node-agent" if name == "node" else "towline-control-plane")
+        program = harness.binaries / ("towline-control-plane" if name in self.endpoints else "towline-node-agent")
+        prefix = [] if name in [*self.endpoints, "node"] else MACHINE
         with open(self.root / f"{name}.log", "a") as log:
-            self.servers[name] = subprocess.Popen([program, "--config", self.root / f"{name}.toml"],
+            self.servers[name] = subprocess.Popen([*prefix, program, "--config", self.root / f"{name}.toml"],
                                                   env=self.operator.env, stdout=log, stderr=log)
 
     def kill(self, name):
@@ -44,14 +48,22 @@ class Group:
         self.servers[name].wait()
 
     def add_node(self):
-        (self.root / "node.toml").write_text(
-            f'name = "n1"\ndata_dir = "{self.root}/node"\ncontrol_plane = {list(self.endpoints.values())}\n'
-            f'cache_dir = "{own_cache(self.root / "node-cache")}"\nlink_listen = "127.0.0.1:{self.port + 20}"\n'
+        self.start_node("node", "n1")
+        self.operator.tow("image", "import", "--shared", image(), "base:1")
+
+    def start_node(self, server, name):
+        """Starts a node. Unless its server is called `node`, `kill` cuts its power."""
+        port = self.port + 20 + len(self.servers) - len(self.endpoints)
+        (self.root / f"{server}.toml").write_text(
+            f'name = "{name}"\ndata_dir = "{self.root / server}"\ncontrol_plane = {list(self.endpoints.values())}\n'
+            f'cache_dir = "{own_cache(self.root / f"{server}-cache")}"\nlink_listen = "127.0.0.1:{port}"\n'
             f'token_file = "{self.root}/node.secret"\nisolation_process = true\nwarm = false\n'
             f'accel = "tcg"\n{CAPACITY}')
-        self.start("node")
-        wait_for("the node", lambda: [node["state"] for node in self.operator.json("node", "ls")] == ["ready"])
-        self.operator.tow("image", "import", "--shared", image(), "base:1")
+        self.start(server)
+        wait_for(f"node {name}", lambda: self.nodes().get(name, {}).get("state") == "ready")
+
+    def nodes(self):
+        return {node["name"]: node for node in self.operator.json("node", "ls")}
 
     def user(self, name):
         client = Client(unique())
