@@ -20,7 +20,8 @@ from mcp_client import HANDSHAKE, Stdio, ToolError
 from network import unique
 
 TOOLS = [f"sandbox_{it}" for it in
-         ["create", "list", "exec", "wait", "read", "write", "diff", "port", "save", "fork", "stop"]]
+         ["create", "list", "exec", "wait", "read", "write", "diff", "port", "save", "fork", "stop",
+          "checkpoint", "checkpoints", "restore"]]
 
 
 def command(*flags, **shape):
@@ -71,7 +72,7 @@ class Case(unittest.TestCase):
         self.assertEqual([tool["name"] for tool in tools], TOOLS)
         self.assertTrue(all(tool["outputSchema"]["properties"] for tool in tools))
         read_only = [tool["name"] for tool in tools if tool["annotations"]["readOnlyHint"]]
-        self.assertEqual(read_only, [f"sandbox_{it}" for it in ["list", "wait", "read", "diff"]])
+        self.assertEqual(read_only, [f"sandbox_{it}" for it in ["list", "wait", "read", "diff", "checkpoints"]])
 
         box = client.call("sandbox_create")["name"]
         call = lambda tool, **arguments: client.call(f"sandbox_{tool}", **{"sandbox": box} | arguments)
@@ -130,6 +131,26 @@ class Tools(Case):
         embedded().tow("apply", changed, cwd=self.folder)
         self.assertEqual((self.folder / "notes.txt").read_text(), "one\ntwo\n")
 
+    def test_a_restore_reverts_no_file_of_the_user_and_reaches_no_older_disk(self):
+        name = unique()
+        embedded().tow("create", "--name", name, *embedded().flags(), cwd=self.folder)
+        embedded().tow("checkpoint", name, "--name", name)
+        self.addCleanup(embedded().tow, "checkpoint", "rm", name)
+        server = self.serve("--sandbox", name)
+        call = lambda tool, **arguments: server.call(f"sandbox_{tool}", sandbox=name, **arguments)
+        call("exec", command="echo one >/file")
+        taken = call("checkpoint")["name"]
+        self.addCleanup(embedded().tow, "checkpoint", "rm", taken)
+        call("exec", command="echo two | tee /file notes.txt new.txt")
+        (self.folder / "mine.txt").write_text("two\n")
+        undo = call("restore", checkpoint=taken)["undo"]
+        self.assertEqual(call("exec", command="cat /file *.txt")["stdout"], "one\n" + "two\n" * 3)
+        self.assertEqual([path.read_text() for path in self.folder.glob("*.txt")], ["two\n"] * 3)
+        self.assertEqual([it["name"] for it in call("checkpoints")["checkpoints"]], [undo, taken])
+        self.refused("that you may restore", server, "sandbox_restore", sandbox=name, checkpoint=name)
+        embedded().tow("stop", name)
+        self.refused("a person can start", server, "sandbox_restore", sandbox=name, checkpoint=undo)
+
     def test_a_result_says_why_changes_did_not_reach_the_folder(self):
         name = unique()
         embedded().tow("create", "--name", name, *embedded().flags(), cwd=self.folder)
@@ -175,7 +196,8 @@ class Tools(Case):
         server = self.serve("--policy", policy, "--sandbox", given.name, "--max-sandboxes=1")
         for tool, more in {"exec": {"command": "true"}, "wait": {"port": 1}, "read": {"path": "a"}, "diff": {},
                            "write": {"path": "a", "content": ""}, "port": {"port": 1}, "save": {"name": "a"},
-                           "fork": {}, "stop": {}}.items():
+                           "fork": {}, "stop": {}, "checkpoint": {}, "checkpoints": {},
+                           "restore": {"checkpoint": "a"}}.items():
             for name in [other.name, other.inspect()["id"]]:
                 self.refused("created or was given", server, f"sandbox_{tool}", sandbox=name, **more)
         self.refused("only a person", server, "sandbox_stop", sandbox=given.name, remove=True)
@@ -297,6 +319,27 @@ class Limits(Case):
             self.assertEqual(read, content)
         self.refused("not a regular file", server, "sandbox_read", sandbox=box, path="/dev/zero")
         self.assertIn({"path": "/file", "status": "added"}, server.call("sandbox_diff", sandbox=box)["files"])
+
+    def test_an_agents_checkpoints_are_bounded_and_end_with_their_sandbox(self):
+        server = self.serve()
+        box, other = [server.call("sandbox_create")["name"] for _ in range(2)]
+        call = lambda tool, **arguments: server.call(f"sandbox_{tool}", **{"sandbox": box} | arguments)
+        taken = [call("checkpoint")["name"] for _ in range(17)]
+        self.assertEqual([it["name"] for it in call("checkpoints")["checkpoints"]], taken[:0:-1])
+        self.refused("that you may restore", server, "sandbox_restore", sandbox=other, checkpoint=taken[-1])
+        call("write", path="notes.txt", content="two\n")
+        undo = call("restore", checkpoint=taken[-1])["undo"]
+        self.assertEqual(call("diff")["files"], [])
+        call("restore", checkpoint=undo)
+        self.assertEqual(call("diff")["files"], [{"path": "notes.txt", "status": "modified"}])
+        self.assertEqual((self.folder / "notes.txt").read_text(), "one\n")
+
+        call("checkpoint", sandbox=other)
+        embedded().tow("checkpoint", other, "--name", other)
+        self.addCleanup(embedded().tow, "checkpoint", "rm", other)
+        call("stop", remove=True)
+        self.assertEqual(server.close(), 0)
+        wait_for("the removals", lambda: [it["name"] for it in embedded().json("checkpoint", "ls")] == [other])
 
     def test_sandboxes_outlive_the_server_only_with_keep_or_unknown_changes(self):
         temporary, kept = self.serve(), self.serve("--keep")

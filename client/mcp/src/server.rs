@@ -4,6 +4,7 @@
 //! path or a local port, and a sandbox's name is looked up only among those that the agent created
 //! or was given.
 
+mod checkpoints;
 mod commands;
 mod error;
 mod files;
@@ -21,8 +22,10 @@ use towline_proto::ids::SandboxId;
 use towline_proto::v1::{self, Desired, Phase};
 use towline_sdk::removal::Loss;
 use towline_sdk::sandboxes::{name, phase};
-use towline_sdk::{human, ids};
+use towline_sdk::{human, ids, relocation};
 
+pub use self::checkpoints::discard_checkpoints;
+pub(crate) use self::checkpoints::restore_unsynced;
 use self::error::Error;
 pub use self::results::{Blocked, ChangedFile};
 pub use self::rights::Rights;
@@ -97,6 +100,15 @@ pub trait Workspace: Host {
         name: String,
     ) -> impl Future<Output = Result<Vec<v1::Sandbox>, HostError>>;
 
+    /// Restores a sandbox from one of its checkpoints, and returns its new record.
+    fn restore(
+        &self,
+        _sandbox: &v1::Sandbox,
+        checkpoint: &v1::Checkpoint,
+    ) -> impl Future<Output = Result<v1::Sandbox, HostError>> {
+        restore_unsynced(self, checkpoint)
+    }
+
     /// Removes a sandbox and the local state of its folder.
     fn remove(&self, sandbox: &v1::Sandbox) -> impl Future<Output = Result<(), HostError>>;
 
@@ -138,6 +150,8 @@ struct Entry {
     may_start: bool,
     /// The sequence number of the last reported event. `None` until a given sandbox is first used.
     reported: Option<u64>,
+    /// The ids of the checkpoints that this server took, also before its restores.
+    checkpoints: Vec<Vec<u8>>,
 }
 
 /// The state of one `tow mcp serve`, which all of its clients share.
@@ -190,6 +204,8 @@ impl<W: Workspace> Server<W> {
             tools::WRITE => success(&Box::pin(self.write(call.parse()?)).await?),
             tools::STOP => success(&Box::pin(self.stop(call.parse()?)).await?),
             tools::DIFF => success(&Box::pin(self.diff(call.parse()?)).await?),
+            tools::CHECKPOINT => success(&Box::pin(self.checkpoint(call.parse()?)).await?),
+            tools::RESTORE => success(&Box::pin(self.restore(call.parse()?)).await?),
             _ => {
                 let result = cancelled.run_until_cancelled(Box::pin(self.call_abortable(call)));
                 result.await.ok_or(Error::Cancelled)??
@@ -204,6 +220,7 @@ impl<W: Workspace> Server<W> {
             tools::READ => success(&Box::pin(self.read(call.parse()?)).await?),
             tools::PORT => success(&Box::pin(self.port(call.parse()?)).await?),
             tools::SAVE => success(&Box::pin(self.save(call.parse()?)).await?),
+            tools::CHECKPOINTS => success(&Box::pin(self.checkpoints(call.parse()?)).await?),
             other => failure(format!("there is no tool `{other}`")),
         })
     }
@@ -240,7 +257,15 @@ impl<W: Workspace> Server<W> {
         let mut entries = self.entries.borrow_mut();
         // A name is unique, so its previous sandbox was removed.
         entries.retain(|entry| entry.name != name);
-        entries.push(Entry { id, name, is_own, may_start: is_own, reported: is_own.then_some(0) });
+        let reported = is_own.then_some(0);
+        entries.push(Entry {
+            id,
+            name,
+            is_own,
+            may_start: is_own,
+            reported,
+            checkpoints: Vec::new(),
+        });
     }
 
     fn forget(&self, id: &[u8]) {
@@ -276,17 +301,24 @@ impl<W: Workspace> Server<W> {
         Ok((entry, found))
     }
 
-    /// Like [`Self::find`], and starts the sandbox unless a person has stopped or paused it.
-    async fn running(&self, text: &str) -> Result<(Entry, v1::Sandbox), Error> {
+    /// Like [`Self::find`], and refuses a sandbox that a person has stopped or paused.
+    async fn usable(&self, text: &str) -> Result<(Entry, v1::Sandbox), Error> {
         let (entry, found) = self.find(text).await?;
         if found.desired() == Desired::Paused {
             return Err(Error::Paused(entry.name));
         }
-        let is_down = found.desired() != Desired::Running
-            || matches!(phase(&found), Phase::Stopping | Phase::Stopped | Phase::Failed);
+        let has_ended = matches!(phase(&found), Phase::Stopping | Phase::Stopped | Phase::Failed);
+        let is_down =
+            found.desired() != Desired::Running || has_ended && !relocation::is_interrupted(&found);
         if is_down && !entry.may_start {
             return Err(Error::Stopped(entry.name));
         }
+        Ok((entry, found))
+    }
+
+    /// Like [`Self::usable`], and starts the sandbox.
+    async fn running(&self, text: &str) -> Result<(Entry, v1::Sandbox), Error> {
+        let (entry, found) = self.usable(text).await?;
         let found = Box::pin(self.workspace.start(found)).await?;
         self.update(&entry.id, |entry| entry.may_start = entry.is_own);
         Ok((entry, found))

@@ -20,12 +20,12 @@ use towline_workspace::removal::{self, Intent, Loss};
 use towline_workspace::spec::{self, SpecOptions};
 use towline_workspace::sync::settings::{Settings, SyncOptions};
 use towline_workspace::{
-    applied_config, events, fork, ports, review, sandbox, service, state, sync, user,
+    applied_config, checkpoint, events, fork, ports, review, sandbox, service, state, sync, user,
 };
 
 use super::host::{LocalHost, host_error};
 use crate::host::{Host, HostError};
-use crate::server::{Blocked, ChangedFile, Rights, Synced, Workspace};
+use crate::server::{Blocked, ChangedFile, Rights, Synced, Workspace, restore_unsynced};
 
 /// Maximum number of published ports.
 const PORTS_MAX: usize = 64;
@@ -364,6 +364,21 @@ impl Workspace for LocalWorkspace<'_> {
                 None => fork::Source::unsynced(&cluster, source, self.frontend)?,
             };
             source.fork(count, name, self.on_created).await
+        })
+        .await
+    }
+
+    async fn restore(
+        &self,
+        sandbox: &v1::Sandbox,
+        chosen: &v1::Checkpoint,
+    ) -> Result<v1::Sandbox, HostError> {
+        if self.project_of(sandbox).is_none() {
+            return Box::pin(restore_unsynced(self, chosen)).await;
+        }
+        explained(async {
+            let cluster = self.host.cluster().await?;
+            checkpoint::restore(&cluster, sandbox, chosen, false, self.frontend).await
         })
         .await
     }

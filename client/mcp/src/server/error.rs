@@ -47,6 +47,10 @@ pub(super) enum Error {
     TooManyImages(usize),
     #[error("no image was created, because it would contain secrets; remove them: {0}")]
     Secrets(String),
+    #[error(
+        "the sandbox has no checkpoint `{0}` that you may restore; sandbox_checkpoints lists those"
+    )]
+    UnknownCheckpoint(String),
     #[error("could not {verb} `{path}`: {cause}")]
     File { verb: &'static str, path: String, cause: String },
     #[error(transparent)]

@@ -8,10 +8,10 @@ use towline_proto::ids::SandboxId;
 use towline_proto::v1::{self, Desired, Phase};
 use towline_sdk::images::{self, SaveOutcome};
 use towline_sdk::sandboxes::{name, phase};
-use towline_sdk::{human, ids, views};
+use towline_sdk::{human, ids, relocation, views};
 
 use super::error::{Error, within};
-use super::{LEASE_S, Server, Workspace, results, rights, tools};
+use super::{LEASE_S, Server, Workspace, discard_checkpoints, results, rights, tools};
 
 /// Maximum number of images in a list.
 const IMAGES_MAX: usize = 100;
@@ -190,6 +190,7 @@ impl<W: Workspace> Server<W> {
                 let losses = Box::pin(self.workspace.examine_and_remove(&found)).await?;
                 discarded.extend(losses.iter().take(DISCARDED_MAX).map(ToString::to_string));
                 self.forget(&found.id);
+                discard_checkpoints(&self.workspace.client().await?, &found.id).await;
                 "removed"
             }
             // A restart must not undo a person's pause.
@@ -199,12 +200,15 @@ impl<W: Workspace> Server<W> {
                 "running"
             }
             (false, None) => {
-                let is_down = |it| matches!(it, Phase::Stopped | Phase::Failed | Phase::Lost);
-                let was_up = found.desired() == Desired::Running && !is_down(phase(&found));
+                let is_down = |sandbox: &v1::Sandbox| {
+                    matches!(phase(sandbox), Phase::Stopped | Phase::Failed | Phase::Lost)
+                        && !relocation::is_interrupted(sandbox)
+                };
+                let was_up = found.desired() == Desired::Running && !is_down(&found);
                 let client = self.workspace.client().await?;
                 let stopping = client.set_desired(&found, Desired::Stopped).await?;
                 self.update(&found.id, |entry| entry.may_start |= was_up);
-                if !is_down(phase(&stopping)) {
+                if !is_down(&stopping) {
                     Box::pin(client.wait_stopped(&stopping, &())).await?;
                 }
                 "stopped"

@@ -172,3 +172,26 @@ pub(super) struct Stop {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub discarded: Vec<String>,
 }
+
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct Checkpoint {
+    /// The name, for sandbox_restore.
+    pub name: String,
+    /// The reason why it was taken, such as manual, automatic or before_restore.
+    pub kind: String,
+    /// The seconds since it was taken.
+    pub age_s: u64,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct Checkpoints {
+    /// The checkpoints, newest first.
+    pub checkpoints: Vec<Checkpoint>,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct Restore {
+    /// The checkpoint of the files that were replaced. Restoring it undoes this restore.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub undo: Option<String>,
+}

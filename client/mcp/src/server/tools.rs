@@ -22,6 +22,9 @@ pub(super) const PORT: &str = "sandbox_port";
 pub(super) const SAVE: &str = "sandbox_save";
 pub(super) const FORK: &str = "sandbox_fork";
 pub(super) const STOP: &str = "sandbox_stop";
+pub(super) const CHECKPOINT: &str = "sandbox_checkpoint";
+pub(super) const CHECKPOINTS: &str = "sandbox_checkpoints";
+pub(super) const RESTORE: &str = "sandbox_restore";
 
 pub(super) const INSTRUCTIONS: &str = "\
 Runs commands in Towline sandboxes: isolated Linux machines. Start with sandbox_create, then use \
@@ -122,6 +125,30 @@ pub(super) fn all() -> Vec<Tool> {
             "Stops a sandbox and keeps its files; the next call on it starts it again. With \
              `remove`, deletes it with all its files and changes. With `exec_id`, only kills that \
              background command.",
+            Destructive,
+            false,
+        ),
+        tool::<Checkpoint, results::Checkpoint>(
+            CHECKPOINT,
+            "Take a checkpoint",
+            "Saves a sandbox's files, without its processes, for sandbox_restore. Use it before a \
+             risky change. A sandbox keeps your newest 16 checkpoints.",
+            Additive,
+            false,
+        ),
+        tool::<Checkpoints, results::Checkpoints>(
+            CHECKPOINTS,
+            "List checkpoints",
+            "Lists the checkpoints of a sandbox that you can restore.",
+            ReadOnly,
+            false,
+        ),
+        tool::<Restore, results::Restore>(
+            RESTORE,
+            "Restore a checkpoint",
+            "Restarts a sandbox with the files of one of its checkpoints. Its processes end. The \
+             user's files never change: a project folder that syncs with theirs keeps its current \
+             content, and only a private copy goes back.",
             Destructive,
             false,
         ),
@@ -269,4 +296,27 @@ pub(super) struct Stop {
     pub remove: bool,
     /// Kill only this background command, and leave the sandbox running.
     pub exec_id: Option<String>,
+}
+
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Checkpoint {
+    /// The name of the sandbox.
+    pub sandbox: String,
+}
+
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Checkpoints {
+    /// The name of the sandbox.
+    pub sandbox: String,
+}
+
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Restore {
+    /// The name of the sandbox.
+    pub sandbox: String,
+    /// The name of a checkpoint from sandbox_checkpoint or sandbox_checkpoints.
+    pub checkpoint: String,
 }

@@ -58,6 +58,9 @@ pub(super) async fn run(env: &Env) -> Outcome {
         let disposed =
             tokio::time::timeout(DISPOSE_TIMEOUT, Box::pin(removal::dispose(&cluster, id, env)));
         let disposed = disposed.await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        if let Ok(id) = id.parse::<SandboxId>() {
+            towline_mcp::server::discard_checkpoints(&cluster, &id.to_vec()).await;
+        }
         let warn =
             |error: &_| env.printer.warning(format!("sandbox {id} was not removed: {error:#}"));
         disposed.inspect_err(warn).unwrap_or(false)
