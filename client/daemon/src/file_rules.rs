@@ -93,7 +93,7 @@ impl Known {
             return Err(ServedByImage(tree.to_owned()).into());
         }
         if !is_volume {
-            return Ok(self.rules.clone());
+            return Ok(self.rules.clone().with_disks_of(spec));
         }
         let folder = spec.folder.as_ref().map(|it| Path::new(OsStr::from_bytes(&it.path)));
         let outer = folder.filter(|folder| tree.starts_with(folder)).or(tree.parent());

@@ -585,9 +585,8 @@ impl Engine {
     /// Records both sides' versions as the base.
     pub(super) fn record(&mut self, path: &TreePath, laptop: Entry, guest: Entry) {
         let guest = guest.with_content(None);
-        self.schedule_flush(path);
         self.state.guest.insert(path.clone(), guest.clone());
-        self.state.bases.insert(path.clone(), Base::new(laptop, guest));
+        self.set_base(path, laptop, guest);
     }
 }
 

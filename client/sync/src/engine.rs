@@ -16,6 +16,7 @@ use towline_filesync::compression::WINDOW_LOG;
 use towline_filesync::direction::SyncDirection;
 use towline_filesync::guard::{self, Held};
 use towline_filesync::reconcile::Step;
+use towline_filesync::restoration::{self, Descent};
 use towline_filesync::tree::{
     Calls, LISTED_MAX, Listing, Parts, Rescued, Root, Scan, content_of, read_index,
 };
@@ -28,6 +29,7 @@ use super::commits::share_withheld;
 use super::exposed::Exposed;
 use super::git_layout::Layout;
 use super::groups::Groups;
+use super::history::History;
 use super::link::{Receiver, Sender, SyncError};
 use super::live::{self, SyncRequest};
 use super::one_way::OneWay;
@@ -78,6 +80,11 @@ pub(super) struct Engine {
     pub(super) state: State,
     /// Bases that a crash of the sandbox may have invalidated.
     pub(super) unverified: Unverified,
+    pub(super) history: History,
+    /// Paths at which a restored sandbox has a version that the folder has had, until they are planned.
+    pub(super) outdated: BTreeSet<TreePath>,
+    /// The sandbox is private and has yet to receive the folder.
+    awaits_upload: bool,
     pub(super) withheld: Withheld,
     pub(super) restriction_source: Option<RestrictionSource>,
     exposed: Exposed,
@@ -156,6 +163,10 @@ impl Engine {
         let mut withheld = Withheld::new(target.shared_state());
         share_withheld(&mut state.head, &mut withheld)?;
         let is_remote_unflushed = state.has_unsaved_bases();
+        let mut history = History::new(&target.shared_state());
+        if history.is_new() {
+            state.bases.iter().for_each(|(path, base)| history.note(path, &base.laptop()));
+        }
         Ok(Self {
             root,
             folder: target.folder.clone(),
@@ -163,6 +174,9 @@ impl Engine {
             store,
             state,
             unverified: Unverified::new(),
+            history,
+            outdated: BTreeSet::new(),
+            awaits_upload: target.sandbox_state().join(crate::UPLOAD_MARKER).exists(),
             withheld,
             restriction_source: None,
             exposed: Exposed::default(),
@@ -248,18 +262,20 @@ impl Engine {
         }
         let name = |index: &Option<v1::FilesIndex>| index.as_ref().map(|index| index.id.clone());
         self.is_initial_upload = ready.initial && self.state.head.incarnation.is_empty();
-        if ready.incarnation != self.state.head.incarnation {
+        let head = &self.state.head;
+        let descent = Descent::of(&ready.incarnation, &head.incarnation, head.index.as_ref());
+        if descent == Descent::Unrelated {
             // This is a different tree, however similar: its missing files are not deletions, and
             // secrets are no longer exempt for having been synced.
             if !self.state.bases.is_empty() {
                 self.local.clear();
                 self.is_scanned = false;
             }
-            self.state.reset(ready.incarnation);
+            self.state.reset(ready.incarnation.clone());
             self.repositories.ancestors.remove_all();
             self.unverified.clear();
             self.dirty_paths = None;
-        } else if name(&self.state.head.index) != name(&ready.index) {
+        } else if descent == Descent::Same && name(&self.state.head.index) != name(&ready.index) {
             // The guest may have crashed before flushing, and lost writes are not edits.
             self.unverified.extend(self.state.take_unsaved_bases());
             self.dirty_paths = None;
@@ -280,7 +296,29 @@ impl Engine {
         self.remote_parts = wire::received_prefixes(ready.parts)?;
         self.answered.clear();
         self.unlisted.clear();
+        if matches!(descent, Descent::Current | Descent::Older) {
+            // As for a different tree, secrets are no longer exempt for having been synced.
+            self.local.clear();
+            self.is_scanned = false;
+            self.follow_restore(descent, ready.incarnation, out, incoming)?;
+        }
         Ok(())
+    }
+
+    /// Returns whether the sandbox's files must not reach the folder: it is a new private sandbox, and
+    /// the files of its checkpoint are changes to review.
+    fn keeps_its_files(&self) -> bool {
+        self.awaits_upload && restoration::is_restored(&self.state.head.incarnation)
+    }
+
+    /// Records the versions on which both sides agree as a path's base.
+    pub(super) fn set_base(&mut self, path: &TreePath, laptop: Entry, guest: Entry) {
+        self.schedule_flush(path);
+        let known = self.state.bases.get(path).and_then(|base| base.laptop().content());
+        if known.is_none() || known != laptop.content() {
+            self.history.note(path, &laptop);
+        }
+        self.state.bases.insert(path.clone(), Base::new(laptop, guest));
     }
 
     /// Brings both sides into agreement. Returns the report accumulated since the last barrier.

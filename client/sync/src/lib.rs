@@ -19,6 +19,7 @@ mod exposed;
 pub mod git;
 mod git_layout;
 mod groups;
+mod history;
 mod initial;
 mod link;
 mod live;
@@ -31,6 +32,7 @@ mod recovery;
 mod remote_tree;
 mod report;
 mod repository;
+mod restored;
 mod restrictions;
 pub mod review;
 mod state;
@@ -143,6 +145,9 @@ pub fn pause_mark(sandbox_id: &[u8]) -> anyhow::Result<PathBuf> {
 
 /// An empty file in the state directory of a fork, whose folder does not sync continuously.
 const FORK_MARKER: &str = "fork";
+
+/// An empty file in the state directory of a private sandbox that has yet to receive the folder.
+pub const UPLOAD_MARKER: &str = "awaits-upload";
 
 /// Returns whether a state directory belongs to a fork.
 pub fn is_fork(state: &Path) -> bool {

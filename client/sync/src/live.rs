@@ -561,7 +561,7 @@ fn wait(
     }
 }
 
-pub(super) fn session_id() -> anyhow::Result<Vec<u8>> {
+fn session_id() -> anyhow::Result<Vec<u8>> {
     Ok(towline_system::random::<16>().context("could not generate a session id")?.to_vec())
 }
 

@@ -38,6 +38,8 @@ pub struct Report {
     pub bytes: u64,
     /// The conflicts: each path and its conflict copy.
     pub conflicts: Vec<(TreePath, PathBuf)>,
+    /// Files of which a restored sandbox had an older version, which the folder's state has replaced.
+    pub outdated: Vec<TreePath>,
     /// For each conflict of a git ref: its path, and the ref that keeps the sandbox's commit.
     pub kept_refs: BTreeMap<TreePath, String>,
     /// The sandbox's changes that are held.
@@ -86,6 +88,7 @@ impl Report {
     /// Truncates the lists to [`REPORTED_MAX`].
     pub(super) fn bound(&mut self) {
         self.conflicts.truncate(REPORTED_MAX);
+        self.outdated.truncate(REPORTED_MAX);
         self.held.truncate(REPORTED_MAX);
         self.failed.truncate(REPORTED_MAX);
         self.unlinked.truncate(REPORTED_MAX);
@@ -121,6 +124,12 @@ impl Report {
         lines.truncate(20);
         if self.conflicts.len() > 20 {
             lines.push(format!("conflict: {} more, see .tow/conflicts", self.conflicts.len() - 20));
+        }
+        if !self.outdated.is_empty() {
+            lines.push(format!(
+                "older in the checkpoint: {} (replaced or removed in the sandbox, to match this folder)",
+                named(&self.outdated.iter().collect::<Vec<_>>())
+            ));
         }
         for (reason, paths) in by_reason(self.reasons()) {
             lines.push(format!(

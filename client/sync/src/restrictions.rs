@@ -87,7 +87,9 @@ impl Engine {
     pub(super) fn why_restricted(&self, path: &TreePath) -> Option<&'static str> {
         let ways = &self.local.scan().ways;
         let is_symlink = self.state.guest.get(path).is_some_and(|it| it.kind == Kind::Symlink);
-        if ways.restrictions().hides(path) {
+        if ways.restrictions().is_on_disk(path) {
+            Some("not synced: the sandbox has a named disk at this path")
+        } else if ways.restrictions().hides(path) {
             Some("stays here: the sandbox's policy hides it")
         } else if ways.hides(path) {
             Some("not synced: it is download-only, and read-only by the sandbox's policy")

@@ -14,6 +14,7 @@ mod merge;
 mod patch;
 mod remote;
 mod repository;
+mod restored;
 #[cfg(test)]
 mod tests;
 mod text;
@@ -30,7 +31,7 @@ use towline_sdk::config::{ensure_private_dir, write_private};
 use towline_sdk::human;
 use towline_sdk::transport::Transport;
 
-use crate::{Progress, SyncError, Target, link, live};
+use crate::{Progress, SyncError, Target, link};
 use base::Base;
 pub use changes::{Change, Changes, Mode, Skipped, Version};
 use local::Local;
@@ -185,8 +186,11 @@ impl Review {
         progress: Progress,
     ) -> Result<Changes, ReviewError> {
         let base = Base::open(&self.file(BASE))?;
-        let capture =
-            move |local: &mut Local, remote: &mut Remote| capture::capture(&base, local, remote);
+        let target = self.target.clone();
+        let capture = move |local: &mut Local, remote: &mut Remote| {
+            let changes = capture::capture(&base, local, remote)?;
+            Ok(restored::without_reverts(changes, &target, &remote.incarnation))
+        };
         self.with_remote(sandbox, rules, progress, capture).await
     }
 
@@ -198,9 +202,8 @@ impl Review {
         progress: Progress,
         work: impl FnOnce(&mut Local, &mut Remote) -> Result<T, ReviewError> + Send + 'static,
     ) -> Result<T, ReviewError> {
-        let session_id = live::session_id().map_err(io::Error::other);
-        let session_id = session_id.map_err(SyncError::local("open a stream"))?;
-        let open = FilesOpen { session_id, protocol: GUEST_PROTOCOL, ..FilesOpen::default() };
+        // Without a session id, the guest knows that this client keeps no state.
+        let open = FilesOpen { protocol: GUEST_PROTOCOL, ..FilesOpen::default() };
         let stream = sandbox.open_stream(Kind::Files(open)).await?;
         let (_requests, mut request_rx) = tokio::sync::mpsc::channel(1);
         let this = self.clone();

@@ -28,6 +28,9 @@ use crate::memory;
 pub(super) use base::Base;
 pub(super) use tracked_map::TrackedMap;
 
+/// The file's name in the state directory.
+const FILE: &str = "state";
+
 /// The file format version. A file of another version is ignored.
 const VERSION: u32 = 2;
 
@@ -268,8 +271,13 @@ impl Store {
     }
 
     fn file(&self) -> PathBuf {
-        self.directory.join("state")
+        self.directory.join(FILE)
     }
+}
+
+/// Reads the saved head in a state directory, without its lock.
+pub(super) fn saved_head(directory: &Path) -> Option<Head> {
+    decode(&fs::read(directory.join(FILE)).ok()?).map(|state| state.head)
 }
 
 /// Creates a directory and locks it exclusively until the returned file is closed.

@@ -22,6 +22,7 @@ mod random_work;
 mod reasons;
 mod repositories;
 mod restarts;
+mod restores;
 mod restrictions;
 mod resume;
 mod round_trips;

@@ -60,7 +60,8 @@ pub(crate) fn of(found: &v1::Sandbox) -> Result<Review> {
 /// Returns the file rules of a sandbox's policy.
 pub(crate) async fn rules(cluster: &Cluster, found: &v1::Sandbox) -> Result<Restrictions> {
     let policy = found.spec.as_ref().map_or("", |spec| &spec.policy);
-    Ok(cluster.file_rules(&found.project, policy).await?)
+    let rules = cluster.file_rules(&found.project, policy).await?;
+    Ok(found.spec.iter().fold(rules, Restrictions::with_disks_of))
 }
 
 /// Reads a sandbox's changes. A stopped sandbox is started for that, and stopped again.

@@ -17,7 +17,7 @@ pub(crate) const SYNC_STATE: &str = "state";
 pub(crate) const NO_SYNC_MARKER: &str = "no-sync";
 
 /// An empty marker file in the state directory of a private sandbox, until its folder is uploaded.
-pub(crate) const UPLOAD_MARKER: &str = "awaits-upload";
+pub(crate) const UPLOAD_MARKER: &str = towline_sync::UPLOAD_MARKER;
 
 /// Whether a sandbox's folder is a private copy. The marker also covers a fork whose origin was lost
 /// in a recovery.

@@ -9,6 +9,7 @@
 //! - [`restrictions`]: the hidden and read-only paths of a sandbox's policy.
 //! - [`wire`], [`compression`] and [`chunks`]: frames, their compression and deduplication.
 //! - [`initial`]: the listing of a folder that a node has written into a new disk.
+//! - [`restoration`]: the identity of a tree whose disk came from a checkpoint.
 //! - [`tree`]: file system access.
 //! - [`self_test`]: checks of the system calls, for `tow doctor`.
 //! - [`copy`]: the tar archives of `tow cp`.
@@ -38,6 +39,7 @@ pub mod names;
 pub mod path;
 pub mod patterns;
 pub mod reconcile;
+pub mod restoration;
 pub mod restrictions;
 pub mod self_test;
 pub mod tree;

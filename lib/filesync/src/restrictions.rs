@@ -8,6 +8,8 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use towline_proto::v1::SandboxSpec;
+
 use crate::path::TreePath;
 use crate::patterns::{Grammar, Patterns, Problem};
 
@@ -20,6 +22,8 @@ pub struct Restrictions {
     tree: PathBuf,
     /// The directories that patterns are relative to. Empty: the tree's own.
     roots: Vec<PathBuf>,
+    /// The paths of the tree at which the sandbox mounts named disks.
+    mounts: Vec<TreePath>,
 }
 
 #[derive(Debug)]
@@ -34,7 +38,9 @@ struct Compiled {
 impl PartialEq for Restrictions {
     fn eq(&self, other: &Self) -> bool {
         let [own, others] = [self, other].map(|it| it.compiled.as_ref().map(|it| &it.source));
-        own == others && (own.is_none() || (&self.tree, &self.roots) == (&other.tree, &other.roots))
+        own == others
+            && self.mounts == other.mounts
+            && (own.is_none() || (&self.tree, &self.roots) == (&other.tree, &other.roots))
     }
 }
 
@@ -72,9 +78,27 @@ impl Restrictions {
         Self { tree, ..self }
     }
 
+    /// Returns the rules for a sandbox's project folder, in which its named disks are hidden too.
+    #[must_use]
+    pub fn with_disks_of(self, spec: &SandboxSpec) -> Self {
+        let Some(folder) = &spec.folder else { return self };
+        let folder = Path::new(std::ffi::OsStr::from_bytes(&folder.path));
+        let mounts = spec.disk_mounts().iter().filter_map(|mount| {
+            let inside = Path::new(&mount.path).strip_prefix(folder).ok()?;
+            let names: Vec<&[u8]> = inside.iter().map(|name| name.as_bytes()).collect();
+            TreePath::from_components(&names).ok()
+        });
+        Self { mounts: mounts.collect(), ..self }
+    }
+
+    /// Returns whether a path is on a named disk.
+    pub fn is_on_disk(&self, path: &TreePath) -> bool {
+        self.mounts.iter().any(|mount| path == mount || path.is_below(mount))
+    }
+
     /// Returns whether there are no rules.
     pub fn is_empty(&self) -> bool {
-        self.compiled.is_none()
+        self.compiled.is_none() && self.mounts.is_empty()
     }
 
     /// Returns whether there is a `hide` rule.
@@ -84,7 +108,7 @@ impl Restrictions {
 
     /// Returns whether a path must not reach the sandbox.
     pub fn hides(&self, path: &TreePath) -> bool {
-        self.matches(path, |it| &it.hide, usize::MAX)
+        self.is_on_disk(path) || self.matches(path, |it| &it.hide, usize::MAX)
     }
 
     /// Returns whether a `read_only` rule covers a path.

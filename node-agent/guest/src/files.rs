@@ -10,6 +10,7 @@ mod index;
 mod initial;
 mod lock;
 mod ops;
+mod restored;
 mod session;
 mod wire;
 
@@ -28,6 +29,7 @@ use towline_streams::{FrameReader, FrameWriter};
 use crate::refusal::Refusal;
 pub(crate) use initial::adopt;
 use lock::TreeLock;
+pub use restored::open_tree;
 use session::Session;
 use wire::{Input, Wire};
 
@@ -97,6 +99,7 @@ fn prepare(open: &FilesOpen, root: &Path, uid: u32, gid: u32) -> Result<Session,
     let mut session = Session::new(root, uid, gid, tree_lock)
         .map_err(|error| Refusal::io("opening the folder", &error))?;
     session.mount = open.volume.as_ref().map(|volume| volume.path.clone()).unwrap_or_default();
+    session.is_review = open.session_id.is_empty();
     Ok(session)
 }
 

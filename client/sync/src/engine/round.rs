@@ -14,7 +14,7 @@ use towline_filesync::{Entry, Kind, TreePath};
 use super::{Direction, Engine, RoundMode, content_id, paths_of};
 use crate::link::{Receiver, Sender, SyncError};
 use crate::lookup::lookup;
-use crate::state::{Base, State};
+use crate::state::State;
 use crate::trees::{self, Listings, Trees};
 
 impl Engine {
@@ -42,6 +42,7 @@ impl Engine {
         self.local = local;
         self.pushed.clear();
         self.pushed_bytes = 0;
+        self.history.write();
         done?;
         // Partial files are complete or obsolete by now.
         self.parts = Parts::default();
@@ -67,7 +68,10 @@ impl Engine {
         unsettled.extend(trees::unsettled(Some(grouped), self.listings(listing.scan())));
         self.drop_hidden(&mut unsettled, listing.scan())?;
         self.dirty_paths = Some(unsettled.clone());
-        let mut claims = self.claim_repositories(&mut unsettled, listing.scan());
+        let mut claims = match self.keeps_its_files() {
+            true => Vec::new(),
+            false => self.claim_repositories(&mut unsettled, listing.scan()),
+        };
         self.list_left_behind(&unsettled, listing, out, incoming)?;
         let mut excluded = self.excluded(&unsettled, listing.scan(), round_mode, out, incoming)?;
         self.prune_arrived(listing.scan());
@@ -88,6 +92,7 @@ impl Engine {
             self.compare(&compare, listing, out, incoming)?;
             steps = self.plan(&unsettled, listing.scan(), &excluded, round_mode);
         }
+        self.report_outdated(&steps);
         if let Some(dirty_paths) = &mut self.dirty_paths {
             self.one_way.leave(dirty_paths, &steps, &listing.scan().ways);
         }
@@ -232,6 +237,11 @@ impl Engine {
         };
         let mut steps = reconcile(&trees.bases, &trees.laptop, &trees.guest, context);
         self.protect(&mut steps, local);
+        if self.keeps_its_files() {
+            steps.retain(|_, step| {
+                leaves_folder(step) || matches!(step, Step::Compare | Step::Mode(_))
+            });
+        }
         steps
     }
 
@@ -286,9 +296,7 @@ impl Engine {
                         self.state.bases.get(path).and_then(|base| base.laptop().content())
                     });
                     let laptop = laptop.clone().with_content(content);
-                    let base = Base::new(laptop, guest.clone());
-                    self.schedule_flush(path);
-                    self.state.bases.insert(path.clone(), base);
+                    self.set_base(path, laptop, guest.clone());
                 }
                 _ => {}
             }

@@ -20,6 +20,9 @@ use super::snapshot::{File, Snapshot};
 /// The directory of the files, in a state directory.
 pub const REPOSITORIES: &str = "repositories";
 
+/// The extension of the empty file that marks a repository from a checkpoint.
+const RESTORED: &str = "restored";
+
 /// The file format version. A file is the BLAKE3 of a `SyncRepository`, followed by that message.
 const VERSION: u32 = 1;
 
@@ -120,7 +123,22 @@ impl Ancestors {
         let file = self.file(repository);
         self.unflushed.remove(&file);
         let _ = fs::remove_file(file.with_extension("new"));
+        let _ = fs::remove_file(file.with_extension(RESTORED));
         let _ = fs::remove_file(file);
+    }
+
+    /// Removes all ancestors, and records that the sandbox has these repositories from a checkpoint.
+    pub(crate) fn mark_restored(&mut self, repositories: &BTreeSet<TreePath>) -> io::Result<()> {
+        self.remove_all();
+        repositories.iter().try_for_each(|repository| {
+            fs::create_dir_all(&self.directory)?;
+            flush_drive(fs::File::create(self.file(repository).with_extension(RESTORED))?)
+        })
+    }
+
+    /// Returns whether the sandbox got a repository from a checkpoint.
+    pub(super) fn is_restored(&self, repository: &TreePath) -> bool {
+        self.file(repository).with_extension(RESTORED).exists()
     }
 
     pub(crate) fn remove_all(&mut self) {

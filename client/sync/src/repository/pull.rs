@@ -48,6 +48,9 @@ impl Engine {
         withheld: &BTreeSet<TreePath>,
         listing: &mut Listing,
     ) -> Result<(), Stop> {
+        if sides.is_restored {
+            return self.pull_restored(repository, sides);
+        }
         let base = &sides.ancestor.snapshot;
         let differences = base.differences(&sides.guest);
         if differences.iter().all(|(_, role)| role.is_index())
@@ -115,7 +118,49 @@ impl Engine {
 
         self.follow_commits(repository, &values.laptop, &merged, &plans, withheld, listing)?;
         self.apply(repository, sides, &target, &plans)?;
-        for conflict in merged.conflicts {
+        self.finish_pull(repository, sides, merged.conflicts)
+    }
+
+    /// Keeps the commits that only a restored sandbox has. The laptop's refs and indexes stay as they
+    /// are, and then replace the sandbox's.
+    fn pull_restored(&mut self, repository: &Repository, sides: &mut Sides) -> Result<(), Stop> {
+        let failed = || blocked(&repository.directory);
+        let main = &repository.checkouts[0];
+        let mut values = Versions {
+            // It has only the files whose content had been synced.
+            base: read_refs(repository, &sides.ancestor.snapshot).unwrap_or_default(),
+            laptop: read_refs(repository, &sides.laptop).map_err(failed())?,
+            guest: read_refs(repository, &sides.guest).map_err(failed())?,
+        };
+        // A checkpoint of a running sandbox may have a ref without its objects.
+        values.guest.retain(|name, value| {
+            values.base.get(name) == Some(value)
+                || values.laptop.get(name) == Some(value)
+                || refs::is_object_id(value)
+                    && main.check_complete([&value[..]].into_iter()).is_ok()
+        });
+        let merged = refs::merge_restored(&values, |older, newer| main.is_ancestor(older, newer));
+        let mut target = sides.laptop.clone();
+        if !repository.is_reftable {
+            refs::write(&mut target, &merged.updates, &sides.guest);
+        } else if !merged.updates.is_empty() {
+            let tables = tables(repository, &target, b"").map_err(failed())?;
+            tables.update(&merged.updates).map_err(failed())?;
+            tables.store(&mut target).map_err(failed())?;
+        }
+        self.apply(repository, sides, &target, &[])?;
+        sides.ancestor.staged.values_mut().for_each(|staged| *staged = None);
+        self.finish_pull(repository, sides, merged.conflicts)
+    }
+
+    /// Reports the conflicts, and makes the sandbox's side the ancestor.
+    fn finish_pull(
+        &mut self,
+        repository: &Repository,
+        sides: &mut Sides,
+        conflicts: Vec<refs::Conflict>,
+    ) -> Result<(), Stop> {
+        for conflict in conflicts {
             let path = repository
                 .folder_path(&conflict.name)
                 .unwrap_or_else(|| repository.directory.clone());

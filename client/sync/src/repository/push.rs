@@ -12,7 +12,6 @@ use super::snapshot::{Edit, PHASES, Phase, Role, in_checkout, split_checkout};
 use super::{Stop, index};
 use crate::engine::Engine;
 use crate::link::{Receiver, Sender};
-use crate::state::Base;
 
 impl Engine {
     /// Writes the files that differ, and each index in which the laptop has staged something.
@@ -99,8 +98,7 @@ impl Engine {
             });
             if !is_recorded {
                 let laptop = local.entry.clone().with_content(content_of(&sides.laptop, inner));
-                self.schedule_flush(&path);
-                self.state.bases.insert(path, Base::new(laptop, remote.entry.clone()));
+                self.set_base(&path, laptop, remote.entry.clone());
             }
         }
     }

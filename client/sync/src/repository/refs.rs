@@ -193,6 +193,39 @@ pub(super) fn merge(
     merged
 }
 
+/// Merges the refs of a sandbox that may be older than the laptop. No ref of the laptop moves. A value
+/// that was never synced becomes a new ref, or a conflict unless the laptop's ref contains it.
+pub(super) fn merge_restored(
+    refs: &Versions<Refs>,
+    mut is_ancestor: impl FnMut(&[u8], &[u8]) -> bool,
+) -> Merged {
+    let mut merged = Merged::default();
+    for (name, value) in &refs.guest {
+        let is_new = refs.map(|side| side.get(name)).is_new_in_guest();
+        if !is_new || !is_permanent(name) || !is_object_id(value) {
+            continue;
+        }
+        let own = match name.strip_suffix(b"HEAD").filter(|_| split_checkout(name).1 == b"HEAD") {
+            Some(prefix) => head_commit(&refs.laptop, prefix),
+            None => refs.laptop.get(name).map(Vec::as_slice),
+        };
+        let symbolic = [b"ref: ", &name[..]].concat();
+        let is_free = || {
+            own.is_none()
+                && name.starts_with(b"refs/")
+                && name != STASH
+                && !refs.laptop.values().any(|other| *other == symbolic)
+        };
+        if is_free() {
+            merged.updates.insert(name.clone(), Some(value.clone()));
+        } else if !own.is_some_and(|own| is_object_id(own) && is_ancestor(value, own)) {
+            merged.add_conflict(name, value);
+        }
+    }
+    reject_nested_names(&refs.laptop, &mut merged);
+    merged
+}
+
 /// Keeps a branch that one side deleted while the other switched to it.
 fn keep_checked_out_branches(refs: &Versions<Refs>, merged: &mut Merged) {
     let result = merged.applied_to(&refs.laptop);

@@ -22,6 +22,8 @@ pub(super) struct Sides {
     pub(super) guest: Snapshot,
     /// `laptop` lacks changes that the pull made git write.
     pub(super) is_stale: bool,
+    /// The sandbox's side is from a checkpoint, and has not been synced since.
+    pub(super) is_restored: bool,
 }
 
 impl Sides {
@@ -75,6 +77,8 @@ impl Engine {
         let index_id = self.index_id();
         let mut ancestor = self.repositories.ancestors.load(&repository.directory, &index_id);
         let saved = ancestor.clone();
+        let is_restored = saved.staged.is_empty()
+            && self.repositories.ancestors.is_restored(&repository.directory);
         let is_part = |inner: &TreePath| {
             repository
                 .folder_path(inner.as_bytes())
@@ -96,7 +100,7 @@ impl Engine {
                 (is_known && is_idle).then(|| laptop.staged_id(prefix))
             });
         }
-        Ok(Sides { ancestor, saved, laptop, guest, is_stale: false })
+        Ok(Sides { ancestor, saved, laptop, guest, is_stale: false, is_restored })
     }
 
     /// Completes the ancestor of checkouts that have only synced as files, with those files of one

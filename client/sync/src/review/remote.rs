@@ -23,6 +23,7 @@ pub(super) struct Remote {
     out: Sender,
     incoming: Receiver,
     progress: Progress,
+    pub(super) incarnation: Vec<u8>,
 }
 
 fn violation(text: &str) -> SyncError {
@@ -47,8 +48,8 @@ impl Remote {
             ..v1::FilesHello::default()
         };
         out.send(FilesKind::Hello, &hello)?;
-        let _: v1::FilesReady = incoming.expect(FilesKind::Ready, "waiting for its READY")?;
-        Ok(Self { out, incoming, progress })
+        let ready: v1::FilesReady = incoming.expect(FilesKind::Ready, "waiting for its READY")?;
+        Ok(Self { out, incoming, progress, incarnation: ready.incarnation })
     }
 
     /// Lists the files and symlinks that the sandbox does not ignore, and the paths that it cannot read.

@@ -431,7 +431,9 @@ impl Work {
             .filter(|text| !remote.contains(text) && !self.gone.contains(text))
             .collect();
         assert!(lost.is_empty(), "texts {lost:?} are nowhere");
-        let outside: Vec<_> = fs::read_dir(laptop.parent().unwrap()).unwrap().flatten().collect();
+        let outside = fs::read_dir(laptop.parent().unwrap()).unwrap().flatten();
+        let outside: Vec<_> =
+            outside.filter(|entry| entry.path() != self.pair.shared_state()).collect();
         assert!(outside.len() <= 3, "something is outside of both folders: {outside:?}");
     }
 }

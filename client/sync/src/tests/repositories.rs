@@ -8,6 +8,7 @@ mod refs;
 use std::path::Path;
 use std::process::{Command, Output};
 
+use super::restores::Checkpoint;
 use super::support::Pair;
 
 /// The options of `git init` for each way to store refs that this machine's git has.
@@ -79,6 +80,26 @@ fn assert_same(pair: &Pair) {
     assert_eq!(describe(pair.laptop()), describe(pair.guest()));
     for side in [pair.laptop(), pair.guest()] {
         sh(side, "git fsck --strict --no-dangling");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_brings_back_no_deleted_branch_or_amended_commit() {
+    for format in ref_formats() {
+        let mut pair = synced(format).await;
+        let checkpoint = Checkpoint::take(&pair);
+        let script = "git branch -D feature; git rm -q obsolete; git commit -q --amend -m other
+            git switch -qc next; echo staged >library; git add library";
+        sh(pair.laptop(), script);
+        sync_quietly(&pair).await;
+        let before = describe(pair.laptop());
+        checkpoint.restore(&mut pair);
+        sh(pair.guest(), "git status");
+        assert_eq!(pair.pull().await.conflicts, []);
+        assert_eq!(describe(pair.laptop()), before);
+        assert_same(&pair);
+        sh(pair.guest(), "git commit -qm again");
+        sync_quietly(&pair).await;
     }
 }
 

@@ -13,9 +13,12 @@ use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 use towline_filesync::initial;
 use towline_filesync::layout::GitLayout;
+use towline_filesync::restoration::Reported;
 use towline_filesync::tree::{Listing, Parts, Root, Scan, ScanOptions};
 use towline_filesync::{Entry, TreePath};
 use towline_proto::v1::FilesIndex;
+
+use super::restored::Records;
 
 /// Maximum journal length. A client with an older state gets a full listing.
 const CHANGES_MAX: usize = 100_000;
@@ -36,6 +39,7 @@ pub(super) struct Index {
     pub(super) parts: Parts,
     /// The timer that deletes the partial files if no client resumes.
     pub(super) parts_expiry: Option<AbortHandle>,
+    pub(super) records: Records,
 }
 
 /// Returns the index of the tree at this path.
@@ -55,7 +59,7 @@ impl Index {
     /// Opens an index. After a clean stop it continues the previous id and sequence, with an empty
     /// journal.
     fn open(root: &Path) -> Self {
-        let mut index = Self::fresh();
+        let mut index = Self::fresh(Records::load(root));
         if let Some(before) = super::clean_stop::take(root)
             && let Ok(id) = before.id.try_into()
         {
@@ -71,7 +75,7 @@ impl Index {
         (self.sequence, self.forgotten) = (initial::SEQUENCE, initial::SEQUENCE);
     }
 
-    fn fresh() -> Self {
+    fn fresh(records: Records) -> Self {
         let mut id = [0; 16];
         // Without randomness the id is all zero, and an id of zero never matches.
         let _ = rustix::rand::getrandom(&mut id[..], rustix::rand::GetRandomFlags::empty());
@@ -84,12 +88,18 @@ impl Index {
             journal: BTreeMap::new(),
             parts: Parts::default(),
             parts_expiry: None,
+            records,
         }
     }
 
     /// Returns the index state at this sequence number.
     pub(super) fn state_at(&self, sequence: u64) -> FilesIndex {
         FilesIndex { id: self.id.to_vec(), sequence }
+    }
+
+    /// Records on the disk that a client may know all changes so far.
+    pub(super) fn note_reported(&mut self) {
+        self.records.report(Reported { id: self.id, sequence: self.sequence });
     }
 
     /// Returns the sequence number of the latest change.

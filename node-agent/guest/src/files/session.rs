@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use prost::Message as _;
 use towline_filesync::compression::WINDOW_LOG;
 use towline_filesync::layout::{self, GitLayout};
+use towline_filesync::restoration::Restoration;
 use towline_filesync::tree::{
     Calls, FileReader, LISTED_MAX, Part, Parts, Root, Scan, ScanOptions, Stage, content_of,
 };
@@ -87,6 +88,8 @@ pub(super) struct Session {
     pub(super) version: u32,
     /// The path of a volume, for the sandbox's feed. Empty for the project folder.
     pub(super) mount: Vec<u8>,
+    /// The client only reads, and keeps no state.
+    pub(super) is_review: bool,
 }
 
 impl Session {
@@ -109,6 +112,7 @@ impl Session {
             flushed,
             version: GUEST_PROTOCOL,
             mount: Vec::new(),
+            is_review: false,
         })
     }
 
@@ -184,9 +188,11 @@ impl Session {
         // A client with a different state requests a scan first.
         self.hello_sequence = index.sequence();
         self.reported = self.hello_sequence;
+        let mut incarnation = crate::disk_repair::incarnation(&birth);
+        incarnation.extend(index.records.restoration.iter().flat_map(Restoration::encode));
         let ready = v1::FilesReady {
             protocol: self.version,
-            incarnation: crate::disk_repair::incarnation(&birth),
+            incarnation,
             index: Some(index.state_at(self.reported)),
             packed: true,
             live: true,
@@ -318,6 +324,9 @@ impl Session {
     fn scanned(&mut self, complete: bool) -> Result<v1::FilesScanned, Fault> {
         let reported = self.reported;
         let index = self.tree_lock.index()?;
+        if !self.is_review {
+            index.note_reported();
+        }
         let found = index.scan();
         self.reported_locked = found.git_locked();
         let skipped = |(path, reason): (&TreePath, &str)| v1::FilesSkipped {
@@ -472,6 +481,7 @@ impl Session {
 
     fn barrier(&mut self, wire: &Wire, frame: &Frame) -> Result<(), Fault> {
         let barrier: v1::FilesBarrier = wire::expect(frame, FilesKind::Barrier, "BARRIER")?;
+        self.tree_lock.index()?.note_reported();
         self.root.sync().map_err(|error| Refusal::io("flushing the sandbox's disk", &error))?;
         let index = Some(self.tree_lock.index()?.state_at(self.reported));
         wire.send(FilesKind::BarrierDone, &v1::FilesBarrierDone { id: barrier.id, index })

@@ -12,6 +12,7 @@ use towline_test_support::file_systems::Mount;
 use super::{assert_same, create, describe, ref_formats, sh, sides, try_sh};
 use crate::tests::conditions;
 use crate::tests::faults::cut_after;
+use crate::tests::restores::{Checkpoint, boot};
 use crate::tests::support::{Pair, Random, barrier, number};
 use crate::{Direction, Report, SyncSession};
 
@@ -263,6 +264,54 @@ async fn random_commands_on_both_sides_between_syncs_lose_no_commit() {
             }
         }
         game.pause().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_moves_no_local_ref_or_index_and_loses_no_unsynced_commit() {
+    const LOCAL: &str = "git for-each-ref --format='%(refname) %(objectname)'; git ls-files --stage
+        git stash list --format=%H; git rev-parse --symbolic-full-name HEAD; git rev-parse HEAD";
+    for (seed, format) in seeds() {
+        let mut game = Game::new(seed, format).await;
+        boot(&mut game.pair, 0);
+        let mut synced = tips(game.pair.laptop());
+        let mut checkpoints = Vec::new();
+        for round in 0..12 {
+            let on_laptop = game.random.below(2) == 0;
+            for _ in 0..=game.random.below(3) {
+                let script = game.command();
+                game.run(on_laptop, &script);
+                game.history.push(format!("checkpoint {}", checkpoints.len()));
+                checkpoints.push(Checkpoint::take(&game.pair));
+            }
+            game.pair.pull().await;
+            // Every checkpoint so far is older than this sync.
+            game.run(true, &format!("echo {round} >round"));
+            game.pair.pull().await;
+            synced.extend(tips(game.pair.laptop()));
+            if game.random.below(2) == 0 {
+                continue;
+            }
+            let number = game.random.below(checkpoints.len());
+            game.history.push(format!("restore {number}"));
+            checkpoints[number].restore(&mut game.pair);
+            let (before, restored) = (sh(game.pair.laptop(), LOCAL), tips(game.pair.guest()));
+            let report = game.pair.pull().await;
+            assert!(report.failed.is_empty() && report.unsettled.is_empty(), "{report:?}");
+            assert_same(&game.pair);
+            let after = sh(game.pair.laptop(), LOCAL);
+            let is_kept =
+                |line: &&str| !line.starts_with("refs/") || before.lines().any(|old| old == *line);
+            assert!(after.lines().filter(is_kept).eq(before.lines()), "{before}\n{after}");
+            let list =
+                "git rev-list --objects --no-object-names --all $(git stash list --format=%H)";
+            let reachable = sh(game.pair.laptop(), list);
+            // Of the stash, only the newest entry has a ref.
+            for tip in restored.difference(&synced).filter(|tip| !tip.starts_with("stash ")) {
+                assert!(reachable.contains(tip.split(' ').nth(1).unwrap()), "{tip} is lost");
+            }
+            synced.extend(tips(game.pair.laptop()));
+        }
     }
 }
 

@@ -1,0 +1,109 @@
+//! Resumes the sync with a tree whose disk came from a checkpoint.
+//!
+//! If the disk has everything that this side knows, the sync continues as after a crash. Otherwise the
+//! folder wins. A version that the folder has had becomes the base of its path, so the folder's present
+//! state replaces it like any local change. Any other version has no base: it is downloaded if its path
+//! is free, and is a conflict if not. Either way, a path that the sandbox lacks is no deletion.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use towline_filesync::reconcile::Step;
+use towline_filesync::restoration::Descent;
+use towline_filesync::{Entry, Kind, Stamp, TreePath, guard};
+
+use super::engine::Engine;
+use super::history::Version;
+use super::link::{Receiver, Sender, SyncError};
+use super::lookup::lookup;
+use super::state::Base;
+
+impl Engine {
+    /// Adapts the state to a restored tree. After an error, the state still belongs to the earlier
+    /// incarnation, and the next stream repeats this.
+    pub(super) fn follow_restore(
+        &mut self,
+        descent: Descent,
+        incarnation: Vec<u8>,
+        out: &Sender,
+        incoming: &mut Receiver,
+    ) -> Result<(), SyncError> {
+        let known = self.state.head.index.take();
+        let followed = self.scan_guest(out, incoming).and_then(|()| match descent {
+            Descent::Older => self.rebase(out, incoming),
+            _ => {
+                // A killed daemon can leave them newer than the state. They are inferred again.
+                self.repositories.ancestors.remove_all();
+                self.unverified.extend(self.state.take_unsaved_bases());
+                self.drop_bases_unless(|remote, _| remote.is_some());
+                Ok(())
+            }
+        });
+        match followed {
+            Ok(()) => self.state.head.incarnation = incarnation,
+            Err(_) => self.state.head.index = known,
+        }
+        self.dirty_paths = None;
+        followed
+    }
+
+    /// Drops each base for which `stays` is false, given the sandbox's entry.
+    fn drop_bases_unless(&mut self, stays: impl Fn(Option<&Entry>, &Base) -> bool) {
+        let bases = self.state.bases.iter();
+        let dropped = bases.filter(|(path, base)| !stays(self.state.guest.get(*path), base));
+        let dropped: Vec<TreePath> = dropped.map(|(path, _)| path.clone()).collect();
+        dropped.iter().for_each(|path| self.state.bases.remove(path));
+    }
+
+    /// Replaces the bases with those that an older tree has.
+    fn rebase(&mut self, out: &Sender, incoming: &mut Receiver) -> Result<(), SyncError> {
+        let is_kept = |remote: Option<&Entry>, base: &Base| {
+            remote.is_some_and(|remote| remote.is_version(&base.guest()))
+        };
+        let mut synced = self.history.read();
+        let bases = self.state.bases.iter();
+        synced.extend(bases.filter_map(|(path, base)| Version::of(path, &base.laptop())));
+        let differing = self.state.guest.iter().filter(|(path, remote)| {
+            !self.state.bases.get(*path).is_some_and(|base| is_kept(Some(remote), base))
+        });
+        let differing: Vec<TreePath> = differing.map(|(path, _)| path.clone()).collect();
+        let mut outdated = BTreeMap::new();
+        (self.progress)("checking the sandbox's restored files".to_owned());
+        lookup(&differing, true, out, incoming, |path, remote, incoming| {
+            let Some(remote) = remote else { return };
+            if Version::of(&path, &remote).is_some_and(|version| synced.contains(&version)) {
+                self.answered(&path, Some(&remote), incoming);
+                outdated.insert(path, remote);
+            }
+        })?;
+
+        let heads = self.state.guest.keys().filter(|path| path.name() == b"HEAD");
+        let repositories: BTreeSet<TreePath> = heads.filter_map(guard::git_directory).collect();
+        let marked = self.repositories.ancestors.mark_restored(&repositories);
+        marked.map_err(SyncError::local("save the sync state of a repository"))?;
+        self.unverified.clear();
+        self.drop_bases_unless(is_kept);
+        for (path, remote) in outdated {
+            // No local file has this stamp, so each is compared by its content.
+            let stamp = Stamp { size: remote.stamp.size, ..Stamp::default() };
+            let laptop = Entry { stamp, ..remote.clone() };
+            let guest = Entry { racy: false, ..remote }.with_content(None);
+            self.state.bases.insert(path.clone(), Base::new(laptop, guest));
+            self.outdated.insert(path);
+        }
+        // These are no changes of the sandbox, so no local file gets their older time.
+        self.remote_changes.retain(|path| !self.state.bases.contains_key(path));
+        self.is_remote_unflushed = true;
+        Ok(())
+    }
+
+    /// Reports the older versions that the first plan after a restore replaces or removes.
+    pub(super) fn report_outdated(&mut self, steps: &BTreeMap<TreePath, Step>) {
+        let mut outdated = std::mem::take(&mut self.outdated);
+        outdated.retain(|path| {
+            matches!(steps.get(path), Some(Step::ToGuest(_) | Step::RemoveGuest))
+                && self.state.guest.get(path).is_some_and(|remote| remote.kind != Kind::Directory)
+                && guard::git_directory(path).is_none()
+        });
+        self.report.outdated.extend(outdated);
+    }
+}
