@@ -387,6 +387,8 @@ impl Sandbox {
         let replaces_disk = new_epoch && assignment.has_sources();
         if replaces_disk {
             self.record.came_up = false;
+            // A reported driver tells the control plane that the disk's sources are no longer needed.
+            (self.driver, self.isolation, self.start) = Default::default();
         }
         let ran = match self.replaced || replaces_disk {
             true => assignment.ran,
@@ -530,7 +532,9 @@ impl Sandbox {
     ) {
         let up = matches!(
             self.stage,
-            Stage::Probing { .. }
+            // A restarted command can exit before the boot is reported.
+            Stage::Booting { .. }
+                | Stage::Probing { .. }
                 | Stage::Running
                 | Stage::Pausing { .. }
                 | Stage::Paused

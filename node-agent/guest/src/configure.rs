@@ -4,9 +4,11 @@
 //! The node is trusted, but the values originate from clients, so all are validated.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use rustix::time::{ClockId, Timespec};
+use towline_filesync::restoration::COPIED;
 use towline_proto::v1::{GuestConfigure, User};
 
 use crate::boot::{self, Kernel};
@@ -16,6 +18,7 @@ use crate::diff::Trees;
 use crate::disk_check;
 use crate::disk_repair;
 use crate::exec::ExecTable;
+use crate::named_disks;
 use crate::refusal::Refusal;
 use crate::root::{self, RootSpec};
 use crate::serve::Services;
@@ -51,8 +54,9 @@ pub async fn configure(
     let hostname = checked_hostname(&configure.hostname)?;
     rustix::system::sethostname(hostname.as_bytes())
         .map_err(|error| Refusal::io("cannot set the hostname", &error.into()))?;
-    let (docker, require_journal) = (configure.docker, configure.require_journal);
-    blocking(move || disk_check::check(kernel, docker, require_journal))
+    let shared = Arc::new(configure.clone());
+    let checked = Arc::clone(&shared);
+    blocking(move || disk_check::check(&checked, kernel))
         .await
         .map_err(|error| Refusal::io("cannot use the disk", &error))?;
     let spec = RootSpec {
@@ -71,12 +75,8 @@ pub async fn configure(
         .map_err(|error| Refusal::io("cannot mount the root file system", &error))?;
     let files = RootFiles::beneath(mounted.descriptor);
     let mut made = vec![spec.folder.clone(), spec.cwd.clone()];
-    if configure.disk_was_repaired {
-        let unix_ns = configure.unix_ns;
-        blocking(move || disk_repair::renew_incarnation(unix_ns))
-            .await
-            .map_err(|error| Refusal::io("cannot record the disk's repair", &error))?;
-    }
+    made.extend(configure.disks.iter().map(|disk| disk.path.clone().into_bytes()));
+    let is_new_copy = renew_incarnation(configure).await? && configure.restored_ms & COPIED != 0;
     match blocking(disk_repair::mount_lost_files).await {
         Ok(has_files) => made.extend(has_files.then(|| disk_repair::LOST_AND_FOUND.into())),
         Err(error) => crate::agent::log(&format!("cannot mount /lost+found: {error}")),
@@ -91,6 +91,7 @@ pub async fn configure(
     let settings = Settings::new(configure, files);
     let user = user(&settings).await?;
     made.push(user.home.clone());
+    mount_named_disks(&shared, false, &user, kernel).await?;
     if !configure.local_image {
         // As in Docker, any user may listen on any port.
         let _ = std::fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0");
@@ -107,26 +108,8 @@ pub async fn configure(
     let folder = if spec.folder.is_empty() {
         None
     } else {
-        if configure.folder_from_image {
-            let path = spec.folder.clone();
-            blocking(move || root::seed_folder(&path))
-                .await
-                .map_err(|error| Refusal::io("cannot copy the folder from the image", &error))?;
-        }
-        if let Ok(index) = configure.folder_index[..].try_into() {
-            let owner = user.clone();
-            blocking(move || crate::files::adopt(Path::new(root::FOLDER), index, &owner))
-                .await
-                .map_err(|error| Refusal::io("cannot adopt the uploaded folder", &error))?;
-        }
-        let (owner, path) = (user.clone(), spec.folder);
-        let agents = blocking(move || root::bind_folder(&path, &owner))
-            .await
-            .map_err(|error| Refusal::io("cannot mount the project folder", &error))?;
-        let owner = user.clone();
-        blocking(move || crate::volumes::mount_all(&owner))
-            .await
-            .map_err(|error| Refusal::io("cannot mount the volumes", &error))?;
+        let agents = mount_folder(configure, &user).await?;
+        mount_named_disks(&shared, true, &user, kernel).await?;
         Some((agents, user.clone()))
     };
     let project = folder.as_ref().map(|(agents, _)| (made[0].clone(), agents.clone()));
@@ -141,6 +124,11 @@ pub async fn configure(
         Engine::start(engine, &user, &execs)
             .map_err(|error| Refusal::io("cannot start the container engine", &error))?;
     }
+    if is_new_copy {
+        // They are the commands of the sandbox whose checkpoint this is.
+        execs.restarts().remove_all();
+    }
+    execs.restart_commands().await;
     let mut services = Services::new(execs, folder, user, root::ROOT.into());
     services.gpus = gpus;
     services.trees = Some(Trees {
@@ -153,13 +141,67 @@ pub async fn configure(
     Ok(services)
 }
 
+/// Gives the folder a new incarnation after a repair or a restore. Returns whether this is the first
+/// boot since a restore.
+async fn renew_incarnation(configure: &GuestConfigure) -> Result<bool, Refusal> {
+    let GuestConfigure { disk_was_repaired, unix_ns, restored_ms, .. } = *configure;
+    let renew = move || {
+        if disk_was_repaired {
+            disk_repair::renew_incarnation(unix_ns)?;
+        }
+        Ok(crate::files::open_tree(Path::new(root::FOLDER), restored_ms))
+    };
+    blocking(renew).await.map_err(|error| Refusal::io("cannot record the disk's repair", &error))
+}
+
+/// Mounts the project folder and the volumes, and returns the guest agent's path to the folder.
+async fn mount_folder(configure: &GuestConfigure, user: &User) -> Result<PathBuf, Refusal> {
+    if configure.folder_from_image {
+        let path = configure.folder.clone();
+        blocking(move || root::seed_folder(&path))
+            .await
+            .map_err(|error| Refusal::io("cannot copy the folder from the image", &error))?;
+    }
+    if let Ok(index) = configure.folder_index[..].try_into() {
+        let owner = user.clone();
+        blocking(move || crate::files::adopt(Path::new(root::FOLDER), index, &owner))
+            .await
+            .map_err(|error| Refusal::io("cannot adopt the uploaded folder", &error))?;
+    }
+    let (owner, path) = (user.clone(), configure.folder.clone());
+    let agents = blocking(move || root::bind_folder(&path, &owner))
+        .await
+        .map_err(|error| Refusal::io("cannot mount the project folder", &error))?;
+    let (owner, restored_ms) = (user.clone(), configure.restored_ms);
+    blocking(move || crate::volumes::mount_all(&owner, restored_ms))
+        .await
+        .map_err(|error| Refusal::io("cannot mount the volumes", &error))?;
+    Ok(agents)
+}
+
+/// Mounts the named disks that are inside the project folder, or the others.
+async fn mount_named_disks(
+    configure: &Arc<GuestConfigure>,
+    in_folder: bool,
+    user: &User,
+    kernel: Kernel,
+) -> Result<(), Refusal> {
+    if configure.disks.is_empty() {
+        return Ok(());
+    }
+    let (configure, owner) = (Arc::clone(configure), user.clone());
+    blocking(move || named_disks::mount(&configure, in_folder, &owner, kernel))
+        .await
+        .map_err(|error| Refusal::io("cannot mount a named disk", &error))
+}
+
 /// Prepares the root for a container engine, if the sandbox asks for one.
 async fn prepare_containers(
     configure: &GuestConfigure,
     settings: &Settings,
     kernel: Kernel,
 ) -> Result<Option<containers::Prepared>, Refusal> {
-    let Some(spec) = configure.docker else { return Ok(None) };
+    let Some(spec) = named_disks::docker_from_end(configure) else { return Ok(None) };
     if kernel == Kernel::Shared {
         return Err(Refusal::invalid("Docker needs a kernel of its own: use `vm` isolation"));
     }

@@ -7,11 +7,11 @@ use std::os::unix::fs::FileExt as _;
 
 use parking_lot::Mutex;
 use towline_proto::limits::{JOURNAL_MIB_MIN, journal_mib};
-use towline_proto::v1::{DiskFault, DockerSpec};
+use towline_proto::v1::{DiskFault, GuestConfigure};
 
 use crate::boot::Kernel;
-use crate::containers;
 use crate::disks::Disks;
+use crate::{containers, named_disks};
 
 const SUPERBLOCK_OFFSET: u64 = 1024;
 const MAGIC: u32 = 0xef53;
@@ -85,23 +85,20 @@ fn worst() -> Condition {
 }
 
 /// Fails if the disk needs a repair. Blocks.
-pub(crate) fn check(
-    kernel: Kernel,
-    docker: Option<DockerSpec>,
-    require_journal: bool,
-) -> io::Result<()> {
+pub(crate) fn check(configure: &GuestConfigure, kernel: Kernel) -> io::Result<()> {
     // On a shared kernel, `process` has read the disk before mounting it.
     if kernel == Kernel::Own {
         let mut disk = File::open(Disks::attach(0)?.get("upper")?)?;
         record(Condition::read(&disk, 0)?);
-        if let Some(docker) = docker {
+        named_disks::check(&disk, &configure.disks)?;
+        if let Some(docker) = named_disks::docker_from_end(configure) {
             let offset = containers::disk_offset(disk.seek(SeekFrom::End(0))?, docker.disk_mib)?;
             record(Condition::read(&disk, offset)?);
         }
     }
     match worst() {
         Condition::Damaged => Err(io::Error::other("its file system is damaged")),
-        Condition::NoJournal { .. } | Condition::Unchecked if require_journal => {
+        Condition::NoJournal { .. } | Condition::Unchecked if configure.require_journal => {
             Err(io::Error::other("its file system has no journal"))
         }
         _ => Ok(()),

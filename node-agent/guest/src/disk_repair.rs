@@ -16,7 +16,7 @@ use towline_proto::v1::{DiskRepair, GuestConfigure, User};
 use crate::boot::Kernel;
 use crate::disk_check::{self, Condition};
 use crate::disks::Disks;
-use crate::{containers, root};
+use crate::{containers, named_disks, process, root};
 
 /// The mount point of the programs. Their libraries and dynamic loader are beside them.
 const TOOLS: &str = "/run/towline/tools";
@@ -45,10 +45,21 @@ pub(crate) fn run(configure: &GuestConfigure, kernel: Kernel) -> io::Result<Disk
     disks.mount("layer0", Path::new(TOOLS), ("squashfs", MountFlags::RDONLY, ""))?;
     let mut report = DiskRepair::default();
     repair(disks.get("upper")?, "", &mut report)?;
-    if let Some(docker) = configure.docker {
+    if kernel == Kernel::Own && (configure.docker.is_some() || !configure.disks.is_empty()) {
         containers::enable_modules()?;
+    }
+    if let Some(docker) = named_disks::docker_from_end(configure) {
         let device = containers::attach_disk(docker.disk_mib)?;
         repair(&device.path, "Docker disk: ", &mut report)?;
+    }
+    for (number, disk) in configure.disks.iter().enumerate() {
+        let label = format!("disk at {}: ", disk.path);
+        if kernel == Kernel::Own {
+            repair(&named_disks::attach(disk)?.path, &label, &mut report)?;
+        } else {
+            let device = Path::new(process::PREPARED).join(named_disks::prepared_name(number));
+            repair(&device, &label, &mut report)?;
+        }
     }
     Ok(report)
 }

@@ -15,6 +15,7 @@ mod output;
 mod plan;
 mod preferences;
 mod pumps;
+mod restart;
 mod spawner;
 mod spool;
 mod start;
@@ -131,6 +132,16 @@ impl Exec {
         let result = change(&mut self.lock());
         self.changed.send_replace(());
         result
+    }
+
+    /// Waits until the process runs or has been refused.
+    async fn until_started(&self) -> Result<(), Refusal> {
+        self.until(|state| match &state.phase {
+            Phase::Starting => None,
+            Phase::Refused(refusal) => Some(Err(refusal.clone())),
+            Phase::Running(_) | Phase::Ended(_) => Some(Ok(())),
+        })
+        .await
     }
 
     /// Waits until `found` returns `Some` for the state. Cancel-safe.

@@ -13,6 +13,7 @@ pub(crate) fn kill(execs: &ExecTable, open: KillOpen) -> Result<(), Refusal> {
     if !open.all {
         return signal_main(execs, open.signal);
     }
+    execs.restarts().remove_all();
     let cgroups = execs.workload().cgroups();
     let cgroups = cgroups.ok_or_else(|| Refusal::invalid("this workload has no cgroup"))?;
     std::fs::write(cgroups.workload().join("cgroup.kill"), "1")

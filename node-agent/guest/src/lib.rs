@@ -35,6 +35,7 @@ mod kill;
 pub mod layer;
 pub mod listening;
 mod log;
+mod named_disks;
 pub mod net;
 pub mod nonblocking;
 pub mod process;

@@ -23,6 +23,7 @@ const MAX_GRACE_PERIOD: Duration = Duration::from_secs(600);
 pub(crate) async fn stop(execs: Option<&ExecTable>, grace: Duration, kernel: Kernel) {
     let deadline = Instant::now() + grace.min(MAX_GRACE_PERIOD);
     if let Some(execs) = execs {
+        execs.restarts().keep_all();
         let _ = timeout_at(deadline, execs.stop_main_commands()).await;
     }
     let grace = deadline.saturating_duration_since(Instant::now());
@@ -51,6 +52,7 @@ pub async fn shut_down(workload: Option<&Workload>, grace: Duration, kernel: Ker
 pub fn power_off(kernel: Kernel) {
     sync(kernel);
     crate::containers::close_disk();
+    crate::named_disks::close();
     for mount in [crate::root::ROOT, crate::root::UPPER] {
         // An unmount alone would not leave the disk clean, because its bind mounts remain.
         let _ = rustix::mount::mount_remount(mount, MountFlags::RDONLY, c"");
@@ -66,12 +68,14 @@ pub fn power_off(kernel: Kernel) {
     let _ = rustix::system::reboot(RebootCommand::Restart);
 }
 
-/// Flushes the sandbox's writes. On a shared kernel, only its own disk is synced.
+/// Flushes the sandbox's writes. On a shared kernel, only its own disks are synced.
 fn sync(kernel: Kernel) {
     match kernel {
         Kernel::Own => rustix::fs::sync(),
         Kernel::Shared => {
-            if let Ok(disk) = std::fs::File::open(crate::root::UPPER) {
+            let mut disks = crate::named_disks::mount_points();
+            disks.push(crate::root::UPPER.into());
+            for disk in disks.into_iter().flat_map(std::fs::File::open) {
                 let _ = rustix::fs::syncfs(disk);
             }
         }

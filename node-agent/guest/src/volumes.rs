@@ -8,6 +8,7 @@ use std::fs;
 use std::io::{self, Write as _};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use prost::Message as _;
 use rustix::fs::{CWD, Gid, Uid};
@@ -18,8 +19,8 @@ use towline_proto::limits::VOLUMES_MAX;
 use towline_proto::v1::{StreamErrorCode, User, Volume};
 
 use crate::refusal::Refusal;
-use crate::root;
 use crate::workload::Workload;
+use crate::{files, root};
 
 /// The parent of each volume's directory, which holds [`FOLDER`] and [`RECORD`].
 const VOLUMES: &str = "/run/towline/upper/volumes";
@@ -29,6 +30,8 @@ const RECORD: &str = "volume.v1";
 
 /// The ids of the volumes that have been mounted since the boot.
 static MOUNTED: Mutex<Vec<Vec<u8>>> = Mutex::const_new(Vec::new());
+/// `GuestConfigure.restored_ms` of this boot.
+static RESTORED_MS: AtomicU64 = AtomicU64::new(0);
 
 /// Returns the guest agent's path to a volume, which is created and mounted if necessary.
 pub(crate) async fn open(
@@ -61,7 +64,8 @@ pub(crate) async fn open(
 /// Mounts the volumes of earlier boots, before the workload starts. Blocks.
 ///
 /// A volume that cannot be mounted does not stop the boot. Its next stream reports the error.
-pub(crate) fn mount_all(owner: &User) -> io::Result<()> {
+pub(crate) fn mount_all(owner: &User, restored_ms: u64) -> io::Result<()> {
+    RESTORED_MS.store(restored_ms, Relaxed);
     for directory in directories() {
         let record = match fs::read(directory.join(RECORD)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
@@ -110,6 +114,7 @@ fn add(volume: &Volume, owner: &User, init: &OwnedFd) -> io::Result<()> {
 
 /// Mounts a volume in the guest agent's namespace, and returns the mount's root.
 fn mount(volume: &Volume, owner: &User) -> io::Result<OwnedFd> {
+    files::open_tree(&directory(volume).join(FOLDER), RESTORED_MS.load(Relaxed));
     let target = root::make_mount_point(&volume.path, owner)?;
     rustix::mount::mount_bind(directory(volume).join(FOLDER), root::proc_fd_path(target.as_fd()))?;
     let mounted = root::make_mount_point(&volume.path, owner)?;

@@ -90,14 +90,13 @@ pub fn guest_configure(
 /// Returns a value that changes whenever the disk comes from a checkpoint, or 0 if it never has. That
 /// includes the first disk of a sandbox that was made from another, or came from another cluster.
 fn restored_ms(assignment: &Assignment) -> u64 {
-    const ARRIVED: u64 = 1;
+    let id = machine_id(assignment);
+    let unique = u64::from_le_bytes(std::array::from_fn(|byte| id[byte]));
     let storage = assignment.spec.storage.as_ref().filter(|_| assignment.fork.is_none());
     match (assignment.storage.restored_ms, storage) {
-        (0, Some(storage)) if !storage.arriving_move_id.is_empty() => ARRIVED,
-        (0, Some(storage)) if !storage.from_checkpoint.is_empty() => {
-            let id = machine_id(assignment);
-            COPIED | u64::from_le_bytes(std::array::from_fn(|byte| id[byte]))
-        }
+        // It differs for each arrival, because the other cluster may have restored the disk since the last.
+        (0, Some(storage)) if !storage.arriving_move_id.is_empty() => (unique & !COPIED) | 1,
+        (0, Some(storage)) if !storage.from_checkpoint.is_empty() => COPIED | unique,
         (restored_ms, _) => restored_ms,
     }
 }

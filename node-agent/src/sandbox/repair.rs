@@ -95,6 +95,7 @@ pub(super) async fn repair_copy(
         dir: dir.path().join(VM),
         console: false,
     };
+    disks::list_named(&vm_spec.dir, spec)?;
     let vm = Arc::new(driver.boot_for_repair(&vm_spec).await?);
     let kill = KillOnDrop(Some(Arc::clone(&vm)));
     let work = async {
@@ -103,6 +104,7 @@ pub(super) async fn repair_copy(
             repair_disk: true,
             unix_ns: unix_ns(),
             docker: disks::docker_mib(spec).map(|disk_mib| DockerSpec { disk_mib }),
+            disks: disks::guest_disks(spec),
             ..GuestConfigure::default()
         };
         link.repair_disk(&vm, &request, REPAIR_TIMEOUT).await

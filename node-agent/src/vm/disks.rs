@@ -8,15 +8,19 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use prost::Message as _;
 use rustix::fs::{SeekFrom, ioctl_ficlone, seek};
 use tempfile::NamedTempFile;
 use towline_proto::limits::journal_mib;
-use towline_proto::v1::SandboxSpec;
+use towline_proto::storage::PartRange;
+use towline_proto::v1::{GuestConfigure, GuestDisk, SandboxSpec};
 
 /// Version of the template; bump it when the file system options change.
 const LAYOUT: &str = "v2";
 /// Smallest disk on which ext4 and an overlay are usable.
 pub const DISK_MIN_MIB: u64 = 16;
+/// The file that [`list_named`] writes. The guest agent has the same name.
+const NAMED_DISKS: &str = "named-disks";
 const COPY_STEP: usize = 1 << 20;
 
 /// An error in creating a disk.
@@ -61,14 +65,19 @@ pub fn create(cache_dir: &Path, path: &Path, size_mib: u64) -> Result<(), DiskEr
 /// Returns the size of the Docker disk within a sandbox's disk, if it has one. The default is half.
 pub(crate) fn docker_mib(spec: &SandboxSpec) -> Option<u64> {
     Some(match spec.docker?.disk_mib {
-        0 => spec.shape.unwrap_or_default().disk_mib / 2,
+        0 => unnamed_mib(spec) / 2,
         size_mib => size_mib,
     })
 }
 
 /// Returns the size of a sandbox's own file system, which precedes a Docker disk.
 pub(crate) fn own_mib(spec: &SandboxSpec) -> u64 {
-    spec.shape.unwrap_or_default().disk_mib.saturating_sub(docker_mib(spec).unwrap_or(0))
+    unnamed_mib(spec).saturating_sub(docker_mib(spec).unwrap_or(0))
+}
+
+/// Returns the size of a sandbox's disk without its named disks.
+fn unnamed_mib(spec: &SandboxSpec) -> u64 {
+    spec.shape.unwrap_or_default().disk_mib.saturating_sub(spec.named_disks_mib())
 }
 
 /// Creates a disk for an initial upload, which writes its file system, unless the file exists.
@@ -93,23 +102,69 @@ pub fn format_empty(path: &Path, size_mib: u64, now_ns: i64, uuid: [u8; 16]) -> 
     super::ext4::FileSystem::create(path, size_mib, now_ns, uuid)?.finish()
 }
 
-/// Creates a sandbox's disk at `path`, unless the file exists. A Docker disk is a second file system
-/// at the end of the same file, so a fork copies both at one instant.
+/// Creates a sandbox's disk at `path`, unless the file exists. A Docker disk and named disks are
+/// further file systems in the same file, so a fork copies all of them at one instant.
 pub fn create_for(cache_dir: &Path, path: &Path, spec: &SandboxSpec) -> Result<(), DiskError> {
     let size_mib = spec.shape.unwrap_or_default().disk_mib;
-    let Some(docker_mib) = docker_mib(spec).filter(|_| !path.exists()) else {
+    if own_mib(spec) == size_mib || path.exists() {
         return create(cache_dir, path, size_mib);
-    };
-    let first_mib = own_mib(spec);
-    let file = copy_beside(&template(cache_dir, first_mib)?, path)?;
-    let second = template(cache_dir, docker_mib)?;
-    let append = || {
-        file.as_file().set_len(size_mib << 20)?;
-        copy_data(&File::open(&second)?, file.as_file(), first_mib << 20)?;
-        file.as_file().sync_all()
-    };
-    append().map_err(failed("write", path))?;
+    }
+    let file = temporary_beside(path)?;
+    file.as_file().set_len(size_mib << 20).map_err(failed("write", path))?;
+    for range in spec.part_ranges() {
+        format_range(cache_dir, file.as_file(), spec, &range)?;
+    }
+    file.as_file().sync_all().map_err(failed("write", path))?;
     file.persist(path).map_err(|error| failed("write", path)(error.error))?;
+    Ok(())
+}
+
+/// Puts the empty file systems of one range into a sandbox's disk, in which that range is a hole.
+/// Does not flush the disk.
+pub(crate) fn format_range(
+    cache_dir: &Path,
+    disk: &File,
+    spec: &SandboxSpec,
+    range: &PartRange<'_>,
+) -> Result<(), DiskError> {
+    let sizes_mib = match range.mount {
+        Some(mount) => [Some(mount.size_mib), None],
+        None => [Some(own_mib(spec)), docker_mib(spec)],
+    };
+    let mut offset_mib = range.mib.start;
+    for size_mib in sizes_mib.into_iter().flatten() {
+        let empty = template(cache_dir, size_mib)?;
+        File::open(&empty)
+            .and_then(|from| copy_data(&from, disk, offset_mib << 20))
+            .map_err(failed("copy", &empty))?;
+        offset_mib += size_mib;
+    }
+    Ok(())
+}
+
+/// Returns a sandbox's named disks as its guest finds them.
+pub(crate) fn guest_disks(spec: &SandboxSpec) -> Vec<GuestDisk> {
+    let disks = spec.part_ranges().into_iter().filter_map(|PartRange { mount, mib }| {
+        mount.map(|mount| GuestDisk {
+            path: mount.path.clone(),
+            offset_mib: mib.start,
+            size_mib: mount.size_mib,
+        })
+    });
+    disks.collect()
+}
+
+/// Lists a sandbox's named disks in its VM's directory. A `process` sandbox reads that file, because
+/// it must mount them before it is configured.
+pub(crate) fn list_named(vm_dir: &Path, spec: &SandboxSpec) -> Result<(), DiskError> {
+    if spec.disk_mounts().is_empty() {
+        return Ok(());
+    }
+    let list = GuestConfigure { disks: guest_disks(spec), ..GuestConfigure::default() };
+    let path = vm_dir.join(NAMED_DISKS);
+    let mut file = temporary_beside(&path)?;
+    io::Write::write_all(&mut file, &list.encode_to_vec()).map_err(failed("write", &path))?;
+    file.persist(&path).map_err(|error| failed("write", &path)(error.error))?;
     Ok(())
 }
 
@@ -313,6 +368,41 @@ mod tests {
                 assert_eq!(magic, [0x53, 0xef], "at {offset}");
             }
         }
+    }
+
+    #[test]
+    fn named_disks_follow_the_docker_disk_and_each_file_system_fills_its_range() {
+        use std::os::unix::fs::FileExt;
+        use towline_proto::v1::{DiskMount, DockerSpec, Shape, StorageSpec};
+        if !Path::new("/usr/sbin/mke2fs").exists() && !Path::new("/sbin/mke2fs").exists() {
+            eprintln!("SKIPPED: mke2fs is not installed");
+            return;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let disks = [16, 33].map(|size_mib| DiskMount { size_mib, ..DiskMount::default() });
+        let spec = SandboxSpec {
+            shape: Some(Shape { disk_mib: 128 + 16 + 33, ..Shape::default() }),
+            docker: Some(DockerSpec::default()),
+            storage: Some(Box::new(StorageSpec { disks: disks.into(), ..StorageSpec::default() })),
+            ..SandboxSpec::default()
+        };
+        let path = dir.path().join("upper.img");
+        create_for(dir.path(), &path, &spec).unwrap();
+        let disk = File::open(path).unwrap();
+        let word = |offset: u64| {
+            let mut word = [0; 4];
+            disk.read_exact_at(&mut word, offset).unwrap();
+            u64::from(u32::from_le_bytes(word))
+        };
+        let mut offset = 0;
+        for size_mib in [64, 64, 16, 33] {
+            let (blocks, block_shift) = (word(offset + 1028), word(offset + 1048));
+            assert_eq!(blocks << (10 + block_shift), size_mib << 20, "at {offset}");
+            offset += size_mib << 20;
+        }
+        assert_eq!(disk.metadata().unwrap().len(), offset);
+        let offsets: Vec<u64> = guest_disks(&spec).iter().map(|disk| disk.offset_mib).collect();
+        assert_eq!(offsets, [128, 144]);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The engine's data disk: a second ext4 file system at the end of the sandbox's disk. It can hold
+//! The engine's data disk: a second ext4 file system on the sandbox's disk. It can hold
 //! overlays, which the root file system cannot, and filling it leaves the sandbox's files writable.
 
 use std::fs::{self, File};
@@ -26,7 +26,7 @@ const RESERVE_BYTES: u64 = 16 << 20;
 /// The disk counts as full with less free space than this.
 const FREE_MIN: u64 = 2 * RESERVE_BYTES;
 
-/// Mounts the last `size_mib` of the sandbox's disk.
+/// Mounts the file system that starts `size_mib` before the end of the sandbox's disk.
 pub(super) fn mount(size_mib: u64) -> io::Result<()> {
     let device = attach(size_mib)?;
     let source = device.path.to_string_lossy();
@@ -36,11 +36,16 @@ pub(super) fn mount(size_mib: u64) -> io::Result<()> {
 
 /// Returns a device for the last `size_mib` of the sandbox's disk.
 pub(crate) fn attach(size_mib: u64) -> io::Result<loops::Loop> {
-    modules::load("loop", c"max_loop=0")?;
-    let disks = Disks::attach_one("upper")?;
-    let mut whole = File::options().read(true).write(true).open(disks.get("upper")?)?;
+    let mut whole = open_whole()?;
     let offset = offset(whole.seek(SeekFrom::End(0))?, size_mib)?;
     loops::attach_from(&whole, offset)
+}
+
+/// Opens the sandbox's disk as the backing of loop devices.
+pub(crate) fn open_whole() -> io::Result<File> {
+    modules::load("loop", c"max_loop=0")?;
+    let disks = Disks::attach_one("upper")?;
+    File::options().read(true).write(true).open(disks.get("upper")?)
 }
 
 /// Returns the start of a Docker disk of `size_mib` within a disk of `whole_bytes`.

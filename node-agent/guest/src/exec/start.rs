@@ -195,6 +195,9 @@ fn run(
     tokio::spawn(async move {
         let engine = table.workload().engine();
         let ending = end::wait_for_exit(&exec, pid, exit, cgroup.as_ref(), engine).await;
+        if exec.info.main && exec.info.detached {
+            table.restarts().exited(exec.key, &ending.status).await;
+        }
         command.exited(&exec, &ending.status);
         table.ended(&exec, &ending);
         drop(cgroup);

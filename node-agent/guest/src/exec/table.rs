@@ -13,8 +13,10 @@ use towline_proto::v1::{
 };
 
 use super::end::Ending;
+use super::restart::{self, Restarts};
 use super::start::{outputs, start};
 use super::{Exec, ExecKey, Phase};
+use crate::configure::blocking;
 use crate::log::unix_ms;
 use crate::refusal::Refusal;
 use crate::settings::Settings;
@@ -33,6 +35,7 @@ pub struct ExecTable {
     workload: Workload,
     settings: Arc<Settings>,
     execs: Mutex<Execs>,
+    restarts: Restarts,
     events: Mutex<VecDeque<GuestEvent>>,
     has_event: Notify,
 }
@@ -48,6 +51,7 @@ impl ExecTable {
     /// Creates an empty table.
     pub fn new(workload: Workload, settings: Settings) -> Arc<Self> {
         Arc::new(Self {
+            restarts: Restarts::beside(workload.spool()),
             workload,
             settings: Arc::new(settings),
             execs: Mutex::default(),
@@ -64,6 +68,10 @@ impl ExecTable {
     /// Returns the project folder's path in the sandbox; empty without one.
     pub(crate) fn folder(&self) -> &[u8] {
         &self.settings.folder
+    }
+
+    pub(crate) fn restarts(&self) -> &Restarts {
+        &self.restarts
     }
 
     pub(crate) fn settings(&self) -> Arc<Settings> {
@@ -94,25 +102,49 @@ impl ExecTable {
         key: ExecKey,
         request: ExecStart,
     ) -> Result<Arc<Exec>, Refusal> {
+        let exec = self.launch(key, request)?;
+        exec.until_started().await?;
+        Ok(exec)
+    }
+
+    /// Lists an exec and begins to start it, unless its id exists.
+    pub(super) fn launch(
+        self: &Arc<Self>,
+        key: ExecKey,
+        request: ExecStart,
+    ) -> Result<Arc<Exec>, Refusal> {
         let (exec, is_new) = self.insert(key, &request)?;
         if is_new {
             // A separate task, so that a client's disconnect cannot cancel the start halfway.
             let (table, exec) = (Arc::clone(self), Arc::clone(&exec));
             tokio::spawn(async move {
-                if let Err(refusal) = start(&table, &exec, request).await {
+                if let Err(refusal) = table.record_and_start(&exec, request).await {
                     table.remove(&exec.key);
                     crate::events::refused(&exec, &refusal);
                     exec.change(|state| state.phase = Phase::Refused(refusal));
                 }
             });
         }
-        exec.until(|state| match &state.phase {
-            Phase::Starting => None,
-            Phase::Refused(refusal) => Some(Err(refusal.clone())),
-            Phase::Running(_) | Phase::Ended(_) => Some(Ok(())),
-        })
-        .await?;
         Ok(exec)
+    }
+
+    async fn record_and_start(
+        self: &Arc<Self>,
+        exec: &Arc<Exec>,
+        request: ExecStart,
+    ) -> Result<(), Refusal> {
+        if !restart::is_wanted(&request) {
+            return start(self, exec, request).await;
+        }
+        let (restarts, key, recorded) = (self.restarts.clone(), exec.key, request.clone());
+        blocking(move || restarts.add(&key, &recorded))
+            .await
+            .map_err(|error| Refusal::io("cannot record the command for restarts", &error))?;
+        let started = start(self, exec, request).await;
+        if started.is_err() {
+            self.restarts.remove(&key).await;
+        }
+        started
     }
 
     fn insert(&self, key: ExecKey, request: &ExecStart) -> Result<(Arc<Exec>, bool), Refusal> {

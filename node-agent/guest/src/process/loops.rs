@@ -3,6 +3,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io;
+use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::path::PathBuf;
 
@@ -20,25 +21,33 @@ pub(crate) struct Loop {
 
 /// Attaches a loop device to the file.
 pub(super) fn attach(file: &File, writable: bool) -> io::Result<Loop> {
-    configure(file, 0, if writable { 0 } else { READ_ONLY })
+    configure(file, 0, 0, if writable { 0 } else { READ_ONLY })
 }
 
 /// Attaches a writable loop device to the part of a disk from `offset` on, with no second cache.
 pub(crate) fn attach_from(disk: &File, offset: u64) -> io::Result<Loop> {
-    configure(disk, offset, DIRECT_IO)
+    configure(disk, offset, 0, DIRECT_IO)
 }
 
-fn configure(file: &File, offset: u64, flags: u32) -> io::Result<Loop> {
+/// Attaches a writable loop device to a range of a disk. With `is_direct`, it has no second cache.
+pub(crate) fn attach_range(disk: &File, range: Range<u64>, is_direct: bool) -> io::Result<Loop> {
+    configure(disk, range.start, range.end - range.start, if is_direct { DIRECT_IO } else { 0 })
+}
+
+/// Attaches a loop device. A `size` of 0 stands for the rest of the file.
+fn configure(file: &File, offset: u64, size: u64, flags: u32) -> io::Result<Loop> {
     const LOOP_CTL_GET_FREE: libc::Ioctl = 0x4c82;
     const LOOP_CONFIGURE: libc::Ioctl = 0x4c0a;
     let writable = flags & READ_ONLY == 0;
     let control = OpenOptions::new().read(true).write(true).open("/dev/loop-control")?;
-    // `struct loop_config`: fd, block_size, then `struct loop_info64`, whose offset is at word 6
-    // and whose flags are at word 13.
+    // `struct loop_config`: fd, block_size, then `struct loop_info64`, whose offset is at word 6,
+    // whose size is at word 8 and whose flags are at word 13.
     let mut config = [0u32; 76];
     config[0] = u32::try_from(file.as_raw_fd()).map_err(io::Error::other)?;
     config[2 + 6] = u32::try_from(offset & 0xffff_ffff).map_err(io::Error::other)?;
     config[2 + 7] = u32::try_from(offset >> 32).map_err(io::Error::other)?;
+    config[2 + 8] = u32::try_from(size & 0xffff_ffff).map_err(io::Error::other)?;
+    config[2 + 9] = u32::try_from(size >> 32).map_err(io::Error::other)?;
     config[2 + 13] = AUTOCLEAR | flags;
     for _ in 0..TRIES_MAX {
         // SAFETY: takes no argument.

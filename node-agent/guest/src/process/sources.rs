@@ -12,14 +12,20 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use prost::Message as _;
 use rustix::fs::{CWD, FileType, FlockOperation, Mode, OFlags, flock};
 use rustix::io::Errno;
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags};
 use towline_proto::process::ProcessSetup;
-use towline_proto::v1::DiskFault;
+use towline_proto::v1::{DiskFault, GuestConfigure, GuestDisk};
 
 use super::{context, ids, loops};
 use crate::disk_check::{self, Condition};
+use crate::named_disks;
+
+/// The file in the sandbox's directory in which the node agent lists the named disks, as a
+/// `GuestConfigure`. They are mounted long before the real one arrives.
+const NAMED_DISKS: &str = "named-disks";
 
 /// Time allowed for the previous run's mount to be released.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
@@ -29,6 +35,7 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(super) struct Sources {
     layers: Vec<Source>,
     upper: Source,
+    named: Vec<GuestDisk>,
     /// If the disk is to be repaired: the host's id of the sandbox's root, who gets its device.
     repairer: Option<u32>,
 }
@@ -48,34 +55,52 @@ impl Sources {
         };
         let layers = setup.layers.iter().map(|path| open(path, false)).collect::<Result<_, _>>()?;
         let repairer = setup.first_id.filter(|_| setup.repair_disk);
-        Ok(Self { layers, upper: open(&setup.upper, true)?, repairer })
+        let list = Path::new(std::ffi::OsStr::from_bytes(&setup.place)).join(NAMED_DISKS);
+        let named = match std::fs::read(list) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            bytes => GuestConfigure::decode(&bytes?[..])?.disks,
+        };
+        Ok(Self { layers, upper: open(&setup.upper, true)?, named, repairer })
     }
 
-    /// Mounts each layer under its index and the writable disk as `upper` in `folder`. A damaged
-    /// disk stays unmounted, and the sandbox's configuration is then refused.
+    /// Mounts each layer under its index, the writable disk as `upper`, and the named disks in
+    /// `folder`. A damaged disk stays unmounted, and the sandbox's configuration is then refused.
     pub(super) fn mount(&self, folder: &Path, users: Option<&OwnedFd>) -> io::Result<()> {
         for (index, layer) in self.layers.iter().enumerate() {
             layer.mount("squashfs", &folder.join(index.to_string()), users)?;
         }
         let upper = folder.join("upper");
+        let mut named = Vec::new();
         if let Source::Image(file) = &self.upper {
+            for (number, disk) in self.named.iter().enumerate() {
+                let device = loops::attach_range(file, named_disks::range(disk), false);
+                let path = folder.join(named_disks::prepared_name(number));
+                named.push((device.map_err(context("loop device"))?, path));
+            }
             if let Some(owner) = self.repairer {
-                return provide_device(file, &upper, owner);
+                let own = loops::attach(file, true).map_err(context("loop device"))?;
+                let mut all = named.into_iter().chain([(own, upper)]);
+                return all.try_for_each(|(device, path)| provide_device(device, &path, owner));
             }
             disk_check::record(Condition::read(file, 0)?);
+            named_disks::check(file, &self.named)?;
         }
         let is_damaged = || disk_check::fault() == DiskFault::Damaged;
         if is_damaged() {
             return Ok(());
         }
-        let mounted = self.upper.mount("ext4", &upper, users);
+        let mounted = self.upper.mount("ext4", &upper, users).and_then(|()| {
+            named.iter().try_for_each(|(device, path)| {
+                std::fs::create_dir(path)?;
+                mount_device("ext4", device, path, users)
+            })
+        });
         if is_damaged() { Ok(()) } else { mounted }
     }
 }
 
 /// Creates a block device for a disk at `path`, which lasts as long as this process.
-fn provide_device(disk: &File, path: &Path, owner: u32) -> io::Result<()> {
-    let device = loops::attach(disk, true).map_err(context("loop device"))?;
+fn provide_device(device: loops::Loop, path: &Path, owner: u32) -> io::Result<()> {
     let number = device.path.metadata()?.rdev();
     rustix::fs::mknodat(CWD, path, FileType::BlockDevice, Mode::from_raw_mode(0o600), number)?;
     std::mem::forget(device);
@@ -110,23 +135,30 @@ impl Source {
             }
             Self::Image(file) => {
                 let device = loops::attach(file, writable).map_err(context("loop device"))?;
-                let mount = mount_image(kind, &device.path, writable)?;
-                if let Some(users) = users {
-                    ids::map_mount(mount.as_fd(), users).map_err(|error| {
-                        io::Error::new(
-                            error.kind(),
-                            format!(
-                                "this kernel cannot map the ids of {kind} (Linux 6.2 can): {error}"
-                            ),
-                        )
-                    })?;
-                }
-                let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH;
-                rustix::mount::move_mount(&mount, "", CWD, at, flags)
-                    .map_err(context("cannot attach a disk"))
+                mount_device(kind, &device, at, users)
             }
         }
     }
+}
+
+/// Mounts a device with the ids of the sandbox's user namespace.
+fn mount_device(
+    kind: &'static str,
+    device: &loops::Loop,
+    at: &Path,
+    users: Option<&OwnedFd>,
+) -> io::Result<()> {
+    let mount = mount_image(kind, &device.path, kind == "ext4")?;
+    if let Some(users) = users {
+        ids::map_mount(mount.as_fd(), users).map_err(|error| {
+            io::Error::new(
+                error.kind(),
+                format!("this kernel cannot map the ids of {kind} (Linux 6.2 can): {error}"),
+            )
+        })?;
+    }
+    let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH;
+    rustix::mount::move_mount(&mount, "", CWD, at, flags).map_err(context("cannot attach a disk"))
 }
 
 /// Creates a detached mount of a device.

@@ -1,0 +1,136 @@
+//! Named disks: further ext4 file systems at the end of the sandbox's disk.
+//!
+//! Each is mounted in the guest agent's own tree, and bound from there into the sandbox's root. The
+//! overlay and the folder's own mount therefore do not contain its files.
+
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io;
+use std::ops::Range;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{MetadataExt as _, lchown};
+use std::path::{Path, PathBuf};
+
+use rustix::mount::{MountFlags, mount_bind, mount_remount};
+use towline_proto::v1::{DockerSpec, GuestConfigure, GuestDisk, User};
+
+use crate::boot::{self, Kernel};
+use crate::disk_check::{self, Condition};
+use crate::process::{self, loops};
+use crate::{containers, root};
+
+/// The parent of the guest agent's mount points.
+const DISKS: &str = "/run/towline/disks";
+
+/// Returns a disk's bytes within the sandbox's disk.
+pub(crate) fn range(disk: &GuestDisk) -> Range<u64> {
+    let start = disk.offset_mib.saturating_mul(1 << 20);
+    start..start.saturating_add(disk.size_mib.saturating_mul(1 << 20))
+}
+
+/// Returns the Docker disk with the size of the named disks added, which is its distance from the
+/// end of the sandbox's disk.
+pub(crate) fn docker_from_end(configure: &GuestConfigure) -> Option<DockerSpec> {
+    let sizes = configure.disks.iter().map(|disk| disk.size_mib);
+    Some(DockerSpec { disk_mib: sizes.fold(configure.docker?.disk_mib, u64::saturating_add) })
+}
+
+/// Returns the name under which `process` provides a disk on a shared kernel.
+pub(crate) fn prepared_name(number: usize) -> String {
+    format!("disk{number}")
+}
+
+/// Returns a device for a disk of a VM.
+pub(crate) fn attach(disk: &GuestDisk) -> io::Result<loops::Loop> {
+    loops::attach_range(&containers::open_whole_disk()?, range(disk), true)
+}
+
+/// Returns the guest agent's paths to the mounted disks.
+pub(crate) fn mount_points() -> Vec<PathBuf> {
+    fs::read_dir(DISKS).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
+}
+
+/// Mounts the disks that are inside the project folder, or those that are not. The latter must be
+/// mounted before the folder, which one of them may contain. Blocks.
+pub(crate) fn mount(
+    configure: &GuestConfigure,
+    in_folder: bool,
+    owner: &User,
+    kernel: Kernel,
+) -> io::Result<()> {
+    let folder = Path::new(OsStr::from_bytes(&configure.folder));
+    let is_in_folder = |path: &str| folder.has_root() && Path::new(path).starts_with(folder);
+    let mut disks: Vec<_> = configure.disks.iter().enumerate().collect();
+    disks.retain(|(_, disk)| is_in_folder(&disk.path) == in_folder);
+    disks.sort_by_key(|(_, disk)| Path::new(&disk.path).components().count());
+    // New directories belong to the user if they are under this path.
+    let home = if in_folder { &configure.folder } else { &owner.home };
+    let owner = User { home: home.clone(), ..owner.clone() };
+    for (number, disk) in disks {
+        mount_one(number, disk, &owner, kernel)
+            .map_err(|error| io::Error::new(error.kind(), format!("`{}`: {error}", disk.path)))?;
+    }
+    Ok(())
+}
+
+fn mount_one(number: usize, disk: &GuestDisk, owner: &User, kernel: Kernel) -> io::Result<()> {
+    let target = root::make_mount_point(disk.path.as_bytes(), owner)?;
+    let (found, top) = (rustix::fs::fstat(&target)?, rustix::fs::stat(root::ROOT)?);
+    if (found.st_dev, found.st_ino) == (top.st_dev, top.st_ino) {
+        return Err(io::Error::other("it leads to the root directory; choose another path"));
+    }
+    let mounted = Path::new(DISKS).join(number.to_string());
+    fs::create_dir_all(&mounted)?;
+    match kernel {
+        Kernel::Own => {
+            let device = attach(disk)?;
+            let flags = MountFlags::NOATIME | MountFlags::NODEV;
+            boot::mount(&device.path.to_string_lossy(), &mounted, "ext4", flags, "noinit_itable")
+                .inspect_err(|_| disk_check::record(Condition::Damaged))?;
+        }
+        Kernel::Shared => {
+            mount_bind(Path::new(process::PREPARED).join(prepared_name(number)), &mounted)?;
+        }
+    }
+    // Programs such as initdb want an empty directory, and e2fsck creates this one if it needs it.
+    let _ = fs::remove_dir(mounted.join("lost+found"));
+    hand_over(&mounted, owner)?;
+    root::bind(&mounted, &target)
+}
+
+/// Gives the user the files of the disk's previous user, who owns its root. The root changes last, so
+/// the next boot completes an interrupted change. Nothing else may use the disk meanwhile.
+fn hand_over(disk: &Path, owner: &User) -> io::Result<()> {
+    let previous = fs::metadata(disk)?.uid();
+    let give = |path: &Path| lchown(path, Some(owner.uid), Some(owner.gid));
+    if previous == owner.uid {
+        return Ok(());
+    }
+    let mut directories = vec![disk.to_owned()];
+    while let Some(directory) = directories.pop() {
+        // A file that is immutable or nested too deeply keeps its owner.
+        for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+            let Ok(metadata) = entry.metadata() else { continue };
+            if metadata.uid() == previous {
+                let _ = give(&entry.path());
+            }
+            directories.extend(metadata.is_dir().then(|| entry.path()));
+        }
+    }
+    give(disk)
+}
+
+/// Records the condition of each disk.
+pub(crate) fn check(whole: &File, disks: &[GuestDisk]) -> io::Result<()> {
+    for disk in disks {
+        disk_check::record(Condition::read(whole, range(disk).start)?);
+    }
+    Ok(())
+}
+
+/// Leaves the disks clean for a power-off.
+pub(crate) fn close() {
+    for mounted in mount_points() {
+        let _ = mount_remount(mounted, MountFlags::RDONLY, c"");
+    }
+}
