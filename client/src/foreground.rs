@@ -4,11 +4,13 @@ use towline_proto::v1;
 use towline_sdk::exec::{ExecClient, ExecMode};
 use towline_sdk::{human, ids};
 use towline_workspace::cluster::Cluster;
+use towline_workspace::command::interruption;
 use towline_workspace::command::outcome::{CommandState, Ended};
 use towline_workspace::command::relay::Relay;
 use towline_workspace::guest::Guest;
 use towline_workspace::sandbox;
 use towline_workspace::session::Finished;
+use towline_workspace::signal::Termination;
 
 use crate::args::RunArgs;
 use crate::env::Env;
@@ -46,9 +48,7 @@ impl Relay for Terminal<'_> {
     ) -> (Result<Ended, Failure>, CommandState) {
         let io =
             if start.detached { tty::detached() } else { self.tty.io(start.terminal.is_some()) };
-        let client = ExecClient::new(ids::exec_id().to_vec(), ExecMode::Start(start));
-        let (ended, state) = exec::follow(guest, client, io).await;
-        (ended.map_err(to_failure), state)
+        start_once(guest, ids::exec_id(), start, io).await
     }
 
     async fn run_hook(&self, guest: &Guest<'_>, start: v1::ExecStart) -> Result<Ended, Failure> {
@@ -73,9 +73,62 @@ pub(crate) async fn start_and_follow(
     start: v1::ExecStart,
     io: Io,
 ) -> Result<Ended, Failure> {
-    exec::run(guest, ExecClient::new(exec_id.to_vec(), ExecMode::Start(start)), io)
-        .await
-        .map_err(to_failure)
+    start_once(guest, exec_id, start, io).await.0
+}
+
+/// Starts a command, after any move or restore that is in the way. Fails if a later one ends it.
+async fn start_once(
+    guest: &Guest<'_>,
+    exec_id: towline_proto::ids::ExecId,
+    start: v1::ExecStart,
+    io: Io,
+) -> (Result<Ended, Failure>, CommandState) {
+    loop {
+        let client = ExecClient::new(exec_id.to_vec(), ExecMode::Start(start.clone()));
+        let (ended, state) = Box::pin(exec::follow(guest, client, io.clone())).await;
+        let ended = ended.map_err(to_failure);
+        let is_suspect = ended.as_ref().map_or(true, Ended::may_be_from_stop);
+        match Box::pin(sequel(guest, ended, is_suspect)).await {
+            Sequel::Ended(ended) => return (ended, state),
+            Sequel::Interrupted(_) if state == CommandState::NeverBegan => {}
+            Sequel::Interrupted(cause) => return (Err(interrupted(&cause)), CommandState::Over),
+        }
+    }
+}
+
+/// What follows the end of a command's stream.
+#[derive(Debug)]
+pub(crate) enum Sequel {
+    /// The session ends in this way.
+    Ended(Result<Ended, Failure>),
+    /// The sandbox was moved or restored as this text says, and runs again.
+    Interrupted(String),
+}
+
+/// If `is_suspect`, finds out whether a move, a restore or a recovery has ended a command, and waits
+/// for the sandbox.
+pub(crate) async fn sequel(
+    guest: &Guest<'_>,
+    ended: Result<Ended, Failure>,
+    is_suspect: bool,
+) -> Sequel {
+    let Some(Ok(mut signals)) = is_suspect.then(Termination::listen) else {
+        return Sequel::Ended(ended);
+    };
+    match signals.or(Box::pin(interruption::outlast(guest))).await {
+        Ok(Ok(None)) => Sequel::Ended(ended),
+        Ok(Ok(Some(cause))) => Sequel::Interrupted(cause),
+        Ok(Err(error)) => {
+            Sequel::Ended(Err(error.context("a move or a restore interrupted the command")))
+        }
+        Err(signal) => Sequel::Ended(Ok(Ended::Signalled(signal))),
+    }
+}
+
+/// Returns the error of a command that did not outlive its sandbox's move or restore.
+pub(crate) fn interrupted(cause: &str) -> Failure {
+    Failure::new(format!("the command ended because {cause}"))
+        .hint("run it again; a command of `tow run -d --restart` starts again by itself")
 }
 
 /// Reports how the command ended and returns the exit code. `again` is the command line that

@@ -19,13 +19,15 @@ use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
 use towline_filesync::TreePath;
 use towline_link::stream::{LinkRecv, LinkSend};
+use towline_proto::ids::SandboxId;
 use towline_proto::v1::daemon_answer::Answer;
 use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{
-    FilesOpen, FolderSynced, FolderSyncing, GetSandboxRequest, HeldPath, StreamErrorCode,
-    StreamOpen, SyncFolder, SyncOutcome, Volume, get_sandbox_request,
+    Desired, FilesOpen, FolderSynced, FolderSyncing, GetSandboxRequest, HeldPath, Phase,
+    StreamErrorCode, StreamOpen, SyncFolder, SyncOutcome, Volume, get_sandbox_request,
 };
-use towline_sdk::transport::TransportError;
+use towline_sdk::transport::{Connector, TransportError};
+use towline_sdk::{relocation, sandboxes};
 use towline_sync::{
     Direction, OpenError, Opener, Report, RestrictionSource, State, Stream, SyncError, SyncHandle,
     SyncRequest, SyncSession, Target,
@@ -38,6 +40,9 @@ use super::server::answer;
 
 /// Timeout for a session to flush its state at shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Timeout for reading a sandbox's record after a refusal.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of attempts at a barrier when its session ends concurrently.
 const BARRIER_ATTEMPTS_MAX: u32 = 3;
@@ -371,6 +376,10 @@ impl Opener for SandboxOpener {
         let open = StreamOpen { kind: Some(Kind::Files(open)), ..Default::default() };
         let cluster = self.clusters.get(&self.scope.config, &self.scope.context).await;
         let cluster = cluster.map_err(none)?;
+        if refresh && Box::pin(is_relocating(&cluster, self.scope.sandbox)).await {
+            // A session outlasts a sandbox that it cannot reach, but not one that stays stopped.
+            return Err(none(TransportError::transient("the sandbox is being moved or restored")));
+        }
         let dialled = cluster.open_raw(self.scope.sandbox, &open, refresh).await;
         let (stream, lease) = dialled.map_err(none)?;
         // A session retries an error here, but not one in a round.
@@ -387,11 +396,22 @@ impl Opener for SandboxOpener {
     }
 }
 
+/// Returns whether a sandbox is stopped for a move or a restore, or its node fetches its disk.
+async fn is_relocating(cluster: &Connector, sandbox: SandboxId) -> bool {
+    let client = towline_sdk::Client::from_session(Arc::clone(cluster.session()));
+    let Ok(Ok(Some(found))) =
+        timeout(RECORD_TIMEOUT, client.sandbox_by_id(&sandbox.to_vec())).await
+    else {
+        return false;
+    };
+    let has_sources = found.storage.as_ref().is_some_and(|storage| !storage.source_ids.is_empty());
+    let is_fetching = has_sources && sandboxes::phase(&found) == Phase::Preparing;
+    found.desired() == Desired::Running && (relocation::is_interrupted(&found) || is_fetching)
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs;
-
-    use towline_proto::ids::SandboxId;
 
     use super::*;
 

@@ -12,6 +12,7 @@ use towline_proto::v1;
 use towline_sdk::exec::{ExecClient, ExecMode};
 use towline_sdk::processes;
 use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::command::outcome::Ended;
 use towline_workspace::command::stop_reason;
 use towline_workspace::folder::ProjectFolder;
 use towline_workspace::guest::Guest;
@@ -21,8 +22,8 @@ use towline_workspace::{blocked, ports};
 
 use crate::args::AutoPublishArgs;
 use crate::env::Env;
-use crate::error::{Failure, Outcome};
-use crate::foreground::finish;
+use crate::error::{Failure, Outcome, to_failure};
+use crate::foreground::{Sequel, finish, interrupted, sequel};
 use crate::output::lines;
 use crate::tunnel::exec::{self, Dialer as _, Io};
 use crate::tunnel::tty::DetachKeys;
@@ -62,11 +63,7 @@ pub(super) async fn run(args: AttachArgs, env: &Env) -> Outcome {
         Some(id) => id.to_vec(),
         None => choose(&guest).await?,
     };
-    let resume = v1::ExecResume {
-        newest_main: exec_id.is_empty(),
-        take_stdin: !args.no_stdin,
-        ..Default::default()
-    };
+    let resume = v1::ExecResume { take_stdin: !args.no_stdin, ..Default::default() };
     let io = Io {
         stdin: !args.no_stdin,
         // The guest reports whether the command has a terminal.
@@ -80,13 +77,49 @@ pub(super) async fn run(args: AttachArgs, env: &Env) -> Outcome {
     // Fetch the record early: the control plane may be unreachable when the command exits.
     let known = tokio::time::timeout(LOOKUP_TIMEOUT, Box::pin(guest.record())).await;
     let known = known.ok().and_then(Result::ok).flatten();
-    let follow = exec::run(&guest, ExecClient::new(exec_id, ExecMode::Attach(resume)), io);
+    known.iter().for_each(|found| guest.note_running(found));
+    let follow = Box::pin(follow(&guest, exec_id, resume, io));
     let appear = !args.appear.no_auto_publish;
     let follow = ports::with_auto_publish(appear, &guest, env, BTreeSet::new(), follow);
     let ended = blocked::showing_held(&guest, &env.printer, Box::pin(follow)).await?;
     let ended = hooks::after(ended, Box::pin(sync_back(&guest, known, env)), &env.printer).await?;
     stop_reason::report(&guest, &ended, env).await;
     Ok(finish(env, &ended, &again))
+}
+
+/// Relays a command. If a move or a restore ends it and the sandbox starts it again, continues with
+/// the new process.
+async fn follow(
+    guest: &Guest<'_>,
+    mut exec_id: Vec<u8>,
+    resume: v1::ExecResume,
+    io: Io,
+) -> anyhow::Result<Ended> {
+    let own = main_commands(guest).await.into_iter().find(|exec| exec.exec_id == exec_id);
+    loop {
+        let resume = v1::ExecResume { newest_main: exec_id.is_empty(), ..resume };
+        let client = ExecClient::new(exec_id.clone(), ExecMode::Attach(resume));
+        let ended = Box::pin(exec::run(guest, client, io.clone())).await.map_err(to_failure);
+        // A server that is asked to stop may exit with any status.
+        let is_suspect = matches!(ended, Err(_) | Ok(Ended::Exited(_)));
+        let cause = match Box::pin(sequel(guest, ended, is_suspect)).await {
+            Sequel::Ended(ended) => return Ok(ended?),
+            Sequel::Interrupted(cause) => cause,
+        };
+        let is_same = |exec: &v1::ExecInfo| {
+            exec_id.is_empty() || own.as_ref().is_some_and(|own| own.argv == exec.argv)
+        };
+        let restarted = main_commands(guest).await.into_iter().rfind(is_same);
+        exec_id = restarted.ok_or_else(|| interrupted(&cause))?.exec_id;
+        guest.reporter().warning(format!("{cause}; the command was restarted"));
+    }
+}
+
+/// Returns the commands of `tow run -d`, oldest first.
+async fn main_commands(guest: &Guest<'_>) -> Vec<v1::ExecInfo> {
+    let execs = tokio::time::timeout(LOOKUP_TIMEOUT, processes::commands(guest)).await;
+    let execs = execs.ok().and_then(Result::ok).unwrap_or_default();
+    execs.into_iter().filter(|exec| exec.main && exec.detached).collect()
 }
 
 /// Connects to the named sandbox, or to the current folder's.

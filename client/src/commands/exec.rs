@@ -151,6 +151,7 @@ async fn connect<'a>(
     };
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let found = sandbox::find(&cluster, name).await?;
+    let found = Box::pin(sandbox::settle_and_wait(&cluster, found, &env.printer)).await?;
     let guest = Guest::of(env, cluster, &found)?;
     if found.spec.as_ref().and_then(ProjectFolder::of_sandbox).as_ref() != Some(&folder) {
         return Ok((guest, None));

@@ -96,6 +96,7 @@ pub(super) async fn run(args: ShellArgs, env: &Env) -> Outcome {
         apply_config(&guest, &found, folder, &mut start, env).await?;
     }
     let found = sandbox::ensure_running(&cluster, found, &env.printer).await?;
+    guest.note_running(&found);
     let folder = folder.filter(|_| !args.no_sync);
     let synced = folder.as_ref().map(|folder| (&found, folder));
     let _lease = hooks::sync_before(&guest, synced, env).await?;

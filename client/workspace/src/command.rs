@@ -1,5 +1,6 @@
 //! Prepares a command for a sandbox, and explains how it ended.
 
+pub mod interruption;
 pub mod missing;
 pub mod outcome;
 pub mod relay;

@@ -18,6 +18,7 @@ use towline_sdk::{human, ids};
 use crate::cluster::{self, Cluster, Start};
 use crate::error::{Failure, Result};
 use crate::frontend::{Frontend, Reporter};
+use crate::placement::{Placement, is_in_passage};
 use crate::{sandbox, select};
 
 /// Timeout for fetching a sandbox's record.
@@ -44,6 +45,7 @@ pub struct Guest<'a> {
     cluster: OnceCell<Cluster>,
     /// The dependency directories that the sandbox lacked at the latest barrier.
     missing_dependencies: Mutex<Vec<Vec<u8>>>,
+    placement: Mutex<Placement>,
 }
 
 impl<'a> Guest<'a> {
@@ -71,6 +73,7 @@ impl<'a> Guest<'a> {
         let sandbox_name = sandbox::name(found);
         let sandbox = v1::OpenSandboxStream { sandbox_id, sandbox_name, ..Default::default() };
         let guest = Self::new(frontend, cluster.context(), sandbox)?;
+        guest.note_running(found);
         Ok(Self { cluster: OnceCell::new_with(Some(cluster)), ..guest })
     }
 
@@ -101,7 +104,18 @@ impl<'a> Guest<'a> {
             found: OnceCell::new(),
             cluster: OnceCell::new(),
             missing_dependencies: Mutex::default(),
+            placement: Mutex::new(Placement::unknown(human::now_ms())),
         })
+    }
+
+    /// Records the sandbox as the next command finds it. Earlier moves and restores do not concern
+    /// that command.
+    pub fn note_running(&self, running: &v1::Sandbox) {
+        *self.placement.lock() = Placement::of(running);
+    }
+
+    pub(crate) fn placement(&self) -> Placement {
+        *self.placement.lock()
     }
 
     pub(crate) fn set_missing_dependencies(&self, paths: &[Vec<u8>]) {
@@ -210,6 +224,12 @@ impl<'a> Guest<'a> {
             .hint(format!("`tow inspect {name}` shows its state, `tow start {name}` starts it"))
     }
 
+    /// Returns whether the sandbox is between two runs because of a move, a restore or a recovery.
+    pub(crate) async fn is_in_passage(&self) -> bool {
+        let found = self.record_within(VERDICT_TIMEOUT).await;
+        found.is_ok_and(|found| found.as_ref().is_some_and(is_in_passage))
+    }
+
     /// Returns the reason why no command can be running in the sandbox any more, if there is one.
     pub async fn why_gone(&self) -> Option<Failure> {
         match self.record_within(VERDICT_TIMEOUT).await {
@@ -279,6 +299,11 @@ fn why_gone(found: &v1::Sandbox) -> Option<Failure> {
     match sandbox::phase(found) {
         _ if found.desired() == Desired::Deleted => {
             Some(Failure::new(format!("sandbox {name} was removed")))
+        }
+        _ if is_in_passage(found) => {
+            let activity = towline_sdk::relocation::describe(found);
+            let activity = activity.unwrap_or_else(|| "starting from a checkpoint".to_owned());
+            Some(Failure::new(format!("sandbox {name} is not running at the moment ({activity})")))
         }
         Phase::Paused => {
             let text = format!("sandbox {name} is paused{because}");

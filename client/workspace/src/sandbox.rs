@@ -86,7 +86,6 @@ pub async fn ensure_running(
     reporter: &dyn Reporter,
 ) -> Result<v1::Sandbox> {
     let sandbox = settle(cluster, sandbox, reporter).await?;
-    let sandbox = Box::pin(after_move(cluster, sandbox, reporter)).await?;
     let sandbox = match phase(&sandbox) {
         _ if sandbox.desired() == Desired::Paused => {
             reporter.hint(format!("sandbox {} is paused; resuming it", name(&sandbox)));
@@ -155,23 +154,6 @@ pub async fn settle_and_wait(
     match crate::placement::is_in_passage(&sandbox) {
         true => Box::pin(wait_running(cluster, &sandbox, reporter)).await,
         false => Ok(sandbox),
-    }
-}
-
-/// Waits for the move or the restore of a stopped sandbox, which cannot start until then.
-async fn after_move(
-    cluster: &Cluster,
-    sandbox: v1::Sandbox,
-    reporter: &dyn Reporter,
-) -> Result<v1::Sandbox> {
-    if sandbox.desired() != Desired::Stopped || sandbox.relocation().is_none() {
-        return Ok(sandbox);
-    }
-    match wait_relocated(cluster, &sandbox, reporter).await {
-        Err(error) if error.sdk_kind() == Some(towline_sdk::ErrorKind::RelocationFailed) => {
-            Ok(cluster.sandbox_by_id(&sandbox.id).await?.unwrap_or(sandbox))
-        }
-        moved => moved,
     }
 }
 

@@ -188,6 +188,7 @@ impl Session<'_> {
         let reporter = frontend.reporter();
         let starting = Box::pin(async {
             let running = sandbox::ensure_running(cluster, found.clone(), reporter).await?;
+            guest.note_running(&running);
             service::ensure_all(cluster, &running, &workspace.config.services, frontend).await?;
             Ok(running)
         });

@@ -351,6 +351,13 @@ async fn send_tree(
                 tracing::debug!(%error, attempt, "the daemon exited");
                 attempt += 1;
             }
+            Err(OpenError::Refused(failure))
+                if failure.retry && Box::pin(guest.is_in_passage()).await =>
+            {
+                on_progress("waiting for the sandbox's move or restore".to_owned());
+                tokio::time::sleep(RETRY_DELAY).await;
+                attempt = 1;
+            }
             Err(OpenError::Refused(failure)) if failure.retry && begin.elapsed() < retry_for => {
                 on_progress(format!("{failure}, trying again"));
                 if let Some(error) = Box::pin(guest.why_gone()).await {

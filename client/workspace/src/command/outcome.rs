@@ -21,6 +21,13 @@ pub enum Ended {
 }
 
 impl Ended {
+    /// Returns whether the command may have ended because its sandbox was stopped.
+    pub fn may_be_from_stop(&self) -> bool {
+        let signals = [signal::TERM, signal::KILL, signal::HUP];
+        matches!(self, Self::Exited(status) if status.reason.is_empty())
+            && signals.map(Exit::of_signal).contains(&self.exit())
+    }
+
     /// Returns the exit code of `tow`.
     pub fn exit(&self) -> Exit {
         use v1::exit_status::How;

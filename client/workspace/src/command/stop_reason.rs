@@ -3,12 +3,10 @@
 
 use std::time::Duration;
 
-use towline_proto::signal;
 use towline_proto::v1::{self, Desired, Phase};
 use towline_sdk::human;
 
 use crate::command::outcome::Ended;
-use crate::error::Exit;
 use crate::frontend::Frontend;
 use crate::guest::Guest;
 use crate::{cluster, sandbox};
@@ -18,10 +16,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Prints why the sandbox was stopped, if that ended the command. Other exits cost no call.
 pub async fn report(guest: &Guest<'_>, ended: &Ended, frontend: &dyn Frontend) {
-    let Ended::Exited(status) = ended else { return };
-    let signals = [signal::TERM, signal::KILL, signal::HUP];
-    let killed = signals.map(Exit::of_signal).contains(&ended.exit());
-    if !killed || !status.reason.is_empty() {
+    if !ended.may_be_from_stop() {
         return;
     }
     let lookup = tokio::time::timeout(LOOKUP_TIMEOUT, Box::pin(guest.record())).await;

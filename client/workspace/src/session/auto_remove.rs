@@ -14,6 +14,7 @@ use crate::error::Result;
 use crate::folder::ProjectFolder;
 use crate::frontend::Frontend;
 use crate::guest::Guest;
+use crate::placement::Placement;
 use crate::removal::{self, Facts, Intent, Loss, Outcome};
 use crate::signal::Termination;
 use crate::{sandbox, sync};
@@ -93,9 +94,16 @@ impl Findings {
             tokio::time::sleep(CLEANUP_TIMEOUT).await;
         };
         let remove = async {
+            let current = cluster.sandbox_by_id(&found.id).await;
+            // A command that a move or a restore has ended may look finished.
+            if let Ok(Some(current)) = &current
+                && Placement::of(found).is_interrupted(current)
+            {
+                return Ok(None);
+            }
             if removal::Refusal::of(&facts, Intent::Automatic).is_none() {
                 // Services were added after the record was read.
-                if let Some(current) = cluster.sandbox_by_id(&found.id).await? {
+                if let Some(current) = current? {
                     facts.losses = Facts::of(current).losses;
                 }
                 if !self.ignored.is_empty() {
@@ -105,14 +113,15 @@ impl Findings {
                         .warning(format!("`--rm` discards ignored output: {ignored}"));
                 }
             }
-            removal::remove(cluster, facts, Intent::Automatic, frontend).await
+            removal::remove(cluster, facts, Intent::Automatic, frontend).await.map(Some)
         };
         let retry = format!("`tow rm {name}` removes it");
         let problem = tokio::select! {
             removed = Box::pin(remove) => match removed {
-                Ok(Outcome::Removed(_)) => return,
-                Ok(Outcome::Kept(refusal)) => refusal.warning(),
-                Ok(Outcome::Changed) => format!("{}; {retry}", removal::changed(&name)),
+                Ok(Some(Outcome::Removed(_))) => return,
+                Ok(None) => format!("kept sandbox {name}, which was moved or restored during the command; {retry}"),
+                Ok(Some(Outcome::Kept(refusal))) => refusal.warning(),
+                Ok(Some(Outcome::Changed)) => format!("{}; {retry}", removal::changed(&name)),
                 Err(error) => format!("could not remove sandbox {name}: {error:#}; {retry}"),
             },
             () = deadline => format!("interrupted before sandbox {name} was removed; {retry}"),
