@@ -64,7 +64,7 @@ class Moving(unittest.TestCase):
     def sh(self, context, script):
         """Runs a script in the folder's sandbox, which must be the one that moves."""
         done = self.tow(context, "run", "--", "sh", "-ec", script)
-        self.assertEqual([it["name"] for it in self.json(context, "ls")], [self.name])
+        self.assertEqual([it["name"] for it in self.json(context, "ls") if it["folder"] == str(self.folder)], [self.name])
         return done.out
 
     def move(self, source, *flags, **options):
@@ -144,11 +144,11 @@ class RoundTrip(Moving):
 class Checks(Moving):
     def test_the_destination_is_checked_first(self):
         policy, secret = unique(), unique().upper()
-        self.laptop.policy('allow = ["a.corp.example"]\n', policy)
+        self.laptop.policy('[egress]\nallow = ["a.corp.example"]\n', policy)
         self.laptop.secret(secret, "a.corp.example")
         self.create("--policy", policy, "--secret", secret, "--allow", "b.corp.example")
         self.assertIn(f"has no policy `{policy}`", self.refused())
-        self.tow(REMOTE, "policy", "apply", policy, "-", input='allow = ["*.corp.example"]\n')
+        self.tow(REMOTE, "policy", "apply", policy, "-", input='[egress]\nallow = ["*.corp.example"]\n')
         self.assertIn(f"has no secret `{secret}`", self.refused())
         self.tow(REMOTE, "secret", "set", secret, "--host=a.corp.example", input="another value")
         self.assertIn("cannot run the sandbox", self.refused("--pool", "absent"))
@@ -180,7 +180,7 @@ class Checks(Moving):
         self.assertEqual(self.sh(REMOTE, "cat /origin"), HOME)
 
     def test_the_local_image_needs_consent(self):
-        self.create(script="echo kept >~/trail", image="local")
+        self.create(script="echo kept >~/trail", image="local", isolation="vm", memory="512m")
         self.assertIn(f"`tow move {self.name} --to {REMOTE} --image local`", self.refused())
         self.move(HOME, "--image", "local")
         self.assertEqual(self.sh(REMOTE, "cat ~/trail; echo twice >>~/trail; git --version >/dev/null"), "kept")
@@ -270,6 +270,49 @@ class Interruptions(Moving):
         self.move(HOME)
         self.assert_only_in(REMOTE)
         self.assertEqual(self.sh(REMOTE, "cat /trail").split(), ["first", "second"])
+
+    def test_a_node_exports_no_checkpoint_of_another_sandbox(self):
+        other = self.laptop.create()
+        self.addCleanup(other.remove)
+        other.sh("head -c 33554432 /dev/urandom >/data")
+        checkpoint = self.json(HOME, "checkpoint", other.name, "--name", other.name)[0]["id"]
+        self.addCleanup(self.tow, HOME, "checkpoint", "rm", other.name)
+        self.create()
+        self.mover_at(HOME, "Copy").kill()
+        self.fleet.restart("node")
+        # A position that names the other checkpoint makes `tow` ask for it with this sandbox's ticket.
+        copy = self.fleet.root / "node/sandboxes" / self.json(REMOTE, "inspect", self.name)[0]["id"]
+        digits = checkpoint.removeprefix("ckpt_")
+        number = functools.reduce(lambda sum, digit: sum * 32 + "0123456789abcdefghjkmnpqrstvwxyz".index(digit), digits, 0)
+        wait_for("the copy's folder", copy.exists)
+        (copy / "arriving.v1").write_bytes(b"\x12\x10" + number.to_bytes(16, "big"))
+        with open(copy / "arriving.img", "wb") as disk:
+            disk.truncate(1024 * MIB)
+        refusals = lambda: (self.laptop.root / "data/towline/log/node-agent.log").read_text().count("another sandbox's checkpoint")
+        before = loopback_bytes()
+        self.move(HOME)
+        self.assertLess((loopback_bytes() - before) / 2, 32 * MIB)
+        self.assertEqual(refusals(), 1)
+
+    def test_two_machines_move_and_cancel_at_once(self):
+        self.create(script="echo kept >/trail")
+        # The second has the same logins, and shares neither the locks nor the state.
+        second = {name: str(self.laptop.root / unique()) for name in ["XDG_RUNTIME_DIR", "XDG_STATE_HOME"]}
+        os.mkdir(second["XDG_RUNTIME_DIR"], 0o700)
+        place = HOME
+        for step in STEPS[1:]:
+            for flags in [[], ["--cancel"]]:
+                first = self.mover_at(place, step)
+                other = self.spawn(place, "move", self.name, "--to", OTHER[place], *flags, env=second)
+                time.sleep(random.choice([0, 0.1, 0.5]))
+                first.send_signal(signal.SIGCONT)
+                first.communicate(timeout=harness.TIMEOUT)
+                other.wait(harness.TIMEOUT)
+                self.assertLessEqual(list(self.states().values()).count(None), 1)
+                self.move(place)
+                place = OTHER[place]
+                self.assert_only_in(place)
+                self.assertEqual(self.sh(place, "cat /trail"), "kept")
 
     def kill_server(self, context, role):
         if context == REMOTE:

@@ -40,12 +40,7 @@ pub(super) async fn take_checkpoint(
     progress: &impl Progress,
 ) -> Result<v1::Checkpoint> {
     let name = prefix(&sandbox.id) + &hex::encode(ids::random::<4>());
-    let checkpoint = client.create_checkpoint(sandbox, &name, progress).await?;
-    if checkpoint.parts.is_empty() {
-        let name = crate::sandboxes::name(sandbox);
-        return Err(super::refusal(format!("sandbox {name} has no disk yet: start it once")));
-    }
-    Ok(checkpoint)
+    client.create_checkpoint(sandbox, &name, progress).await
 }
 
 /// Deletes a sandbox's temporary checkpoints, except for the one with the id `keep`.

@@ -27,7 +27,11 @@ pub(super) async fn provide(
     let digest = match sandbox.observed.as_ref().filter(|it| !it.image_digest.is_empty()) {
         Some(observed) => observed.image_digest.clone(),
         // It has not run on its node yet.
-        None => disk::take_checkpoint(from, sandbox, progress).await?.image_digest,
+        None => {
+            let checkpoint = disk::take_checkpoint(from, sandbox, progress).await?;
+            from.delete_checkpoint(&checkpoint).await?;
+            checkpoint.image_digest
+        }
     };
     let images = to.list_images().await?;
     let exact = images.iter().find(|image| image.name == name);
@@ -81,7 +85,7 @@ async fn copy(
     }
     Err(refusal(format!(
         "the sandbox's image {} cannot be exported, because it no longer has a name: import or \
-         pull it in either cluster, or save the sandbox as an image and move that",
+         pull it again in either cluster",
         human::printable(digest)
     )))
 }

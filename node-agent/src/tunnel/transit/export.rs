@@ -45,6 +45,7 @@ impl Content {
             }
         })?;
         if opened.checkpoint.sandbox_id != sandbox.to_vec() {
+            tracing::info!(%sandbox, "export refused: it names another sandbox's checkpoint");
             return Err(not_found());
         }
         let [part] = &opened.checkpoint.parts[..] else {
