@@ -59,6 +59,7 @@ fn a_stopped_sandbox_that_is_restored_has_not_run_on_its_new_disk() {
     world.assign(restored(2, 2, Desired::Stopped));
     world.settle();
     assert_eq!(world.phase(1), Some(Phase::Stopped));
+    assert_eq!(world.committed[&id(1)].driver, "");
     world.assign(restored(2, 3, Desired::Running));
     assert_eq!(settle(&mut world, 100), [(2, false)]);
 }
