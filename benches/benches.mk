@@ -2,7 +2,7 @@
 BENCHES := $(OPTIMIZED)/towline-benches --bin-dir $(OPTIMIZED)
 
 .PHONY: optimized-benches bench bench-attest bench-console bench-containers bench-control bench-events
-.PHONY: bench-barrier bench-link bench-mcp bench-nested bench-policy bench-save bench-terraform
+.PHONY: bench-barrier bench-checkpoints bench-link bench-mcp bench-nested bench-policy bench-save bench-terraform
 
 # A build of the benchmarks alone would select other features, and compile many crates again.
 optimized-benches: setup guest
@@ -22,6 +22,11 @@ bench-attest: optimized
 bench-barrier: setup
 	cargo build --profile optimized -p towline-bench-barrier
 	TOWLINE_SYSTEM_CALLS=portable $(OPTIMIZED)/towline-bench-barrier
+
+# Benchmark checkpoints, drains and recoveries (needs root; subset: ARGS='--only sent,stall').
+bench-checkpoints: optimized
+	@tests/setup/packages.sh test
+	/usr/bin/python3 benches/checkpoints/durable.py $(OPTIMIZED) $(ARGS)
 
 # Benchmark the console's first paint and search with 10,000 hollow nodes (needs root).
 bench-console: optimized-benches
