@@ -26,7 +26,7 @@ VARYING = (r"\b[0-9a-f]{8,}\b|\b\d{4}-\d\d-\d\d\b|\d\d:\d\d:\d\d"
            r"|\b\d[\d.]* ?(?:ms|s|min|m|h|B|[KMGT]iB|[kMG]B)\b")
 ESCAPES = r"\x1b(\[[0-?]*[ -/]*[@-~]|\].*?(\x07|\x1b\\))"
 # These commands only look, at something that may take a moment. They are repeated until they match.
-POLLED = ("curl ", "tow logs", "tow member ls", "tow node ls", "tow why")
+POLLED = ("curl ", "tow logs", "tow ls", "tow member ls", "tow node ls", "tow why")
 USERS = {"me": 1500, "towline": 1501, "towline-control": 1502}
 # Runs in new mount and PID namespaces, in the machine's folder. argv: the binaries and the user.
 BOOT = """
@@ -132,7 +132,7 @@ class Machine(contextlib.AbstractContextManager):
         run("chown", "-R", f"{self.uid}:{self.uid}", self.home / path.split("/")[0])
 
     def follow(self, page, instead=()):
-        """Runs a page. `instead` maps a block that is not run to a command that has its effect."""
+        """Runs a page. `instead` maps a block that is not run to a command or a function that has its effect."""
         name, problems = None, []
 
         def problem(command, expected):
@@ -147,7 +147,9 @@ class Machine(contextlib.AbstractContextManager):
 
         for command, expected in steps((DOCS / page).read_text()):
             if expected is None:
-                if command in instead:
+                if callable(instead.get(command)):
+                    instead[command]()
+                elif command in instead:
                     self.prepare(instead[command])
             elif found := problem(command, expected):
                 if command.startswith(POLLED):

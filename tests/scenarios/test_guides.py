@@ -1,5 +1,6 @@
 """The commands of First steps and of the guides work as written. guides.py has the rules."""
 import functools
+import json
 import os
 import stat
 import unittest
@@ -136,6 +137,13 @@ class SharedCluster(Guide):
         self.join_fleet()
         self.follow()
 
+    def test_move_between_clusters(self):
+        self.start().prepare(PROJECT)
+        self.import_image(debian(), "debian:12")
+        self.join_fleet()
+        self.machine.prepare("tow login cp1.corp.example:7420 --token-file ~/me.token --user mover")
+        self.follow()
+
     def test_train_on_a_gpu(self):
         """Only a process sandbox can get the stand-in GPU. The image's `python` just writes a checkpoint."""
         python = "#!/bin/sh -e\ntest -c /dev/card\nmkdir -p checkpoints\necho weights >checkpoints/model.pt\n"
@@ -146,6 +154,25 @@ class SharedCluster(Guide):
         self.machine.prepare("tow login cp1.corp.example:7420 --token-file ~/me.token --user trainer")
         self.add_flags("run", "--isolation process")
         self.follow()
+
+    def test_spot_training(self):
+        """The sandbox's node is killed with all of its processes, once a copy has some of the steps."""
+        fleet().operator.tow("image", "import", "--shared", debian(), "debian:12")
+        for node in ["spot-1", "spot-2"]:
+            fleet().add_node(node, 'pool = "spot"\n')
+        self.start().prepare(f"{PROJECT} && echo state/ >.gitignore")
+        self.join_fleet()
+        self.machine.prepare("tow login cp1.corp.example:7420 --token-file ~/me.token --user spotter")
+        self.add_flags("run", "--isolation process")
+        sandbox = lambda: json.loads(self.machine.type("tow inspect train --json")[1])
+
+        def power_off():
+            started = sandbox()["since_ms"]
+            wait_for("a copy", lambda: (sandbox()["storage"]["protected_ms"] or 0) > started + 4000)
+            fleet().power_off(fleet().node_of(sandbox()))
+
+        self.follow(instead={"sudo poweroff --force": power_off})
+        self.assertRegex(self.machine.type("tow logs")[1], r"resuming after step [1-9]")
 
 
 @long_only
