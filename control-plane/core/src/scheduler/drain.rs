@@ -15,7 +15,7 @@ use crate::scheduler::moves::Room;
 use crate::scheduler::placement::Requirements;
 use crate::scheduler::resources::Resources;
 use crate::scheduler::storage::storage_command;
-use crate::state::checkpoints::is_pending;
+use crate::state::checkpoints::{is_being_copied, is_pending};
 use crate::state::draining::drain_of;
 use crate::state::nodes::is_ready;
 use crate::state::relocation::{check_movable, check_portable};
@@ -159,18 +159,19 @@ impl ControlPlane {
         }
     }
 
-    /// Counts the sandboxes for which a node that is about to shut down should still wait.
+    /// Counts the sandboxes and checkpoints for which a node that is about to shut down should still wait.
     pub(crate) fn unfinished_on(&self, node: NodeId) -> u32 {
         let is_unfinished = |record: &&v1::SandboxRecord| {
             let Some(sandbox) = &record.sandbox else { return false };
             let mut checkpoints = self.state.checkpoints.of_subject(&sandbox.id);
             sandbox.relocation().is_some()
-                || checkpoints.any(|found| is_pending(found) || !found.fetchers.is_empty())
+                || checkpoints.any(|found| is_pending(found) || is_being_copied(found))
                 || (self.is_moved_by_drain(record) && self.has_target(record))
         };
         let records =
             self.state.sandboxes.on_node(node).filter_map(|id| self.state.sandboxes.get(id));
-        u32::try_from(records.filter(is_unfinished).count()).unwrap_or(u32::MAX)
+        let sandboxes = records.filter(is_unfinished).count();
+        u32::try_from(sandboxes + self.state.copies_to_rescue(node)).unwrap_or(u32::MAX)
     }
 
     /// Releases the soft state of an eviction whose proposal was applied or failed.

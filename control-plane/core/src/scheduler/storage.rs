@@ -14,7 +14,7 @@ use crate::control_plane::ControlPlane;
 use crate::raft::command::{CHECKPOINTS, internal};
 use crate::raft::proposals::Waiter;
 use crate::state::State;
-use crate::state::checkpoints::{checkpoint_id, created_ms, is_final, is_pending};
+use crate::state::checkpoints::{checkpoint_id, created_ms, is_being_copied, is_final, is_pending};
 use crate::state::nodes::is_ready;
 use crate::state::storage::interval_s;
 
@@ -137,7 +137,7 @@ fn due(state: &State, sandbox: &v1::Sandbox, now_ms: u64) -> Option<What> {
         let latest = || all().find(|checkpoint| checkpoint.kind() == CheckpointKind::Automatic);
         // The next one waits for the copy of the previous one, so that copies never fall behind.
         let is_over = |latest: &Checkpoint| {
-            now_ms >= latest.captured_ms + interval_ms && latest.fetchers.is_empty()
+            now_ms >= latest.captured_ms + interval_ms && !is_being_copied(latest)
         };
         interval_ms != 0
             && runs

@@ -199,12 +199,18 @@ impl State {
 pub(crate) fn is_complete(checkpoint: &Checkpoint) -> bool {
     let named_disks = checkpoint.spec.as_ref().map(|spec| spec.disk_mounts().len());
     checkpoint.state() == CheckpointState::Ready
+        && checkpoint.kind() != CheckpointKind::Disk
         && named_disks.is_some_and(|count| checkpoint.parts.len() == count + 1)
 }
 
 /// Returns whether a checkpoint was ordered after the sandbox's present stop.
 pub(crate) fn is_final(checkpoint: &Checkpoint, sandbox: &v1::Sandbox) -> bool {
     checkpoint.epoch == sandbox.epoch && checkpoint.stopped_generation == sandbox.generation
+}
+
+/// Returns whether a node is fetching a new copy, rather than checking one that it has.
+pub(crate) fn is_being_copied(checkpoint: &Checkpoint) -> bool {
+    checkpoint.fetchers.iter().any(|node| !checkpoint.holders.contains(node))
 }
 
 pub(crate) fn is_pending(checkpoint: &Checkpoint) -> bool {

@@ -228,6 +228,7 @@ impl State {
     /// Makes the parts of a writer's ready checkpoint the content of its disks.
     pub(super) fn save_named_disks(&mut self, id: &[u8], changes: &mut Changes) {
         let Some(checkpoint) = self.checkpoints.find(id).cloned() else { return };
+        let isolation = checkpoint.spec.as_ref().map_or(0, |spec| spec.isolation);
         for part in &checkpoint.parts {
             let disk = self.disks.find_mut(&part.disk_id).filter(|disk| {
                 disk.writer_id == checkpoint.sandbox_id && disk.saved_ms <= checkpoint.captured_ms
@@ -247,6 +248,7 @@ impl State {
                 kind: CheckpointKind::Disk.into(),
                 state: CheckpointState::Ready.into(),
                 captured_ms: checkpoint.captured_ms,
+                spec: Some(v1::SandboxSpec { isolation, ..Default::default() }),
                 parts: vec![part.clone()],
                 holders: checkpoint.holders.clone(),
                 in_bucket: checkpoint.in_bucket,

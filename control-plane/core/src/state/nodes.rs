@@ -212,6 +212,9 @@ impl State {
         self.nodes.insert(record)?;
         self.revision += 1;
         changes.sandboxes.extend(self.sandboxes.on_node(id));
+        if has_rebooted || known.declared_lost {
+            self.recheck_copies(id, changes);
+        }
         Ok(ApplyResult::Node { id, epoch })
     }
 

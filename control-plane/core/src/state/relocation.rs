@@ -292,7 +292,8 @@ impl State {
             && (is_restore
                 || is_early
                 || awaited.parts.is_empty()
-                || awaited.holders.contains(&moving.node_id));
+                || (awaited.holders.contains(&moving.node_id)
+                    && !awaited.fetchers.contains(&moving.node_id)));
         if !has_arrived {
             if !is_pending(&awaited) && !awaited.fetchers.contains(&moving.node_id) {
                 let problem = match awaited.problem.as_str() {

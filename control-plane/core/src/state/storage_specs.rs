@@ -3,8 +3,11 @@
 
 use towline_proto::ids::{DiskId, NodeId};
 use towline_proto::limits::{CHECKPOINT_INTERVAL_MAX, CHECKPOINT_INTERVAL_MIN, DISK_MOUNTS_MAX};
+use towline_proto::remedy::Remedy;
 use towline_proto::v1::image_ref::Source;
-use towline_proto::v1::{self, Checkpoint, DiskMount, OnNodeLoss, SandboxSpec, StorageSpec};
+use towline_proto::v1::{
+    self, Checkpoint, DiskMount, Isolation, OnNodeLoss, SandboxSpec, StorageSpec,
+};
 
 use super::State;
 use super::checkpoints::{checkpoint_id, is_complete, no_checkpoint, nodes_of};
@@ -49,6 +52,18 @@ impl State {
             });
         }
         check_mounts(&storage.disks)?;
+        let folder = spec.folder.as_ref().map(|folder| String::from_utf8_lossy(&folder.path));
+        let hides = |mount: &&DiskMount| {
+            folder.as_ref().is_some_and(|folder| {
+                overlap(folder, &mount.path) && mount.path.len() <= folder.len()
+            })
+        };
+        if let Some(mount) = storage.disks.iter().find(hides) {
+            return Err(Refusal::invalid(format!(
+                "disk `{}` at `{}` would hide the synced folder: mount it elsewhere, or inside the folder",
+                mount.name, mount.path
+            )));
+        }
         let has_sources = !storage.from_checkpoint.is_empty() || !storage.disks.is_empty();
         match storage.arriving_move_id.len() {
             0 => spec.initial_upload &= !has_sources,
@@ -81,6 +96,12 @@ impl State {
         let mut others = spec.disk_mounts().iter().skip(in_origin);
         if let Some(mount) = others.find(|mount| self.disks.find(&mount.disk_id).is_none()) {
             return Err(no_disk(&mount.name));
+        }
+        let mounts = spec.disk_mounts().iter().skip(in_origin);
+        let disks =
+            mounts.filter_map(|mount| Some((&mount.name, self.content_of_disk(&mount.disk_id)?)));
+        for (name, content) in disks.chain(origin.map(|origin| (&origin.name, origin))) {
+            check_host_may_mount(spec, name, content)?;
         }
         match origin {
             Some(origin) => Ok(origin.image_digest.clone()),
@@ -126,6 +147,22 @@ impl State {
         };
         Err(Refusal::precondition(format!("checkpoint `{}` {problem}", checkpoint.name)))
     }
+}
+
+/// Refuses a microVM's disk for a `process` sandbox, whose disks the node's own kernel mounts.
+fn check_host_may_mount(
+    spec: &SandboxSpec,
+    name: &str,
+    content: &Checkpoint,
+) -> Result<(), Refusal> {
+    let written_under = content.spec.as_ref().map(SandboxSpec::isolation);
+    if spec.isolation() != Isolation::Process || written_under == Some(Isolation::Process) {
+        return Ok(());
+    }
+    Err(Refusal::precondition(format!(
+        "`{name}` was written by a microVM, and a node never mounts such a disk itself: use VM isolation"
+    ))
+    .with_remedy(Remedy::UseVmIsolation))
 }
 
 /// Gives a spec the image and the disk layout of a checkpoint, and returns its mounts as clones.

@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use towline_proto::ids::NodeId;
 use towline_proto::v1::{self, Checkpoint, CheckpointKind, CheckpointState, NodeRecord};
 
-use super::{no_checkpoint, stored_bytes, subject_of};
+use super::{is_being_copied, no_checkpoint, stored_bytes, subject_of};
 use crate::refusal::Refusal;
 use crate::state::nodes::{is_ready, is_silent, limits_of, reserved_of};
 use crate::state::storage::{interval_s, keeps_checkpoints, source_ids};
@@ -52,6 +52,22 @@ impl State {
         }
     }
 
+    /// Tells a node to check all of its copies, and to fetch what is missing. Its name may have
+    /// passed to a machine with an empty disk. It remains a holder meanwhile, because its copy may
+    /// be the last.
+    pub(in crate::state) fn recheck_copies(&mut self, node: NodeId, changes: &mut Changes) {
+        let node_id = node.to_vec();
+        let is_unchecked = |checkpoint: &&Checkpoint| {
+            checkpoint.holders.contains(&node_id) && !checkpoint.fetchers.contains(&node_id)
+        };
+        let held = self.checkpoints.on_node(node).filter(is_unchecked);
+        for id in held.map(|checkpoint| checkpoint.id.clone()).collect::<Vec<_>>() {
+            self.edit_checkpoint(&id, changes, |checkpoint| {
+                checkpoint.fetchers.push(node.to_vec())
+            });
+        }
+    }
+
     /// Requests a copy on the best peer, if the checkpoint needs one.
     pub(in crate::state) fn request_second_copy(&mut self, id: &[u8], changes: &mut Changes) {
         let checkpoint = self.checkpoints.find(id).filter(|found| self.lacks_copy(found));
@@ -67,7 +83,7 @@ impl State {
         let mut holders = checkpoint.holders.iter().filter_map(|node| self.node_record(node));
         let staying = checkpoint.holders.iter().filter(|node| self.stays(node)).count();
         staying < COPIES
-            && checkpoint.fetchers.is_empty()
+            && !is_being_copied(checkpoint)
             && !checkpoint.in_bucket
             && holders.any(is_ready)
             && self.is_worth_copying(checkpoint)
@@ -130,7 +146,9 @@ impl State {
         checkpoint: &'record Checkpoint,
     ) -> Vec<&'record Vec<u8>> {
         let is_unreachable = |node: &&Vec<u8>| !self.node_record(node).is_some_and(is_ready);
-        let mut surplus: Vec<_> = checkpoint.fetchers.iter().filter(is_unreachable).collect();
+        let new_copies =
+            checkpoint.fetchers.iter().filter(|node| !checkpoint.holders.contains(node));
+        let mut surplus: Vec<_> = new_copies.filter(is_unreachable).collect();
         let sandbox = self.sandbox(&checkpoint.sandbox_id);
         let runs_sandbox = |node: &Vec<u8>| {
             let is_target = |moving: &v1::Relocation| moving.node_id == *node;
@@ -148,6 +166,17 @@ impl State {
             }
         }
         surplus
+    }
+
+    /// Counts the checkpoints whose only copy is on a node that leaves, and that another can take.
+    pub(crate) fn copies_to_rescue(&self, id: NodeId) -> usize {
+        let needs_rescue = |checkpoint: &&Checkpoint| {
+            !checkpoint.in_bucket
+                && !checkpoint.holders.iter().any(|node| self.stays(node))
+                && self.is_worth_copying(checkpoint)
+                && !self.peers(checkpoint).is_empty()
+        };
+        self.checkpoints.on_node(id).filter(needs_rescue).count()
     }
 
     /// Returns whether removing a node's machine could lose a checkpoint. Of several empty nodes

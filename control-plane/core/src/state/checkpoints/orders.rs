@@ -217,14 +217,19 @@ impl State {
             Some(Outcome::Held(_)) if fetches => {
                 self.edit_checkpoint(&checkpoint.id, changes, |checkpoint| {
                     checkpoint.fetchers.retain(|fetcher| *fetcher != node);
-                    checkpoint.holders.push(node);
+                    if !checkpoint.holders.contains(&node) {
+                        checkpoint.holders.push(node);
+                    }
                     checkpoint.problem.clear();
                 });
             }
             Some(Outcome::Failed(why)) if fetches => {
                 let problem = bounded(format!("node `{name}` could not fetch a checkpoint: {why}"));
+                // A holder that fails its check keeps what it has, if no other copy is left.
+                let is_dispensable = self.survives(&checkpoint, &node);
                 self.edit_checkpoint(&checkpoint.id, changes, |checkpoint| {
                     checkpoint.fetchers.retain(|fetcher| *fetcher != node);
+                    checkpoint.holders.retain(|holder| *holder != node || !is_dispensable);
                     checkpoint.problem.clone_from(&problem);
                 });
                 self.set_problem(&checkpoint.sandbox_id, problem, changes);
@@ -280,8 +285,13 @@ impl State {
         let sandbox = self.sandbox_of_order(order)?;
         let mut sources = source_ids(&sandbox).iter().filter_map(|id| self.checkpoints.find(id));
         let source = sources.find(|source| is_complete(source)).cloned();
-        if has_run(&sandbox) {
-            self.fail_checkpoint(&order.id, "the sandbox's disk is missing on its node", changes);
+        // The removal of a writer must not wait for a disk that no longer exists.
+        let is_removed =
+            sandbox.desired() == v1::Desired::Deleted && order.kind() != CheckpointKind::Manual;
+        if has_run(&sandbox) && !is_removed {
+            let problem = "the sandbox's disk is missing on its node";
+            self.fail_checkpoint(&order.id, problem, changes);
+            self.set_problem(&sandbox.id, problem.to_owned(), changes);
         } else if source.is_none() && order.kind() == CheckpointKind::Manual {
             let problem = "the sandbox has no disk yet: start it first";
             self.fail_checkpoint(&order.id, problem, changes);
@@ -323,6 +333,8 @@ fn share_content(checkpoint: &mut Checkpoint, content: &Checkpoint) {
     checkpoint.set_state(CheckpointState::Ready);
     checkpoint.parts.clone_from(&content.parts);
     checkpoint.holders.clone_from(&content.holders);
+    let unchecked = content.fetchers.iter().filter(|node| content.holders.contains(node));
+    checkpoint.fetchers = unchecked.cloned().collect();
     checkpoint.in_bucket = content.in_bucket;
 }
 

@@ -2,7 +2,9 @@
 
 use towline_proto::v1::{self, Checkpoint, CheckpointKind, CheckpointState};
 
-use super::{created_ms, is_complete, is_final, nodes_of, stored_bytes, subject_of};
+use super::{
+    created_ms, is_being_copied, is_complete, is_final, nodes_of, stored_bytes, subject_of,
+};
 use crate::refusal::Refusal;
 use crate::state::sandboxes::sandbox_id;
 use crate::state::storage::{interval_s, name_of, source_ids};
@@ -102,7 +104,7 @@ impl State {
         let history = self.history_of(sandbox);
         let mut off_node = history.filter(|other| self.survives(other, &sandbox.node_id));
         if interval_s(sandbox) != 0 {
-            let is_in_transfer = !checkpoint.fetchers.is_empty();
+            let is_in_transfer = is_being_copied(checkpoint);
             return is_newest || is_in_transfer || off_node.take(OFF_NODE_KEPT).any(is_this);
         }
         // The copy from an unfinished move shortens the next attempt, and outlives the source node.
@@ -120,7 +122,7 @@ impl State {
         let mut newest_first = self.checkpoints.of_subject(subject).rev();
         let copied = newest_first.find(|other| other.in_bucket || other.holders.len() > 1);
         disk.checkpoint_id == checkpoint.id
-            || !checkpoint.fetchers.is_empty()
+            || is_being_copied(checkpoint)
             || copied.is_some_and(|copied| copied.id == checkpoint.id)
     }
 }
