@@ -147,17 +147,17 @@ class Storage(PagesTest):
         box, name = self.named(unique()), unique()
         window = self.console(ada(), "/sandboxes")
         ada().tow("checkpoint", box.name, "--name", name)
+        self.addCleanup(ada().tow, "checkpoint", "rm", name)
         expect(window.row("Sandboxes", box.name)).to_contain_text(re.compile(r"\ds ago Off node"))
         window.screenshot("checkpoints-list")
         window.role("link", box.name).click()
         expect(window.row("Checkpoints", name)).to_contain_text("ManualReadyYes")
         ada().tow("restore", "--sandbox", box.name, name)
-        main = window.page.get_by_role("main")
-        expect(main).to_contain_text(f"from checkpoint {name}")
+        expect(window.role("region", "Checkpoints")).to_contain_text(f"ago from checkpoint {name}")
         expect(window.row("Checkpoints", "Before restore")).to_be_visible()
 
         # A target that does not run keeps the move in its first step.
-        api = Api.of(ada())
+        api, main = Api.of(ada()), window.page.get_by_role("main")
         [target] = {"build-1", "build-2"} - {api.get(f"sandboxes/{box.name}")["node_name"]}
         site().servers[target].send_signal(signal.SIGSTOP)
         self.addCleanup(site().until_ready)

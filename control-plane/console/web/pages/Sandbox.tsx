@@ -45,7 +45,7 @@ function Details({ sandbox }: { sandbox: SandboxItem }) {
       <Graphs sandbox={sandbox} />
       <div className="with-aside">
         <div className="stack">
-          {sandbox.storage && <Checkpoints id={sandbox.id} />}
+          {sandbox.storage && <Checkpoints id={sandbox.id} storage={sandbox.storage} />}
           {hasEntered ? (
             <>
               <Connections sandbox={sandbox} />
@@ -91,7 +91,7 @@ function facts(sandbox: SandboxItem) {
     "Named disks": mounts?.length && <Tags tags={mounts} />,
     Checkpoint: storage && <CheckpointAge storage={storage} />,
     Interval: interval && duration(interval * 1000),
-    "On node loss": storage && sandbox.on_node_loss,
+    "Node loss": storage && sandbox.on_node_loss,
     Isolation: sandbox.isolation,
     Policy: sandbox.policy,
     "Also allows": sandbox.allow.length > 0 && <Tags tags={sandbox.allow} />,

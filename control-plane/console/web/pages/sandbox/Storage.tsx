@@ -37,7 +37,7 @@ export function CheckpointAge({ storage }: { storage: Storage }) {
 }
 
 export function StorageNotices({ storage }: { storage: Storage }) {
-  const { relocation, transit, restored, problem } = storage;
+  const { relocation, transit, problem } = storage;
   return (
     <>
       {problem && <Notice tone="warn">Storage problem: {problem}</Notice>}
@@ -48,8 +48,20 @@ export function StorageNotices({ storage }: { storage: Storage }) {
           {STEPS[relocation.step]}.
         </Notice>
       )}
+    </>
+  );
+}
+
+export function Checkpoints({ id, storage: { restored } }: { id: string; storage: Storage }) {
+  const cursor = useCursor({ id });
+  const params = { query: { sandbox: id, after: cursor.after } };
+  const query = useLive(["checkpoints", params], (signal) =>
+    api.GET("/api/v1/checkpoints", { params, signal }),
+  );
+  return (
+    <Card title="Checkpoints">
       {restored && (
-        <Notice>
+        <p className="muted inset">
           Restored <Relative ms={restored.restored_ms} />
           {restored.lost_node && `, after the loss of node ${restored.lost_node},`} from checkpoint{" "}
           <code>{restored.checkpoint}</code>, which was{" "}
@@ -59,20 +71,8 @@ export function StorageNotices({ storage }: { storage: Storage }) {
               The replaced disk was saved as <code>{restored.replaced}</code>.
             </>
           )}
-        </Notice>
+        </p>
       )}
-    </>
-  );
-}
-
-export function Checkpoints({ id }: { id: string }) {
-  const cursor = useCursor({ id });
-  const params = { query: { sandbox: id, after: cursor.after } };
-  const query = useLive(["checkpoints", params], (signal) =>
-    api.GET("/api/v1/checkpoints", { params, signal }),
-  );
-  return (
-    <Card title="Checkpoints">
       <Loaded query={query}>
         {(page) => (
           <>
