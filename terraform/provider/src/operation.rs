@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
-use towline_sdk::{Progress, human, sandboxes, v1};
+use towline_sdk::{Progress, checkpoints, human, sandboxes, v1};
 
 use crate::connection::{Cluster, Connection};
 use crate::diagnostic::{Diagnostic, Result};
@@ -182,6 +182,12 @@ impl Progress for Operation<'_> {
     fn image(&self, progress: &v1::ImageImportProgress) {
         let (stage, done) = (human::printable(&progress.stage), human::bytes(progress.done));
         self.report(&format!("{stage}: {done}"));
+    }
+
+    fn checkpoint(&self, checkpoint: &v1::Checkpoint) {
+        let progress = checkpoints::describe_progress(checkpoint);
+        let progress = progress.as_deref().unwrap_or("waiting for the node");
+        self.report(&format!("checkpoint {}: {progress}", checkpoints::name(checkpoint)));
     }
 
     fn waiting(&self, reason: &str) {

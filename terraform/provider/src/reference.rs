@@ -75,6 +75,7 @@ fn sentences(attribute: &Attribute) -> Vec<String> {
     let replaces = match attribute.change {
         // Other conditions are exceptions, which the description explains.
         Change::ReplaceIf(accepts) => accepts(&Value::empty_map()),
+        Change::UpdateIf(accepts) => !accepts(&Value::empty_map(), &Value::empty_map()),
         change => matches!(change, Change::Replace),
     };
     let note = |applies: bool, text: &str| applies.then(|| text.to_owned());

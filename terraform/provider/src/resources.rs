@@ -3,6 +3,8 @@
 //! An update expects the version that the plan saw, so it never overwrites a change that the user has
 //! not reviewed.
 
+mod checkpoint;
+mod disk;
 mod image;
 pub(crate) mod node;
 mod node_pool;
@@ -25,6 +27,8 @@ use crate::value::Value;
 
 pub(crate) const ALL: &[&dyn Resource] = &[
     &policy::Ceiling,
+    &checkpoint::Checkpoint,
+    &disk::Disk,
     &image::Image,
     &node::Node,
     &node_pool::NodePool,
@@ -58,13 +62,16 @@ pub(crate) trait Resource {
 
     async fn create(&self, op: &Operation<'_>, planned: &Value, config: &Value) -> Result<Value>;
 
+    /// Changes the object in place. The default suits one whose settings all force a replacement.
     async fn update(
         &self,
-        op: &Operation<'_>,
+        _op: &Operation<'_>,
         prior: &Value,
-        planned: &Value,
-        config: &Value,
-    ) -> Result<Value>;
+        _planned: &Value,
+        _config: &Value,
+    ) -> Result<Value> {
+        Ok(prior.clone())
+    }
 
     /// Deletes the object. One that is already gone is not an error.
     async fn delete(&self, op: &Operation<'_>, prior: &Value) -> Result<()>;
@@ -164,7 +171,7 @@ fn import_by(schema: &Schema, key: &str, id: &str) -> Result<Value> {
     }
 }
 
-/// Returns the attribute `project` of a policy or a secret.
+/// Returns the attribute `project` of a policy, a secret or a disk.
 fn project_attribute() -> Attribute {
     let text = "Its project. Only an operator can name another than their own.";
     Attribute::optional("project", Type::NAME, text).or_computed().replaces()
@@ -173,6 +180,15 @@ fn project_attribute() -> Attribute {
 /// Returns the name of a policy or a secret.
 fn in_project(object: &Value) -> ResourceName {
     ResourceName::in_project(object.text("project"), object.text("name"))
+}
+
+/// Returns the id of a disk or a checkpoint, or `NAME` or `PROJECT/NAME` before the id is known.
+fn id_or_name(object: &Value) -> String {
+    match (object.text("id"), object.text("project")) {
+        ("", "") => object.text("name").to_owned(),
+        ("", project) => format!("{project}/{}", object.text("name")),
+        (id, _) => id.to_owned(),
+    }
 }
 
 /// Like [`import_by`], for an id of the form `NAME` or `PROJECT/NAME`.

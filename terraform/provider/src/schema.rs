@@ -52,6 +52,9 @@ pub(crate) enum Change {
     Replace,
     /// A replacement if the function accepts the prior value, and otherwise an update.
     ReplaceIf(fn(&Value) -> bool),
+    /// An update if the function accepts the prior and the planned resource, and otherwise a
+    /// replacement.
+    UpdateIf(fn(&Value, &Value) -> bool),
 }
 
 pub(crate) struct Attribute {
@@ -103,6 +106,10 @@ impl Attribute {
 
     pub(crate) fn replaces_if(self, accepts_prior: fn(&Value) -> bool) -> Self {
         Self { change: Change::ReplaceIf(accepts_prior), ..self }
+    }
+
+    pub(crate) fn updates_if(self, accepts: fn(&Value, &Value) -> bool) -> Self {
+        Self { change: Change::UpdateIf(accepts), ..self }
     }
 
     pub(crate) fn local(self) -> Self {

@@ -1,6 +1,7 @@
 //! `towline_sandbox`.
 
 mod attributes;
+mod storage;
 
 use std::collections::BTreeSet;
 
@@ -45,6 +46,10 @@ impl Resource for Sandbox {
             observed.set("env", Value::empty_map());
             observed.set("secret_env_wo_version", 0u32);
         }
+        // An import must not repeat a restore. Later restores by others are no drift.
+        if state.get("name").is_null() {
+            observed.set("restore_to", storage::last_restored(&record.status));
+        }
         Ok(Some(observed))
     }
 
@@ -53,7 +58,8 @@ impl Resource for Sandbox {
         if let Some(predecessor) = get::<SandboxSettings>(op, &name).await?.filter(is_deleted) {
             op.call(async |it| it.client.wait_removed(&predecessor.status, op).await).await?;
         }
-        let spec = spec(config);
+        let mut spec = spec(config);
+        storage::apply(config, &mut spec)?;
         let created = op
             .write(async |it| {
                 it.client.create_sandbox_waiting(spec.clone(), op.remaining(), op).await
@@ -69,7 +75,8 @@ impl Resource for Sandbox {
             Err(error) if error.is(Reason::AlreadyExists) && op.is_uncertain() => name,
             Err(error) if error.is(Reason::NotFound) => {
                 return Err(error.hint(
-                    "A `towline_image`, `towline_policy` or `towline_secret` resource adds it.",
+                    "A `towline_image`, `towline_policy`, `towline_secret`, `towline_disk` or \
+                     `towline_checkpoint` resource adds it.",
                 ));
             }
             Err(error) => return Err(error),
@@ -93,7 +100,17 @@ impl Resource for Sandbox {
         if let Expect::Version(version) = expectation(prior) {
             record.version = version;
         }
-        converge(op, record, planned).await
+        if !storage::restores(prior, planned) {
+            return reconfigure(op, record, prior, planned).await;
+        }
+        record = unpause(op, record).await?;
+        storage::restore(op, &record.status, planned.text("restore_to")).await?;
+        let result =
+            async { reconfigure(op, reread(op, record).await?, prior, planned).await }.await;
+        // The next apply must not repeat the restore if a later step has failed.
+        let mut progress = op.progress.borrow_mut();
+        progress.get_or_insert_with(Value::empty_map).set("restore_to", planned.text("restore_to"));
+        result
     }
 
     async fn delete(&self, op: &Operation<'_>, prior: &Value) -> Result<()> {
@@ -142,6 +159,35 @@ async fn fetch(op: &Operation<'_>, key: &ResourceName) -> Result<Record> {
         let detail = "Someone removed the sandbox. Apply again to create it.";
         Diagnostic::error("Changed since the plan", detail)
     })
+}
+
+/// Updates a record's status, and keeps its version as the precondition of the next write.
+async fn reread(op: &Operation<'_>, record: Record) -> Result<Record> {
+    Ok(Object { status: fetch(op, &id(&record)).await?.status, ..record })
+}
+
+/// Stops a paused sandbox, whose processes survive neither a move nor a restore.
+async fn unpause(op: &Operation<'_>, record: Record) -> Result<Record> {
+    if record.status.desired() != Desired::Paused {
+        return Ok(record);
+    }
+    let stopped = SandboxSettings { desired: Desired::Stopped.into(), ..record.spec };
+    settle(op, put(op, &id(&record), stopped, Expect::Version(record.version)).await?).await
+}
+
+/// Like [`converge`], and first moves a sandbox whose pool changes.
+async fn reconfigure(
+    op: &Operation<'_>,
+    mut record: Record,
+    prior: &Value,
+    planned: &Value,
+) -> Result<Value> {
+    if storage::moves(prior, planned) {
+        record = unpause(op, record).await?;
+        storage::change_pool(op, &record.status, &spec(planned)).await?;
+        record = reread(op, record).await?;
+    }
+    converge(op, record, planned).await
 }
 
 /// Returns the settings to write, in order, to get from `current` to `wanted`.

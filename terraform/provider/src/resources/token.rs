@@ -115,17 +115,6 @@ impl Resource for Token {
         create(op, planned).await
     }
 
-    async fn update(
-        &self,
-        _: &Operation<'_>,
-        prior: &Value,
-        _: &Value,
-        _: &Value,
-    ) -> Result<Value> {
-        // Every setting forces a replacement.
-        Ok(prior.clone())
-    }
-
     async fn delete(&self, op: &Operation<'_>, prior: &Value) -> Result<()> {
         revoke(op, prior.text("id")).await
     }

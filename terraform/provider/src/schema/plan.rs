@@ -39,6 +39,7 @@ impl Schema {
             _ if prior.is_null() => false,
             Change::Replace => true,
             Change::ReplaceIf(accepts) => accepts(prior.get(attribute.name)),
+            Change::UpdateIf(accepts) => !accepts(prior, planned),
             Change::Update | Change::Local => false,
         });
         replacing.map(|attribute| attribute.name).collect()

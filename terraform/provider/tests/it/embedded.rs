@@ -43,6 +43,10 @@ resource "towline_secret" "forge" {
   hosts    = ["forge.corp.example"]
   value_wo = "planted-value"
 }
+resource "towline_disk" "data" {
+  name     = "data"
+  size_mib = 16
+}
 resource "towline_sandbox" "dev" {
   name       = "dev"
   image      = towline_image.base.name
@@ -53,6 +57,12 @@ resource "towline_sandbox" "dev" {
   allow      = ["Docs.example"]
   secrets    = [towline_secret.forge.name]
   env        = { GREETING = "a \"b\" $${c}" }
+
+  disk_mounts = { "/data" = towline_disk.data.name }
+}
+resource "towline_checkpoint" "first" {
+  name    = "first"
+  sandbox = towline_sandbox.dev.name
 }
 data "towline_nodes" "all" { min_ready = 1 }
 "#;
@@ -115,7 +125,9 @@ fn opentofu_manages_the_current_context() {
 
     tofu.destroy().ok();
     assert!(cluster.json(["ls", "--json"]).is_empty());
-    assert!(cluster.json(["image", "ls", "--json"]).is_empty());
+    for kind in ["image", "disk", "checkpoint"] {
+        assert!(cluster.json([kind, "ls", "--json"]).is_empty());
+    }
 }
 
 #[test]

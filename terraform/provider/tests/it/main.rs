@@ -11,4 +11,6 @@ mod lifecycle;
 #[cfg(test)]
 mod new_cluster;
 #[cfg(test)]
+mod storage;
+#[cfg(test)]
 mod support;

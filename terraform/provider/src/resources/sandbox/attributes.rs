@@ -8,6 +8,7 @@ use towline_sdk::admin::Object;
 use towline_sdk::v1::{self, Desired, Isolation, OnNodeLoss, Phase, Priority};
 use towline_sdk::{ids, sandboxes, views};
 
+use super::storage;
 use crate::diagnostic::Diagnostic;
 use crate::resources::{identified, policy, secret, with_common_attributes};
 use crate::schema::{Attribute, Format, Schema, Type};
@@ -15,7 +16,9 @@ use crate::value::{Value, object};
 
 const DESCRIPTION: &str = r#"A long-lived sandbox in the project of the provider's user, such as a shared development machine. Creating it waits for capacity, which makes an autoscaled pool grow, and then until it runs.
 
-**Replacing or destroying a sandbox deletes its disk.** `cpus` and `memory_mib` change in place, with a restart, and `allow` without one. A sandbox that has failed or was stopped is started again by the next apply, and a lost one is replaced.
+**Replacing or destroying a sandbox deletes its disk.** `cpus` and `memory_mib` change in place, with a restart, and `allow` without one. A sandbox that has failed or was stopped is started again by the next apply, and a lost one is replaced, unless `on_node_loss` is `restore` or `restore_to` changes.
+
+**A new `pool` moves the sandbox with its disks**, and restarts it. Its GPUs can change in the same apply. Only a sandbox that is not `movable` is replaced instead: one with the local image or with services, a service, or a member of a run set. A drain, a recovery, a restore or a move within its pool is not drift.
 
 **The state contains `env`.** Put credentials for HTTPS services in a `towline_secret`, which the sandbox never sees, and others in `secret_env_wo`.
 
@@ -89,19 +92,33 @@ pub(super) fn schema() -> Schema {
     let is_confirmed = |prior: &Value| !prior.is_null();
     let mut attributes = vec![
         Attribute::required("name", Type::SANDBOX_NAME, "The name.").replaces(),
-        Attribute::required("image", Type::Text(image), "The name or digest of a cluster's image.")
-            .replaces(),
+        Attribute::optional(
+            "image",
+            Type::Text(image),
+            "The name or digest of a cluster's image. It is required without `from_checkpoint`.",
+        )
+        .or_computed()
+        .replaces(),
         Attribute::optional(
             "state",
             Type::Choice(&["running", "paused", "stopped"]),
             "The state to keep it in. A refresh can also report `failed` or `lost`.",
         )
         .or("running")
-        .replaces_if(|prior| prior.as_text() == "lost"),
+        .updates_if(|prior, planned| {
+            prior.text("state") != "lost" || storage::restores(prior, planned)
+        }),
     ];
-    attributes.extend(requirements());
+    attributes.extend(requirements().into_iter().map(|attribute| match attribute.name {
+        "gpus" | "gpu_share_milli" | "all_gpus" | "gpu_models" => {
+            attribute.updates_if(storage::moves)
+        }
+        _ => attribute,
+    }));
     attributes.extend([
-        Attribute::optional("pool", Type::NAME, "The pool to run in.").or_computed().replaces(),
+        Attribute::optional("pool", Type::NAME, "The pool to run in. A change moves the sandbox.")
+            .or_computed()
+            .updates_if(storage::can_move),
         Attribute::optional(
             "ttl",
             Type::Duration(0, 10 * 365 * 24 * 3600),
@@ -144,8 +161,9 @@ pub(super) fn schema() -> Schema {
         .replaces(),
         Attribute::optional(
             "on_node_loss",
-            Type::Choice(&["wait", "replace"]),
-            "`replace` restarts it from its image on another node.",
+            Type::Choice(&["wait", "replace", "restore"]),
+            "`replace` restarts it on another node from its image, and `restore` from its newest \
+             checkpoint.",
         )
         .or("wait")
         .replaces(),
@@ -170,9 +188,10 @@ pub(super) fn schema() -> Schema {
         status("node_id", "The id of its node."),
         status("image_digest", "The manifest digest of the image in use."),
     ]);
+    attributes.extend(storage::attributes());
     let schema = Schema::new("towline_sandbox", DESCRIPTION, attributes);
     with_common_attributes(schema.with_rules(|config| {
-        check_gpus(config).or_else(|| check_allow(config)).or_else(|| check_env(config))
+        [check_gpus, check_allow, check_env, storage::check].iter().find_map(|check| check(config))
     }))
 }
 
@@ -265,6 +284,9 @@ pub(crate) fn spec(config: &Value) -> v1::SandboxSpec {
     if is("on_node_loss", "replace") {
         spec.set_on_node_loss(OnNodeLoss::Replace);
     }
+    if is("on_node_loss", "restore") {
+        spec.set_on_node_loss(OnNodeLoss::Restore);
+    }
     spec
 }
 
@@ -281,8 +303,11 @@ pub(super) fn desired(planned: &Value) -> Desired {
 pub(super) fn state(sandbox: &v1::Sandbox) -> String {
     let is_current =
         sandbox.observed.as_ref().is_some_and(|it| it.generation >= sandbox.generation);
+    let recovers =
+        sandbox.spec.as_ref().is_some_and(|spec| spec.on_node_loss() == OnNodeLoss::Restore);
     match sandboxes::phase(sandbox) {
-        Phase::Lost => views::phase(sandbox),
+        _ if sandbox.relocation().is_some() => views::desired(sandbox),
+        Phase::Lost if !recovers => views::phase(sandbox),
         Phase::Failed | Phase::Stopped if is_current && sandbox.desired().is_up() => {
             views::phase(sandbox)
         }
@@ -294,13 +319,13 @@ pub(super) fn observe(Object { version, status, .. }: &Object<v1::SandboxSetting
     let spec = status.spec.clone().unwrap_or_default();
     let (shape, gpus) = (spec.shape.unwrap_or_default(), spec.gpus.clone().unwrap_or_default());
     let digest = status.observed.as_ref().map_or("", |observed| &observed.image_digest);
-    let observed = object! {
+    let mut observed = object! {
         name: spec.name.as_str(),
         image: views::image_name(&spec),
         state: state(status),
         cpus: shape.cpus,
         memory_mib: shape.memory_mib,
-        disk_mib: shape.disk_mib,
+        disk_mib: towline_sdk::storage::own_disk_mib(&spec),
         isolation: if spec.isolation() == Isolation::Process { "process" } else { "vm" },
         node_labels: Value::from_pairs(&spec.node_labels),
         gpus: gpus.count,
@@ -320,5 +345,6 @@ pub(super) fn observe(Object { version, status, .. }: &Object<v1::SandboxSetting
         node_id: ids::id_text::<NodeId>(&status.node_id),
         image_digest: Value::non_empty(digest),
     };
+    storage::observe(status, &mut observed);
     identified(observed, &ids::id_text::<SandboxId>(&status.id), *version)
 }
