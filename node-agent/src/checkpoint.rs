@@ -21,7 +21,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use tokio::sync::{RwLock, Semaphore, watch};
+use tokio::sync::{RwLock, watch};
 use towline_checkpoints::{Bucket, BucketConfig, Lineage};
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::{CheckpointDuties, NodeRegistered};
@@ -34,15 +34,15 @@ use crate::image::peers::Peers;
 use crate::store::{Store, StoreError};
 use crate::vm::Hypervisors;
 use crate::vm::disks::DiskError;
-use work::Locks;
+use work::{Lanes, Locks};
 
 pub(crate) use disk::{install, needs_build};
 pub(crate) use fetch::Opened;
 pub(crate) use work::RESERVE_BYTES;
 
-/// Maximum disks that are captured at once. Each keeps a CPU busy.
-const CAPTURES_MAX: usize = 4;
-/// Maximum copies that are fetched at once, apart from those that a start waits for.
+/// Maximum disks that are captured at once in each lane. Each keeps a CPU busy.
+const CAPTURES_MAX: usize = 3;
+/// Maximum copies that are fetched at once in each lane, apart from those that a start waits for.
 const FETCHES_MAX: usize = 4;
 
 /// The reason why a checkpoint could not be taken, copied or restored.
@@ -106,8 +106,8 @@ pub struct Checkpoints {
     /// The latest list from the control plane.
     pub(crate) duties: watch::Sender<Option<CheckpointDuties>>,
     registered: watch::Sender<Option<NodeRegistered>>,
-    captures: Semaphore,
-    fetches: Semaphore,
+    captures: Lanes,
+    fetches: Lanes,
     capturing: Locks<SandboxId>,
     fetching: Locks<Lineage>,
     /// Held for reading while a VM is paused for a copy.
@@ -129,8 +129,8 @@ impl Checkpoints {
             bucket: OnceLock::new(),
             duties: watch::Sender::default(),
             registered: watch::Sender::default(),
-            captures: Semaphore::new(CAPTURES_MAX),
-            fetches: Semaphore::new(FETCHES_MAX),
+            captures: Lanes::new(CAPTURES_MAX),
+            fetches: Lanes::new(FETCHES_MAX),
             capturing: Locks::default(),
             fetching: Locks::default(),
             pauses: Arc::default(),

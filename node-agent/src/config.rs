@@ -593,6 +593,20 @@ mod tests {
     }
 
     #[test]
+    fn a_bucket_is_checked_and_its_files_are_relative_to_the_configuration() {
+        let dir = tempfile::tempdir().unwrap();
+        let keys = dir.path().join("keys.toml");
+        std::fs::write(&keys, "access_key_id = 'a'\nsecret_access_key = 'b'").unwrap();
+        let bucket =
+            "[checkpoints.bucket]\nurl = 'http://127.0.0.1:1/b'\ncredentials_file = 'keys.toml'\n";
+        let config = Config::parse(&dir.path().join("f"), &format!("{GOOD}{bucket}")).unwrap();
+        assert_eq!(config.checkpoint_bucket.unwrap().credentials_file, keys);
+        assert!(error(bucket).contains("`checkpoints.bucket`: "), "the file is missing");
+        assert!(error(&format!("{bucket}regoin = 'x'")).contains("did you mean `region`?"));
+        assert!(error("checkpoints.buckets = 1").contains("did you mean `bucket`?"));
+    }
+
+    #[test]
     fn errors_name_the_invalid_key() {
         assert!(error("memry_mib = 1").contains("did you mean `memory_mib`?"));
         assert!(error("accel = \"xen\"").contains("auto, kvm or tcg"));

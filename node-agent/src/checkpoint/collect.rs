@@ -21,8 +21,9 @@ use crate::error::chain;
 use crate::store::private_dir;
 use crate::vm::launch::blocking;
 
-/// Interval between collections of the node's store.
+/// Interval between collections of the node's store after a change of its duties, and otherwise.
 const NODE_INTERVAL: Duration = Duration::from_secs(10);
+const IDLE_INTERVAL: Duration = Duration::from_secs(600);
 /// Time for which an object stays after the last duty that needed it.
 const GRACE: Duration = Duration::from_secs(25);
 /// Interval between collections of the bucket.
@@ -39,20 +40,31 @@ impl Checkpoints {
     /// Frees the node's space regularly.
     pub(super) async fn collect_node(
         self: &Arc<Self>,
-        roots: watch::Receiver<Option<Vec<CheckpointPart>>>,
+        mut roots: watch::Receiver<Option<Vec<CheckpointPart>>>,
     ) -> Infallible {
+        let (mut changed, mut collected) = (Instant::now(), Instant::now());
         loop {
-            let (all, roots) = (Arc::clone(self), roots.borrow().clone());
-            if let Ok(Err(error)) = spawn_blocking(move || all.collect_once(roots)).await {
+            if roots.has_changed().unwrap_or(false) {
+                changed = Instant::now();
+            }
+            let is_due = changed.elapsed() < 3 * GRACE || collected.elapsed() > IDLE_INTERVAL;
+            let (all, roots) = (Arc::clone(self), roots.borrow_and_update().clone());
+            let tidy = move || {
+                all.forget_captures();
+                all.sweep_displaced();
+                if is_due { all.collect_once(roots) } else { Ok(()) }
+            };
+            if let Ok(Err(error)) = spawn_blocking(tidy).await {
                 tracing::warn!(reason = chain(&error), "checkpoints not collected");
+            }
+            if is_due {
+                collected = Instant::now();
             }
             sleep(NODE_INTERVAL).await;
         }
     }
 
     fn collect_once(&self, roots: Option<Vec<CheckpointPart>>) -> Result<(), CheckpointError> {
-        self.forget_captures();
-        self.sweep_displaced();
         let forgotten = self.registered.borrow().as_ref().map(|known| known.forgotten.clone());
         if let (Some(roots), Some(forgotten)) = (roots, forgotten) {
             let roots: Vec<_> = roots.iter().map(Part::try_from).collect::<Result<_, _>>()?;
@@ -111,10 +123,14 @@ impl Checkpoints {
         }
     }
 
-    /// Returns whether a sandbox may have been restored elsewhere from a checkpoint of this node.
-    pub(crate) fn has_checkpoints(&self, sandbox: SandboxId) -> bool {
-        let record = self.node.sandboxes.sandbox(sandbox).record();
-        record.is_some_and(|record| record.assignment.spec.checkpoint_every_s() > 0)
+    /// Returns whether a sandbox that is no longer listed may live on elsewhere with an older disk:
+    /// from a checkpoint, or where it was before a move that the control plane has forgotten.
+    pub(crate) fn may_be_displaced(&self, sandbox: SandboxId) -> bool {
+        let Some(record) = self.node.sandboxes.sandbox(sandbox).record() else { return false };
+        let spec = &record.assignment.spec;
+        record.assignment.epoch > 1
+            || spec.checkpoint_every_s() > 0
+            || !spec.disk_mounts().is_empty()
             || self.store.has_lineage(Lineage(*sandbox.as_bytes()))
     }
 

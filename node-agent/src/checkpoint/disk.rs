@@ -4,6 +4,7 @@
 //! checkpoints by their differences. A start brings that file up to date, or builds a new one, and
 //! renames it into place. A ready disk has a temporary name, so no restarted node agent trusts it.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -133,9 +134,8 @@ impl Checkpoints {
         // A source stays among the duties for a moment after a start has taken the ready disk.
         let is_needed = || {
             let Some(record) = blocking(|| dir.record()) else { return true };
-            let is_later = record.assignment.epoch > opened.checkpoint.epoch;
             let is_source = record.assignment.storage.source_ids.contains(&opened.checkpoint.id);
-            !(is_later && is_source && !needs_build(&dir, &record.assignment))
+            !is_source || needs_build(&dir, &record.assignment)
         };
         let spec = opened.checkpoint.spec.clone().unwrap_or_default();
         self.bring_up_to(sandbox, &spec, &[opened], phases, is_needed).await.map(drop)
@@ -151,7 +151,7 @@ impl Checkpoints {
         is_needed: impl Fn() -> bool,
     ) -> Result<SlotGuard, CheckpointError> {
         let slot = Arc::clone(self.ready.lock().entry(sandbox).or_default());
-        let chosen = choose_parts(spec, sources, |source| &source.checkpoint.parts);
+        let chosen = choose_parts(spec, sources);
         let mut is_verified = false;
         loop {
             let mut parts = Vec::new();
@@ -228,7 +228,7 @@ impl Checkpoints {
     /// Deletes the ready disks that neither a duty nor a start needs.
     pub(super) fn retain_ready_disks(&self, duties: &CheckpointDuties) {
         let mut ready = self.ready.lock();
-        let (kept, unwanted): (_, std::collections::BTreeMap<_, _>) =
+        let (kept, unwanted): (_, BTreeMap<_, _>) =
             std::mem::take(&mut *ready).into_iter().partition(|(sandbox, _)| {
                 duties.hold.iter().any(|copy| copy.ready_for == sandbox.as_bytes())
             });
@@ -240,14 +240,13 @@ impl Checkpoints {
 }
 
 /// Returns the part for each range of a spec: that of the first source that has one.
-fn choose_parts<'a, S>(
+fn choose_parts<'a>(
     spec: &SandboxSpec,
-    sources: &[&'a S],
-    parts_of: impl Fn(&'a S) -> &'a [CheckpointPart],
-) -> Vec<Option<(&'a S, &'a CheckpointPart)>> {
+    sources: &[&'a Opened],
+) -> Vec<Option<(&'a Opened, &'a CheckpointPart)>> {
     let choose = |disk_id: &[u8]| {
         sources.iter().find_map(|source| {
-            Some((*source, parts_of(source).iter().find(|part| part.disk_id == disk_id)?))
+            Some((*source, source.checkpoint.parts.iter().find(|part| part.disk_id == disk_id)?))
         })
     };
     let ranges = spec.part_ranges();
@@ -320,5 +319,90 @@ impl Update {
             self.store.read_part(key, part, base, file, bytes.start, progress)?;
         }
         Ok(contents.attachments)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+
+    use proptest::prelude::*;
+    use towline_checkpoints::{Capture, Lineage, Store};
+    use towline_proto::v1::{DiskMount, Shape, StorageSpec};
+
+    use super::*;
+
+    /// Captures a disk of 3 MiB, whose last is a named disk, and returns the update that builds it.
+    fn capture(store: &Store, folder: &Path, disk: &File, history: u8) -> Update {
+        let disks = vec![DiskMount { disk_id: vec![1; 16], size_mib: 1, ..DiskMount::default() }];
+        let spec = SandboxSpec {
+            shape: Some(Shape { disk_mib: 3, ..Shape::default() }),
+            storage: Some(Box::new(StorageSpec { disks, ..StorageSpec::default() })),
+            ..SandboxSpec::default()
+        };
+        let attachments = [DiskAttachment { name: "history".into(), content: vec![history] }];
+        let write = |(number, range): (u8, Range<u64>)| {
+            let key = Key::try_from(&[number; 32][..]).unwrap();
+            let capture = Capture {
+                lineage: Lineage([number; 16]),
+                file: disk,
+                range: range.start << 20..range.end << 20,
+                parent: None,
+                parent_file: None,
+                attachments: if number == 0 { &attachments } else { &[] },
+            };
+            Some((store.write_part(&key, &capture, &Progress::default()).unwrap().part, key))
+        };
+        Update {
+            store: store.clone(),
+            folder: folder.join("standby"),
+            cache_dir: folder.to_owned(),
+            sandbox: SandboxId::from_bytes([0; 16]),
+            parts: [(0, 0..2), (1, 2..3)].map(write).into(),
+            spec,
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 6, failure_persistence: None, ..ProptestConfig::default() })]
+
+        #[test]
+        fn one_ready_disk_follows_checkpoints_in_any_order(
+            writes in prop::collection::vec((0..40_u64, 0..3_u8), 4),
+            visits in prop::collection::vec(0..4_usize, 1..6),
+        ) {
+            let folder = tempfile::tempdir().unwrap();
+            let store = Store::open(&folder.path().join("store")).unwrap();
+            let disk = NamedTempFile::new().unwrap();
+            disk.as_file().set_len(3 << 20).unwrap();
+            let mut versions = Vec::new();
+            for (history, (step, byte)) in (0..).zip(writes) {
+                disk.as_file().write_all_at(&vec![byte; 300_000], step * 70_000).unwrap();
+                let update = capture(&store, folder.path(), disk.as_file(), history);
+                versions.push((update, std::fs::read(disk.path()).unwrap(), history));
+            }
+            let (mut ready, mut inode) = (None, None);
+            for (update, content, history) in visits.into_iter().map(|visit| &versions[visit]) {
+                let next = update.apply(ready.take(), &Progress::default()).unwrap();
+                prop_assert!(std::fs::read(next.file.path()).unwrap() == *content);
+                prop_assert_eq!(&next.attachments[0].content, &[*history]);
+                let number = next.file.as_file().metadata().unwrap().ino();
+                prop_assert_eq!(*inode.get_or_insert(number), number);
+                ready = Some(next);
+            }
+        }
+    }
+
+    #[test]
+    fn a_part_of_another_size_is_refused_and_leaves_no_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let store = Store::open(&folder.path().join("store")).unwrap();
+        let disk = tempfile::tempfile().unwrap();
+        disk.set_len(3 << 20).unwrap();
+        let mut update = capture(&store, folder.path(), &disk, 0);
+        update.parts.reverse();
+        let error = update.apply(None, &Progress::default()).unwrap_err();
+        assert!(matches!(error, CheckpointError::WrongSize { found_mib: 1, wanted_mib: 2 }));
+        assert_eq!(std::fs::read_dir(&update.folder).unwrap().count(), 0);
     }
 }

@@ -96,8 +96,13 @@ impl Checkpoints {
         copy: &CheckpointCopy,
         phases: &Phases,
     ) -> Result<(), CheckpointError> {
-        let _permit = self.fetches.acquire().await;
         let opened = self.open_checkpoint(&copy.checkpoint_id).await?;
+        let lane = self.fetches.of(opened.checkpoint.kind());
+        let (_permit, opened) = match lane.try_acquire() {
+            Ok(permit) => (Ok(permit), opened),
+            // The tickets may expire in the queue.
+            Err(_) => (lane.acquire().await, self.open_checkpoint(&copy.checkpoint_id).await?),
+        };
         let checkpoint = &opened.checkpoint;
         // The layout of another sandbox's disk is not known before that sandbox is assigned.
         let sandbox = SandboxId::try_from(&copy.ready_for[..]).ok();

@@ -104,7 +104,7 @@ impl Checkpoints {
         let previous = self.previous.lock().get(&sandbox).cloned();
         let spec = record.assignment.spec;
         let job = Job { order, sandbox, dir, spec, opened, previous, phases };
-        let permit = self.captures.acquire().await;
+        let permit = self.captures.of(job.opened.checkpoint.kind()).acquire().await;
         let captured = while_space(&self.data_dir, Box::pin(self.capture(&job))).await?;
         drop(permit);
         if captured.parts.is_empty() {
@@ -373,7 +373,8 @@ impl Job<'_> {
     }
 }
 
-/// Returns whether the sandbox has a disk at its record's epoch. Fails if it had one and lost it.
+/// Returns whether the sandbox has a disk at its record's epoch. Fails if it has lost one of which
+/// the control plane may not know.
 fn has_disk(dir: &SandboxDir, record: &Record) -> Result<bool, CheckpointError> {
     let assignment = &record.assignment;
     if needs_build(dir, assignment) {
@@ -381,7 +382,9 @@ fn has_disk(dir: &SandboxDir, record: &Record) -> Result<bool, CheckpointError> 
     }
     let has_arrived = assignment.is_imported() && !assignment.storage.arriving;
     match dir.upper().try_exists()? {
-        false if assignment.ran || record.came_up || has_arrived => Err(CheckpointError::LostDisk),
+        false if !assignment.ran && (record.came_up || has_arrived) => {
+            Err(CheckpointError::LostDisk)
+        }
         exists => Ok(exists),
     }
 }

@@ -8,10 +8,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::OwnedMutexGuard;
+use tokio::sync::{OwnedMutexGuard, Semaphore};
 use tokio::time::sleep;
 use towline_checkpoints::Progress;
-use towline_proto::v1::TransferProgress;
+use towline_proto::v1::{CheckpointKind, TransferProgress};
 
 use super::CheckpointError;
 
@@ -72,6 +72,27 @@ impl Drop for Phase {
     }
 }
 
+/// A limit on concurrent work. What a stopped sandbox may be waiting for has a limit of its own, so
+/// that it never queues behind background work.
+#[derive(Debug)]
+pub(super) struct Lanes {
+    urgent: Semaphore,
+    background: Semaphore,
+}
+
+impl Lanes {
+    pub(super) fn new(width: usize) -> Self {
+        Self { urgent: Semaphore::new(width), background: Semaphore::new(width) }
+    }
+
+    pub(super) fn of(&self, kind: CheckpointKind) -> &Semaphore {
+        match kind {
+            CheckpointKind::Move | CheckpointKind::BeforeRestore => &self.urgent,
+            _ => &self.background,
+        }
+    }
+}
+
 /// One lock for each key, alive while any task wants it.
 #[derive(Debug)]
 pub(super) struct Locks<K>(Mutex<BTreeMap<K, Weak<tokio::sync::Mutex<()>>>>);
@@ -121,5 +142,20 @@ pub(super) async fn while_space<T>(
         biased;
         full = watch => full,
         result = work => result,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn work_that_does_not_fit_is_refused_with_the_amounts() {
+        let folder = tempfile::tempdir().unwrap();
+        let error = check_space(folder.path(), 1 << 60).unwrap_err();
+        let needed = (1 << 40) + (RESERVE_BYTES >> 20);
+        assert!(
+            matches!(error, CheckpointError::NoSpace { needed_mib, .. } if needed_mib == needed)
+        );
     }
 }

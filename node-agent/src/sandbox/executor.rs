@@ -276,7 +276,7 @@ impl EffectExecutor {
     pub(crate) async fn keep_displaced(&self, sandbox: SandboxId) {
         let checkpoints = Arc::clone(&self.checkpoints);
         let keep = async {
-            if checkpoints.has_checkpoints(sandbox) {
+            if checkpoints.may_be_displaced(sandbox) {
                 self.end_vm(sandbox).await?;
                 tokio::task::spawn_blocking(move || checkpoints.keep_displaced(sandbox)).await??;
             }
