@@ -166,6 +166,32 @@ class Checks(Moving):
         self.assert_only_in(REMOTE)
         self.assertIn("b.corp.example", self.tow(REMOTE, "inspect", self.name).out)
 
+    def test_a_move_is_finished_before_the_sandbox_moves_on(self):
+        self.create(script="echo kept >/trail")
+        self.move(HOME)
+        mover = self.mover_at(REMOTE, "Arrive")
+        # The source's member cannot remove the sandbox while it is suspended.
+        member = self.fleet.servers["member"]
+        member.send_signal(signal.SIGSTOP)
+        self.addCleanup(member.send_signal, signal.SIGCONT)
+        mover.send_signal(signal.SIGCONT)
+        wait_for("the commit", lambda: not (self.json(HOME, "inspect", self.name)[0].get("storage") or {}).get("transit"))
+        mover.kill()
+        member.send_signal(signal.SIGCONT)
+        self.assertEqual(self.states(), {HOME: None, REMOTE: "leaving"})
+        self.move(HOME)
+        self.assert_only_in(REMOTE)
+        self.assertEqual(self.sh(REMOTE, "cat /trail"), "kept")
+
+    def test_a_command_with_restart_continues(self):
+        self.tow(HOME, "run", "-d", "--restart", "--name", self.name, *self.laptop.flags(), "--checkpoint-every", "2s",
+                 "--", "sh", "-c", "echo started >>/trail; sync; sleep 1000")
+        starts = lambda context: self.sh(context, "cat /trail || true").split()
+        wait_for("the command", lambda: starts(HOME))
+        self.move(HOME)
+        wait_for("its second start", lambda: len(starts(REMOTE)) == 2)
+        wait_for("an automatic checkpoint", lambda: self.json(REMOTE, "inspect", self.name)[0]["storage"]["checkpoint_ms"])
+
     def test_a_named_disk_does_not_move(self):
         self.tow(HOME, "disk", "create", self.name, "--size", "64m")
         self.create("--disk-mount", f"{self.name}:/data")
@@ -181,7 +207,7 @@ class Checks(Moving):
 
     def test_the_local_image_needs_consent(self):
         self.create(script="echo kept >~/trail", image="local", isolation="vm", memory="512m")
-        self.assertIn(f"`tow move {self.name} --to {REMOTE} --image local`", self.refused())
+        self.assertIn(f"`tow --context {HOME} move {self.name} --to {REMOTE} --image local`", self.refused())
         self.move(HOME, "--image", "local")
         self.assertEqual(self.sh(REMOTE, "cat ~/trail; echo twice >>~/trail; git --version >/dev/null"), "kept")
         self.move(REMOTE)

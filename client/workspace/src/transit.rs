@@ -9,7 +9,7 @@ mod journal;
 use std::cell::Cell;
 use std::slice::from_ref;
 
-use towline_proto::v1::{self, Desired, Phase, image_ref::Source};
+use towline_proto::v1::{self, Desired, image_ref::Source};
 use towline_sdk::config::EMBEDDED;
 use towline_sdk::transit::{self, Goal, Records, Step, Transit, TransitOptions};
 use towline_sdk::{checkpoints, human};
@@ -19,7 +19,7 @@ use crate::error::{Failure, Result};
 use crate::folder::ProjectFolder;
 use crate::frontend::{Frontend, Progress};
 use crate::guest::Guest;
-use crate::{local_image, lock, ports, sandbox, state, sync};
+use crate::{checkpoint, local_image, lock, ports, sandbox, state, sync};
 use journal::Journal;
 
 /// The end of a move: the one usable sandbox, and its cluster.
@@ -61,8 +61,9 @@ pub async fn run(
         && transit::leaving(&found).is_none()
     {
         let name = &mover.name;
+        let command = mover.command();
         let text = format!("sandbox {name} has an unfinished move to {}", human::printable(&other));
-        return Err(Failure::new(text).hint(format!("`tow move {name} --cancel` aborts it")));
+        return Err(Failure::new(text).hint(format!("`{command} --cancel` aborts it")));
     }
     Box::pin(mover.run(goal, options)).await
 }
@@ -210,9 +211,9 @@ impl<'a> Mover<'a> {
             }
             _ if self.journal().is_none() && last_step.is_none() => error,
             _ => {
-                let mut hint = format!(
-                    "`tow move {name} --to {to}` continues it, `tow move {name} --cancel` aborts it"
-                );
+                let command = self.command();
+                let mut hint =
+                    format!("`{command} --to {to}` continues it, `{command} --cancel` aborts it");
                 // These are the errors of a cluster that does not answer, or that has been replaced.
                 if last_step.is_none() {
                     hint += &format!(" (with `--force` if the cluster of {to} is gone for good)");
@@ -221,6 +222,12 @@ impl<'a> Mover<'a> {
                 Failure::new(text).hint(hint).because(error)
             }
         }
+    }
+
+    /// Returns the start of the command that repeats this move.
+    fn command(&self) -> String {
+        let flag = self.frontend.context().map(|_| format!(" --context {}", self.from.context()));
+        format!("tow{} move {}", flag.unwrap_or_default(), self.name)
     }
 
     fn journal(&self) -> Option<Journal> {
@@ -284,8 +291,9 @@ impl<'a> Mover<'a> {
             "the image of sandbox {name} is this machine's system, which the nodes of {to} would \
              read from here whenever the sandbox runs"
         );
+        let command = self.command();
         Err(Failure::usage(text).hint(format!(
-            "`tow move {name} --to {to} --image local` allows that; for a sandbox that works \
+            "`{command} --to {to} --image local` allows that; for a sandbox that works \
              without this machine, use `tow --context {to} run --image REF`"
         )))
     }
@@ -293,14 +301,7 @@ impl<'a> Mover<'a> {
     /// Syncs the folder one last time. A failure loses nothing, because the disk and the sync state
     /// both move.
     async fn flush(&self, source: &v1::Sandbox) {
-        let flush = async {
-            let folder =
-                synced_folder(source)?.filter(|_| sandbox::phase(source) == Phase::Running);
-            let Some(folder) = folder else { return Ok(()) };
-            let guest = Guest::of(self.frontend, self.from.clone(), source)?;
-            sync::final_barrier(&guest, source, &folder, self.frontend).await.map(drop)
-        };
-        if let Err(error) = flush.await {
+        if let Err(error) = checkpoint::flush(&self.from, source, self.frontend).await {
             let text = format!("the folder was not synced, and will be after the move: {error:#}");
             self.frontend.reporter().warning(text);
         }
