@@ -10,7 +10,7 @@ import images
 import supply_chain
 from browser import expect
 from clusters import Sandbox
-from harness import long_only
+from harness import long_only, wait_for
 from network import unique
 from supply_chain import Advisory
 from test_console import NODES, SiteTest, ada, site
@@ -162,12 +162,20 @@ class Storage(PagesTest):
         site().servers[target].send_signal(signal.SIGSTOP)
         self.addCleanup(site().until_ready)
         self.addCleanup(site().servers[target].send_signal, signal.SIGCONT)
-        api.ok("POST", f"sandboxes/{box.name}/move", {"node": target})
+        move = f"sandboxes/{box.name}/move"
+        api.ok("POST", move, {"node": target})
+        self.assertIsNone(api.ok("DELETE", move)["storage"]["relocation"])
+        wait_for("another move", lambda: api.status("POST", move, {"node": target}) == 200)
         expect(main).to_contain_text(f"Moving to {target}: copying its disk.")
         window.screenshot("checkpoints-moving")
         expect(main).to_contain_text("Storage problem:", timeout=60_000)
         self.assertEqual(window.accessibility_violations(), [])
         window.screenshot("checkpoints-problem")
+        site().servers[target].send_signal(signal.SIGCONT)
+        site().until_ready()
+        api.ok("POST", move, {"node": target})
+        expect(window.role("link", target)).to_be_visible(timeout=60_000)
+        expect(main).not_to_contain_text("Storage problem:")
 
 
 @long_only
