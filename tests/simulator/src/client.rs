@@ -16,7 +16,7 @@ use crate::rng::Rng;
 use crate::world::{Bug, Setup};
 
 /// The image for sandboxes that run on remote nodes.
-const IMAGE: &str = "base";
+pub(crate) const IMAGE: &str = "base";
 /// The mark of the operations on run sets and their sandboxes.
 const RUN_SET: &str = "run set";
 
@@ -411,14 +411,14 @@ pub(crate) fn mark_of(sandbox: &v1::Sandbox) -> String {
 }
 
 /// Returns whether the control plane stopped a sandbox that was acknowledged as running, because of
-/// a timeout, a drain or preemption. These never do more than stop it.
+/// a timeout, a drain, a lost node or preemption, or because it moved after it had ended. These never do more than stop it.
 pub(crate) fn was_stopped_by_control_plane(sandbox: &v1::Sandbox, acknowledged: Desired) -> bool {
     acknowledged.is_up()
         && sandbox.desired() == Desired::Stopped
         && match sandbox.desired_cause() {
-            v1::Cause::Timeout | v1::Cause::NodeDrained => true,
+            v1::Cause::Timeout | v1::Cause::NodeDrained | v1::Cause::NodeLost => true,
             v1::Cause::Preempted => is_low(sandbox),
-            _ => false,
+            _ => sandbox.storage.is_some() && sandbox.epoch > 1,
         }
 }
 

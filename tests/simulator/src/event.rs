@@ -31,6 +31,14 @@ pub(crate) enum Event {
     OperatorRequest { member: usize, attempt: u64, asked: Box<(Caller, Request)> },
     /// A response reaches the operator.
     OperatorReply { attempt: u64, answer: Box<Result<Answer, Refusal>> },
+    /// The keeper sends its next requests.
+    Keep,
+    /// A request of a node or of the keeper arrives.
+    Call { member: usize, id: u64, asked: Box<(Caller, Request)> },
+    /// A node's call ends with a response or a timeout.
+    Called { node: usize, id: u64, answer: Box<Result<Answer, Refusal>> },
+    /// A node continues to work on a checkpoint.
+    Work { node: usize, job: u64 },
     /// A node tries to open a session.
     Connect { node: usize, life: u64 },
     /// A session's next report reaches the member.

@@ -11,6 +11,8 @@ mod client;
 mod day;
 mod disk;
 mod event;
+mod keeper;
+mod ledger;
 mod member;
 mod node;
 mod operator;

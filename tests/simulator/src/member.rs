@@ -1,6 +1,5 @@
 //! A simulated member: its core, its log, and a disk that survives crashes.
 
-use towline_control_core::raft::snapshot;
 use towline_control_core::raft::wal::Wal;
 use towline_control_core::{Config, ControlPlane, Effect, Input, Now};
 use towline_proto::v1::{ConfState, MemberRecord, WalRecord};
@@ -29,7 +28,7 @@ pub(crate) struct Member {
     wal: Option<Wal<SimDisk>>,
     /// The completion time of the latest write. Writes complete in order.
     written_at: u64,
-    digested: Option<u64>,
+    checked: Option<u64>,
     /// The time until which the process is paused.
     pub(crate) paused_until: u64,
     /// The member list that the core last published to the driver.
@@ -67,7 +66,7 @@ impl Member {
             disk: SimDisk::default(),
             wal: None,
             written_at: 0,
-            digested: None,
+            checked: None,
             paused_until: 0,
             published_members: Vec::new(),
             machine: Machine::default(),
@@ -118,7 +117,7 @@ impl Member {
     pub(crate) fn crash(&mut self) {
         self.core = None;
         self.wal = None;
-        self.digested = None;
+        self.checked = None;
         self.published_members.clear();
         self.life += 1;
     }
@@ -181,14 +180,9 @@ impl Member {
         self.wal.as_mut().map_or(Ok(()), |wal| wal.sync().map_err(|error| error.to_string()))
     }
 
-    /// Returns the applied index and a hash of the state, if the index has changed since the last
-    /// call.
-    pub(crate) fn new_digest(&mut self) -> Option<(u64, u64)> {
-        let core = self.core.as_ref()?;
-        let index = core.applied_index();
-        if self.digested.replace(index) == Some(index) {
-            return None;
-        }
-        Some((index, crate::world::hash(&snapshot::encode(core.state()))))
+    /// Returns the applied index, if it has changed since the last call.
+    pub(crate) fn new_index(&mut self) -> Option<u64> {
+        let index = self.core.as_ref()?.applied_index();
+        (self.checked.replace(index) != Some(index)).then_some(index)
     }
 }

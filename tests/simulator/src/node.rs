@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use towline_node_core::{
-    Effect, Failure, Found, FoundVm, Gate, Input, InvariantChecker, NodeAgent, Record, Run,
+    Assignment, Duties, Effect, Failure, Found, FoundVm, Gate, Input, InvariantChecker, NodeAgent,
+    Record, Run,
 };
 use towline_proto::ids::{ForkId, SandboxId};
 use towline_proto::v1::{self, Capacity, Desired};
 
+use crate::ledger::Content;
 use crate::world::{Bug, Setup};
 
 /// Capacity for only a few sandboxes, so that runs encounter refusals.
@@ -22,6 +24,14 @@ const PING_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Session timeouts: half a lease, or so long that the control plane must end the session.
 const TIMEOUT_MS: [u64; 2] = [5000, 600_000];
+
+/// A sandbox's disk file.
+#[derive(Debug)]
+pub(crate) struct Disk {
+    /// The epoch that it was last built for or started at.
+    pub(crate) epoch: u64,
+    pub(crate) content: Content,
+}
 
 #[derive(Debug)]
 pub(crate) struct Node {
@@ -64,6 +74,14 @@ pub(crate) struct Node {
     /// blocked.
     lease: Duration,
     lease_checked: bool,
+    /// Whether the node agent supports checkpoints. Otherwise the following stay empty.
+    has_checkpoints: bool,
+    reboots: usize,
+    pub(crate) duties: Duties,
+    pub(crate) disks: BTreeMap<SandboxId, Disk>,
+    pub(crate) fork_disks: BTreeMap<ForkId, Content>,
+    /// The manifests in the checkpoint store.
+    pub(crate) store: BTreeSet<Vec<u8>>,
 }
 
 impl Node {
@@ -91,6 +109,12 @@ impl Node {
             open: BTreeSet::new(),
             lease: Duration::ZERO,
             lease_checked: setup.bug != Bug::LeaseUnchecked,
+            has_checkpoints: setup.storage,
+            reboots: 0,
+            duties: Duties::default(),
+            disks: BTreeMap::new(),
+            fork_disks: BTreeMap::new(),
+            store: BTreeSet::new(),
         }
     }
 
@@ -134,15 +158,37 @@ impl Node {
     /// Crashes the node agent. With `host`, the machine and its VMs crash too.
     pub(crate) fn crash(&mut self, host: bool) {
         self.agent = None;
+        self.duties = Duties::default();
         self.open.clear();
         self.lease = Duration::ZERO;
         self.session = None;
         self.life += 1;
         if host {
+            self.reboots += usize::from(self.has_checkpoints);
             self.vms.clear();
             self.halted.clear();
             self.unidentified_clones.clear();
         }
+    }
+
+    /// Erases the disk of a machine that has crashed.
+    pub(crate) fn wipe(&mut self) {
+        self.records.clear();
+        self.started.clear();
+        self.forks.clear();
+        self.disks.clear();
+        self.store.clear();
+    }
+
+    /// Returns a sandbox's assignment, as it was last persisted.
+    pub(crate) fn assignment(&self, sandbox: SandboxId) -> Option<&Assignment> {
+        self.records.get(&sandbox).map(|record| &record.assignment)
+    }
+
+    /// Returns the disk of an assignment, unless that is missing or has yet to be replaced.
+    pub(crate) fn disk_for(&self, assignment: &Assignment) -> Option<&Disk> {
+        let disk = self.disks.get(&assignment.sandbox)?;
+        (disk.epoch == assignment.epoch || !assignment.has_sources()).then_some(disk)
     }
 
     pub(crate) fn step(&mut self, now: u64, input: Input) -> Result<Vec<Effect>, String> {
@@ -165,9 +211,13 @@ impl Node {
             shared: number == 0,
             ..Default::default()
         };
+        let mut features = vec![v1::NodeFeature::Jobs.into()];
+        if self.has_checkpoints {
+            features.push(v1::NodeFeature::Checkpoints.into());
+        }
         v1::RegisterNode {
             name: self.name.clone(),
-            boot_id: "boot".to_owned(),
+            boot_id: format!("boot{}", "+".repeat(self.reboots)),
             capacity: Some(CAPACITY),
             link_endpoint: "127.0.0.1:1".to_owned(),
             drivers: vec![v1::Driver {
@@ -185,7 +235,7 @@ impl Node {
             pool: String::new(),
             keeps_leases: true,
             enforces_policies: true,
-            features: vec![v1::NodeFeature::Jobs.into()],
+            features,
             architecture: String::new(),
         }
     }

@@ -1,15 +1,18 @@
 //! The simulated cluster: its processes, the messages in flight, and the checks after each event.
 
 mod access;
+mod duties;
 mod ending;
 mod faults;
 mod jobs;
 mod machines;
 mod nodes;
 mod setup;
+mod storage;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use towline_control_core::raft::snapshot;
 use towline_control_core::{
     Answer, Caller, ControlPlane, Effect, Input, Refusal, RefusalKind, Request, RequestId, Role,
     SessionId, WatchId, invariants, planted,
@@ -19,6 +22,8 @@ use towline_proto::v1::{self, node_directive::Directive};
 pub use self::setup::{Bug, Failure, Report, Setup};
 use crate::client::Client;
 use crate::event::{Event, Queue};
+use crate::keeper::Keeper;
+use crate::ledger::Ledger;
 use crate::member::{CLOCK_SKEW_MS, Member, true_ms};
 use crate::node::Node;
 use crate::operator::Operator;
@@ -28,7 +33,10 @@ use crate::watcher::Watcher;
 /// The duration of fault injection, and the time allowed afterwards for settling.
 const FAULTS_MS: u64 = 40_000;
 const LONG_FAULTS_MS: u64 = 120_000;
+const STORAGE_FAULTS_MS: u64 = 80_000;
 const SETTLE_MS: u64 = 600_000;
+/// With checkpoints, the members' states are compared only at multiples of this index.
+const COMPARED_INDEXES: u64 = 64;
 /// A client's timeout for one attempt.
 const TIMEOUT_MS: u64 = 1500;
 
@@ -83,6 +91,11 @@ struct World {
     access: BTreeMap<(Vec<u8>, usize), v1::SandboxAccess>,
     /// Every job that a node has started, by id.
     jobs: BTreeMap<Vec<u8>, jobs::Started>,
+    keeper: Keeper,
+    ledger: Ledger,
+    work: duties::Work,
+    /// A node whose machine was destroyed, until an empty one takes its name.
+    awaits_verdict: Option<usize>,
 }
 
 /// Runs one setup to completion.
@@ -119,6 +132,9 @@ impl World {
         if setup.ailing {
             queue.at(10_000, Event::MachineFault);
         }
+        if setup.storage {
+            queue.at(3000, Event::Keep);
+        }
         if setup.changes || setup.losses {
             queue.at(2000, Event::Operate { attempt: 0 });
         }
@@ -149,6 +165,10 @@ impl World {
             placed: BTreeMap::new(),
             access: BTreeMap::new(),
             jobs: BTreeMap::new(),
+            keeper: Keeper::new(setup.seed),
+            ledger: Ledger::default(),
+            work: duties::Work::default(),
+            awaits_verdict: None,
         }
     }
 
@@ -182,6 +202,7 @@ impl World {
             ailments: self.ailments,
             read_elsewhere: self.read_elsewhere,
             attempts: self.attempts(),
+            disks: self.ledger.checked.clone(),
         }
     }
 
@@ -251,6 +272,13 @@ impl World {
                 self.member_input(member, Input::Request(id, caller, request))?;
             }
             Event::OperatorReply { attempt, answer } => self.operator_answered(attempt, &answer)?,
+            Event::Keep => self.keep()?,
+            Event::Call { member, id, asked } => {
+                let (caller, request) = *asked;
+                self.member_input(member, Input::Request(RequestId(id), caller, request))?;
+            }
+            Event::Called { id, answer, .. } => self.called(id, *answer)?,
+            Event::Work { job, .. } => self.work_on(job)?,
             Event::Connect { node, life } => self.connect(node, life),
             Event::ToMember { session } => {
                 if let Some(open) = self.sessions.get_mut(&session)
@@ -323,7 +351,7 @@ impl World {
         let apart_ms = self.members.len() as u64 * CLOCK_SKEW_MS;
         let state = &mut self.members[member];
         // The state changes only when an entry is applied.
-        let Some((index, digest)) = state.new_digest() else { return Ok(()) };
+        let Some(index) = state.new_index() else { return Ok(()) };
         let Some(core) = &state.core else { return Ok(()) };
         invariants::check(core.state())
             .map_err(|violation| format!("member {}: {violation}", state.id))?;
@@ -331,6 +359,14 @@ impl World {
         if ahead_ms > apart_ms {
             return Err(format!("replicated time is {ahead_ms} ms ahead of the true one"));
         }
+        if self.setup.storage {
+            self.ledger.follow(index, core.state())?;
+            // Checkpoints make the log long and the state large, and a divergence persists.
+            if !index.is_multiple_of(COMPARED_INDEXES) {
+                return Ok(());
+            }
+        }
+        let digest = hash(&snapshot::encode(core.state()));
         match self.agreed.insert(index, digest) {
             Some(other) if other != digest => {
                 Err(format!("members do not agree on the state at index {index}"))
@@ -363,6 +399,8 @@ impl World {
                     self.read_elsewhere += u64::from(answer.is_ok() && self.follows(member));
                     let at = self.now + self.rng.range(1, 20);
                     self.queue.at(at, Event::Reply { client, attempt, answer: Box::new(answer) });
+                } else {
+                    self.respond(id, answer);
                 }
             }
             Effect::Directives(SessionId(session), mut directives) => {
@@ -538,8 +576,6 @@ impl World {
     fn follows(&self, member: usize) -> bool {
         self.members[member].core.as_ref().is_some_and(|core| !core.leads())
     }
-
-    // Nodes.
 }
 
 /// Returns the member that an event is for, so that it can be deferred while the member is paused.
@@ -550,6 +586,7 @@ fn member_of(event: &Event, sessions: &BTreeMap<u64, Session>) -> Option<usize> 
         | Event::SnapshotSent { member, .. }
         | Event::Ask { member, .. }
         | Event::OperatorRequest { member, .. }
+        | Event::Call { member, .. }
         | Event::StartMember(member) => Some(*member),
         Event::Raft(message) => usize::try_from(message.to).ok().map(|to| to - 1),
         Event::ToMember { session } => sessions.get(session).map(|open| open.member),
@@ -564,6 +601,8 @@ fn node_of(event: &Event, sessions: &BTreeMap<u64, Session>) -> Option<usize> {
         Event::Connect { node, .. }
         | Event::Beat { node, .. }
         | Event::Done { node, .. }
+        | Event::Called { node, .. }
+        | Event::Work { node, .. }
         | Event::JobExits { node, .. } => Some(*node),
         Event::ToNode { session } => sessions.get(session).map(|open| open.node),
         _ => None,

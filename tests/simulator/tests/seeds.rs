@@ -73,6 +73,29 @@ fn run_sets_end_and_no_attempt_runs_twice() {
 }
 
 #[test]
+fn disks_lose_only_what_a_recovery_permits() {
+    let mut unseen = BTreeSet::from([
+        "moved",
+        "restored",
+        "recovered",
+        "received",
+        "created from a checkpoint",
+        "given a written disk",
+        "given a clone of a disk",
+    ]);
+    // A short run continues until each kind of start has been checked.
+    for seed in 1.. {
+        let report =
+            run(Setup::storing(seed)).unwrap_or_else(|failure| panic!("storage: {failure}"));
+        unseen.retain(|origin| !report.disks.contains_key(origin));
+        if unseen.is_empty() && seed >= seeds(8) {
+            break;
+        }
+        assert!(unseen.is_empty() || seed < 30, "no sandbox was {unseen:?}");
+    }
+}
+
+#[test]
 fn machine_faults_lose_no_acknowledged_change() {
     for members in [3, 5] {
         let mut ailments = 0;
@@ -223,6 +246,14 @@ fn planted_bugs_of_leases_are_caught() {
 }
 
 #[test]
+fn planted_bugs_of_checkpoints_are_caught() {
+    caught(&[
+        (Bug::Core(StaleCheckpointAccepted), Setup::storing, 4, &["from the stale epoch"]),
+        (Bug::Core(SourceRemovedEarly), Setup::storing, 4, &["before another node had it"]),
+    ]);
+}
+
+#[test]
 fn planted_bugs_of_machine_faults_are_caught() {
     caught(&[
         (Bug::FailureIgnored, one_ailing, 1, LOST),
@@ -241,7 +272,7 @@ fn replay() {
     let seed =
         text.strip_prefix("0x").map_or_else(|| text.parse(), |hex| u64::from_str_radix(hex, 16));
     let seed = seed.expect("TOWLINE_SIM_SEED is a number");
-    for setup in Setup::all(seed).into_iter().chain([Setup::fanning(seed)]) {
+    for setup in Setup::all(seed).into_iter().chain([Setup::fanning(seed), Setup::storing(seed)]) {
         match run(setup) {
             Ok(report) => println!("{setup:?}: {report:?}"),
             Err(failure) => panic!("{setup:?}: {failure}"),

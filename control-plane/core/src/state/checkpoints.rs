@@ -179,9 +179,13 @@ impl State {
         checkpoint.in_bucket || records.any(|record| !is_declared_lost(record))
     }
 
-    /// Returns whether a sandbox is stopped, and its disk has a current copy off its node.
+    /// Returns whether a sandbox is stopped, and has no disk or a current copy of it off its node.
     pub fn is_protected(&self, sandbox: &v1::Sandbox) -> bool {
-        self.newest_off_node(sandbox).is_some_and(|checkpoint| is_final(checkpoint, sandbox))
+        let had_no_disk = |checkpoint: &&Checkpoint| {
+            checkpoint.state() == CheckpointState::Ready && checkpoint.parts.is_empty()
+        };
+        let empty = self.checkpoints.of_subject(&sandbox.id).filter(had_no_disk);
+        empty.chain(self.newest_off_node(sandbox)).any(|checkpoint| is_final(checkpoint, sandbox))
     }
 
     pub(crate) fn node_record(&self, id: &[u8]) -> Option<&v1::NodeRecord> {

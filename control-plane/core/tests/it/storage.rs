@@ -294,6 +294,38 @@ fn the_age_grows_only_while_something_could_be_lost() {
 }
 
 #[test]
+fn a_rebooted_node_proves_its_copies_but_never_gives_up_the_last() {
+    let mut world = World::with_storage();
+    let sandbox = world.launch("ada", spec(Default::default())).unwrap();
+    let id = world.order("ada", &sandbox, "").unwrap().id;
+    world.work(2000);
+    world.register_storage_nodes();
+    let before = world.checkpoint_by_id("ada", &id).unwrap();
+    assert_eq!((before.holders.len(), before.fetchers.len()), (2, 0));
+
+    world.boot_storage_nodes("another boot");
+    for holder in &before.holders {
+        let node = world.node_name(holder);
+        world.report_duty(node, &id, Outcome::Failed("it is missing".into())).unwrap();
+    }
+    assert_eq!(world.checkpoint_by_id("ada", &id).unwrap().holders, before.holders[1..]);
+}
+
+#[test]
+fn the_removal_of_a_writer_does_not_wait_for_a_disk_that_is_gone() {
+    let mut world = World::with_storage();
+    world.create_disk("ada", "data", "").unwrap();
+    let writer = world.launch("ada", spec(mounting("data", false))).unwrap();
+    world.set(&writer.id, Desired::Deleted).unwrap();
+    world.work(0);
+    let last = page(&mut world, "ada", Default::default()).checkpoints.remove(0);
+    let home = world.node_name(&writer.node_id);
+    world.report_duty(home, &last.id, Outcome::NoDisk(true)).unwrap();
+    world.work(1000);
+    assert_eq!(world.get(&writer.id).unwrap_err().kind, RefusalKind::NotFound);
+}
+
+#[test]
 fn a_checkpoint_keeps_its_image() {
     let mut world = World::with_storage();
     let sandbox = world.launch("ada", spec(Default::default())).unwrap();

@@ -10,11 +10,12 @@ use towline_proto::v1::{self, Desired, Phase};
 
 use super::World;
 use crate::client::{mark_of, was_stopped_by_control_plane};
+use crate::keeper::KEEPER;
 use crate::node::Node;
 
 /// Returns a sandbox that is still on a drained node, although it can move and another node has
-/// capacity.
-fn could_leave(state: &State) -> Option<SandboxId> {
+/// capacity. `with_disks` says whether a sandbox can move with its disk.
+fn could_leave(state: &State, with_disks: impl Fn(SandboxId) -> bool) -> Option<SandboxId> {
     let drained = state
         .nodes
         .iter()
@@ -29,7 +30,10 @@ fn could_leave(state: &State) -> Option<SandboxId> {
         let spec = sandbox.spec.as_ref();
         let moves = spec.is_some_and(|spec| spec.on_node_loss() == v1::OnNodeLoss::Replace);
         let want = Requirements::of_placed(spec);
-        runs && moves && sandbox.desired() == Desired::Running && place(view, &want).is_ok()
+        let runs = runs && sandbox.desired() == Desired::Running;
+        let has_run = sandbox.observed.as_ref().is_some_and(|observed| !observed.driver.is_empty());
+        let rests = sandbox.desired() == Desired::Stopped && has_run;
+        (runs && moves || with_disks(*id) && (runs || rests)) && place(view, &want).is_ok()
     })
 }
 
@@ -50,12 +54,13 @@ impl World {
         let mut found: BTreeMap<String, &v1::Sandbox> = BTreeMap::new();
         for (_, record) in state.sandboxes.after(None) {
             let sandbox = record.sandbox.as_ref().filter(|sandbox| sandbox.run_set.is_empty());
-            let Some(sandbox) = sandbox else { continue };
+            let Some(sandbox) = sandbox.filter(|sandbox| sandbox.owner != KEEPER) else { continue };
             if found.insert(mark_of(sandbox), sandbox).is_some() {
                 return Err(format!("{} was created twice", mark_of(sandbox)));
             }
         }
         self.check_run_sets(state)?;
+        self.check_storage()?;
         for client in &self.clients {
             for (mark, known) in &client.acknowledged {
                 let candidate = found.remove(mark);
@@ -94,9 +99,6 @@ impl World {
             return "the operator waits for an answer".to_owned();
         }
         let Some(leader) = self.leader() else { return "there is no leader".to_owned() };
-        if let Some(missed) = self.watcher.misses(leader.state()) {
-            return missed;
-        }
         for member in leader.members() {
             let record = member.record.clone().unwrap_or_default();
             if member.role() != record.wanted() {
@@ -110,8 +112,14 @@ impl World {
         if let Some((id, _)) = state.sandboxes.moving().next() {
             return format!("{id} is moving to another node");
         }
-        if let Some(id) = could_leave(state) {
+        let has_disk = |id| self.setup.storage && !self.is_beyond_help(id);
+        if let Some(id) = could_leave(state, has_disk) {
             return format!("{id} is on a node that is drained, and could leave it");
+        }
+        if self.setup.storage
+            && let Some(work) = self.unsettled_storage(leader)
+        {
+            return work;
         }
         let mut wanted: BTreeSet<SandboxId> = BTreeSet::new();
         for (id, record) in state.sandboxes.after(None) {
@@ -137,6 +145,6 @@ impl World {
         if has != wanted {
             return format!("nodes have {has:?}, but should have {wanted:?}");
         }
-        self.outdated_access(state).unwrap_or_default()
+        self.outdated_access(state).or_else(|| self.watcher.misses(state)).unwrap_or_default()
     }
 }

@@ -8,12 +8,19 @@ impl World {
         if self.now >= self.setup.faults_end() {
             return;
         }
-        // With machine faults enabled, inject these less often, so that the cluster still makes
+        // With machine faults or moves, inject these less often, so that the cluster still makes
         // progress.
-        let most = if self.setup.ailing { 20_000 } else { 2500 };
+        let most = match (self.setup.ailing, self.setup.storage) {
+            (true, _) => 20_000,
+            (false, true) => 10_000,
+            (false, false) => 2500,
+        };
         let next = self.now + self.rng.range(100, most);
         self.queue.at(next, Event::Nemesis);
         let member = self.rng.index(self.members.len());
+        if self.setup.storage && self.rng.percent(3) {
+            return self.destroy_machine();
+        }
         if self.setup.losses && self.rng.percent(40) {
             return self.lose_node();
         }
@@ -70,14 +77,18 @@ impl World {
             return;
         }
         let host = self.rng.percent(30);
+        self.stop_node(node, host);
+        let most = if self.setup.losses { 40_000 } else { 15_000 };
+        let back = self.now + self.rng.range(50, most);
+        self.queue.at(back, Event::StartNode(node));
+    }
+
+    pub(super) fn stop_node(&mut self, node: usize, host: bool) {
         self.nodes[node].crash(host);
         for session in self.sessions_where(|session| session.node == node) {
             let at = self.now + self.rng.range(1, 50);
             self.queue.at(at, Event::Cut { session });
         }
-        let most = if self.setup.losses { 40_000 } else { 15_000 };
-        let back = self.now + self.rng.range(50, most);
-        self.queue.at(back, Event::StartNode(node));
     }
 
     fn sessions_where(&self, wanted: impl Fn(&Session) -> bool) -> Vec<u64> {

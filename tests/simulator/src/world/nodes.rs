@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use towline_control_core::{Input, SessionId};
-use towline_node_core::{Assignment, Effect as NodeEffect, Input as NodeInput};
+use towline_node_core::{Assignment, DutyInput, Effect as NodeEffect, Input as NodeInput};
 use towline_proto::v1::{self, node_directive::Directive};
 
 use super::{Session, World, wrong};
@@ -65,6 +65,7 @@ impl World {
                 self.send_to_member(session, Input::Heartbeat(SessionId(session), beat));
             }
         }
+        self.storage_beat(node)?;
         self.node_input(node, NodeInput::Tick)
     }
 
@@ -111,7 +112,10 @@ impl World {
                     let until = answer.sent_boottime_ms + answer.lease_ms;
                     NodeInput::Lease { session, until: Duration::from_millis(until) }
                 }
-                Some(Directive::CheckpointDuties(_)) => continue,
+                Some(Directive::CheckpointDuties(duties)) => {
+                    self.duty_input(node, DutyInput::Listed(duties));
+                    continue;
+                }
                 Some(Directive::ImageDuties(_) | Directive::ImageEvent(_)) => continue,
                 Some(Directive::HeldImages(_) | Directive::Revoked(_)) | None => continue,
             };
@@ -157,7 +161,9 @@ impl World {
                 self.send_to_member(session, Input::Forgotten(SessionId(session), sandbox));
             } else if let NodeEffect::RunJob { sandbox, run, job, is_started } = effect {
                 self.run_job(node, sandbox, run, &job, is_started)?;
-            } else if let Some(answer) = self.nodes[node].perform(effect) {
+            } else if let Some(effect) = self.disk_effect(node, effect)?
+                && let Some(answer) = self.nodes[node].perform(effect)
+            {
                 let at = self.now + self.rng.range(1, 60);
                 let life = self.nodes[node].life;
                 self.queue.at(at, Event::Done { node, life, input: Box::new(answer) });

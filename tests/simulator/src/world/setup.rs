@@ -1,9 +1,11 @@
 //! The parameters and the result of one run.
 
+use std::collections::BTreeMap;
+
 use towline_control_core::planted::Planted;
 use towline_proto::v1;
 
-use super::{FAULTS_MS, LONG_FAULTS_MS};
+use super::{FAULTS_MS, LONG_FAULTS_MS, STORAGE_FAULTS_MS};
 
 /// A bug to plant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,6 +47,8 @@ pub struct Setup {
     pub reads_anywhere: bool,
     /// Whether clients also create, cancel and delete run sets. It needs `losses`.
     pub run_sets: bool,
+    /// Whether nodes have disks and take checkpoints, and a user uses those. It needs `losses`.
+    pub storage: bool,
     /// The number of nodes.
     pub nodes: usize,
     /// The number of clients.
@@ -68,6 +72,7 @@ impl Setup {
             ailing: false,
             reads_anywhere: false,
             run_sets: false,
+            storage: false,
             nodes: 2,
             clients: 3,
             operations: 25,
@@ -101,7 +106,12 @@ impl Setup {
         Self { run_sets: true, ..Self::losing(seed) }
     }
 
-    /// Returns every setup without run sets, which [`Self::fanning`] adds.
+    /// Returns a setup like [`Self::losing`], with checkpoints, moves and named disks.
+    pub fn storing(seed: u64) -> Self {
+        Self { storage: true, clients: 1, ..Self::losing(seed) }
+    }
+
+    /// Returns every setup but [`Self::fanning`] and [`Self::storing`].
     pub fn all(seed: u64) -> [Self; 8] {
         let [one, three, five] = [1, 3, 5].map(|members| Self::new(seed, members));
         let [few, more] = [3, 5].map(|members| Self::ailing(seed, members));
@@ -114,8 +124,14 @@ impl Setup {
         match (self.faults, self.is_long()) {
             (false, _) => 0,
             (true, false) => FAULTS_MS,
+            (true, true) if self.storage => STORAGE_FAULTS_MS,
             (true, true) => LONG_FAULTS_MS,
         }
+    }
+
+    /// Returns whether the nodes have a bucket. Otherwise they copy checkpoints to each other.
+    pub(super) fn has_bucket(&self) -> bool {
+        self.seed.is_multiple_of(3)
     }
 
     /// Returns whether faults are long, so that clients spread their operations too.
@@ -147,6 +163,8 @@ pub struct Report {
     pub read_elsewhere: u64,
     /// The attempts of the run sets that remain.
     pub attempts: Vec<v1::Attempt>,
+    /// The number of starts at which a disk was checked, by what had happened to the sandbox.
+    pub disks: BTreeMap<&'static str, u64>,
 }
 
 /// A violation, with the information needed to replay it.

@@ -55,10 +55,15 @@ impl World {
     }
 
     pub(super) fn register_storage_nodes(&mut self) {
+        self.boot_storage_nodes("");
+    }
+
+    pub(super) fn boot_storage_nodes(&mut self, boot_id: &str) {
         for (name, session) in NODES {
             let driver = v1::Driver { isolation: v1::Isolation::Vm.into(), ..Default::default() };
             let node = v1::RegisterNode {
                 name: name.into(),
+                boot_id: boot_id.into(),
                 capacity: Some(v1::Capacity { cpus: 16, memory_mib: 4096, disk_mib: 100_000 }),
                 drivers: vec![driver],
                 keeps_leases: true,

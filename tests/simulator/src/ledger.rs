@@ -1,0 +1,444 @@
+//! Every record that a sandbox has written, and the records that each disk must therefore have.
+//!
+//! A range of a disk is a chain of numbered records, and is identified by the newest. The ledger
+//! follows the committed state to learn why a sandbox got a new epoch, which decides what it may lose.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use towline_control_core::State;
+use towline_proto::ids::SandboxId;
+use towline_proto::v1::{self, CheckpointKind, CheckpointState, Desired, OnNodeLoss};
+
+/// The number of a record. 0 is an empty file system.
+pub(crate) type Record = usize;
+/// The newest record of each range, by the id of its named disk. The sandbox's own has the empty id.
+pub(crate) type Content = BTreeMap<Vec<u8>, Record>;
+/// The bounds of each range. A range that is missing may have any content.
+type Expected = BTreeMap<Vec<u8>, Bounds>;
+
+/// A range must contain the record `least`, and nothing that `most` does not.
+#[derive(Debug, Clone, Copy)]
+struct Bounds {
+    least: Record,
+    most: Option<Record>,
+}
+
+impl Bounds {
+    const ANY: Self = Self { least: 0, most: None };
+
+    fn exactly(record: Record) -> Self {
+        Self { least: record, most: Some(record) }
+    }
+}
+
+/// One part of a checkpoint, as a node has captured it.
+#[derive(Debug)]
+pub(crate) struct Manifest {
+    pub(crate) record: Record,
+    /// The id of the checkpoint that it was captured for.
+    pub(crate) order: Vec<u8>,
+}
+
+/// The reason why a sandbox has an epoch.
+#[derive(Debug)]
+enum Origin {
+    /// It was created, was restored by its user or has arrived from another cluster.
+    Given(&'static str, Expected),
+    Moved,
+    /// It was recovered with this `protected_ms`.
+    Recovered(u64),
+    /// It waits for its disk from another cluster.
+    Arriving,
+}
+
+#[derive(Debug)]
+struct Placement {
+    origin: Origin,
+    /// The content after the latest write.
+    written: Option<Content>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Ledger {
+    /// The newest committed state, and its index.
+    pub(crate) state: State,
+    index: u64,
+    /// The predecessor of each record but 0, and the replicated time when it was written.
+    records: Vec<(Record, u64)>,
+    manifests: Vec<Manifest>,
+    placements: BTreeMap<(SandboxId, u64), Placement>,
+    /// The content of each checkpoint that was ever ready, by id.
+    checkpoints: BTreeMap<Vec<u8>, Content>,
+    /// What each named disk had when its latest writer was removed.
+    disks: Expected,
+    /// The ids of the checkpoints that a user has asked to restore.
+    pub(crate) requested: BTreeSet<Vec<u8>>,
+    /// The ids of the moves between clusters that were committed.
+    pub(crate) arrived: BTreeSet<Vec<u8>>,
+    /// The id of a node whose machine was destroyed with its disk.
+    pub(crate) destroyed: Option<Vec<u8>>,
+    /// The sandboxes that were still placed on that node when an empty machine took its name.
+    pub(crate) wiped: BTreeSet<(SandboxId, u64)>,
+    /// The number of disks that were checked at their first start, by their origin.
+    pub(crate) checked: BTreeMap<&'static str, u64>,
+}
+
+pub(crate) fn sandboxes(state: &State) -> impl Iterator<Item = (SandboxId, &v1::Sandbox)> {
+    state.sandboxes.after(None).filter_map(|(id, record)| Some((id, record.sandbox.as_ref()?)))
+}
+
+pub(crate) fn sandbox_in(state: &State, id: SandboxId) -> Option<&v1::Sandbox> {
+    state.sandboxes.get(id)?.sandbox.as_ref()
+}
+
+/// Returns the id of the move that brings a sandbox from another cluster, and the id of its source.
+/// One simulated cluster plays both.
+pub(crate) fn arrival_of(sandbox: &v1::Sandbox) -> Option<(&Vec<u8>, SandboxId)> {
+    let spec = sandbox.spec.as_ref()?;
+    let source = std::str::from_utf8(spec.env.first()?).ok()?.strip_prefix("SOURCE=")?;
+    Some((&spec.storage.as_ref()?.arriving_move_id, source.parse().ok()?))
+}
+
+/// Returns the content of a new disk.
+pub(crate) fn empty(spec: &v1::SandboxSpec) -> Content {
+    let disks = spec.disk_mounts().iter().map(|mount| mount.disk_id.clone());
+    disks.chain([Vec::new()]).map(|range| (range, 0)).collect()
+}
+
+fn exactly(content: &Content) -> Expected {
+    content.iter().map(|(range, record)| (range.clone(), Bounds::exactly(*record))).collect()
+}
+
+/// Checks that a new placement does not stop a sandbox that runs.
+fn check_keeps_running(
+    id: SandboxId,
+    old: &v1::SandboxRecord,
+    new: &v1::Sandbox,
+) -> Result<(), String> {
+    let was_only_placed = |old: &v1::Sandbox| {
+        old.desired() == Desired::Running
+            && (old.epoch + 1, old.generation + 1) == (new.epoch, new.generation)
+    };
+    match old.computing
+        && old.sandbox.as_ref().is_some_and(was_only_placed)
+        && new.desired() != Desired::Running
+    {
+        true => Err(format!("{id} was running, and is {:?} at its new epoch", new.desired())),
+        false => Ok(()),
+    }
+}
+
+impl Ledger {
+    /// Appends a record to each range of a sandbox's disk.
+    pub(crate) fn write(
+        &mut self,
+        id: SandboxId,
+        epoch: u64,
+        content: &mut Content,
+    ) -> Result<(), String> {
+        if self.has_moved(id, epoch) {
+            return Err(format!("{id} writes to the disk that it has moved away from"));
+        }
+        for record in content.values_mut() {
+            self.records.push((*record, self.state.now_ms));
+            *record = self.records.len();
+        }
+        if let Some(placement) = self.placements.get_mut(&(id, epoch)) {
+            placement.written = Some(content.clone());
+        }
+        Ok(())
+    }
+
+    /// Stores a manifest, and returns its digest.
+    pub(crate) fn capture(&mut self, manifest: Manifest) -> Vec<u8> {
+        self.manifests.push(manifest);
+        format!("{:032}", self.manifests.len() - 1).into_bytes()
+    }
+
+    pub(crate) fn manifest(&self, digest: &[u8]) -> &Manifest {
+        let number = String::from_utf8_lossy(digest).parse().unwrap_or(usize::MAX);
+        &self.manifests[number]
+    }
+
+    /// Fills in the ranges that the parts have. The first part for a range wins.
+    pub(crate) fn assemble(&self, mut content: Content, parts: &[v1::CheckpointPart]) -> Content {
+        for (range, record) in &mut content {
+            if let Some(part) = parts.iter().find(|part| part.disk_id == *range) {
+                *record = self.manifest(&part.manifest).record;
+            }
+        }
+        content
+    }
+
+    /// Gives up the named disks whose only copy was on a machine that has been destroyed.
+    pub(crate) fn destroy(&mut self, node: Vec<u8>) {
+        let is_copied = |content: &v1::Checkpoint| {
+            content.in_bucket || content.holders.iter().any(|holder| *holder != node)
+        };
+        for disk in self.state.disks.iter() {
+            if !self
+                .state
+                .checkpoints
+                .after(None)
+                .any(|content| content.id == disk.checkpoint_id && is_copied(content))
+            {
+                self.disks.insert(disk.id.clone(), Bounds::ANY);
+            }
+        }
+        self.destroyed = Some(node);
+    }
+
+    /// Gives up the disks of the sandboxes that have not left the destroyed machine.
+    pub(crate) fn wipe(&mut self) {
+        let stranded = sandboxes(&self.state)
+            .filter(|(_, sandbox)| self.destroyed.as_ref() == Some(&sandbox.node_id));
+        self.wiped.extend(stranded.map(|(id, sandbox)| (id, sandbox.epoch)));
+        self.placements.retain(|placement, _| !self.wiped.contains(placement));
+    }
+
+    /// Returns whether a move has ended this epoch.
+    pub(crate) fn has_moved(&self, id: SandboxId, epoch: u64) -> bool {
+        self.placements
+            .get(&(id, epoch + 1))
+            .is_some_and(|next| matches!(next.origin, Origin::Moved))
+    }
+
+    pub(crate) fn has_written(&self, id: SandboxId, epoch: u64) -> bool {
+        self.placements.get(&(id, epoch)).is_some_and(|placement| placement.written.is_some())
+    }
+
+    /// Checks the disk that a VM starts with.
+    pub(crate) fn check_start(
+        &mut self,
+        id: SandboxId,
+        epoch: u64,
+        content: &Content,
+    ) -> Result<(), String> {
+        let Some(placement) = self.placements.get(&(id, epoch)) else { return Ok(()) };
+        let origin = match placement.origin {
+            _ if placement.written.is_some() => "restarted",
+            Origin::Given(name, _) => name,
+            Origin::Moved => "moved",
+            Origin::Recovered(_) => "recovered",
+            Origin::Arriving => return Err(format!("{id} starts before it has arrived")),
+        };
+        *self.checked.entry(origin).or_default() += 1;
+        self.check(id, epoch, content).map_err(|what| format!("{what}, when it was {origin}"))
+    }
+
+    /// Checks that a disk has what its sandbox must have at an epoch.
+    pub(crate) fn check(&self, id: SandboxId, epoch: u64, content: &Content) -> Result<(), String> {
+        self.compare(content, &self.expected(id, epoch))
+            .map_err(|what| format!("{id} at epoch {epoch} {what}"))
+    }
+
+    fn compare(&self, content: &Content, expected: &Expected) -> Result<(), String> {
+        for (range, Bounds { least, most }) in expected {
+            let Some(&record) = content.get(range) else { continue };
+            let range = if range.is_empty() { "its own disk" } else { "a named disk" };
+            if !self.contains(record, *least) {
+                return Err(format!("has lost record {least} of {range}, which ends at {record}"));
+            }
+            if most.is_some_and(|most| !self.contains(most, record)) {
+                return Err(format!("has the foreign record {record} on {range}"));
+            }
+        }
+        Ok(())
+    }
+
+    fn contains(&self, mut newest: Record, record: Record) -> bool {
+        while newest > record {
+            newest = self.records[newest - 1].0;
+        }
+        newest == record
+    }
+
+    fn expected(&self, id: SandboxId, epoch: u64) -> Expected {
+        let Some(placement) = self.placements.get(&(id, epoch)) else { return Expected::new() };
+        match (&placement.written, &placement.origin) {
+            (Some(content), _) => exactly(content),
+            (None, Origin::Given(_, expected)) => expected.clone(),
+            (None, Origin::Moved) => self.expected(id, epoch - 1),
+            (None, Origin::Recovered(time_ms)) => {
+                self.as_of(self.expected(id, epoch - 1), *time_ms)
+            }
+            (None, Origin::Arriving) => Expected::new(),
+        }
+    }
+
+    /// Permits the loss of the records that were not written before a replicated time.
+    fn as_of(&self, mut expected: Expected, time_ms: u64) -> Expected {
+        for Bounds { least, .. } in expected.values_mut() {
+            while *least != 0 && self.records[*least - 1].1 >= time_ms {
+                *least = self.records[*least - 1].0;
+            }
+        }
+        expected
+    }
+
+    /// Follows the state of a member that has applied the log up to `index`.
+    pub(crate) fn follow(&mut self, index: u64, state: &State) -> Result<(), String> {
+        if index <= self.index {
+            return Ok(());
+        }
+        self.index = index;
+        let before = std::mem::take(&mut self.state);
+        for checkpoint in state.checkpoints.after(None) {
+            if checkpoint.state() == CheckpointState::Ready
+                && !self.checkpoints.contains_key(&checkpoint.id)
+            {
+                self.commit(checkpoint, &before)?;
+            }
+        }
+        let shared = self.disks.clone();
+        for (id, gone) in sandboxes(&before).filter(|(id, _)| sandbox_in(state, *id).is_none()) {
+            self.release_disks(id, gone);
+        }
+        for (id, sandbox) in sandboxes(state) {
+            let origin = match sandbox_in(&before, id) {
+                None => Some(self.origin_of_new(sandbox, &before, &shared)),
+                Some(old) if old.epoch + 1 == sandbox.epoch => {
+                    self.origin_of_next(old, sandbox, &before, state)
+                }
+                Some(_) => None,
+            };
+            if let Some(old) = before.sandboxes.get(id) {
+                check_keeps_running(id, old, sandbox)?;
+            }
+            if let Some(origin) = origin {
+                self.placements.insert((id, sandbox.epoch), Placement { origin, written: None });
+            }
+            self.follow_arrival(id, sandbox, state)?;
+        }
+        self.state = state.clone();
+        Ok(())
+    }
+
+    /// Checks and remembers a checkpoint that has become ready.
+    fn commit(&mut self, checkpoint: &v1::Checkpoint, before: &State) -> Result<(), String> {
+        // One without parts says that the sandbox has no disk of its own yet.
+        let spec = checkpoint.spec.clone().filter(|_| !checkpoint.parts.is_empty());
+        let content = self.assemble(empty(&spec.unwrap_or_default()), &checkpoint.parts);
+        self.checkpoints.insert(checkpoint.id.clone(), content.clone());
+        let id = SandboxId::try_from(checkpoint.sandbox_id.as_slice());
+        let Some(id) = id.ok().filter(|_| checkpoint.kind() != CheckpointKind::Disk) else {
+            return Ok(());
+        };
+        let (name, epoch) = (&checkpoint.name, checkpoint.epoch);
+        if sandbox_in(before, id).is_some_and(|sandbox| sandbox.epoch > epoch) {
+            return Err(format!(
+                "checkpoint `{name}` of {id} was accepted from the stale epoch {epoch}"
+            ));
+        }
+        let expected = self.as_of(self.expected(id, epoch), checkpoint.captured_ms);
+        self.compare(&content, &expected)
+            .map_err(|what| format!("checkpoint `{name}` of {id} {what}"))
+    }
+
+    /// Passes on what a removed sandbox has written to its named disks.
+    fn release_disks(&mut self, id: SandboxId, gone: &v1::Sandbox) {
+        let mut expected = self.expected(id, gone.epoch);
+        expected.retain(|_, _| self.destroyed.as_ref() != Some(&gone.node_id));
+        let mounts = gone.spec.iter().flat_map(v1::SandboxSpec::disk_mounts);
+        for mount in mounts.filter(|mount| !mount.clone) {
+            let bounds = expected.get(&mount.disk_id).copied();
+            self.disks.insert(mount.disk_id.clone(), bounds.unwrap_or(Bounds::ANY));
+        }
+    }
+
+    /// `shared` has the named disks as they were in `before`.
+    fn origin_of_new(&self, sandbox: &v1::Sandbox, before: &State, shared: &Expected) -> Origin {
+        let spec = sandbox.spec.clone().unwrap_or_default();
+        let from = spec
+            .storage
+            .as_ref()
+            .and_then(|storage| self.checkpoints.get(&storage.from_checkpoint));
+        if let Some(content) = from {
+            return Origin::Given("created from a checkpoint", exactly(content));
+        }
+        if arrival_of(sandbox).is_some() {
+            return Origin::Arriving;
+        }
+        let fork = sandbox.forked_from.as_ref();
+        if let Some(source) =
+            fork.and_then(|fork| SandboxId::try_from(fork.sandbox_id.as_slice()).ok())
+        {
+            let epoch = sandbox_in(before, source).map_or(0, |source| source.epoch);
+            let mut expected = self.expected(source, epoch);
+            expected.values_mut().for_each(|bounds| bounds.most = None);
+            // The source may start anew before it is cloned.
+            expected.retain(|_, _| spec.on_node_loss() != OnNodeLoss::Replace);
+            return Origin::Given("forked", expected);
+        }
+        let mut name = "created";
+        let mut expected = exactly(&empty(&spec));
+        for mount in spec.disk_mounts() {
+            let disks = if mount.clone { shared } else { &self.disks };
+            let mut bounds = disks.get(&mount.disk_id).copied().unwrap_or(Bounds::exactly(0));
+            if mount.clone {
+                // The disk may have a writer.
+                bounds.most = None;
+            }
+            if bounds.least != 0 {
+                name = if mount.clone { "given a clone of a disk" } else { "given a written disk" };
+            }
+            expected.insert(mount.disk_id.clone(), bounds);
+        }
+        Origin::Given(name, expected)
+    }
+
+    /// Returns `None` for a sandbox that starts anew from its image, as its spec permits.
+    fn origin_of_next(
+        &self,
+        old: &v1::Sandbox,
+        new: &v1::Sandbox,
+        before: &State,
+        state: &State,
+    ) -> Option<Origin> {
+        let was = old.storage.clone().unwrap_or_default();
+        let restored = new.storage.as_ref().and_then(|status| status.restored.as_ref());
+        if let Some(restored) = restored.filter(|restored| was.restored.as_ref() != Some(restored))
+        {
+            let chosen = before.checkpoints.named(&new.project, &restored.checkpoint);
+            let is_requested = chosen.is_some_and(|chosen| self.requested.contains(&chosen.id))
+                && (restored.lost_node.is_empty() || self.destroyed.as_ref() == Some(&old.node_id));
+            return Some(match chosen.filter(|_| is_requested) {
+                Some(chosen) => {
+                    Origin::Given("restored", exactly(self.checkpoints.get(&chosen.id)?))
+                }
+                None => Origin::Recovered(was.protected_ms),
+            });
+        }
+        let mut nodes = state.nodes.iter().filter_map(|(_, record)| record.node.as_ref());
+        let responds =
+            nodes.any(|node| node.id == old.node_id && node.state() == v1::NodeState::Ready);
+        let is_replaced = new.spec.as_ref()?.on_node_loss() == OnNodeLoss::Replace;
+        (!is_replaced || responds && old.relocation().is_some()).then_some(Origin::Moved)
+    }
+
+    /// Checks that at most one end of a move between clusters is usable.
+    fn follow_arrival(
+        &mut self,
+        id: SandboxId,
+        sandbox: &v1::Sandbox,
+        state: &State,
+    ) -> Result<(), String> {
+        let Some((move_id, source_id)) = arrival_of(sandbox) else { return Ok(()) };
+        if sandbox.transit().is_some_and(|transit| transit.move_id == *move_id)
+            || sandbox.desired() == Desired::Deleted
+        {
+            return Ok(());
+        }
+        let Some(source) = sandbox_in(state, source_id) else { return Ok(()) };
+        if source.desired() != Desired::Deleted
+            && source.transit().is_none_or(|transit| transit.move_id != *move_id)
+        {
+            return Err(format!("{id} has arrived, and its source {source_id} is usable too"));
+        }
+        if self.arrived.insert(move_id.clone()) {
+            let origin = Origin::Given("received", self.expected(source_id, source.epoch));
+            self.placements.insert((id, sandbox.epoch), Placement { origin, written: None });
+        }
+        Ok(())
+    }
+}

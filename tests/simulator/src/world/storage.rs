@@ -1,0 +1,367 @@
+//! The sandboxes' disks on the nodes, the keeper's requests, and the checks of both.
+
+use towline_control_core::{Caller, ControlPlane, Request, Role, StorageRequest};
+use towline_node_core::{
+    Assignment, DutyInput, Effect as NodeEffect, Failure, Input as NodeInput, Run,
+};
+use towline_proto::ids::SandboxId;
+use towline_proto::v1::{self, CheckpointKind, CheckpointState, Desired};
+
+use super::duties::Task;
+use super::{Event, World, wrong};
+use crate::keeper::KEEPER;
+use crate::ledger::{Content, empty, sandbox_in, sandboxes};
+use crate::node::{Disk, Node};
+
+/// The age that an automatic checkpoint, and its copy, stay below in a cluster without faults.
+const SETTLED_AGE_MS: u64 = 20_000;
+
+impl World {
+    /// Applies an effect of a node's core to its disks. Returns the effect, unless a job has taken
+    /// it over.
+    pub(super) fn disk_effect(
+        &mut self,
+        node: usize,
+        effect: NodeEffect,
+    ) -> Result<Option<NodeEffect>, String> {
+        if !self.setup.storage {
+            return Ok(Some(effect));
+        }
+        match &effect {
+            NodeEffect::Prepare { assignment, .. }
+                if self.nodes[node].disk_for(assignment).is_some() => {}
+            NodeEffect::Prepare { run, assignment } if assignment.has_sources() => {
+                let sources = assignment.storage.source_ids.clone();
+                self.start_job(node, Task::Build(*run, assignment.clone()), sources);
+                return Ok(None);
+            }
+            NodeEffect::Prepare { run, assignment }
+                if assignment.ran || assignment.is_imported() =>
+            {
+                self.fail_without_disk(node, *run, assignment)?;
+                return Ok(None);
+            }
+            NodeEffect::Prepare { assignment, .. } => self.create_disk(node, assignment),
+            NodeEffect::StartVm { assignment, .. } => {
+                let id = assignment.sandbox;
+                let disk = self.nodes[node]
+                    .disks
+                    .get_mut(&id)
+                    .ok_or(format!("{id} starts without a disk"))?;
+                disk.epoch = assignment.epoch;
+                self.ledger.check_start(id, disk.epoch, &disk.content)?;
+                self.ledger.write(id, disk.epoch, &mut disk.content)?;
+            }
+            NodeEffect::StopVm { sandbox, .. } => self.write_record(node, *sandbox)?,
+            NodeEffect::KillVm { sandbox, .. } => self.cancel_build(node, *sandbox),
+            NodeEffect::Destroy { sandbox } => {
+                self.cancel_build(node, *sandbox);
+                if let Some(disk) = self.nodes[node].disks.remove(sandbox) {
+                    self.check_removal(*sandbox, &disk)?;
+                }
+            }
+            _ => {}
+        }
+        Ok(Some(effect))
+    }
+
+    /// Fails the start of a sandbox whose disk is gone, which only a destroyed machine excuses.
+    fn fail_without_disk(
+        &mut self,
+        node: usize,
+        run: Run,
+        assignment: &Assignment,
+    ) -> Result<(), String> {
+        let sandbox = assignment.sandbox;
+        if self.ledger.destroyed.is_none() {
+            return Err(format!("{sandbox} has lost its disk"));
+        }
+        let failure = Failure { reason: "its disk is gone".to_owned(), transient: false };
+        let input = Box::new(NodeInput::PrepareFailed { sandbox, run, failure });
+        self.queue.at(self.now + 1, Event::Done { node, life: self.nodes[node].life, input });
+        Ok(())
+    }
+
+    /// Creates an empty disk or a fork's. The ledger notices if the sandbox should have had another.
+    fn create_disk(&mut self, node: usize, assignment: &Assignment) {
+        let state = &mut self.nodes[node];
+        let content = match assignment.pending_fork() {
+            None => empty(&assignment.spec),
+            Some(fork) => {
+                let runs =
+                    state.vms.contains_key(&fork.source) && !state.halted.contains(&fork.source);
+                if let Some(source) = state.disks.get(&fork.source).filter(|_| runs) {
+                    state.fork_disks.entry(fork.id).or_insert_with(|| source.content.clone());
+                }
+                let Some(content) = state.fork_disks.get(&fork.id) else { return };
+                content.clone()
+            }
+        };
+        state.disks.insert(assignment.sandbox, Disk { epoch: assignment.epoch, content });
+    }
+
+    fn cancel_build(&mut self, node: usize, id: SandboxId) {
+        self.cancel_jobs(
+            node,
+            |task| matches!(task, Task::Build(_, assignment) if assignment.sandbox == id),
+        );
+    }
+
+    fn write_record(&mut self, node: usize, id: SandboxId) -> Result<(), String> {
+        let state = &mut self.nodes[node];
+        let runs = state.vms.contains_key(&id) && !state.halted.contains(&id);
+        match state.disks.get_mut(&id).filter(|_| runs) {
+            Some(disk) => self.ledger.write(id, disk.epoch, &mut disk.content),
+            None => Ok(()),
+        }
+    }
+
+    /// Lets each VM of a node write a record, and its duties see the time.
+    pub(super) fn storage_beat(&mut self, node: usize) -> Result<(), String> {
+        self.duty_input(node, DutyInput::Tick);
+        let ids: Vec<SandboxId> = self.nodes[node].disks.keys().copied().collect();
+        ids.into_iter().try_for_each(|id| self.write_record(node, id))
+    }
+
+    fn node_with_id(&self, id: &[u8]) -> Option<usize> {
+        let has_id = |node: &Node| {
+            self.ledger.state.nodes.id_of(&node.name).is_some_and(|own| own.as_bytes() == id)
+        };
+        self.nodes.iter().position(has_id)
+    }
+
+    /// Checks that a node removes a disk only if nobody needs it, or if the target of its move has it.
+    fn check_removal(&self, id: SandboxId, disk: &Disk) -> Result<(), String> {
+        let sandbox = sandbox_in(&self.ledger.state, id);
+        let Some(sandbox) = sandbox.filter(|sandbox| sandbox.desired() != Desired::Deleted) else {
+            return Ok(());
+        };
+        let is_awaited = sandbox.epoch == disk.epoch + 1
+            && self.ledger.has_moved(id, disk.epoch)
+            && !self.ledger.has_written(id, sandbox.epoch)
+            && self.ledger.destroyed.as_ref() != Some(&sandbox.node_id);
+        let target = self.node_with_id(&sandbox.node_id).map(|node| &self.nodes[node].store);
+        let is_copied = |record: &usize| {
+            *record == 0
+                || target
+                    .into_iter()
+                    .flatten()
+                    .any(|digest| self.ledger.manifest(digest).record == *record)
+        };
+        if sandbox.epoch == disk.epoch || is_awaited && !disk.content.values().all(is_copied) {
+            return Err(format!("the disk of {id} was removed before another node had it"));
+        }
+        Ok(())
+    }
+
+    /// Sends the keeper's next requests.
+    pub(super) fn keep(&mut self) -> Result<(), String> {
+        self.queue.at(self.now + self.rng.range(50, 700), Event::Keep);
+        let has_faults = self.now < self.setup.faults_end();
+        let mut requests = Vec::new();
+        if has_faults {
+            requests.extend(self.keeper.generate(&self.ledger.state));
+        }
+        for step in self.keeper.transit_steps(&self.ledger, has_faults) {
+            let is_copied = match &step.copy {
+                Some((checkpoint, destination)) => self.import(checkpoint, destination)?,
+                None => true,
+            };
+            requests.extend(is_copied.then_some(step.request));
+        }
+        for request in requests {
+            if let Request::Storage(StorageRequest::Restore(restore)) = &request {
+                self.ledger.requested.insert(restore.checkpoint_id.clone());
+            }
+            self.tell_leader(Caller { role: Role::User, name: KEEPER.to_owned() }, &request);
+        }
+        self.replace_destroyed();
+        Ok(())
+    }
+
+    /// Sends a request, sometimes twice and sometimes late.
+    fn tell_leader(&mut self, caller: Caller, request: &Request) {
+        let leads =
+            |member: &usize| self.members[*member].core.as_ref().is_some_and(ControlPlane::leads);
+        let leaders: Vec<usize> = (0..self.members.len()).filter(leads).collect();
+        let copies = if self.rng.percent(10) { 2 } else { 1 };
+        for member in leaders.into_iter().flat_map(|member| [member].repeat(copies)) {
+            self.next_request += 1;
+            let most = if self.rng.percent(10) { 3000 } else { 20 };
+            let asked = Box::new((caller.clone(), request.clone()));
+            self.queue.at(
+                self.now + self.rng.range(1, most),
+                Event::Call { member, id: self.next_request, asked },
+            );
+        }
+    }
+
+    /// Gives an arriving sandbox the content of a checkpoint. Returns `false` if its node does not
+    /// accept it now.
+    fn import(
+        &mut self,
+        checkpoint: &v1::Checkpoint,
+        destination: &v1::Sandbox,
+    ) -> Result<bool, String> {
+        let id = SandboxId::try_from(destination.id.as_slice()).map_err(wrong)?;
+        let Some(node) = self.node_with_id(&destination.node_id) else { return Ok(false) };
+        let state = &mut self.nodes[node];
+        let accepts =
+            |assignment: &&Assignment| assignment.storage.arriving && state.agent.is_some();
+        let Some(assignment) = state.assignment(id).filter(accepts) else { return Ok(false) };
+        let content = self.ledger.assemble(empty(&assignment.spec), &checkpoint.parts);
+        let disk = Disk { epoch: assignment.epoch, content };
+        state.disks.insert(id, disk);
+        Ok(true)
+    }
+
+    /// Destroys a node's machine with its disk. It happens at most once, so that one copy survives.
+    pub(super) fn destroy_machine(&mut self) {
+        let node = self.rng.index(self.nodes.len());
+        let id = self.ledger.state.nodes.id_of(&self.nodes[node].name);
+        if let Some(id) =
+            id.filter(|_| self.ledger.destroyed.is_none() && self.nodes[node].agent.is_some())
+        {
+            self.ledger.destroy(id.to_vec());
+            self.stop_node(node, true);
+            self.nodes[node].wipe();
+            self.awaits_verdict = Some(node);
+        }
+    }
+
+    /// Declares the destroyed machine lost, and then starts an empty one with its name.
+    fn replace_destroyed(&mut self) {
+        let Some(node) = self.awaits_verdict else { return };
+        let name = self.nodes[node].name.clone();
+        let nodes = &self.ledger.state.nodes;
+        let record = nodes.id_of(&name).and_then(|id| nodes.get(id)?.node.as_ref());
+        if record.is_some_and(|node| node.declared_lost) {
+            if self.rng.percent(5) {
+                self.awaits_verdict = None;
+                self.ledger.wipe();
+                self.queue.at(self.now, Event::StartNode(node));
+            }
+        } else if self.rng.percent(10) {
+            let request = v1::DeclareNodeLostRequest { idempotency_key: self.keeper.key(), name };
+            let caller = Caller { role: Role::Operator, name: "operator".to_owned() };
+            self.tell_leader(caller, &Request::DeclareNodeLost(request));
+        }
+    }
+
+    /// Describes work on storage that has not ended.
+    pub(super) fn unsettled_storage(&self, leader: &ControlPlane) -> Option<String> {
+        let state = leader.state();
+        if self.awaits_verdict.is_some() || self.nodes.iter().any(|node| node.agent.is_none()) {
+            return Some("a node is down".to_owned());
+        }
+        for (id, sandbox) in sandboxes(state) {
+            if sandbox.relocation().is_some() || sandbox.transit().is_some() {
+                return Some(format!("{id} has not ended its move: {:?}", sandbox.storage));
+            }
+        }
+        let is_recent = |checkpoint: &v1::Checkpoint| {
+            checkpoint.kind() == CheckpointKind::Automatic
+                && checkpoint.captured_ms + SETTLED_AGE_MS > state.now_ms
+        };
+        for checkpoint in state.checkpoints.after(None).filter(|checkpoint| !is_recent(checkpoint))
+        {
+            let is_of_disk = checkpoint.sandbox_id.is_empty();
+            let is_kept = checkpoint.kind() == CheckpointKind::Manual || is_of_disk;
+            let is_single =
+                checkpoint.holders.len() == 1 && !checkpoint.in_bucket && self.has_copy(checkpoint);
+            let is_fetched = !checkpoint.fetchers.is_empty() && self.has_copy(checkpoint);
+            if is_fetched || checkpoint.state() == CheckpointState::Pending || is_kept && is_single
+            {
+                return Some(format!("a checkpoint waits to be taken or copied: {checkpoint:?}"));
+            }
+        }
+        let is_lost = |name: &str| {
+            state.sandboxes.by_name("default", name).is_some_and(|(id, _)| self.is_beyond_help(id))
+        };
+        let protected = leader.metrics().count().storage.protected;
+        let old = protected
+            .into_iter()
+            .find(|sandbox| sandbox.age_s * 1000 > SETTLED_AGE_MS && !is_lost(&sandbox.name))?;
+        let record = state.sandboxes.by_name("default", &old.name);
+        Some(format!("{} is not protected: {old:?}", record?.0))
+    }
+
+    fn has_copy(&self, checkpoint: &v1::Checkpoint) -> bool {
+        let mut stores = self.nodes.iter().map(|node| &node.store).chain([&self.work.bucket]);
+        !checkpoint.parts.is_empty()
+            && stores
+                .any(|store| checkpoint.parts.iter().all(|part| store.contains(&part.manifest)))
+    }
+
+    /// Returns whether the destroyed machine had a sandbox's disk, or the only copy of its source.
+    pub(super) fn is_beyond_help(&self, id: SandboxId) -> bool {
+        let state = &self.ledger.state;
+        let Some(sandbox) = sandbox_in(state, id).filter(|_| self.ledger.destroyed.is_some())
+        else {
+            return false;
+        };
+        let is_source = |checkpoint: &&v1::Checkpoint| {
+            sandbox.storage.iter().any(|status| status.source_ids.contains(&checkpoint.id))
+        };
+        self.ledger.wiped.contains(&(id, sandbox.epoch))
+            || state.checkpoints.after(None).filter(is_source).any(|source| !self.has_copy(source))
+    }
+
+    /// Checks that every copy on record exists, and that every sandbox could start with its records.
+    pub(super) fn check_storage(&self) -> Result<(), String> {
+        let state = &self.ledger.state;
+        for checkpoint in state.checkpoints.after(None) {
+            if checkpoint.parts.is_empty()
+                || self.ledger.destroyed.is_some() && !self.has_copy(checkpoint)
+            {
+                continue;
+            }
+            let nodes = checkpoint.holders.iter().filter_map(|id| self.node_with_id(id));
+            let stores = nodes.map(|node| &self.nodes[node].store);
+            let mut stores = stores.chain(checkpoint.in_bucket.then_some(&self.work.bucket));
+            if !self.has_copy(checkpoint)
+                || !stores
+                    .all(|store| checkpoint.parts.iter().all(|part| store.contains(&part.manifest)))
+            {
+                return Err(format!("a copy of a checkpoint is missing: {checkpoint:?}"));
+            }
+        }
+        for (id, sandbox) in sandboxes(state) {
+            if let Some(content) = self.next_content(id, sandbox)? {
+                self.ledger.check(id, sandbox.epoch, &content)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the content that a sandbox has or would start with, or `None` for a pending fork.
+    fn next_content(
+        &self,
+        id: SandboxId,
+        sandbox: &v1::Sandbox,
+    ) -> Result<Option<Content>, String> {
+        let node = self.node_with_id(&sandbox.node_id).map(|node| &self.nodes[node]);
+        let Some((node, assignment)) = node.and_then(|node| Some((node, node.assignment(id)?)))
+        else {
+            return Ok(None);
+        };
+        if let Some(disk) = node.disk_for(assignment) {
+            return Ok(Some(disk.content.clone()));
+        }
+        if assignment.pending_fork().is_some() {
+            return Ok(None);
+        }
+        let mut parts = Vec::new();
+        for source in &assignment.storage.source_ids {
+            let mut checkpoints = self.ledger.state.checkpoints.after(None);
+            let checkpoint = checkpoints.find(|checkpoint| checkpoint.id == *source);
+            parts.extend(
+                checkpoint
+                    .ok_or(format!("a checkpoint that {id} starts from is gone"))?
+                    .parts
+                    .clone(),
+            );
+        }
+        Ok(Some(self.ledger.assemble(empty(&assignment.spec), &parts)))
+    }
+}
