@@ -1,5 +1,6 @@
 //! Integration tests of the node agent. One binary, because each link costs seconds.
 
+mod checkpoints;
 mod conformance;
 mod doctor;
 mod failed_forks;
