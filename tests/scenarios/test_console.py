@@ -171,7 +171,7 @@ class Fleet(SiteTest):
         other = window.row("Nodes", "build-2")
         window.role("button", "Cordon", other).click()
         expect(other).to_contain_text("Cordoned")
-        movable, fixed = self.sandbox("--on-node-loss=replace"), self.sandbox()
+        movable, fixed = self.sandbox(), self.sandbox("--node-label=zone=a")
         window.role("button", "Uncordon", other).click()
         expect(other).to_contain_text("Ready")
 

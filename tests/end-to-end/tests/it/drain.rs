@@ -37,7 +37,8 @@ fn drain_respects_its_limit_across_leader_changes() {
             .finish(SHORT)
             .ok();
     }
-    create(laptop, "stays", &[]).unwrap();
+    laptop.tow(["node", "label", "n1", "zone=a"]).finish(SHORT).ok();
+    create(laptop, "stays", &["--node-label", "zone=a"]).unwrap();
     laptop.tow(["node", "uncordon", "n2"]).finish(SHORT).ok();
 
     let over = AtomicBool::new(false);

@@ -144,8 +144,10 @@ fn nodes_drain_themselves_and_are_replaced_without_an_operator() {
     }
 
     tow(&["node", "cordon", "n2"]);
-    create(laptop, "moves", &["--on-node-loss", "replace"]).unwrap();
-    create(laptop, "stays", &[]).unwrap();
+    create(laptop, "moves", &[]).unwrap();
+    tow(&["exec", "--no-sync", "moves", "--", "sh", "-c", ": > /kept"]);
+    tow(&["node", "label", "n1", "zone=a"]);
+    create(laptop, "stays", &["--node-label", "zone=a"]).unwrap();
     fleet.run_node_command("n2", &["resume"]).expect(1);
     tow(&["node", "uncordon", "n2"]);
 
@@ -164,6 +166,8 @@ fn nodes_drain_themselves_and_are_replaced_without_an_operator() {
     fleet.run_node_command("n1", &["drain", "--stop-after", "1"]).ok();
     assert_eq!(laptop.inspect("stays")["phase"], "stopped");
     assert_eq!(laptop.inspect("moves")["node"], fleet.node("n2")["id"]);
+    tow(&["start", "moves"]);
+    tow(&["exec", "--no-sync", "moves", "--", "sh", "-c", "test -e /kept"]);
     fleet.run_node_command("n1", &["resume"]).ok();
     tow(&["start", "stays"]);
 
