@@ -104,6 +104,20 @@ class OneNode(Commands):
         self.tow("disk", "rm", disk)
 
     @long_only
+    def test_a_fork_is_restored_and_stays_a_private_copy(self):
+        self.folder({"notes": "one\n"})
+        self.sh("echo first >/state", "--name", self.name, *self.client.flags(isolation="vm"))
+        fork = Sandbox(self.client, self.tow("fork").out)
+        self.addCleanup(self.client.tow, "rm", "--force", self.name, fork.name)
+        fork.sh(f"echo early >{self.root}/notes")
+        self.tow("checkpoint", fork.name)
+        fork.sh(f"echo second >/state; echo late >{self.root}/notes")
+        self.tow("restore", fork.name)
+        self.assertEqual((fork.sh("cat /state"), self.read("notes")), ("first", "one\n"))
+        self.tow("apply", fork.name)
+        self.assertEqual(self.read("notes"), "early\n")
+
+    @long_only
     def test_a_restore_leaves_the_services_and_can_be_saved(self):
         owner = embedded().create()
         self.addCleanup(owner.remove)
@@ -167,6 +181,8 @@ class SeveralNodes(Commands):
         self.addCleanup(sandbox.remove)
         wait_for("the first start", lambda: sandbox.sh("cat /starts || true"))
         self.assertEqual(self.tow("move", "--pool=far").out, f"moved {self.name} to node n3")
+        # The daemon still has a ticket for the old node.
+        self.tow("top")
         self.assertEqual(sandbox.inspect()["pool"], "far")
         wait_for("the second start", lambda: sandbox.sh("wc -l </starts") == "2")
         self.assertIn("already", self.refused("move", "--node=n3"))

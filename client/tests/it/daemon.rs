@@ -189,13 +189,10 @@ async fn a_sandbox_that_left_its_node_is_looked_up_again() {
     let mut stream = setup.open().await.unwrap();
     let error: towline_proto::v1::StreamError = next(&mut stream).await.unwrap().decode().unwrap();
     assert_eq!(error.code(), StreamErrorCode::NotRunning);
-    assert_eq!(world.tickets_issued.load(Ordering::Relaxed), 1);
+    let issued = || world.tickets_issued.load(Ordering::Relaxed);
+    assert_eq!(issued(), 2, "the sandbox's node is looked up once before the refusal counts");
     setup.open().await.unwrap();
-    assert_eq!(
-        world.tickets_issued.load(Ordering::Relaxed),
-        2,
-        "the sandbox's node is looked up again"
-    );
+    assert_eq!(issued(), 3, "a refused ticket is not kept");
     setup.end().await;
 }
 

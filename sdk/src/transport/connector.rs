@@ -59,6 +59,8 @@ pub struct Connector {
 struct Dialled {
     stream: LinkStream,
     lease: LinkLease,
+    /// Whether the ticket came from the cache, and so may name a node that the sandbox has left.
+    is_cached: bool,
 }
 
 /// A stream that is open on the node and awaits [`Connector::forward`].
@@ -146,7 +148,8 @@ impl Connector {
     }
 }
 
-/// Forwards the stream until it ends, retrying if the node rejects the ticket.
+/// Forwards the stream until it ends, retrying if the node rejects the ticket or no longer has the
+/// sandbox.
 async fn forward_stream(
     connector: &Connector,
     client: &mut UnixStream,
@@ -168,24 +171,29 @@ async fn forward_stream(
                 tokio::time::sleep(*delay).await;
                 connector.tickets.forget(target);
                 dialled = dial(connector, target, open, true).await?;
-                write(&mut dialled, &early).await?;
-                if finished {
-                    dialled.stream.writer.finish().await.map_err(connection_lost)?;
-                }
             }
-            FirstResponse::Frame(frame) => {
-                if is_refusal(&frame, StreamErrorCode::NotRunning) {
-                    // The sandbox may have moved to another node. Make the next attempt look it up.
-                    connector.tickets.forget(target);
+            FirstResponse::Frame(frame) if is_refusal(&frame, StreamErrorCode::NotRunning) => {
+                // The sandbox may have moved to another node.
+                connector.tickets.forget(target);
+                if !dialled.is_cached {
+                    break Some(frame);
                 }
-                break Some(frame);
+                let Ok(again) = dial(connector, target, open, true).await else {
+                    break Some(frame);
+                };
+                dialled = again;
             }
+            FirstResponse::Frame(frame) => break Some(frame),
             FirstResponse::BufferFull => break None,
             FirstResponse::Ended => return Ok(()),
             FirstResponse::ClientGone => {
                 dialled.stream.reset(RESET_CANCELLED);
                 return Ok(());
             }
+        }
+        write(&mut dialled, &early).await?;
+        if finished {
+            dialled.stream.writer.finish().await.map_err(connection_lost)?;
         }
     };
     drop(early);
@@ -278,7 +286,7 @@ async fn dial(
         && let Some(lease) = connector.links.existing(ticket.node, &ticket.endpoint).await
     {
         match send_open(lease, ticket, open).await {
-            Ok(dialled) => return Ok(dialled),
+            Ok(dialled) => return Ok(Dialled { is_cached: true, ..dialled }),
             Err(error) => tracing::debug!(%error, ?target, "cached connection is unusable"),
         }
     }
@@ -344,7 +352,7 @@ async fn send_open(
     let traceparent = trace::traceparent();
     let open = StreamOpen { ticket: signed.clone(), traceparent, ..open.clone() };
     stream.writer.send_message(FrameKind::Open, &open).await.map_err(connection_lost)?;
-    Ok(Dialled { stream, lease })
+    Ok(Dialled { stream, lease, is_cached: false })
 }
 
 async fn write(dialled: &mut Dialled, bytes: &[u8]) -> Result<(), TransportError> {
