@@ -131,4 +131,5 @@ class Disks(Project):
         self.assertEqual(fork.sh(script).split(), ["docker", "first", "before", "fork"])
         self.assert_checked(writer)
         writer.remove()
-        self.assertEqual(self.mount(client, f"{disk}:/data").sh("cat /data/file"), "before\nwriter")
+        heir = self.mount(client, f"{disk}:/data", isolation="vm")
+        self.assertEqual(heir.sh("cat /data/file"), "before\nwriter")

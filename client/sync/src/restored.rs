@@ -17,6 +17,11 @@ use super::link::{Receiver, Sender, SyncError};
 use super::lookup::lookup;
 use super::state::Base;
 
+/// Returns whether the sandbox's entry is the version that a base records.
+fn is_base(remote: Option<&Entry>, base: &Base) -> bool {
+    remote.is_some_and(|remote| remote.is_version(&base.guest()))
+}
+
 impl Engine {
     /// Adapts the state to a restored tree. After an error, the state still belongs to the earlier
     /// incarnation, and the next stream repeats this.
@@ -42,6 +47,15 @@ impl Engine {
             Ok(()) => self.state.head.incarnation = incarnation,
             Err(_) => self.state.head.index = known,
         }
+        // A file that may equal the local one is no change of the sandbox, and gives it no older time.
+        self.remote_changes.retain(|path| {
+            let Some(remote) = self.state.guest.get(path) else { return true };
+            let local = self.root.stat(path).ok().flatten();
+            let may_be_equal = local.is_some_and(|local| local.stamp.size == remote.stamp.size);
+            let base = self.state.bases.get(path);
+            !(may_be_equal && guard::guarded(path, |_| false).is_none())
+                && !base.is_some_and(|base| is_base(Some(remote), base))
+        });
         self.dirty_paths = None;
         followed
     }
@@ -56,14 +70,11 @@ impl Engine {
 
     /// Replaces the bases with those that an older tree has.
     fn rebase(&mut self, out: &Sender, incoming: &mut Receiver) -> Result<(), SyncError> {
-        let is_kept = |remote: Option<&Entry>, base: &Base| {
-            remote.is_some_and(|remote| remote.is_version(&base.guest()))
-        };
         let mut synced = self.history.read();
         let bases = self.state.bases.iter();
         synced.extend(bases.filter_map(|(path, base)| Version::of(path, &base.laptop())));
         let differing = self.state.guest.iter().filter(|(path, remote)| {
-            !self.state.bases.get(*path).is_some_and(|base| is_kept(Some(remote), base))
+            !self.state.bases.get(*path).is_some_and(|base| is_base(Some(remote), base))
         });
         let differing: Vec<TreePath> = differing.map(|(path, _)| path.clone()).collect();
         let mut outdated = BTreeMap::new();
@@ -81,7 +92,7 @@ impl Engine {
         let marked = self.repositories.ancestors.mark_restored(&repositories);
         marked.map_err(SyncError::local("save the sync state of a repository"))?;
         self.unverified.clear();
-        self.drop_bases_unless(is_kept);
+        self.drop_bases_unless(is_base);
         for (path, remote) in outdated {
             // No local file has this stamp, so each is compared by its content.
             let stamp = Stamp { size: remote.stamp.size, ..Stamp::default() };
@@ -90,8 +101,6 @@ impl Engine {
             self.state.bases.insert(path.clone(), Base::new(laptop, guest));
             self.outdated.insert(path);
         }
-        // These are no changes of the sandbox, so no local file gets their older time.
-        self.remote_changes.retain(|path| !self.state.bases.contains_key(path));
         self.is_remote_unflushed = true;
         Ok(())
     }
