@@ -439,7 +439,7 @@ impl Tunnel {
             (Some(Kind::DiskExport(_) | Kind::DiskImport(_)), TicketTarget::Images) => {
                 Refused::new(StreamErrorCode::Ticket, "this needs a ticket for a sandbox")
             }
-            (Some(Kind::Layer(_) | Kind::GuestEvents(_) | Kind::Freeze(_)), _) => {
+            (Some(Kind::Layer(_) | Kind::GuestEvents(_) | Kind::Flush(_)), _) => {
                 Refused::new(StreamErrorCode::Unsupported, "only nodes open such streams")
             }
             (None, _) => Refused::new(

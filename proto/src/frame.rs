@@ -155,10 +155,8 @@ pub enum FrameKind {
     Scanned = 191,
     /// `ScanDatabase`.
     ScanDatabaseImported = 192,
-    /// Empty: the file systems are frozen.
-    Frozen = 220,
-    /// Empty: the file systems are thawed.
-    Thawed = 221,
+    /// Empty: the file systems are flushed.
+    Flushed = 220,
     /// `DiskExtent`.
     DiskExtent = 222,
     /// `DiskEnd`.

@@ -53,8 +53,9 @@ impl Engine {
             let local = self.root.stat(path).ok().flatten();
             let may_be_equal = local.is_some_and(|local| local.stamp.size == remote.stamp.size);
             let base = self.state.bases.get(path);
-            !(may_be_equal && guard::guarded(path, |_| false).is_none())
-                && !base.is_some_and(|base| is_base(Some(remote), base))
+            let is_unchanged = (may_be_equal && guard::guarded(path, |_| false).is_none())
+                || base.is_some_and(|base| is_base(Some(remote), base));
+            !is_unchanged
         });
         self.dirty_paths = None;
         followed

@@ -58,13 +58,11 @@ impl Placement {
         let name = sandboxes::name(now);
         let Some(restored) = self.new_restoration(now) else {
             let problem = now.storage.as_ref().map_or("", |storage| &storage.problem);
-            return match self.epoch.is_none_or(|epoch| epoch == now.epoch) && !problem.is_empty() {
-                true => format!(
-                    "sandbox {name} was stopped and started again: {}",
-                    human::printable(problem)
-                ),
-                false => format!("sandbox {name} moved to another node"),
-            };
+            if self.epoch.is_none_or(|epoch| epoch == now.epoch) && !problem.is_empty() {
+                let problem = human::printable(problem);
+                return format!("sandbox {name} was stopped and started again: {problem}");
+            }
+            return format!("sandbox {name} moved to another node");
         };
         let age = Duration::from_millis(restored.restored_ms.saturating_sub(restored.captured_ms));
         let source = format!(

@@ -151,10 +151,10 @@ pub async fn settle_and_wait(
     reporter: &dyn Reporter,
 ) -> Result<v1::Sandbox> {
     let sandbox = settle(cluster, sandbox, reporter).await?;
-    match crate::placement::is_in_passage(&sandbox) {
-        true => Box::pin(wait_running(cluster, &sandbox, reporter)).await,
-        false => Ok(sandbox),
+    if crate::placement::is_in_passage(&sandbox) {
+        return Box::pin(wait_running(cluster, &sandbox, reporter)).await;
     }
+    Ok(sandbox)
 }
 
 async fn start(

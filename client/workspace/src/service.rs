@@ -80,14 +80,16 @@ pub async fn add(
 ) -> Result<String> {
     let password = blake3::hash(&ids::random::<32>()).to_hex();
     let spec = config.to_spec(name, owner, &password[..32])?;
-    if let Some(url) = existing(cluster, owner, name, frontend).await? {
+    if let Some(url) = Box::pin(existing(cluster, owner, name, frontend)).await? {
         return Ok(url);
     }
     pull::ensure(cluster, &spec, frontend).await?;
     let created = match cluster.create_sandbox(spec.clone()).await {
         // Another command may have added it in the meantime.
         Err(error) if error.kind() == ErrorKind::Refused(Reason::AlreadyExists) => {
-            return existing(cluster, owner, name, frontend).await?.ok_or_else(|| error.into());
+            return Box::pin(existing(cluster, owner, name, frontend))
+                .await?
+                .ok_or_else(|| error.into());
         }
         created => created?,
     };

@@ -273,11 +273,11 @@ impl<'a> Mover<'a> {
         let Self { name, .. } = self;
         let to = self.to.context();
         if !has_local_image(source) {
-            return match exports_system {
-                true => Err(Failure::usage(format!("sandbox {name} does not use the local image"))
-                    .hint("omit `--image`: a sandbox moves with its own image")),
-                false => Ok(()),
-            };
+            if exports_system {
+                return Err(Failure::usage(format!("sandbox {name} does not use the local image"))
+                    .hint("omit `--image`: a sandbox moves with its own image"));
+            }
+            return Ok(());
         }
         let is_exported = state::directory(&source.id)?.join(local_image::MANIFEST).exists();
         if self.from.context() != EMBEDDED && !is_exported {

@@ -154,9 +154,9 @@ where
             Err(refusal) => refusal,
         },
         // The node copies the disk at one instant, so the file systems need not be frozen.
-        Ok(Kind::Freeze(open)) if open.only_sync => {
+        Ok(Kind::Flush(_)) => {
             let _ = tokio::task::spawn_blocking(rustix::fs::sync).await;
-            return answer(&mut writer, &Frame::raw(FrameKind::Frozen, &b""[..])).await;
+            return answer(&mut writer, &Frame::raw(FrameKind::Flushed, &b""[..])).await;
         }
         Ok(Kind::Tcp(open)) => return tcp::serve(&services.tcp, open, reader, writer).await,
         Ok(Kind::Udp(open)) => return udp::serve(&services.udp, open, reader, writer).await,
@@ -199,7 +199,6 @@ where
             | Kind::ImagePull(_)
             | Kind::ImageExport(_)
             | Kind::CheckpointObject(_)
-            | Kind::Freeze(_)
             | Kind::DiskExport(_)
             | Kind::DiskImport(_)
             | Kind::ImagePush(_)

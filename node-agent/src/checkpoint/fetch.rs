@@ -168,7 +168,7 @@ impl Checkpoints {
                 match Box::pin(self.fetch_from_peer(source, part, progress)).await? {
                     Ok(()) => return Ok(()),
                     Err(error) => {
-                        tried.push(format!("node {}: {}", source.node_name, chain(&error)))
+                        tried.push(format!("node {}: {}", source.node_name, chain(&error)));
                     }
                 }
             }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use towline_proto::frame::FrameKind;
 use towline_proto::v1::stream_open::Kind;
-use towline_proto::v1::{FreezeOpen, GuestCommand, SetClock, guest_command::Command};
+use towline_proto::v1::{FlushOpen, GuestCommand, SetClock, guest_command::Command};
 
 use super::Guest;
 use crate::host::unix_ns;
@@ -28,10 +28,10 @@ impl Guest {
             if *self.orders.lock().await {
                 return true;
             }
-            let open = FreezeOpen { only_sync: true, ..FreezeOpen::default() };
+            let open = FlushOpen {};
             tokio::select! {
-                answer = self.request(Kind::Freeze(open)) => {
-                    answer.is_some_and(|frame| frame.is(FrameKind::Frozen))
+                answer = self.request(Kind::Flush(open)) => {
+                    answer.is_some_and(|frame| frame.is(FrameKind::Flushed))
                 }
                 _ = self.vm.wait_exit() => true,
             }

@@ -7,7 +7,7 @@ use towline_checkpoints::{Capture, Key, Lineage, Progress, Store};
 use towline_proto::frame::FrameKind;
 use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{
-    CheckpointObjectOpen, Desired, FreezeOpen, ImageExportOpen, Phase, PingOpen, StreamError,
+    CheckpointObjectOpen, Desired, FlushOpen, ImageExportOpen, Phase, PingOpen, StreamError,
     StreamErrorCode, StreamOpen, Ticket,
 };
 
@@ -55,7 +55,7 @@ async fn a_ticket_for_lineages_opens_their_objects_and_nothing_else() {
         (&of_images, object(), StreamErrorCode::Ticket),
         (&of_lineage(1), Kind::ImageExport(ImageExportOpen::default()), StreamErrorCode::Ticket),
         (&of_lineage(1), Kind::Ping(PingOpen::default()), StreamErrorCode::Ticket),
-        (&of_sandbox, Kind::Freeze(FreezeOpen::default()), StreamErrorCode::Unsupported),
+        (&of_sandbox, Kind::Flush(FlushOpen {}), StreamErrorCode::Unsupported),
     ] {
         let refusal = first_frame(ticket, kind.clone()).await;
         assert!(refusal.is(FrameKind::Error), "{kind:?}");

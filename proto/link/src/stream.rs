@@ -79,7 +79,7 @@ impl Priority {
                 | Kind::Feed(_)
                 | Kind::Stats(_)
                 | Kind::Kill(_)
-                | Kind::Freeze(_)
+                | Kind::Flush(_)
                 | Kind::McpCall(_)
                 | Kind::RemovedSandboxes(_)
                 | Kind::PortList(_)

@@ -1220,8 +1220,7 @@ pub struct Drain {
     /// The node started the drain, and no operator has cordoned it. The drain ends with a reboot.
     #[prost(bool, tag = "4")]
     pub by_node: bool,
-    /// Only in the answer of `DrainSelf`: the number of the node's sandboxes that are moving, that can
-    /// move, or whose last checkpoint is still on its way off the node.
+    /// Responses only: the number of sandboxes and checkpoints that can still leave the node.
     #[prost(uint32, tag = "5")]
     pub unfinished: u32,
 }
@@ -1614,7 +1613,7 @@ pub struct Checkpoint {
     /// The nodes that have stored and verified a complete copy.
     #[prost(bytes = "vec", repeated, tag = "14")]
     pub holders: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
-    /// The nodes that have been told to fetch a copy, and do not have it yet.
+    /// The nodes that have been told to fetch a copy. A holder is among them while it checks its own.
     #[prost(bytes = "vec", repeated, tag = "15")]
     pub fetchers: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
     /// The bucket has a complete copy.
@@ -1965,16 +1964,9 @@ pub struct CheckpointObjectOpen {
     #[prost(uint64, tag = "3")]
     pub offset: u64,
 }
-/// Node to guest: freezes the sandbox's file systems. Answered by FROZEN. The guest thaws them when
-/// the stream ends or the time is over, and then sends THAWED.
+/// Node to guest: writes the cached changes of all file systems to the disk. Answered by FLUSHED.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FreezeOpen {
-    #[prost(uint32, tag = "1")]
-    pub hold_ms_max: u32,
-    /// Only write back what is cached, so that a later freeze is short.
-    #[prost(bool, tag = "2")]
-    pub only_sync: bool,
-}
+pub struct FlushOpen {}
 /// Client to node: the content of one of the sandbox's checkpoints. Answered by DISK_EXTENT frames,
 /// in the order of their offsets, and DISK_END.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1992,7 +1984,8 @@ pub struct DiskExportOpen {
 /// client then sends DISK_EXTENT frames and DISK_END, which the node confirms with DISK_POSITION.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DiskImportOpen {
-    /// As in `DiskExportOpen`. The node uses them only to name the rounds.
+    /// As in `DiskExportOpen`. The node uses them only to name the rounds. An empty `checkpoint_id`
+    /// only asks for the position. Equal ids install that verified round as the sandbox's disk.
     #[prost(bytes = "vec", tag = "1")]
     pub checkpoint_id: ::prost::alloc::vec::Vec<u8>,
     #[prost(bytes = "vec", tag = "2")]
@@ -2002,6 +1995,7 @@ pub struct DiskImportOpen {
 pub struct DiskExtent {
     #[prost(uint64, tag = "1")]
     pub offset: u64,
+    /// 0: the frame only keeps the stream alive.
     #[prost(uint64, tag = "2")]
     pub length: u64,
     /// Compressed with zstd. Empty: zeros.
@@ -2032,7 +2026,8 @@ pub struct DiskPosition {
     /// The checkpoint of the latest round that was verified. Empty: there is none.
     #[prost(bytes = "vec", tag = "1")]
     pub complete_id: ::prost::alloc::vec::Vec<u8>,
-    /// The checkpoint of an unfinished round, and the offset at which it continues.
+    /// The checkpoint of an unfinished round, and the offset at which it continues. Without such a
+    /// round, `offset` is the disk's size once it is installed.
     #[prost(bytes = "vec", tag = "2")]
     pub partial_id: ::prost::alloc::vec::Vec<u8>,
     #[prost(uint64, tag = "3")]
@@ -2077,7 +2072,6 @@ pub mod storage_command {
         /// Without its idempotency key.
         #[prost(message, tag = "11")]
         Transit(super::SetTransitRequest),
-        /// Deletes the checkpoints that are no longer needed among these ids.
         #[prost(message, tag = "12")]
         Prune(super::PruneCheckpointsCommand),
     }
@@ -2112,6 +2106,7 @@ pub struct CopyCheckpointCommand {
     #[prost(bytes = "vec", tag = "3")]
     pub remove: ::prost::alloc::vec::Vec<u8>,
 }
+/// Deletes those of the checkpoints that are no longer needed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PruneCheckpointsCommand {
     #[prost(bytes = "vec", repeated, tag = "1")]
@@ -2182,7 +2177,7 @@ pub enum CheckpointKind {
     BeforeRestore = 3,
     /// It carries a sandbox to another node, and is otherwise treated as an automatic one.
     Move = 4,
-    /// It has only the part of one named disk, and belongs to that disk.
+    /// It has only the part of one named disk. It belongs to that disk, or to a sandbox that mounts it.
     Disk = 5,
 }
 impl CheckpointKind {
@@ -5195,9 +5190,9 @@ pub mod stream_open {
         /// Node to node: an object of the checkpoint store.
         #[prost(message, tag = "90")]
         CheckpointObject(super::CheckpointObjectOpen),
-        /// Node to guest: freezes the file systems for a checkpoint.
+        /// Node to guest: flushes the file systems before a checkpoint.
         #[prost(message, tag = "91")]
-        Freeze(super::FreezeOpen),
+        Flush(super::FlushOpen),
         /// Client to node: the two ends of a move between clusters.
         #[prost(message, tag = "92")]
         DiskExport(super::DiskExportOpen),
@@ -6288,7 +6283,7 @@ pub struct GuestConfigure {
     /// The disk was repaired since the sandbox last ran, so files may have changed or vanished.
     #[prost(bool, tag = "39")]
     pub disk_was_repaired: bool,
-    /// As in `DesiredStorage`.
+    /// As in `DesiredStorage`. A disk from another sandbox or cluster has a number of its own instead.
     #[prost(uint64, tag = "40")]
     pub restored_ms: u64,
     /// The named disks, which follow the Docker disk.

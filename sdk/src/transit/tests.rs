@@ -161,7 +161,7 @@ impl Mover {
                     match copy.disk {
                         None if step == Step::CopyRest => copy.disk = Some(writes),
                         Some(_) if world.fault == Fault::WriteAfterInstall => {
-                            copy.disk = Some(writes)
+                            copy.disk = Some(writes);
                         }
                         _ => {}
                     }

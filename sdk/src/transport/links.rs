@@ -5,7 +5,8 @@
 //! QUIC takes 30 s to detect a dead peer, which is too long for a waiting exec. A restarted node
 //! agent has a new port or has lost the connection's state. So a link that sends without receiving
 //! is checked every second, against the address known to the control plane and by dialling again.
-//! If neither responds, the network is assumed to be down and the link stays open.
+//! If neither responds, the network is assumed to be down and the link stays open. If the control
+//! plane has lost the node too, the link is closed, because its sandboxes may continue elsewhere.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,7 +17,8 @@ use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout};
 use towline_link::endpoint::{CLOSE_DONE, CLOSE_GOING_AWAY, LinkClient, LinkConnection, LinkError};
 use towline_proto::ids::NodeId;
-use towline_proto::v1::ListNodesRequest;
+use towline_proto::limits::NODE_LEASE;
+use towline_proto::v1::{ListNodesRequest, Node, NodeState};
 
 use super::sleep::{Clocks, Sleep};
 use crate::network;
@@ -159,13 +161,13 @@ impl Links {
         }
     }
 
-    /// Looks up the node's current address in the control plane.
-    async fn endpoint_of(&self, node: NodeId) -> Option<String> {
+    /// Looks up the node's current record in the control plane.
+    async fn record_of(&self, node: NodeId) -> Option<Node> {
         let ask =
             |mut client: RpcClient| async move { client.list_nodes(ListNodesRequest {}).await };
         let answer = timeout(Duration::from_secs(2), self.session.call_once(ask)).await;
         let nodes = answer.ok()?.ok()?.nodes;
-        nodes.into_iter().find(|n| n.id == node.as_bytes()).map(|n| n.link_endpoint)
+        nodes.into_iter().find(|record| record.id == node.as_bytes())
     }
 
     fn slot(&self, node: NodeId, endpoint: &str) -> Arc<Slot> {
@@ -197,6 +199,7 @@ async fn monitor(links: std::sync::Weak<Links>, key: Key, link: Link) {
     let (mut received, mut sent) = (0, 0);
     let mut missed = 0;
     let mut last_used = Instant::now();
+    let mut last_received = Instant::now();
     let mut clocks = Clocks::now();
     loop {
         if timeout(CHECK_INTERVAL, link.connection.closed()).await.is_ok() {
@@ -226,7 +229,7 @@ async fn monitor(links: std::sync::Weak<Links>, key: Key, link: Link) {
         let (received_now, sent_now) = (stats.udp_rx.datagrams, stats.udp_tx.datagrams);
         // Only sending without receiving is suspect. A link that sends nothing is merely idle.
         match (received_now == received, sent_now == sent) {
-            (false, _) => missed = 0,
+            (false, _) => (missed, last_received) = (0, Instant::now()),
             (true, false) => missed += 1,
             (true, true) => missed += u32::from(missed > 0),
         }
@@ -234,14 +237,31 @@ async fn monitor(links: std::sync::Weak<Links>, key: Key, link: Link) {
         if missed > 0 {
             link.connection.probe();
         }
-        if missed >= MISSED_CHECKS_MAX && is_stale(&links, &key, &link, received).await {
-            // The node was restarted.
+        if missed < MISSED_CHECKS_MAX {
+            continue;
+        }
+        let is_dead = tokio::select! {
+            is_stale = is_stale(&links, &key, &link, received) => is_stale,
+            () = until_unresponsive(&links, key.0, last_received) => {
+                link.connection.stats().udp_rx.datagrams == received
+            }
+        };
+        if is_dead {
             tracing::info!(node = %key.0, endpoint = key.1, "closing stale link");
             link.connection.close(CLOSE_GOING_AWAY, "no answer");
         }
     }
     if let Some(links) = links.upgrade() {
         links.forget(&key);
+    }
+}
+
+/// Returns once a link has been silent for a whole lease, and the control plane does not hear from
+/// its node either.
+async fn until_unresponsive(links: &Links, node: NodeId, last_received: Instant) {
+    tokio::time::sleep_until(last_received + NODE_LEASE).await;
+    while links.record_of(node).await.is_none_or(|node| node.state() != NodeState::Suspect) {
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
@@ -255,7 +275,7 @@ async fn answers_at_once(connection: &LinkConnection) -> bool {
 
 /// Returns whether the node has moved, or accepts new connections but ignores this link.
 async fn is_stale(links: &Links, key: &Key, link: &Link, received: u64) -> bool {
-    if links.endpoint_of(key.0).await.is_some_and(|endpoint| endpoint != key.1) {
+    if links.record_of(key.0).await.is_some_and(|node| node.link_endpoint != key.1) {
         return true;
     }
     let Ok(fresh) = links.connect(&key.1, &link.name).await else { return false };

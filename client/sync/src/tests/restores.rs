@@ -157,7 +157,7 @@ async fn a_stream_that_breaks_anywhere_after_a_restore_changes_no_result() {
         checkpoint.restore(&mut pair);
         let (guest, opened) = (pair.guest().to_owned(), AtomicU64::new(0));
         let open = move |open| match opened.fetch_add(1, Ordering::Relaxed) {
-            0 => Ok(cut_after(guest.clone(), open, bytes as u64, false)),
+            0 => Ok(cut_after(guest.clone(), open, u64::try_from(bytes).unwrap(), false)),
             _ => Err(anyhow::anyhow!("the link is down")),
         };
         let _ = pair.attempt(Direction::Down, open).await;

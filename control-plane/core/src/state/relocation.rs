@@ -395,9 +395,12 @@ impl State {
         let (id, record) = self.sandboxes.owned(&command.id, owner)?;
         let moving = record.sandbox.as_ref().and_then(v1::Sandbox::relocation);
         if moving.is_some_and(|moving| [0, moving.since_ms].contains(&command.expect_since_ms)) {
-            let problem =
-                if command.problem.is_empty() { "it was cancelled" } else { &command.problem };
-            self.abandon_relocation(id, problem, changes);
+            let is_requested = command.problem.is_empty();
+            let why = if is_requested { "it was cancelled" } else { &command.problem };
+            self.abandon_relocation(id, why, changes);
+            if is_requested {
+                self.edit_storage(id, changes, |status| status.problem.clear());
+            }
         }
         Ok(self.sandbox_result(id))
     }

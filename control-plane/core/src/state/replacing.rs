@@ -148,7 +148,8 @@ impl State {
             return Ok(());
         }
         let name = sandbox.spec.as_ref().map_or("", |spec| spec.name.as_str());
-        if self.newest_off_node(sandbox).is_some() {
+        let mut checkpoints = self.checkpoints.of_subject(&sandbox.id);
+        if checkpoints.any(|checkpoint| self.check_usable(checkpoint).is_ok()) {
             return Err(Refusal::precondition(format!(
                 "`{name}` was lost with node `{}`, which held its disk: restore it from a checkpoint",
                 node.name

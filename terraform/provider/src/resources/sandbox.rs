@@ -106,7 +106,8 @@ impl Resource for Sandbox {
         record = unpause(op, record).await?;
         storage::restore(op, &record.status, planned.text("restore_to")).await?;
         let result =
-            async { reconfigure(op, reread(op, record).await?, prior, planned).await }.await;
+            Box::pin(async { reconfigure(op, reread(op, record).await?, prior, planned).await })
+                .await;
         // The next apply must not repeat the restore if a later step has failed.
         let mut progress = op.progress.borrow_mut();
         progress.get_or_insert_with(Value::empty_map).set("restore_to", planned.text("restore_to"));

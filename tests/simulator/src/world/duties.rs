@@ -154,7 +154,7 @@ impl World {
         };
         match (purpose, answer) {
             (Purpose::Report(job), _) => {
-                self.duty_input(node, DutyInput::Reported { job, is_answered })
+                self.duty_input(node, DutyInput::Reported { job, is_answered });
             }
             (
                 Purpose::Open(job),

@@ -63,7 +63,7 @@ impl State {
         let held = self.checkpoints.on_node(node).filter(is_unchecked);
         for id in held.map(|checkpoint| checkpoint.id.clone()).collect::<Vec<_>>() {
             self.edit_checkpoint(&id, changes, |checkpoint| {
-                checkpoint.fetchers.push(node.to_vec())
+                checkpoint.fetchers.push(node.to_vec());
             });
         }
     }

@@ -182,7 +182,7 @@ impl World {
         for directive in self.sent_to(session) {
             match directive {
                 Directive::Desired(record) => {
-                    drop(records.insert(record.sandbox_id.clone(), record))
+                    drop(records.insert(record.sandbox_id.clone(), record));
                 }
                 Directive::CheckpointDuties(listed) => duties = listed,
                 _ => {}
