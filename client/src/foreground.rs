@@ -96,7 +96,7 @@ async fn start_once(
     }
 }
 
-/// What follows the end of a command's stream.
+/// The next step after the end of a command's stream.
 #[derive(Debug)]
 pub(crate) enum Sequel {
     /// The session ends in this way.

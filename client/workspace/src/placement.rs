@@ -6,7 +6,7 @@ use std::time::Duration;
 use towline_proto::v1::{self, Desired, Phase};
 use towline_sdk::{human, relocation, sandboxes};
 
-/// What a client knew of a sandbox when its command began.
+/// A sandbox's placement at the start of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Placement {
     /// `None` without a record.

@@ -7,7 +7,7 @@ use towline_telemetry::metrics::{Histogram, Metrics, Outcomes, histogram};
 
 use super::Checkpoints;
 
-/// What happened to bytes of the store. The order is that of [`FLOW_NAMES`].
+/// A kind of transfer to or from the store. The order is that of [`FLOW_NAMES`].
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Flow {
     Captured,

@@ -1,4 +1,4 @@
-//! What all checkpoint work shares: progress, cancellation, locks and the check of free space.
+//! Tools for all checkpoint work: progress, cancellation, locks and the check of free space.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

@@ -1,4 +1,4 @@
-//! What a checkpoint or a fork needs of a guest before and after its disk is copied.
+//! Prepares a guest for a copy of its disk, for a checkpoint or a fork, and resumes it afterwards.
 
 use std::time::Duration;
 

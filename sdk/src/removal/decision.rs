@@ -69,7 +69,7 @@ pub enum Loss {
     ServiceData(String),
     /// Whatever it will do after the move or the restore that has stopped it.
     Relocating,
-    /// What may be its only copy, while it leaves for another cluster.
+    /// The sandbox is leaving for another cluster, and this may be its only copy.
     InTransit,
     /// The checkpoints from which a sandbox of a lost node can be restored.
     Restorable,

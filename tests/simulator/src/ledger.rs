@@ -69,7 +69,7 @@ pub(crate) struct Ledger {
     placements: BTreeMap<(SandboxId, u64), Placement>,
     /// The content of each checkpoint that was ever ready, by id.
     checkpoints: BTreeMap<Vec<u8>, Content>,
-    /// What each named disk had when its latest writer was removed.
+    /// The content of each named disk when its latest writer was removed.
     disks: Expected,
     /// The ids of the checkpoints that a user has asked to restore.
     pub(crate) requested: BTreeSet<Vec<u8>>,

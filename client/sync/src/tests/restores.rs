@@ -175,7 +175,7 @@ fn files(root: &Path) -> BTreeMap<PathBuf, String> {
     paths.map(|path| (path.clone(), read(&root.join(path)))).collect()
 }
 
-/// What the model knows of a disk.
+/// The model's record of a disk.
 #[derive(Clone, Default)]
 struct Disk {
     /// The number of the last sync that the disk took part in and that the client remembers.

@@ -69,7 +69,7 @@ pub enum StorageAnswer {
     Disk(v1::Disk),
     /// A list of named disks.
     Disks(Vec<v1::Disk>),
-    /// What a node may know of a checkpoint. The driver derives the keys and signs the tickets.
+    /// A checkpoint as a node may see it. The driver derives the keys and signs the tickets.
     Opened {
         /// The record.
         checkpoint: Box<v1::Checkpoint>,
