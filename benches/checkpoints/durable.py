@@ -1,6 +1,6 @@
 """`make bench-checkpoints`: prints the costs of checkpoints, drains and recoveries.
 
-    durable.py FOLDER_OF_THE_BINARIES [--small] [--only sent,stall,build,drain,kill]
+    durable.py FOLDER_OF_THE_BINARIES [--small] [--runs N] [--only sent,stall,build,drain,kill]
 
 Two nodes keep their data on an XFS loop image each, and run `process` sandboxes. All data is random,
 so compression saves nothing. It needs 12 GiB in /tmp. `--small` only checks that the benchmark works.
@@ -28,10 +28,11 @@ FIGURES = ["sent", "stall", "build", "drain", "kill"]
 parser = argparse.ArgumentParser()
 parser.add_argument("binaries")
 parser.add_argument("--small", action="store_true")
+parser.add_argument("--runs", type=int, default=3)
 parser.add_argument("--only", type=lambda text: text.split(","), default=FIGURES)
 OPTIONS = parser.parse_args()
 # The data on a disk of 4 GiB, and the data of a sandbox that moves.
-DATA_MIB, RUNS = (128, 1) if OPTIONS.small else (2048, 3)
+DATA_MIB, RUNS = (128, 1) if OPTIONS.small else (2048, OPTIONS.runs)
 BUILD_S, INTERVAL_S = (6, 2) if OPTIONS.small else (90, 30)
 NODES, LEASE_S, MIB = ["a", "b"], 12, 1 << 20
 

@@ -127,12 +127,12 @@ class Bucket(unittest.TestCase):
 
         self.proxy.fault = None
         self.write()
-        self.assertTrue(self.checkpoint()["in_bucket"])
+        self.assertTrue(self.checkpoint()["in_bucket"], self.box.inspect()["storage"]["problem"])
         self.assertIsNone(self.box.inspect()["storage"]["problem"])
 
     def test_a_failed_download_delays_the_recovery_and_never_gives_an_empty_disk(self):
         files = self.write()
-        self.assertTrue(self.checkpoint()["in_bucket"])
+        self.assertTrue(self.checkpoint()["in_bucket"], self.box.inspect()["storage"]["problem"])
         self.proxy.fault = "alters packs"
         self.lose_node()
         why = lambda: self.client.tow("why", self.box.name, check=False).out

@@ -32,6 +32,11 @@ until put "$url" || true; put --data ready "$url/ready"; do
   [ "$attempts" -lt 240 ] || { tail weed.log >&2; echo "error: SeaweedFS did not start" >&2; exit 1; }
   sleep 0.5
 done
+# A new server accepts its first write, and then stalls for about 15 seconds while it adds volumes.
+for _ in 1 2 3; do
+  sleep 0.2
+  put --retry 2 --data ready "$url/ready"
+done
 echo "$url"
 exec >&-
 cat >/dev/null
