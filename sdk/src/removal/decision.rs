@@ -67,7 +67,7 @@ pub enum Loss {
     LeftProject,
     /// The data of the service with this name.
     ServiceData(String),
-    /// Whatever it will do after the move or the restore that has stopped it.
+    /// The sandbox is stopped only for a move or a restore, and will continue afterwards.
     Relocating,
     /// The sandbox is leaving for another cluster, and this may be its only copy.
     InTransit,

@@ -1,4 +1,4 @@
-//! Who may see and use a checkpoint or a named disk, and what a node learns.
+//! Tests of access to checkpoints and named disks, by users and by nodes.
 #![expect(clippy::unwrap_used, reason = "a test's helpers fail the test")]
 
 use towline_control_core::{
