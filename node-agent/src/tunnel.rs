@@ -281,6 +281,7 @@ impl Tunnel {
             (
                 Some(
                     Kind::Exec(_)
+                    | Kind::Envd(_)
                     | Kind::Files(_)
                     | Kind::ExecList(_)
                     | Kind::Ping(_)
@@ -397,6 +398,7 @@ impl Tunnel {
             (
                 Some(
                     Kind::Exec(_)
+                    | Kind::Envd(_)
                     | Kind::Files(_)
                     | Kind::ExecList(_)
                     | Kind::Ping(_)
@@ -439,7 +441,7 @@ impl Tunnel {
             (Some(Kind::DiskExport(_) | Kind::DiskImport(_)), TicketTarget::Images) => {
                 Refused::new(StreamErrorCode::Ticket, "this needs a ticket for a sandbox")
             }
-            (Some(Kind::Layer(_) | Kind::GuestEvents(_) | Kind::Flush(_)), _) => {
+            (Some(Kind::Layer(_) | Kind::GuestEvents(_) | Kind::Flush(_) | Kind::Activity(_)), _) => {
                 Refused::new(StreamErrorCode::Unsupported, "only nodes open such streams")
             }
             (None, _) => Refused::new(

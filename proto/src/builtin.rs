@@ -28,6 +28,9 @@ pub const TRACE_LOG: &str = "trace-log";
 /// [`WorkingTrees`](crate::v1::WorkingTrees).
 pub const REPOSITORIES: &str = "repositories";
 
+/// Performs the file operations of the E2B API as a user of the sandbox.
+pub const ENVD_FILES: &str = "envd-files";
+
 /// Returns the `argv[0]` of a built-in program. A guest agent that predates the program reports
 /// this name as a missing command.
 pub fn program_name(builtin: &str) -> String {

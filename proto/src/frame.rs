@@ -163,6 +163,8 @@ pub enum FrameKind {
     DiskEnd = 223,
     /// `DiskPosition`.
     DiskPosition = 224,
+    /// `Activity`.
+    Activity = 230,
 }
 
 /// One frame.

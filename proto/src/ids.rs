@@ -134,6 +134,8 @@ id!(/// The id of a checkpoint of a sandbox's disks.
     CheckpointId, "ckpt_");
 id!(/// The id of a named disk.
     DiskId, "disk_");
+id!(/// The id of a share.
+    ShareId, "share_");
 id!(/// The id of a ticket.
     TicketId, "ticket_");
 id!(/// The id of a sync session between a folder and a sandbox.

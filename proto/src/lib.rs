@@ -29,7 +29,9 @@ pub mod remedy;
 mod run_sets;
 mod secret;
 pub mod services;
+pub mod shares;
 pub mod signal;
+pub mod sleep;
 pub mod storage;
 pub mod text;
 

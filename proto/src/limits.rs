@@ -134,6 +134,23 @@ pub const DISK_MIB_MIN: u64 = 16;
 /// Size of the largest named disk.
 pub const DISK_MIB_MAX: u64 = 8 << 20;
 
+/// Shortest idle timeout.
+pub const IDLE_MIN: Duration = Duration::from_secs(2);
+/// Longest idle timeout.
+pub const IDLE_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
+/// Time for which a stream or a request waits for its sandbox to wake.
+pub const WAKE_TIMEOUT: Duration = Duration::from_secs(180);
+/// Entries in a sandbox's metadata.
+pub const METADATA_ENTRIES_MAX: usize = 64;
+/// Total length of the keys and values in a sandbox's metadata.
+pub const METADATA_BYTES_MAX: usize = 8 << 10;
+/// Shares of one sandbox that have not expired.
+pub const SHARES_MAX: usize = 32;
+/// Default lifetime of a preview.
+pub const SHARE_LIFE_DEFAULT: Duration = Duration::from_secs(24 * 3600);
+/// Longest lifetime of a preview.
+pub const SHARE_LIFE_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
+
 /// Problems that the report of a disk repair lists.
 pub const REPAIR_PROBLEMS_MAX: usize = 100;
 /// The smallest journal of an ext4 file system with blocks of 4 KiB.

@@ -10,7 +10,7 @@ use crate::v1::stream_open::Kind;
 pub fn of(kind: Option<&Kind>) -> &'static str {
     match kind {
         Some(Kind::Exec(exec)) if matches!(exec.how, Some(How::Resume(_))) => "attach",
-        Some(Kind::Exec(_)) => "exec",
+        Some(Kind::Exec(_) | Kind::Envd(_)) => "exec",
         Some(Kind::Copy(_)) => "cp",
         Some(Kind::Files(_) | Kind::LocalImage(_)) => "sync",
         Some(Kind::Tcp(_) | Kind::Udp(_) | Kind::Forward(_)) => "port",

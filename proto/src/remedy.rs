@@ -94,6 +94,17 @@ remedies! {
         sandbox,
     } = "FINISH_TRANSIT",
 
+    /// Move the sandbox to a node that has room, because it cannot wake on its own.
+    MoveSandbox {
+        /// The sandbox's name.
+        sandbox,
+    } = "MOVE_SANDBOX",
+    /// Look up the sandbox's previews, or revoke one.
+    ListShares {
+        /// The sandbox's name.
+        sandbox,
+    } = "LIST_SHARES",
+
     /// Start the sandbox first.
     StartSandbox {
         /// The sandbox's name.

@@ -4,11 +4,17 @@
 
 use std::fmt;
 
-use crate::v1::{LineageKey, MemberKeys, RegistryCredentials, SecretSpec};
+use crate::v1::{CreateShareResponse, LineageKey, MemberKeys, RegistryCredentials, SecretSpec};
 
 impl fmt::Debug for RegistryCredentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("RegistryCredentials(redacted)")
+    }
+}
+
+impl fmt::Debug for CreateShareResponse {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CreateShareResponse").field("share", &self.share).finish_non_exhaustive()
     }
 }
 

@@ -5,6 +5,7 @@
 
 use std::ops::Range;
 
+use crate::v1::image_ref::Source;
 use crate::v1::{DiskMount, OnNodeLoss, Relocation, Sandbox, SandboxSpec, Transit};
 
 /// The range of a sandbox's disk file that one `CheckpointPart` covers.
@@ -14,6 +15,19 @@ pub struct PartRange<'spec> {
     pub mount: Option<&'spec DiskMount>,
     /// The range, in MiB.
     pub mib: Range<u64>,
+}
+
+/// The reason why a sandbox cannot leave its node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NodeBinding {
+    /// It is a service of another sandbox.
+    IsService,
+    /// It has services.
+    HasServices,
+    /// It belongs to a run set.
+    RunSet,
+    /// It uses the local image.
+    LocalImage,
 }
 
 impl SandboxSpec {
@@ -53,6 +67,21 @@ impl SandboxSpec {
 }
 
 impl Sandbox {
+    /// Returns the reason why the sandbox cannot leave its node in any state, if there is one.
+    pub fn node_binding(&self) -> Option<NodeBinding> {
+        let spec = self.spec.as_ref();
+        let image = spec.and_then(|spec| spec.image.as_ref()?.source.as_ref());
+        if spec.is_some_and(|spec| spec.service.is_some()) {
+            Some(NodeBinding::IsService)
+        } else if !self.services.is_empty() {
+            Some(NodeBinding::HasServices)
+        } else if !self.run_set.is_empty() {
+            Some(NodeBinding::RunSet)
+        } else {
+            matches!(image, Some(Source::Local(_))).then_some(NodeBinding::LocalImage)
+        }
+    }
+
     /// Returns the move or the restore in progress.
     pub fn relocation(&self) -> Option<&Relocation> {
         self.storage.as_ref()?.relocation.as_ref()

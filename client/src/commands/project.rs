@@ -115,7 +115,7 @@ pub(super) async fn run(verb: ProjectVerb, env: &Env) -> Outcome {
             check_default_image(&default_image)?;
             let admin = args.operator.connect(env).await?;
             let spec =
-                ProjectSpec { description: args.description.unwrap_or_default(), default_image };
+                ProjectSpec { description: args.description.unwrap_or_default(), default_image, default_idle_s: 0 /* LEAD-STUB */ };
             put(&admin, &args.name, spec, Expect::Absent).await?;
             env.printer.hint(format!("`tow project add-user {} USER` adds a user", args.name));
         }
@@ -158,7 +158,7 @@ async fn set(args: ProjectSetArgs, env: &Env) -> anyhow::Result<()> {
     })?;
     let spec = ProjectSpec {
         description: args.description.unwrap_or(before.spec.description),
-        default_image: args.default_image.unwrap_or(before.spec.default_image),
+        default_image: args.default_image.unwrap_or(before.spec.default_image), default_idle_s: 0 /* LEAD-STUB */
     };
     put(&admin, &args.project, spec, Expect::Version(before.version)).await
 }

@@ -232,6 +232,7 @@ impl State {
     ) -> Result<ApplyResult, Refusal> {
         match &command.what {
             Some(What::CreateSandbox(create)) => self.create_sandbox(create, changes),
+            Some(What::Sleep(_) | What::Share(_)) => Ok(ApplyResult::Nothing), // LEAD-STUB
             Some(What::SetDesired(set)) => self.set_desired(set, changes),
             Some(What::ForkSandbox(fork)) => self.fork_sandbox(fork, changes),
             Some(What::SetExpiry(set)) => self.set_expiry(set, changes),

@@ -162,7 +162,7 @@ fn of_spec(spec: &v1::SandboxSpec) -> Feature {
         folder_from_image,
         remove_on_timeout,
         initial_upload,
-        storage,
+        storage, sleep: _, metadata: _ /* LEAD-STUB */
     } = spec;
     newest([
         newest(storage.as_deref().map(storage::of_storage_spec)),
@@ -246,7 +246,7 @@ fn of_observed(observed: &v1::Observed) -> Feature {
         // No command's effect depends on a cause, and its readers fall back on the reason. A version
         // would end the option of a downgrade with the first timeout.
         cause: _,
-        job,
+        job, usage: _, hibernated: _ /* LEAD-STUB */
     } = observed;
     if let Some(v1::JobStatus { id: _, exit: _, interrupted: _ }) = job {
         return Feature::Agents;
@@ -368,7 +368,7 @@ fn of_resource_spec(v1::ResourceSpec { kind }: &v1::ResourceSpec) -> Feature {
             | Kind::Token(v1::TokenSpec {})
             | Kind::Image(v1::ImageSpec { digest: _, bytes: _ }),
         ) => Feature::Base,
-        Some(Kind::Project(v1::ProjectSpec { description: _, default_image })) => {
+        Some(Kind::Project(v1::ProjectSpec { description: _, default_image, default_idle_s: _ /* LEAD-STUB */ })) => {
             Feature::Laptops.when(!default_image.is_empty())
         }
         Some(Kind::Quota(quota)) => of_amounts(quota),

@@ -107,6 +107,30 @@ impl ControlPlane for Service {
         expect!(answer, Answer::ScopedTokens(tokens) => v1::ListScopedTokensResponse { tokens })
     }
 
+    async fn sleep_sandbox(&self, _request: Request<v1::SleepSandboxRequest>) -> Reply<v1::Sandbox> {
+        Err(Status::unimplemented("LEAD-STUB"))
+    }
+
+    async fn wake_sandbox(&self, _request: Request<v1::WakeSandboxRequest>) -> Reply<v1::Sandbox> {
+        Err(Status::unimplemented("LEAD-STUB"))
+    }
+
+    async fn set_idle_timeout(&self, _request: Request<v1::SetIdleTimeoutRequest>) -> Reply<v1::Sandbox> {
+        Err(Status::unimplemented("LEAD-STUB"))
+    }
+
+    async fn get_ingress(&self, _request: Request<v1::GetIngressRequest>) -> Reply<v1::Ingress> {
+        Err(Status::unimplemented("LEAD-STUB"))
+    }
+
+    async fn create_share(&self, _request: Request<v1::CreateShareRequest>) -> Reply<v1::CreateShareResponse> {
+        Err(Status::unimplemented("LEAD-STUB"))
+    }
+
+    async fn delete_share(&self, _request: Request<v1::DeleteShareRequest>) -> Reply<v1::DeleteShareResponse> {
+        Err(Status::unimplemented("LEAD-STUB"))
+    }
+
     async fn get_http_url(
         &self,
         request: Request<v1::GetHttpUrlRequest>,

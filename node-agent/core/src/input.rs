@@ -173,7 +173,7 @@ impl From<&Assignment> for DesiredSandbox {
             owner: assignment.owner.clone(),
             gpus: assignment.gpus.clone(),
             job: assignment.job.clone(),
-            storage: Some(assignment.storage.clone()).filter(|it| *it != DesiredStorage::default()),
+            storage: Some(assignment.storage.clone()).filter(|it| *it != DesiredStorage::default()), sleep: None /* LEAD-STUB */
         }
     }
 }

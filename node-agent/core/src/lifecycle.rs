@@ -350,7 +350,7 @@ impl Sandbox {
             image_digest: self.record.image_digest.clone(),
             main_exit: self.record.main_exit.clone(),
             freed_bytes: self.freed_bytes,
-            job: self.record.job.clone(),
+            job: self.record.job.clone(), hibernated: false, usage: 0 /* LEAD-STUB */
         })
     }
 

@@ -116,6 +116,8 @@ where
             }
             Err(refusal) => refusal,
         },
+        Ok(Kind::Activity(_)) => Refusal::invalid("LEAD-STUB for NODE"),
+        Ok(Kind::Envd(_)) => Refusal::invalid("LEAD-STUB for ENVD"),
         Ok(Kind::Ping(_)) => {
             return answer(&mut writer, &Frame::raw(FrameKind::Pong, &b""[..])).await;
         }

@@ -69,9 +69,10 @@ impl Priority {
             Some(Kind::Forward(open)) if matches!(open.listener, Some(Listener::UdpPort(_))) => {
                 Self::Tcp
             }
-            Some(Kind::Tcp(_) | Kind::Udp(_) | Kind::Egress(_)) => Self::Tcp,
+            Some(Kind::Tcp(_) | Kind::Udp(_) | Kind::Egress(_) | Kind::Envd(_)) => Self::Tcp,
             Some(
                 Kind::Control(_)
+                | Kind::Activity(_)
                 | Kind::Ping(_)
                 | Kind::ExecList(_)
                 | Kind::Lookup(_)

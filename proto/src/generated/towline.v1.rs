@@ -493,6 +493,290 @@ pub struct NamedSecret {
     #[prost(message, optional, tag = "2")]
     pub spec: ::core::option::Option<SecretSpec>,
 }
+/// A share's tokens derive from its id and a key of the members, so no record holds a secret.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Share {
+    /// 16 bytes.
+    #[prost(bytes = "vec", tag = "1")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    /// The port of a preview. 0: the E2B API's access to commands, files and all ports.
+    #[prost(uint32, tag = "2")]
+    pub port: u32,
+    /// Requests to the port, or to all ports, need no token.
+    #[prost(bool, tag = "3")]
+    pub public: bool,
+    /// Replicated time. An `expires_ms` of 0: the share lasts as long as its creator's credential.
+    #[prost(uint64, tag = "4")]
+    pub created_ms: u64,
+    #[prost(uint64, tag = "5")]
+    pub expires_ms: u64,
+    /// The name, the role and the issue time of the certificate that created it. The ingress acts with
+    /// the rights of that certificate, so the share is revoked with it.
+    #[prost(string, tag = "6")]
+    pub creator: ::prost::alloc::string::String,
+    #[prost(bool, tag = "7")]
+    pub operator: bool,
+    #[prost(uint64, tag = "8")]
+    pub issued_ms: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CreateShareRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub sandbox_id: ::prost::alloc::vec::Vec<u8>,
+    /// As in `Share`. With port 0, the caller gets its existing share with the same `public`, if any.
+    #[prost(uint32, tag = "3")]
+    pub port: u32,
+    #[prost(bool, tag = "4")]
+    pub public: bool,
+    /// The share ends after this many seconds. 0: the default, or no expiry with port 0.
+    #[prost(uint64, tag = "5")]
+    pub ttl_s: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
+pub struct CreateShareResponse {
+    #[prost(message, optional, tag = "1")]
+    pub share: ::core::option::Option<Share>,
+    /// Opens the share's port, or all ports.
+    #[prost(string, tag = "2")]
+    pub token: ::prost::alloc::string::String,
+    /// With port 0: opens commands and files.
+    #[prost(string, tag = "3")]
+    pub access_token: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteShareRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub sandbox_id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "3")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteShareResponse {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetIngressRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Ingress {
+    /// The URL of the E2B API, without a trailing slash. Empty: no member that responds has an ingress.
+    #[prost(string, tag = "1")]
+    pub api_url: ::prost::alloc::string::String,
+    /// `http` or `https`.
+    #[prost(string, tag = "2")]
+    pub scheme: ::prost::alloc::string::String,
+    /// The parent of the sandboxes' host names, followed by `:PORT` unless that is the scheme's default.
+    #[prost(string, tag = "3")]
+    pub domain: ::prost::alloc::string::String,
+    /// The operator allows public shares.
+    #[prost(bool, tag = "4")]
+    pub allows_public: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShareCommand {
+    #[prost(bytes = "vec", tag = "1")]
+    pub sandbox_id: ::prost::alloc::vec::Vec<u8>,
+    /// The required owner. Empty: the caller is an operator.
+    #[prost(string, tag = "2")]
+    pub owner: ::prost::alloc::string::String,
+    /// With `create`. 0: no expiry.
+    #[prost(uint64, tag = "5")]
+    pub ttl_s: u64,
+    #[prost(oneof = "share_command::Action", tags = "3, 4")]
+    pub action: ::core::option::Option<share_command::Action>,
+}
+/// Nested message and enum types in `ShareCommand`.
+pub mod share_command {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Action {
+        /// Its times are set when the command is applied.
+        #[prost(message, tag = "3")]
+        Create(super::Share),
+        /// The id of a share.
+        #[prost(bytes, tag = "4")]
+        Delete(::prost::alloc::vec::Vec<u8>),
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SleepSpec {
+    /// The sandbox falls asleep after this many seconds without use. 0: never. Absent in a request: the
+    /// project's default.
+    #[prost(uint64, optional, tag = "1")]
+    pub idle_s: ::core::option::Option<u64>,
+    /// At its timeout, the sandbox falls asleep in this way instead of being stopped or removed.
+    #[prost(message, optional, tag = "2")]
+    pub at_timeout: ::core::option::Option<SleepOptions>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SleepOptions {
+    /// Only a start ends the sleep, and `WakeSandbox` is refused.
+    #[prost(bool, tag = "1")]
+    pub until_started: bool,
+    /// Stop the sandbox and keep only its disk. Otherwise its processes survive: it hibernates or, if
+    /// its memory cannot be saved, is paused and keeps its reservation.
+    #[prost(bool, tag = "2")]
+    pub discard_memory: bool,
+}
+/// Present in the record of a sleeping sandbox, whose desired state is `STOPPED` or `PAUSED`. A client
+/// that does not know this message can therefore start it as usual.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Sleep {
+    #[prost(enumeration = "SleepTrigger", tag = "1")]
+    pub trigger: i32,
+    /// As in `SleepOptions`.
+    #[prost(bool, tag = "2")]
+    pub until_started: bool,
+    /// Replicated time.
+    #[prost(uint64, tag = "3")]
+    pub since_ms: u64,
+}
+/// The part of a sandbox's sleep that its node acts on.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DesiredSleep {
+    /// With `DESIRED_STOPPED`: save the memory under this id, or keep the image that has it. With
+    /// `DESIRED_RUNNING`: resume that image if it exists, at most once, and otherwise boot. The node
+    /// deletes every other image of the sandbox. 0: there is none.
+    #[prost(uint64, tag = "1")]
+    pub memory_id: u64,
+    /// With `DESIRED_STOPPED`: the stop follows a report of `USE_IDLE`. If the sandbox has been used
+    /// since, the node keeps it running and reports `USE_RESUMED`.
+    #[prost(bool, tag = "2")]
+    pub if_idle: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SleepSandboxRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(message, optional, tag = "3")]
+    pub options: ::core::option::Option<SleepOptions>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WakeSandboxRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetIdleTimeoutRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    /// 0: never.
+    #[prost(uint64, tag = "3")]
+    pub idle_s: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SleepCommand {
+    #[prost(bytes = "vec", tag = "1")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    /// The required owner. Empty: the caller is an operator.
+    #[prost(string, tag = "2")]
+    pub owner: ::prost::alloc::string::String,
+    #[prost(oneof = "sleep_command::Action", tags = "3, 4, 5")]
+    pub action: ::core::option::Option<sleep_command::Action>,
+}
+/// Nested message and enum types in `SleepCommand`.
+pub mod sleep_command {
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Action {
+        #[prost(message, tag = "3")]
+        Sleep(super::SleepOptions),
+        #[prost(bool, tag = "4")]
+        Wake(bool),
+        #[prost(uint64, tag = "5")]
+        SetIdleS(u64),
+    }
+}
+/// Node to guest. Answered by ACTIVITY.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ActivityOpen {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Activity {
+    /// The number of running commands, other than servers. A server is a detached command with a
+    /// process that listens on a port.
+    #[prost(uint32, tag = "1")]
+    pub commands: u32,
+    /// The number of servers that would not start again at the next boot.
+    #[prost(uint32, tag = "2")]
+    pub servers_without_restart: u32,
+    /// The workload's total CPU time.
+    #[prost(uint64, tag = "3")]
+    pub cpu_us: u64,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum SleepTrigger {
+    Unspecified = 0,
+    /// The node has reported the sandbox as idle. It hibernates or, if its memory cannot be saved,
+    /// stops. Its timeout keeps running, and a wake does not restart it.
+    Idle = 1,
+    /// `SleepSandbox`. The timeout does not run, and a wake restarts it.
+    Request = 2,
+    /// `SleepSpec.at_timeout`. Otherwise like `REQUEST`.
+    Timeout = 3,
+}
+impl SleepTrigger {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "SLEEP_TRIGGER_UNSPECIFIED",
+            Self::Idle => "SLEEP_TRIGGER_IDLE",
+            Self::Request => "SLEEP_TRIGGER_REQUEST",
+            Self::Timeout => "SLEEP_TRIGGER_TIMEOUT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SLEEP_TRIGGER_UNSPECIFIED" => Some(Self::Unspecified),
+            "SLEEP_TRIGGER_IDLE" => Some(Self::Idle),
+            "SLEEP_TRIGGER_REQUEST" => Some(Self::Request),
+            "SLEEP_TRIGGER_TIMEOUT" => Some(Self::Timeout),
+            _ => None,
+        }
+    }
+}
+/// A node's report on the use of a running sandbox that has an idle timeout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Use {
+    Unspecified = 0,
+    /// The idle timeout has passed.
+    Idle = 1,
+    /// The node has refused the stop of this generation, because the sandbox is in use again.
+    Resumed = 2,
+}
+impl Use {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "USE_UNSPECIFIED",
+            Self::Idle => "USE_IDLE",
+            Self::Resumed => "USE_RESUMED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "USE_UNSPECIFIED" => Some(Self::Unspecified),
+            "USE_IDLE" => Some(Self::Idle),
+            "USE_RESUMED" => Some(Self::Resumed),
+            _ => None,
+        }
+    }
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StorageSpec {
     /// Take a checkpoint at this interval and at each stop, and keep a copy off the node. 0: never.
@@ -608,6 +892,9 @@ pub struct Transit {
     pub sandbox_id: ::prost::alloc::vec::Vec<u8>,
     #[prost(string, tag = "5")]
     pub context: ::prost::alloc::string::String,
+    /// With `LEAVING`: the move may have been committed, so a missing copy proves no abort.
+    #[prost(bool, tag = "6")]
+    pub prepared: bool,
 }
 /// The part of `StorageStatus` that a node acts on.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -847,6 +1134,14 @@ pub struct SandboxSpec {
     pub initial_upload: bool,
     #[prost(message, optional, boxed, tag = "26")]
     pub storage: ::core::option::Option<::prost::alloc::boxed::Box<StorageSpec>>,
+    #[prost(message, optional, boxed, tag = "27")]
+    pub sleep: ::core::option::Option<::prost::alloc::boxed::Box<SleepSpec>>,
+    /// The creator's own keys and values, by which clients can filter. A fork inherits them.
+    #[prost(btree_map = "string, string", tag = "28")]
+    pub metadata: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DockerSpec {
@@ -976,8 +1271,8 @@ pub struct Observed {
     /// Exit status of the latest main command (that of `tow run -d`).
     #[prost(message, optional, tag = "9")]
     pub main_exit: ::core::option::Option<ExitStatus>,
-    /// The start method: `ready` (a pre-restored guest), `warm` (from a template) or `cold` (booted).
-    /// Empty if unknown.
+    /// The start method: `ready` (a pre-restored guest), `warm` (from a template) or `cold` (booted),
+    /// or `resumed` (from its own saved memory). Empty if unknown.
     #[prost(string, tag = "10")]
     pub start: ::prost::alloc::string::String,
     /// With phase `gone`: the bytes that the removal freed on the node's disk.
@@ -988,6 +1283,13 @@ pub struct Observed {
     /// The cause that `reason` describes.
     #[prost(enumeration = "Cause", tag = "32")]
     pub cause: i32,
+    /// With phase `running`.
+    #[prost(enumeration = "Use", tag = "33")]
+    pub usage: i32,
+    /// With phase `stopped`: the node has the sandbox's memory, and its processes continue at the next
+    /// start. If a sleeping sandbox lacks it, `reason` says why.
+    #[prost(bool, tag = "34")]
+    pub hibernated: bool,
 }
 /// The control plane's record of a sandbox.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1047,6 +1349,14 @@ pub struct Sandbox {
     /// Absent until the sandbox uses checkpoints or named disks, or moves with its disk.
     #[prost(message, optional, boxed, tag = "20")]
     pub storage: ::core::option::Option<::prost::alloc::boxed::Box<StorageStatus>>,
+    #[prost(message, optional, boxed, tag = "21")]
+    pub sleep: ::core::option::Option<::prost::alloc::boxed::Box<Sleep>>,
+    /// `DesiredSleep.memory_id`. It outlasts the wake, and is 0 once the memory must not be resumed.
+    #[prost(uint64, tag = "22")]
+    pub memory_id: u64,
+    /// Oldest first. A fork does not inherit them, and a change of owner ends them.
+    #[prost(message, repeated, tag = "23")]
+    pub shares: ::prost::alloc::vec::Vec<Share>,
 }
 /// A sandbox's allocation of one GPU.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1107,6 +1417,9 @@ pub struct Project {
     /// `ProjectSpec.default_image`.
     #[prost(string, tag = "4")]
     pub default_image: ::prost::alloc::string::String,
+    /// `ProjectSpec.default_idle_s`.
+    #[prost(uint64, tag = "5")]
+    pub default_idle_s: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Node {
@@ -1466,6 +1779,8 @@ pub enum Cause {
     OwnerStopped = 6,
     /// A rule on the sandbox's events has paused it.
     EventRule = 7,
+    /// The sandbox is asleep.
+    Sleep = 8,
 }
 impl Cause {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1482,6 +1797,7 @@ impl Cause {
             Self::NodeLost => "CAUSE_NODE_LOST",
             Self::OwnerStopped => "CAUSE_OWNER_STOPPED",
             Self::EventRule => "CAUSE_EVENT_RULE",
+            Self::Sleep => "CAUSE_SLEEP",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1495,6 +1811,7 @@ impl Cause {
             "CAUSE_NODE_LOST" => Some(Self::NodeLost),
             "CAUSE_OWNER_STOPPED" => Some(Self::OwnerStopped),
             "CAUSE_EVENT_RULE" => Some(Self::EventRule),
+            "CAUSE_SLEEP" => Some(Self::Sleep),
             _ => None,
         }
     }
@@ -1541,6 +1858,8 @@ pub enum NodeFeature {
     Jobs = 3,
     /// `SandboxSpec.storage`, `DesiredStorage` and `CheckpointDuties`.
     Checkpoints = 4,
+    /// `DesiredSleep` and `Observed.usage`. Without it, a sandbox is never idle and cannot hibernate.
+    Sleep = 5,
     /// The `\[images\]` section of policies and ceilings.
     ImageAdmission = 65,
     /// The `\[[on_event]\]` rules of policies.
@@ -1558,6 +1877,7 @@ impl NodeFeature {
             Self::Services => "NODE_FEATURE_SERVICES",
             Self::Jobs => "NODE_FEATURE_JOBS",
             Self::Checkpoints => "NODE_FEATURE_CHECKPOINTS",
+            Self::Sleep => "NODE_FEATURE_SLEEP",
             Self::ImageAdmission => "NODE_FEATURE_IMAGE_ADMISSION",
             Self::EventRules => "NODE_FEATURE_EVENT_RULES",
         }
@@ -1570,6 +1890,7 @@ impl NodeFeature {
             "NODE_FEATURE_SERVICES" => Some(Self::Services),
             "NODE_FEATURE_JOBS" => Some(Self::Jobs),
             "NODE_FEATURE_CHECKPOINTS" => Some(Self::Checkpoints),
+            "NODE_FEATURE_SLEEP" => Some(Self::Sleep),
             "NODE_FEATURE_IMAGE_ADMISSION" => Some(Self::ImageAdmission),
             "NODE_FEATURE_EVENT_RULES" => Some(Self::EventRules),
             _ => None,
@@ -2253,10 +2574,13 @@ pub enum TransitAction {
     Arrive = 2,
     /// On the destination: remove the sandbox. This aborts the move, and fails after `ARRIVE`.
     Void = 3,
-    /// On the source, after `VOID`: make the sandbox usable again.
+    /// On the source, after `VOID`: make the sandbox usable again. After `PREPARE`, it fails unless the
+    /// request has `Transit.prepared` too.
     Stay = 4,
     /// On the source, after `ARRIVE`: remove the sandbox.
     Finish = 5,
+    /// On the source, before `ARRIVE`: set `Transit.prepared`.
+    Prepare = 6,
 }
 impl TransitAction {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2271,6 +2595,7 @@ impl TransitAction {
             Self::Void => "TRANSIT_ACTION_VOID",
             Self::Stay => "TRANSIT_ACTION_STAY",
             Self::Finish => "TRANSIT_ACTION_FINISH",
+            Self::Prepare => "TRANSIT_ACTION_PREPARE",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2282,6 +2607,7 @@ impl TransitAction {
             "TRANSIT_ACTION_VOID" => Some(Self::Void),
             "TRANSIT_ACTION_STAY" => Some(Self::Stay),
             "TRANSIT_ACTION_FINISH" => Some(Self::Finish),
+            "TRANSIT_ACTION_PREPARE" => Some(Self::Prepare),
             _ => None,
         }
     }
@@ -4132,6 +4458,9 @@ pub struct ProjectSpec {
     /// The image that clients choose for a new sandbox if the user names none. Empty: their own default.
     #[prost(string, tag = "2")]
     pub default_image: ::prost::alloc::string::String,
+    /// `SleepSpec.idle_s` of new sandboxes that have none. 0: they never fall asleep.
+    #[prost(uint64, tag = "3")]
+    pub default_idle_s: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UserSpec {
@@ -5085,7 +5414,7 @@ pub struct StreamOpen {
     pub traceparent: ::prost::alloc::string::String,
     #[prost(
         oneof = "stream_open::Kind",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 24, 30, 31, 50, 51, 52, 53, 80, 81, 82, 60, 70, 90, 91, 92, 93"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 24, 30, 31, 50, 51, 52, 53, 80, 81, 82, 60, 70, 90, 91, 92, 93, 100, 101"
     )]
     pub kind: ::core::option::Option<stream_open::Kind>,
 }
@@ -5198,8 +5527,18 @@ pub mod stream_open {
         DiskExport(super::DiskExportOpen),
         #[prost(message, tag = "93")]
         DiskImport(super::DiskImportOpen),
+        /// Node to guest: the facts that decide whether the sandbox is idle.
+        #[prost(message, tag = "100")]
+        Activity(super::ActivityOpen),
+        /// Client to guest: a connection to the guest agent's server for the E2B API.
+        #[prost(message, tag = "101")]
+        Envd(super::EnvdOpen),
     }
 }
+/// Answered by ERROR, or by EGRESS_OPENED. After that, the stream carries the raw bytes of an HTTP/1.1
+/// connection. The ticket is its only credential.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EnvdOpen {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PingOpen {
     /// Answered by the guest agent instead of the node.
@@ -8027,6 +8366,8 @@ pub struct DesiredSandbox {
     pub job: ::core::option::Option<Job>,
     #[prost(message, optional, tag = "15")]
     pub storage: ::core::option::Option<DesiredStorage>,
+    #[prost(message, optional, tag = "16")]
+    pub sleep: ::core::option::Option<DesiredSleep>,
 }
 /// Everything up to `revision` has been sent. After the first bookmark, any sandbox not listed is
 /// unwanted on this node.
@@ -8339,6 +8680,8 @@ pub struct ProjectRecord {
     pub description: ::prost::alloc::string::String,
     #[prost(string, tag = "5")]
     pub default_image: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "6")]
+    pub default_idle_s: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PoolRecord {
@@ -8414,7 +8757,10 @@ pub struct DedupRecord {
 /// The result of a command, stored to answer a repeated request.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Outcome {
-    #[prost(oneof = "outcome::What", tags = "1, 2, 3, 4, 5, 6, 7, 8, 20, 70, 110, 111")]
+    #[prost(
+        oneof = "outcome::What",
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 20, 70, 110, 111, 120"
+    )]
     pub what: ::core::option::Option<outcome::What>,
 }
 /// Nested message and enum types in `Outcome`.
@@ -8446,6 +8792,8 @@ pub mod outcome {
         Checkpoint(super::Checkpoint),
         #[prost(message, tag = "111")]
         Disk(super::Disk),
+        #[prost(message, tag = "120")]
+        Share(super::Share),
     }
 }
 /// One log entry: a batch of commands, each applied or rejected independently.
@@ -8470,7 +8818,7 @@ pub struct Command {
     pub idempotency: ::core::option::Option<Idempotency>,
     #[prost(
         oneof = "command::What",
-        tags = "2, 3, 90, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 50, 51, 60, 61, 70, 71, 72, 65, 85, 86, 87, 100, 101, 102, 110"
+        tags = "2, 3, 90, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 50, 51, 60, 61, 70, 71, 72, 65, 85, 86, 87, 100, 101, 102, 110, 120, 121"
     )]
     pub what: ::core::option::Option<command::What>,
 }
@@ -8604,6 +8952,11 @@ pub mod command {
         /// From version 24 on.
         #[prost(message, tag = "110")]
         Storage(super::StorageCommand),
+        /// From version 25 on.
+        #[prost(message, tag = "120")]
+        Sleep(super::SleepCommand),
+        #[prost(message, tag = "121")]
+        Share(super::ShareCommand),
     }
 }
 /// As in `SignOnRequest`.

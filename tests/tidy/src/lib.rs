@@ -23,7 +23,8 @@ pub const MESSAGES_DIR: &str = "proto/src/generated";
 pub const SERVICES_DIR: &str = "proto/rpc/src/generated";
 
 /// Messages that must not be printed; `proto/src/secret.rs` has their `Debug`.
-const SECRET: [&str; 4] = [
+const SECRET: [&str; 5] = [
+    ".towline.v1.CreateShareResponse",
     ".towline.v1.LineageKey",
     ".towline.v1.MemberKeys",
     ".towline.v1.RegistryCredentials",
@@ -44,9 +45,11 @@ pub fn generate(root: &Path, messages: &Path, services: &Path) -> Result<()> {
     prost_build::Config::new()
         .out_dir(messages)
         .bytes([".towline.v1.LogEntry"])
-        // Most sandboxes have neither, and the control plane holds a million of them.
+        // Most sandboxes have none of these, and the control plane holds a million of them.
         .boxed(".towline.v1.SandboxSpec.storage")
         .boxed(".towline.v1.Sandbox.storage")
+        .boxed(".towline.v1.SandboxSpec.sleep")
+        .boxed(".towline.v1.Sandbox.sleep")
         .btree_map(["."])
         .skip_debug(SECRET)
         .compile_fds(without_services(descriptors.clone()))

@@ -17,6 +17,13 @@ pub fn advice(remedy: &Remedy) -> String {
             "`tow checkpoint ls` lists the checkpoints; `tow checkpoint rm` removes one".into()
         }
         Remedy::ListDisks => "`tow disk ls` lists the disks; `tow disk create` adds one".into(),
+        Remedy::MoveSandbox { sandbox } => {
+            format!("`tow move {}` moves it to another node, without its memory", quote(sandbox))
+        }
+        Remedy::ListShares { sandbox } => {
+            let list = format!("tow share ls --sandbox {}", quote(sandbox));
+            format!("`{list}` lists its previews; `tow share rm` revokes one")
+        }
         Remedy::CloneDisk { disk } => {
             format!("`--disk-mount {}:PATH:clone` mounts a private copy", quote(disk))
         }

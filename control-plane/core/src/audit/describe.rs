@@ -216,6 +216,7 @@ pub(super) fn of_command(state: &State, command: &v1::Command) -> Option<AuditEv
     let moved =
         |action, id, node| AuditEvent { detail: node_name(state, node), ..sandbox(action, id) };
     Some(match command.what.as_ref()? {
+        What::Sleep(_) | What::Share(_) => return None, // LEAD-STUB
         What::InitCluster(id) => system_event("cluster.create", id),
         What::Storage(command) => storage::of_command(state, command)?,
         What::ReplaceSandbox(it) => moved("sandbox.reschedule", &it.id, &it.node_id),

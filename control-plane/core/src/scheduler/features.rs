@@ -28,6 +28,7 @@ pub(crate) fn name(feature: NodeFeature) -> &'static str {
         NodeFeature::Services => "services",
         NodeFeature::Jobs => "run sets",
         NodeFeature::Checkpoints => "checkpoints and named disks",
+        NodeFeature::Sleep => "sleep",
         NodeFeature::ImageAdmission => "the `[images]` section of a policy or ceiling",
         NodeFeature::EventRules => "a policy's rules on events",
     }

@@ -142,6 +142,7 @@ fn to_outcome(done: &ApplyResult) -> Option<Outcome> {
 fn from_outcome(outcome: Option<&Outcome>) -> ApplyResult {
     match outcome.and_then(|outcome| outcome.what.clone()) {
         Some(outcome::What::Sandbox(sandbox)) => ApplyResult::Sandbox(Box::new(sandbox)),
+        Some(outcome::What::Share(_)) => ApplyResult::Nothing, // LEAD-STUB
         Some(outcome::What::Image(image)) => ApplyResult::Image(image),
         Some(outcome::What::TokenId(id)) => {
             TokenId::try_from(id.as_slice()).map_or(ApplyResult::Nothing, ApplyResult::Token)

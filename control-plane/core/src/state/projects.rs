@@ -66,7 +66,7 @@ impl Projects {
             created_ms: now_ms,
             quota: None,
             description: String::new(),
-            default_image: String::new(),
+            default_image: String::new(), default_idle_s: 0 /* LEAD-STUB */
         });
     }
 

@@ -163,7 +163,7 @@ impl State {
             name: name.to_owned(),
             quota: record.and_then(|record| record.quota),
             used: Some(self.used_by(name).into()),
-            default_image: record.map(|record| record.default_image.clone()).unwrap_or_default(),
+            default_image: record.map(|record| record.default_image.clone()).unwrap_or_default(), default_idle_s: 0 /* LEAD-STUB */
         }
     }
 }

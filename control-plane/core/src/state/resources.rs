@@ -68,7 +68,7 @@ impl State {
                 let v1::ProjectRecord { description, default_image, .. } =
                     self.projects.by_name.get(name)?.clone();
                 (
-                    Kind::Project(v1::ProjectSpec { description, default_image }),
+                    Kind::Project(v1::ProjectSpec { description, default_image, default_idle_s: 0 /* LEAD-STUB */ }),
                     Status::Project(self.project(name)),
                 )
             }

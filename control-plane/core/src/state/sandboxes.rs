@@ -310,7 +310,7 @@ impl State {
             allowances: Vec::new(),
             services: Vec::new(),
             job: None,
-            run_set: String::new(),
+            run_set: String::new(), memory_id: 0, shares: Vec::new(), sleep: None /* LEAD-STUB */
         };
         sandbox.expires_ms = expiry(&sandbox, self.now_ms);
         sandbox

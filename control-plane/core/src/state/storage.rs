@@ -238,7 +238,7 @@ impl State {
             owner: sandbox.owner.clone(),
             gpus: sandbox.gpus.clone(),
             job: sandbox.job.clone(),
-            storage: Some(storage).filter(|storage| *storage != v1::DesiredStorage::default()),
+            storage: Some(storage).filter(|storage| *storage != v1::DesiredStorage::default()), sleep: None /* LEAD-STUB */
         })
     }
 

@@ -16,6 +16,7 @@ pub(crate) fn of_command(command: &v1::Command) -> Feature {
     } = command;
     let Some(what) = what else { return Feature::Base };
     match what {
+        What::Sleep(_) | What::Share(_) => Feature::Base, // LEAD-STUB
         What::Storage(command) => super::storage::of_command(command),
         What::InitCluster(_)
         | What::AdvanceTime(_)
@@ -196,7 +197,7 @@ fn of_desired_sandbox(sandbox: &v1::DesiredSandbox) -> Feature {
         owner: _,
         gpus,
         job,
-        storage,
+        storage, sleep: _ /* LEAD-STUB */
     } = sandbox;
     newest([
         newest(storage.iter().map(super::storage::of_desired_storage)),

@@ -98,6 +98,7 @@ pub(crate) fn of_dedup_record(record: &v1::DedupRecord) -> Feature {
         What::TokenId(_) | What::Done(_) => Feature::Base,
         What::Sandbox(sandbox) => of_sandbox(sandbox),
         What::Checkpoint(checkpoint) => super::storage::of_checkpoint(checkpoint),
+        What::Share(_) => Feature::Base, // LEAD-STUB
         What::Disk(disk) => super::storage::of_disk(disk),
         What::Image(image) => of_image(image),
         What::Forked(v1::ForkSandboxResponse { sandboxes }) => {
@@ -135,7 +136,7 @@ fn of_sandbox(sandbox: &v1::Sandbox) -> Feature {
         job,
         run_set,
         services,
-        storage,
+        storage, sleep: _, memory_id: _, shares: _ /* LEAD-STUB */
     } = sandbox;
     newest([
         newest(storage.as_deref().map(super::storage::of_status)),
@@ -206,7 +207,7 @@ fn of_node(node: &v1::Node) -> Feature {
 }
 
 fn of_project_record(project: &v1::ProjectRecord) -> Feature {
-    let v1::ProjectRecord { name: _, created_ms: _, quota, description, default_image } = project;
+    let v1::ProjectRecord { name: _, created_ms: _, quota, description, default_image, default_idle_s: _ /* LEAD-STUB */ } = project;
     newest([
         Feature::Resources.when(!description.is_empty()),
         Feature::Laptops.when(!default_image.is_empty()),
@@ -214,7 +215,7 @@ fn of_project_record(project: &v1::ProjectRecord) -> Feature {
     ])
 }
 
-fn of_project(v1::Project { name: _, quota, used, default_image }: &v1::Project) -> Feature {
+fn of_project(v1::Project { name: _, quota, used, default_image, default_idle_s: _ /* LEAD-STUB */ }: &v1::Project) -> Feature {
     let amounts = newest(quota.iter().chain(used).map(of_amounts));
     Feature::Laptops.when(!default_image.is_empty()).max(amounts)
 }

@@ -49,7 +49,7 @@ Attribute::optional("default_image", Type::Text(image), "The image of a sandbox 
     fn spec(planned: &Value) -> v1::ProjectSpec {
         v1::ProjectSpec {
             description: planned.text("description").into(),
-            default_image: planned.text("default_image").into(),
+            default_image: planned.text("default_image").into(), default_idle_s: 0 /* LEAD-STUB */
         }
     }
 
