@@ -59,6 +59,8 @@ pub enum ErrorKind {
     CheckpointFailed,
     /// The move or the restore failed or was cancelled.
     RelocationFailed,
+    /// The copy of a move between clusters is missing, and may have arrived before.
+    MoveInDoubt,
 }
 
 /// A failed SDK operation. Text from a node or a guest has its control characters replaced.

@@ -1,7 +1,8 @@
 //! Moves a sandbox with its disk to another cluster, through this process.
 //!
 //! The state of a move is in the records of the two clusters. After any failure, run it again with
-//! either [`Goal`]: at most one side is ever usable, and exactly one is at the end. The sandbox
+//! either [`Goal`]: at most one side is ever usable, and exactly one is at the end, unless
+//! the copy vanishes at the moment of the commit, which leaves the choice to the user. The sandbox
 //! keeps its name and gets a new id. Its processes, checkpoints, logs and events do not move.
 
 mod decision;
@@ -174,6 +175,7 @@ impl Transit {
             Some((record, Some(transit))) => Source::Leaving {
                 copy: transit.sandbox_id.clone(),
                 is_stopped: has_stopped(record),
+                is_prepared: transit.prepared,
             },
         };
         let copy = match &source {
@@ -211,7 +213,7 @@ impl Transit {
         }
     }
 
-    /// Takes a step. Returns the id of the copy if the step has created or written it.
+    /// Takes a step. Returns the id of the copy if the step has created, written or voided it.
     async fn take(
         &mut self,
         step: Step,
@@ -253,6 +255,7 @@ impl Transit {
                 destination::check_unchanged(source, copy)?;
                 (&self.from, &source.id, TransitAction::Leave, departure)
             }
+            Step::Prepare => (&self.from, &source.id, TransitAction::Prepare, departure),
             Step::Arrive => (&self.to, &copy.id, TransitAction::Arrive, arrival),
             Step::Finish => {
                 // They would outlive the sandbox, and nothing would lead to them afterwards.
@@ -262,7 +265,8 @@ impl Transit {
             Step::Void => (&self.to, &copy.id, TransitAction::Void, arrival),
             Step::Stay => (&self.from, &source.id, TransitAction::Stay, departure),
         };
-        client.set_transit(id, action, transit).await.map(|_| None)
+        client.set_transit(id, action, transit).await?;
+        Ok((step == Step::Void).then(|| copy.id.clone()))
     }
 
     async fn end(&self, end: End, goal: Goal, records: Records) -> Result<Outcome> {
@@ -282,6 +286,13 @@ impl Transit {
             End::Duplicate => {
                 let message = format!("sandbox {name} is usable in context {to} too: remove one");
                 (ErrorKind::SandboxChanged, message)
+            }
+            End::InDoubt => {
+                let message = format!(
+                    "sandbox {name} may have arrived in context {to}, and has been moved on or \
+                     removed there: its old copy stays stopped"
+                );
+                (ErrorKind::MoveInDoubt, message)
             }
             End::Elsewhere => {
                 let other = leaving(&source).map_or("", |transit| &transit.context);

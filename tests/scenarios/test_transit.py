@@ -19,7 +19,7 @@ from network import unique
 
 HOME, REMOTE = "embedded", "remote"
 OTHER = {HOME: REMOTE, REMOTE: HOME}
-STEPS = ["Create", "Copy", "Leave", "Stop", "CopyRest", "Arrive", "Finish"]
+STEPS = ["Create", "Copy", "Leave", "Stop", "CopyRest", "Prepare", "Arrive", "Finish"]
 MIB = 1 << 20
 # Appends numbered records, and prints each number once it is on the disk.
 WRITER = """touch /records; n=$(wc -l </records)
@@ -166,7 +166,8 @@ class Checks(Moving):
         self.assert_only_in(REMOTE)
         self.assertIn("b.corp.example", self.tow(REMOTE, "inspect", self.name).out)
 
-    def test_a_move_is_finished_before_the_sandbox_moves_on(self):
+    def interrupt_after_the_commit(self):
+        """Leaves a sandbox that has arrived at home, and whose remote source still exists."""
         self.create(script="echo kept >/trail")
         self.move(HOME)
         mover = self.mover_at(REMOTE, "Arrive")
@@ -179,6 +180,20 @@ class Checks(Moving):
         mover.kill()
         member.send_signal(signal.SIGCONT)
         self.assertEqual(self.states(), {HOME: None, REMOTE: "leaving"})
+
+    def test_a_source_whose_copy_has_vanished_stays_stopped(self):
+        self.interrupt_after_the_commit()
+        self.tow(HOME, "rm", "--force", self.name)
+        for flags in [[], ["--cancel"]]:
+            done = self.move(REMOTE, *flags, check=False)
+            self.assertNotEqual(done.returncode, 0)
+            self.assertIn("--cancel --force", done.err)
+            self.assertEqual(self.states(), {REMOTE: "leaving"})
+        self.tow(REMOTE, "move", self.name, "--cancel", "--force")
+        self.assertEqual(self.sh(REMOTE, "cat /trail"), "kept")
+
+    def test_a_move_is_finished_before_the_sandbox_moves_on(self):
+        self.interrupt_after_the_commit()
         self.move(HOME)
         self.assert_only_in(REMOTE)
         self.assertEqual(self.sh(REMOTE, "cat /trail"), "kept")

@@ -12,7 +12,7 @@ use std::slice::from_ref;
 use towline_proto::v1::{self, Desired, image_ref::Source};
 use towline_sdk::config::EMBEDDED;
 use towline_sdk::transit::{self, Goal, Records, Step, Transit, TransitOptions};
-use towline_sdk::{checkpoints, human};
+use towline_sdk::{ErrorKind, checkpoints, human};
 
 use crate::cluster::{Cluster, Start};
 use crate::error::{Failure, Result};
@@ -104,7 +104,7 @@ async fn run_without_source(
 }
 
 /// Finishes the move that brought a sandbox here, if it was interrupted after its commit. If the
-/// sandbox moved on first, its old source would take the missing copy for an aborted move.
+/// sandbox moved on first, its old source could not tell the missing copy from a voided one.
 async fn finish_arrival(
     cluster: &Cluster,
     found: &v1::Sandbox,
@@ -206,6 +206,10 @@ impl<'a> Mover<'a> {
         let to = self.to.context();
         let may_have_copy = error.find().is_some_and(towline_sdk::Error::is_retryable);
         match last_step {
+            _ if error.sdk_kind() == Some(ErrorKind::MoveInDoubt) => error.hint(format!(
+                "`{} --cancel --force` makes the old copy usable, so that you can keep or remove it",
+                self.command()
+            )),
             Some(Step::Create) if !may_have_copy => {
                 Journal::remove(&self.source_id).err().unwrap_or(error)
             }

@@ -21,6 +21,8 @@ pub(super) enum Source<Id> {
     Leaving {
         copy: Id,
         is_stopped: bool,
+        /// A mover may have committed the move.
+        is_prepared: bool,
     },
     /// It is leaving for another destination.
     Elsewhere,
@@ -38,7 +40,7 @@ pub(super) enum Destination<Id> {
 /// The facts that only a running mover has. Losing them costs a repeated step.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) struct Memory<Id> {
-    /// The latest step that succeeded, among those that create or write a copy, and that copy.
+    /// The latest step that succeeded, among those that create, write or void a copy, and that copy.
     pub(super) done: Option<(Step, Id)>,
 }
 
@@ -56,6 +58,8 @@ pub enum Step {
     Stop,
     /// Send the rest, and install it as the copy's disk.
     CopyRest,
+    /// Record in the source that the move is about to be committed.
+    Prepare,
     /// Make the copy usable. This commits the move.
     Arrive,
     /// Remove the source.
@@ -76,6 +80,8 @@ pub(super) enum End {
     Elsewhere,
     /// Both sides are usable, because a user has forced the source to stay.
     Duplicate,
+    /// The copy is missing, and may have arrived and moved on. Only the user can know.
+    InDoubt,
 }
 
 /// A decision.
@@ -98,14 +104,20 @@ pub(super) fn next<Id: PartialEq>(
     };
     Next::Step(match (source, destination) {
         (Source::Leaving { .. }, Arrived(_)) => Step::Finish,
+        (Source::Leaving { copy, is_prepared: true, .. }, Absent)
+            if !has_done(Step::Void, copy) =>
+        {
+            return Next::End(End::InDoubt);
+        }
         (Source::Leaving { .. }, Absent) => Step::Stay,
         (Source::Gone | Source::Elsewhere, Arriving(_)) => Step::Void,
         (_, Arriving(_)) if goal == Goal::Cancel => Step::Void,
         (Source::Leaving { is_stopped: false, .. }, Arriving(_)) => Step::Stop,
-        (Source::Leaving { .. }, Arriving(copy)) => match has_done(Step::CopyRest, copy) {
-            true => Step::Arrive,
-            false => Step::CopyRest,
-        },
+        (Source::Leaving { .. }, Arriving(copy)) if !has_done(Step::CopyRest, copy) => {
+            Step::CopyRest
+        }
+        (Source::Leaving { is_prepared: false, .. }, Arriving(_)) => Step::Prepare,
+        (Source::Leaving { .. }, Arriving(_)) => Step::Arrive,
         (Source::Usable, Arriving(copy)) => match has_done(Step::Copy, copy) {
             true => Step::Leave,
             false => Step::Copy,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use towline_proto::storage::NodeBinding;
 use towline_proto::v1::{self, Desired, Phase, image_ref::Source};
 use towline_proto::{architecture, labels};
 
@@ -24,17 +25,18 @@ pub struct TransitOptions {
 /// Fails if a sandbox has something that cannot move to another cluster.
 pub fn check_movable(client: &Client, sandbox: &v1::Sandbox) -> Result<()> {
     let spec = sandbox.spec.clone().unwrap_or_default();
+    let binding = sandbox.node_binding();
     let why = if sandbox.owner != client.user() {
         "it belongs to another user"
     } else if sandboxes::phase(sandbox) == Phase::Lost {
         return Err(sandboxes::lost(sandbox));
     } else if super::is_arriving(sandbox) {
         "it is still arriving: finish or cancel that move from its source"
-    } else if spec.service.is_some() {
+    } else if binding == Some(NodeBinding::IsService) {
         "it is a service of another sandbox: add the service again in the destination"
-    } else if !sandbox.services.is_empty() {
+    } else if binding == Some(NodeBinding::HasServices) {
         "it has services, which stay on their node: remove them, and add them again afterwards"
-    } else if !sandbox.run_set.is_empty() {
+    } else if binding == Some(NodeBinding::RunSet) {
         "it belongs to a run set: move a fork of it"
     } else if !spec.disk_mounts().is_empty() {
         "it mounts named disks, which belong to a project of this cluster: copy their files instead"

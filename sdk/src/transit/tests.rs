@@ -18,12 +18,16 @@ enum Fault {
     VoidAfterArrive,
     /// The destination's node accepts a round after it has installed the disk.
     WriteAfterInstall,
+    /// The source accepts STAY from a mover that has not seen PREPARE.
+    StayAfterPrepare,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Replica {
     cluster: u8,
     has_arrived: bool,
+    /// It has moved on to a third cluster, where no mover sees it.
+    has_left: bool,
     /// The number of writes that its installed disk has.
     disk: Option<u8>,
 }
@@ -33,6 +37,7 @@ struct World {
     fault: Fault,
     has_source: bool,
     leaving: Option<(u8, usize)>,
+    is_prepared: bool,
     is_running: bool,
     writes: u8,
     /// Indexed by id. The last one is spare, for the mover that repairs.
@@ -44,7 +49,8 @@ struct World {
 enum Position {
     Start,
     Read(Source<usize>),
-    Decided(Step, usize),
+    /// The step, its copy, and whether the source was prepared when it was read.
+    Decided(Step, usize, bool),
     /// It has a checkpoint with this many writes, and has yet to send it.
     Sending(Step, usize, u8),
     Ended(End),
@@ -60,7 +66,11 @@ struct Mover {
 
 impl World {
     fn named(&self, cluster: u8) -> Option<usize> {
-        self.copies.iter().position(|copy| copy.is_some_and(|copy| copy.cluster == cluster))
+        (0..=COPIES).find(|id| self.visible(*id).is_some_and(|copy| copy.cluster == cluster))
+    }
+
+    fn visible(&self, id: usize) -> Option<Replica> {
+        self.copies[id].filter(|copy| !copy.has_left)
     }
 
     fn usable(&self) -> usize {
@@ -82,8 +92,10 @@ impl World {
     }
 
     /// Applies a write as the cluster does. A refused one changes nothing.
-    fn apply(&mut self, step: Step, cluster: u8, id: usize) {
+    fn apply(&mut self, step: Step, cluster: u8, id: usize, saw_prepare: bool) {
         let is_ours = self.leaving == Some((cluster, id));
+        let has_missed_prepare =
+            self.is_prepared && !saw_prepare && self.fault != Fault::StayAfterPrepare;
         let copy = &mut self.copies[id];
         match step {
             Step::Leave if self.has_source && self.leaving.is_none() => {
@@ -95,7 +107,10 @@ impl World {
                 copy.take_if(|copy| !copy.has_arrived || self.fault == Fault::VoidAfterArrive);
             }
             Step::Finish if is_ours => (self.has_source, self.leaving) = (false, None),
-            Step::Stay if is_ours || self.fault == Fault::StayWithoutId => self.leaving = None,
+            Step::Prepare if is_ours => self.is_prepared = true,
+            Step::Stay if is_ours && !has_missed_prepare || self.fault == Fault::StayWithoutId => {
+                (self.leaving, self.is_prepared) = (None, false);
+            }
             _ => {}
         }
     }
@@ -106,7 +121,10 @@ impl World {
         let write = Self { writes: self.writes + 1, ..self };
         let toggle = Self { is_running: !self.is_running, ..self };
         let writes = (self.is_running && self.writes < WRITES).then_some(write);
-        writes.into_iter().chain((self.is_running || is_usable).then_some(toggle)).collect()
+        let toggles = (self.is_running || is_usable).then_some(toggle);
+        let mut moved_on = self;
+        moved_on.copies.iter_mut().flatten().for_each(|copy| copy.has_left = copy.has_arrived);
+        writes.into_iter().chain(toggles).chain([moved_on]).collect()
     }
 }
 
@@ -122,37 +140,53 @@ impl Mover {
                 _ if !world.has_source => Source::Gone,
                 None => Source::Usable,
                 Some((cluster, _)) if cluster != self.cluster => Source::Elsewhere,
-                Some((_, copy)) => Source::Leaving { copy, is_stopped: !world.is_running },
+                Some((_, copy)) => Source::Leaving {
+                    copy,
+                    is_stopped: !world.is_running,
+                    is_prepared: world.is_prepared,
+                },
             }),
             Position::Read(source) => {
                 let id = match source {
                     Source::Leaving { copy, .. } => Some(copy),
                     _ => world.named(self.cluster),
                 };
-                let destination = match id.and_then(|id| Some((id, world.copies[id]?))) {
+                let destination = match id.and_then(|id| Some((id, world.visible(id)?))) {
                     Some((id, copy)) if copy.has_arrived => Destination::Arrived(id),
                     Some((id, _)) => Destination::Arriving(id),
                     None => Destination::Absent,
                 };
+                let saw_prepare = matches!(source, Source::Leaving { is_prepared: true, .. });
                 match next(&source, &destination, self.goal, &self.memory) {
-                    Next::Step(step) => Position::Decided(step, id.unwrap_or_default()),
+                    Next::Step(step) => {
+                        Position::Decided(step, id.unwrap_or_default(), saw_prepare)
+                    }
                     Next::End(end) => Position::Ended(end),
                 }
             }
-            Position::Decided(Step::Create, _) => {
+            Position::Decided(Step::Create, ..) => {
                 if world.named(self.cluster).is_none() {
-                    let copy = Replica { cluster: self.cluster, has_arrived: false, disk: None };
+                    let copy = Replica {
+                        cluster: self.cluster,
+                        has_arrived: false,
+                        has_left: false,
+                        disk: None,
+                    };
                     world.copies[world.created] = Some(copy);
                     self.memory.done = Some((Step::Create, world.created));
                     world.created += 1;
                 }
                 Position::Start
             }
-            Position::Decided(step @ (Step::Copy | Step::CopyRest), id) if world.has_source => {
+            Position::Decided(step @ (Step::Copy | Step::CopyRest), id, _) if world.has_source => {
                 Position::Sending(step, id, world.writes)
             }
-            Position::Decided(step, id) => {
-                world.apply(step, self.cluster, id);
+            Position::Decided(step, id, saw_prepare) => {
+                let existed = world.copies[id].is_some();
+                world.apply(step, self.cluster, id, saw_prepare);
+                if existed && world.copies[id].is_none() {
+                    self.memory.done = Some((Step::Void, id));
+                }
                 Position::Start
             }
             Position::Sending(step, id, writes) => {
@@ -192,7 +226,12 @@ fn check_repair(world: World, clusters: [u8; 2]) -> Result<(), &'static str> {
         let mut world = world;
         let was_committed = world.copies.iter().flatten().any(|copy| copy.has_arrived);
         let first = world.leaving.map_or(clusters[0], |(cluster, _)| cluster);
+        let is_in_doubt =
+            world.is_prepared && world.leaving.is_some_and(|(_, id)| world.visible(id).is_none());
         let end = Mover::new(first, goal).finish(&mut world)?;
+        if is_in_doubt && end == End::InDoubt {
+            continue;
+        }
         for cluster in clusters {
             Mover::new(cluster, Goal::Cancel).finish(&mut world)?;
         }
@@ -202,7 +241,7 @@ fn check_repair(world: World, clusters: [u8; 2]) -> Result<(), &'static str> {
             End::Moved => has_moved,
             End::Stayed => !has_moved,
             End::Gone => world.named(first).is_none(),
-            End::Elsewhere | End::Duplicate => false,
+            End::Elsewhere | End::Duplicate | End::InDoubt => false,
         };
         if world.usable() != 1 || records != 1 || world.has_source == has_moved || !is_reported {
             return Err("a repair that does not end with one copy in the right place");
@@ -217,6 +256,7 @@ fn explore(fault: Fault, clusters: [u8; 2]) -> Result<usize, &'static str> {
         fault,
         has_source: true,
         leaving: None,
+        is_prepared: false,
         is_running: true,
         writes: 0,
         copies: [None; COPIES + 1],
@@ -259,7 +299,12 @@ fn two_movers_to_different_clusters_leave_one_usable_copy() {
 
 #[test]
 fn each_precondition_of_the_clusters_is_needed() {
-    for fault in [Fault::StayWithoutId, Fault::VoidAfterArrive, Fault::WriteAfterInstall] {
+    for fault in [
+        Fault::StayWithoutId,
+        Fault::VoidAfterArrive,
+        Fault::WriteAfterInstall,
+        Fault::StayAfterPrepare,
+    ] {
         assert!(explore(fault, [0, 0]).is_err(), "{fault:?}");
     }
 }

@@ -9,7 +9,7 @@
 
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::remedy::Remedy;
-use towline_proto::v1::image_ref::Source;
+use towline_proto::storage::NodeBinding;
 use towline_proto::v1::{
     self, Cause, Checkpoint, CheckpointKind, CheckpointState, Desired, Move, OnNodeLoss, Phase,
     Relocation, RelocationStep, SandboxRecord,
@@ -20,7 +20,6 @@ use super::draining::drain_of;
 use super::nodes::{is_declared_lost, is_silent};
 use super::quotas::Usage;
 use super::sandboxes::{check_not_deleted, has_ended, no_sandbox, node_id, shape_with};
-use super::services::service_of;
 use super::storage::name_of;
 use super::transit::check_not_in_transit;
 use super::{ApplyResult, Changes, State};
@@ -53,17 +52,14 @@ pub(crate) fn check_not_relocating(sandbox: &v1::Sandbox) -> Result<(), Refusal>
 
 /// Refuses a sandbox that is bound to its node.
 pub(crate) fn check_portable(sandbox: &v1::Sandbox) -> Result<(), Refusal> {
-    let image = sandbox.spec.as_ref().and_then(|spec| spec.image.as_ref()?.source.as_ref());
-    let obstacle = if matches!(image, Some(Source::Local(_))) {
-        "it uses the local system image: use a named image"
-    } else if service_of(sandbox).is_some() {
-        "it is a service, and stays with its owner"
-    } else if !sandbox.services.is_empty() {
-        "it has services, which stay on their node: remove them first"
-    } else if !sandbox.run_set.is_empty() {
-        "it belongs to a run set"
-    } else {
-        return Ok(());
+    let obstacle = match sandbox.node_binding() {
+        None => return Ok(()),
+        Some(NodeBinding::LocalImage) => "it uses the local system image: use a named image",
+        Some(NodeBinding::IsService) => "it is a service, and stays with its owner",
+        Some(NodeBinding::HasServices) => {
+            "it has services, which stay on their node: remove them first"
+        }
+        Some(NodeBinding::RunSet) => "it belongs to a run set",
     };
     Err(Refusal::precondition(format!("`{}` cannot leave its node: {obstacle}", name_of(sandbox))))
 }

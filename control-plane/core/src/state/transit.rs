@@ -1,7 +1,8 @@
 //! Moves between clusters, which share no log. The client records each step in one of them.
 //!
 //! The source is unusable before the destination can become usable, and the destination alone
-//! decides between `ARRIVE` and `VOID`. So at most one copy is ever usable.
+//! decides between `ARRIVE` and `VOID`. So at most one copy is ever usable. An arrived copy can be
+//! removed or move on, and then looks void. The source therefore records `PREPARE` before `ARRIVE`.
 
 use towline_proto::ids::SandboxId;
 use towline_proto::remedy::Remedy;
@@ -68,20 +69,28 @@ impl State {
         let side = sandbox.transit().filter(|side| side.move_id == *move_id).map(Transit::state);
         let storage = sandbox.spec.as_ref().and_then(|spec| spec.storage.as_ref());
         let came_by_this_move = storage.is_some_and(|storage| storage.arriving_move_id == *move_id);
+        let has_missed_prepare =
+            sandbox.transit().is_some_and(|side| side.prepared) && !wanted.prepared;
         let is_deleted = sandbox.desired() == Desired::Deleted;
         match (request.action(), side) {
             (TransitAction::Leave, None) => {
                 check_not_deleted(id, &sandbox)?;
                 check_not_in_transit(&sandbox)?;
                 check_not_relocating(&sandbox)?;
-                let transit = Transit { state: TransitState::Leaving.into(), ..wanted };
+                let transit =
+                    Transit { state: TransitState::Leaving.into(), prepared: false, ..wanted };
                 self.edit_storage(id, changes, |status| status.transit = Some(transit));
                 let reason = "it moves to another cluster";
                 self.update_desired(id, Desired::Stopped, Cause::Other, reason, changes);
             }
+            (TransitAction::Prepare, Some(TransitState::Leaving)) if !is_deleted => {
+                self.edit_storage(id, changes, |status| {
+                    status.transit.get_or_insert_default().prepared = true;
+                });
+            }
             (TransitAction::Arrive, Some(TransitState::Arriving))
             | (TransitAction::Stay, Some(TransitState::Leaving))
-                if !is_deleted =>
+                if !is_deleted && !has_missed_prepare =>
             {
                 self.edit_storage(id, changes, |status| status.transit = None);
                 self.update_desired(id, Desired::Stopped, Cause::Unspecified, "", changes);

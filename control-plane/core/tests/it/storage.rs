@@ -359,6 +359,24 @@ fn both_ends_of_a_transit_get_tickets() {
 }
 
 #[test]
+fn a_prepared_source_stays_only_for_a_mover_that_knows_of_it() {
+    let mut world = World::with_storage();
+    let source = world.launch("ada", spec(Default::default())).unwrap();
+    for action in [TransitAction::Leave, TransitAction::Prepare] {
+        let request = leave(&mut world, &source, action);
+        world.storage("ada", request).unwrap();
+    }
+    for prepared in [false, true] {
+        let mut request = leave(&mut world, &source, TransitAction::Stay);
+        if let StorageRequest::SetTransit(set) = &mut request {
+            set.transit.get_or_insert_default().prepared = prepared;
+        }
+        assert_eq!(world.storage("ada", request).is_ok(), prepared);
+        assert_eq!(world.get(&source.id).unwrap().transit().is_none(), prepared);
+    }
+}
+
+#[test]
 fn the_feature_waits_for_all_members() {
     let version = |world: &World| {
         v1::StateSnapshot::decode(&snapshot::encode(world.core.state())[..]).unwrap().version

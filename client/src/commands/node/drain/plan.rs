@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::Serialize;
-use towline_proto::v1::image_ref::Source;
+use towline_proto::storage::NodeBinding;
 use towline_proto::v1::{self, Desired, NodeFeature, OnNodeLoss};
 use towline_sdk::human;
 use towline_workspace::sandbox;
@@ -74,16 +74,15 @@ fn obstacle(
     let is_replaced =
         spec.on_node_loss() == OnNodeLoss::Replace && found.desired() == Desired::Running;
     let is_temporary = (spec.remove_on_exit || spec.remove_on_timeout) && !spec.needs_lease();
-    let source = spec.image.as_ref().and_then(|image| image.source.as_ref());
     let has_feature = node.features().any(|feature| feature == NodeFeature::Checkpoints);
-    Some(match found.desired() {
+    Some(match found.node_binding() {
         _ if found.relocation().is_some() => return None,
-        _ if matches!(source, Some(Source::Local(_))) => "it uses the local image",
-        _ if spec.service.is_some() => "it is a service",
-        _ if !found.services.is_empty() => "it has services",
-        _ if !found.run_set.is_empty() => "it belongs to a run set",
+        Some(NodeBinding::LocalImage) => "it uses the local image",
+        Some(NodeBinding::IsService) => "it is a service",
+        Some(NodeBinding::HasServices) => "it has services",
+        Some(NodeBinding::RunSet) => "it belongs to a run set",
         _ if found.transit().is_some() => "it is moving between clusters",
-        Desired::Paused => "it is paused, and its memory cannot move",
+        _ if found.desired() == Desired::Paused => "it is paused, and its memory cannot move",
         _ if is_running && is_temporary => "it is temporary, and a move would end its command",
         _ if !others.iter().any(is_open) => "its pool has no other open node",
         _ if is_replaced && !has_feature => return None,

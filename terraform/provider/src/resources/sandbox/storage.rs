@@ -4,8 +4,7 @@ use towline_proto::ids::CheckpointId;
 use towline_proto::limits::CHECKPOINT_INTERVAL_MAX;
 use towline_sdk::relocation::MoveOptions;
 use towline_sdk::storage::StorageOptions;
-use towline_sdk::v1::{self, image_ref::Source};
-use towline_sdk::{Reason, ids};
+use towline_sdk::{Reason, ids, v1};
 
 use crate::connection::Cluster;
 use crate::diagnostic::{Diagnostic, Result};
@@ -103,12 +102,7 @@ pub(super) fn observe(sandbox: &v1::Sandbox, observed: &mut Value) {
     }
     observed.set("from_checkpoint", from);
     observed.set("checkpoint_every", std::time::Duration::from_secs(spec.checkpoint_every_s()));
-    let source = spec.image.and_then(|image| image.source);
-    let is_bound = matches!(source, Some(Source::Local(_)))
-        || spec.service.is_some()
-        || !sandbox.services.is_empty()
-        || !sandbox.run_set.is_empty();
-    observed.set("movable", !is_bound);
+    observed.set("movable", sandbox.node_binding().is_none());
 }
 
 /// Returns the name of the checkpoint that a sandbox last went back to.
