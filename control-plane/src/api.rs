@@ -12,6 +12,7 @@ mod replication;
 pub(crate) mod revoked;
 mod secrets;
 mod sessions;
+mod shares;
 mod signing;
 pub(crate) mod status;
 mod storage;
@@ -43,6 +44,8 @@ pub(crate) struct Service {
     pub(crate) health: Arc<Health>,
     /// The base URL of this member's HTTP API, if it serves one.
     pub(crate) http_url: Option<String>,
+    /// The address of this member's ingress, if it serves one.
+    pub(crate) ingress: Option<towline_proto::v1::Ingress>,
     /// The partial snapshot from another member.
     pub(crate) receiver: Arc<SnapshotReceiver>,
     pub(crate) usage: Arc<usage::Reports>,
@@ -117,8 +120,17 @@ mod tests {
         let core = Handle::with_revocations(Revoked::new(&[revocation]));
         let rotation = Arc::new(Rotation::load("m1", Arc::clone(&keys)).unwrap());
         let (secrets, health, receiver, usage) = Default::default();
-        let service =
-            Service { core, keys, rotation, secrets, health, http_url: None, receiver, usage };
+        let service = Service {
+            core,
+            keys,
+            rotation,
+            secrets,
+            health,
+            http_url: None,
+            ingress: None,
+            receiver,
+            usage,
+        };
         let identity = Identity::new("cluster_a", LinkRole::Operator, "ada").unwrap();
         let (identity, not_before) = (Some(identity), Some(UNIX_EPOCH));
         let ada = Peer { identity, not_before, ..Peer::default() };

@@ -14,6 +14,7 @@ use ring::aead::{CHACHA20_POLY1305, LessSafeKey, UnboundKey};
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 use serde::{Deserialize, Serialize};
+use towline_control_core::ShareKey;
 use towline_proto::ids::{ClusterId, TokenId};
 use towline_proto::limits::LEAF_LIFE;
 use towline_proto::v1::{KeyRing, MemberKeys, MemberRecord, MemberRole};
@@ -186,6 +187,12 @@ impl Keys {
     pub(crate) fn lineage_key(&self, lineage: &[u8]) -> Vec<u8> {
         let message = [b"towline checkpoint lineage ", lineage].concat();
         hmac::sign(&self.token_key, &message).as_ref().to_vec()
+    }
+
+    /// Returns the key of the tokens of shares. It derives from the token key, so they are valid at
+    /// every member and survive a rotation.
+    pub(crate) fn share_key(&self) -> ShareKey {
+        ShareKey::new(hmac::sign(&self.token_key, b"towline tokens of shares").as_ref())
     }
 
     /// Returns the directory that holds the keys.

@@ -146,6 +146,9 @@ fn named(figures: &Metrics, durations: &Durations) -> metrics::Metrics {
     }
     all.gauge_family("nodes", "Nodes by state", "state", figures.nodes.clone());
     all.gauge_family("sandboxes", "Sandboxes by phase", "phase", figures.sandboxes.clone());
+    all.gauge("sandboxes_asleep", "Sleeping sandboxes", figures.asleep);
+    let help = "Sleeping sandboxes that were woken or started under this leader";
+    all.family("wakes", help, Kind::Counter, [(Vec::new(), figures.wakes as f64)]);
     let amounts = |of: Resources, gpus_milli: u64| {
         let mut amounts = resources(of.cpus, of.memory_mib, of.disk_mib);
         amounts.push(("gpu_thousandths".to_owned(), gpus_milli));

@@ -131,6 +131,8 @@ pub struct ControlPlane {
     pub(crate) auditor: Auditor,
     pub(crate) transfers: Transfers,
     pub(crate) operations: Operations,
+    /// The wakes that this member has applied as the leader.
+    pub(crate) wakes: u64,
     pub(crate) run_sets: run_sets::Controller,
     /// The roles in the certificates that users have presented to this member.
     pub(crate) seen_roles: BTreeMap<String, v1::TokenRole>,
@@ -250,6 +252,7 @@ impl ControlPlane {
             auditor: Auditor::default(),
             transfers: Transfers::default(),
             operations: Operations::default(),
+            wakes: 0,
             run_sets: run_sets::Controller::default(),
             seen_roles: BTreeMap::new(),
             led: false,
@@ -433,10 +436,14 @@ impl ControlPlane {
         }
     }
 
-    /// Returns the next timeout of a sandbox or token, at which the leader advances time. `None` on a follower.
+    /// Returns the next timeout of a sandbox, share or token, at which the leader advances time.
+    /// `None` on a follower.
     pub fn next_deadline_unix_ms(&self) -> Option<u64> {
-        let all =
-            [self.state.sandboxes.next_expiry_ms(), self.state.scoped_tokens.next_deadline_ms()];
+        let all = [
+            self.state.sandboxes.next_expiry_ms(),
+            self.state.sandboxes.next_share_expiry_ms(),
+            self.state.scoped_tokens.next_deadline_ms(),
+        ];
         all.into_iter().flatten().min().filter(|_| self.replica.leads())
     }
 

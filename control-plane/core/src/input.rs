@@ -1,6 +1,6 @@
 //! The inputs and effects of the core.
 
-use towline_proto::ids::TokenId;
+use towline_proto::ids::{SandboxId, TokenId};
 use towline_proto::v1;
 
 use crate::raft::snapshot::Unencoded;
@@ -72,6 +72,30 @@ pub enum Request {
     SetAllowance(v1::SetAllowanceRequest),
     /// Sets the CPUs and memory for a sandbox's next start.
     ResizeSandbox(v1::ResizeSandboxRequest),
+    /// Puts a sandbox to sleep.
+    SleepSandbox(v1::SleepSandboxRequest),
+    /// Starts a sandbox that sleeps until it is used.
+    WakeSandbox(v1::WakeSandboxRequest),
+    /// Sets the time without use after which a sandbox falls asleep.
+    SetIdleTimeout(v1::SetIdleTimeoutRequest),
+    /// Creates a share. The driver checks that a public one is allowed, and derives the tokens.
+    CreateShare {
+        /// The caller's request.
+        request: v1::CreateShareRequest,
+        /// The name and the role in the caller's certificate.
+        creator: Caller,
+        /// The issue time of that certificate.
+        issued_ms: u64,
+    },
+    /// Revokes a share.
+    DeleteShare(v1::DeleteShareRequest),
+    /// Gets a sandbox with only the shares that are valid now, for the ingress.
+    GetShared {
+        /// The sandbox.
+        sandbox: SandboxId,
+        /// Whether the read is linearizable. Otherwise a member that knows a leader answers at once.
+        confirmed: bool,
+    },
     /// Gets a sandbox by id or name.
     GetSandbox(v1::GetSandboxRequest),
     /// Lists one page of the caller's sandboxes.
@@ -252,6 +276,8 @@ pub enum Answer {
         /// The revision up to which records with the caller's name belong to an earlier user.
         identity_revision: u64,
     },
+    /// One share.
+    Share(v1::Share),
     /// Checkpoints or named disks.
     Storage(StorageAnswer),
     /// One run set.

@@ -4,17 +4,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use towline_proto::ids::NodeId;
+use towline_proto::limits::SHARES_MAX;
 use towline_proto::v1::{Attempt, AttemptState, Desired, Sandbox, SandboxRecord};
 
 use crate::scheduler::resources::Resources;
 use crate::state::State;
 use crate::state::draining::{drain_of, move_reservation, move_target};
+use crate::state::expiry::is_timed;
 use crate::state::nodes::{ceiling_of, limits_of, reserved_of};
 use crate::state::quotas::Usage;
 use crate::state::references::References;
 use crate::state::replacing::may_be_replaced;
 use crate::state::run_sets::{name_of, sandboxes_of};
-use crate::state::sandboxes::{has_ended, held_by, runs};
+use crate::state::sandboxes::{held_by, runs};
+use crate::state::shares::first_end_ms;
 
 /// A violated invariant.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -26,6 +29,8 @@ pub fn check(state: &State) -> Result<(), Violation> {
     sandboxes_are_consistent(state)?;
     names_are_unique(state)?;
     timeouts_are_tracked(state)?;
+    sleep_is_consistent(state)?;
+    shares_are_current(state)?;
     drains_are_bounded(state)?;
     storage_is_consistent(state)?;
     projects_are_counted(state)?;
@@ -107,10 +112,7 @@ fn timeouts_are_tracked(state: &State) -> Result<(), Violation> {
     for (id, record) in state.sandboxes.after(None) {
         let Some(sandbox) = &record.sandbox else { continue };
         let timeout_s = sandbox.spec.as_ref().map_or(0, |spec| spec.timeout_s);
-        let is_leased = sandbox.spec.as_ref().is_some_and(|spec| spec.remove_on_timeout);
-        let is_up = sandbox.desired().is_up() && !has_ended(sandbox);
-        let is_kept = sandbox.desired() != towline_proto::v1::Desired::Deleted;
-        let counts = timeout_s != 0 && if is_leased { is_kept } else { is_up };
+        let counts = is_timed(sandbox);
         if counts != (sandbox.expires_ms != 0) {
             return Err(Violation(format!(
                 "{id} has a timeout of {timeout_s} s, is wanted {:?}, and expires at {}",
@@ -127,6 +129,38 @@ fn timeouts_are_tracked(state: &State) -> Result<(), Violation> {
         return Err(Violation(format!("the next timeout is at {next:?}, but the index disagrees")));
     }
     Ok(())
+}
+
+fn sleep_is_consistent(state: &State) -> Result<(), Violation> {
+    for (id, record) in state.sandboxes.after(None) {
+        let Some(sandbox) = &record.sandbox else { continue };
+        let is_down = matches!(sandbox.desired(), Desired::Stopped | Desired::Paused);
+        if sandbox.sleep.is_some() && !(is_down && sandbox.run_set.is_empty()) {
+            return Err(Violation(format!("{id} is asleep, and should not be")));
+        }
+        let may_resume = sandbox.sleep.is_some() || sandbox.desired().is_up();
+        if sandbox.memory_id > sandbox.generation || (sandbox.memory_id != 0 && !may_resume) {
+            return Err(Violation(format!("{id} has memory that must not be resumed")));
+        }
+    }
+    Ok(())
+}
+
+fn shares_are_current(state: &State) -> Result<(), Violation> {
+    let mut shared = BTreeSet::new();
+    for (id, record) in state.sandboxes.after(None) {
+        let Some(sandbox) = &record.sandbox else { continue };
+        let Some(end_ms) = first_end_ms(sandbox) else { continue };
+        let is_revoked = sandbox.shares.iter().any(|share| state.has_lost_creator(share));
+        if end_ms <= state.now_ms || is_revoked || sandbox.shares.len() > SHARES_MAX {
+            return Err(Violation(format!("{id} has too many shares, or one that has ended")));
+        }
+        shared.insert((end_ms, id));
+    }
+    match shared == state.sandboxes.shared {
+        true => Ok(()),
+        false => Err(Violation("the index of shares is outdated".to_owned())),
+    }
 }
 
 fn names_are_unique(state: &State) -> Result<(), Violation> {

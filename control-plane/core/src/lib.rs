@@ -25,6 +25,7 @@ mod inventory;
 mod metrics;
 mod random;
 mod requests;
+mod share_key;
 mod versions;
 mod watch;
 
@@ -41,4 +42,6 @@ pub use requests::supply_chain::{SupplyChainAnswer, SupplyChainRequest};
 pub use scheduler::autoscale::{PoolNodes, ScaledPool};
 pub use scheduler::image_review::ImageCounts;
 pub use scheduler::resources::Resources;
+pub use share_key::ShareKey;
 pub use state::State;
+pub use state::scoped_tokens::E2B_TOKEN_KEY;

@@ -45,6 +45,10 @@ pub struct Metrics {
     pub gpus_reserved_milli: u64,
     /// The number of sandboxes in each phase.
     pub sandboxes: BTreeMap<String, u64>,
+    /// The number of sleeping sandboxes, which `sandboxes` counts as stopped or paused.
+    pub asleep: u64,
+    /// The wakes under this leader.
+    pub wakes: u64,
     /// The autoscaled pools. Only the leader reports them.
     pub pools: Vec<ScaledPool>,
     /// The overdue and unscanned images. Only the leader reports them.
@@ -76,6 +80,7 @@ impl ControlPlane {
             pools: self.scaled_pools(),
             images: self.image_review.counts.clone().filter(|_| self.leads()),
             storage: self.storage_metrics(),
+            wakes: self.wakes,
             ..Metrics::default()
         };
         let state = self.state();
@@ -110,6 +115,7 @@ impl MetricsSnapshot {
         let mut phases: BTreeMap<v1::Phase, u64> = BTreeMap::new();
         for record in sandboxes.values() {
             *phases.entry(visible_phase(&nodes, record)).or_default() += 1;
+            metrics.asleep += u64::from(record.sandbox.iter().any(|found| found.sleep.is_some()));
         }
         metrics.sandboxes =
             phases.into_iter().map(|(phase, count)| (phase_name(phase), count)).collect();

@@ -62,6 +62,8 @@ pub enum Planted {
     StaleCheckpointAccepted,
     /// The source of a move removes the disk before the target has verified its copy.
     SourceRemovedEarly,
+    /// Stopping a sleeping sandbox leaves it asleep.
+    StopKeepsSleep,
 }
 
 #[cfg(feature = "planted-bugs")]

@@ -21,7 +21,9 @@ mod roles;
 mod run_sets;
 pub(crate) mod scoped;
 mod sessions;
+mod shares;
 mod sign_on;
+mod sleep;
 pub(crate) mod storage;
 pub(crate) mod supply_chain;
 pub(crate) mod writes;
@@ -100,6 +102,13 @@ impl ControlPlane {
             }
             Request::SetAllowance(set) => self.set_allowance(id, &caller, &set),
             Request::ResizeSandbox(resize) => self.resize(id, &caller, &resize),
+            Request::SleepSandbox(sleep) => self.sleep(id, &caller, sleep),
+            Request::WakeSandbox(wake) => self.wake(id, &caller, wake),
+            Request::SetIdleTimeout(set) => self.set_idle_timeout(id, &caller, set),
+            Request::CreateShare { request, creator, issued_ms } => {
+                self.create_share(id, &caller, request, (creator, issued_ms))
+            }
+            Request::DeleteShare(delete) => self.delete_share(id, &caller, delete),
             Request::Storage(request) => self.storage_request(id, caller, request, effects),
             Request::CreateRunSet(create) => self.create_run_set(id, &caller, create),
             Request::CancelRunSet(cancel) => self.cancel_run_set(id, &caller, cancel),
@@ -188,6 +197,7 @@ impl ControlPlane {
             | Request::ListTokens
             | Request::ListScopedTokens
             | Request::GetSession(_)
+            | Request::GetShared { .. }
             | Request::GetInventory
             | Request::ListAccess
             | Request::ListAudit(_)

@@ -38,7 +38,9 @@ pub mod sandboxes;
 pub mod scoped_tokens;
 pub(crate) mod services;
 pub mod sessions;
+pub(crate) mod shares;
 mod sign_ons;
+pub(crate) mod sleep;
 pub(crate) mod storage;
 mod storage_specs;
 pub mod supply_chain;
@@ -147,6 +149,8 @@ pub enum ApplyResult {
     Checkpoint(Box<v1::Checkpoint>),
     /// The created named disk.
     Disk(Box<v1::Disk>),
+    /// The created share, or the existing one that takes its place.
+    Share(v1::Share),
     /// Success without a payload.
     Nothing,
 }
@@ -158,6 +162,10 @@ pub struct Changes {
     pub sandboxes: BTreeSet<SandboxId>,
     /// Sandboxes whose desired state must be sent to their node.
     pub desired: BTreeSet<SandboxId>,
+    /// Those of `desired` that were not started, but continue a run. Their stopped services stay so.
+    pub continued: BTreeSet<SandboxId>,
+    /// The number of sleeping sandboxes that were woken or started.
+    pub wakes: u64,
     /// Sandboxes whose allowances changed, or whose node must drop the values of their secrets.
     pub access: BTreeSet<SandboxId>,
     /// Sandboxes whose checkpoints changed.
@@ -194,6 +202,7 @@ impl State {
         self.scoped_tokens.expire(self.now_ms, &mut changes);
         self.images.expire_uploads(self.now_ms);
         self.stop_expired(&mut changes);
+        self.expire_shares(&mut changes);
         let mut notes = batch.audit.iter().peekable();
         let apply = |(command, position): (&Command, u32)| {
             let note = notes.next_if(|note| note.command == position);
@@ -201,6 +210,10 @@ impl State {
         };
         let results = batch.commands.iter().zip(0..).map(apply).collect();
         self.audit.trim(self.now_ms);
+        if changes.revoked {
+            self.end_revoked_shares(&mut changes);
+        }
+        self.reconcile_sleep(&mut changes);
         // A restore stops and starts services, and a service can have named disks.
         self.reconcile_storage(&mut changes);
         self.reconcile_services(&mut changes);
@@ -232,7 +245,6 @@ impl State {
     ) -> Result<ApplyResult, Refusal> {
         match &command.what {
             Some(What::CreateSandbox(create)) => self.create_sandbox(create, changes),
-            Some(What::Sleep(_) | What::Share(_)) => Ok(ApplyResult::Nothing), // LEAD-STUB
             Some(What::SetDesired(set)) => self.set_desired(set, changes),
             Some(What::ForkSandbox(fork)) => self.fork_sandbox(fork, changes),
             Some(What::SetExpiry(set)) => self.set_expiry(set, changes),
@@ -292,6 +304,8 @@ impl State {
             Some(What::RecordRemoval(name)) => self.record_missed_removal(name),
             Some(What::Transfer(transfer)) => self.transfer(transfer, changes),
             Some(What::Storage(command)) => self.apply_storage(command, changes),
+            Some(What::Sleep(command)) => self.apply_sleep(command, changes),
+            Some(What::Share(command)) => self.apply_share(command, changes),
             None => Err(Refusal::invalid("the command is empty")),
         }
     }

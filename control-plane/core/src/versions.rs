@@ -76,6 +76,8 @@ pub(crate) enum Feature {
     Laptops,
     /// Checkpoints, named disks, and sandboxes that move with their disks.
     Checkpoints,
+    /// Sleep, shares, and the metadata of sandboxes.
+    Sleep,
 }
 
 /// One row of the version table.
@@ -89,7 +91,7 @@ pub(crate) struct Versions {
 
 impl Feature {
     /// The newest feature of this build.
-    pub(crate) const LATEST: Self = Self::Checkpoints;
+    pub(crate) const LATEST: Self = Self::Sleep;
 
     /// The version table. Released rows never change.
     pub(crate) const fn versions(self) -> Versions {
@@ -118,6 +120,7 @@ impl Feature {
             Self::HostLists => (22, 21),
             Self::Laptops => (23, 22),
             Self::Checkpoints => (24, 23),
+            Self::Sleep => (25, 24),
         };
         Versions { command, snapshot }
     }
@@ -162,11 +165,15 @@ fn of_spec(spec: &v1::SandboxSpec) -> Feature {
         folder_from_image,
         remove_on_timeout,
         initial_upload,
-        storage, sleep: _, metadata: _ /* LEAD-STUB */
+        storage,
+        sleep,
+        metadata,
     } = spec;
     newest([
         newest(storage.as_deref().map(storage::of_storage_spec)),
         Feature::InitialUpload.when(*initial_upload),
+        newest(sleep.as_deref().map(of_sleep_spec)),
+        Feature::Sleep.when(!metadata.is_empty()),
         newest(docker.iter().map(|v1::DockerSpec { disk_mib: _ }| Feature::Agents)),
         newest(service.iter().map(
             |v1::ServiceSpec { owner_id: _, name: _, ports: _, owner_env: _, argv: _ }| {
@@ -204,6 +211,29 @@ fn of_spec(spec: &v1::SandboxSpec) -> Feature {
         Feature::Gpus.when(*gpu_idle_s != 0),
         Feature::Policies.when(needs_enforcement(spec)),
     ])
+}
+
+fn of_sleep_spec(v1::SleepSpec { idle_s: _, at_timeout }: &v1::SleepSpec) -> Feature {
+    Feature::Sleep.max(newest(at_timeout.iter().map(of_sleep_options)))
+}
+
+fn of_sleep_options(options: &v1::SleepOptions) -> Feature {
+    let v1::SleepOptions { until_started: _, discard_memory: _ } = options;
+    Feature::Sleep
+}
+
+fn of_share(share: &v1::Share) -> Feature {
+    let v1::Share {
+        id: _,
+        port: _,
+        public: _,
+        created_ms: _,
+        expires_ms: _,
+        creator: _,
+        operator: _,
+        issued_ms: _,
+    } = share;
+    Feature::Sleep
 }
 
 fn of_gpu_request(request: &v1::GpuRequest) -> Feature {
@@ -246,8 +276,13 @@ fn of_observed(observed: &v1::Observed) -> Feature {
         // No command's effect depends on a cause, and its readers fall back on the reason. A version
         // would end the option of a downgrade with the first timeout.
         cause: _,
-        job, usage: _, hibernated: _ /* LEAD-STUB */
+        job,
+        usage,
+        hibernated,
     } = observed;
+    if *usage != 0 || *hibernated {
+        return Feature::Sleep;
+    }
     if let Some(v1::JobStatus { id: _, exit: _, interrupted: _ }) = job {
         return Feature::Agents;
     }
@@ -368,8 +403,10 @@ fn of_resource_spec(v1::ResourceSpec { kind }: &v1::ResourceSpec) -> Feature {
             | Kind::Token(v1::TokenSpec {})
             | Kind::Image(v1::ImageSpec { digest: _, bytes: _ }),
         ) => Feature::Base,
-        Some(Kind::Project(v1::ProjectSpec { description: _, default_image, default_idle_s: _ /* LEAD-STUB */ })) => {
-            Feature::Laptops.when(!default_image.is_empty())
+        Some(Kind::Project(v1::ProjectSpec { description: _, default_image, default_idle_s })) => {
+            Feature::Laptops
+                .when(!default_image.is_empty())
+                .max(Feature::Sleep.when(*default_idle_s != 0))
         }
         Some(Kind::Quota(quota)) => of_amounts(quota),
         Some(Kind::Pool(pool)) => of_pool_spec(pool),

@@ -107,28 +107,46 @@ impl ControlPlane for Service {
         expect!(answer, Answer::ScopedTokens(tokens) => v1::ListScopedTokensResponse { tokens })
     }
 
-    async fn sleep_sandbox(&self, _request: Request<v1::SleepSandboxRequest>) -> Reply<v1::Sandbox> {
-        Err(Status::unimplemented("LEAD-STUB"))
+    async fn sleep_sandbox(&self, request: Request<v1::SleepSandboxRequest>) -> Reply<v1::Sandbox> {
+        let answer =
+            self.call(&request, CoreRequest::SleepSandbox(request.get_ref().clone())).await?;
+        expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
     }
 
-    async fn wake_sandbox(&self, _request: Request<v1::WakeSandboxRequest>) -> Reply<v1::Sandbox> {
-        Err(Status::unimplemented("LEAD-STUB"))
+    async fn wake_sandbox(&self, request: Request<v1::WakeSandboxRequest>) -> Reply<v1::Sandbox> {
+        let answer =
+            self.call(&request, CoreRequest::WakeSandbox(request.get_ref().clone())).await?;
+        expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
     }
 
-    async fn set_idle_timeout(&self, _request: Request<v1::SetIdleTimeoutRequest>) -> Reply<v1::Sandbox> {
-        Err(Status::unimplemented("LEAD-STUB"))
+    async fn set_idle_timeout(
+        &self,
+        request: Request<v1::SetIdleTimeoutRequest>,
+    ) -> Reply<v1::Sandbox> {
+        let answer =
+            self.call(&request, CoreRequest::SetIdleTimeout(request.get_ref().clone())).await?;
+        expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
     }
 
-    async fn get_ingress(&self, _request: Request<v1::GetIngressRequest>) -> Reply<v1::Ingress> {
-        Err(Status::unimplemented("LEAD-STUB"))
+    async fn get_ingress(&self, request: Request<v1::GetIngressRequest>) -> Reply<v1::Ingress> {
+        self.find_ingress(&self.caller(&request)?).await.map(Response::new)
     }
 
-    async fn create_share(&self, _request: Request<v1::CreateShareRequest>) -> Reply<v1::CreateShareResponse> {
-        Err(Status::unimplemented("LEAD-STUB"))
+    async fn create_share(
+        &self,
+        request: Request<v1::CreateShareRequest>,
+    ) -> Reply<v1::CreateShareResponse> {
+        let peer = self.peer(&request)?;
+        self.new_share(&peer, request.into_inner()).await.map(Response::new)
     }
 
-    async fn delete_share(&self, _request: Request<v1::DeleteShareRequest>) -> Reply<v1::DeleteShareResponse> {
-        Err(Status::unimplemented("LEAD-STUB"))
+    async fn delete_share(
+        &self,
+        request: Request<v1::DeleteShareRequest>,
+    ) -> Reply<v1::DeleteShareResponse> {
+        let answer =
+            self.call(&request, CoreRequest::DeleteShare(request.get_ref().clone())).await?;
+        expect!(answer, Answer::Done => v1::DeleteShareResponse {})
     }
 
     async fn get_http_url(

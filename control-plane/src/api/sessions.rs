@@ -4,6 +4,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::future::join_all;
 use tonic::Status;
+use tonic::transport::Channel;
 use towline_control_core::{Caller, Request, Role};
 use towline_proto::v1;
 use towline_rpc::grpc;
@@ -12,8 +13,19 @@ use towline_rpc::peer::Peer;
 use super::status::permission_denied;
 use super::{Service, caller};
 
-/// Timeout for asking another member for its URL.
+/// Timeout for asking another member for the address of a listener.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Returns the issue time of the peer's certificate, to which `what` is bound.
+pub(super) fn issued_ms(peer: &Peer, what: &str) -> Result<u64, Status> {
+    if peer.uid.is_some() {
+        return Err(Status::failed_precondition(format!(
+            "{what} is bound to a certificate: use mutual TLS, not the admin socket"
+        )));
+    }
+    let issued = peer.issued_at().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
+    Ok(issued.unwrap_or_default().as_secs() * 1000)
+}
 
 impl Service {
     /// Creates a session that has the rights of the peer's certificate.
@@ -23,13 +35,7 @@ impl Service {
         request: v1::CreateSessionRequest,
     ) -> Result<(), Status> {
         let caller = caller(peer)?;
-        if peer.uid.is_some() {
-            return Err(Status::failed_precondition(
-                "a session is bound to a certificate: use mutual TLS, not the admin socket",
-            ));
-        }
-        let issued = peer.issued_at().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
-        let issued_ms = issued.unwrap_or_default().as_secs() * 1000;
+        let issued_ms = issued_ms(peer, "a session")?;
         let operator = caller.role == Role::Operator;
         let create = Request::CreateSession { request, operator, issued_ms };
         self.core.request(caller, create).await.map(drop)
@@ -37,28 +43,42 @@ impl Service {
 
     /// Returns this member's URL, else that of another member, else an empty one.
     pub(super) async fn find_http_url(&self, caller: &Caller) -> Result<String, Status> {
-        match (caller.role, &self.http_url) {
-            (Role::Node | Role::Stranger, _) => {
-                let is_authenticated = caller.role == Role::Node;
-                Err(permission_denied(is_authenticated, "only users and operators may do this"))
-            }
-            (_, Some(url)) => Ok(url.clone()),
-            (Role::Member, None) => Ok(String::new()),
-            (Role::User | Role::Operator, None) => {
-                let members = self.core.members().into_iter();
-                let others = members.filter(|member| member.id != self.keys.member.member);
-                let urls = join_all(others.map(|member| async move {
-                    let ask = Box::pin(self.http_url_at(member.address));
-                    tokio::time::timeout(ASK_TIMEOUT, ask).await.ok().flatten()
-                }));
-                Ok(urls.await.into_iter().flatten().find(|url| !url.is_empty()).unwrap_or_default())
-            }
-        }
+        let found = self.at_any_member(caller, self.http_url.as_ref(), |channel| async {
+            let answer = grpc::control_plane(channel).get_http_url(v1::GetHttpUrlRequest {}).await;
+            Some(answer.ok()?.into_inner().url).filter(|url| !url.is_empty())
+        });
+        Ok(found.await?.unwrap_or_default())
     }
 
-    async fn http_url_at(&self, address: String) -> Option<String> {
-        let channel = grpc::connect(&address, self.rotation.client_config().ok()?).await.ok()?;
-        let answer = grpc::control_plane(channel).get_http_url(v1::GetHttpUrlRequest {}).await;
-        Some(answer.ok()?.into_inner().url)
+    /// Returns the address of one of this member's listeners, else the first that `ask` gets from
+    /// another member. A member that asks gets only this one's.
+    pub(super) async fn at_any_member<T: Clone, Asked: Future<Output = Option<T>>>(
+        &self,
+        caller: &Caller,
+        own: Option<&T>,
+        ask: impl Fn(Channel) -> Asked,
+    ) -> Result<Option<T>, Status> {
+        if matches!(caller.role, Role::Node | Role::Stranger) {
+            let is_authenticated = caller.role == Role::Node;
+            return Err(permission_denied(
+                is_authenticated,
+                "only users and operators may do this",
+            ));
+        }
+        if own.is_some() || caller.role == Role::Member {
+            return Ok(own.cloned());
+        }
+        let ask = &ask;
+        let members = self.core.members().into_iter();
+        let others = members.filter(|member| member.id != self.keys.member.member);
+        let answers = join_all(others.map(|member| async move {
+            let call = Box::pin(async {
+                let tls = self.rotation.client_config().ok()?;
+                let channel = grpc::connect(&member.address, tls).await.ok()?;
+                ask(channel).await
+            });
+            tokio::time::timeout(ASK_TIMEOUT, call).await.ok().flatten()
+        }));
+        Ok(answers.await.into_iter().flatten().next())
     }
 }

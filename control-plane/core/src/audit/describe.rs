@@ -7,7 +7,7 @@ mod details;
 mod storage;
 pub(super) mod supply_chain;
 
-use towline_proto::ids::{NodeId, RunSetId, SandboxId, TokenId};
+use towline_proto::ids::{NodeId, RunSetId, SandboxId, ShareId, TokenId};
 use towline_proto::v1::{self, AuditEvent, Desired, TokenRole, command::What};
 
 use super::system_event;
@@ -71,6 +71,22 @@ pub(super) fn of_request(state: &State, caller: &Caller, request: &Request) -> O
         }
         Request::SetAllowance(it) => sandbox("sandbox.allow", &it.id, details::allowance(it)),
         Request::ResizeSandbox(it) => sandbox("sandbox.resize", &it.id, details::resize(it)),
+        Request::SleepSandbox(sleep) => sandbox("sandbox.sleep", &sleep.id, String::new()),
+        Request::WakeSandbox(wake) => {
+            // Callers that arrive together all ask, and most find it awake.
+            let is_asleep = sandbox_of(state, &wake.id).is_some_and(|found| found.sleep.is_some());
+            let recorded = if is_asleep { Recorded::Always } else { Recorded::IfDenied };
+            return only(recorded, sandbox("sandbox.wake", &wake.id, String::new()));
+        }
+        Request::SetIdleTimeout(set) => {
+            sandbox("sandbox.idle", &set.id, details::duration(set.idle_s))
+        }
+        Request::CreateShare { request, .. } => {
+            sandbox("sandbox.share", &request.sandbox_id, details::share(request))
+        }
+        Request::DeleteShare(delete) => {
+            sandbox("sandbox.unshare", &delete.sandbox_id, id_text::<ShareId>(&delete.id))
+        }
         // Nodes copy images among themselves.
         Request::IssueTicket(it) if !it.image_digest.is_empty() => return read("image"),
         Request::IssueTicket(it) if it.sandbox_id.is_empty() => {
@@ -203,7 +219,7 @@ pub(super) fn of_request(state: &State, caller: &Caller, request: &Request) -> O
             event("login", &caller.name, detail.to_owned())
         }
         Request::DeleteSession(_) => change("logout", &caller.name),
-        Request::GetInventory => return read("sandbox"),
+        Request::GetInventory | Request::GetShared { .. } => return read("sandbox"),
         // The HTTP API records refused logins itself.
         Request::GetSession(_) => return None,
     };
@@ -216,7 +232,6 @@ pub(super) fn of_command(state: &State, command: &v1::Command) -> Option<AuditEv
     let moved =
         |action, id, node| AuditEvent { detail: node_name(state, node), ..sandbox(action, id) };
     Some(match command.what.as_ref()? {
-        What::Sleep(_) | What::Share(_) => return None, // LEAD-STUB
         What::InitCluster(id) => system_event("cluster.create", id),
         What::Storage(command) => storage::of_command(state, command)?,
         What::ReplaceSandbox(it) => moved("sandbox.reschedule", &it.id, &it.node_id),
@@ -258,6 +273,8 @@ pub(super) fn of_command(state: &State, command: &v1::Command) -> Option<AuditEv
         | What::SetExpiry(_)
         | What::ResizeSandbox(_)
         | What::SetAllowance(_)
+        | What::Sleep(_)
+        | What::Share(_)
         | What::PutImage(_)
         | What::DeleteImage(_)
         | What::PutProjectImage(_)

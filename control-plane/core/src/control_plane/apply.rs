@@ -93,6 +93,9 @@ impl ControlPlane {
         let steps = Operations::steps(&self.state, &batch);
         let (results, changes) = self.state.apply(&batch);
         self.operations.follow(&self.state, steps, &results, self.ready);
+        if self.ready {
+            self.wakes += changes.wakes;
+        }
         self.image_placement_stale |= batch.commands.iter().any(affects_image_placement);
         if !batch.commands.iter().all(affects_only_sandboxes) {
             self.liveness.invalidate();
@@ -292,6 +295,8 @@ fn affects_only_sandboxes(command: &v1::Command) -> bool {
             What::CreateSandbox(_)
                 | What::ReportObserved(_)
                 | What::SetDesired(_)
+                | What::Sleep(_)
+                | What::Share(_)
                 | What::StepRunSet(_)
                 | What::Storage(_)
                 | What::Audit(_)
@@ -337,6 +342,7 @@ fn to_answer(done: ApplyResult) -> Answer {
             Answer::Storage(StorageAnswer::Checkpoint(checkpoint))
         }
         ApplyResult::Disk(disk) => Answer::Storage(StorageAnswer::Disk(*disk)),
+        ApplyResult::Share(share) => Answer::Share(share),
         ApplyResult::Node { .. } | ApplyResult::Nothing => Answer::Done,
     }
 }

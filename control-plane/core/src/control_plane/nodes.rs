@@ -73,7 +73,7 @@ impl ControlPlane {
             // again.
             observed.retain(|observed| !is_unresponsive(observed));
         }
-        self.without_unsupported_jobs(session.node, &mut observed);
+        self.strip_report(session.node, &mut observed);
         let (node_id, node_epoch) = (session.node.to_vec(), session.epoch);
         let command = v1::ReportObservedCommand { node_id, node_epoch, observed };
         let waiter = Waiter::Observed(id, batch.sequence);

@@ -35,6 +35,8 @@ pub(crate) const INITIAL_UPLOAD: u32 = Feature::InitialUpload.versions().command
 pub(crate) const OWNERSHIP: u32 = Feature::Ownership.versions().command;
 /// The first version with checkpoints, and with sandboxes that move with their disks.
 pub(crate) const CHECKPOINTS: u32 = Feature::Checkpoints.versions().command;
+/// The first version with sleep, shares and metadata.
+pub(crate) const SLEEP: u32 = Feature::Sleep.versions().command;
 
 /// Maximum number of commands in one log entry.
 pub const BATCH_COMMANDS_MAX: usize = 1000;

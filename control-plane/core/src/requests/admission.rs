@@ -4,12 +4,12 @@
 use prost::Message;
 use towline_proto::architecture;
 use towline_proto::labels;
-use towline_proto::limits::SPEC_BYTES_MAX;
+use towline_proto::limits::{METADATA_BYTES_MAX, METADATA_ENTRIES_MAX, SPEC_BYTES_MAX};
 use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, Isolation, OnNodeLoss, Priority, SandboxSpec, image_ref::Source};
 
 use crate::refusal::Refusal;
-use crate::requests::{names, policies};
+use crate::requests::{names, policies, sleep};
 use crate::scheduler::gpus::{GPUS_MAX, WHOLE};
 use crate::scheduler::placement::{Requirements, complete};
 use crate::scheduler::services::check_service;
@@ -76,6 +76,8 @@ pub(crate) fn check_spec(spec: &mut SandboxSpec) -> Result<Requirements, Refusal
     check_own_folder(spec, local_image)?;
     check_env(&spec.env)?;
     check_timeout(spec.timeout_s)?;
+    sleep::check_idle(spec.idle_s())?;
+    check_metadata(spec)?;
     check_git(spec.git.as_ref())?;
     check_pool(&spec.pool)?;
     labels::check_all(&spec.node_labels).map_err(Refusal::invalid)?;
@@ -275,6 +277,27 @@ fn check_git(git: Option<&v1::GitIdentity>) -> Result<(), Refusal> {
             return Err(Refusal::invalid(format!(
                 "the git identity's name and email have at most {GIT_TEXT_MAX} bytes and no \
                  control characters; see `git config user.name` and `git config user.email`"
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn check_metadata(SandboxSpec { metadata, .. }: &SandboxSpec) -> Result<(), Refusal> {
+    let bytes: usize = metadata.iter().map(|(key, value)| key.len() + value.len()).sum();
+    if metadata.len() > METADATA_ENTRIES_MAX || bytes > METADATA_BYTES_MAX {
+        return Err(Refusal::invalid(format!(
+            "the metadata has {} entries and {bytes} bytes; the limits are {METADATA_ENTRIES_MAX} \
+             and {METADATA_BYTES_MAX}: remove some",
+            metadata.len()
+        )));
+    }
+    for (key, value) in metadata {
+        if key.is_empty() || key.contains(char::is_control) || value.contains('\0') {
+            return Err(Refusal::invalid(format!(
+                "invalid metadata `{}`: use a key that is not empty and has no control characters, \
+                 and a value without NUL",
+                excerpt(key)
             )));
         }
     }

@@ -64,7 +64,9 @@ fn allowed(request: &Request) -> Allowed {
         Request::RecordAudit(_) | Request::SignOn { .. } => Allowed::Members,
         Request::ListAudit(list) if !list.checkpoint => Allowed::People,
         Request::ListAudit(_) | Request::ConfigureAudit(_) => Allowed::Operators,
-        Request::AddMember { .. } | Request::GetSession(_) => Allowed::Members,
+        Request::AddMember { .. } | Request::GetSession(_) | Request::GetShared { .. } => {
+            Allowed::Members
+        }
 
         Request::GetResource(id) => may_read(id.kind()),
         Request::ListResources(kind) => may_read(*kind),
@@ -86,6 +88,11 @@ fn allowed(request: &Request) -> Allowed {
         | Request::ForkSandbox(_)
         | Request::SetExpiry(_)
         | Request::ResizeSandbox(_)
+        | Request::SleepSandbox(_)
+        | Request::WakeSandbox(_)
+        | Request::SetIdleTimeout(_)
+        | Request::CreateShare { .. }
+        | Request::DeleteShare(_)
         | Request::GetSandbox(_)
         | Request::ListSandboxes(_)
         | Request::IssueTicket(_)

@@ -78,6 +78,11 @@ impl ControlPlane {
         {
             return Some(ReadConsistency::Revision(revision));
         }
+        // A member that is cut off forgets its leader within an election timeout.
+        let is_current = self.ready || (!self.replica.leads() && self.unready().is_none());
+        if matches!(request, Request::GetShared { confirmed: false, .. }) && is_current {
+            return Some(ReadConsistency::Revision(0));
+        }
         let follows = !self.replica.leads() && self.replica.leader() != 0;
         if !follows || !is_follower_readable(request) {
             return None;
@@ -168,7 +173,7 @@ impl ControlPlane {
     }
 }
 
-/// Returns whether a request reads only replicated state and grants no access.
+/// Returns whether a request reads only replicated state and signs nothing.
 fn is_follower_readable(request: &Request) -> bool {
     matches!(
         request,
@@ -180,6 +185,7 @@ fn is_follower_readable(request: &Request) -> bool {
             | Request::ListAllImages
             | Request::ListNodes
             | Request::GetSession(_)
+            | Request::GetShared { .. }
             | Request::GetInventory
             | Request::ListProjects
             | Request::GetOwnProject

@@ -46,6 +46,8 @@ fn used_sandboxes(request: &Request) -> Vec<&Vec<u8>> {
         Request::SetDesired(set) if set.desired().is_up() => vec![&set.id],
         Request::ForkSandbox(fork) => vec![&fork.id],
         Request::ResizeSandbox(resize) => vec![&resize.id],
+        Request::WakeSandbox(wake) => vec![&wake.id],
+        Request::CreateShare { request, .. } => vec![&request.sandbox_id],
         Request::SetAllowance(set) if !set.remove => vec![&set.id],
         Request::CreateSandbox(create) => create.spec.iter().filter_map(served).collect(),
         Request::CreateGang(gang) => gang.specs.iter().filter_map(served).collect(),

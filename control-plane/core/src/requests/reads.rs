@@ -56,6 +56,7 @@ impl ControlPlane {
                 let (_, record) = find(&self.state, caller, which).map_err(explain)?;
                 Ok(Answer::Sandbox(Box::new(self.state.view(record))))
             }
+            Request::GetShared { sandbox, .. } => self.get_shared(*sandbox),
             Request::ListSandboxes(request) => list(&self.state, caller, request),
             Request::IssueTicket(request) => ticket(&self.state, caller, request),
             Request::Storage(request) => self.read_storage(caller, request),
@@ -127,6 +128,11 @@ impl ControlPlane {
             | Request::SetExpiry(_)
             | Request::SetAllowance(_)
             | Request::ResizeSandbox(_)
+            | Request::SleepSandbox(_)
+            | Request::WakeSandbox(_)
+            | Request::SetIdleTimeout(_)
+            | Request::CreateShare { .. }
+            | Request::DeleteShare(_)
             | Request::CreateRunSet(_)
             | Request::CancelRunSet(_)
             | Request::DeleteRunSet(_)

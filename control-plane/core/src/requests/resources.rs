@@ -279,7 +279,8 @@ fn check_spec(name: &str, spec: &mut Kind) -> Result<(), Refusal> {
 }
 
 fn check_project(project: &v1::ProjectSpec) -> Result<(), Refusal> {
-    let v1::ProjectSpec { description, default_image, default_idle_s: _ /* LEAD-STUB */ } = project;
+    let v1::ProjectSpec { description, default_image, default_idle_s } = project;
+    super::sleep::check_idle(*default_idle_s)?;
     require(
         description.len() <= DESCRIPTION_MAX && !description.chars().any(char::is_control),
         &format!("a description has at most {DESCRIPTION_MAX} bytes, on one line"),

@@ -235,6 +235,21 @@ impl ControlPlane {
             Request::ResizeSandbox(it) => {
                 on_sandbox(Verb::Stop, &it.id).map(|()| &mut it.idempotency_key)
             }
+            Request::SleepSandbox(sleep) => {
+                on_sandbox(Verb::Stop, &sleep.id).map(|()| &mut sleep.idempotency_key)
+            }
+            Request::SetIdleTimeout(set) => {
+                on_sandbox(Verb::Stop, &set.id).map(|()| &mut set.idempotency_key)
+            }
+            Request::WakeSandbox(wake) => {
+                on_sandbox(Verb::Exec, &wake.id).map(|()| &mut wake.idempotency_key)
+            }
+            Request::CreateShare { request, .. } => {
+                on_sandbox(Verb::Exec, &request.sandbox_id).map(|()| &mut request.idempotency_key)
+            }
+            Request::DeleteShare(delete) => {
+                on_sandbox(Verb::Exec, &delete.sandbox_id).map(|()| &mut delete.idempotency_key)
+            }
             Request::Storage(StorageRequest::CreateCheckpoint(create)) => {
                 on_sandbox(Verb::Create, &create.sandbox_id).map(|()| &mut create.idempotency_key)
             }
@@ -248,6 +263,9 @@ impl ControlPlane {
                 on_sandbox(Verb::Stop, &request.id).map(|()| &mut request.idempotency_key)
             }
             Request::PutImage(it) => require(scope, Verb::Images).map(|()| &mut it.idempotency_key),
+            Request::DeleteImage(delete) => {
+                require(scope, Verb::Images).map(|()| &mut delete.idempotency_key)
+            }
             Request::CreateScopedToken { request, .. } => Ok(&mut request.idempotency_key),
             Request::RevokeScopedToken(it) => {
                 let target = crate::state::tokens::token_id(&it.token_id)?;

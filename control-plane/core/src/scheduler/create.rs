@@ -115,6 +115,7 @@ impl ControlPlane {
     ) -> Result<v1::CreateSandboxCommand, Refusal> {
         let owner = creation.key.caller.clone();
         let project = self.state.projects.of_user(&owner).to_owned();
+        self.resolve_sleep(&project, &mut spec);
         let mut want = Requirements::default();
         // The checkpoint or the disks of a retried request may be gone.
         if !repeated || spec.storage.is_none() {

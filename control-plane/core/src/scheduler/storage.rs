@@ -137,7 +137,12 @@ fn due(state: &State, sandbox: &v1::Sandbox, now_ms: u64) -> Option<What> {
         let latest = || all().find(|checkpoint| checkpoint.kind() == CheckpointKind::Automatic);
         // The next one waits for the copy of the previous one, so that copies never fall behind.
         let is_over = |latest: &Checkpoint| {
-            now_ms >= latest.captured_ms + interval_ms && !is_being_copied(latest)
+            // The disk of a sandbox that sleeps in a pause does not change.
+            let is_current = sandbox.sleep.is_some()
+                && phase == Some(Phase::Paused)
+                && created_ms(latest) > sandbox.since_ms
+                && latest.state() == CheckpointState::Ready;
+            now_ms >= latest.captured_ms + interval_ms && !is_being_copied(latest) && !is_current
         };
         interval_ms != 0
             && runs

@@ -97,6 +97,8 @@ impl State {
         self.revoked.insert(Revocation { role: role.into(), name, revoked_ms, admitted_ms: 0 });
         self.revision += 1;
         changes.revoked = true;
+        // The user may enroll again before the batch ends.
+        self.end_revoked_shares(changes);
         Ok(ApplyResult::Nothing)
     }
 

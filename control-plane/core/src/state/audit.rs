@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use towline_audit::{GENESIS, entry_hash};
-use towline_proto::ids::{CheckpointId, DiskId, RunSetId, SandboxId, TokenId};
+use towline_proto::ids::{CheckpointId, DiskId, RunSetId, SandboxId, ShareId, TokenId};
 use towline_proto::v1::{self, AuditEntry, AuditEvent, AuditRecord, AuditSettings};
 
 use super::run_sets::name_of;
@@ -169,6 +169,11 @@ fn completed(event: &AuditEvent, done: &ApplyResult) -> Vec<AuditEvent> {
         }],
         ApplyResult::Checkpoint(checkpoint) => vec![on_checkpoint(event(), checkpoint)],
         ApplyResult::Disk(disk) => vec![on_disk(event(), disk)],
+        ApplyResult::Share(share) => {
+            let event = event();
+            let detail = format!("{} {}", id_text::<ShareId>(&share.id), event.detail);
+            vec![AuditEvent { detail, ..event }]
+        }
         ApplyResult::Token(id) => vec![AuditEvent { target_id: TokenId::to_string(id), ..event() }],
         _ => vec![event()],
     }

@@ -133,6 +133,7 @@ fn to_outcome(done: &ApplyResult) -> Option<Outcome> {
         ApplyResult::RunSet(set) => outcome::What::RunSet((**set).clone()),
         ApplyResult::Checkpoint(checkpoint) => outcome::What::Checkpoint((**checkpoint).clone()),
         ApplyResult::Disk(disk) => outcome::What::Disk((**disk).clone()),
+        ApplyResult::Share(share) => outcome::What::Share(share.clone()),
         ApplyResult::Nothing => outcome::What::Done(true),
         ApplyResult::Admitted { .. } | ApplyResult::Node { .. } => return None,
     };
@@ -142,7 +143,6 @@ fn to_outcome(done: &ApplyResult) -> Option<Outcome> {
 fn from_outcome(outcome: Option<&Outcome>) -> ApplyResult {
     match outcome.and_then(|outcome| outcome.what.clone()) {
         Some(outcome::What::Sandbox(sandbox)) => ApplyResult::Sandbox(Box::new(sandbox)),
-        Some(outcome::What::Share(_)) => ApplyResult::Nothing, // LEAD-STUB
         Some(outcome::What::Image(image)) => ApplyResult::Image(image),
         Some(outcome::What::TokenId(id)) => {
             TokenId::try_from(id.as_slice()).map_or(ApplyResult::Nothing, ApplyResult::Token)
@@ -157,6 +157,7 @@ fn from_outcome(outcome: Option<&Outcome>) -> ApplyResult {
             ApplyResult::Checkpoint(Box::new(checkpoint))
         }
         Some(outcome::What::Disk(disk)) => ApplyResult::Disk(Box::new(disk)),
+        Some(outcome::What::Share(share)) => ApplyResult::Share(share),
         Some(outcome::What::Done(_)) | None => ApplyResult::Nothing,
     }
 }

@@ -261,6 +261,7 @@ impl State {
             revision: self.revision,
             since_ms: self.now_ms,
             gpus,
+            memory_id: 0,
             ..before
         };
         let mut observed = v1::Observed {
@@ -275,10 +276,14 @@ impl State {
             sandbox.set_desired(Desired::Running);
             sandbox.set_desired_cause(cause);
             sandbox.desired_reason = reason;
+            sandbox.sleep = None;
             observed.set_phase(Phase::Placed);
         }
         sandbox.observed = Some(observed);
-        sandbox.expires_ms = expiry(&sandbox, self.now_ms);
+        // The timeout of a sleeping sandbox runs on, or stays suspended.
+        if sandbox.sleep.is_none() {
+            sandbox.expires_ms = expiry(&sandbox, self.now_ms);
+        }
         record.sandbox = Some(sandbox);
         // The move counts against its drain's limit until the sandbox runs.
         let drain = record.r#move.take().filter(|_| record.computing).map(|moved| moved.drain);

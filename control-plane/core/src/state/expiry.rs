@@ -2,16 +2,16 @@
 //!
 //! Timeouts use replicated time, so all members stop the same sandboxes at the same log entry. The
 //! leader proposes an entry when the next timeout is due. A timeout deletes a sandbox only with
-//! `remove_on_timeout`, and a pause does not suspend it. Invariant: `expires_ms` is set only while
-//! the desired state is running or paused and the sandbox has not exited, or with
-//! `remove_on_timeout`, until the sandbox is deleted.
+//! `remove_on_timeout`. Neither a pause nor a sleep for idleness suspends it, but any other sleep
+//! does. Invariant: `expires_ms` is set exactly while `is_timed` holds.
 
 use std::time::Duration;
 
 use towline_proto::ids::SandboxId;
-use towline_proto::v1::{self, Desired};
+use towline_proto::v1::{self, Desired, SleepTrigger};
 
 use super::sandboxes::{Sandboxes, check_not_deleted, has_ended, no_sandbox};
+use super::sleep::trigger_of;
 use super::{ApplyResult, Changes, State};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::Refusal;
@@ -42,22 +42,33 @@ impl Sandboxes {
 /// Returns the expiry of a sandbox whose timeout starts at `now_ms`, or 0 for none.
 pub(super) fn expiry(sandbox: &v1::Sandbox, now_ms: u64) -> u64 {
     let timeout_s = sandbox.spec.as_ref().map_or(0, |spec| spec.timeout_s);
-    let counts = match is_leased(sandbox) {
-        true => sandbox.desired() != Desired::Deleted,
-        false => sandbox.desired().is_up() && !has_ended(sandbox),
-    };
-    if timeout_s == 0 || !counts {
+    if !is_timed(sandbox) {
         return 0;
     }
     now_ms.saturating_add(timeout_s.saturating_mul(1000))
 }
 
+/// Returns whether a sandbox has a timeout that is running.
+pub(crate) fn is_timed(sandbox: &v1::Sandbox) -> bool {
+    let runs = match trigger_of(sandbox) {
+        Some(trigger) => trigger == SleepTrigger::Idle,
+        None if is_leased(sandbox) => sandbox.desired() != Desired::Deleted,
+        None => sandbox.desired().is_up() && !has_ended(sandbox),
+    };
+    runs && sandbox.spec.as_ref().is_some_and(|spec| spec.timeout_s != 0)
+}
+
 fn is_leased(sandbox: &v1::Sandbox) -> bool {
     sandbox.spec.as_ref().is_some_and(|spec| spec.remove_on_timeout)
+        && sleep_at_timeout(sandbox).is_none()
+}
+
+fn sleep_at_timeout(sandbox: &v1::Sandbox) -> Option<v1::SleepOptions> {
+    sandbox.spec.as_ref()?.sleep.as_ref()?.at_timeout
 }
 
 impl State {
-    /// Stops or deletes every sandbox whose timeout has passed.
+    /// Stops, deletes or puts to sleep every sandbox whose timeout has passed.
     pub(super) fn stop_expired(&mut self, changes: &mut Changes) {
         if is_planted(Planted::ExpirySkipped) {
             return;
@@ -70,7 +81,9 @@ impl State {
             let timeout_s = record.and_then(|s| s.spec.as_ref()).map_or(0, |spec| spec.timeout_s);
             let timeout = humantime::format_duration(Duration::from_secs(timeout_s));
             let reason = format!("timeout {timeout}");
-            if record.is_some_and(is_leased) {
+            if let Some(options) = record.and_then(sleep_at_timeout) {
+                self.fall_asleep(id, SleepTrigger::Timeout, options, changes);
+            } else if record.is_some_and(is_leased) {
                 self.update_desired(id, Desired::Deleted, v1::Cause::Timeout, &reason, changes);
                 self.lose_if_declared(id, changes);
             } else {

@@ -15,6 +15,7 @@ use super::draining::move_target;
 use super::quotas::Usage;
 use super::relocation::check_not_relocating;
 use super::sandboxes::{NewSandbox, no_free_name, node_id, phase_name, sandbox_id, shape_of};
+use super::scoped_tokens::E2B_TOKEN_KEY;
 use super::services::service_of;
 use super::storage::spec_of_copy;
 use super::{ApplyResult, Changes, State};
@@ -49,13 +50,16 @@ impl State {
         self.can_be_forked(&origin)?;
         let names = self.clone_names(&origin.project, &fork.name, &ids)?;
         self.reserve_clones(&origin, ids.len())?;
+        // No client holds a lease on a clone, but in the E2B API every timeout removes its sandbox.
+        let remove_on_timeout = (origin.spec.as_ref())
+            .is_some_and(|spec| spec.remove_on_timeout && spec.metadata.contains_key(E2B_TOKEN_KEY));
         let mut created = Vec::new();
         for (id, name) in ids.into_iter().zip(names) {
             let spec = v1::SandboxSpec {
                 name,
                 // No client command is attached to a clone.
                 remove_on_exit: false,
-                remove_on_timeout: false,
+                remove_on_timeout,
                 ..origin.spec.clone().unwrap_or_default()
             };
             let spec = spec_of_copy(spec);
@@ -96,6 +100,9 @@ impl State {
             let name = origin.spec.as_ref().map_or("", |spec| spec.name.as_str());
             let sandbox = name.to_owned();
             let (state, next_step, remedy) = match origin.desired() {
+                _ if origin.sleep.is_some() => {
+                    ("asleep".to_owned(), "start it first", Some(Remedy::StartSandbox { sandbox }))
+                }
                 Desired::Paused => (
                     "paused".to_owned(),
                     "resume it first",

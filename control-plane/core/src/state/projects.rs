@@ -66,7 +66,8 @@ impl Projects {
             created_ms: now_ms,
             quota: None,
             description: String::new(),
-            default_image: String::new(), default_idle_s: 0 /* LEAD-STUB */
+            default_image: String::new(),
+            default_idle_s: 0,
         });
     }
 
@@ -91,6 +92,7 @@ impl State {
         if let Some(record) = self.projects.by_name.get_mut(name) {
             record.description.clone_from(&spec.description);
             record.default_image.clone_from(&spec.default_image);
+            record.default_idle_s = spec.default_idle_s;
         }
         Ok(())
     }

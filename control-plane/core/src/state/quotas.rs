@@ -163,7 +163,8 @@ impl State {
             name: name.to_owned(),
             quota: record.and_then(|record| record.quota),
             used: Some(self.used_by(name).into()),
-            default_image: record.map(|record| record.default_image.clone()).unwrap_or_default(), default_idle_s: 0 /* LEAD-STUB */
+            default_image: record.map(|record| record.default_image.clone()).unwrap_or_default(),
+            default_idle_s: record.map_or(0, |record| record.default_idle_s),
         }
     }
 }

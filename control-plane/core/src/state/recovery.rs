@@ -36,6 +36,8 @@ impl State {
         let ids: Vec<SandboxId> = self.sandboxes.after(None).map(|(id, _)| id).collect();
         for id in ids {
             self.abandon_relocation(id, "the control plane was recovered", &mut Changes::default());
+            // A share may have been revoked since.
+            self.set_shares(id, Vec::new(), &mut Changes::default());
             if let Some(record) = self.sandboxes.by_id.get_mut(&id) {
                 renew(record);
             }
@@ -130,6 +132,20 @@ impl State {
         sandbox.epoch = desired.epoch;
         sandbox.generation = generation;
         sandbox.job.clone_from(&desired.job);
+        // The node knows too little of a sleep, so it continues on terms that neither remove nor wake
+        // the sandbox against its owner's will.
+        sandbox.sleep =
+            desired.sleep.filter(|_| desired.desired() == Desired::Stopped).map(|sleep| {
+                let trigger = v1::SleepTrigger::Request.into();
+                Box::new(v1::Sleep {
+                    trigger,
+                    until_started: !sleep.if_idle,
+                    since_ms: self.now_ms,
+                })
+            });
+        if sandbox.sleep.is_some() {
+            sandbox.set_desired_cause(v1::Cause::Sleep);
+        }
         // A disk that has not been built yet must not become an empty one.
         if let Some(storage) = &desired.storage {
             let status = sandbox.storage.get_or_insert_default();
@@ -160,6 +176,8 @@ fn renew(record: &mut SandboxRecord) {
     let Some(sandbox) = record.sandbox.as_mut() else { return };
     let ended = has_ended(sandbox);
     sandbox.generation += GENERATIONS_LOST;
+    // The disk may have changed since.
+    sandbox.memory_id = 0;
     if !ended {
         return;
     }

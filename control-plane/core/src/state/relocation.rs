@@ -115,7 +115,8 @@ pub(crate) fn spec_after_move(
 
 /// Returns whether a sandbox starts after it has been placed again.
 pub(crate) fn should_run(record: &SandboxRecord) -> bool {
-    record.computing && record.sandbox.as_ref().is_some_and(|sandbox| sandbox.desired().is_up())
+    let is_awake = |sandbox: &v1::Sandbox| sandbox.desired().is_up() && sandbox.sleep.is_none();
+    record.computing && record.sandbox.as_ref().is_some_and(is_awake)
 }
 
 impl State {
@@ -352,7 +353,7 @@ impl State {
             sandbox.relocation().and_then(|moving| self.checkpoints.find(&moving.restore_id));
         let Some(checkpoint) = wanted.cloned() else { return };
         let Ok(node) = node_id(&sandbox.node_id) else { return };
-        let runs = self.sandboxes.get(id).is_some_and(should_run);
+        let runs = self.sandboxes.get(id).is_some_and(is_halted);
         let reason = format!("restored from checkpoint `{}`", checkpoint.name);
         self.reassign(id, node, sandbox.gpus.clone(), runs.then_some((Cause::Other, reason)));
         let restored = v1::Restoration { replaced: replaced.to_owned(), ..Default::default() };

@@ -15,6 +15,7 @@ use towline_proto::v1::{self, Desired, Resource, ResourceId, ResourceKind};
 use super::draining::drains_itself;
 use super::images::SHARED;
 use super::policies::CLUSTER;
+use super::sleep::trigger_of;
 use super::{ApplyResult, Changes, State, tokens};
 use crate::input::{Caller, Role};
 use crate::random::fingerprint;
@@ -65,10 +66,10 @@ impl State {
         let name = id.name.as_str();
         Some(match id.kind() {
             ResourceKind::Project => {
-                let v1::ProjectRecord { description, default_image, .. } =
+                let v1::ProjectRecord { description, default_image, default_idle_s, .. } =
                     self.projects.by_name.get(name)?.clone();
                 (
-                    Kind::Project(v1::ProjectSpec { description, default_image, default_idle_s: 0 /* LEAD-STUB */ }),
+                    Kind::Project(v1::ProjectSpec { description, default_image, default_idle_s }),
                     Status::Project(self.project(name)),
                 )
             }
@@ -270,7 +271,10 @@ fn settings_of(sandbox: &v1::Sandbox) -> v1::SandboxSettings {
     let spec = sandbox.spec.as_ref();
     let v1::Shape { cpus, memory_mib, .. } = spec.and_then(|it| it.shape).unwrap_or_default();
     let timeout_s = spec.map_or(0, |spec| spec.timeout_s);
-    v1::SandboxSettings { desired: sandbox.desired, cpus, memory_mib, timeout_s }
+    // Idleness is no change of the settings.
+    let is_idle = trigger_of(sandbox) == Some(v1::SleepTrigger::Idle);
+    let desired = if is_idle { Desired::Running.into() } else { sandbox.desired };
+    v1::SandboxSettings { desired, cpus, memory_mib, timeout_s }
 }
 
 pub(super) fn check_version(

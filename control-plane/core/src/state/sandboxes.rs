@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::remedy::Remedy;
-use towline_proto::v1::{self, Cause, Desired, Phase, SandboxRecord, TransitState};
+use towline_proto::v1::{self, Cause, Desired, Phase, SandboxRecord, SleepTrigger, TransitState};
 
 use super::draining::move_target;
 use super::expiry::expiry;
@@ -17,6 +17,8 @@ use super::preemption::is_low;
 use super::quotas::Usage;
 use super::references::References;
 use super::relocation::{check_not_relocating, is_halted};
+use super::shares::first_end_ms;
+use super::sleep::trigger_of;
 use super::table::Table;
 use super::transit::check_not_in_transit;
 use super::{ApplyResult, Changes, State};
@@ -44,6 +46,8 @@ pub struct Sandboxes {
     pub(super) moving: BTreeSet<SandboxId>,
     /// Sandboxes that have a storage status.
     pub(super) with_storage: BTreeSet<SandboxId>,
+    /// (First expiry of a share, id) of sandboxes that have shares.
+    pub(crate) shared: BTreeSet<(u64, SandboxId)>,
     /// Total usage per project.
     used: BTreeMap<String, Usage>,
     /// Low-priority sandboxes, ordered by node.
@@ -108,9 +112,14 @@ impl Sandboxes {
         self.count(&project, less, more);
     }
 
+    /// Borrows a sandbox, to change a field that no index depends on.
+    pub(super) fn sandbox_mut(&mut self, id: SandboxId) -> Option<&mut v1::Sandbox> {
+        self.by_id.get_mut(&id)?.sandbox.as_mut()
+    }
+
     /// Replaces a sandbox's job. The caller gives the sandbox a new generation.
     pub(super) fn set_job(&mut self, id: SandboxId, job: Option<v1::Job>) {
-        if let Some(sandbox) = self.by_id.get_mut(&id).and_then(|record| record.sandbox.as_mut()) {
+        if let Some(sandbox) = self.sandbox_mut(id) {
             sandbox.job = job;
         }
     }
@@ -141,6 +150,7 @@ impl Sandboxes {
         if sandbox.expires_ms != 0 {
             self.by_expiry.insert((sandbox.expires_ms, id));
         }
+        self.shared.extend(first_end_ms(sandbox).map(|at| (at, id)));
         if record.r#move.is_some() {
             self.moving.insert(id);
         }
@@ -165,6 +175,9 @@ impl Sandboxes {
             self.free_name(id, sandbox);
             self.references.remove(id, sandbox);
             self.by_expiry.remove(&(sandbox.expires_ms, id));
+            if let Some(at) = first_end_ms(sandbox) {
+                self.shared.remove(&(at, id));
+            }
             let Ok(node) = node_id(&sandbox.node_id) else { return Some(record) };
             self.low.remove(&(node, id));
             if let Some(on_node) = self.by_node.get_mut(&node) {
@@ -310,7 +323,10 @@ impl State {
             allowances: Vec::new(),
             services: Vec::new(),
             job: None,
-            run_set: String::new(), memory_id: 0, shares: Vec::new(), sleep: None /* LEAD-STUB */
+            run_set: String::new(),
+            sleep: None,
+            memory_id: 0,
+            shares: Vec::new(),
         };
         sandbox.expires_ms = expiry(&sandbox, self.now_ms);
         sandbox
@@ -352,7 +368,10 @@ impl State {
             check_not_deleted(id, &sandbox)?;
         }
         let again = desired == Desired::Running && has_ended(&sandbox) && !is_halted(record);
-        if sandbox.desired() == desired && !again {
+        let ends_sleep = desired == Desired::Stopped
+            && sandbox.sleep.is_some()
+            && !is_planted(Planted::StopKeepsSleep);
+        if sandbox.desired() == desired && !again && !ends_sleep {
             return Ok(ApplyResult::Sandbox(Box::new(self.view(record))));
         }
         if desired.is_up() {
@@ -378,7 +397,11 @@ impl State {
             )));
         }
         self.check_node_not_lost(&sandbox, desired)?;
-        self.reserve_again(id, record.computing, &sandbox, desired)?;
+        if desired == Desired::Running && sandbox.sleep.is_some() {
+            self.begin_wake(&sandbox, changes)?;
+        } else if desired == Desired::Running && !record.computing {
+            self.reserve_again(id, &sandbox, "start")?;
+        }
         if desired == Desired::Running && (again || !sandbox.desired().is_up()) {
             // A job belongs to one boot, even if it has not started.
             self.sandboxes.set_job(id, None);
@@ -388,17 +411,14 @@ impl State {
         Ok(ApplyResult::Sandbox(Box::new(lost.unwrap_or(steered))))
     }
 
-    /// Reserves CPU, memory and GPUs for a sandbox that starts after having released them.
-    fn reserve_again(
+    /// Reserves CPU, memory and GPUs for a sandbox that starts after having released them. A
+    /// refusal says that it cannot do `action`.
+    pub(super) fn reserve_again(
         &mut self,
         id: SandboxId,
-        computing: bool,
         sandbox: &v1::Sandbox,
-        desired: Desired,
+        action: &str,
     ) -> Result<(), Refusal> {
-        if desired != Desired::Running || computing {
-            return Ok(());
-        }
         let node = node_id(&sandbox.node_id)?;
         let want = shape_of(sandbox).compute();
         let gpus = sandbox.spec.as_ref().and_then(|spec| spec.gpus.as_ref());
@@ -412,13 +432,13 @@ impl State {
                 Some(Shortage::Gpus) => {
                     let spec = sandbox.spec.as_ref();
                     if let Some(obstacle) = spec.and_then(|it| self.gpu_obstacle(sandbox, it)) {
-                        return Refusal::no_capacity(format!("cannot start: {obstacle}"));
+                        return Refusal::no_capacity(format!("cannot {action}: {obstacle}"));
                     }
                     let asked = gpus.map(gpus::describe).unwrap_or_default();
                     return Refusal::new(
                         RefusalKind::Exhausted,
                         format!(
-                            "cannot start: it needs {asked}, and node `{name}`, which holds its \
+                            "cannot {action}: it needs {asked}, and node `{name}`, which holds its \
                              disk, has too few free: stop another sandbox on that node"
                         ),
                     );
@@ -428,7 +448,7 @@ impl State {
             Refusal::new(
                 RefusalKind::Exhausted,
                 format!(
-                    "cannot start: it needs {wanted} of {what} and node `{name}`, which holds its \
+                    "cannot {action}: it needs {wanted} of {what} and node `{name}`, which holds its \
                      disk, has {left} free: stop another sandbox on that node"
                 ),
             )
@@ -452,6 +472,23 @@ impl State {
         reason: &str,
         changes: &mut Changes,
     ) -> v1::Sandbox {
+        // A sleeping sandbox that is only resized, or must give up its room, can still wake.
+        let sleeps_on = desired == Desired::Stopped
+            && matches!(cause, Cause::Sleep | Cause::Preempted | Cause::NodeDrained);
+        let sleep =
+            self.sandbox(id.as_bytes()).and_then(|sandbox| sandbox.sleep.as_deref().copied());
+        self.steer_sandbox(id, desired, (cause, reason), sleep.filter(|_| sleeps_on), changes)
+    }
+
+    /// Like `update_desired`, with the sleep that the sandbox has afterwards.
+    pub(super) fn steer_sandbox(
+        &mut self,
+        id: SandboxId,
+        desired: Desired,
+        (cause, reason): (Cause, &str),
+        sleep: Option<v1::Sleep>,
+        changes: &mut Changes,
+    ) -> v1::Sandbox {
         self.revision += 1;
         self.end_move(id);
         let (now_ms, revision) = (self.now_ms, self.revision);
@@ -461,6 +498,17 @@ impl State {
         let sandbox = record.sandbox.get_or_insert_default();
         // Pausing and resuming continue the same run, so the timeout is not reset.
         let stays_up = sandbox.desired().is_up() && desired.is_up() && !has_ended(sandbox);
+        let resets_expiry = match (trigger_of(sandbox), sleep.map(|sleep| sleep.trigger())) {
+            (None, None) => !stays_up,
+            // So does a sleep for idleness.
+            (_, Some(SleepTrigger::Idle)) => false,
+            (Some(SleepTrigger::Idle), None) => !desired.is_up(),
+            _ => true,
+        };
+        sandbox.sleep = sleep.map(Box::new);
+        if !desired.is_up() {
+            sandbox.memory_id = 0;
+        }
         sandbox.set_desired(desired);
         sandbox.set_desired_cause(cause);
         reason.clone_into(&mut sandbox.desired_reason);
@@ -474,9 +522,11 @@ impl State {
             observed.reason.clear();
             observed.set_cause(Cause::Unspecified);
             observed.main_exit = None;
+            observed.set_usage(v1::Use::Unspecified);
+            observed.hibernated = false;
             sandbox.since_ms = now_ms;
         }
-        if !stays_up {
+        if resets_expiry {
             self.sandboxes.reset_expiry(id, now_ms);
         }
         let sandbox = self.sandboxes.get(id).and_then(|record| record.sandbox.clone());
@@ -486,6 +536,7 @@ impl State {
         }
         changes.sandboxes.insert(id);
         changes.desired.insert(id);
+        changes.continued.remove(&id);
         sandbox
     }
 
@@ -560,6 +611,7 @@ impl State {
         let step = sandbox.relocation().map(v1::Relocation::step);
         sandbox.observed = Some(observed);
         let freed = shape_of(sandbox).compute();
+        let is_idle = trigger_of(sandbox) == Some(SleepTrigger::Idle);
         if ended && sandbox.spec.as_ref().is_some_and(|spec| !spec.secrets.is_empty()) {
             changes.access.insert(id);
         }
@@ -570,7 +622,7 @@ impl State {
             self.sandboxes.set_computing(id, false, Vec::new());
             self.nodes.release(node, freed);
         }
-        if ended {
+        if ended && !is_idle {
             self.sandboxes.reset_expiry(id, self.now_ms);
         }
         match step {

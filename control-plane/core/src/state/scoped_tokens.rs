@@ -28,6 +28,8 @@ const RETENTION_MS: u64 = 3600 * 1000;
 const KEY_MARK: &[u8] = b"\0scoped token\0";
 /// Maximum length of the holder's own part of such a key.
 const OWN_KEY_MAX: usize = 32;
+/// The key of the metadata with the id of the token that has created a sandbox through the E2B API.
+pub const E2B_TOKEN_KEY: &str = "towline.token";
 
 /// Scoped tokens, indexed by id.
 #[derive(Debug, Clone, Default, PartialEq)]

@@ -1,4 +1,4 @@
-//! Services: sandboxes that run beside an owner sandbox, and stop, start and end with it.
+//! Services: sandboxes that run beside an owner sandbox, and stop, sleep, start and end with it.
 //!
 //! Invariant: after each batch, every service that is not being deleted is in its owner's
 //! `Sandbox.services`.
@@ -31,7 +31,7 @@ impl State {
             "it is being moved or restored: try again when that has ended"
         } else if spec.needs_lease() {
             "it may move to another node: create it without rescheduling"
-        } else if !owner.desired().is_up() || has_ended(&owner) {
+        } else if !owner.desired().is_up() || has_ended(&owner) || owner.sleep.is_some() {
             "it is not running: start it first"
         } else if owner.services.iter().any(|it| it.name == service.name) {
             let message = format!("`{}` already has the service `{}`", spec.name, service.name);
@@ -66,10 +66,13 @@ impl State {
                     |all: &mut Vec<v1::ServiceRef>| all.retain(|it| it.sandbox_id != sandbox.id);
                 self.change_services(&service.owner_id, changes, unlink);
             }
-            let is_requested =
-                sandbox_id(&sandbox.id).is_ok_and(|id| changes.desired.contains(&id));
+            let is_requested = sandbox_id(&sandbox.id)
+                .is_ok_and(|id| changes.desired.contains(&id) && !changes.continued.contains(&id));
             let wanted = if is_deleted {
                 Desired::Deleted
+            } else if sandbox.sleep.is_some() {
+                self.sleep_with_owner(&sandbox, changes);
+                continue;
             } else if !sandbox.desired().is_up() || has_ended(&sandbox) {
                 Desired::Stopped
             } else if is_requested {
@@ -95,7 +98,7 @@ impl State {
             };
             // Without room, the service stays stopped. Starting it again reports the reason.
             let _ = self.set_desired(&set, changes);
-        } else if service.desired().is_up() {
+        } else if service.desired().is_up() || service.sleep.is_some() {
             self.update_desired(
                 id,
                 Desired::Stopped,

@@ -13,6 +13,7 @@ use super::draining::move_target;
 use super::nodes::{is_declared_lost, is_ready};
 use super::relocation::is_halted;
 use super::sandboxes::{has_ended, has_run, node_id, sandbox_id};
+use super::sleep::desired_sleep;
 use super::{ApplyResult, Changes, State};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::Refusal;
@@ -238,7 +239,8 @@ impl State {
             owner: sandbox.owner.clone(),
             gpus: sandbox.gpus.clone(),
             job: sandbox.job.clone(),
-            storage: Some(storage).filter(|storage| *storage != v1::DesiredStorage::default()), sleep: None /* LEAD-STUB */
+            storage: Some(storage).filter(|storage| *storage != v1::DesiredStorage::default()),
+            sleep: desired_sleep(sandbox).filter(|_| stop_reason.is_none()),
         })
     }
 

@@ -104,6 +104,7 @@ impl State {
         for service in sandbox.services.clone() {
             self.set_owner(&service.sandbox_id, owner, changes);
         }
+        self.set_shares(id, Vec::new(), changes);
         self.transfer_checkpoints(id, owner, changes);
     }
 }

@@ -1,11 +1,11 @@
 //! The newest feature that each log command uses.
 
-use towline_proto::v1::{self, command::What};
+use towline_proto::v1::{self, command::What, share_command, sleep_command};
 
 use super::{
     Feature, newest, of_amounts, of_desired, of_driver, of_gpu, of_image, of_image_upload, of_job,
     of_key_ring, of_member, of_observed, of_resource_id, of_resource_spec, of_scoped_token,
-    of_spec, of_token, run_sets,
+    of_share, of_sleep_options, of_spec, of_token, run_sets,
 };
 
 /// Returns the newest feature that a member must support to apply `command`.
@@ -16,7 +16,17 @@ pub(crate) fn of_command(command: &v1::Command) -> Feature {
     } = command;
     let Some(what) = what else { return Feature::Base };
     match what {
-        What::Sleep(_) | What::Share(_) => Feature::Base, // LEAD-STUB
+        What::Sleep(v1::SleepCommand { id: _, owner: _, action }) => match action {
+            Some(sleep_command::Action::Sleep(options)) => of_sleep_options(options),
+            Some(sleep_command::Action::Wake(_) | sleep_command::Action::SetIdleS(_)) | None => {
+                Feature::Sleep
+            }
+        },
+        What::Share(v1::ShareCommand { sandbox_id: _, owner: _, ttl_s: _, action }) => match action
+        {
+            Some(share_command::Action::Create(share)) => of_share(share),
+            Some(share_command::Action::Delete(_)) | None => Feature::Sleep,
+        },
         What::Storage(command) => super::storage::of_command(command),
         What::InitCluster(_)
         | What::AdvanceTime(_)
@@ -197,10 +207,12 @@ fn of_desired_sandbox(sandbox: &v1::DesiredSandbox) -> Feature {
         owner: _,
         gpus,
         job,
-        storage, sleep: _ /* LEAD-STUB */
+        storage,
+        sleep,
     } = sandbox;
     newest([
         newest(storage.iter().map(super::storage::of_desired_storage)),
+        newest(sleep.iter().map(|v1::DesiredSleep { memory_id: _, if_idle: _ }| Feature::Sleep)),
         newest(job.iter().map(of_job)),
         of_desired(sandbox.desired()),
         newest(spec.iter().map(of_spec)),

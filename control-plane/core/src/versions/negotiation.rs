@@ -1,13 +1,15 @@
 //! Version negotiation for rolling upgrades. The leader proposes only commands that every member
 //! supports, so members can be upgraded one at a time, and downgraded until a new feature is used.
 
+use std::mem::take;
+
 use towline_proto::ids::NodeId;
 use towline_proto::v1::{self, command::What};
 
 use crate::control_plane::ControlPlane;
 use crate::input::Effect;
 use crate::raft::command::{
-    AGENTS, CHECKPOINTS, DEFAULT_PEER_VERSION, GPUS, LABELS, POLICIES, VERSION, internal,
+    AGENTS, CHECKPOINTS, DEFAULT_PEER_VERSION, GPUS, LABELS, POLICIES, SLEEP, VERSION, internal,
 };
 use crate::raft::proposals::Waiter;
 use crate::refusal::Refusal;
@@ -59,14 +61,23 @@ impl ControlPlane {
         node
     }
 
-    /// Strips from a node's report the jobs, if some member does not support them. The node reports
+    /// Strips from a node's report the fields that some member does not support. The node reports
     /// them again in a later session.
-    pub(crate) fn without_unsupported_jobs(&mut self, node: NodeId, report: &mut [v1::Observed]) {
+    pub(crate) fn strip_report(&mut self, node: NodeId, report: &mut [v1::Observed]) {
         let version = self.cluster_version();
-        if version >= AGENTS || report.iter().all(|observed| observed.job.is_none()) {
+        let mut is_stripped = false;
+        for observed in report {
+            if version < AGENTS {
+                is_stripped |= observed.job.take().is_some();
+            }
+            if version < SLEEP {
+                is_stripped |= take(&mut observed.usage) != 0;
+                is_stripped |= take(&mut observed.hibernated);
+            }
+        }
+        if !is_stripped {
             return;
         }
-        report.iter_mut().for_each(|observed| observed.job = None);
         if let Some(node) = self.state.nodes.get(node).and_then(|record| record.node.as_ref()) {
             self.stripped.insert(node.name.clone(), version);
         }

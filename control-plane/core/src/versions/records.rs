@@ -5,7 +5,7 @@ use towline_proto::v1::{self, outcome::What};
 use super::{
     Feature, newest, of_amounts, of_desired, of_driver, of_gpu, of_image, of_image_upload, of_job,
     of_key_ring, of_member, of_observed, of_policy_spec, of_pool_spec, of_resource_id,
-    of_resource_spec, of_scoped_token, of_secret_spec, of_spec, of_token, run_sets,
+    of_resource_spec, of_scoped_token, of_secret_spec, of_share, of_spec, of_token, run_sets,
 };
 
 /// Returns the newest feature that a member must support to read `snapshot`.
@@ -98,7 +98,7 @@ pub(crate) fn of_dedup_record(record: &v1::DedupRecord) -> Feature {
         What::TokenId(_) | What::Done(_) => Feature::Base,
         What::Sandbox(sandbox) => of_sandbox(sandbox),
         What::Checkpoint(checkpoint) => super::storage::of_checkpoint(checkpoint),
-        What::Share(_) => Feature::Base, // LEAD-STUB
+        What::Share(share) => of_share(share),
         What::Disk(disk) => super::storage::of_disk(disk),
         What::Image(image) => of_image(image),
         What::Forked(v1::ForkSandboxResponse { sandboxes }) => {
@@ -136,10 +136,20 @@ fn of_sandbox(sandbox: &v1::Sandbox) -> Feature {
         job,
         run_set,
         services,
-        storage, sleep: _, memory_id: _, shares: _ /* LEAD-STUB */
+        storage,
+        sleep,
+        memory_id,
+        shares,
     } = sandbox;
     newest([
         newest(storage.as_deref().map(super::storage::of_status)),
+        newest(
+            sleep
+                .as_deref()
+                .map(|v1::Sleep { trigger: _, until_started: _, since_ms: _ }| Feature::Sleep),
+        ),
+        Feature::Sleep.when(*memory_id != 0),
+        newest(shares.iter().map(of_share)),
         newest(job.iter().map(of_job)),
         Feature::Agents.when(!run_set.is_empty() || !services.is_empty()),
         newest(
@@ -207,17 +217,29 @@ fn of_node(node: &v1::Node) -> Feature {
 }
 
 fn of_project_record(project: &v1::ProjectRecord) -> Feature {
-    let v1::ProjectRecord { name: _, created_ms: _, quota, description, default_image, default_idle_s: _ /* LEAD-STUB */ } = project;
+    let v1::ProjectRecord {
+        name: _,
+        created_ms: _,
+        quota,
+        description,
+        default_image,
+        default_idle_s,
+    } = project;
     newest([
         Feature::Resources.when(!description.is_empty()),
         Feature::Laptops.when(!default_image.is_empty()),
+        Feature::Sleep.when(*default_idle_s != 0),
         newest(quota.iter().map(of_amounts)),
     ])
 }
 
-fn of_project(v1::Project { name: _, quota, used, default_image, default_idle_s: _ /* LEAD-STUB */ }: &v1::Project) -> Feature {
-    let amounts = newest(quota.iter().chain(used).map(of_amounts));
-    Feature::Laptops.when(!default_image.is_empty()).max(amounts)
+fn of_project(project: &v1::Project) -> Feature {
+    let v1::Project { name: _, quota, used, default_image, default_idle_s } = project;
+    newest([
+        Feature::Laptops.when(!default_image.is_empty()),
+        Feature::Sleep.when(*default_idle_s != 0),
+        newest(quota.iter().chain(used).map(of_amounts)),
+    ])
 }
 
 fn of_pool_record(pool: &v1::PoolRecord) -> Feature {

@@ -156,7 +156,8 @@ pub(super) fn of_status(status: &v1::StorageStatus) -> Feature {
 }
 
 fn of_transit(transit: &v1::Transit) -> Feature {
-    let v1::Transit { state: _, move_id: _, cluster_id: _, sandbox_id: _, context: _, prepared: _ } = transit;
+    let v1::Transit { state: _, move_id: _, cluster_id: _, sandbox_id: _, context: _, prepared: _ } =
+        transit;
     Feature::Checkpoints
 }
 

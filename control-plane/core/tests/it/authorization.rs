@@ -2,9 +2,9 @@
 #![expect(clippy::unwrap_used, reason = "a test's helpers fail the test")]
 
 use towline_control_core::{
-    Refusal, RefusalKind, Request, Role, StorageRequest, SupplyChainRequest,
+    Caller, Refusal, RefusalKind, Request, Role, StorageRequest, SupplyChainRequest,
 };
-use towline_proto::ids::TokenId;
+use towline_proto::ids::{SandboxId, TokenId};
 use towline_proto::reason::Reason;
 use towline_proto::v1::resource_spec::Kind;
 use towline_proto::v1::{self, Desired, ResourceKind, TokenRole};
@@ -31,6 +31,10 @@ fn empty<T: Default>() -> T {
     T::default()
 }
 
+fn ada() -> Caller {
+    Caller { role: Role::User, name: "ada".into() }
+}
+
 fn rows() -> Vec<(Request, &'static [Role])> {
     let token = TokenId::from_parts(1, [1; 10]);
     let mut rows = matrix! {
@@ -46,6 +50,12 @@ fn rows() -> Vec<(Request, &'static [Role])> {
         ForkSandbox(empty()) => PEOPLE,
         SetExpiry(empty()) => PEOPLE,
         ResizeSandbox(empty()) => PEOPLE,
+        SleepSandbox(empty()) => PEOPLE,
+        WakeSandbox(empty()) => PEOPLE,
+        SetIdleTimeout(empty()) => PEOPLE,
+        CreateShare { request: empty(), creator: ada(), issued_ms: 0 } => PEOPLE,
+        DeleteShare(empty()) => PEOPLE,
+        GetShared { sandbox: SandboxId::from_bytes([1; 16]), confirmed: false } => [Role::Member].as_slice(),
         GetSandbox(empty()) => PEOPLE,
         ListSandboxes(empty()) => PEOPLE,
         IssueTicket(empty()) => PEOPLE,
@@ -252,6 +262,13 @@ fn requests_about(world: &mut World, sandbox: &v1::Sandbox) -> Vec<(Request, Opt
         pattern: "a.example".into(),
         ..empty()
     };
+    let wake = v1::WakeSandboxRequest { idempotency_key: key.clone(), id: sandbox.id.clone() };
+    let request = v1::CreateShareRequest {
+        idempotency_key: key.clone(),
+        sandbox_id: sandbox.id.clone(),
+        ..empty()
+    };
+    let share = Request::CreateShare { request, creator: ada(), issued_ms: 0 };
     let service = v1::ServiceSpec {
         owner_id: sandbox.id.clone(),
         name: "db".into(),
@@ -297,6 +314,8 @@ fn requests_about(world: &mut World, sandbox: &v1::Sandbox) -> Vec<(Request, Opt
         (Request::CreateSandbox(create), FORBIDDEN),
         (Request::CreateRunSet(fan), FORBIDDEN),
         (token, FORBIDDEN),
+        (Request::WakeSandbox(wake), FORBIDDEN),
+        (share, FORBIDDEN),
         (Request::GetResource(secret), Some(Reason::NotFound)),
     ];
     let open = ["sync", "cp", "diff", "inspect", "logs", "events"];

@@ -69,6 +69,15 @@ pub(super) fn gang(specs: &[v1::SandboxSpec]) -> String {
     format!("gang of {}: {}", specs.len(), all.join("; "))
 }
 
+pub(super) fn share(request: &v1::CreateShareRequest) -> String {
+    let port = if request.port == 0 { "all".to_owned() } else { number(request.port) };
+    pairs([
+        ("port", port),
+        ("public", request.public.to_string()),
+        ("for", duration(request.ttl_s)),
+    ])
+}
+
 pub(super) fn allowance(request: &v1::SetAllowanceRequest) -> String {
     pairs([("destination", request.pattern.clone()), ("for", duration(request.ttl_s))])
 }
@@ -159,7 +168,10 @@ pub(super) fn settings(settings: v1::AuditSettings) -> String {
 pub(super) fn resource(spec: &Kind) -> String {
     match spec {
         Kind::Token(_) => String::new(),
-        Kind::Project(project) => pairs([("default_image", project.default_image.clone())]),
+        Kind::Project(project) => pairs([
+            ("default_image", project.default_image.clone()),
+            ("default_idle", duration(project.default_idle_s)),
+        ]),
         Kind::Quota(quota) => amounts(quota),
         Kind::User(user) => {
             pairs([("project", user.project.clone()), ("role", word(user.role().as_str_name()))])

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use prost::Message as _;
-use towline_proto::ids::{CheckpointId, NodeId};
+use towline_proto::ids::{CheckpointId, NodeId, TokenId};
 use towline_proto::v1::{self, CheckpointKind, CheckpointState, get_checkpoint_request::Which};
 
 use super::{StorageAnswer, StorageRequest};
@@ -18,6 +18,7 @@ use crate::state::State;
 use crate::state::checkpoints::{checkpoint_id, no_checkpoint};
 use crate::state::nodes::no_node;
 use crate::state::sandboxes::sandbox_id;
+use crate::state::scoped_tokens::E2B_TOKEN_KEY;
 
 /// Maximum number of lineages in one request for the bucket's roots.
 const LINEAGES_MAX: usize = 1000;
@@ -162,15 +163,27 @@ pub(crate) fn find_checkpoint<'a>(
         .ok_or_else(|| no_checkpoint(&description))
 }
 
-/// The holder of a scoped token sees only the checkpoints of the token's sandboxes.
+/// The holder of a scoped token sees only the checkpoints of the token's sandboxes, and its snapshots.
 fn is_visible(state: &State, caller: &Caller, checkpoint: &v1::Checkpoint) -> bool {
     match held_by(caller) {
         Some(token) => {
-            state.scoped_tokens.covers(token, &checkpoint.sandbox_id)
+            (state.scoped_tokens.covers(token, &checkpoint.sandbox_id)
+                || is_snapshot_for(state, token, checkpoint))
                 && checkpoint.owner == user_of(state, caller).name
         }
         None => caller.role == Role::Operator || checkpoint.owner == caller.name,
     }
+}
+
+/// Returns whether a checkpoint is a template in the E2B API for a token. It remains one for the
+/// token that created its sandbox, also after the removal, and for those that manage images.
+fn is_snapshot_for(state: &State, id: TokenId, checkpoint: &v1::Checkpoint) -> bool {
+    let creator = checkpoint.spec.as_ref().and_then(|spec| spec.metadata.get(E2B_TOKEN_KEY));
+    let (Some(creator), Some(token)) = (creator, state.scoped_tokens.get(id)) else { return false };
+    let verbs = token.scope.as_ref().map_or(&[][..], |scope| &scope.verbs);
+    checkpoint.kind() == CheckpointKind::Manual
+        && checkpoint.project == token.project
+        && (creator.parse().ok() == Some(id) || verbs.contains(&v1::Verb::Images.into()))
 }
 
 fn shares_disk(state: &State, caller: &Caller, disk: &v1::Disk) -> bool {

@@ -30,6 +30,7 @@ pub(crate) fn template_of(source: &v1::Sandbox) -> SandboxSpec {
         remove_on_timeout: false,
         timeout_s: 0,
         gpu_idle_s: 0,
+        sleep: None,
         on_node_loss: v1::OnNodeLoss::Wait.into(),
         private_folder: spec.folder.is_some(),
         ..spec
