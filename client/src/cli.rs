@@ -104,6 +104,9 @@ pub enum Verb {
     /// List, publish and unpublish a sandbox's ports
     #[command(after_help = examples::PORTS)]
     Ports(commands::ports::PortsArgs),
+    /// Print a preview URL for a sandbox's port, or manage previews
+    #[command(after_help = examples::SHARE)]
+    Share(commands::share::ShareArgs),
     /// Set up ssh, scp, sftp and editors to reach sandboxes as NAME.tow
     #[command(after_help = examples::SSH_CONFIG)]
     SshConfig(commands::ssh_config::SshConfigArgs),
@@ -127,6 +130,9 @@ pub enum Verb {
     Pause(commands::pause::PauseArgs),
     /// Resume paused sandboxes
     Resume(commands::pause::PauseArgs),
+    /// Put sandboxes to sleep until they are used again
+    #[command(after_help = examples::SLEEP)]
+    Sleep(commands::sleep::SleepArgs),
     /// Clone a running sandbox, including its memory and disk
     #[command(after_help = examples::FORK)]
     Fork(commands::fork::ForkArgs),
@@ -199,6 +205,9 @@ pub enum Verb {
     /// Give coding agents sandboxes and tools over MCP
     #[command(after_help = examples::MCP)]
     Mcp(commands::mcp::McpArgs),
+    /// Use the cluster with E2B's SDKs and the frameworks that build on them
+    #[command(subcommand, after_help = examples::E2B)]
+    E2b(commands::e2b::E2bVerb),
     /// Manage nodes
     #[command(subcommand)]
     Node(commands::node::NodeVerb),
@@ -282,6 +291,7 @@ impl Verb {
             Self::Save(args) => args.json,
             Self::Build(args) => args.json,
             Self::Ports(args) => args.json,
+            Self::Share(args) => args.json,
             Self::Logs(args) => args.json,
             Self::Why(args) => args.json,
             Self::Offer(args) => args.json,
@@ -292,6 +302,7 @@ impl Verb {
             }
             Self::Sync(args) => args.json,
             Self::Pause(args) | Self::Resume(args) => args.json,
+            Self::Sleep(args) => args.json,
             Self::Fork(args) => args.json,
             Self::Fan(args) => args.json,
             Self::Checkpoint(args) => args.json,
@@ -323,6 +334,7 @@ impl Verb {
             Self::Key(verb) => verb.json(),
             Self::Keys(verb) => verb.json(),
             Self::Token(verb) => verb.json(),
+            Self::E2b(verb) => verb.json(),
             Self::Access(verb) => verb.json(),
             Self::Context(verb) => verb.json(),
             _ => false,

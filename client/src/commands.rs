@@ -20,6 +20,7 @@ pub mod disk;
 pub mod docker;
 pub mod doctor;
 pub mod down;
+pub mod e2b;
 pub mod events;
 pub mod exec;
 pub mod fan;
@@ -56,7 +57,9 @@ pub mod run;
 pub mod save;
 pub mod secret;
 pub mod service;
+pub mod share;
 pub mod shell;
+pub mod sleep;
 pub mod ssh_config;
 pub mod ssh_proxy;
 pub mod start;
@@ -109,6 +112,7 @@ pub async fn run(cli: Cli, env: Env) -> Outcome {
         Verb::Docker(args) => Box::pin(docker::run(*args, &env)).await,
         Verb::Cp(args) => Box::pin(cp::run(args, &env)).await,
         Verb::Ports(args) => Box::pin(ports::run(args, &env)).await,
+        Verb::Share(args) => Box::pin(share::run(args, &env)).await,
         Verb::SshConfig(args) => ssh_config::run(&args, &env),
         Verb::SshProxy(args) => Box::pin(ssh_proxy::run(args, &env)).await,
         Verb::Why(args) => Box::pin(why::run(args, &env)).await,
@@ -118,6 +122,7 @@ pub async fn run(cli: Cli, env: Env) -> Outcome {
         Verb::Sync(args) => Box::pin(sync::run(args, &env)).await,
         Verb::Pause(args) => pause::pause(args, &env).await,
         Verb::Resume(args) => pause::resume(args, &env).await,
+        Verb::Sleep(args) => Box::pin(sleep::run(args, &env)).await,
         Verb::Fork(args) => Box::pin(fork::run(args, &env)).await,
         Verb::Fan(args) => Box::pin(fan::run(*args, &env)).await,
         Verb::Checkpoint(args) => Box::pin(checkpoint::run(args, &env)).await,
@@ -150,6 +155,7 @@ pub async fn run(cli: Cli, env: Env) -> Outcome {
         Verb::Member(verb) => member::run(verb, &env).await,
         Verb::Key(verb) => Box::pin(key::run(verb, &env)).await,
         Verb::Keys(verb) => Box::pin(keys::run(verb, &env)).await,
+        Verb::E2b(verb) => e2b::run(verb, &env).await,
         Verb::Token(verb) => token::run(verb, &env).await,
         Verb::Access(verb) => access::run(verb, &env).await,
         Verb::Audit(verb) => Box::pin(audit::run(verb, &env)).await,

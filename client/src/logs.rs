@@ -146,6 +146,12 @@ async fn follow(
                     env.printer.note(reason.to_string());
                     last_words(guest, &last).await
                 }
+                Verdict::Asleep => {
+                    env.printer.note("the sandbox is asleep; the log continues when it wakes");
+                    guest.outlast_sleep().await;
+                    tokio::time::sleep(RECONNECT_INTERVAL).await;
+                    continue;
+                }
                 Verdict::MayComeBack if reconnects == MAX_RECONNECTS => return Err(error.into()),
                 Verdict::MayComeBack => {
                     reconnects += 1;

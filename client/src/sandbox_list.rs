@@ -1,7 +1,7 @@
 //! Prints sandboxes: as a table, or one by one as they become ready.
 
 use towline_proto::v1;
-use towline_sdk::{human, relocation};
+use towline_sdk::{human, relocation, sleep};
 use towline_workspace::cluster::Cluster;
 use towline_workspace::session::Readiness;
 use towline_workspace::{local_image, sandbox};
@@ -43,6 +43,11 @@ pub(crate) fn row(one: &v1::Sandbox) -> Vec<String> {
 pub(crate) fn status(one: &v1::Sandbox) -> String {
     if let Some(step) = relocation::describe(one) {
         return step;
+    }
+    if sleep::is_asleep(one) {
+        let memory = if sleep::has_memory(one) { "memory kept" } else { "disk only" };
+        let detail = storage::problem(one).unwrap_or_else(|| memory.to_owned());
+        return format!("asleep ({})", human::shortened(&detail, MAX_REASON_CHARS));
     }
     let phase = json::phase(one);
     let reason = sandbox::reason(one);

@@ -15,7 +15,7 @@ use towline_rpc::status::RpcError;
 
 use crate::rpc::{ControlPlane, call};
 use crate::session::{RpcClient, new_key};
-use crate::{Client, ErrorKind, Result, human, ids, relocation, storage};
+use crate::{Client, ErrorKind, Result, human, ids, relocation, sleep, storage};
 
 /// Returns a request for the sandbox with this id or name.
 pub fn selector(id_or_name: &str) -> v1::GetSandboxRequest {
@@ -55,6 +55,9 @@ pub fn describe(sandbox: &v1::Sandbox) -> String {
     }
     let status = match phase(sandbox) {
         _ if is_saving_disks(sandbox) => "saving its named disks",
+        _ if sleep::is_asleep(sandbox) => "asleep",
+        Phase::Running | Phase::Stopping if sandbox.sleep.is_some() => "falling asleep",
+        Phase::Stopped if sandbox.memory_id != 0 && sleep::is_starting(sandbox) => "waking",
         Phase::Unspecified | Phase::Placed => "waiting for the node",
         Phase::Preparing => "preparing image",
         Phase::Booting => "booting",

@@ -10,6 +10,7 @@ mod error;
 mod links;
 mod sleep;
 mod tickets;
+mod wake;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +27,7 @@ pub use connector::{Connector, PendingStream};
 pub use error::TransportError;
 pub use links::LinkLease;
 pub use tickets::INTERACTIVE_RETRIES;
+pub use wake::WAKES_MAX;
 
 use crate::{Error, ErrorKind, Result};
 

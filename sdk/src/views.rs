@@ -13,6 +13,7 @@ mod policy;
 mod run_set;
 mod sandbox;
 mod scoped_token;
+mod share;
 mod storage;
 mod supply_chain;
 mod usage;
@@ -33,9 +34,11 @@ pub use policy::{AllowanceView, CeilingView, PolicyView, SecretView};
 pub use run_set::{AttemptView, RunSetView, attempt_state, run_set_state};
 pub use sandbox::{
     ExitStatusView, ImageView, NodeFitView, OfferView, PlacementView, SandboxView, ShapeView,
-    UsageView, UserView, desired, image_name, isolation, on_node_loss, phase, priority,
+    SleepView, UsageView, UserView, desired, image_name, isolation, on_node_loss, phase, priority,
+    state,
 };
 pub use scoped_token::ScopedTokenView;
+pub use share::ShareView;
 pub use storage::{
     CheckpointView, DiskMountView, DiskView, RelocationView, RestorationView, StorageView,
     checkpoint_kind, checkpoint_state,

@@ -29,7 +29,8 @@ enum WatchEnd {
 }
 
 impl Client {
-    /// Waits until a sandbox is running. `sandbox` is the record that the request returned.
+    /// Waits until a sandbox is running, or has run and is idle already. `sandbox` is the record that
+    /// the request returned.
     pub async fn wait_running(
         &self,
         sandbox: &v1::Sandbox,
@@ -38,6 +39,7 @@ impl Client {
         self.wait(sandbox, progress, |now, is_current| match phase(now) {
             _ if now.desired() == Desired::Running && is_interrupted(now) => Ok(false),
             Phase::Running if is_current => Ok(true),
+            _ if now.generation > sandbox.generation && is_current && has_idled(now) => Ok(true),
             Phase::Failed | Phase::Stopped if is_current && stays_down(now) => Err(failed(now)),
             Phase::Lost => Err(lost(now)),
             Phase::Paused if is_current && let Some(reason) = crate::feed::paused_by_rule(now) => {
@@ -84,6 +86,33 @@ impl Client {
                     not_paused(&format!("it is stopped: {}", reason(now)))
                 }
                 Phase::Failed if is_current => not_paused(&format!("it failed: {}", reason(now))),
+                _ => Ok(false),
+            }
+        })
+        .await
+    }
+
+    /// Waits until a sandbox is asleep, or something has ended its sleep. `sandbox` is the record that
+    /// the request returned.
+    pub async fn wait_asleep(
+        &self,
+        sandbox: &v1::Sandbox,
+        progress: &impl Progress,
+    ) -> Result<v1::Sandbox> {
+        self.wait(sandbox, progress, |now, is_current| {
+            let is_pause = now.desired() == Desired::Paused;
+            match phase(now) {
+                Phase::Lost => Err(lost(now)),
+                _ if now.sleep.is_none() => Ok(true),
+                _ if !is_current => Ok(false),
+                Phase::Stopped => Ok(true),
+                Phase::Paused => Ok(is_pause),
+                Phase::Running if !is_pause => Ok(false),
+                Phase::Running | Phase::Failed => {
+                    let message =
+                        format!("sandbox {} did not fall asleep: {}", name(now), reason(now));
+                    Err(Error::new(ErrorKind::SandboxChanged, message).with_sandbox(name(now)))
+                }
                 _ => Ok(false),
             }
         })
@@ -264,6 +293,11 @@ fn stays_down(sandbox: &v1::Sandbox) -> bool {
     let observed = sandbox.observed.as_ref().map_or(0, |observed| observed.generation);
     sandbox.desired() != Desired::Running
         || (!is_interrupted(sandbox) && observed >= sandbox.generation)
+}
+
+/// Returns whether a sandbox has fallen asleep by itself, which only a running one does.
+fn has_idled(sandbox: &v1::Sandbox) -> bool {
+    sandbox.sleep.as_ref().is_some_and(|sleep| sleep.trigger() == v1::SleepTrigger::Idle)
 }
 
 fn stalled(sandbox: &v1::Sandbox, timeout: Duration) -> Error {

@@ -2,13 +2,27 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
+use towline_proto::ids::SandboxId;
+use towline_proto::v1::Sandbox;
+use towline_sdk::Client;
 use towline_sdk::session::Sessions;
 use towline_sdk::transport::Connector;
 use towline_sdk::transport::TransportError;
 
 /// Maximum number of cached connectors. The oldest is evicted first.
 const CLUSTERS_MAX: usize = 32;
+
+/// Timeout for reading a sandbox's record after a refusal.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Returns a sandbox's record, if the control plane gives it promptly.
+pub(super) async fn record(cluster: &Connector, sandbox: SandboxId) -> Option<Box<Sandbox>> {
+    let client = Client::from_session(Arc::clone(cluster.session()));
+    let found = Box::pin(client.sandbox_by_id(sandbox.as_bytes()));
+    tokio::time::timeout(RECORD_TIMEOUT, found).await.ok()?.ok()?.map(Box::new)
+}
 
 /// The sessions and connectors of all clusters.
 #[derive(Debug, Default)]
@@ -37,6 +51,12 @@ impl Clusters {
         let cluster = Arc::new(Connector::new(session)?);
         connectors.push(Arc::clone(&cluster));
         Ok(cluster)
+    }
+
+    /// Waits for as long as a sandbox sleeps, and returns whether it did.
+    pub(super) async fn outlast_sleep(&self, config: &Path, context: &str, id: SandboxId) -> bool {
+        let Ok(session) = self.sessions.get(config, context).await else { return false };
+        Box::pin(Client::from_session(session).outlast_sleep(id.as_bytes(), |_| true)).await
     }
 
     /// Returns the number of connections to nodes, over all clusters.

@@ -1,8 +1,8 @@
 //! Live sync sessions between project folders and their copies in sandboxes.
 //!
-//! The first command in a sandbox starts its session, which lasts as long as the sandbox runs. If
-//! the daemon is killed, the commands that are still running restart their sessions in the next
-//! one.
+//! The first command in a sandbox starts its session, which lasts as long as the sandbox runs or
+//! sleeps. If the daemon is killed, the commands that are still running restart their sessions in
+//! the next one.
 //!
 //! Two contexts can reach one sandbox, as a login and a scoped token do. They share its session,
 //! which has the credentials of the one that started it.
@@ -33,16 +33,13 @@ use towline_sync::{
     SyncRequest, SyncSession, Target,
 };
 
-use super::clusters::Clusters;
+use super::clusters::{Clusters, record};
 use super::file_rules::{FileRules, SandboxRules};
 use super::ports::Scope;
 use super::server::answer;
 
 /// Timeout for a session to flush its state at shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Timeout for reading a sandbox's record after a refusal.
-const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of attempts at a barrier when its session ends concurrently.
 const BARRIER_ATTEMPTS_MAX: u32 = 3;
@@ -387,6 +384,21 @@ impl Opener for SandboxOpener {
         Ok(Stream { reader: stream.reader, writer: stream.writer, held: Some(Box::new(lease)) })
     }
 
+    async fn wake(&self) -> anyhow::Result<bool> {
+        let Scope { config, context, sandbox } = &self.scope;
+        let cluster = self.clusters.get(config, context).await?;
+        // Do not wait for a new sandbox: its start may be waiting for this session.
+        if !record(&cluster, *sandbox).await.is_some_and(|found| found.wakes_on_use()) {
+            return Ok(false);
+        }
+        Ok(Box::pin(cluster.wake(*sandbox)).await?)
+    }
+
+    async fn outlast_sleep(&self) -> bool {
+        let Scope { config, context, sandbox } = &self.scope;
+        self.clusters.outlast_sleep(config, context, *sandbox).await
+    }
+
     fn restrictions(&self) -> Option<RestrictionSource> {
         Some(self.rules.source(&self.folder, self.volume.is_some()))
     }
@@ -398,12 +410,7 @@ impl Opener for SandboxOpener {
 
 /// Returns whether a sandbox is stopped for a move or a restore, or its node fetches its disk.
 async fn is_relocating(cluster: &Connector, sandbox: SandboxId) -> bool {
-    let client = towline_sdk::Client::from_session(Arc::clone(cluster.session()));
-    let Ok(Ok(Some(found))) =
-        timeout(RECORD_TIMEOUT, client.sandbox_by_id(&sandbox.to_vec())).await
-    else {
-        return false;
-    };
+    let Some(found) = record(cluster, sandbox).await else { return false };
     let has_sources = found.storage.as_ref().is_some_and(|storage| !storage.source_ids.is_empty());
     let is_fetching = has_sources && sandboxes::phase(&found) == Phase::Preparing;
     found.desired() == Desired::Running && (relocation::is_interrupted(&found) || is_fetching)

@@ -104,7 +104,7 @@ impl HostImageExports {
         }
     }
 
-    /// Records and starts an export, which lasts as long as the sandbox runs.
+    /// Records and starts an export, which lasts as long as the sandbox runs or sleeps.
     pub(super) fn export(&self, scope: Scope, manifest: PathBuf) -> Result<(), TransportError> {
         let (config, context) = (scope.config.clone(), scope.context.clone());
         let record = ExportRecord { config, context, sandbox: scope.sandbox.to_string() };
@@ -204,6 +204,12 @@ async fn serve_with_retries(
             Ok(()) => UNREACHABLE_TIMEOUT,
         };
         refresh = retry_timeout == REFUSED_TIMEOUT;
+        // The node needs the image again when anybody wakes the sandbox.
+        if refresh && clusters.outlast_sleep(&scope.config, &scope.context, scope.sandbox).await {
+            last_used = Instant::now();
+            backoff.reset();
+            continue;
+        }
         if last_used.max(*requested.borrow_and_update()).elapsed() > retry_timeout {
             let failure = ended.err();
             let why = failure.as_ref().map(|failure| failure.message.as_str());

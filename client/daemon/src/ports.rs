@@ -276,7 +276,7 @@ impl Ports {
         self.table.lock().await.entries.len()
     }
 
-    /// Returns whether a running sandbox has published ports or any connection is open.
+    /// Returns whether a running or sleeping sandbox has published ports, or any connection is open.
     pub(super) async fn is_in_use(&self) -> bool {
         self.slots.available_permits() < CONNECTIONS_MAX as usize
             || self.table.lock().await.watches.iter().any(Watch::is_running)

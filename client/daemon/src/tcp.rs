@@ -2,7 +2,7 @@
 //! current one breaks.
 //!
 //! [`Pipe`] does the buffering and acknowledging. After each break, this module retries for up to
-//! an hour. The local socket is reset if that time runs out or the sandbox is gone.
+//! an hour. The local socket is reset if that time runs out, or the sandbox is gone or asleep.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +13,7 @@ use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::limits::TCP_FIRST_BYTES_MAX;
 use towline_proto::v1::{self, StreamErrorCode, tcp_open::How};
 use towline_sdk::network::ReconnectBackoff;
+use towline_sdk::transport::WAKES_MAX;
 use towline_streams::{
     Attachment, DetachReason, FrameReader, FrameWriter, MemoryBudget, Pipe, Socket,
 };
@@ -64,6 +65,17 @@ pub trait Dialer {
         open: v1::TcpOpen,
         refresh: bool,
     ) -> impl Future<Output = Result<Stream<Self::Reader, Self::Writer>, NoStream>> + Send;
+
+    /// Wakes a sandbox that has refused a new connection. Returns whether it may accept one now. The
+    /// default suits a dialer whose streams wake it by themselves.
+    fn wake(&self) -> impl Future<Output = Result<bool, NoStream>> + Send {
+        async { Ok(false) }
+    }
+
+    /// Returns whether the sandbox is known to sleep.
+    fn is_asleep(&self) -> impl Future<Output = bool> + Send {
+        async { false }
+    }
 }
 
 /// An open stream to the guest.
@@ -148,6 +160,7 @@ impl<'a> Session<'a> {
         let mut not_running = None;
         let mut backoff = ReconnectBackoff::up_to(MAX_BACKOFF);
         let mut refresh = false;
+        let mut wakes = 0;
         loop {
             let began = Instant::now();
             let interruption = match self.open(dialer, refresh).await {
@@ -176,6 +189,24 @@ impl<'a> Session<'a> {
                 Interruption::NotRunning(why) => {
                     // The sandbox may have moved to another node.
                     refresh = true;
+                    if self.connected {
+                        // After a reset, the peer's next request opens a connection, which wakes it.
+                        if dialer.is_asleep().await {
+                            return Ended::Refused(v1::StreamError {
+                                code: StreamErrorCode::NotRunning.into(),
+                                message: "the sandbox has fallen asleep".into(),
+                            });
+                        }
+                    } else if wakes < WAKES_MAX && !matches!(self.target, Target::Announced(_)) {
+                        match dialer.wake().await {
+                            Ok(true) => {
+                                wakes += 1;
+                                continue;
+                            }
+                            Err(error) if !error.retry => return Ended::Lost(error.message),
+                            Ok(false) | Err(_) => {}
+                        }
+                    }
                     let until = *not_running.get_or_insert(Instant::now() + NOT_RUNNING_TIMEOUT);
                     deadline = deadline.min(until);
                     why

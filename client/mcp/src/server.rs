@@ -245,7 +245,8 @@ impl<W: Workspace> Server<W> {
         let is_leased = |spec: &v1::SandboxSpec| spec.timeout_s == LEASE_S;
         if let Some(found) = self.record(entry).await?
             && found.spec.as_ref().is_some_and(is_leased)
-            && found.desired() == Desired::Running
+            // The timeout keeps running while an idle sandbox sleeps.
+            && (found.desired() == Desired::Running || found.wakes_on_use())
         {
             self.workspace.client().await?.set_ttl(&found, LEASE_S).await?;
         }
@@ -304,6 +305,9 @@ impl<W: Workspace> Server<W> {
     /// Like [`Self::find`], and refuses a sandbox that a person has stopped or paused.
     async fn usable(&self, text: &str) -> Result<(Entry, v1::Sandbox), Error> {
         let (entry, found) = self.find(text).await?;
+        if found.wakes_on_use() {
+            return Ok((entry, found));
+        }
         if found.desired() == Desired::Paused {
             return Err(Error::Paused(entry.name));
         }

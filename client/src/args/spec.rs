@@ -3,7 +3,7 @@
 use clap::Args;
 use towline_policy::Pattern;
 use towline_proto::v1;
-use towline_sdk::{disks, gpus, storage};
+use towline_sdk::{disks, gpus, metadata, sleep, storage};
 use towline_workspace::parse;
 use towline_workspace::spec::{SpecOptions, isolation, node_label, on_node_loss, policy, priority};
 
@@ -38,6 +38,12 @@ pub struct SpecArgs {
     /// Stop (but do not remove) the sandbox this long after each start, for example 30m or 2h
     #[arg(long, value_name = "DURATION", value_parser = parse::timeout_s)]
     pub timeout: Option<u64>,
+    /// Put the sandbox to sleep after this long without use, for example 10m; `off` never does
+    #[arg(long, value_name = "DURATION", value_parser = sleep::parse_idle)]
+    pub idle: Option<u64>,
+    /// Attach a key and a value, for `tow ls --filter` (repeatable)
+    #[arg(long, value_name = "KEY=VALUE", value_parser = metadata::parse_entry)]
+    pub metadata: Vec<(String, String)>,
     /// Policy: `public` (internet access, the default), `dev` (package registries and git hosts),
     /// `none`, or one from `tow policy ls`
     #[arg(long, visible_alias = "network", alias = "net", value_name = "NAME")]
@@ -94,6 +100,8 @@ impl SpecArgs {
         options.gpus = flags.gpus;
         options.gpu_idle = flags.gpu_idle;
         options.timeout = flags.timeout;
+        options.idle = flags.idle;
+        options.metadata = flags.metadata;
         options.policy = flags.policy;
         options.allow = flags.allow;
         options.secret = flags.secret;

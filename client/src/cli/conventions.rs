@@ -51,7 +51,10 @@ pub(super) const SANDBOX_COMMANDS: &[(&str, Omitted)] = &[
     ("resume", Omitted::Current),
     ("rm", Omitted::Refused),
     ("save", Omitted::Current),
+    ("share", Omitted::Current),
+    ("share ls", Omitted::Own),
     ("shell", Omitted::Own),
+    ("sleep", Omitted::Current),
     ("start", Omitted::Current),
     ("stats", Omitted::Own),
     ("stop", Omitted::Current),
@@ -63,7 +66,7 @@ pub(super) const SANDBOX_COMMANDS: &[(&str, Omitted)] = &[
 
 /// The commands in which a required argument follows the optional sandbox, each with that argument's name.
 const FOLLOWED: &[(&str, &str)] =
-    &[("policy allow", "HOST"), ("policy revoke", "HOST"), ("save", "REF")];
+    &[("policy allow", "HOST"), ("policy revoke", "HOST"), ("save", "REF"), ("share", "PORT")];
 
 /// The commands that take either a sandbox or a subcommand, whose name a sandbox may have too.
 const WITH_SUBCOMMANDS: &[&str] = &["checkpoint", "fan"];

@@ -141,6 +141,13 @@ Examples:
   tow fan diff work 3
   tow fan apply work 3";
 
+pub(super) const SLEEP: &str = "\
+Examples:
+  # Free the memory of this folder's sandbox; the next command wakes it
+  tow sleep
+  # Let it fall asleep by itself after ten minutes without use
+  tow run --idle 10m -- true";
+
 pub(super) const FORK: &str = "\
 Examples:
   # Fork the sandbox named web and name the fork
@@ -168,6 +175,13 @@ Examples:
   tow image rebase app:v1 app:v2 --onto debian:12 --test /app/selftest
   # List images
   tow image ls";
+
+pub(super) const E2B: &str = "\
+Examples:
+  # Print the variables for `eval`, after which the SDKs in that shell use this cluster
+  tow e2b env
+  # Get a key for CI whose sandboxes have a policy and a secret
+  tow e2b env --ttl 2h --policy dev --secret GITHUB_TOKEN --json";
 
 pub(super) const KEY: &str = "\
 Examples:
@@ -235,6 +249,15 @@ Examples:
   tow service add postgres
   # Start any other server
   tow service add registry.example.com/search:2 --port 9200 --memory 2g";
+
+pub(super) const SHARE: &str = "\
+Examples:
+  # Print a private URL for port 5173 of this folder's sandbox
+  tow share 5173
+  # Open port 3000 of the sandbox web to anybody for an hour
+  tow share web 3000 --public --ttl 1h
+  # Revoke the previews of port 5173
+  tow share rm 5173";
 
 pub(super) const CHECKPOINT: &str = "\
 Examples:

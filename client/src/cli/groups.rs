@@ -20,18 +20,19 @@ const GROUPS: &[(&str, &[&str])] = &[
     (
         "Sandbox commands",
         &[
-            "attach", "start", "stop", "restart", "kill", "pause", "resume", "fork", "fan",
-            "resize", "ttl", "inspect", "stats", "usage", "top", "events", "trace", "why", "prune",
+            "attach", "start", "stop", "restart", "kill", "pause", "resume", "sleep", "fork",
+            "fan", "resize", "ttl", "inspect", "stats", "usage", "top", "events", "trace", "why",
+            "prune",
         ],
     ),
     (
         "File and port commands",
-        &["sync", "cp", "diff", "apply", "ports", "docker", "ssh-config", "service"],
+        &["sync", "cp", "diff", "apply", "ports", "share", "docker", "ssh-config", "service"],
     ),
     ("Disk commands", &["checkpoint", "restore", "move", "disk"]),
     ("Image commands", &["image", "images", "rmi", "pull", "push", "build", "save", "key"]),
     ("Policy commands", &["policy", "approve", "secret"]),
-    ("Agent commands", &["mcp"]),
+    ("Agent commands", &["mcp", "e2b"]),
     ("Cluster commands", &["up", "down", "login", "context", "status", "console", "offer"]),
     (
         "Administration commands",

@@ -46,6 +46,7 @@ fn other_command(command: &str, rest: &[&str]) -> Option<String> {
         ("container", ["ls", rest @ ..]) => format!("`{}`", typed("ps", rest)),
         ("container", [command, rest @ ..]) => format!("`{}`", typed(command, rest)),
         ("system", ["prune", rest @ ..]) => format!("`{}`", typed("prune", rest)),
+        ("wake", _) => format!("`{}`; any command in it does too", typed("start", rest)),
         ("load", _) => "`tow image import FILE NAME`".to_owned(),
         ("wait", _) => {
             "`tow attach NAME` waits for the main command, and exits with its code".to_owned()

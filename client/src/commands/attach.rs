@@ -59,6 +59,7 @@ fn keys(text: &str) -> Result<DetachKeys, String> {
 
 pub(super) async fn run(args: AttachArgs, env: &Env) -> Outcome {
     let guest = connect(args.name.as_deref(), env).await?;
+    Box::pin(guest.wake()).await?;
     let exec_id = match args.exec {
         Some(id) => id.to_vec(),
         None => choose(&guest).await?,

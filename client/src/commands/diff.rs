@@ -48,6 +48,7 @@ pub(super) async fn run(args: DiffArgs, env: &Env) -> Outcome {
             "this leaves out the project folder; `tow diff {name} --folder` shows the changes to it"
         ));
     }
+    let found = Box::pin(sandbox::wake(&cluster, found, &env.printer)).await?;
     sandbox::must_run(&found, "compared")?;
     let guest = Guest::of(env, cluster, &found)?;
     let progress = env.printer.progress("comparing with the image");

@@ -140,6 +140,8 @@ fn print_phase(printer: &Printer, now: &v1::Sandbox, at_ms: u64) -> anyhow::Resu
     };
     let phase = json::phase(now);
     let wanted = match json::desired(now) {
+        _ if towline_sdk::sleep::is_asleep(now) => " (asleep)".to_owned(),
+        _ if now.sleep.is_some() => " (falling asleep)".to_owned(),
         desired if desired == phase => String::new(),
         desired => format!(" (desired: {desired})"),
     };

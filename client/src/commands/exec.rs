@@ -94,8 +94,13 @@ pub(super) async fn run(mut args: ExecArgs, env: &Env) -> Outcome {
     let exec_id = ids::exec_id();
     let argv = start.argv.clone();
     let _lease = hooks::sync_before(&guest, synced, env).await?;
+    if !forwards.is_empty() {
+        // Opening a listener wakes nothing.
+        Box::pin(guest.wake()).await?;
+    }
     let forwarding = forwards.start(&guest, &mut start, &env.printer).await?;
-    let follow = forwarding.during(start_and_follow(&guest, exec_id, start, io));
+    let follow = Box::pin(guest.announcing_wake(start_and_follow(&guest, exec_id, start, io)));
+    let follow = forwarding.during(follow);
     // Forward ports automatically only for interactive use: a script did not request them, and
     // other programs may need the local ports.
     let appear = !args.detach && !args.appear.no_auto_publish && env.printer.hints();
@@ -152,6 +157,7 @@ async fn connect<'a>(
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let found = sandbox::find(&cluster, name).await?;
     let found = Box::pin(sandbox::settle_and_wait(&cluster, found, &env.printer)).await?;
+    let found = Box::pin(sandbox::wake(&cluster, found, &env.printer)).await?;
     let guest = Guest::of(env, cluster, &found)?;
     if found.spec.as_ref().and_then(ProjectFolder::of_sandbox).as_ref() != Some(&folder) {
         return Ok((guest, None));

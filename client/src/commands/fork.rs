@@ -34,6 +34,7 @@ pub struct ForkArgs {
 pub(super) async fn run(args: ForkArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let found = sandbox::find(&cluster, &args.name).await?;
+    let found = Box::pin(sandbox::wake(&cluster, found, &env.printer)).await?;
     let source = if args.no_sync {
         Source::unsynced(&cluster, &found, env)?
     } else {

@@ -63,6 +63,9 @@ async fn kill(
             .with_context(|| format!("could not signal sandbox {name}"))?;
         return Ok(found);
     }
+    if found.sleep.is_some() {
+        return Ok(sandbox::stop(cluster, &found, &env.printer).await?);
+    }
     if sandbox::has_stopped(&found) {
         return Err(Failure::new(format!("sandbox {name} is not running")).into());
     }

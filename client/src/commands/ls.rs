@@ -9,6 +9,7 @@ use tokio_stream::StreamExt as _;
 use towline_proto::v1;
 use towline_proto::v1::watch_event::Event;
 use towline_sdk::human;
+use towline_sdk::metadata::{Filter, matches};
 use towline_sdk::sandboxes::AsOf;
 use towline_sdk::views::SandboxView;
 use towline_workspace::cluster::{Cluster, Start, operator_admin};
@@ -28,6 +29,9 @@ pub struct LsArgs {
     /// Print names only
     #[arg(short = 'n', long)]
     pub names: bool,
+    /// Select by metadata=KEY, metadata=KEY=VALUE, state=STATE or name=TEXT (repeatable)
+    #[arg(short, long, value_name = "FILTER")]
+    pub filter: Vec<Filter>,
     /// After listing, watch for changes
     #[arg(short = 'w', long, conflicts_with = "names")]
     pub watch: bool,
@@ -68,15 +72,16 @@ struct AsOfView {
 pub(super) async fn run(args: LsArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     if args.all_projects {
-        return list_all_projects(&cluster, args.names, env).await;
+        return list_all_projects(&cluster, &args, env).await;
     }
     if args.watch {
-        return watch(&cluster, env).await;
+        return watch(&cluster, &args.filter, env).await;
     }
-    let (all, as_of) = match args.stale {
+    let (mut all, as_of) = match args.stale {
         true => cluster.list_sandboxes_stale().await.map(|(all, as_of)| (all, Some(as_of)))?,
         false => (cluster.list_sandboxes(None).await?, None),
     };
+    all.retain(|one| matches(&args.filter, one));
     if let Some(as_of) = as_of {
         match env.printer.json() || args.names {
             // In these formats every line on stdout must be a sandbox.
@@ -95,9 +100,11 @@ pub(super) async fn run(args: LsArgs, env: &Env) -> Outcome {
 }
 
 /// Lists every sandbox that the caller may see, in order of project and name.
-async fn list_all_projects(cluster: &Cluster, names_only: bool, env: &Env) -> Outcome {
+async fn list_all_projects(cluster: &Cluster, args: &LsArgs, env: &Env) -> Outcome {
+    let names_only = args.names;
     let admin = operator_admin(cluster, env).await?;
     let mut all = admin.list_sandboxes().await?;
+    all.retain(|one| matches(&args.filter, one));
     all.sort_by_cached_key(|one| (one.project.clone(), sandbox::name(one)));
     let nodes: BTreeMap<Vec<u8>, String> =
         admin.list_nodes().await?.into_iter().map(|node| (node.id, node.name)).collect();
@@ -149,8 +156,9 @@ fn object(sandbox: &v1::Sandbox, as_of: Option<AsOf>) -> serde_json::Value {
 
 /// Prints all sandboxes and then each change, until interrupted. A broken stream resumes at the
 /// last bookmark.
-async fn watch(cluster: &Cluster, env: &Env) -> Outcome {
+async fn watch(cluster: &Cluster, filters: &[Filter], env: &Env) -> Outcome {
     let (mut seen, mut shown) = (WatchCache::default(), BTreeMap::new());
+    let mut matching = BTreeSet::new();
     let mut reconnects = 0;
     while reconnects <= MAX_RECONNECTS {
         let error = match cluster.watch_sandboxes(seen.revision).await {
@@ -162,8 +170,19 @@ async fn watch(cluster: &Cluster, env: &Env) -> Outcome {
                     Ok(Some(Err(status))) => break status.to_string(),
                     Ok(Some(Ok(event))) => {
                         reconnects = 0;
-                        let change = seen.apply(event);
-                        change.iter().try_for_each(|change| show(change, &mut shown, env))?;
+                        for change in seen.apply(event) {
+                            // The change with which a sandbox stops matching is shown too.
+                            let (Change::Changed(one) | Change::Removed(one)) = &change;
+                            let is_match = matches(filters, one);
+                            if is_match || matching.contains(&one.id) {
+                                show(&change, &mut shown, env)?;
+                            }
+                            if is_match && matches!(change, Change::Changed(_)) {
+                                matching.insert(one.id.clone());
+                            } else {
+                                matching.remove(&one.id);
+                            }
+                        }
                     }
                 }
             },

@@ -79,6 +79,12 @@ pub(super) async fn run(args: PortsArgs, env: &Env) -> Outcome {
     let request = ListPorts { sandbox_id: found.id.clone() };
     let published = daemon.list_ports(request).await?;
     let listening = match sandbox::phase(&found) {
+        _ if found.sleep.is_some() => {
+            let name = sandbox::name(&found);
+            let wakes = if found.wakes_on_use() { "; a published port wakes it" } else { "" };
+            env.printer.hint(format!("sandbox {name} is asleep{wakes}"));
+            Vec::new()
+        }
         Phase::Running => listening(&guest).await?,
         _ => {
             let name = sandbox::name(&found);

@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use towline_proto::v1::{ProjectSpec, TokenRole, UserSpec};
 use towline_sdk::admin::{Expect, Object};
 use towline_sdk::views::ProjectView;
-use towline_sdk::{Admin, human};
+use towline_sdk::{Admin, human, sleep};
 use towline_workspace::images::check_name;
 use towline_workspace::spec::LOCAL;
 
@@ -25,7 +25,7 @@ pub enum ProjectVerb {
     Create(ProjectCreateArgs),
     /// List projects with their users; users see only their own
     Ls(ProjectLsArgs),
-    /// Change a project's default image or description
+    /// Change a project's defaults or description
     Set(ProjectSetArgs),
     /// Remove an empty project and its quota
     Rm(ProjectRmArgs),
@@ -45,6 +45,9 @@ pub struct ProjectCreateArgs {
     /// Image of a new sandbox whose user and folder name none
     #[arg(long, value_name = "REF")]
     pub default_image: Option<String>,
+    /// Idle timeout of a new sandbox whose user and folder give none, for example 30m
+    #[arg(long, value_name = "DURATION", value_parser = sleep::parse_idle)]
+    pub default_idle: Option<u64>,
     #[command(flatten)]
     operator: OperatorArgs,
 }
@@ -59,6 +62,9 @@ pub struct ProjectSetArgs {
     /// Image of a new sandbox whose user and folder name none; '' removes the setting
     #[arg(long, value_name = "REF", group = "change")]
     pub default_image: Option<String>,
+    /// Idle timeout of a new sandbox whose user and folder give none; `off` removes the setting
+    #[arg(long, value_name = "DURATION", value_parser = sleep::parse_idle, group = "change")]
+    pub default_idle: Option<u64>,
     /// A description, shown by `tow project ls`
     #[arg(long, value_name = "TEXT", group = "change")]
     pub description: Option<String>,
@@ -114,8 +120,11 @@ pub(super) async fn run(verb: ProjectVerb, env: &Env) -> Outcome {
             let default_image = args.default_image.unwrap_or_default();
             check_default_image(&default_image)?;
             let admin = args.operator.connect(env).await?;
-            let spec =
-                ProjectSpec { description: args.description.unwrap_or_default(), default_image, default_idle_s: 0 /* LEAD-STUB */ };
+            let spec = ProjectSpec {
+                description: args.description.unwrap_or_default(),
+                default_image,
+                default_idle_s: args.default_idle.unwrap_or(0),
+            };
             put(&admin, &args.name, spec, Expect::Absent).await?;
             env.printer.hint(format!("`tow project add-user {} USER` adds a user", args.name));
         }
@@ -140,13 +149,15 @@ fn check_default_image(name: &str) -> anyhow::Result<()> {
 
 async fn put(admin: &Admin, name: &str, spec: ProjectSpec, expect: Expect) -> anyhow::Result<()> {
     let stored = admin.put(name, spec.clone(), expect).await?;
-    if stored.spec.default_image != spec.default_image {
-        let text = format!(
-            "project `{name}` was saved without its default image: the control plane is too old"
-        );
-        return Err(Failure::new(text).hint("upgrade it, then use `tow project set`").into());
-    }
-    Ok(())
+    let dropped = match stored.spec {
+        stored if stored.default_image != spec.default_image => "image",
+        stored if stored.default_idle_s != spec.default_idle_s => "idle timeout",
+        _ => return Ok(()),
+    };
+    let text = format!(
+        "project `{name}` was saved without its default {dropped}: the control plane is too old"
+    );
+    Err(Failure::new(text).hint("upgrade it, then use `tow project set`").into())
 }
 
 async fn set(args: ProjectSetArgs, env: &Env) -> anyhow::Result<()> {
@@ -158,7 +169,8 @@ async fn set(args: ProjectSetArgs, env: &Env) -> anyhow::Result<()> {
     })?;
     let spec = ProjectSpec {
         description: args.description.unwrap_or(before.spec.description),
-        default_image: args.default_image.unwrap_or(before.spec.default_image), default_idle_s: 0 /* LEAD-STUB */
+        default_image: args.default_image.unwrap_or(before.spec.default_image),
+        default_idle_s: args.default_idle.unwrap_or(before.spec.default_idle_s),
     };
     put(&admin, &args.project, spec, Expect::Version(before.version)).await
 }
@@ -227,6 +239,8 @@ fn table(projects: &[ProjectView]) -> Vec<String> {
     }));
     let images =
         projects.iter().map(|project| project.default_image.as_deref().map(human::printable));
+    let idles = projects.iter().map(|project| project.default_idle_s.map(human::timeout));
+    insert_column(&mut rows, 3, "DEFAULT IDLE", idles);
     insert_column(&mut rows, 3, "DEFAULT IMAGE", images);
     human::table(&rows)
 }

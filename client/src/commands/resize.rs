@@ -38,6 +38,10 @@ pub(super) async fn run(args: ResizeArgs, env: &Env) -> Outcome {
     let found = sandbox::find(&cluster, &args.name).await?;
     let resized =
         cluster.resize_sandbox_with_gpus(&found, args.cpus, args.memory, args.gpus).await?;
+    if towline_sdk::sleep::has_memory(&found) && !towline_sdk::sleep::has_memory(&resized) {
+        let name = sandbox::name(&resized);
+        env.printer.note(format!("sandbox {name} stays asleep, but its saved memory is discarded"));
+    }
     match env.printer.json() {
         true => env.printer.object(&json::sandbox(&resized))?,
         false => {

@@ -166,7 +166,7 @@ async fn view<'a>(
         sandbox: sandbox::name(&found),
         owner: sandbox::name(owner),
         image: found.spec.as_ref().map(json::image).unwrap_or_default(),
-        phase: if has_exited { "exited".into() } else { json::phase(&found).to_string() },
+        phase: if has_exited { "exited".into() } else { towline_sdk::views::state(&found) },
         host: services::host(&service.name),
         url: service::url(&service.env),
         env: &service.env,

@@ -45,6 +45,7 @@ pub(super) async fn run(args: SshProxyArgs, env: &Env) -> Outcome {
     let name = args.host.strip_suffix(HOST_SUFFIX).unwrap_or(&args.host);
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let found = sandbox::find(&cluster, name).await?;
+    let found = Box::pin(sandbox::wake(&cluster, found, &env.printer)).await?;
     sandbox::must_run(&found, "reached with SSH")?;
     let target = Target {
         guest: Guest::of(env, cluster, &found)?,

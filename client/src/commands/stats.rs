@@ -100,7 +100,7 @@ async fn measure(
     }
     if names.is_empty() {
         chosen = cluster.list_sandboxes(None).await?;
-        chosen.retain(|one| sandbox::phase(one) == Phase::Running);
+        chosen.retain(|one| sandbox::phase(one) == Phase::Running && one.sleep.is_none());
     }
     let samples = stream::iter(&chosen).map(|one| sample(cluster, one, env));
     let samples: Vec<_> = samples.buffered(CONCURRENT_MAX).collect().await;

@@ -1,12 +1,14 @@
 //! `tow status`: shows the cluster's health. Exits with 1 if no node is ready.
 
+use std::time::Duration;
+
 use clap::Args;
 use serde::Serialize;
 use towline_link::relay::Relayed;
 use towline_proto::v1;
 use towline_sdk::config::{Config, EMBEDDED};
-use towline_sdk::human;
 use towline_sdk::views::{ClusterView, NodeView};
+use towline_sdk::{Admin, human, sleep};
 use towline_workspace::cluster::{Cluster, Start};
 
 use crate::embedded::{self, Holder, Layout, Unsupported};
@@ -14,6 +16,9 @@ use crate::env::Env;
 use crate::error::{Exit, Outcome};
 use crate::output::json as objects;
 use crate::output::lines::drivers;
+
+/// Timeout for listing the sandboxes.
+const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Arguments of `tow status`.
 #[derive(Debug, Args)]
@@ -30,7 +35,27 @@ struct Status {
     supervisor: Option<u32>,
     cluster: Option<v1::ClusterStatus>,
     nodes: Vec<v1::Node>,
+    asleep: Asleep,
     problem: Option<String>,
+}
+
+/// The number of the caller's sandboxes that sleep.
+#[derive(Clone, Copy, Default, Serialize)]
+struct Asleep {
+    sandboxes: usize,
+    with_memory: usize,
+}
+
+impl Asleep {
+    /// Counts them. A failed listing is no problem of the cluster's health, and counts none.
+    async fn count(listing: impl Future<Output = towline_sdk::Result<Vec<v1::Sandbox>>>) -> Self {
+        let listed = tokio::time::timeout(LIST_TIMEOUT, Box::pin(listing)).await;
+        let all = listed.ok().and_then(Result::ok).unwrap_or_default();
+        Self {
+            sandboxes: all.iter().filter(|one| sleep::is_asleep(one)).count(),
+            with_memory: all.iter().filter(|one| sleep::has_memory(one)).count(),
+        }
+    }
 }
 
 pub(super) async fn run(_: StatusArgs, env: &Env) -> Outcome {
@@ -56,6 +81,7 @@ async fn collect(env: &Env) -> anyhow::Result<Status> {
         supervisor: None,
         cluster: None,
         nodes: Vec::new(),
+        asleep: Asleep::default(),
         problem: None,
     };
     let embedded = status.context.as_deref().is_none_or(|name| name == EMBEDDED);
@@ -85,6 +111,9 @@ async fn query_embedded(status: &mut Status) -> anyhow::Result<()> {
     let health = embedded::health(&layout).await?;
     status.cluster = Some(health.cluster);
     status.nodes = health.nodes;
+    let listing =
+        async { Admin::connect_unix(&layout.admin_socket()).await?.list_sandboxes().await };
+    status.asleep = Asleep::count(listing).await;
     Ok(())
 }
 
@@ -92,6 +121,7 @@ async fn query_remote(env: &Env, status: &mut Status) -> anyhow::Result<()> {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     status.cluster = Some(cluster.cluster_status().await?);
     status.nodes = cluster.list_nodes().await?;
+    status.asleep = Asleep::count(cluster.list_sandboxes(None)).await;
     Ok(())
 }
 
@@ -105,6 +135,7 @@ struct StatusView<'a> {
     problem: Option<&'a str>,
     cluster: Option<ClusterView>,
     nodes: Vec<NodeView>,
+    asleep: Asleep,
 }
 
 fn view(status: &Status) -> StatusView<'_> {
@@ -116,6 +147,7 @@ fn view(status: &Status) -> StatusView<'_> {
         problem: status.problem.as_deref(),
         cluster: status.cluster.as_ref().map(Into::into),
         nodes: status.nodes.iter().map(Into::into).collect(),
+        asleep: status.asleep,
     }
 }
 
@@ -145,6 +177,10 @@ fn text(status: &Status) -> Vec<String> {
             drivers(node),
             relays(node),
         ));
+    }
+    let Asleep { sandboxes, with_memory } = status.asleep;
+    if sandboxes != 0 {
+        lines.push(format!("asleep: {sandboxes} sandbox(es), {with_memory} with memory kept"));
     }
     if let Some(problem) = &status.problem {
         lines.push(format!("problem: {problem}"));

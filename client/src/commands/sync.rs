@@ -16,7 +16,7 @@ use towline_workspace::cluster::{Cluster, Start};
 use towline_workspace::folder::ProjectFolder;
 use towline_workspace::guest::Guest;
 use towline_workspace::sync::{self, conflicts};
-use towline_workspace::{select, state, user};
+use towline_workspace::{sandbox, select, state, user};
 
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
@@ -41,7 +41,7 @@ pub struct SyncArgs {
 /// Subcommands of `tow sync`.
 #[derive(Debug, Subcommand)]
 pub enum SyncVerb {
-    /// Sync now and list the paths that were not synced
+    /// Sync now, unless the sandbox sleeps, and list the paths that were not synced
     Status,
     /// Sync now; exit with 1 if a path is held or could not be synced
     Flush,
@@ -103,6 +103,7 @@ pub(super) async fn run(args: SyncArgs, env: &Env) -> Outcome {
         args.verb,
         None | Some(SyncVerb::Flush | SyncVerb::Accept { .. } | SyncVerb::Resolve { .. })
     );
+    let wakes = !matches!(args.verb, Some(SyncVerb::Status | SyncVerb::Pause));
     let verb = args.verb.unwrap_or(SyncVerb::Status);
     let pauses = matches!(verb, SyncVerb::Pause);
     let resumes = matches!(verb, SyncVerb::Resume);
@@ -126,7 +127,11 @@ pub(super) async fn run(args: SyncArgs, env: &Env) -> Outcome {
         }
     }
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let found = select::running_for_sync(&cluster, &folder, args.sandbox.as_deref()).await?;
+    let mut found = select::running_for_sync(&cluster, &folder, args.sandbox.as_deref()).await?;
+    if wakes {
+        found = Box::pin(sandbox::wake(&cluster, found, &env.printer)).await?;
+    }
+    let is_asleep = !wakes && found.sleep.is_some();
     let guest = Guest::of(env, cluster, &found)?;
     let why_path = OsString::from_vec(request.why.clone());
     if pauses {
@@ -135,7 +140,7 @@ pub(super) async fn run(args: SyncArgs, env: &Env) -> Outcome {
         sync::resume(&found)?;
     }
     let paused = sync::is_paused(&found)?;
-    let mut synced = if paused {
+    let mut synced = if paused || is_asleep {
         v1::FolderSynced::default()
     } else if merges_fork && state::is_fork(&found) {
         sync::fork::merge(&guest, &found, &folder, env, request).await?
@@ -155,9 +160,13 @@ pub(super) async fn run(args: SyncArgs, env: &Env) -> Outcome {
         synced.why = format!("conflict: {}", conflict_reason(&conflict.kept));
     }
     if env.printer.json() {
-        env.printer.view(&view(&found, &synced, &conflicts, paused))?;
+        env.printer
+            .view(&SyncView { asleep: is_asleep, ..view(&found, &synced, &conflicts, paused) })?;
     } else if paused {
         env.printer.answer("paused: `tow sync resume` resumes syncing")?;
+    } else if is_asleep {
+        conflicts.iter().try_for_each(|conflict| env.printer.answer(conflict_line(conflict)))?;
+        env.printer.answer("asleep: edits are synced when it wakes; `tow sync flush` wakes it")?;
     } else if !why_path.is_empty() {
         env.printer.answer(human::printable(&synced.why))?;
     } else {
@@ -260,6 +269,7 @@ struct SyncView<'a> {
     #[serde(flatten)]
     sandbox: SandboxRef,
     paused: bool,
+    asleep: bool,
     held: Vec<HeldView<'a>>,
     conflicts: Vec<ConflictView>,
     notes: &'a [String],
@@ -285,6 +295,7 @@ fn view<'a>(
     SyncView {
         sandbox: found.into(),
         paused,
+        asleep: false,
         held: held.collect(),
         conflicts: conflicts.iter().map(Into::into).collect(),
         notes: &synced.lines,

@@ -15,6 +15,7 @@ use towline_proto::ids::ExecId;
 use towline_proto::v1::{self, EgressDecision, Phase};
 use towline_sdk::views::{AllowanceView, EgressView, SandboxView};
 use towline_sdk::{feed, human};
+use towline_sdk::{sleep, views};
 use towline_workspace::cluster::{Cluster, Start};
 use towline_workspace::guest::Guest;
 use towline_workspace::select::named_or_current;
@@ -232,7 +233,7 @@ fn lines(why: &Why) -> Vec<String> {
 
 fn state(found: &v1::Sandbox) -> String {
     let (phase, desired) = (json::phase(found), json::desired(found));
-    let mut text = format!("{} is {phase}", sandbox::name(found));
+    let mut text = format!("{} is {}", sandbox::name(found), views::state(found));
     if found.since_ms != 0 {
         text.push_str(&format!(" for {}", human::age(found.since_ms)));
     }
@@ -251,7 +252,7 @@ fn lifetime(why: &Why, spec: &v1::SandboxSpec) -> Vec<String> {
     match &why.execs {
         None => all.push("running commands: unknown, the guest did not respond".into()),
         Some(execs) if execs.is_empty() => {
-            if sandbox::phase(&why.sandbox) == Phase::Running {
+            if sandbox::phase(&why.sandbox) == Phase::Running && spec.idle_s() == 0 {
                 let name = sandbox::name(&why.sandbox);
                 all.push(format!(
                     "no command is running; the sandbox runs until `tow stop {name}` or `tow rm {name}`"
@@ -259,6 +260,14 @@ fn lifetime(why: &Why, spec: &v1::SandboxSpec) -> Vec<String> {
             }
         }
         Some(execs) => all.extend(execs.iter().map(exec_line)),
+    }
+    if sleep::is_asleep(&why.sandbox) {
+        let waker =
+            if why.sandbox.wakes_on_use() { "a command or a connection" } else { "a start" };
+        let memory = if sleep::has_memory(&why.sandbox) { "continue" } else { "have ended" };
+        all.push(format!("{waker} wakes it; its processes {memory}"));
+    } else if spec.idle_s() != 0 {
+        all.push(format!("it falls asleep after {} without use", human::timeout(spec.idle_s())));
     }
     if why.sandbox.expires_ms != 0 {
         let name = sandbox::name(&why.sandbox);

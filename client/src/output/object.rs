@@ -27,6 +27,14 @@ fn lines(object: &serde_json::Value, depth: usize) -> Vec<String> {
         let indent = "  ".repeat(depth);
         let text = match value {
             serde_json::Value::Null => continue,
+            // Its keys are the user's, and its empty values count.
+            serde_json::Value::Object(entries) if depth == 0 && name == "metadata" => {
+                all.extend((!entries.is_empty()).then(|| format!("{name}:")));
+                all.extend(entries.iter().map(|(key, value)| {
+                    human::printable(&format!("  {key}: {}", value.as_str().unwrap_or_default()))
+                }));
+                continue;
+            }
             serde_json::Value::Object(_) => {
                 all.push(format!("{indent}{name}:"));
                 all.extend(lines(value, depth + 1));

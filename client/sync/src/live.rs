@@ -1,7 +1,8 @@
 //! The sync session of one folder: transfers edits continuously and runs barriers on request.
 //!
 //! A broken stream is reopened, and the engine's state survives it. Deletions and files being
-//! written are deferred until the folder is idle or the next barrier.
+//! written are deferred until the folder is idle or the next barrier. Only a barrier wakes a sandbox
+//! that sleeps; edits wait until something else does.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -102,6 +103,16 @@ pub trait Opener: Send + Sync + 'static {
         open: FilesOpen,
         was_refused: bool,
     ) -> impl Future<Output = Result<Stream<Self::Reader, Self::Writer>, OpenError>> + Send;
+
+    /// Wakes the sandbox if it sleeps, and returns whether it did.
+    fn wake(&self) -> impl Future<Output = anyhow::Result<bool>> + Send {
+        async { Ok(false) }
+    }
+
+    /// Waits for as long as the sandbox sleeps, and returns whether it did.
+    fn outlast_sleep(&self) -> impl Future<Output = bool> + Send {
+        async { false }
+    }
 
     /// Returns the source of the sandbox's file rules; `None` if it has none.
     fn restrictions(&self) -> Option<RestrictionSource> {
@@ -257,6 +268,7 @@ async fn run_session(
         // Only a refusal invalidates the ticket, which commands and ports also need to reconnect.
         let mut was_refused = false;
         let mut is_starting = false;
+        let mut may_sleep = false;
         let (OpenError { error, retry }, timeout) = match opened {
             Ok(Stream { reader, writer, held }) => {
                 let waiting = std::mem::take(&mut requests);
@@ -273,6 +285,7 @@ async fn run_session(
                 }
                 let Err(error) = ended.why else { return };
                 was_refused = matches!(error, SyncError::Refused { .. });
+                may_sleep = error.is_not_running();
                 is_starting = error.is_not_running() && engine.state.head.incarnation.is_empty();
                 if let Some(held) = ended.held {
                     retries.answered(held);
@@ -293,6 +306,21 @@ async fn run_session(
         engine.discard_prescan();
         if retries.last_response.elapsed() > PARTIAL_FILE_TIMEOUT {
             engine.parts = Parts::default();
+        }
+        if may_sleep && (retries.times <= ATTEMPTS || requests.is_empty()) {
+            match Box::pin(sleep_through(&target, &opener, &mut requests, &mut request_rx)).await {
+                None => break,
+                Some(false) => {}
+                Some(true) => {
+                    // The sleep was no outage. A sandbox that keeps falling asleep uses up attempts.
+                    let times = if requests.is_empty() { 0 } else { retries.times + 1 };
+                    retries = RetryState { times, ..RetryState::default() };
+                    backoff.reset();
+                    began = Instant::now();
+                    opened = open(&opener, true, engine.state.head.incarnation.is_empty()).await;
+                    continue;
+                }
+            }
         }
         let (should_retry, pause) =
             (retries.should_retry(Instant::now(), timeout), retries.next_backoff());
@@ -331,6 +359,31 @@ async fn run_session(
     if let Ok(Err(error)) = tokio::task::spawn_blocking(move || engine.suspend()).await {
         // Its directory is gone if the sandbox was removed.
         tracing::debug!(%error, "failed to save the unflushed sync state");
+    }
+}
+
+/// If the sandbox sleeps, waits until it wakes, or wakes it for a barrier. Returns whether to open a
+/// stream at once, or `None` if the session is to end.
+async fn sleep_through(
+    target: &Target,
+    opener: &impl Opener,
+    requests: &mut VecDeque<PendingRequest>,
+    request_rx: &mut mpsc::Receiver<PendingRequest>,
+) -> Option<bool> {
+    let mut has_waited = false;
+    loop {
+        if requests.is_empty() {
+            tokio::select! {
+                has_slept = opener.outlast_sleep() => return Some(has_slept),
+                request = request_rx.recv() => requests.push_back(request?),
+            }
+            has_waited = true;
+        }
+        match opener.wake().await {
+            // The sender of a new request may have woken it.
+            Ok(is_woken) => return Some(is_woken || has_waited),
+            Err(error) => fail(target, std::mem::take(requests), error, None),
+        }
     }
 }
 

@@ -15,6 +15,7 @@ use towline_sdk::config;
 use crate::error::{Context as _, Failure, Result, TOWLINE_FAILED};
 use crate::folder::{self, FolderConfig, ProjectFolder};
 use crate::frontend::Frontend;
+use crate::guest::Guest;
 use crate::spec::SpecOptions;
 use crate::spec::edits::{self, Mismatch};
 use crate::{ports, sandbox, state};
@@ -61,10 +62,11 @@ fn assume(found: &v1::Sandbox, folder: &ProjectFolder, now: &FolderConfig) -> Fo
     }
 }
 
-/// Rejects edits that the sandbox does not satisfy, and unpublishes ports that were removed from
-/// the file. `run_flags` is set for `tow run`, which publishes the file's ports itself.
+/// Rejects edits that the sandbox does not satisfy, applies a new idle timeout, and unpublishes ports
+/// that were removed from the file. `run_flags` is set for `tow run`, which publishes the file's ports
+/// itself.
 pub(crate) async fn check(
-    daemon: &DaemonClient,
+    guest: &Guest<'_>,
     found: &v1::Sandbox,
     folder: &ProjectFolder,
     now: &FolderConfig,
@@ -85,7 +87,10 @@ pub(crate) async fn check(
     if !refused.is_empty() {
         return Err(refusal(&sandbox::name(found), &refused));
     }
-    let unpublished = update_ports(daemon, found, &applied, now).await?;
+    if run_flags.is_none_or(|flags| flags.idle.is_none()) {
+        Box::pin(update_idle(guest, found, &applied, now)).await?;
+    }
+    let unpublished = update_ports(guest.daemon(), found, &applied, now).await?;
     let lacks_ports = run_flags.is_none() && unpublished > 0;
     if lacks_ports {
         frontend.reporter().warning(format!(
@@ -96,6 +101,32 @@ pub(crate) async fn check(
     }
     // A flag overrides an edit for one command only.
     if mismatches.is_empty() && !lacks_ports { store(found, now) } else { Ok(()) }
+}
+
+/// Applies an edit of `idle`. Without the key, a sandbox that followed it gets the project's default.
+async fn update_idle(
+    guest: &Guest<'_>,
+    found: &v1::Sandbox,
+    applied: &FolderConfig,
+    now: &FolderConfig,
+) -> Result<()> {
+    let before = SpecOptions::default().idle_s(applied)?;
+    let wanted = SpecOptions::default().idle_s(now)?;
+    let actual = found.spec.as_ref().map(v1::SandboxSpec::idle_s);
+    if before == wanted || wanted.is_none() && before != actual {
+        return Ok(());
+    }
+    let cluster = guest.cluster().await?;
+    let idle_s = match wanted {
+        Some(idle_s) => idle_s,
+        None => {
+            // A scoped token may not list projects.
+            let projects = cluster.list_projects().await.unwrap_or_default();
+            let project = projects.iter().find(|project| project.name == found.project);
+            project.map_or(0, |project| project.default_idle_s)
+        }
+    };
+    sandbox::sleep::set_idle(cluster, found, idle_s, guest.reporter()).await
 }
 
 /// Unpublishes the ports that were removed, and counts those that were added and are not published.

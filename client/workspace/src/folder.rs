@@ -57,6 +57,8 @@ pub struct FolderConfig {
     pub gpu_idle: Option<String>,
     /// Time after each start at which the sandbox is stopped, as for `--timeout`.
     pub timeout: Option<String>,
+    /// Time without use after which the sandbox falls asleep, as for `--idle`.
+    pub idle: Option<String>,
     /// Action if the sandbox's node is lost, as for `--on-node-loss`.
     pub on_node_loss: Option<String>,
     /// Interval between automatic checkpoints, as for `--checkpoint-every`.
@@ -76,6 +78,9 @@ pub struct FolderConfig {
     /// Environment of every command.
     #[serde(default)]
     pub env: BTreeMap<String, String>,
+    /// Keys and values of new sandboxes, as for `--metadata`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub metadata: BTreeMap<String, String>,
     /// Ports to publish, as for `-p`.
     #[serde(default)]
     pub ports: Vec<String>,
@@ -105,6 +110,7 @@ impl FolderConfig {
             gpus,
             gpu_idle,
             timeout,
+            idle,
             on_node_loss,
             checkpoint_every,
             disk_mounts,
@@ -113,6 +119,7 @@ impl FolderConfig {
             priority,
             docker: _,
             env,
+            metadata: _,
             ports,
             volumes,
             dependencies: _,
@@ -135,6 +142,7 @@ impl FolderConfig {
             ("gpus", gpus.as_slice()),
             ("gpu_idle", gpu_idle.as_slice()),
             ("timeout", timeout.as_slice()),
+            ("idle", idle.as_slice()),
             ("on_node_loss", on_node_loss.as_slice()),
             ("checkpoint_every", checkpoint_every.as_slice()),
             ("disk_mounts", disk_mounts.as_slice()),

@@ -126,6 +126,11 @@ impl Forwarding {
 }
 
 impl Forwards {
+    /// Returns whether nothing is forwarded.
+    pub fn is_empty(&self) -> bool {
+        self.reverse.is_empty() && !self.ssh_agent
+    }
+
     /// Returns the local TCP ports that are exposed to the command.
     pub fn ports_here(&self) -> BTreeSet<u32> {
         self.reverse.iter().filter(|port| !port.is_udp).map(|port| port.local.into()).collect()
@@ -329,7 +334,7 @@ async fn reopen_listener(opener: &Opener, open: &ForwardOpen, name: &str) -> Lis
     let mut backoff = ReconnectBackoff::up_to(MAX_BACKOFF);
     let mut began = Instant::now();
     loop {
-        backoff.after(began).await;
+        tokio::join!(backoff.after(began), opener.outlast_sleep());
         began = Instant::now();
         match listen(opener, open, name).await {
             Ok((again, _)) => return again,

@@ -13,7 +13,7 @@ use towline_proto::ids::SandboxId;
 use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{self, Desired, Phase};
 use towline_sdk::transport::{OpenedStream, Transport, TransportError};
-use towline_sdk::{human, ids};
+use towline_sdk::{Client, human, ids, sleep};
 
 use crate::cluster::{self, Cluster, Start};
 use crate::error::{Failure, Result};
@@ -33,10 +33,24 @@ const REPORT_POLL_INTERVAL: Duration = Duration::from_millis(150);
 /// Timeout for the optional query for a status reason after a command failed.
 const REASON_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Time after which a user at a terminal learns that a command waits for its sandbox.
+const ANNOUNCE_DELAY: Duration = Duration::from_millis(500);
+
+/// The state of a sandbox that runs no command.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Absence {
+    /// The error for a command that needs the sandbox.
+    pub reason: Failure,
+    /// Whether it sleeps with its memory, so that its commands continue when it wakes.
+    pub is_suspended: bool,
+}
+
 /// A handle for opening streams to one sandbox.
 #[derive(Debug)]
 pub struct Guest<'a> {
     frontend: &'a dyn Frontend,
+    context: String,
     daemon: DaemonClient,
     sandbox: v1::OpenSandboxStream,
     /// The id that the name resolved to for the first stream. Later streams need no lookup, and
@@ -99,6 +113,7 @@ impl<'a> Guest<'a> {
         let daemon = DaemonClient::new(RuntimeDir::discover()?, context).map_err(Failure::other)?;
         Ok(Self {
             frontend,
+            context: context.to_owned(),
             daemon,
             sandbox,
             found: OnceCell::new(),
@@ -160,7 +175,7 @@ impl<'a> Guest<'a> {
 
     /// Returns an owned handle to the same sandbox, for use in another task.
     pub fn opener(&self) -> Opener {
-        Opener { daemon: self.daemon.clone(), sandbox: self.which() }
+        Opener { context: self.context.clone(), daemon: self.daemon.clone(), sandbox: self.which() }
     }
 
     /// Opens a stream to a node's image store with a ticket that was issued for this operation.
@@ -230,16 +245,57 @@ impl<'a> Guest<'a> {
         found.is_ok_and(|found| found.as_ref().is_some_and(is_in_passage))
     }
 
-    /// Returns the reason why no command can be running in the sandbox any more, if there is one.
+    /// Returns the reason why no command can be running in the sandbox now, if there is one.
     pub async fn why_gone(&self) -> Option<Failure> {
+        self.absence().await.map(|absence| absence.reason)
+    }
+
+    /// Like [`Self::why_gone`], and also tells whether its commands may continue.
+    pub async fn absence(&self) -> Option<Absence> {
+        let gone = |reason| Absence { reason, is_suspended: false };
         match self.record_within(VERDICT_TIMEOUT).await {
-            Ok(Some(found)) => why_gone(&found),
-            Ok(None) => Some(Failure::new("the sandbox was removed")),
-            Err(error) if cluster::was_taken_down(self.frontend) => Some(error),
+            Ok(Some(found)) => {
+                Some(Absence { reason: why_gone(&found)?, is_suspended: is_suspended(&found) })
+            }
+            Ok(None) => Some(gone(Failure::new("the sandbox was removed"))),
+            Err(error) if cluster::was_taken_down(self.frontend) => Some(gone(error)),
             Err(error) => {
                 tracing::debug!(%error, "could not fetch the sandbox's record");
                 None
             }
+        }
+    }
+
+    /// Waits, without waking it, for as long as the sandbox sleeps with its memory.
+    pub async fn outlast_suspension(&self) {
+        if let (Ok(cluster), Ok(Some(found))) = (self.cluster().await, self.record().await) {
+            Box::pin(cluster.outlast_sleep(&found.id, is_suspended)).await;
+        }
+    }
+
+    /// Wakes the sandbox if it is known to sleep. Any other problem is left to the next stream.
+    pub async fn wake(&self) -> Result<()> {
+        if let Ok(Some(found)) = self.record_within(VERDICT_TIMEOUT).await {
+            Box::pin(sandbox::wake(self.cluster().await?, found, self.reporter())).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs `command`, and tells a user who is kept waiting that its stream is waking the sandbox.
+    pub async fn announcing_wake<T>(&self, command: impl Future<Output = T>) -> T {
+        let announce = async {
+            tokio::time::sleep(ANNOUNCE_DELAY).await;
+            let is_waking = |found: v1::Sandbox| {
+                sleep::is_starting(&found) && sandbox::phase(&found) != Phase::Running
+            };
+            if self.record().await.ok().flatten().is_some_and(is_waking) {
+                self.reporter().notice(format!("waiting for sandbox {} to start", self.name()));
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            done = command => done,
+            never = Box::pin(announce), if self.reporter().shows_hints() => never,
         }
     }
 
@@ -262,6 +318,7 @@ impl<'a> Guest<'a> {
 /// Opens streams to one sandbox.
 #[derive(Debug, Clone)]
 pub struct Opener {
+    context: String,
     daemon: DaemonClient,
     sandbox: v1::OpenSandboxStream,
 }
@@ -270,6 +327,19 @@ impl Opener {
     /// Opens a stream of any kind.
     pub async fn open(&self, kind: Kind) -> Result<OpenedStream, OpenError> {
         open(&self.daemon, &self.sandbox, kind).await
+    }
+
+    /// Waits for as long as the sandbox sleeps, without waking it.
+    pub(crate) async fn outlast_sleep(&self) {
+        let Ok(client) = Box::pin(Client::open(Some(&self.context))).await else { return };
+        let id = match &self.sandbox.sandbox_id[..] {
+            [] => match Box::pin(client.find_sandbox(&self.sandbox.sandbox_name)).await {
+                Ok(Some(found)) => found.id,
+                _ => return,
+            },
+            id => id.to_vec(),
+        };
+        Box::pin(client.outlast_sleep(&id, |_| true)).await;
     }
 }
 
@@ -286,6 +356,15 @@ impl Transport for Guest<'_> {
     async fn open_stream(&self, kind: Kind) -> towline_sdk::Result<OpenedStream> {
         Ok(self.open(kind).await?)
     }
+}
+
+/// Returns whether a sandbox sleeps with its memory, or is about to.
+fn is_suspended(found: &v1::Sandbox) -> bool {
+    let is_falling = found.sleep.is_some()
+        && found.memory_id != 0
+        && found.desired() == Desired::Stopped
+        && sandbox::phase(found) == Phase::Running;
+    is_falling || sleep::has_memory(found)
 }
 
 fn why_gone(found: &v1::Sandbox) -> Option<Failure> {
@@ -305,6 +384,16 @@ fn why_gone(found: &v1::Sandbox) -> Option<Failure> {
             let activity = activity.unwrap_or_else(|| "starting from a checkpoint".to_owned());
             Some(Failure::new(format!("sandbox {name} is not running at the moment ({activity})")))
         }
+        _ if is_suspended(found) => Some(
+            Failure::new(format!("sandbox {name} is asleep"))
+                .hint(format!("`tow start {name}` wakes it")),
+        ),
+        Phase::Stopped if found.sleep.is_some() => Some(
+            Failure::new(format!("sandbox {name} is asleep, without its memory{because}"))
+                .hint(format!("`tow start {name}` wakes it; its disk is kept")),
+        ),
+        // Its node has yet to report the start.
+        Phase::Stopped if found.memory_id != 0 && sleep::is_starting(found) => None,
         Phase::Paused => {
             let text = format!("sandbox {name} is paused{because}");
             let hint = format!("`tow resume {name}` resumes it");

@@ -1,6 +1,7 @@
 //! Proposes a `towline.toml` for a folder, from the files at its top.
 //!
-//! A setting is active only where the default would fail. The others are shown as comments.
+//! Apart from `idle`, a setting is active only where the default would fail. The others are shown as
+//! comments.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -139,6 +140,11 @@ impl Proposal {
             false,
             "policy = \"dev\"",
         );
+        section(
+            "An unused sandbox falls asleep and frees its memory. A command or a connection wakes it.",
+            true,
+            "idle = \"10m\"",
+        );
         let memory = language.and_then(|language| language.memory);
         let shape = format!("shape.memory = \"{}\"", memory.unwrap_or("4g"));
         section("The default size is 4 CPUs and 2 GiB of memory.", memory.is_some(), &shape);
@@ -213,7 +219,7 @@ mod tests {
             let config = folder.config().unwrap();
             let environment =
                 Environment::new(None, &SpecOptions::default(), Some(&folder), &config);
-            environment.unwrap().to_spec(Some(&folder)).unwrap();
+            assert_eq!(environment.unwrap().to_spec(Some(&folder)).unwrap().idle_s(), 600);
             // Each setting that is a comment is valid too.
             let lines = proposal.text.lines().map(|line| line.trim_start_matches("# "));
             let settings: Vec<_> = lines.filter(|line| line.contains(" = ")).collect();

@@ -245,7 +245,8 @@ impl AutoPublisher {
                 let error = format!("{error:#}");
                 tracing::debug!(error, "could not list the sandbox's listening ports");
             }
-            tokio::time::sleep(REOPEN_DELAY).await;
+            let opener = guest.opener();
+            tokio::join!(tokio::time::sleep(REOPEN_DELAY), opener.outlast_sleep());
         }
     }
 

@@ -96,7 +96,7 @@ fn is_unused(image: &v1::Image, removed: &[(String, String)]) -> bool {
     usize::try_from(image.sandboxes).is_ok_and(|used| used <= of_it.count())
 }
 
-/// Returns whether the sandbox is not running and has no pending state change.
+/// Returns whether the sandbox neither runs nor sleeps, and has no pending state change.
 fn is_prunable(found: &v1::Sandbox) -> bool {
     let observed = found.observed.clone().unwrap_or_default();
     let current = observed.generation >= found.generation;
@@ -104,6 +104,7 @@ fn is_prunable(found: &v1::Sandbox) -> bool {
     found.desired() != Desired::Deleted
         && found.spec.as_ref().is_none_or(|spec| spec.service.is_none())
         && current
+        && (found.sleep.is_none() || observed.phase() == Phase::Lost)
         && found.relocation().is_none()
         && found.transit().is_none()
         && matches!(observed.phase(), Phase::Stopped | Phase::Failed | Phase::Lost)
@@ -165,6 +166,8 @@ mod tests {
             "an unknown state does not count as stopped"
         );
         assert!(!is_prunable(&found(Desired::Deleted, Phase::Stopped, 2)));
+        let stopped = found(Desired::Stopped, Phase::Stopped, 2);
+        assert!(!is_prunable(&v1::Sandbox { sleep: Some(Box::default()), ..stopped }));
     }
 
     #[test]

@@ -67,7 +67,11 @@ impl Wait {
         frontend: &dyn Frontend,
     ) -> Result<Vec<v1::Sandbox>> {
         if self.timeout().is_zero() {
-            sandbox::create_gang(cluster, spec, count).await
+            let created = sandbox::create_gang(cluster, spec.clone(), count).await?;
+            if let Some(first) = created.first() {
+                sandbox::sleep::report_dropped(&spec, first, frontend.reporter());
+            }
+            Ok(created)
         } else {
             Box::pin(self.queue(cluster, &spec, count, frontend)).await
         }
@@ -96,6 +100,9 @@ impl Wait {
             let error = match created {
                 Ok(created) => {
                     local_image::allow(cluster, spec, &created)?;
+                    if let Some(first) = created.first() {
+                        sandbox::sleep::report_dropped(spec, first, frontend.reporter());
+                    }
                     created.iter().try_for_each(state::mark_if_private)?;
                     return Ok(created);
                 }

@@ -188,7 +188,9 @@ pub async fn dispose(cluster: &Cluster, id: &str, frontend: &dyn Frontend) -> Re
         Outcome::Changed => changed(&name),
     };
     let current = cluster.find_sandbox(id).await?;
-    if let Some(running) = current.filter(|current| current.desired() == Desired::Running) {
+    let may_run =
+        |current: &v1::Sandbox| current.desired() == Desired::Running || current.sleep.is_some();
+    if let Some(running) = current.filter(may_run) {
         cluster.set_desired(&running, Desired::Stopped).await?;
     }
     frontend.reporter().note(message);

@@ -95,12 +95,19 @@ pub async fn changes(
 /// Runs `work` on a running sandbox. A stopped sandbox is started for that, and stopped again unless
 /// somebody else has begun to use it. Only after that stop is `found` replaced by the new record, so a
 /// request that is conditional on it fails if anybody else has changed or used the sandbox.
+/// A sleeping one is woken, and then treated as if it had been running.
 pub(crate) async fn while_running<T>(
     cluster: &Cluster,
     found: &mut v1::Sandbox,
     frontend: &dyn Frontend,
     work: impl AsyncFnOnce(&v1::Sandbox) -> Result<T>,
 ) -> Result<T> {
+    if found.sleep.is_some() {
+        // A stop afterwards would discard its memory, so it stays awake.
+        *found =
+            Box::pin(sandbox::ensure_running(cluster, found.clone(), frontend.reporter())).await?;
+        return work(found).await;
+    }
     let phase = sandbox::phase(found);
     if found.desired() == Desired::Paused {
         sandbox::must_run(found, "read")?;

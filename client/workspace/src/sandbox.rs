@@ -1,6 +1,7 @@
 //! Sandbox operations as `tow` performs them: the SDK's calls, plus progress on stderr and serving the
 //! `local` image to remote nodes.
 
+pub(crate) mod sleep;
 mod waiting;
 
 use std::slice::from_ref;
@@ -21,6 +22,10 @@ pub use towline_sdk::sandboxes::{name, phase, reason};
 /// Fails unless the sandbox is running. `action` is a past participle, such as `saved`.
 pub fn must_run(sandbox: &v1::Sandbox, action: &str) -> Result<(), Failure> {
     let name = name(sandbox);
+    if sandbox.sleep.is_some() {
+        let text = format!("sandbox {name} is asleep: only a running sandbox can be {action}");
+        return Err(Failure::new(text).hint(format!("`tow start {name}` wakes it")));
+    }
     let hint = match phase(sandbox) {
         // If the state is unknown, the operation itself finds out.
         Phase::Running | Phase::Unknown => return Ok(()),
@@ -64,6 +69,7 @@ pub async fn create(
     crate::sync::file_rules::check_image(cluster, &spec).await?;
     let created = cluster.create_sandbox(spec.clone()).await?;
     allow(cluster, &spec, from_ref(&created))?;
+    sleep::report_dropped(&spec, &created, reporter);
     state::mark_if_private(&created)?;
     Ok(created)
 }
@@ -79,7 +85,44 @@ pub async fn create_gang(
     Ok(created)
 }
 
-/// Starts or resumes a sandbox if necessary, and waits until it is running.
+/// Wakes a sandbox that wakes on use, or waits for a start that is under way. Any other sandbox is
+/// returned as it is, also one that was stopped.
+pub async fn wake(
+    cluster: &Cluster,
+    mut sandbox: v1::Sandbox,
+    reporter: &dyn Reporter,
+) -> Result<v1::Sandbox> {
+    if sandbox.wakes_on_use() {
+        sandbox = Box::pin(settle(cluster, sandbox, reporter)).await?;
+    }
+    if sandbox.wakes_on_use() && sandbox.desired() != Desired::Deleted {
+        let waking = Box::pin(cluster.wake_sandbox(&sandbox)).await;
+        let asleep = || format!("sandbox {} is asleep and could not be woken", name(&sandbox));
+        let waking = Box::new(waking.map_err(|error| Failure::from(error).context(asleep()))?);
+        let running = Box::pin(wait_running(cluster, &waking, reporter)).await?;
+        sleep::report_lost_memory(Some(&sandbox), &running, reporter);
+        return Ok(running);
+    }
+    if towline_sdk::sleep::is_starting(&sandbox) && phase(&sandbox) != Phase::Running {
+        sandbox = Box::pin(wait_running(cluster, &sandbox, reporter)).await?;
+    }
+    sleep::report_lost_memory(None, &sandbox, reporter);
+    Ok(sandbox)
+}
+
+/// Puts a sandbox to sleep, waits for that, and returns its new record.
+pub async fn put_to_sleep(
+    cluster: &Cluster,
+    sandbox: &v1::Sandbox,
+    options: v1::SleepOptions,
+    reporter: &dyn Reporter,
+) -> Result<v1::Sandbox> {
+    let falling = Box::new(cluster.sleep_sandbox(sandbox, options).await?);
+    let status = Status::new(describe(&falling), reporter);
+    Ok(status.during(cluster.wait_asleep(&falling, &status)).await?)
+}
+
+/// Starts, wakes or resumes a sandbox if necessary, and waits until it is running.
 pub async fn ensure_running(
     cluster: &Cluster,
     sandbox: v1::Sandbox,
@@ -87,6 +130,9 @@ pub async fn ensure_running(
 ) -> Result<v1::Sandbox> {
     let sandbox = settle(cluster, sandbox, reporter).await?;
     let sandbox = match phase(&sandbox) {
+        phase if sandbox.wakes_on_use() && phase != Phase::Lost => {
+            return Box::pin(wake(cluster, sandbox, reporter)).await;
+        }
         _ if sandbox.desired() == Desired::Paused => {
             reporter.hint(format!("sandbox {} is paused; resuming it", name(&sandbox)));
             cluster.set_desired(&sandbox, Desired::Running).await?
@@ -94,6 +140,7 @@ pub async fn ensure_running(
         Phase::Running if sandbox.desired() == Desired::Running => {
             // The daemon may have restarted since the sandbox started.
             export(cluster, from_ref(&sandbox), reporter).await?;
+            sleep::report_lost_memory(None, &sandbox, reporter);
             return Ok(sandbox);
         }
         Phase::Paused if let Some(reason) = towline_sdk::feed::paused_by_rule(&sandbox) => {
@@ -104,6 +151,8 @@ pub async fn ensure_running(
             return Err(Failure::new(format!("sandbox {name} is paused: {reason}")).hint(hint));
         }
         Phase::Lost => return Err(lost(&sandbox).into()),
+        // Another client has woken or started it.
+        _ if towline_sdk::sleep::is_starting(&sandbox) => sandbox,
         Phase::Stopped | Phase::Failed | Phase::Stopping => {
             start(cluster, sandbox, reporter).await?
         }
@@ -113,7 +162,7 @@ pub async fn ensure_running(
     let running = wait_running(cluster, &sandbox, reporter).await?;
     // The reason of a sandbox that has just started is a notice, such as that of a disk repair.
     let notice = reason(&running);
-    if !notice.is_empty() {
+    if !sleep::report_lost_memory(None, &running, reporter) && !notice.is_empty() {
         reporter.warning(format!("sandbox {}: {notice}", name(&running)));
     }
     Ok(running)
@@ -163,11 +212,12 @@ async fn start(
     reporter: &dyn Reporter,
 ) -> Result<v1::Sandbox> {
     let reason = reason(&sandbox);
-    let why = match reason.as_str() {
-        "" | "stopped" => String::new(),
-        reason => format!(" ({reason})"),
+    let state = match reason.as_str() {
+        _ if sandbox.sleep.is_some() => "asleep".to_owned(),
+        "" | "stopped" => "stopped".to_owned(),
+        reason => format!("stopped ({reason})"),
     };
-    reporter.hint(format!("sandbox {} was stopped{why}; starting it", name(&sandbox)));
+    reporter.hint(format!("sandbox {} was {state}; starting it", name(&sandbox)));
     Ok(cluster.set_desired(&sandbox, Desired::Running).await?)
 }
 
@@ -184,12 +234,15 @@ pub async fn stop(
     Ok(cluster.sandbox_by_id(&sandbox.id).await?.unwrap_or(stopping))
 }
 
-/// Resumes a paused sandbox and waits until it is running.
+/// Resumes a paused or sleeping sandbox and waits until it is running.
 pub async fn resume(
     cluster: &Cluster,
     sandbox: v1::Sandbox,
     reporter: &dyn Reporter,
 ) -> Result<v1::Sandbox> {
+    if sandbox.sleep.is_some() {
+        return Box::pin(ensure_running(cluster, sandbox, reporter)).await;
+    }
     if !matches!(sandbox.desired(), Desired::Paused | Desired::Running) {
         let name = name(&sandbox);
         let text = format!("sandbox {name} is not paused: it is {}", views::phase(&sandbox));
@@ -263,7 +316,7 @@ pub async fn wait_gone(
     Ok(status.during(cluster.wait_removed(sandbox, &status)).await?)
 }
 
-/// Returns whether a sandbox has stopped, failed or been lost.
+/// Returns whether a sandbox has stopped, failed or been lost. One that sleeps may have stopped.
 pub fn has_stopped(sandbox: &v1::Sandbox) -> bool {
     matches!(phase(sandbox), Phase::Stopped | Phase::Failed | Phase::Lost)
         && !is_between_runs(sandbox)

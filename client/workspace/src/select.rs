@@ -36,7 +36,7 @@ pub(crate) fn usable(found: &v1::Sandbox) -> bool {
     found.desired() != Desired::Deleted && !throwaway
 }
 
-/// Returns the named sandbox, or the folder's only running one.
+/// Returns the named sandbox, or the folder's only one that runs or sleeps.
 pub async fn running_for_sync(
     cluster: &Cluster,
     folder: &ProjectFolder,
@@ -48,11 +48,13 @@ pub async fn running_for_sync(
             let text = format!("sandbox {name} belongs to another folder");
             return Err(Failure::new(text).hint("`tow ls` shows each sandbox's folder"));
         }
-        sandbox::must_run(&found, "synchronised")?;
+        if !found.wakes_on_use() {
+            sandbox::must_run(&found, "synchronised")?;
+        }
         return Ok(found);
     }
     let mut running = cluster.list_sandboxes(Some(folder.to_proto())).await?;
-    running.retain(|found| sandbox::phase(found) == v1::Phase::Running);
+    running.retain(|found| sandbox::phase(found) == v1::Phase::Running || found.wakes_on_use());
     running.retain(|found| !state::is_fork(found));
     match &running[..] {
         [] => {

@@ -8,7 +8,7 @@ pub(crate) mod edits;
 pub mod host;
 pub(crate) mod storage;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::Path;
@@ -16,7 +16,7 @@ use std::path::Path;
 use towline_policy::Pattern;
 use towline_proto::{architecture, labels, v1};
 use towline_sdk::storage::own_disk_mib;
-use towline_sdk::{disks, env_vars, gpus, human, sandboxes, views};
+use towline_sdk::{disks, env_vars, gpus, human, metadata, sandboxes, sleep, views};
 
 use crate::error::{Failure, Result};
 use crate::folder::{FolderConfig, ProjectFolder};
@@ -48,6 +48,10 @@ pub struct SpecOptions {
     pub gpu_idle: Option<u64>,
     /// Seconds after each start at which the sandbox is stopped.
     pub timeout: Option<u64>,
+    /// Seconds without use after which the sandbox falls asleep, or 0 for never.
+    pub idle: Option<u64>,
+    /// Keys and values in addition to those of `towline.toml`.
+    pub metadata: Vec<(String, String)>,
     /// The policy's name.
     pub policy: Option<String>,
     /// Destinations in addition to the policy's.
@@ -165,8 +169,12 @@ impl SpecOptions {
                 self.node_label.clone()
             },
             private_folder: self.private,
+            metadata: self.metadata(config)?,
             ..Default::default()
         };
+        if let Some(idle_s) = self.idle_s(config)? {
+            sleep::set_idle(&mut spec, idle_s);
+        }
         let storage = self.storage(config)?;
         storage.apply(&mut spec).map_err(|error| Failure::usage(error.to_string()))?;
         if self.from.is_some() {
@@ -296,6 +304,23 @@ impl SpecOptions {
         }
     }
 
+    /// Returns the idle timeout from the flag or the folder; `None` selects the project's default.
+    pub(crate) fn idle_s(&self, config: &FolderConfig) -> Result<Option<u64>> {
+        match (self.idle, &config.idle) {
+            (None, Some(text)) => sleep::parse_idle(text).map(Some).map_err(|error| {
+                Failure::usage(format!("`{}`: idle: {error}", crate::folder::FILE))
+            }),
+            (flag, _) => Ok(flag),
+        }
+    }
+
+    fn metadata(&self, config: &FolderConfig) -> Result<BTreeMap<String, String>> {
+        let mut entries = config.metadata.clone();
+        entries.extend(self.metadata.iter().cloned());
+        metadata::check(&entries).map_err(|error| Failure::usage(format!("metadata: {error}")))?;
+        Ok(entries)
+    }
+
     fn gpus(&self, config: &FolderConfig) -> Result<Option<v1::GpuRequest>> {
         let request = match (&self.gpus, &config.gpus) {
             (Some(request), _) => request.clone(),
@@ -369,6 +394,12 @@ impl SpecOptions {
             .or_else(|| {
                 let text = "a folder that is not private; `--private` requested";
                 (self.private && !spec.private_folder).then(|| text.to_owned())
+            })
+            .or_else(|| {
+                let wanted: BTreeMap<_, _> = self.metadata.iter().cloned().collect();
+                let (key, value) =
+                    wanted.iter().find(|(key, value)| spec.metadata.get(*key) != Some(value))?;
+                Some(format!("no metadata {}", human::excerpt(&format!("{key}={value}"))))
             })
             .or_else(|| (self.docker && spec.docker.is_none()).then(|| "no Docker".to_owned()))
             .or_else(|| differs("pool", self.pool.clone()?, spec.pool.clone()))

@@ -246,15 +246,11 @@ impl<'a> Workspace<'a> {
         }
         if let Some(folder) = &self.folder {
             let guest = Guest::of(frontend, cluster.clone(), found)?;
-            applied_config::check(
-                guest.daemon(),
-                found,
-                folder,
-                &self.config,
-                Some(wanted),
-                frontend,
-            )
-            .await?;
+            applied_config::check(&guest, found, folder, &self.config, Some(wanted), frontend)
+                .await?;
+        }
+        if let Some(idle_s) = wanted.idle {
+            sandbox::sleep::set_idle(cluster, found, idle_s, frontend.reporter()).await?;
         }
         self.environment.check(cluster, found, frontend).await?;
         access::extend(cluster, found, &wanted.allow, frontend.reporter()).await

@@ -3,7 +3,8 @@
 //!
 //! A rejected ticket is replaced transparently. The client's bytes are buffered for replay until
 //! the node's first frame arrives, up to [`REPLAY_BYTES_MAX`]. OPEN may therefore be sent more than
-//! once; the ids in it make every operation idempotent.
+//! once; the ids in it make every operation idempotent. A stream that is a use of a sleeping sandbox
+//! is replayed in the same way, after a wake.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -16,6 +17,7 @@ use tokio::time::timeout;
 use towline_link::stream::{LinkStream, Priority, RESET_CANCELLED};
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::ids::{NodeId, SandboxId};
+use towline_proto::sleep::is_use;
 use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{
     GetSandboxRequest, ListNodesRequest, NodeState, OpenSandboxStream, StreamError,
@@ -28,6 +30,7 @@ use super::copy::copy_both;
 use super::error::TransportError;
 use super::links::{LinkLease, Links};
 use super::tickets::{INTERACTIVE_RETRIES, Purpose, Target, Ticket, Tickets};
+use super::wake::{self, WAKES_MAX};
 use crate::network;
 use crate::session::Session;
 
@@ -45,6 +48,8 @@ const TICKET_RETRY_DELAYS: [Duration; 4] = [
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time to wait for the control plane before also dialling the node's last known address.
 const HEDGE_DELAY: Duration = Duration::from_millis(250);
+/// Time for which a full replay buffer waits to learn whether its sandbox sleeps.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Opens streams to the nodes of one cluster, caching connections and tickets.
 #[derive(Debug)]
@@ -132,7 +137,8 @@ impl Connector {
     }
 
     /// Opens a raw QUIC stream to a sandbox, with a new ticket if `refresh` is set. The lease keeps
-    /// the connection open and must live as long as the stream.
+    /// the connection open and must live as long as the stream. Nothing is read, so the caller has to
+    /// [`wake`](Self::wake) a sandbox that refuses it.
     pub async fn open_raw(
         &self,
         sandbox: SandboxId,
@@ -146,10 +152,21 @@ impl Connector {
         let dialled = dial(self, target, open, refresh).await?;
         Ok((dialled.stream, dialled.lease))
     }
+
+    /// Wakes a sandbox that has refused a stream with `NOT_RUNNING`, and waits until it runs. Returns
+    /// whether to open the stream again, which a caller does at most [`WAKES_MAX`] times.
+    ///
+    /// The error has the code `LIMIT` if the node or the quota has no room for the sandbox.
+    pub async fn wake(&self, sandbox: SandboxId) -> Result<bool, TransportError> {
+        match wake::record(&self.session, sandbox).await {
+            Some(found) => wake::wake(&self.session, &found).await,
+            None => Ok(false),
+        }
+    }
 }
 
 /// Forwards the stream until it ends, retrying if the node rejects the ticket or no longer has the
-/// sandbox.
+/// sandbox, or the sandbox sleeps.
 async fn forward_stream(
     connector: &Connector,
     client: &mut UnixStream,
@@ -163,8 +180,22 @@ async fn forward_stream(
     }
     let mut finished = false;
     let mut delays = TICKET_RETRY_DELAYS.iter();
+    let mut wakes = 0;
     let first = loop {
-        match first_frame(client, &mut dialled, &mut early, &mut finished).await {
+        let response = first_frame(client, &mut dialled, &mut early, &mut finished).await;
+        let is_woken = match target {
+            Target::Sandbox(sandbox) if wakes < WAKES_MAX && is_use(open.kind.as_ref()) => {
+                Box::pin(wake_after(connector, sandbox, &response)).await?
+            }
+            _ => false,
+        };
+        match response {
+            _ if is_woken => {
+                wakes += 1;
+                dialled.stream.reset(RESET_CANCELLED);
+                connector.tickets.forget(target);
+                dialled = dial(connector, target, open, true).await?;
+            }
             FirstResponse::Frame(frame) if is_refusal(&frame, StreamErrorCode::Ticket) => {
                 let Some(delay) = delays.next() else { break Some(frame) };
                 tracing::debug!(?target, "ticket refused, trying a new one");
@@ -203,6 +234,28 @@ async fn forward_stream(
     client.write_all(&head).await.map_err(connection_lost)?;
     // No replay from this point: both ends see a broken stream and resume it themselves.
     copy_both(client, receive, send).await.map_err(connection_lost)
+}
+
+/// Wakes a sandbox if its sleep explains the node's response. Returns whether to replay the stream.
+async fn wake_after(
+    connector: &Connector,
+    sandbox: SandboxId,
+    response: &FirstResponse,
+) -> Result<bool, TransportError> {
+    match response {
+        FirstResponse::Frame(frame) if is_refusal(frame, StreamErrorCode::NotRunning) => {
+            connector.wake(sandbox).await
+        }
+        // A guest answers an upload only at its end, and a refusal would arrive too late for a replay.
+        FirstResponse::BufferFull => {
+            let found = timeout(RECORD_TIMEOUT, wake::record(&connector.session, sandbox)).await;
+            match found.ok().flatten().filter(|found| wake::is_awaited(found)) {
+                Some(found) => wake::wake(&connector.session, &found).await,
+                None => Ok(false),
+            }
+        }
+        _ => Ok(false),
+    }
 }
 
 /// Resolves the sandbox or image store that a request addresses.

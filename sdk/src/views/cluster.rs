@@ -193,6 +193,8 @@ pub struct ProjectView {
     pub users: Option<Vec<String>>,
     /// The image of a sandbox whose user and folder name none; null if no operator has set one.
     pub default_image: Option<String>,
+    /// Seconds without use after which new sandboxes fall asleep by default; null for never.
+    pub default_idle_s: Option<u64>,
 }
 
 impl From<&v1::Project> for ProjectView {
@@ -205,6 +207,7 @@ impl From<&v1::Project> for ProjectView {
             description: None,
             users: None,
             default_image: non_empty(&project.default_image),
+            default_idle_s: super::non_zero(project.default_idle_s),
         }
     }
 }

@@ -1,5 +1,7 @@
 //! Views of sandboxes, images and placement.
 
+use std::collections::BTreeMap;
+
 use schemars::JsonSchema;
 use serde::Serialize;
 use towline_proto::ids::{NodeId, SandboxId};
@@ -10,6 +12,7 @@ use super::{
     lossy, non_empty,
 };
 use crate::ids::id_text;
+use crate::sleep::{has_memory, is_asleep};
 
 /// A sandbox: its spec, desired state and observed state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
@@ -27,6 +30,14 @@ pub struct SandboxView {
     pub owner: String,
     /// The observed phase, such as `running`.
     pub phase: String,
+    /// `asleep`, or else the phase.
+    pub state: String,
+    /// Its sleep, from the moment that it begins to fall asleep; otherwise null.
+    pub sleep: Option<SleepView>,
+    /// Seconds without use after which the sandbox falls asleep; null for never.
+    pub idle_s: Option<u64>,
+    /// The creator's own keys and values.
+    pub metadata: BTreeMap<String, String>,
     /// The desired state, such as `stopped`.
     pub desired: String,
     /// The node's explanation of the phase; may be empty.
@@ -108,6 +119,10 @@ impl From<&v1::Sandbox> for SandboxView {
             project: sandbox.project.clone(),
             owner: sandbox.owner.clone(),
             phase: phase(sandbox),
+            state: state(sandbox),
+            sleep: SleepView::of(sandbox),
+            idle_s: super::non_zero(spec.idle_s()),
+            metadata: spec.metadata.clone(),
             desired: desired(sandbox),
             reason: observed.reason.clone(),
             desired_reason: sandbox.desired_reason.clone(),
@@ -146,6 +161,32 @@ impl From<&v1::Sandbox> for SandboxView {
             since_ms: sandbox.since_ms,
             revision: sandbox.revision,
         }
+    }
+}
+
+/// The sleep of a sandbox.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+#[non_exhaustive]
+pub struct SleepView {
+    /// `idle`, `request` or `timeout`.
+    pub trigger: String,
+    /// Whether a command or a connection wakes it. Otherwise only a start does.
+    pub wakes_on_use: bool,
+    /// Whether its processes continue when it wakes. False while it is still falling asleep.
+    pub memory_kept: bool,
+    /// Unix time at which it began to fall asleep.
+    pub since_ms: u64,
+}
+
+impl SleepView {
+    fn of(sandbox: &v1::Sandbox) -> Option<Self> {
+        let sleep = sandbox.sleep.as_ref()?;
+        Some(Self {
+            trigger: enum_name(sleep.trigger().as_str_name(), "SLEEP_TRIGGER_"),
+            wakes_on_use: sandbox.wakes_on_use(),
+            memory_kept: has_memory(sandbox),
+            since_ms: sleep.since_ms,
+        })
     }
 }
 
@@ -375,6 +416,11 @@ impl From<&v1::NodeVerdict> for NodeFitView {
 pub fn phase(sandbox: &v1::Sandbox) -> String {
     let phase = sandbox.observed.as_ref().map(v1::Observed::phase).unwrap_or_default();
     enum_name(phase.as_str_name(), "PHASE_")
+}
+
+/// Returns the state that users see: `asleep`, or else the name of the observed phase.
+pub fn state(sandbox: &v1::Sandbox) -> String {
+    if is_asleep(sandbox) { "asleep".into() } else { phase(sandbox) }
 }
 
 /// Returns the name of the desired state.

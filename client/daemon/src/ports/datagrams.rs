@@ -171,7 +171,12 @@ impl Flow {
             let first = self.queue.next().await;
             let began = Instant::now();
             let mut ended = self.forward_on_stream(first.clone(), false).await;
-            if ended.is_err() {
+            if let Err(FlowError::Refused(error)) = &ended
+                && error.code() == StreamErrorCode::NotRunning
+                && let Err(error) = self.forwarder.wake_sandbox().await
+            {
+                ended = Err(error.into());
+            } else if ended.is_err() {
                 // The ticket may have been rejected, so retry with a new one.
                 ended = self.forward_on_stream(first, true).await;
             }
@@ -193,22 +198,34 @@ impl Flow {
         let stream = dial::stream(&self.forwarder.clusters, &self.forwarder.scope, open, refresh);
         let stream = Box::pin(stream).await?;
         let Stream { mut reader, mut writer, held: _held } = stream;
+        let opened = Notify::new();
         tokio::select! {
-            ended = self.receive(&mut reader) => ended,
-            never = self.send(first, &mut writer) => match never {},
+            ended = self.receive(&mut reader, &opened) => ended,
+            never = self.send(first, &mut writer, &opened) => match never {},
         }
     }
 
-    async fn send(&self, first: Bytes, writer: &mut FrameWriter<LinkSend>) -> Infallible {
-        let mut datagram = first;
-        while writer.send(&Frame::raw(FrameKind::EgressDatagram, datagram)).await.is_ok() {
-            datagram = self.queue.next().await;
+    async fn send(
+        &self,
+        first: Bytes,
+        writer: &mut FrameWriter<LinkSend>,
+        opened: &Notify,
+    ) -> Infallible {
+        let frame = |datagram: Bytes| Frame::raw(FrameKind::EgressDatagram, datagram);
+        if writer.send(&frame(first)).await.is_ok() {
+            // Only the first datagram is sent again after a refusal, so the others stay queued.
+            opened.notified().await;
+            while writer.send(&frame(self.queue.next().await)).await.is_ok() {}
         }
         // The receiving half reports the error.
         std::future::pending().await
     }
 
-    async fn receive(&self, reader: &mut FrameReader<LinkRecv>) -> Result<(), FlowError> {
+    async fn receive(
+        &self,
+        reader: &mut FrameReader<LinkRecv>,
+        opened: &Notify,
+    ) -> Result<(), FlowError> {
         let mut is_open = false;
         loop {
             match reader.next().await {
@@ -217,7 +234,10 @@ impl Flow {
                     // A datagram that is too large to send is dropped.
                     let _ = self.socket.send_to(&frame.body, self.peer).await;
                 }
-                Ok(Some(frame)) if frame.is(FrameKind::EgressOpened) => is_open = true,
+                Ok(Some(frame)) if frame.is(FrameKind::EgressOpened) => {
+                    is_open = true;
+                    opened.notify_one();
+                }
                 Ok(Some(frame)) if frame.is(FrameKind::Error) => {
                     return Err(FlowError::Refused(frame.decode().unwrap_or_default()));
                 }

@@ -12,7 +12,7 @@ use towline_sdk::transport::TransportError;
 use towline_streams::MemoryBudget;
 
 use super::Scope;
-use crate::clusters::Clusters;
+use crate::clusters::{Clusters, record};
 use crate::tcp::{self, Dialer, Ended, NoStream, Stream, Target};
 
 /// Forwards the traffic of one published port to its sandbox.
@@ -43,6 +43,12 @@ impl Forwarder {
         }
     }
 
+    /// Wakes the sandbox if it sleeps. Returns whether it may accept a stream now.
+    pub(super) async fn wake_sandbox(&self) -> Result<bool, TransportError> {
+        let cluster = self.clusters.get(&self.scope.config, &self.scope.context).await?;
+        Box::pin(cluster.wake(self.scope.sandbox)).await
+    }
+
     /// Increments the port's connection count until the guard is dropped.
     pub(super) fn count(&self) -> CountGuard<'_> {
         self.connections.fetch_add(1, Ordering::Relaxed);
@@ -71,6 +77,16 @@ impl Dialer for Forwarder {
     ) -> Result<Stream<LinkRecv, LinkSend>, NoStream> {
         let stream = stream(&self.clusters, &self.scope, Kind::Tcp(open), refresh);
         Box::pin(stream).await.map_err(no_stream)
+    }
+
+    async fn wake(&self) -> Result<bool, NoStream> {
+        self.wake_sandbox().await.map_err(no_stream)
+    }
+
+    async fn is_asleep(&self) -> bool {
+        let Scope { config, context, sandbox } = &self.scope;
+        let Ok(cluster) = self.clusters.get(config, context).await else { return false };
+        record(&cluster, *sandbox).await.is_some_and(|found| found.sleep.is_some())
     }
 }
 

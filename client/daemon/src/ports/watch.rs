@@ -1,7 +1,7 @@
 //! Watches a sandbox that has published ports.
 //!
-//! A running sandbox keeps the daemon alive, and a removed one has task_scope ports unpublished. A
-//! temporary outage of the control plane changes neither.
+//! A running or sleeping sandbox keeps the daemon alive, and a removed one has its ports unpublished.
+//! A temporary outage of the control plane changes neither.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -104,7 +104,7 @@ async fn watch(
                 if phase == Phase::Gone {
                     return Ended::Gone;
                 }
-                let runs = now.desired().is_up() && phase != Phase::Lost;
+                let runs = (now.desired().is_up() || now.sleep.is_some()) && phase != Phase::Lost;
                 running.store(runs, Ordering::Relaxed);
             }
             Some(Err(RpcError::NotFound(_))) => return Ended::Gone,

@@ -194,7 +194,9 @@ impl<W: Workspace> Server<W> {
                 "removed"
             }
             // A restart must not undo a person's pause.
-            _ if found.desired() == Desired::Paused => return Err(Error::Paused(entry.name)),
+            _ if found.desired() == Desired::Paused && !found.wakes_on_use() => {
+                return Err(Error::Paused(entry.name));
+            }
             (false, Some(exec_id)) => {
                 Box::pin(self.kill(&found, &exec_id)).await?;
                 "running"
@@ -204,7 +206,8 @@ impl<W: Workspace> Server<W> {
                     matches!(phase(sandbox), Phase::Stopped | Phase::Failed | Phase::Lost)
                         && !relocation::is_interrupted(sandbox)
                 };
-                let was_up = found.desired() == Desired::Running && !is_down(&found);
+                let was_up =
+                    found.desired() == Desired::Running && !is_down(&found) || found.wakes_on_use();
                 let client = self.workspace.client().await?;
                 let stopping = client.set_desired(&found, Desired::Stopped).await?;
                 self.update(&found.id, |entry| entry.may_start |= was_up);
@@ -224,7 +227,7 @@ fn view(sandbox: &v1::Sandbox, given: bool) -> results::Sandbox {
     results::Sandbox {
         name: name(sandbox),
         id: ids::id_text::<SandboxId>(&sandbox.id),
-        phase: views::phase(sandbox),
+        phase: views::state(sandbox),
         image: views::image_name(&spec),
         policy: spec.policy,
         cpus: shape.cpus,

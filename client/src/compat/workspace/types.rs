@@ -165,6 +165,10 @@ impl Dialer for Guest<'_> {
         self.0.verdict().await
     }
 
+    async fn outlast_sleep(&self) {
+        self.0.outlast_sleep().await;
+    }
+
     async fn probe(&self) -> bool {
         self.0.probe().await
     }

@@ -27,6 +27,8 @@ pub struct DialError {
 pub enum Verdict {
     /// The command may still be running.
     MayComeBack,
+    /// The sandbox sleeps with its memory. Opening a stream would wake it.
+    Asleep,
     /// The command cannot be running any more, for the given reason.
     Gone(anyhow::Error),
 }
@@ -37,6 +39,10 @@ pub trait Dialer {
     fn dial(&self, open: v1::ExecOpen) -> impl Future<Output = Result<ExecStream, DialError>>;
     /// Checks whether another attempt could succeed.
     fn verdict(&self) -> impl Future<Output = Verdict>;
+    /// Waits for the end of the sleep that [`Verdict::Asleep`] has reported.
+    fn outlast_sleep(&self) -> impl Future<Output = ()> {
+        async {}
+    }
     /// Returns whether the guest responds to a separate request.
     fn probe(&self) -> impl Future<Output = bool> {
         async { true }

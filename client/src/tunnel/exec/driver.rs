@@ -7,11 +7,12 @@
 
 mod suspend;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::limits::DATA_CHUNK_MAX;
@@ -113,6 +114,8 @@ struct Session<'a, D> {
     /// Whether the last attempt got no response. The network may return at any moment, so the next
     /// attempt starts immediately and the sandbox's state is checked concurrently.
     was_unanswered: bool,
+    /// Notified of each key and signal for the command that arrives while there is no stream.
+    has_input: Arc<Notify>,
 }
 
 impl<'a, D: Dialer> Session<'a, D> {
@@ -138,6 +141,7 @@ impl<'a, D: Dialer> Session<'a, D> {
             signalled: false,
             unconfirmed: None,
             was_unanswered: false,
+            has_input: Arc::default(),
             io,
         })
     }
@@ -215,13 +219,33 @@ impl<'a, D: Dialer> Session<'a, D> {
         }
         let dialer = self.dialer;
         match self.meanwhile(Box::pin(dialer.verdict())).await {
-            Ok(Verdict::MayComeBack) => {}
+            Ok(Verdict::Asleep) if runs => return self.outlast_sleep().await,
+            Ok(Verdict::MayComeBack | Verdict::Asleep) => {}
             Ok(Verdict::Gone(error)) => return Err(error),
             Err(ended) => return Ok(Some(ended)),
         }
         match pause {
             Some(pause) => Ok(self.meanwhile(pause).await.err()),
             None => Err(self.timeout_error(cause)),
+        }
+    }
+
+    /// Waits until something wakes the sandbox, or the user has input for the command.
+    async fn outlast_sleep(&mut self) -> anyhow::Result<Option<Ended>> {
+        let dialer = self.dialer;
+        dialer.notice("the sandbox is asleep; the command continues when it wakes");
+        self.outage = None;
+        self.has_input = Arc::default();
+        let has_input = Arc::clone(&self.has_input);
+        let waiting = async {
+            tokio::select! {
+                () = has_input.notified() => Verdict::MayComeBack,
+                verdict = async { dialer.outlast_sleep().await; dialer.verdict().await } => verdict,
+            }
+        };
+        match self.meanwhile(Box::pin(waiting)).await {
+            Ok(Verdict::Gone(error)) => Err(error),
+            waited => Ok(waited.err()),
         }
     }
 
@@ -282,6 +306,9 @@ impl<'a, D: Dialer> Session<'a, D> {
         {
             return Some(self.leave(signal));
         }
+        if matches!(received, Received::Signal(_)) {
+            self.has_input.notify_one();
+        }
         self.on_signal(received)
     }
 
@@ -316,6 +343,7 @@ impl<'a, D: Dialer> Session<'a, D> {
             }
             self.signalled |= pressed > 0;
         }
+        self.has_input.notify_one();
         self.on_input(bytes)
     }
 

@@ -26,7 +26,15 @@ impl Dialer for Guest<'_> {
     }
 
     async fn verdict(&self) -> Verdict {
-        self.why_gone().await.map_or(Verdict::MayComeBack, |reason| Verdict::Gone(reason.into()))
+        match self.absence().await {
+            None => Verdict::MayComeBack,
+            Some(absence) if absence.is_suspended => Verdict::Asleep,
+            Some(absence) => Verdict::Gone(absence.reason.into()),
+        }
+    }
+
+    async fn outlast_sleep(&self) {
+        Box::pin(self.outlast_suspension()).await;
     }
 
     async fn probe(&self) -> bool {

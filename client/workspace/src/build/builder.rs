@@ -125,6 +125,8 @@ fn spec(cluster: &Cluster, build: &Build<'_>) -> Result<v1::SandboxSpec, Failure
     spec.name = format!("builder-{name}");
     spec.image = sandboxes::spec(image).image;
     spec.shape = template.shape;
+    // It is stopped after each build.
+    towline_sdk::sleep::set_idle(&mut spec, 0);
     spec.docker = is_vm.then(v1::DockerSpec::default);
     Ok(spec)
 }

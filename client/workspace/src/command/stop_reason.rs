@@ -41,6 +41,9 @@ fn cause(record: &v1::Sandbox) -> Option<String> {
         _ if sandbox::phase(record) == Phase::Lost => {
             format!("the node of sandbox {name} was lost")
         }
+        (_, Desired::Stopped) if record.sleep.is_some() => {
+            format!("sandbox {name} was put to sleep without its memory")
+        }
         (Some(reason), _) => format!("sandbox {name} was stopped: {}", human::printable(reason)),
         (None, Desired::Stopped) => {
             format!("sandbox {name} was stopped with `tow stop` or `tow down`")

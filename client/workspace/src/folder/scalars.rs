@@ -9,10 +9,11 @@ use toml::de::{DeTable, DeValue, Deserializer, Error};
 use super::FolderConfig;
 
 /// The keys outside `[env]` that hold a string.
-const STRINGS: [&str; 10] = [
+const STRINGS: [&str; 11] = [
     "image",
     "policy",
     "timeout",
+    "idle",
     "pool",
     "priority",
     "memory",
@@ -63,13 +64,16 @@ fn convert<'a>(table: &mut DeTable<'a>, text: &'a str) {
                     }
                 }
             }
-            ("env" | "args", DeValue::Table(env)) => {
+            ("env" | "args" | "metadata", DeValue::Table(env)) => {
                 env.iter_mut().for_each(|(_, value)| to_string(value, text));
             }
             (_, DeValue::Array(list)) if LISTS.contains(&key) => {
                 list.iter_mut().for_each(|value| to_string(value, text));
             }
-            ("timeout" | "gpu_idle" | "checkpoint_every", never @ DeValue::Boolean(false)) => {
+            (
+                "timeout" | "idle" | "gpu_idle" | "checkpoint_every",
+                never @ DeValue::Boolean(false),
+            ) => {
                 *never = DeValue::String("never".into());
             }
             ("gpus", flag @ DeValue::Boolean(false)) => *flag = DeValue::String("0".into()),
@@ -112,6 +116,7 @@ mod tests {
             ("shape = { cpus = '4', disk = 9 }", "shape = { cpus = 4, disk = '9' }"),
             ("shape.cpus = 2.0", "shape.cpus = 2"),
             ("gpus = 0.5\ngpu_idle = false", "gpus = '0.5'\ngpu_idle = 'never'"),
+            ("idle = false\nmetadata.pr = 7", "idle = 'never'\nmetadata.pr = '7'"),
             ("gpus = true", "gpus = '1'"),
         ] {
             assert_eq!(parse(written).unwrap(), toml::from_str(quoted).unwrap(), "{written}");

@@ -69,6 +69,8 @@ fn keys(config: &FolderConfig, spec: &v1::SandboxSpec, flags: &SpecOptions) -> R
         gpus,
         gpu_idle,
         timeout,
+        idle: _,
+        metadata,
         on_node_loss,
         checkpoint_every,
         disk_mounts,
@@ -97,6 +99,7 @@ fn keys(config: &FolderConfig, spec: &v1::SandboxSpec, flags: &SpecOptions) -> R
         node_labels: node_labels.clone(),
         priority: no_flags.priority(config)?.into(),
         docker: no_flags.docker(config)?,
+        metadata: metadata.clone(),
         ..v1::SandboxSpec::default()
     };
     no_flags.storage(config)?.apply(&mut file)?;
@@ -144,6 +147,10 @@ fn keys(config: &FolderConfig, spec: &v1::SandboxSpec, flags: &SpecOptions) -> R
             let mut mounts: Vec<_> = spec.disk_mounts().iter().map(disks::format_mount).collect();
             mounts.sort();
             or(&mounts.join(","), "(none)")
+        }),
+        key("metadata", !metadata.is_empty(), !flags.metadata.is_empty(), |spec| {
+            let entries = spec.metadata.iter().map(|(key, value)| format!("{key}={value}"));
+            or(&entries.collect::<Vec<_>>().join(","), "(none)")
         }),
         key("docker", docker.is_some(), flags.docker, |spec| spec.docker.is_some().to_string()),
         key("pool", pool.is_some(), flags.pool.is_some(), |spec| or(&spec.pool, "(none)")),
@@ -213,7 +220,8 @@ mod tests {
     use super::*;
 
     /// Each key with a non-default value and a second, different value.
-    const LINES: [(&str, &str, &str); 13] = [
+    const LINES: [(&str, &str, &str); 14] = [
+        ("metadata", "{ team = 'a' }", "{ team = 'b' }"),
         ("gpus", "'1'", "'L4:1'"),
         ("policy", "'none'", "'public'"),
         ("image", "'a:1'", "'a:2'"),

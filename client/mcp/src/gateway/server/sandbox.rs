@@ -38,7 +38,7 @@ pub(super) async fn start<H: Host>(
     let plan = &server.plan;
     let shape =
         v1::Shape { cpus: 1, memory_mib: plan.memory_mib, disk_mib: DISK_MIB, processes_max: 0 };
-    let spec = v1::SandboxSpec {
+    let mut spec = v1::SandboxSpec {
         name: name.to_owned(),
         shape: Some(shape),
         isolation: settings.isolation.into(),
@@ -53,6 +53,8 @@ pub(super) async fn start<H: Host>(
         remove_on_timeout: true,
         ..sandboxes::spec(&plan.entry.image)
     };
+    // The gateway removes an idle server, whatever the project's default is.
+    towline_sdk::sleep::set_idle(&mut spec, 0);
     let created = Box::pin(host.create(spec)).await?;
     server.sandbox.replace(Some(created.clone()));
     let running = Box::pin(host.start(created)).await?;

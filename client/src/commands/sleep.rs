@@ -1,0 +1,56 @@
+//! `tow sleep`: puts sandboxes to sleep now. A command or a connection wakes them.
+
+use clap::Args;
+use towline_proto::v1::{self, Desired};
+use towline_sdk::sleep;
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::{checkpoint, sandbox};
+
+use crate::env::Env;
+use crate::error::{Exit, Outcome};
+use crate::output::json;
+
+/// Arguments of `tow sleep`.
+#[derive(Debug, Args)]
+pub struct SleepArgs {
+    /// Sandbox names or IDs
+    #[arg(required = true, value_name = "NAME")]
+    names: Vec<String>,
+    /// End the sandbox's processes and keep only its disk
+    #[arg(long)]
+    discard_memory: bool,
+    /// Print one JSON object per sandbox
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+pub(super) async fn run(args: SleepArgs, env: &Env) -> Outcome {
+    let cluster = Cluster::open(env, Start::UnlessDown).await?;
+    let options = v1::SleepOptions { until_started: false, discard_memory: args.discard_memory };
+    for name in &args.names {
+        let found = sandbox::find(&cluster, name).await?;
+        // The changes stay on its disk, and reach the folder after the wake.
+        if let Err(error) = Box::pin(checkpoint::flush(&cluster, &found, env)).await {
+            env.printer.warning(format!("the sync before the sleep failed: {error:#}"));
+        }
+        let now = Box::pin(sandbox::put_to_sleep(&cluster, &found, options, &env.printer)).await?;
+        env.printer.result(&json::sandbox(&now), sandbox::name(&now))?;
+        if let Some(note) = surprise(&now, args.discard_memory) {
+            env.printer.note(format!("sandbox {} {note}", sandbox::name(&now)));
+        }
+    }
+    Ok(Exit::OK)
+}
+
+/// Describes any outcome other than the requested one.
+fn surprise(now: &v1::Sandbox, discards_memory: bool) -> Option<String> {
+    Some(match now.desired() {
+        Desired::Running => "was woken again at once".to_owned(),
+        _ if now.sleep.is_none() => "was stopped or removed meanwhile".to_owned(),
+        Desired::Paused => "cannot save its memory, so it is frozen and keeps its reservation; \
+                            `--discard-memory` frees that"
+            .to_owned(),
+        _ if discards_memory || sleep::has_memory(now) => return None,
+        _ => format!("sleeps without its memory: {}", sandbox::reason(now)),
+    })
+}

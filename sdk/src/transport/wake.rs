@@ -1,0 +1,72 @@
+//! Wakes a sleeping sandbox on behalf of a stream that its node has refused.
+
+use std::sync::Arc;
+
+use tokio::time::timeout;
+use towline_proto::ids::SandboxId;
+use towline_proto::limits::WAKE_TIMEOUT;
+use towline_proto::v1::{self, Desired, Phase, StreamErrorCode};
+
+use super::error::TransportError;
+use super::tickets::INTERACTIVE_RETRIES;
+use crate::sandboxes::{id_selector, name, phase};
+use crate::session::Session;
+use crate::{Client, ErrorKind, Reason, sleep};
+
+/// Maximum number of times that one stream is opened again after a wake.
+pub const WAKES_MAX: u32 = 3;
+
+/// Returns a sandbox's record, unless the control plane fails to give it.
+pub(super) async fn record(session: &Session, sandbox: SandboxId) -> Option<Box<v1::Sandbox>> {
+    let found = session.call_within(INTERACTIVE_RETRIES, |mut client| async move {
+        client.get_sandbox(id_selector(sandbox.as_bytes())).await
+    });
+    Box::pin(found).await.ok().map(Box::new)
+}
+
+/// Returns whether a sandbox accepts streams only after a wake, or after one that is under way.
+pub(super) fn is_awaited(found: &v1::Sandbox) -> bool {
+    found.wakes_on_use() && found.desired() != Desired::Deleted || sleep::is_starting(found)
+}
+
+/// Wakes a sandbox and waits for it. Returns whether it may accept a stream now.
+pub(super) async fn wake(
+    session: &Arc<Session>,
+    found: &v1::Sandbox,
+) -> Result<bool, TransportError> {
+    if !is_awaited(found) {
+        // Another caller's wake may have ended since the refusal.
+        return Ok(found.desired() == Desired::Running
+            && phase(found) == Phase::Running
+            && found.relocation().is_none());
+    }
+    let client = Client::from_session(Arc::clone(session));
+    let waking = async {
+        if found.wakes_on_use() {
+            Box::pin(client.ensure_awake(found, &())).await.map(drop)
+        } else {
+            Box::pin(client.wait_running(found, &())).await.map(drop)
+        }
+    };
+    let name = name(found);
+    let error = match timeout(WAKE_TIMEOUT, Box::pin(waking)).await {
+        Ok(Ok(())) => return Ok(true),
+        Ok(Err(error)) => error,
+        Err(_) => {
+            let text = format!("sandbox {name} did not wake within {} s", WAKE_TIMEOUT.as_secs());
+            return Err(TransportError::new(StreamErrorCode::TimedOut, text));
+        }
+    };
+    let text = format!("sandbox {name} is asleep and could not be woken: {error}");
+    Err(match error.kind() {
+        // The next refusal shows what has become of it.
+        ErrorKind::SandboxChanged => return Ok(true),
+        _ if !found.wakes_on_use() => return Ok(false),
+        ErrorKind::Refused(Reason::NoCapacity | Reason::OverQuota) => {
+            TransportError::new(StreamErrorCode::Limit, text)
+        }
+        ErrorKind::TimedOut => TransportError::new(StreamErrorCode::TimedOut, text),
+        _ if error.is_retryable() => TransportError::transient(text),
+        _ => TransportError::new(StreamErrorCode::Blocked, text),
+    })
+}
