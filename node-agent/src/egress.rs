@@ -175,6 +175,9 @@ impl SandboxEgress {
         R: AsyncRead + Unpin + Send + 'static,
         W: AsyncWrite + Unpin + Send + 'static,
     {
+        // A UDP flow lingers after its last datagram, so only its bytes are use.
+        let _awake =
+            Some(self.access.keep_awake()).filter(|_| open.protocol() == EgressProtocol::Tcp);
         let (connection, _permit) = match self.connection(&open) {
             Ok(accepted) => accepted,
             Err(refused) => return streams::refuse(&mut writer, &refused).await,

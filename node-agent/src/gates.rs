@@ -149,6 +149,15 @@ impl Gates {
         self.uploads.changed.notify_waiters();
     }
 
+    /// Shuts a sandbox's gate if `is_unused` holds, and returns whether it does. No stream is admitted
+    /// in between.
+    pub(crate) fn shut_if(&self, sandbox: SandboxId, is_unused: impl FnOnce() -> bool) -> bool {
+        let mut gates = self.gates.lock();
+        let Some(entry) = gates.get_mut(&sandbox).filter(|_| is_unused()) else { return false };
+        (entry.gate, entry.open) = (Gate::Shut { reason: "it is asleep".into() }, None);
+        true
+    }
+
     /// Removes the gate of a destroyed sandbox.
     pub fn forget(&self, sandbox: SandboxId) {
         self.gates.lock().remove(&sandbox);

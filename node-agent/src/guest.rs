@@ -7,6 +7,7 @@
 mod commands;
 mod events;
 mod halting;
+mod idle;
 mod limits;
 pub mod local_image;
 pub(crate) mod log;
@@ -84,6 +85,9 @@ pub struct Guest {
     pub orders: tokio::sync::Mutex<bool>,
     /// Held while the VM is halted for a fork or a checkpoint. Take it before `orders`.
     pub(crate) saving: tokio::sync::Mutex<()>,
+    /// Held during a hibernation, whose outcome is reported before the VM's exit.
+    pub(crate) hibernating: tokio::sync::Mutex<()>,
+    idleness: idle::Idleness,
     /// Whether the guest has been told to shut down.
     pub(crate) is_stopping: AtomicBool,
     is_saved: watch::Sender<bool>,
@@ -255,6 +259,8 @@ pub fn supervise(
         vm: Arc::clone(&supervisor.vm),
         orders: tokio::sync::Mutex::default(),
         saving: tokio::sync::Mutex::default(),
+        hibernating: tokio::sync::Mutex::default(),
+        idleness: idle::Idleness::default(),
         is_stopping: AtomicBool::default(),
         is_saved: watch::Sender::default(),
         link: watch::Sender::new(Some(link.handle.clone())),
@@ -262,7 +268,10 @@ pub fn supervise(
         frozen: supervisor.frozen.clone(),
         service: supervisor.service.clone(),
         access: Arc::clone(supervisor.served.egress.access()),
-        events: events::Collector::new(Arc::clone(supervisor.served.egress.feed())),
+        events: events::Collector::new(
+            Arc::clone(supervisor.served.egress.feed()),
+            Arc::clone(&supervisor.served.egress.access().uses),
+        ),
         activity: Arc::clone(&supervisor.served.egress.access().clients),
     });
     let rules = supervisor.watch_events();
@@ -278,7 +287,9 @@ pub fn supervise(
             never = supervisor.enforce_limits() => match never {},
             never = Box::pin(guest.collect_events()) => match never {},
             never = Box::pin(rules) => match never {},
+            never = Box::pin(supervisor.report_idleness(&guest)) => match never {},
         };
+        drop(guest.hibernating.lock().await);
         if let Some(guests) = table.upgrade() {
             guests.remove(&guest);
         }

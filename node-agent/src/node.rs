@@ -37,6 +37,7 @@ use crate::sandbox::cleanup;
 use crate::sandbox::driver::{Driver, INPUTS_MAX, Parts};
 use crate::sandbox::executor::EffectExecutor;
 use crate::sandbox::forks::Forks;
+use crate::sandbox::hibernation::Hibernations;
 use crate::sandbox::ready::{self, ReadyGuests};
 use crate::store::Store;
 use crate::tunnel::Tunnel;
@@ -131,6 +132,8 @@ pub async fn run(
         core: stats,
         tunnel: Arc::clone(&tunnel),
         starts: executor.starts.clone(),
+        sleeps: executor.hibernations.sleeps.clone(),
+        wakes: executor.hibernations.wakes.clone(),
         gpus: executor.gpus.inventory(),
         feeds: Arc::clone(&executor.feeds),
         usage: Arc::clone(&executor.guests.usage),
@@ -242,6 +245,7 @@ fn executor(
         access: Accesses::new(Arc::clone(&store)),
         feeds: Feeds::with_retention(Arc::clone(&store), config.events_retention),
         forks: Arc::new(Forks::new(&config.data_dir)),
+        hibernations: Arc::new(Hibernations::new(&config.data_dir)),
         gates: Arc::default(),
         inputs,
         cache_dir: config.cache_dir.clone(),

@@ -1,7 +1,7 @@
 //! The sandbox lifecycle: runs the sans-IO core and executes its effects.
 //!
 //! [`driver`] owns the core's event loop, and [`executor`] prepares, starts, pauses and destroys
-//! sandboxes for it. The other modules hold fork snapshots, the pool of ready guests, the
+//! sandboxes for it. The other modules hold fork snapshots, memory images, the pool of ready guests, the
 //! initial upload of a folder, the guest configuration, the repair of disks and the cleanup after a
 //! crash.
 
@@ -10,6 +10,7 @@ pub mod driver;
 pub mod executor;
 pub mod forks;
 pub mod guest_config;
+pub(crate) mod hibernation;
 pub mod ready;
 mod repair;
 mod upload;

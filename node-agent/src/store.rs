@@ -17,7 +17,8 @@
 //! - `local.cutoff.v1`: if that was reused, the time of its validation, in decimal Unix nanoseconds.
 //! - `crashes`: the number of node agent crashes that it has caused.
 //! - `repaired`: a notice for the user, from a repair of its disk until its guest has started.
-//! - `saving`: a marker that exists while it is saved for a fork.
+//! - `saving`: a marker that exists while it is saved for a fork or a hibernation.
+//! - `memory/`: its memory, while it hibernates (see `sandbox/hibernation.rs`).
 //! - `access`: its rules, unless they are plain `public` or `none` (see `access.rs`).
 //! - `ca.pem`: the certificate and key of the CA that its guest trusts, if it has one.
 //! - `egress_bytes`: its egress since its latest start, if that is limited.
@@ -573,6 +574,7 @@ mod tests {
                 owner: "ada".into(),
                 job: None,
                 storage: DesiredStorage { restored_ms: 7, ..DesiredStorage::default() },
+                sleep: towline_proto::v1::DesiredSleep { memory_id: 4, if_idle: true },
                 gpus: vec![GpuPart { number: 1, id: "0000:41:00.0".into(), milli: 1000 }],
             },
             came_up: true,

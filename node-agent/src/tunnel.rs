@@ -24,6 +24,7 @@ use towline_link::endpoint::{CLOSE_REFUSED, LinkConnection, LinkServer};
 use towline_link::stream::{LinkStream, Priority};
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::ids::{NodeId, SandboxId};
+use towline_proto::sleep;
 use towline_proto::v1::image_ref::Source;
 use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{ImagesCollected, LayerOpen, NodeRegistered, StreamErrorCode, StreamOpen};
@@ -325,6 +326,7 @@ impl Tunnel {
                 }
             }
             (Some(Kind::Save(save)), TicketTarget::Sandbox(sandbox)) => {
+                let _awake = self.guests.get(sandbox).map(|guest| guest.access.keep_awake());
                 match self.source(sandbox, checked.epoch).await {
                     Ok(source) => {
                         return Box::pin(self.saves.serve(save.clone(), source, &access(), stream))
@@ -441,9 +443,10 @@ impl Tunnel {
             (Some(Kind::DiskExport(_) | Kind::DiskImport(_)), TicketTarget::Images) => {
                 Refused::new(StreamErrorCode::Ticket, "this needs a ticket for a sandbox")
             }
-            (Some(Kind::Layer(_) | Kind::GuestEvents(_) | Kind::Flush(_) | Kind::Activity(_)), _) => {
-                Refused::new(StreamErrorCode::Unsupported, "only nodes open such streams")
-            }
+            (
+                Some(Kind::Layer(_) | Kind::GuestEvents(_) | Kind::Flush(_) | Kind::Activity(_)),
+                _,
+            ) => Refused::new(StreamErrorCode::Unsupported, "only nodes open such streams"),
             (None, _) => Refused::new(
                 StreamErrorCode::Unsupported,
                 "this node agent does not know this kind of stream; is it older than `tow`?",
@@ -507,6 +510,9 @@ impl Tunnel {
             tracing::debug!(%sandbox, ?ended, "initial upload ended");
             return Ok(());
         }
+        // Count the stream before it passes the gate, which shuts only while the count is unchanged.
+        let uses = self.guests.get(sandbox).filter(|_| sleep::is_use(open.kind.as_ref()));
+        uses.into_iter().for_each(|guest| guest.access.uses.add(1));
         let pass = match self.gates.enter(sandbox, ticket.epoch) {
             Ok(pass) => pass,
             Err(refused) => return Err((refused, stream)),
@@ -527,11 +533,22 @@ impl Tunnel {
         // Clients poll with the other kinds, also when nobody uses the sandbox.
         let activity = match open.kind {
             Some(
-                Kind::Exec(_) | Kind::Tcp(_) | Kind::Udp(_) | Kind::Forward(_) | Kind::Copy(_),
+                Kind::Exec(_)
+                | Kind::Envd(_)
+                | Kind::Tcp(_)
+                | Kind::Udp(_)
+                | Kind::Forward(_)
+                | Kind::Copy(_),
             ) => Arc::clone(&guest.activity),
             _ => Arc::default(),
         };
-        let (mut send, recv) = (activity.count(send), activity.count(recv));
+        // A resumed or reverse connection wakes nothing, but its traffic is use.
+        let is_connection = matches!(open.kind, Some(Kind::Tcp(_) | Kind::Forward(_)));
+        let uses = match is_connection || sleep::is_use(open.kind.as_ref()) {
+            true => Arc::clone(&guest.access.uses),
+            false => Arc::default(),
+        };
+        let (mut send, recv) = (uses.count(activity.count(send)), uses.count(activity.count(recv)));
         drop(guest);
         // The guest exports no spans, so the node records the exec's duration.
         let _step = match open.kind {

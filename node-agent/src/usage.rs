@@ -76,8 +76,9 @@ impl Usage {
             gpus_milli: assignment.gpus.iter().map(|part| u64::from(part.milli)).sum(),
         };
         let mut state = self.state();
-        state.probes.insert(assignment.sandbox, probe);
         state.ledger.start(assignment.sandbox, subject, boottime());
+        state.ledger.already_counted(assignment.sandbox, probe.network.bytes());
+        state.probes.insert(assignment.sandbox, probe);
     }
 
     /// Notes that an earlier node agent started the run, and has counted its usage so far.

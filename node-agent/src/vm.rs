@@ -123,6 +123,12 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
         self.fits()
     }
 
+    /// Like [`Hypervisor::snapshot_compat_key`], without the kernel: a key for a snapshot that is
+    /// restored [with its own boot files](Hypervisor::with_boot_files).
+    fn machine_compat_key(&self) -> Option<&str> {
+        self.snapshot_compat_key()
+    }
+
     /// The released name of [`Hypervisor::snapshot_compat_key`]. A trait method cannot be aliased
     /// from the compatibility module.
     #[doc(hidden)]

@@ -133,6 +133,24 @@ impl NodeAgent {
         self.sandboxes.get(&sandbox).is_some_and(|it| it.unwanted && !it.is_deleted())
     }
 
+    /// Returns whether the sandbox's current assignment is a sleep that was meant to save its memory.
+    pub fn is_asleep(&self, sandbox: SandboxId) -> bool {
+        self.sandboxes.get(&sandbox).is_some_and(Sandbox::is_sleep_wanted)
+    }
+
+    /// Returns the services that a waking sandbox should wait for: those that are starting too.
+    pub fn waking_services(&self, owner: SandboxId) -> Vec<SandboxId> {
+        if !self.sandboxes.get(&owner).is_some_and(Sandbox::is_waking) {
+            return Vec::new();
+        }
+        let is_owned = |sandbox: &&Sandbox| {
+            let service = sandbox.record.assignment.spec.service.as_ref();
+            service.is_some_and(|service| service.owner_id == owner.as_bytes())
+        };
+        let services = self.sandboxes.values().filter(is_owned);
+        services.filter(|service| service.will_run()).map(Sandbox::id).collect()
+    }
+
     /// Returns this node's id once it has registered.
     pub fn node(&self) -> Option<NodeId> {
         self.node
@@ -166,10 +184,11 @@ impl NodeAgent {
 
     /// Returns the node's current metrics.
     pub fn metrics(&self) -> Metrics {
-        let (mut sandboxes, mut unanswered) = (BTreeMap::new(), 0);
+        let (mut sandboxes, mut unanswered, mut hibernated) = (BTreeMap::new(), 0, 0);
         for sandbox in self.sandboxes.values() {
             *sandboxes.entry(sandbox.phase()).or_default() += 1;
             unanswered += u64::from(sandbox.is_unresponsive());
+            hibernated += u64::from(sandbox.is_hibernated());
         }
         Metrics {
             has_session: self.reports.session().is_some(),
@@ -178,6 +197,7 @@ impl NodeAgent {
             promised: self.promised(),
             sandboxes,
             unanswered,
+            hibernated,
         }
     }
 
@@ -238,6 +258,7 @@ impl NodeAgent {
         }
         let cx = &mut Context { now, counter, effects };
         dispatch(sandbox, input, cx);
+        sandbox.drop_stale_memory(cx);
         sandbox.run_commands(cx);
         self.after_change(id);
     }
@@ -257,6 +278,7 @@ impl NodeAgent {
         sandbox.fenced = sandbox.needs_lease();
         let cx = &mut Context { now, counter: &mut self.counter, effects };
         recover_one(&mut sandbox, vm, cx);
+        sandbox.drop_stale_memory(cx);
         self.sandboxes.insert(id, sandbox);
     }
 
@@ -275,6 +297,7 @@ impl NodeAgent {
         }
         let (refusal, has_lease) = (self.refusal(&assignment), self.has_lease(now));
         let ping_interval = self.ping_interval;
+        let is_in_use = assignment.sleep.if_idle && self.has_pending_clone(id);
         let cx = &mut Context { now, counter: &mut self.counter, effects };
         let sandbox = self.sandboxes.entry(id).or_insert_with(|| {
             let record = Record {
@@ -291,9 +314,18 @@ impl NodeAgent {
             sandbox
         });
         sandbox.unwanted = false;
+        if is_in_use {
+            sandbox.set_idle(false);
+        }
         sandbox.assign(assignment, refusal, cx);
+        sandbox.drop_stale_memory(cx);
         sandbox.run_commands(cx);
         self.reports.changed(id);
+    }
+
+    fn has_pending_clone(&self, source: SandboxId) -> bool {
+        let clones = self.sandboxes.values().filter(|sandbox| sandbox.needed_fork().is_some());
+        clones.filter_map(|clone| clone.record.assignment.fork).any(|fork| fork.source == source)
     }
 
     /// Returns whether an assignment is no newer than the known one. An equal assignment for a
@@ -428,6 +460,14 @@ fn recover_one(sandbox: &mut Sandbox, vm: FoundVm, cx: &mut Context<'_>) {
             sandbox.record.rest = None;
             sandbox.adopt(cx);
         }
+        (_, FoundVm::Hibernated { memory_id }) => sandbox.found_memory(memory_id, cx),
+        // A wake was interrupted after it had claimed the memory image, so the sandbox boots.
+        (Desired::Running, FoundVm::Ended { reason })
+            if !came_up && sandbox.record.assignment.sleep.memory_id != 0 =>
+        {
+            sandbox.memory_not_resumed(&reason);
+            sandbox.resume_start(cx);
+        }
         // A sandbox that was meant to stop has not failed, however its VM exited.
         (Desired::Stopped, FoundVm::Ended { reason }) => sandbox.rest(Rest::Stopped { reason }, cx),
         (_, FoundVm::Ended { reason }) if came_up => sandbox.rest(Rest::Stopped { reason }, cx),
@@ -463,6 +503,11 @@ fn target(input: &Input) -> Option<(SandboxId, Option<Run>)> {
         | Input::GuestLost { sandbox, run, .. }
         | Input::StopRequested { sandbox, run, .. }
         | Input::PauseRequested { sandbox, run, .. }
+        | Input::Idle { sandbox, run, .. }
+        | Input::SleepRefused { sandbox, run }
+        | Input::MemorySaved { sandbox, run }
+        | Input::MemoryNotSaved { sandbox, run, .. }
+        | Input::MemoryNotResumed { sandbox, run, .. }
         | Input::VmExited { sandbox, run, .. }
         | Input::MainExited { sandbox, run, .. }
         | Input::JobEnded { sandbox, run, .. }
@@ -501,6 +546,11 @@ fn dispatch(sandbox: &mut Sandbox, input: Input, cx: &mut Context<'_>) {
         Input::GuestLost { reason, .. } => sandbox.guest_lost(reason, cx),
         Input::StopRequested { reason, .. } => sandbox.stop_requested(reason, cx),
         Input::PauseRequested { reason, .. } => sandbox.pause_requested(reason, cx),
+        Input::Idle { is_idle, .. } => sandbox.set_idle(is_idle),
+        Input::SleepRefused { .. } => sandbox.sleep_refused(cx),
+        Input::MemorySaved { .. } => sandbox.memory_saved(),
+        Input::MemoryNotSaved { reason, .. } => sandbox.memory_not_saved(&reason, cx),
+        Input::MemoryNotResumed { reason, .. } => sandbox.memory_not_resumed(&reason),
         Input::VmExited { reason, .. } => sandbox.ended(reason, cx),
         Input::MainExited { status, .. } => sandbox.main_exited(status, cx),
         Input::JobEnded { status, .. } => sandbox.job_ended(status, cx),

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use towline_proto::ids::{ForkId, IdError, NodeId, SandboxId};
 use towline_proto::v1::{
-    Capacity, Desired, DesiredSandbox, DesiredStorage, ExitStatus, Forgotten, ForgottenSandbox,
-    ForkOrigin, GpuPart, Job, JobStatus, Observed, SandboxSpec,
+    Capacity, Desired, DesiredSandbox, DesiredSleep, DesiredStorage, ExitStatus, Forgotten,
+    ForgottenSandbox, ForkOrigin, GpuPart, Job, JobStatus, Observed, SandboxSpec,
 };
 
 /// Identifies one start of a sandbox's VM. Unique for the lifetime of the core.
@@ -53,6 +53,8 @@ pub struct Assignment {
     pub job: Option<Job>,
     /// The origin of the sandbox's disk at this epoch.
     pub storage: DesiredStorage,
+    /// The memory image to save, keep or resume.
+    pub sleep: DesiredSleep,
 }
 
 /// The origin of a cloned sandbox.
@@ -149,6 +151,7 @@ impl TryFrom<DesiredSandbox> for Assignment {
             gpus: message.gpus,
             job: message.job,
             storage: message.storage.unwrap_or_default(),
+            sleep: message.sleep.unwrap_or_default(),
         })
     }
 }
@@ -173,7 +176,8 @@ impl From<&Assignment> for DesiredSandbox {
             owner: assignment.owner.clone(),
             gpus: assignment.gpus.clone(),
             job: assignment.job.clone(),
-            storage: Some(assignment.storage.clone()).filter(|it| *it != DesiredStorage::default()), sleep: None /* LEAD-STUB */
+            storage: Some(assignment.storage.clone()).filter(|it| *it != DesiredStorage::default()),
+            sleep: Some(assignment.sleep).filter(|it| *it != DesiredSleep::default()),
         }
     }
 }
@@ -243,6 +247,11 @@ pub enum FoundVm {
     None,
     /// The VM is running and can be adopted.
     Alive,
+    /// The VM has exited, and its memory can be resumed.
+    Hibernated {
+        /// The id of the memory image.
+        memory_id: u64,
+    },
     /// A VM was started and has exited, for example because the host restarted.
     Ended {
         /// Human-readable cause.
@@ -378,7 +387,7 @@ pub enum Input {
         /// The cause.
         failure: Failure,
     },
-    /// The VM cannot be adopted yet: its VMM is still writing the snapshot for a fork.
+    /// An adoption or a hibernation waits for a snapshot that is still being written.
     VmSaving {
         /// The sandbox.
         sandbox: SandboxId,
@@ -452,6 +461,47 @@ pub enum Input {
     },
     /// The node pauses a sandbox for a reason of its own, until the sandbox's next assignment.
     PauseRequested {
+        /// The sandbox.
+        sandbox: SandboxId,
+        /// The run number.
+        run: Run,
+        /// The cause.
+        reason: String,
+    },
+    /// The sandbox has been unused for its whole idle timeout, or is in use again.
+    Idle {
+        /// The sandbox.
+        sandbox: SandboxId,
+        /// The run number.
+        run: Run,
+        /// Whether it is idle.
+        is_idle: bool,
+    },
+    /// The sandbox keeps running, because it is not idle any more.
+    SleepRefused {
+        /// The sandbox.
+        sandbox: SandboxId,
+        /// The run number.
+        run: Run,
+    },
+    /// The memory image is complete, and the VM has exited. `VmExited` follows.
+    MemorySaved {
+        /// The sandbox.
+        sandbox: SandboxId,
+        /// The run number.
+        run: Run,
+    },
+    /// There is no memory image, and the VM is still running.
+    MemoryNotSaved {
+        /// The sandbox.
+        sandbox: SandboxId,
+        /// The run number.
+        run: Run,
+        /// The cause.
+        reason: String,
+    },
+    /// A start has dropped the memory image that it was meant to resume, and boots instead.
+    MemoryNotResumed {
         /// The sandbox.
         sandbox: SandboxId,
         /// The run number.
@@ -550,7 +600,8 @@ pub enum Effect {
         /// The sandbox's assignment.
         assignment: Box<Assignment>,
     },
-    /// Start the VM and configure its guest. Result: `VmStarted` or `VmFailed`.
+    /// Start the VM and configure its guest. The sandbox's memory image is removed first, and is
+    /// resumed if the assignment names it. Result: `VmStarted` or `VmFailed`.
     StartVm {
         /// The run number.
         run: Run,
@@ -607,6 +658,33 @@ pub enum Effect {
         run: Run,
         /// The sandbox's assignment.
         assignment: Box<Assignment>,
+    },
+    /// Restart the idle timer of a running sandbox. Result: `Idle`, at each change.
+    WatchIdle {
+        /// The sandbox.
+        sandbox: SandboxId,
+        /// The run number.
+        run: Run,
+        /// The idle timeout. Zero stops the timer.
+        timeout: Duration,
+    },
+    /// Save the VM's memory and end it. Result: `MemorySaved`, `MemoryNotSaved` or `SleepRefused`,
+    /// unless the VM exits first.
+    HibernateVm {
+        /// The sandbox.
+        sandbox: SandboxId,
+        /// The run number.
+        run: Run,
+        /// The id of the new image.
+        memory_id: u64,
+        /// The gate is still open. Shut it in one step with a check that the sandbox is idle, or
+        /// refuse.
+        if_idle: bool,
+    },
+    /// Delete the sandbox's memory image, if it has one.
+    DropMemory {
+        /// The sandbox.
+        sandbox: SandboxId,
     },
     /// Request that the guest terminate its workload and power off. Result: `VmExited`.
     StopVm {

@@ -152,10 +152,16 @@ impl InvariantChecker {
             Effect::Probe { sandbox, run }
             | Effect::RunJob { sandbox, run, .. }
             | Effect::StartService { sandbox, run, .. }
+            | Effect::WatchIdle { sandbox, run, .. }
             | Effect::StopVm { sandbox, run, .. }
             | Effect::KillVm { sandbox, run } => {
                 let live = self.seen.entry(*sandbox).or_default().live;
                 rule(live == Some(*run), *sandbox, "effect targets a finished run")
+            }
+            Effect::HibernateVm { sandbox, run, .. } => {
+                let seen = self.seen.entry(*sandbox).or_default();
+                rule(seen.live == Some(*run), *sandbox, "finished run hibernated")?;
+                rule(seen.paused != Some(*run), *sandbox, "paused VM hibernated")
             }
             Effect::Destroy { sandbox } => {
                 self.seen.entry(*sandbox).or_default().destroying = true;
@@ -168,7 +174,7 @@ impl InvariantChecker {
                 let paused = seen.paused.is_some() && seen.paused == seen.live;
                 rule(!paused, *sandbox, "streams admitted to a paused VM")
             }
-            Effect::KeepForks { .. } | Effect::Renew { .. } => Ok(()),
+            Effect::KeepForks { .. } | Effect::DropMemory { .. } | Effect::Renew { .. } => Ok(()),
             Effect::Offer { session, .. } if self.session == Some(*session) => Ok(()),
             Effect::Offer { session, .. } => {
                 Err(format!("sandbox offered on closed session {session}"))

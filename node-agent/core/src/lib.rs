@@ -16,6 +16,7 @@ mod capacity;
 mod compat;
 mod duties;
 mod gpu_idle;
+mod idle;
 mod input;
 mod invariants;
 mod lifecycle;
@@ -29,6 +30,7 @@ pub use capacity::Promised;
 pub use compat::*;
 pub use duties::{Duties, Duty, DutyEffect, DutyInput, JobId};
 pub use gpu_idle::GpuIdleTimer;
+pub use idle::{SleepTimer, UseSample};
 pub use input::{
     Assignment, AssignmentError, Effect, Failure, Fork, Found, FoundVm, Gate, Input, Record, Rest,
     Run, Session,

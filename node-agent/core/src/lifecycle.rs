@@ -11,6 +11,8 @@
 //!  after a restart of the node agent: Adopting ─▶ Running, or Paused, or Probing, or Stopping
 //!  any ─▶ Destroying ─▶ Gone
 //! ```
+//! Hibernation is a way of stopping, and a wake is a start (see `sleeping`).
+//!
 //! A replaceable sandbox is paused (`fenced`) while the node has no lease. Stale assignments,
 //! reporting and admission are handled in `agent`.
 //!
@@ -20,6 +22,7 @@
 mod jobs;
 mod pausing;
 mod pings;
+mod sleeping;
 mod starting;
 mod stopping;
 
@@ -31,6 +34,7 @@ use towline_proto::v1::{self, Desired, DesiredSandbox, ForgottenSandbox, Observe
 use crate::input::{Assignment, Effect, Failure, Gate, Record, Rest, Run, Session};
 use jobs::Commands;
 use pings::{Pings, UNRESPONSIVE_REASON};
+use sleeping::Sleep;
 
 /// Timeouts and retry limits of the sandbox lifecycle.
 pub mod bounds {
@@ -61,6 +65,8 @@ pub mod bounds {
     pub const PAUSE_TIMEOUT: Duration = Duration::from_secs(60);
     /// Timeout for resuming a VM, which includes adopting a guest not reached since a restart.
     pub const RESUME_TIMEOUT: Duration = ADOPT_TIMEOUT;
+    /// Timeout for saving a VM's memory and ending the VM. Generous, because expiry kills it.
+    pub const HIBERNATE_TIMEOUT: Duration = Duration::from_secs(720);
     /// Time between SIGTERM and SIGKILL when a workload is stopped.
     pub const STOP_GRACE: Duration = Duration::from_secs(10);
     /// Time from the power-off request until the VM is killed.
@@ -176,6 +182,7 @@ pub(crate) struct Sandbox {
     /// Liveness of the guest.
     pings: Pings,
     commands: Commands,
+    sleep: Sleep,
     pub(crate) run: Run,
     /// Latest record version requested, completed (with any result), and on disk.
     version: u64,
@@ -201,6 +208,7 @@ impl Sandbox {
             replaced: false,
             pings: Pings::new(ping_interval),
             commands: Commands::default(),
+            sleep: Sleep::default(),
             run: 0,
             version: 0,
             version_answered: 0,
@@ -314,7 +322,7 @@ impl Sandbox {
     pub(crate) fn observed(&self) -> Option<Observed> {
         let settled = self.version == self.version_answered
             || matches!(self.stage, Stage::Destroying { .. } | Stage::Gone);
-        if self.unwanted || !settled {
+        if self.unwanted || !settled || self.is_saving() {
             return None;
         }
         let reason = match &self.stage {
@@ -336,7 +344,13 @@ impl Sandbox {
             Stage::Gone => "",
         };
         let is_held = self.stage == Stage::Paused && self.record.held.is_some();
-        let cause = if is_held { v1::Cause::EventRule } else { v1::Cause::Unspecified };
+        let cause = if is_held {
+            v1::Cause::EventRule
+        } else if self.reports_lost_memory(reason) {
+            v1::Cause::Sleep
+        } else {
+            v1::Cause::Unspecified
+        };
         Some(Observed {
             cause: cause.into(),
             sandbox_id: self.id().to_vec(),
@@ -350,7 +364,9 @@ impl Sandbox {
             image_digest: self.record.image_digest.clone(),
             main_exit: self.record.main_exit.clone(),
             freed_bytes: self.freed_bytes,
-            job: self.record.job.clone(), hibernated: false, usage: 0 /* LEAD-STUB */
+            job: self.record.job.clone(),
+            hibernated: self.is_hibernated(),
+            usage: self.usage().into(),
         })
     }
 
@@ -394,7 +410,9 @@ impl Sandbox {
             true => assignment.ran,
             false => assignment.ran || self.record.assignment.ran || self.record.came_up,
         };
+        let was_asleep = self.is_sleep_wanted();
         self.record.assignment = Assignment { ran, ..assignment };
+        self.sleep_assigned(was_asleep);
         match self.record.assignment.desired {
             Desired::Running | Desired::Stopped | Desired::Paused
                 if replaces_disk && self.has_run() =>
@@ -455,6 +473,7 @@ impl Sandbox {
             | Stage::Probing { .. }
             | Stage::Running => {
                 (self.prepare_tries, self.boot_tries) = (0, 0);
+                self.watch_idle(cx);
                 self.persist(cx);
             }
             Stage::Gone if self.replaced => self.start_from_scratch(cx),
@@ -467,6 +486,10 @@ impl Sandbox {
         match self.stage {
             Stage::Placed { .. } | Stage::Waiting { .. } => {
                 self.rest(Rest::Stopped { reason: "stopped before it started".into() }, cx);
+            }
+            // The VM may have resumed processes, so it comes up and then hibernates.
+            Stage::Booting { .. } | Stage::Probing { .. } if self.is_sleep_wanted() => {
+                self.persist(cx);
             }
             Stage::Preparing { .. } | Stage::Booting { .. } | Stage::Probing { .. } => {
                 self.kill(Cause::Wanted, cx);
@@ -541,7 +564,11 @@ impl Sandbox {
                 | Stage::Resuming { .. }
                 | Stage::Stopping { .. }
         );
-        if up {
+        // A command that a sleep ends has not exited by itself.
+        let is_ended_by_sleep = matches!(self.stage, Stage::Stopping { .. })
+            && self.is_sleep_wanted()
+            && !self.is_saving();
+        if up && !is_ended_by_sleep {
             self.record.main_exit = Some(status);
             self.persist(cx);
         }

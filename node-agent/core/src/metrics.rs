@@ -22,4 +22,6 @@ pub struct Metrics {
     pub sandboxes: BTreeMap<Phase, u64>,
     /// Number of guests that were running and have become unresponsive.
     pub unanswered: u64,
+    /// Number of stopped sandboxes whose memory is saved.
+    pub hibernated: u64,
 }

@@ -41,6 +41,10 @@ pub(crate) async fn become_clone(services: &Services, command: &Become) -> Resul
     boot::add_entropy(&command.entropy)
         .map_err(|error| Refusal::io("cannot add the node's entropy", &error))?;
     set_clock(command.unix_ns)?;
+    // Without a fork, the guest has woken from its own memory and keeps its identity.
+    if command.fork_id.is_empty() {
+        return Ok(());
+    }
     crate::events::become_clone();
     let hostname = checked_hostname(&command.hostname)?;
     let fork = hex::encode(&command.fork_id);

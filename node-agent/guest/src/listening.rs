@@ -1,7 +1,7 @@
 //! Lists the listening TCP ports in the sandbox and their processes, from the kernel's socket
 //! tables and each process's descriptors. All scans are read-only and bounded.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, Read as _};
 use std::net::{IpAddr, SocketAddr};
@@ -56,6 +56,14 @@ where
 /// Lists the workload's listening ports, excluding the guest agent's own (`--reverse`).
 pub fn of_workload() -> PortList {
     list(Path::new(PROC), Some(std::process::id()))
+}
+
+/// Returns the workload's listening processes, with their ids in the guest agent's pid namespace.
+pub(crate) fn processes() -> BTreeSet<u32> {
+    let found = sockets(Path::new(PROC));
+    let owners = if found.is_empty() { BTreeMap::new() } else { owners(Path::new(PROC)) };
+    let pids = found.values().filter_map(|inode| Some(owners.get(inode)?.0));
+    pids.filter(|pid| *pid != std::process::id()).collect()
 }
 
 /// Lists listeners in port order, except those of one process. `proc` is the procfs mount point.

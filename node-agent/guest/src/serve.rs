@@ -116,7 +116,15 @@ where
             }
             Err(refusal) => refusal,
         },
-        Ok(Kind::Activity(_)) => Refusal::invalid("LEAD-STUB for NODE"),
+        Ok(Kind::Activity(_)) => {
+            let execs = Arc::clone(&services.execs);
+            match tokio::task::spawn_blocking(move || crate::activity::measure(&execs)).await {
+                Ok(found) => {
+                    return answer(&mut writer, &Frame::message(FrameKind::Activity, &found)).await;
+                }
+                Err(_) => Refusal::new(StreamErrorCode::Internal, "could not measure the activity"),
+            }
+        }
         Ok(Kind::Envd(_)) => Refusal::invalid("LEAD-STUB for ENVD"),
         Ok(Kind::Ping(_)) => {
             return answer(&mut writer, &Frame::raw(FrameKind::Pong, &b""[..])).await;

@@ -120,6 +120,10 @@ pub(crate) struct Access {
     pub(crate) egress: Arc<Meter>,
     /// Bytes of clients' streams that show that the sandbox is in use.
     pub(crate) clients: Arc<Meter>,
+    /// Changes with every use other than egress that keeps the sandbox from falling asleep.
+    pub(crate) uses: Arc<Meter>,
+    /// Has another owner for each thing that keeps the sandbox awake while it lasts.
+    holds: Arc<()>,
     /// The record of the commands and connections that were let through.
     pub(crate) history: History,
 }
@@ -136,6 +140,8 @@ impl Access {
             tls: Mutex::default(),
             egress: Arc::default(),
             clients: Arc::default(),
+            uses: Arc::default(),
+            holds: Arc::default(),
         })
     }
 
@@ -181,6 +187,27 @@ impl Access {
             // `self` holds the sender, so this cannot fail.
             let _ = changes.changed().await;
         }
+    }
+
+    /// Keeps the sandbox awake until the result is dropped. Call it before passing the gate.
+    pub(crate) fn keep_awake(&self) -> Arc<()> {
+        self.uses.add(1);
+        Arc::clone(&self.holds)
+    }
+
+    pub(crate) fn is_kept_awake(&self) -> bool {
+        Arc::strong_count(&self.holds) > 1
+    }
+
+    /// Returns a counter that changes with every use of the sandbox.
+    pub(crate) fn use_count(&self) -> u64 {
+        self.uses.bytes().wrapping_add(self.egress.bytes())
+    }
+
+    /// Frees what only a running sandbox needs.
+    pub(crate) fn release(&self) {
+        self.set_tls(None);
+        self.history.reload();
     }
 
     pub(crate) fn tls(&self) -> Option<Transport> {
@@ -313,6 +340,20 @@ impl Access {
     /// Prepares a start: checks the memory limit, stores the rules, resets the count of bytes and
     /// provides the CA.
     pub(crate) async fn start(self: &Arc<Self>, assignment: &Assignment) -> Result<(), Failure> {
+        self.check_memory(assignment).await?;
+        let (access, is_fork) = (Arc::clone(self), assignment.pending_fork().is_some());
+        let work = crashes::spawn_blocking(move || access.start_blocking(is_fork)).await;
+        work.unwrap_or_else(|error| Err(transient(&error)))
+    }
+
+    /// Prepares a start from the sandbox's own memory, which continues its count of bytes and its CA.
+    pub(crate) async fn wake(self: &Arc<Self>, assignment: &Assignment) -> Result<(), Failure> {
+        self.check_memory(assignment).await?;
+        self.adopt(assignment).await;
+        Ok(())
+    }
+
+    async fn check_memory(&self, assignment: &Assignment) -> Result<(), Failure> {
         let limits = self.once_received(|current| current.rules.limits()).await?;
         let memory_mib = assignment.spec.shape.unwrap_or_default().memory_mib;
         if let Some(limit) = limits.memory_mib.filter(|limit| memory_mib > *limit) {
@@ -321,9 +362,7 @@ impl Access {
                  reduce it (`tow resize`)"
             )));
         }
-        let (access, is_fork) = (Arc::clone(self), assignment.pending_fork().is_some());
-        let work = crashes::spawn_blocking(move || access.start_blocking(is_fork)).await;
-        work.unwrap_or_else(|error| Err(transient(&error)))
+        Ok(())
     }
 
     fn start_blocking(&self, is_fork: bool) -> Result<(), Failure> {

@@ -28,6 +28,7 @@ fn assignment(policy: &str) -> Assignment {
         owner: String::new(),
         job: None,
         storage: Default::default(),
+        sleep: Default::default(),
         gpus: Vec::new(),
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::Mutex;
 use towline_proto::ids::SandboxId;
@@ -46,11 +46,19 @@ impl fmt::Debug for Shared {
     }
 }
 
+/// A feed that has been loaded.
+#[derive(Debug)]
+enum Loaded {
+    Kept(Arc<Feed>),
+    /// It is in memory only while a guest or a reader has it.
+    Released(Weak<Feed>),
+}
+
 /// The feeds of this node's sandboxes.
 #[derive(Debug)]
 pub struct Feeds {
     store: Arc<Store>,
-    feeds: Mutex<BTreeMap<SandboxId, Arc<Feed>>>,
+    feeds: Mutex<BTreeMap<SandboxId, Loaded>>,
     shared: Arc<Shared>,
     pub(crate) removed: Arc<Removed>,
 }
@@ -88,7 +96,20 @@ impl Feeds {
             });
             Feed::open_for(&dir.feed(), origin, Arc::clone(&self.shared))
         };
-        Arc::clone(feeds.entry(sandbox).or_insert_with(open))
+        match feeds.entry(sandbox).or_insert_with(|| Loaded::Kept(open())) {
+            Loaded::Kept(feed) => Arc::clone(feed),
+            Loaded::Released(known) => known.upgrade().unwrap_or_else(|| {
+                let feed = open();
+                *known = Arc::downgrade(&feed);
+                feed
+            }),
+        }
+    }
+
+    /// Closes the files of a stopped sandbox's feed and frees its memory, whenever it is not in use.
+    pub(crate) fn release(&self, sandbox: SandboxId, feed: &Arc<Feed>) {
+        feed.flush();
+        self.feeds.lock().insert(sandbox, Loaded::Released(Arc::downgrade(feed)));
     }
 
     /// Returns a sandbox's feed, or `None` if the sandbox is not on this node.

@@ -13,10 +13,12 @@ use towline_node_core::Input;
 use towline_policy::{EventAction, EventWatch};
 use towline_proto::events::{RULE_REASON, summary};
 use towline_proto::frame::{Frame, FrameKind};
+use towline_proto::v1::feed_entry::What;
 use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{AlertEvent, FeedEntry, GuestEvents, GuestEventsOpen};
 
 use super::{Guest, GuestSupervisor};
+use crate::access::meter::Meter;
 use crate::access::now_ms;
 use crate::crashes;
 use crate::feed::{Feed, Observer};
@@ -44,13 +46,15 @@ struct EncodedBatch {
 #[derive(Debug)]
 pub(super) struct Collector {
     feed: Arc<Feed>,
+    /// Counts synced changes as use. The bytes of a files stream include scans that find nothing.
+    uses: Arc<Meter>,
     /// The guest's number of the newest recorded event.
     received: Mutex<u64>,
 }
 
 impl Collector {
-    pub(super) fn new(feed: Arc<Feed>) -> Arc<Self> {
-        Arc::new(Self { feed, received: Mutex::default() })
+    pub(super) fn new(feed: Arc<Feed>, uses: Arc<Meter>) -> Arc<Self> {
+        Arc::new(Self { feed, uses, received: Mutex::default() })
     }
 
     /// Records the events that are new, and returns whether the guest has more. Blocks.
@@ -62,6 +66,8 @@ impl Collector {
         let entries = entries.filter_map(|bytes| FeedEntry::decode(bytes).ok());
         let entries: Vec<_> = entries.filter(|entry| entry.sequence > *received).collect();
         *received = entries.last().map_or(*received, |entry| entry.sequence);
+        let syncs = entries.iter().filter(|entry| matches!(entry.what, Some(What::Sync(_))));
+        self.uses.add(syncs.count());
         self.feed.add_from_guest(GuestEvents { entries, now_ms: batch.now_ms, more: false });
         Some(batch.more)
     }

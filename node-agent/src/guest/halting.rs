@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use towline_proto::frame::FrameKind;
 use towline_proto::v1::stream_open::Kind;
-use towline_proto::v1::{FlushOpen, GuestCommand, SetClock, guest_command::Command};
+use towline_proto::v1::{FlushOpen, GuestCommand, SetClock, Thaw, guest_command::Command};
 
 use super::Guest;
 use crate::host::unix_ns;
@@ -18,8 +18,8 @@ const RESUME_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Guest {
     /// Has the sandbox's cached writes written to its disk. A guest that is paused, hung or unwilling
-    /// is skipped: its disk has all that it has synced.
-    pub(crate) async fn flush(&self) {
+    /// is skipped: its disk has all that it has synced. Returns false if it did not answer.
+    pub(crate) async fn flush(&self) -> bool {
         let sync = async {
             if self.vm.is_process_sandbox() {
                 self.vm.flush_mounts().await;
@@ -36,9 +36,11 @@ impl Guest {
                 _ = self.vm.wait_exit() => true,
             }
         };
-        if timeout(FLUSH_TIMEOUT, Box::pin(sync)).await != Ok(true) {
-            tracing::warn!(sandbox = %self.sandbox, "guest did not sync its disk for a checkpoint");
+        let has_synced = timeout(FLUSH_TIMEOUT, Box::pin(sync)).await == Ok(true);
+        if !has_synced {
+            tracing::warn!(sandbox = %self.sandbox, "guest did not sync its disk");
         }
+        has_synced
     }
 
     /// Ends a halt for a checkpoint, unless the sandbox is meant to be paused.
@@ -51,6 +53,19 @@ impl Guest {
         let command = Some(Command::SetClock(SetClock { unix_ns: unix_ns() }));
         if !self.vm.is_process_sandbox() && !self.command(GuestCommand { command }) {
             tracing::warn!(sandbox = %self.sandbox, "guest does not accept commands after a copy");
+        }
+    }
+
+    /// Resumes and thaws a guest that was frozen for a snapshot. The caller must hold `orders`.
+    pub(crate) async fn resume_frozen(&self) {
+        self.resume_saved().await;
+        let clock = Command::SetClock(SetClock { unix_ns: unix_ns() });
+        for command in [clock, Command::Thaw(Thaw {})] {
+            let command = GuestCommand { command: Some(command) };
+            if !self.command_within(command, RESUME_TIMEOUT).await {
+                // The guest is thawed when its link reconnects.
+                tracing::warn!(sandbox = %self.sandbox, "guest does not accept commands after a snapshot");
+            }
         }
     }
 

@@ -128,7 +128,9 @@ fn check(dir: &SandboxDir, epoch: u64, open: &LocalImageOpen) -> Result<Digest, 
     if record.assignment.epoch != epoch {
         return refused(StreamErrorCode::Ticket, "the ticket's epoch differs from the sandbox's");
     }
-    if record.rest.is_some() || !record.assignment.desired.is_up() {
+    // A workload that waits for its image cannot be frozen for a hibernation.
+    let is_needed = record.assignment.desired.is_up() || record.assignment.sleep.memory_id != 0;
+    if record.rest.is_some() || !is_needed {
         return refused(StreamErrorCode::NotRunning, "the sandbox is not running");
     }
     if !record.image_digest.is_empty() && record.image_digest != open.manifest {

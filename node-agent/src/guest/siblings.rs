@@ -125,7 +125,9 @@ impl Siblings {
                 _ => pipe.abandon(),
             }
         };
-        tokio::join!(pipe.local(Halves(from, writer.into_inner())), carry);
+        // A pool keeps its connections open, so only their bytes are use.
+        let uses = &self.egress.access().uses;
+        tokio::join!(pipe.local(Halves(uses.count(from), uses.count(writer.into_inner()))), carry);
     }
 }
 

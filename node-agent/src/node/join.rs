@@ -124,6 +124,7 @@ fn registration(
             NodeFeature::EventRules,
             NodeFeature::ImageAdmission,
             NodeFeature::Checkpoints,
+            NodeFeature::Sleep,
         ]
         .map(Into::into)
         .to_vec(),

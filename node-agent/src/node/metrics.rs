@@ -25,6 +25,8 @@ pub(crate) struct MetricsSource {
     pub(crate) core: mpsc::Sender<StatsRequest>,
     pub(crate) tunnel: Arc<Tunnel>,
     pub(crate) starts: Outcomes,
+    pub(crate) sleeps: Outcomes,
+    pub(crate) wakes: Outcomes,
     pub(crate) gpus: watch::Receiver<Inventory>,
     pub(crate) usage: Arc<Usage>,
     pub(crate) checkpoints: Arc<crate::checkpoint::Checkpoints>,
@@ -77,6 +79,12 @@ impl MetricsSource {
             "Time from the start of a VM until its guest is configured",
             &self.starts,
         );
+        named.outcomes("node_sleep", "Time that a sandbox takes to fall asleep", &self.sleeps);
+        named.outcomes(
+            "node_wake",
+            "Time that the VM of a sleeping sandbox takes to start",
+            &self.wakes,
+        );
         let (healthy, unhealthy): (Vec<bool>, Vec<bool>) =
             self.gpus.borrow().gpus.iter().map(|gpu| gpu.problem.is_empty()).partition(|it| *it);
         let counts = [("healthy", healthy), ("unhealthy", unhealthy)];
@@ -103,6 +111,7 @@ fn named(figures: &Metrics, now: Duration) -> metrics::Metrics {
     });
     all.gauge_family("node_sandboxes", "Sandboxes on the node, by phase", "phase", phases);
     all.gauge("node_silent_guests", "Running guests that do not respond", figures.unanswered);
+    all.gauge("node_hibernated_sandboxes", "Sandboxes whose memory is saved", figures.hibernated);
     let (offered, promised) = (figures.offered, figures.promised);
     let free = resources(
         u64::from(offered.cpus).saturating_sub(promised.cpus),

@@ -1,6 +1,6 @@
 //! The task that owns the sans-IO core: feeds it inputs and dispatches its effects.
 //!
-//! A single writer persists records in order, and the core waits for a write before it acts. Each
+//! A single writer persists each sandbox's records in order, and the core waits for a write before it acts. Each
 //! sandbox has at most one running task, which is aborted before its VM is killed or its directory
 //! removed.
 
@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use towline_node_core::{
@@ -29,6 +30,8 @@ use crate::tunnel::Tunnel;
 pub const INPUTS_MAX: usize = 1024;
 /// Capacity of the record queue. Records are not coalesced, so this only bounds memory.
 const RECORDS_MAX: usize = 1024;
+/// Maximum records that are written concurrently.
+const BATCH_MAX: usize = 32;
 
 /// A request for the core's statistics: the channel that receives them.
 pub type StatsRequest = oneshot::Sender<Metrics>;
@@ -224,7 +227,18 @@ impl Driver {
                 self.spawn(assignment.sandbox, executor.resume(run, *assignment));
             }
             Effect::KeepForks { forks } => executor.keep_forks(forks),
-            Effect::Probe { sandbox, run } => self.spawn(sandbox, executor.probe(sandbox, run)),
+            Effect::Probe { sandbox, run } => {
+                let services = self.core.waking_services(sandbox);
+                self.spawn(sandbox, async move {
+                    executor.wait_for_services(&services).await;
+                    executor.probe(sandbox, run).await;
+                });
+            }
+            Effect::WatchIdle { sandbox, timeout, .. } => executor.watch_idle(sandbox, timeout),
+            Effect::HibernateVm { sandbox, run, memory_id, if_idle } => {
+                self.spawn(sandbox, executor.hibernate(sandbox, run, memory_id, if_idle));
+            }
+            Effect::DropMemory { sandbox } => executor.drop_memory(sandbox),
             Effect::RunJob { sandbox, run, job, is_started } => {
                 executor.run_job(sandbox, run, *job, is_started);
             }
@@ -256,6 +270,8 @@ impl Driver {
                 for observed in &observed {
                     self.note(observed);
                 }
+                // A finished task keeps its memory until its handle is dropped.
+                self.work.retain(|_, task| !task.0.is_finished());
                 self.send_report(session, Report::Observed(ObservedBatch { sequence, observed }));
             }
             Effect::Offer { session, sandbox } => {
@@ -278,7 +294,8 @@ impl Driver {
         }
     }
 
-    /// Writes a reported state to the log and to the sandbox's feed.
+    /// Writes a reported state to the log and to the sandbox's feed, and frees what a stopped sandbox
+    /// does not need.
     fn note(&self, observed: &Observed) {
         let sandbox = SandboxId::try_from(&observed.sandbox_id[..]).ok();
         let (phase, reason) = (observed.phase(), &observed.reason);
@@ -286,15 +303,21 @@ impl Driver {
         let word = match phase {
             Phase::Running => "running",
             Phase::Paused => "paused",
+            Phase::Stopped if sandbox.is_some_and(|id| self.core.is_asleep(id)) => "asleep",
             Phase::Stopped => "stopped",
             Phase::Failed => "failed",
             Phase::Unknown => "unknown",
             // The phase is transitional, or the feed is gone.
             _ => return,
         };
-        if let Some(feed) = sandbox.and_then(|sandbox| self.executor.feeds.existing(sandbox)) {
-            let colon = if reason.is_empty() { "" } else { ": " };
-            feed.note(&format!("{word}{colon}{reason}"));
+        let Some(sandbox) = sandbox else { return };
+        let Some(feed) = self.executor.feeds.existing(sandbox) else { return };
+        let reason = if observed.hibernated { "its memory is saved" } else { reason };
+        let colon = if reason.is_empty() { "" } else { ": " };
+        feed.note(&format!("{word}{colon}{reason}"));
+        if phase == Phase::Stopped {
+            self.executor.feeds.release(sandbox, &feed);
+            self.executor.release(sandbox);
         }
     }
 
@@ -325,37 +348,46 @@ enum Job {
     Barrier(oneshot::Sender<()>),
 }
 
-/// Writes records in order.
+/// Writes each sandbox's records in order. Those of different sandboxes are written concurrently, so
+/// that many starts at once share the file system's commits.
 async fn write_records(
     store: Arc<Store>,
     mut records: mpsc::Receiver<Job>,
     inputs: mpsc::Sender<Input>,
 ) {
-    while let Some(job) = records.recv().await {
-        let (version, record) = match job {
-            Job::Write(version, record) => (version, record),
-            Job::Barrier(written) => {
-                let _ = written.send(());
-                continue;
+    let mut jobs = Vec::new();
+    while records.recv_many(&mut jobs, BATCH_MAX).await > 0 {
+        let (mut queues, mut barriers) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
+        for job in jobs.drain(..) {
+            match job {
+                Job::Write(version, record) => {
+                    queues.entry(record.assignment.sandbox).or_default().push((version, record));
+                }
+                Job::Barrier(written) => barriers.push(written),
             }
-        };
-        let sandbox = record.assignment.sandbox;
-        let dir = store.sandbox(sandbox);
-        let written = tokio::task::spawn_blocking(move || dir.set_record(&record)).await;
-        let reason = match written {
-            Ok(Ok(())) => None,
-            Ok(Err(error)) => Some(chain(&error)),
-            Err(error) => Some(error.to_string()),
-        };
-        let input = match reason {
-            None => Input::Persisted { sandbox, version },
-            Some(reason) => {
-                tracing::error!(%sandbox, reason, "could not write the record");
-                Input::PersistFailed { sandbox, version, reason }
-            }
-        };
-        if inputs.send(input).await.is_err() {
-            return;
+        }
+        join_all(queues.into_values().map(|queue| write_queue(&store, queue, &inputs))).await;
+        for written in barriers {
+            let _ = written.send(());
         }
     }
+}
+
+async fn write_queue(store: &Store, queue: Vec<(u64, Box<Record>)>, inputs: &mpsc::Sender<Input>) {
+    for (version, record) in queue {
+        // The receiver is gone only during shutdown.
+        let _ = inputs.send(write_record(store, version, record).await).await;
+    }
+}
+
+async fn write_record(store: &Store, version: u64, record: Box<Record>) -> Input {
+    let sandbox = record.assignment.sandbox;
+    let dir = store.sandbox(sandbox);
+    let reason = match tokio::task::spawn_blocking(move || dir.set_record(&record)).await {
+        Ok(Ok(())) => return Input::Persisted { sandbox, version },
+        Ok(Err(error)) => chain(&error),
+        Err(error) => error.to_string(),
+    };
+    tracing::error!(%sandbox, reason, "could not write the record");
+    Input::PersistFailed { sandbox, version, reason }
 }

@@ -12,6 +12,7 @@ mod pause;
 mod prepare;
 mod quarantine;
 mod repair;
+mod sleep;
 mod start;
 mod upload;
 
@@ -47,6 +48,7 @@ use crate::host::boot_id;
 use crate::image::Images;
 use crate::image::peers::Peers;
 use crate::sandbox::forks::Forks;
+use crate::sandbox::hibernation::Hibernations;
 use crate::sandbox::ready::ReadyGuests;
 use crate::store::{State, Store, StoreError};
 use crate::streams;
@@ -117,6 +119,8 @@ pub struct EffectExecutor {
     pub feeds: Arc<Feeds>,
     /// Fork snapshots.
     pub forks: Arc<Forks>,
+    /// Memory images of sleeping sandboxes.
+    pub(crate) hibernations: Arc<Hibernations>,
     /// Checkpoints, from which disks are built.
     pub checkpoints: Arc<Checkpoints>,
     /// Admission control for streams.
@@ -147,12 +151,19 @@ impl EffectExecutor {
     pub fn found_vm(&self, record: &Record) -> FoundVm {
         let dir = self.store.sandbox(record.assignment.sandbox);
         match self.find_vm(&dir.vm()) {
-            Ok(Some(_)) => return FoundVm::Alive,
+            Ok(Some(_)) => {
+                // An interrupted hibernation leaves a part of an image.
+                self.drop_memory(record.assignment.sandbox);
+                return FoundVm::Alive;
+            }
             Ok(None) => {}
             Err(error) => {
                 let (sandbox, reason) = (record.assignment.sandbox, chain(&error));
                 tracing::warn!(%sandbox, reason, "could not look for the sandbox's vm");
             }
+        }
+        if let Some(found) = self.found_memory(record) {
+            return found;
         }
         let assignment = &record.assignment;
         // Nothing has run on a disk whose initial upload was still being written.

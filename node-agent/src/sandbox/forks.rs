@@ -22,11 +22,9 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use towline_node_core::{Failure, Fork};
 use towline_proto::ids::ForkId;
-use towline_proto::v1::{GuestCommand, SetClock, Thaw, guest_command::Command};
 
 use crate::error::{chain, permanent};
 use crate::guest::Guest;
-use crate::sandbox::guest_config::unix_ns;
 use crate::store::{AUTHORITY, SandboxDir, Store, UPPER};
 use crate::vm::Hypervisor;
 use crate::vm::disks::{self, DiskError};
@@ -66,12 +64,10 @@ const HISTORY: &str = "history";
 /// Prefix of incomplete snapshots, which `cleanup` removes after a crash.
 const TEMP_PREFIX: &str = ".new-";
 /// Timeout for pausing the source's VM.
-const PAUSE_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const PAUSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for writing all guest memory to a busy disk. It is shorter than the core's timeout for a
 /// preparation.
-const SAVE_TIMEOUT: Duration = Duration::from_secs(480);
-/// Time for the resumed source to accept a command.
-const RESUME_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const SAVE_TIMEOUT: Duration = Duration::from_secs(480);
 
 /// A snapshot of a running sandbox, from which clones start.
 #[derive(Debug)]
@@ -319,23 +315,9 @@ impl Source {
             let partial = to.to_owned();
             let _ = tokio::task::spawn_blocking(move || fs::remove_dir_all(partial)).await;
         }
-        self.resume().await;
-        saved
-    }
-
-    /// Resumes and thaws the source.
-    async fn resume(&self) {
-        let sandbox = self.guest.sandbox;
-        self.guest.resume_saved().await;
+        self.guest.resume_frozen().await;
         let _ = fs::remove_file(self.dir.saving_marker());
-        let clock = Command::SetClock(SetClock { unix_ns: unix_ns() });
-        for command in [clock, Command::Thaw(Thaw {})] {
-            let command = GuestCommand { command: Some(command) };
-            if !self.guest.command_within(command, RESUME_TIMEOUT).await {
-                // The guest is thawed when its link reconnects.
-                tracing::warn!(%sandbox, "guest does not accept commands after a fork");
-            }
-        }
+        saved
     }
 
     async fn save_frozen(&self, to: &Path) -> Result<(), Failure> {

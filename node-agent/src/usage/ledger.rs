@@ -64,6 +64,13 @@ impl Ledger {
         self.runs.insert(sandbox, Run { subject, previous, row: None });
     }
 
+    /// Notes the bytes of the run that a woken sandbox continues.
+    pub(super) fn already_counted(&mut self, sandbox: SandboxId, network_bytes: u64) {
+        if let Some(first) = self.runs.get_mut(&sandbox).and_then(|run| run.previous.as_mut()) {
+            first.network_bytes = network_bytes;
+        }
+    }
+
     pub(super) fn adopted(&mut self, sandbox: SandboxId) {
         if let Some(run) = self.runs.get_mut(&sandbox) {
             run.previous = None;

@@ -316,6 +316,10 @@ impl Hypervisor for Qemu {
         self.templates.key()
     }
 
+    fn machine_compat_key(&self) -> Option<&str> {
+        self.templates.machine_key()
+    }
+
     fn fits(&self) -> Option<&str> {
         self.snapshot_compat_key()
     }

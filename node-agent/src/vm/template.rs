@@ -97,6 +97,8 @@ pub(super) struct Templates {
     dir: PathBuf,
     /// The snapshot compatibility key.
     key: String,
+    /// The same without the kernel and the initramfs.
+    machine_key: String,
     drops: Mutex<BTreeMap<VmShape, u32>>,
 }
 
@@ -113,6 +115,11 @@ pub(super) struct CompatKey<'a> {
 
 impl CompatKey<'_> {
     fn key(&self) -> String {
+        let initramfs = self.initramfs.file_name().map(|name| name.to_string_lossy());
+        self.key_with(Some(&self.kernel.digest), initramfs.as_deref())
+    }
+
+    fn key_with(&self, kernel: Option<&str>, initramfs: Option<&str>) -> String {
         let processor = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
         let processor: Vec<&str> = processor
             .split("\n\n")
@@ -122,15 +129,8 @@ impl CompatKey<'_> {
             .filter(|line| line.starts_with("model name") || line.starts_with("flags"))
             .collect();
         let program = fs::metadata(self.program).map(|meta| (meta.len(), meta.mtime())).ok();
-        let parts: Value = json!([
-            self.machine,
-            self.kernel.digest,
-            self.initramfs.file_name().map(|name| name.to_string_lossy()),
-            self.version,
-            program,
-            processor,
-            boot_id(),
-        ]);
+        let parts: Value =
+            json!([self.machine, kernel, initramfs, self.version, program, processor, boot_id(),]);
         digest(parts.to_string().as_bytes())[..24].to_owned()
     }
 }
@@ -141,6 +141,7 @@ impl Templates {
             enabled: true,
             dir: cache_dir.join("templates"),
             key: fits.key(),
+            machine_key: fits.key_with(None, None),
             drops: Mutex::default(),
         }
     }
@@ -148,6 +149,11 @@ impl Templates {
     /// Returns the snapshot compatibility key, or `None` if templates are disabled.
     pub(super) fn key(&self) -> Option<&str> {
         self.enabled.then_some(&self.key)
+    }
+
+    /// Like [`Self::key`], without the kernel and the initramfs.
+    pub(super) fn machine_key(&self) -> Option<&str> {
+        self.enabled.then_some(&self.machine_key)
     }
 
     /// Returns the path of the template for a VM, and an open file that keeps it readable if it is

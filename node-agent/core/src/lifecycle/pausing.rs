@@ -26,7 +26,7 @@ impl Sandbox {
 
     /// Returns the effective desired state: a fenced or held sandbox is paused instead of running.
     pub(super) fn wanted(&self) -> Desired {
-        match self.record.assignment.desired {
+        match self.desired() {
             Desired::Running if self.fenced || self.record.held.is_some() => Desired::Paused,
             desired => desired,
         }
@@ -93,6 +93,7 @@ impl Sandbox {
 
     pub(super) fn pause(&mut self, cx: &mut Context<'_>) {
         self.note.clear();
+        self.set_idle(false);
         self.stage = Stage::Pausing { deadline: cx.now + PAUSE_TIMEOUT };
         self.gate_paused(cx);
         cx.effects.push(Effect::PauseVm { sandbox: self.id(), run: self.run });
@@ -136,7 +137,7 @@ impl Sandbox {
     pub(crate) fn pause_failed(&mut self, reason: &str, cx: &mut Context<'_>) {
         if matches!(self.stage, Stage::Pausing { .. }) {
             self.note = format!("it could not be paused: {reason}");
-            match self.record.assignment.desired {
+            match self.desired() {
                 Desired::Stopped => self.stop(cx),
                 // Its traffic is already blocked. The VM is killed when the pause times out.
                 Desired::Running if self.fenced => {}

@@ -46,6 +46,7 @@ impl Sandbox {
         {
             *deadline = cx.now + ADOPT_TIMEOUT;
         }
+        self.postpone_hibernation(cx);
     }
 
     /// The disk is being repaired, which does not count against the boot's deadline.
@@ -114,6 +115,7 @@ impl Sandbox {
             self.record.image_digest = image_digest;
             self.note.clear();
             self.boot_tries += 1;
+            self.disown_memory();
             self.stage = Stage::Booting { deadline: cx.now + self.boot_timeout() };
             let assignment = Box::new(self.record.assignment.clone());
             cx.effects.push(Effect::StartVm { run: self.run, assignment });
@@ -142,7 +144,9 @@ impl Sandbox {
         };
         (self.driver, self.isolation, self.start) = (driver, isolation, start);
         self.pings.answered();
-        if adopted && self.record.assignment.desired == Desired::Stopped {
+        self.begin_run();
+        if adopted && self.record.assignment.desired == Desired::Stopped && !self.is_sleep_wanted()
+        {
             self.stop(cx);
         } else if adopted && self.record.came_up {
             self.enter_desired_state(cx);
@@ -183,5 +187,6 @@ impl Sandbox {
         self.pings.begin(cx.now);
         let gate = Gate::Open { epoch: self.record.assignment.epoch };
         cx.effects.push(Effect::Gate { sandbox: self.id(), gate });
+        self.watch_idle(cx);
     }
 }

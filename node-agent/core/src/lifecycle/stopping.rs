@@ -12,6 +12,9 @@ use crate::input::{Effect, Failure, Gate, Rest};
 
 impl Sandbox {
     pub(super) fn stop(&mut self, cx: &mut Context<'_>) {
+        if self.is_sleep_wanted() {
+            return self.fall_asleep(cx);
+        }
         self.shut_down(Cause::Wanted, self.with_reason("the sandbox is being stopped"), cx);
     }
 
@@ -33,6 +36,7 @@ impl Sandbox {
     }
 
     pub(super) fn kill(&mut self, cause: Cause, cx: &mut Context<'_>) {
+        self.abandon_save();
         self.stage = Stage::Stopping { cause, deadline: cx.now + KILL_RETRY_INTERVAL };
         cx.effects.push(Effect::KillVm { sandbox: self.id(), run: self.run });
     }
@@ -96,14 +100,12 @@ impl Sandbox {
 
     pub(super) fn after_stopping(&mut self, cause: Cause, cx: &mut Context<'_>) {
         let stopped = self.record.assignment.desired == Desired::Stopped;
+        self.abandon_save();
         match cause {
+            Cause::Wanted if self.is_sleep_wanted() => self.fell_asleep(cx),
             Cause::Wanted if stopped => {
                 self.gate_shut(&self.with_reason("the sandbox was stopped"), cx);
-                let reason = match self.record.assignment.reason.as_str() {
-                    "" => "stopped",
-                    reason => reason,
-                };
-                self.rest(Rest::Stopped { reason: reason.to_owned() }, cx);
+                self.rest(Rest::Stopped { reason: self.stop_reason() }, cx);
             }
             Cause::Wanted => {
                 self.gate_shut("the sandbox is restarting", cx);
@@ -121,6 +123,14 @@ impl Sandbox {
         }
     }
 
+    /// Returns the reason to report for a stop that the control plane has requested.
+    pub(super) fn stop_reason(&self) -> String {
+        match self.record.assignment.reason.as_str() {
+            "" => "stopped".to_owned(),
+            reason => reason.to_owned(),
+        }
+    }
+
     /// Appends the assignment's reason, if any, to a message.
     pub(super) fn with_reason(&self, what: &str) -> String {
         match self.record.assignment.reason.as_str() {
@@ -131,7 +141,9 @@ impl Sandbox {
 
     pub(super) fn retry_or_fail(&mut self, failure: Failure, cx: &mut Context<'_>) {
         let tries_left = self.prepare_tries < PREPARE_TRIES_MAX && self.boot_tries < BOOT_TRIES_MAX;
-        if failure.transient && tries_left {
+        if self.record.assignment.desired == Desired::Stopped {
+            self.rest(Rest::Stopped { reason: failure.reason }, cx);
+        } else if failure.transient && tries_left {
             self.note = format!("{}; retrying", failure.reason);
             let pause = INITIAL_BACKOFF * 4u32.pow(self.prepare_tries.saturating_sub(1));
             self.stage = Stage::Waiting { until: cx.now + pause };
@@ -143,6 +155,7 @@ impl Sandbox {
     /// Enters a terminal state and persists it.
     pub(crate) fn rest(&mut self, rest: Rest, cx: &mut Context<'_>) {
         self.note.clear();
+        self.forget_loss();
         self.record.rest = Some(rest);
         self.interrupt_job();
         self.stage = Stage::Resting;

@@ -6,3 +6,4 @@ mod jobs;
 mod lifecycle;
 mod properties;
 mod restores;
+mod sleep;

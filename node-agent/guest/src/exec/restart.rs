@@ -42,6 +42,11 @@ impl Restarts {
         self.directory.join(hex::encode(key))
     }
 
+    /// Returns whether a command has a record. Blocks.
+    pub(crate) fn has(&self, key: &ExecKey) -> bool {
+        self.file(key).exists()
+    }
+
     /// Records a command durably, unless it has a record. Blocks.
     pub(super) fn add(&self, key: &ExecKey, start: &ExecStart) -> io::Result<()> {
         if self.file(key).exists() {

@@ -1,7 +1,7 @@
 //! Starts or adopts a sandbox's VM, configures its guest and hands it to a supervisor.
 //!
 //! A start tries a ready guest, then a template, then a cold boot. A clone starts from its fork
-//! snapshot instead, and a sandbox with GPUs always boots.
+//! snapshot instead, a hibernated sandbox from its memory image, and a sandbox with GPUs always boots.
 
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
@@ -45,7 +45,7 @@ pub(super) const CONFIGURE_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const ADOPT_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// The state of a guest's hello.
-enum Greeting {
+pub(super) enum Greeting {
     /// It is expected within this time.
     Within(Duration),
     /// It has arrived on this link.
@@ -53,10 +53,10 @@ enum Greeting {
 }
 
 /// The inputs for a guest that turns out to be unconfigured.
-struct Setup<'a> {
-    image: Option<&'a Image>,
-    upload: &'a mut InitialUpload,
-    require_journal: bool,
+pub(super) struct Setup<'a> {
+    pub(super) image: Option<&'a Image>,
+    pub(super) upload: &'a mut InitialUpload,
+    pub(super) require_journal: bool,
 }
 
 /// The way a VM was started.
@@ -68,6 +68,8 @@ pub(super) enum StartedBy {
     Ready,
     /// Cloned from a fork snapshot.
     Fork,
+    /// Resumed from its own memory image.
+    Memory,
     /// Started by an earlier node agent, in an unknown way.
     Adopted,
 }
@@ -80,6 +82,7 @@ impl StartedBy {
             Self::Template => "warm",
             Self::Ready => "ready",
             Self::Fork => "fork",
+            Self::Memory => "resumed",
             Self::Adopted => "",
         }
     }
@@ -90,7 +93,13 @@ impl EffectExecutor {
     pub async fn start(self: Arc<Self>, run: Run, assignment: Assignment) {
         let began = Instant::now();
         let step = self.traces.step("sandbox start", assignment.sandbox);
-        let result = step.instrument(self.start_or_repair(run, &assignment)).await;
+        let start = async {
+            match self.wake(run, &assignment).await? {
+                Some(by) => Ok(by),
+                None => self.start_or_repair(run, &assignment).await,
+            }
+        };
+        let result = step.instrument(start).await;
         let outcome = match &result {
             Ok(by) => by.as_str(),
             Err(failure) => {
@@ -99,6 +108,9 @@ impl EffectExecutor {
             }
         };
         self.starts.count(outcome, began.elapsed());
+        if assignment.sleep.memory_id != 0 {
+            self.hibernations.wakes.count(outcome, began.elapsed());
+        }
         drop(step);
         self.started(run, &assignment, result).await;
     }
@@ -304,7 +316,7 @@ impl EffectExecutor {
         self.adopt_guest(supervisor, assignment, guest, setup).await.map_err(|error| error.failure)
     }
 
-    fn started_vm(&self, sandbox: SandboxId, vm: Arc<Vm>) -> Arc<Vm> {
+    pub(super) fn started_vm(&self, sandbox: SandboxId, vm: Arc<Vm>) -> Arc<Vm> {
         self.vms.lock().unwrap_or_else(PoisonError::into_inner).insert(sandbox, Arc::clone(&vm));
         vm
     }
@@ -357,7 +369,7 @@ impl EffectExecutor {
         Ok(StartedBy::Adopted)
     }
 
-    fn supervisor(
+    pub(super) fn supervisor(
         &self,
         run: Run,
         assignment: &Assignment,
@@ -400,7 +412,7 @@ impl EffectExecutor {
 
     /// Returns the sandbox's image and VM spec. Before a start, also persists the state that an
     /// adoption needs.
-    async fn spec(
+    pub(super) async fn spec(
         self: &Arc<Self>,
         assignment: &Assignment,
         starting: Option<[u8; 32]>,
@@ -446,7 +458,7 @@ impl EffectExecutor {
 
     /// Connects to the guest, configures it if necessary and starts its supervisor. Kills the VM on
     /// failure.
-    async fn adopt_guest(
+    pub(super) async fn adopt_guest(
         &self,
         supervisor: GuestSupervisor,
         assignment: &Assignment,

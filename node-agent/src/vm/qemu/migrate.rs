@@ -53,12 +53,9 @@ pub(in crate::vm) async fn resume(dir: &Path) -> io::Result<bool> {
         let state = qmp.execute("query-status", json!({})).await?;
         let migration = qmp.execute("query-migrate", json!({})).await?;
         match (state["status"].as_str(), migration["status"].as_str()) {
-            (Some("finish-migrate"), _) => {}
-            // An incoming migration is a restore.
-            (Some("inmigrate"), _)
-            | (_, None | Some("none" | "completed" | "failed" | "cancelled")) => {
-                break state;
-            }
+            // An incoming migration is a restore, which may leave the guest paused.
+            (Some("finish-migrate" | "inmigrate"), _) => {}
+            (_, None | Some("none" | "completed" | "failed" | "cancelled")) => break state,
             (_, Some("cancelling")) => {}
             (_, Some(_)) => drop(qmp.execute("migrate_cancel", json!({})).await?),
         }

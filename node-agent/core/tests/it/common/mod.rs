@@ -41,6 +41,7 @@ pub(crate) fn assignment(n: u8, epoch: u64, generation: u64, desired: Desired) -
         gpus: Vec::new(),
         job: None,
         storage: Default::default(),
+        sleep: Default::default(),
     }
 }
 
@@ -73,6 +74,12 @@ pub(crate) struct World {
     pub(crate) alive: BTreeSet<SandboxId>,
     /// The live VMs that are paused.
     pub(crate) paused: BTreeSet<SandboxId>,
+    /// The epoch and the id of each memory image.
+    pub(crate) images: BTreeMap<SandboxId, (u64, u64)>,
+    /// The epoch of each sandbox's latest VM.
+    started_epochs: BTreeMap<SandboxId, u64>,
+    /// The timeout of each sandbox's latest `WatchIdle`.
+    pub(crate) idle_timeouts: BTreeMap<SandboxId, Duration>,
     /// The last set received in `KeepForks`.
     pub(crate) forks: Option<BTreeSet<ForkId>>,
     pub(crate) gates: BTreeMap<SandboxId, Gate>,
@@ -98,6 +105,9 @@ impl World {
             disk: BTreeMap::new(),
             alive: BTreeSet::new(),
             paused: BTreeSet::new(),
+            images: BTreeMap::new(),
+            started_epochs: BTreeMap::new(),
+            idle_timeouts: BTreeMap::new(),
             forks: None,
             gates: BTreeMap::new(),
             committed: BTreeMap::new(),
@@ -124,6 +134,10 @@ impl World {
                 Effect::RunJob { .. } | Effect::StartService { .. } => self.commands.push(effect),
                 Effect::KeepForks { forks } => self.forks = Some(forks),
                 Effect::Renew { until } => self.lease = until,
+                Effect::DropMemory { sandbox } => drop(self.images.remove(&sandbox)),
+                Effect::WatchIdle { sandbox, timeout, .. } => {
+                    self.idle_timeouts.insert(sandbox, timeout);
+                }
                 Effect::Offer { sandbox, .. } => self.offered.push(*sandbox),
                 Effect::ResumeVm { run, .. } => {
                     // A resume supersedes a pending pause.
@@ -164,6 +178,7 @@ impl World {
             }
             _ => succeed,
         };
+        let is_start = matches!(effect, Effect::StartVm { .. });
         let failure = || Failure { reason: "broken".into(), transient: true };
         match effect {
             Effect::Persist { version, record } => {
@@ -199,7 +214,12 @@ impl World {
                 if succeed && self.core.run(sandbox) == Some(run) {
                     self.alive.insert(sandbox);
                     let (driver, isolation) = ("qemu".into(), "vm".into());
-                    let start = "cold".into();
+                    let image = self.images.remove(&sandbox);
+                    let is_resumed = image == Some((assignment.epoch, assignment.sleep.memory_id));
+                    let start = if is_resumed { "resumed" } else { "cold" }.into();
+                    if is_start {
+                        self.started_epochs.insert(sandbox, assignment.epoch);
+                    }
                     self.input(Input::VmStarted { sandbox, run, driver, isolation, start });
                 } else {
                     self.alive.remove(&sandbox);
@@ -225,6 +245,17 @@ impl World {
                     self.input(Input::VmFailed { sandbox, run, failure: failure() });
                 }
             }
+            Effect::HibernateVm { sandbox, .. } if !self.alive.contains(&sandbox) => {}
+            Effect::HibernateVm { sandbox, run, memory_id, .. } if succeed => {
+                self.alive.remove(&sandbox);
+                self.images.insert(sandbox, (self.started_epochs[&sandbox], memory_id));
+                self.pending.retain(|other| !begins(other, run));
+                self.input(Input::MemorySaved { sandbox, run });
+                self.input(Input::VmExited { sandbox, run, reason: "it ended".into() });
+            }
+            Effect::HibernateVm { sandbox, run, .. } => {
+                self.input(Input::MemoryNotSaved { sandbox, run, reason: "no space".into() });
+            }
             Effect::Probe { sandbox, run } => self.input(match succeed {
                 true => Input::ProbeAnswered { sandbox, run },
                 false => Input::ProbeFailed { sandbox, run, reason: "silence".into() },
@@ -241,6 +272,7 @@ impl World {
                     self.alive.remove(&sandbox);
                     self.paused.remove(&sandbox);
                     self.disk.remove(&sandbox);
+                    self.images.remove(&sandbox);
                     self.pending.retain(|other| !is_about(other, sandbox));
                     self.input(Input::Destroyed { sandbox, freed_bytes: 1 });
                 } else {
@@ -261,6 +293,8 @@ impl World {
             }
             Effect::Gate { .. }
             | Effect::KeepForks { .. }
+            | Effect::WatchIdle { .. }
+            | Effect::DropMemory { .. }
             | Effect::RunJob { .. }
             | Effect::StartService { .. }
             | Effect::Renew { .. }
@@ -315,9 +349,14 @@ impl World {
 
     /// Simulates a crash and restart of the node agent.
     pub(crate) fn restart(&mut self) {
+        self.images.retain(|id, (epoch, _)| self.disk[id].assignment.epoch == *epoch);
         let found = self.disk.values().map(|record| {
+            let image = self.images.get(&record.assignment.sandbox);
             let vm = match (self.alive.contains(&record.assignment.sandbox), &record.rest) {
                 (true, _) => FoundVm::Alive,
+                (false, _) if image.is_some() => {
+                    FoundVm::Hibernated { memory_id: image.map_or(0, |(_, id)| *id) }
+                }
                 (false, Some(_)) => FoundVm::None,
                 (false, None) if record.came_up => FoundVm::Ended { reason: "gone".into() },
                 (false, None) => FoundVm::None,
@@ -329,6 +368,7 @@ impl World {
         self.checker = InvariantChecker::new();
         self.pending.clear();
         self.gates.clear();
+        self.idle_timeouts.clear();
         self.lease = Duration::ZERO;
         self.forks = None;
         self.input(Input::Recovered(found));
@@ -357,6 +397,7 @@ fn begins(effect: &Effect, of: u64) -> bool {
         | Effect::ResumeVm { run, .. }
         | Effect::PauseVm { run, .. }
         | Effect::Probe { run, .. }
+        | Effect::HibernateVm { run, .. }
         | Effect::StopVm { run, .. }
         | Effect::KillVm { run, .. } => *run == of,
         _ => false,
@@ -376,6 +417,9 @@ fn is_about(effect: &Effect, id: SandboxId) -> bool {
         | Effect::ResumeVm { assignment, .. } => assignment.sandbox == id,
         Effect::PauseVm { sandbox, .. }
         | Effect::Probe { sandbox, .. }
+        | Effect::WatchIdle { sandbox, .. }
+        | Effect::HibernateVm { sandbox, .. }
+        | Effect::DropMemory { sandbox }
         | Effect::StopVm { sandbox, .. }
         | Effect::KillVm { sandbox, .. }
         | Effect::RunJob { sandbox, .. }

@@ -1,0 +1,71 @@
+//! Reports what keeps the sandbox from being idle: its commands, its servers and its CPU time. Blocks.
+
+use std::fs;
+
+use towline_proto::v1::Activity;
+
+use crate::exec::{ExecKey, ExecTable};
+use crate::listening;
+
+/// A command that has not exited.
+#[derive(Debug, Clone, Copy)]
+struct Command {
+    key: ExecKey,
+    is_detached: bool,
+    restarts: bool,
+}
+
+pub(crate) fn measure(execs: &ExecTable) -> Activity {
+    let running = execs.list().execs.into_iter().filter(|exec| exec.exited.is_none());
+    let commands = running.filter_map(|exec| {
+        let key = ExecKey::try_from(exec.exec_id).ok()?;
+        Some(Command { key, is_detached: exec.detached, restarts: execs.restarts().has(&key) })
+    });
+    let cgroup_of = |pid| fs::read_to_string(format!("/proc/{pid}/cgroup")).ok();
+    let listeners: Vec<_> = listening::processes().into_iter().filter_map(cgroup_of).collect();
+    let cpu_us = cpu_us(execs).unwrap_or(0);
+    Activity { cpu_us, ..count(&commands.collect::<Vec<_>>(), &listeners) }
+}
+
+/// Classifies the commands. `listeners` has the cgroups of each listening process. One that belongs to
+/// no running command, such as a daemon or a container, is a server that nothing starts again.
+fn count(commands: &[Command], listeners: &[String]) -> Activity {
+    let is_in = |cgroups: &str, command: &Command| cgroups.contains(&hex::encode(command.key));
+    let is_server = |command: &Command| {
+        command.is_detached && listeners.iter().any(|cgroups| is_in(cgroups, command))
+    };
+    let restarts =
+        |cgroups: &str| commands.iter().any(|command| command.restarts && is_in(cgroups, command));
+    let number = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+    Activity {
+        commands: number(commands.iter().filter(|command| !is_server(command)).count()),
+        servers_without_restart: number(listeners.iter().filter(|it| !restarts(it)).count()),
+        cpu_us: 0,
+    }
+}
+
+fn cpu_us(execs: &ExecTable) -> Option<u64> {
+    let stat = fs::read_to_string(execs.workload().cgroups()?.workload().join("cpu.stat")).ok()?;
+    stat.lines().find_map(|line| line.strip_prefix("usage_usec "))?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_detached_listener_is_a_server_and_only_a_recorded_one_restarts() {
+        let cgroups = |number: u8| format!("0::/workload/{}\n", hex::encode([number; 16]));
+        for (is_detached, restarts, listener, expected) in [
+            (true, true, Some(1), (0, 0)),
+            (true, false, Some(1), (0, 1)),
+            (false, false, Some(1), (1, 1)),
+            (true, true, None, (1, 0)),
+            (true, true, Some(2), (1, 1)),
+        ] {
+            let command = Command { key: [1; 16], is_detached, restarts };
+            let found = count(&[command], listener.map(cgroups).as_slice());
+            assert_eq!((found.commands, found.servers_without_restart), expected, "{command:?}");
+        }
+    }
+}
