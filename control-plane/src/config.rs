@@ -64,6 +64,9 @@ pub struct Config {
     /// Single sign-on for `tow login` and the console. Disabled by default.
     #[serde(default)]
     pub oidc: Option<towline_http::OidcConfig>,
+    /// The listener for previews and the E2B API. Disabled by default.
+    #[serde(default)]
+    pub ingress: Option<towline_http::IngressConfig>,
 }
 
 impl Config {
@@ -106,6 +109,7 @@ impl Config {
         self.http.as_ref().map_or(Ok(()), towline_http::Config::check)?;
         ensure!(self.oidc.is_none() || self.http.is_some(), "oidc needs the table [http]: add it");
         self.oidc.as_ref().map_or(Ok(()), towline_http::OidcConfig::check)?;
+        self.ingress.as_ref().map_or(Ok(()), |ingress| ingress.check(self.http.as_ref()))?;
         towline_rpc::identity::check_name(&self.member_name).context("in member_name")
     }
 

@@ -1,13 +1,14 @@
-//! Connects the HTTP API to this member.
+//! Connects the HTTP API and the ingress to this member.
 
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use anyhow::Result;
 use futures_util::future::BoxFuture;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tonic::Status;
 use towline_control_core::{Answer, Caller, Request};
-use towline_http::{Backend, Credential, OidcProvider, Server};
+use towline_http::{Backend, Credential, IngressServer, OidcProvider, Server};
 use towline_proto::v1::{SignOnRequest, SignOnResponse};
 use towline_rpc::authority::{CaCertificate, write_private};
 use towline_rpc::identity::Identity;
@@ -19,6 +20,8 @@ use crate::config::Config;
 
 /// The file in the data directory that holds the base URL, if the API is served.
 const URL_FILE: &str = "http-url";
+/// The same for the URL of the ingress's E2B API.
+const INGRESS_URL_FILE: &str = "ingress-url";
 
 /// Binds the API's address, if one is configured.
 pub(crate) async fn bind(config: &Config) -> Result<Option<Server>> {
@@ -43,6 +46,43 @@ pub(crate) async fn serve(
 ) -> Result<()> {
     tokio::select! {
         () = server.serve(Arc::new(Member { service, address })) => Ok(()),
+        () = stop => Ok(()),
+    }
+}
+
+/// Binds the ingress's address, if one is configured.
+pub(crate) async fn bind_ingress(config: &Config) -> Result<Option<IngressServer>> {
+    let url_file = config.data_dir.join(INGRESS_URL_FILE);
+    let Some(ingress) = &config.ingress else {
+        let _ = std::fs::remove_file(url_file);
+        return Ok(None);
+    };
+    let descriptors = raise_descriptor_limit(IngressServer::DESCRIPTORS_WANTED);
+    let server = IngressServer::bind(ingress, descriptors).await?;
+    write_private(&url_file, &format!("{}\n", server.address().api_url))?;
+    info!(domain = server.address().domain, "serving the ingress");
+    Ok(Some(server))
+}
+
+/// Raises the limit on open files towards `wanted`, and returns the new limit.
+fn raise_descriptor_limit(wanted: u64) -> u64 {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let current = current.unwrap_or(u64::MAX);
+    let raised = wanted.min(maximum.unwrap_or(u64::MAX)).max(current);
+    setrlimit(Resource::Nofile, Rlimit { current: Some(raised), maximum })
+        .map_or(current, |()| raised)
+}
+
+/// Like [`serve`], for the ingress.
+pub(crate) async fn serve_ingress(
+    server: IngressServer,
+    service: Service,
+    address: String,
+    stop: impl Future<Output = ()>,
+) -> Result<()> {
+    let key = service.keys.share_key();
+    tokio::select! {
+        () = Box::pin(server.serve(Arc::new(Member { service, address }), key)) => Ok(()),
         () = stop => Ok(()),
     }
 }

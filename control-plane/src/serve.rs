@@ -73,6 +73,7 @@ pub async fn start(config: Config) -> Result<Running> {
     let address = tcp.local_addr()?;
     let advertise = config.advertise.clone().unwrap_or_else(|| address.to_string());
     let http = crate::http::bind(&config).await?;
+    let ingress = crate::http::bind_ingress(&config).await?;
     let (stop, stopped) = watch::channel(false);
     let mut tasks = JoinSet::new();
     let health = Arc::new(Health::default());
@@ -120,6 +121,7 @@ pub async fn start(config: Config) -> Result<Running> {
         secrets,
         health,
         http_url: http.as_ref().map(|server| server.url().to_owned()),
+        ingress: ingress.as_ref().map(|server| server.address().clone()),
         receiver: Arc::default(),
         usage: Arc::default(),
     };
@@ -127,6 +129,10 @@ pub async fn start(config: Config) -> Result<Running> {
     for listener in [Listener::Tcp(tcp, tls), Listener::Unix(unix)] {
         let routes = routes(&service, probes.clone());
         tasks.spawn(serve(listener, ca.clone(), routes, stopped.clone()));
+    }
+    if let Some(server) = ingress {
+        let stop = until(stopped.clone());
+        tasks.spawn(crate::http::serve_ingress(server, service.clone(), advertise.clone(), stop));
     }
     if let Some(server) = http {
         tasks.spawn(crate::http::serve(server, service.clone(), advertise, until(stopped.clone())));

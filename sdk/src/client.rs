@@ -7,11 +7,15 @@ use tokio::sync::OnceCell;
 use tonic::{Response, Status};
 use towline_proto::v1;
 use towline_rpc::identity::Role;
+use towline_streams::MemoryBudget;
 
 use crate::rpc::ControlPlane;
 use crate::session::{RpcClient, Session, Sessions};
 use crate::transport::{Connector, DirectTransport};
 use crate::{Error, ErrorKind, Result};
+
+/// Buffered bytes of all of a client's tunnels above which their windows shrink.
+const TUNNEL_BYTES_MAX: usize = 32 << 20;
 
 /// A handle to one cluster. Clones share connections.
 ///
@@ -22,6 +26,7 @@ pub struct Client {
     session: Arc<Session>,
     /// Created on first use: most calls never connect to a node.
     connector: Arc<OnceCell<Arc<Connector>>>,
+    pub(crate) tunnel_memory: Arc<MemoryBudget>,
 }
 
 impl Client {
@@ -42,7 +47,8 @@ impl Client {
 
     /// Wraps an open session.
     pub fn from_session(session: Arc<Session>) -> Self {
-        Self { session, connector: Arc::default() }
+        let tunnel_memory = MemoryBudget::new(TUNNEL_BYTES_MAX);
+        Self { session, connector: Arc::default(), tunnel_memory }
     }
 
     /// Returns the underlying session.
@@ -89,9 +95,12 @@ impl Client {
     }
 
     async fn transport(&self, target: v1::OpenSandboxStream) -> Result<DirectTransport> {
+        Ok(DirectTransport::new(Arc::clone(self.connector().await?), target))
+    }
+
+    pub(crate) async fn connector(&self) -> Result<&Arc<Connector>> {
         let create = || async { Connector::new(Arc::clone(&self.session)).map(Arc::new) };
-        let connector = self.connector.get_or_try_init(create).await?;
-        Ok(DirectTransport::new(Arc::clone(connector), target))
+        Ok(self.connector.get_or_try_init(create).await?)
     }
 
     /// Returns the connection for a call. A long-running program renews its certificate this way.

@@ -24,6 +24,10 @@ NAMES = [f"DNS:{name}.example" for name in ["*.corp", "*.forge", "*.storage", "o
 def address_of(name):
     if name.endswith("model.example") or not name.endswith(".example"):
         return MODELS
+    if name.endswith(".e2b.example"):
+        return MEMBERS
+    if name.endswith(".previews.example"):
+        return "127.0.0.1"
     if name in ["hr.corp.example", "outside.example"]:
         return OUTSIDE
     return {"intranet.corp.example": PRIVATE, "loopback.corp.example": "127.0.0.1"}.get(name, INSIDE)

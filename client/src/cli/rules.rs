@@ -52,6 +52,7 @@ fn a_sandbox_is_named_in_the_same_way_everywhere_and_only_rm_requires_it() {
             "move" => "--node n2",
             "resize" => "--cpus 1",
             "save" => "app:1",
+            "share" => "3000",
             _ => "",
         };
         let named = parsed(&format!("{path} web {rest}")).unwrap();

@@ -18,6 +18,8 @@ use crate::error::Failure;
 const MEMBER: &str = "embedded";
 /// Name of the only node.
 pub(super) const NODE: &str = "embedded";
+/// The ingress's domain. Browsers resolve every name under `localhost` themselves.
+const DOMAIN: &str = "tow.localhost";
 
 #[derive(Debug, Serialize, Deserialize)]
 struct MemberConfig {
@@ -26,6 +28,8 @@ struct MemberConfig {
     member_name: String,
     #[serde(skip_deserializing)]
     http: Option<HttpConfig>,
+    #[serde(skip_deserializing)]
+    ingress: toml::Table,
 }
 
 #[derive(Debug, Serialize)]
@@ -110,16 +114,28 @@ struct UserNodeConfig {
     egress: toml::Table,
     /// Passed through like `egress`.
     gpus: Option<toml::Table>,
+    /// Passed through to the member.
+    #[serde(default)]
+    ingress: toml::Table,
 }
 
 /// Writes both files and returns the control plane's listen address.
 pub(super) fn write(layout: &Layout) -> anyhow::Result<SocketAddr> {
     let listen =
         previous_address(layout).filter(|address| is_free(*address)).map_or_else(free_port, Ok)?;
-    let console = previous_console(layout).filter(|it| *it != listen && is_free(*it));
-    let http = Some(HttpConfig { listen: console.unwrap_or((Ipv4Addr::LOCALHOST, 0).into()) });
-    let member =
-        MemberConfig { data_dir: layout.member(), listen, member_name: MEMBER.to_owned(), http };
+    let user = user_node_config(layout)?;
+    let console = reusable_address(layout, "http-url", &[listen]);
+    let mut ingress = user.ingress;
+    let address = reusable_address(layout, "ingress-url", &[listen, console]);
+    ingress.entry("listen").or_insert(address.to_string().into());
+    ingress.entry("domain").or_insert(DOMAIN.into());
+    let member = MemberConfig {
+        data_dir: layout.member(),
+        listen,
+        member_name: MEMBER.to_owned(),
+        http: Some(HttpConfig { listen: console }),
+        ingress,
+    };
     let accel = env_vars::get(env_vars::TOWLINE_ACCEL);
     let isolation_process = match env_vars::get(env_vars::TOWLINE_ISOLATION_PROCESS) {
         Some(value) if value == "1" => true,
@@ -130,7 +146,6 @@ pub(super) fn write(layout: &Layout) -> anyhow::Result<SocketAddr> {
             value.to_string_lossy()
         ),
     };
-    let user = user_node_config(layout)?;
     let [syft, grype] = configured_scanners(layout)?;
     let node = NodeConfig {
         name: NODE.to_owned(),
@@ -207,10 +222,13 @@ fn previous_address(layout: &Layout) -> Option<SocketAddr> {
     Some(toml::from_str::<MemberConfig>(&text).ok()?.listen)
 }
 
-/// Returns the address at which the member last served the console, so that open pages reconnect.
-fn previous_console(layout: &Layout) -> Option<SocketAddr> {
-    let url = fs::read_to_string(layout.member().join("http-url")).ok()?;
-    url.trim().strip_prefix("http://")?.parse().ok()
+/// Returns the address of the URL that the member last wrote to `file`, so that open pages and links
+/// keep working. If its port is in use or `reserved`, the member picks another.
+fn reusable_address(layout: &Layout, file: &str, reserved: &[SocketAddr]) -> SocketAddr {
+    let url = fs::read_to_string(layout.member().join(file)).unwrap_or_default();
+    let previous = url.trim().strip_prefix("http://").and_then(|address| address.parse().ok());
+    let usable = previous.filter(|address| !reserved.contains(address) && is_free(*address));
+    usable.unwrap_or((Ipv4Addr::LOCALHOST, 0).into())
 }
 
 fn is_free(address: SocketAddr) -> bool {

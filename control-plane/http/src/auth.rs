@@ -49,7 +49,8 @@ impl FromRequestParts<Arc<Gateway>> for User {
     }
 }
 
-async fn authenticate(gateway: &Arc<Gateway>, token: &str) -> Result<User, ApiError> {
+/// Authenticates the token of a session, or a scoped token.
+pub(crate) async fn authenticate(gateway: &Arc<Gateway>, token: &str) -> Result<User, ApiError> {
     let digest = sessions::digest(token);
     let session = match token.starts_with(sessions::PREFIX) {
         true => Some(find_session(gateway, digest.clone()).await?),
@@ -90,11 +91,21 @@ pub(crate) fn connect(
     gateway: &Gateway,
     session: &v1::SessionRecord,
 ) -> Result<(Client, Credential), ApiError> {
-    let role = if session.operator { LinkRole::Operator } else { LinkRole::User };
-    let identity = Identity::new(gateway.backend.ca().cluster(), role, &session.user);
+    act_for(gateway, &session.user, session.operator, session.issued_ms)
+}
+
+/// Returns a client with the rights of a certificate that was issued at `issued_ms`.
+pub(crate) fn act_for(
+    gateway: &Gateway,
+    name: &str,
+    is_operator: bool,
+    issued_ms: u64,
+) -> Result<(Client, Credential), ApiError> {
+    let role = if is_operator { LinkRole::Operator } else { LinkRole::User };
+    let identity = Identity::new(gateway.backend.ca().cluster(), role, name);
     let credential = Credential {
         identity: identity.map_err(ApiError::internal)?,
-        issued: UNIX_EPOCH + Duration::from_millis(session.issued_ms),
+        issued: UNIX_EPOCH + Duration::from_millis(issued_ms),
     };
     gateway.backend.check(&credential)?;
     Ok((gateway.client_for(&credential)?, credential))

@@ -58,9 +58,12 @@ schemas! { define_requests:
     DrainRequest = nodes::DrainRequest,
     ExecRequest = exec::ExecRequest,
     ForkRequest = sandboxes::ForkRequest,
+    IdleRequest = sandboxes::IdleRequest,
     LoginRequest = session::LoginRequest,
     MoveRequest = checkpoints::MoveRequest,
     RestoreRequest = checkpoints::RestoreRequest,
+    SleepRequest = sandboxes::SleepRequest,
+    ShareRequest = routes::shares::ShareRequest,
 }
 
 schemas! { define_responses:
@@ -93,6 +96,8 @@ schemas! { define_responses:
     SandboxUsage = views::SandboxUsageView,
     Sandboxes = Page<sandboxes::SandboxItem>,
     Session = session::Session,
+    Share = views::ShareView,
+    Shares = List<views::ShareView>,
     Stats = reports::Stats,
     Usage = reports::Usage,
 }

@@ -12,6 +12,7 @@ pub(crate) mod reports;
 mod run_sets;
 pub(crate) mod sandboxes;
 pub(crate) mod session;
+pub(crate) mod shares;
 
 use std::sync::Arc;
 
@@ -27,6 +28,7 @@ pub(crate) fn all() -> Routes {
         .merge(nodes::router())
         .merge(sandboxes::router())
         .merge(checkpoints::router())
+        .merge(shares::router())
         .merge(disks::router())
         .merge(exec::router())
         .merge(events::router())

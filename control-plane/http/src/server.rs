@@ -28,11 +28,11 @@ const CONNECTIONS_MAX: usize = 512;
 /// Maximum size of a request's line and headers.
 const HEAD_MAX: usize = 32 << 10;
 /// Timeout for the TLS handshake, for a request's headers, and for an idle connection.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const HEAD_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time after which a client that accepts no data is disconnected.
-const SEND_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause after a failure to accept, such as a lack of descriptors.
-const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+pub(crate) const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A failure to start the server.
 #[derive(Debug, thiserror::Error)]

@@ -1,0 +1,174 @@
+//! `tow share`: creates, lists and revokes previews of sandboxes' ports.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use towline_proto::ids::ShareId;
+use towline_proto::v1;
+use towline_sdk::views::ShareView;
+use towline_sdk::{human, shares};
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::{parse, sandbox, select};
+
+use crate::env::Env;
+use crate::error::{Exit, Failure, Outcome};
+
+/// Arguments of `tow share`.
+#[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+pub struct ShareArgs {
+    #[command(subcommand)]
+    verb: Option<ShareVerb>,
+    /// Name or ID of the sandbox
+    #[arg(value_name = "NAME", required = true)]
+    sandbox: Option<String>,
+    /// Port of an HTTP server in the sandbox
+    #[arg(value_name = "PORT", required = true, value_parser = clap::value_parser!(u16).range(1..))]
+    port: Option<u16>,
+    /// Time after which the URL stops working, at most 30 days [default: 24h]
+    #[arg(long, value_name = "DURATION", value_parser = parse::timeout_s)]
+    ttl: Option<u64>,
+    /// Let anybody open the URL without a token, if the operator allows that
+    #[arg(long)]
+    public: bool,
+    /// Print one JSON object per preview
+    #[arg(long, global = true)]
+    pub json: bool,
+}
+
+#[derive(Debug, Subcommand)]
+enum ShareVerb {
+    /// List previews, without their tokens
+    Ls {
+        /// Name or ID of a sandbox [default: all sandboxes]
+        #[arg(value_name = "NAME")]
+        sandbox: Option<String>,
+    },
+    /// Revoke previews, and close their connections
+    Rm {
+        /// IDs of previews, or ports whose previews to revoke
+        #[arg(value_name = "ID|PORT", value_parser = parse_selector)]
+        previews: Vec<Selector>,
+        /// The sandbox that the ports belong to [default: this folder's]
+        #[arg(long, value_name = "NAME")]
+        sandbox: Option<String>,
+    },
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Selector {
+    Id(ShareId),
+    Port(u16),
+}
+
+fn parse_selector(text: &str) -> Result<Selector, String> {
+    let port = text.parse().ok().filter(|port| *port != 0).map(Selector::Port);
+    let selector = port.or_else(|| text.parse().ok().map(Selector::Id));
+    selector.ok_or_else(|| "expected a port, or an ID from `tow share ls`".into())
+}
+
+pub(super) async fn run(args: ShareArgs, env: &Env) -> Outcome {
+    let cluster = Cluster::open(env, Start::UnlessDown).await?;
+    match &args.verb {
+        None => Box::pin(create(&cluster, &args, env)).await?,
+        Some(ShareVerb::Ls { sandbox }) => {
+            Box::pin(list(&cluster, sandbox.as_deref(), env)).await?
+        }
+        Some(ShareVerb::Rm { previews, sandbox }) => {
+            Box::pin(remove(&cluster, previews, sandbox.as_deref(), env)).await?;
+        }
+    }
+    Ok(Exit::OK)
+}
+
+async fn create(cluster: &Cluster, args: &ShareArgs, env: &Env) -> anyhow::Result<()> {
+    let found = sandbox::find(cluster, args.sandbox.as_deref().unwrap_or(select::CURRENT)).await?;
+    let ingress = cluster.ingress().await?;
+    let port = args.port.unwrap_or_default();
+    let ttl = args.ttl.map(Duration::from_secs);
+    let created = cluster.create_share(&found, port, args.public, ttl).await?;
+    let view = ShareView::created(&found, created, &ingress);
+    env.printer.result(&view, view.url.as_deref().unwrap_or_default())?;
+    let who = match ingress.api_url.starts_with("http:") {
+        true => "the URL works only on the machine that runs the cluster",
+        false if view.public => "anybody can open the URL",
+        false => "anybody who has the URL can open it",
+    };
+    let expires = view.expires_ms.map(human::until).unwrap_or_default();
+    env.printer.hint(format!("{who}; it expires {expires}, or with `tow share rm {}`", view.id));
+    Ok(())
+}
+
+/// Returns the sandbox with this name, or all of the caller's.
+async fn sandboxes(cluster: &Cluster, name: Option<&str>) -> anyhow::Result<Vec<v1::Sandbox>> {
+    Ok(match name {
+        Some(name) => vec![sandbox::find(cluster, name).await?],
+        None => cluster.list_sandboxes(None).await?,
+    })
+}
+
+async fn list(cluster: &Cluster, name: Option<&str>, env: &Env) -> anyhow::Result<()> {
+    let all = sandboxes(cluster, name).await?;
+    let ingress = cluster.find_ingress().await?;
+    let mut views = all.iter().flat_map(|found| ShareView::all(found, ingress.as_ref()));
+    if env.printer.json() {
+        return Ok(views.try_for_each(|view| env.printer.view(&view))?);
+    }
+    let heading = ["ID", "SANDBOX", "PORT", "ACCESS", "EXPIRES", "URL"];
+    let mut rows = vec![heading.map(str::to_owned).to_vec()];
+    rows.extend(views.map(|view| {
+        vec![
+            view.id,
+            view.sandbox,
+            view.port.map_or("E2B API".into(), |port| port.to_string()),
+            if view.public { "public" } else { "token" }.into(),
+            view.expires_ms.map_or("-".into(), human::until),
+            view.url.unwrap_or("-".into()),
+        ]
+    }));
+    Ok(human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?)
+}
+
+async fn remove(
+    cluster: &Cluster,
+    selectors: &[Selector],
+    name: Option<&str>,
+    env: &Env,
+) -> anyhow::Result<()> {
+    const HINT: &str = "`tow share ls` lists the previews";
+    if selectors.is_empty() {
+        return Err(Failure::usage("name a preview by its ID or its port").hint(HINT).into());
+    }
+    // Nothing is revoked if any of the arguments is wrong.
+    let mut chosen: Vec<(v1::Sandbox, v1::Share)> = Vec::new();
+    for selector in selectors {
+        let (name, description) = match selector {
+            Selector::Id(id) => (name, format!("`{id}`")),
+            Selector::Port(port) => (name.or(Some(select::CURRENT)), format!("of port {port}")),
+        };
+        let is_selected = |share: &&v1::Share| match selector {
+            Selector::Id(id) => share.id == id.to_vec(),
+            Selector::Port(port) => share.port == u32::from(*port),
+        };
+        let mut is_found = false;
+        for found in sandboxes(cluster, name).await? {
+            for share in shares::unexpired(&found).filter(is_selected) {
+                is_found = true;
+                if !chosen.iter().any(|(_, other)| other.id == share.id) {
+                    chosen.push((found.clone(), share.clone()));
+                }
+            }
+        }
+        if !is_found {
+            return Err(Failure::new(format!("there is no preview {description}"))
+                .hint(HINT)
+                .into());
+        }
+    }
+    for (found, share) in &chosen {
+        cluster.delete_share(found, &share.id).await?;
+        let view = ShareView::new(found, share, None);
+        env.printer.result(&view, format!("revoked {}", view.id))?;
+    }
+    Ok(())
+}
