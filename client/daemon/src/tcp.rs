@@ -24,6 +24,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(600);
 const RESUME_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 /// Time for which a "not running" error is retried. A restarted node may be adopting the sandbox.
 const NOT_RUNNING_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time for which a closed port is retried after a wake. Without its memory, a server starts again.
+const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for one attempt to open a stream and receive the response.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum delay between attempts.
@@ -161,6 +163,7 @@ impl<'a> Session<'a> {
         let mut backoff = ReconnectBackoff::up_to(MAX_BACKOFF);
         let mut refresh = false;
         let mut wakes = 0;
+        let mut listens_by = Instant::now();
         loop {
             let began = Instant::now();
             let interruption = match self.open(dialer, refresh).await {
@@ -180,6 +183,12 @@ impl<'a> Session<'a> {
                 Err(interruption) => interruption,
             };
             let why = match interruption {
+                Interruption::Ended(Ended::Refused(error))
+                    if error.code() == StreamErrorCode::ConnectionRefused
+                        && Instant::now() < listens_by =>
+                {
+                    error.message
+                }
                 Interruption::Ended(ended) => return ended,
                 Interruption::Broken(why) => why,
                 Interruption::Ticket(why) => {
@@ -201,6 +210,7 @@ impl<'a> Session<'a> {
                         match dialer.wake().await {
                             Ok(true) => {
                                 wakes += 1;
+                                listens_by = Instant::now() + LISTEN_TIMEOUT;
                                 continue;
                             }
                             Err(error) if !error.retry => return Ended::Lost(error.message),

@@ -81,7 +81,7 @@ impl AsyncWrite for Head {
     }
 }
 
-/// Runs a command without input in a running sandbox, and waits for it.
+/// Runs a command without input in a running or sleeping sandbox, and waits for it.
 #[utoipa::path(post, path = "/sandboxes/{sandbox}/exec", tag = "Sandboxes", params(SandboxPath),
     request_body = doc::ExecRequest,
     responses((status = 200, description = "The result, also of a command that failed.", body = doc::ExecResult)))]
@@ -97,6 +97,8 @@ async fn exec_command(
         return Err(ApiError::invalid("`argv` is empty: give a program and its arguments"));
     }
     let slot = user.take_slot().await?;
+    // The timeout does not include the wake.
+    let sandbox = Box::new(Box::pin(user.client.ensure_awake(&sandbox, &())).await?);
     let transport = user.client.connect(&sandbox).await?;
     // The task enforces the timeout even if the client disconnects.
     let running = tokio::spawn(async move {

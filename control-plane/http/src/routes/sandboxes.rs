@@ -14,6 +14,7 @@ use towline_control_core::Inventory;
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::{self, Desired, Phase, image_ref::Source};
 use towline_sdk::ids::id_text;
+use towline_sdk::metadata::{Filter, matches};
 use towline_sdk::removal::Intent;
 use towline_sdk::storage::StorageOptions;
 use towline_sdk::views::SandboxView;
@@ -36,6 +37,9 @@ pub(super) fn router() -> Routes {
         .routes(routes!(start_sandbox))
         .routes(routes!(stop_sandbox))
         .routes(routes!(pause_sandbox))
+        .routes(routes!(sleep_sandbox))
+        .routes(routes!(wake_sandbox))
+        .routes(routes!(set_idle_timeout))
         .routes(routes!(fork_sandbox))
 }
 
@@ -99,6 +103,10 @@ struct SandboxQuery {
     q: Option<String>,
     /// The observed phase, such as `running`.
     phase: Option<String>,
+    /// `asleep`, or the phase of a sandbox that is not asleep.
+    state: Option<String>,
+    /// Metadata that a sandbox must have: `KEY` or `KEY=VALUE`, or a JSON object of keys and values.
+    metadata: Option<String>,
     project: Option<String>,
     owner: Option<String>,
     /// The name of the node.
@@ -114,6 +122,19 @@ struct SandboxQuery {
 fn parse_phase(name: &str) -> Result<Phase, ApiError> {
     Phase::from_str_name(&format!("PHASE_{}", name.to_ascii_uppercase()))
         .ok_or_else(|| ApiError::invalid("`phase` must be a phase, such as `running` or `stopped`"))
+}
+
+fn parse_metadata(text: &str) -> Result<Vec<Filter>, ApiError> {
+    let filters = if text.starts_with('{') {
+        let entry = |(key, value)| Filter::Metadata { key, value: Some(value) };
+        let entries = serde_json::from_str::<BTreeMap<String, String>>(text);
+        entries
+            .map(|entries| entries.into_iter().map(entry).collect())
+            .map_err(|error| error.to_string())
+    } else {
+        Filter::metadata(text).map(|filter| vec![filter])
+    };
+    filters.map_err(|error| ApiError::invalid(format!("`metadata`: {error}")))
 }
 
 fn has_word(sandbox: &v1::Sandbox, word: &str) -> bool {
@@ -134,6 +155,9 @@ fn has_word(sandbox: &v1::Sandbox, word: &str) -> bool {
 async fn list_sandboxes(user: User, Query(query): Query<SandboxQuery>) -> Reply<Page<SandboxItem>> {
     let (search, limit) = (Search::parse(query.q.as_deref())?, page::limit(query.limit)?);
     let phase = query.phase.as_deref().map(parse_phase).transpose()?;
+    let state = query.state.as_deref().map(Filter::state).transpose();
+    let state = state.map_err(|error| ApiError::invalid(format!("`state`: {error}")))?;
+    let metadata = query.metadata.as_deref().map(parse_metadata).transpose()?.unwrap_or_default();
     let after = page::cursor::<SandboxId>(query.after.as_deref())?.map(|id| id.to_vec());
     let page = user.scan(move |inventory| {
         let named = |name: &String| inventory.nodes().find(|node| node.name == *name);
@@ -145,6 +169,8 @@ async fn list_sandboxes(user: User, Query(query): Query<SandboxQuery>) -> Reply<
                 && node.is_none_or(|node| node.is_some_and(|node| node.id == sandbox.node_id))
                 && search.matches(|word| has_word(sandbox, word))
                 && phase.is_none_or(|phase| phase == inventory.phase(record))
+                && matches(&metadata, sandbox)
+                && (state.is_none() || matches(state.as_slice(), &inventory.view(record)))
         });
         let mut matches: Vec<_> = selected.collect();
         matches.reverse();
@@ -183,6 +209,11 @@ pub(crate) struct CreateRequest {
     env: Option<BTreeMap<String, String>>,
     /// Seconds after each start at which the sandbox is stopped.
     timeout_s: Option<u64>,
+    /// Seconds without use after which the sandbox falls asleep, or 0 for never. The default is the
+    /// project's.
+    idle_s: Option<u64>,
+    /// Your own keys and values, by which you can filter the list.
+    metadata: Option<BTreeMap<String, String>>,
     /// The id or the name of a checkpoint. The sandbox gets its disks and its image, and its size,
     /// isolation, policy and placement by default.
     from_checkpoint: Option<String>,
@@ -259,6 +290,10 @@ impl From<CreateRequest> for v1::SandboxSpec {
             env: env.map(|(name, value)| format!("{name}={value}").into_bytes()).collect(),
             timeout_s: request.timeout_s.unwrap_or_default(),
             on_node_loss: on_node_loss.into(),
+            sleep: request
+                .idle_s
+                .map(|idle_s| v1::SleepSpec { idle_s: Some(idle_s), at_timeout: None }.into()),
+            metadata: request.metadata.unwrap_or_default(),
             ..request.image.as_deref().map(towline_sdk::sandboxes::spec).unwrap_or_default()
         }
     }
@@ -336,7 +371,7 @@ async fn delete_sandbox(
     Ok(Json(DeletedSandbox { sandbox, warnings }))
 }
 
-/// Starts a stopped sandbox, or resumes a paused one.
+/// Starts a stopped or sleeping sandbox, or resumes a paused one.
 #[utoipa::path(post, path = "/sandboxes/{sandbox}/start", tag = "Sandboxes", params(SandboxPath),
     responses((status = 200, description = "The sandbox.", body = doc::Sandbox)))]
 async fn start_sandbox(Found(user, sandbox): Found) -> Reply<SandboxItem> {
@@ -360,6 +395,60 @@ async fn pause_sandbox(found: Found) -> Reply<SandboxItem> {
 
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+pub(crate) struct SleepRequest {
+    /// Whether its processes end, so that only its disk is kept.
+    discard_memory: Option<bool>,
+    /// Whether only a start ends the sleep, instead of any command or connection.
+    until_started: Option<bool>,
+}
+
+/// Puts a running sandbox to sleep.
+#[utoipa::path(post, path = "/sandboxes/{sandbox}/sleep", tag = "Sandboxes", params(SandboxPath),
+    request_body = Option<doc::SleepRequest>,
+    responses((status = 200, description = "The sandbox.", body = doc::Sandbox)))]
+async fn sleep_sandbox(
+    Found(user, sandbox): Found,
+    request: Option<Json<SleepRequest>>,
+) -> Reply<SandboxItem> {
+    let Json(request) = request.unwrap_or_default();
+    let options = v1::SleepOptions {
+        until_started: request.until_started.unwrap_or_default(),
+        discard_memory: request.discard_memory.unwrap_or_default(),
+    };
+    let falling = user.client.sleep_sandbox(&sandbox, options).await?;
+    SandboxItem::reply(&user, &falling).await
+}
+
+/// Wakes a sleeping sandbox. Unlike a start, it needs only the right to run commands, and refuses a
+/// sandbox that was stopped or paused.
+#[utoipa::path(post, path = "/sandboxes/{sandbox}/wake", tag = "Sandboxes", params(SandboxPath),
+    responses((status = 200, description = "The sandbox.", body = doc::Sandbox)))]
+async fn wake_sandbox(Found(user, sandbox): Found) -> Reply<SandboxItem> {
+    let waking = user.client.wake_sandbox(&sandbox).await?;
+    SandboxItem::reply(&user, &waking).await
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct IdleRequest {
+    /// Seconds without use after which the sandbox falls asleep, or 0 for never.
+    idle_s: u64,
+}
+
+/// Changes the idle timeout of a sandbox, and wakes nothing.
+#[utoipa::path(post, path = "/sandboxes/{sandbox}/idle", tag = "Sandboxes", params(SandboxPath),
+    request_body = doc::IdleRequest,
+    responses((status = 200, description = "The sandbox.", body = doc::Sandbox)))]
+async fn set_idle_timeout(
+    Found(user, sandbox): Found,
+    Json(request): Json<IdleRequest>,
+) -> Reply<SandboxItem> {
+    let changed = user.client.set_idle_timeout(&sandbox, request.idle_s).await?;
+    SandboxItem::reply(&user, &changed).await
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct ForkRequest {
     /// The number of clones: 1 by default, at most 64.
     count: Option<u32>,
@@ -367,7 +456,7 @@ pub(crate) struct ForkRequest {
     name: Option<String>,
 }
 
-/// Clones the memory and disk of a running sandbox.
+/// Clones the memory and disk of a running sandbox. One that sleeps is woken first.
 #[utoipa::path(post, path = "/sandboxes/{sandbox}/fork", tag = "Sandboxes", params(SandboxPath),
     request_body = Option<doc::ForkRequest>,
     responses((status = 200, description = "The clones.", body = doc::SandboxList)))]
@@ -377,6 +466,7 @@ async fn fork_sandbox(
 ) -> Reply<List<SandboxItem>> {
     let Json(ForkRequest { count, name }) = request.unwrap_or_default();
     let (count, name) = (count.unwrap_or(1), name.unwrap_or_default());
+    Box::pin(user.client.ensure_awake(&sandbox, &())).await?;
     let clones = user.client.fork_sandbox(&sandbox, count, name).await?;
     let inventory = user.inventory().await?;
     Ok(Json(clones.iter().map(|clone| SandboxItem::new(clone, &inventory)).collect()))

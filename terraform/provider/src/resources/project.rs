@@ -1,5 +1,7 @@
 //! `towline_project`.
 
+use std::time::Duration;
+
 use towline_sdk::admin::Object;
 use towline_sdk::v1;
 
@@ -41,7 +43,20 @@ impl Declarative for Project {
         let attributes = [
             Attribute::required("name", Type::NAME, "The name.").replaces(),
             Attribute::optional("description", Type::Text(line), "A note for people.").or(""),
-Attribute::optional("default_image", Type::Text(image), "The image of a sandbox whose user and folder name none. A client pulls it on first use. If empty, clients use their own default.").or(""),
+            Attribute::optional(
+                "default_image",
+                Type::Text(image),
+                "The image of a sandbox whose user and folder name none. A client pulls it on first \
+                 use. If empty, clients use their own default.",
+            )
+            .or(""),
+            Attribute::optional(
+                "default_idle",
+                Type::IDLE,
+                "How long a new sandbox may be unused before it falls asleep, unless its user or \
+                 folder decides. `0s` means never, and any other value is at least `2s`.",
+            )
+            .or("0s"),
         ];
         Schema::new("towline_project", DESCRIPTION, attributes)
     }
@@ -49,11 +64,16 @@ Attribute::optional("default_image", Type::Text(image), "The image of a sandbox 
     fn spec(planned: &Value) -> v1::ProjectSpec {
         v1::ProjectSpec {
             description: planned.text("description").into(),
-            default_image: planned.text("default_image").into(), default_idle_s: 0 /* LEAD-STUB */
+            default_image: planned.text("default_image").into(),
+            default_idle_s: planned.seconds("default_idle"),
         }
     }
 
     fn observe(project: &Object<v1::ProjectSpec>) -> Value {
-        object! { description: project.spec.description.as_str(), default_image: project.spec.default_image.as_str() }
+        object! {
+            description: project.spec.description.as_str(),
+            default_image: project.spec.default_image.as_str(),
+            default_idle: Duration::from_secs(project.spec.default_idle_s),
+        }
     }
 }

@@ -82,6 +82,10 @@ impl Resource for Sandbox {
             Err(error) => return Err(error),
         };
         let record = settle(op, fetch(op, &key).await?).await?;
+        if record.status.spec.as_ref().is_some_and(|stored| stored.metadata != spec.metadata) {
+            let detail = "The cluster runs a version without `metadata`. Upgrade it, or omit that.";
+            return Err(Diagnostic::invalid("metadata", detail));
+        }
         converge(op, record, planned).await
     }
 
@@ -209,23 +213,52 @@ fn steps(current: SandboxSettings, is_down: bool, wanted: SandboxSettings) -> Ve
     steps.split_off(1)
 }
 
-/// Brings a sandbox to its planned state, size, lifetime and destinations.
+/// Brings a sandbox to its planned state, size, timeouts and destinations.
 async fn converge(op: &Operation<'_>, mut record: Record, planned: &Value) -> Result<Value> {
-    let wanted = SandboxSettings {
+    let mut wanted = SandboxSettings {
         desired: desired(planned).into(),
         cpus: planned.number("cpus").unwrap_or(record.spec.cpus),
         memory_mib: planned.number("memory_mib").unwrap_or(record.spec.memory_mib),
         timeout_s: planned.seconds("ttl"),
     };
+    if record.status.sleep.is_some() {
+        let is_resized =
+            (wanted.cpus, wanted.memory_mib) != (record.spec.cpus, record.spec.memory_mib);
+        if wanted.desired() == Desired::Running && !is_resized {
+            wanted.desired = record.spec.desired;
+        } else {
+            let wakes = wanted.desired() == Desired::Paused && !is_resized;
+            record =
+                end_sleep(op, &record, if wakes { Desired::Running } else { Desired::Stopped })
+                    .await?;
+        }
+    }
     let is_down = ["failed", "stopped"].contains(&state(&record.status).as_str());
     for step in steps(record.spec, is_down, wanted) {
         record =
             settle(op, put(op, &id(&record), step, Expect::Version(record.version)).await?).await?;
     }
-    if set_allowances(op, &record.status, planned).await? {
+    let has_new_idle = set_idle(op, &record.status, planned).await?;
+    if set_allowances(op, &record.status, planned).await? || has_new_idle {
         record = fetch(op, &id(&record)).await?;
     }
     Ok(observe(&record))
+}
+
+/// Starts or stops a sleeping sandbox, whose settings may already have that state.
+async fn end_sleep(op: &Operation<'_>, record: &Record, state: Desired) -> Result<Record> {
+    op.write(async |it| it.client.set_desired(&record.status, state).await).await?;
+    settle(op, fetch(op, &id(record)).await?).await
+}
+
+/// Applies `idle`. Returns whether it changed.
+async fn set_idle(op: &Operation<'_>, sandbox: &v1::Sandbox, planned: &Value) -> Result<bool> {
+    let Some(idle) = planned.get("idle").as_duration() else { return Ok(false) };
+    if sandbox.spec.as_ref().is_some_and(|spec| spec.idle_s() == idle.as_secs()) {
+        return Ok(false);
+    }
+    op.write(async |it| it.client.set_idle_timeout(sandbox, idle.as_secs()).await).await?;
+    Ok(true)
 }
 
 /// Makes a sandbox's permanent allowances those of `allow`. Returns whether any changed.
@@ -255,6 +288,7 @@ async fn settle(op: &Operation<'_>, record: Record) -> Result<Record> {
     let sandbox = &record.status;
     let status: v1::Sandbox = op
         .call(async |cluster| match sandbox.desired() {
+            _ if sandbox.sleep.is_some() => cluster.client.wait_asleep(sandbox, op).await,
             Desired::Stopped => cluster.client.wait_stopped(sandbox, op).await,
             Desired::Paused => cluster.client.wait_paused(sandbox, op).await,
             _ => cluster.client.wait_running(sandbox, op).await,

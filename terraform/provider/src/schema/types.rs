@@ -52,6 +52,7 @@ impl Type {
     pub(crate) const STRING: Self = Self::Text(Format { accepts: |_| true, expected: "" });
     pub(crate) const COUNT: Self = Self::Integer(0, COUNT_MAX);
     pub(crate) const TIMEOUT: Self = Self::Duration(1, 30 * 24 * 3600);
+    pub(crate) const IDLE: Self = Self::Duration(0, towline_proto::limits::IDLE_MAX.as_secs());
     pub(crate) const NON_EMPTY: Self = Self::Text(Format {
         accepts: |text| (1..=4096).contains(&text.len()) && !text.contains('\0'),
         expected: "1 to 4096 bytes",

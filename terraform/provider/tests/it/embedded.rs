@@ -57,7 +57,8 @@ resource "towline_sandbox" "dev" {
   allow      = ["Docs.example"]
   secrets    = [towline_secret.forge.name]
   env        = { GREETING = "a \"b\" $${c}" }
-
+  idle       = "1h"
+  metadata   = { "a=b" = "c" }
   disk_mounts = { "/data" = towline_disk.data.name }
 }
 resource "towline_checkpoint" "first" {
@@ -110,6 +111,14 @@ fn opentofu_manages_the_current_context() {
     assert_eq!(tofu.plan(), ["towline_sandbox.dev update"]);
     tofu.run(&["apply", "plan"]).ok();
     assert_eq!(cluster.inspect("dev")["phase"], "running");
+
+    cluster.tow(["sleep", "--discard-memory", "dev"]).finish(SHORT).ok();
+    tofu.write("main.tf", &CONFIG.replace("\"1h\"", "\"2h\""));
+    tofu.apply().ok();
+    tofu.assert_converged();
+    let asleep = cluster.inspect("dev");
+    assert_eq!((&asleep["state"], &asleep["idle_s"]), (&"asleep".into(), &7200.into()));
+    assert_eq!(asleep["metadata"], serde_json::json!({ "a=b": "c" }));
 
     cluster.tow(["access", "revoke", "ada"]).finish(SHORT).ok();
     tofu.apply().ok();

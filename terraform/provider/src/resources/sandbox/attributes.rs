@@ -1,12 +1,13 @@
 //! The attributes of a sandbox, and their conversion to and from the API's records.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use towline_policy::Pattern;
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_sdk::admin::Object;
 use towline_sdk::v1::{self, Desired, Isolation, OnNodeLoss, Phase, Priority};
-use towline_sdk::{ids, sandboxes, views};
+use towline_sdk::{ids, metadata, sandboxes, sleep, views};
 
 use super::storage;
 use crate::diagnostic::Diagnostic;
@@ -19,6 +20,8 @@ const DESCRIPTION: &str = r#"A long-lived sandbox in the project of the provider
 **Replacing or destroying a sandbox deletes its disk.** `cpus` and `memory_mib` change in place, with a restart, and `allow` without one. A sandbox that has failed or was stopped is started again by the next apply, and a lost one is replaced, unless `on_node_loss` is `restore` or `restore_to` changes.
 
 **A new `pool` moves the sandbox with its disks**, and restarts it. Its GPUs can change in the same apply. Only a sandbox that is not `movable` is replaced instead: one with the local image or with services, a service, or a member of a run set. A drain, a recovery, a restore or a move within its pool is not drift.
+
+**A sleeping sandbox is not drift.** Its `state` stays `running`, and a plan does not wake it. A new size discards its saved memory and starts it.
 
 **The state contains `env`.** Put credentials for HTTPS services in a `towline_secret`, which the sandbox never sees, and others in `secret_env_wo`.
 
@@ -126,6 +129,16 @@ pub(super) fn schema() -> Schema {
         )
         .or("0s"),
         Attribute::optional(
+            "idle",
+            Type::IDLE,
+            "How long it may be unused before it falls asleep. `0s` means never, and any other value \
+             is at least `2s`. If omitted, a new sandbox gets its project's default.",
+        )
+        .or_computed(),
+        Attribute::optional("metadata", Type::Map, "Your own keys and values, for filtering lists.")
+            .or(Value::empty_map())
+            .replaces(),
+        Attribute::optional(
             "gpu_idle",
             Type::Duration(0, 10 * 365 * 24 * 3600),
             "How long its GPUs may be unused before it is stopped. `0s` never stops it.",
@@ -191,7 +204,9 @@ pub(super) fn schema() -> Schema {
     attributes.extend(storage::attributes());
     let schema = Schema::new("towline_sandbox", DESCRIPTION, attributes);
     with_common_attributes(schema.with_rules(|config| {
-        [check_gpus, check_allow, check_env, storage::check].iter().find_map(|check| check(config))
+        [check_gpus, check_allow, check_env, check_metadata, storage::check]
+            .iter()
+            .find_map(|check| check(config))
     }))
 }
 
@@ -238,6 +253,16 @@ pub(super) fn allowed(sandbox: &v1::Sandbox) -> Vec<String> {
     sandbox.spec.iter().flat_map(|spec| &spec.allow).chain(added).cloned().collect()
 }
 
+fn check_metadata(config: &Value) -> Option<Diagnostic> {
+    let error = metadata::check(&metadata_of(config)).err()?;
+    Some(Diagnostic::invalid("metadata", format!("The metadata is invalid: {error}.")))
+}
+
+fn metadata_of(config: &Value) -> BTreeMap<String, String> {
+    let Value::Map(entries) = config.get("metadata") else { return BTreeMap::new() };
+    entries.iter().map(|(key, value)| (key.clone(), value.as_text().to_owned())).collect()
+}
+
 fn check_env(config: &Value) -> Option<Diagnostic> {
     let Value::Map(env) = config.get("env") else { return None };
     let name = env.keys().find(|name| config.get("secret_env_wo").entry(name).is_some())?;
@@ -273,8 +298,12 @@ pub(crate) fn spec(config: &Value) -> v1::SandboxSpec {
         allow: config.strings("allow"),
         secrets: config.strings("secrets"),
         node_labels: config.pairs("node_labels"),
+        metadata: metadata_of(config),
         ..sandboxes::spec(config.text("image"))
     };
+    if config.has("idle") {
+        sleep::set_idle(&mut spec, config.seconds("idle"));
+    }
     if is("isolation", "process") {
         spec.set_isolation(Isolation::Process);
     }
@@ -306,8 +335,9 @@ pub(super) fn state(sandbox: &v1::Sandbox) -> String {
     let recovers =
         sandbox.spec.as_ref().is_some_and(|spec| spec.on_node_loss() == OnNodeLoss::Restore);
     match sandboxes::phase(sandbox) {
-        _ if sandbox.relocation().is_some() => views::desired(sandbox),
+        _ if sandbox.relocation().is_some() && sandbox.sleep.is_none() => views::desired(sandbox),
         Phase::Lost if !recovers => views::phase(sandbox),
+        _ if sandbox.sleep.is_some() => "running".into(),
         Phase::Failed | Phase::Stopped if is_current && sandbox.desired().is_up() => {
             views::phase(sandbox)
         }
@@ -319,6 +349,7 @@ pub(super) fn observe(Object { version, status, .. }: &Object<v1::SandboxSetting
     let spec = status.spec.clone().unwrap_or_default();
     let (shape, gpus) = (spec.shape.unwrap_or_default(), spec.gpus.clone().unwrap_or_default());
     let digest = status.observed.as_ref().map_or("", |observed| &observed.image_digest);
+    let entries = spec.metadata.iter().map(|(key, value)| (key.clone(), value.as_str().into()));
     let mut observed = object! {
         name: spec.name.as_str(),
         image: views::image_name(&spec),
@@ -333,6 +364,8 @@ pub(super) fn observe(Object { version, status, .. }: &Object<v1::SandboxSetting
         all_gpus: gpus.all,
         gpu_models: gpus.models,
         gpu_idle: Duration::from_secs(spec.gpu_idle_s),
+        idle: Duration::from_secs(spec.idle_s()),
+        metadata: Value::Map(entries.collect()),
         pool: Value::non_empty(&spec.pool),
         ttl: Duration::from_secs(spec.timeout_s),
         policy: spec.policy.as_str(),
