@@ -1,0 +1,102 @@
+#!/bin/sh
+# Builds the images that E2B's SDKs start by default from Debian's packages, and imports them into the
+# current Towline project.
+#
+#   build.sh IMAGE [PACKAGE]...             IMAGE is base or code-interpreter-v1, with further packages
+#   build.sh --archive IMAGE [PACKAGE]...   print the path of its `docker save` archive, and import nothing
+#
+# Needs mmdebstrap, and root or user namespaces. DEBIAN_MIRROR and DEBIAN_SECURITY_MIRROR override the
+# mirrors of this machine's apt. Packages are downloaded once: to update them, delete ~/.cache/towline-e2b.
+set -euf
+PATH="$PATH:/usr/sbin:/sbin"
+here=$(cd "$(dirname "$0")" && pwd)
+cache=${XDG_CACHE_HOME:-$HOME/.cache}/towline-e2b
+release=trixie
+fail() { echo "error: $*" >&2 && exit 2; }
+
+import=yes
+[ "${1:-}" != --archive ] || { import=no && shift; }
+name=${1:-}
+packages="ca-certificates curl git iproute2 less netbase passwd procps python-is-python3 python3 python3-pip python3-venv sudo unzip"
+env='"PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin","LANG=C.UTF-8"'
+case $name in
+  base) ;;
+  code-interpreter-v1)
+    # Without munkres, Matplotlib would bring SciPy.
+    packages="$packages python3-ipykernel python3-jupyter-client python3-tornado python3-matplotlib python3-munkres python3-pandas"
+    env="$env"',"TOWLINE_START_COMMAND=exec python3 -I /usr/local/lib/towline/interpreter.py"'
+    env="$env"',"TOWLINE_READY_COMMAND=curl -fs --noproxy 127.0.0.1 http://127.0.0.1:49999/health"'
+    ;;
+  *) fail "name an image: base or code-interpreter-v1" ;;
+esac
+shift
+packages="$packages $*"
+
+# Runs in the new system. As on E2B, `user` may do anything, and pip installs without a virtual environment.
+setup='useradd --create-home --uid 1000 --shell /bin/bash --groups sudo user
+chmod 755 /home/user
+printf "Defaults !fqdn\nuser ALL=(ALL:ALL) NOPASSWD: ALL\n" >/etc/sudoers.d/user
+printf "[global]\nbreak-system-packages = true\nroot-user-action = ignore\n" >/etc/pip.conf
+[ ! -d /usr/share/matplotlib ] || HOME=/home/user setpriv --reuid=1000 --regid=1000 --clear-groups python3 -c "import matplotlib.font_manager"
+rm -f /etc/hostname /etc/resolv.conf /etc/dpkg/dpkg.cfg.d/99mmdebstrap
+rm -rf /usr/share/doc/* /usr/share/info/* /usr/share/locale/* /usr/share/man/*/*'
+
+mirror() {
+  apt-get indextargets --format '$(COMPONENT) $(REPO_URI)' 'Created-By: Packages' "Label: $1" 2>/dev/null |
+    sed -n 's/^main //p' | head -n 1
+}
+
+digest() { sha256sum | cut -c1-64; }
+
+install_system() {
+  command -v mmdebstrap >/dev/null || fail "mmdebstrap is missing: install the package mmdebstrap"
+  main=${DEBIAN_MIRROR:-$(mirror Debian)} security=${DEBIAN_SECURITY_MIRROR:-$(mirror Debian-Security)}
+  [ -n "$main" ] && [ -n "$security" ] || fail "set DEBIAN_MIRROR and DEBIAN_SECURITY_MIRROR"
+  deb="deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg]"
+  echo "installing Debian $release with $packages" >&2
+  SETUP=$setup mmdebstrap --quiet --variant=apt --include="$packages" --skip=output/dev --dpkgopt=force-unsafe-io \
+    --customize-hook='chroot "$1" env -i PATH=/usr/sbin:/usr/bin sh -ec "$SETUP"' \
+    "$release" "$work/system.tar" "$deb $main $release main" "$deb $security $release-security main" >&2
+}
+
+# Writes the archive. The server has a layer of its own, so that a change to it needs no download.
+pack() {
+  layers='"system.tar"' ids="\"sha256:$(digest <"$work/system.tar")\""
+  if [ -f "$work/server.tar" ]; then
+    layers="$layers"',"server.tar"' ids="$ids,\"sha256:$(digest <"$work/server.tar")\""
+  fi
+  cat >"$work/config.json" <<JSON
+{"architecture":"$(dpkg --print-architecture)","os":"linux","rootfs":{"type":"layers","diff_ids":[$ids]},
+ "config":{"User":"user","WorkingDir":"/home/user","Env":[$env],"Cmd":["bash"]}}
+JSON
+  echo "[{\"Config\":\"config.json\",\"Layers\":[$layers]}]" >"$work/manifest.json"
+  (set +f && cd "$work" && tar --create --file=image manifest.json config.json -- *.tar)
+  mv "$work/image" "$archive"
+}
+
+mkdir -p "$cache"
+exec 9>"$cache/$name.lock"
+flock 9
+work=$(mktemp -d "$cache/work.XXXXXX")
+trap 'rm -rf "$work"' EXIT
+trap 'exit 1' INT TERM
+archive=$cache/$name.tar
+system_version=$(echo "$release $packages $setup" | digest)
+version="$system_version $(echo "$env" | digest)"
+if [ "$name" != base ]; then
+  tar --create --file="$work/server.tar" --owner=0 --group=0 --numeric-owner --mode=644 --mtime=@0 \
+    --transform='s,^,usr/local/lib/towline/,' --directory="$here" interpreter.py kernel.py
+  version="$version $(digest <"$work/server.tar")"
+fi
+
+built=$([ ! -f "$archive" ] || cat "$cache/$name.version" 2>/dev/null || true)
+if [ "$built" != "$version" ]; then
+  case $built in
+    "$system_version "*) tar --extract --file="$archive" --directory="$work" system.tar ;;
+    *) install_system ;;
+  esac
+  rm -f "$cache/$name.version"
+  pack
+  echo "$version" >"$cache/$name.version"
+fi
+if [ $import = yes ]; then tow image import "$archive" "$name" 9>&-; else echo "$archive"; fi
