@@ -3,6 +3,7 @@
 mod creation;
 mod ports;
 mod run;
+mod scope;
 mod spec;
 mod sync;
 mod variables;
@@ -13,6 +14,7 @@ use towline_proto::v1::TokenRole;
 pub use creation::{DevcontainerArgs, WaitArgs};
 pub use ports::{AutoPublishArgs, ForwardArgs, ForwardKind, PortArgs, refuse_detached};
 pub use run::RunArgs;
+pub(crate) use scope::RightsArgs;
 pub use spec::SpecArgs;
 pub use sync::SyncFlags;
 pub(crate) use sync::explain_short_flag;

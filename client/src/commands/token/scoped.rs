@@ -1,7 +1,6 @@
 //! The scoped tokens of `tow token`, which every user can manage.
 
-use clap::{ArgGroup, Args, ValueEnum};
-use towline_policy::Pattern;
+use clap::{ArgGroup, Args};
 use towline_proto::ids::TokenId;
 use towline_proto::v1;
 use towline_sdk::scoped::ScopedTokenOptions;
@@ -10,6 +9,7 @@ use towline_sdk::{Admin, ErrorKind, Reason, human};
 use towline_workspace::cluster::{Cluster, Start};
 use towline_workspace::sandbox;
 
+use crate::args::RightsArgs;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::operator::OperatorArgs;
@@ -17,34 +17,6 @@ use crate::operator::OperatorArgs;
 /// The flags that make a token a scoped one.
 const FLAGS: [&str; 8] =
     ["scoped", "verbs", "max_sandboxes", "sandbox", "policy", "allow", "secret", "description"];
-
-/// A group of requests that a token permits.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Verb {
-    /// Create and fork sandboxes
-    Create,
-    /// Run commands in them, and use their files, ports and logs
-    Exec,
-    /// Start, stop, pause and resize them
-    Stop,
-    /// Remove them
-    #[value(alias = "rm")]
-    Remove,
-    /// Pull, import, save, name and export the project's images
-    Images,
-}
-
-impl From<Verb> for v1::Verb {
-    fn from(verb: Verb) -> Self {
-        match verb {
-            Verb::Create => Self::Create,
-            Verb::Exec => Self::Exec,
-            Verb::Stop => Self::Stop,
-            Verb::Remove => Self::Remove,
-            Verb::Images => Self::Images,
-        }
-    }
-}
 
 /// The rights of a scoped token.
 #[derive(Debug, Default, PartialEq, Args)]
@@ -56,49 +28,14 @@ pub(super) struct ScopeArgs {
     /// Create a token for TOWLINE_TOKEN that acts for you within limits; the flags below imply it
     #[arg(long)]
     scoped: bool,
-    /// Permitted requests [default: create,exec,stop,remove; with only --sandbox: exec]
-    #[arg(long, value_name = "VERB,...", value_enum, value_delimiter = ',')]
-    verbs: Vec<Verb>,
-    /// Number of its own sandboxes that the holder may have at a time [default: 1]
-    #[arg(long, value_name = "N")]
-    max_sandboxes: Option<u32>,
-    /// Give the holder this sandbox of yours (repeatable)
-    #[arg(long, value_name = "NAME")]
-    sandbox: Vec<String>,
-    /// Policy of the sandboxes that the holder creates [default: public]
-    #[arg(long, value_name = "NAME")]
-    policy: Option<String>,
-    /// Let the holder use `--allow HOST` for a new sandbox (repeatable)
-    #[arg(long, value_name = "HOST", value_parser = Pattern::parse)]
-    allow: Vec<Pattern>,
-    /// Let the holder use `--secret NAME` for a new sandbox (repeatable)
-    #[arg(long, value_name = "NAME")]
-    secret: Vec<String>,
-    /// Note to show in `tow token ls --scoped`
-    #[arg(long, value_name = "TEXT")]
-    description: Option<String>,
+    #[command(flatten)]
+    rights: RightsArgs,
 }
 
 impl ScopeArgs {
     /// Whether any of the flags was given.
     pub(super) fn is_given(&self) -> bool {
         *self != Self::default()
-    }
-
-    fn scope(&self, sandbox_ids: Vec<Vec<u8>>) -> v1::TokenScope {
-        let verbs = match self.verbs.as_slice() {
-            [] if !self.sandbox.is_empty() && self.max_sandboxes.is_none() => &[Verb::Exec],
-            [] => [Verb::Create, Verb::Exec, Verb::Stop, Verb::Remove].as_slice(),
-            verbs => verbs,
-        };
-        v1::TokenScope {
-            verbs: verbs.iter().map(|verb| v1::Verb::from(*verb).into()).collect(),
-            sandboxes_max: self.max_sandboxes.unwrap_or(verbs.contains(&Verb::Create).into()),
-            sandbox_ids,
-            policy: self.policy.clone().unwrap_or_default(),
-            allow: self.allow.iter().map(Pattern::to_string).collect(),
-            secrets: self.secret.clone(),
-        }
     }
 }
 
@@ -114,15 +51,15 @@ async fn connect(operator: &OperatorArgs, env: &Env) -> anyhow::Result<(Admin, O
 pub(super) async fn create(args: super::TokenCreateArgs, env: &Env) -> Outcome {
     let (admin, cluster) = connect(&args.operator, env).await?;
     let mut given = Vec::new();
-    for name in &args.scope.sandbox {
+    for name in &args.scope.rights.sandbox {
         let needs_login = || Failure::usage("--sandbox cannot be used with --admin-socket");
         given.push(sandbox::find(cluster.as_ref().ok_or_else(needs_login)?, name).await?.id);
     }
     let options = ScopedTokenOptions {
-        scope: args.scope.scope(given),
+        scope: args.scope.rights.scope(given, 1),
         // The default lets a derived token end with its parent.
         ttl_s: if args.ttl == super::DEFAULT_TTL_S { 0 } else { args.ttl },
-        description: args.scope.description.unwrap_or_default(),
+        description: args.scope.rights.description.unwrap_or_default(),
         user: args.name,
     };
     if args.ttl == 0 {

@@ -51,8 +51,9 @@ impl State {
         let names = self.clone_names(&origin.project, &fork.name, &ids)?;
         self.reserve_clones(&origin, ids.len())?;
         // No client holds a lease on a clone, but in the E2B API every timeout removes its sandbox.
-        let remove_on_timeout = (origin.spec.as_ref())
-            .is_some_and(|spec| spec.remove_on_timeout && spec.metadata.contains_key(E2B_TOKEN_KEY));
+        let remove_on_timeout = (origin.spec.as_ref()).is_some_and(|spec| {
+            spec.remove_on_timeout && spec.metadata.contains_key(E2B_TOKEN_KEY)
+        });
         let mut created = Vec::new();
         for (id, name) in ids.into_iter().zip(names) {
             let spec = v1::SandboxSpec {

@@ -1,0 +1,96 @@
+//! `tow e2b`: points E2B's SDKs at the cluster.
+
+use std::collections::BTreeMap;
+
+use clap::{Args, Subcommand};
+use serde::Serialize;
+use towline_sdk::e2b::{self, DEFAULT_TEMPLATE};
+use towline_sdk::images::ImageName;
+use towline_sdk::scoped::ScopedTokenOptions;
+use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::{parse, sandbox};
+
+use crate::args::RightsArgs;
+use crate::env::Env;
+use crate::error::{Exit, Failure, Outcome};
+
+/// The default of `--max-sandboxes`.
+const DEFAULT_SANDBOXES_MAX: u32 = 100;
+
+/// Subcommands of `tow e2b`.
+#[derive(Debug, Subcommand)]
+pub enum E2bVerb {
+    /// Create a scoped token, and print the SDKs' environment variables for `eval`
+    Env(E2bEnvArgs),
+}
+
+/// Arguments of `tow e2b env`.
+#[derive(Debug, Args)]
+#[command(
+    mut_arg("max_sandboxes", |flag| flag.help("Number of sandboxes that the key may have at a time [default: 100]")),
+    mut_arg("allow", |flag| flag.help("Let the key's sandboxes reach this host too (repeatable)")),
+    mut_arg("secret", |flag| flag.help("Give the key's sandboxes this secret (repeatable)"))
+)]
+pub struct E2bEnvArgs {
+    /// Lifetime of the key
+    #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = parse::timeout_s)]
+    ttl: u64,
+    #[command(flatten)]
+    rights: RightsArgs,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+impl E2bVerb {
+    pub(crate) fn json(&self) -> bool {
+        let Self::Env(args) = self;
+        args.json
+    }
+}
+
+#[derive(Serialize)]
+struct KeyView {
+    /// The id of the scoped token.
+    id: String,
+    env: BTreeMap<&'static str, String>,
+}
+
+pub(super) async fn run(E2bVerb::Env(args): E2bVerb, env: &Env) -> Outcome {
+    if args.ttl == 0 {
+        return Err(Failure::usage("--ttl: a key needs a lifetime, such as 7d").into());
+    }
+    let cluster = Cluster::open(env, Start::UnlessDown).await?;
+    let ingress = cluster.ingress().await?;
+    let images = cluster.list_images().await?;
+    let mut given = Vec::new();
+    for name in &args.rights.sandbox {
+        given.push(sandbox::find(&cluster, name).await?.id);
+    }
+    let options = ScopedTokenOptions {
+        scope: args.rights.scope(given, DEFAULT_SANDBOXES_MAX),
+        ttl_s: args.ttl,
+        description: args.rights.description.unwrap_or_else(|| "E2B API".to_owned()),
+        ..Default::default()
+    };
+    let token = cluster.admin().create_scoped_token(&options).await?;
+    let variables = e2b::variables(&token, &ingress);
+    if env.printer.json() {
+        let set = variables.into_iter().filter_map(|(name, value)| Some((name, value?)));
+        env.printer.view(&KeyView { id: token.id().to_string(), env: set.collect() })?;
+    } else {
+        for (name, value) in variables {
+            env.printer.answer(match value {
+                Some(value) => format!("export {name}={}", shlex::try_quote(&value)?),
+                None => format!("unset {name}"),
+            })?;
+        }
+    }
+    if !images.iter().any(|image| ImageName::resolves_to(DEFAULT_TEMPLATE, &image.name)) {
+        env.printer.warning(format!(
+            "the project has no image `{DEFAULT_TEMPLATE}`, which is the SDKs' default template"
+        ));
+        env.printer.hint("`packaging/e2b/build.sh base` in Towline's sources creates it from Debian's packages");
+    }
+    Ok(Exit::OK)
+}

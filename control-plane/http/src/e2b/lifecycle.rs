@@ -1,0 +1,169 @@
+//! Reading, connecting to, pausing and killing a sandbox, and its timeout.
+
+use std::time::Duration;
+
+use axum::Json;
+use http::StatusCode;
+use serde::Deserialize;
+use towline_proto::v1::{self, Desired, SleepTrigger};
+use towline_sdk::removal::Intent;
+use towline_sdk::{ErrorKind, human, processes, sandboxes};
+
+use super::error::{Error, Result};
+use super::request::{Body, Caller, Found, Others};
+use super::start::{self, Timeout};
+use super::view::{self, Connection, Detail, State};
+
+/// Time for which a kill waits until the sandbox no longer counts against the token and the quota.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) async fn get(Found(caller, sandbox): Found) -> Json<Detail> {
+    Json(Detail::new(&sandbox, &caller.ingress.address))
+}
+
+/// Removes a sandbox, unless it has a project folder, whose changes only `tow` can examine.
+pub(super) async fn kill(Found(caller, sandbox): Found) -> Result<StatusCode> {
+    let has_folder = sandbox.spec.as_ref().is_some_and(|spec| spec.folder.is_some());
+    let intent = if has_folder { Intent::Automatic } else { Intent::Requested };
+    let (deleting, _) = match Box::pin(caller.client().delete_sandbox(&sandbox, intent)).await {
+        Err(error) if error.kind() == ErrorKind::WouldLoseWork => {
+            let name = sandboxes::name(&sandbox);
+            let message = format!(
+                "sandbox {name} may have the only copy of some work, which this API cannot check: \
+                 remove it with `tow rm {name}`"
+            );
+            return Err(Error::new(StatusCode::CONFLICT, message));
+        }
+        deleted => deleted?,
+    };
+    // The removal is committed, whether or not its node is quick.
+    let removed = Box::pin(caller.client().wait_removed(&deleting, &()));
+    let _ = tokio::time::timeout(REMOVAL_TIMEOUT, removed).await;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+#[derive(Deserialize)]
+pub(super) struct TimeoutRequest {
+    timeout: u32,
+    #[serde(flatten)]
+    others: Others,
+}
+
+pub(super) async fn set_timeout(
+    Found(caller, sandbox): Found,
+    Body(request): Body<TimeoutRequest>,
+) -> Result<StatusCode> {
+    request.others.refuse()?;
+    caller.client().set_ttl(&sandbox, Timeout::new(Some(request.timeout)).seconds()).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct PauseRequest {
+    memory: Option<bool>,
+    require_healthy_guest: Option<bool>,
+    #[serde(flatten)]
+    others: Others,
+}
+
+/// Puts a sandbox to sleep, which suspends its timeout.
+pub(super) async fn pause(
+    Found(caller, sandbox): Found,
+    Body(request): Body<PauseRequest>,
+) -> Result<StatusCode> {
+    request.others.refuse()?;
+    // The timeout of a sandbox that is merely idle still runs.
+    let is_paused = match &sandbox.sleep {
+        Some(sleep) => sleep.trigger() != SleepTrigger::Idle,
+        None => sandbox.desired() != Desired::Running && sandbox.expires_ms == 0,
+    };
+    if is_paused {
+        return Err(Error::new(StatusCode::CONFLICT, "the sandbox is already paused"));
+    }
+    Box::pin(sleep(&caller, &sandbox, &request)).await.map_err(Error::without_conflict)?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn sleep(caller: &Caller, sandbox: &v1::Sandbox, request: &PauseRequest) -> Result<()> {
+    let client = caller.client();
+    if request.require_healthy_guest == Some(true) && sandbox.sleep.is_none() {
+        Box::pin(processes::stats(&client.connect(sandbox).await?, false)).await?;
+    }
+    let discard_memory = request.memory == Some(false);
+    let resumes = view::auto_pause(sandbox).is_some_and(|options| !options.until_started);
+    let options = v1::SleepOptions { until_started: discard_memory || !resumes, discard_memory };
+    let falling_asleep = Box::new(client.sleep_sandbox(sandbox, options).await?);
+    Box::pin(client.wait_asleep(&falling_asleep, &())).await?;
+    Ok(())
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct ConnectRequest {
+    timeout: Option<u32>,
+    /// If false, a paused sandbox boots from its disk.
+    memory: Option<bool>,
+    cpu_count: Option<u32>,
+    #[serde(rename = "memoryMB")]
+    memory_mb: Option<u64>,
+    #[serde(flatten)]
+    others: Others,
+}
+
+impl ConnectRequest {
+    fn resizes(&self, sandbox: &v1::Sandbox) -> bool {
+        let shape = sandbox.spec.as_ref().and_then(|spec| spec.shape).unwrap_or_default();
+        self.cpu_count.is_some_and(|cpus| cpus != shape.cpus)
+            || self.memory_mb.is_some_and(|memory_mib| memory_mib != shape.memory_mib)
+    }
+}
+
+/// Resumes a sandbox if it is paused, and extends its timeout. One without a timeout gets none.
+pub(super) async fn connect(
+    Found(caller, mut sandbox): Found,
+    Body(request): Body<ConnectRequest>,
+) -> Result<(StatusCode, Json<Connection>)> {
+    request.others.refuse()?;
+    let is_paused = view::state(&sandbox) == Some(State::Paused);
+    if request.resizes(&sandbox) && !(is_paused && request.memory == Some(false)) {
+        return Err(Error::unsupported(
+            "a sandbox changes its size only when it boots: pause it, and resume it with a reboot",
+        ));
+    }
+    let timeout = Timeout::new(request.timeout);
+    let has_timeout = sandbox.spec.as_ref().is_some_and(|spec| spec.timeout_s != 0);
+    let extends = has_timeout && sandbox.expires_ms < human::now_ms() + timeout.seconds() * 1000;
+    if extends {
+        let ttl_s = if is_paused { timeout.while_starting() } else { timeout.seconds() };
+        caller.client().set_ttl(&sandbox, ttl_s).await?;
+    }
+    if is_paused {
+        *sandbox = Box::pin(resume(&caller, &sandbox, &request)).await?;
+    }
+    let is_public = view::is_public(&sandbox, &caller.ingress.address);
+    let connection = Box::pin(start::open(&caller, &sandbox, is_public)).await?;
+    if is_paused && extends {
+        timeout.restart(&caller, &sandbox).await?;
+    }
+    Ok((if is_paused { StatusCode::CREATED } else { StatusCode::OK }, Json(connection)))
+}
+
+async fn resume(
+    caller: &Caller,
+    sandbox: &v1::Sandbox,
+    request: &ConnectRequest,
+) -> Result<v1::Sandbox> {
+    let client = caller.client();
+    if request.memory == Some(false) {
+        let stopping = client.set_desired(sandbox, Desired::Stopped).await?;
+        Box::pin(client.wait_stopped(&stopping, &())).await?;
+        if request.resizes(sandbox) {
+            client.resize_sandbox(sandbox, request.cpu_count, request.memory_mb).await?;
+        }
+    } else if sandbox.wakes_on_use() {
+        return Ok(client.wake_sandbox(sandbox).await?);
+    }
+    // This leaves a sandbox paused that a policy's rule has paused.
+    Ok(client.set_desired(sandbox, Desired::Running).await?)
+}
