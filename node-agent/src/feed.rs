@@ -99,6 +99,8 @@ struct State {
     last_note: String,
     /// The newest commands, without their arguments.
     commands: VecDeque<CommandEvent>,
+    /// Whether a client has used the E2B API, whose commands only the guest sees start.
+    has_envd: bool,
     observer: Option<Observer>,
 }
 

@@ -23,6 +23,8 @@ const VERSION: u32 = 1;
 pub(crate) const ENTRIES_MAX: usize = 1000;
 /// Maximum size of a command's arguments, or of a path, in bytes.
 const TEXT_MAX: usize = 2048;
+/// The kind of entry for the commands and uploads of the E2B API, all of which are missing.
+pub(crate) const E2B: &str = "e2b";
 /// Length of an exec's id, in bytes.
 const ID_LEN: usize = 16;
 
@@ -174,6 +176,8 @@ impl History {
             Kind::Copy(copy) if copy.direction() == CopyDirection::ToSandbox => {
                 self.add(Entry::Copied(text(&copy.path[..copy.path.len().min(TEXT_MAX)])));
             }
+            // The node does not see what the E2B API runs or uploads, and a guest could lie.
+            Kind::Envd(_) => self.add(Entry::Full(E2B.into())),
             _ => {}
         }
     }

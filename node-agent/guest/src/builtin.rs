@@ -16,7 +16,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::process::ExitCode;
 
 use towline_proto::builtin::{
-    CONNECT, LOGIN, RELAY, REPOSITORIES, SFTP_SERVER, TRACE, TRACE_LOG, program_name,
+    CONNECT, ENVD_FILES, LOGIN, RELAY, REPOSITORIES, SFTP_SERVER, TRACE, TRACE_LOG, program_name,
 };
 
 /// A built-in program, which takes its arguments without `argv[0]`.
@@ -25,6 +25,7 @@ type Program = fn(&[OsString]) -> io::Result<()>;
 const PROGRAMS: &[(&str, Program)] = &[
     (SFTP_SERVER, sftp::run),
     (CONNECT, connect::run),
+    (ENVD_FILES, crate::envd::run_worker),
     (LOGIN, login::run),
     (RELAY, relay::run),
     (REPOSITORIES, repositories::run),

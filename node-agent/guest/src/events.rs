@@ -21,8 +21,8 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 use towline_proto::events::truncate_argv;
 use towline_proto::v1::{
-    CommandEvent, DroppedEvents, ExitStatus, FeedKind, GuestEvents, GuestEventsOpen, ProcessEvent,
-    StreamErrorCode, exit_status::How, feed_entry::What,
+    CommandEvent, DroppedEvents, ExecStart, ExitStatus, FeedKind, GuestEvents, GuestEventsOpen,
+    ProcessEvent, StreamErrorCode, exit_status::How, feed_entry::What,
 };
 use towline_streams::FrameReader;
 
@@ -159,6 +159,16 @@ impl Drop for Command {
     fn drop(&mut self) {
         with_state(|state| state.tracker.commands.remove(&self.cgroup));
     }
+}
+
+/// Records the start of a command for which the node sees no exec stream.
+pub(crate) fn requested(key: &ExecKey, start: &ExecStart) {
+    let mut argv = start.argv.clone();
+    let truncated = truncate_argv(&mut argv);
+    let user = start.user.as_ref().map(|user| user.name.clone()).unwrap_or_default();
+    let event =
+        CommandEvent { exec_id: key.to_vec(), argv, truncated, user, ..CommandEvent::default() };
+    with_state(|state| state.queue.push(now(), What::Command(event)));
 }
 
 /// Records a command that could not start, with the exit code that its client reports.

@@ -9,6 +9,7 @@ mod attach;
 mod child;
 mod daemon;
 mod end;
+mod follow;
 mod job;
 mod login;
 mod output;
@@ -37,7 +38,10 @@ use crate::refusal::Refusal;
 
 pub use attach::serve;
 pub(crate) use daemon::Daemon;
+pub(crate) use follow::{Followed, Follower};
 pub use job::{HELPER_NAME, run_helper};
+pub(crate) use login::PATH_VARIABLE;
+pub(crate) use pumps::OutputKind;
 pub(crate) use spawner::Spawner;
 pub use table::ExecTable;
 
@@ -78,6 +82,10 @@ pub(crate) struct State {
     window: Option<Winsize>,
     /// Whether a client has received the exit status and closed its stream.
     pub(crate) delivered: bool,
+    /// The pid in the workload's pid namespace, which is kept after the exit. 0 before the start.
+    pub(crate) ns_pid: u32,
+    /// Whether the outputs are read after the exit, until all descendants have closed them.
+    lingers: bool,
 }
 
 /// The lifecycle phase of an exec.
@@ -93,14 +101,13 @@ pub(crate) enum Phase {
 #[derive(Debug)]
 pub(crate) struct Running {
     pub(crate) pid: Pid,
-    /// The pid in the workload's pid namespace.
-    pub(crate) ns_pid: u32,
     pub(crate) terminal: Option<Arc<NonBlocking>>,
     pub(crate) exited: Option<ExitStatus>,
 }
 
 impl Exec {
     pub(crate) fn new(key: ExecKey, info: ExecInfo, stdout: Output, stderr: Output) -> Self {
+        let lingers = stdout.is_followed() && !info.terminal;
         Self {
             key,
             info,
@@ -117,6 +124,8 @@ impl Exec {
                 attachments: 0,
                 window: None,
                 delivered: false,
+                ns_pid: 0,
+                lingers,
             }),
             changed: watch::Sender::new(()),
         }

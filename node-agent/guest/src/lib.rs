@@ -23,6 +23,7 @@ pub mod diff;
 mod disk_check;
 mod disk_repair;
 mod disks;
+pub mod envd;
 mod etc;
 pub mod events;
 pub mod exec;

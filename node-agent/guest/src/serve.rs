@@ -16,6 +16,7 @@ use towline_streams::{FrameReader, FrameWriter};
 
 use crate::copy::{self, Copier};
 use crate::diff::{self, Trees};
+use crate::envd::{self, Envd};
 use crate::exec::{self, ExecTable};
 use crate::forward::{self, Forwards};
 use crate::refusal::Refusal;
@@ -47,6 +48,8 @@ pub struct Services {
     pub udp: Flows,
     /// Listeners whose connections are forwarded to the client.
     pub forwards: Arc<Forwards>,
+    /// The server for the E2B API.
+    pub envd: Envd,
 }
 
 impl Services {
@@ -60,6 +63,7 @@ impl Services {
         let forwards = Arc::<Forwards>::default();
         let tcp = TcpTable::with_root(Arc::clone(&forwards), root.clone());
         Self {
+            envd: Envd::new(&execs),
             execs,
             folder,
             user,
@@ -125,7 +129,7 @@ where
                 Err(_) => Refusal::new(StreamErrorCode::Internal, "could not measure the activity"),
             }
         }
-        Ok(Kind::Envd(_)) => Refusal::invalid("LEAD-STUB for ENVD"),
+        Ok(Kind::Envd(_)) => return envd::serve(&services.envd, reader, writer).await,
         Ok(Kind::Ping(_)) => {
             return answer(&mut writer, &Frame::raw(FrameKind::Pong, &b""[..])).await;
         }

@@ -23,6 +23,8 @@ const EXEC_ID_LEN: usize = 16;
 const AGE_MAX_MS: u64 = 60_000;
 /// Number of commands that are remembered, to recognise a repeated start and to complete an exit.
 const COMMANDS_MAX: usize = 64;
+/// The client of a command whose start the guest reports. No user or token can have this name.
+const ENVD_CLIENT: &str = "the E2B API";
 
 impl Feed {
     /// Records a stream to the guest, if it is of interest. `client` is empty for the node's own.
@@ -44,6 +46,10 @@ impl Feed {
                     return;
                 }
                 What::Command(with_request(command, start))
+            }
+            Some(Kind::Envd(_)) => {
+                self.lock().has_envd = true;
+                return;
             }
             Some(Kind::Tcp(tcp)) => match &tcp.how {
                 Some(tcp_open::How::Connect(to)) => {
@@ -88,7 +94,14 @@ impl Feed {
     pub(crate) fn add_from_guest(self: &Arc<Self>, batch: GuestEvents) {
         let (now_ms, mut invalid) = (unix_ms(), 0);
         for reported in batch.entries {
-            let Some(mut what) = of_guest(reported.what) else {
+            let what = match reported.what {
+                Some(What::Command(start)) if start.exit.is_none() && self.lock().has_envd => {
+                    let client = ENVD_CLIENT.to_owned();
+                    Some(What::Command(CommandEvent { client, ..reported_command(start) }))
+                }
+                what => of_guest(what),
+            };
+            let Some(mut what) = what else {
                 invalid += 1;
                 continue;
             };
@@ -127,17 +140,9 @@ pub(super) fn of_guest(what: Option<What>) -> Option<What> {
     let status =
         |exit: ExitStatus| ExitStatus { how: exit.how, reason: excerpt(&exit.reason), usage: None };
     Some(match what? {
-        What::Command(it) => {
-            let (argv, truncated) = arguments(it.argv, it.truncated);
-            What::Command(CommandEvent {
-                exec_id: id(it.exec_id),
-                argv,
-                truncated,
-                user: excerpt(&it.user),
-                exit: Some(status(it.exit?)),
-                duration_ms: it.duration_ms,
-                ..CommandEvent::default()
-            })
+        What::Command(mut it) => {
+            let (exit, duration_ms) = (Some(status(it.exit.take()?)), it.duration_ms);
+            What::Command(CommandEvent { exit, duration_ms, ..reported_command(it) })
         }
         What::Process(it) => {
             let (argv, truncated) = arguments(it.argv, it.truncated);
@@ -179,6 +184,13 @@ pub(super) fn of_guest(what: Option<What>) -> Option<What> {
             return None;
         }
     })
+}
+
+/// Returns the id, the arguments and the user of a command that a guest reports.
+fn reported_command(command: CommandEvent) -> CommandEvent {
+    let (argv, truncated) = arguments(command.argv, command.truncated);
+    let (exec_id, user) = (id(command.exec_id), excerpt(&command.user));
+    CommandEvent { exec_id, argv, truncated, user, ..CommandEvent::default() }
 }
 
 /// Returns arguments without secrets and within the limit, and whether they are incomplete.

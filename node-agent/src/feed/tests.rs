@@ -61,6 +61,21 @@ async fn a_guest_cannot_pose_as_the_node() {
 }
 
 #[tokio::test]
+async fn a_guest_reports_starts_once_the_e2b_api_is_used_but_cannot_name_the_client() {
+    use towline_proto::v1::{EnvdOpen, StreamOpen, stream_open::Kind};
+    let dir = tempfile::tempdir().unwrap();
+    let feed = Feed::open(dir.path());
+    let open = StreamOpen { kind: Some(Kind::Envd(EnvdOpen {})), ..StreamOpen::default() };
+    feed.add_stream(&open, "alice");
+    let (argv, client) = (vec![b"make".to_vec()], "root".to_owned());
+    from_guest(&feed, [What::Command(CommandEvent { argv, client, ..CommandEvent::default() })]);
+    let all = everything(&feed).await;
+    let lines: Vec<_> =
+        all.iter().map(|it| (events::source_name(it), events::summary(it))).collect();
+    assert_eq!(lines, [("guest", "command by the E2B API: make".to_owned())]);
+}
+
+#[tokio::test]
 async fn a_flood_is_counted_evicts_only_its_own_kind_and_is_bounded_on_disk() {
     const BURSTS: [u64; 4] = [1000, 1000, 1000, 3000];
     let dir = tempfile::tempdir().unwrap();

@@ -11,7 +11,7 @@ use towline_images::Digest;
 use towline_images::secrets::scan_text;
 use towline_proto::v1::{SandboxAccess, SaveOpen, Saved};
 
-use crate::history::{ENTRIES_MAX, Entry, Start};
+use crate::history::{E2B, ENTRIES_MAX, Entry, Start};
 
 const BUILD_TYPE: &str = "urn:towline:build-type:save:v1";
 const BUILDER: &str = "urn:towline:builder:node:v1";
@@ -159,6 +159,7 @@ fn gaps(history: &[Entry]) -> BTreeSet<String> {
     let mut boot_id = None;
     for entry in history {
         gaps.insert(match entry {
+            Entry::Full(kind) if kind == E2B => "use of the E2B API was not recorded".into(),
             Entry::Full(kind) => format!("only the first {ENTRIES_MAX} {kind} were recorded"),
             Entry::Lost => "a part of the record was lost".into(),
             Entry::Command(it) if it.terminal => "input at a terminal was not recorded".into(),

@@ -178,7 +178,7 @@ impl Attachment {
             let from = [wanted[0].max(state.stdout.first()), wanted[1].max(state.stderr.first())];
             let started = ExecStarted {
                 exec_id: exec.key.to_vec(),
-                pid: state.running().map_or(0, |running| running.ns_pid),
+                pid: state.running().map_or(0, |_| state.ns_pid),
                 // Report consumed rather than queued input, or the queue would grow with each new
                 // stream.
                 stdin_offset: state.stdin.consumed,

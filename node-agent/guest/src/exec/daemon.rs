@@ -34,7 +34,9 @@ impl Daemon {
     ) -> Result<Self, Refusal> {
         let failed = |error: io::Error| Refusal::io("cannot create a process", &error);
         let (workload, settings) = (table.workload(), table.settings());
-        let plan = blocking(move || Ok(plan(&start, &settings, true))).await.map_err(failed)??;
+        let become_user = workload.becomes_users();
+        let plan = blocking(move || Ok(plan(&start, &settings, become_user)));
+        let plan = plan.await.map_err(failed)??;
         let description = describe(&plan);
         let entry = workload.enter().await?;
         let spawn = async {
@@ -60,6 +62,11 @@ impl Daemon {
     /// Sends SIGTERM.
     pub(crate) fn terminate(&self) {
         let _ = rustix::process::pidfd_send_signal(self.pidfd.as_fd(), Signal::TERM);
+    }
+
+    /// Kills the process and its group. It must not have been reaped.
+    pub(crate) fn kill(&self) {
+        crate::workload::signal_group(self.pid, libc::SIGKILL);
     }
 
     /// Waits for the process to exit, and reaps it.

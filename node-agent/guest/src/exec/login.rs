@@ -11,7 +11,8 @@ use crate::refusal::Refusal;
 const FALLBACKS: [&str; 2] = ["/bin/bash", "/bin/sh"];
 const PROFILES: &str = "/etc/profile.d";
 const PROFILE_NAME: &str = "00-towline-path.sh";
-const PATH_VARIABLE: &str = "TOWLINE_LOGIN_PATH";
+/// A request that sets this variable, to any value, gets [`keep_path`] too.
+pub(crate) const PATH_VARIABLE: &str = "TOWLINE_LOGIN_PATH";
 const PROFILE: &str = r#"# Restores the sandbox's PATH in an SSH login, after /etc/profile has replaced it.
 if [ -n "${TOWLINE_LOGIN_PATH-}" ]; then
   towline_rest=$PATH:

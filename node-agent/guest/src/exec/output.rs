@@ -2,11 +2,14 @@
 //!
 //! An in-memory output applies backpressure at its limit. A disk spool never does, and drops its
 //! oldest bytes instead. Offsets count from the process's first byte, and `base <= end` always
-//! holds.
+//! holds. A followed output retains its newest bytes in memory, and all that a follower has not read.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use super::spool::Spool;
+
+/// The id of the follower that a followed output has from its start. Attachments count from 1.
+pub(super) const FIRST_FOLLOWER: u64 = 0;
 
 /// The retained part of an output stream.
 #[derive(Debug)]
@@ -15,6 +18,8 @@ pub(crate) struct Output {
     base: u64,
     memory: VecDeque<u8>,
     spool: Option<Spool>,
+    /// For a followed output: the offset of each follower's next byte.
+    followers: Option<BTreeMap<u64, u64>>,
     /// Whether the output has reached end of file.
     pub(crate) closed: bool,
 }
@@ -31,7 +36,55 @@ pub(crate) enum Chunk {
 impl Output {
     /// Creates an in-memory output.
     pub(crate) fn in_memory() -> Self {
-        Self { base: 0, memory: VecDeque::new(), spool: None, closed: false }
+        Self { base: 0, memory: VecDeque::new(), spool: None, followers: None, closed: false }
+    }
+
+    /// Creates a followed output with its first follower.
+    pub(crate) fn followed() -> Self {
+        Self { followers: Some([(FIRST_FOLLOWER, 0)].into()), ..Self::in_memory() }
+    }
+
+    pub(crate) fn is_followed(&self) -> bool {
+        self.followers.is_some()
+    }
+
+    pub(crate) fn has_followers(&self) -> bool {
+        self.followers.as_ref().is_some_and(|followers| !followers.is_empty())
+    }
+
+    /// Adds a follower at the end.
+    pub(crate) fn follow(&mut self, id: u64) {
+        let end = self.end();
+        if let Some(followers) = &mut self.followers {
+            followers.insert(id, end);
+        }
+    }
+
+    pub(crate) fn unfollow(&mut self, id: u64) {
+        if let Some(followers) = &mut self.followers {
+            followers.remove(&id);
+        }
+    }
+
+    /// Returns up to `max` of a follower's next bytes, and moves it past them.
+    pub(crate) fn read_for(&mut self, id: u64, max: usize) -> Option<Vec<u8>> {
+        let offset = *self.followers.as_ref()?.get(&id)?;
+        let Chunk::Bytes(offset, bytes) = self.at(offset, max)? else { return None };
+        self.followers.as_mut()?.insert(id, offset + bytes.len() as u64);
+        Some(bytes)
+    }
+
+    /// Returns the number of bytes that the slowest follower has not read.
+    pub(crate) fn unread(&self) -> usize {
+        let slowest = self.followers.iter().flat_map(BTreeMap::values).min();
+        slowest.map_or(0, |offset| usize::try_from(self.end() - offset).unwrap_or(usize::MAX))
+    }
+
+    /// Releases the bytes of a followed output that are read, and not among the newest `keep`.
+    pub(crate) fn trim(&mut self, keep: usize) {
+        if self.is_followed() {
+            self.drop_front(self.memory.len().saturating_sub(keep.max(self.unread())));
+        }
     }
 
     /// Creates an output backed by a spool.
@@ -85,9 +138,9 @@ impl Output {
         }
     }
 
-    /// Releases the bytes below `offset`, unless the output is spooled.
+    /// Releases the bytes below `offset`, unless the output is spooled or followed.
     pub(crate) fn acknowledge(&mut self, offset: u64) {
-        if self.spool.is_none() {
+        if self.spool.is_none() && !self.is_followed() {
             let len = offset.saturating_sub(self.base).min(self.memory.len() as u64);
             self.drop_front(usize::try_from(len).unwrap_or(usize::MAX));
         }

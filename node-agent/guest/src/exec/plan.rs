@@ -145,7 +145,7 @@ fn environment(
     if let Some(trust) = &settings.trust {
         trust.apply(&settings.files, &mut env);
     }
-    if login.is_some_and(<[_]>::is_empty) {
+    if login.is_some_and(<[_]>::is_empty) || env.contains_key(login::PATH_VARIABLE.as_bytes()) {
         login::keep_path(&settings.files, &mut env);
     }
     Ok(env.into_iter().map(|(name, value)| [name, value].join(&b'=')).collect())

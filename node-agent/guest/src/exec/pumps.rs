@@ -24,6 +24,8 @@ const BUFFERED_MAX: usize = 24 << 20;
 const PRESSURE_LIMIT: usize = 16 << 10;
 /// The limit under memory pressure for an output with a client, which must fit one ACK step.
 const PRESSURE_LIMIT_OWNED: usize = OUTPUT_ACK_STEP + DATA_CHUNK_MAX;
+/// Maximum bytes of a followed output that a follower has not read, or that are retained after that.
+const FOLLOWED_OUTPUT_MAX: usize = 256 << 10;
 /// Total buffered bytes of all execs.
 static BUFFERED: AtomicUsize = AtomicUsize::new(0);
 
@@ -51,11 +53,18 @@ impl State {
             (false, false) => DETACHED_OUTPUT_MAX,
         };
         let output = self.output(which);
-        if output.has_backpressure() {
+        if output.is_followed() {
+            retained_max().saturating_sub(output.unread())
+        } else if output.has_backpressure() {
             bound.saturating_sub(output.buffered())
         } else {
             DATA_CHUNK_MAX
         }
+    }
+
+    /// Returns whether reading stops once the outputs are empty.
+    fn is_draining(&self) -> bool {
+        self.has_exited() && !self.lingers
     }
 
     /// Modifies an output and updates the global memory accounting.
@@ -102,6 +111,11 @@ fn under_pressure() -> bool {
     BUFFERED.load(Ordering::Relaxed) > BUFFERED_MAX
 }
 
+/// Returns the current limit of a followed output.
+pub(super) fn retained_max() -> usize {
+    if under_pressure() { PRESSURE_LIMIT } else { FOLLOWED_OUTPUT_MAX }
+}
+
 impl Drop for State {
     fn drop(&mut self) {
         BUFFERED.fetch_sub(self.buffered(), Ordering::Relaxed);
@@ -139,7 +153,7 @@ async fn read_some(exec: &Exec, from: &NonBlocking, into: &mut [u8]) -> io::Resu
         // Check before reading, so that the read sees everything written before the exit or stop.
         let (exited, stopping) = {
             let state = exec.lock();
-            (state.has_exited(), state.job == Job::Stopping)
+            (state.is_draining(), state.job == Job::Stopping)
         };
         match from.try_read(into) {
             Err(error) if is_wait(&error) || is_hung_up(&error) => {
@@ -165,7 +179,7 @@ async fn read_some(exec: &Exec, from: &NonBlocking, into: &mut [u8]) -> io::Resu
                 result => return result,
             },
             () = exec.until(|state| {
-                (state.has_exited() || state.job == Job::Stopping).then_some(())
+                (state.is_draining() || state.job == Job::Stopping).then_some(())
             }) => {}
         }
     }
@@ -203,6 +217,7 @@ async fn keep(exec: &Exec, which: OutputKind, bytes: &[u8]) {
         state.with_output(which, |output| {
             let keep = (!output.has_backpressure()).then_some(keep);
             output.push(bytes, keep);
+            output.trim(retained_max());
         });
     });
 }

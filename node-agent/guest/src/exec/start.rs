@@ -57,7 +57,12 @@ pub(crate) async fn start(
     let workload = table.workload();
     let settings = table.settings();
     let become_user = workload.becomes_users();
-    let no_stdin = start.stdin_closed || (start.detached && start.terminal.is_none());
+    let is_followed = exec.lock().stdout.is_followed();
+    let no_stdin =
+        start.stdin_closed || (start.detached && start.terminal.is_none() && !is_followed);
+    if is_followed {
+        events::requested(&exec.key, &start);
+    }
     // Reads sandbox files, which may block on a remote image.
     let plan =
         tokio::task::spawn_blocking(move || plan(&start, &settings, become_user)).await.map_err(
@@ -182,7 +187,8 @@ fn run(
             state.stdin.kill();
         }
         state.stderr.closed = stderr.is_none();
-        state.phase = Phase::Running(Running { pid, ns_pid, terminal, exited: None });
+        state.ns_pid = ns_pid;
+        state.phase = Phase::Running(Running { pid, terminal, exited: None });
     });
     if let Some(stdin) = stdin {
         tokio::spawn(pump_stdin(Arc::clone(exec), stdin, is_terminal));

@@ -48,6 +48,11 @@ impl Stdin {
         self.eof.is_some()
     }
 
+    /// Returns whether more input can reach the process.
+    pub(crate) fn is_open(&self) -> bool {
+        !self.dead && self.eof.is_none()
+    }
+
     /// Returns the number of bytes in memory.
     pub(crate) fn buffered(&self) -> usize {
         self.queued

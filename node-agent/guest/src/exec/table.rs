@@ -13,6 +13,7 @@ use towline_proto::v1::{
 };
 
 use super::end::Ending;
+use super::output::Output;
 use super::restart::{self, Restarts};
 use super::start::{outputs, start};
 use super::{Exec, ExecKey, Phase};
@@ -26,6 +27,8 @@ use crate::workload::{Workload, signal_group, signal_process};
 const EVENTS_MAX: usize = 256;
 /// Maximum ended execs whose spools stay on disk.
 const SPOOLS_MAX: usize = 8;
+/// Maximum ended execs that were followed, whose newest output stays in memory.
+const FOLLOWED_MAX: usize = 16;
 /// Maximum argument bytes listed per exec.
 const LISTED_ARGV_MAX: usize = 512;
 
@@ -113,7 +116,17 @@ impl ExecTable {
         key: ExecKey,
         request: ExecStart,
     ) -> Result<Arc<Exec>, Refusal> {
-        let (exec, is_new) = self.insert(key, &request)?;
+        self.launch_as(key, request, false)
+    }
+
+    /// Does the same, for an exec that may be followed instead of spooled.
+    pub(super) fn launch_as(
+        self: &Arc<Self>,
+        key: ExecKey,
+        request: ExecStart,
+        is_followed: bool,
+    ) -> Result<Arc<Exec>, Refusal> {
+        let (exec, is_new) = self.insert(key, &request, is_followed)?;
         if is_new {
             // A separate task, so that a client's disconnect cannot cancel the start halfway.
             let (table, exec) = (Arc::clone(self), Arc::clone(&exec));
@@ -147,13 +160,21 @@ impl ExecTable {
         started
     }
 
-    fn insert(&self, key: ExecKey, request: &ExecStart) -> Result<(Arc<Exec>, bool), Refusal> {
+    fn insert(
+        &self,
+        key: ExecKey,
+        request: &ExecStart,
+        is_followed: bool,
+    ) -> Result<(Arc<Exec>, bool), Refusal> {
         let mut execs = self.lock();
         if let Some(exec) = execs.by_key.get(&key) {
             return Ok((Arc::clone(exec), false));
         }
         execs.make_room()?;
-        let [stdout, stderr] = outputs(request, &key, &self.workload)?;
+        let [stdout, stderr] = match is_followed {
+            true => [Output::followed(), Output::followed()],
+            false => outputs(request, &key, &self.workload)?,
+        };
         let info = ExecInfo {
             exec_id: key.to_vec(),
             argv: listed(&request.argv),
@@ -265,11 +286,13 @@ impl Execs {
 
     /// Evicts ended execs to make room, preferring those whose exit status was delivered.
     fn make_room(&mut self) -> Result<(), Refusal> {
-        let spools = self.in_order().filter(|exec| exec.info.detached && ended(exec)).count();
-        if spools >= SPOOLS_MAX {
-            let oldest =
-                self.in_order().find(|exec| exec.info.detached && ended(exec)).map(|e| e.key);
-            oldest.into_iter().for_each(|key| self.remove(&key));
+        for (is_followed, max) in [(false, SPOOLS_MAX), (true, FOLLOWED_MAX)] {
+            let is_kept = |exec: &&Arc<Exec>| {
+                exec.info.detached && ended(exec) && exec.lock().stdout.is_followed() == is_followed
+            };
+            let oldest = self.in_order().rev().filter(is_kept).skip(max - 1);
+            let oldest: Vec<_> = oldest.map(|exec| exec.key).collect();
+            oldest.iter().for_each(|key| self.remove(key));
         }
         if self.by_key.len() < EXECS_MAX {
             return Ok(());
@@ -302,10 +325,10 @@ fn ended_event(exec: &Exec, status: &ExitStatus) -> Event {
 fn info(exec: &Exec) -> ExecInfo {
     let mut info = exec.info.clone();
     let state = exec.lock();
-    info.unheard = Some(!state.is_owned() && !state.delivered);
+    info.unheard = Some(!state.is_owned() && !state.stdout.has_followers() && !state.delivered);
     match &state.phase {
         Phase::Running(running) => {
-            info.pid = running.ns_pid;
+            info.pid = state.ns_pid;
             info.exited.clone_from(&running.exited);
         }
         Phase::Ended(status) => info.exited = Some(status.clone()),

@@ -1,0 +1,113 @@
+//! The built-in program of a worker. It runs in the workload as the requested user, so it may block
+//! and may follow any path. Its standard output is a socket to the guest agent.
+
+mod download;
+mod entries;
+mod socket;
+mod upload;
+mod watch;
+
+use std::ffi::OsString;
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::os::fd::AsFd as _;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::process::Command;
+
+use http::StatusCode;
+use serde_json::json;
+
+use super::envelope::END;
+use super::error::{Error, Result};
+use super::job::{Job, Move, Places, Task};
+use entries::Entries;
+use socket::{Socket, cannot};
+
+/// Runs the program.
+pub(crate) fn run(_: &[OsString]) -> io::Result<()> {
+    serve(&io::stdout().as_fd().try_clone_to_owned()?.into())
+}
+
+/// Does the job that arrives on the socket.
+pub(super) fn serve(socket: &UnixStream) -> io::Result<()> {
+    let socket = Socket(socket);
+    let job = serde_json::from_slice(&socket.receive()?.unwrap_or_default())?;
+    socket.send_as(END, &serde_json::to_vec(&work(job, socket).err())?)
+}
+
+fn work(Job { places, task }: Job, socket: Socket<'_>) -> Result<()> {
+    let entry = |path: &Path| {
+        let entry = Entries::new().describe(path).map_err(|error| match error.kind() {
+            // Clients test for existence with this.
+            ErrorKind::NotADirectory => cannot("find", path, &ErrorKind::NotFound.into()),
+            _ => cannot("find", path, &error),
+        })?;
+        Ok::<_, Error>(json!({ "entry": entry }).to_string())
+    };
+    let answer = match task {
+        Task::Stat(target) => entry(&places.resolve(&target.path)?)?,
+        Task::MakeDir(target) => {
+            let path = places.resolve(&target.path)?;
+            make_directory(&path)?;
+            entry(&path)?
+        }
+        Task::Move(request) => {
+            rename(&places, &request)?;
+            entry(&places.resolve(&request.destination)?)?
+        }
+        Task::Remove(target) => remove(&places, &target.path).map(|()| "{}".to_owned())?,
+        Task::ListDir(list) => Entries::new().list(&places.resolve(&list.path)?, list.depth)?,
+        Task::Upload(request) => upload::receive(&places, &request, socket.input())?.to_string(),
+        Task::Download(request) => return download::send(&places, &request, socket),
+        Task::Watch(request) => return watch::serve(&places, &request, socket, false),
+        Task::Poll(request) => return watch::serve(&places, &request, socket, true),
+    };
+    socket.send_all(answer.as_bytes())
+}
+
+fn make_directory(path: &Path) -> Result<()> {
+    if path.is_dir() {
+        let message = format!("the directory `{}` already exists", path.display());
+        return Err(Error::new(StatusCode::CONFLICT, message));
+    }
+    fs::create_dir_all(path).map_err(|error| cannot("create the directory", path, &error))
+}
+
+/// Removes a file or a tree. A missing path is no error.
+fn remove(places: &Places, path: &str) -> Result<()> {
+    if path.is_empty() {
+        return Err(Error::invalid("the path to remove is empty"));
+    }
+    let path = places.resolve(path)?;
+    let removed = fs::symlink_metadata(&path).and_then(|found| match found.is_dir() {
+        true => fs::remove_dir_all(&path),
+        false => fs::remove_file(&path),
+    });
+    match removed {
+        Err(error) if !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+            Err(cannot("remove", &path, &error))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn rename(places: &Places, request: &Move) -> Result<()> {
+    if request.source.is_empty() || request.destination.is_empty() {
+        return Err(Error::invalid("the source or the destination is empty"));
+    }
+    let (from, to) = (places.resolve(&request.source)?, places.resolve(&request.destination)?);
+    let failed = |error| cannot(&format!("move `{}` to", from.display()), &to, &error);
+    fs::symlink_metadata(&from).map_err(failed)?;
+    to.parent().map_or(Ok(()), fs::create_dir_all).map_err(failed)?;
+    match fs::rename(&from, &to) {
+        // The project folder is its own mount, and the overlay cannot always rename a directory.
+        Err(error) if error.kind() == ErrorKind::CrossesDevices => {
+            let moved = Command::new("mv").arg("-fT").args([&from, &to]).output();
+            let moved = moved.map_err(|_| failed(error))?;
+            let message = String::from_utf8_lossy(&moved.stderr);
+            moved.status.success().then_some(()).ok_or_else(|| Error::invalid(message.trim()))
+        }
+        result => result.map_err(failed),
+    }
+}
