@@ -135,6 +135,7 @@ impl Feed {
             calls: Default::default(),
             flush_due: false,
             commands: VecDeque::new(),
+            has_envd: false,
             observer: None,
         };
         Arc::new(Self {
