@@ -299,4 +299,24 @@ mod tests {
         let key = Keys::load_or_create(dir.path()).unwrap().lineage_key(&[7; 16]);
         assert_eq!(hex(&key), "0178ec844ec18e7a2503839496334c65d1be950bad909140a24ccfd786df5de4");
     }
+
+    /// A change of the derivation would end every share at an upgrade.
+    #[test]
+    fn a_golden_share_keeps_its_tokens() {
+        let dir = tempfile::tempdir().unwrap();
+        Keys::load_or_create(dir.path()).unwrap();
+        let token_key = include_str!("../tests/golden/token.hex");
+        std::fs::write(dir.path().join(TOKEN_KEY_FILE), token_key).unwrap();
+        let key = Keys::load_or_create(dir.path()).unwrap().share_key();
+        let sandbox = towline_proto::ids::SandboxId::from_bytes([7; 16]);
+        let share = towline_proto::v1::Share { id: vec![8; 16], ..Default::default() };
+        let tokens = [key.port_token(sandbox, &share), key.access_token(sandbox, &share)];
+        assert_eq!(
+            tokens,
+            [
+                "daa58fbb71ff925043db12c09317c4cadbc6d73caff1b69ced9af504116e95ae",
+                "bd8e7a7f8ebef9b24e01cf0eb70518826f868e35f3ebc1150085be207f807e91"
+            ]
+        );
+    }
 }

@@ -64,6 +64,8 @@ pub enum Planted {
     SourceRemovedEarly,
     /// Stopping a sleeping sandbox leaves it asleep.
     StopKeepsSleep,
+    /// A sleeping sandbox keeps its memory through a resize.
+    MemoryKept,
 }
 
 #[cfg(feature = "planted-bugs")]

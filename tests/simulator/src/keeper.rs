@@ -1,6 +1,8 @@
 //! A simulated user of checkpoints, moves and named disks. It chooses each request from the committed
 //! state and ignores the response: whatever the cluster accepts, the ledger checks.
 
+mod sleep;
+
 use towline_control_core::{Request, State, StorageRequest};
 use towline_proto::v1::{self, CheckpointState, Desired, OnNodeLoss, TransitAction, TransitState};
 
@@ -17,6 +19,7 @@ const DISK_NAMES: [&str; 2] = ["data", "cache"];
 pub(crate) struct Keeper {
     rng: Rng,
     requests: u64,
+    uses_sleep: bool,
 }
 
 /// The next step of a move between clusters.
@@ -28,8 +31,8 @@ pub(crate) struct TransitStep {
 }
 
 impl Keeper {
-    pub(crate) fn new(seed: u64) -> Self {
-        Self { rng: Rng::new(seed ^ 0x6b65_6570), requests: 0 }
+    pub(crate) fn new(seed: u64, uses_sleep: bool) -> Self {
+        Self { rng: Rng::new(seed ^ 0x6b65_6570), requests: 0, uses_sleep }
     }
 
     /// Returns 16 bytes that no other request has.
@@ -67,6 +70,9 @@ impl Keeper {
         }
         let (sandbox_id, sandbox) = self.choose(own())?;
         let id = sandbox.id.clone();
+        if self.uses_sleep && self.rng.percent(60) {
+            return Some(self.generate_sleep(idempotency_key, id));
+        }
         let request = match self.rng.range(0, 99) {
             0..14 => return Some(self.checkpoint(sandbox)),
             14..28 => {
@@ -130,11 +136,13 @@ impl Keeper {
                     70..78 => Desired::Deleted,
                     _ => Desired::Running,
                 };
+                // A late start must not look like a wake.
+                let is_exact = self.uses_sleep && desired == Desired::Running;
                 let set = v1::SetDesiredRequest {
                     idempotency_key,
                     id,
                     desired: desired.into(),
-                    expect_generation: 0,
+                    expect_generation: if is_exact { sandbox.generation } else { 0 },
                 };
                 return Some(Request::SetDesired(set));
             }
@@ -157,6 +165,9 @@ impl Keeper {
             shape: Some(v1::Shape { cpus: 1, memory_mib: 256, disk_mib: 256, processes_max: 0 }),
             ..Default::default()
         };
+        if self.uses_sleep {
+            self.add_sleep(&mut spec);
+        }
         let mut storage = v1::StorageSpec::default();
         if self.rng.percent(60) {
             storage.checkpoint_every_s = self.rng.range(2, 8);

@@ -59,9 +59,11 @@ fn main() -> ExitCode {
             if seed > until {
                 break;
             }
-            for setup in
-                Setup::all(seed).into_iter().chain([Setup::fanning(seed), Setup::storing(seed)])
-            {
+            for setup in Setup::all(seed).into_iter().chain([
+                Setup::fanning(seed),
+                Setup::storing(seed),
+                Setup::sleeping(seed),
+            ]) {
                 let report = run(setup).inspect_err(|_| failed.store(true, Ordering::Relaxed))?;
                 simulated_ms.fetch_add(report.time_ms, Ordering::Relaxed);
                 // XOR is independent of the order in which threads finish.

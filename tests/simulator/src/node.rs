@@ -33,6 +33,15 @@ pub(crate) struct Disk {
     pub(crate) content: Content,
 }
 
+/// The saved memory of a hibernated sandbox.
+#[derive(Debug)]
+pub(crate) struct MemoryImage {
+    pub(crate) id: u64,
+    pub(crate) memory_mib: u64,
+    /// The content of the disk that it belongs to.
+    pub(crate) disk: Option<Content>,
+}
+
 #[derive(Debug)]
 pub(crate) struct Node {
     pub(crate) name: String,
@@ -82,6 +91,10 @@ pub(crate) struct Node {
     pub(crate) fork_disks: BTreeMap<ForkId, Content>,
     /// The manifests in the checkpoint store.
     pub(crate) store: BTreeSet<Vec<u8>>,
+    /// Whether the node agent supports sleep. Otherwise the following stay empty.
+    has_sleep: bool,
+    pub(crate) idle_timers: BTreeMap<SandboxId, Run>,
+    pub(crate) images: BTreeMap<SandboxId, MemoryImage>,
 }
 
 impl Node {
@@ -115,6 +128,9 @@ impl Node {
             disks: BTreeMap::new(),
             fork_disks: BTreeMap::new(),
             store: BTreeSet::new(),
+            has_sleep: setup.sleep,
+            idle_timers: BTreeMap::new(),
+            images: BTreeMap::new(),
         }
     }
 
@@ -146,6 +162,8 @@ impl Node {
             record: Box::new(record.clone()),
             vm: if self.vms.contains_key(id) {
                 FoundVm::Alive
+            } else if let Some(image) = self.images.get(id) {
+                FoundVm::Hibernated { memory_id: image.id }
             } else if record.rest.is_none() && self.started.contains(id) {
                 FoundVm::Ended { reason: "the VM ended while the node agent was away".to_owned() }
             } else {
@@ -160,6 +178,7 @@ impl Node {
         self.agent = None;
         self.duties = Duties::default();
         self.open.clear();
+        self.idle_timers.clear();
         self.lease = Duration::ZERO;
         self.session = None;
         self.life += 1;
@@ -178,6 +197,7 @@ impl Node {
         self.forks.clear();
         self.disks.clear();
         self.store.clear();
+        self.images.clear();
     }
 
     /// Returns a sandbox's assignment, as it was last persisted.
@@ -214,6 +234,9 @@ impl Node {
         let mut features = vec![v1::NodeFeature::Jobs.into()];
         if self.has_checkpoints {
             features.push(v1::NodeFeature::Checkpoints.into());
+        }
+        if self.has_sleep {
+            features.push(v1::NodeFeature::Sleep.into());
         }
         v1::RegisterNode {
             name: self.name.clone(),
@@ -296,6 +319,9 @@ impl Node {
                 Some(Input::VmResumed { sandbox: assignment.sandbox, run })
             }
             Effect::RunJob { .. } | Effect::StartService { .. } => None,
+            Effect::WatchIdle { .. } | Effect::HibernateVm { .. } | Effect::DropMemory { .. } => {
+                None
+            }
             Effect::KeepForks { forks } => {
                 self.forks.retain(|fork| forks.contains(fork));
                 None
@@ -334,7 +360,7 @@ impl Node {
     }
 
     /// Terminates a sandbox's VM.
-    fn end(&mut self, sandbox: SandboxId) {
+    pub(crate) fn end(&mut self, sandbox: SandboxId) {
         self.vms.remove(&sandbox);
         self.halted.remove(&sandbox);
         self.unidentified_clones.remove(&sandbox);

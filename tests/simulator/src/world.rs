@@ -8,6 +8,7 @@ mod jobs;
 mod machines;
 mod nodes;
 mod setup;
+mod sleep;
 mod storage;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -94,6 +95,7 @@ struct World {
     keeper: Keeper,
     ledger: Ledger,
     work: duties::Work,
+    sleep: sleep::SleepHistory,
     /// A node whose machine was destroyed, until an empty one takes its name.
     awaits_verdict: Option<usize>,
 }
@@ -165,9 +167,10 @@ impl World {
             placed: BTreeMap::new(),
             access: BTreeMap::new(),
             jobs: BTreeMap::new(),
-            keeper: Keeper::new(setup.seed),
+            keeper: Keeper::new(setup.seed, setup.sleep),
             ledger: Ledger::default(),
             work: duties::Work::default(),
+            sleep: sleep::SleepHistory::default(),
             awaits_verdict: None,
         }
     }
@@ -203,6 +206,7 @@ impl World {
             read_elsewhere: self.read_elsewhere,
             attempts: self.attempts(),
             disks: self.ledger.checked.clone(),
+            sleeps: self.sleep.outcomes.clone(),
         }
     }
 
@@ -275,6 +279,7 @@ impl World {
             Event::Keep => self.keep()?,
             Event::Call { member, id, asked } => {
                 let (caller, request) = *asked;
+                self.sleep.asked(id, &request);
                 self.member_input(member, Input::Request(RequestId(id), caller, request))?;
             }
             Event::Called { id, answer, .. } => self.called(id, *answer)?,
@@ -400,6 +405,7 @@ impl World {
                     let at = self.now + self.rng.range(1, 20);
                     self.queue.at(at, Event::Reply { client, attempt, answer: Box::new(answer) });
                 } else {
+                    self.sleep.answered(id, &answer);
                     self.respond(id, answer);
                 }
             }

@@ -96,6 +96,20 @@ fn disks_lose_only_what_a_recovery_permits() {
 }
 
 #[test]
+fn memory_is_resumed_once_and_only_with_its_disk() {
+    let mut unseen = BTreeSet::from(["refused", "not saved", "saved", "resumed"]);
+    for seed in 1.. {
+        let report =
+            run(Setup::sleeping(seed)).unwrap_or_else(|failure| panic!("sleep: {failure}"));
+        unseen.retain(|outcome| !report.sleeps.contains_key(outcome));
+        if unseen.is_empty() && seed >= seeds(8).div_ceil(2) {
+            break;
+        }
+        assert!(unseen.is_empty() || seed < 30, "no hibernation was {unseen:?}");
+    }
+}
+
+#[test]
 fn machine_faults_lose_no_acknowledged_change() {
     for members in [3, 5] {
         let mut ailments = 0;
@@ -254,6 +268,14 @@ fn planted_bugs_of_checkpoints_are_caught() {
 }
 
 #[test]
+fn planted_bugs_of_sleep_are_caught() {
+    caught(&[
+        (Bug::Core(StopKeepsSleep), Setup::sleeping, 1, &["after its owner stopped it"]),
+        (Bug::Core(MemoryKept), Setup::sleeping, 3, &["with another size"]),
+    ]);
+}
+
+#[test]
 fn planted_bugs_of_machine_faults_are_caught() {
     caught(&[
         (Bug::FailureIgnored, one_ailing, 1, LOST),
@@ -272,7 +294,11 @@ fn replay() {
     let seed =
         text.strip_prefix("0x").map_or_else(|| text.parse(), |hex| u64::from_str_radix(hex, 16));
     let seed = seed.expect("TOWLINE_SIM_SEED is a number");
-    for setup in Setup::all(seed).into_iter().chain([Setup::fanning(seed), Setup::storing(seed)]) {
+    for setup in Setup::all(seed).into_iter().chain([
+        Setup::fanning(seed),
+        Setup::storing(seed),
+        Setup::sleeping(seed),
+    ]) {
         match run(setup) {
             Ok(report) => println!("{setup:?}: {report:?}"),
             Err(failure) => panic!("{setup:?}: {failure}"),

@@ -10,6 +10,7 @@ use towline_proto::v1::{self, CheckpointState, command::What};
 
 use crate::control_plane::ControlPlane;
 use crate::refusal::Refusal;
+use crate::state::sleep::is_of_paused_sleep;
 use crate::state::{ApplyResult, State};
 
 /// Maximum number of sandboxes that have series of their own.
@@ -89,8 +90,10 @@ impl ProtectedSandbox {
 fn protection(state: &State, sandbox: &v1::Sandbox, now_ms: u64) -> Option<ProtectedSandbox> {
     let spec = sandbox.spec.as_ref().filter(|spec| spec.checkpoint_every_s() != 0)?;
     let protected_ms = sandbox.storage.as_ref().map_or(0, |status| status.protected_ms);
-    let since_ms =
-        if state.is_protected(sandbox) { now_ms } else { protected_ms.max(sandbox.created_ms) };
+    let is_current = |checkpoint| is_of_paused_sleep(checkpoint, sandbox);
+    let is_protected =
+        state.is_protected(sandbox) || state.newest_off_node(sandbox).is_some_and(is_current);
+    let since_ms = if is_protected { now_ms } else { protected_ms.max(sandbox.created_ms) };
     Some(ProtectedSandbox {
         project: sandbox.project.clone(),
         name: spec.name.clone(),

@@ -16,6 +16,7 @@ use crate::raft::proposals::Waiter;
 use crate::state::State;
 use crate::state::checkpoints::{checkpoint_id, created_ms, is_being_copied, is_final, is_pending};
 use crate::state::nodes::is_ready;
+use crate::state::sleep::is_of_paused_sleep;
 use crate::state::storage::interval_s;
 
 /// Ticks between scans.
@@ -137,12 +138,9 @@ fn due(state: &State, sandbox: &v1::Sandbox, now_ms: u64) -> Option<What> {
         let latest = || all().find(|checkpoint| checkpoint.kind() == CheckpointKind::Automatic);
         // The next one waits for the copy of the previous one, so that copies never fall behind.
         let is_over = |latest: &Checkpoint| {
-            // The disk of a sandbox that sleeps in a pause does not change.
-            let is_current = sandbox.sleep.is_some()
-                && phase == Some(Phase::Paused)
-                && created_ms(latest) > sandbox.since_ms
-                && latest.state() == CheckpointState::Ready;
-            now_ms >= latest.captured_ms + interval_ms && !is_being_copied(latest) && !is_current
+            now_ms >= latest.captured_ms + interval_ms
+                && !is_being_copied(latest)
+                && !is_of_paused_sleep(latest, sandbox)
         };
         interval_ms != 0
             && runs

@@ -11,7 +11,7 @@ use towline_proto::ids::SandboxId;
 use towline_proto::v1::{self, Desired, SleepTrigger};
 
 use super::sandboxes::{Sandboxes, check_not_deleted, has_ended, no_sandbox};
-use super::sleep::trigger_of;
+use super::sleep::{is_held_paused, trigger_of};
 use super::{ApplyResult, Changes, State};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::Refusal;
@@ -81,7 +81,8 @@ impl State {
             let timeout_s = record.and_then(|s| s.spec.as_ref()).map_or(0, |spec| spec.timeout_s);
             let timeout = humantime::format_duration(Duration::from_secs(timeout_s));
             let reason = format!("timeout {timeout}");
-            if let Some(options) = record.and_then(sleep_at_timeout) {
+            if let Some(mut options) = record.and_then(sleep_at_timeout) {
+                options.until_started |= record.is_some_and(is_held_paused);
                 self.fall_asleep(id, SleepTrigger::Timeout, options, changes);
             } else if record.is_some_and(is_leased) {
                 self.update_desired(id, Desired::Deleted, v1::Cause::Timeout, &reason, changes);

@@ -132,8 +132,8 @@ impl State {
         sandbox.epoch = desired.epoch;
         sandbox.generation = generation;
         sandbox.job.clone_from(&desired.job);
-        // The node knows too little of a sleep, so it continues on terms that neither remove nor wake
-        // the sandbox against its owner's will.
+        // The node knows too little of a sleep, so it continues on terms that neither remove nor
+        // wake the sandbox against its owner's will.
         sandbox.sleep =
             desired.sleep.filter(|_| desired.desired() == Desired::Stopped).map(|sleep| {
                 let trigger = v1::SleepTrigger::Request.into();

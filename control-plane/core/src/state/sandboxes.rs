@@ -448,8 +448,8 @@ impl State {
             Refusal::new(
                 RefusalKind::Exhausted,
                 format!(
-                    "cannot {action}: it needs {wanted} of {what} and node `{name}`, which holds its \
-                     disk, has {left} free: stop another sandbox on that node"
+                    "cannot {action}: it needs {wanted} of {what} and node `{name}`, which holds \
+                     its disk, has {left} free: stop another sandbox on that node"
                 ),
             )
         })?;
@@ -506,7 +506,7 @@ impl State {
             _ => true,
         };
         sandbox.sleep = sleep.map(Box::new);
-        if !desired.is_up() {
+        if !(desired.is_up() || sleep.is_some() && is_planted(Planted::MemoryKept)) {
             sandbox.memory_id = 0;
         }
         sandbox.set_desired(desired);

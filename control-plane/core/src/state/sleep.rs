@@ -12,6 +12,7 @@ use towline_proto::v1::{
     self, Cause, Desired, NodeFeature, Phase, SandboxRecord, SleepOptions, SleepTrigger, Use,
 };
 
+use super::checkpoints::created_ms;
 use super::draining::move_target;
 use super::nodes::is_silent;
 use super::relocation::{check_not_relocating, is_halted};
@@ -31,6 +32,13 @@ pub(crate) fn trigger_of(sandbox: &v1::Sandbox) -> Option<SleepTrigger> {
     sandbox.sleep.as_deref().map(v1::Sleep::trigger)
 }
 
+/// Returns whether a user or a rule on its events has paused a sandbox. No wake may undo that.
+pub(super) fn is_held_paused(sandbox: &v1::Sandbox) -> bool {
+    let phase = sandbox.observed.as_ref().map(v1::Observed::phase);
+    sandbox.sleep.is_none()
+        && (sandbox.desired() == Desired::Paused || phase == Some(Phase::Paused))
+}
+
 /// Returns whether the node may still refuse the stop, because it has been ordered for idleness.
 fn stops_if_idle(sandbox: &v1::Sandbox) -> bool {
     trigger_of(sandbox) == Some(SleepTrigger::Idle)
@@ -42,6 +50,14 @@ fn stops_if_idle(sandbox: &v1::Sandbox) -> bool {
 pub(super) fn desired_sleep(sandbox: &v1::Sandbox) -> Option<v1::DesiredSleep> {
     let memory_id = sandbox.memory_id;
     (memory_id != 0).then(|| v1::DesiredSleep { memory_id, if_idle: stops_if_idle(sandbox) })
+}
+
+/// Returns whether a checkpoint was taken during a sandbox's sleep in a pause, and so is current.
+pub(crate) fn is_of_paused_sleep(checkpoint: &v1::Checkpoint, sandbox: &v1::Sandbox) -> bool {
+    sandbox.sleep.is_some()
+        && sandbox.observed.as_ref().is_some_and(|observed| observed.phase() == Phase::Paused)
+        && checkpoint.state() == v1::CheckpointState::Ready
+        && created_ms(checkpoint) > sandbox.since_ms
 }
 
 /// Sets a spec's idle timeout. A spec that uses no sleep has no `SleepSpec`, so that it needs no
@@ -344,7 +360,9 @@ impl State {
         for link in &owner.services {
             let Some(service) = self.sandbox(&link.sandbox_id) else { continue };
             let is_due = match service.sleep.as_deref() {
-                None => service.desired().is_up() && !has_ended(service),
+                None => {
+                    service.desired().is_up() && !has_ended(service) && !is_held_paused(service)
+                }
                 Some(own) => {
                     let has_memory = service.desired().is_up() || service.memory_id != 0;
                     (own.trigger, own.until_started) != (sleep.trigger, sleep.until_started)

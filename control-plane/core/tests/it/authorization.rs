@@ -55,7 +55,8 @@ fn rows() -> Vec<(Request, &'static [Role])> {
         SetIdleTimeout(empty()) => PEOPLE,
         CreateShare { request: empty(), creator: ada(), issued_ms: 0 } => PEOPLE,
         DeleteShare(empty()) => PEOPLE,
-        GetShared { sandbox: SandboxId::from_bytes([1; 16]), confirmed: false } => [Role::Member].as_slice(),
+        GetShared { sandbox: SandboxId::from_bytes([1; 16]), confirmed: false }
+            => [Role::Member].as_slice(),
         GetSandbox(empty()) => PEOPLE,
         ListSandboxes(empty()) => PEOPLE,
         IssueTicket(empty()) => PEOPLE,

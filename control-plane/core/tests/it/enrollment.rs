@@ -24,7 +24,7 @@ fn enroll_in(world: &mut World, project: &str, role: TokenRole, user: &str) {
 }
 
 /// Replaces the member by one recovered from `backup`.
-fn recover(world: &mut World, backup: State) {
+pub(crate) fn recover(world: &mut World, backup: State) {
     let own = v1::MemberRecord { id: 1, name: "m1".to_owned(), ..Default::default() };
     let (state, member) = backup.recovered(1_000_000 + world.now, own);
     let conf_state = Some(v1::ConfState { voters: vec![member], ..Default::default() });

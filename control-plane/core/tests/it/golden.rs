@@ -5,7 +5,7 @@ use prost::Message as _;
 use towline_control_core::raft::snapshot;
 use towline_proto::v1::StateSnapshot;
 
-const GOLDEN: [(u32, &[u8]); 19] = [
+const GOLDEN: [(u32, &[u8]); 20] = [
     (1, include_bytes!("golden/1.bin")),
     (2, include_bytes!("golden/2.bin")),
     (8, include_bytes!("golden/8.bin")),
@@ -25,6 +25,7 @@ const GOLDEN: [(u32, &[u8]); 19] = [
     (21, include_bytes!("golden/21.bin")),
     (22, include_bytes!("golden/22.bin")),
     (23, include_bytes!("golden/23.bin")),
+    (24, include_bytes!("golden/24.bin")),
 ];
 
 #[test]

@@ -217,3 +217,27 @@ fn minimum_revision_read_is_served_locally() {
     let refusal = group.answer.take().expect("the read times out").expect_err("it is refused");
     assert_eq!(refusal.kind, RefusalKind::Unavailable);
 }
+
+#[test]
+fn a_member_answers_the_ingress_alone_only_while_it_knows_a_leader() {
+    let mut group = Group::new();
+    let read = |group: &mut Group, member: usize, confirmed: bool| {
+        let sandbox = towline_proto::ids::SandboxId::from_bytes([1; 16]);
+        group.asked += 1;
+        group.answer = None;
+        let caller = Caller { role: Role::Member, name: String::new() };
+        let request = Request::GetShared { sandbox, confirmed };
+        group.input(member, Input::Request(RequestId(group.asked), caller, request));
+        matches!(&group.answer, Some(Err(refusal)) if refusal.kind == RefusalKind::NotFound)
+    };
+    for offset in [1, 0] {
+        let member = (group.leader() + offset) % 3;
+        assert!(read(&mut group, member, true));
+        group.members[member].partitioned = true;
+        assert!(read(&mut group, member, false) && !read(&mut group, member, true));
+        group.pass(5000);
+        assert!(!read(&mut group, member, false));
+        group.members[member].partitioned = false;
+        group.pass(5000);
+    }
+}

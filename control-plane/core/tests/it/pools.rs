@@ -258,3 +258,14 @@ fn the_minimum_size_and_the_last_copy_of_an_image_are_kept() {
     assert_eq!((status.desired_size, status.size), (1, 1));
     assert!(status.message.contains("images"), "{status:?}");
 }
+
+#[test]
+fn a_pool_keeps_the_node_of_a_sleeping_sandbox() {
+    let mut pool = Pool::new(0, 3, 2);
+    let created = pool.create().unwrap();
+    pool.world.set_idle_as("ada", &created, 60).unwrap();
+    pool.world.doze(&created);
+    pool.pass(15 * MINUTE_S);
+    assert_eq!(pool.status().desired_size, 1);
+    pool.world.wake_as("ada", &created).unwrap();
+}

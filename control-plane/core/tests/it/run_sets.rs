@@ -219,3 +219,17 @@ fn a_new_leader_continues_without_starting_anything_again() {
     cluster.exit(2, 0);
     assert_eq!(cluster.states(), [Running, Passed, Running]);
 }
+
+#[test]
+fn the_sandboxes_of_a_run_set_never_sleep() {
+    let mut cluster = Cluster::new(&[4]);
+    let source = cluster.source.clone();
+    cluster.world.set_idle_as("ada", &source, 60).unwrap();
+    cluster.pass(100);
+    cluster.fan(cluster.spec(1));
+    let attempt = cluster.sandbox_of(1);
+    assert_eq!(attempt.spec.as_ref().unwrap().sleep, None);
+    assert!(cluster.world.set_idle_as("ada", &attempt, 60).is_err());
+    assert!(cluster.world.sleep_as("ada", &attempt, Default::default()).is_err());
+    assert_eq!(cluster.world.report_idle(&attempt).desired(), Desired::Running);
+}

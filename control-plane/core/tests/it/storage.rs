@@ -4,6 +4,7 @@
 
 mod access;
 mod cluster;
+mod sleep;
 
 use prost::Message as _;
 use towline_control_core::raft::snapshot;

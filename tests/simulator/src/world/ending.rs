@@ -145,6 +145,7 @@ impl World {
         if has != wanted {
             return format!("nodes have {has:?}, but should have {wanted:?}");
         }
-        self.outdated_access(state).or_else(|| self.watcher.misses(state)).unwrap_or_default()
+        let outdated = self.outdated_access(state).or_else(|| self.watcher.misses(state));
+        outdated.or_else(|| self.unsettled_sleep()).unwrap_or_default()
     }
 }

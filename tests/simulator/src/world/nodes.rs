@@ -66,6 +66,7 @@ impl World {
             }
         }
         self.storage_beat(node)?;
+        self.idle_beat(node)?;
         self.node_input(node, NodeInput::Tick)
     }
 
@@ -154,6 +155,7 @@ impl World {
         self.check_single(node)?;
         let effects = self.nodes[node].step(self.now, input)?;
         for effect in effects {
+            self.sleep_effect(node, &effect)?;
             if let NodeEffect::Report { session, sequence, observed } = effect {
                 let batch = v1::ObservedBatch { sequence, observed };
                 self.send_to_member(session, Input::Observed(SessionId(session), batch));

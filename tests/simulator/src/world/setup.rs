@@ -49,6 +49,8 @@ pub struct Setup {
     pub run_sets: bool,
     /// Whether nodes have disks and take checkpoints, and a user uses those. It needs `losses`.
     pub storage: bool,
+    /// Whether sandboxes sleep and wake. It needs `storage`.
+    pub sleep: bool,
     /// The number of nodes.
     pub nodes: usize,
     /// The number of clients.
@@ -73,6 +75,7 @@ impl Setup {
             reads_anywhere: false,
             run_sets: false,
             storage: false,
+            sleep: false,
             nodes: 2,
             clients: 3,
             operations: 25,
@@ -111,7 +114,12 @@ impl Setup {
         Self { storage: true, clients: 1, ..Self::losing(seed) }
     }
 
-    /// Returns every setup but [`Self::fanning`] and [`Self::storing`].
+    /// Returns a setup like [`Self::storing`], in which sandboxes also sleep and wake.
+    pub fn sleeping(seed: u64) -> Self {
+        Self { sleep: true, ..Self::storing(seed) }
+    }
+
+    /// Returns every setup but [`Self::fanning`], [`Self::storing`] and [`Self::sleeping`].
     pub fn all(seed: u64) -> [Self; 8] {
         let [one, three, five] = [1, 3, 5].map(|members| Self::new(seed, members));
         let [few, more] = [3, 5].map(|members| Self::ailing(seed, members));
@@ -165,6 +173,8 @@ pub struct Report {
     pub attempts: Vec<v1::Attempt>,
     /// The number of starts at which a disk was checked, by what had happened to the sandbox.
     pub disks: BTreeMap<&'static str, u64>,
+    /// The number of hibernations and wakes, by their outcome.
+    pub sleeps: BTreeMap<&'static str, u64>,
 }
 
 /// A violation, with the information needed to replay it.

@@ -156,7 +156,11 @@ impl World {
 
     /// Sends the keeper's next requests.
     pub(super) fn keep(&mut self) -> Result<(), String> {
-        self.queue.at(self.now + self.rng.range(50, 700), Event::Keep);
+        let most = if self.setup.sleep { 350 } else { 700 };
+        self.queue.at(self.now + self.rng.range(50, most), Event::Keep);
+        if self.setup.sleep {
+            self.check_stops()?;
+        }
         let has_faults = self.now < self.setup.faults_end();
         let mut requests = Vec::new();
         if has_faults {

@@ -219,6 +219,7 @@ fn observation(record: &v1::DesiredSandbox) -> v1::Observed {
     let phase = match record.desired() {
         Desired::Stopped => Phase::Stopped,
         Desired::Deleted => Phase::Gone,
+        Desired::Paused => Phase::Paused,
         _ => Phase::Running,
     };
     v1::Observed {

@@ -1,0 +1,167 @@
+//! Idleness and memory images on the nodes, and the checks of sleep.
+//!
+//! A simulated node resumes any image that has the assigned id. The real one also compares the epoch
+//! and the shape, which would hide a mistake of the two cores.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use towline_control_core::{Answer, Refusal, Request};
+use towline_node_core::{Assignment, Effect as NodeEffect, Input as NodeInput, Run};
+use towline_proto::ids::SandboxId;
+use towline_proto::v1::Desired;
+
+use super::{Event, World};
+use crate::ledger::sandboxes;
+use crate::node::MemoryImage;
+
+/// The history that the checks need. Sandboxes are keyed by the bytes of their id.
+#[derive(Debug, Default)]
+pub(super) struct SleepHistory {
+    /// The ids of the images that were resumed.
+    resumed: BTreeSet<(SandboxId, u64)>,
+    /// The ids of the unanswered requests that stop a sandbox.
+    stop_requests: BTreeSet<u64>,
+    /// The generation of each sandbox's latest acknowledged stop.
+    stopped_at: BTreeMap<Vec<u8>, u64>,
+    /// The latest generation that a start of each sandbox has expected.
+    started_at: BTreeMap<Vec<u8>, u64>,
+    /// The number of hibernations and wakes, by their outcome.
+    pub(super) outcomes: BTreeMap<&'static str, u64>,
+}
+
+impl SleepHistory {
+    /// Notes a request of the keeper.
+    pub(super) fn asked(&mut self, id: u64, request: &Request) {
+        let Request::SetDesired(set) = request else { return };
+        if set.desired() == Desired::Stopped {
+            self.stop_requests.insert(id);
+        } else if set.desired() == Desired::Running {
+            let latest = self.started_at.entry(set.id.clone()).or_default();
+            *latest = set.expect_generation.max(*latest);
+        }
+    }
+
+    pub(super) fn answered(&mut self, id: u64, answer: &Result<Answer, Refusal>) {
+        if let (true, Ok(Answer::Sandbox(sandbox))) = (self.stop_requests.remove(&id), answer) {
+            let latest = self.stopped_at.entry(sandbox.id.clone()).or_default();
+            *latest = sandbox.generation.max(*latest);
+        }
+    }
+
+    fn count(&mut self, outcome: &'static str) {
+        *self.outcomes.entry(outcome).or_default() += 1;
+    }
+}
+
+impl World {
+    /// Applies an effect of a node's core to its idle timers and memory images.
+    pub(super) fn sleep_effect(&mut self, node: usize, effect: &NodeEffect) -> Result<(), String> {
+        let state = &mut self.nodes[node];
+        match *effect {
+            NodeEffect::WatchIdle { sandbox, run, timeout } => {
+                state.idle_timers.remove(&sandbox);
+                state.idle_timers.extend((!timeout.is_zero()).then_some((sandbox, run)));
+            }
+            NodeEffect::HibernateVm { sandbox, run, memory_id, if_idle } => {
+                self.hibernate(node, (sandbox, run), memory_id, if_idle);
+            }
+            NodeEffect::DropMemory { sandbox } | NodeEffect::Destroy { sandbox } => {
+                state.images.remove(&sandbox);
+            }
+            NodeEffect::StartVm { ref assignment, .. } => self.resume(node, assignment)?,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn hibernate(&mut self, node: usize, (sandbox, run): (SandboxId, Run), id: u64, if_idle: bool) {
+        let state = &mut self.nodes[node];
+        let exited = NodeInput::VmExited { sandbox, run, reason: "it has ended".to_owned() };
+        let (outcome, inputs) = if if_idle && self.rng.percent(25) {
+            ("refused", vec![NodeInput::SleepRefused { sandbox, run }])
+        } else if self.rng.percent(10) {
+            let reason = "the disk is full".to_owned();
+            ("not saved", vec![NodeInput::MemoryNotSaved { sandbox, run, reason }])
+        } else {
+            let memory_mib = state.vms.get(&sandbox).copied().filter(|_| self.rng.percent(95));
+            let disk = state.disks.get(&sandbox).map(|disk| disk.content.clone());
+            state.end(sandbox);
+            match memory_mib {
+                Some(memory_mib) => {
+                    state.images.insert(sandbox, MemoryImage { id, memory_mib, disk });
+                    ("saved", vec![NodeInput::MemorySaved { sandbox, run }, exited])
+                }
+                None => ("crashed", vec![exited]),
+            }
+        };
+        self.sleep.count(outcome);
+        // Long enough that wakes and crashes often come first.
+        let mut at = self.now;
+        for input in inputs {
+            at += self.rng.range(1, 800);
+            let life = self.nodes[node].life;
+            self.queue.at(at, Event::Done { node, life, input: Box::new(input) });
+        }
+    }
+
+    /// Takes a starting sandbox's image, and checks it if it is the one to resume.
+    fn resume(&mut self, node: usize, assignment: &Assignment) -> Result<(), String> {
+        let (state, sandbox) = (&mut self.nodes[node], assignment.sandbox);
+        let image = state.images.remove(&sandbox);
+        let Some(image) = image.filter(|image| image.id == assignment.sleep.memory_id) else {
+            return Ok(());
+        };
+        let problem = if !self.sleep.resumed.insert((sandbox, image.id)) {
+            "for the second time"
+        } else if image.disk.as_ref() != state.disks.get(&sandbox).map(|disk| &disk.content) {
+            "after its disk has changed"
+        } else if image.memory_mib != assignment.spec.shape.unwrap_or_default().memory_mib {
+            "with another size"
+        } else {
+            self.sleep.count("resumed");
+            return Ok(());
+        };
+        Err(format!("{sandbox} resumes its memory {} {problem}", image.id))
+    }
+
+    /// Lets the watched sandboxes of a node become idle, or be used again.
+    pub(super) fn idle_beat(&mut self, node: usize) -> Result<(), String> {
+        let state = &mut self.nodes[node];
+        state.idle_timers.retain(|sandbox, _| state.vms.contains_key(sandbox));
+        for (sandbox, run) in state.idle_timers.clone() {
+            if self.rng.percent(20) {
+                let is_idle = self.rng.percent(70);
+                self.node_input(node, NodeInput::Idle { sandbox, run, is_idle })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that only a start has run a sandbox that its owner had stopped.
+    pub(super) fn check_stops(&self) -> Result<(), String> {
+        for (id, sandbox) in sandboxes(&self.ledger.state) {
+            let started_at = self.sleep.started_at.get(&sandbox.id);
+            let holds = |at: &u64| *at <= sandbox.generation && started_at < Some(at);
+            if sandbox.desired().is_up()
+                && self.sleep.stopped_at.get(&sandbox.id).is_some_and(holds)
+            {
+                return Err(format!("{id} has woken after its owner stopped it"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Describes an image that no sleeping sandbox needs, or a report of one that is gone.
+    pub(super) fn unsettled_sleep(&self) -> Option<String> {
+        let images = self.nodes.iter().flat_map(|node| &node.images);
+        let kept: BTreeSet<_> = images.map(|(sandbox, image)| (*sandbox, image.id)).collect();
+        let hibernated = sandboxes(&self.ledger.state).filter(|(id, sandbox)| {
+            sandbox.observed.as_ref().is_some_and(|observed| observed.hibernated)
+                && !self.is_beyond_help(*id)
+        });
+        let reported: BTreeSet<_> =
+            hibernated.map(|(id, sandbox)| (id, sandbox.memory_id)).collect();
+        (kept != reported)
+            .then(|| format!("nodes have the images {kept:?}, but report {reported:?}"))
+    }
+}
