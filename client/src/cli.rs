@@ -205,7 +205,7 @@ pub enum Verb {
     /// Give coding agents sandboxes and tools over MCP
     #[command(after_help = examples::MCP)]
     Mcp(commands::mcp::McpArgs),
-    /// Use the cluster with E2B's SDKs and the frameworks that build on them
+    /// Use the cluster with E2B's SDKs
     #[command(subcommand, after_help = examples::E2B)]
     E2b(commands::e2b::E2bVerb),
     /// Manage nodes
