@@ -19,7 +19,7 @@ struct Cluster {
 impl Cluster {
     fn new() -> Self {
         let mut record = assignment(1, 1, 0, Desired::Running);
-        record.spec.sleep = Some(SleepSpec { idle_s: Some(60), at_timeout: None });
+        record.spec.sleep = Some(Box::new(SleepSpec { idle_s: Some(60), at_timeout: None }));
         let mut cluster = Self { world: World::new(), record };
         cluster.world.connect();
         cluster.wake();
