@@ -13,6 +13,7 @@ import { paths } from "../paths";
 import { Actions } from "./sandbox/Actions";
 import { Allowances, Connections } from "./sandbox/Connections";
 import { Graphs } from "./sandbox/Graphs";
+import { Previews } from "./sandbox/Previews";
 import { CheckpointAge, Checkpoints, statusOf, StorageNotices } from "./sandbox/Storage";
 import { Timeline } from "./sandbox/Timeline";
 import { resources } from "./Sandboxes";
@@ -45,6 +46,7 @@ function Details({ sandbox }: { sandbox: SandboxItem }) {
       <Graphs sandbox={sandbox} />
       <div className="with-aside">
         <div className="stack">
+          <Previews sandbox={sandbox.id} />
           {sandbox.storage && <Checkpoints id={sandbox.id} storage={sandbox.storage} />}
           {hasEntered ? (
             <>
@@ -81,6 +83,7 @@ function facts(sandbox: SandboxItem) {
   const mounts = storage?.disks.map(
     ({ name, path, clone }) => `${name}:${path}${clone ? ":clone" : ""}`,
   );
+  const metadata = Object.entries(sandbox.metadata).map(([key, value]) => `${key}=${value}`);
   return {
     Owner: <Link href={paths.sandboxes({ owner })}>{owner}</Link>,
     Project: <Link href={paths.sandboxes({ project })}>{project}</Link>,
@@ -96,11 +99,14 @@ function facts(sandbox: SandboxItem) {
     Policy: sandbox.policy,
     "Also allows": sandbox.allow.length > 0 && <Tags tags={sandbox.allow} />,
     Secrets: sandbox.secrets.length > 0 && <Tags tags={sandbox.secrets} />,
+    Metadata: metadata.length > 0 && <Tags tags={metadata} />,
     Folder: sandbox.folder && <code>{sandbox.folder}</code>,
     "Run set": run_set && <Link href={paths.runSet(run_set)}>{run_set}</Link>,
     "Fork of": forked_from && <Link href={paths.sandbox(forked_from)}>{forked_from}</Link>,
     Command: sandbox.main_exit && exit(sandbox.main_exit),
     Created: <Relative ms={sandbox.created_ms} />,
+    "Idle timeout": sandbox.idle_s && duration(sandbox.idle_s * 1000),
+    "Fell asleep": sandbox.sleep && <Relative ms={sandbox.sleep.since_ms} />,
     Stops: sandbox.expires_ms > 0 && <Relative ms={sandbox.expires_ms} future />,
     ID: <code>{sandbox.id}</code>,
   };

@@ -14,7 +14,7 @@ import { CheckpointAge, statusOf } from "./sandbox/Storage";
 
 // prettier-ignore
 const PHASES = [
-  "running", "paused", "stopped", "failed", "unknown", "lost",
+  "running", "paused", "asleep", "stopped", "failed", "unknown", "lost",
   "placed", "preparing", "booting", "stopping", "deleting",
 ];
 
@@ -43,7 +43,9 @@ interface ListProps {
 
 export function SandboxList({ filters, isFiltered }: ListProps) {
   const cursor = useCursor(filters);
-  const params = { query: { ...filters, after: cursor.after } };
+  // The API has `asleep` as a state, whose phase is `stopped` or `paused`.
+  const asleep = filters.phase === "asleep" && { phase: undefined, state: "asleep" };
+  const params = { query: { ...filters, ...asleep, after: cursor.after } };
   const query = useLive(["sandboxes", params], (signal) =>
     api.GET("/api/v1/sandboxes", { params, signal }),
   );

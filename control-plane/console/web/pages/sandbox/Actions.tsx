@@ -5,7 +5,8 @@ import { api } from "../../api/client";
 import type { SandboxItem } from "../../api/types";
 import { Confirm, Failure } from "../../components/Dialog";
 
-export function Actions({ sandbox: { id, name, desired, phase } }: { sandbox: SandboxItem }) {
+export function Actions({ sandbox }: { sandbox: SandboxItem }) {
+  const { id, name, desired, phase, sleep } = sandbox;
   const [isAsking, setIsAsking] = useState(false);
   const params = { path: { sandbox: id } };
   // A policy's rule pauses a sandbox without changing its desired state.
@@ -18,11 +19,11 @@ export function Actions({ sandbox: { id, name, desired, phase } }: { sandbox: Sa
   );
   const stop = useChange<FormData>(() => api.POST("/api/v1/sandboxes/{sandbox}/stop", { params }));
   if (desired === "deleted") return null;
-  const verb = isRunning ? "Pause" : isPaused ? "Resume" : "Start";
+  const verb = isRunning ? "Pause" : sleep ? "Wake" : isPaused ? "Resume" : "Start";
   return (
     <>
       <button onClick={() => toggle.mutate()}>{verb}</button>
-      {desired !== "stopped" && <button onClick={() => setIsAsking(true)}>Stop…</button>}
+      {(desired !== "stopped" || sleep) && <button onClick={() => setIsAsking(true)}>Stop…</button>}
       <Failure title={`Cannot ${verb.toLowerCase()} ${name}`} change={toggle} />
       {isAsking && (
         <Confirm

@@ -13,9 +13,9 @@ const STEPS: Record<string, string> = {
   sending: "saving its last changes",
 };
 
-/** Returns the phase, or the move or restore that makes a sandbox pass through several. */
-export function statusOf({ phase, storage }: SandboxItem): string {
-  if (!storage?.relocation || phase === "unknown" || phase === "lost") return phase;
+/** Returns the state, or the move or restore that makes a sandbox pass through several. */
+export function statusOf({ state, storage }: SandboxItem): string {
+  if (!storage?.relocation || state === "unknown" || state === "lost") return state;
   return storage.relocation.kind === "move" ? "moving" : "restoring";
 }
 
