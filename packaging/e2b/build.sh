@@ -59,18 +59,24 @@ install_system() {
     "$release" "$work/system.tar" "$deb $main $release main" "$deb $security $release-security main" >&2
 }
 
-# Writes the archive. The server has a layer of its own, so that a change to it needs no download.
+# Writes the files that need no package as a layer of their own, so that a change needs no download.
+own_layer() {
+  add() { tar --append --file="$work/own.tar" --numeric-owner --mtime=@0 "$@"; }
+  # The OpenAI Agents SDK works in this directory.
+  mkdir "$work/workspace"
+  add --owner=1000 --group=1000 --mode=755 --directory="$work" workspace
+  [ "$name" = base ] ||
+    add --owner=0 --group=0 --mode=644 --transform='s,^,usr/local/lib/towline/,' --directory="$here" interpreter.py kernel.py
+}
+
 pack() {
-  layers='"system.tar"' ids="\"sha256:$(digest <"$work/system.tar")\""
-  if [ -f "$work/server.tar" ]; then
-    layers="$layers"',"server.tar"' ids="$ids,\"sha256:$(digest <"$work/server.tar")\""
-  fi
+  ids="\"sha256:$(digest <"$work/system.tar")\",\"sha256:$(digest <"$work/own.tar")\""
   cat >"$work/config.json" <<JSON
 {"architecture":"$(dpkg --print-architecture)","os":"linux","rootfs":{"type":"layers","diff_ids":[$ids]},
  "config":{"User":"user","WorkingDir":"/home/user","Env":[$env],"Cmd":["bash"]}}
 JSON
-  echo "[{\"Config\":\"config.json\",\"Layers\":[$layers]}]" >"$work/manifest.json"
-  (set +f && cd "$work" && tar --create --file=image manifest.json config.json -- *.tar)
+  echo '[{"Config":"config.json","Layers":["system.tar","own.tar"]}]' >"$work/manifest.json"
+  tar --create --file="$work/image" --directory="$work" manifest.json config.json system.tar own.tar
   mv "$work/image" "$archive"
 }
 
@@ -82,12 +88,8 @@ trap 'rm -rf "$work"' EXIT
 trap 'exit 1' INT TERM
 archive=$cache/$name.tar
 system_version=$(echo "$release $packages $setup" | digest)
-version="$system_version $(echo "$env" | digest)"
-if [ "$name" != base ]; then
-  tar --create --file="$work/server.tar" --owner=0 --group=0 --numeric-owner --mode=644 --mtime=@0 \
-    --transform='s,^,usr/local/lib/towline/,' --directory="$here" interpreter.py kernel.py
-  version="$version $(digest <"$work/server.tar")"
-fi
+own_layer
+version="$system_version $(echo "$env" | digest) $(digest <"$work/own.tar")"
 
 built=$([ ! -f "$archive" ] || cat "$cache/$name.version" 2>/dev/null || true)
 if [ "$built" != "$version" ]; then

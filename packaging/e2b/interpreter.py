@@ -307,6 +307,7 @@ class Health(Handler):
 class Execute(Handler):
     def prepare(self) -> None:
         self.flushing = asyncio.Lock()
+        self.request.connection.stream.set_nodelay(True)
 
     async def post(self) -> None:
         request = self.fields(code=str, context_id=str, language=str, env_vars=dict)

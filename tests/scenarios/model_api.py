@@ -69,7 +69,7 @@ def responses(request):
     return [
         {"type": "response.created", "response": {"id": "resp_1"}},
         {"type": "response.output_item.done", "item": item},
-        {"type": "response.completed", "response": {"id": "resp_1"}},
+        {"type": "response.completed", "response": {"id": "resp_1", "output": [item]}},
     ]
 
 

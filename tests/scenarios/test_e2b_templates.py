@@ -1,0 +1,344 @@
+"""The code interpreter of packaging/e2b, and template builds, through E2B's SDKs."""
+import functools
+import json
+import textwrap
+import unittest
+import urllib.error
+import urllib.request
+
+import e2b_api
+import harness
+import images
+import registries
+from e2b_images import AGENTS, CURRENT, PACKAGES, archive, cluster, with_interpreter
+from harness import long_only, run, wait_for
+from network import unique
+
+VERBS = "--verbs=create,exec,stop,remove,images"
+PRELUDE = """
+import os, pathlib, threading, time
+
+def fails(kind, text, call, *arguments, **options):
+    try:
+        call(*arguments, **options)
+    except kind as error:
+        assert text in str(error), error
+        return str(error)
+    raise AssertionError(f"no error with {text}")
+"""
+INTERPRETER = """
+import base64, e2b_code_interpreter
+sandbox = e2b_code_interpreter.Sandbox.create(envs={"GREETING": "hello"})
+import atexit; atexit.register(sandbox.kill)
+run = sandbox.run_code
+"""
+
+
+def node(script, env):
+    script = "import assert from 'node:assert/strict'\n" + script
+    return run("node", "--input-type=module", input=script, env=env, cwd=PACKAGES)
+
+
+@long_only
+class Interpreter(unittest.TestCase):
+    def check(self, script):
+        with_interpreter().python(PRELUDE + INTERPRETER + textwrap.dedent(script), sdk=CURRENT)
+
+    def test_output_results_and_errors(self):
+        self.check(r"""
+            streamed = []
+            first = run("import sys\nx = 41\nprint('é'); print('bad', file=sys.stderr)\nx + 1", on_stdout=streamed.append)
+            assert (first.text, first.logs.stdout, first.logs.stderr) == ("42", ["é\n"], ["bad\n"]), first
+            assert [it.line for it in streamed] == ["é\n"] and first.execution_count == 1
+            assert run("    str(x)").text == "41"
+            assert "".join(run("!pwd").logs.stdout).strip() == "/home/user"
+            assert run("{'a': [1, None]}").results[0].json == {"a": [1, None]}
+            assert run("[object(), float('nan')]").results[0].json is None
+
+            table = run("import pandas\npandas.DataFrame({'a': [1, 2], 'b': [0.5, None]})").results[0]
+            assert "<table" in table.html and table.data == {"a": [1, 2], "b": [0.5, None]}, table.data
+            [figure] = run("import matplotlib.pyplot as plt\nplt.plot([1, 3, 2])\nplt.show()").results
+            assert base64.b64decode(figure.png).startswith(b"\x89PNG") and not figure.is_main_result
+
+            error = run("def f(): return 1 / 0\nf()").error
+            assert (error.name, error.value) == ("ZeroDivisionError", "division by zero")
+            assert "return 1 / 0" in error.traceback and "\x1b" not in error.traceback
+            assert run("def").error.name == "SyntaxError" and run("%nothing").error.name == "UsageError"
+            assert run("input()").error.name == "StdinNotImplementedError"
+            flood = run("for i in range(3000): print(i, flush=True)")
+            assert "".join(flood.logs.stdout).split() == [str(i) for i in range(3000)]
+        """)
+
+    def test_variables_last_for_one_execution(self):
+        self.check(r"""
+            code = "import os; print(ascii([os.getenv('GREETING'), os.getenv('ONCE')]))"
+            text = "'\"\n$(id) \\ é"
+            assert run(code, envs={"GREETING": "hi", "ONCE": text}).logs.stdout == [ascii(["hi", text]) + "\n"]
+            assert run("1 / 0", envs={"ONCE": "1"}).error
+            assert run(code).logs.stdout == ["['hello', None]\n"]
+            fails(SandboxException, "invalid variable", run, "1", envs={"A=B": "1"})
+        """)
+
+    def test_a_timeout_interrupts_and_a_crash_is_reported(self):
+        self.check("""
+            run("import os, time; kept = 1")
+            fails(TimeoutException, "", run, "time.sleep(3600)", timeout=2)
+            assert run("kept", timeout=60).text == "1"
+            assert run("os._exit(1)").error.name == "ContextRestarting"
+            assert run("kept").error.name == "NameError"
+        """)
+
+    def test_contexts_and_languages(self):
+        self.check("""
+            context = sandbox.create_code_context(cwd="/tmp")
+            assert [it.cwd for it in sandbox.list_code_contexts()] == ["/home/user", "/tmp"]
+            assert run("import os; x = os.getcwd(); x", context=context).text == "/tmp"
+            assert run("x").error.name == "NameError"
+
+            # A restart does not wait for the execution.
+            began, ended = threading.Event(), []
+            endless = lambda: ended.append(run("print(flush=True)\\nwhile True: pass", context=context, on_stdout=lambda _: began.set()))
+            (thread := threading.Thread(target=endless)).start()
+            assert began.wait(60) and run("2").text == "2"
+            sandbox.restart_code_context(context)
+            thread.join()
+            assert ended[0].error.name == "ContextRestarting" and run("x", context=context).error.name == "NameError"
+            sandbox.remove_code_context(context)
+            fails(NotFoundException, "no context", run, "1", context=context)
+            fails(SandboxException, "not a directory", sandbox.create_code_context, cwd="/missing")
+
+            fails(SandboxException, "no kernel for the language `javascript`", run, "1", language="js")
+            sandbox.commands.run("python3 -m ipykernel install --user --name snake")
+            assert run("1 + 1", language="snake").text == "2"
+            fails(SandboxException, "only Python", run, "1", language="snake", envs={"A": "1"})
+
+            listeners = sandbox.commands.run("ss -Htln").stdout.splitlines()
+            assert all(line.split()[3].startswith("127.") for line in listeners) and listeners, listeners
+        """)
+
+    def test_javascript(self):
+        api = with_interpreter()
+        node("""
+            import { Sandbox } from '@e2b/code-interpreter'
+            const sandbox = await Sandbox.create()
+            const context = await sandbox.createCodeContext({ cwd: '/tmp' })
+            const done = await sandbox.runCode('import os; print(os.getcwd()); os.environ["A"]', { context, envs: { A: 'b' } })
+            assert.deepEqual([done.logs.stdout, done.text], [['/tmp\\n'], 'b'])
+            assert.match((await sandbox.runCode('import pylab; pylab.plot([1]); pylab.show()')).results[0].png, /^iVBOR/)
+            await assert.rejects(sandbox.runCode('while True: pass', { timeoutMs: 2000 }), { name: 'TimeoutError' })
+            assert.equal((await sandbox.runCode('1 / 0')).error.name, 'ZeroDivisionError')
+            await sandbox.restartCodeContext(context)
+            await sandbox.removeCodeContext(context)
+            assert.equal((await sandbox.listCodeContexts()).length, 1)
+            await sandbox.kill()
+        """, api.variables())
+
+    def test_the_older_sdk_needs_only_a_domain_with_tls(self):
+        api = fleet()
+        api.operator.tow("image", "import", archive("code-interpreter-v1"), "code-interpreter-v1")
+        api.python(INTERPRETER + textwrap.dedent("""
+            context = sandbox.create_code_context()
+            assert run("import os; os.environ['GREETING'] + os.environ['A']", context=context, envs={"A": "!"}).text == "hello!"
+            assert run("1 / 0").error.name == "ZeroDivisionError"
+        """), sdk=AGENTS)
+
+
+@functools.cache
+def fleet():
+    return e2b_api.Fleet()
+
+
+def context_folder(files):
+    folder = harness.root / unique()
+    for path, text in files.items():
+        (folder / path).parent.mkdir(parents=True, exist_ok=True)
+        (folder / path).write_text(text)
+    return folder
+
+
+def image_names(client):
+    return sorted(image["name"] for image in client.json("image", "ls"))
+
+
+def put(url, content, length=None):
+    request = urllib.request.Request(url, content, {"Content-Length": length or len(content)}, method="PUT")
+    try:
+        return urllib.request.urlopen(request).status
+    except urllib.error.HTTPError as error:
+        return error.status
+
+
+class Protocol(unittest.TestCase):
+    def test_a_build_names_an_image(self):
+        api = e2b_api.Cluster("e2b-builds")
+        env = api.variables(VERBS)
+        build = f"/templates/web/builds/{api.rest('POST', '/v3/templates', {'name': 'web'}, env)[1]['buildID']}"
+        files = run("tar", "-cz", "src", cwd=context_folder({"src/name": "world"})).stdout
+        self.assertEqual(put(api.rest("GET", "/templates/web/files/01", env=env)[1]["url"], files), 200)
+        steps = [{"type": "WORKDIR", "args": ["/app"]}, {"type": "COPY", "args": ["src", "."], "filesHash": "01"},
+                 {"type": "ENV", "args": ["WORD", "hello"]}, {"type": "RUN", "args": ["id -un > who"]}]
+        api.rest("POST", f"/v2{build}", {"fromTemplate": "base", "steps": steps}, env)
+        status = lambda: api.rest("GET", f"{build}/status", env=env)[1]
+        wait_for("the build", lambda: status()["status"] != "building")
+        self.assertEqual((status().get("reason"), api.json("ls")), (None, []))
+        self.assertEqual(api.create(image="web").sh("echo $WORD $(cat name) $(cat who)"), "hello world user")
+
+
+@long_only
+class Builds(unittest.TestCase):
+    def build(self, script, files=None, sdk=CURRENT):
+        """Runs a script whose key may have one sandbox. `new()` starts a template whose context has `files`."""
+        api, folder = cluster(), context_folder(files or {"unused": ""})
+        start = f"os.chdir({str(folder)!r})\nnew = lambda: Template(file_context_path={str(folder)!r})\n"
+        api.python(PRELUDE + start + textwrap.dedent(script), api.variables(VERBS, "--max-sandboxes=1"), sdk)
+        self.assertEqual(api.json("ls"), [])
+
+    def test_each_step_shapes_the_template(self):
+        files = {"site/index.html": "welcome", "site/.hidden/a": "", "tool": "#!/bin/sh\necho tool\n", "a.txt": "a",
+                 "b.txt": "b", "root/lib/extra": "", "it's $(odd)": "odd"}
+        self.build(r"""
+            os.symlink("index.html", "site/link")
+            pathlib.Path("large").write_bytes(large := os.urandom(20 << 20))
+            odd = "a 'b' \"c\" $(touch /tmp/run) `id` \\ ; é\n"
+            template = (
+                new().from_template("base")
+                .copy("a.txt", "first").copy("it's $(odd)", odd).copy("large", "/opt/", gzip=False)
+                .set_envs({"ODD": odd, "PATH": "/opt/bin:$PATH", "SITE": "/srv/${MISSING:-web}"})
+                .copy("tool", "/opt/bin/", user="root", mode=0o750).copy("root", "/", user="root")
+                .run_cmd("tool > /root/out && echo logged", user="root")
+                .set_user("builder").set_workdir("$SITE").set_workdir("www")
+                .copy("site", ".").copy("*.txt", "texts/").run_cmd("id -un > who")
+                .set_start_cmd("echo $$ >> starts; exec python3 -m http.server 8000", wait_for_port(8000)))
+            logs = []
+            built = Template.build(template, "site", on_build_logs=lambda entry: logs.append(entry.message))
+            assert "logged" in logs and "[4] ENV ODD PATH SITE" in logs, logs
+            assert Template.get_build_status(built).status == "ready"
+
+            with Sandbox.create(built.template_id) as sandbox:
+                sh = lambda command, **options: sandbox.commands.run(command, **options).stdout
+                assert sh("curl -s localhost:8000/link; wc -l < starts") == "welcome1\n"
+                assert sh("pwd; id -un; cat who") == "/srv/web/www\nbuilder\nbuilder\n"
+                assert sh("ls -A . texts").split() == ".: .hidden index.html link starts texts who texts: a.txt b.txt".split()
+                assert sh('printf %s "$ODD"') == odd and sandbox.files.read(f"/home/user/{odd}") == "odd"
+                assert sh("stat -c '%U:%G %a' /opt/bin/tool /home/user/first /srv/web /") == (
+                    "root:root 750\nuser:user 644\nbuilder:builder 755\nroot:root 755\n")
+                assert sh("readlink /lib link; ls /usr/lib/extra; ls -A / | grep -c copy || true") == "usr/lib\nindex.html\n/usr/lib/extra\n0\n"
+                assert sandbox.files.read("/opt/large", format="bytes") == large
+                assert sh("cat /root/out; tool", user="root") == "tool\ntool\n"
+
+            # A template of a template inherits its settings.
+            Template.build(new().from_template("site").run_cmd('echo "$(id -un) $SITE" > index.html'), "derived")
+            with Sandbox.create("derived") as sandbox:
+                assert sandbox.commands.run("curl -s localhost:8000").stdout == "builder /srv/web\n"
+        """, files)
+
+    def test_tags_existence_and_deletion(self):
+        self.build("""
+            assert not Template.exists("tagged")
+            for version in ["v1", "v2"]:
+                Template.build(new().from_base_image().run_cmd(f"echo {version} > version"), f"tagged:{version}")
+            Template.assign_tags("tagged:v1", ["default", "stable"])
+            Template.remove_tags("tagged", ["v1"])
+            assert sorted(it.tag for it in Template.get_tags("tagged")) == ["default", "stable", "v2"]
+            for name, version in [("tagged", "v1"), ("tagged:v2", "v2")]:
+                with Sandbox.create(name) as sandbox:
+                    assert sandbox.files.read("version") == f"{version}\\n"
+            assert Template.exists("tagged") and Template.delete("tagged")
+            assert not Template.exists("tagged") and not Template.delete("tagged")
+        """)
+
+    def test_a_failed_build_says_why_and_leaves_nothing(self):
+        before = image_names(cluster())
+        self.build("""
+            def refused(text, template, **options):
+                return fails(Exception, text, Template.build, template, options.pop("name", "failing"), **options)
+
+            base = lambda: new().from_template("base")
+            flood = "seq 200000; echo the cause >&2; exit 3"
+            assert "the cause" in refused("step 2 failed with exit code 3", base().run_cmd("true").run_cmd(flood))
+            refused("no server", base().set_start_cmd("echo no server; exit 1", wait_for_port(1)))
+            refused("nobody-here", base().copy("unused", "/", user="nobody-here"))
+            token = "ghp_" + os.urandom(18).hex()
+            assert token not in refused("would expose secrets", base().set_envs({"GITHUB_TOKEN": token}))
+            refused("template `ubuntu:24.04` not found", new().from_template("ubuntu:24.04"))
+            refused("give its tag or its registry", new().from_image("bsae"))
+            refused("type `aws`", new().from_aws_registry("127.0.0.1:1/a:1", "id", "key", "region"))
+            refused("does not support `maxCpuCount`", base(), max_cpu_count=4)
+            refused("invalid template name", base(), name="Team/Web")
+        """)
+        self.assertEqual(image_names(cluster()), before)
+
+    def test_a_dockerfile_pulls_the_image_that_it_names(self):
+        registries.registry()
+        name, files = f"{registries.PLAIN}/plain:1", {"/etc/group": "root:x:0:\n"}
+        for image, programs in [("plain", ["/bin/bash"]), ("no-bash", [])]:
+            layout = images.build(image, programs, files=files)
+            run("skopeo", "copy", "--quiet", "--dest-tls-verify=false", f"oci:{layout}", f"docker://{registries.PLAIN}/{image}:1")
+        dockerfile = f"FROM {name}\nARG WHO=you\nWORKDIR /app\nCOPY src .\nRUN echo $WHO $(id -un) >> note\n"
+        self.build(f"""
+            Template.build(new().from_dockerfile("Dockerfile"), "docker")
+            with Sandbox.create("docker") as sandbox:
+                assert sandbox.commands.run("id -un; cat note").stdout == "user\\nto you root\\n"
+            fails(BuildException, "needs /bin/bash", Template.build, new().from_image("{registries.PLAIN}/no-bash:1"), "docker")
+        """, {"Dockerfile": dockerfile, "src/note": "to "}, sdk=AGENTS)
+        self.assertIn(name, image_names(cluster()))
+
+    def test_javascript(self):
+        api, folder = cluster(), context_folder({"src/a": "from node"})
+        node(f"const fileContextPath = {json.dumps(str(folder))}" + """
+            import { Sandbox, Template, waitForFile } from 'e2b'
+            const template = Template({ fileContextPath }).fromBaseImage().setWorkdir('/app').copy('src', 'src')
+                .setEnvs({ A: 'b' }).runCmd('cp src/a $A').setStartCmd('touch /tmp/up', waitForFile('/tmp/up'))
+            const logs = []
+            await Template.build(template, 'node:v1', { onBuildLogs: entry => logs.push(entry.message) })
+            assert(logs.includes('[4] RUN cp src/a $A') && await Template.exists('node'))
+            const sandbox = await Sandbox.create('node:v1')
+            assert.equal((await sandbox.commands.run('cat b /tmp/up')).stdout, 'from node')
+            await sandbox.kill()
+            await assert.rejects(Template.build(Template().fromTemplate('node:v1').runCmd('false'), 'node'), /exit code 1/)
+        """, api.variables(VERBS))
+
+    def test_a_build_has_only_the_rights_of_its_key(self):
+        api = cluster()
+        own, other = api.variables(VERBS, "--policy=none"), api.variables(VERBS)
+        self.assertEqual(api.rest("POST", "/v3/templates", {"name": "private"}, api.variables())[0], 403)
+        self.assertEqual(api.rest("DELETE", "/templates/base", env=api.variables())[0], 403)
+
+        def request(env):
+            return f"/templates/private/builds/{api.rest('POST', '/v3/templates', {'name': 'private'}, env)[1]['buildID']}"
+
+        build, others_build = request(own), request(other)
+        link = lambda env: api.rest("GET", "/templates/private/files/ab12", env=env)[1]
+        url = link(own)["url"]
+        self.assertEqual([put(url[:-1], b"x"), put(url, b"", 2 << 30), put(url, b"no archive")], [404, 413, 200])
+        self.assertEqual([link(own)["present"], link(other)["present"]], [True, False])
+        copy = {"fromTemplate": "base", "steps": [{"type": "COPY", "args": ["a", "b"], "filesHash": "ab12"}]}
+        self.assertEqual(api.rest("POST", f"/v2{others_build}", copy, other)[0], 400)
+        self.assertEqual(api.rest("GET", f"{build}/status", env=other)[0], 404)
+
+        def failure(build):
+            return wait_for("a failure", lambda: api.rest("GET", f"{build}/status", env=own)[1].get("reason"))
+
+        self.assertEqual([api.rest("POST", f"/v2{build}", copy, own)[0] for _ in range(2)], [202, 409])
+        self.assertEqual((failure(build)["step"], put(url, b"x")), ("1", 404))
+        fetch = {"fromTemplate": "base", "steps": [{"type": "RUN", "args": ["curl -sS http://outside.example/"]}]}
+        api.rest("POST", f"/v2{(build := request(own))}", fetch, own)
+        self.assertIn("curl: ", failure(build)["message"])
+        api.rest("POST", f"/v2{(build := request(other))}", fetch, other)
+        wait_for("the build", lambda: api.rest("GET", f"{build}/status", env=other)[1]["status"] == "ready")
+
+    def test_the_sandbox_of_a_dead_members_build_is_removed(self):
+        api, folder = fleet(), context_folder({"a": "a"})
+        api.python(f"""
+            import time
+            template = Template(file_context_path={str(folder)!r}).from_template("base").copy("a", "/a")
+            build = Template.build_in_background(template.run_cmd("echo begun; sleep 3600"), "orphan")
+            while "begun" not in (status := Template.get_build_status(build)).logs:
+                assert not status.reason, status.reason
+                time.sleep(0.1)
+        """, api.variables(VERBS), CURRENT)
+        self.assertEqual(len(api.operator.json("ls")), 1)
+        api.restart("member")
+        listing = lambda: api.operator.tow("ls", "--names", check=False)
+        wait_for("the lease to end", lambda: (listed := listing()).returncode == 0 and not listed.out, 120)
+        self.assertNotIn("orphan:latest", image_names(api.operator))
