@@ -146,7 +146,7 @@ async fn follow(
                     env.printer.note(reason.to_string());
                     last_words(guest, &last).await
                 }
-                Verdict::Asleep => {
+                Verdict::Asleep(_) => {
                     env.printer.note("the sandbox is asleep; the log continues when it wakes");
                     guest.outlast_sleep().await;
                     tokio::time::sleep(RECONNECT_INTERVAL).await;

@@ -57,7 +57,7 @@ pub fn describe(sandbox: &v1::Sandbox) -> String {
         _ if is_saving_disks(sandbox) => "saving its named disks",
         _ if sleep::is_asleep(sandbox) => "asleep",
         Phase::Running | Phase::Stopping if sandbox.sleep.is_some() => "falling asleep",
-        Phase::Stopped if sandbox.memory_id != 0 && sleep::is_starting(sandbox) => "waking",
+        Phase::Placed | Phase::Preparing | Phase::Booting if sandbox.memory_id != 0 => "waking",
         Phase::Unspecified | Phase::Placed => "waiting for the node",
         Phase::Preparing => "preparing image",
         Phase::Booting => "booting",

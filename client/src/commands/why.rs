@@ -237,11 +237,13 @@ fn state(found: &v1::Sandbox) -> String {
     if found.since_ms != 0 {
         text.push_str(&format!(" for {}", human::age(found.since_ms)));
     }
-    if phase != desired {
+    if phase != desired && !sleep::is_asleep(found) {
         text.push_str(&format!(", desired {desired}"));
     }
     match sandbox::reason(found) {
-        reason if reason.is_empty() => text,
+        reason if reason.is_empty() || found.sleep.is_some() && reason == found.desired_reason => {
+            text
+        }
         reason => format!("{text}: {reason}"),
     }
 }
@@ -278,7 +280,7 @@ fn lifetime(why: &Why, spec: &v1::SandboxSpec) -> Vec<String> {
         let idle = human::timeout(spec.gpu_idle_s);
         all.push(format!("it is stopped once it has not used its GPUs for {idle}"));
     }
-    if !why.sandbox.desired_reason.is_empty() {
+    if !why.sandbox.desired_reason.is_empty() && !sleep::is_asleep(&why.sandbox) {
         all.push(human::printable(&why.sandbox.desired_reason));
     }
     if spec.on_node_loss() == v1::OnNodeLoss::Replace {

@@ -363,7 +363,7 @@ fn is_suspended(found: &v1::Sandbox) -> bool {
     let is_falling = found.sleep.is_some()
         && found.memory_id != 0
         && found.desired() == Desired::Stopped
-        && sandbox::phase(found) == Phase::Running;
+        && !sandbox::has_stopped(found);
     is_falling || sleep::has_memory(found)
 }
 
@@ -389,7 +389,7 @@ fn why_gone(found: &v1::Sandbox) -> Option<Failure> {
                 .hint(format!("`tow start {name}` wakes it")),
         ),
         Phase::Stopped if found.sleep.is_some() => Some(
-            Failure::new(format!("sandbox {name} is asleep, without its memory{because}"))
+            Failure::new(format!("sandbox {name} is asleep, without its processes"))
                 .hint(format!("`tow start {name}` wakes it; its disk is kept")),
         ),
         // Its node has yet to report the start.

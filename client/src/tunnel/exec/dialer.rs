@@ -27,8 +27,8 @@ pub struct DialError {
 pub enum Verdict {
     /// The command may still be running.
     MayComeBack,
-    /// The sandbox sleeps with its memory. Opening a stream would wake it.
-    Asleep,
+    /// The sandbox sleeps with its memory. Opening a stream may wake it; if not, this is the error.
+    Asleep(anyhow::Error),
     /// The command cannot be running any more, for the given reason.
     Gone(anyhow::Error),
 }

@@ -42,6 +42,8 @@ const SIGPIPE_TIMEOUT: Duration = Duration::from_secs(5);
 /// takes much longer to break.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(6);
+/// Delay before waiting again for a sandbox that still sleeps.
+const WATCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Capacity of the queue of outgoing frames.
 const SEND_QUEUE: usize = 4;
 
@@ -219,8 +221,9 @@ impl<'a, D: Dialer> Session<'a, D> {
         }
         let dialer = self.dialer;
         match self.meanwhile(Box::pin(dialer.verdict())).await {
-            Ok(Verdict::Asleep) if runs => return self.outlast_sleep().await,
-            Ok(Verdict::MayComeBack | Verdict::Asleep) => {}
+            Ok(Verdict::Asleep(_)) if runs => return self.outlast_sleep().await,
+            Ok(Verdict::Asleep(error)) if refused => return Err(error),
+            Ok(Verdict::MayComeBack | Verdict::Asleep(_)) => {}
             Ok(Verdict::Gone(error)) => return Err(error),
             Err(ended) => return Ok(Some(ended)),
         }
@@ -237,10 +240,19 @@ impl<'a, D: Dialer> Session<'a, D> {
         self.outage = None;
         self.has_input = Arc::default();
         let has_input = Arc::clone(&self.has_input);
+        let awake = async {
+            loop {
+                dialer.outlast_sleep().await;
+                match dialer.verdict().await {
+                    Verdict::Asleep(_) => tokio::time::sleep(WATCH_RETRY_DELAY).await,
+                    verdict => return verdict,
+                }
+            }
+        };
         let waiting = async {
             tokio::select! {
                 () = has_input.notified() => Verdict::MayComeBack,
-                verdict = async { dialer.outlast_sleep().await; dialer.verdict().await } => verdict,
+                verdict = awake => verdict,
             }
         };
         match self.meanwhile(Box::pin(waiting)).await {

@@ -28,7 +28,7 @@ impl Dialer for Guest<'_> {
     async fn verdict(&self) -> Verdict {
         match self.absence().await {
             None => Verdict::MayComeBack,
-            Some(absence) if absence.is_suspended => Verdict::Asleep,
+            Some(absence) if absence.is_suspended => Verdict::Asleep(absence.reason.into()),
             Some(absence) => Verdict::Gone(absence.reason.into()),
         }
     }

@@ -42,9 +42,9 @@ fn lost_memory(before: Option<&v1::Sandbox>, running: &v1::Sandbox) -> Option<St
         return Some(reason(running));
     }
     let before = before.filter(|before| phase(before) == Phase::Stopped)?;
-    let cause =
-        Some(reason(before)).filter(|cause| !sleep::has_memory(before) && cause != "stopped");
-    (observed.start != "resumed").then(|| cause.unwrap_or_default())
+    // Without a `memory_id` the memory was discarded on request, and the node knows no reason.
+    let has_failed = before.memory_id != 0 && !sleep::has_memory(before);
+    (observed.start != "resumed").then(|| if has_failed { reason(before) } else { String::new() })
 }
 
 /// Changes the idle timeout of an existing sandbox. A cluster that refuses costs only a warning.
