@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 use std::path::PathBuf;
+use std::slice::from_ref;
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -169,7 +170,7 @@ async fn a_process_outlives_its_stream_and_takes_input_from_other_requests() {
     let select = json!({ "process": { "pid": listed["pid"] } });
     let mut readers = Vec::new();
     for _ in 0..2 {
-        let messages = server.stream("process.Process/Connect", &[], &[select.clone()]).await;
+        let messages = server.stream("process.Process/Connect", &[], from_ref(&select)).await;
         readers.push(tokio::spawn(messages.finish("stdout")));
     }
     // More than any buffer holds, so that input and output both apply backpressure.
@@ -186,7 +187,7 @@ async fn a_process_outlives_its_stream_and_takes_input_from_other_requests() {
         assert!(output == format!("{large}end"));
         assert_eq!(end["exitCode"], 3);
     }
-    let late = server.stream("process.Process/Connect", &[], &[select.clone()]).await;
+    let late = server.stream("process.Process/Connect", &[], from_ref(&select)).await;
     assert_eq!(late.finish("stdout").await.1["exitCode"], 3);
     assert_eq!(server.process("CloseStdin", select).await["code"], "not_found");
 }
@@ -264,6 +265,20 @@ async fn files_are_stored_listed_moved_and_removed() {
 }
 
 #[tokio::test]
+async fn each_upload_replaces_the_metadata() {
+    let server = server(&[]);
+    for (header, expected) in [
+        ("x-metadata-A", json!({ "a": "1" })),
+        ("x-metadata-b", json!({ "b": "1" })),
+        ("x", Value::Null),
+    ] {
+        assert_eq!(server.fetch("POST /files?path=f", &[OCTETS, (header, "1")], b"").await.0, 200);
+        let entry = server.files("Stat", json!({ "path": "f" })).await["entry"].take();
+        assert_eq!(entry["metadata"], expected);
+    }
+}
+
+#[tokio::test]
 async fn both_kinds_of_watcher_follow_a_tree_that_changes() {
     let server = server(&[]);
     let request = json!({ "path": ".", "recursive": true, "includeEntry": true });
@@ -332,7 +347,7 @@ async fn generated_messages_get_an_answer_and_unknown_fields_are_refused() {
         let mut message = values.new_tree(&mut runner).unwrap().current();
         for method in ["Start", "Connect", "StreamInput"] {
             let route = format!("process.Process/{method}");
-            let error = server.stream(&route, &[], &[message.clone()]).await.next().await;
+            let error = server.stream(&route, &[], from_ref(&message)).await.next().await;
             let code = error["error"]["code"].as_str();
             assert!(matches!(code, Some("invalid_argument" | "not_found")), "{message}: {error}");
         }

@@ -126,7 +126,7 @@ pub(super) fn file_name(path: &Path) -> String {
 /// Returns the metadata in a file's extended attributes, as far as the user may read it.
 pub(super) fn metadata(path: &Path) -> Metadata {
     let mut metadata = Metadata::new();
-    if !rustix::fs::listxattr(path, &mut [0u8; 0]).is_ok_and(|len| len > 0) {
+    if !rustix::fs::listxattr_query(path).is_ok_and(|len| len > 0) {
         return metadata;
     }
     let (mut names, mut value) = (vec![0; ATTRIBUTES_MAX], vec![0; ATTRIBUTES_MAX]);
