@@ -334,6 +334,10 @@ async fn handle_fork_command(agent: Arc<Agent>, services: Arc<Services>, command
 }
 
 async fn become_clone(agent: &Agent, services: &Services, command: &Become) -> Result<(), Refusal> {
+    // Without a fork, the guest has woken from its own memory and keeps its identity.
+    if command.fork_id.is_empty() {
+        return fork::reseed(command);
+    }
     if !agent.frozen.load(Relaxed) {
         return Err(Refusal::invalid("cannot become a clone: the workload is not frozen"));
     }

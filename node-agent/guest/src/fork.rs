@@ -32,19 +32,20 @@ pub(crate) fn thaw(services: &Services) {
     }
 }
 
-/// Gives this frozen guest the identity of a clone.
-pub(crate) async fn become_clone(services: &Services, command: &Become) -> Result<(), Refusal> {
-    // Reseed first: until then the clone shares its random state with its source and siblings.
+/// Gives a restored guest fresh entropy and the time.
+pub(crate) fn reseed(command: &Become) -> Result<(), Refusal> {
     if command.entropy.len() < ENTROPY_MIN {
         return Err(Refusal::invalid("the node sent too little entropy"));
     }
     boot::add_entropy(&command.entropy)
         .map_err(|error| Refusal::io("cannot add the node's entropy", &error))?;
-    set_clock(command.unix_ns)?;
-    // Without a fork, the guest has woken from its own memory and keeps its identity.
-    if command.fork_id.is_empty() {
-        return Ok(());
-    }
+    set_clock(command.unix_ns)
+}
+
+/// Gives this frozen guest the identity of a clone.
+pub(crate) async fn become_clone(services: &Services, command: &Become) -> Result<(), Refusal> {
+    // Reseed first: until then the clone shares its random state with its source and siblings.
+    reseed(command)?;
     crate::events::become_clone();
     let hostname = checked_hostname(&command.hostname)?;
     let fork = hex::encode(&command.fork_id);

@@ -331,14 +331,15 @@ async fn save(guest: &Guest, plan: &Plan<'_>) -> Result<(), SleepError> {
     Ok(plan.driver.compact(&saved).await?)
 }
 
-/// Connects to a resumed guest, and gives it the time and fresh entropy, which thaws its workload.
+/// Connects to a resumed guest, and gives it the time and fresh entropy. Its workload stays frozen.
 async fn greet(vm: &Vm, secret: [u8; 32]) -> Result<GuestLink, GuestLinkError> {
     let mut link = GuestLink::connect(vm, secret, HELLO_TIMEOUT).await?;
     if !link.hello.configured {
         return Err(GuestLinkError::BeganAnew);
     }
-    let (resync_marker, entropy) = (secret.to_vec(), random::<64>()?.to_vec());
-    let wake = Become { resync_marker, entropy, unix_ns: unix_ns(), ..Become::default() };
+    // It has no marker: the guest would take its current one for the start of a new session.
+    let wake =
+        Become { entropy: random::<64>()?.to_vec(), unix_ns: unix_ns(), ..Become::default() };
     let command = GuestCommand { command: Some(Command::Become(wake)) };
     link.control.commands.send_message(FrameKind::Command, &command).await?;
     Ok(link)
