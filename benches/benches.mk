@@ -46,6 +46,13 @@ bench-control: optimized-benches
 	@tests/setup/packages.sh bench
 	$(BENCHES) --control $(ARGS)
 
+# Benchmark commands and concurrent creations through E2B's Python SDK (needs root).
+.PHONY: bench-e2b
+bench-e2b: optimized
+	@tests/setup/packages.sh test
+	@tests/setup/e2b-sdks.sh python >/dev/null
+	/usr/bin/python3 benches/e2b/sdk.py $(OPTIMIZED) $(ARGS)
+
 # Benchmark the feed's share of a compile, and its delay (needs root).
 bench-events: optimized
 	@tests/setup/packages.sh test
@@ -75,11 +82,25 @@ bench-policy: setup guest
 	$(OPTIMIZED)/towline-node-agent prepare
 	/usr/bin/python3 benches/policy/egress.py $(OPTIMIZED) $(ARGS)
 
+# Benchmark a preview against a published port (needs root; in a microVM: ARGS=vm).
+.PHONY: bench-previews
+bench-previews: optimized
+	@tests/setup/packages.sh test
+	$(OPTIMIZED)/towline-node-agent prepare
+	/usr/bin/python3 benches/previews/ingress.py $(OPTIMIZED) $(ARGS)
+
 # Benchmark tow save against tar, zstd, umoci and buildah.
 bench-save: optimized-benches
 	@tests/setup/packages.sh bench
 	$(OPTIMIZED)/towline-node-agent prepare
 	$(BENCHES) --save
+
+# Benchmark a wake, 1,000 sleeping sandboxes and 50 starts at once (needs root; subset: ARGS='--only wake').
+.PHONY: bench-sleep
+bench-sleep: optimized
+	@tests/setup/packages.sh test
+	$(OPTIMIZED)/towline-node-agent prepare
+	/usr/bin/python3 benches/sleep/wake.py $(OPTIMIZED) $(ARGS)
 
 # Benchmark the Terraform provider (needs root).
 bench-terraform: optimized

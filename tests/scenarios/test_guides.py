@@ -7,6 +7,7 @@ import unittest
 from pathlib import Path
 
 import container_images
+import e2b_api
 import harness
 import images
 import supply_chain
@@ -98,6 +99,14 @@ class Sandboxes(Guide):
     def test_add_a_database(self):
         self.start().prepare(PROJECT)
         self.import_image(images.postgres(), "postgres:17")
+        self.follow()
+
+
+@long_only
+class E2b(Guide):
+    def test_use_the_e2b_sdks(self):
+        self.start("root").prepare(f"PATH={e2b_api.SDKS}/python/bin:$PATH")
+        self.import_image(e2b_api.tiny_image(), "base")
         self.follow()
 
 
