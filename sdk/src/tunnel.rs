@@ -9,7 +9,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::sync::oneshot;
@@ -29,6 +29,9 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delays before each further attempt, after a rejected ticket or a broken link.
 const RETRY_DELAYS: [Duration; 3] =
     [Duration::ZERO, Duration::from_millis(200), Duration::from_secs(1)];
+/// Time that a server has to listen again after a wake, in case its sandbox had to boot.
+const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
+const LISTEN_INTERVAL: Duration = Duration::from_millis(100);
 /// Time that the sandbox has to close a connection whose tunnel was dropped, before it is reset.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Size of the buffer between a tunnel and its stream, in each direction.
@@ -89,23 +92,30 @@ impl Client {
         let mut delays = RETRY_DELAYS.into_iter();
         let mut wakes = 0..WAKES_MAX;
         let mut refresh = false;
+        let mut woke = None;
         loop {
             let error = match Box::pin(attempt(connector, sandbox, &open, refresh, answer)).await {
                 Ok(accepted) => return Ok(accepted),
                 Err(error) => error,
             };
             refresh = true;
-            let is_ticket = error.kind() == ErrorKind::Stream(StreamErrorCode::Ticket);
-            let is_transient = error.is_retryable() && error.kind() != ErrorKind::TimedOut;
-            if error.kind() == ErrorKind::Stream(StreamErrorCode::NotRunning) {
-                if wakes.next().is_none() || !Box::pin(connector.wake(sandbox)).await? {
-                    return Err(error);
+            let delay = match error.kind() {
+                ErrorKind::Stream(StreamErrorCode::NotRunning) => {
+                    let is_awake =
+                        wakes.next().is_some() && Box::pin(connector.wake(sandbox)).await?;
+                    woke = Some(Instant::now());
+                    is_awake.then_some(Duration::ZERO)
                 }
-            } else if let Some(delay) = delays.next().filter(|_| is_ticket || is_transient) {
-                tokio::time::sleep(delay).await;
-            } else {
-                return Err(error);
-            }
+                ErrorKind::Stream(StreamErrorCode::ConnectionRefused) => {
+                    let is_starting = woke.is_some_and(|woke| woke.elapsed() < LISTEN_TIMEOUT);
+                    refresh = false;
+                    is_starting.then_some(LISTEN_INTERVAL)
+                }
+                ErrorKind::Stream(StreamErrorCode::Ticket) => delays.next(),
+                ErrorKind::TimedOut => None,
+                _ => delays.next().filter(|_| error.is_retryable()),
+            };
+            tokio::time::sleep(delay.ok_or(error)?).await;
         }
     }
 }

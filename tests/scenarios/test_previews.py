@@ -162,7 +162,10 @@ class Proxy(Case):
         answer = json.loads(closed.open().text)
         self.assertEqual((answer["code"], answer["port"], "port is not open" in answer["message"]), (502, 9, True))
         self.assertIn("Nothing listens on port 9", closed.open(headers={"Accept": "text/html"}).text)
-        stranger = lambda it, headers=BROWSER: (lambda got: (got.status, got.text))(it.open(headers=headers))
+
+        def stranger(it, headers=BROWSER):
+            response = it.open(headers=headers)
+            return response.status, response.text
         refused = [stranger(preview), stranger(preview, ANONYMOUS)]
         self.assertEqual([stranger(closed), stranger(closed, ANONYMOUS)], refused)
         self.assertEqual(preview.open(headers={"Host": "other.example"}).status, 404)
@@ -353,8 +356,9 @@ class Browser(Case, BrowserTest):
         self.assertEqual(box.inspect()["state"], "asleep")
 
         page.goto(preview.origin)
+        woken = box.inspect()
+        self.assertEqual(woken["start"], "resumed", woken["reason"])
         expect(page.locator("body")).to_have_text("secondvisit 3")
-        self.assertEqual(box.inspect()["start"], "resumed")
         page.goto("about:blank")
 
     def test_a_preview_cannot_use_the_cookie_of_another(self):
