@@ -16,7 +16,7 @@ from urllib.parse import quote
 import harness
 import images
 from browser import BrowserTest, expect, playwright
-from clusters import Client, Embedded, embedded
+from clusters import Client, Embedded, Sandbox, embedded
 from group import Group
 from harness import long_only, run, wait_for
 from network import network, unique
@@ -243,6 +243,16 @@ class Access(Case):
         embedded().tow("sleep", box.name)
         self.assertEqual((preview.status("0" * 64), box.inspect()["state"]), (403, "asleep"))
         self.assertEqual(preview.json("POST /", body=b"wake")["method"], "POST")
+
+    def test_a_request_waits_for_a_server_that_starts_again(self):
+        box = Sandbox(embedded(), unique())
+        server = "echo hello >/index.html; sleep 1; exec httpd -f -p 8000 -h /"
+        embedded().tow("run", "--detach", "--restart", "--no-sync", "--name", box.name, *embedded().flags(),
+                       "--", "sh", "-c", server)
+        self.addCleanup(box.remove)
+        preview = Preview(box)
+        embedded().tow("sleep", "--discard-memory", box.name)
+        self.assertEqual(preview.open().text, "hello\n")
 
     def test_the_embedded_ingress_keeps_its_port_unless_it_is_taken(self):
         client = Embedded(unique())
