@@ -2,6 +2,7 @@
 import functools
 import json
 import os
+import pty
 import socket
 import subprocess
 import time
@@ -11,7 +12,7 @@ import urllib.request
 
 import harness
 from clusters import Sandbox, fleet
-from harness import long_only, wait_for
+from harness import PYTHON, long_only, wait_for
 from mcp_client import Stdio
 from network import unique
 from test_http import SHAPE, Api
@@ -54,12 +55,12 @@ class Case(Project):
         client = client or self.client
         return Sleeper(client, client.create(*flags, **shape).name)
 
-    def background(self, *words):
+    def background(self, *words, stdin=subprocess.DEVNULL):
         """Starts `tow`, and returns it with a function that reads its output so far."""
         log = harness.root / f"{unique()}.log"
         with open(log, "w") as output:
             process = subprocess.Popen(self.client.command(*words), env=self.client.env, cwd=self.root,
-                                       stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+                                       stdin=stdin, stdout=output, stderr=output)
         self.addCleanup(process.wait)
         self.addCleanup(process.kill)
         return process, log.read_text
@@ -172,6 +173,20 @@ class Commands(Case):
         done = self.box.exec("pidof", "sleep")
         self.assertEqual(done.err, "")
 
+    def test_datagrams_wake_it_and_none_is_lost(self):
+        port = free_port()
+        echo = ("import socket; s = socket.socket(type=2); s.bind(('', 8053)); print('up', flush=True)\n"
+                "while True: s.sendto(*s.recvfrom(99))")
+        self.start(f'exec {PYTHON} -c "{echo}"', "--detach", f"-p{port}:8053/udp", image="local")
+        wait_for("the server", lambda: self.tow("logs").out == "up")
+        self.tow("sleep")
+        sent = [b"%d" % number for number in range(5)]
+        with socket.socket(type=socket.SOCK_DGRAM) as peer:
+            peer.settimeout(harness.TIMEOUT)
+            for datagram in sent:
+                peer.sendto(datagram, ("127.0.0.1", port))
+            self.assertEqual([peer.recv(99) for _ in sent], sent)
+
     def test_services_sleep_and_wake_with_their_owner(self):
         self.start("true")
         self.tow("service", "add", *WEB)
@@ -243,8 +258,7 @@ class Folder(Case):
 class Memory(Case):
     def test_a_microvm_continues_with_its_servers_clients_and_forks(self):
         port, local = free_port(), self.enterContext(socket.create_server(("127.0.0.1", 0)))
-        echo = "while :; do nc -u -l -p 8053 -e /bin/cat; done"
-        self.start(f"({echo}) & {SERVE}", "--detach", f"-p{port}:8080", f"-p{port}:8053/udp", isolation="vm")
+        self.start(SERVE, "--detach", f"-p{port}:8080", isolation="vm")
         reverse = f"--reverse=9000:{local.getsockname()[1]}"
         script = "echo up; until [ -e /go ]; do sleep 0.2; done; until echo hi | nc 127.0.0.1 9000; do sleep 0.2; done"
         attached, output = self.background("exec", reverse, self.name, "sh", "-c", script)
@@ -261,10 +275,16 @@ class Memory(Case):
             self.assertEqual(connection.recv(10), b"hi\n")
         self.assertEqual(attached.wait(harness.TIMEOUT), 0, output())
 
+        keyboard, terminal = pty.openpty()
+        self.addCleanup(lambda: [os.close(keyboard), os.close(terminal)])
+        script = 'echo up; read line; echo "got $line"'
+        attached, output = self.background("exec", "-it", self.name, "sh", "-c", script, stdin=terminal)
+        wait_for("the command", lambda: "up" in output())
         self.tow("sleep")
-        with socket.socket(type=socket.SOCK_DGRAM) as peer:
-            peer.sendto(b"ping", ("127.0.0.1", port))
-            wait_for("the wake", lambda: self.box.inspect()["state"] == "running")
+        wait_for("the client's notice", lambda: "continues when it wakes" in output())
+        os.write(keyboard, b"keys\r")
+        self.assertEqual(attached.wait(harness.TIMEOUT), 0, output())
+        self.assertIn("got keys", output())
 
         self.tow("sleep")
         self.write({"a": "2\n"})

@@ -51,6 +51,6 @@ fn surprise(now: &v1::Sandbox, discards_memory: bool) -> Option<String> {
                             `--discard-memory` frees that"
             .to_owned(),
         _ if discards_memory || sleep::has_memory(now) => return None,
-        _ => format!("sleeps without its memory: {}", sandbox::reason(now)),
+        _ => format!("sleeps without its processes: {}", sandbox::reason(now)),
     })
 }

@@ -314,6 +314,20 @@ mod tests {
     }
 
     #[test]
+    fn a_state_from_before_sleep_plans_no_change() {
+        let schema = Sandbox.schema();
+        let config = object! { name: "dev", image: "base:1" };
+        let created = schema.resolve(&schema.plan(&Value::Null, &config), &object! { id: "x" });
+        let Value::Map(mut released) = created else { panic!("a state is an object") };
+        released.retain(|name, _| !["idle", "metadata"].contains(&name.as_str()));
+        let upgraded = schema.conform(&Value::Map(released));
+        let observed = object! { idle: "0s", metadata: Value::empty_map() };
+        for prior in [schema.refresh(&upgraded, &observed), upgraded] {
+            assert_eq!(schema.plan(&prior, &config), prior);
+        }
+    }
+
+    #[test]
     fn each_step_is_one_that_the_api_allows() {
         assert_eq!(path((Running, 1), false, (Running, 1)), []);
         assert_eq!(path((Running, 1), false, (Paused, 1)), [(Paused, 1)]);
