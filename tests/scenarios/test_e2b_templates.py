@@ -27,9 +27,9 @@ def fails(kind, text, call, *arguments, **options):
     raise AssertionError(f"no error with {text}")
 """
 INTERPRETER = """
-import base64, e2b_code_interpreter
-sandbox = e2b_code_interpreter.Sandbox.create(envs={"GREETING": "hello"})
-import atexit; atexit.register(sandbox.kill)
+import atexit, base64, e2b_code_interpreter
+sandbox = e2b_code_interpreter.Sandbox.create(envs={"GREETING": "hello"}, request_timeout=600)
+atexit.register(sandbox.kill)
 run = sandbox.run_code
 """
 
