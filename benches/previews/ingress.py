@@ -8,7 +8,6 @@ import http.client
 import statistics
 import sys
 import time
-from collections.abc import Callable
 from pathlib import Path
 
 sys.dont_write_bytecode = True
@@ -31,7 +30,7 @@ class Route:
     def __init__(self, port: int, headers: dict[str, str]) -> None:
         self.connection, self.headers = http.client.HTTPConnection("127.0.0.1", port), headers
 
-    def milliseconds(self, path: str, is_new: bool = False) -> float:
+    def milliseconds(self, path: str, is_new: bool) -> float:
         if is_new:
             self.connection.close()
         began = time.perf_counter()
@@ -43,8 +42,8 @@ class Route:
         return (time.perf_counter() - began) * 1000
 
 
-def medians(routes: list[Route], runs: int, measure: Callable[[Route], float]) -> list[float]:
-    rounds = [[measure(route) for route in routes] for _ in range(runs + 1)][1:]
+def medians(routes: list[Route], runs: int, path: str, is_new: bool) -> list[float]:
+    rounds = [[route.milliseconds(path, is_new) for route in routes] for _ in range(runs + 1)][1:]
     return [statistics.median(times) for times in zip(*rounds, strict=True)]
 
 
@@ -61,10 +60,10 @@ def main() -> None:
     for figure, path, is_new in [("on an open connection", "/zeros?length=100", False),
                                  ("on a new connection", "/zeros?length=100", True),
                                  ("to a server that closes each connection", closing, True)]:
-        preview, port = medians(routes, RUNS, lambda route, path=path, is_new=is_new: route.milliseconds(path, is_new))
+        preview, port = medians(routes, RUNS, path, is_new)
         row(f"Preview request {figure}, over a published port", f"≤ {GOAL_MS} ms",
             f"{preview - port:+.2f} ms ({preview:.2f} against {port:.2f} ms)", preview - port <= GOAL_MS)
-    times = medians(routes, DOWNLOADS, lambda route: route.milliseconds(f"/zeros?length={DOWNLOAD_BYTES}", True))
+    times = medians(routes, DOWNLOADS, f"/zeros?length={DOWNLOAD_BYTES}", True)
     preview, port = (DOWNLOAD_BYTES / 1000 / milliseconds for milliseconds in times)
     row("Preview's throughput, of a published port's", f"≥ {GOAL_RATIO} ×",
         f"{preview / port:.2f} × ({preview:.0f} against {port:.0f} MB/s)", preview / port >= GOAL_RATIO)
