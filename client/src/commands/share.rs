@@ -72,7 +72,7 @@ pub(super) async fn run(args: ShareArgs, env: &Env) -> Outcome {
     match &args.verb {
         None => Box::pin(create(&cluster, &args, env)).await?,
         Some(ShareVerb::Ls { sandbox }) => {
-            Box::pin(list(&cluster, sandbox.as_deref(), env)).await?
+            Box::pin(list(&cluster, sandbox.as_deref(), env)).await?;
         }
         Some(ShareVerb::Rm { previews, sandbox }) => {
             Box::pin(remove(&cluster, previews, sandbox.as_deref(), env)).await?;

@@ -189,7 +189,8 @@ impl Session<'_> {
         let starting = Box::pin(async {
             let running = sandbox::ensure_running(cluster, found.clone(), reporter).await?;
             guest.note_running(&running);
-            service::ensure_all(cluster, &running, &workspace.config.services, frontend).await?;
+            Box::pin(service::ensure_all(cluster, &running, &workspace.config.services, frontend))
+                .await?;
             Ok(running)
         });
         let synced = workspace.synced_folder().map(|folder| (found, folder));

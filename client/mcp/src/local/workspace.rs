@@ -246,7 +246,7 @@ impl Workspace for LocalWorkspace<'_> {
             project.settings.apply(sandbox)?;
             sync::before(&guest, sandbox, &project.folder, env).await?;
             let cluster = self.host.cluster().await?;
-            service::ensure_all(&cluster, sandbox, &project.config.services, env).await
+            Box::pin(service::ensure_all(&cluster, sandbox, &project.config.services, env)).await
         })
         .await
     }

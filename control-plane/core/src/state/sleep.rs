@@ -329,7 +329,7 @@ impl State {
         for (id, usage) in reported.collect::<Vec<_>>() {
             match usage {
                 Use::Idle => {
-                    self.fall_asleep(id, SleepTrigger::Idle, SleepOptions::default(), changes)
+                    self.fall_asleep(id, SleepTrigger::Idle, SleepOptions::default(), changes);
                 }
                 _ => self.stay_awake(id, changes),
             }

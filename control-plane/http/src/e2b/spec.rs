@@ -106,7 +106,7 @@ fn set_option(
 ) -> std::result::Result<(), String> {
     match option {
         "gpus" => {
-            spec.gpus = gpus::for_spec(gpus::parse(value).map_err(|error| error.to_string())?)
+            spec.gpus = gpus::for_spec(gpus::parse(value).map_err(|error| error.to_string())?);
         }
         "secrets" => {
             let names = value.split(',').map(str::trim).filter(|name| !name.is_empty());

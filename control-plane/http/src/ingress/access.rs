@@ -87,7 +87,7 @@ impl Ingress {
         for confirmed in [false, true] {
             match self.read(sandbox, confirmed).await {
                 Ok(record) => {
-                    ended.retain(|share| record.shares.iter().all(|valid| valid.id != share.id))
+                    ended.retain(|share| record.shares.iter().all(|valid| valid.id != share.id));
                 }
                 Err(Refusal::Missing) => {}
                 // During an outage of the control plane, only expiry is known.

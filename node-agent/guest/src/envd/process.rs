@@ -338,7 +338,7 @@ impl Processes {
         while let Some(message) = call.next().await? {
             match (message, &selected) {
                 (StreamInput::Start { process }, _) => {
-                    selected = Some(self.select(&process, false)?)
+                    selected = Some(self.select(&process, false)?);
                 }
                 (StreamInput::Data { input }, Some(selected)) => selected.write(input).await?,
                 (StreamInput::Data { .. }, None) => {

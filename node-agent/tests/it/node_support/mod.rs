@@ -81,7 +81,8 @@ pub(crate) fn desired(n: u8, generation: u64, desired: Desired) -> DesiredSandbo
         project: "default".into(),
         owner: "ada".into(),
         gpus: Vec::new(),
-        job: None, sleep: None /* LEAD-STUB */
+        job: None,
+        sleep: None,
     }
 }
 
