@@ -52,18 +52,23 @@ def run_new(laptop: Embedded, isolation: str, *flags: str) -> Sandbox:
 
 
 def wake(laptop: Embedded) -> None:
-    box = run_new(laptop, "vm")
+    """Times the same `tow run` in the stopped and in the sleeping sandbox of an empty folder."""
+    box = Sandbox(laptop, unique())
+
+    def command() -> None:
+        laptop.tow("run", "--name", box.name, *laptop.flags(isolation="vm"), "--", "true")
 
     def start() -> float:
         laptop.tow("stop", box.name)
-        return seconds(lambda: laptop.tow("run", "--no-sync", "--name", box.name, "--", "true"))
+        return seconds(command)
 
+    command()
     wait_for("a warm start", lambda: start() and box.inspect()["start"] == "warm", 600)
     starts, sleeps, wakes = [], [], []
     for _ in range(RUNS):
         starts.append(start())
         sleeps.append(seconds(lambda: laptop.tow("sleep", box.name)))
-        wakes.append(seconds(lambda: box.exec("true")))
+        wakes.append(seconds(command))
         assert box.inspect()["start"] == "resumed"
     warm, sleep, woken = (statistics.median(it) * 1000 for it in (starts, sleeps, wakes))
     row("wake, until a command answers", f"≤ a warm start ({warm:.0f} ms)",

@@ -511,8 +511,11 @@ impl Tunnel {
             return Ok(());
         }
         // Count the stream before it passes the gate, which shuts only while the count is unchanged.
-        let uses = self.guests.get(sandbox).filter(|_| sleep::is_use(open.kind.as_ref()));
-        uses.into_iter().for_each(|guest| guest.access.uses.add(1));
+        if sleep::is_use(open.kind.as_ref())
+            && let Some(guest) = self.guests.get(sandbox)
+        {
+            guest.access.uses.add(1);
+        }
         let pass = match self.gates.enter(sandbox, ticket.epoch) {
             Ok(pass) => pass,
             Err(refused) => return Err((refused, stream)),

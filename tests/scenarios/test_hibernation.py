@@ -136,7 +136,7 @@ class Hibernation(unittest.TestCase):
         client, disk = fleet().operator, unique()
         client.tow("disk", "create", disk, "--size=32m")
         box = Sleeper(self, f"--disk-mount={disk}:/data")
-        client.tow("service", "--sandbox", box.name, "add", *WEB)
+        client.tow("service", "--sandbox", box.name, "add", *(word.replace("=128m", "=256m") for word in WEB))
         box.sh("echo kept > /data/file")
         box.sleep()
         wait_for("the service's sleep", lambda: metric("node_hibernated_sandboxes") == 2)

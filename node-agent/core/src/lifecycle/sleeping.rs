@@ -255,11 +255,12 @@ impl Sandbox {
 
     /// Deletes an image that will not be resumed. Called after every change.
     pub(crate) fn drop_stale_memory(&mut self, cx: &mut Context<'_>) {
-        let is_stale = match self.sleep.memory {
-            Memory::None => false,
+        if !self.holds_disk() {
             // The removal of the sandbox includes its image.
-            _ if !self.holds_disk() => return self.sleep = Sleep::default(),
-            Memory::Saving(_) => false,
+            self.sleep = Sleep::default();
+        }
+        let is_stale = match self.sleep.memory {
+            Memory::None | Memory::Saving(_) => false,
             Memory::Saved(image) => image != self.assigned_image(),
             Memory::Unknown => self.stage == Stage::Resting,
         };
