@@ -259,7 +259,7 @@ class Memory(Case):
     def test_a_microvm_continues_with_its_servers_clients_and_forks(self):
         port, local = free_port(), self.enterContext(socket.create_server(("127.0.0.1", 0)))
         self.start(SERVE, "--detach", f"-p{port}:8080", isolation="vm")
-        reverse = f"--reverse=9000:{local.getsockname()[1]}"
+        reverse = f"--reverse={local.getsockname()[1]}:9000"
         script = "echo up; until [ -e /go ]; do sleep 0.2; done; until echo hi | nc 127.0.0.1 9000; do sleep 0.2; done"
         attached, output = self.background("exec", reverse, self.name, "sh", "-c", script)
         wait_for("the command", lambda: "up" in output())
