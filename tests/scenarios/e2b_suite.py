@@ -51,14 +51,14 @@ def command(language: str, isolation: str, jobs: int) -> list[str | Path]:
             "--reporter=dot", "--reporter=junit", "--outputFile=report.xml", "--testNamePattern", selection]
 
 
-def outcomes(report: Path) -> dict[str, str | None]:
-    """Returns the first line of each test's failure, or `None` if it has passed."""
-    found = {}
+def outcomes(report: Path) -> list[tuple[str, str | None]]:
+    """Returns each test's name, which need not be unique, with the first line of its failure."""
+    found = []
     for case in ElementTree.parse(report).iter("testcase"):
         if case.find("skipped") is None:
             problems = [it.get("message") or "failed" for it in case if it.tag in ["failure", "error"]]
             name = f"{case.get('classname')} {case.get('name')}"
-            found[name] = problems[0].splitlines()[0] if problems else found.get(name)
+            found.append((name, problems[0].splitlines()[0] if problems else None))
     return found
 
 
@@ -69,12 +69,12 @@ def main() -> int:
     parser.add_argument("paths", nargs="*", help="run only the files whose path has one of these texts")
     parser.add_argument("--isolation", choices=TIMEOUT_S, help="run only the tests that use this isolation")
     parser.add_argument("--jobs", type=int, default=1, help="the number of JavaScript files that run at once")
-    args = parser.parse_args()
+    args = parser.parse_intermixed_args()
     subprocess.run([SETUP / "e2b-sdks.sh", f"{args.language}-suite"], check=True, stdout=subprocess.DEVNULL)
     base = subprocess.check_output([SETUP / "e2b-images.sh", "base"], text=True).strip()
     package = args.checkout.resolve() / "packages" / {"python": "python-sdk", "javascript": "js-sdk"}[args.language]
     target = harness.HERE.parents[1] / os.environ.get("CARGO_TARGET_DIR", "target")
-    results = {}
+    results = []
     with harness.session(os.environ.get("TOWLINE_BIN_DIR") or target / "debug"):
         work = harness.root / "suite"
         shutil.copytree(package / "tests", work / "tests")
@@ -94,11 +94,11 @@ def main() -> int:
             ingress = f'isolation = "{isolation}"\npublic_previews = true\n'
             fleet = e2b_api.Fleet(isolation, 7520 + 100 * number, ingress, Path(base))
             subprocess.run([*command(args.language, isolation, args.jobs), *names], cwd=work, env=fleet.default, check=False)
-            results |= outcomes(work / "report.xml")
+            results += outcomes(work / "report.xml")
             (work / "report.xml").unlink()
             fleet.operator.remove_all()
-    failures = {name: problem for name, problem in results.items() if problem}
-    for name, problem in failures.items():
+    failures = [(name, problem) for name, problem in results if problem]
+    for name, problem in failures:
         print(f"failed: {name}: {problem}")
     print(f"{len(results) - len(failures)} of {len(results)} tests passed")
     return 1 if failures else 0

@@ -107,7 +107,7 @@ class E2b(Guide):
     def test_use_the_e2b_sdks(self):
         self.start("root").prepare(f"PATH={e2b_api.SDKS}/python/bin:$PATH")
         self.import_image(e2b_api.tiny_image(), "base")
-        self.follow()
+        self.follow(instead={})
 
 
 @long_only
