@@ -271,6 +271,8 @@ class Memory(Case):
         self.assertEqual(get(port, "a"), "1\n")
         self.assertEqual(self.start("touch /go", isolation="vm").err, "")
         local.settimeout(harness.TIMEOUT)
+        # The first connection is the client's check that something listens.
+        local.accept()[0].close()
         with local.accept()[0] as connection:
             self.assertEqual(connection.recv(10), b"hi\n")
         self.assertEqual(attached.wait(harness.TIMEOUT), 0, output())
