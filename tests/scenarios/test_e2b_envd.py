@@ -57,6 +57,9 @@ class Envd(unittest.TestCase):
         attached = api.tow("attach", name, "--exec", exec_id, input="late\n", check=False)
         self.assertEqual((attached.returncode, attached.out), (5, "early\nlate"), attached.err)
         wait_for("the exit", lambda: events("command as user exited with 5"))
+        self.assertEqual(api.tow("logs", name).out, "early\nlate")
+        api.tow("stop", name)
+        self.assertEqual(api.tow("logs", name).out, "early\nlate")
 
     def test_an_image_without_bash_has_files_but_no_commands(self):
         cluster().tow("image", "import", clusters.image(), "no-bash")

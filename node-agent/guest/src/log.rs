@@ -1,4 +1,5 @@
-//! Records the output of the newest main command, and serves it to clients and to the node.
+//! Records the output of the newest main command, and serves it to clients and to the node. Until
+//! there is a main command, all commands of the E2B API share the log.
 //!
 //! Each request gets one frame. The node asks again once it has stored an answer, so its next
 //! request acknowledges that answer.
@@ -17,6 +18,9 @@ use crate::exec::{ExecKey, ExecTable};
 
 /// Time that a shutdown waits for the node to store the last output.
 const STORE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The id under which the commands of the E2B API are recorded. No exec has it.
+pub(crate) const SHARED_KEY: ExecKey = *b"towline envd log";
 
 /// A handle to the guest's log.
 #[derive(Debug, Clone, Default)]
@@ -50,6 +54,13 @@ impl MainLog {
         self.0.send_modify(|state| state.log = CommandLog::new(key));
     }
 
+    /// Begins the log under [`SHARED_KEY`], unless there is a log already.
+    pub(crate) fn begin_shared(&self) {
+        if self.0.borrow().log.exec_id().is_empty() {
+            self.begin(&SHARED_KEY);
+        }
+    }
+
     /// Records output, if it is from the newest main command.
     pub(crate) fn record(&self, key: &ExecKey, stderr: bool, bytes: &[u8]) {
         self.change(key, |log| log.push(unix_ms(), stderr, bytes));
@@ -72,6 +83,7 @@ impl MainLog {
 
     /// Waits for a limited time until the node has stored the output of a command that is ending.
     pub(crate) async fn flush(&self) {
+        self.finish(&SHARED_KEY);
         let mut changes = self.0.subscribe();
         let _ = timeout(STORE_TIMEOUT, changes.wait_for(State::is_stored)).await;
     }

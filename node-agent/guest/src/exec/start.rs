@@ -181,6 +181,8 @@ fn run(
     let log = table.workload().log().clone();
     if exec.info.main {
         log.begin(&exec.key);
+    } else if exec.lock().stdout.is_followed() {
+        log.begin_shared();
     }
     exec.change(|state| {
         if stdin.is_none() {
