@@ -207,6 +207,13 @@ class Checks(Moving):
         wait_for("its second start", lambda: len(starts(REMOTE)) == 2)
         wait_for("an automatic checkpoint", lambda: self.json(REMOTE, "inspect", self.name)[0]["storage"]["checkpoint_ms"])
 
+    def test_a_sleeping_sandbox_starts_in_the_destination_with_its_settings(self):
+        self.create("--idle", "1h", "--metadata", "job=7")
+        self.tow(HOME, "sleep", self.name, "--discard-memory")
+        self.move(HOME)
+        [moved] = self.json(REMOTE, "inspect", self.name)
+        self.assertEqual((moved["state"], moved["idle_s"], moved["metadata"]), ("running", 3600, {"job": "7"}))
+
     def test_a_named_disk_does_not_move(self):
         self.tow(HOME, "disk", "create", self.name, "--size", "64m")
         self.create("--disk-mount", f"{self.name}:/data")

@@ -107,7 +107,7 @@ async fn report(outcome: transit::Outcome, env: &Env) -> Outcome {
     env.printer.result(&json::sandbox(&now), line)?;
     if has_moved {
         env.printer.note(format!(
-            "its checkpoints, logs and events have stayed behind; reach it with \
+            "its checkpoints, logs, events and previews have stayed behind; reach it with \
              `tow --context {context} ...`, or after `tow context use {context}`"
         ));
     }

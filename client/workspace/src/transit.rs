@@ -256,7 +256,8 @@ impl<'a> Mover<'a> {
             }
             (Step::Leave, _) => {
                 Box::pin(self.flush(source)).await;
-                journal.was_running |= source.desired() == Desired::Running;
+                journal.was_running |=
+                    source.desired() == Desired::Running || source.wakes_on_use();
                 journal.store(&source.id)
             }
             (Step::Arrive, Some(copy)) => Box::pin(self.hand_over(source, copy, journal)).await,

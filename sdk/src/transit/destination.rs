@@ -57,7 +57,7 @@ pub fn check_movable(client: &Client, sandbox: &v1::Sandbox) -> Result<()> {
 pub(super) fn check_unchanged(source: &v1::Sandbox, copy: &v1::Sandbox) -> Result<()> {
     let settings = |sandbox: &v1::Sandbox| {
         let spec = sandbox.spec.clone().unwrap_or_default();
-        (spec.shape, spec.timeout_s, allowed(sandbox))
+        (spec.shape, spec.timeout_s, spec.idle_s(), allowed(sandbox))
     };
     if settings(source) == settings(copy) {
         return Ok(());
@@ -112,6 +112,9 @@ fn spec_of_copy(source: &v1::Sandbox, options: &TransitOptions) -> v1::SandboxSp
         ..Default::default()
     }));
     spec.initial_upload = false;
+    // The default of the destination's project must not apply.
+    let idle_s = spec.idle_s();
+    crate::sleep::set_idle(&mut spec, idle_s);
     spec.private_folder |= source.forked_from.is_some() && spec.folder.is_some();
     spec.allow = allowed(source).into_iter().collect();
     if let Some(gpus) = options.gpus.clone() {
