@@ -117,12 +117,38 @@ part_ready_guests() {
   passes as_user ./end-to-end-tests --exact ready::claimed_ready_guest_is_an_ordinary_sandbox
 }
 
-# One VMM's user cannot open the other's files, inside or outside its own mount namespace.
-part_isolation() {
+# Gives the node's user the folders for an embedded cluster, and enters a project folder.
+enter_project() {
   export XDG_RUNTIME_DIR="$place/tmp/run" XDG_DATA_HOME="$place/tmp/data" TOWLINE_ACCEL=auto
   export XDG_CONFIG_HOME="$place/tmp/config" XDG_STATE_HOME="$place/tmp/state"
   for dir in run data config state project; do as_user mkdir -p -m 700 "$place/tmp/$dir"; done
   cd "$place/tmp/project"
+}
+
+# A VM that keeps writing continues after a checkpoint and after a hibernation, and is then restored.
+part_checkpoints() {
+  enter_project
+  export TOWLINE_WARM=off
+  tow() { as_user /opt/nested/tow "$@"; }
+  inside() { tow exec --no-sync writer -- sh -ec "$1"; }
+  tow create --quiet --no-sync --image local --name writer --cpus 1 --memory 512MiB --disk 1GiB
+  pidof cloud-hypervisor
+  tow exec --no-sync --detach writer -- perl -MIO::Handle -e \
+    'open(F, ">", "/var/tmp/numbers"); for ($n = 1; ; $n++) { syswrite(F, "$n\n"); F->sync }'
+  least=$(inside 'until [ -s /var/tmp/numbers ]; do sleep 1; done; echo cached > /var/tmp/file; wc -l < /var/tmp/numbers')
+  tow checkpoint --sandbox writer --name before
+  tow sleep writer
+  if pidof cloud-hypervisor; then echo "error: a sleeping sandbox has a VMM" >&2; exit 1; fi
+  inside 'echo later > /var/tmp/file; n=$(wc -l < /var/tmp/numbers); until [ $(wc -l < /var/tmp/numbers) -gt $n ]; do sleep 1; done'
+  tow restore before
+  inside "cd /var/tmp; grep -x cached file; n=\$(wc -l < numbers); [ \$n -ge $least ]; seq \$n | cmp - numbers"
+  tow rm --force writer
+  tow down
+}
+
+# One VMM's user cannot open the other's files, inside or outside its own mount namespace.
+part_isolation() {
+  enter_project
   for name in one other; do
     as_user /opt/nested/tow create --quiet --no-sync --image local --name $name \
       --memory 512MiB --disk 2GiB
