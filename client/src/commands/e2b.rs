@@ -90,7 +90,9 @@ pub(super) async fn run(E2bVerb::Env(args): E2bVerb, env: &Env) -> Outcome {
         env.printer.warning(format!(
             "the project has no image `{DEFAULT_TEMPLATE}`, which is the SDKs' default template"
         ));
-        env.printer.hint("`packaging/e2b/build.sh base` in Towline's sources creates it from Debian's packages");
+        env.printer.hint(
+            "`packaging/e2b/build.sh base` in Towline's sources creates it from Debian's packages",
+        );
     }
     Ok(Exit::OK)
 }

@@ -4754,7 +4754,7 @@ pub enum Verb {
     /// Start, stop, pause and resize sandboxes, and set their timeouts.
     Stop = 3,
     Remove = 4,
-    /// Read and add the project's images.
+    /// Read, add and remove the project's images.
     Images = 5,
 }
 impl Verb {
@@ -5021,7 +5021,8 @@ pub struct Scanned {
     #[prost(uint32, tag = "6")]
     pub unmatched_packages: u32,
 }
-/// The start of a command, which the node sees, or its exit, which the guest reports.
+/// The start of a command, which the node sees, or its exit, which the guest reports. The guest also
+/// reports the start of a command of the E2B API.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CommandEvent {
     #[prost(bytes = "vec", tag = "1")]
