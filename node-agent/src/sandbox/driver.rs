@@ -273,7 +273,7 @@ impl Driver {
                 // A finished task keeps its memory until its handle is dropped.
                 self.work.retain(|_, task| !task.0.is_finished());
                 if observed.iter().any(|status| status.phase() == Phase::Stopped) {
-                    // What a stopped sandbox keeps is scattered among the freed buffers of its run.
+                    // A stopped sandbox's state is scattered among the freed buffers of its run.
                     tokio::task::spawn_blocking(crate::memory::trim);
                 }
                 self.send_report(session, Report::Observed(ObservedBatch { sequence, observed }));

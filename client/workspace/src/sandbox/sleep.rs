@@ -1,4 +1,4 @@
-//! What `tow` tells the user about a sandbox's sleep, and changes to its idle timeout.
+//! Messages about a sandbox's sleep, and changes to its idle timeout.
 
 use towline_proto::v1::{self, Cause, Phase};
 use towline_sdk::sandboxes::{name, phase, reason};

@@ -19,7 +19,7 @@ const SECURE_COOKIE: &str = "__Host-towline_preview";
 /// Maximum number of a request's tokens that are checked.
 const TOKENS_MAX: usize = 8;
 
-/// What a request offers in order to be let through.
+/// The credentials of a request.
 #[derive(Default)]
 pub(super) struct Proofs {
     /// The token in the URL.

@@ -48,7 +48,7 @@ pub struct IngressServer {
     connections_max: usize,
 }
 
-/// What every connection is served with.
+/// The state that all connections share.
 #[derive(Clone)]
 struct Site {
     ingress: Arc<Ingress>,

@@ -30,7 +30,7 @@ pub(super) struct Sleep {
     loss: Option<String>,
 }
 
-/// What the core knows about a sandbox's memory image.
+/// The state of a sandbox's memory image, as far as the core knows it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Memory {
     #[default]

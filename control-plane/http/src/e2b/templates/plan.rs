@@ -65,7 +65,7 @@ struct StepRequest {
     others: Others,
 }
 
-/// What a build starts from.
+/// The base of a build.
 pub(super) enum Base {
     /// An image of the project, with its user and working directory.
     Template(String),
