@@ -131,8 +131,9 @@ class Machine(contextlib.AbstractContextManager):
         run("cp", "-rL", source, self.home / path)
         run("chown", "-R", f"{self.uid}:{self.uid}", self.home / path.split("/")[0])
 
-    def follow(self, page, instead=()):
+    def follow(self, page, instead=None):
         """Runs a page. `instead` maps a block that is not run to a command or a function that has its effect."""
+        instead = instead or {}
         name, problems = None, []
 
         def problem(command, expected):

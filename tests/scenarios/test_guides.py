@@ -8,6 +8,7 @@ from pathlib import Path
 
 import container_images
 import e2b_api
+import e2b_images
 import harness
 import images
 import supply_chain
@@ -107,7 +108,25 @@ class E2b(Guide):
     def test_use_the_e2b_sdks(self):
         self.start("root").prepare(f"PATH={e2b_api.SDKS}/python/bin:$PATH")
         self.import_image(e2b_api.tiny_image(), "base")
-        self.follow(instead={})
+        self.follow()
+
+
+@long_only
+class E2bImages(Guide):
+    def follow_with(self, *templates):
+        machine = self.start("root")
+        with open(machine.home / ".config/towline/node-agent.toml", "a") as config:
+            config.write(f"[ingress]\n{e2b_api.with_size(e2b_images.KEYS)}")
+        machine.prepare(f"PATH={e2b_images.CURRENT.parent}:$PATH && TOWLINE_ISOLATION_PROCESS=1 tow up --detach")
+        for name in templates:
+            machine.prepare(f"tow image import {e2b_images.archive(name)} {name}")
+        self.follow()
+
+    def test_e2b_frameworks(self):
+        self.follow_with("base")
+
+    def test_e2b_templates(self):
+        self.follow_with("base", "code-interpreter-v1")
 
 
 @long_only
