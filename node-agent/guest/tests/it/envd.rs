@@ -123,7 +123,9 @@ impl Server {
     }
 
     async fn until_none_runs(&self) {
+        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
         while self.process("List", json!({})).await["processes"] != json!([]) {
+            assert!(std::time::Instant::now() < deadline, "a process is still running");
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
     }
