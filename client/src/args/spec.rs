@@ -38,7 +38,7 @@ pub struct SpecArgs {
     /// Stop (but do not remove) the sandbox this long after each start, for example 30m or 2h
     #[arg(long, value_name = "DURATION", value_parser = parse::timeout_s)]
     pub timeout: Option<u64>,
-    /// Put the sandbox to sleep after this long without use, for example 10m; `off` never does
+    /// Put the sandbox to sleep after this long without use, for example 10m, or never with `off`
     #[arg(long, value_name = "DURATION", value_parser = sleep::parse_idle)]
     pub idle: Option<u64>,
     /// Attach a key and a value, for `tow ls --filter` (repeatable)
