@@ -272,6 +272,9 @@ pub struct ListAuditRequest {
     /// Operators only: also return a checkpoint of all retained entries after `after_sequence`.
     #[prost(bool, tag = "10")]
     pub checkpoint: bool,
+    /// Matches `project`. Empty: any.
+    #[prost(string, tag = "11")]
+    pub project: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListAuditResponse {
@@ -1142,6 +1145,9 @@ pub struct SandboxSpec {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
+    /// Only in requests. Empty: the project of the caller. See `SelectProject`.
+    #[prost(string, tag = "29")]
+    pub project: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DockerSpec {
@@ -1492,6 +1498,9 @@ pub struct Node {
     /// The processor's architecture by its OCI name. Empty: `amd64`, which is always stored that way.
     #[prost(string, tag = "24")]
     pub architecture: ::prost::alloc::string::String,
+    /// The node last reported that it is short of disk space. No new sandboxes are scheduled on it.
+    #[prost(bool, tag = "25")]
+    pub disk_pressure: bool,
 }
 /// A GPU, or a static partition of one (MIG) with its own model name.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1864,6 +1873,8 @@ pub enum NodeFeature {
     ImageAdmission = 65,
     /// The `\[[on_event]\]` rules of policies.
     EventRules = 80,
+    /// `StreamOpen.project`.
+    ProjectSelection = 6,
 }
 impl NodeFeature {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1880,6 +1891,7 @@ impl NodeFeature {
             Self::Sleep => "NODE_FEATURE_SLEEP",
             Self::ImageAdmission => "NODE_FEATURE_IMAGE_ADMISSION",
             Self::EventRules => "NODE_FEATURE_EVENT_RULES",
+            Self::ProjectSelection => "NODE_FEATURE_PROJECT_SELECTION",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1893,6 +1905,7 @@ impl NodeFeature {
             "NODE_FEATURE_SLEEP" => Some(Self::Sleep),
             "NODE_FEATURE_IMAGE_ADMISSION" => Some(Self::ImageAdmission),
             "NODE_FEATURE_EVENT_RULES" => Some(Self::EventRules),
+            "NODE_FEATURE_PROJECT_SELECTION" => Some(Self::ProjectSelection),
             _ => None,
         }
     }
@@ -2612,6 +2625,233 @@ impl TransitAction {
         }
     }
 }
+/// A node's health, replacing its previous report.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeHealth {
+    /// The file systems that hold the node's data and its cache, each once.
+    #[prost(message, repeated, tag = "1")]
+    pub file_systems: ::prost::alloc::vec::Vec<FileSystemSpace>,
+    #[prost(message, repeated, tag = "2")]
+    pub uses: ::prost::alloc::vec::Vec<SpaceUse>,
+    /// The expiry of the node's certificate, in Unix milliseconds.
+    #[prost(uint64, tag = "3")]
+    pub certificate_expires_ms: u64,
+}
+/// The real size and free space of a file system, as `df` shows them.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FileSystemSpace {
+    /// A directory of the node or the member on this file system.
+    #[prost(string, tag = "1")]
+    pub path: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub total_bytes: u64,
+    #[prost(uint64, tag = "3")]
+    pub available_bytes: u64,
+    /// The file system is short of space or of inodes.
+    #[prost(bool, tag = "4")]
+    pub pressure: bool,
+}
+/// The space that one kind of data takes on a node.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SpaceUse {
+    #[prost(enumeration = "SpaceKind", tag = "1")]
+    pub kind: i32,
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    /// The part of `bytes` that garbage collection may delete.
+    #[prost(uint64, tag = "3")]
+    pub reclaimable_bytes: u64,
+}
+/// A member's report about itself.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MemberHealth {
+    #[prost(string, tag = "1")]
+    pub version: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "2")]
+    pub certificates: ::prost::alloc::vec::Vec<CertificateExpiry>,
+    #[prost(message, optional, tag = "3")]
+    pub file_system: ::core::option::Option<FileSystemSpace>,
+    /// Absent if the member has no backup schedule.
+    #[prost(message, optional, tag = "4")]
+    pub backup: ::core::option::Option<BackupStatus>,
+}
+/// The validity of a certificate that a member depends on.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CertificateExpiry {
+    /// `ca`, `member`, `http` or `ingress`.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub expires_ms: u64,
+    #[prost(uint64, tag = "3")]
+    pub lifetime_ms: u64,
+}
+/// The results of scheduled backups. Times are Unix milliseconds, and 0 means never.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupStatus {
+    /// The directory or the bucket's URL, without credentials.
+    #[prost(string, tag = "1")]
+    pub destination: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub interval_ms: u64,
+    #[prost(uint64, tag = "3")]
+    pub last_success_ms: u64,
+    #[prost(uint64, tag = "4")]
+    pub last_attempt_ms: u64,
+    /// The cause of the last attempt's failure. Empty if it succeeded.
+    #[prost(string, tag = "5")]
+    pub error: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetMemberHealthRequest {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetClusterHealthRequest {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ClusterHealth {
+    /// The most severe first.
+    #[prost(message, repeated, tag = "1")]
+    pub problems: ::prost::alloc::vec::Vec<Problem>,
+    /// The number of problems that were left out because their kind has too many.
+    #[prost(uint32, tag = "2")]
+    pub omitted_problems: u32,
+    /// Only for operators.
+    #[prost(message, repeated, tag = "3")]
+    pub members: ::prost::alloc::vec::Vec<MemberStatus>,
+    #[prost(uint32, tag = "4")]
+    pub voters: u32,
+    #[prost(uint32, tag = "5")]
+    pub reachable_voters: u32,
+    #[prost(message, repeated, tag = "6")]
+    pub node_versions: ::prost::alloc::vec::Vec<VersionCount>,
+    /// Sums over the file systems of the nodes that have reported. Only for operators.
+    #[prost(uint64, tag = "7")]
+    pub disk_total_bytes: u64,
+    #[prost(uint64, tag = "8")]
+    pub disk_available_bytes: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MemberStatus {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub address: ::prost::alloc::string::String,
+    #[prost(bool, tag = "3")]
+    pub voter: bool,
+    #[prost(bool, tag = "4")]
+    pub leader: bool,
+    #[prost(bool, tag = "5")]
+    pub reachable: bool,
+    /// Replication lag in log entries.
+    #[prost(uint64, tag = "6")]
+    pub behind: u64,
+    /// Absent if the member is unreachable, or too old to report.
+    #[prost(message, optional, tag = "7")]
+    pub health: ::core::option::Option<MemberHealth>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VersionCount {
+    #[prost(string, tag = "1")]
+    pub version: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub count: u32,
+}
+/// A condition that needs an operator.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Problem {
+    /// The name of the Prometheus alert for the same condition, such as `TowlineMemberDown`.
+    #[prost(string, tag = "1")]
+    pub alert: ::prost::alloc::string::String,
+    #[prost(bool, tag = "2")]
+    pub critical: bool,
+    /// The member or the node concerned. Both are empty for a problem of the whole cluster.
+    #[prost(string, tag = "3")]
+    pub member: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub node: ::prost::alloc::string::String,
+    /// One sentence that describes the problem.
+    #[prost(string, tag = "5")]
+    pub summary: ::prost::alloc::string::String,
+    /// One sentence with the first thing to do.
+    #[prost(string, tag = "6")]
+    pub next_step: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListNodeHealthRequest {
+    /// `next_page` of the previous response.
+    #[prost(bytes = "vec", tag = "1")]
+    pub page: ::prost::alloc::vec::Vec<u8>,
+    /// If not empty, only the nodes with these names are listed.
+    #[prost(string, repeated, tag = "2")]
+    pub nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListNodeHealthResponse {
+    /// In order of name.
+    #[prost(message, repeated, tag = "1")]
+    pub rows: ::prost::alloc::vec::Vec<NodeHealthRow>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub next_page: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeHealthRow {
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    /// Absent if the node is unreachable, or too old to report.
+    #[prost(message, optional, tag = "2")]
+    pub health: ::core::option::Option<NodeHealth>,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum SpaceKind {
+    Unspecified = 0,
+    /// Disks and memory images of sandboxes, and named disks.
+    Sandboxes = 1,
+    /// Blobs and layer disks, and cached files of local images.
+    Images = 2,
+    Kernels = 3,
+    Templates = 4,
+    /// The cache of synced files.
+    Chunks = 5,
+    Checkpoints = 6,
+    /// Logs and events.
+    Logs = 7,
+    /// The node's remaining files, such as the vulnerability database.
+    Other = 8,
+}
+impl SpaceKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "SPACE_KIND_UNSPECIFIED",
+            Self::Sandboxes => "SPACE_KIND_SANDBOXES",
+            Self::Images => "SPACE_KIND_IMAGES",
+            Self::Kernels => "SPACE_KIND_KERNELS",
+            Self::Templates => "SPACE_KIND_TEMPLATES",
+            Self::Chunks => "SPACE_KIND_CHUNKS",
+            Self::Checkpoints => "SPACE_KIND_CHECKPOINTS",
+            Self::Logs => "SPACE_KIND_LOGS",
+            Self::Other => "SPACE_KIND_OTHER",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SPACE_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "SPACE_KIND_SANDBOXES" => Some(Self::Sandboxes),
+            "SPACE_KIND_IMAGES" => Some(Self::Images),
+            "SPACE_KIND_KERNELS" => Some(Self::Kernels),
+            "SPACE_KIND_TEMPLATES" => Some(Self::Templates),
+            "SPACE_KIND_CHUNKS" => Some(Self::Chunks),
+            "SPACE_KIND_CHECKPOINTS" => Some(Self::Checkpoints),
+            "SPACE_KIND_LOGS" => Some(Self::Logs),
+            "SPACE_KIND_OTHER" => Some(Self::Other),
+            _ => None,
+        }
+    }
+}
 /// The cluster's keys, once they have been rotated.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeyRing {
@@ -3158,6 +3398,9 @@ pub struct ImageActor {
     pub name: ::prost::alloc::string::String,
     #[prost(bool, tag = "2")]
     pub operator: bool,
+    /// Empty: the project of the caller. See `SelectProject`.
+    #[prost(string, tag = "3")]
+    pub project: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListSigningKeysRequest {
@@ -3261,6 +3504,9 @@ pub struct ListImageTrustRequest {
     /// `next_page` of the previous response.
     #[prost(string, tag = "3")]
     pub page: ::prost::alloc::string::String,
+    /// Empty: the project of the caller. See `SelectProject`.
+    #[prost(string, tag = "4")]
+    pub project: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListImageTrustResponse {
@@ -4087,6 +4333,19 @@ pub struct SetAllowanceRequest {
     pub remove: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SelectProjectRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SelectProjectResponse {
+    #[prost(message, optional, tag = "1")]
+    pub project: ::core::option::Option<Project>,
+    /// The caller belongs to the project.
+    #[prost(bool, tag = "2")]
+    pub own: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IssueTicketRequest {
     /// Absent: a ticket for the image store of `node_id`.
     #[prost(bytes = "vec", tag = "1")]
@@ -4097,7 +4356,7 @@ pub struct IssueTicketRequest {
     #[prost(bool, tag = "3")]
     pub collect: bool,
     /// Nodes only: request a ticket for another node that may have the image with this manifest
-    /// digest. Only that node knows for certain.
+    /// digest. Only that node knows for certain. With `node_id`, the ticket is for that node.
     #[prost(string, tag = "4")]
     pub image_digest: ::prost::alloc::string::String,
     /// Nodes already found not to have the image.
@@ -4197,9 +4456,36 @@ pub struct RecordImageUploadRequest {
     /// Compressed size of all layers.
     #[prost(uint64, tag = "3")]
     pub bytes: u64,
+    /// The user is an operator. The upload counts against no quota, and grants no project access.
+    #[prost(bool, tag = "4")]
+    pub operator: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecordImageUploadResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReviewImagesRequest {
+    /// The digests of up to 1,024 images and artifacts that the node has.
+    #[prost(string, repeated, tag = "1")]
+    pub digests: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// The node must keep whatever is in neither list.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReviewImagesResponse {
+    /// The digests that nothing in the cluster refers to.
+    #[prost(string, repeated, tag = "1")]
+    pub unused: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, repeated, tag = "2")]
+    pub spare: ::prost::alloc::vec::Vec<SpareImage>,
+}
+/// An image that the cluster needs, but not on this node.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SpareImage {
+    #[prost(string, tag = "1")]
+    pub digest: ::prost::alloc::string::String,
+    /// The ids of the nodes that must all confirm their copies before this one is deleted. Never empty.
+    #[prost(bytes = "vec", repeated, tag = "2")]
+    pub holders: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AuthorizeImageReadRequest {
     #[prost(string, tag = "1")]
@@ -4550,10 +4836,13 @@ pub struct SandboxSettings {
     #[prost(uint64, tag = "4")]
     pub timeout_s: u64,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListResourcesRequest {
     #[prost(enumeration = "ResourceKind", tag = "1")]
     pub kind: i32,
+    /// Empty: the project of the caller. See `SelectProject`.
+    #[prost(string, tag = "2")]
+    pub project: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListResourcesResponse {
@@ -4581,6 +4870,9 @@ pub struct DeleteResourceRequest {
     /// As in `PutResourceRequest`.
     #[prost(uint64, optional, tag = "3")]
     pub expect_version: ::core::option::Option<u64>,
+    /// For a user: allows an operator to delete their own user, which ends their access.
+    #[prost(bool, tag = "4")]
+    pub allow_self: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteResourceResponse {}
@@ -5413,6 +5705,9 @@ pub struct StreamOpen {
     /// W3C `traceparent` of the opener's span. Empty: not traced.
     #[prost(string, tag = "40")]
     pub traceparent: ::prost::alloc::string::String,
+    /// Only for image streams. Empty: the project of the caller. See `SelectProject`.
+    #[prost(string, tag = "41")]
+    pub project: ::prost::alloc::string::String,
     #[prost(
         oneof = "stream_open::Kind",
         tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 24, 30, 31, 50, 51, 52, 53, 80, 81, 82, 60, 70, 90, 91, 92, 93, 100, 101"
@@ -8143,7 +8438,7 @@ impl FilesOutcome {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeReport {
-    #[prost(oneof = "node_report::Report", tags = "1, 2, 3, 4, 95")]
+    #[prost(oneof = "node_report::Report", tags = "1, 2, 3, 4, 5, 95")]
     pub report: ::core::option::Option<node_report::Report>,
 }
 /// Nested message and enum types in `NodeReport`.
@@ -8158,6 +8453,8 @@ pub mod node_report {
         Observed(super::ObservedBatch),
         #[prost(message, tag = "4")]
         Forgotten(super::ForgottenSandbox),
+        #[prost(message, tag = "5")]
+        Health(super::NodeHealth),
         #[prost(message, tag = "95")]
         Usage(super::UsageReport),
     }
@@ -8207,6 +8504,9 @@ pub struct Heartbeat {
     /// The `KeyRing.generation` of the node's certificate and CAs.
     #[prost(uint64, tag = "2")]
     pub key_generation: u64,
+    /// As in `Node`.
+    #[prost(bool, tag = "3")]
+    pub disk_pressure: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ObservedBatch {
@@ -9103,6 +9403,7 @@ pub struct DeleteProjectImageCommand {
 /// An image that a project has uploaded to a node and not yet named.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ImageUpload {
+    /// Empty for an operator's upload, whose digest has the prefix `operator:`.
     #[prost(string, tag = "1")]
     pub project: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
@@ -9112,6 +9413,12 @@ pub struct ImageUpload {
     /// Replicated time; set when the command is applied.
     #[prost(uint64, tag = "4")]
     pub expires_ms: u64,
+    /// From version 26 on. The upload counts against the project's disk quota.
+    #[prost(bool, tag = "5")]
+    pub charged: bool,
+    /// An operator's upload has been used, and no longer protects the image from garbage collection.
+    #[prost(bool, tag = "6")]
+    pub consumed: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Idempotency {
@@ -9249,8 +9556,12 @@ pub struct SetNodeStateCommand {
     pub node_id: ::prost::alloc::vec::Vec<u8>,
     #[prost(uint64, tag = "2")]
     pub expect_epoch: u64,
+    /// Unspecified: unchanged.
     #[prost(enumeration = "NodeState", tag = "3")]
     pub state: i32,
+    /// Absent: unchanged.
+    #[prost(bool, optional, tag = "4")]
+    pub disk_pressure: ::core::option::Option<bool>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UseTokenCommand {

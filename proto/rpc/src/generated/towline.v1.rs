@@ -1950,6 +1950,31 @@ pub mod control_plane_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// Nodes only: returns those of the caller's images that garbage collection may delete.
+        pub async fn review_images(
+            &mut self,
+            request: impl tonic::IntoRequest<::towline_proto::v1::ReviewImagesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::ReviewImagesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ReviewImages",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "ReviewImages"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Lists the public signing keys of a project.
         pub async fn list_signing_keys(
             &mut self,
@@ -2504,6 +2529,32 @@ pub mod control_plane_client {
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "SetQuota"));
             self.inner.unary(req, path, codec).await
         }
+        /// Checks that the caller may act in a project, and that every member honours the `project` fields
+        /// of requests. An older member would ignore them, so call this before setting one.
+        pub async fn select_project(
+            &mut self,
+            request: impl tonic::IntoRequest<::towline_proto::v1::SelectProjectRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::SelectProjectResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/SelectProject",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "SelectProject"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Lists the usage of the running sandboxes that the caller may list.
         pub async fn list_usage(
             &mut self,
@@ -2527,6 +2578,83 @@ pub mod control_plane_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListUsage"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the cluster's problems, its members and its versions.
+        pub async fn get_cluster_health(
+            &mut self,
+            request: impl tonic::IntoRequest<
+                ::towline_proto::v1::GetClusterHealthRequest,
+            >,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::ClusterHealth>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/GetClusterHealth",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "GetClusterHealth"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the health of the member that is asked. Only for operators and members.
+        pub async fn get_member_health(
+            &mut self,
+            request: impl tonic::IntoRequest<::towline_proto::v1::GetMemberHealthRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::MemberHealth>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/GetMemberHealth",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "GetMemberHealth"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists the real disk space of nodes. Only for operators.
+        pub async fn list_node_health(
+            &mut self,
+            request: impl tonic::IntoRequest<::towline_proto::v1::ListNodeHealthRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::ListNodeHealthResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/ListNodeHealth",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "ListNodeHealth"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns a project, quota, user, pool, node, join token, image name or sandbox.
@@ -3189,6 +3317,14 @@ pub mod control_plane_server {
             tonic::Response<::towline_proto::v1::AuthorizeImageReadResponse>,
             tonic::Status,
         >;
+        /// Nodes only: returns those of the caller's images that garbage collection may delete.
+        async fn review_images(
+            &self,
+            request: tonic::Request<::towline_proto::v1::ReviewImagesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::ReviewImagesResponse>,
+            tonic::Status,
+        >;
         /// Lists the public signing keys of a project.
         async fn list_signing_keys(
             &self,
@@ -3363,12 +3499,45 @@ pub mod control_plane_server {
             tonic::Response<::towline_proto::v1::Project>,
             tonic::Status,
         >;
+        /// Checks that the caller may act in a project, and that every member honours the `project` fields
+        /// of requests. An older member would ignore them, so call this before setting one.
+        async fn select_project(
+            &self,
+            request: tonic::Request<::towline_proto::v1::SelectProjectRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::SelectProjectResponse>,
+            tonic::Status,
+        >;
         /// Lists the usage of the running sandboxes that the caller may list.
         async fn list_usage(
             &self,
             request: tonic::Request<::towline_proto::v1::ListUsageRequest>,
         ) -> std::result::Result<
             tonic::Response<::towline_proto::v1::ListUsageResponse>,
+            tonic::Status,
+        >;
+        /// Returns the cluster's problems, its members and its versions.
+        async fn get_cluster_health(
+            &self,
+            request: tonic::Request<::towline_proto::v1::GetClusterHealthRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::ClusterHealth>,
+            tonic::Status,
+        >;
+        /// Returns the health of the member that is asked. Only for operators and members.
+        async fn get_member_health(
+            &self,
+            request: tonic::Request<::towline_proto::v1::GetMemberHealthRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::MemberHealth>,
+            tonic::Status,
+        >;
+        /// Lists the real disk space of nodes. Only for operators.
+        async fn list_node_health(
+            &self,
+            request: tonic::Request<::towline_proto::v1::ListNodeHealthRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::ListNodeHealthResponse>,
             tonic::Status,
         >;
         /// Returns a project, quota, user, pool, node, join token, image name or sandbox.
@@ -6455,6 +6624,54 @@ pub mod control_plane_server {
                     };
                     Box::pin(fut)
                 }
+                "/towline.v1.ControlPlane/ReviewImages" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReviewImagesSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::ReviewImagesRequest,
+                    > for ReviewImagesSvc<T> {
+                        type Response = ::towline_proto::v1::ReviewImagesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ReviewImagesRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::review_images(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReviewImagesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/towline.v1.ControlPlane/ListSigningKeys" => {
                     #[allow(non_camel_case_types)]
                     struct ListSigningKeysSvc<T: ControlPlane>(pub Arc<T>);
@@ -7507,6 +7724,54 @@ pub mod control_plane_server {
                     };
                     Box::pin(fut)
                 }
+                "/towline.v1.ControlPlane/SelectProject" => {
+                    #[allow(non_camel_case_types)]
+                    struct SelectProjectSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::SelectProjectRequest,
+                    > for SelectProjectSvc<T> {
+                        type Response = ::towline_proto::v1::SelectProjectResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::SelectProjectRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::select_project(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SelectProjectSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/towline.v1.ControlPlane/ListUsage" => {
                     #[allow(non_camel_case_types)]
                     struct ListUsageSvc<T: ControlPlane>(pub Arc<T>);
@@ -7539,6 +7804,152 @@ pub mod control_plane_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListUsageSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/towline.v1.ControlPlane/GetClusterHealth" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetClusterHealthSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::GetClusterHealthRequest,
+                    > for GetClusterHealthSvc<T> {
+                        type Response = ::towline_proto::v1::ClusterHealth;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::GetClusterHealthRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::get_cluster_health(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetClusterHealthSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/towline.v1.ControlPlane/GetMemberHealth" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetMemberHealthSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::GetMemberHealthRequest,
+                    > for GetMemberHealthSvc<T> {
+                        type Response = ::towline_proto::v1::MemberHealth;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::GetMemberHealthRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::get_member_health(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetMemberHealthSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/towline.v1.ControlPlane/ListNodeHealth" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListNodeHealthSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::ListNodeHealthRequest,
+                    > for ListNodeHealthSvc<T> {
+                        type Response = ::towline_proto::v1::ListNodeHealthResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::ListNodeHealthRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::list_node_health(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListNodeHealthSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
