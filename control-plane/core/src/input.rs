@@ -124,6 +124,8 @@ pub enum Request {
     RecordImageUpload(v1::RecordImageUploadRequest),
     /// Checks, on behalf of a node, that a user is authorized to read an image.
     AuthorizeImageRead(v1::AuthorizeImageReadRequest),
+    /// Asks which of its images a node may delete.
+    ReviewImages(v1::ReviewImagesRequest),
     /// Reads or changes signing keys, attestations or scans.
     SupplyChain(SupplyChainRequest),
     /// Deletes an image name.
@@ -154,12 +156,16 @@ pub enum Request {
     ListProjects,
     /// Reads the caller's project.
     GetOwnProject,
+    /// Checks that the caller's requests may name this project.
+    SelectProject(String),
     /// Sets a project's quota.
     SetQuota(v1::SetQuotaRequest),
     /// Gets a resource of the declarative API.
     GetResource(v1::ResourceId),
     /// Lists the resources of one kind.
     ListResources(v1::ResourceKind),
+    /// Like `ListResources`, with the policies or secrets of this project.
+    ListResourcesIn(v1::ResourceKind, String),
     /// Creates a resource or replaces its spec.
     PutResource(v1::PutResourceRequest),
     /// Deletes a resource.
@@ -216,6 +222,8 @@ pub enum Request {
     DeleteSession(v1::DeleteSessionRequest),
     /// Looks up a session or link by the digest of its secret.
     GetSession(Vec<u8>),
+    /// Like `GetSession`, but needs no leader, and may miss recent logins and logouts.
+    GetStoredSession(Vec<u8>),
     /// Takes a copy of the nodes and of the caller's sandboxes.
     GetInventory,
     /// Lists enrolled and revoked identities.
@@ -288,6 +296,8 @@ pub enum Answer {
     Image(v1::Image),
     /// A list of images.
     Images(Vec<v1::Image>),
+    /// The images that a node may delete.
+    ImageReview(v1::ReviewImagesResponse),
     /// Signing keys, attestations or scans.
     SupplyChain(SupplyChainAnswer),
     /// All nodes.
@@ -300,6 +310,8 @@ pub enum Answer {
     Offers(Vec<v1::Offer>),
     /// One project.
     Project(v1::Project),
+    /// A project in which the caller may act.
+    SelectedProject(v1::SelectProjectResponse),
     /// A list of projects.
     Projects(Vec<v1::Project>),
     /// One resource of the declarative API.
@@ -364,6 +376,10 @@ pub enum Input {
         /// Whether the transfer succeeded.
         arrived: bool,
     },
+    /// A member has closed its connection, and refuses a new one. A wrong report is harmless.
+    MemberDown(u64),
+    /// This member is about to stop. If it leads, it transfers leadership.
+    Resign,
     /// A node opens a session. The name is the one in its certificate.
     OpenSession(SessionId, v1::RegisterNode),
     /// A node's heartbeat.

@@ -15,7 +15,7 @@ use crate::state::nodes::{ceiling_of, limits_of, reserved_of};
 use crate::state::quotas::Usage;
 use crate::state::references::References;
 use crate::state::replacing::may_be_replaced;
-use crate::state::run_sets::{name_of, sandboxes_of};
+use crate::state::run_sets::{image_of, name_of, sandboxes_of};
 use crate::state::sandboxes::{held_by, runs};
 use crate::state::shares::first_end_ms;
 
@@ -37,8 +37,23 @@ pub fn check(state: &State) -> Result<(), Violation> {
     pools_are_consistent(state)?;
     policies_are_consistent(state)?;
     run_sets_are_consistent(state)?;
+    needed_images_are_indexed(state)?;
     projects_have_one_current_key(state)?;
     nothing_is_oversold(state)
+}
+
+/// Checks the indexes that garbage collection relies on against their tables.
+fn needed_images_are_indexed(state: &State) -> Result<(), Violation> {
+    let mut needed = BTreeSet::new();
+    needed.extend(state.images.iter().map(|image| image.digest.as_str()));
+    needed.extend(state.sandboxes.after(None).map(|(_, record)| record.image_digest.as_str()));
+    needed.extend(state.checkpoints.after(None).map(|record| record.image_digest.as_str()));
+    needed.extend(state.run_sets.iter().filter(|set| !set.state().is_final()).map(image_of));
+    needed.remove("");
+    match state.needed_images_after("").eq(needed) {
+        true => Ok(()),
+        false => Err(Violation("the index of needed images is outdated".to_owned())),
+    }
 }
 
 fn projects_have_one_current_key(state: &State) -> Result<(), Violation> {

@@ -66,6 +66,8 @@ pub enum Planted {
     StopKeepsSleep,
     /// A sleeping sandbox keeps its memory through a resize.
     MemoryKept,
+    /// Sandboxes are placed on nodes that are short of disk space.
+    PressureIgnored,
 }
 
 #[cfg(feature = "planted-bugs")]

@@ -9,12 +9,14 @@ mod authorize;
 pub(crate) mod document_features;
 mod enrollment;
 pub(crate) mod follower_reads;
+pub(crate) mod image_stores;
 mod images;
 mod lifecycle;
 mod members;
 mod membership;
 pub(crate) mod names;
 mod policies;
+mod projects;
 pub(crate) mod reads;
 mod resources;
 mod roles;
@@ -65,7 +67,9 @@ impl ControlPlane {
         if let Some(consistency) = self.read_consistency(&request) {
             return self.queue_follower_read(id, caller, request, consistency);
         }
-        if let Some(refusal) = self.redirect_to_leader() {
+        // During an early election, waiting for its result is faster than the caller's backoff.
+        let waits = !self.ready && self.replica.expects_leader();
+        if !waits && let Some(refusal) = self.redirect_to_leader() {
             return Err(refusal);
         }
         if self.proposals.is_full() || self.early.len() >= IN_FLIGHT_MAX {
@@ -115,7 +119,7 @@ impl ControlPlane {
             Request::DeleteRunSet(delete) => self.delete_run_set(id, &caller, delete),
             Request::PutImage(put) => self.put_image(id, &caller, &put),
             Request::DeleteImage(delete) => self.delete_image(id, &caller, delete),
-            Request::RecordImageUpload(upload) => self.record_image_upload(id, upload),
+            Request::RecordImageUpload(upload) => self.record_image_upload(id, &caller, upload),
             Request::SupplyChain(request) => self.supply_chain_request(id, caller, request),
             Request::CreateToken { request, id: token, secret_sha256 } => {
                 self.create_token(id, &caller, &request, token, secret_sha256)
@@ -185,6 +189,7 @@ impl ControlPlane {
             | Request::ListImages
             | Request::ListAllImages
             | Request::AuthorizeImageRead(_)
+            | Request::ReviewImages(_)
             | Request::ListNodes
             | Request::GetNode(_)
             | Request::ExplainPlacement(_)
@@ -193,10 +198,13 @@ impl ControlPlane {
             | Request::GetOwnProject
             | Request::GetResource(_)
             | Request::ListResources(_)
+            | Request::ListResourcesIn(..)
+            | Request::SelectProject(_)
             | Request::ListMembers
             | Request::ListTokens
             | Request::ListScopedTokens
             | Request::GetSession(_)
+            | Request::GetStoredSession(_)
             | Request::GetShared { .. }
             | Request::GetInventory
             | Request::ListAccess

@@ -15,6 +15,7 @@ pub mod draining;
 pub mod expiry;
 pub mod forks;
 pub mod gangs;
+pub(crate) mod image_uses;
 pub mod images;
 mod keys;
 pub mod labels;
@@ -33,6 +34,7 @@ mod removed_users;
 pub mod replacing;
 pub mod resizing;
 pub(crate) mod resources;
+pub(crate) mod ring;
 pub mod run_sets;
 pub mod sandboxes;
 pub mod scoped_tokens;
@@ -256,7 +258,7 @@ impl State {
             Some(What::DeleteImage(name)) => self.delete_image(images::SHARED, name),
             Some(What::PutProjectImage(put)) => self.put_project_image(put),
             Some(What::DeleteProjectImage(it)) => self.delete_image(&it.project, &it.name),
-            Some(What::RecordImageUpload(upload)) => Ok(self.record_image_upload(upload)),
+            Some(What::RecordImageUpload(upload)) => self.record_image_upload(upload),
             Some(What::SupplyChain(command)) => self.apply_supply_chain(command, changes),
             Some(What::CreateToken(token)) => {
                 let id = self.tokens.create(token)?;

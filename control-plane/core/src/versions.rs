@@ -78,6 +78,8 @@ pub(crate) enum Feature {
     Checkpoints,
     /// Sleep, shares, and the metadata of sandboxes.
     Sleep,
+    /// Uploads that count against a quota, and requests that select a project.
+    Fleet,
 }
 
 /// One row of the version table.
@@ -91,7 +93,7 @@ pub(crate) struct Versions {
 
 impl Feature {
     /// The newest feature of this build.
-    pub(crate) const LATEST: Self = Self::Sleep;
+    pub(crate) const LATEST: Self = Self::Fleet;
 
     /// The version table. Released rows never change.
     pub(crate) const fn versions(self) -> Versions {
@@ -121,6 +123,7 @@ impl Feature {
             Self::Laptops => (23, 22),
             Self::Checkpoints => (24, 23),
             Self::Sleep => (25, 24),
+            Self::Fleet => (26, 25),
         };
         Versions { command, snapshot }
     }
@@ -168,9 +171,11 @@ fn of_spec(spec: &v1::SandboxSpec) -> Feature {
         storage,
         sleep,
         metadata,
+        project,
     } = spec;
     newest([
         newest(storage.as_deref().map(storage::of_storage_spec)),
+        Feature::Fleet.when(!project.is_empty()),
         Feature::InitialUpload.when(*initial_upload),
         newest(sleep.as_deref().map(of_sleep_spec)),
         Feature::Sleep.when(!metadata.is_empty()),
@@ -339,8 +344,10 @@ fn of_image(image: &v1::Image) -> Feature {
 }
 
 fn of_image_upload(upload: &v1::ImageUpload) -> Feature {
-    let v1::ImageUpload { project: _, digest: _, bytes: _, expires_ms: _ } = upload;
-    Feature::ProjectImages
+    // A member that drops `consumed` only protects the image for longer.
+    let v1::ImageUpload { project: _, digest: _, bytes: _, expires_ms: _, charged, consumed: _ } =
+        upload;
+    Feature::ProjectImages.max(Feature::Fleet.when(*charged))
 }
 
 fn of_token(token: &v1::TokenRecord) -> Feature {

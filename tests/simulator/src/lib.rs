@@ -11,6 +11,8 @@ mod client;
 mod day;
 mod disk;
 mod event;
+#[cfg(test)]
+mod failover_tests;
 mod keeper;
 mod ledger;
 mod member;

@@ -63,6 +63,7 @@ fn main() -> ExitCode {
                 Setup::fanning(seed),
                 Setup::storing(seed),
                 Setup::sleeping(seed),
+                Setup::filling(seed),
             ]) {
                 let report = run(setup).inspect_err(|_| failed.store(true, Ordering::Relaxed))?;
                 simulated_ms.fetch_add(report.time_ms, Ordering::Relaxed);

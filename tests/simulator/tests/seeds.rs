@@ -110,6 +110,14 @@ fn memory_is_resumed_once_and_only_with_its_disk() {
 }
 
 #[test]
+fn nothing_is_placed_on_a_full_node() {
+    for seed in 1..=seeds(8).div_ceil(4) {
+        run(Setup::filling(seed)).unwrap_or_else(|failure| panic!("full disks: {failure}"));
+    }
+    caught(&[(Bug::Core(PressureIgnored), Setup::filling, 1, &["on a full node"])]);
+}
+
+#[test]
 fn machine_faults_lose_no_acknowledged_change() {
     for members in [3, 5] {
         let mut ailments = 0;
@@ -298,6 +306,7 @@ fn replay() {
         Setup::fanning(seed),
         Setup::storing(seed),
         Setup::sleeping(seed),
+        Setup::filling(seed),
     ]) {
         match run(setup) {
             Ok(report) => println!("{setup:?}: {report:?}"),

@@ -38,7 +38,7 @@ pub async fn on_scanning_node<T>(
 ) -> Result<T> {
     let mut nodes = cluster.list_nodes().await?;
     nodes.retain(|node| node.state() == v1::NodeState::Ready);
-    nodes.sort_by_key(|node| !preferred.contains(&node.id));
+    nodes.sort_by_key(|node| (node.disk_pressure, !preferred.contains(&node.id)));
     let unsupported = ErrorKind::Stream(v1::StreamErrorCode::Unsupported);
     let mut first = None;
     for node in nodes {

@@ -94,7 +94,7 @@ async fn poll(
 /// plane lists no holders.
 fn candidates<'a>(nodes: &'a [v1::Node], holders: &[Vec<u8>], source: &[u8]) -> Vec<&'a v1::Node> {
     let others = nodes.iter().filter(|node| node.id != source && !node.embedded);
-    let ready = others.filter(|node| node.state() == v1::NodeState::Ready);
+    let ready = others.filter(|node| node.state() == v1::NodeState::Ready && !node.disk_pressure);
     let assigned = ready.filter(|node| holders.is_empty() || holders.contains(&node.id));
     assigned.take(CANDIDATES_MAX).collect()
 }
@@ -119,6 +119,7 @@ mod tests {
             node(3, silent, false),
             node(4, ready, true),
             node(5, ready, false),
+            v1::Node { disk_pressure: true, ..node(6, ready, false) },
         ];
         let ids = |holders: &[Vec<u8>]| -> Vec<u8> {
             candidates(&nodes, holders, &[1]).iter().map(|node| node.id[0]).collect()

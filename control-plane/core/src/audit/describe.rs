@@ -17,6 +17,7 @@ use crate::requests::reads::{can_see, find};
 use crate::requests::scoped::{held_by, user_of};
 use crate::state::State;
 use crate::state::audit::{USER_DELETE, id_text, on_sandbox};
+use crate::state::policies::CLUSTER;
 use crate::state::scoped_tokens::holder;
 use details::word;
 
@@ -56,9 +57,17 @@ pub(super) fn of_request(state: &State, caller: &Caller, request: &Request) -> O
     let event = match request {
         Request::CreateSandbox(it) => {
             let name = it.spec.as_ref().map_or("", |spec| &spec.name);
-            event("sandbox.create", name, it.spec.as_ref().map(details::spec).unwrap_or_default())
+            let detail = it.spec.as_ref().map(details::spec).unwrap_or_default();
+            let project = it.spec.as_ref().map_or("", |spec| &spec.project);
+            in_project(event("sandbox.create", name, detail), project)
         }
-        Request::CreateGang(it) => event("sandbox.create", "", details::gang(&it.specs)),
+        Request::CreateGang(gang) => {
+            let project = gang.specs.first().map_or("", |spec| &spec.project);
+            in_project(event("sandbox.create", "", details::gang(&gang.specs)), project)
+        }
+        Request::SelectProject(name) => {
+            return only(Recorded::IfDenied, in_project(change("project.read", name), name));
+        }
         Request::SetDesired(it) => sandbox(desired_action(it.desired()), &it.id, String::new()),
         Request::ForkSandbox(it) => {
             let source = sandbox("sandbox.fork", &it.id, String::new());
@@ -117,6 +126,8 @@ pub(super) fn of_request(state: &State, caller: &Caller, request: &Request) -> O
         Request::DeleteImage(it) => {
             in_project(change("image.delete", &it.name), it.project.as_deref().unwrap_or_default())
         }
+        // An operator's upload grants nothing, and its ticket has an entry.
+        Request::RecordImageUpload(upload) if upload.operator => return read("image"),
         Request::RecordImageUpload(it) => {
             for_user(state, change("image.upload", &it.digest), &it.user)
         }
@@ -144,7 +155,11 @@ pub(super) fn of_request(state: &State, caller: &Caller, request: &Request) -> O
         Request::PutResource(it) => {
             let spec = it.spec.as_ref().and_then(|spec| spec.kind.as_ref());
             let detail = spec.map(details::resource).unwrap_or_default();
-            on_resource(state, caller, event("put", "", detail), it.id.as_ref()?)
+            let event = on_resource(state, caller, event("put", "", detail), it.id.as_ref()?);
+            match spec {
+                Some(v1::resource_spec::Kind::User(user)) => in_project(event, &user.project),
+                _ => event,
+            }
         }
         Request::DeleteResource(it) => {
             on_resource(state, caller, change("delete", ""), it.id.as_ref()?)
@@ -163,6 +178,9 @@ pub(super) fn of_request(state: &State, caller: &Caller, request: &Request) -> O
         Request::RevokeToken(it) => with_id("token.revoke", id_text::<TokenId>(&it.token_id)),
         Request::CreateScopedToken { request: it, .. } => AuditEvent {
             owner: it.user.clone(),
+            project: state
+                .project_of(if it.user.is_empty() { &caller.name } else { &it.user })
+                .to_owned(),
             ..event("scoped-token.create", &it.description, details::scoped_token(it))
         },
         Request::RevokeScopedToken(it) => {
@@ -203,11 +221,15 @@ pub(super) fn of_request(state: &State, caller: &Caller, request: &Request) -> O
             return read("sandbox");
         }
         Request::GetRunSet(_) | Request::ListRunSets(_) => return read("run-set"),
-        Request::ListImages | Request::ListAllImages => return read("image"),
+        Request::ListImages | Request::ListAllImages | Request::ReviewImages(_) => {
+            return read("image");
+        }
         Request::ListNodes | Request::GetNode(_) => return read("node"),
         Request::ListProjects | Request::GetOwnProject => return read("project"),
         Request::GetResource(id) => return read(&word(id.kind().as_str_name())),
-        Request::ListResources(kind) => return read(&word(kind.as_str_name())),
+        Request::ListResources(kind) | Request::ListResourcesIn(kind, _) => {
+            return read(&word(kind.as_str_name()));
+        }
         Request::ClusterStatus | Request::ListMembers => return read("member"),
         Request::ListTokens | Request::ListScopedTokens => return read("token"),
         Request::ListAccess => return read("access"),
@@ -221,7 +243,7 @@ pub(super) fn of_request(state: &State, caller: &Caller, request: &Request) -> O
         Request::DeleteSession(_) => change("logout", &caller.name),
         Request::GetInventory | Request::GetShared { .. } => return read("sandbox"),
         // The HTTP API records refused logins itself.
-        Request::GetSession(_) => return None,
+        Request::GetSession(_) | Request::GetStoredSession(_) => return None,
     };
     only(Recorded::Always, event)
 }
@@ -378,7 +400,11 @@ fn on_resource(
     let action = format!("{}.{}", word(id.kind().as_str_name()), event.action);
     let event = in_project(AuditEvent { action, target: id.name.clone(), ..event }, &id.project);
     match id.kind() {
-        v1::ResourceKind::User => AuditEvent { owner: id.name.clone(), ..event },
+        v1::ResourceKind::User => {
+            in_project(AuditEvent { owner: id.name.clone(), ..event }, state.project_of(&id.name))
+        }
+        v1::ResourceKind::Project | v1::ResourceKind::Quota => in_project(event, &id.name),
+        v1::ResourceKind::Ceiling if id.name != CLUSTER => in_project(event, &id.name),
         v1::ResourceKind::Sandbox => match state.resource(caller, id).map(|it| it.status) {
             Ok(Some(v1::resource::Status::Sandbox(sandbox))) => on_sandbox(event, &sandbox),
             _ => event,

@@ -37,6 +37,8 @@ pub(crate) const OWNERSHIP: u32 = Feature::Ownership.versions().command;
 pub(crate) const CHECKPOINTS: u32 = Feature::Checkpoints.versions().command;
 /// The first version with sleep, shares and metadata.
 pub(crate) const SLEEP: u32 = Feature::Sleep.versions().command;
+/// The first version in which uploads count against quotas, and requests can select a project.
+pub(crate) const FLEET: u32 = Feature::Fleet.versions().command;
 
 /// Maximum number of commands in one log entry.
 pub const BATCH_COMMANDS_MAX: usize = 1000;

@@ -58,18 +58,19 @@ fn allowed(request: &Request) -> Allowed {
         // A node fetches an image from another node.
         Request::IssueTicket(ticket) if !ticket.image_digest.is_empty() => Allowed::Nodes,
         Request::RecordImageUpload(_) | Request::AuthorizeImageRead(_) => Allowed::Nodes,
-        Request::DrainSelf(_) => Allowed::Nodes,
+        Request::ReviewImages(_) | Request::DrainSelf(_) => Allowed::Nodes,
         Request::Storage(request) => may_use_storage(request),
         Request::SupplyChain(request) => may_use_supply_chain(request),
         Request::RecordAudit(_) | Request::SignOn { .. } => Allowed::Members,
         Request::ListAudit(list) if !list.checkpoint => Allowed::People,
         Request::ListAudit(_) | Request::ConfigureAudit(_) => Allowed::Operators,
-        Request::AddMember { .. } | Request::GetSession(_) | Request::GetShared { .. } => {
-            Allowed::Members
-        }
+        Request::AddMember { .. }
+        | Request::GetSession(_)
+        | Request::GetStoredSession(_)
+        | Request::GetShared { .. } => Allowed::Members,
 
         Request::GetResource(id) => may_read(id.kind()),
-        Request::ListResources(kind) => may_read(*kind),
+        Request::ListResources(kind) | Request::ListResourcesIn(kind, _) => may_read(*kind),
         Request::PutResource(v1::PutResourceRequest { id, .. })
         | Request::DeleteResource(v1::DeleteResourceRequest { id, .. }) => {
             match id.as_ref().map(v1::ResourceId::kind) {
@@ -110,6 +111,7 @@ fn allowed(request: &Request) -> Allowed {
         | Request::ListOffers(_)
         | Request::ListProjects
         | Request::GetOwnProject
+        | Request::SelectProject(_)
         | Request::SetAllowance(_)
         | Request::CreateScopedToken { .. }
         | Request::RevokeScopedToken(_)

@@ -78,6 +78,9 @@ impl ControlPlane {
         {
             return Some(ReadConsistency::Revision(revision));
         }
+        if matches!(request, Request::GetStoredSession(_)) {
+            return Some(ReadConsistency::Revision(0));
+        }
         // A member that is cut off forgets its leader within an election timeout.
         let is_current = self.ready || (!self.replica.leads() && self.unready().is_none());
         if matches!(request, Request::GetShared { confirmed: false, .. }) && is_current {

@@ -3,16 +3,16 @@
 //! Shared names use commands that every member supports. Project names need newer commands, so
 //! until every member is upgraded, operators write shared names and users cannot write any.
 
-use std::collections::BTreeMap;
-
 use towline_proto::v1::{self, command::What};
 
 use crate::control_plane::ControlPlane;
 use crate::input::{Answer, Caller, RequestId, Role};
+use crate::raft::command::FLEET;
 use crate::refusal::Refusal;
 use crate::requests::writes::{check_name, idempotency_for};
-use crate::scheduler::image_placement;
-use crate::state::images::{SHARED, operators_only};
+use crate::scheduler::image_placement::Holders;
+use crate::state::images::{OPERATOR_PREFIX, SHARED, operators_only};
+use crate::state::pools::to_u32;
 use crate::versions::Feature;
 
 impl ControlPlane {
@@ -80,12 +80,29 @@ impl ControlPlane {
     pub(crate) fn record_image_upload(
         &mut self,
         id: RequestId,
+        caller: &Caller,
         upload: v1::RecordImageUploadRequest,
     ) -> Result<(), Refusal> {
-        let v1::RecordImageUploadRequest { user, digest, bytes } = upload;
+        let v1::RecordImageUploadRequest { user, digest, bytes, operator } = upload;
         check_digest(&digest)?;
-        let project = self.state.project_of(&user).to_owned();
-        let upload = v1::ImageUpload { project, digest, bytes, expires_ms: 0 };
+        if let Some(node) = self.state.nodes.id_of(&caller.name) {
+            self.sightings.note(&digest, node);
+        }
+        let mut upload = v1::ImageUpload { digest, bytes, ..Default::default() };
+        if operator {
+            // Nodes report these unasked, so the record must not be what rules out a downgrade to
+            // the first release. After a refusal, the node protects the image by itself.
+            if !self.audits() && self.state.images.iter().all(|image| image.project == SHARED) {
+                return Err(Refusal::precondition("this cluster records no uploads of operators"));
+            }
+            upload.digest.insert_str(0, OPERATOR_PREFIX);
+        } else {
+            self.state.project_of(&user).clone_into(&mut upload.project);
+            // A charge rules out a downgrade, so there is none without a quota.
+            let project = self.state.projects.by_name.get(&upload.project);
+            let quota = project.and_then(|project| project.quota?.disk_mib);
+            upload.charged = quota.is_some() && self.cluster_version() >= FLEET;
+        }
         self.queue_proposal(id, None, What::RecordImageUpload(upload));
         Ok(())
     }
@@ -105,20 +122,13 @@ impl ControlPlane {
         let own = state.projects.of_user(&caller.name);
         let images =
             if all_projects { state.images.iter().collect() } else { state.images.visible_to(own) };
-        // Sandbox counts by digest and project. The entry for `SHARED` is the total.
-        let mut counts: BTreeMap<(&str, &str), u32> = BTreeMap::new();
-        for (_, record) in state.sandboxes.after(None) {
-            let project = record.sandbox.as_ref().map(|sandbox| sandbox.project.as_str());
-            for project in project.into_iter().chain([SHARED]) {
-                *counts.entry((record.image_digest.as_str(), project)).or_default() += 1;
-            }
-        }
-        let holders = image_placement::by_digest(&image_placement::holders(state));
+        let holders = Holders::new(state);
         let view = |image: &v1::Image| {
             let counted = if caller.role == Role::Operator { image.project.as_str() } else { own };
-            let sandboxes = counts.get(&(image.digest.as_str(), counted)).copied().unwrap_or(0);
-            let holders = holders.get(&image.digest).into_iter().flatten();
-            let holders = holders.map(|node| node.to_vec()).collect();
+            let projects = state.sandboxes.by_image.of(&image.digest);
+            let projects = projects.filter(|(project, _)| counted == SHARED || *project == counted);
+            let sandboxes = to_u32(projects.map(|(_, ids)| ids.len()).sum());
+            let holders = holders.of(&image.digest).iter().map(|node| node.to_vec()).collect();
             v1::Image { sandboxes, holders, ..image.clone() }
         };
         Answer::Images(images.into_iter().map(view).collect())

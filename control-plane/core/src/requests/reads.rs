@@ -1,8 +1,6 @@
 //! Read requests, served from the applied state. The caller ensures that the state is recent enough
 //! (`read_index`). Users see only their own sandboxes; others are reported as missing.
 
-use std::collections::BTreeSet;
-
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::purpose::is_open_to_former_member;
 use towline_proto::reason::Reason;
@@ -10,6 +8,7 @@ use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, get_sandbox_request::Which};
 
 use super::admission::{check_spec, excerpt};
+use super::image_stores::used_images;
 use super::membership::left_project;
 use super::scoped::{is_visible, user_of};
 use super::writes::required_owner;
@@ -20,11 +19,8 @@ use crate::refusal::Refusal;
 use crate::scheduler::placement::{Requirements, explain, offers};
 use crate::state::State;
 use crate::state::nodes::is_silent;
-use crate::state::run_sets::image_of;
 use crate::state::sandboxes::{no_sandbox, node_id, sandbox_id};
 
-/// Maximum number of images in a garbage-collection ticket. The list must fit in one frame.
-const KEEP_MAX: usize = 10_000;
 /// Maximum number of records per page.
 const PAGE_MAX: usize = 1000;
 /// A page ends once its records have this size, so that large specs fit a gRPC message too.
@@ -50,7 +46,9 @@ impl ControlPlane {
     ) -> Result<Answer, Refusal> {
         match request {
             Request::GetResource(id) => self.get_resource(caller, id),
-            Request::ListResources(kind) => self.list_resources(caller, *kind),
+            Request::ListResources(kind) => self.list_resources(caller, *kind, ""),
+            Request::ListResourcesIn(kind, project) => self.list_resources(caller, *kind, project),
+            Request::SelectProject(name) => self.select_project(caller, name),
             Request::GetSandbox(which) => {
                 let explain = |refusal| self.name_left_behind(caller, which).unwrap_or(refusal);
                 let (_, record) = find(&self.state, caller, which).map_err(explain)?;
@@ -58,13 +56,14 @@ impl ControlPlane {
             }
             Request::GetShared { sandbox, .. } => self.get_shared(*sandbox),
             Request::ListSandboxes(request) => list(&self.state, caller, request),
-            Request::IssueTicket(request) => ticket(&self.state, caller, request),
+            Request::IssueTicket(request) => ticket(self, caller, request),
             Request::Storage(request) => self.read_storage(caller, request),
             Request::GetRunSet(request) => self.get_run_set(caller, &request.name),
             Request::ListRunSets(request) => self.list_run_sets(caller, &request.page),
             Request::ListImages => Ok(self.list_images(caller, false)),
             Request::ListAllImages => Ok(self.list_images(caller, true)),
             Request::AuthorizeImageRead(read) => self.authorize_image_read(read),
+            Request::ReviewImages(review) => self.review_store(caller, &review.digests),
             Request::SupplyChain(read) => self.read_supply_chain(caller, read),
             Request::ListNodes => {
                 let nodes = self.state.nodes.iter().filter_map(|(_, record)| record.node.clone());
@@ -87,7 +86,7 @@ impl ControlPlane {
                 let mut spec = request.spec.clone().unwrap_or_default();
                 self.state.pools.fill_default(&mut spec);
                 let mut want = self.requirements(caller, &mut spec)?;
-                let project = self.state.projects.of_user(&caller.name);
+                let project = self.state.project_of_new(&caller.name, &spec);
                 let digest = self.state.images.resolve(project, spec.image.as_ref());
                 want.near = self.near(&digest.unwrap_or_default());
                 let mut explained = explain(self.view(), &want);
@@ -109,7 +108,7 @@ impl ControlPlane {
             Request::ListMembers => Ok(Answer::Members(self.members())),
             Request::ListTokens => Ok(Answer::Tokens(self.tokens())),
             Request::ListScopedTokens => Ok(self.list_scoped_tokens(caller)),
-            Request::GetSession(digest) => {
+            Request::GetSession(digest) | Request::GetStoredSession(digest) => {
                 self.state.sessions.valid(digest, self.time_ms()).cloned().map(Answer::Session)
             }
             Request::GetInventory => {
@@ -169,10 +168,11 @@ impl ControlPlane {
         caller: &Caller,
         spec: &mut v1::SandboxSpec,
     ) -> Result<Requirements, Refusal> {
+        self.state.check_project_of_new(caller, std::slice::from_ref(spec))?;
         self.limit_default_memory(&caller.name, spec);
         let want = check_spec(spec)?;
         self.check_new(&caller.name, spec)?;
-        Ok(self.under_policy(self.state.projects.of_user(&caller.name), Some(spec), want))
+        Ok(self.under_policy(self.state.project_of_new(&caller.name, spec), Some(spec), want))
     }
 
     pub(crate) fn status(&self) -> v1::ClusterStatus {
@@ -271,10 +271,11 @@ fn in_folder(record: &v1::SandboxRecord, folder: Option<&v1::Folder>) -> bool {
 
 /// Returns the contents of a ticket for one of the caller's sandboxes or for a node's image store.
 fn ticket(
-    state: &State,
+    member: &ControlPlane,
     caller: &Caller,
     request: &v1::IssueTicketRequest,
 ) -> Result<Answer, Refusal> {
+    let state = &member.state;
     let identity_revision = state.identity_revision(&caller.name);
     let for_store = |node, keep| Answer::Ticket {
         sandbox: None,
@@ -285,7 +286,11 @@ fn ticket(
         identity_revision,
     };
     if !request.image_digest.is_empty() {
-        return Ok(for_store(node_with_image(state, caller, request)?, None));
+        let source = match request.node_id.as_slice() {
+            [] => member.node_with_image(caller, request)?,
+            id => node(state, node_id(id)?)?,
+        };
+        return Ok(for_store(source, None));
     }
     if request.sandbox_id.is_empty() {
         let id = node_id(&request.node_id)?;
@@ -306,59 +311,6 @@ fn ticket(
     let node = Box::new(node(state, node_id(&sandbox.node_id)?)?);
     let sandbox = Some(Box::new(sandbox));
     Ok(Answer::Ticket { sandbox, node, keep: None, owner, owner_left, identity_revision })
-}
-
-/// Chooses a node from which the calling node can fetch an image: preferably one that has or has
-/// captured a sandbox of that image, else any ready node that the caller has not excluded.
-fn node_with_image(
-    state: &State,
-    caller: &Caller,
-    request: &v1::IssueTicketRequest,
-) -> Result<v1::Node, Refusal> {
-    let may_have = |node: &&v1::Node| {
-        let is_excluded = request.not_nodes.contains(&node.id);
-        node.state() == v1::NodeState::Ready && node.name != caller.name && !is_excluded
-    };
-    let ready = || state.nodes.iter().filter_map(|(_, it)| it.node.as_ref()).filter(may_have);
-    let with_image = state.sandboxes.after(None).filter(|(_, record)| {
-        let observed = record.sandbox.as_ref().and_then(|sandbox| sandbox.observed.as_ref());
-        observed.is_some_and(|it| it.image_digest == request.image_digest)
-    });
-    let checkpoints = state.checkpoints.after(None);
-    let captured = checkpoints.filter(|checkpoint| checkpoint.image_digest == request.image_digest);
-    let users: BTreeSet<&[u8]> = with_image
-        .filter_map(|(_, record)| record.sandbox.as_ref())
-        .map(|sandbox| sandbox.node_id.as_slice())
-        .chain(captured.map(|checkpoint| checkpoint.node_id.as_slice()))
-        .collect();
-    let node = ready().find(|node| users.contains(node.id.as_slice())).or_else(|| ready().next());
-    node.cloned().ok_or_else(|| {
-        Refusal::not_found(format!(
-            "no other ready node has the image {}",
-            request.image_digest.chars().take(80).collect::<String>().escape_debug()
-        ))
-    })
-}
-
-/// Returns the digests of all images that a name, a sandbox, a checkpoint or an unfinished run set
-/// refers to.
-fn used_images(state: &State) -> Result<Vec<String>, Refusal> {
-    let named = state.images.iter().map(|image| image.digest.clone());
-    let used = state.sandboxes.after(None).map(|(_, record)| record.image_digest.clone());
-    let sets = state.run_sets.iter().filter(|set| !set.state().is_final());
-    let used = used.chain(sets.map(|set| image_of(set).to_owned()));
-    let checkpoints = state.checkpoints.after(None);
-    let used = used.chain(checkpoints.map(|checkpoint| checkpoint.image_digest.clone()));
-    let used = used.chain(state.supply_chain.artifacts());
-    let keep: BTreeSet<String> = named.chain(used).filter(|digest| !digest.is_empty()).collect();
-    if keep.len() > KEEP_MAX {
-        return Err(Refusal::unavailable(format!(
-            "{} images are in use, more than {KEEP_MAX}: remove some image names first",
-            keep.len()
-        ))
-        .with_remedy(Remedy::RemoveImages));
-    }
-    Ok(keep.into_iter().collect())
 }
 
 /// Returns the caller's project, or all projects for an operator.

@@ -10,6 +10,7 @@ use crate::input::{Caller, RequestId, Role};
 use crate::raft::proposals::Waiter;
 use crate::random::fingerprint;
 use crate::refusal::Refusal;
+use crate::scheduler::placement::disk_pressure;
 use crate::state::forks::FORK_MAX;
 
 /// Maximum lifetime of a join token.
@@ -84,6 +85,13 @@ impl ControlPlane {
         };
         if self.state.dedup.stored_response(&key).is_none() {
             self.check_may_run(&command.id, &command.owner)?;
+            let source = self.state.sandboxes.owned(&command.id, &command.owner).ok();
+            let source = source.and_then(|(_, record)| record.sandbox.as_ref());
+            let node =
+                source.and_then(|source| self.state.node_record(&source.node_id)?.node.as_ref());
+            if let Some(node) = node.filter(|node| node.disk_pressure) {
+                return Err(disk_pressure(node));
+            }
         }
         self.queue_proposal(id, Some(key), What::ForkSandbox(command));
         Ok(())

@@ -71,7 +71,7 @@ fn deadlines(state: &State, usage: &Usage<'_>, now_ms: u64) -> Deadlines {
         found.counts.unscanned += u64::from(!is_scanned);
         if image.overdue > 0 {
             found.counts.overdue += 1;
-            found.counts.overdue_sandboxes += uses.running.len() as u64;
+            found.counts.overdue_sandboxes += uses.running(state).count() as u64;
         }
         let findings = || image.scan.iter().flat_map(|scan| &scan.findings);
         for finding in findings().filter(|it| it.overdue) {
@@ -165,10 +165,10 @@ impl ControlPlane {
         let embedded: Vec<NodeId> = embedded.map(|(id, _)| id).collect();
         let mut duties: BTreeMap<NodeId, (BTreeSet<String>, BTreeSet<String>)> = BTreeMap::new();
         let unscanned = usage.iter().filter(|(key, _)| needs_scan(&self.state, **key, now_ms));
-        for ((_, digest), uses) in unscanned {
+        for ((_, digest), _) in unscanned {
             let mut nodes = self.near(digest);
             if nodes.is_empty() {
-                nodes.extend(uses.nodes.iter().filter_map(|id| NodeId::try_from(*id).ok()));
+                nodes.extend(self.state.sandboxes.nodes_by_image.keys(digest));
             }
             for node in nodes.iter().chain(&embedded) {
                 duties.entry(*node).or_default().0.insert((*digest).to_owned());
@@ -189,7 +189,7 @@ impl ControlPlane {
             let usage = self.state.image_usage(Some(&event.digest));
             let of_project = usage.iter().filter(|((project, _), _)| *project == event.project);
             let mut by_session: BTreeMap<SessionId, Vec<Vec<u8>>> = BTreeMap::new();
-            for sandbox in of_project.flat_map(|(_, uses)| &uses.running) {
+            for sandbox in of_project.flat_map(|(_, uses)| uses.running(&self.state)) {
                 let node = NodeId::try_from(sandbox.node_id.as_slice()).ok();
                 if let Some(session) = node.and_then(|node| sessions.get(&node)) {
                     by_session.entry(*session).or_default().push(sandbox.id.clone());

@@ -14,6 +14,7 @@ use towline_proto::{architecture, labels, limits};
 
 #[doc(hidden)]
 pub use crate::compat::Want;
+use crate::planted::{Planted, is_planted};
 use crate::raft::command::needs_enforcement;
 use crate::refusal::Refusal;
 use crate::scheduler::features;
@@ -141,6 +142,7 @@ enum Rejection {
     NoFeature(v1::NodeFeature),
     Smaller(u32),
     Shortage(Shortage),
+    DiskPressure,
 }
 
 /// Returns a node's score and placement, if the request fits on it.
@@ -188,6 +190,7 @@ pub(super) fn obstacle(
     let (_, reason, _) = verdict(node, pending, want, why);
     let next_step = match why {
         Rejection::Shortage(_) => ": stop or remove sandboxes on that node",
+        Rejection::DiskPressure => ": remove sandboxes or images, or enlarge its disk",
         _ => "",
     };
     Some(Refusal::no_capacity(format!("node `{}`: {reason}{next_step}", node.name)))
@@ -258,7 +261,7 @@ pub(super) fn pending_on(view: View<'_>, id: NodeId) -> Resources {
 }
 
 fn is_schedulable(node: &v1::Node) -> bool {
-    node.state() != NodeState::Suspect && !node.cordoned && !node.released
+    node.state() != NodeState::Suspect && !node.cordoned && !node.released && !node.disk_pressure
 }
 
 /// Returns the free thousandths of a node's healthy GPUs, by model.
@@ -319,6 +322,10 @@ fn consider(
     }
     let takes = take(node, reserved, Resources::of_shape(&shape), want.gpus.as_ref());
     let takes = takes.map_err(Rejection::Shortage)?;
+    // This comes last, so that a refusal blames it only if free space would be enough.
+    if node.disk_pressure && !is_planted(Planted::PressureIgnored) {
+        return Err(Rejection::DiskPressure);
+    }
     let free = limits_of(node).minus(reserved);
     let cost = view.demand.cost(&node.gpus, free, takes);
     let is_far = !want.near.iter().any(|near| near.as_bytes()[..] == node.id[..]);
@@ -354,6 +361,9 @@ fn refusal(want: &Requirements, rejected: &[(NodeId, &v1::Node, Resources, Rejec
         return Refusal::no_capacity("the cluster has no node yet: start a node agent")
             .with_remedy(Remedy::AddNode);
     }
+    if let Some((_, node, ..)) = rejected.iter().find(|(.., why)| *why == Rejection::DiskPressure) {
+        return disk_pressure(node);
+    }
     if let Some(refusal) = gpu_refusal::refusal(want, rejected) {
         return refusal;
     }
@@ -362,6 +372,15 @@ fn refusal(want: &Requirements, rejected: &[(NodeId, &v1::Node, Resources, Rejec
         .or_else(|| describe_shortage(want, rejected, Shortage::Cpus))
         .or_else(|| describe_cpu_limit(want, rejected))
         .map_or_else(|| refusal_without_shortage(want, rejected), Refusal::no_capacity)
+}
+
+/// Returns the refusal of a node that is short of disk space.
+pub(crate) fn disk_pressure(node: &v1::Node) -> Refusal {
+    Refusal::no_capacity(format!(
+        "node `{}` is short of disk space and takes no new sandbox: remove sandboxes or images, or \
+         enlarge its disk",
+        node.name
+    ))
 }
 
 /// Describes a shortage: "no node has 64 GiB of memory free; the largest has 18 GiB on node_…".
@@ -473,6 +492,11 @@ fn verdict(
             let reason = format!("has {free} matching whole GPUs free; {requested} requested");
             let hint = "stop or remove sandboxes on that node, or request fewer GPUs".to_owned();
             ((1, 1000), reason, hint)
+        }
+        Rejection::DiskPressure => {
+            let hint =
+                "remove sandboxes or images; an operator's `tow df` shows what uses the space";
+            ((1, 0), "is short of disk space".to_owned(), hint.to_owned())
         }
         Rejection::Gpus(mismatch) => {
             let reason = mismatch.reason(node, &want.gpus.clone().unwrap_or_default());

@@ -115,6 +115,7 @@ pub(super) fn template<'a>(nodes: impl Iterator<Item = &'a v1::Node>) -> Option<
     let mut node = nodes.last()?.clone();
     node.set_state(NodeState::Ready);
     (node.cordoned, node.released) = (false, false);
+    node.disk_pressure = false;
     node.operator_labels.clear();
     Some(node)
 }

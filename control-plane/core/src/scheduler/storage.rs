@@ -15,7 +15,7 @@ use crate::raft::command::{CHECKPOINTS, internal};
 use crate::raft::proposals::Waiter;
 use crate::state::State;
 use crate::state::checkpoints::{checkpoint_id, created_ms, is_being_copied, is_final, is_pending};
-use crate::state::nodes::is_ready;
+use crate::state::nodes::{has_disk_pressure, is_ready};
 use crate::state::sleep::is_of_paused_sleep;
 use crate::state::storage::interval_s;
 
@@ -181,7 +181,8 @@ fn repair(
         // Each attempt tries the next node, in case the previous one is full.
         let attempts = scan.note_attempt(&checkpoint.id, mono_ms) as usize;
         let failures = attempts - usize::from(checkpoint.problem.is_empty());
-        let peers = state.peers(checkpoint);
+        let mut peers = state.peers(checkpoint);
+        peers.retain(|peer| !state.nodes.get(*peer).is_some_and(has_disk_pressure));
         copy.add = peers.iter().rev().nth(failures.checked_rem(peers.len())?)?.to_vec();
     } else {
         return None;

@@ -10,6 +10,7 @@ use towline_proto::limits::{LEAF_LIFE, LEAF_RENEWAL_GRACE};
 use towline_proto::reason::Reason;
 use towline_proto::v1::{self, Access, Revocation, TokenRole};
 
+use super::table::SharedMap;
 use super::{ApplyResult, Changes, State};
 use crate::refusal::{Refusal, RefusalKind};
 
@@ -22,7 +23,7 @@ const RETENTION_MS: u64 = (LEAF_RENEWAL_GRACE.as_secs() + 2 * LEAF_LIFE.as_secs(
 /// Revocations, indexed by identity.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Revoked {
-    by_name: BTreeMap<(TokenRole, String), Revocation>,
+    by_name: SharedMap<(TokenRole, String), Revocation>,
 }
 
 impl Revoked {

@@ -100,12 +100,17 @@ impl AuditLog {
         }
     }
 
-    pub(crate) fn to_record(&self) -> Option<AuditRecord> {
+    pub(crate) fn entries(&self) -> impl Iterator<Item = &AuditEntry> {
+        self.entries.values()
+    }
+
+    /// Returns the stored form, without the entries.
+    pub(crate) fn to_empty_record(&self) -> Option<AuditRecord> {
         Some(AuditRecord {
             settings: Some(self.settings?),
             dropped_sequence: self.dropped_sequence,
             dropped_hash: self.dropped_hash.clone(),
-            entries: self.entries.values().cloned().collect(),
+            entries: Vec::new(),
         })
     }
 

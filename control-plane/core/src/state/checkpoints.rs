@@ -17,6 +17,7 @@ use towline_proto::v1::{self, Checkpoint, CheckpointKind, CheckpointState};
 
 pub use self::duties::Opened;
 use super::State;
+use super::image_uses::ByImage;
 use super::nodes::is_declared_lost;
 use super::sandboxes::node_id;
 use super::table::Table;
@@ -31,6 +32,8 @@ pub struct Checkpoints {
     by_subject: BTreeMap<Vec<u8>, BTreeSet<CheckpointId>>,
     /// Index by the nodes that take, fetch or hold a checkpoint.
     by_node: BTreeMap<NodeId, BTreeSet<CheckpointId>>,
+    /// The ids of the nodes that took the checkpoints of each image.
+    pub(crate) nodes_by_image: ByImage<Vec<u8>>,
     /// The total of `charged_bytes` per project.
     charged: BTreeMap<String, u128>,
 }
@@ -124,6 +127,7 @@ impl Checkpoints {
             let charged = self.charged.entry(checkpoint.project.clone()).or_default();
             *charged += u128::from(checkpoint.charged_bytes);
         }
+        self.nodes_by_image.insert(&checkpoint.image_digest, &checkpoint.node_id);
         self.by_id.insert(id, checkpoint);
         Ok(())
     }
@@ -131,6 +135,7 @@ impl Checkpoints {
     fn remove(&mut self, id: &[u8]) -> Option<Checkpoint> {
         let id = CheckpointId::try_from(id).ok()?;
         let checkpoint = self.by_id.remove(&id)?;
+        self.nodes_by_image.remove(&checkpoint.image_digest, &checkpoint.node_id);
         self.by_name.remove(&(checkpoint.project.clone(), checkpoint.name.clone()));
         unlist(&mut self.by_subject, &subject_of(&checkpoint).to_vec(), id);
         for node in nodes_of(&checkpoint) {

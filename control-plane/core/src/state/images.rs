@@ -4,13 +4,17 @@
 //! the digests that these point to. To name any other digest it must upload the content first,
 //! which a node reports. Names written by releases without image ownership have no project, so they
 //! are shared.
+//!
+//! An upload protects its image from garbage collection, and counts against a disk quota.
 
 use std::collections::BTreeMap;
 
 use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, Image, ImageUpload, image_ref::Source};
 
+use super::image_uses::ByImage;
 use super::quotas::Usage;
+use super::table::SharedMap;
 use super::{ApplyResult, State};
 use crate::refusal::Refusal;
 
@@ -20,14 +24,18 @@ pub(crate) const SHARED: &str = "";
 const UPLOAD_LIFETIME_MS: u64 = 3600 * 1000;
 /// Maximum number of unnamed uploads per project. Beyond it, the oldest is dropped.
 const UPLOADS_MAX: usize = 256;
+/// The prefix of the digest in an operator's upload, which belongs to no project. It keeps the record
+/// from matching any image in other commands, also on older members.
+pub(crate) const OPERATOR_PREFIX: &str = "operator:";
 
 /// Image names and unnamed uploads.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Images {
     /// Named images, indexed by project and name.
-    names: BTreeMap<(String, String), Image>,
+    names: SharedMap<(String, String), Image>,
+    pub(super) names_by_image: ByImage<()>,
     /// Unnamed uploads, indexed by project and digest.
-    uploads: BTreeMap<(String, String), ImageUpload>,
+    uploads: SharedMap<(String, String), ImageUpload>,
 }
 
 fn key(project: &str, name: &str) -> (String, String) {
@@ -45,7 +53,41 @@ impl Images {
     }
 
     pub(crate) fn insert(&mut self, image: Image) {
+        self.remove(&image.project, &image.name);
+        self.names_by_image.insert(&image.digest, &());
         self.names.insert(key(&image.project, &image.name), image);
+    }
+
+    fn remove(&mut self, project: &str, name: &str) -> Option<Image> {
+        let image = self.names.remove(&key(project, name))?;
+        self.names_by_image.remove(&image.digest, &());
+        Some(image)
+    }
+
+    /// Iterates over the digests of the uploads that may still get a name. Not for commands.
+    pub(crate) fn awaiting_name(&self) -> impl Iterator<Item = &str> {
+        let open = self.uploads().filter(|upload| !upload.consumed);
+        open.map(|upload| upload.digest.trim_start_matches(OPERATOR_PREFIX))
+    }
+
+    /// Iterates over the uploads that count against a project's disk quota.
+    pub(super) fn charged_to(&self, project: &str) -> impl Iterator<Item = &ImageUpload> {
+        let from_first = self.uploads.range(key(project, "")..).map(|(_, upload)| upload);
+        let own = from_first.take_while(move |upload| upload.project == project);
+        own.filter(|upload| upload.charged)
+    }
+
+    /// Ends an upload that has served its purpose. Only a charged one is removed, because older
+    /// members keep the others. They never set `consumed` either, so only reads may depend on it.
+    pub(super) fn release_upload(&mut self, project: &str, digest: &str) {
+        let own = key(project, digest);
+        if self.uploads.get(&own).is_some_and(|upload| upload.charged) {
+            self.uploads.remove(&own);
+        }
+        let by_operator = key(SHARED, &format!("{OPERATOR_PREFIX}{digest}"));
+        if let Some(upload) = self.uploads.get_mut(&by_operator) {
+            upload.consumed = true;
+        }
     }
 
     pub(crate) fn insert_upload(&mut self, upload: ImageUpload) {
@@ -113,9 +155,9 @@ impl Images {
         }
     }
 
-    /// Returns the MiB that a project's images count against its disk quota.
+    /// Returns the MiB that a project's images and uploads count against its disk quota.
     pub(super) fn disk_mib(&self, project: &str) -> u64 {
-        disk_mib(self.owned_by(project))
+        disk_mib(self.owned_by(project), self.charged_to(project))
     }
 
     /// Returns the size of the image with this digest, if any name or upload has it.
@@ -134,13 +176,19 @@ impl Images {
 }
 
 /// Sums image sizes in MiB, counting each digest once.
-fn disk_mib<'a>(images: impl Iterator<Item = &'a Image>) -> u64 {
-    let sizes: BTreeMap<_, _> = images.map(|image| (&image.digest, image.bytes)).collect();
+fn disk_mib<'a>(
+    images: impl IntoIterator<Item = &'a Image>,
+    uploads: impl IntoIterator<Item = &'a ImageUpload>,
+) -> u64 {
+    let named = images.into_iter().map(|image| (&image.digest, image.bytes));
+    let unnamed = uploads.into_iter().map(|upload| (&upload.digest, upload.bytes));
+    let sizes: BTreeMap<_, _> = unnamed.chain(named).collect();
     sizes.values().fold(0, |sum: u64, bytes| sum.saturating_add(bytes.div_ceil(1 << 20)))
 }
 
 impl State {
     pub(super) fn put_shared_image(&mut self, image: &Image) -> ApplyResult {
+        self.images.release_upload(SHARED, &image.digest);
         self.put_image(Image { project: SHARED.to_owned(), ..image.clone() })
     }
 
@@ -163,8 +211,11 @@ impl State {
                 usable.map_err(|_| not_uploaded(&image.digest))?.bytes
             }
         };
+        // A refused name also ends the charge, which would otherwise keep the project over its quota.
+        self.images.release_upload(&project, &image.digest);
         let others = self.images.owned_by(&project).filter(|other| other.name != image.name);
-        let more = disk_mib(others.chain([&image])).saturating_sub(self.images.disk_mib(&project));
+        let after = disk_mib(others.chain([&image]), self.images.charged_to(&project));
+        let more = after.saturating_sub(self.images.disk_mib(&project));
         self.within_quota(&project, Usage::disk(more))?;
         self.images.uploads.remove(&upload);
         Ok(self.put_image(image))
@@ -182,7 +233,7 @@ impl State {
         project: &str,
         name: &str,
     ) -> Result<ApplyResult, Refusal> {
-        if self.images.names.remove(&key(project, name)).is_none() {
+        if self.images.remove(project, name).is_none() {
             let is_shared = self.images.get(SHARED, name).is_some();
             return Err(if is_shared { operators_only() } else { no_image(name) });
         }
@@ -190,7 +241,13 @@ impl State {
         Ok(ApplyResult::Nothing)
     }
 
-    pub(super) fn record_image_upload(&mut self, upload: &ImageUpload) -> ApplyResult {
+    pub(super) fn record_image_upload(
+        &mut self,
+        upload: &ImageUpload,
+    ) -> Result<ApplyResult, Refusal> {
+        if upload.charged {
+            self.check_upload_quota(upload)?;
+        }
         let others = || {
             let of_project = self.images.uploads().filter(|it| it.project == upload.project);
             of_project.filter(|it| it.digest != upload.digest)
@@ -204,7 +261,23 @@ impl State {
         let expires_ms = self.now_ms.saturating_add(UPLOAD_LIFETIME_MS);
         self.images.insert_upload(ImageUpload { expires_ms, ..upload.clone() });
         self.revision += 1;
-        ApplyResult::Nothing
+        Ok(ApplyResult::Nothing)
+    }
+
+    /// Refuses an upload that exceeds its project's disk quota, even if it replaces the project's
+    /// largest image. Its name is not known yet, so naming checks the quota exactly.
+    fn check_upload_quota(&self, upload: &ImageUpload) -> Result<(), Refusal> {
+        let project = &upload.project;
+        let named = || self.images.owned_by(project);
+        let before = self.images.disk_mib(project);
+        let after = disk_mib(named(), self.images.charged_to(project).chain([upload]));
+        let more = after.saturating_sub(before);
+        // All unnamed uploads share this allowance.
+        let largest = disk_mib(named().max_by_key(|image| image.bytes), []);
+        let allowance = largest.saturating_sub(before.saturating_sub(disk_mib(named(), [])));
+        let check = |mib| self.within_quota(project, Usage::disk(mib));
+        // The refusal states the whole size.
+        check(more.saturating_sub(allowance)).or_else(|_| check(more))
     }
 }
 

@@ -10,6 +10,7 @@ use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, NodeRecord, NodeState};
 
 use super::draining::drains_itself;
+use super::ring::Ring;
 use super::sandboxes::node_id;
 use super::table::Table;
 use super::{ApplyResult, Changes, State};
@@ -23,6 +24,8 @@ use crate::scheduler::resources::{Resources, Shortage, fits};
 pub struct Nodes {
     pub(crate) by_id: Table<NodeId, NodeRecord>,
     by_name: BTreeMap<String, NodeId>,
+    /// Every node, whatever its state.
+    pub(crate) ring: Ring,
     /// Nodes modified since the last `take_changed`. Not replicated.
     changed: Vec<NodeId>,
 }
@@ -53,6 +56,9 @@ impl Nodes {
         let node = record.node.as_ref().ok_or_else(|| Refusal::invalid("missing node"))?;
         let id = node_id(&node.id)?;
         self.by_name.insert(node.name.clone(), id);
+        if !self.by_id.contains_key(&id) {
+            self.ring.insert(id);
+        }
         self.by_id.insert(id, record);
         self.changed.push(id);
         Ok(id)
@@ -61,6 +67,7 @@ impl Nodes {
     fn remove(&mut self, id: NodeId, name: &str) {
         self.by_name.remove(name);
         self.by_id.remove(&id);
+        self.ring.remove(id);
         self.changed.push(id);
     }
 
@@ -204,6 +211,7 @@ impl State {
             enforces_policies: reported.enforces_policies,
             features: reported.features.clone(),
             architecture: reported.architecture.clone(),
+            disk_pressure: known.disk_pressure,
         };
         let (boot_id, since_ms) = (reported.boot_id.clone(), self.now_ms);
         let mut record =
@@ -274,6 +282,8 @@ impl State {
         if node.epoch != set.expect_epoch {
             return Err(Refusal::precondition(format!("{id} has registered again")));
         }
+        // Older members ignore this field, so it must not change the revision.
+        node.disk_pressure = set.disk_pressure.unwrap_or(node.disk_pressure);
         if wanted == NodeState::Unspecified || node.state() == wanted {
             return Ok(ApplyResult::Nothing);
         }
@@ -297,6 +307,12 @@ pub(crate) fn is_ready(record: &NodeRecord) -> bool {
 /// Returns whether the node has missed heartbeats for longer than its lease.
 pub(crate) fn is_silent(record: &NodeRecord) -> bool {
     record.node.as_ref().is_some_and(|node| node.state() == NodeState::Suspect)
+}
+
+/// Returns whether the node is short of disk space. Older members do not record that, so the effect
+/// of a command must never depend on it.
+pub(crate) fn has_disk_pressure(record: &NodeRecord) -> bool {
+    record.node.as_ref().is_some_and(|node| node.disk_pressure)
 }
 
 /// Returns whether autoscaling has released the node.

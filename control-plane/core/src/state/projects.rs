@@ -1,13 +1,11 @@
 //! Projects and their users. A project owns names and quotas.
 
-use std::collections::BTreeMap;
-
 use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, ProjectRecord, RoleRecord};
 
 use super::policies::key;
 use super::resources::{check_room, count};
-use super::table::Table;
+use super::table::{SharedMap, Table};
 use super::{Changes, State};
 use crate::refusal::Refusal;
 use crate::requests::admission::excerpt;
@@ -21,10 +19,10 @@ pub const DEFAULT_PROJECT: &str = "default";
 /// Projects by name, and the project of each enrolled user.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Projects {
-    pub(crate) by_name: BTreeMap<String, ProjectRecord>,
-    pub(crate) users: BTreeMap<String, String>,
+    pub(crate) by_name: SharedMap<String, ProjectRecord>,
+    pub(crate) users: SharedMap<String, String>,
     /// The roles of users, where they are known.
-    pub(crate) roles: BTreeMap<String, RoleRecord>,
+    pub(crate) roles: SharedMap<String, RoleRecord>,
     /// The latest removal of a user of each name.
     pub(crate) removed: Table<String, v1::RemovedUser>,
 }

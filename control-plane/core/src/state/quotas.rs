@@ -118,11 +118,15 @@ impl State {
                 DISK => " or images",
                 _ => "",
             };
+            let uploads = match what == DISK && self.images.charged_to(project).next().is_some() {
+                true => "; unnamed image uploads count too, for up to an hour",
+                false => "",
+            };
             return Err(Refusal::new(
                 RefusalKind::Exhausted,
                 format!(
                     "project `{project}` has a quota of {} {what}; {} in use, {} more requested: \
-                     stop or remove sandboxes{images}, or ask an operator to raise the quota",
+                     stop or remove sandboxes{images}, or ask an operator to raise the quota{uploads}",
                     display(limit),
                     display(used),
                     display(more)

@@ -13,6 +13,7 @@ use towline_proto::v1::{self, AttemptState, Desired, RunSet, RunSetRecord, RunSe
 
 pub(crate) use self::members::{copy_spec, template_of};
 use super::allowances::unexpired;
+use super::image_uses::ByImage;
 use super::policies::{Key, key};
 use super::resources::check_room;
 use super::sandboxes::{check_not_deleted, shorten};
@@ -31,6 +32,7 @@ pub struct RunSets {
     by_name: BTreeMap<Key, RunSetId>,
     /// The sets whose state is not final.
     pub(crate) active: BTreeSet<RunSetId>,
+    pub(crate) active_by_image: ByImage<RunSetId>,
 }
 
 impl RunSets {
@@ -61,9 +63,17 @@ impl RunSets {
         self.by_name.insert(key(&set.project, name_of(set)), id);
         if !set.state().is_final() {
             self.active.insert(id);
+            self.active_by_image.insert(image_of(set), &id);
         }
         self.by_id.insert(id, record);
         Ok(())
+    }
+
+    fn deactivate(&mut self, id: RunSetId) {
+        self.active.remove(&id);
+        if let Some(set) = self.by_id.get(&id).and_then(|record| record.run_set.as_ref()) {
+            self.active_by_image.remove(image_of(set), &id);
+        }
     }
 
     pub(super) fn get_mut(&mut self, id: RunSetId) -> Result<&mut RunSet, Refusal> {
@@ -84,7 +94,7 @@ impl State {
         let source = source.sandbox.clone().unwrap_or_default();
         check_not_deleted(source_id, &source)?;
         self.check_new_run_set(id, &source.project, &spec)?;
-        // Nodes report no uploads of operators, who may use any digest.
+        // An operator may use any digest.
         if !spec.image_digest.is_empty() && !create.owner.is_empty() {
             self.images.check_named_or_uploaded(&source.project, &spec.image_digest)?;
         }
@@ -180,7 +190,7 @@ impl State {
         set.stalled_ms = step.stalled_ms;
         if step.state().is_final() {
             set.finished_ms = self.now_ms;
-            self.run_sets.active.remove(&id);
+            self.run_sets.deactivate(id);
         }
         Ok(ApplyResult::Nothing)
     }
@@ -201,9 +211,10 @@ impl State {
                 // A user may have removed the sandbox.
                 let _ = self.set_desired(&set, changes);
             }
+            self.run_sets.deactivate(id);
             self.run_sets.by_id.remove(&id);
             self.run_sets.by_name.remove(&key(&last.project, name_of(&last)));
-            self.run_sets.active.remove(&id);
+            self.images.release_upload(&last.project, image_of(&last));
             self.revision += 1;
         } else if last.state() == RunSetState::Running {
             self.revision += 1;

@@ -13,6 +13,7 @@ use towline_proto::v1::{self, Cause, Desired, Phase, SandboxRecord, SleepTrigger
 
 use super::draining::move_target;
 use super::expiry::expiry;
+use super::image_uses::{ByImage, SandboxesByImage};
 use super::preemption::is_low;
 use super::quotas::Usage;
 use super::references::References;
@@ -53,6 +54,8 @@ pub struct Sandboxes {
     /// Low-priority sandboxes, ordered by node.
     pub(super) low: BTreeSet<(NodeId, SandboxId)>,
     pub(crate) references: References,
+    pub(crate) nodes_by_image: ByImage<NodeId>,
+    pub(crate) by_image: SandboxesByImage,
 }
 
 impl Sandboxes {
@@ -147,6 +150,8 @@ impl Sandboxes {
         }
         self.by_node.entry(node).or_default().insert(id);
         self.references.insert(id, sandbox);
+        self.nodes_by_image.insert(&record.image_digest, &node);
+        self.by_image.insert(&record.image_digest, &sandbox.project, id);
         if sandbox.expires_ms != 0 {
             self.by_expiry.insert((sandbox.expires_ms, id));
         }
@@ -180,6 +185,8 @@ impl Sandboxes {
             }
             let Ok(node) = node_id(&sandbox.node_id) else { return Some(record) };
             self.low.remove(&(node, id));
+            self.nodes_by_image.remove(&record.image_digest, &node);
+            self.by_image.remove(&record.image_digest, &sandbox.project, id);
             if let Some(on_node) = self.by_node.get_mut(&node) {
                 on_node.remove(&id);
                 if on_node.is_empty() {
@@ -248,6 +255,10 @@ impl State {
         let node = node_id(&create.node_id)?;
         self.check_not_removed(&create.owner)?;
         let mut spec = create.spec.clone().ok_or_else(|| Refusal::invalid("missing spec"))?;
+        // A project that an operator has selected may have been deleted since.
+        if !std::mem::take(&mut spec.project).is_empty() {
+            self.projects.check_exists(&create.project)?;
+        }
         let shape = spec.shape.ok_or_else(|| Refusal::invalid("missing shape"))?;
         let image_digest = self.admit_storage(&create.project, &create.owner, &spec)?;
         if self.sandboxes.by_id.contains_key(&id) {

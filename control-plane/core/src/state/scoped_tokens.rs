@@ -5,7 +5,7 @@
 //! `requests::scoped` checks a request against the scope. This module checks what can change before
 //! the command is applied: that the token is still valid, and its number of sandboxes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use towline_proto::ids::{SandboxId, TokenId};
 use towline_proto::reason::Reason;
@@ -13,6 +13,7 @@ use towline_proto::v1::{
     Command, Revocation, ScopedToken, ScopedTokenRecord, TokenRole, command::What,
 };
 
+use super::table::SharedMap;
 use super::tokens::token_id;
 use super::{ApplyResult, Changes, State};
 use crate::random::fingerprint;
@@ -34,7 +35,7 @@ pub const E2B_TOKEN_KEY: &str = "towline.token";
 /// Scoped tokens, indexed by id.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ScopedTokens {
-    by_id: BTreeMap<TokenId, ScopedTokenRecord>,
+    by_id: SharedMap<TokenId, ScopedTokenRecord>,
     /// The time at which each token ends, or its record is dropped.
     deadlines: BTreeSet<(u64, TokenId)>,
 }

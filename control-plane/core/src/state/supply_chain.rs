@@ -69,9 +69,9 @@ impl SupplyChain {
     }
 
     /// Iterates over the digests of the database and the attestation indexes, which nodes must keep.
-    pub(crate) fn artifacts(&self) -> impl Iterator<Item = String> {
-        let indexes = self.records().map(|record| record.attestations.clone());
-        indexes.chain(self.database.iter().map(|database| database.digest.clone()))
+    pub(crate) fn artifacts(&self) -> impl Iterator<Item = &str> {
+        let indexes = self.records().map(|record| record.attestations.as_str());
+        indexes.chain(self.database.iter().map(|database| database.digest.as_str()))
     }
 
     pub(crate) fn is_unused(&self) -> bool {

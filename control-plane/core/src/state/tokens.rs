@@ -1,7 +1,5 @@
 //! Join tokens. Each has the digest of a secret, an expiry in replicated time and a use count.
 
-use std::collections::BTreeMap;
-
 use towline_proto::ids::TokenId;
 use towline_proto::reason::Reason;
 use towline_proto::remedy::Remedy;
@@ -9,6 +7,7 @@ use towline_proto::v1::{Token, TokenRecord, TokenRole, UseTokenCommand};
 
 use super::State;
 use super::nodes::is_declared_lost;
+use super::table::SharedMap;
 use crate::refusal::{Refusal, RefusalKind};
 
 /// Maximum number of outstanding tokens.
@@ -17,7 +16,7 @@ const TOKENS_MAX: usize = 10_000;
 /// Join tokens, indexed by id.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Tokens {
-    pub(crate) by_id: BTreeMap<TokenId, TokenRecord>,
+    pub(crate) by_id: SharedMap<TokenId, TokenRecord>,
 }
 
 impl Tokens {

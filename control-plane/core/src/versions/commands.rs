@@ -33,9 +33,14 @@ pub(crate) fn of_command(command: &v1::Command) -> Feature {
         | What::DeleteImage(_)
         | What::RevokeToken(_)
         | What::UseToken(v1::UseTokenCommand { id: _, secret_sha256: _, name: _ })
-        | What::SetNodeState(v1::SetNodeStateCommand { node_id: _, expect_epoch: _, state: _ }) => {
-            Feature::Base
-        }
+        | What::SetNodeState(v1::SetNodeStateCommand {
+            node_id: _,
+            expect_epoch: _,
+            state: _,
+            // No command's effect depends on it, and every heartbeat repeats it. A version would
+            // end the option of a downgrade with the first full disk.
+            disk_pressure: _,
+        }) => Feature::Base,
         What::CreateSandbox(create) => of_create(create),
         What::SetDesired(set) => {
             let v1::SetDesiredCommand { id: _, desired: _, expect_generation: _, owner: _ } = set;

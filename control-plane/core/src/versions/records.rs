@@ -193,6 +193,8 @@ fn of_node(node: &v1::Node) -> Feature {
         enforces_policies: _,
         features: _,
         architecture,
+        // See `SetNodeStateCommand` in `of_command`.
+        disk_pressure: _,
     } = node;
     newest([
         Feature::Laptops.when(!architecture.is_empty()),

@@ -2,6 +2,9 @@
 //! `default`.
 #![expect(clippy::unwrap_used, reason = "a test's helpers fail the test")]
 
+mod quota;
+mod stores;
+
 use prost::Message as _;
 use towline_control_core::raft::snapshot;
 use towline_control_core::{Answer, Refusal, RefusalKind, Request, Role};
@@ -33,8 +36,12 @@ impl Tenants {
     }
 
     fn upload(&mut self, user: &str, number: u32, bytes: u64) -> Result<Answer, Refusal> {
-        let upload =
-            v1::RecordImageUploadRequest { user: user.into(), digest: digest(number), bytes };
+        let upload = v1::RecordImageUploadRequest {
+            user: user.into(),
+            digest: digest(number),
+            bytes,
+            operator: user == "root",
+        };
         self.0.ask_as(Role::Node, "n", Request::RecordImageUpload(upload))
     }
 
@@ -92,6 +99,39 @@ impl Tenants {
         let created = sandbox(self.0.ask(user, Request::CreateSandbox(create))?);
         let id = SandboxId::try_from(created.id.as_slice()).unwrap();
         Ok(self.0.core.state().sandboxes.get(id).unwrap().image_digest.clone())
+    }
+
+    /// Sets the disk quota of `red`.
+    fn limit_disk(&mut self, mib: u64) {
+        let quota = Some(v1::Amounts { disk_mib: Some(mib), ..Default::default() });
+        let set =
+            v1::SetQuotaRequest { idempotency_key: self.0.key(), project: "red".into(), quota };
+        self.0.ask("root", Request::SetQuota(set)).unwrap();
+    }
+
+    fn used_mib(&mut self) -> u64 {
+        let Ok(Answer::Project(own)) = self.0.ask("ada", Request::GetOwnProject) else {
+            panic!("no project")
+        };
+        own.used.unwrap().disk_mib.unwrap()
+    }
+
+    fn review(&mut self, node: &str, number: u32) -> v1::ReviewImagesResponse {
+        let request = v1::ReviewImagesRequest { digests: vec![digest(number)] };
+        match self.0.ask_as(Role::Node, node, Request::ReviewImages(request)) {
+            Ok(Answer::ImageReview(review)) => review,
+            other => panic!("not a review: {other:?}"),
+        }
+    }
+
+    pub(crate) fn is_unused(&mut self, number: u32) -> bool {
+        self.review("n", number).unused == [digest(number)]
+    }
+
+    /// Lets all uploads expire, without any write by a client.
+    fn pass_an_hour(&mut self) {
+        self.0.now += 3_540_000;
+        self.0.pass(130_000);
     }
 
     fn may_read(&mut self, user: &str, number: u32) -> bool {
@@ -174,15 +214,12 @@ fn an_upload_can_be_named_only_by_its_project_and_only_for_a_while() {
 #[test]
 fn images_count_against_the_disk_quota_with_the_size_that_the_node_reports() {
     let mut it = Tenants::new();
-    let quota = Some(v1::Amounts { disk_mib: Some(556), ..Default::default() });
-    let set = v1::SetQuotaRequest { idempotency_key: it.0.key(), project: "red".into(), quota };
-    it.0.ask("root", Request::SetQuota(set)).unwrap();
+    it.limit_disk(556);
     it.put("root", "shared:1", 9, true).unwrap();
     it.import("ada", "a:1", 1).unwrap();
     it.import("ada", "b:1", 2).unwrap();
     it.put("ada", "same:1", 1, false).unwrap();
-    let Ok(Answer::Projects(own)) = it.0.ask("ada", Request::ListProjects) else { panic!() };
-    assert_eq!(own[0].used.unwrap().disk_mib, Some(400));
+    assert_eq!(it.used_mib(), 400);
     assert_eq!(kind(it.import("ada", "c:1", 3)), RefusalKind::Exhausted);
     assert_eq!(kind(it.create("ada", "a:1")), RefusalKind::Exhausted);
     it.import("ada", "b:1", 3).expect("the image that it replaces no longer counts");

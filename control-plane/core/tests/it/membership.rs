@@ -155,7 +155,7 @@ fn a_creation_that_races_with_the_removal_leaves_nothing_to_inherit() {
     let mut world = World::with_team();
     let id = Some(id(ResourceKind::User, "ada"));
     let remove =
-        v1::DeleteResourceRequest { idempotency_key: world.key(), id, expect_version: None };
+        v1::DeleteResourceRequest { idempotency_key: world.key(), id, ..Default::default() };
     let create =
         v1::CreateSandboxRequest { idempotency_key: world.key(), spec: Some(spec_with_secret()) };
     let root = Caller { role: Role::Operator, name: "root".into() };

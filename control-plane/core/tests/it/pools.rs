@@ -162,6 +162,19 @@ fn a_pool_grows_from_zero_up_to_its_maximum() {
 }
 
 #[test]
+fn a_pool_grows_when_its_nodes_are_short_of_disk_space() {
+    let mut pool = Pool::new(0, 3, 1);
+    let beat = v1::Heartbeat { disk_pressure: true, ..Default::default() };
+    pool.world.input(Input::Heartbeat(pool.sessions.remove(0), beat));
+    let requests = [pool.request(1024)];
+    assert_eq!(pool.wait(&requests), 0);
+    let message = pool.send(&requests[0]).unwrap_err().message;
+    assert!(message.contains("short of disk space") && message.contains("1 to 2"), "{message}");
+    pool.add_node();
+    assert_eq!(pool.wait(&requests), 1);
+}
+
+#[test]
 fn requests_that_no_node_would_help_do_not_grow_a_pool() {
     let mut pool = Pool::new(0, 9, 1);
     let huge = [pool.request(4096)];

@@ -65,6 +65,7 @@ impl World {
         expect_version: Option<u64>,
     ) -> Result<(), Refusal> {
         let request = v1::DeleteResourceRequest {
+            allow_self: false,
             idempotency_key: self.key(),
             id: Some(id.clone()),
             expect_version,

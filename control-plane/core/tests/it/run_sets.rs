@@ -2,6 +2,7 @@
 #![expect(clippy::unwrap_used, reason = "a test's helpers fail the test")]
 
 mod cluster;
+mod disk_space;
 mod requests;
 
 use towline_control_core::Request;

@@ -19,7 +19,7 @@ const HOUR_MS: u64 = 3600 * 1000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
 fn actor(name: &str) -> v1::ImageActor {
-    v1::ImageActor { name: name.into(), operator: name == "root" }
+    v1::ImageActor { name: name.into(), operator: name == "root", project: String::new() }
 }
 
 fn finding(id: &str, severity: Severity) -> v1::ImageFinding {

@@ -106,6 +106,9 @@ impl World {
             }
         }
         let state = leader.state();
+        if (0..self.members.len()).any(|member| !self.known_full(member).is_empty()) {
+            return "a node that has space again still counts as full".to_owned();
+        }
         if let Some(set) = state.run_sets.iter().find(|set| !set.state().is_final()) {
             return format!("a run set has not ended: {set:?}");
         }

@@ -61,7 +61,11 @@ impl World {
             } else {
                 let sent = self.nodes[node].clock(self.now);
                 let sent_boottime_ms = u64::try_from(sent.as_millis()).unwrap_or(u64::MAX);
-                let beat = v1::Heartbeat { sent_boottime_ms, key_generation: 0 };
+                let beat = v1::Heartbeat {
+                    sent_boottime_ms,
+                    key_generation: 0,
+                    disk_pressure: self.is_full(node),
+                };
                 self.send_to_member(session, Input::Heartbeat(SessionId(session), beat));
             }
         }

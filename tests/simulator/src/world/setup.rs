@@ -51,6 +51,8 @@ pub struct Setup {
     pub storage: bool,
     /// Whether sandboxes sleep and wake. It needs `storage`.
     pub sleep: bool,
+    /// Whether nodes run short of disk space.
+    pub full_disks: bool,
     /// The number of nodes.
     pub nodes: usize,
     /// The number of clients.
@@ -76,6 +78,7 @@ impl Setup {
             run_sets: false,
             storage: false,
             sleep: false,
+            full_disks: false,
             nodes: 2,
             clients: 3,
             operations: 25,
@@ -119,7 +122,13 @@ impl Setup {
         Self { sleep: true, ..Self::storing(seed) }
     }
 
-    /// Returns every setup but [`Self::fanning`], [`Self::storing`] and [`Self::sleeping`].
+    /// Returns a setup like [`Self::fanning`] or [`Self::storing`], in which disks fill up.
+    pub fn filling(seed: u64) -> Self {
+        let base = if seed.is_multiple_of(2) { Self::storing(seed) } else { Self::fanning(seed) };
+        Self { full_disks: true, ..base }
+    }
+
+    /// Returns every setup without run sets and storage.
     pub fn all(seed: u64) -> [Self; 8] {
         let [one, three, five] = [1, 3, 5].map(|members| Self::new(seed, members));
         let [few, more] = [3, 5].map(|members| Self::ailing(seed, members));

@@ -16,15 +16,16 @@ pub(super) fn of_request(state: &State, by: AuditEvent, request: &Request) -> De
         ..by.clone()
     };
     let read = |action| Described { event: event(action, "", ""), recorded: Recorded::IfDenied };
+    let for_actor = |event, actor: &v1::ImageActor| {
+        in_project(for_user(state, event, &actor.name), &actor.project)
+    };
     let event = match request {
-        Request::KeyFor(actor, digest) => {
-            for_user(state, event("image.sign", digest, ""), &actor.name)
-        }
+        Request::KeyFor(actor, digest) => for_actor(event("image.sign", digest, ""), actor),
         Request::AddFirstKey(key) => in_project(event("key.create", &key.id, ""), &key.project),
         Request::RotateKey(_, key) => in_project(event("key.rotate", &key.id, ""), &key.project),
         Request::SetAttestations(it) => {
-            let user = it.actor.as_ref().map_or("", |actor| &actor.name);
-            for_user(state, event("image.attest", &it.digest, &it.attestations), user)
+            let actor = it.actor.clone().unwrap_or_default();
+            for_actor(event("image.attest", &it.digest, &it.attestations), &actor)
         }
         Request::SetDatabase(it) => {
             event("scan-database.put", it.database.as_ref().map_or("", |it| &it.digest), "")

@@ -80,10 +80,16 @@ pub(crate) fn view(
 }
 
 /// Adds the names of an image, and its running sandboxes as far as the caller may know of them.
-fn add_uses(image: &mut v1::ImageTrust, uses: &Uses<'_>, caller: &Caller, own: &str) {
+fn add_uses(
+    state: &State,
+    image: &mut v1::ImageTrust,
+    uses: &Uses<'_>,
+    caller: &Caller,
+    own: &str,
+) {
     let is_operator = caller.role == Role::Operator;
     image.names.extend(uses.names.iter().take(USES_MAX).map(|name| (*name).to_owned()));
-    for sandbox in uses.running.iter().filter(|it| is_operator || it.project == own) {
+    for sandbox in uses.running(state).filter(|it| is_operator || it.project == own) {
         image.running += 1;
         if (is_operator || sandbox.owner == caller.name) && image.sandboxes.len() < USES_MAX {
             image.sandboxes.push(v1::ImageUse {
@@ -110,7 +116,7 @@ impl ControlPlane {
         let reference = v1::ImageRef { source: Some(Source::Oci(get.image.clone())) };
         let resolved = state.images.resolve(project, Some(&reference));
         let digest = resolved.as_ref().unwrap_or(&get.image).clone();
-        // A node needs no uses, and finding them takes a pass over all sandboxes.
+        // A node needs no uses, and counting them takes a pass over the image's sandboxes.
         let usage = match caller.role {
             Role::Node => BTreeMap::new(),
             _ => state.image_usage(Some(&digest)),
@@ -122,13 +128,13 @@ impl ControlPlane {
         if let Err(unnamed) = resolved {
             let is_known = caller.role != Role::User
                 || state.images.check_named_or_uploaded(project, &digest).is_ok()
-                || uses().flat_map(|uses| &uses.running).any(|it| it.project == project);
+                || uses().flat_map(|uses| uses.running(state)).any(|it| it.project == project);
             if !is_known || super::check_digest(&digest).is_err() {
                 return Err(unnamed);
             }
         }
         let mut image = view(state, (project, &digest), Clocks::new(state).of(project), now_ms);
-        uses().for_each(|uses| add_uses(&mut image, uses, &caller, project));
+        uses().for_each(|uses| add_uses(state, &mut image, uses, &caller, project));
         let mut keys: Vec<_> = self.public_keys(project).collect();
         keys.extend(self.public_keys(SHARED).filter(|_| project != SHARED));
         let database = state.supply_chain.database.clone();
@@ -139,9 +145,9 @@ impl ControlPlane {
         &self,
         caller: &Caller,
         list: &v1::ListImageTrustRequest,
-    ) -> v1::ListImageTrustResponse {
+    ) -> Result<v1::ListImageTrustResponse, Refusal> {
         let (state, now_ms) = (&self.state, self.time_ms());
-        let own = state.projects.of_user(&caller.name);
+        let own = state.selected_project(caller, &list.project)?;
         let database = state.supply_chain.database.clone();
         let mut response = v1::ListImageTrustResponse { database, now_ms, ..Default::default() };
         // A digest has no `/`.
@@ -158,7 +164,7 @@ impl ControlPlane {
             }
             let clock = clocks.of(if list.all_projects { project } else { own });
             let mut image = view(state, (project, digest), clock, now_ms);
-            add_uses(&mut image, &uses, caller, own);
+            add_uses(state, &mut image, &uses, caller, own);
             if let Some(scan) = &mut image.scan {
                 scan.findings.retain(|finding| finding.overdue);
                 scan.findings.truncate(LISTED_FINDINGS_MAX);
@@ -168,7 +174,7 @@ impl ControlPlane {
                 response.images.push(image);
             }
         }
-        response
+        Ok(response)
     }
 
     pub(super) fn database_status(&self, caller: &Caller) -> v1::ScanDatabaseStatus {

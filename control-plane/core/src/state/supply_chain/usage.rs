@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use towline_proto::ids::SandboxId;
 use towline_proto::v1::{self, Desired};
 
 use crate::state::State;
@@ -17,10 +18,22 @@ const GRACE_MS: u64 = 3600 * 1000;
 #[derive(Debug, Default)]
 pub(crate) struct Uses<'a> {
     pub(crate) names: Vec<&'a str>,
-    /// The sandboxes that may be running.
-    pub(crate) running: Vec<&'a v1::Sandbox>,
-    /// The ids of the nodes of all sandboxes.
-    pub(crate) nodes: BTreeSet<&'a [u8]>,
+    /// The sandboxes of each project.
+    sandboxes: Vec<&'a BTreeSet<SandboxId>>,
+}
+
+impl Uses<'_> {
+    /// Iterates over the sandboxes that may be running.
+    pub(crate) fn running<'state>(
+        &self,
+        state: &'state State,
+    ) -> impl Iterator<Item = &'state v1::Sandbox> {
+        let ids = self.sandboxes.iter().flat_map(|ids| ids.iter());
+        let records =
+            ids.filter_map(|id| state.sandboxes.get(*id)).filter(|record| record.computing);
+        let sandboxes = records.filter_map(|record| record.sandbox.as_ref());
+        sandboxes.filter(|sandbox| sandbox.desired() != Desired::Deleted)
+    }
 }
 
 /// The images in use, by project and digest.
@@ -36,21 +49,20 @@ impl State {
             let uses = usage.entry((image.project.as_str(), image.digest.as_str())).or_default();
             uses.names.push(&image.name);
         }
-        for (_, record) in self.sandboxes.after(None) {
-            let digest = record.image_digest.as_str();
-            let Some(sandbox) = record.sandbox.as_ref().filter(|_| is_wanted(digest)) else {
-                continue;
-            };
-            let own = sandbox.project.as_str();
+        let index = &self.sandboxes.by_image;
+        let digests = index.digests().filter(|digest| is_wanted(digest));
+        let groups =
+            digests.flat_map(|digest| index.of(digest).map(move |(own, ids)| (digest, own, ids)));
+        // Commands depend on the result, and the result on this order.
+        let mut groups: Vec<_> = groups.collect();
+        groups.sort_by_key(|(.., ids)| ids.first().copied());
+        for (digest, own, ids) in groups {
             let is_in_use = |project: &&str| usage.contains_key(&(*project, digest));
             let has_record = |project: &&str| self.supply_chain.record(project, digest).is_some();
             let project = [own, SHARED].into_iter().find(is_in_use);
             let project = project.or_else(|| [own, SHARED].into_iter().find(has_record));
             let uses = usage.entry((project.unwrap_or(own), digest)).or_default();
-            uses.nodes.insert(&sandbox.node_id);
-            if record.computing && sandbox.desired() != Desired::Deleted {
-                uses.running.push(sandbox);
-            }
+            uses.sandboxes.push(ids);
         }
         usage
     }

@@ -19,13 +19,21 @@ pub(super) struct Cluster {
     slots: Vec<u64>,
     /// The nodes that neither report nor send heartbeats, by index.
     pub(super) silent: BTreeSet<usize>,
+    /// The nodes that are short of disk space.
+    pub(super) full: BTreeSet<usize>,
 }
 
 impl Cluster {
     /// Returns a cluster with a running source on its first node.
     pub(super) fn new(slots: &[u64]) -> Self {
         let (world, source) = (World::new(), v1::Sandbox::default());
-        let mut cluster = Self { world, source, slots: slots.to_vec(), silent: BTreeSet::new() };
+        let mut cluster = Self {
+            world,
+            source,
+            slots: slots.to_vec(),
+            silent: BTreeSet::new(),
+            full: BTreeSet::new(),
+        };
         cluster.register(0, &[NodeFeature::Jobs]);
         let image = v1::Image { name: "base".into(), digest: DIGEST.into(), ..Default::default() };
         let idempotency_key = cluster.world.key();
@@ -133,7 +141,11 @@ impl Cluster {
     pub(super) fn pass(&mut self, ms: u64) {
         for _ in 0..ms / 100 {
             for node in (0..self.slots.len()).filter(|node| !self.silent.contains(node)) {
-                self.world.input(Input::Heartbeat(session(node), v1::Heartbeat::default()));
+                let beat = v1::Heartbeat {
+                    disk_pressure: self.full.contains(&node),
+                    ..Default::default()
+                };
+                self.world.input(Input::Heartbeat(session(node), beat));
             }
             for sandbox in self.sandboxes() {
                 self.obey(&sandbox);
