@@ -36,7 +36,6 @@ export default defineConfig({
     assetsInlineLimit: 0,
     modulePreload: false,
     reportCompressedSize: false,
-    chunkSizeWarningLimit: 600,
     rollupOptions: {
       onwarn(warning, warn) {
         // Packages mark modules with "use client", which only matters to server components.
@@ -44,6 +43,7 @@ export default defineConfig({
       },
       output: {
         entryFileNames: "console.js",
+        chunkFileNames: "[name].js",
         assetFileNames: ({ names: [name] }) =>
           ({ css: "console.css", woff2: "inter.woff2" })[name.split(".").at(-1)] ?? name,
       },

@@ -3,6 +3,8 @@
 //! The sources are in `web`. `bundle` holds their compressed build, which is committed so that
 //! building Towline needs no Node.js.
 
+mod runbooks;
+
 use std::borrow::Cow;
 use std::io::{self, Read};
 use std::path::Path;
@@ -16,6 +18,8 @@ pub const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'
     form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
 const PAGE: &str = "index.html";
+/// The path of the runbooks, to which alerts and the overview link.
+const RUNBOOKS: &str = "/runbooks";
 
 macro_rules! bundle {
     ($($name:literal: $content_type:literal,)*) => {
@@ -26,6 +30,7 @@ macro_rules! bundle {
 const FILES: &[(&str, &str, &[u8])] = bundle! {
     "index.html": "text/html; charset=utf-8",
     "console.js": "text/javascript; charset=utf-8",
+    "chart.js": "text/javascript; charset=utf-8",
     "console.css": "text/css; charset=utf-8",
     "icon.svg": "image/svg+xml",
     "inter.woff2": "font/woff2",
@@ -57,12 +62,17 @@ impl File {
 
 /// Returns the file for the path of a URL.
 ///
-/// The console routes in the browser, so every path outside `/assets/` gets its page.
+/// The console routes in the browser, so every path outside `/assets/` gets its page, except that
+/// of the runbooks.
 pub fn file(path: &str) -> Option<File> {
     find(path, std::env::var_os(BUNDLE_VARIABLE).as_deref().map(Path::new))
 }
 
 fn find(path: &str, folder: Option<&Path>) -> Option<File> {
+    if path.trim_end_matches('/') == RUNBOOKS {
+        let gzip = Cow::Borrowed(runbooks::PAGE.as_deref()?);
+        return Some(File { content_type: "text/html; charset=utf-8", gzip });
+    }
     let wanted = path.strip_prefix("/assets/").unwrap_or(PAGE);
     let &(name, content_type, embedded) = FILES.iter().find(|(name, ..)| *name == wanted)?;
     let gzip = match folder {

@@ -9,6 +9,7 @@ import "./styles/theme.css";
 import "./styles/layout.css";
 import "./styles/controls.css";
 import "./styles/data.css";
+import "./styles/documents.css";
 
 // A link that is pasted into an open console changes only the fragment.
 addEventListener("hashchange", () => {

@@ -8,5 +8,8 @@ export const paths = {
   sandboxes: (filters: Record<string, string>) => `/sandboxes?${query(filters)}`,
   runSet: (id: string) => `/run-sets/${encodeURIComponent(id)}`,
   image: (name: string, project: string) => `/images/findings?${query({ name, project })}`,
+  policies: (filters: Record<string, string>) => `/policies?${query(filters)}`,
+  secrets: (filters: Record<string, string>) => `/secrets?${query(filters)}`,
+  runbook: (alert: string) => `/runbooks#${encodeURIComponent(alert.toLowerCase())}`,
   audit: (filters: Record<string, string>) => `/audit?${query(filters)}`,
 };

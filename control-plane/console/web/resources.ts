@@ -10,7 +10,7 @@ export const MEMORY = {
   color: "--series-2",
 } as const;
 export const DISK = { key: "disk_mib", name: "Disk", format: mib, color: "--series-3" } as const;
-const GPU = { key: "gpus_milli", name: "GPU", format: milli, color: "--series-4" } as const;
+export const GPU = { key: "gpus_milli", name: "GPU", format: milli, color: "--series-4" } as const;
 
 export type Resource = typeof CPU | typeof MEMORY | typeof DISK | typeof GPU;
 

@@ -8,6 +8,7 @@ use towline_proto::v1;
 use crate::input::{Caller, Role};
 use crate::requests::reads::can_see;
 use crate::requests::scoped::{held_by, user_of};
+use crate::state::nodes::is_silent;
 use crate::state::policies::{Policies, layers};
 use crate::state::table::Table;
 use crate::state::{State, view_of, visible_phase};
@@ -70,6 +71,19 @@ impl Inventory {
     /// Returns the phase that the API shows for a record.
     pub fn phase(&self, record: &v1::SandboxRecord) -> v1::Phase {
         visible_phase(&self.nodes, record)
+    }
+
+    /// Returns a function like [`Self::phase`] for a scan. It looks up only the silent nodes.
+    pub fn phases(&self) -> impl Fn(&v1::SandboxRecord) -> v1::Phase {
+        let silent = self.nodes.values().filter(|record| is_silent(record));
+        let silent: BTreeSet<&[u8]> =
+            silent.filter_map(|record| Some(record.node.as_ref()?.id.as_slice())).collect();
+        move |record| match &record.sandbox {
+            Some(sandbox) if !silent.contains(sandbox.node_id.as_slice()) => {
+                sandbox.observed.as_ref().map(v1::Observed::phase).unwrap_or_default()
+            }
+            _ => self.phase(record),
+        }
     }
 
     /// Returns the sandbox as the API shows it.

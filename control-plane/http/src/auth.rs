@@ -21,6 +21,9 @@ use crate::error::ApiError;
 use crate::gateway::Gateway;
 use crate::streams::Slot;
 
+/// The caller that looks up sessions.
+const MEMBER: Caller = Caller { role: Role::Member, name: String::new() };
+
 /// The authenticated sender of a request.
 #[derive(Debug, Clone)]
 pub(crate) struct User {
@@ -39,23 +42,54 @@ impl FromRequestParts<Arc<Gateway>> for User {
         parts: &mut Parts,
         gateway: &Arc<Gateway>,
     ) -> Result<Self, ApiError> {
-        let header = parts.headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok());
-        let bearer = header.and_then(|text| text.split_once(' '));
-        let Some((_, token)) = bearer.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
-        else {
-            return Err(refused("send a token in the header `Authorization: Bearer TOKEN`"));
+        Box::pin(authenticate(gateway, bearer_token(parts)?)).await
+    }
+}
+
+/// A user whose session is valid, or was valid when this member lost its leader. The session may
+/// have ended since, so this is only for reading the cluster's health.
+pub(crate) struct LastKnownUser(pub(crate) User);
+
+impl FromRequestParts<Arc<Gateway>> for LastKnownUser {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(
+        parts: &mut Parts,
+        gateway: &Arc<Gateway>,
+    ) -> Result<Self, ApiError> {
+        let token = bearer_token(parts)?;
+        let session = match token.starts_with(sessions::PREFIX) {
+            true => Some(last_known_session(gateway, sessions::digest(token)).await?),
+            false => None,
         };
-        Box::pin(authenticate(gateway, token.trim())).await
+        Box::pin(user_of(gateway, token, session)).await.map(Self)
+    }
+}
+
+fn bearer_token(parts: &Parts) -> Result<&str, ApiError> {
+    let header = parts.headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok());
+    match header.and_then(|text| text.split_once(' ')) {
+        Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => Ok(token.trim()),
+        _ => Err(refused("send a token in the header `Authorization: Bearer TOKEN`")),
     }
 }
 
 /// Authenticates the token of a session, or a scoped token.
 pub(crate) async fn authenticate(gateway: &Arc<Gateway>, token: &str) -> Result<User, ApiError> {
-    let digest = sessions::digest(token);
     let session = match token.starts_with(sessions::PREFIX) {
-        true => Some(find_session(gateway, digest.clone()).await?),
+        true => Some(find_session(gateway, sessions::digest(token)).await?),
         false => None,
     };
+    user_of(gateway, token, session).await
+}
+
+/// Returns the user of a token's session. A token without a session is a scoped token.
+async fn user_of(
+    gateway: &Arc<Gateway>,
+    token: &str,
+    session: Option<v1::SessionRecord>,
+) -> Result<User, ApiError> {
+    let digest = sessions::digest(token);
     if session.as_ref().is_some_and(|session| session.link) {
         return Err(refused("this is the code of a link: exchange it at POST /api/v1/session"));
     }
@@ -79,8 +113,33 @@ pub(crate) async fn find_session(
     gateway: &Gateway,
     digest: Vec<u8>,
 ) -> Result<v1::SessionRecord, ApiError> {
-    let member = Caller { role: Role::Member, name: String::new() };
-    match gateway.read(member, Request::GetSession(digest)).await? {
+    session_in(gateway.read(MEMBER, Request::GetSession(digest)).await?)
+}
+
+/// Looks up a session without waiting for an election, and without a leader in this replica alone.
+async fn last_known_session(
+    gateway: &Gateway,
+    digest: Vec<u8>,
+) -> Result<v1::SessionRecord, ApiError> {
+    let confirmed = gateway.backend.read(MEMBER, Request::GetSession(digest.clone())).await;
+    session_in(match confirmed.map_err(ApiError::from) {
+        Err(outage) if outage.is_temporary() => {
+            // A session that this replica lacks may be a new one, so its absence is no refusal.
+            let stored = gateway.backend.read(MEMBER, Request::GetStoredSession(digest)).await;
+            stored.map_err(|_| outage)?
+        }
+        confirmed => confirmed?,
+    })
+}
+
+/// Returns whether this member can look up sessions now, which takes a leader.
+pub(crate) async fn can_authenticate(gateway: &Gateway) -> bool {
+    let answer = gateway.backend.read(MEMBER, Request::GetSession(Vec::new())).await;
+    !answer.is_err_and(|status| ApiError::from(status).is_temporary())
+}
+
+fn session_in(answer: Answer) -> Result<v1::SessionRecord, ApiError> {
+    match answer {
         Answer::Session(session) => Ok(session),
         _ => Err(ApiError::internal("the core did not return a session")),
     }

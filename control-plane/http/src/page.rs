@@ -1,7 +1,8 @@
 //! Lists, and pages of long ones.
 
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
+use utoipa::IntoParams;
 
 use crate::error::ApiError;
 
@@ -48,6 +49,40 @@ impl<T> Page<T> {
     }
 }
 
+/// The parameters of a list that is complete unless the caller asks for pages.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct ListQuery {
+    /// Words that must all be part of the name.
+    pub(crate) q: Option<String>,
+    /// The size of the page, at most 500. By default, all matches are returned.
+    limit: Option<usize>,
+    /// The `next` of the previous page.
+    after: Option<String>,
+}
+
+impl ListQuery {
+    /// Orders the matches by a key that is unique and not empty, and converts the requested page.
+    pub(crate) fn page<'a, M: 'a, T>(
+        &self,
+        matches: impl Iterator<Item = &'a M>,
+        key: impl Fn(&M) -> String,
+        item: impl Fn(&'a M) -> T,
+    ) -> Result<Page<T>, ApiError> {
+        let size = if self.limit.is_some() { limit(self.limit)? } else { usize::MAX };
+        let after = self.after.as_deref().unwrap_or_default();
+        let mut keyed: Vec<_> = matches.map(|found| (key(found), found)).collect();
+        keyed.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+        Ok(Page::of(
+            &keyed,
+            size,
+            |(key, _)| key.as_str() <= after,
+            |(key, _)| key.clone(),
+            |(_, found)| item(found),
+        ))
+    }
+}
+
 /// Validates the size of a page.
 pub(crate) fn limit(wanted: Option<usize>) -> Result<usize, ApiError> {
     match wanted.unwrap_or(LIMIT_DEFAULT) {
@@ -65,6 +100,25 @@ pub(crate) fn cursor<T: std::str::FromStr>(after: Option<&str>) -> Result<Option
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pages_of_every_size_list_each_match_once() {
+        let matches: Vec<u32> = (0..60).map(|number| number * 7 % 60).collect();
+        for limit in (1..=61).map(Some).chain([None]) {
+            let mut query = ListQuery { q: None, limit, after: None };
+            let mut listed = Vec::new();
+            loop {
+                let page = query
+                    .page(matches.iter(), |number| format!("{number:02}"), u32::clone)
+                    .unwrap();
+                assert_eq!(page.items.len(), limit.unwrap_or(60).min(60 - listed.len()));
+                listed.extend(page.items);
+                let Some(next) = page.next else { break };
+                query.after = Some(next);
+            }
+            assert!(listed.into_iter().eq(0..60), "{limit:?}");
+        }
+    }
 
     #[test]
     fn pages_continue_after_a_cursor_that_is_gone() {

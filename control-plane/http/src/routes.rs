@@ -6,8 +6,10 @@ pub(crate) mod connections;
 pub(crate) mod disks;
 pub(crate) mod events;
 pub(crate) mod exec;
+mod health;
 pub(crate) mod images;
 pub(crate) mod nodes;
+mod projects;
 pub(crate) mod reports;
 mod run_sets;
 pub(crate) mod sandboxes;
@@ -26,6 +28,8 @@ type Routes = OpenApiRouter<Arc<Gateway>>;
 pub(crate) fn all() -> Routes {
     session::router()
         .merge(nodes::router())
+        .merge(health::router())
+        .merge(projects::router())
         .merge(sandboxes::router())
         .merge(checkpoints::router())
         .merge(shares::router())

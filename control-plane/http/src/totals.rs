@@ -114,8 +114,9 @@ pub(crate) fn phase_name(phase: v1::Phase) -> String {
 impl Overview {
     pub(crate) fn of(inventory: &Inventory) -> Self {
         let mut phases: BTreeMap<v1::Phase, u64> = BTreeMap::new();
+        let phase_of = inventory.phases();
         for (record, _) in inventory.sandboxes() {
-            *phases.entry(inventory.phase(record)).or_default() += 1;
+            *phases.entry(phase_of(record)).or_default() += 1;
         }
         let sandboxes = SandboxCounts {
             total: phases.values().sum(),

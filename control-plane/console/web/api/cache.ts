@@ -7,12 +7,20 @@ import { ApiError, body, type Call, token } from "./client";
 export const CLUSTER = "cluster";
 /** The interval of queries for data that changes without a notification. */
 export const POLL_INTERVAL = 2000;
-const FALLBACK_INTERVAL = 10_000;
+/** The interval of all other queries. */
+export const SLOW_INTERVAL = 10_000;
+/** The time for which a newly shown component uses a response without asking again. */
+const FRESH_MS = 1000;
 
 export const cache = new QueryClient({
   defaultOptions: {
     // The browser's idea of being offline does not apply to a cluster on loopback.
-    queries: { networkMode: "always", retry: false, refetchInterval: FALLBACK_INTERVAL },
+    queries: {
+      networkMode: "always",
+      retry: false,
+      refetchInterval: SLOW_INTERVAL,
+      staleTime: FRESH_MS,
+    },
     mutations: { networkMode: "always" },
   },
 });

@@ -6,6 +6,7 @@ import { api, ApiError, type Call, rawBody } from "./client";
 
 const RECONNECT_MIN = 500;
 const RECONNECT_MAX = 5000;
+const REST_MAX = 3000;
 
 /** Reads server-sent events until the stream ends. `EventSource` cannot send a bearer token. */
 export async function readEvents(
@@ -80,7 +81,10 @@ export function useWatch(): Connection {
   return connection;
 }
 
-/** Wraps `work` so that all calls during one run cause one further run. */
+/**
+ * Wraps `work` so that all calls during one run cause one further run. A large cluster changes all
+ * the time, so each run is followed by a rest of three times its length.
+ */
 function coalesced(work: () => Promise<void>) {
   let [isRunning, isWanted] = [false, false];
   return async () => {
@@ -89,7 +93,10 @@ function coalesced(work: () => Promise<void>) {
     isRunning = true;
     while (isWanted) {
       isWanted = false;
+      const began = performance.now();
       await work();
+      const rest = Math.min(REST_MAX, 3 * (performance.now() - began));
+      await new Promise((resolve) => setTimeout(resolve, rest));
     }
     isRunning = false;
   };

@@ -5,9 +5,9 @@ import { Link, useLocation } from "wouter";
 import { useChange } from "../api/cache";
 import { api, token } from "../api/client";
 import { useSession } from "../api/login";
-import { useApprovals } from "../api/queries";
+import { useApprovals, useHealth } from "../api/queries";
 import { useWatch } from "../api/stream";
-import { label } from "../format";
+import { count, label } from "../format";
 import icon from "../icon.svg";
 import { SECTIONS } from "../sections";
 import { toggleTheme, useTheme } from "../theme";
@@ -58,22 +58,37 @@ export function Layout({ children }: { children: ReactNode }) {
 }
 
 function Navigation({ location }: { location: string }) {
+  const { isOperator } = useSession();
   const current = `/${location.split("/")[1] ?? ""}`;
   return (
     <nav aria-label="Sections">
       {SECTIONS.map(({ group, pages }) => (
         <div key={group} className="group">
           {group && <div className="group-name">{group}</div>}
-          {pages.map(({ path, name, Icon }) => (
-            <Link key={path} href={path} aria-current={path === current ? "page" : undefined}>
-              <Icon />
-              {name}
-              {path === "/approvals" && <Waiting />}
-            </Link>
-          ))}
+          {pages
+            .filter((page) => isOperator || !page.isForOperators)
+            .map(({ path, name, Icon }) => (
+              <Link key={path} href={path} aria-current={path === current ? "page" : undefined}>
+                <Icon />
+                {name}
+                {path === "/" && <ProblemCount />}
+                {path === "/approvals" && <Waiting />}
+              </Link>
+            ))}
         </div>
       ))}
     </nav>
+  );
+}
+
+function ProblemCount() {
+  const health = useHealth().data;
+  if (!health?.problems.length) return null;
+  const isCritical = health.problems.some((problem) => problem.severity === "critical");
+  return (
+    <span className={`badge ${isCritical ? "bad" : "warn"}`}>
+      {count(health.problems.length + health.omitted_problems)}
+    </span>
   );
 }
 
@@ -92,8 +107,8 @@ function Account({ onHelp }: { onHelp: () => void }) {
     <div className="account">
       <Problem error={end.error} />
       <div className="who">
-        <strong className="clip">{session.user}</strong>
-        <span className="muted clip">
+        <strong>{session.user}</strong>
+        <span className="muted">
           {session.isOperator ? "Operator" : `Project ${session.project}`} · v{session.version}
         </span>
       </div>

@@ -20,7 +20,9 @@ const KEYS: [string[], string][] = [
 
 /** Moves the focus to the first control of the next or previous row. */
 function moveRow(step: 1 | -1) {
-  const controls = [...document.querySelectorAll("main :is(tbody tr, .timeline li)")]
+  const controls = [
+    ...document.querySelectorAll("main :is(tbody tr, .timeline li, .problems li, .documents li)"),
+  ]
     .map((row) => row.querySelector<HTMLElement>("a, button, summary"))
     .filter((control) => control !== null);
   const row = document.activeElement?.closest("tr, li");

@@ -3,6 +3,7 @@ import type { ReactNode } from "react";
 
 import type { Cursor } from "../api/cache";
 import { count } from "../format";
+import { useFit } from "./fit";
 
 export const PAGE_SIZE = 50;
 
@@ -22,10 +23,11 @@ interface TableProps<T> {
 }
 
 export function Table<T>({ name, rows, rowKey, empty, ...props }: TableProps<T>) {
+  const parent = useFit();
   if (rows.length === 0) return empty;
   const columns = props.columns.filter((column) => column !== false);
   return (
-    <div className="scroll">
+    <div className="table" ref={parent}>
       <table aria-label={name}>
         <thead>
           <tr>
@@ -39,15 +41,11 @@ export function Table<T>({ name, rows, rowKey, empty, ...props }: TableProps<T>)
         <tbody>
           {rows.map((row) => (
             <tr key={rowKey(row)}>
-              {columns.map(({ name, kind, cell }) => {
-                const content = cell(row);
-                const title = typeof content === "string" ? content : undefined;
-                return (
-                  <td key={name} className={kind} title={title}>
-                    {content || (kind !== "actions" && <span className="muted">–</span>)}
-                  </td>
-                );
-              })}
+              {columns.map(({ name, kind, cell }) => (
+                <td key={name} className={kind} data-name={name}>
+                  <div>{cell(row) || (kind !== "actions" && <span className="muted">–</span>)}</div>
+                </td>
+              ))}
             </tr>
           ))}
         </tbody>

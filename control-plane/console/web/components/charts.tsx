@@ -1,27 +1,8 @@
-import {
-  BarController,
-  BarElement,
-  CategoryScale,
-  Chart,
-  type ChartConfiguration,
-  Filler,
-  LinearScale,
-  LineController,
-  LineElement,
-  PointElement,
-  Tooltip,
-} from "chart.js";
+import type { Chart, ChartConfiguration } from "chart.js";
 import { useEffect, useRef } from "react";
 
 import { clock, percent } from "../format";
 import { useTheme } from "../theme";
-
-Chart.register(BarController, BarElement, CategoryScale, Filler, LinearScale);
-Chart.register(LineController, LineElement, PointElement, Tooltip);
-Chart.defaults.animation = false;
-Chart.defaults.maintainAspectRatio = false;
-Chart.defaults.font.size = 11;
-Chart.defaults.font.family = "Inter, system-ui, sans-serif";
 
 const WINDOW_MIN_MS = 10_000;
 /** Samples that are further apart are not joined by a line. */
@@ -42,18 +23,26 @@ function Canvas({ name, configure }: { name: string; configure: () => ChartConfi
   const chart = useRef<Chart>(null);
   const theme = useTheme();
   useEffect(() => {
-    // Drawing waits a moment, so that it does not delay the text around it.
-    const timer = setTimeout(() => {
+    let isCurrent = true;
+    async function draw() {
+      // Drawing waits for a frame, so that it does not delay the text around it.
+      await new Promise((resolve) => requestAnimationFrame(() => setTimeout(resolve, 20)));
+      // If the member stops before it has sent the file, the page stays usable without graphs.
+      const library = await import("./chart").catch(() => null);
+      if (!library || !isCurrent) return;
       const configuration = configure();
       if (chart.current) {
         chart.current.data = configuration.data;
         chart.current.options = configuration.options ?? {};
         chart.current.update();
       } else if (canvas.current) {
-        chart.current = new Chart(canvas.current, configuration);
+        chart.current = new library.Chart(canvas.current, configuration);
       }
-    }, 20);
-    return () => clearTimeout(timer);
+    }
+    void draw();
+    return () => {
+      isCurrent = false;
+    };
   }, [configure, theme]);
   useEffect(
     () => () => {

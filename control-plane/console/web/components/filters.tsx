@@ -88,11 +88,11 @@ export function Toggle(props: { text: string; isOn: boolean; onChange: (isOn: bo
 /** A filter that a link from another page has set. */
 export function Applied<Name extends string>({ filters, name }: FilterProps<Name>) {
   const value = filters.values[name];
-  if (!value) return null;
+  if (value === undefined) return null;
   return (
-    <button title="Remove this filter" onClick={() => filters.set(name, "")}>
-      <span className="clip">
-        {label(name)}: {printable(value)}
+    <button className="applied" title="Remove this filter" onClick={() => filters.set(name, "")}>
+      <span>
+        {label(name)}: {printable(value) || "none"}
       </span>
       <X />
     </button>

@@ -5,11 +5,11 @@ import { dateTime, duration, label, percent, share } from "../format";
 export type Tone = "good" | "warn" | "bad" | "info" | "neutral";
 
 const TONES: [Tone, string[]][] = [
-  ["good", ["ready", "running", "passed", "healthy", "allowed"]],
+  ["good", ["ready", "running", "passed", "healthy", "allowed", "reachable"]],
   ["info", ["placed", "preparing", "booting", "starting", "restarting", "checking", "draining"]],
   ["info", ["moving", "restoring", "pending"]],
   ["warn", ["cordoned", "drained", "paused", "unknown", "held", "timed_out", "cancelling"]],
-  ["bad", ["suspect", "lost", "failed", "error", "unhealthy"]],
+  ["bad", ["suspect", "lost", "failed", "error", "unhealthy", "unreachable"]],
 ];
 
 export const toneOf = (status: string): Tone =>

@@ -51,7 +51,7 @@ export function Audit() {
                 rowKey={(entry) => entry.sequence}
                 empty={<Empty title={filters.isEmpty ? "No entries" : "No entries match"} />}
                 columns={[
-                  { name: "Time", cell: (entry) => dateTime(entry.time_ms) },
+                  { name: "Time", cell: (entry) => <time>{dateTime(entry.time_ms)}</time> },
                   { name: "Actor", cell: (entry) => <Actor entry={entry} /> },
                   { name: "Action", cell: (entry) => <code>{entry.action}</code> },
                   { name: "Target", cell: (entry) => entry.target },

@@ -27,7 +27,7 @@ export function Gpus() {
           {models.map(({ model, devices, unhealthy, reserved_milli }) => (
             <section key={model} className="card tile" aria-label={model}>
               <h2>
-                <span className="clip">{model}</span>
+                <span>{model}</span>
                 {unhealthy > 0 && <span className="badge bad">{count(unhealthy)} unhealthy</span>}
               </h2>
               <div className="figure">

@@ -133,10 +133,8 @@ function Details({ trust }: { trust: ImageTrust }) {
           <ul className="items">
             {trust.sandboxes.map(({ id, name, owner }) => (
               <li key={id}>
-                <Link className="clip" href={paths.sandbox(id)}>
-                  {name}
-                </Link>
-                <span className="muted clip">{owner}</span>
+                <Link href={paths.sandbox(id)}>{name}</Link>
+                <span className="muted">{owner}</span>
               </li>
             ))}
           </ul>

@@ -3,10 +3,10 @@ import { Link } from "wouter";
 import { useCursor, useLive } from "../api/cache";
 import { api } from "../api/client";
 import type { ImageTrust } from "../api/types";
-import { matches, Search, Toggle, useFilters } from "../components/filters";
+import { Search, Toggle, useFilters } from "../components/filters";
 import { Page } from "../components/Page";
 import { Empty, Loaded } from "../components/states";
-import { pageOf, Pager, Table } from "../components/Table";
+import { PAGE_SIZE, Pager, Table } from "../components/Table";
 import { Relative, type Tone } from "../components/values";
 import { bytes, count, shortDigest } from "../format";
 import { paths } from "../paths";
@@ -18,9 +18,12 @@ export const severityTone = (severity: string): Tone =>
 
 export function Images() {
   const filters = useFilters("q", "overdue");
-  const cursor = useCursor<number>(filters.values);
-  const query = useLive(["images"], (signal) => api.GET("/api/v1/images", { signal }));
-  const { q, overdue } = filters.values;
+  const cursor = useCursor(filters.values);
+  const overdue = filters.values.overdue ? true : undefined;
+  const params = { query: { ...filters.values, overdue, limit: PAGE_SIZE, after: cursor.after } };
+  const query = useLive(["images", params], (signal) =>
+    api.GET("/api/v1/images", { params, signal }),
+  );
   return (
     <Page title="Images">
       <div className="toolbar">
@@ -32,52 +35,46 @@ export function Images() {
         />
       </div>
       <Loaded query={query}>
-        {({ items }) => {
-          const found = items
-            .filter((it) => matches(q, it.name, it.project ?? "shared", it.digest))
-            .filter((it) => !overdue || it.trust?.overdue);
-          const page = pageOf(found, cursor);
-          return (
-            <div className="card">
-              <Table
-                name="Images"
-                rows={page.items}
-                rowKey={(image) => `${image.project ?? ""} ${image.name}`}
-                empty={<Empty title={filters.isEmpty ? "No images" : "No images match"} />}
-                columns={[
-                  {
-                    name: "Name",
-                    cell: (it) => (
-                      <Link href={paths.image(it.name, it.project ?? "")}>{it.name}</Link>
-                    ),
-                  },
-                  {
-                    name: "Project",
-                    cell: (it) => it.project ?? <span className="muted">Shared</span>,
-                  },
-                  { name: "Digest", cell: (image) => <code>{shortDigest(image.digest)}</code> },
-                  {
-                    name: "Findings",
-                    kind: "wrap",
-                    cell: (image) => <Counts trust={image.trust} />,
-                  },
-                  {
-                    name: "Running",
-                    kind: "number",
-                    cell: (it) => it.trust && count(it.trust.running),
-                  },
-                  { name: "Size", kind: "number", cell: (image) => bytes(image.bytes) },
-                  {
-                    name: "Created",
-                    kind: "number",
-                    cell: (it) => <Relative ms={it.created_ms} />,
-                  },
-                ]}
-              />
-              <Pager cursor={cursor} page={page} />
-            </div>
-          );
-        }}
+        {(page) => (
+          <div className="card">
+            <Table
+              name="Images"
+              rows={page.items}
+              rowKey={(image) => `${image.project ?? ""} ${image.name}`}
+              empty={<Empty title={filters.isEmpty ? "No images" : "No images match"} />}
+              columns={[
+                {
+                  name: "Name",
+                  cell: (it) => (
+                    <Link href={paths.image(it.name, it.project ?? "")}>{it.name}</Link>
+                  ),
+                },
+                {
+                  name: "Project",
+                  cell: (it) => it.project ?? <span className="muted">Shared</span>,
+                },
+                { name: "Digest", cell: (image) => <code>{shortDigest(image.digest)}</code> },
+                {
+                  name: "Findings",
+                  kind: "wrap",
+                  cell: (image) => <Counts trust={image.trust} />,
+                },
+                {
+                  name: "Running",
+                  kind: "number",
+                  cell: (it) => it.trust && count(it.trust.running),
+                },
+                { name: "Size", kind: "number", cell: (image) => bytes(image.bytes) },
+                {
+                  name: "Created",
+                  kind: "number",
+                  cell: (it) => <Relative ms={it.created_ms} />,
+                },
+              ]}
+            />
+            <Pager cursor={cursor} page={page} />
+          </div>
+        )}
       </Loaded>
     </Page>
   );

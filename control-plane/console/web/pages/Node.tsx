@@ -9,6 +9,7 @@ import { Card, Facts, Page } from "../components/Page";
 import { Loaded, Notice } from "../components/states";
 import { Relative, Tags } from "../components/values";
 import { paths } from "../paths";
+import { NodeSpace } from "./DiskSpace";
 import { GpuTable } from "./Gpus";
 import { NodeActions } from "./NodeActions";
 import { gpuTotals, NodeStatus } from "./Nodes";
@@ -33,6 +34,7 @@ export function Node({ name }: { name: string }) {
 }
 
 function Details({ node }: { node: NodeItem }) {
+  const { isOperator } = useSession();
   const gpus = gpuTotals(node);
   const drivers = node.drivers.map(({ name, accel }) =>
     accel && accel !== "none" ? `${name} (${accel})` : name,
@@ -40,6 +42,9 @@ function Details({ node }: { node: NodeItem }) {
   return (
     <>
       <Condition node={node} />
+      {node.disk_pressure && (
+        <Notice tone="warn">The node is short of disk space, and gets no new sandboxes.</Notice>
+      )}
       <Capacity
         capacity={{ ...node.capacity, gpus_milli: gpus.total }}
         reserved={{ ...node.reserved, gpus_milli: gpus.used }}
@@ -56,6 +61,7 @@ function Details({ node }: { node: NodeItem }) {
           }}
         />
       </Card>
+      {isOperator && <NodeSpace name={node.name} />}
       {node.gpus.length > 0 && (
         <Card title="GPUs">
           <GpuTable nodes={[node]} />

@@ -5,20 +5,24 @@ import { api } from "../api/client";
 import { useSession } from "../api/login";
 import type { NodeItem } from "../api/types";
 import { CAPACITY_COLUMNS } from "../components/Capacity";
-import { Applied, Choice, Search, useFilters } from "../components/filters";
+import { Applied, Choice, Search, Toggle, useFilters } from "../components/filters";
 import { Page } from "../components/Page";
 import { Empty, Loaded } from "../components/states";
 import { Pager, Table } from "../components/Table";
 import { Meter, Status } from "../components/values";
 import { milli } from "../format";
 import { paths } from "../paths";
+import { DiskPressure } from "./DiskSpace";
 import { NodeActions } from "./NodeActions";
 
 export const NODE_STATUSES = ["ready", "cordoned", "draining", "suspect", "lost"] as const;
 
 export function NodeStatus({ node }: { node: NodeItem }) {
   return (
-    <Status status={node.status === "draining" && node.drain?.done ? "drained" : node.status} />
+    <>
+      <Status status={node.status === "draining" && node.drain?.done ? "drained" : node.status} />{" "}
+      {node.disk_pressure && <DiskPressure />}
+    </>
   );
 }
 
@@ -31,10 +35,11 @@ export function gpuTotals({ gpus }: NodeItem) {
 
 export function Nodes() {
   const { isOperator } = useSession();
-  const filters = useFilters("q", "status", "pool");
+  const filters = useFilters("q", "status", "pool", "version", "disk_pressure");
   const cursor = useCursor(filters.values);
   const status = NODE_STATUSES.find((it) => it === filters.values.status);
-  const params = { query: { ...filters.values, status, after: cursor.after } };
+  const disk_pressure = filters.values.disk_pressure ? true : undefined;
+  const params = { query: { ...filters.values, status, disk_pressure, after: cursor.after } };
   const query = useLive(["nodes", params], (signal) =>
     api.GET("/api/v1/nodes", { params, signal }),
   );
@@ -43,7 +48,13 @@ export function Nodes() {
       <div className="toolbar">
         <Search filters={filters} name="q" hint="Search by name, pool, label or GPU" />
         <Choice filters={filters} name="status" any="Any status" options={NODE_STATUSES} />
+        <Toggle
+          text="Only disk pressure"
+          isOn={Boolean(disk_pressure)}
+          onChange={(isOn) => filters.set("disk_pressure", isOn ? "true" : "")}
+        />
         <Applied filters={filters} name="pool" />
+        <Applied filters={filters} name="version" />
       </div>
       <Loaded query={query}>
         {(page) => (
@@ -57,6 +68,7 @@ export function Nodes() {
                 { name: "Name", cell: ({ name }) => <Link href={paths.node(name)}>{name}</Link> },
                 { name: "Status", cell: (node) => <NodeStatus node={node} /> },
                 { name: "Pool", cell: (node) => node.pool },
+                { name: "Version", cell: (node) => node.version },
                 ...CAPACITY_COLUMNS,
                 page.items.some((node) => node.gpus.length > 0) && {
                   name: "GPU reserved",

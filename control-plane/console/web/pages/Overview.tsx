@@ -1,30 +1,46 @@
 import { Link } from "wouter";
 
-import { useLive } from "../api/cache";
-import { api } from "../api/client";
 import type { Sample } from "../api/history";
-import { useOverview } from "../api/queries";
+import { useHealth, useNewest, useOverview } from "../api/queries";
 import type { Overview as Data } from "../api/types";
 import { Capacity } from "../components/Capacity";
 import { Legend, ShareChart, TimeChart } from "../components/charts";
 import { Card, Page } from "../components/Page";
+import { hasNoLeader, Problems } from "../components/Problems";
 import { Empty, Loaded } from "../components/states";
 import { Proportions, Status } from "../components/values";
 import { count, percent, share } from "../format";
 import { paths } from "../paths";
 import { type Resource, resourcesOf } from "../resources";
+import { TotalSpace } from "./DiskSpace";
+import { Quorum, Versions } from "./Members";
 import { NODE_STATUSES } from "./Nodes";
+import { Outage } from "./Outage";
 import { SandboxTable } from "./Sandboxes";
 
 const POOLS_MAX = 8;
-const NEWEST = 6;
 
 export function Overview() {
   const query = useOverview();
-  const params = { query: { limit: NEWEST } };
-  const newest = useLive(["newest"], (signal) => api.GET("/api/v1/sandboxes", { params, signal }));
+  const newest = useNewest();
+  const health = useHealth();
+  if (health.data && !health.error && hasNoLeader(health.data))
+    return <Outage health={health.data} />;
   return (
     <Page title="Overview">
+      {/* An old report must not say that all is well. */}
+      <Loaded query={{ data: health.error ? undefined : health.data, error: health.error }}>
+        {(health) => (
+          <>
+            <Problems health={health} />
+            <div className="tiles">
+              <Quorum health={health} />
+              <Versions health={health} />
+              <TotalSpace health={health} />
+            </div>
+          </>
+        )}
+      </Loaded>
       <Loaded query={query}>
         {({ latest, samples }) => (
           <>

@@ -64,7 +64,7 @@ export function Progress({ set }: { set: RunSet }) {
   for (const { state } of set.attempts) counts.set(state, (counts.get(state) ?? 0) + 1);
   return (
     <div className="meter">
-      <span className="clip">
+      <span>
         {[...counts].map(([state, count]) => `${count} ${label(state).toLowerCase()}`).join(", ")}
       </span>
       <Proportions counts={[...counts]} />

@@ -96,7 +96,9 @@ function facts(sandbox: SandboxItem) {
     Interval: interval && duration(interval * 1000),
     "Node loss": storage && sandbox.on_node_loss,
     Isolation: sandbox.isolation,
-    Policy: sandbox.policy,
+    Policy: sandbox.policy && (
+      <Link href={paths.policies({ project, q: sandbox.policy })}>{sandbox.policy}</Link>
+    ),
     "Also allows": sandbox.allow.length > 0 && <Tags tags={sandbox.allow} />,
     Secrets: sandbox.secrets.length > 0 && <Tags tags={sandbox.secrets} />,
     Metadata: metadata.length > 0 && <Tags tags={metadata} />,

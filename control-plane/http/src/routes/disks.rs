@@ -1,7 +1,7 @@
 //! Named disks.
 
 use axum::Json;
-use axum::extract::Path;
+use axum::extract::{Path, Query};
 use http::StatusCode;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -15,17 +15,22 @@ use super::Routes;
 use crate::auth::User;
 use crate::error::{ApiError, Reply};
 use crate::openapi as doc;
-use crate::page::List;
+use crate::page::{ListQuery, Page};
+use crate::search::{Search, contains};
 
 pub(super) fn router() -> Routes {
     Routes::new().routes(routes!(list_disks, create_disk)).routes(routes!(get_disk, delete_disk))
 }
 
 /// Lists the disks of the caller's project, or all of them for an operator.
-#[utoipa::path(get, path = "/disks", tag = "Disks",
+#[utoipa::path(get, path = "/disks", tag = "Disks", params(ListQuery),
     responses((status = 200, description = "The disks.", body = doc::Disks)))]
-async fn list_disks(user: User) -> Reply<List<DiskView>> {
-    Ok(Json(user.client.list_disks().await?.iter().map(DiskView::from).collect()))
+async fn list_disks(user: User, Query(query): Query<ListQuery>) -> Reply<Page<DiskView>> {
+    let search = Search::parse(query.q.as_deref())?;
+    let disks = user.client.list_disks().await?;
+    let found =
+        disks.iter().filter(|disk| search.matches(|word| contains([disk.name.as_str()], word)));
+    query.page(found, |disk| format!("{},{}", disk.project, disk.name), DiskView::from).map(Json)
 }
 
 #[derive(Deserialize, JsonSchema)]

@@ -15,7 +15,8 @@ use super::Routes;
 use crate::auth::User;
 use crate::error::Reply;
 use crate::openapi as doc;
-use crate::page::List;
+use crate::page::{ListQuery, Page};
+use crate::search::{Search, contains};
 
 pub(super) fn router() -> Routes {
     Routes::new().routes(routes!(list_images)).routes(routes!(get_findings))
@@ -30,10 +31,24 @@ pub(crate) struct ImageItem {
     trust: Option<ImageTrustView>,
 }
 
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct ImageQuery {
+    /// Whether the images have overdue findings.
+    overdue: Option<bool>,
+}
+
 /// Lists the image names that the caller's project can use, or all of them for an operator.
-#[utoipa::path(get, path = "/images", tag = "Images",
+///
+/// A search also covers the digest and the project, which is `shared` for a shared image.
+#[utoipa::path(get, path = "/images", tag = "Images", params(ListQuery, ImageQuery),
     responses((status = 200, description = "The images.", body = doc::Images)))]
-async fn list_images(user: User) -> Reply<List<ImageItem>> {
+async fn list_images(
+    user: User,
+    Query(query): Query<ListQuery>,
+    Query(filter): Query<ImageQuery>,
+) -> Reply<Page<ImageItem>> {
+    let search = Search::parse(query.q.as_deref())?;
     let all = user.inventory().await?.is_operator();
     let images = match all {
         true => user.client.admin().list_images().await?,
@@ -41,11 +56,20 @@ async fn list_images(user: User) -> Reply<List<ImageItem>> {
     };
     let scanned = user.client.list_image_trust(all, false).await?.images;
     let scanned: HashMap<_, _> = scanned.iter().map(|it| ((&it.project, &it.digest), it)).collect();
-    let item = |image: &v1::Image| ImageItem {
-        image: image.into(),
-        trust: scanned.get(&(&image.project, &image.digest)).map(|it| ImageTrustView::from(*it)),
+    let trust = |image: &v1::Image| {
+        scanned.get(&(&image.project, &image.digest)).map(|scan| ImageTrustView::from(*scan))
     };
-    Ok(Json(images.iter().map(item).collect()))
+    let found = images.iter().filter(|image| {
+        let project = if image.project.is_empty() { "shared" } else { &image.project };
+        let is_overdue = || trust(image).is_some_and(|trust| trust.overdue > Some(0));
+        search.matches(|word| contains([image.name.as_str(), project, &image.digest], word))
+            && filter.overdue.is_none_or(|wanted| wanted == is_overdue())
+    });
+    let key = |image: &v1::Image| match all {
+        true => format!("{},{}", image.project, image.name),
+        false => image.name.clone(),
+    };
+    query.page(found, key, |image| ImageItem { image: image.into(), trust: trust(image) }).map(Json)
 }
 
 #[derive(Deserialize, IntoParams)]

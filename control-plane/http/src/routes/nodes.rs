@@ -1,4 +1,4 @@
-//! The overview, nodes, pools, projects and members.
+//! The overview, nodes, pools and members.
 
 use axum::Json;
 use axum::extract::{Path, Query};
@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use towline_proto::{labels, v1};
 use towline_sdk::admin::DrainOptions;
-use towline_sdk::views::{MemberView, NodeView, PoolView, ProjectView};
+use towline_sdk::views::{MemberView, NodeView, PoolView};
 use utoipa::IntoParams;
 use utoipa_axum::routes;
 
@@ -27,7 +27,6 @@ pub(super) fn router() -> Routes {
         .routes(routes!(uncordon_node))
         .routes(routes!(drain_node))
         .routes(routes!(list_pools))
-        .routes(routes!(list_projects))
         .routes(routes!(list_members))
 }
 
@@ -65,6 +64,10 @@ struct NodeQuery {
     status: Option<NodeStatus>,
     /// Whether the nodes have GPUs.
     gpus: Option<bool>,
+    /// The version of the node agent.
+    version: Option<String>,
+    /// Whether the nodes are short of disk space.
+    disk_pressure: Option<bool>,
     /// The size of the page: 50 by default, at most 500.
     limit: Option<usize>,
     /// The `next` of the previous page.
@@ -76,6 +79,8 @@ impl NodeQuery {
         let models = || node.gpus.iter().filter(|gpu| !gpu.gone).map(|gpu| gpu.model.as_str());
         let names = [node.name.as_str(), node.pool.as_str()];
         passes(self.pool.as_ref(), &node.pool)
+            && passes(self.version.as_ref(), &node.version)
+            && self.disk_pressure.is_none_or(|wanted| wanted == node.disk_pressure)
             && self.status.is_none_or(|status| status == NodeStatus::of(node))
             && self.gpus.is_none_or(|wanted| wanted == models().next().is_some())
             && search.matches(|word| {
@@ -107,9 +112,9 @@ async fn list_nodes(user: User, Query(query): Query<NodeQuery>) -> Reply<Page<No
 
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
-struct NodePath {
+pub(super) struct NodePath {
     /// The node's name.
-    name: String,
+    pub(super) name: String,
 }
 
 /// Returns a node.
@@ -169,13 +174,6 @@ async fn list_pools(user: User) -> Reply<List<PoolView>> {
         PoolView::combine(&inventory.nodes().cloned().collect::<Vec<_>>(), &objects)
     });
     Ok(Json(List { items: pools.await? }))
-}
-
-/// Lists the caller's project with its quota, or all projects for an operator.
-#[utoipa::path(get, path = "/projects", tag = "Cluster",
-    responses((status = 200, description = "The projects.", body = doc::Projects)))]
-async fn list_projects(user: User) -> Reply<List<ProjectView>> {
-    Ok(Json(user.client.list_projects().await?.iter().map(ProjectView::from).collect()))
 }
 
 /// Lists the members of the control plane.

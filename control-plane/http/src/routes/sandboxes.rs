@@ -162,15 +162,21 @@ async fn list_sandboxes(user: User, Query(query): Query<SandboxQuery>) -> Reply<
     let page = user.scan(move |inventory| {
         let named = |name: &String| inventory.nodes().find(|node| node.name == *name);
         let node = query.node.as_ref().map(named);
+        let phase_of = inventory.phases();
         let selected = inventory.sandboxes().filter(|(record, sandbox)| {
             passes(query.project.as_ref(), &sandbox.project)
                 && passes(query.owner.as_ref(), &sandbox.owner)
                 && passes(query.run_set.as_ref(), &sandbox.run_set)
                 && node.is_none_or(|node| node.is_some_and(|node| node.id == sandbox.node_id))
                 && search.matches(|word| has_word(sandbox, word))
-                && phase.is_none_or(|phase| phase == inventory.phase(record))
+                && phase.is_none_or(|phase| phase == phase_of(record))
                 && matches(&metadata, sandbox)
-                && (state.is_none() || matches(state.as_slice(), &inventory.view(record)))
+                && (state.is_none()
+                    // A view is a copy, and its state differs only if the node is silent.
+                    || match phase_of(record) {
+                        Phase::Unknown => matches(state.as_slice(), &inventory.view(record)),
+                        _ => matches(state.as_slice(), sandbox),
+                    })
         });
         let mut matches: Vec<_> = selected.collect();
         matches.reverse();

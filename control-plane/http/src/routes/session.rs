@@ -11,7 +11,7 @@ use towline_sdk::{Reason, sessions};
 use utoipa_axum::routes;
 
 use super::Routes;
-use crate::auth::{User, connect, find_session};
+use crate::auth::{User, can_authenticate, connect, find_session};
 use crate::error::{ApiError, Reply};
 use crate::gateway::Gateway;
 use crate::openapi as doc;
@@ -25,13 +25,15 @@ pub(super) fn router() -> Routes {
 pub(crate) struct LoginOptions {
     /// Whether `/auth/oidc/start` starts a single sign-on.
     sso: bool,
+    /// False while this member has no leader. Nobody can log in then.
+    available: bool,
 }
 
 /// Returns the ways to log in.
 #[utoipa::path(get, path = "/login", tag = "Sessions", security(()),
     responses((status = 200, description = "The options.", body = doc::LoginOptions)))]
 async fn get_login_options(State(gateway): State<Arc<Gateway>>) -> Json<LoginOptions> {
-    Json(LoginOptions { sso: gateway.has_sso })
+    Json(LoginOptions { sso: gateway.has_sso, available: can_authenticate(&gateway).await })
 }
 
 #[derive(Deserialize, JsonSchema)]
