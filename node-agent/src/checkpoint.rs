@@ -63,6 +63,8 @@ pub(crate) enum CheckpointError {
          remove sandboxes or checkpoints"
     )]
     NoSpace { needed_mib: u64, free_mib: u64 },
+    #[error("the node is short of disk space, and takes no new copies")]
+    DiskPressure,
     #[error("the node does not have this placement of the sandbox")]
     OtherPlacement,
     #[error("the sandbox's disk is not on its node any more")]

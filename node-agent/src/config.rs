@@ -4,6 +4,7 @@
 //! a default.
 
 mod checkpoints;
+mod gc;
 mod relay;
 mod spot;
 
@@ -91,6 +92,7 @@ const KEYS: &[&str] = &[
     "isolation_process",
     "gpus",
     "checkpoints",
+    "gc",
 ];
 /// Keys of `[egress]`.
 const EGRESS_KEYS: &[&str] = &["allow", "proxy", "proxy_names"];
@@ -246,6 +248,8 @@ pub struct Config {
     pub gpus: GpuConfig,
     /// The bucket for copies of checkpoints. Without one, other nodes keep them.
     pub checkpoint_bucket: Option<towline_checkpoints::BucketConfig>,
+    /// The levels of available space for garbage collection and disk pressure.
+    pub gc: towline_node_core::space::Marks,
 }
 
 /// The value of `vmm`.
@@ -324,6 +328,8 @@ struct File {
     gpus: Option<GpusFile>,
     #[serde(default)]
     checkpoints: checkpoints::CheckpointsFile,
+    #[serde(default)]
+    gc: gc::GcFile,
 }
 
 impl Config {
@@ -445,6 +451,7 @@ impl Config {
                 .map_err(|error| value(error.to_string()))?,
             egress: OperatorRules::parse(file.egress.allow).map_err(value)?,
             isolation_process: file.isolation_process,
+            gc: file.gc.read().map_err(value)?,
             checkpoint_bucket: file
                 .checkpoints
                 .read(&dir)
@@ -545,6 +552,7 @@ fn unknown_key(table: &toml::Table) -> Option<(String, &'static str)> {
         .or_else(|| {
             unknown(table.get("checkpoints")?.get("bucket")?.as_table()?, checkpoints::BUCKET_KEYS)
         })
+        .or_else(|| unknown(table.get("gc")?.as_table()?, gc::KEYS))
         .or_else(|| unknown(egress?, EGRESS_KEYS))
         .or_else(|| rules.into_iter().find_map(|rule| unknown(rule, rules::KEYS)))
 }

@@ -44,10 +44,11 @@ use crate::gates::Refused;
 use crate::guest::local_image::{LocalImage, RemoteImage};
 use crate::guest::remote_image::HostImageExports;
 use crate::store::SandboxDir;
+use crate::store::room::Room;
 
 /// Age below which garbage collection spares a file, since its name may be about to be registered.
 /// It exceeds a ticket's lifetime, so an image that a ticket does not list yet is always younger.
-const COLLECT_GRACE: Duration = Duration::from_secs(3600);
+pub(crate) const COLLECT_GRACE: Duration = Duration::from_secs(3600);
 
 /// Maximum size of the cache of remote image content, in bytes.
 const REMOTE_CACHE_MAX: u64 = 16 << 30;
@@ -84,7 +85,7 @@ pub struct Images {
     image_exports: HostImageExports,
     remote_cache: Arc<BlockCache>,
     /// A lock file that every node agent using the cache holds in shared mode.
-    users: fs::File,
+    users: Mutex<fs::File>,
     scan_lock: ScanLock,
     /// Held while admission scans an image, so that sandboxes which start together share the scan.
     admission_scans: tokio::sync::Mutex<()>,
@@ -166,7 +167,7 @@ impl Images {
             latest_local,
             image_exports,
             remote_cache,
-            users,
+            users: Mutex::new(users),
             scan_lock,
             admission_scans: tokio::sync::Mutex::default(),
         })
@@ -175,6 +176,19 @@ impl Images {
     /// Configures Syft and Grype, which keep their files in the node's `data_dir`.
     pub(crate) fn with_scanner(self, settings: &Settings, data_dir: &Path) -> Self {
         Self { scanner: Scanner::new(settings, data_dir.join("scanner"), &self.cache), ..self }
+    }
+
+    /// Lets writes to the store wait for the garbage collector.
+    pub(crate) fn with_room(self, room: &Room) -> Self {
+        Self { store: self.store.with_collector(Arc::new(room.clone())), ..self }
+    }
+
+    /// Runs `work` unless another node agent has the cache open, whose needs are unknown here. Blocks.
+    pub(crate) fn if_sole_user<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
+        let users = self.users.lock();
+        let result = flock(&*users, FlockOperation::NonBlockingLockExclusive).is_ok().then(work);
+        let _ = flock(&*users, FlockOperation::LockShared);
+        result
     }
 
     /// Returns the runner of Syft and Grype.
@@ -203,15 +217,12 @@ impl Images {
         let keep = parsed.map_err(|_| {
             Refused::new(StreamErrorCode::Invalid, "the list of images contains an invalid digest")
         })?;
-        // The images that another node agent uses are unknown here.
-        if flock(&self.users, FlockOperation::NonBlockingLockExclusive).is_err() {
-            let _ = flock(&self.users, FlockOperation::LockShared);
+        let Some(collected) = self.if_sole_user(|| collect(&self.store, &keep, COLLECT_GRACE))
+        else {
             let why =
                 "another node agent uses this cache too: images cannot be removed until it stops";
             return Err(Refused::new(StreamErrorCode::Limit, why));
-        }
-        let collected = collect(&self.store, &keep, COLLECT_GRACE);
-        let _ = flock(&self.users, FlockOperation::LockShared);
+        };
         collected.map_err(|error| {
             let code = match error {
                 ImageError::Busy => StreamErrorCode::Limit,
@@ -256,6 +267,7 @@ impl Images {
             let transient = matches!(error, ImageError::Io { .. });
             Failure { reason: chain(&error), transient }
         })?;
+        self.store.mark_used(&digest);
         let digest = prepared.digest.to_string();
         Ok(Image { digest, layers: prepared.layers, config: prepared.config, local: None })
     }

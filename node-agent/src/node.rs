@@ -2,6 +2,7 @@
 
 pub mod capacity;
 pub(crate) mod drivers;
+mod gc;
 mod join;
 mod lease;
 pub mod metrics;
@@ -93,6 +94,10 @@ async fn start_on(
     config: Config,
     stop: impl Future<Output = ()>,
 ) -> anyhow::Result<()> {
+    // A node must start even with a full disk.
+    if let Err(error) = gc::sharing::register(&config.data_dir, &config.cache_dir) {
+        tracing::warn!(reason = chain(&error), "could not mark the cache as used by this node");
+    }
     let hypervisors = drivers::load(&store, &config).await?;
     let network = HostNetwork {
         own: LocalAddresses::for_host(
@@ -127,7 +132,9 @@ pub async fn run(
     let (registered, on_registered) = watch::channel(None);
     let (stats, askers) = mpsc::channel(1);
     let exporter = otlp::start(&executor.feeds);
+    let collector = gc::Collector::new(&config, &executor).context("measuring the disk space")?;
     let source = MetricsSource {
+        space: collector.published.clone(),
         exporter: exporter.clone(),
         core: stats,
         tunnel: Arc::clone(&tunnel),
@@ -159,6 +166,7 @@ pub async fn run(
         tunnel: &tunnel,
         known,
         outgoing,
+        health: collector.published.health.clone(),
         registered,
     };
     let vms = executor.hypervisors.get(Isolation::Vm).filter(|_| config.warm);
@@ -177,6 +185,7 @@ pub async fn run(
         result = driver.run(waiting, stop) => result,
         result = serve_metrics(&config, source) => result,
         result = join.run() => result.context("joining the cluster"),
+        never = Box::pin(collector.run()) => match never {},
         never = templates => match never {},
         never = Arc::clone(&executor.guests.usage).monitor() => match never {},
         never = Arc::clone(&executor.gpus).monitor() => match never {},
@@ -214,7 +223,7 @@ fn executor(
         false => PrivateRegistries::Only(config.private_registries.clone()),
     };
     let images = Images::open(&config.cache_dir, root, config.embedded, private)?;
-    let images = images.with_scanner(&config.scanner, &config.data_dir);
+    let images = images.with_scanner(&config.scanner, &config.data_dir).with_room(store.room());
     let kernel = hypervisors.get(Isolation::Vm).and_then(|vms| vms.kernel_release());
     let kernel = kernel.unwrap_or_default().to_owned();
     let vms = hypervisors.get(Isolation::Vm);

@@ -23,6 +23,8 @@
 //! - `ca.pem`: the certificate and key of the CA that its guest trusts, if it has one.
 //! - `egress_bytes`: its egress since its latest start, if that is limited.
 
+pub(crate) mod room;
+
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
@@ -98,6 +100,7 @@ pub struct State {
 #[derive(Debug)]
 pub struct Store {
     root: PathBuf,
+    room: room::Room,
     _lock: File,
 }
 
@@ -141,15 +144,33 @@ impl Store {
             .open(&path)
             .map_err(failed("open", &path))?;
         match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => Ok(Self { root: root.to_owned(), _lock: lock }),
+            Ok(()) => Ok(Self { root: root.to_owned(), room: room::Room::default(), _lock: lock }),
             Err(rustix::io::Errno::WOULDBLOCK) => Err(StoreError::Locked(root.to_owned())),
             Err(error) => Err(failed("lock", &path)(error.into())),
         }
     }
 
+    /// Returns the directory's path.
+    pub(crate) fn root(&self) -> &Path {
+        &self.root
+    }
+
+    /// Returns the connection to the garbage collector.
+    pub(crate) fn room(&self) -> &room::Room {
+        &self.room
+    }
+
+    /// Collects garbage if the directory has no room for `bytes` more bytes.
+    pub(crate) async fn make_room(&self, bytes: u64) {
+        self.room.make(&self.root, bytes).await;
+    }
+
     /// Returns a sandbox's directory.
     pub fn sandbox(&self, id: SandboxId) -> SandboxDir {
-        SandboxDir { root: self.root.join("sandboxes").join(id.to_string()) }
+        SandboxDir {
+            root: self.root.join("sandboxes").join(id.to_string()),
+            room: self.room.clone(),
+        }
     }
 
     /// Returns the sandboxes that have a directory.
@@ -208,9 +229,15 @@ impl Store {
 #[derive(Debug, Clone)]
 pub struct SandboxDir {
     root: PathBuf,
+    room: room::Room,
 }
 
 impl SandboxDir {
+    /// Like [`Store::make_room`].
+    pub(crate) async fn make_room(&self, bytes: u64) {
+        self.room.make(&self.root, bytes).await;
+    }
+
     /// Returns the VMM's directory.
     pub fn vm(&self) -> PathBuf {
         self.root.join(VM)
@@ -520,7 +547,7 @@ mod tests {
     #[test]
     fn the_local_cutoff_matches_its_golden_file() {
         let root = tempfile::tempdir().unwrap();
-        let dir = SandboxDir { root: root.path().to_owned() };
+        let dir = SandboxDir { root: root.path().to_owned(), room: room::Room::default() };
         assert_eq!(dir.local_cutoff_ns(), None);
         dir.set_local_cutoff_ns(Some(1_798_329_600_123_456_789)).unwrap();
         let stored = fs::read(root.path().join("local.cutoff.v1")).unwrap();
@@ -533,7 +560,7 @@ mod tests {
     #[test]
     fn the_disk_epoch_matches_its_golden_file() {
         let root = tempfile::tempdir().unwrap();
-        let dir = SandboxDir { root: root.path().to_owned() };
+        let dir = SandboxDir { root: root.path().to_owned(), room: room::Room::default() };
         assert_eq!(dir.disk_epoch(), None);
         dir.set_disk_epoch(12).unwrap();
         let stored = fs::read(root.path().join("disk_epoch.v1")).unwrap();
@@ -544,7 +571,7 @@ mod tests {
     #[test]
     fn attachments_replace_each_other_and_write_no_other_file() {
         let root = tempfile::tempdir().unwrap();
-        let dir = SandboxDir { root: root.path().to_owned() };
+        let dir = SandboxDir { root: root.path().to_owned(), room: room::Room::default() };
         let named = |name: &str| DiskAttachment { name: name.into(), content: name.into() };
         dir.set_attachments(&[HISTORY, AUTHORITY].map(named)).unwrap();
         dir.set_attachments(&[SPEC, "./access", HISTORY].map(named)).unwrap();

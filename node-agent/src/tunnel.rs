@@ -242,7 +242,8 @@ impl Tunnel {
         mut stream: LinkStream,
         stalled: Stalled,
     ) {
-        let access = || ImageAccess::new(&self.peers, &checked.identity);
+        let project = &open.project;
+        let access = || ImageAccess::new(&self.peers, &checked.identity, project);
         let refusal = match (&open.kind, checked.target) {
             // Only a ticket's lineages permit this stream, and its purpose then permits no other.
             (Some(Kind::CheckpointObject(object)), _) => match self.checkpoints.get() {
@@ -368,8 +369,10 @@ impl Tunnel {
             }
             (Some(Kind::Scan(open)), TicketTarget::Images) => {
                 let (images, peers, caller) = (&self.images, &self.peers, &checked.identity);
-                return Box::pin(crate::image::scans::serve(images, peers, caller, open, stream))
-                    .await;
+                return Box::pin(crate::image::scans::serve(
+                    images, peers, caller, project, open, stream,
+                ))
+                .await;
             }
             (Some(Kind::ImageCollect(open)), TicketTarget::Images) => {
                 match self.collect(&checked.keep_sha256, open.keep.clone()).await {

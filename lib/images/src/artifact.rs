@@ -109,7 +109,7 @@ pub struct Writer {
 impl Writer {
     /// Begins an artifact.
     pub fn new(store: &Store) -> Result<Self, ImageError> {
-        Ok(Self { store: store.clone(), scratch: store.scratch()?, added: 0 })
+        Ok(Self { store: store.leased(), scratch: store.scratch()?, added: 0 })
     }
 
     /// Stores a blob. Its descriptor has the media type `application/octet-stream`.
@@ -168,7 +168,8 @@ pub fn export(
     out: impl Write,
     progress: OnProgress<'_>,
 ) -> Result<u64, ImageError> {
-    let _gc_guard = store.scratch()?;
+    let _gc_guard = store.gc_guard()?;
+    let store = &store.leased();
     if !record(store, digest).exists() {
         return Err(ImageError::Unknown(*digest));
     }
@@ -191,6 +192,7 @@ pub fn import(store: &Store, digest: &Digest, archive: impl Read) -> Result<(), 
 }
 
 pub(crate) fn record(store: &Store, digest: &Digest) -> PathBuf {
+    store.protect(digest);
     store.artifacts_dir().join(digest.hex())
 }
 

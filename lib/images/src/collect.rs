@@ -16,6 +16,7 @@ use crate::Digest;
 use crate::artifact;
 use crate::document;
 use crate::error::ImageError;
+use crate::layer::squashfs;
 use crate::prepare::disks_of;
 use crate::store::{Store, read_document};
 
@@ -32,9 +33,11 @@ pub struct Collected {
 
 /// Files that retained images reference.
 #[derive(Default)]
-struct Needed {
+pub(crate) struct Needed {
     blobs: BTreeSet<Digest>,
     layers: BTreeSet<Digest>,
+    /// The format of layer disks. Finding it starts a process, so that is done once.
+    format_version: Option<String>,
 }
 
 /// Removes all images and artifacts except those in `keep` and those recorded within `grace`, and
@@ -70,9 +73,9 @@ pub fn collect(
     sweep(&store.origins_dir(), grace, &mut Collected::default(), |name| {
         layer_of(name).is_some_and(|image| !needed.blobs.contains(&image))
     })?;
-    if store.proofs_dir().exists() {
-        // Proofs are empty files, so they are not counted.
-        sweep(&store.proofs_dir(), grace, &mut Collected::default(), |name| {
+    for dir in [store.proofs_dir(), store.used_dir()].iter().filter(|dir| dir.exists()) {
+        // These files are empty, so they are not counted.
+        sweep(dir, grace, &mut Collected::default(), |name| {
             layer_of(name).is_some_and(|blob| !needed.blobs.contains(&blob))
         })?;
     }
@@ -99,8 +102,8 @@ impl Needed {
         })?;
         let records = fs::read_dir(&dir).map_err(|e| ImageError::io("read", &dir, e))?;
         for digest in records.flatten().filter_map(|entry| of_name(entry.file_name().to_str()?)) {
-            match artifact::blobs(store, &digest) {
-                Ok(blobs) => self.blobs.extend(blobs.iter().map(|blob| blob.digest)),
+            match self.add_artifact(store, &digest) {
+                Ok(()) => {}
                 // A release without artifacts removes their blobs. The node fetches them again.
                 Err(ImageError::LostBlob { .. }) => {}
                 Err(error) => return Err(error),
@@ -109,7 +112,22 @@ impl Needed {
         Ok(())
     }
 
-    fn add(&mut self, store: &Store, digest: &Digest) -> Result<(), ImageError> {
+    pub(crate) fn add_artifact(
+        &mut self,
+        store: &Store,
+        digest: &Digest,
+    ) -> Result<(), ImageError> {
+        self.blobs.extend(artifact::blobs(store, digest)?.iter().map(|blob| blob.digest));
+        Ok(())
+    }
+
+    /// Removes and returns the digests of the blobs and the keys of the layer disks.
+    pub(crate) fn take(&mut self) -> BTreeSet<Digest> {
+        self.blobs.append(&mut self.layers);
+        std::mem::take(&mut self.blobs)
+    }
+
+    pub(crate) fn add(&mut self, store: &Store, digest: &Digest) -> Result<(), ImageError> {
         let manifest = read_document(&store.blob(digest), digest, "manifest")?;
         let manifest = document::manifest(&manifest)?;
         let of_config = manifest.config.digest;
@@ -117,7 +135,11 @@ impl Needed {
         let config = document::config(&config)?;
         self.blobs.extend([*digest, of_config]);
         self.blobs.extend(manifest.layers.iter().map(|layer| layer.digest));
-        self.layers.extend(disks_of(&manifest, &config)?);
+        let format_version = match &mut self.format_version {
+            Some(known) => known,
+            none => none.insert(squashfs::version()?),
+        };
+        self.layers.extend(disks_of(&manifest, &config, format_version));
         Ok(())
     }
 }
@@ -146,7 +168,7 @@ fn sweep(
 }
 
 /// Removes a file and returns the bytes freed, or `None` if it did not exist.
-fn remove(path: &Path) -> Result<Option<u64>, ImageError> {
+pub(crate) fn remove(path: &Path) -> Result<Option<u64>, ImageError> {
     let Ok(meta) = fs::symlink_metadata(path) else { return Ok(None) };
     match fs::remove_file(path) {
         Ok(()) => Ok(Some(if meta.nlink() == 1 { meta.blocks() * 512 } else { 0 })),

@@ -111,7 +111,8 @@ pub fn export_with_referrers(
     progress: OnProgress<'_>,
 ) -> Result<u64, ImageError> {
     // The guard blocks garbage collection until the export ends.
-    let _gc_guard = store.scratch()?;
+    let _gc_guard = store.gc_guard()?;
+    let store = &store.leased();
     let image = Stored::open(store, digest)?;
     let of_manifest = Blob { digest: *digest, size: image.bytes.len() as u64 };
     let mut blobs = image.layers();

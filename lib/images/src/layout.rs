@@ -15,7 +15,8 @@ use crate::store::Store;
 /// so its reader must not have write access.
 pub fn link_layout(store: &Store, digest: &Digest, to: &Path) -> Result<(), ImageError> {
     // The guard blocks garbage collection until the links exist.
-    let _gc_guard = store.scratch()?;
+    let _gc_guard = store.gc_guard()?;
+    let store = &store.leased();
     let image = Stored::open(store, digest)?;
     let blobs = to.join("blobs/sha256");
     fs::create_dir_all(&blobs).map_err(|e| ImageError::io("create", &blobs, e))?;

@@ -35,6 +35,7 @@ pub fn prepare(
     digest: &Digest,
     progress: OnProgress<'_>,
 ) -> Result<Prepared, ImageError> {
+    let store = &store.leased();
     if !store.has_image(digest) {
         return Err(ImageError::Unknown(*digest));
     }
@@ -133,12 +134,16 @@ pub(crate) fn build_disks(
 }
 
 /// Returns the keys of all disks that this node would build for an image, including empty ones.
-pub(crate) fn disks_of(manifest: &Manifest, config: &Config) -> Result<Vec<Digest>, ImageError> {
-    let format_version = squashfs::version()?;
+pub(crate) fn disks_of(manifest: &Manifest, config: &Config, format_version: &str) -> Vec<Digest> {
     let mut names: Vec<_> =
-        plan(manifest, config, &format_version).into_iter().map(|disk| disk.key).collect();
-    names.push(empty_root(&format_version));
-    Ok(names)
+        plan(manifest, config, format_version).into_iter().map(|disk| disk.key).collect();
+    names.push(empty_root(format_version));
+    names
+}
+
+/// Estimates the size of a layer's disk. If the file system fills anyway, the write reports it.
+pub(crate) fn disk_bytes(layer: &Blob) -> u64 {
+    layer.size * 5 / 4
 }
 
 fn empty_root(format_version: &str) -> Digest {
@@ -236,8 +241,7 @@ fn build_disk(
     }
     let is_empty = outcome.is_empty();
     if !is_empty {
-        // Estimate from the compressed size. If the disk fills anyway, the write reports it.
-        store.check_space(disk.layers.iter().map(|(_, blob, _)| blob.size * 5 / 4).sum())?;
+        store.check_space(disk.layers.iter().map(|(_, blob, _)| disk_bytes(blob)).sum())?;
         let scratch = store.scratch()?;
         let made = scratch.path("disk");
         squashfs::make(&made, &outcome.root, |mut out| {

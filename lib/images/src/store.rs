@@ -1,5 +1,5 @@
 //! The content-addressed image store:
-//! `<cache>/images/{blobs/sha256,partial,layers,images,artifacts,origins,proofs,locks,tmp}`.
+//! `<cache>/images/{blobs/sha256,partial,layers,images,artifacts,origins,proofs,used,locks,tmp}`.
 //!
 //! Files are published atomically (written in `tmp`, synced and renamed), so any file under its
 //! final name is complete. Interrupted work leaves files only in `tmp`, which the next
@@ -9,13 +9,16 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
 
 use crate::digest::{Digest, Hashing};
 use crate::error::{ImageError, free_mib};
+use crate::lease::{Lease, Leases};
 use crate::limits;
 
 /// Timeout for waiting on another import that builds the same layer.
@@ -39,6 +42,12 @@ pub struct Progress {
 
 /// Progress callback. It must return quickly.
 pub type OnProgress<'p> = &'p mut dyn FnMut(Progress);
+
+/// A garbage collector that frees space for the store's writes.
+pub trait Reclaim: std::fmt::Debug + Send + Sync {
+    /// Tries to make room for `bytes` more bytes in `dir`. It is called often, and may block.
+    fn reclaim(&self, dir: &Path, bytes: u64);
+}
 
 /// An image in the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,6 +73,10 @@ pub struct Store {
     root: PathBuf,
     /// Set by [`Store::for_tenant`].
     pub(crate) tenant: Option<Digest>,
+    pub(crate) leases: Arc<Mutex<Leases>>,
+    /// Set by [`Store::leased`].
+    pub(crate) lease: Option<Arc<Lease>>,
+    pub(crate) collector: Option<Arc<dyn Reclaim>>,
 }
 
 impl Store {
@@ -81,15 +94,28 @@ impl Store {
                 .create(&dir)
                 .map_err(|e| ImageError::io("create", dir, e))?;
         }
-        let store = Store { root, tenant: None };
+        let store =
+            Store { root, tenant: None, leases: Arc::default(), lease: None, collector: None };
         store.remove_leftovers();
         store.remove_partials(PARTIAL_TTL);
         Ok(store)
     }
 
+    /// Returns a handle that asks `collector` for room before it writes.
+    #[must_use]
+    pub fn with_collector(self, collector: Arc<dyn Reclaim>) -> Store {
+        Store { collector: Some(collector), ..self }
+    }
+
+    /// Records the time of an image's use, which orders evictions. A failure is ignored.
+    pub fn mark_used(&self, image: &Digest) {
+        let _ = fs::create_dir(self.used_dir());
+        let _ = File::create(self.used_dir().join(image.hex()));
+    }
+
     /// Returns the stored images, sorted by digest.
     pub fn list(&self) -> Result<Vec<StoredImage>, ImageError> {
-        let dir = self.root.join("images");
+        let dir = self.images_dir();
         let entries = fs::read_dir(&dir).map_err(|e| ImageError::io("read", &dir, e))?;
         let mut images: Vec<_> = entries
             .flatten()
@@ -110,7 +136,29 @@ impl Store {
 
     /// Returns the path of an image's record.
     pub(crate) fn image(&self, digest: &Digest) -> PathBuf {
-        self.root.join("images").join(digest.hex())
+        self.protect(digest);
+        self.images_dir().join(digest.hex())
+    }
+
+    pub(crate) fn images_dir(&self) -> PathBuf {
+        self.root.join("images")
+    }
+
+    pub(crate) fn used_dir(&self) -> PathBuf {
+        self.root.join("used")
+    }
+
+    /// Returns the directories with the files that records lead to, those with large files first.
+    pub(crate) fn content_dirs(&self) -> [PathBuf; 6] {
+        let partial = self.root.join("partial");
+        [
+            self.blobs_dir(),
+            self.layers_dir(),
+            partial,
+            self.origins_dir(),
+            self.proofs_dir(),
+            self.used_dir(),
+        ]
     }
 
     pub(crate) fn blobs_dir(&self) -> PathBuf {
@@ -155,24 +203,28 @@ impl Store {
     }
 
     pub(crate) fn blob(&self, digest: &Digest) -> PathBuf {
+        self.protect(digest);
         self.root.join("blobs/sha256").join(digest.hex())
     }
 
     /// Returns the path of a blob's partial download. No tenant resumes another's download.
     pub(crate) fn partial(&self, digest: &Digest) -> PathBuf {
+        self.protect(digest);
         let suffix = self.tenant.map_or(String::new(), |tenant| format!(".{}", tenant.hex()));
         self.root.join("partial").join(format!("{}{suffix}", digest.hex()))
     }
 
     /// Returns the path of a layer disk or of its listing.
     pub(crate) fn layer(&self, key: &Digest, suffix: &str) -> PathBuf {
+        self.protect(key);
         self.root.join("layers").join(format!("{}.{suffix}", key.hex()))
     }
 
     /// Creates a temporary directory, which a later [`Store::open`] removes if this process dies.
     /// Garbage collection is blocked while it exists.
     pub(crate) fn scratch(&self) -> Result<Scratch, ImageError> {
-        let gc_guard = self.lock_file(".adding", FlockOperation::NonBlockingLockShared)?;
+        self.reclaim(0);
+        let gc_guard = self.gc_guard()?;
         // Block cleanup, which would treat the directory as abandoned until its lock is held.
         let _tmp_lock = self.lock_tmp(FlockOperation::NonBlockingLockShared)?;
         let tmp = self.root.join("tmp");
@@ -185,6 +237,11 @@ impl Store {
         let io = |e: rustix::io::Errno| ImageError::io("lock", &path, e.into());
         rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(io)?;
         Ok(Scratch { dir, _lock: lock, _gc_guard: gc_guard })
+    }
+
+    /// Blocks [`collect`](crate::collect()) while the file is open. It needs no disk space.
+    pub(crate) fn gc_guard(&self) -> Result<File, ImageError> {
+        self.lock_file(".adding", FlockOperation::NonBlockingLockShared)
     }
 
     /// Takes the exclusive lock for garbage collection. Fails with [`ImageError::Busy`] on timeout.
@@ -253,8 +310,16 @@ impl Store {
         File::open(dir).and_then(|dir| dir.sync_all()).map_err(|e| ImageError::io("sync", dir, e))
     }
 
-    /// Fails unless there is disk space for `bytes` more bytes.
+    /// Asks the garbage collector for room. Blocks.
+    pub(crate) fn reclaim(&self, bytes: u64) {
+        if let Some(collector) = &self.collector {
+            collector.reclaim(&self.root, bytes);
+        }
+    }
+
+    /// Fails unless there is disk space for `bytes` more bytes, after a collection if necessary.
     pub(crate) fn check_space(&self, bytes: u64) -> Result<(), ImageError> {
+        self.reclaim(bytes);
         let free_mib = free_mib(&self.root);
         let need_mib = (bytes >> 20) + limits::SPACE_LEFT_MIB;
         if need_mib > free_mib {

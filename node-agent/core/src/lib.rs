@@ -7,8 +7,8 @@
 //! ```
 //! The core does no IO, reads no clock and uses no randomness. Suggested reading order: `input`,
 //! `lifecycle` (one sandbox), `agent` (all sandboxes), `reports`, `capacity`, `metrics`,
-//! `invariants`. The pool of ready guests in `ready` and the checkpoint work in `duties` are
-//! independent.
+//! `invariants`. The pool of ready guests in `ready`, the checkpoint work in `duties` and the garbage
+//! collection in `space` are independent.
 
 mod agent;
 mod capacity;
@@ -23,6 +23,7 @@ mod lifecycle;
 mod metrics;
 mod ready;
 mod reports;
+pub mod space;
 
 pub use agent::NodeAgent;
 pub use capacity::Promised;

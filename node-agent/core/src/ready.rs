@@ -137,6 +137,12 @@ impl Ready {
         self.guests.remove(&id);
     }
 
+    /// Returns the layer disks that the pool's guests use, or will use.
+    pub fn layers(&self) -> impl Iterator<Item = &PathBuf> {
+        let pooled = self.kinds.iter().filter(|_| self.wanted > 0).map(|recent| &recent.kind);
+        pooled.chain(self.guests.values().map(|guest| &guest.kind)).flat_map(|kind| &kind.layers)
+    }
+
     /// Returns whether the pool fits in unreserved memory.
     pub fn fits(&self) -> bool {
         self.memory_mib() <= self.free_mib

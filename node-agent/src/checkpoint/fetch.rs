@@ -104,6 +104,13 @@ impl Checkpoints {
             Err(_) => (lane.acquire().await, self.open_checkpoint(&copy.checkpoint_id).await?),
         };
         let checkpoint = &opened.checkpoint;
+        if copy.ready_for.is_empty() && *self.node.sandboxes.room().pressure.borrow() {
+            for part in &checkpoint.parts {
+                if !self.missing(Part::try_from(part)?)?.is_empty() {
+                    return Err(CheckpointError::DiskPressure);
+                }
+            }
+        }
         // The layout of another sandbox's disk is not known before that sandbox is assigned.
         let sandbox = SandboxId::try_from(&copy.ready_for[..]).ok();
         let Some(sandbox) = sandbox.filter(|_| copy.ready_for == checkpoint.sandbox_id) else {
@@ -216,6 +223,7 @@ impl Checkpoints {
         for _ in 0..2 {
             let missing = self.missing(part)?;
             let bytes = missing.iter().filter_map(|object| object.size).sum();
+            self.node.sandboxes.make_room(bytes).await;
             check_space(&self.data_dir, bytes)?;
             progress.add_total(bytes);
             for object in missing {

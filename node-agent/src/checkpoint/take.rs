@@ -251,7 +251,9 @@ impl Checkpoints {
         guest: Arc<Guest>,
         disk: Arc<File>,
     ) -> Result<Option<Arc<File>>, CheckpointError> {
-        check_space(&self.data_dir, disk.metadata()?.blocks() * 512)?;
+        let bytes = disk.metadata()?.blocks() * 512;
+        self.node.sandboxes.make_room(bytes).await;
+        check_space(&self.data_dir, bytes)?;
         let (copy, phase) = (Arc::new(job.dir.unnamed_file()?), job.phases.begin());
         let work = copy_paused(guest, disk, Arc::clone(&copy), phase.clone());
         let pausing = Arc::clone(&self.pauses).read_owned().await;

@@ -6,7 +6,7 @@
 //! as failed, whatever the TCP state. That leaves time to find the leader before the lease expires.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::FutureExt as _;
 use tokio::sync::{mpsc, watch};
@@ -19,7 +19,8 @@ use towline_proto::limits::{HEARTBEAT_INTERVAL, NODE_LEASE};
 use towline_proto::v1::node_directive::Directive;
 use towline_proto::v1::node_report::Report;
 use towline_proto::v1::{
-    Desired, Heartbeat, NodeDirective, NodeRegistered, NodeReport, RegisterNode, UsageReport,
+    Desired, Heartbeat, NodeDirective, NodeHealth, NodeRegistered, NodeReport, RegisterNode,
+    UsageReport,
 };
 use towline_rpc::grpc;
 use towline_rpc::identity::Role;
@@ -44,6 +45,8 @@ const SEND_QUEUE_CAPACITY: usize = 16;
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time without a heartbeat response after which the session is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(NODE_LEASE.as_secs() / 2);
+/// Longest interval between health reports.
+const HEALTH_INTERVAL: Duration = Duration::from_secs(60);
 /// Backoff between sessions. It has no effective deadline: a node waits for its control plane
 /// indefinitely.
 const RECONNECT_POLICY: RetryPolicy = RetryPolicy {
@@ -90,6 +93,15 @@ pub struct Uplink {
     pub feeds: Arc<crate::feed::Feeds>,
     /// The usage of the running sandboxes. Each change is reported.
     pub usage: watch::Receiver<UsageReport>,
+    /// The node's disk space. The uplink adds the certificate's expiry, and reports each change.
+    pub health: watch::Sender<NodeHealth>,
+    /// Publishes the registration response, for as long as its session lasts.
+    pub session: watch::Sender<Option<NodeRegistered>>,
+}
+
+/// Returns whether one of the node's file systems is under pressure.
+pub(crate) fn has_pressure(health: &NodeHealth) -> bool {
+    health.file_systems.iter().any(|system| system.pressure)
 }
 
 /// Creates the report queue from the driver to the uplink.
@@ -139,10 +151,12 @@ impl Uplink {
         let mut session = 0;
         loop {
             session += 1;
+            self.publish_expiry();
             let mut registered = false;
             let endpoint = self.members.current().to_owned();
             let result = self.session(session, &endpoint, &mut reports, &mut registered).await;
             let Err(error) = result;
+            self.session.send_replace(None);
             if !matches!(error, SessionError::Outdated) {
                 self.members.failed(&error.to_rpc_error());
             }
@@ -194,6 +208,10 @@ impl Uplink {
         let generation = self.registered.borrow().as_ref().map_or(0, |it| it.key_generation);
         let mut rotation = Box::pin(self.membership.follow_rotation(endpoint, generation).fuse());
         let mut usage = self.usage.clone();
+        let mut health = self.health.subscribe();
+        let mut health_due = interval(HEALTH_INTERVAL);
+        health_due.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut disk_pressure = has_pressure(&health.borrow());
         let mut beat = interval(HEARTBEAT_INTERVAL);
         beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // The send time of the latest acknowledged heartbeat.
@@ -214,13 +232,24 @@ impl Uplink {
                     // Drop the report if the queue is full: the next one replaces it.
                     let _ = up.try_send(NodeReport { report: Some(report) });
                 }
+                _ = health_due.tick() => self.publish_expiry(),
+                Ok(()) = health.changed() => {
+                    let report = health.borrow_and_update().clone();
+                    if disk_pressure != has_pressure(&report) {
+                        disk_pressure = !disk_pressure;
+                        beat.reset_immediately();
+                    }
+                    // Drop the report if the queue is full: the next one replaces it.
+                    let _ = up.try_send(NodeReport { report: Some(Report::Health(report)) });
+                }
                 _ = beat.tick() => {
                     if boottime().saturating_sub(answered) > IDLE_TIMEOUT {
                         return Err(SessionError::Unanswered);
                     }
                     let sent_boottime_ms = u64::try_from(boottime().as_millis()).unwrap_or(u64::MAX);
                     let key_generation = self.membership.ca.generation();
-                    let report = Report::Heartbeat(Heartbeat { sent_boottime_ms, key_generation });
+                    let heartbeat = Heartbeat { sent_boottime_ms, key_generation, disk_pressure };
+                    let report = Report::Heartbeat(heartbeat);
                     // Drop the heartbeat if the queue is full: the next one follows in a second.
                     let _ = up.try_send(NodeReport { report: Some(report) });
                 }
@@ -236,6 +265,12 @@ impl Uplink {
                 }
             }
         }
+    }
+
+    fn publish_expiry(&self) {
+        let expiry = self.membership.store.info().not_after.duration_since(UNIX_EPOCH);
+        let expires_ms = expiry.unwrap_or_default().as_secs() * 1000;
+        self.health.send_modify(|health| health.certificate_expires_ms = expires_ms);
     }
 
     async fn open(
@@ -262,6 +297,9 @@ impl Uplink {
         let node = NodeId::try_from(&answer.node_id[..])
             .map_err(|error| SessionError::Protocol(error.to_string()))?;
         let forgotten = answer.forgotten.clone();
+        // The control plane sends no list of images until there is one.
+        self.held_images.send_replace(Vec::new());
+        self.session.send_replace(Some(answer.clone()));
         self.registered.send_replace(Some(answer));
         self.input(Input::Registered { session, node, forgotten }).await
     }

@@ -18,8 +18,7 @@ impl CheckpointsFile {
     /// Validates the bucket without contacting it. Its paths are relative to `dir`.
     pub(super) fn read(self, dir: &Path) -> Result<Option<BucketConfig>, Error> {
         let Some(mut bucket) = self.bucket else { return Ok(None) };
-        bucket.credentials_file = dir.join(bucket.credentials_file);
-        bucket.ca_file = bucket.ca_file.map(|file| dir.join(file));
+        bucket.resolve_paths(dir);
         // The cluster's id is not known yet.
         Bucket::open(&bucket, "cluster").map(|_| Some(bucket))
     }

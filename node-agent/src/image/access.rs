@@ -26,13 +26,13 @@ pub(crate) struct ImageAccess {
 }
 
 impl ImageAccess {
-    pub(crate) fn new(cluster: &Arc<Peers>, caller: &Identity) -> Self {
+    pub(crate) fn new(cluster: &Arc<Peers>, caller: &Identity, project: &str) -> Self {
         let user = match caller.role() {
             Role::Operator | Role::Node => None,
             Role::User | Role::Member => Some(caller.name().to_owned()),
         };
         let (name, operator) = (caller.name().to_owned(), caller.role() == Role::Operator);
-        let actor = towline_proto::v1::ImageActor { name, operator };
+        let actor = towline_proto::v1::ImageActor { name, operator, project: project.to_owned() };
         Self { cluster: Arc::clone(cluster), actor, user }
     }
 
@@ -49,28 +49,52 @@ impl ImageAccess {
             let request = request.clone();
             async move { if_known(grpc::control_plane(channel).authorize_image_read(request).await) }
         };
-        Box::pin(self.cluster.call_control_plane(call)).await.map_err(refused)
+        Box::pin(self.cluster.call_control_plane(call)).await.map(drop).map_err(refused)
     }
 
-    /// Reports to the control plane that the caller has supplied the image's content.
-    pub(crate) async fn record_upload(&self, digest: &str, bytes: u64) -> Result<(), Refused> {
-        let Some(user) = &self.user else { return Ok(()) };
-        let (user, digest) = (user.clone(), digest.to_owned());
-        let request = RecordImageUploadRequest { user, digest, bytes };
+    /// Reports to the control plane that the caller has supplied the image's content. That record takes
+    /// over from the lease of `leased` in keeping the image until it is named.
+    pub(crate) async fn record_upload(
+        &self,
+        leased: &Store,
+        digest: &str,
+        bytes: u64,
+    ) -> Result<(), Refused> {
+        let user = self.actor.name.clone();
+        let operator = self.user.is_none();
+        let request = RecordImageUploadRequest { user, digest: digest.to_owned(), bytes, operator };
         let call = |channel| {
             let request = request.clone();
             async move { if_known(grpc::control_plane(channel).record_image_upload(request).await) }
         };
-        Box::pin(self.cluster.call_control_plane(call)).await.map_err(refused)
+        match Box::pin(self.cluster.call_control_plane(call)).await {
+            Ok(true) => return Ok(()),
+            Err(RpcError::Refused { reason }) if !operator => {
+                return Err(Refused::new(StreamErrorCode::Limit, reason));
+            }
+            Err(error) if !operator => return Err(refused(error)),
+            Ok(false) | Err(_) => {}
+        }
+        // The caller can name the image without a record, so the lease has to last. A new assignment
+        // to this node shows that the image has its name.
+        let lease = leased.clone();
+        let mut held = self.cluster.held.subscribe();
+        let was_held = held.borrow().contains(&request.digest);
+        tokio::spawn(async move {
+            let named = held.wait_for(|held| !was_held && held.contains(&request.digest));
+            let _ = tokio::time::timeout(super::COLLECT_GRACE, named).await;
+            drop(lease);
+        });
+        Ok(())
     }
 }
 
 /// Treats `Unimplemented` as success: a cluster with a member that lacks these calls has only
-/// shared images, so there is nothing to protect.
-fn if_known<T>(answer: Result<Response<T>, Status>) -> Result<Response<()>, Status> {
+/// shared images, so there is nothing to protect. Returns whether the call was known.
+fn if_known<T>(answer: Result<Response<T>, Status>) -> Result<Response<bool>, Status> {
     match answer {
         Err(status) if status.code() != Code::Unimplemented => Err(status),
-        Ok(_) | Err(_) => Ok(Response::new(())),
+        answer => Ok(Response::new(answer.is_ok())),
     }
 }
 

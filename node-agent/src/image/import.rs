@@ -27,6 +27,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Serves one import.
 pub(crate) async fn serve(store: &Store, name: String, access: &ImageAccess, stream: LinkStream) {
+    let store = &store.leased();
     let into = access.store(store);
     let LinkStream { mut reader, mut writer } = stream;
     let (data, archive) = mpsc::channel(QUEUE_CAPACITY);
@@ -102,7 +103,7 @@ pub(crate) async fn answer(
     let Imported { digest, bytes, layers } = *imported;
     let mut imported =
         ImageImported { digest: digest.to_string(), bytes, layers, ..Default::default() };
-    if let Err(refused) = access.record_upload(&imported.digest, bytes).await {
+    if let Err(refused) = access.record_upload(store, &imported.digest, bytes).await {
         return streams::refuse(&mut stream.writer, &refused).await;
     }
     match referrers {

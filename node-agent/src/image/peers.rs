@@ -4,7 +4,7 @@
 //! node and is validated like any import. The same path replicates the images that the control
 //! plane assigns to this node, so that no image is lost with a node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tonic::transport::Channel;
 use towline_images::{Digest, Progress, Store, artifact, import};
-use towline_link::endpoint::LinkClient;
+use towline_link::endpoint::{LinkClient, LinkConnection};
 use towline_link::stream::{LinkStream, Priority};
 use towline_node_core::Failure;
 use towline_proto::frame::{Frame, FrameKind};
@@ -49,6 +49,10 @@ pub struct Peers {
     membership: watch::Sender<Option<Membership>>,
     members: Mutex<Option<Members>>,
     pub(crate) duties: watch::Sender<towline_proto::v1::ImageDuties>,
+    /// The images that this node must replicate.
+    pub(crate) held: watch::Sender<Vec<String>>,
+    /// The registration of the node's session, while it has one.
+    pub(crate) session: watch::Sender<Option<towline_proto::v1::NodeRegistered>>,
     /// One lock per image being fetched, alive while any task wants that image.
     fetching: Mutex<BTreeMap<Digest, Weak<tokio::sync::Mutex<()>>>>,
 }
@@ -121,6 +125,7 @@ impl Peers {
         wanted: Wanted,
         on_progress: impl Fn(String),
     ) -> Result<(), Failure> {
+        let store = &store.leased();
         if wanted.is_in(store) {
             return Ok(());
         }
@@ -140,7 +145,7 @@ impl Peers {
         let mut not_nodes = Vec::new();
         let mut last = String::new();
         while !wanted.is_in(store) {
-            let ticket = self.ticket(&wanted.near, &not_nodes).await.map_err(|error| {
+            let ticket = self.ticket(&wanted.near, &[], &not_nodes).await.map_err(|error| {
                 let why = if last.is_empty() { String::new() } else { format!(" ({last})") };
                 let reason = format!(
                     "the {what} {digest} is not on this node, and no other node provides it: {error}{why}; \
@@ -170,13 +175,23 @@ impl Peers {
 
     /// Fetches the images assigned to this node, one at a time, until the sender is dropped.
     pub async fn replicate(&self, store: &Store, mut updates: watch::Receiver<Vec<String>>) {
+        let mut failed = BTreeSet::new();
         loop {
-            let wanted = updates.borrow_and_update().clone();
+            let mut wanted: Vec<Digest> =
+                updates.borrow_and_update().iter().flat_map(|text| text.parse()).collect();
+            failed.retain(|digest| wanted.contains(digest));
+            wanted.retain(|digest| !store.has_image(digest));
+            // An image that no node provides must not delay the others.
+            wanted.sort_by_key(|digest| failed.contains(digest));
             let mut missing = 0;
-            for digest in wanted.iter().filter_map(|digest| digest.parse::<Digest>().ok()) {
+            for digest in wanted {
                 if let Err(failure) = self.fetch(store, digest, |_| {}).await {
                     tracing::warn!(%digest, reason = failure.reason, "could not replicate the image");
                     missing += 1;
+                    failed.insert(digest);
+                }
+                if updates.has_changed().unwrap_or(false) {
+                    break;
                 }
             }
             let again = if missing > 0 { RETRY_INTERVAL } else { Duration::MAX };
@@ -184,6 +199,22 @@ impl Peers {
                 return;
             }
         }
+    }
+
+    /// Returns whether a node has all blobs of an image, which it checks before an export's first byte.
+    pub(crate) async fn has_copy(&self, node: &[u8], digest: Digest) -> bool {
+        let probe = async {
+            let ticket = self.ticket(&digest, node, &[]).await.ok();
+            let ticket = ticket.filter(|ticket| ticket.node_id == node)?;
+            let membership = self.membership().await?;
+            let link = LinkClient::new(&membership.store, &membership.ca).ok()?;
+            let wanted = Wanted { digest, is_artifact: false, near: digest };
+            let (_connection, mut stream) = open_export(&link, wanted, &ticket).await.ok()?;
+            let first = stream.reader.next().await;
+            link.close().await;
+            first.ok()?
+        };
+        probe.await.is_some_and(|frame| frame.is(FrameKind::ExportData))
     }
 
     /// Returns this node's identity. Waits a while for a new node to get one.
@@ -216,13 +247,16 @@ impl Peers {
         answer
     }
 
+    /// Returns a ticket for `node` or, if that is empty, for any node that may have the image.
     async fn ticket(
         &self,
         digest: &Digest,
+        node: &[u8],
         not_nodes: &[Vec<u8>],
     ) -> Result<IssueTicketResponse, RpcError> {
         let request = IssueTicketRequest {
             image_digest: digest.to_string(),
+            node_id: node.to_vec(),
             not_nodes: not_nodes.to_vec(),
             ..Default::default()
         };
@@ -234,14 +268,11 @@ impl Peers {
     }
 }
 
-async fn from_node(
-    store: &Store,
-    membership: &Membership,
+async fn open_export(
+    link: &LinkClient,
     Wanted { digest, is_artifact, .. }: Wanted,
     ticket: &IssueTicketResponse,
-    on_progress: &impl Fn(String),
-) -> Result<(), FetchError> {
-    let link = LinkClient::new(&membership.store, &membership.ca)?;
+) -> Result<(LinkConnection, LinkStream), FetchError> {
     let wanted = Some(&*ticket.node_name).filter(|name| !name.is_empty());
     let connection = link.connect(&ticket.link_endpoint, wanted).await?;
     let broke = |error: std::io::Error| FetchError::Stream(error.to_string());
@@ -250,9 +281,22 @@ async fn from_node(
     let kind = Some(Kind::ImageExport(open));
     let mut stream = connection.open(Priority::of(kind.as_ref())).await.map_err(broke)?;
     let traceparent = trace::traceparent();
-    let open = StreamOpen { ticket: ticket.ticket.clone(), kind, traceparent };
+    let open =
+        StreamOpen { ticket: ticket.ticket.clone(), kind, traceparent, ..Default::default() };
     stream.writer.send_message(FrameKind::Open, &open).await.map_err(broke)?;
+    Ok((connection, stream))
+}
 
+async fn from_node(
+    store: &Store,
+    membership: &Membership,
+    wanted: Wanted,
+    ticket: &IssueTicketResponse,
+    on_progress: &impl Fn(String),
+) -> Result<(), FetchError> {
+    let Wanted { digest, is_artifact, .. } = wanted;
+    let link = LinkClient::new(&membership.store, &membership.ca)?;
+    let (_connection, stream) = open_export(&link, wanted, ticket).await?;
     let (pieces, archive) = archive_reader();
     let (into, progress) = (store.clone(), watch::Sender::new(None));
     let mut steps = progress.subscribe();

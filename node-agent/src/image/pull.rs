@@ -66,11 +66,12 @@ impl Pulls {
             Err(refused) => return streams::refuse(&mut writer, &refused).await,
         };
         let (progress, mut updates) = watch::channel(None);
+        let store = &self.puller.store.leased();
         let pull = async move {
             let waiting = Progress { stage: "waiting for other pulls".into(), done: 0, total: 0 };
             progress.send_replace(Some(waiting));
             let _permit = self.slots.acquire().await;
-            let puller = Puller { store: access.store(&self.puller.store), ..self.puller.clone() };
+            let puller = Puller { store: access.store(store), ..self.puller.clone() };
             Box::pin(puller.pull_with_referrers(request, &progress)).await
         };
         // Reporting ends when the pull drops the progress sender, so no frame is cut short.
@@ -88,7 +89,7 @@ impl Pulls {
             Ok((imported, referrers)) => {
                 tracing::info!(reference, digest = %imported.digest, "image pulled");
                 let pulled = (&imported, referrers.map_err(|error| chain(&error)));
-                Box::pin(import::answer(stream, pulled, &self.puller.store, access)).await;
+                Box::pin(import::answer(stream, pulled, store, access)).await;
             }
             Err(error) => {
                 let mut stream = stream;

@@ -81,11 +81,12 @@ impl Saves {
     ) {
         let LinkStream { mut reader, mut writer } = stream;
         let Source { base, base_name, guest, pass, origin: (project, running) } = source;
+        let store = self.store.leased();
         let work = async {
             let layer = LayerOpen { whole: open.squash, with_folder: open.with_folder };
             let request = request(open.clone(), base, base_name.clone())?;
             let _permit = self.slots.acquire().await;
-            let outcome = self.save(request, layer, guest, &mut writer).await?;
+            let outcome = Self::save(store.clone(), request, layer, guest, &mut writer).await?;
             // An unchanged sandbox yields its base image, which keeps its own provenance.
             if let Outcome::Saved(saved) = &outcome
                 && saved.digest != base.to_string()
@@ -115,7 +116,7 @@ impl Saves {
         };
         let result = match result {
             Ok(Outcome::Saved(saved)) => {
-                let recorded = access.record_upload(&saved.digest, saved.bytes).await;
+                let recorded = access.record_upload(&store, &saved.digest, saved.bytes).await;
                 recorded.map(|()| Outcome::Saved(saved))
             }
             other => other,
@@ -157,7 +158,7 @@ impl Saves {
     }
 
     async fn save(
-        &self,
+        store: Store,
         request: SaveRequest,
         layer: LayerOpen,
         (send, recv): (MuxSend, MuxRecv),
@@ -165,7 +166,6 @@ impl Saves {
     ) -> Result<Outcome, Refused> {
         let (mut reader, mut writer) = streams::framed(recv, send);
         let (frames, waiting) = mpsc::channel(QUEUE_CAPACITY);
-        let store = self.store.clone();
         let written = tokio::task::spawn_blocking(move || write(&store, request, waiting));
         let open = StreamOpen { kind: Some(Kind::Layer(layer)), ..Default::default() };
         let sent = writer.send_message(FrameKind::Open, &open).await;

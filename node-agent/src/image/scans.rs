@@ -45,6 +45,7 @@ pub(crate) async fn serve(
     images: &Images,
     peers: &Arc<Peers>,
     caller: &Identity,
+    project: &str,
     open: &v1::ScanOpen,
     stream: LinkStream,
 ) {
@@ -56,7 +57,7 @@ pub(crate) async fn serve(
         match &open.action {
             Some(Action::Image(digest)) => {
                 drop(upload);
-                let access = ImageAccess::new(peers, caller);
+                let access = ImageAccess::new(peers, caller, project);
                 scan_for(&access, images, peers, digest, &on_stage).await.map(Answer::Scanned)
             }
             // The owner of an embedded cluster has a user's certificate.

@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 
 use towline_proto::v1::Capacity;
 
+use super::gc::device;
+use super::gc::usage::Walk;
 use crate::config::Config;
 use crate::host::machine_cpus;
 
@@ -25,7 +27,8 @@ pub const EMBEDDED_DISK_OVERSUBSCRIPTION: u64 = 4;
 pub fn capacity(config: &Config) -> io::Result<Capacity> {
     let cpus = machine_cpus()?.saturating_mul(CPU_OVERSUBSCRIPTION);
     let percent = if config.embedded { EMBEDDED_MEMORY_PERCENT } else { NODE_MEMORY_PERCENT };
-    let disk = disk_mib(&config.data_dir)?.saturating_sub(config.chunk_store_mib);
+    let disk =
+        (disk_mib(&config.data_dir)? + images_mib(config)).saturating_sub(config.chunk_store_mib);
     let factor = if config.embedded { EMBEDDED_DISK_OVERSUBSCRIPTION } else { 1 };
     Ok(Capacity {
         cpus: config.cpus.unwrap_or(cpus),
@@ -51,6 +54,14 @@ fn disk_mib(data_dir: &Path) -> io::Result<u64> {
     };
     let disks = within("sandboxes").map(|sandbox| sandbox.join(crate::store::UPPER));
     Ok(free + used_mib(disks.chain(within(crate::tunnel::chunks::FOLDER))))
+}
+
+/// Returns the space that images take on the data directory's file system. Unused ones stay until
+/// space is short, so without it a restart would leave a node only a fraction of its capacity.
+fn images_mib(config: &Config) -> u64 {
+    let folders = ["images/blobs", "images/layers"].map(|name| config.cache_dir.join(name));
+    let beside_data = folders.iter().filter(|folder| device(folder) == device(&config.data_dir));
+    beside_data.map(|folder| Walk::default().size(folder).bytes >> 20).sum()
 }
 
 fn used_mib(files: impl Iterator<Item = PathBuf>) -> u64 {

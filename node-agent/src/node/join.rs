@@ -7,8 +7,8 @@ use anyhow::Context;
 use tokio::sync::{mpsc, watch};
 use towline_link::endpoint::LinkServer;
 use towline_link::relay::Relayed;
-use towline_proto::v1::NodeFeature;
 use towline_proto::v1::{Capacity, Driver as DriverInfo, Isolation, NodeRegistered, RegisterNode};
+use towline_proto::v1::{NodeFeature, NodeHealth};
 use towline_rpc::members::Members;
 use towline_rpc::revoked::Revoked;
 
@@ -38,12 +38,14 @@ pub(super) struct Join<'a> {
     pub(super) outgoing: mpsc::Receiver<Outgoing>,
     /// Publishes each new registration to the driver.
     pub(super) registered: watch::Sender<Option<NodeRegistered>>,
+    /// The health that the node reports.
+    pub(super) health: watch::Sender<NodeHealth>,
 }
 
 impl Join<'_> {
     /// Enrols the node, then serves the control plane and clients until the node agent stops.
     pub(super) async fn run(self) -> anyhow::Result<()> {
-        let Self { config, capacity, executor, tunnel, known, outgoing, registered } = self;
+        let Self { config, capacity, executor, tunnel, known, outgoing, registered, health } = self;
         let membership = Membership::obtain(config).await?;
         let server = Arc::new(bind(config, &executor.store, &membership, &tunnel.revoked())?);
         let endpoint = advertised(config, server.local_addr()?);
@@ -65,13 +67,14 @@ impl Join<'_> {
         let members = Members::new(first, others.iter().cloned().chain(known));
         executor.neighbours.joined(membership.clone(), members.clone());
         let drain = DrainClient { membership: membership.clone(), members: members.clone() };
-        let (held_images, to_hold) = watch::channel(Vec::new());
         let uplink = Uplink {
             membership,
             members,
             register: register.subscribe(),
             inputs: executor.inputs.clone(),
-            held_images,
+            held_images: executor.neighbours.held.clone(),
+            session: executor.neighbours.session.clone(),
+            health,
             image_duties: executor.neighbours.duties.clone(),
             checkpoint_duties: executor.checkpoints.duties.clone(),
             feeds: Arc::clone(&executor.feeds),
@@ -89,9 +92,21 @@ impl Join<'_> {
             never = Box::pin(rescan_forever(&executor.images, &executor.neighbours)) => match never {},
             never = Box::pin(spot::watch(config.spot_notice.as_ref(), drain)) => match never {},
             () = Box::pin(attestations::replicate(&executor.neighbours, executor.images.store())) => {}
-            () = executor.neighbours.replicate(executor.images.store(), to_hold) => {}
+            () = Box::pin(replicate_images(executor)) => {}
         }
         Ok(())
+    }
+}
+
+/// Fetches the node's assigned images, except under disk pressure, when other nodes stand in.
+async fn replicate_images(executor: &EffectExecutor) {
+    let peers = &executor.neighbours;
+    let mut pressure = executor.store.room().pressure.subscribe();
+    while pressure.wait_for(|has_pressure| !has_pressure).await.is_ok() {
+        tokio::select! {
+            () = peers.replicate(executor.images.store(), peers.held.subscribe()) => return,
+            _ = pressure.changed() => {}
+        }
     }
 }
 
@@ -125,6 +140,7 @@ fn registration(
             NodeFeature::ImageAdmission,
             NodeFeature::Checkpoints,
             NodeFeature::Sleep,
+            NodeFeature::ProjectSelection,
         ]
         .map(Into::into)
         .to_vec(),

@@ -13,6 +13,8 @@ use towline_node_core::Metrics;
 use towline_telemetry::logging::events::EventExporter;
 use towline_telemetry::metrics::{self, Histogram, Outcomes, Report, histogram, resources};
 
+use super::gc::{Published, label};
+use crate::cluster::uplink::has_pressure;
 use crate::gpu::Inventory;
 use crate::host::boottime;
 use crate::sandbox::driver::StatsRequest;
@@ -32,6 +34,7 @@ pub(crate) struct MetricsSource {
     pub(crate) checkpoints: Arc<crate::checkpoint::Checkpoints>,
     pub(crate) exporter: Option<Arc<EventExporter>>,
     pub(crate) feeds: Arc<crate::feed::Feeds>,
+    pub(crate) space: Published,
 }
 
 /// Returns the histograms of VM start durations, by start method or failure.
@@ -96,7 +99,35 @@ impl MetricsSource {
             super::otlp::add_metrics(exporter, &mut named);
         }
         self.feeds.add_metrics(&mut named);
+        add_health(&self.space, &mut named);
         Ok(Report { unwell, figures: named })
+    }
+}
+
+fn add_health(published: &Published, all: &mut metrics::Metrics) {
+    let health = published.health.borrow().clone();
+    let collected = published.collected.borrow().clone();
+    let pressure = has_pressure(&health).into();
+    all.gauge("node_disk_pressure", "Whether the node is short of disk space or inodes", pressure);
+    let systems = || health.file_systems.iter();
+    let sizes = systems().map(|system| (system.path.clone(), system.total_bytes));
+    all.gauge_family("node_filesystem_size_bytes", "Size of a file system", "path", sizes);
+    let free = systems().map(|system| (system.path.clone(), system.available_bytes));
+    all.gauge_family("node_filesystem_available_bytes", "Available disk space", "path", free);
+    let used = health.uses.iter().map(|used| (label(used.kind()), used.bytes));
+    all.gauge_family("node_space_bytes", "Disk space of the node's files", "kind", used);
+    let spare = health.uses.iter().map(|used| (label(used.kind()), used.reclaimable_bytes));
+    all.gauge_family("node_space_reclaimable_bytes", "Space that can be collected", "kind", spare);
+    let kinds = health.uses.iter().map(|used| used.kind());
+    let freed = kinds.map(|kind| (label(kind), collected.get(&kind).copied().unwrap_or(0)));
+    all.counter_family("node_collected_bytes", "Space freed by garbage collection", "kind", freed);
+    // A node that has not enrolled yet has no certificate.
+    if health.certificate_expires_ms > 0 {
+        all.gauge(
+            "node_certificate_expiry_timestamp_seconds",
+            "Unix time at which the node's certificate expires",
+            health.certificate_expires_ms / 1000,
+        );
     }
 }
 

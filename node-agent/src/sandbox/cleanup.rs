@@ -45,7 +45,8 @@ fn remove_in(folder: &Path, older: Duration, depth: u32) {
     }
 }
 
-fn is_temporary(name: &str) -> bool {
+/// Returns whether a file of this name is unfinished.
+pub(crate) fn is_temporary(name: &str) -> bool {
     TEMPORARY.iter().any(|prefix| name.starts_with(prefix))
 }
 

@@ -88,6 +88,11 @@ impl ForkSnapshot {
         self.dir.join(BOOT_FILES)
     }
 
+    /// Collects garbage if there is no room for a copy of the snapshot's disk.
+    pub(crate) async fn make_room(&self, to: &SandboxDir) {
+        space::make_room(to, 0, &self.dir.join(UPPER)).await;
+    }
+
     /// Replaces a sandbox's disk with a copy of the snapshot's, and gives it the source's CA. Blocks.
     pub fn copy_disk_to(&self, to: &SandboxDir) -> Result<(), Failure> {
         space::check(&self.dir, 0, &self.dir.join(UPPER))?;
@@ -122,6 +127,12 @@ impl Forks {
     /// Creates the registry in the node's data directory.
     pub fn new(data: &Path) -> Self {
         Self { dir: data.join("forks"), in_progress: Mutex::default(), kept: Mutex::default() }
+    }
+
+    /// Returns the paths of the records of all snapshots' kernels.
+    pub(crate) fn boot_files(&self) -> impl Iterator<Item = PathBuf> {
+        let snapshots = fs::read_dir(&self.dir).into_iter().flatten().flatten();
+        snapshots.map(|snapshot| snapshot.path().join(BOOT_FILES))
     }
 
     /// Takes the fork's snapshot unless it exists. All clones of a fork wait for the same snapshot.
@@ -294,11 +305,9 @@ impl Source {
         }
         let shape = self.dir.record().and_then(|record| record.assignment.spec.shape);
         let memory_mib = shape.unwrap_or_default().memory_mib;
-        space::check(
-            to,
-            self.driver.snapshot_bytes(&self.guest.vm, memory_mib),
-            &self.dir.upper(),
-        )?;
+        let snapshot_bytes = self.driver.snapshot_bytes(&self.guest.vm, memory_mib);
+        space::make_room(&self.dir, snapshot_bytes, &self.dir.upper()).await;
+        space::check(to, snapshot_bytes, &self.dir.upper())?;
         fs::write(self.dir.saving_marker(), "").map_err(|error| save_failure(&error))?;
         let frozen = self.guest.freeze(fork).await;
         self.guest.set_saved(true);

@@ -122,6 +122,11 @@ impl ReadyGuests {
         self.with(|core| core.started(boottime(), kind));
     }
 
+    /// Returns the layer disks that the pool needs.
+    pub(crate) fn layers(&self) -> Vec<PathBuf> {
+        self.lock().core.layers().cloned().collect()
+    }
+
     /// Takes a ready guest of exactly this kind.
     pub fn claim(&self, kind: &ReadyKind) -> Option<ReadyGuest> {
         let mut state = self.lock();

@@ -31,6 +31,11 @@ impl BootFiles {
         Kernel { vmlinux, modules_disk, ..kernel.clone() }
     }
 
+    /// Returns the kernel's directory and the initramfs.
+    pub(crate) fn cache_entries(&self) -> [PathBuf; 2] {
+        [self.vmlinux.with_file_name(""), self.initramfs.clone()]
+    }
+
     /// Writes the record. It is not synced, because it matters only while the VM runs.
     pub(crate) fn write(&self, path: &Path) -> io::Result<()> {
         fs::write(path, serde_json::to_vec(self)?)

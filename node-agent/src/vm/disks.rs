@@ -205,7 +205,9 @@ pub fn template(cache_dir: &Path, size_mib: u64) -> Result<PathBuf, DiskError> {
     }
     let dir = cache_dir.join("disks");
     let path = dir.join(format!("ext4-{size_mib}-{LAYOUT}.img"));
-    if path.exists() {
+    if let Ok(file) = File::open(&path) {
+        // Garbage collection spares a template that has just been used.
+        let _ = file.set_modified(std::time::SystemTime::now());
         return Ok(path);
     }
     fs::create_dir_all(&dir).map_err(failed("create", &dir))?;

@@ -29,7 +29,7 @@ use std::path::{Path, PathBuf};
 use sha2::{Digest, Sha256};
 use towline_images::distribution::check_architecture;
 
-pub(crate) use cache::released;
+pub(crate) use cache::{current_entry, released};
 pub use error::KernelError;
 pub use pack::pack;
 

@@ -47,7 +47,8 @@ pub(crate) async fn fetch(
         return Ok(());
     };
     let begun = file.metadata().map_or(0, |meta| meta.len()).min(blob.size);
-    store.check_space(blob.size - begun)?;
+    let checked = store.clone();
+    blocking(move || checked.check_space(blob.size - begun)).await?;
     let mut sink = Sink::open(file, begun);
     let resumed = begun > 0;
     layer_progress.set(begun);

@@ -30,7 +30,7 @@ use super::session::{Options, Session};
 use crate::artifact::Descriptor;
 use crate::document::{self, Blob, Config};
 use crate::error::ImageError;
-use crate::prepare::{Blobs, build_disks};
+use crate::prepare::{Blobs, build_disks, disk_bytes};
 use crate::referrers::Signed;
 use crate::store::{Scratch, read_document};
 use crate::{Digest, Imported, Progress, Store, StoredImage, limits};
@@ -100,7 +100,8 @@ impl Puller {
         progress: &watch::Sender<Option<Progress>>,
     ) -> Result<(Digest, Vec<Signed>), PullError> {
         let (session, reference, scratch) = self.open(request, progress).await?;
-        let store = Store::open(&scratch.path("inspected"))?;
+        let mut store = Store::open(&scratch.path("inspected"))?;
+        store.collector.clone_from(&self.store.collector);
         let resolved = manifest::resolve(&session, &store, &reference).await?;
         self.check(&resolved)?;
         let parts = [&[resolved.manifest.config][..], &resolved.manifest.layers[..]].concat();
@@ -162,6 +163,12 @@ impl Puller {
         let transfer = Arc::new(TransferProgress::new(
             resolved.manifest.layers.iter().map(|layer| layer.size),
         ));
+        // Layers download concurrently, so their own checks would each count on the same space.
+        let missing =
+            resolved.manifest.layers.iter().filter(|layer| !self.store.has_blob(&layer.digest));
+        let bytes = missing.map(|layer| layer.size + disk_bytes(layer)).sum();
+        let store = self.store.clone();
+        spawn_blocking(move || store.reclaim(bytes)).await.map_err(|_| PullError::Interrupted)?;
         let work = self.layers(session, &resolved, config, &transfer);
         reporting(Box::pin(work), &transfer, progress).await?;
         self.record(resolved).await

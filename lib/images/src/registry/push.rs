@@ -130,10 +130,11 @@ impl Pusher {
         let set_stage =
             |stage: String| progress.send_replace(Some(Progress { stage, done: 0, total: 0 }));
         set_stage(format!("connecting to {}", to.registry));
-        let (store, digest) = (self.store.clone(), request.digest);
+        let store = self.store.leased();
+        let digest = request.digest;
         let opening = spawn_blocking(move || {
-            // The guard blocks garbage collection until the push ends.
-            let gc_guard = store.scratch()?;
+            // The guard and the lease keep the image until the push ends.
+            let gc_guard = (store.gc_guard()?, store.clone());
             let image = Stored::open(&store, &digest)?;
             // Report missing blobs before sending anything.
             for (blob, what) in parts(&image) {

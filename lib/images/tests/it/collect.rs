@@ -6,11 +6,15 @@ use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Command;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use proptest::prelude::*;
+use towline_images::evict::{Eviction, Kind};
 use towline_images::fixture::{Layer, Layout};
-use towline_images::{Collected, Digest, ImageError, Store, collect, import, prepare};
+use towline_images::{
+    Collected, Digest, ImageError, Reclaim, Store, collect, export, import, prepare,
+};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -124,4 +128,101 @@ fn collection_does_not_overlap_an_import() {
         Ok(_) | Err(ImageError::Unknown(_)) => {}
         Err(error) => panic!("half of the image is left: {error}"),
     }
+}
+
+fn evict_all(eviction: Eviction) {
+    let all = (0..eviction.entries().len()).collect();
+    eviction.delete(&all).unwrap();
+}
+
+/// A collector that evicts all that it can, in the middle of every write.
+#[derive(Debug)]
+struct Greedy(Store);
+
+impl Reclaim for Greedy {
+    fn reclaim(&self, _dir: &Path, _bytes: u64) {
+        if let Ok(eviction) = Eviction::begin(&self.0) {
+            evict_all(eviction);
+        }
+    }
+}
+
+#[derive(Debug, Clone)]
+enum Step {
+    Import(u8),
+    LookUp,
+    Release,
+    Begin,
+    Delete,
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(12))]
+
+    #[test]
+    fn an_eviction_spares_what_is_used_before_it_ends(
+        steps in proptest::collection::vec(prop_oneof![
+            (0..3_u8).prop_map(Step::Import),
+            Just(Step::LookUp), Just(Step::Release), Just(Step::Begin), Just(Step::Delete),
+        ], 24),
+    ) {
+        if !has_tools() {
+            return Ok(());
+        }
+        let cache = tempfile::tempdir().unwrap();
+        let store = Store::open(cache.path()).unwrap();
+        let writer = store.for_tenant("ada").with_collector(Arc::new(Greedy(store.clone())));
+        let mut leases = Vec::new();
+        let mut used = BTreeSet::new();
+        let mut eviction = None;
+        for step in steps.into_iter().chain([Step::Delete, Step::Release, Step::Begin, Step::Delete]) {
+            match step {
+                Step::Import(own) => {
+                    let leased = writer.leased();
+                    let archive = image(&[own]).archive();
+                    let digest = import(&leased, &archive[..], &mut |_| {}).unwrap().digest;
+                    used.insert(digest);
+                    leases.push((digest, leased));
+                }
+                Step::LookUp => {
+                    let first = store.list().unwrap().first().map(|image| image.digest);
+                    used.extend(first.filter(|digest| store.has_image(digest)));
+                }
+                Step::Release => leases.clear(),
+                Step::Begin if eviction.is_some() => prop_assert!(Eviction::begin(&store).is_err()),
+                Step::Begin => {
+                    eviction = Some(Eviction::begin(&store).unwrap());
+                    used = leases.iter().map(|(digest, _)| *digest).collect();
+                }
+                Step::Delete => {
+                    let Some(eviction) = eviction.take() else { continue };
+                    evict_all(eviction);
+                    let left = store.list().unwrap().into_iter().map(|image| image.digest);
+                    prop_assert_eq!(&left.collect::<BTreeSet<_>>(), &used);
+                    for digest in &used {
+                        export(&store, digest, "", std::io::sink(), &mut |_| {}).unwrap();
+                        prepare(&store, digest, &mut |_| panic!("a disk is rebuilt")).unwrap();
+                    }
+                }
+            }
+        }
+        prop_assert!(Eviction::begin(&store).unwrap().parts().is_empty());
+    }
+}
+
+#[test]
+fn an_eviction_keeps_the_layers_of_a_retained_image_with_a_damaged_manifest() {
+    if !has_tools() {
+        return;
+    }
+    let cache = tempfile::tempdir().unwrap();
+    let store = Store::open(cache.path()).unwrap();
+    let digest = import(&store, &image(b"own").archive()[..], &mut |_| {}).unwrap().digest;
+    std::fs::write(cache.path().join("images/blobs/sha256").join(digest.hex()), "{").unwrap();
+    let eviction = Eviction::begin(&store).unwrap();
+    let entries = eviction.entries().iter().enumerate();
+    let others: BTreeSet<_> =
+        entries.filter(|(_, entry)| entry.kind != Kind::Image).map(|(index, _)| index).collect();
+    assert!(!others.is_empty());
+    assert_eq!(eviction.delete(&others).unwrap(), 0);
 }

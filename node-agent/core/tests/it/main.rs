@@ -7,3 +7,4 @@ mod lifecycle;
 mod properties;
 mod restores;
 mod sleep;
+mod space;

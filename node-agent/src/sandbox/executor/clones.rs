@@ -39,7 +39,9 @@ impl EffectExecutor {
         let guest = self.source_guest(fork.source).await;
         let source = Source::find(guest, Arc::clone(driver), &self.store, fork);
         self.forks.ready(fork, source).await?;
-        self.forks.open(fork.id, driver.as_ref()).map(Some)
+        let snapshot = self.forks.open(fork.id, driver.as_ref())?;
+        snapshot.make_room(&self.store.sandbox(sandbox)).await;
+        Ok(Some(snapshot))
     }
 
     /// Returns the source's guest. Waits if its VM is alive but not yet adopted.

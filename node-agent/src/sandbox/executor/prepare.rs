@@ -51,6 +51,7 @@ impl EffectExecutor {
     ) -> Result<String, Failure> {
         let driver = self.driver(&assignment)?;
         self.admit(run, &assignment).await?;
+        self.store.make_room(0).await;
         let snapshot = self.prepare_fork(run, &assignment, driver).await?;
         let disk = Box::pin(self.restore_disk(run, &assignment, step));
         tokio::try_join!(self.fetch_image(run, &assignment, step), disk)?;

@@ -165,6 +165,7 @@ impl EffectExecutor {
         let (_, spec) = self.spec(&assignment, None).await.map_err(SleepError::Image)?;
         let metadata = Metadata::new(&assignment, memory_id, key, state.resync_marker, &spec)?;
         let bytes = driver.snapshot_bytes(&guest.vm, spec.memory_mib);
+        self.store.make_room(bytes).await;
         Ok(Plan { driver, image: blocking(|| self.hibernations.begin(&dir, bytes))?, metadata })
     }
 

@@ -11,6 +11,7 @@ use towline_node_core::Failure;
 use super::{RETRY_HINT, save_failure};
 pub(crate) use crate::checkpoint::RESERVE_BYTES;
 use crate::error::permanent;
+use crate::store::SandboxDir;
 
 /// Maximum memory that a fork saves. The source is paused while it is written.
 const SNAPSHOT_GIB_MAX: u64 = 256;
@@ -19,6 +20,13 @@ const SNAPSHOT_GIB_MAX: u64 = 256;
 pub(super) fn check(folder: &Path, snapshot_bytes: u64, disk: &Path) -> Result<(), Failure> {
     let (disk_bytes, free_bytes) = measure(folder, disk).map_err(|error| save_failure(&error))?;
     refusal(snapshot_bytes, disk_bytes, free_bytes).map_or(Ok(()), |reason| Err(permanent(reason)))
+}
+
+/// Collects garbage if [`check`] would fail for lack of space.
+pub(super) async fn make_room(dir: &SandboxDir, snapshot_bytes: u64, disk: &Path) {
+    if let Ok((disk_bytes, _)) = measure(&dir.file(""), disk) {
+        dir.make_room(snapshot_bytes.saturating_add(disk_bytes)).await;
+    }
 }
 
 /// Returns the bytes that a copy of `disk` takes in `folder`, which are none with reflinks, and the

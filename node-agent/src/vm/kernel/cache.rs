@@ -135,6 +135,12 @@ impl Writer<'_> {
     }
 }
 
+/// Returns the directory of the kernel that `current` names.
+pub(crate) fn current_entry(cache_dir: &Path) -> Option<PathBuf> {
+    let cache = Cache::new(cache_dir);
+    cache.current().map(|kernel| cache.dir(&kernel.digest))
+}
+
 /// Returns the package or path from which a cached kernel was unpacked.
 pub(super) fn origin(kernel: &Kernel) -> String {
     let origin = fs::read_to_string(kernel.vmlinux.with_file_name(ORIGIN));

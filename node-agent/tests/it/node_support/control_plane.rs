@@ -237,7 +237,7 @@ async fn session(shared: Arc<Shared>, mut up: Streaming<NodeReport>, down: Down)
             }
             report = up.message() => match report.ok()??.report? {
                 Report::Register(_) | Report::Forgotten(_) => return None,
-                Report::Usage(_) => {}
+                Report::Usage(_) | Report::Health(_) => {}
                 Report::Heartbeat(beat) => {
                     let sent_boottime_ms = beat.sent_boottime_ms;
                     let answer = HeartbeatAnswer { sent_boottime_ms, lease_ms: 10_000 };

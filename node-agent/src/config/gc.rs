@@ -1,0 +1,59 @@
+//! The table `[gc]`.
+
+use serde::Deserialize;
+use towline_node_core::space::{Mark, Marks};
+
+pub(super) const KEYS: &[&str] = &["pressure_below", "collect_below", "collect_until"];
+
+#[derive(Default, Deserialize)]
+pub(super) struct GcFile {
+    pressure_below: Option<String>,
+    collect_below: Option<String>,
+    collect_until: Option<String>,
+}
+
+impl GcFile {
+    pub(super) fn read(self) -> Result<Marks, String> {
+        let read = |key: &str, given: Option<String>, default: Mark| {
+            let Some(text) = given else { return Ok(default) };
+            parse(&text).ok_or_else(|| {
+                format!(
+                    "`gc.{key}` is `{text}`; expected available space, such as \"15%\", \"500MiB\" \
+                     or \"10GiB\""
+                )
+            })
+        };
+        let defaults = Marks::default();
+        Ok(Marks {
+            pressure_below: read("pressure_below", self.pressure_below, defaults.pressure_below)?,
+            collect_below: read("collect_below", self.collect_below, defaults.collect_below)?,
+            collect_until: read("collect_until", self.collect_until, defaults.collect_until)?,
+        })
+    }
+}
+
+fn parse(text: &str) -> Option<Mark> {
+    if let Some(number) = text.strip_suffix('%') {
+        let percent = number.parse().ok().filter(|percent| *percent <= 100)?;
+        return Some(Mark { percent, at_most: u64::MAX });
+    }
+    [("MiB", 1 << 20), ("GiB", 1 << 30)].into_iter().find_map(|(unit, bytes)| {
+        let number: u64 = text.strip_suffix(unit)?.trim_end().parse().ok()?;
+        Some(Mark { percent: 100, at_most: number.checked_mul(bytes)? })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mark_is_a_percentage_or_a_size() {
+        assert_eq!(parse("15%"), Some(Mark { percent: 15, at_most: u64::MAX }));
+        assert_eq!(parse("2 GiB"), Some(Mark { percent: 100, at_most: 2 << 30 }));
+        for text in ["", "15", "101%", "-1%", "1.5GiB", "GiB", "99999999999999GiB"] {
+            let file = GcFile { collect_until: Some(text.into()), ..GcFile::default() };
+            assert!(file.read().unwrap_err().contains("`gc.collect_until`"), "{text}");
+        }
+    }
+}
