@@ -5,10 +5,12 @@ mod audit;
 pub(crate) mod bootstrap;
 pub(crate) mod client;
 mod drain;
+mod health;
 pub(crate) mod keys;
 pub(crate) mod node;
 pub(crate) mod operator;
 mod replication;
+pub(crate) mod reports;
 pub(crate) mod revoked;
 mod secrets;
 mod sessions;
@@ -20,9 +22,13 @@ pub(crate) mod usage;
 mod watches;
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use tonic::transport::Channel;
 use tonic::{Request, Status};
 use towline_control_core::{Caller, Role};
+use towline_proto::v1::MemberRecord;
+use towline_rpc::grpc;
 use towline_rpc::identity::Role as LinkRole;
 use towline_rpc::peer::Peer;
 
@@ -32,6 +38,9 @@ use crate::keys::Keys;
 use crate::rotation::Rotation;
 use crate::secrets::Secrets;
 use crate::snapshot_receiver::SnapshotReceiver;
+
+/// Timeout for a question to another member.
+const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// State shared by all services.
 #[derive(Debug, Clone)]
@@ -63,6 +72,24 @@ impl Service {
     /// Returns the authenticated caller.
     pub(crate) fn caller<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
         caller(&self.peer(request)?)
+    }
+
+    pub(crate) fn other_members(&self) -> impl Iterator<Item = MemberRecord> {
+        self.core.members().into_iter().filter(|member| member.id != self.keys.member.member)
+    }
+
+    /// Runs `ask` on a new connection to another member. Returns `None` if that fails or is slow.
+    pub(crate) async fn ask_member<T, Asked: Future<Output = Option<T>>>(
+        &self,
+        member: &MemberRecord,
+        ask: impl FnOnce(Channel) -> Asked,
+    ) -> Option<T> {
+        let call = Box::pin(async {
+            let tls = self.rotation.client_config().ok()?;
+            let channel = grpc::connect(&member.address, tls).await.ok()?;
+            ask(channel).await
+        });
+        tokio::time::timeout(ASK_TIMEOUT, call).await.ok().flatten()
     }
 }
 

@@ -1,4 +1,9 @@
 //! This member's readiness, as `/readyz` and gRPC health checks report it, and gRPC reflection.
+//! The submodules judge the health of the whole cluster.
+
+mod alert;
+pub(crate) mod monitor;
+pub(crate) mod problems;
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -26,6 +31,7 @@ pub(crate) struct Health {
     /// The reason why the member is not ready, until it has a core.
     waiting: watch::Sender<String>,
     started: OnceLock<(Handle, Forming)>,
+    pub(crate) monitor: monitor::Monitor,
 }
 
 impl Health {

@@ -7,6 +7,7 @@ mod audit;
 mod cluster;
 mod event;
 mod gpus;
+mod health;
 mod keys;
 mod node;
 mod policy;
@@ -25,6 +26,10 @@ pub use cluster::{
 };
 pub use event::{AttributeView, EgressView, EventKind, EventView, McpCallView};
 pub use gpus::{FreeGpusView, GpuPartView, GpuRequestView, GpuUsageView};
+pub use health::{
+    BackupView, CertificateView, ClusterHealthView, DiskConsumerView, FileSystemView,
+    MemberStatusView, NodeHealthView, ProblemView, SpaceUseView, VersionCountView,
+};
 pub use keys::KeysView;
 pub use node::{
     AutoscalingView, CapacityView, DrainView, DriverView, GpuView, NodeView, PoolView, is_drained,

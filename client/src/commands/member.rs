@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use serde::Serialize;
 use towline_proto::v1::{self, MemberChange, MemberRole, TokenRole};
 use towline_sdk::admin::TokenOptions;
 use towline_sdk::human;
@@ -12,6 +13,7 @@ use towline_workspace::parse;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::operator::OperatorArgs;
+use crate::output::gpus::insert_column;
 
 /// Timeout for a membership change. A member that is far behind needs time to catch up.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -81,10 +83,25 @@ pub(super) async fn run(verb: MemberVerb, env: &Env) -> Outcome {
     }
 }
 
+#[derive(Serialize)]
+struct ListedMember {
+    #[serde(flatten)]
+    member: MemberView,
+    /// Only operators learn the version, and only that of a member that reports it.
+    version: Option<String>,
+}
+
 async fn list(args: &MemberLsArgs, env: &Env) -> Outcome {
-    let members = args.operator.connect(env).await?.list_members().await?;
+    let admin = args.operator.connect(env).await?;
+    let members = admin.list_members().await?;
+    let health = admin.cluster_health().await.ok().flatten().unwrap_or_default();
+    let listed = members.iter().map(MemberView::from).map(|member| {
+        let status = health.members.iter().find(|status| status.name == member.name);
+        let report = status.and_then(|status| status.health.as_ref());
+        ListedMember { member, version: report.map(|report| report.version.clone()) }
+    });
     if env.printer.json() {
-        members.iter().try_for_each(|member| env.printer.view(&MemberView::from(member)))?;
+        listed.into_iter().try_for_each(|member| env.printer.view(&member))?;
         return Ok(Exit::OK);
     }
     let mut rows = vec![["NAME", "ADDRESS", "ROLE", "STATE"].map(str::to_owned).to_vec()];
@@ -92,6 +109,7 @@ async fn list(args: &MemberLsArgs, env: &Env) -> Outcome {
         let view = MemberView::from(member);
         vec![view.name, view.address, view.role.to_owned(), state(member)]
     }));
+    insert_column(&mut rows, 4, "VERSION", listed.map(|member| member.version));
     human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;
     Ok(Exit::OK)
 }

@@ -112,13 +112,15 @@ async fn all(env: &Env) -> anyhow::Result<Vec<v1::Node>> {
     Ok(cluster.list_nodes().await?)
 }
 
+pub(super) fn not_found(name: &str) -> Failure {
+    let text = format!("there is no node `{}`", human::printable(name));
+    Failure::new(text).hint("`tow node ls` lists them")
+}
+
 async fn inspect(args: NodeInspectArgs, env: &Env) -> Outcome {
     let nodes = all(env).await?;
     for name in &args.names {
-        let node = nodes.iter().find(|node| node.name == *name).ok_or_else(|| {
-            let text = format!("there is no node `{}`", human::printable(name));
-            Failure::new(text).hint("`tow node ls` lists them")
-        })?;
+        let node = nodes.iter().find(|node| node.name == *name).ok_or_else(|| not_found(name))?;
         object::print(&env.printer, &json::node(node))?;
     }
     Ok(Exit::OK)
@@ -164,7 +166,7 @@ fn row(node: &v1::Node) -> Vec<String> {
     vec![
         node.name.clone(),
         if node.pool.is_empty() { "-".to_owned() } else { node.pool.clone() },
-        state(node),
+        state(node) + if node.disk_pressure { ", disk pressure" } else { "" },
         capacity.cpus.to_string(),
         human::mib(capacity.memory_mib),
         human::mib(reserved.memory_mib),

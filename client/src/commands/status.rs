@@ -7,7 +7,7 @@ use serde::Serialize;
 use towline_link::relay::Relayed;
 use towline_proto::v1;
 use towline_sdk::config::{Config, EMBEDDED};
-use towline_sdk::views::{ClusterView, NodeView};
+use towline_sdk::views::{ClusterHealthView, ClusterView, NodeView};
 use towline_sdk::{Admin, human, sleep};
 use towline_workspace::cluster::{Cluster, Start};
 
@@ -17,7 +17,7 @@ use crate::error::{Exit, Outcome};
 use crate::output::json as objects;
 use crate::output::lines::drivers;
 
-/// Timeout for listing the sandboxes.
+/// Timeout for listing the sandboxes, or the problems.
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Arguments of `tow status`.
@@ -35,6 +35,9 @@ struct Status {
     supervisor: Option<u32>,
     cluster: Option<v1::ClusterStatus>,
     nodes: Vec<v1::Node>,
+    health: Option<ClusterHealthView>,
+    /// The members that are down, from a control plane that is too old to report its health.
+    members_down: Vec<String>,
     asleep: Asleep,
     problem: Option<String>,
 }
@@ -81,6 +84,8 @@ async fn collect(env: &Env) -> anyhow::Result<Status> {
         supervisor: None,
         cluster: None,
         nodes: Vec::new(),
+        health: None,
+        members_down: Vec::new(),
         asleep: Asleep::default(),
         problem: None,
     };
@@ -111,17 +116,34 @@ async fn query_embedded(status: &mut Status) -> anyhow::Result<()> {
     let health = embedded::health(&layout).await?;
     status.cluster = Some(health.cluster);
     status.nodes = health.nodes;
-    let listing =
-        async { Admin::connect_unix(&layout.admin_socket()).await?.list_sandboxes().await };
-    status.asleep = Asleep::count(listing).await;
+    let admin = Admin::connect_unix(&layout.admin_socket()).await?;
+    status.asleep = Asleep::count(admin.list_sandboxes()).await;
+    query_health(&admin, status).await?;
     Ok(())
 }
 
 async fn query_remote(env: &Env, status: &mut Status) -> anyhow::Result<()> {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    status.cluster = Some(cluster.cluster_status().await?);
+    let admin = cluster.admin();
+    match cluster.cluster_status().await {
+        Ok(found) => status.cluster = Some(found),
+        Err(error) => {
+            // A member without a leader can still tell which members are down.
+            let _ = tokio::time::timeout(LIST_TIMEOUT, query_health(&admin, status)).await;
+            return Err(error.into());
+        }
+    }
     status.nodes = cluster.list_nodes().await?;
     status.asleep = Asleep::count(cluster.list_sandboxes(None)).await;
+    query_health(&admin, status).await
+}
+
+async fn query_health(admin: &Admin, status: &mut Status) -> anyhow::Result<()> {
+    status.health = admin.cluster_health().await?.as_ref().map(Into::into);
+    if status.health.is_none() {
+        let down = admin.list_members().await?.into_iter().filter(|member| !member.answers);
+        status.members_down = down.filter_map(|member| Some(member.record?.name)).collect();
+    }
     Ok(())
 }
 
@@ -135,6 +157,7 @@ struct StatusView<'a> {
     problem: Option<&'a str>,
     cluster: Option<ClusterView>,
     nodes: Vec<NodeView>,
+    health: Option<&'a ClusterHealthView>,
     asleep: Asleep,
 }
 
@@ -147,6 +170,7 @@ fn view(status: &Status) -> StatusView<'_> {
         problem: status.problem.as_deref(),
         cluster: status.cluster.as_ref().map(Into::into),
         nodes: status.nodes.iter().map(Into::into).collect(),
+        health: status.health.as_ref(),
         asleep: status.asleep,
     }
 }
@@ -182,12 +206,31 @@ fn text(status: &Status) -> Vec<String> {
     if sandboxes != 0 {
         lines.push(format!("asleep: {sandboxes} sandbox(es), {with_memory} with memory kept"));
     }
+    lines.extend(status.health.iter().flat_map(problems));
+    for name in &status.members_down {
+        lines.push(format!("warning: Member {} does not respond.", human::printable(name)));
+    }
     if let Some(problem) = &status.problem {
         lines.push(format!("problem: {problem}"));
     } else if !ready(status) {
         lines.push("problem: no node is ready".into());
     }
     lines
+}
+
+/// Lists the problems, with the next step and the runbook's name after those of each kind.
+fn problems(health: &ClusterHealthView) -> Vec<String> {
+    let mut lines = Vec::new();
+    for alike in health.problems.chunk_by(|first, second| first.alert == second.alert) {
+        lines.extend(
+            alike.iter().map(|problem| format!("{}: {}", problem.severity, problem.summary)),
+        );
+        lines.push(format!("  {} (runbook {})", alike[0].next_step, alike[0].alert));
+    }
+    if health.omitted_problems != 0 {
+        lines.push(format!("and {} more of these kinds", health.omitted_problems));
+    }
+    lines.iter().map(|line| human::printable(line)).collect()
 }
 
 /// Describes the relays of a node that cannot be dialled directly. Relayed links are slower.

@@ -2,7 +2,7 @@
 
 pub(crate) mod storage;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use towline_proto::ids::{CheckpointId, NodeId, SandboxId};
 use towline_proto::v1;
@@ -35,6 +35,8 @@ pub struct Metrics {
     pub members: Vec<v1::Member>,
     /// The number of nodes in each state.
     pub nodes: BTreeMap<String, u64>,
+    /// The versions of the nodes that respond.
+    pub node_versions: BTreeSet<String>,
     /// The total capacity of all nodes.
     pub offered: Resources,
     /// The total reservations on all nodes.
@@ -104,6 +106,9 @@ impl MetricsSnapshot {
                 (false, _) => "ready",
             };
             *metrics.nodes.entry(word.to_owned()).or_default() += 1;
+            if node.state() == v1::NodeState::Ready {
+                metrics.node_versions.insert(node.version.clone());
+            }
             let (offered, reserved) = (limits_of(node), reserved_of(node));
             metrics.gpus_offered_milli += offered.gpus.total();
             metrics.gpus_reserved_milli += reserved.gpus.total();

@@ -259,6 +259,15 @@ impl ControlPlane for Service {
         expect!(answer, Answer::Projects(projects) => v1::ListProjectsResponse { projects })
     }
 
+    async fn select_project(
+        &self,
+        request: Request<v1::SelectProjectRequest>,
+    ) -> Reply<v1::SelectProjectResponse> {
+        let select = CoreRequest::SelectProject(request.get_ref().name.clone());
+        let answer = self.call(&request, select).await?;
+        expect!(answer, Answer::SelectedProject(selected) => selected)
+    }
+
     async fn get_own_project(
         &self,
         request: Request<v1::GetOwnProjectRequest>,
@@ -291,8 +300,9 @@ impl ControlPlane for Service {
         &self,
         request: Request<v1::ListResourcesRequest>,
     ) -> Reply<v1::ListResourcesResponse> {
-        let answer =
-            self.call(&request, CoreRequest::ListResources(request.get_ref().kind())).await?;
+        let list = request.get_ref();
+        let list = CoreRequest::ListResourcesIn(list.kind(), list.project.clone());
+        let answer = self.call(&request, list).await?;
         expect!(answer, Answer::Resources(resources) => v1::ListResourcesResponse { resources })
     }
 
@@ -332,6 +342,36 @@ impl ControlPlane for Service {
         request: Request<v1::ListUsageRequest>,
     ) -> Reply<v1::ListUsageResponse> {
         self.usage_page(self.caller(&request)?, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn review_images(
+        &self,
+        request: Request<v1::ReviewImagesRequest>,
+    ) -> Reply<v1::ReviewImagesResponse> {
+        let answer =
+            self.call(&request, CoreRequest::ReviewImages(request.get_ref().clone())).await?;
+        expect!(answer, Answer::ImageReview(review) => review)
+    }
+
+    async fn get_cluster_health(
+        &self,
+        request: Request<v1::GetClusterHealthRequest>,
+    ) -> Reply<v1::ClusterHealth> {
+        self.cluster_health(self.caller(&request)?).await.map(Response::new)
+    }
+
+    async fn get_member_health(
+        &self,
+        request: Request<v1::GetMemberHealthRequest>,
+    ) -> Reply<v1::MemberHealth> {
+        self.member_health(self.caller(&request)?).await.map(Response::new)
+    }
+
+    async fn list_node_health(
+        &self,
+        request: Request<v1::ListNodeHealthRequest>,
+    ) -> Reply<v1::ListNodeHealthResponse> {
+        self.node_health_page(self.caller(&request)?, request.into_inner()).await.map(Response::new)
     }
 
     type WatchSandboxStream = SandboxStream;

@@ -1,12 +1,12 @@
 //! The key rotation API, and the response header that tells clients about new keys.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::join_all;
 use tonic::Status;
 use tonic::codegen::{BoxFuture, Context, Poll, http};
 use tonic::server::NamedService;
+use tonic::transport::Channel;
 use towline_control_core::{Answer, Caller, Request, Role};
 use towline_proto::v1::{self, NodeState};
 use towline_rpc::grpc::{self, KEY_GENERATION_HEADER};
@@ -17,9 +17,6 @@ use crate::keys::unix_ms;
 use crate::rotation::Rotation;
 use crate::rotation::key_set::KeySet;
 use crate::rotation::plan;
-
-/// Timeout for asking another member for its key generation.
-const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Service {
     pub(super) async fn key_status(&self, caller: &Caller) -> Result<v1::KeyStatus, Status> {
@@ -72,21 +69,18 @@ impl Service {
                 && self.rotation.node_generation(&node.name) < generation
         };
         status.pending_nodes = nodes.into_iter().filter(is_pending).map(|node| node.name).collect();
-        let others = self.core.members().into_iter().filter(|it| it.id != self.keys.member.member);
-        let pending = others.map(|member| async move {
-            let ask = Box::pin(self.generation_at(member.address));
-            let has = tokio::time::timeout(ASK_TIMEOUT, ask).await.ok().flatten();
+        let pending = self.other_members().map(|member| async move {
+            let has = self.ask_member(&member, generation_at).await;
             (has < Some(generation)).then_some(member.name)
         });
         status.pending_members = join_all(pending).await.into_iter().flatten().collect();
         Ok(status)
     }
+}
 
-    async fn generation_at(&self, address: String) -> Option<u64> {
-        let channel = grpc::connect(&address, self.rotation.client_config().ok()?).await.ok()?;
-        let status = grpc::control_plane(channel).get_key_status(v1::GetKeyStatusRequest {}).await;
-        Some(status.ok()?.into_inner().generation)
-    }
+async fn generation_at(channel: Channel) -> Option<u64> {
+    let status = grpc::control_plane(channel).get_key_status(v1::GetKeyStatusRequest {}).await;
+    Some(status.ok()?.into_inner().generation)
 }
 
 /// A service wrapper that adds this member's key generation to responses.

@@ -16,10 +16,10 @@ use towline_rpc::peer::Peer;
 use tracing::{debug, info};
 
 use super::operator::internal;
+use super::reports::Reporter;
 use super::secrets::unseal;
 use super::status::permission_denied;
-use super::usage::Reporter;
-use super::{Service, caller, peer, revoked};
+use super::{Service, caller, health, peer, revoked, usage};
 use crate::driver::Handle;
 use crate::rotation::Rotation;
 
@@ -52,11 +52,14 @@ impl NodeUplink for Service {
         let (id, directives) = self.core.open_session(node).await?;
         let core = self.core.clone();
         let until = remaining_validity(&peer);
-        let reporter = Reporter::new(&self.usage);
-        let usage = Arc::clone(&reporter);
+        let reporters = Arc::new(Reporters {
+            usage: Reporter::new(&self.usage),
+            health: Reporter::new(&self.health.monitor.nodes),
+        });
+        let for_reader = Arc::clone(&reporters);
         let reader = tokio::spawn(async move {
             tokio::select! {
-                () = read_reports(&core, id, reports, confirmation, &usage) => {}
+                () = read_reports(&core, id, reports, confirmation, &for_reader) => {}
                 () = tokio::time::sleep(until) => info!(session = id.0, "node certificate expired"),
                 () = core.wait_until_revoked(&peer) => info!(session = id.0, "node revoked"),
             }
@@ -74,7 +77,8 @@ impl NodeUplink for Service {
             let held = &guard;
             let mut directive = held.core.fill_revocations(item?);
             if let Some(Directive::Registered(answer)) = &directive.directive {
-                reporter.registered(&answer.node_id);
+                reporters.usage.registered(&answer.node_id);
+                reporters.health.registered(&answer.node_id);
             }
             if let Some(Directive::Access(access)) = &mut directive.directive {
                 held.core.fill_access(access);
@@ -84,6 +88,12 @@ impl NodeUplink for Service {
         });
         Ok(Response::new(Box::pin(stream)))
     }
+}
+
+/// The destinations of a session's reports that bypass the core.
+struct Reporters {
+    usage: Reporter<usage::BySandbox>,
+    health: Reporter<v1::NodeHealth>,
 }
 
 /// Closes the session in the core when its directive stream is dropped.
@@ -185,7 +195,7 @@ async fn read_reports(
     id: SessionId,
     mut reports: Streaming<v1::NodeReport>,
     confirmation: Confirmation,
-    usage: &Reporter,
+    reporters: &Reporters,
 ) {
     loop {
         let report = match tokio::time::timeout(IDLE_TIMEOUT, reports.message()).await {
@@ -202,7 +212,11 @@ async fn read_reports(
             Some(Report::Observed(batch)) => Input::Observed(id, batch),
             Some(Report::Forgotten(sandbox)) => Input::Forgotten(id, Box::new(sandbox)),
             Some(Report::Usage(report)) => {
-                usage.report(report);
+                reporters.usage.report(usage::by_sandbox(report));
+                continue;
+            }
+            Some(Report::Health(report)) => {
+                reporters.health.report(health::bounded(&report));
                 continue;
             }
             Some(Report::Register(_)) | None => continue,

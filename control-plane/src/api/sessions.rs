@@ -1,6 +1,6 @@
 //! The calls that give a user access to the HTTP API.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 use futures_util::future::join_all;
 use tonic::Status;
@@ -12,9 +12,6 @@ use towline_rpc::peer::Peer;
 
 use super::status::permission_denied;
 use super::{Service, caller};
-
-/// Timeout for asking another member for the address of a listener.
-const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the issue time of the peer's certificate, to which `what` is bound.
 pub(super) fn issued_ms(peer: &Peer, what: &str) -> Result<u64, Status> {
@@ -69,16 +66,9 @@ impl Service {
             return Ok(own.cloned());
         }
         let ask = &ask;
-        let members = self.core.members().into_iter();
-        let others = members.filter(|member| member.id != self.keys.member.member);
-        let answers = join_all(others.map(|member| async move {
-            let call = Box::pin(async {
-                let tls = self.rotation.client_config().ok()?;
-                let channel = grpc::connect(&member.address, tls).await.ok()?;
-                ask(channel).await
-            });
-            tokio::time::timeout(ASK_TIMEOUT, call).await.ok().flatten()
-        }));
+        let others = self.other_members();
+        let answers =
+            join_all(others.map(|member| async move { self.ask_member(&member, ask).await }));
         Ok(answers.await.into_iter().flatten().next())
     }
 }

@@ -243,6 +243,20 @@ async fn members_change_address_transfer_leadership_and_are_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_stopping_leader_transfers_leadership_first() {
+    // Of two voters, the remaining one cannot start a new term alone.
+    let mut group = Group::start(&["m2"]).await;
+    let status =
+        async |mut client: Client| client.get_cluster_status(v1::GetClusterStatusRequest {}).await;
+    let before = group.ask(status).await.unwrap().term;
+    let leader = group.leader().await;
+    assert!(group.members[leader].terminate().success());
+    let verified = group.members[leader].command().args(["verify", "--json"]).output().unwrap();
+    let report: serde_json::Value = serde_json::from_slice(&verified.stdout).unwrap();
+    assert!(report["term"].as_u64().unwrap() > before, "{report}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn only_a_members_token_makes_a_member() {
     let group = Group::start(&[]).await;
     let token = group.token(TokenRole::Node, "m2").await;

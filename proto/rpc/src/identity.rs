@@ -196,6 +196,15 @@ impl CertificateInfo {
     }
 }
 
+/// Returns the validity period of the first certificate in a PEM text, whoever issued it.
+pub fn validity(pem: &str) -> Result<std::ops::Range<SystemTime>, IdentityError> {
+    let der = certificate_der(pem)?;
+    let (_, certificate) = X509Certificate::from_der(&der)
+        .map_err(|error| IdentityError::Parse { what: "certificate", reason: error.to_string() })?;
+    let validity = certificate.validity();
+    Ok(from_unix(validity.not_before.timestamp())..from_unix(validity.not_after.timestamp()))
+}
+
 /// Returns the SHA-256 of a PEM certificate's SubjectPublicKeyInfo.
 pub fn spki_sha256(certificate_pem: &str) -> Result<[u8; 32], IdentityError> {
     Ok(CertificateInfo::from_pem(certificate_pem)?.spki_sha256)

@@ -312,8 +312,8 @@ async fn any_node(connector: &Connector) -> Result<NodeId, TransportError> {
         .await
         .map_err(|e| control_plane(connector, e))?
         .nodes;
-    let ready = nodes.iter().find(|node| node.state() == NodeState::Ready && !node.released);
-    let node = ready.ok_or_else(|| {
+    let ready = nodes.iter().filter(|node| node.state() == NodeState::Ready && !node.released);
+    let node = ready.min_by_key(|node| node.disk_pressure).ok_or_else(|| {
         TransportError::transient(format!("none of the cluster's {} nodes is ready", nodes.len()))
             .hint("tow node ls")
     })?;

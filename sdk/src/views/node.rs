@@ -29,6 +29,8 @@ pub struct NodeView {
     pub declared_lost: bool,
     /// Whether autoscaling has released the node, so that its machine may be removed.
     pub released: bool,
+    /// Whether the node is short of disk space, and so takes no new sandboxes.
+    pub disk_pressure: bool,
     /// The pool; empty for none.
     pub pool: String,
     /// The effective labels. Operator labels override the pool's, and both the node's own.
@@ -69,6 +71,7 @@ impl From<&v1::Node> for NodeView {
             cordoned: node.cordoned,
             declared_lost: node.declared_lost,
             released: node.released,
+            disk_pressure: node.disk_pressure,
             pool: node.pool.clone(),
             labels: labels::of(node).map(str::to_owned).collect(),
             operator_labels: node.operator_labels.clone(),
@@ -201,7 +204,7 @@ pub struct PoolView {
     pub name: String,
     /// Number of nodes.
     pub nodes: usize,
-    /// Number of nodes that are ready and not cordoned.
+    /// Number of nodes that are ready, not cordoned and not short of disk space.
     pub open_nodes: usize,
     /// Resources available to sandboxes.
     pub capacity: CapacityView,
@@ -277,7 +280,8 @@ impl PoolView {
         for node in nodes {
             let pool = pools.entry(&node.pool).or_insert_with(|| Self::empty(&node.pool));
             pool.nodes += 1;
-            pool.open_nodes += usize::from(node.state() == v1::NodeState::Ready && !node.cordoned);
+            let is_closed = node.cordoned || node.disk_pressure;
+            pool.open_nodes += usize::from(node.state() == v1::NodeState::Ready && !is_closed);
             pool.capacity.accumulate(node.capacity.unwrap_or_default());
             pool.reserved.accumulate(node.reserved.unwrap_or_default());
         }

@@ -68,7 +68,10 @@ fn obstacle(
 ) -> Option<&'static str> {
     let spec = found.spec.as_ref()?;
     let is_open = |other: &v1::Node| {
-        other.state() == v1::NodeState::Ready && !other.cordoned && other.pool == spec.pool
+        other.state() == v1::NodeState::Ready
+            && !other.cordoned
+            && !other.disk_pressure
+            && other.pool == spec.pool
     };
     // Such a sandbox can also restart from its image.
     let is_replaced =

@@ -1,0 +1,82 @@
+//! The cluster's problems, and the disk space of its nodes.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use towline_proto::v1;
+
+use crate::rpc::call;
+use crate::views::DiskConsumerView;
+use crate::{Admin, Error, ErrorKind, Reason, Result};
+
+impl Admin {
+    /// Returns the cluster's problems, or `None` if its control plane is too old to report them.
+    ///
+    /// Any user may call this, but only an operator learns of certificates, backups and free space.
+    /// A member without a leader answers too, and reports that as a problem.
+    pub async fn cluster_health(&self) -> Result<Option<v1::ClusterHealth>> {
+        let request = v1::GetClusterHealthRequest {};
+        if_supported(call!(self.control_plane(), get_cluster_health, request).await)
+    }
+
+    /// Lists the latest reports of the named nodes, or of all if `names` is empty, in order of name.
+    pub async fn node_health(&self, names: &[String]) -> Result<Vec<v1::NodeHealthRow>> {
+        let mut rows = Vec::new();
+        let mut page = Vec::new();
+        loop {
+            let request = v1::ListNodeHealthRequest { page, nodes: names.to_vec() };
+            let response = call!(self.control_plane(), list_node_health, request).await;
+            let response = if_supported(response)?.ok_or_else(|| {
+                let text =
+                    "this cluster's version reports no disk space: upgrade its control plane";
+                Error::new(ErrorKind::Refused(Reason::FailedPrecondition), text)
+            })?;
+            rows.extend(response.rows);
+            if response.next_page.is_empty() {
+                return Ok(rows);
+            }
+            page = response.next_page;
+        }
+    }
+
+    /// Lists the running sandboxes, named images and checkpoints on the named nodes, or on all if
+    /// `names` is empty, largest first. Nodes do not measure stopped sandboxes individually.
+    pub async fn disk_consumers(&self, names: &[String]) -> Result<Vec<DiskConsumerView>> {
+        let nodes = self.list_nodes().await?.into_iter();
+        let nodes = nodes.filter(|node| names.is_empty() || names.contains(&node.name));
+        let nodes: BTreeMap<_, _> = nodes.map(|node| (node.id, node.name)).collect();
+        let mut consumers = Vec::new();
+        let mut add = |kind, project, name, bytes, holders: &[Vec<u8>]| {
+            let nodes: Vec<String> =
+                holders.iter().filter_map(|id| nodes.get(id)).cloned().collect();
+            if !nodes.is_empty() {
+                let schema = "towline.disk_consumer/1";
+                consumers.push(DiskConsumerView { schema, kind, project, name, bytes, nodes });
+            }
+        };
+        let sandboxes = self.list_sandboxes().await?.into_iter();
+        let mut placed: BTreeMap<_, _> =
+            sandboxes.map(|sandbox| (sandbox.id, sandbox.node_id)).collect();
+        for row in self.usage(None).await? {
+            let usage = row.usage.unwrap_or_default();
+            let node = placed.remove(&usage.sandbox_id);
+            add("sandbox", row.project, row.name, usage.disk_bytes, node.as_slice());
+        }
+        for image in self.list_images().await? {
+            add("image", image.project, image.name, image.bytes, &image.holders);
+        }
+        for saved in self.list_checkpoints(None).await? {
+            add("checkpoint", saved.project, saved.name, saved.charged_bytes, &saved.holders);
+        }
+        consumers.sort_by_key(|consumer| Reverse(consumer.bytes));
+        Ok(consumers)
+    }
+}
+
+/// Returns `None` for the refusal of a member that lacks the call. No request here can be invalid.
+fn if_supported<T>(response: Result<T>) -> Result<Option<T>> {
+    match response {
+        Err(error) if error.kind() == ErrorKind::Refused(Reason::InvalidArgument) => Ok(None),
+        response => response.map(Some),
+    }
+}
