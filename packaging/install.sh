@@ -60,6 +60,7 @@ for component; do
       users towline-control-plane
       example control-plane
       for name in alerts.yml grafana-dashboard.json; do put "share/towline/monitoring/$name" <"$here/monitoring/$name"; done
+      put share/towline/monitoring/runbooks.md <"$here/../docs/operating/runbooks.md"
       ;;
     node)
       for name in node-agent node-helper; do

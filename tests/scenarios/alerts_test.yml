@@ -14,13 +14,16 @@ tests:
         alertname: TowlineNodesUnreachable
         exp_alerts:
           - exp_labels: {severity: warning, instance: a, state: suspect}
-            exp_annotations: {summary: "Unreachable nodes: 2. See `tow node ls`."}
+            exp_annotations:
+              summary: "Unreachable nodes: 2. See `tow node ls`."
+              runbook_url: file:///usr/share/towline/monitoring/runbooks.md#towlinenodesunreachable
       - eval_time: 25m
         alertname: TowlineNoLeader
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: The control plane has no leader, so no sandbox can be created or started.
+              runbook_url: file:///usr/share/towline/monitoring/runbooks.md#towlinenoleader
   - name: a cluster without GPUs or a vulnerability database is quiet
     interval: 1m
     input_series:
@@ -55,3 +58,44 @@ tests:
           - exp_labels: {severity: warning, instance: a, project: ml, sandbox: stuck}
             exp_annotations:
               summary: Sandbox ml/stuck would lose 10m 0s of work with its node. See `tow inspect ml/stuck`.
+              runbook_url: file:///usr/share/towline/monitoring/runbooks.md#towlinecheckpointoverdue
+  - name: renewals and backups that stop alert, with a link to a member that is up
+    interval: 5m
+    input_series:
+      - {series: 'towline_runbooks_info{instance="a", url="https://a/runbooks"}', values: 1 stale}
+      - {series: 'towline_runbooks_info{instance="b", url="https://b/runbooks"}', values: 1+0x300}
+      - {series: 'towline_node_certificate_expiry_timestamp_seconds{instance="renewed"}', values: 86400+0x145 129600+0x150}
+      - {series: 'towline_node_certificate_expiry_timestamp_seconds{instance="stuck"}', values: 86400+0x300}
+      - {series: 'towline_backup_last_success_timestamp_seconds{instance="b"}', values: 0+300x144 43200+0x150}
+      - {series: 'towline_backup_interval_seconds{instance="b"}', values: 3600+0x300}
+    alert_rule_test:
+      - {eval_time: 14h, alertname: TowlineNodeCertificateExpiring, exp_alerts: []}
+      - {eval_time: 14h, alertname: TowlineBackupOverdue, exp_alerts: []}
+      - eval_time: 19h
+        alertname: TowlineNodeCertificateExpiring
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: stuck}
+            exp_annotations:
+              summary: Node stuck has not renewed its certificate.
+              runbook_url: https://b/runbooks#towlinenodecertificateexpiring
+      - eval_time: 15h
+        alertname: TowlineBackupOverdue
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: b}
+            exp_annotations:
+              summary: Member b knows of no backup within two intervals.
+              runbook_url: https://b/runbooks#towlinebackupoverdue
+  - name: an unfinished upgrade alerts after a day, even if the leader has changed
+    interval: 1m
+    input_series:
+      - {series: 'towline_versions{instance="a"}', values: 2+0x699 stale}
+      - {series: 'towline_versions{instance="b"}', values: _x701 2+0x800}
+    alert_rule_test:
+      - {eval_time: 23h, alertname: TowlineMixedVersions, exp_alerts: []}
+      - eval_time: 25h
+        alertname: TowlineMixedVersions
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: Members and nodes run 2 different versions. See `tow status`.
+              runbook_url: file:///usr/share/towline/monitoring/runbooks.md#towlinemixedversions

@@ -11,9 +11,13 @@ MACHINE = ["unshare", "--pid", "--kill-child", "--mount-proc", "sh", "-c", 'whil
 
 
 class Group:
-    """Members that listen on the ports from `port` on. `tables` is appended to their configuration."""
+    """Members that listen on the ports from `port` on. `tables` is appended to their configuration.
 
-    def __init__(self, port, size=3, tables=""):
+    With `metrics`, each server also serves its metrics, at an address in `targets`.
+    """
+
+    def __init__(self, port, size=3, tables="", metrics=False):
+        self.targets = [] if metrics else None
         self.operator = Client(unique())
         self.root, self.port, self.servers = self.operator.root, port, {}
         self.endpoints = {f"m{number}": f"127.0.0.1:{port + number}" for number in range(size)}
@@ -26,7 +30,7 @@ class Group:
         for name, endpoint in self.endpoints.items():
             (self.root / f"{name}.toml").write_text(
                 f'data_dir = "{self.root}/{name}"\nlisten = "{endpoint}"\nmember_name = "{name}"\n'
-                f"initial_members = {list(self.endpoints.values())}\n{files}"
+                f"initial_members = {list(self.endpoints.values())}\n{files}{self.metrics_key()}"
                 f'[http]\nlisten = "{self.urls[name].removeprefix("http://")}"\n{tables}')
             self.start(name)
         login = ["login", *self.endpoints.values(), "--user=root"]
@@ -35,6 +39,12 @@ class Group:
     @staticmethod
     def urls_from(port, size):
         return [f"http://127.0.0.1:{port + 10 + number}" for number in range(size)]
+
+    def metrics_key(self):
+        if self.targets is None:
+            return ""
+        self.targets.append(f"127.0.0.1:{self.port + 40 + len(self.targets)}")
+        return f'metrics_listen = "{self.targets[-1]}"\n'
 
     def start(self, name):
         program = harness.binaries / ("towline-control-plane" if name in self.endpoints else "towline-node-agent")
@@ -58,7 +68,7 @@ class Group:
             f'name = "{name}"\ndata_dir = "{self.root / server}"\ncontrol_plane = {list(self.endpoints.values())}\n'
             f'cache_dir = "{own_cache(self.root / f"{server}-cache")}"\nlink_listen = "127.0.0.1:{port}"\n'
             f'token_file = "{self.root}/node.secret"\nisolation_process = true\nwarm = false\n'
-            f'accel = "tcg"\n{CAPACITY}')
+            f'accel = "tcg"\n{CAPACITY}{self.metrics_key()}')
         self.start(server)
         wait_for(f"node {name}", lambda: self.nodes().get(name, {}).get("state") == "ready")
 

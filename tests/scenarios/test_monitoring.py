@@ -2,19 +2,19 @@
 import functools
 import json
 import re
+import shutil
 import signal
 import subprocess
 import unittest
-import urllib.parse
 import urllib.request
 
 import harness
 from clusters import Fleet
 from harness import HERE, PYTHON, long_only, run, wait_for
+from monitoring import MONITORING, Prometheus, backup_table
 from network import MEMBERS, unique
 
-MONITORING = HERE.parent.parent / "packaging/monitoring"
-NODE_METRICS, MEMBER_METRICS, PROMETHEUS = "127.0.0.1:9101", f"{MEMBERS}:9102", "127.0.0.1:9090"
+NODE_METRICS, MEMBER_METRICS = "127.0.0.1:9101", f"{MEMBERS}:9102"
 # The metrics that exist only with a vulnerability database.
 NEEDS_DATABASE = "towline_(findings|images|scan)_"
 WORK = """head -c 20000000 /dev/urandom >/large; sync; curl -s -o /dev/null http://www.corp.example/
@@ -57,7 +57,8 @@ receiver = functools.cache(Receiver)
 @functools.cache
 def monitored():
     receiver()
-    return Fleet("monitored", 7470, member=f'metrics_listen = "{MEMBER_METRICS}"\n',
+    tables = backup_table(harness.root / "monitored-backups", 3600) + '[http]\nlisten = "127.0.0.1:7479"\n'
+    return Fleet("monitored", 7470, member=f'metrics_listen = "{MEMBER_METRICS}"\n{tables}',
                  node=f'metrics_listen = "{NODE_METRICS}"\n', node_env=GRPC)
 
 
@@ -110,6 +111,21 @@ class Short(Monitored):
         sandbox.remove()
         self.assertGreaterEqual(metric(f'project_cpu_seconds_total{{project="{client.project}"'), row["cpu_ms"] / 1000)
 
+    def test_df_shows_operators_what_uses_the_space(self):
+        client = self.user()
+        operator = monitored().operator
+        sandbox = client.create()
+        sandbox.sh("head -c 50000000 /dev/urandom >/large; sync")
+        largest = lambda: operator.json("df", "--largest", "n1")
+        wait_for("the sandbox's size", lambda: largest()[0]["bytes"] > 50e6)
+        self.assertRegex(operator.tow("df", "--largest").out, rf"sandbox +{client.project} +{sandbox.name} .* n1\nimage +- +base:1")
+        [node] = wait_for("a measurement", lambda: [node for node in operator.json("df") if node["uses"]])
+        [space] = node["file_systems"]
+        self.assertEqual(space["total_bytes"], shutil.disk_usage(space["path"]).total)
+        self.assertRegex(operator.tow("df").out, r"(?s)\nn1 .*% +ok .*RECLAIMABLE\nn1 ")
+        self.assertIn("there is no node `n2`", operator.tow("df", "n2", check=False).err)
+        self.assertIn("only an operator", client.tow("df", check=False).err)
+
 
 @long_only
 class Long(Monitored):
@@ -132,22 +148,16 @@ class Long(Monitored):
         names = {first.create().name, (own := second.create()).name}
         wait_for("both sandboxes", lambda: names <= {row["name"] for row in monitored().operator.json("usage")})
         self.assertEqual([row["name"] for row in second.json("usage")], [own.name])
-        self.assertEqual(second.json("usage", "--project", first.project), [])
+        self.assertIn("only an operator", second.tow("usage", "--project", first.project, check=False).err)
 
     def test_rules_and_dashboard_with_prometheus(self):
         run("promtool", "check", "rules", "--lint-fatal", MONITORING / "alerts.yml")
         run("promtool", "test", "rules", HERE / "alerts_test.yml")
         client = self.user()
         client.create("--checkpoint-every=1h").sh(WORK)
-        (client.root / "prometheus.yml").write_text(json.dumps({
-            "global": {"scrape_interval": "1s"}, "rule_files": [str(MONITORING / "alerts.yml")],
-            "scrape_configs": [{"job_name": "towline", "static_configs": [{"targets": [NODE_METRICS, MEMBER_METRICS]}]}]}))
-        server = subprocess.Popen(["prometheus", f"--config.file={client.root}/prometheus.yml", f"--web.listen-address={PROMETHEUS}",
-                                   f"--storage.tsdb.path={client.root}/tsdb"], stderr=subprocess.DEVNULL)
-        self.addCleanup(server.wait)
-        self.addCleanup(server.kill)
-        wait_for("Prometheus", lambda: not run("curl", "-f", f"{PROMETHEUS}/-/ready", check=False).returncode)
-        query = lambda text: json.loads(get(f"{PROMETHEUS}/api/v1/query?query={urllib.parse.quote(text)}"))["data"]["result"]
+        prometheus = Prometheus(9090, [NODE_METRICS, MEMBER_METRICS])
+        self.addCleanup(prometheus.stop)
+        query = lambda text: prometheus.get("query", query=text)["result"]
 
         dashboard = json.loads((MONITORING / "grafana-dashboard.json").read_text())
         queries = [target["expr"].replace("$project", ".*").replace("$__rate_interval", "1m")
