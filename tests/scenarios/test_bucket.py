@@ -1,66 +1,18 @@
 """Checkpoints in SeaweedFS, behind a proxy that makes the bucket slow, full, forbidden or unfaithful."""
 import functools
-import http.client
-import http.server
-import subprocess
-import threading
 import unittest
-from urllib.parse import urlsplit
 
-import harness
+from buckets import start_bucket
 from clusters import Fleet
-from harness import HERE, long_only, wait_for
+from harness import long_only, wait_for
 from network import unique
-
-REFUSALS = {"full": (507, b"InsufficientStorage"), "forbidden": (403, b"AccessDenied")}
-
-
-class Proxy(http.server.BaseHTTPRequestHandler):
-    def forward(self):
-        fault = self.server.fault
-        body = self.rfile.read(int(self.headers.get("content-length", 0)))
-        if fault == "slow":
-            # Waits until the node gives up.
-            self.rfile.read(1)
-            return
-        if fault in REFUSALS:
-            status, headers, body = REFUSALS[fault][0], [], b"<Error><Code>%s</Code></Error>" % REFUSALS[fault][1]
-        else:
-            server = http.client.HTTPConnection(self.server.target)
-            server.request(self.command, self.path, body, dict(self.headers))
-            response = server.getresponse()
-            status, headers, body = response.status, response.getheaders(), response.read()
-            server.close()
-        if self.command == "GET" and fault and fault.startswith("alters ") and f"/{fault.split()[1]}/" in self.path:
-            body = body[:-1] + bytes([body[-1] ^ 1])
-        self.send_response_only(status)
-        for name, value in headers:
-            if name.lower() not in ["content-length", "transfer-encoding", "connection"]:
-                self.send_header(name, value)
-        self.send_header("content-length", str(len(body)))
-        self.send_header("connection", "close")
-        self.end_headers()
-        self.wfile.write(body)
-
-    do_GET = do_PUT = do_POST = forward
 
 
 @functools.cache
 def cluster():
     """Returns a fleet with two nodes in the pool `work`, and the proxy of its bucket."""
-    script, pipe = HERE.parent / "support/seaweedfs.sh", subprocess.PIPE
-    seaweedfs = harness.cleanup.enter_context(subprocess.Popen([script, harness.root], stdin=pipe, stdout=pipe, text=True))
-    url = urlsplit(seaweedfs.stdout.read().strip())
-    assert url.path, "SeaweedFS did not start"
-    proxy = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Proxy)
-    proxy.target, proxy.fault = url.netloc, None
-    threading.Thread(target=proxy.serve_forever, daemon=True).start()
-
-    credentials = harness.root / "bucket.toml"
-    credentials.write_text('access_key_id = "writer"\nsecret_access_key = "writer-secret"\n')
-    credentials.chmod(0o600)
-    bucket = (f'[checkpoints.bucket]\nurl = "http://127.0.0.1:{proxy.server_port}{url.path}"\n'
-              f'credentials_file = "{credentials}"\ntimeout_s = 3\n')
+    keys, proxy = start_bucket()
+    bucket = f"[checkpoints.bucket]\n{keys}"
     fleet = Fleet("bucket", port=7620, node=bucket)
     for name in ["n2", "n3"]:
         fleet.add_node(name, f'pool = "work"\n{bucket}')

@@ -8,8 +8,6 @@
 
 mod client;
 mod collect;
-mod config;
-mod transport;
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -17,9 +15,9 @@ use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::sync::{Semaphore, SemaphorePermit};
+use towline_bucket::{BucketConfig, Connector, Folder};
 
-use self::client::{Client, Connector, Name};
-pub use self::config::BucketConfig;
+use self::client::{Client, Name};
 use crate::error::{Error, Place, Result};
 use crate::{Object, Part, Progress, Store};
 
@@ -48,7 +46,7 @@ impl Bucket {
     /// Checks the configuration and the files that it names, and sends no request. Clusters with
     /// different ids can share a bucket.
     pub fn open(config: &BucketConfig, cluster_id: &str) -> Result<Bucket> {
-        let connector = Connector::new(config, cluster_id)?;
+        let connector = Connector::new(config, Folder::Checkpoints(cluster_id))?;
         connector.client()?;
         let transfers = Arc::new(Semaphore::new(TRANSFERS_MAX));
         Ok(Bucket { connector: Arc::new(connector), transfers, grace: GRACE })
@@ -153,7 +151,7 @@ impl Bucket {
     }
 
     async fn client(&self) -> Result<Client> {
-        blocking(&self.connector, |connector| connector.client()).await
+        blocking(&self.connector, |connector| Ok(Client(connector.client()?))).await
     }
 }
 

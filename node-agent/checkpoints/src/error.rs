@@ -100,6 +100,23 @@ impl Error {
     }
 }
 
+impl From<towline_bucket::Error> for Error {
+    fn from(error: towline_bucket::Error) -> Self {
+        use towline_bucket::Error as Cause;
+        match error {
+            Cause::Invalid(message) => Error::Invalid(message),
+            Cause::NoSpace => Error::NoSpace { place: Place::Bucket },
+            Cause::Forbidden { detail } => Error::Forbidden { detail },
+            Cause::TimedOut => Error::TimedOut,
+            Cause::Rejected { detail } => Error::Bucket {
+                detail: format!("it answered {detail}; check the node's `url` and `region`"),
+            },
+            Cause::Other { detail } => Error::Bucket { detail },
+            Cause::Missing | Cause::TooLarge => Error::Bucket { detail: error.to_string() },
+        }
+    }
+}
+
 pub(crate) type Result<T> = std::result::Result<T, Error>;
 
 /// Returns a function that converts an I/O error of this node.

@@ -28,7 +28,7 @@ mod store;
 mod tests;
 mod write;
 
-pub use bucket::{Bucket, BucketConfig, UPLOAD_VALIDITY};
+pub use bucket::{Bucket, UPLOAD_VALIDITY};
 pub use changes::Changes;
 pub use error::{Error, Place};
 pub use extents::{ContentHasher, apply_extent};
@@ -40,4 +40,5 @@ pub use pins::Pin;
 pub use progress::Progress;
 pub use read::Contents;
 pub use store::Store;
+pub use towline_bucket::BucketConfig;
 pub use write::{Capture, Written};

@@ -34,6 +34,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         &[
             "towline-attest",
             "towline-audit",
+            "towline-bucket",
             "towline-http",
             "towline-control-core",
             "towline-link",
@@ -52,12 +53,13 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
     ("towline-images", "lib/images", &["towline-proto", "towline-proxy"]),
     ("towline-attest", "lib/attest", &["towline-proto"]),
     ("towline-audit", "lib/audit", &["towline-proto"]),
+    ("towline-bucket", "lib/bucket", &["towline-proxy"]),
     (
         "towline-scanner",
         "node-agent/scanner",
         &["towline-images", "towline-node-helper", "towline-proto"],
     ),
-    ("towline-checkpoints", "node-agent/checkpoints", &["towline-proto", "towline-proxy"]),
+    ("towline-checkpoints", "node-agent/checkpoints", &["towline-bucket", "towline-proto"]),
     ("towline-harden", "client/harden", &["towline-images"]),
     (
         "towline-http",

@@ -3,6 +3,7 @@
 use std::time::SystemTime;
 
 use tokio::task::JoinHandle;
+use towline_bucket::{Connector, Folder};
 use towline_proto::v1::{CheckpointPart, ListBucketRootsResponse};
 
 use super::mock::{Fault, Mock, PAGE};
@@ -139,6 +140,10 @@ async fn collection_keeps_roots_recent_uploads_forgotten_objects_and_what_is_not
     let second = node.change(&disk, first, 2);
     upload(&neighbour, &node, first).await.unwrap();
     upload(&bucket, &node, second).await.unwrap();
+    // Even an object that is named like garbage is safe among the backups.
+    let backups = Connector::new(&config, Folder::Backups).unwrap().client().unwrap();
+    let backup = format!("{LINEAGE}/packs/{}", first.manifest);
+    backups.put(&backup, vec![1]).await.unwrap();
     let foreign = format!("a/b/cluster/{LINEAGE}/packs/notes.txt");
     mock.state.lock().objects.insert(foreign.clone(), (Vec::new(), SystemTime::now()));
     mock.age(HOURS);
@@ -161,6 +166,9 @@ async fn collection_keeps_roots_recent_uploads_forgotten_objects_and_what_is_not
     mock.age(HOURS * 12 * 9);
     assert!(collect(&bucket, &[], now_ms - 8 * 24 * 3_600_000).await.unwrap() > MIB);
     recover(&neighbour, first).await.unwrap();
+    let mut listed = Vec::new();
+    backups.list("", |object| listed.push(object.name.to_owned())).await.unwrap();
+    assert_eq!(listed, [backup]);
     mock.state.lock().objects.retain(|name, _| name.starts_with("a/b/cluster/"));
     assert_eq!(mock.state.lock().objects.keys().collect::<Vec<_>>(), [&foreign]);
 }

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::Read;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use object_store::aws::AwsCredential;
 use reqwest::Url;
@@ -52,7 +52,7 @@ struct Credentials {
     session_token: Option<String>,
 }
 
-pub(super) fn invalid(key: &str, rule: impl std::fmt::Display) -> Error {
+pub(crate) fn invalid(key: &str, rule: impl std::fmt::Display) -> Error {
     Error::Invalid(format!("the bucket's `{key}` {rule}"))
 }
 
@@ -62,8 +62,15 @@ fn is_token(value: &str) -> bool {
 }
 
 impl BucketConfig {
+    /// Resolves relative paths against the directory of the configuration file.
+    pub fn resolve_paths(&mut self, dir: &Path) {
+        for path in self.ca_file.iter_mut().chain([&mut self.credentials_file]) {
+            *path = dir.join(&*path);
+        }
+    }
+
     /// Checks the settings other than the files and the prefix, and returns the URL.
-    pub(super) fn validate(&self) -> Result<Url> {
+    pub fn validate(&self) -> Result<Url> {
         if !(1..=TIMEOUT_S_MAX).contains(&self.timeout_s) {
             return Err(invalid("timeout_s", format_args!("must be from 1 to {TIMEOUT_S_MAX}")));
         }
@@ -83,7 +90,7 @@ impl BucketConfig {
         Ok(url)
     }
 
-    pub(super) fn credentials(&self) -> Result<AwsCredential> {
+    pub(crate) fn credentials(&self) -> Result<AwsCredential> {
         let path = self.credentials_file.display();
         let mut text = String::new();
         let file = File::open(&self.credentials_file);

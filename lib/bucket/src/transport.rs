@@ -16,7 +16,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, RootCertStore};
 use towline_proxy::Proxies;
 
-use super::config::{BucketConfig, invalid};
+use crate::config::{BucketConfig, invalid};
 use crate::error::{Error, Result};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -24,11 +24,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const DOCUMENT_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Debug, Clone)]
-pub(super) struct Transport(reqwest::Client);
+pub(crate) struct Transport(reqwest::Client);
 
 impl Transport {
-    pub(super) fn new(config: &BucketConfig, url: &Url) -> Result<Transport> {
-        let unusable = |error: &dyn std::error::Error| Error::Bucket { detail: error.to_string() };
+    pub(crate) fn new(config: &BucketConfig, url: &Url) -> Result<Transport> {
+        let unusable = |error: &dyn std::error::Error| Error::Other { detail: error.to_string() };
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let tls =
             ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
