@@ -67,6 +67,9 @@ pub struct Config {
     /// The listener for previews and the E2B API. Disabled by default.
     #[serde(default)]
     pub ingress: Option<towline_http::IngressConfig>,
+    /// Scheduled backups. Disabled by default.
+    #[serde(default)]
+    pub backup: Option<crate::backup::BackupConfig>,
 }
 
 impl Config {
@@ -74,10 +77,14 @@ impl Config {
     pub fn load(path: &Path) -> Result<Self> {
         let text = config_file::read(path, config_file::CONFIG_BYTES_MAX)
             .with_context(|| format!("reading the configuration `{}`", path.display()))?;
-        let config: Self = toml::from_str(&text)
+        let mut config: Self = toml::from_str(&text)
             .map_err(|error| anyhow::Error::msg(config_file::shorten(&error.to_string())))
             .with_context(|| format!("in the configuration `{}`", path.display()))?;
         config.check()?;
+        if let Some(backup) = &mut config.backup {
+            let dir = path.parent().unwrap_or(path);
+            backup.resolve(dir, &config.data_dir).context("in the table [backup]")?;
+        }
         Ok(config)
     }
 

@@ -5,6 +5,7 @@
 
 mod api;
 mod autoscale_hook;
+pub mod backup;
 pub mod bootstrap;
 #[doc(hidden)]
 mod compat;

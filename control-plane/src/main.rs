@@ -9,7 +9,7 @@ use anyhow::Context;
 use clap::{Parser, Subcommand};
 use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
-use towline_control_plane::{Config, bootstrap, offline, recovery, start};
+use towline_control_plane::{Config, backup, bootstrap, offline, recovery, start};
 
 /// Records are many small allocations, often freed on another thread. glibc's allocator spends a
 /// fifth of all CPU time on them.
@@ -28,7 +28,7 @@ struct Args {
     offline: Option<Offline>,
 }
 
-/// Operations on a member's data. The member must be stopped, except for a backup.
+/// Operations on a member's data. The member must be stopped, except to take or list backups.
 #[derive(Debug, Subcommand)]
 enum Offline {
     /// Found a new cluster in an empty data directory, unless a member named in `join` is running
@@ -53,6 +53,20 @@ enum Offline {
         /// them from a full backup
         #[arg(long)]
         without_keys: bool,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// List the scheduled backups in the destination of the table `backup`
+    ListBackups {
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Decrypt a scheduled backup into the empty data directory, for `recover`
+    Restore {
+        /// The backup's name, from `list-backups`
+        name: String,
         /// Print JSON
         #[arg(long)]
         json: bool,
@@ -113,9 +127,23 @@ fn run_offline(config: &Path, what: &Offline) -> anyhow::Result<()> {
             let report = backup(&config, to)?;
             print_result(&mut out, *json, &report, |report| offline::summary(to, report))?;
         }
+        Offline::ListBackups { json } => {
+            print_result(&mut out, *json, &backup::list(&config)?, backup::summary)?;
+        }
+        Offline::Restore { name, json } => {
+            print_result(&mut out, *json, &backup::restore(&config, name)?, |report| {
+                format!("{}. Run `recover` next", offline::summary(&config.data_dir, report))
+            })?;
+        }
         Offline::Recover { others_are_gone, json } => {
-            let done = recovery::recover(&config, *others_are_gone)?;
-            print_result(&mut out, *json, &done, recovery::summary)?;
+            let done = recovery::recover(&config, *others_are_gone);
+            if *json
+                && let Err(error) = &done
+                && let Some(dry_run) = error.downcast_ref::<recovery::DryRun>()
+            {
+                writeln!(out, "{}", dry_run.plan)?;
+            }
+            print_result(&mut out, *json, &done?, recovery::summary)?;
         }
         Offline::Dump => offline::dump(&config, |entry| Ok(writeln!(out, "{entry}")?))?,
     }

@@ -1,38 +1,60 @@
 //! Read-only inspection of a stopped member's log. `verify` opens and replays it, and `dump` prints
 //! its entries.
 
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow};
 use serde_json::{Value, json};
-use towline_control_core::raft::wal::{Disk, DiskError, Wal};
+use towline_control_core::raft::wal::{Disk, DiskError, Wal, WalError};
 use towline_control_core::raft::{command, snapshot};
 use towline_control_core::{Recovered, State, invariants};
 use towline_proto::v1::{Command, LogEntry, MembershipChange, command::What};
 
 use crate::config::Config;
 use crate::disk::lock;
-use crate::keys::Keys;
+use crate::keys::{Keys, MemberFile};
 
 /// A [`Disk`] that ignores writes, so that log recovery repairs nothing.
 #[derive(Debug)]
-pub(crate) struct ReadOnly(pub(crate) PathBuf);
+struct ReadOnly {
+    dir: PathBuf,
+    /// The listed files. They stay readable when a running member deletes them.
+    files: BTreeMap<String, io::Result<File>>,
+}
 
 impl ReadOnly {
-    fn failed(what: &'static str, name: &str, error: &std::io::Error) -> DiskError {
+    fn failed(what: &'static str, name: &str, error: &io::Error) -> DiskError {
         DiskError { what, name: name.to_owned(), reason: error.to_string() }
     }
 }
 
+/// Opens a file of the log, with a lock that keeps a running member from truncating it.
+fn open_shared(path: &Path) -> io::Result<File> {
+    let file = File::open(path)?;
+    file.try_lock_shared()?;
+    // The member may have deleted and truncated the file before it was locked.
+    path.metadata().map(|_| file)
+}
+
 impl Disk for ReadOnly {
     fn list(&mut self) -> Result<Vec<String>, DiskError> {
-        let entries = std::fs::read_dir(&self.0).map_err(|e| Self::failed("list", ".", &e))?;
-        let names = entries.map(|entry| Ok(entry?.file_name().into_string().unwrap_or_default()));
-        names.collect::<std::io::Result<_>>().map_err(|e| Self::failed("list", ".", &e))
+        let failed = |error| Self::failed("list", ".", &error);
+        for entry in std::fs::read_dir(&self.dir).map_err(failed)? {
+            let entry = entry.map_err(failed)?;
+            let name = entry.file_name().into_string().unwrap_or_default();
+            self.files.insert(name, open_shared(&entry.path()));
+        }
+        Ok(self.files.keys().cloned().collect())
     }
 
     fn read(&mut self, name: &str) -> Result<Vec<u8>, DiskError> {
-        std::fs::read(self.0.join(name)).map_err(|e| Self::failed("read", name, &e))
+        let file = self.files.remove(name).unwrap_or_else(|| open_shared(&self.dir.join(name)));
+        let mut bytes = Vec::new();
+        let read = file.and_then(|mut file| file.read_to_end(&mut bytes));
+        read.map(|_| bytes).map_err(|error| Self::failed("read", name, &error))
     }
 
     fn create(&mut self, _: &str, _: &[u8], _: u64) -> Result<(), DiskError> {
@@ -52,6 +74,12 @@ impl Disk for ReadOnly {
     }
 }
 
+/// Reads a member's log without changing it.
+pub(crate) fn read_log(dir: &Path, member: u64) -> Result<Recovered, WalError> {
+    let disk = ReadOnly { dir: dir.to_owned(), files: BTreeMap::new() };
+    Wal::open(disk, member).map(|(_, recovered)| recovered)
+}
+
 fn open(config: &Config) -> Result<(Keys, Recovered)> {
     let dir = &config.data_dir;
     if !crate::keys::is_member(dir) {
@@ -60,7 +88,7 @@ fn open(config: &Config) -> Result<(Keys, Recovered)> {
     // Hold the lock while reading, because a running member would modify the files.
     let _lock = lock(dir)?;
     let keys = Keys::load_or_create(dir)?;
-    let (_, recovered) = Wal::open(ReadOnly(dir.join("log")), keys.member.member)?;
+    let recovered = read_log(&dir.join("log"), keys.member.member)?;
     Ok((keys, recovered))
 }
 
@@ -68,22 +96,28 @@ fn open(config: &Config) -> Result<(Keys, Recovered)> {
 /// report.
 pub fn verify(config: &Config) -> Result<Value> {
     let (keys, recovered) = open(config)?;
-    verify_log(&keys, &recovered)
+    verify_log(&keys.member, &recovered, check)
 }
 
-pub(crate) fn verify_log(keys: &Keys, recovered: &Recovered) -> Result<Value> {
+/// Replays the committed entries with `inspect`, and checks the invariants of the result.
+pub(crate) fn verify_log(
+    member: &MemberFile,
+    recovered: &Recovered,
+    inspect: impl Fn(&State, u64) -> Result<()>,
+) -> Result<Value> {
     let base = recovered.snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
     let last = recovered.entries.last().map_or(base, |entry| entry.index);
     // A sole member is its own majority, so every entry on its disk is committed.
-    let committed = match is_alone(keys, recovered) {
+    let committed = match is_alone(member, recovered) {
         true => last,
         false => recovered.hard_state.commit.max(base),
     };
-    let state = replay(recovered, committed, check)?;
+    let state = replay(recovered, committed, inspect)?;
+    check(&state, committed)?;
     Ok(json!({
         "schema": "towline.log/1",
-        "member": keys.member.member,
-        "cluster_id": keys.member.cluster_id,
+        "member": member.member,
+        "cluster_id": member.cluster_id,
         "term": recovered.hard_state.term,
         "snapshot": base,
         "last": last,
@@ -94,11 +128,11 @@ pub(crate) fn verify_log(keys: &Keys, recovered: &Recovered) -> Result<Value> {
     }))
 }
 
-fn is_alone(keys: &Keys, recovered: &Recovered) -> bool {
+fn is_alone(member: &MemberFile, recovered: &Recovered) -> bool {
     let group = recovered.snapshot.as_ref().and_then(|snapshot| snapshot.conf_state.as_ref());
-    let voters = group.map_or(&keys.member.voters, |group| &group.voters);
+    let voters = group.map_or(&member.voters, |group| &group.voters);
     // A later configuration change may have added members.
-    *voters == [keys.member.member] && recovered.entries.iter().all(|entry| entry.kind == 0)
+    *voters == [member.member] && recovered.entries.iter().all(|entry| entry.kind == 0)
 }
 
 /// Replays the log up to index `through`, and calls `inspect` with the state after each entry.
@@ -177,4 +211,21 @@ pub fn summary(dir: &Path, report: &Value) -> String {
         number("nodes"),
         number("revision"),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_listed_file_is_locked_and_outlives_its_deletion() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("snapshot");
+        std::fs::write(&path, "state").unwrap();
+        let mut disk = ReadOnly { dir: dir.path().to_owned(), files: BTreeMap::new() };
+        disk.list().unwrap();
+        assert!(File::open(&path).unwrap().try_lock().is_err());
+        std::fs::remove_file(path).unwrap();
+        assert_eq!(disk.read("snapshot").unwrap(), b"state");
+    }
 }

@@ -5,6 +5,8 @@
 //! is written next to the old one and then swapped in. The next start completes an interrupted
 //! recovery.
 
+mod review;
+
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,13 +17,15 @@ use towline_control_core::Recovered;
 use towline_control_core::raft::command::VERSION;
 use towline_control_core::raft::snapshot;
 use towline_control_core::raft::wal::Wal;
-use towline_proto::v1::{ConfState, HardState, MemberRecord, SnapshotRecord, WalRecord};
-use towline_rpc::authority::write_private;
+use towline_proto::v1::{
+    ConfState, HardState, MemberKeys, MemberRecord, SnapshotRecord, WalRecord,
+};
+use towline_rpc::authority::{CertificateAuthority, write_private};
 
 use crate::config::Config;
 use crate::disk::{FileDisk, lock};
 use crate::keys::{self, Keys, MEMBER_FILE, MemberFile, unix_ms};
-use crate::offline::{self, ReadOnly};
+use crate::offline::{self, read_log};
 
 /// The new member file. Its presence means that the recovered log is complete.
 const RECOVERED_FILE: &str = "recovered.toml";
@@ -44,35 +48,53 @@ pub fn backup_without_keys(config: &Config, to: &Path) -> Result<Value> {
 }
 
 fn copy(config: &Config, to: &Path, with_keys: bool) -> Result<Value> {
-    let dir = &config.data_dir;
-    ensure!(keys::is_member(dir), "`{}` holds no member's data", dir.display());
     ensure!(!to.exists(), "`{}` exists already: name a folder that does not", to.display());
-    let keys = Keys::load_or_create(dir)?;
-    let recovered = read_while_written(&dir.join("log"), keys.member.member)?;
-    let copied = || -> Result<()> {
-        write_log(&to.join("log"), keys.member.member, &recovered)?;
-        let shared = keys.for_member()?;
+    MemberData::read(&config.data_dir)?.write(to, with_keys)
+}
+
+/// The contents of a backup.
+pub(crate) struct MemberData {
+    pub(crate) member: MemberFile,
+    pub(crate) keys: MemberKeys,
+    pub(crate) log: Recovered,
+}
+
+impl MemberData {
+    /// Reads a data directory, even that of a running member, and verifies the log's checksums.
+    pub(crate) fn read(dir: &Path) -> Result<Self> {
+        ensure!(keys::is_member(dir), "`{}` holds no member's data", dir.display());
+        let keys = Keys::load_or_create(dir)?;
         let member = MemberFile { backup_ms: Some(unix_ms()), ..keys.member.clone() };
-        keys::write_ring(to, shared.key_ring.as_ref())?;
-        if !with_keys {
-            return Ok(write_private(&to.join(MEMBER_FILE), &toml::to_string(&member)?)?);
-        }
-        keys::write(to, &keys.authority, &shared.ticket_pkcs8, &shared.token_key, &member)
-    };
-    copied().with_context(|| format!("writing the backup `{}`", to.display()))?;
-    if with_keys {
-        return offline::verify(&Config { data_dir: to.to_owned(), ..config.clone() });
+        let log = read_while_written(&dir.join("log"), member.member)?;
+        Ok(Self { member, keys: keys.for_member()?, log })
     }
-    let (_, copied) = Wal::open(ReadOnly(to.join("log")), keys.member.member)?;
-    offline::verify_log(&keys, &copied)
+
+    /// Writes a data directory for [`recover`], and returns its verification report.
+    pub(crate) fn write(self, to: &Path, with_keys: bool) -> Result<Value> {
+        let Self { member, keys, log } = self;
+        let copied = || -> Result<()> {
+            write_log(&to.join("log"), member.member, &log)?;
+            keys::write_ring(to, keys.key_ring.as_ref())?;
+            if !with_keys {
+                return Ok(write_private(&to.join(MEMBER_FILE), &toml::to_string(&member)?)?);
+            }
+            let authority = CertificateAuthority::shared(&keys.ca_pem, &keys.ca_key_pem)?;
+            keys::write(to, &authority, &keys.ticket_pkcs8, &keys.token_key, &member)?;
+            Keys::load_or_create(to).map(drop)
+        };
+        copied().with_context(|| format!("writing the backup `{}`", to.display()))?;
+        drop(log);
+        // A check after each entry would scan a large state thousands of times.
+        offline::verify_log(&member, &read_log(&to.join("log"), member.member)?, |_, _| Ok(()))
+    }
 }
 
 /// Reads a live log, retrying if it catches a write in progress.
 fn read_while_written(log: &Path, member: u64) -> Result<Recovered> {
     let mut attempts = 1;
     loop {
-        match Wal::open(ReadOnly(log.to_owned()), member) {
-            Ok((_, recovered)) => return Ok(recovered),
+        match read_log(log, member) {
+            Ok(recovered) => return Ok(recovered),
             Err(error) if attempts == READ_ATTEMPTS_MAX => {
                 return Err(error).context("reading the log");
             }
@@ -95,8 +117,17 @@ fn write_log(dir: &Path, member: u64, recovered: &Recovered) -> Result<()> {
     Ok(wal.sync()?)
 }
 
+/// The error of a [`recover`] that was not confirmed.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub struct DryRun {
+    /// The state that would be recovered, and what to review afterwards.
+    pub plan: Value,
+    message: String,
+}
+
 /// Makes a stopped member, or a backup, the only member of a new group. Without `others_are_gone`,
-/// it only returns an error that describes what would be lost.
+/// it only returns a [`DryRun`] that describes what would be lost.
 pub fn recover(config: &Config, others_are_gone: bool) -> Result<Value> {
     let dir = &config.data_dir;
     ensure!(keys::is_member(dir), "`{}` holds no member's data", dir.display());
@@ -104,23 +135,35 @@ pub fn recover(config: &Config, others_are_gone: bool) -> Result<Value> {
     finish(dir)?;
     let keys = Keys::load_or_create(dir)?;
     let was = keys.member.member;
-    let (_, recovered) = Wal::open(ReadOnly(dir.join("log")), was).context("opening the log")?;
+    let recovered = read_log(&dir.join("log"), was).context("opening the log")?;
     let base = recovered.snapshot.as_ref().map_or(0, |snapshot| snapshot.index);
     let last = recovered.entries.last().map_or(base, |entry| entry.index);
     // Replay uncommitted entries too: the leader may have acknowledged them.
     let state = offline::replay(&recovered, last, |_, _| Ok(()))?;
     let (sandboxes, nodes) = (state.sandboxes.len(), state.nodes.iter().count());
-    let as_of = std::time::UNIX_EPOCH + Duration::from_millis(state.now_ms);
-    let as_of = humantime::format_rfc3339_seconds(as_of).to_string();
-    ensure!(
-        others_are_gone,
-        "nothing was changed. `{}` would continue alone with this member's state: {sandboxes} \
-         sandboxes and {nodes} nodes, as of {as_of}. Changes acknowledged later are lost, except \
-         that sandboxes created later are adopted from their nodes. If another member ever ran \
-         again, there would be two clusters: delete their data_dir first, then repeat this with \
-         --others-are-gone",
-        config.member_name
-    );
+    let as_of = timestamp(state.now_ms);
+    let now_ms = unix_ms().max(state.now_ms);
+    let mut report = json!({
+        "schema": "towline.recovery-plan/1",
+        "cluster_id": keys.member.cluster_id,
+        "as_of": as_of,
+        "sandboxes": sandboxes,
+        "nodes": nodes,
+        "audit_entry": state.audit.settings().map(|_| state.audit.retained().end),
+        "review": review::items(&state, now_ms),
+    });
+    if !others_are_gone {
+        let message = format!(
+            "nothing was changed. `{}` would continue alone with this member's state: {sandboxes} \
+             sandboxes and {nodes} nodes, as of {as_of}. Changes acknowledged later are lost, \
+             except that sandboxes created later are adopted from their nodes. If another member \
+             ever ran again, there would be two clusters: delete their data_dir first, then repeat \
+             this with --others-are-gone\n\n{}",
+            config.member_name,
+            review::summary(&report)
+        );
+        return Err(DryRun { plan: report, message }.into());
+    }
     let own = MemberRecord {
         id: was,
         name: config.member_name.clone(),
@@ -129,7 +172,11 @@ pub fn recover(config: &Config, others_are_gone: bool) -> Result<Value> {
         understands: VERSION,
         ..MemberRecord::default()
     };
-    let (state, id) = state.recovered(unix_ms(), own);
+    let (mut state, id) = state.recovered(now_ms, own);
+    let source = if keys.member.backup_ms.is_some() { "backup" } else { "member" };
+    let uid = rustix::process::getuid().as_raw();
+    let detail = format!("from={source} as_of={as_of} uid={uid}");
+    state.record_recovery(now_ms, &config.member_name, detail);
     let (index, term) = (last + 1, recovered.hard_state.term + 1);
     offline::check(&state, index)?;
     let new = dir.join(NEW_LOG);
@@ -147,15 +194,16 @@ pub fn recover(config: &Config, others_are_gone: bool) -> Result<Value> {
         MemberFile { cluster_id, member: id, voters: vec![id], peers: vec![], backup_ms: None };
     write_private(&dir.join(RECOVERED_FILE), &toml::to_string(&member)?)?;
     finish(dir)?;
-    Ok(json!({
-        "schema": "towline.recovery/1",
-        "member": id,
-        "cluster_id": member.cluster_id,
-        "as_of": as_of,
-        "sandboxes": sandboxes,
-        "nodes": nodes,
-        "log_before": old_log(dir, id),
-    }))
+    report["schema"] = json!("towline.recovery/1");
+    report["member"] = json!(id);
+    report["log_before"] = json!(old_log(dir, id));
+    Ok(report)
+}
+
+/// Formats a time as RFC 3339, in whole seconds.
+pub(crate) fn timestamp(unix_ms: u64) -> String {
+    let time = std::time::UNIX_EPOCH + Duration::from_millis(unix_ms);
+    humantime::format_rfc3339_seconds(time).to_string()
 }
 
 fn old_log(dir: &Path, id: u64) -> PathBuf {
@@ -187,11 +235,12 @@ pub fn summary(done: &Value) -> String {
     let text = |name: &str| done[name].as_str().unwrap_or_default().to_owned();
     format!(
         "member {} is now the only member, with {} sandboxes and {} nodes as of {}. Start it, then add \
-         others (`tow member add`). The previous log is in `{}`",
+         others (`tow member add`). The previous log is in `{}`\n\n{}",
         done["member"],
         done["sandboxes"],
         done["nodes"],
         text("as_of"),
         text("log_before"),
+        review::summary(done),
     )
 }

@@ -38,7 +38,7 @@ use crate::peers::{LocalMember, Peers};
 use crate::rotation::Rotation;
 use crate::secrets::Secrets;
 use crate::snapshot_receiver::SnapshotReceiver;
-use crate::{bootstrap, recovery};
+use crate::{backup, bootstrap, recovery};
 
 /// The file in the data directory that holds the listen address of the latest start.
 pub(crate) const ENDPOINT_FILE: &str = "endpoint";
@@ -56,6 +56,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Running {
     /// The listen address.
     pub address: SocketAddr,
+    core: Handle,
     stop: watch::Sender<bool>,
     tasks: JoinSet<Result<()>>,
     _lock: File,
@@ -125,6 +126,8 @@ pub async fn start(config: Config) -> Result<Running> {
         receiver: Arc::default(),
         usage: Arc::default(),
     };
+    let backups = backup::schedule::start(&config, &service, &mut tasks, until(stopped.clone()))?;
+    tasks.spawn(health::monitor::start(&config, &service, backups, until(stopped.clone())));
     tasks.spawn(forward_audit(service.clone(), stopped.clone()));
     for listener in [Listener::Tcp(tcp, tls), Listener::Unix(unix)] {
         let routes = routes(&service, probes.clone());
@@ -145,7 +148,7 @@ pub async fn start(config: Config) -> Result<Running> {
     tasks.spawn(renew(Arc::clone(&rotation), stopped));
     tasks.spawn(async move { rotation.follow(&handle).await });
     info!(%address, cluster = keys.member.cluster_id, "control plane started");
-    Ok(Running { address, stop, tasks, _lock: lock })
+    Ok(Running { address, core: service.core, stop, tasks, _lock: lock })
 }
 
 /// Starts reporting this member's health, and returns the gRPC services for it.
@@ -191,8 +194,9 @@ impl Running {
         anyhow::anyhow!("every task of the control plane has ended")
     }
 
-    /// Ends calls and sessions, and flushes the log.
+    /// Transfers leadership, ends calls and sessions, and flushes the log.
     pub async fn shutdown(mut self) -> Result<()> {
+        self.core.resign().await;
         let _ = self.stop.send(true);
         while let Some(ended) = self.tasks.join_next().await {
             ended??;

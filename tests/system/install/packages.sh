@@ -58,6 +58,14 @@ for pid in $(main_pids); do
 done
 eventually 60 run 'tow exec kept -- cat /proc/sys/kernel/random/boot_id </dev/null | cmp - /tmp/boot'
 
+step "the service writes backups to the example's directory"
+run 'install -m 600 -o towline-control /dev/null /etc/towline/backup.key
+  cat /proc/sys/kernel/random/uuid >/etc/towline/backup.key
+  sed -i -E "s/^# (.backup.|key_file|directory)/\1/" /etc/towline/control-plane.toml
+  systemctl restart towline-control-plane'
+eventually 60 run 'towline-control-plane --config /etc/towline/control-plane.toml list-backups | grep -q cp1$'
+run 'rm /etc/towline/backup.key /var/lib/towline/backups/*'
+
 step "removing keeps the data, and purging leaves nothing"
 run 'rm /usr/share/towline/towline-kernel-* /etc/towline/node.token
   apt-get remove -y -qq towline towline-control-plane towline-node >/dev/null

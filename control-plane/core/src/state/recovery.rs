@@ -5,11 +5,14 @@
 //! windows. An id contains its creation time and replicated time never decreases, so a sandbox
 //! created after the last surviving entry has an id later than that entry.
 
+mod grants;
+
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::{
     self, Desired, Forgotten as DataLossWindow, MemberRecord, MemberRole, Phase, SandboxRecord,
 };
 
+pub use self::grants::Grants;
 use super::expiry::expiry;
 use super::projects::DEFAULT_PROJECT;
 use super::sandboxes::{NewSandbox, has_ended, held_by, is_end, node_id, sandbox_id, shorten};
@@ -48,6 +51,20 @@ impl State {
         let id = members.last_key_value().map_or(1, |(last, _)| last + 1);
         members.insert(id, MemberRecord { id, wanted: MemberRole::Voter.into(), ..own });
         (self, id)
+    }
+
+    /// Appends the recovery on `member` to the audit log, if that is enabled.
+    pub fn record_recovery(&mut self, now_ms: u64, member: &str, detail: String) {
+        let event = v1::AuditEvent {
+            actor: member.to_owned(),
+            role: "member".to_owned(),
+            action: "cluster.recover".to_owned(),
+            target_id: self.cluster_id.clone(),
+            detail,
+            ..Default::default()
+        };
+        self.audit.append(event, now_ms);
+        self.audit.trim(self.now_ms);
     }
 
     /// Returns whether the sandbox was created in a data-loss window.
