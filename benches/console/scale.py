@@ -18,6 +18,7 @@ import harness
 from console_cluster import URL, Site
 
 PAINT_GOAL_MS, SEARCH_GOAL_MS = 1000, 200
+SEARCHED = {"sandboxes": "/sandboxes", "nodes": "/nodes", "disk space": "/disk-space"}
 
 # Resolves to the time at which a frame has shown a state of the page.
 PAINTED = """
@@ -75,7 +76,7 @@ def measure(site: Site, runs: int) -> list[list[float]]:
     # The searches take turns: one that matches nothing, and one that fills a page.
     words = [f"missing-{run}" if run % 2 == 0 else "hollow" + " " * (run // 2) for run in range(2 * runs)]
     paints = [first_paint(site) for _ in range(runs)]
-    return [paints, searches(site, "/sandboxes", words), searches(site, "/nodes", words)]
+    return [paints, *(searches(site, path, words) for path in SEARCHED.values())]
 
 
 def main(args: argparse.Namespace) -> None:
@@ -95,7 +96,7 @@ def main(args: argparse.Namespace) -> None:
     print(f"{args.nodes:,} hollow nodes and {args.sandboxes:,} sandboxes; medians.\n")
     print("| figure | goal | measured | empty cluster | met |\n|---|---|---|---|---|")
     figures = [("first paint of the overview's data, from a login link", PAINT_GOAL_MS),
-               ("search of sandboxes", SEARCH_GOAL_MS), ("search of nodes", SEARCH_GOAL_MS)]
+               *((f"search of {name}", SEARCH_GOAL_MS) for name in SEARCHED)]
     for (name, goal), times, baseline in zip(figures, full, empty, strict=True):
         median = statistics.median(times)
         print(f"| {name} | ≤ {goal} ms | {median:.0f} ms (slowest of {len(times)}: {max(times):.0f} ms) "

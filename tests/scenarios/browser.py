@@ -14,6 +14,20 @@ TOOLS = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "towlin
 SCREENSHOTS = os.environ.get("TOWLINE_SCREENSHOTS")
 TIMEOUT_MS = harness.TIMEOUT * 1000 // 3
 PROGRAM = shutil.which("chromium")
+# At 800 px, the sidebar leaves the least room.
+WIDTHS = [320, 600, 800, 1024, 1280, 1920]
+# The focus also stops at the browser and at boxes that scroll.
+SPARE_TABS = 6
+TRACK_FOCUS = """() => {
+  const controls = [...document.querySelectorAll("a, button, input, select, summary")];
+  window.unvisited = new Set(controls.filter((control) => control.checkVisibility()));
+  window.onkeyup = () => {
+    const control = document.activeElement;
+    const {top, bottom} = control.getBoundingClientRect();
+    if (bottom > 0 && top < innerHeight && getComputedStyle(control).outlineStyle !== "none") unvisited.delete(control);
+  };
+  return unvisited.size;
+}"""
 
 
 @functools.cache
@@ -73,7 +87,7 @@ class Window:
         return self.role("table", table).get_by_role("row").filter(has_text=text)
 
     def section(self, name):
-        self.role("link", name, self.page.get_by_role("navigation")).click()
+        self.page.get_by_role("navigation").get_by_role("link", name=name).click()
         expect(self.page.get_by_role("heading", level=1)).to_have_text(name)
 
     def confirm(self, verb):
@@ -83,9 +97,24 @@ class Window:
     def until_live(self):
         expect(self.role("status", "Updates")).to_have_text("Live")
 
-    def overflow(self):
-        """Returns the number of pixels by which the page is wider than the window."""
-        return self.page.evaluate("document.documentElement.scrollWidth - innerWidth")
+    def cut_off(self, screenshot=None, widths=WIDTHS):
+        """Returns the texts and controls that are cut off at any of the widths."""
+        size = self.page.viewport_size
+        found = []
+        for width in widths:
+            self.page.set_viewport_size({"width": width, "height": 800})
+            self.page.evaluate("document.fonts.ready.then(() => new Promise(requestAnimationFrame))")
+            found += [f"{width} px: {text}" for text in self.page.evaluate((harness.HERE / "cut_off.js").read_text())]
+            if screenshot:
+                self.screenshot(f"{screenshot}-{width}")
+        self.page.set_viewport_size(size)
+        return found
+
+    def unreachable(self):
+        """Presses Tab through the page, and returns the controls that were never in view with a focus ring."""
+        for _ in range(self.page.evaluate(TRACK_FOCUS) + SPARE_TABS):
+            self.page.keyboard.press("Tab")
+        return self.page.evaluate("[...unvisited].filter((left) => left.isConnected).map((left) => left.outerHTML)")
 
     def accessibility_violations(self):
         self.page.evaluate((TOOLS / "node_modules/axe-core/axe.min.js").read_text() + "; null")

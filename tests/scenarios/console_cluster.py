@@ -7,7 +7,7 @@ import harness
 from clusters import Client, own_cache
 from harness import wait_for
 
-ENDPOINT, URL = "127.0.0.1:7420", "http://127.0.0.1:7480"
+URL = "http://127.0.0.1:7480"
 # Lets the tests try a bundle that is newer than the binaries.
 BUNDLE = {name: os.environ[name] for name in ["TOWLINE_CONSOLE_BUNDLE"] if name in os.environ}
 
@@ -15,13 +15,15 @@ BUNDLE = {name: os.environ[name] for name in ["TOWLINE_CONSOLE_BUNDLE"] if name 
 class Site:
     """A member with the HTTP API and the further keys in `member`, and its operator `otto`."""
 
-    def __init__(self, member=""):
-        self.operator = Client("site")
+    def __init__(self, member="", port=7420, name="m1"):
+        self.operator = Client(f"site-{port}")
+        self.port = port
+        self.endpoint = f"127.0.0.1:{port}"
         self.root, self.servers = self.operator.root, {}
         self.socket = self.root / "member/admin.sock"
         (self.root / "member.toml").write_text(
-            f'data_dir = "{self.root}/member"\nlisten = "{ENDPOINT}"\nmember_name = "m1"\n'
-            f'[http]\nlisten = "{URL.removeprefix("http://")}"\n{member}')
+            f'data_dir = "{self.root}/member"\nlisten = "{self.endpoint}"\nmember_name = "{name}"\n'
+            f'[http]\nlisten = "127.0.0.1:{port + 60}"\n{member}')
         self.start("member")
         self.log_in(self.operator, "otto", "--role=operator")
 
@@ -40,7 +42,7 @@ class Site:
         return wait_for("a token", lambda: self.operator.tow(*words, check=False).out)
 
     def log_in(self, client, user, *flags):
-        client.tow("login", ENDPOINT, "--user", user, input=self.token(*flags))
+        client.tow("login", self.endpoint, "--user", user, input=self.token(*flags))
         return client
 
     def user(self, name, project):
@@ -49,9 +51,9 @@ class Site:
     def add_node(self, name, keys=""):
         (self.root / f"{name}.token").write_text(self.token("--role=node", f"--name={name}"))
         (self.root / f"{name}.toml").write_text(
-            f'name = "{name}"\ndata_dir = "{self.root / name}"\ncontrol_plane = ["{ENDPOINT}"]\n'
+            f'name = "{name}"\ndata_dir = "{self.root / name[:16]}"\ncontrol_plane = ["{self.endpoint}"]\n'
             f'cache_dir = "{own_cache(self.root / f"{name}-cache")}"\ntoken_file = "{self.root / name}.token"\n'
-            f'link_listen = "127.0.0.1:{7430 + len(self.servers)}"\nisolation_process = true\nwarm = false\n'
+            f'link_listen = "127.0.0.1:{self.port + 10 + len(self.servers)}"\nisolation_process = true\nwarm = false\n'
             f'accel = "tcg"\ncpus = 8\nmemory_mib = 16384\ndisk_mib = 32768\n{keys}')
         self.start(name)
 

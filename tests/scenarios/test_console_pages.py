@@ -9,9 +9,10 @@ from pathlib import Path
 import images
 import supply_chain
 from browser import expect
-from clusters import Sandbox
-from harness import long_only, wait_for
-from network import unique
+from clusters import Client, Sandbox
+from console_cluster import Site
+from harness import HERE, long_only, wait_for
+from network import network, unique
 from supply_chain import Advisory
 from test_console import NODES, SiteTest, ada, site
 from test_http import Api
@@ -73,13 +74,13 @@ class PagesTest(SiteTest):
 @long_only
 class Hostile(PagesTest):
     def assert_is_text(self, window, texts):
-        """Asserts that the page shows the texts, and that none became markup or widened the page."""
+        """Asserts that the page shows the texts, and that none became markup or is cut off."""
         main = window.page.get_by_role("main")
         for text in texts:
             expect(main).to_contain_text(INVISIBLE.get(text, text))
         self.assertEqual(window.page.locator(INJECTED).count(), 0)
         self.assertIsNone(UNPRINTABLE.search(main.text_content() + window.page.title()))
-        self.assertLessEqual(window.overflow(), 0)
+        self.assertEqual(window.cut_off(widths=[320]), [])
 
     def test_arguments_folders_and_labels_stay_text(self):
         corpus = [*HOSTILE, *INVISIBLE]
@@ -117,8 +118,16 @@ class Hostile(PagesTest):
         window = self.console(site().operator, "/audit")
         for text in [*HOSTILE, *INVISIBLE]:
             self.assertNotEqual(site().operator.tow("node", "cordon", text, check=False).returncode, 0)
-            self.assert_is_text(window, [text[:50]])
+        self.assert_is_text(window, [text[:50] for text in [*HOSTILE, *INVISIBLE]])
         window.screenshot("hostile-audit")
+
+    def test_policies_stay_text(self):
+        corpus = [*HOSTILE, "photo\u202egnp.exe", r"one\nforged line"]
+        name = ada().policy("\r\n".join(f"# {text}" for text in corpus))
+        window = self.console(ada(), f"/policies?q={name}")
+        window.page.locator("summary").filter(has_text=name).click()
+        self.assert_is_text(window, corpus)
+        expect(window.page.locator("details[open] pre span")).to_have_count(len(corpus))
 
     def test_findings_stay_text(self):
         advisories = [Advisory(text, "libexample") for text in HOSTILE]
@@ -208,18 +217,14 @@ class Tour(PagesTest):
         def inspect(window, name, text):
             expect(window.page.get_by_role("main")).to_contain_text(re.compile(text))
             self.until_loaded(window)
-            size = window.page.viewport_size
             for theme in ["dark", "light"]:
                 window.page.emulate_media(color_scheme=theme)
                 expect(window.page.locator("html")).to_have_css("color-scheme", theme)
                 with self.subTest(page=name, theme=theme):
                     self.assertEqual(window.accessibility_violations(), [])
                 window.screenshot(f"{name}-{theme}")
-            window.page.set_viewport_size({"width": 390, "height": 800})
             with self.subTest(page=name):
-                self.assertLessEqual(window.overflow(), 0)
-            window.screenshot(f"{name}-phone")
-            window.page.set_viewport_size(size)
+                self.assertEqual(window.cut_off(name, widths=[390, 1280]), [])
 
         inspect(owner, "sandbox", "outside.example.*gzip -k")
         owner.page.close()
@@ -229,10 +234,15 @@ class Tour(PagesTest):
             ("Sandboxes", "train-ranker.*1 CPU · 8 GiB · 1 GPU"),
             ("Run sets", "2 passed, 1 failed", "fix-flaky-test", "#2Failed"),
             ("Images", "ranker:2.4.*1 critical1 high1 low", "ranker:2.4", "TEST-2030-0001libexample1.01.1"),
+            ("Projects", "search.*GiB"),
+            ("Members", "1 of 1.*3 nodes.*m1ReachableLeader"),
             ("Nodes", "build-1.*build-2", "gpu-1", "GPU reserved50%.*train-ranker"),
             ("Pools", "No pool.*2 of 2.*gpu.*1 of 1"),
             ("GPUs", "1of 2 reserved.*Healthy"),
             ("Approvals", "No connections are waiting"),
+            ("Disk space", r"build-1.*GiB"),
+            ("Policies", "public.*built in"),
+            ("Secrets", "No secrets"),
             ("Audit log", "sandbox.createbrisk-otter"),
         ]:
             name = section.lower().replace(" ", "-")
@@ -241,3 +251,92 @@ class Tour(PagesTest):
             if detail:
                 window.role("link", detail[0]).click()
                 inspect(window, f"{name}-detail", detail[1])
+
+
+def longest(start):
+    """Returns a name of the greatest length, in the widest letter, with no place for a line break."""
+    return start.ljust(63, "m")
+
+
+@long_only
+class LongContent(PagesTest):
+    def populate(self):
+        """Returns an operator who owns one of everything, each with the longest name."""
+        network()
+        backup = f'[backup]\ndirectory = "/dev/null/{longest("backups")}"\nkey_file = "/dev/null/key"\n'
+        cluster = Site(backup, port=7520, name=longest("member"))
+        self.addCleanup(lambda: [cluster.kill(name) for name in cluster.servers])
+        project = longest("project")
+        host = f"{longest('host')}.storage.example"
+        cluster.add_node(longest("node"), f'pool = "{longest("pool")}"\nlabels = ["{longest("zone=")}"]\n{cluster.gpus()}')
+        cluster.add_node(longest("full"), '[gc]\npressure_below = "100%"\n')
+        cluster.until_ready()
+        user = cluster.log_in(Client(unique()), longest("user"), "--role=operator", "--project", project)
+        self.addCleanup(user.remove_all)
+        user.tow("quota", "set", project, "--cpus=100000", "--memory=999g", "--sandboxes=100000")
+        for node in cluster.nodes():
+            supply_chain.install(cluster.root / f"{node}-cache")
+        user.tow("image", "db", "import", supply_chain.database([Advisory(longest("TEST-"), longest("lib"))]))
+        layout = images.build(unique(), programs=["/usr/bin/curl"], files=supply_chain.debian({longest("lib"): "1.0"}))
+        user.tow("image", "import", layout, longest("image"))
+        user.tow("image", "scan", longest("image"), check=False)
+        user.secret(longest("secret").upper(), host)
+        policy = user.policy(f'[egress]\nask = ["{host}"]', longest("policy"))
+        folder = self.folder(longest("folder"))
+        (folder / longest("each")).write_text("prompt")
+        box = Sandbox(user, longest("sandbox"))
+        user.tow("create", "--name", box.name, "--pool", longest("pool"), "--policy", policy,
+                 *user.flags(image=longest("image")), cwd=folder)
+        user.tow("fan", box.name, "--name=fanned", "--each", longest("each"), "--cmd", f"true {host}", cwd=folder)
+        user.tow("checkpoint", box.name, "--name", longest("checkpoint"))
+        box.reaches(f"https://{longest('blocked')}.example/")
+        box.background(f"while :; do curl -s https://{host}/; sleep 1; done")
+        user.tow("node", "cordon", longest("missing"), check=False)
+        return user
+
+    def test_nothing_is_cut_off_or_out_of_reach_of_the_keyboard_on_any_page(self):
+        # For each route: the name that it must show, and its parameter.
+        pages = {
+            "/": ["full"], "/sandboxes": ["sandbox"], "/sandboxes/:id": ["blocked", longest("sandbox")],
+            "/run-sets": ["user"], "/run-sets/:id": ["each", "fanned"], "/images": ["image"],
+            "/images/findings": ["lib", f"?name={longest('image')}&project={longest('project')}"],
+            "/projects": ["project"], "/members": ["backups"], "/nodes": ["node"],
+            "/nodes/:name": ["zone=", longest("node")], "/pools": ["pool"], "/gpus": ["node"], "/disk-space": ["full"],
+            "/approvals": ["host"], "/policies": ["host"], "/secrets": ["host"], "/audit": ["missing"],
+        }
+        routes = re.findall('<Route path="(.*?)"', (HERE.parents[1] / "control-plane/console/web/App.tsx").read_text())
+        self.assertEqual(set(pages), set(routes))
+        window = self.console(self.populate())
+        faults = []
+
+        def inspect(name, text):
+            expect(window.page.get_by_role("main")).to_contain_text(text)
+            self.until_loaded(window)
+            window.page.locator("details").evaluate_all("(all) => all.forEach((details) => details.open = true)")
+            faults.extend(f"{name} at {fault}" for fault in window.cut_off(f"long-{name}"))
+            for width in [320, 1280]:
+                window.page.set_viewport_size({"width": width, "height": 600})
+                faults.extend(f"{name} at {width} px: cannot reach {control}" for control in window.unreachable())
+
+        for route, (name, *parameter) in pages.items():
+            window.visit(route.partition(":")[0] + "".join(parameter))
+            inspect("-".join(re.findall(r"\w+", route)) or "overview", longest(name)[:50])
+        window.page.keyboard.press("Escape")
+        window.page.keyboard.press("?")
+        expect(window.page.get_by_role("dialog")).to_be_visible()
+        faults.extend(window.cut_off("long-shortcuts"))
+        window.page.keyboard.press("Escape")
+        window.role("button", "Sign out").click()
+        inspect("login", "Sign in to Towline")
+        window.visit("/runbooks")
+        inspect("runbooks", "TowlineNoLeader")
+        self.assertFalse(faults, "\n".join(faults))
+
+        # The checks must be able to fail.
+        window.role("link", "Open the console").evaluate("""(link) => {
+          link.tabIndex = -1;
+          link.blur();
+          link.parentElement.style.cssText = "width: 20px; overflow: auto; white-space: nowrap";
+        }""")
+        self.assertIn("1280 px: Open the console: wider than p.", window.cut_off(widths=[1280]))
+        self.assertEqual(len(window.unreachable()), 1)
