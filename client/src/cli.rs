@@ -8,6 +8,7 @@ mod conventions;
 mod examples;
 mod groups;
 mod habits;
+mod projects;
 #[cfg(test)]
 mod reference;
 #[cfg(test)]
@@ -35,6 +36,9 @@ pub struct Cli {
     /// Use this context instead of the current one
     #[arg(long, global = true, value_name = "NAME")]
     pub context: Option<String>,
+    /// The value of the `--project` that `projects.rs` adds to commands.
+    #[arg(skip)]
+    pub project: Option<String>,
     /// The command to run.
     #[command(subcommand)]
     pub verb: Verb,
@@ -50,6 +54,8 @@ pub enum Verb {
     Down(commands::down::DownArgs),
     /// Show the health of the cluster
     Status(commands::status::StatusArgs),
+    /// Show the disk usage of nodes
+    Df(commands::df::DfArgs),
     /// Run a command in this folder's sandbox
     #[command(after_help = examples::RUN)]
     Run(Box<commands::run::RunArgs>),
@@ -170,6 +176,8 @@ pub enum Verb {
     Ttl(commands::ttl::TtlArgs),
     /// Check this machine for problems and help to fix them
     Doctor(commands::doctor::DoctorArgs),
+    /// Collect versions, settings, health and logs, without secrets
+    SupportBundle(commands::support_bundle::SupportBundleArgs),
     /// Print a shell completion script
     Completions(commands::completions::CompletionsArgs),
     /// Show version information
@@ -318,6 +326,8 @@ impl Verb {
             Self::Rm(args) => args.json,
             Self::Prune(args) => args.json,
             Self::Ttl(args) => args.json,
+            Self::Df(args) => args.json,
+            Self::SupportBundle(args) => args.json,
             Self::Doctor(args) => args.json,
             Self::Version(args) => args.json,
             Self::Policy(args) => args.json,
@@ -372,8 +382,10 @@ pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Erro
         matches = command().try_get_matches_from(rewritten);
     }
     let mut matches = matches.map_err(|error| habits::explain(&line, &error).unwrap_or(error))?;
+    let project = projects::selected(&matches);
     let mut cli =
         Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command()))?;
+    cli.project = project;
     if line.has_own_quiet() && !cli.verb.json() {
         cli.verb = match cli.verb {
             Verb::Ls(args) if !args.watch => Verb::Ls(commands::ls::LsArgs { names: true, ..args }),

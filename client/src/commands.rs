@@ -15,6 +15,7 @@ pub mod context;
 pub mod cp;
 pub mod create;
 pub mod daemon;
+pub mod df;
 pub mod diff;
 pub mod disk;
 pub mod docker;
@@ -66,6 +67,7 @@ pub mod start;
 pub mod stats;
 pub mod status;
 pub mod stop;
+pub mod support_bundle;
 pub mod sync;
 pub mod token;
 pub mod top;
@@ -150,6 +152,8 @@ pub async fn run(cli: Cli, env: Env) -> Outcome {
         Verb::Service(args) => Box::pin(service::run(args, &env)).await,
         Verb::Node(verb) => node::run(verb, &env).await,
         Verb::Pool(verb) => pool::run(verb, &env).await,
+        Verb::Df(args) => df::run(args, &env).await,
+        Verb::SupportBundle(args) => support_bundle::run(args, &env).await,
         Verb::Project(verb) => project::run(verb, &env).await,
         Verb::Quota(verb) => quota::run(verb, &env).await,
         Verb::Member(verb) => member::run(verb, &env).await,

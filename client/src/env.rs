@@ -14,12 +14,21 @@ use crate::tunnel::exec::reconnect_timeout;
 use crate::tunnel::terminal;
 
 /// State that every command receives.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Env {
     /// The destination of results, hints and errors.
     pub printer: Printer,
     /// The value of `--context`.
     pub context: Option<String>,
+    /// The value of `--project`, unless the command reads that flag itself.
+    pub project: Option<String>,
+}
+
+impl Env {
+    /// Returns a copy that shows neither progress nor hints.
+    pub(crate) fn without_progress(&self) -> Self {
+        Self { printer: self.printer.without_progress(), ..self.clone() }
+    }
 }
 
 impl Frontend for Env {
@@ -29,6 +38,10 @@ impl Frontend for Env {
 
     fn context(&self) -> Option<&str> {
         self.context.as_deref()
+    }
+
+    fn project(&self) -> Option<&str> {
+        self.project.as_deref()
     }
 
     fn ensure_embedded(

@@ -36,7 +36,7 @@ pub(crate) async fn during<T>(
     let forwarding = forward::expose(guest, SANDBOX_PORT, connections, &env.printer).await;
     env.printer.hint(format!("the MCP gateway is at {SANDBOX_URL} in {}", sandbox::name(sandbox)));
     // The command owns the terminal, so the gateway shows no progress or hints.
-    let silent = Env { printer: env.printer.without_progress(), context: env.context.clone() };
+    let silent = env.without_progress();
     let host = Hosting::new(&silent, false);
     let (handler, work) = gateway::run(&host, settings);
     let stop = CancellationToken::new();

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use towline_sdk::Admin;
-use towline_workspace::cluster::{Cluster, Start, operator_admin};
+use towline_workspace::cluster::{Cluster, Start, operator_admin, project_admin};
 
 #[doc(hidden)]
 pub use crate::compat::operator::*;
@@ -24,9 +24,13 @@ pub struct OperatorArgs {
 impl OperatorArgs {
     /// Connects to the admin socket if one was given, and otherwise to the selected cluster.
     pub(crate) async fn connect(&self, env: &Env) -> anyhow::Result<Admin> {
-        match &self.admin_socket {
-            Some(socket) => Ok(Admin::connect_unix(socket).await?),
-            None => {
+        match (&self.admin_socket, &env.project) {
+            (Some(socket), None) => Ok(Admin::connect_unix(socket).await?),
+            (Some(socket), Some(project)) => {
+                Ok(Admin::connect_unix(socket).await?.in_project(project).await?)
+            }
+            (None, Some(_)) => Ok(Box::pin(project_admin(env, Start::UnlessDown)).await?),
+            (None, None) => {
                 let cluster = Cluster::open(env, Start::UnlessDown).await?;
                 Ok(operator_admin(&cluster, env).await?)
             }

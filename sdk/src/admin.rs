@@ -2,6 +2,7 @@
 
 mod access;
 mod audit;
+mod health;
 mod keys;
 mod members;
 mod nodes;
@@ -14,6 +15,7 @@ use std::path::Path;
 use towline_proto::v1;
 use towline_rpc::grpc;
 
+use crate::projects::Selection;
 use crate::rpc::{ControlPlane, call};
 use crate::session::new_key;
 use crate::{Client, Error, ErrorKind, Result};
@@ -28,12 +30,13 @@ pub use resources::{Expect, Kind, Object, ResourceName};
 #[derive(Debug, Clone)]
 pub struct Admin {
     connection: ControlPlane,
+    pub(crate) selection: Selection,
 }
 
 impl Client {
     /// Returns the administration API, authenticated with this client's certificate.
     pub fn admin(&self) -> Admin {
-        Admin { connection: self.control_plane() }
+        Admin { connection: self.control_plane(), selection: self.selection.clone() }
     }
 }
 
@@ -48,7 +51,10 @@ impl Admin {
             Error::new(ErrorKind::Unreachable, message).with_source(error).with_admin_socket()
         })?;
         let rpc = grpc::control_plane(channel);
-        Ok(Self { connection: ControlPlane::AdminSocket { path, rpc } })
+        Ok(Self {
+            connection: ControlPlane::AdminSocket { path, rpc },
+            selection: Selection::default(),
+        })
     }
 
     /// Returns whether calls use an admin socket instead of a certificate.
@@ -58,12 +64,14 @@ impl Admin {
 
     /// Lists the sandboxes of all projects.
     pub async fn list_sandboxes(&self) -> Result<Vec<v1::Sandbox>> {
-        Ok(self.connection.list_sandbox_pages(None, None).await?.0)
+        Ok(self.list_sandbox_pages(None, None).await?.0)
     }
 
     /// Lists all projects with their usage and quotas.
     pub async fn list_projects(&self) -> Result<Vec<v1::Project>> {
-        Ok(call!(self.control_plane(), list_projects, v1::ListProjectsRequest {}).await?.projects)
+        let response =
+            call!(self.control_plane(), list_projects, v1::ListProjectsRequest {}).await?;
+        Ok(self.selection.filter(response.projects, |project| &project.name))
     }
 
     /// Updates a project's quota. Limits that are `None` in `quota` are left unchanged.

@@ -138,9 +138,10 @@ impl Client {
 
     /// Returns the checkpoint with this id, name or `PROJECT/NAME`, if it exists.
     pub async fn find_checkpoint(&self, id_or_name: &str) -> Result<Option<v1::Checkpoint>> {
+        let id_or_name = self.selection.qualify::<CheckpointId>(id_or_name);
         match id_or_name.parse::<CheckpointId>() {
             Ok(id) => self.get_checkpoint(Which::Id(id.to_vec())).await,
-            Err(_) => self.get_checkpoint(Which::Name(id_or_name.to_owned())).await,
+            Err(_) => self.get_checkpoint(Which::Name(id_or_name)).await,
         }
     }
 
@@ -153,7 +154,7 @@ impl Client {
         let request = v1::GetCheckpointRequest { which: Some(which) };
         match call_storage!(self.control_plane(), get_checkpoint, request).await {
             Err(error) if error.kind() == ErrorKind::Refused(Reason::NotFound) => Ok(None),
-            found => found.map(Some),
+            found => Ok(Some(found?).filter(|found| self.selection.includes(&found.project))),
         }
     }
 
@@ -190,7 +191,7 @@ impl Admin {
             let response = call_storage!(self.control_plane(), list_checkpoints, request).await?;
             checkpoints.extend(response.checkpoints);
             if response.next_page.is_empty() {
-                return Ok(checkpoints);
+                return Ok(self.selection.filter(checkpoints, |checkpoint| &checkpoint.project));
             }
             page = response.next_page;
         }

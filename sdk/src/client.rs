@@ -9,6 +9,7 @@ use towline_proto::v1;
 use towline_rpc::identity::Role;
 use towline_streams::MemoryBudget;
 
+use crate::projects::Selection;
 use crate::rpc::ControlPlane;
 use crate::session::{RpcClient, Session, Sessions};
 use crate::transport::{Connector, DirectTransport};
@@ -27,6 +28,7 @@ pub struct Client {
     /// Created on first use: most calls never connect to a node.
     connector: Arc<OnceCell<Arc<Connector>>>,
     pub(crate) tunnel_memory: Arc<MemoryBudget>,
+    pub(crate) selection: Selection,
 }
 
 impl Client {
@@ -48,7 +50,7 @@ impl Client {
     /// Wraps an open session.
     pub fn from_session(session: Arc<Session>) -> Self {
         let tunnel_memory = MemoryBudget::new(TUNNEL_BYTES_MAX);
-        Self { session, connector: Arc::default(), tunnel_memory }
+        Self { session, connector: Arc::default(), tunnel_memory, selection: Selection::default() }
     }
 
     /// Returns the underlying session.
@@ -95,7 +97,7 @@ impl Client {
     }
 
     async fn transport(&self, target: v1::OpenSandboxStream) -> Result<DirectTransport> {
-        Ok(DirectTransport::new(Arc::clone(self.connector().await?), target))
+        Ok(DirectTransport::new(Arc::clone(self.connector().await?), self.admin(), target))
     }
 
     pub(crate) async fn connector(&self) -> Result<&Arc<Connector>> {

@@ -39,7 +39,7 @@ impl Client {
             idempotency_key: new_key(),
             name: name.to_owned(),
             size_mib,
-            project: project.unwrap_or_default().to_owned(),
+            project: project.or(self.project()).unwrap_or_default().to_owned(),
         };
         call_storage!(self.control_plane(), create_disk, request).await
     }
@@ -81,7 +81,9 @@ impl Client {
 impl Admin {
     /// Lists the disks of all projects.
     pub async fn list_disks(&self) -> Result<Vec<v1::Disk>> {
-        Ok(call_storage!(self.control_plane(), list_disks, v1::ListDisksRequest {}).await?.disks)
+        let response =
+            call_storage!(self.control_plane(), list_disks, v1::ListDisksRequest {}).await?;
+        Ok(self.selection.filter(response.disks, |disk| &disk.project))
     }
 }
 

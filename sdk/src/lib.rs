@@ -33,6 +33,7 @@ pub mod network;
 pub mod ports;
 pub mod processes;
 mod progress;
+pub mod projects;
 mod queue;
 pub mod relocation;
 pub mod removal;

@@ -13,7 +13,7 @@ use towline_proto::v1;
 use crate::rpc::call;
 use crate::sandboxes::gang_specs;
 use crate::session::new_key;
-use crate::{Client, ErrorKind, Progress, Result, human, storage};
+use crate::{Client, ErrorKind, Progress, Result, human};
 
 /// Interval between attempts.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -27,7 +27,7 @@ impl Client {
         timeout: Duration,
         progress: &impl Progress,
     ) -> Result<v1::Sandbox> {
-        let spec = storage::complete(spec);
+        let spec = self.requested_spec(spec);
         let has_storage = spec.storage.is_some();
         let request = v1::CreateSandboxRequest { idempotency_key: new_key(), spec: Some(spec) };
         let attempt = || call!(self.control_plane(), create_sandbox, request.clone());
@@ -44,7 +44,7 @@ impl Client {
         timeout: Duration,
         progress: &impl Progress,
     ) -> Result<Vec<v1::Sandbox>> {
-        let specs = gang_specs(&storage::complete(spec.clone()), count);
+        let specs = gang_specs(&self.requested_spec(spec.clone()), count);
         let has_storage = specs.iter().any(|spec| spec.storage.is_some());
         let request = v1::CreateGangRequest { idempotency_key: new_key(), specs };
         let attempt = || call!(self.control_plane(), create_gang, request.clone());

@@ -1,5 +1,6 @@
 //! Run sets: commands that the control plane runs to completion, each in its own copy of a sandbox.
 
+use towline_proto::ids::RunSetId;
 use towline_proto::reason::Reason;
 use towline_proto::v1;
 
@@ -21,10 +22,10 @@ impl Client {
 
     /// Returns the run set with this id or name, if it exists. Only this call returns its commands.
     pub async fn find_run_set(&self, id_or_name: &str) -> Result<Option<v1::RunSet>> {
-        let request = v1::GetRunSetRequest { name: id_or_name.to_owned() };
+        let request = v1::GetRunSetRequest { name: self.selection.qualify::<RunSetId>(id_or_name) };
         match call!(self.control_plane(), get_run_set, request).await {
             Err(error) if error.kind() == ErrorKind::Refused(Reason::NotFound) => Ok(None),
-            found => found.map(Some),
+            found => Ok(Some(found?).filter(|set| self.selection.includes(&set.project))),
         }
     }
 
@@ -66,7 +67,7 @@ impl Admin {
             let response = call!(self.control_plane(), list_run_sets, request).await?;
             sets.extend(response.run_sets);
             if response.next_page.is_empty() {
-                return Ok(sets);
+                return Ok(self.selection.filter(sets, |set| &set.project));
             }
             page = response.next_page;
         }

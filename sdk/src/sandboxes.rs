@@ -13,9 +13,9 @@ use towline_proto::v1::{self, Desired, Phase};
 use towline_rpc::details::ErrorDetails;
 use towline_rpc::status::RpcError;
 
-use crate::rpc::{ControlPlane, call};
+use crate::rpc::call;
 use crate::session::{RpcClient, new_key};
-use crate::{Client, ErrorKind, Result, human, ids, relocation, sleep, storage};
+use crate::{Admin, Client, ErrorKind, Result, human, ids, relocation, sleep};
 
 /// Returns a request for the sandbox with this id or name.
 pub fn selector(id_or_name: &str) -> v1::GetSandboxRequest {
@@ -139,16 +139,16 @@ impl Client {
 
     /// Returns the sandbox with this id or name, if it exists.
     pub async fn find_sandbox(&self, id_or_name: &str) -> Result<Option<v1::Sandbox>> {
-        self.get_sandbox(selector(id_or_name)).await
+        self.get_sandbox(self.selector(id_or_name)).await
     }
 
     /// Like [`Self::find_sandbox`], but fails if the name only fits a sandbox of the caller in a project
     /// that they have left. The error has that sandbox's full name.
     pub async fn find_own_sandbox(&self, id_or_name: &str) -> Result<Option<v1::Sandbox>> {
-        match call!(self.control_plane(), get_sandbox, selector(id_or_name)).await {
+        match call!(self.control_plane(), get_sandbox, self.selector(id_or_name)).await {
             Err(error) if error.is_left_project() => Err(error),
             Err(error) if error.kind() == ErrorKind::Refused(Reason::NotFound) => Ok(None),
-            found => found.map(Some),
+            found => Ok(Some(found?).filter(|found| self.selection.includes(&found.project))),
         }
     }
 
@@ -157,21 +157,25 @@ impl Client {
         self.get_sandbox(id_selector(id)).await
     }
 
+    fn selector(&self, id_or_name: &str) -> v1::GetSandboxRequest {
+        selector(&self.selection.qualify::<SandboxId>(id_or_name))
+    }
+
     async fn get_sandbox(&self, request: v1::GetSandboxRequest) -> Result<Option<v1::Sandbox>> {
         match call!(self.control_plane(), get_sandbox, request).await {
             Err(error) if error.kind() == ErrorKind::Refused(Reason::NotFound) => Ok(None),
-            found => found.map(Some),
+            found => Ok(Some(found?).filter(|found| self.selection.includes(&found.project))),
         }
     }
 
     /// Lists the sandboxes that the caller may see, or only those of one project folder.
     pub async fn list_sandboxes(&self, folder: Option<v1::Folder>) -> Result<Vec<v1::Sandbox>> {
-        Ok(self.control_plane().list_sandbox_pages(folder, None).await?.0)
+        Ok(self.admin().list_sandbox_pages(folder, None).await?.0)
     }
 
     /// Lists sandboxes from any member's local state. Works without a quorum, and may be stale.
     pub async fn list_sandboxes_stale(&self) -> Result<(Vec<v1::Sandbox>, AsOf)> {
-        self.control_plane().list_sandbox_pages(None, Some(0)).await
+        self.admin().list_sandbox_pages(None, Some(0)).await
     }
 
     /// Opens a stream of all visible sandboxes and of each change after revision `after`.
@@ -238,13 +242,13 @@ impl Client {
         &self,
         spec: v1::SandboxSpec,
     ) -> Result<v1::ExplainPlacementResponse> {
-        let request = v1::ExplainPlacementRequest { spec: Some(storage::complete(spec)) };
+        let request = v1::ExplainPlacementRequest { spec: Some(self.requested_spec(spec)) };
         call!(self.control_plane(), explain_placement, request).await
     }
 
     /// Returns for each pool how many sandboxes with this spec currently fit.
     pub async fn list_offers(&self, spec: v1::SandboxSpec) -> Result<Vec<v1::Offer>> {
-        let request = v1::ListOffersRequest { spec: Some(storage::complete(spec)) };
+        let request = v1::ListOffersRequest { spec: Some(self.requested_spec(spec)) };
         Ok(call!(self.control_plane(), list_offers, request).await?.offers)
     }
 
@@ -305,7 +309,7 @@ impl Client {
     }
 }
 
-impl ControlPlane {
+impl Admin {
     /// Reads all pages of the sandbox list. The returned revision is that of the first.
     pub(crate) async fn list_sandbox_pages(
         &self,
@@ -316,8 +320,8 @@ impl ControlPlane {
         loop {
             let folder = folder.clone();
             let request = v1::ListSandboxesRequest { limit: 0, page, folder, minimum_revision };
-            let response = call!(self.handle(), list_sandboxes, request).await?;
-            sandboxes.extend(response.sandboxes);
+            let response = call!(self.control_plane(), list_sandboxes, request).await?;
+            sandboxes.extend(self.selection.filter(response.sandboxes, |found| &found.project));
             let as_of = AsOf { revision: response.revision, unix_ms: response.as_of_ms };
             let first = *first.get_or_insert(as_of);
             if response.next_page.is_empty() {

@@ -176,7 +176,8 @@ impl Admin {
     /// Lists the caller's valid scoped tokens, or all of them for an operator.
     pub async fn list_scoped_tokens(&self) -> Result<Vec<v1::ScopedToken>> {
         let request = v1::ListScopedTokensRequest {};
-        Ok(call!(self.control_plane(), list_scoped_tokens, request).await?.tokens)
+        let response = call!(self.control_plane(), list_scoped_tokens, request).await?;
+        Ok(self.selection.filter(response.tokens, |token| &token.project))
     }
 
     /// Revokes a scoped token and all that derive from it. Their sandboxes stay.

@@ -4,14 +4,15 @@
 
 use towline_proto::v1;
 
-use crate::rpc::{ControlPlane, call};
+use crate::rpc::call;
 use crate::session::new_key;
 use crate::{Admin, Client, Result};
 
 impl Client {
     /// Returns the attestation index, the findings and the trusted keys for an image's name or digest.
     pub async fn image_trust(&self, image: &str) -> Result<v1::GetImageTrustResponse> {
-        let request = v1::GetImageTrustRequest { image: image.to_owned(), ..Default::default() };
+        let project = self.project().map(str::to_owned);
+        let request = v1::GetImageTrustRequest { image: image.to_owned(), project, actor: None };
         call!(self.control_plane(), get_image_trust, request).await
     }
 
@@ -22,7 +23,7 @@ impl Client {
         all_projects: bool,
         overdue_only: bool,
     ) -> Result<v1::ListImageTrustResponse> {
-        list(self.control_plane(), all_projects, overdue_only).await
+        list(&self.admin(), all_projects, overdue_only).await
     }
 
     /// Returns the public signing keys of a project, by default the caller's. With `create`, a
@@ -32,16 +33,13 @@ impl Client {
         project: Option<&str>,
         create: bool,
     ) -> Result<v1::SigningKeys> {
-        let request = v1::ListSigningKeysRequest { project: project.map(str::to_owned), create };
-        call!(self.control_plane(), list_signing_keys, request).await
+        self.admin().signing_keys(project, create).await
     }
 
     /// Replaces the signing key of a project, by default the caller's. Signatures of the previous
     /// key are no longer trusted.
     pub async fn rotate_signing_key(&self, project: Option<&str>) -> Result<v1::SigningKeys> {
-        let project = project.map(str::to_owned);
-        let request = v1::RotateSigningKeyRequest { idempotency_key: new_key(), project };
-        call!(self.control_plane(), rotate_signing_key, request).await
+        self.admin().rotate_signing_key(project).await
     }
 
     /// Returns the cluster's vulnerability database.
@@ -51,14 +49,15 @@ impl Client {
 }
 
 async fn list(
-    control_plane: ControlPlane,
+    admin: &Admin,
     all_projects: bool,
     overdue_only: bool,
 ) -> Result<v1::ListImageTrustResponse> {
     let (mut images, mut page) = (Vec::new(), String::new());
     loop {
-        let request = v1::ListImageTrustRequest { all_projects, overdue_only, page };
-        let mut response = call!(control_plane.handle(), list_image_trust, request).await?;
+        let project = admin.selection.field();
+        let request = v1::ListImageTrustRequest { all_projects, overdue_only, page, project };
+        let mut response = call!(admin.control_plane(), list_image_trust, request).await?;
         images.append(&mut response.images);
         if response.next_page.is_empty() {
             return Ok(v1::ListImageTrustResponse { images, ..response });
@@ -68,9 +67,29 @@ async fn list(
 }
 
 impl Admin {
+    /// Like [`Client::signing_keys`].
+    pub async fn signing_keys(
+        &self,
+        project: Option<&str>,
+        create: bool,
+    ) -> Result<v1::SigningKeys> {
+        let request = v1::ListSigningKeysRequest {
+            project: project.or(self.selection.name()).map(str::to_owned),
+            create,
+        };
+        call!(self.control_plane(), list_signing_keys, request).await
+    }
+
+    /// Like [`Client::rotate_signing_key`].
+    pub async fn rotate_signing_key(&self, project: Option<&str>) -> Result<v1::SigningKeys> {
+        let project = project.or(self.selection.name()).map(str::to_owned);
+        let request = v1::RotateSigningKeyRequest { idempotency_key: new_key(), project };
+        call!(self.control_plane(), rotate_signing_key, request).await
+    }
+
     /// Lists the images of every project, with their overdue findings.
     pub async fn list_image_trust(&self) -> Result<v1::ListImageTrustResponse> {
-        list(self.control_plane(), true, false).await
+        list(self, true, false).await
     }
 
     /// Makes a database in a node's store the cluster's. The nodes then rescan all images.

@@ -52,12 +52,17 @@ pub struct OpenedStream {
 #[derive(Debug, Clone)]
 pub struct DirectTransport {
     connector: Arc<Connector>,
+    admin: crate::Admin,
     target: v1::OpenSandboxStream,
 }
 
 impl DirectTransport {
-    pub(crate) fn new(connector: Arc<Connector>, target: v1::OpenSandboxStream) -> Self {
-        Self { connector, target }
+    pub(crate) fn new(
+        connector: Arc<Connector>,
+        admin: crate::Admin,
+        target: v1::OpenSandboxStream,
+    ) -> Self {
+        Self { connector, admin, target }
     }
 }
 
@@ -66,7 +71,7 @@ impl Transport for DirectTransport {
         let (ours, mut theirs) =
             UnixStream::pair().map_err(|error| Error::io("could not create a socket", error))?;
         [&ours, &theirs].into_iter().for_each(towline_system::socket::enlarge_buffers);
-        let open = Some(v1::StreamOpen { kind: Some(kind), ..Default::default() });
+        let open = Some(Box::pin(self.admin.stream_open(kind)).await?);
         let request = v1::OpenSandboxStream { open, ..self.target.clone() };
         let pending = Box::pin(self.connector.open(request)).await?;
         let sandbox_id = pending.sandbox_id();

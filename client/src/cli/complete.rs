@@ -92,16 +92,21 @@ async fn names(kind: Kind) -> anyhow::Result<Vec<String>> {
     // The shell passes the words that were typed so far.
     let words: Vec<String> =
         std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
-    let separate =
-        words.windows(2).find(|pair| pair[0] == "--context").map(|pair| pair[1].as_str());
-    let context =
-        separate.or_else(|| words.iter().find_map(|word| word.strip_prefix("--context=")));
+    let value_of = |flag: &str| {
+        let separate = words.windows(2).find(|pair| pair[0] == flag).map(|pair| pair[1].as_str());
+        separate
+            .or_else(|| words.iter().find_map(|word| word.strip_prefix(flag)?.strip_prefix('=')))
+    };
+    let context = value_of("--context");
     let config = config::Config::load()?;
     let Some((name, _)) = config.selected(context)?.filter(|(name, _)| !config::is_down(name))
     else {
         return Ok(Vec::new());
     };
-    let client = Client::open(Some(&name)).await?;
+    let mut client = Client::open(Some(&name)).await?;
+    if let Some(project) = value_of("--project") {
+        client = client.in_project(project).await?;
+    }
     Ok(match kind {
         Kind::Sandbox => client.list_sandboxes(None).await?.iter().map(sandboxes::name).collect(),
         Kind::Image => client.list_images().await?.into_iter().map(|image| image.name).collect(),

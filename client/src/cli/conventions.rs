@@ -106,6 +106,7 @@ pub(super) fn apply(root: Command) -> Command {
         if PROJECT_COMMANDS.contains(&path) {
             command = command.arg(as_flag("project", "PROJECT"));
         }
+        command = super::projects::add_flag(path, command);
         if path == "ls" {
             // Docker needs this flag to list stopped containers.
             command = command
@@ -164,14 +165,15 @@ fn name_sandbox(path: &str, command: Command, omitted: Omitted) -> Command {
 #[derive(Debug)]
 pub(super) struct CommandLine<'a> {
     words: &'a [OsString],
-    /// The positions of the first two words that are neither flags nor the value of `--context`.
+    /// The positions of the first two words that are neither flags nor a context or project.
     commands: Vec<usize>,
 }
 
 impl<'a> CommandLine<'a> {
     pub(super) fn new(words: &'a [OsString]) -> Self {
         let is_command = |&at: &usize| {
-            !words[at].as_encoded_bytes().starts_with(b"-") && words[at - 1] != "--context"
+            !words[at].as_encoded_bytes().starts_with(b"-")
+                && !matches!(words[at - 1].to_str(), Some("--context" | "--project"))
         };
         Self { words, commands: (1..words.len()).filter(is_command).take(2).collect() }
     }

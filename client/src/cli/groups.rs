@@ -11,6 +11,9 @@ const DAILY: &[&str] = &[
     "doctor",
 ];
 
+/// The width of the column of names, in a group that has no longer one.
+const NAME_WIDTH: usize = 11;
+
 /// Each heading with its commands, in display order.
 const GROUPS: &[(&str, &[&str])] = &[
     (
@@ -33,12 +36,12 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Image commands", &["image", "images", "rmi", "pull", "push", "build", "save", "key"]),
     ("Policy commands", &["policy", "approve", "secret"]),
     ("Agent commands", &["mcp", "e2b"]),
-    ("Cluster commands", &["up", "down", "login", "context", "status", "console", "offer"]),
+    ("Cluster commands", &["up", "down", "login", "context", "status", "df", "console", "offer"]),
     (
         "Administration commands",
         &["node", "pool", "project", "quota", "member", "ca", "token", "access", "audit"],
     ),
-    ("Other commands", &["doctor", "completions", "version", "help"]),
+    ("Other commands", &["doctor", "support-bundle", "completions", "version", "help"]),
 ];
 
 /// Returns each heading with the subcommands of `root` that it lists.
@@ -71,9 +74,10 @@ fn list<'a>(
 ) -> String {
     let header = root.get_styles().get_header();
     let literal = root.get_styles().get_literal();
-    let width = root.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
     let mut text = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
     for (heading, commands) in groups {
+        let width =
+            commands.iter().map(|command| command.get_name().len()).fold(NAME_WIDTH, usize::max);
         text.push_str(&format!("\n{header}{heading}:{header:#}\n"));
         for command in commands {
             let name = command.get_name();

@@ -5,7 +5,76 @@ use std::ffi::OsString;
 use clap::{Arg, Command, CommandFactory as _, FromArgMatches as _};
 
 use super::conventions::{Omitted, SANDBOX_COMMANDS};
-use super::{Cli, Verb, command, parse};
+use super::{Cli, Verb, command, parse, projects};
+
+/// The commands without `--project`, by reason. A group stands for all of its commands.
+const UNSCOPED_COMMANDS: &[(&str, &[&str])] = &[
+    (
+        "It concerns only this machine.",
+        &[
+            "completions",
+            "context",
+            "doctor",
+            "help",
+            "init",
+            "mcp catalog",
+            "policy lists",
+            "ssh-config",
+            "version",
+        ],
+    ),
+    (
+        "It concerns the whole cluster.",
+        &[
+            "ca",
+            "console",
+            "df",
+            "down",
+            "image db",
+            "member",
+            "node",
+            "pool",
+            "status",
+            "support-bundle",
+            "up",
+        ],
+    ),
+    (
+        "The log's hash chain and limits span all projects.",
+        &["audit enable", "audit export", "audit status", "audit verify"],
+    ),
+    ("It manages the set of projects.", &["project create", "project ls", "project rm"]),
+    (
+        "The user or token that it names determines the project.",
+        &[
+            "access revoke",
+            "access rm",
+            "access set-role",
+            "access transfer",
+            "login",
+            "token revoke",
+        ],
+    ),
+    (
+        "It lends a user's rights to a program, which must stay in that user's project.",
+        &["e2b env", "mcp gateway", "mcp install", "mcp serve"],
+    ),
+];
+
+/// The commands that read `--project` themselves, and so also work with an older control plane.
+const COMMANDS_WITH_OWN_PROJECT: &[&str] = &[
+    "disk create",
+    "image inspect",
+    "image rm",
+    "key",
+    "policy ceiling",
+    "project add-user",
+    "project set",
+    "quota set",
+    "rmi",
+    "token create",
+    "usage",
+];
 
 /// Returns each visible command with its words after `tow`.
 fn all_commands() -> Vec<(String, Command)> {
@@ -57,7 +126,13 @@ fn a_sandbox_is_named_in_the_same_way_everywhere_and_only_rm_requires_it() {
         };
         let named = parsed(&format!("{path} web {rest}")).unwrap();
         assert!(named.contains("\"web\""), "{named}");
-        for form in ["--sandbox web", "--sandbox=web", "--context other --sandbox web"] {
+        for form in [
+            "--sandbox web",
+            "--sandbox=web",
+            "--context other --sandbox web",
+            "--project ls web",
+            "--project ls --sandbox web",
+        ] {
             assert_eq!(parsed(&format!("{path} {form} {rest}")).unwrap(), named, "{path} {form}");
         }
         let unnamed = parsed(&format!("{path} {rest}"));
@@ -65,6 +140,46 @@ fn a_sandbox_is_named_in_the_same_way_everywhere_and_only_rm_requires_it() {
         if *omitted == Omitted::Current {
             assert_eq!(unnamed, parsed(&format!("{path} . {rest}")), "{path}");
         }
+    }
+}
+
+#[test]
+fn every_command_takes_a_project_or_has_a_reason_not_to() {
+    let all = all_commands();
+    for (path, command) in all.iter().filter(|(_, command)| !command.is_subcommand_required_set()) {
+        let covers = |listed: &&str| format!("{path} ").starts_with(&format!("{listed} "));
+        let reason = UNSCOPED_COMMANDS.iter().find(|(_, listed)| listed.iter().any(covers));
+        let flag = command.get_arguments().find(|flag| flag.get_long() == Some("project"));
+        assert_ne!(
+            flag.is_some(),
+            reason.is_some(),
+            "list `tow {path}` in either SCOPED_COMMANDS or UNSCOPED_COMMANDS"
+        );
+        let has_own = flag.is_some_and(|flag| flag.get_id() != projects::FLAG);
+        assert_eq!(has_own, COMMANDS_WITH_OWN_PROJECT.iter().any(covers), "`tow {path}`");
+    }
+    let unscoped = UNSCOPED_COMMANDS.iter().flat_map(|(_, listed)| *listed);
+    for listed in unscoped.chain(projects::SCOPED_COMMANDS).chain(COMMANDS_WITH_OWN_PROJECT) {
+        assert!(all.iter().any(|(path, _)| path == listed), "there is no `tow {listed}`");
+    }
+}
+
+#[test]
+fn a_project_is_selected_only_by_the_flag_of_tow_itself() {
+    for (line, expected) in [
+        ("secret ls --project ml", Some("ml")),
+        ("exec --project=ml -- ls", Some("ml")),
+        ("save --project ml app:1", Some("ml")),
+        ("checkpoint ls --project ml --sandbox web", Some("ml")),
+        ("run uv --project ml", None),
+        ("exec web uv --project ml", None),
+    ] {
+        let cli = parse(format!("tow {line}").split(' ').map(OsString::from)).unwrap();
+        assert_eq!(cli.project.as_deref(), expected, "{line}");
+    }
+    for line in ["ls --project=", "prune --project a --all-projects", "pull x --project a --shared"]
+    {
+        assert!(parsed(line).unwrap_err().contains("--project"), "{line}");
     }
 }
 

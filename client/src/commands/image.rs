@@ -24,8 +24,8 @@ use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use towline_proto::v1;
 use towline_sdk::config::EMBEDDED;
-use towline_sdk::human;
 use towline_sdk::images::import::{self, Source};
+use towline_sdk::{ErrorKind, Reason, human};
 use towline_workspace::cluster::{self, Cluster, Start};
 use towline_workspace::guest::Guest;
 use towline_workspace::images::names::{self, connect_and_list, pick};
@@ -144,7 +144,19 @@ impl ImageNamesArgs {
     async fn candidates(&self, env: &Env) -> anyhow::Result<(Cluster, Vec<v1::Image>)> {
         let owner = if self.shared { Some("") } else { self.project.as_deref() };
         let cluster = Cluster::open(env, Start::UnlessDown).await?;
-        let mut images = names::list(&cluster, owner.is_some(), env).await?;
+        if let Some(project) = self.project.as_ref().filter(|project| !project.is_empty()) {
+            cluster::operator_admin(&cluster, env).await?.check_project(project).await?;
+        }
+        let mut images = match names::list(&cluster, owner.is_some(), env).await {
+            // The check has shown that a user names their own project.
+            Err(error)
+                if !self.shared
+                    && error.sdk_kind() == Some(ErrorKind::Refused(Reason::Forbidden)) =>
+            {
+                cluster.list_images().await?
+            }
+            listed => listed?,
+        };
         images.retain(|image| owner.is_none_or(|owner| image.project == owner));
         Ok((cluster, images))
     }

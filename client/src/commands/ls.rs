@@ -173,7 +173,8 @@ async fn watch(cluster: &Cluster, filters: &[Filter], env: &Env) -> Outcome {
                         for change in seen.apply(event) {
                             // The change with which a sandbox stops matching is shown too.
                             let (Change::Changed(one) | Change::Removed(one)) = &change;
-                            let is_match = matches(filters, one);
+                            let is_match = matches(filters, one)
+                                && cluster.project().is_none_or(|project| project == one.project);
                             if is_match || matching.contains(&one.id) {
                                 show(&change, &mut shown, env)?;
                             }

@@ -105,7 +105,11 @@ async fn current_sandbox(cluster: &Cluster) -> Option<v1::Sandbox> {
 /// Prints the published ports of all sandboxes.
 async fn all(cluster: &Cluster, env: &Env) -> Outcome {
     let guest = Guest::of(env, cluster.clone(), &v1::Sandbox::default())?;
-    let published = guest.daemon().list_ports(ListPorts::default()).await?;
+    let mut published = guest.daemon().list_ports(ListPorts::default()).await?;
+    if cluster.project().is_some() {
+        let selected = cluster.list_sandboxes(None).await?;
+        published.retain(|port| selected.iter().any(|found| found.id == port.sandbox_id));
+    }
     if env.printer.json() {
         for port in &published {
             let sandbox = SandboxRef {

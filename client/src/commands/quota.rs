@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use towline_proto::v1::{self, Amounts};
 use towline_sdk::views::ProjectView;
 use towline_sdk::{gpus, human};
-use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::cluster::{Start, project_admin};
 use towline_workspace::parse;
 
 use crate::env::Env;
@@ -68,8 +68,7 @@ pub(super) async fn run(verb: QuotaVerb, env: &Env) -> Outcome {
 }
 
 async fn list(env: &Env) -> Outcome {
-    let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let projects = cluster.list_projects().await?;
+    let projects = project_admin(env, Start::UnlessDown).await?.list_projects().await?;
     match env.printer.json() {
         true => {
             projects

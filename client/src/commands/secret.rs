@@ -12,7 +12,7 @@ use towline_proto::v1;
 use towline_sdk::admin::{Expect, Object};
 use towline_sdk::human;
 use towline_sdk::views::SecretView;
-use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::cluster::{Start, project_admin};
 
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
@@ -88,7 +88,7 @@ async fn set(args: SetArgs, env: &Env) -> anyhow::Result<()> {
     if let Some(header) = args.header.as_ref().filter(|header| !header.is_empty()) {
         SecretHeader::parse(header).map_err(invalid)?;
     }
-    let admin = Cluster::open(env, Start::Always).await?.admin();
+    let admin = project_admin(env, Start::Always).await?;
     let mut spec = match args.host.as_slice() {
         [] => admin.get::<v1::SecretSpec>(name).await?.map(|it| it.spec).ok_or_else(|| {
             Failure::usage("a new secret needs the hosts that may receive it")
@@ -118,8 +118,7 @@ fn print(secret: &Object<v1::SecretSpec>, env: &Env) -> std::io::Result<()> {
 }
 
 async fn list(env: &Env) -> anyhow::Result<()> {
-    let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let all = cluster.admin().list::<v1::SecretSpec>().await?;
+    let all = project_admin(env, Start::UnlessDown).await?.list::<v1::SecretSpec>().await?;
     if env.printer.json() {
         return Ok(all.iter().try_for_each(|secret| print(secret, env))?);
     }
@@ -134,7 +133,7 @@ async fn list(env: &Env) -> anyhow::Result<()> {
 
 async fn remove(name: &str, env: &Env) -> anyhow::Result<()> {
     towline_policy::check_secret_name(name).map_err(invalid)?;
-    let admin = Cluster::open(env, Start::UnlessDown).await?.admin();
+    let admin = project_admin(env, Start::UnlessDown).await?;
     let found = admin.get::<v1::SecretSpec>(name).await?.ok_or_else(|| {
         Failure::new(format!("there is no secret `{name}`")).hint("`tow secret ls` lists them")
     })?;

@@ -117,8 +117,7 @@ impl towline_ssh::Sandbox for Target<'_> {
     async fn after(&self) -> anyhow::Result<()> {
         let Some(folder) = &self.folder else { return Ok(()) };
         // ssh writes the command's last output to the same terminal meanwhile.
-        let silent =
-            Env { printer: self.env.printer.without_progress(), context: self.env.context.clone() };
+        let silent = self.env.without_progress();
         let synced = Box::pin(sync::after(&self.guest, &self.found, folder, &silent)).await;
         synced.map(drop).context("not all of the command's changes were synced; `tow sync` retries")
     }

@@ -7,7 +7,7 @@ use clap::{Args, ValueEnum};
 use serde::Serialize;
 use towline_sdk::views::{ResourceUsageView, SandboxUsageView, usage_by_project};
 use towline_sdk::{gpus, human};
-use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::cluster::{Cluster, Start, operator_admin};
 
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
@@ -38,6 +38,9 @@ pub(super) async fn run(args: UsageArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let mut rows = cluster.usage(None).await?;
     rows.retain(|row| args.project.as_ref().is_none_or(|project| *project == row.project));
+    if let Some(project) = args.project.as_ref().filter(|_| rows.is_empty()) {
+        operator_admin(&cluster, env).await?.check_project(project).await?;
+    }
     match args.by {
         Grouping::Sandbox => {
             let mut views: Vec<SandboxUsageView> = rows.iter().map(Into::into).collect();

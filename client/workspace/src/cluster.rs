@@ -8,9 +8,9 @@ use std::ops::Deref;
 
 use towline_rpc::status::RpcError;
 use towline_sdk::config::{Config, EMBEDDED, is_down};
-use towline_sdk::{Admin, Client};
+use towline_sdk::{Admin, Client, ErrorKind, Reason};
 
-use crate::error::Result;
+use crate::error::{Failure, Result};
 use crate::frontend::Frontend;
 pub use crate::frontend::Start;
 
@@ -43,10 +43,21 @@ pub fn was_taken_down(frontend: &dyn Frontend) -> bool {
 }
 
 impl Cluster {
-    /// Connects to the selected cluster, starting the embedded one if `start` allows it.
+    /// Connects to the selected cluster and project, starting the embedded one if `start` allows it.
     pub async fn open(frontend: &dyn Frontend, start: Start) -> Result<Self> {
         let name = ensure(frontend, start).await?;
-        Ok(Self { client: Client::open(Some(&name)).await? })
+        let client = Client::open(Some(&name)).await?;
+        let Some(project) = frontend.project() else { return Ok(Self { client }) };
+        let user = client.user();
+        match Box::pin(client.in_project(project)).await {
+            Err(error)
+                if name == EMBEDDED && error.kind() == ErrorKind::Refused(Reason::Forbidden) =>
+            {
+                let hint = format!("`tow access set-role {user} operator` gives you that role");
+                Err(Failure::new(error.to_string()).hint(hint))
+            }
+            selected => Ok(Self { client: selected? }),
+        }
     }
 
     /// Like [`Self::open`], for the cluster of another context than the selected one.
@@ -81,6 +92,15 @@ impl Deref for Cluster {
     fn deref(&self) -> &Client {
         &self.client
     }
+}
+
+/// Returns the API for the policies, secrets and other records of the selected project, or else of the
+/// caller's. The owner of an embedded cluster may select any.
+pub async fn project_admin(frontend: &dyn Frontend, start: Start) -> Result<Admin> {
+    let name = ensure(frontend, start).await?;
+    let cluster = Cluster { client: Client::open(Some(&name)).await? };
+    let Some(project) = frontend.project() else { return Ok(cluster.admin()) };
+    Ok(operator_admin(&cluster, frontend).await?.in_project(project).await?)
 }
 
 /// Returns the cluster's administration API.

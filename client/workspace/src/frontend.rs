@@ -17,6 +17,11 @@ pub trait Frontend: Debug + Send + Sync {
     /// Returns the name of the context that the user selected, or `None` for the current one.
     fn context(&self) -> Option<&str>;
 
+    /// Returns the project that the user has selected, if any.
+    fn project(&self) -> Option<&str> {
+        None
+    }
+
     /// Starts the embedded cluster if it is not running and `start` allows it. `has_context` is false
     /// until the cluster has started for the first time.
     fn ensure_embedded(&self, start: Start, has_context: bool) -> BoxFuture<'_, Result<()>>;

@@ -12,6 +12,7 @@ use towline_daemon::runtime_dir::RuntimeDir;
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{self, Desired, Phase};
+use towline_sdk::projects::needs_project;
 use towline_sdk::transport::{OpenedStream, Transport, TransportError};
 use towline_sdk::{Client, human, ids, sleep};
 
@@ -66,7 +67,8 @@ impl<'a> Guest<'a> {
     /// Creates a handle from a name or id. Starts the embedded cluster if it should be running.
     pub async fn named(frontend: &'a dyn Frontend, text: &str) -> Result<Self> {
         use v1::get_sandbox_request::Which;
-        if text == select::CURRENT {
+        // The daemon resolves a name only in the user's own project.
+        if text == select::CURRENT || frontend.project().is_some() {
             let cluster = Cluster::open(frontend, Start::UnlessDown).await?;
             let found = sandbox::find(&cluster, text).await?;
             return Self::of(frontend, cluster, &found);
@@ -163,6 +165,19 @@ impl<'a> Guest<'a> {
             let _ = self.found.set(id);
         }
         Ok(opened)
+    }
+
+    async fn open_in_project(
+        &self,
+        project: &str,
+        kind: Kind,
+    ) -> towline_sdk::Result<OpenedStream> {
+        let admin = match self.cluster.get() {
+            Some(cluster) => cluster.admin(),
+            None => Client::open(Some(&self.context)).await?.admin().in_project(project).await?,
+        };
+        let open = Some(admin.stream_open(kind).await?);
+        Ok(self.daemon.open(v1::OpenSandboxStream { open, ..self.which() }).await?)
     }
 
     fn which(&self) -> v1::OpenSandboxStream {
@@ -354,6 +369,9 @@ async fn open(
 
 impl Transport for Guest<'_> {
     async fn open_stream(&self, kind: Kind) -> towline_sdk::Result<OpenedStream> {
+        if let Some(project) = self.frontend.project().filter(|_| needs_project(&kind)) {
+            return Box::pin(self.open_in_project(project, kind)).await;
+        }
         Ok(self.open(kind).await?)
     }
 }

@@ -41,8 +41,8 @@ impl Plan {
         if scope.sandboxes {
             plan.sandboxes = cluster.list_sandboxes(None).await?;
             let user = cluster.user();
-            plan.sandboxes
-                .retain(|found| is_prunable(found) && (scope.all_projects || found.owner == user));
+            let any_owner = scope.all_projects || cluster.project().is_some();
+            plan.sandboxes.retain(|found| is_prunable(found) && (any_owner || found.owner == user));
             // A private sandbox is removed only by name.
             plan.sandboxes
                 .retain(|found| !found.spec.as_ref().is_some_and(|spec| spec.private_folder));

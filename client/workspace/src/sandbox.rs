@@ -54,7 +54,11 @@ pub async fn find(cluster: &Cluster, id_or_name: &str) -> Result<v1::Sandbox> {
     }
     cluster.find_own_sandbox(id_or_name).await?.ok_or_else(|| {
         let text = format!("there is no sandbox `{}`", human::printable(id_or_name));
-        Failure::new(text).hint("`tow ls` lists sandboxes")
+        match cluster.project().map(human::printable) {
+            Some(project) => Failure::new(format!("{text} in project `{project}`"))
+                .hint(format!("`tow ls --project {project}` lists its sandboxes")),
+            None => Failure::new(text).hint("`tow ls` lists sandboxes"),
+        }
     })
 }
 

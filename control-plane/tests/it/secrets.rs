@@ -65,7 +65,8 @@ async fn a_value_reaches_only_the_node_and_survives_a_key_rotation_a_restart_and
     assert!(occurs_in(&server.data(), "api.example"), "the search finds the plain fields");
     assert!(!occurs_in(&server.data(), "horse"));
     server.spawn();
-    let listed = v1::ListResourcesRequest { kind: v1::ResourceKind::Secret.into() };
+    let listed =
+        v1::ListResourcesRequest { kind: v1::ResourceKind::Secret.into(), ..Default::default() };
     let listed = server.client().await.list_resources(listed).await.unwrap().into_inner();
     assert_eq!(listed.resources[0].version, second.version);
     assert_eq!(next_value(&mut Session::open(&server).await).await, "horse-two");

@@ -38,7 +38,8 @@ impl Admin {
 
     /// Lists the join tokens that are still valid.
     pub async fn list_tokens(&self) -> Result<Vec<v1::Token>> {
-        Ok(call!(self.control_plane(), list_tokens, v1::ListTokensRequest {}).await?.tokens)
+        let response = call!(self.control_plane(), list_tokens, v1::ListTokensRequest {}).await?;
+        Ok(self.selection.filter(response.tokens, |token| &token.project))
     }
 
     /// Revokes a join token. Users and nodes that enrolled with it keep their access.
@@ -49,7 +50,8 @@ impl Admin {
 
     /// Lists enrolled and revoked users and nodes.
     pub async fn list_access(&self) -> Result<Vec<v1::Access>> {
-        Ok(call!(self.control_plane(), list_access, v1::ListAccessRequest {}).await?.access)
+        let response = call!(self.control_plane(), list_access, v1::ListAccessRequest {}).await?;
+        Ok(self.selection.filter(response.access, |access| &access.project))
     }
 
     /// Returns whether a user is revoked, and has been neither removed nor added again since.

@@ -9,7 +9,13 @@ use crate::{Admin, Result};
 impl Admin {
     /// Returns one page of the audit log. A user gets only their own actions, and those on their
     /// sandboxes.
-    pub async fn list_audit(&self, request: v1::ListAuditRequest) -> Result<v1::ListAuditResponse> {
+    pub async fn list_audit(
+        &self,
+        mut request: v1::ListAuditRequest,
+    ) -> Result<v1::ListAuditResponse> {
+        if request.project.is_empty() {
+            request.project = self.selection.field();
+        }
         call!(self.control_plane(), list_audit, request).await
     }
 

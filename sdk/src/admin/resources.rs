@@ -1,8 +1,10 @@
 //! The declarative API: gets, lists, puts and deletes resources, with optimistic concurrency.
 
+use towline_proto::ids::SandboxId;
 use towline_proto::reason::Reason;
 use towline_proto::v1::{self, ResourceKind, resource, resource_spec};
 
+use crate::projects::Selection;
 use crate::rpc::call;
 use crate::session::new_key;
 use crate::{Admin, Error, ErrorKind, Result};
@@ -45,7 +47,14 @@ impl ResourceName {
         Self { project: project.into(), name: name.into() }
     }
 
-    fn into_id<K: Kind>(self) -> v1::ResourceId {
+    fn into_id<K: Kind>(mut self, selection: &Selection) -> v1::ResourceId {
+        match K::KIND {
+            ResourceKind::Policy | ResourceKind::Secret if self.project.is_empty() => {
+                self.project = selection.field();
+            }
+            ResourceKind::Sandbox => self.name = selection.qualify::<SandboxId>(&self.name),
+            _ => {}
+        }
         v1::ResourceId { kind: K::KIND.into(), name: self.name, project: self.project }
     }
 }
@@ -147,7 +156,9 @@ impl<K: Kind> TryFrom<v1::Resource> for Object<K> {
 impl Admin {
     /// Returns a resource, if it exists and is visible to the caller.
     pub async fn get<K: Kind>(&self, name: impl Into<ResourceName>) -> Result<Option<Object<K>>> {
-        match call!(self.control_plane(), get_resource, name.into().into_id::<K>()).await {
+        match call!(self.control_plane(), get_resource, name.into().into_id::<K>(&self.selection))
+            .await
+        {
             Err(error) if error.kind() == ErrorKind::Refused(Reason::NotFound) => Ok(None),
             found => found?.try_into().map(Some),
         }
@@ -156,7 +167,8 @@ impl Admin {
     /// Lists the projects, quotas, users, pools or ceilings that are visible to the caller, or the
     /// policies or secrets of the caller's project, by name.
     pub async fn list<K: Kind>(&self) -> Result<Vec<Object<K>>> {
-        let request = v1::ListResourcesRequest { kind: K::KIND.into() };
+        let request =
+            v1::ListResourcesRequest { kind: K::KIND.into(), project: self.selection.field() };
         let response = call!(self.control_plane(), list_resources, request).await?;
         response.resources.into_iter().map(Object::try_from).collect()
     }
@@ -170,7 +182,7 @@ impl Admin {
     ) -> Result<Object<K>> {
         let request = v1::PutResourceRequest {
             idempotency_key: new_key(),
-            id: Some(name.into().into_id::<K>()),
+            id: Some(name.into().into_id::<K>(&self.selection)),
             spec: Some(v1::ResourceSpec { kind: Some(spec.into_spec()) }),
             expect_version: expect.version(),
         };
@@ -185,8 +197,9 @@ impl Admin {
     ) -> Result<()> {
         let request = v1::DeleteResourceRequest {
             idempotency_key: new_key(),
-            id: Some(name.into().into_id::<K>()),
+            id: Some(name.into().into_id::<K>(&self.selection)),
             expect_version: expect.version(),
+            allow_self: false,
         };
         call!(self.control_plane(), delete_resource, request).await.map(drop)
     }

@@ -60,7 +60,11 @@ impl Client {
             return Ok(DefaultImage::Local);
         }
         let request = v1::GetOwnProjectRequest {};
-        let of_project = match call!(self.control_plane(), get_own_project, request).await {
+        let project = match self.selection.project() {
+            Some(selected) => Ok(selected.clone()),
+            None => call!(self.control_plane(), get_own_project, request).await,
+        };
+        let of_project = match project {
             // An older control plane has no such call, and no default images.
             Err(error) if error.kind() == ErrorKind::Refused(Reason::InvalidArgument) => None,
             project => DefaultImage::of_project(project?),

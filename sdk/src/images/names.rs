@@ -2,8 +2,11 @@
 //!
 //! A name belongs to one project or is shared by all. A project's name shadows a shared one.
 
+use std::collections::BTreeMap;
+
 use towline_proto::v1;
 
+use crate::admin::{Expect, ResourceName};
 use crate::rpc::{ControlPlane, call};
 use crate::session::new_key;
 use crate::{Admin, Client, Result};
@@ -11,14 +14,31 @@ use crate::{Admin, Client, Result};
 impl Client {
     /// Lists the images that the caller's project can use: its own and the shared ones.
     pub async fn list_images(&self) -> Result<Vec<v1::Image>> {
-        list(self.control_plane(), false).await
+        if !self.selection.is_foreign() {
+            return list(self.control_plane(), false).await;
+        }
+        let mut by_name = BTreeMap::new();
+        for image in list(self.control_plane(), true).await? {
+            if image.project.is_empty() {
+                by_name.entry(image.name.clone()).or_insert(image);
+            } else if self.selection.includes(&image.project) {
+                by_name.insert(image.name.clone(), image);
+            }
+        }
+        Ok(by_name.into_values().collect())
     }
 
     /// Points a name at an image in a node's store.
     ///
-    /// The name belongs to the caller's project, unless an operator updates a shared name.
+    /// The name belongs to the caller's project, unless an operator updates a shared name. In a
+    /// selected project, it is always that project's.
     pub async fn tag_image(&self, name: &str, image: &v1::ImageImported) -> Result<v1::Image> {
-        put(self.control_plane(), name, image, false).await
+        let Some(project) = self.project() else {
+            return put(self.control_plane(), name, image, false).await;
+        };
+        let name = ResourceName::in_project(project, name);
+        let spec = v1::ImageSpec { digest: image.digest.clone(), bytes: image.bytes };
+        Ok(Box::pin(self.admin().put(name, spec, Expect::Any)).await?.status)
     }
 
     /// Deletes exactly this name, never one that it shadows. Sandboxes keep their image.

@@ -63,7 +63,7 @@ pub(super) async fn show(
     let is_live = follow && !env.printer.json() && std::io::stdout().is_terminal();
     let mut screen = Screen::default();
     // The live table replaces the progress line.
-    let quiet = Env { printer: env.printer.without_progress(), context: env.context.clone() };
+    let quiet = env.without_progress();
     let reading = if is_live { &quiet } else { env };
     let has_base = of_run_set(&set).is_some();
     let (mut summaries, mut tried, mut errors) = (Summaries::new(), BTreeSet::new(), Vec::new());

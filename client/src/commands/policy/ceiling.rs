@@ -60,6 +60,9 @@ pub(super) async fn run(args: CeilingArgs, env: &Env) -> anyhow::Result<()> {
         }
         (None, Some(current)) => current,
         (None, None) => {
+            if let Some(project) = &scope.project {
+                admin.check_project(project).await?;
+            }
             let hint = "an operator can set one with `tow policy ceiling set FILE`";
             return Err(Failure::new(format!("{owner} has no ceiling")).hint(hint).into());
         }

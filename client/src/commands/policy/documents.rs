@@ -9,7 +9,7 @@ use towline_proto::v1;
 use towline_sdk::admin::{Expect, Object};
 use towline_sdk::views::PolicyView;
 use towline_sdk::{Admin, human};
-use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::cluster::{Start, project_admin};
 use towline_workspace::{input, spec};
 
 use super::changes;
@@ -128,7 +128,7 @@ pub(super) async fn apply(args: ApplyArgs, env: &Env) -> anyhow::Result<()> {
             .into());
     }
     let document = args.file.read()?;
-    let admin = Cluster::open(env, Start::Always).await?.admin();
+    let admin = project_admin(env, Start::Always).await?;
     if let Some(current) = admin.get::<v1::PolicySpec>(name).await? {
         args.file.review(&current.spec.document, &document, &env.printer)?;
     }
@@ -143,8 +143,7 @@ pub(super) async fn apply(args: ApplyArgs, env: &Env) -> anyhow::Result<()> {
 }
 
 pub(super) async fn list(env: &Env) -> anyhow::Result<()> {
-    let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let all = cluster.admin().list::<v1::PolicySpec>().await?;
+    let all = project_admin(env, Start::UnlessDown).await?.list::<v1::PolicySpec>().await?;
     if env.printer.json() {
         return Ok(all.iter().try_for_each(|policy| print(policy, &env.printer))?);
     }
@@ -163,7 +162,7 @@ pub(super) async fn list(env: &Env) -> anyhow::Result<()> {
 
 async fn find(name: &str, env: &Env) -> anyhow::Result<(Admin, Object<v1::PolicySpec>)> {
     check_name(name)?;
-    let admin = Cluster::open(env, Start::UnlessDown).await?.admin();
+    let admin = project_admin(env, Start::UnlessDown).await?;
     let found = admin.get::<v1::PolicySpec>(name).await?.ok_or_else(|| {
         Failure::new(format!("there is no policy `{name}`")).hint("`tow policy ls` lists them")
     })?;

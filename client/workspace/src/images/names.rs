@@ -56,7 +56,8 @@ pub async fn put(
     let visible = cluster.list_images().await?.into_iter().find(|image| image.name == name);
     // The owner of an embedded cluster updates a shared name in place, as every operator does.
     let embedded = cluster.context() == EMBEDDED;
-    let updates_shared = embedded && visible.as_ref().is_some_and(is_shared);
+    let updates_shared =
+        embedded && cluster.project().is_none() && visible.as_ref().is_some_and(is_shared);
     let image = if shared || updates_shared {
         operator_admin(cluster, frontend).await?.share_image(name, imported).await?
     } else {
@@ -103,7 +104,7 @@ pub async fn prunable(
     all_projects: bool,
     frontend: &dyn Frontend,
 ) -> Result<Vec<v1::Image>> {
-    let all = if cluster.context() == EMBEDDED {
+    let all = if cluster.context() == EMBEDDED && cluster.project().is_none() {
         all_projects || operator_admin(cluster, frontend).await?.list_projects().await?.len() == 1
     } else {
         all_projects && cluster.is_operator()

@@ -103,6 +103,7 @@ fn passes(filter: &ListAuditRequest, entry: &AuditEntry, event: &AuditEvent) -> 
     let rest = event.action.strip_prefix(&filter.action);
     entry.time_ms >= filter.since_ms
         && (!filter.refused_only || !event.refusal.is_empty())
+        && (filter.project.is_empty() || filter.project == event.project)
         && is_one_of(&filter.actor, [&event.actor, &event.on_behalf_of])
         && is_one_of(&filter.target, [&event.target, &event.target_id])
         && (filter.action.is_empty() || rest.is_some_and(|it| it.is_empty() || it.starts_with('.')))

@@ -126,7 +126,7 @@ impl ControlPlane {
         if spec.shape.unwrap_or_default().memory_mib != 0 {
             return;
         }
-        let project = self.state.projects.of_user(user).to_owned();
+        let project = self.state.project_of_new(user, spec).to_owned();
         let limit = self.memory_limit(&project, &spec.policy);
         if let Some((limit, _)) = limit.filter(|(limit, _)| *limit < DEFAULT_MEMORY_MIB) {
             spec.shape.get_or_insert_default().memory_mib = limit.max(*MEMORY_MIB.start());
@@ -135,7 +135,7 @@ impl ControlPlane {
 
     /// Checks a user's new sandbox against the project's policies, ceilings and secrets.
     pub(crate) fn check_new(&mut self, user: &str, spec: &v1::SandboxSpec) -> Result<(), Refusal> {
-        let project = self.state.projects.of_user(user).to_owned();
+        let project = self.state.project_of_new(user, spec).to_owned();
         self.state.policies.check_exist(&project, spec)?;
         let version = self.cluster_version();
         if needs_enforcement(spec) && version < POLICIES

@@ -52,15 +52,17 @@ impl ControlPlane {
         &self,
         caller: &Caller,
         kind: ResourceKind,
+        project: &str,
     ) -> Result<Answer, Refusal> {
         let state = &self.state;
+        let project = state.selected_project(caller, project)?;
         let names: BTreeSet<&str> = match kind {
             ResourceKind::Project | ResourceKind::Quota => {
                 state.projects.by_name.keys().map(String::as_str).collect()
             }
             ResourceKind::User => state.projects.users.keys().map(String::as_str).collect(),
             ResourceKind::Policy | ResourceKind::Ceiling | ResourceKind::Secret => {
-                self.policy_names(kind, state.projects.of_user(&caller.name))
+                self.policy_names(kind, project)
             }
             ResourceKind::Pool => {
                 let named = state.nodes.iter().filter_map(|(_, it)| Some(&it.node.as_ref()?.pool));
@@ -74,9 +76,11 @@ impl ControlPlane {
                 ));
             }
         };
+        let has_project = matches!(kind, ResourceKind::Policy | ResourceKind::Secret);
+        let project = if has_project { project } else { "" };
         let read = |name: &str| {
-            let id = ResourceId { kind: kind.into(), name: name.into(), project: String::new() };
-            self.read_resource(caller, &self.with_project(caller, id)).ok()
+            let id = ResourceId { kind: kind.into(), name: name.into(), project: project.into() };
+            self.read_resource(caller, &id).ok()
         };
         Ok(Answer::Resources(names.into_iter().filter_map(read).collect()))
     }
@@ -160,7 +164,11 @@ impl ControlPlane {
         delete: v1::DeleteResourceRequest,
     ) -> Result<(), Refusal> {
         let key = idempotency_for(caller, &delete.idempotency_key, &delete)?;
-        let command = self.change_command(caller, delete.id, delete.expect_version)?;
+        let mut command = self.change_command(caller, delete.id, delete.expect_version)?;
+        if delete.allow_self && command.id.iter().any(|id| id.kind() == ResourceKind::User) {
+            // The state machine needs an operator's name only to prevent a lockout.
+            command.caller.clear();
+        }
         let what = match &command.id {
             Some(id) if self.records_removal(id) => What::RemoveUser(command),
             _ => What::ChangeResource(command),

@@ -112,7 +112,7 @@ fn reads_project(request: &Request) -> bool {
         |kind| matches!(kind, Project | Quota | Pool | Node | Image | Policy | Ceiling | Secret);
     match request {
         Request::GetResource(id) => is_shared(id.kind()),
-        Request::ListResources(kind) => is_shared(*kind),
+        Request::ListResources(kind) | Request::ListResourcesIn(kind, _) => is_shared(*kind),
         Request::SupplyChain(request) => request.reads_project(),
         _ => matches!(
             request,
@@ -124,6 +124,7 @@ fn reads_project(request: &Request) -> bool {
                 | Request::ListOffers(_)
                 | Request::ListProjects
                 | Request::GetOwnProject
+                | Request::SelectProject(_)
                 | Request::ListMembers
                 | Request::ClusterStatus
         ),

@@ -138,7 +138,7 @@ impl ControlPlane {
                 SupplyChainAnswer::Image(Box::new(self.image_trust(caller, get)?))
             }
             SupplyChainRequest::ListImages(list) => {
-                SupplyChainAnswer::Images(self.list_image_trust(caller, list))
+                SupplyChainAnswer::Images(self.list_image_trust(caller, list)?)
             }
             SupplyChainRequest::GetDatabase => {
                 SupplyChainAnswer::Database(self.database_status(caller))
@@ -184,24 +184,32 @@ impl ControlPlane {
         if wanted == Some(SHARED) { Ok(SHARED) } else { self.chosen_project(caller, wanted) }
     }
 
-    /// Returns the person for whom a node acts, with the current role, and the person's project.
-    fn acting(&self, actor: &v1::ImageActor) -> Result<(Caller, &str), Refusal> {
+    /// Returns the person for whom a node acts, with the current role, and the project to act in.
+    fn acting<'a>(&'a self, actor: &'a v1::ImageActor) -> Result<(Caller, &'a str), Refusal> {
         let role = if actor.operator { Role::Operator } else { Role::User };
         let person = self.state.with_assigned_role(Caller { role, name: actor.name.clone() });
         self.check_holder(&person)?;
-        match self.state.project_of(&actor.name) {
+        match self.state.selected_project(&person, &actor.project)? {
             SHARED => Err(ended()),
             project => Ok((person, project)),
         }
     }
 
     /// Returns the project whose key and record a person's attestation of an image uses.
-    fn attesting_project(&self, actor: &v1::ImageActor, digest: &str) -> Result<&str, Refusal> {
+    fn attesting_project<'a>(
+        &'a self,
+        actor: &'a v1::ImageActor,
+        digest: &str,
+    ) -> Result<&'a str, Refusal> {
         check_digest(digest)?;
         let (person, project) = self.acting(actor)?;
         let images = &self.state.images;
         match person.role {
-            Role::Operator if images.by_digest(SHARED, digest).is_ok() => Ok(SHARED),
+            Role::Operator
+                if actor.project.is_empty() && images.by_digest(SHARED, digest).is_ok() =>
+            {
+                Ok(SHARED)
+            }
             Role::Operator => Ok(project),
             _ => images.check_named_or_uploaded(project, digest).map(|()| project),
         }

@@ -12,7 +12,6 @@ use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, NodeState, command::What, resource_spec::Kind};
 
 use super::gpus::{Gpus, WHOLE};
-use super::image_placement;
 use super::placement::{Requirements, complete, takes_on};
 use super::pool_size::{self, Plan, PoolNode, SILENCE_MS};
 use super::resources::Resources;
@@ -21,11 +20,12 @@ use crate::raft::command::internal;
 use crate::raft::proposals::{Creation, Waiter};
 use crate::refusal::Refusal;
 use crate::state::draining::move_target;
-use crate::state::nodes::{is_ready, is_released, is_silent};
+use crate::state::nodes::{has_disk_pressure, is_ready, is_released, is_silent};
 use crate::state::pools::to_u32;
 use crate::state::quotas::Usage;
 use crate::state::replacing::may_be_replaced;
 use crate::state::resources::version_of;
+use crate::state::run_sets::image_of;
 
 /// Interval between scans.
 const SCAN_INTERVAL_MS: u64 = 1000;
@@ -39,7 +39,8 @@ const WAITING_PER_CALLER_MAX: usize = 500;
 const STARTUP_TIMEOUT_MS: u64 = 10 * 60 * 1000;
 /// Time after which a node is assumed to have fetched an image that is assigned to it.
 const IMAGE_COPY_MS: u64 = 5 * 60 * 1000;
-/// Time for which no node is released after an image was named: its only copy can be on any node.
+/// Time for which no node is released after an image was named or given to a run set: its only
+/// copy can be on any node.
 const NEW_IMAGE_MS: u64 = 60_000;
 
 /// An autoscaled pool, as published to metrics and the hook.
@@ -81,6 +82,7 @@ pub(crate) struct Autoscaler {
 
 #[derive(Debug)]
 struct Waiting {
+    project: String,
     wants: Vec<Requirements>,
     last_ms: u64,
     /// Whether the caller has repeated the request, and so really waits.
@@ -115,7 +117,13 @@ impl Autoscaler {
         self.in_flight = self.in_flight.saturating_sub(1);
     }
 
-    fn note_waiting(&mut self, key: (String, Vec<u8>), wants: Vec<Requirements>, now_ms: u64) {
+    fn note_waiting(
+        &mut self,
+        key: (String, Vec<u8>),
+        project: String,
+        wants: Vec<Requirements>,
+        now_ms: u64,
+    ) {
         if let Some(waiting) = self.waiting.get_mut(&key) {
             (waiting.last_ms, waiting.is_repeated) = (now_ms, true);
             return;
@@ -126,7 +134,8 @@ impl Autoscaler {
             own += if *caller == key.0 { waiting.wants.len() } else { 0 };
         }
         if all <= WAITING_MAX && own <= WAITING_PER_CALLER_MAX {
-            self.waiting.insert(key, Waiting { wants, last_ms: now_ms, is_repeated: false });
+            self.waiting
+                .insert(key, Waiting { project, wants, last_ms: now_ms, is_repeated: false });
         }
     }
 }
@@ -168,6 +177,7 @@ impl ControlPlane {
         }
         creation.specs.iter_mut().for_each(|spec| self.state.pools.fill_default(spec));
         let key = (creation.key.caller.clone(), creation.key.key.clone());
+        let project = self.state.project_of_new(&key.0, &creation.specs[0]).to_owned();
         let wants: Vec<Requirements> = creation.specs.iter().map(Requirements::new).collect();
         let refusal = match create(self, creation) {
             Err(refusal) if refusal.reason == Reason::NoCapacity => refusal,
@@ -177,7 +187,7 @@ impl ControlPlane {
                     && !self.has_usable_node() =>
             {
                 if wants.iter().any(|want| self.is_scaled(&want.pool)) {
-                    self.autoscaler.note_waiting(key, wants, self.now.mono_ms);
+                    self.autoscaler.note_waiting(key, project, wants, self.now.mono_ms);
                 }
                 return Err(refusal);
             }
@@ -190,14 +200,14 @@ impl ControlPlane {
         let refusal = self.with_prospects(first, refusal);
         if wants.iter().any(|want| self.is_scaled(&want.pool)) {
             // No node would help a sandbox that exceeds its quota.
-            self.state.within_quota(self.state.projects.of_user(&key.0), least_usage(&wants))?;
-            self.autoscaler.note_waiting(key, wants, self.now.mono_ms);
+            self.state.within_quota(&project, least_usage(&wants))?;
+            self.autoscaler.note_waiting(key, project, wants, self.now.mono_ms);
         }
         Err(refusal)
     }
 
     fn has_usable_node(&self) -> bool {
-        self.state.nodes.iter().any(|(_, record)| is_ready(record) && !is_released(record))
+        self.state.nodes.iter().any(|(_, record)| takes_images(record))
     }
 
     fn is_scaled(&self, pool: &str) -> bool {
@@ -232,6 +242,11 @@ impl ControlPlane {
                 )
             }
             Some(_) => format!("pool `{name}` has no room yet, but can grow"),
+        };
+        let full = self.state.pool_nodes(name).find(|(_, node)| node.disk_pressure);
+        let prospects = match full {
+            Some((_, node)) => format!("node `{}` is short of disk space; {prospects}", node.name),
+            None => prospects,
         };
         Refusal::no_capacity(prospects).with_remedy(Remedy::WaitForNode)
     }
@@ -305,11 +320,9 @@ impl ControlPlane {
         scaler.gone_since = gone.map(|(id, _)| since(&scaler.gone_since, *id)).collect();
 
         let mut before = std::mem::take(&mut scaler.copies);
-        for (digest, nodes) in &self.near {
+        for (digest, nodes) in &self.image_placement.by_digest {
             let timers = before.remove(digest).unwrap_or_default();
-            let ready = nodes.iter().filter(|id| {
-                state.nodes.get(**id).is_some_and(|it| is_ready(it) && !is_released(it))
-            });
+            let ready = nodes.iter().filter(|id| state.nodes.get(**id).is_some_and(takes_images));
             scaler.copies.insert(digest.clone(), ready.map(|id| since(&timers, *id)).collect());
         }
     }
@@ -325,7 +338,7 @@ impl ControlPlane {
             if !waiting.is_repeated && !once.insert(caller) {
                 continue;
             }
-            let project = self.state.projects.of_user(caller);
+            let project = waiting.project.as_str();
             let used = usage.entry(project).or_default();
             let more = used.plus(least_usage(&waiting.wants));
             if self.state.within_quota(project, more).is_ok() {
@@ -374,20 +387,22 @@ impl ControlPlane {
             }
         });
         let nodes: Vec<PoolNode<'_>> = nodes.collect();
-        // Images exist only on nodes, so each must keep a copy on a node that stays. `near` can lag
-        // behind a new image, so the assignment is computed here.
-        let mut holders = None;
-        let has_new_image =
-            self.state.images.iter().any(|it| time_ms < it.created_ms + NEW_IMAGE_MS);
+        // Images exist only on nodes, so each must keep a copy on a node that stays. The
+        // assignment can lag behind a new image.
+        let sets = &self.state.run_sets;
+        let active = sets.active.iter().filter_map(|id| sets.get(*id));
+        let saved = active.filter(|set| !image_of(set).is_empty()).map(|set| set.created_ms);
+        let mut added = self.state.images.iter().map(|image| image.created_ms).chain(saved);
+        let is_settled = self.image_placement.is_complete
+            && added.all(|added_ms| time_ms >= added_ms + NEW_IMAGE_MS);
         let may_release = |id: NodeId| {
-            let holders = holders.get_or_insert_with(|| image_placement::holders(&self.state));
             let is_elsewhere = |digest: &String| {
                 scaler.copies.get(digest).into_iter().flatten().any(|(other, since)| {
                     *other != id && !leaving.contains(other) && now_ms >= since + IMAGE_COPY_MS
                 })
             };
-            let is_safe = holders.get(&id).into_iter().flatten().all(is_elsewhere);
-            is_safe && !has_new_image && leaving.insert(id)
+            let is_safe = self.image_placement.held_by(id).all(is_elsewhere);
+            is_safe && is_settled && leaving.insert(id)
         };
         pool_size::plan(self.view(), spec, &nodes, waiting, may_release)
     }
@@ -406,6 +421,11 @@ impl ControlPlane {
             self.propose_scaling(What::RemoveNode(name));
         }
     }
+}
+
+/// Returns whether a node can pull or fetch an image now.
+fn takes_images(record: &v1::NodeRecord) -> bool {
+    is_ready(record) && !is_released(record) && !has_disk_pressure(record)
 }
 
 /// Returns the least that these sandboxes count against a quota, whichever nodes they get.

@@ -28,6 +28,7 @@ impl ControlPlane {
     ) -> Result<(), Refusal> {
         let key = idempotency_for(caller, &request.idempotency_key, &request)?;
         let mut specs = vec![request.spec.unwrap_or_default()];
+        self.state.check_project_of_new(caller, &specs)?;
         self.limit_default_memory(&caller.name, &mut specs[0]);
         let creation =
             Creation { request_id, key, specs, is_gang: false, attempts: 0, placed: vec![] };
@@ -67,6 +68,7 @@ impl ControlPlane {
         if specs.iter().any(|spec| spec.service.is_some()) {
             return Err(Refusal::invalid("a gang cannot contain a service: create it separately"));
         }
+        self.state.check_project_of_new(caller, &specs)?;
         specs.iter_mut().for_each(|spec| self.limit_default_memory(&caller.name, spec));
         let creation =
             Creation { request_id, key, specs, is_gang: true, attempts: 0, placed: vec![] };
@@ -114,7 +116,7 @@ impl ControlPlane {
         repeated: bool,
     ) -> Result<v1::CreateSandboxCommand, Refusal> {
         let owner = creation.key.caller.clone();
-        let project = self.state.projects.of_user(&owner).to_owned();
+        let project = self.state.project_of_new(&owner, &spec).to_owned();
         self.resolve_sleep(&project, &mut spec);
         let mut want = Requirements::default();
         // The checkpoint or the disks of a retried request may be gone.

@@ -29,6 +29,7 @@ pub(crate) fn name(feature: NodeFeature) -> &'static str {
         NodeFeature::Jobs => "run sets",
         NodeFeature::Checkpoints => "checkpoints and named disks",
         NodeFeature::Sleep => "sleep",
+        NodeFeature::ProjectSelection => "images of a selected project",
         NodeFeature::ImageAdmission => "the `[images]` section of a policy or ceiling",
         NodeFeature::EventRules => "a policy's rules on events",
     }

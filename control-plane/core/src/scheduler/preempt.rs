@@ -57,16 +57,14 @@ impl ControlPlane {
             _ => return Err(why),
         };
         let full = self.waiting.len() >= WAITING_MAX || self.cluster_version() < SCHEDULING;
-        let project = self.state.projects.of_user(&creation.key.caller);
+        let project = self.state.project_of_new(&creation.key.caller, spec);
         let want = self.under_policy(project, Some(spec), Requirements::new(spec));
-        let Some((room, stopped)) = (!full)
-            .then(|| self.select_victims(&want, &creation.key.caller, spec.priority()))
-            .flatten()
+        let Some((room, stopped)) =
+            (!full).then(|| self.select_victims(&want, project, spec.priority())).flatten()
         else {
             return Err(why);
         };
         // Do not preempt for a sandbox that would exceed its project's quota.
-        let project = self.state.projects.of_user(&creation.key.caller);
         self.state.within_quota(project, Usage::new(1, room.1))?;
         for sandbox in stopped {
             let (id, expect_epoch) = (sandbox.id, sandbox.epoch);
@@ -83,7 +81,7 @@ impl ControlPlane {
     fn select_victims(
         &self,
         want: &Requirements,
-        caller: &str,
+        project: &str,
         priority: Priority,
     ) -> Option<((NodeId, Resources), Vec<v1::Sandbox>)> {
         let mut by_node: BTreeMap<NodeId, Vec<&v1::Sandbox>> = BTreeMap::new();
@@ -96,7 +94,6 @@ impl ControlPlane {
         let nodes = self.state.nodes.iter().filter_map(|(_, record)| record.node.as_ref());
         let all = nodes.map(limits_of).fold([0; 3], |sum, node| add(sum, amounts(node)));
         let own = amounts(Resources::of_shape(&want.shape));
-        let project = self.state.projects.of_user(caller);
         let own = share(add(self.state.sandboxes.used_by(project).computing(), own), all);
         let mut best: Option<(Choice, (NodeId, Resources), Vec<&v1::Sandbox>)> = None;
         for (node, candidates) in by_node {

@@ -19,6 +19,7 @@ mod newcomers;
 mod policies;
 mod pools;
 mod previews;
+mod projects;
 mod resources;
 mod run_sets;
 mod sandboxes;
