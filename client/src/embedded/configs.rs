@@ -72,6 +72,8 @@ struct NodeConfig {
     egress: toml::Table,
     #[serde(skip_serializing_if = "Option::is_none")]
     gpus: Option<toml::Table>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    gc: Option<toml::Table>,
 }
 
 /// The node's total capacity, per-sandbox disk limits and number of ready guests. Unset fields use
@@ -114,6 +116,8 @@ struct UserNodeConfig {
     egress: toml::Table,
     /// Passed through like `egress`.
     gpus: Option<toml::Table>,
+    /// Passed through like `egress`.
+    gc: Option<toml::Table>,
     /// Passed through to the member.
     #[serde(default)]
     ingress: toml::Table,
@@ -176,6 +180,7 @@ pub(super) fn write(layout: &Layout) -> anyhow::Result<SocketAddr> {
         },
         egress: user.egress,
         gpus: user.gpus,
+        gc: user.gc,
     };
     store(layout.member_config(), &member)?;
     store(layout.node_config(), &node)?;
@@ -256,12 +261,17 @@ mod tests {
         let file = layout.user_node_config();
         let allow =
             "cpus = 3\ndisk_iops = 900\n[[egress.allow]]\nname = 'mirror.example'\nports = [443]\n";
-        fs::write(&file, format!("{allow}[gpus]\ndevices = ['0000:01:00.0']")).unwrap();
+        fs::write(
+            &file,
+            format!("{allow}[gc]\npressure_below = '1%'\n[gpus]\ndevices = ['0000:01:00.0']"),
+        )
+        .unwrap();
         write(&layout).unwrap();
         let written: toml::Table =
             fs::read_to_string(layout.node_config()).unwrap().parse().unwrap();
         assert_eq!(written["egress"]["allow"][0]["name"].as_str(), Some("mirror.example"));
         assert_eq!(written["gpus"]["devices"][0].as_str(), Some("0000:01:00.0"));
+        assert_eq!(written["gc"]["pressure_below"].as_str(), Some("1%"));
         assert_eq!(written["cpus"].as_integer(), Some(3));
         assert_eq!(written["disk_iops"].as_integer(), Some(900));
         assert!(!written.contains_key("memory_mib"), "{written}");

@@ -109,7 +109,10 @@ async fn compare(admin: &Admin, exported: &AuditCheckpoint) -> anyhow::Result<bo
     };
     Err(Failure::new("the export is intact, but the cluster's log no longer contains it")
         .because(flaw)
-        .hint("find out whether the cluster was recovered from a backup, and by whom")
+        .hint(
+            "`tow audit ls --action cluster.recover` shows whether the cluster was recovered; \
+                 keep this export, which has the lost entries",
+        )
         .into())
 }
 

@@ -10,6 +10,7 @@ use towline_proto::v1::{self};
 use towline_sdk::views::RunSetView;
 use towline_sdk::{human, run_sets, small_file};
 use towline_workspace::cluster::{Cluster, Start};
+use towline_workspace::images::second_copy;
 use towline_workspace::{parse, run_set, sandbox};
 
 use super::show;
@@ -94,6 +95,7 @@ pub(super) async fn run(args: NewRunSetArgs, env: &Env) -> Outcome {
         return Ok(show::verdict(&Box::pin(show::show(&cluster, set, true, env)).await?));
     }
     run_set::wait_for_snapshot(&cluster, &set, env).await?;
+    Box::pin(second_copy::wait_for_run_set(&cluster, &set, env)).await;
     env.printer.result(&RunSetView::from(&set), name)?;
     env.printer.hint(format!("`tow fan show {name}` shows its attempts"));
     Ok(Exit::OK)
