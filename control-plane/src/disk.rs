@@ -7,16 +7,25 @@
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
 use rustix::fs::{FlockOperation, flock};
-use towline_control_core::raft::wal::{Disk, DiskError, SEGMENT_BYTES};
+use towline_control_core::raft::wal::{Disk, DiskError, SEGMENT_BYTES, WritePart};
 
 /// Bytes written to a new file between syncs.
 const SYNC_INTERVAL_BYTES: usize = 1 << 20;
+/// Bytes that background work writes or frees in one step, which takes an SSD about a millisecond.
+const BACKGROUND_STEP_BYTES: usize = 256 << 10;
+const FREE_STEP_BYTES: u64 = 1 << 20;
+/// Pause between such steps.
+const BACKGROUND_PAUSE: Duration = Duration::from_millis(2);
+/// Maximum number of removed files that wait to be freed. Further ones are freed at once.
+const REMOVED_FILES_MAX: usize = 64;
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 /// The preallocated next segment, before it gets its header and name.
 const SPARE_FILE: &str = "spare.new";
@@ -66,8 +75,10 @@ pub struct FileDisk {
     dir: PathBuf,
     handle: File,
     open: BTreeMap<String, File>,
-    /// The thread that preallocates [`SPARE_FILE`], started once a segment is half full.
+    /// The thread that preallocates [`SPARE_FILE`], started once a segment is a quarter full.
     spare: Option<JoinHandle<io::Result<File>>>,
+    /// The queue of the thread that frees removed files.
+    removed: Option<SyncSender<File>>,
 }
 
 impl FileDisk {
@@ -78,7 +89,7 @@ impl FileDisk {
         let handle = File::open(dir).map_err(failed)?;
         // A killed process may have left a directory entry that is not durable yet.
         handle.sync_all().map_err(failed)?;
-        Ok(Self { dir: dir.to_owned(), handle, open: BTreeMap::new(), spare: None })
+        Ok(Self { dir: dir.to_owned(), handle, open: BTreeMap::new(), spare: None, removed: None })
     }
 
     fn file(&mut self, name: &str) -> io::Result<&File> {
@@ -97,10 +108,15 @@ impl FileDisk {
             }
             None => {
                 let new = self.dir.join(format!("{name}.new"));
-                let file = fill(&new, start, size)?;
+                let file = fill(&new, start, size, Pace::Urgent)?;
                 (new, file)
             }
         };
+        self.publish(&file, &new, name)
+    }
+
+    /// Makes the file at `new` durable under its final name.
+    fn publish(&mut self, file: &File, new: &Path, name: &str) -> io::Result<()> {
         file.sync_all()?;
         std::fs::rename(new, self.dir.join(name))?;
         self.open.remove(name);
@@ -111,7 +127,8 @@ impl FileDisk {
         if self.spare.is_none() {
             let path = self.dir.join(SPARE_FILE);
             let thread = thread::Builder::new().name("log-spare".into());
-            self.spare = thread.spawn(move || fill(&path, &[], SEGMENT_BYTES)).ok();
+            self.spare =
+                thread.spawn(move || fill(&path, &[], SEGMENT_BYTES, Pace::Background)).ok();
         }
     }
 
@@ -134,24 +151,87 @@ impl Drop for FileDisk {
     }
 }
 
+/// A file that is being filled. It is synced often, so that a log sync never waits for much of it.
+struct NewFile {
+    file: File,
+    unsynced: usize,
+    pace: Pace,
+}
+
+/// The urgency of a new file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pace {
+    /// The log or a command waits for it.
+    Urgent,
+    /// The log has the disk between two syncs of the file.
+    Background,
+}
+
+impl NewFile {
+    fn create(path: &Path, pace: Pace) -> io::Result<Self> {
+        let file =
+            OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(path)?;
+        Ok(Self { file, unsynced: 0, pace })
+    }
+
+    fn write_at(&mut self, offset: usize, bytes: &[u8]) -> io::Result<()> {
+        let interval = match self.pace {
+            Pace::Urgent => SYNC_INTERVAL_BYTES,
+            Pace::Background => BACKGROUND_STEP_BYTES,
+        };
+        for (number, chunk) in bytes.chunks(interval).enumerate() {
+            self.file.write_all_at(chunk, (offset + number * interval) as u64)?;
+            self.unsynced += chunk.len();
+            if self.unsynced >= interval {
+                self.file.sync_data()?;
+                self.unsynced = 0;
+                if self.pace == Pace::Background {
+                    thread::sleep(BACKGROUND_PAUSE);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
 /// Overwrites a file with `start`, followed by zeros up to `size`. All but the last chunk is
 /// durable on return.
-fn fill(path: &Path, start: &[u8], size: u64) -> io::Result<File> {
-    let mut file =
-        OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(path)?;
+fn fill(path: &Path, start: &[u8], size: u64, pace: Pace) -> io::Result<File> {
+    let mut new = NewFile::create(path, pace)?;
     let size = usize::try_from(size).map_err(io::Error::other)?;
-    let zeros = (start.len()..size).step_by(ZEROS.len());
-    let zeros = zeros.map(|at| &ZEROS[..ZEROS.len().min(size - at)]);
-    let mut unsynced = 0;
-    for bytes in start.chunks(SYNC_INTERVAL_BYTES).chain(zeros) {
-        file.write_all(bytes)?;
-        unsynced += bytes.len();
-        if unsynced >= SYNC_INTERVAL_BYTES {
-            file.sync_data()?;
-            unsynced = 0;
-        }
+    new.write_at(0, start)?;
+    for offset in (start.len()..size).step_by(ZEROS.len()) {
+        new.write_at(offset, &ZEROS[..ZEROS.len().min(size - offset)])?;
     }
-    Ok(file)
+    Ok(new.file)
+}
+
+/// Frees the blocks of a removed file in steps. Closing it would free them at once, and a file
+/// system that discards freed blocks would hold up the log meanwhile.
+fn free_gradually(file: &File) -> io::Result<()> {
+    // A backup locks the files that it reads. One that locks too late finds damage, and retries.
+    flock(file, FlockOperation::NonBlockingLockExclusive)?;
+    flock(file, FlockOperation::Unlock)?;
+    let metadata = file.metadata()?;
+    if metadata.nlink() > 0 {
+        return Ok(());
+    }
+    let mut length = metadata.len();
+    while length > 0 {
+        length = length.saturating_sub(FREE_STEP_BYTES);
+        file.set_len(length)?;
+        file.sync_data()?;
+        thread::sleep(BACKGROUND_PAUSE);
+    }
+    Ok(())
+}
+
+/// Starts the thread that frees removed files, one at a time.
+fn start_freeing() -> SyncSender<File> {
+    let (sender, files) = sync_channel::<File>(REMOVED_FILES_MAX);
+    let free = move || files.into_iter().for_each(|file| drop(free_gradually(&file)));
+    let _ = thread::Builder::new().name("log-remove".into()).spawn(free);
+    sender
 }
 
 impl Disk for FileDisk {
@@ -180,7 +260,7 @@ impl Disk for FileDisk {
     }
 
     fn write_at(&mut self, name: &str, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
-        if offset > SEGMENT_BYTES / 2 {
+        if offset > SEGMENT_BYTES / 4 {
             self.make_spare();
         }
         let written = self.file(name).and_then(|file| file.write_all_at(bytes, offset));
@@ -195,12 +275,26 @@ impl Disk for FileDisk {
     fn remove(&mut self, name: &str) -> Result<(), DiskError> {
         self.open.remove(name);
         let path = self.dir.join(name);
-        // Freeing the blocks happens on the last close, so move that to a background thread if one
-        // can be spawned.
-        let last = File::open(&path);
+        // The blocks stay allocated while the file is open.
+        let file = OpenOptions::new().write(true).open(&path);
         let removed = std::fs::remove_file(path).and_then(|()| self.handle.sync_all());
-        let _ = thread::Builder::new().name("log-remove".into()).spawn(move || drop(last));
-        removed.map_err(|error| failed("remove", name, &error))
+        removed.map_err(|error| failed("remove", name, &error))?;
+        if let Ok(file) = file {
+            let _ = self.removed.get_or_insert_with(start_freeing).try_send(file);
+        }
+        Ok(())
+    }
+
+    fn create_in_parts(
+        &mut self,
+        name: &str,
+        fill: impl FnOnce(&mut WritePart<'_>) -> Result<(), DiskError>,
+    ) -> Result<(), DiskError> {
+        let failed = |error| failed("create", name, &error);
+        let path = self.dir.join(format!("{name}.new"));
+        let mut new = NewFile::create(&path, Pace::Background).map_err(failed)?;
+        fill(&mut |offset, part| new.write_at(offset, part).map_err(failed))?;
+        self.publish(&new.file, &path, name).map_err(failed)
     }
 }
 
@@ -241,6 +335,25 @@ mod tests {
         assert_eq!(write(&mut open(dir.path()).0, 42), 2);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 3, "no spare is left");
         assert_eq!(open(dir.path()).1, 42);
+    }
+
+    #[test]
+    fn a_removed_file_is_emptied_unless_it_is_linked_or_locked() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("snapshot");
+        let size = 2 * FREE_STEP_BYTES + 1;
+        let file = fill(&path, b"state", size, Pace::Urgent).unwrap();
+        let remaining = || {
+            drop(free_gradually(&file));
+            file.metadata().unwrap().len()
+        };
+        assert_eq!(remaining(), size);
+        let reader = File::open(&path).unwrap();
+        flock(&reader, FlockOperation::LockShared).unwrap();
+        std::fs::remove_file(path).unwrap();
+        assert_eq!(remaining(), size);
+        drop(reader);
+        assert_eq!(remaining(), 0);
     }
 
     #[test]

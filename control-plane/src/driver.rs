@@ -21,6 +21,7 @@ use towline_proto::v1::{self, MemberRole, SnapshotRecord, node_directive::Direct
 use towline_rpc::identity::Identity;
 use towline_rpc::peer::Peer;
 use towline_rpc::revoked::{self, Revoked};
+use towline_telemetry::metrics::Histogram;
 use towline_telemetry::trace;
 use tracing::{debug, error, info, warn};
 
@@ -86,6 +87,7 @@ enum Message {
     Time(oneshot::Sender<u64>),
     Readiness(oneshot::Sender<Readiness>),
     TicketKeys(u64, Vec<v1::TicketKey>),
+    Resign(oneshot::Sender<()>),
 }
 
 /// A cloneable handle to the driver.
@@ -315,6 +317,13 @@ pub struct Driver {
     inbox: mpsc::Receiver<Message>,
     /// Write completions. Bounded by the writes in flight, which the log store limits.
     written: mpsc::UnboundedReceiver<Written>,
+    /// The number of the last write that the log thread has, until it is complete.
+    writing: Option<u64>,
+    /// The number of a write that was complete without the log thread, until the core knows it.
+    skipped: Option<u64>,
+    /// The caller that waits for another member to lead.
+    resigning: Option<oneshot::Sender<()>>,
+    steps: Histogram,
     /// Snapshots encoded for other members, one at a time.
     encoded: (mpsc::UnboundedSender<SnapshotRecord>, mpsc::UnboundedReceiver<SnapshotRecord>),
     ticket_keys: Vec<v1::TicketKey>,
@@ -364,6 +373,10 @@ impl Driver {
             log,
             inbox,
             written,
+            writing: None,
+            skipped: None,
+            resigning: None,
+            steps: durations.steps.clone(),
             encoded: mpsc::unbounded_channel(),
             ticket_keys,
             key_generation: 0,
@@ -422,8 +435,13 @@ impl Driver {
                     None => break,
                 },
             }
+            let began = Instant::now();
             self.gather(&mut inputs, &mut peers)?;
             self.step(Input::Batch(inputs), &mut peers)?;
+            while let Some(number) = self.skipped.take() {
+                self.step(Input::Persisted(number), &mut peers)?;
+            }
+            self.steps.observe(began.elapsed().as_secs_f64());
         }
         // Pending callers see their connections close. Writes already queued for the log are
         // completed.
@@ -460,6 +478,10 @@ impl Driver {
         for event in self.core.take_unrecorded() {
             let _ = self.unrecorded.send(event);
         }
+        if let Some(reply) = self.resigning.take_if(|_| self.core.follows()) {
+            info!("leadership transferred");
+            let _ = reply.send(());
+        }
         let published = self.key_ring.borrow().generation;
         if let Some(ring) =
             self.core.state().key_ring.as_ref().filter(|it| it.generation > published)
@@ -490,7 +512,10 @@ impl Driver {
 
     fn take_written(&mut self, written: Written, inputs: &mut Vec<Input>) -> anyhow::Result<()> {
         match written {
-            Written::Persisted(number) => inputs.push(Input::Persisted(number)),
+            Written::Persisted(number) => {
+                self.writing.take_if(|last| *last == number);
+                inputs.push(Input::Persisted(number));
+            }
             Written::Saved(index) => {
                 debug!(index, "snapshot saved");
                 self.log.write(Write::Saved(index))?;
@@ -562,6 +587,10 @@ impl Driver {
                     std::mem::take(&mut self.sessions).into_keys().map(Input::CloseSession),
                 );
             }
+            Message::Resign(reply) => {
+                self.resigning = self.core.can_resign().then_some(reply);
+                inputs.push(Input::Resign);
+            }
             Message::Hello(hello) => peers.update_address(hello.member, &hello.address),
             Message::Report(input) => {
                 if let Input::CloseSession(id) = input {
@@ -574,10 +603,16 @@ impl Driver {
 
     fn perform(&mut self, effect: Effect, peers: &mut Peers) -> anyhow::Result<()> {
         match effect {
+            // The log thread would write nothing, and only acknowledge it after earlier writes.
+            Effect::Persist { number, sync: false, .. } if self.writing.is_none() => {
+                self.skipped = Some(number);
+            }
             Effect::Persist { number, entries, hard_state, sync } => {
+                self.writing = Some(number);
                 self.log.write(Write::Persist { number, entries, hard_state, sync })?;
             }
             Effect::InstallSnapshot { number, snapshot, hard_state, entries } => {
+                self.writing = Some(number);
                 self.log.write(Write::Install { number, snapshot, hard_state, entries })?;
             }
             Effect::SaveSnapshot(snapshot) => self.log.write(Write::Save(snapshot))?,

@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 use std::time::Instant;
 
 use towline_control_core::raft::snapshot::Unencoded;
-use towline_control_core::raft::wal::{Disk, DiskError, Wal, WalError, write_snapshot};
+use towline_control_core::raft::wal::{Disk, Wal, WalError, stream_snapshot};
 use towline_proto::v1::{HardState, LogEntry, SnapshotRecord, WalRecord};
 use towline_telemetry::metrics::Histogram;
 
@@ -133,10 +133,8 @@ fn save<D: Disk>(
     // Linux applies the nice value per thread. A failure only slows responses during a snapshot.
     let _ = rustix::process::nice(SNAPSHOT_NICENESS);
     while let Ok(snapshot) = saves.recv() {
-        let snapshot = snapshot.encode();
-        let written: Result<(), DiskError> = write_snapshot(&mut disk, &snapshot);
-        match written {
-            Ok(()) => report(Written::Saved(snapshot.index)),
+        match stream_snapshot(&mut disk, *snapshot) {
+            Ok(index) => report(Written::Saved(index)),
             Err(error) => return report(Written::Failed(error.into())),
         }
     }

@@ -13,6 +13,7 @@ use towline_proto::v1;
 use towline_telemetry::metrics::{self, Histogram, Kind, Outcomes, Report, histogram, resources};
 
 use crate::health::Health;
+use crate::health::monitor::Monitor;
 
 /// Latency histograms.
 #[derive(Debug, Clone)]
@@ -21,11 +22,14 @@ pub struct Durations {
     pub requests: Outcomes,
     /// Log sync latency.
     pub syncs: Histogram,
+    /// Duration of the steps of the Raft loop, during which all requests wait.
+    pub steps: Histogram,
 }
 
 impl Default for Durations {
     fn default() -> Self {
-        Self { requests: Outcomes::new(short), syncs: short() }
+        let steps = histogram(Duration::from_micros(625), 14);
+        Self { requests: Outcomes::new(short), syncs: short(), steps }
     }
 }
 
@@ -56,7 +60,52 @@ async fn condition(health: &Health) -> Result<Report, String> {
     let core = health.core().ok_or_else(|| health.waiting())?;
     let figures = core.metrics().await.map_err(|status| status.message().to_owned())?;
     let unwell = (!figures.has_leader).then(|| "no leader".to_owned());
-    Ok(Report { unwell, figures: named(&figures, core.durations()) })
+    let mut all = named(&figures, core.durations());
+    member_gauges(&mut all, &health.monitor);
+    if figures.leads {
+        leader_gauges(&mut all, &figures, &health.monitor);
+    }
+    Ok(Report { unwell, figures: all })
+}
+
+fn member_gauges(all: &mut metrics::Metrics, monitor: &Monitor) {
+    let own = monitor.own();
+    all.gauge_family("member_info", "This member's version", "version", [(own.version, 1)]);
+    if let Some(url) = monitor.runbooks_url() {
+        all.gauge_family("runbooks_info", "The page that alerts link to", "url", [(url, 1)]);
+    }
+    let mut per_certificate = |name, help, ms: fn(&v1::CertificateExpiry) -> u64| {
+        let series = own.certificates.iter().map(|expiry| (expiry.name.clone(), ms(expiry) / 1000));
+        all.gauge_family(name, help, "certificate", series);
+    };
+    let help = "Time at which a certificate expires";
+    per_certificate("certificate_expiry_timestamp_seconds", help, |expiry| expiry.expires_ms);
+    let help = "Length of a certificate's validity period";
+    per_certificate("certificate_lifetime_seconds", help, |expiry| expiry.lifetime_ms);
+    if let Some(space) = own.file_system {
+        let help = "Size of the data directory's file system";
+        all.gauge("member_filesystem_size_bytes", help, space.total_bytes);
+        let help = "Free space in the data directory";
+        all.gauge("member_filesystem_available_bytes", help, space.available_bytes);
+        let help = "Whether this member is short of space or inodes";
+        all.gauge("member_disk_pressure", help, space.pressure.into());
+    }
+    if let Some(backup) = own.backup {
+        all.gauge("backup_interval_seconds", "Time between backups", backup.interval_ms / 1000);
+        let help = "Time of the last backup that this member knows of, or 0";
+        all.gauge("backup_last_success_timestamp_seconds", help, backup.last_success_ms / 1000);
+        let help = "Whether this member's last attempt at a backup failed";
+        all.gauge("backup_failed", help, (!backup.error.is_empty()).into());
+    }
+}
+
+fn leader_gauges(all: &mut metrics::Metrics, figures: &Metrics, monitor: &Monitor) {
+    let voters = figures.members.iter().filter(|member| member.role() == v1::MemberRole::Voter);
+    all.gauge("voters", "Voting members", voters.clone().count() as u64);
+    let reachable = voters.filter(|member| member.answers).count();
+    all.gauge("voters_reachable", "Voting members that respond", reachable as u64);
+    let versions = monitor.versions().union(&figures.node_versions).count();
+    all.gauge("versions", "Versions among the members and nodes that respond", versions as u64);
 }
 
 fn image_gauges(all: &mut metrics::Metrics, images: &ImageCounts) {
@@ -179,5 +228,6 @@ fn named(figures: &Metrics, durations: &Durations) -> metrics::Metrics {
     storage_figures(&mut all, &figures.storage);
     all.outcomes("request", "Request latency", &durations.requests);
     all.durations("log_sync", "Log sync latency", &durations.syncs);
+    all.durations("raft_step", "Duration of a step of the Raft loop", &durations.steps);
     all
 }

@@ -13,6 +13,7 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::{Mutex, mpsc};
 use tokio::task::JoinSet;
+use towline_control_core::Input;
 use towline_proto::v1::carry_request::Cargo;
 use towline_proto::v1::{CarryHello, CarryRequest, MemberRecord, RaftMessage};
 use towline_rpc::authority::CaCertificate;
@@ -40,6 +41,12 @@ const RECONNECT: RetryPolicy = RetryPolicy {
     longest: Duration::from_millis(500),
     deadline: Duration::from_secs(10 * 365 * 24 * 3600),
 };
+
+/// Number of attempts to connect to a member that has closed its connection, and their interval.
+const PROBES: usize = 5;
+const PROBE_INTERVAL: Duration = Duration::from_millis(50);
+/// Time within which such an attempt must fail. Silence is left to the election timeout.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A failure to send to a member.
 #[derive(Debug, thiserror::Error)]
@@ -79,6 +86,7 @@ pub struct Peers {
 /// One other member. Dropping it aborts its tasks.
 #[derive(Debug)]
 struct Peer {
+    id: u64,
     /// The latest address in the log.
     recorded: String,
     addresses: Arc<parking_lot::Mutex<Members>>,
@@ -101,11 +109,12 @@ impl Peers {
         let others = members.iter().filter(|member| member.id != self.own.id);
         let mut known = std::mem::take(&mut self.known);
         for member in others {
-            let mut peer = known.remove(&member.id).unwrap_or_else(|| Peer::new(&member.address));
+            let mut peer =
+                known.remove(&member.id).unwrap_or_else(|| Peer::new(member.id, &member.address));
             if peer.recorded != member.address || peer.tasks.is_empty() {
                 info!(member = member.name, address = member.address, "connecting to member");
                 peer.recorded.clone_from(&member.address);
-                peer.connect_to(&member.address, &self.own, &self.tls);
+                peer.connect_to(&member.address, &self.own, &self.tls, &self.core);
             }
             self.known.insert(member.id, peer);
         }
@@ -119,7 +128,7 @@ impl Peers {
     /// entry that updates it cannot be fetched from the old address.
     pub fn update_address(&mut self, member: u64, address: &str) {
         if let Some(peer) = self.known.get_mut(&member) {
-            peer.connect_to(address, &self.own, &self.tls);
+            peer.connect_to(address, &self.own, &self.tls, &self.core);
         }
     }
 
@@ -154,9 +163,10 @@ impl Peers {
 }
 
 impl Peer {
-    fn new(address: &str) -> Self {
+    fn new(id: u64, address: &str) -> Self {
         let (queue, waiting) = mpsc::channel(QUEUE_MAX);
         Self {
+            id,
             recorded: address.to_owned(),
             addresses: Arc::new(parking_lot::Mutex::new(Members::new(address, []))),
             queue,
@@ -167,12 +177,20 @@ impl Peer {
     }
 
     /// Connects to `address`, unless it is already in use.
-    fn connect_to(&mut self, address: &str, own: &LocalMember, tls: &Arc<ClientConfig>) {
+    fn connect_to(
+        &mut self,
+        address: &str,
+        own: &LocalMember,
+        tls: &Arc<ClientConfig>,
+        core: &Handle,
+    ) {
         if !self.addresses.lock().prefer(address) && !self.tasks.is_empty() {
             return;
         }
         self.tasks.abort_all();
         let sender = PeerSender {
+            to: self.id,
+            core: core.clone(),
             own: (own.id, own.address.clone()),
             addresses: Arc::clone(&self.addresses),
             tls: Arc::clone(tls),
@@ -186,6 +204,8 @@ type SharedQueue = Arc<Mutex<mpsc::Receiver<RaftMessage>>>;
 
 /// The task that sends one member's queued messages.
 struct PeerSender {
+    to: u64,
+    core: Handle,
     own: (u64, String),
     addresses: Arc<parking_lot::Mutex<Members>>,
     tls: Arc<ClientConfig>,
@@ -214,14 +234,26 @@ impl PeerSender {
         let channel = grpc::connect_with_fast_keepalive(address, Arc::clone(&self.tls)).await?;
         let mut queue = Arc::clone(&self.waiting).lock_owned().await;
         while queue.try_recv().is_ok() {} // Messages queued before connecting are stale.
-        let (member, address) = self.own.clone();
-        let hello = Cargo::Hello(CarryHello { member, address });
+        let hello = Cargo::Hello(CarryHello { member: self.own.0, address: self.own.1.clone() });
         let messages = stream::unfold(queue, |mut queue| async move {
             queue.recv().await.map(|message| (Cargo::Message(message), queue))
         });
         let cargo = stream::iter([hello]).chain(messages);
         let cargo = cargo.map(|cargo| CarryRequest { cargo: Some(cargo) });
-        grpc::replication(channel).carry(cargo).await?;
+        let ended = grpc::replication(channel).carry(cargo).await;
+        self.report_if_down(address).await;
+        ended?;
         Ok(())
+    }
+
+    /// Tells the core if the member refuses a new connection, as after its process has ended. The
+    /// report is repeated, because the member's last messages may arrive after it.
+    async fn report_if_down(&self, address: &str) {
+        for _ in 0..PROBES {
+            let probe = grpc::connect_with_fast_keepalive(address, Arc::clone(&self.tls));
+            let Ok(Err(_)) = tokio::time::timeout(PROBE_TIMEOUT, probe).await else { return };
+            let _ = self.core.report(Input::MemberDown(self.to)).await;
+            tokio::time::sleep(PROBE_INTERVAL).await;
+        }
     }
 }

@@ -6,6 +6,7 @@
 
 mod apply;
 mod nodes;
+mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,10 +28,11 @@ use crate::random::{IdSource, mix};
 use crate::refusal::{Refusal, RefusalKind};
 use crate::requests::document_features::DocumentFeatures;
 use crate::requests::follower_reads::FollowerReads;
+use crate::requests::image_stores::Sightings;
 use crate::requests::storage::Transfers;
 use crate::scheduler::autoscale::Autoscaler;
 use crate::scheduler::fragmentation::Demand;
-use crate::scheduler::image_placement;
+use crate::scheduler::image_placement::ImagePlacement;
 use crate::scheduler::image_review::ImageReview;
 use crate::scheduler::liveness::Liveness;
 use crate::scheduler::placement::{Placement, Requirements, View, place};
@@ -42,17 +44,11 @@ use crate::watch::node_sessions::Sessions;
 use crate::watch::sandbox::Watches;
 use crate::watch::watch_cache::WatchCache;
 
-/// Log entries retained behind a snapshot for slow members.
-const TAIL_ENTRIES: u64 = 5000;
-/// Log size at which a snapshot is due before the configured entry count is reached.
-const SNAPSHOT_BYTES: usize = 16 << 20;
 /// Ticks after which a read that Raft dropped is retried, and after which it fails.
 pub(crate) const READ_RETRY_TICKS: u64 = 3;
 const READ_TIMEOUT_TICKS: u64 = 50;
 /// Minimum ticks between entries that only advance replicated time.
 const ADVANCE_TICKS: u64 = 600;
-/// Ticks between recomputations of image placement.
-const IMAGE_PLACEMENT_INTERVAL_TICKS: u64 = 10;
 /// Ticks after which a proposal to advance time is repeated if a due timeout has not fired.
 const EXPIRE_RETRY_TICKS: u64 = 10;
 
@@ -107,10 +103,10 @@ pub struct ControlPlane {
     pub(crate) sessions: Sessions,
     watches: Watches,
     watch_cache: WatchCache,
-    /// Whether images or nodes have changed since image placement was last computed.
-    image_placement_stale: bool,
-    /// The nodes assigned to each image, by manifest digest.
-    pub(crate) near: BTreeMap<String, Vec<NodeId>>,
+    /// Whether images or nodes have changed since images were last reviewed.
+    image_review_stale: bool,
+    pub(crate) image_placement: ImagePlacement,
+    pub(crate) sightings: Sightings,
     pub(crate) image_review: ImageReview,
     /// Nodes whose registration was stripped for an older member, with the version at that time.
     pub(crate) stripped: BTreeMap<String, u32>,
@@ -140,7 +136,7 @@ pub struct ControlPlane {
     /// Whether this member is the leader and has applied an entry of its own term, so that its
     /// state includes every acknowledged change. It makes no decisions before that.
     pub(crate) ready: bool,
-    /// Requests that arrived before the leader was ready.
+    /// Requests that arrived before the leader was ready, or during an early election.
     pub(crate) early: Vec<(RequestId, Caller, Request)>,
     init_proposed: bool,
     advanced_at: u64,
@@ -151,6 +147,8 @@ pub struct ControlPlane {
     encoding: bool,
     /// Index of the newest snapshot on disk.
     saved: u64,
+    /// Bytes of the entries applied since the latest snapshot began.
+    unsaved_bytes: usize,
     /// Index of the last configuration change that this leader proposed.
     pub(crate) changing: u64,
     /// The member list last published to the driver.
@@ -164,7 +162,7 @@ pub struct ControlPlane {
 #[derive(Debug, Default)]
 pub(crate) struct Reads {
     pub(crate) fresh: Vec<Read>,
-    /// Heartbeats since the last tick. The next tick confirms leadership for all of them at once.
+    /// Recent heartbeats. Leadership is confirmed for all of them at once, by the next tick.
     beats: Vec<(SessionId, v1::Heartbeat)>,
     asked: Vec<ReadRound>,
     /// The context of the latest read-index request, which identifies its response.
@@ -237,8 +235,9 @@ impl ControlPlane {
             sessions: Sessions::default(),
             watches: Watches::default(),
             watch_cache,
-            image_placement_stale: true,
-            near: BTreeMap::new(),
+            image_review_stale: true,
+            image_placement: ImagePlacement::default(),
+            sightings: Sightings::default(),
             image_review: ImageReview::default(),
             stripped: BTreeMap::new(),
             memory_limits: BTreeMap::new(),
@@ -264,6 +263,7 @@ impl ControlPlane {
             saving: None,
             encoding: false,
             saved: base.0,
+            unsaved_bytes: 0,
             changing: 0,
             published_members: Vec::new(),
             revocations_changed: false,
@@ -286,7 +286,7 @@ impl ControlPlane {
                 self.halt(&halt, &mut effects);
                 break;
             }
-            if self.ready {
+            if self.ready || !(self.replica.leads() || self.replica.expects_leader()) {
                 for (id, caller, request) in std::mem::take(&mut self.early) {
                     self.request(id, caller, request, &mut effects);
                 }
@@ -312,6 +312,16 @@ impl ControlPlane {
     /// Returns whether this member is the leader.
     pub fn leads(&self) -> bool {
         self.replica.leads()
+    }
+
+    /// Returns whether this member leads, and another could take over.
+    pub fn can_resign(&self) -> bool {
+        self.replica.successor().is_some()
+    }
+
+    /// Returns whether this member knows that another one leads.
+    pub fn follows(&self) -> bool {
+        !self.leads() && self.replica.leader() != 0
     }
 
     /// Returns the index of the last applied entry.
@@ -356,6 +366,12 @@ impl ControlPlane {
                 self.replica.receive(message);
             }
             Input::SnapshotSent { to, arrived } => self.replica.snapshot_sent(to, arrived),
+            Input::MemberDown(member) => self.replica.member_down(member),
+            Input::Resign => {
+                if let Some(successor) = self.replica.successor() {
+                    self.replica.transfer_leadership(successor);
+                }
+            }
             Input::OpenSession(id, node) => self.open_session(id, node, effects),
             Input::Heartbeat(id, beat) => self.heartbeat(id, beat, effects),
             Input::Observed(id, batch) => self.observed(id, batch, effects),
@@ -406,10 +422,7 @@ impl ControlPlane {
         for set in self.liveness.transitions(&self.state, self.now.mono_ms) {
             self.pending.push((Waiter::Internal, internal(What::SetNodeState(set))));
         }
-        let beats = std::mem::take(&mut self.reads.beats);
-        if !beats.is_empty() {
-            self.reads.fresh.push(Read::Beats(beats));
-        }
+        self.confirm_heartbeats();
         effects.extend(self.sessions.tick(&self.state));
         self.scan_storage();
         self.replace_lost();
@@ -418,22 +431,27 @@ impl ControlPlane {
         self.run_sets_tick();
         self.record_peer_versions();
         self.reregister_stripped(effects);
-        if self.ticks.is_multiple_of(IMAGE_PLACEMENT_INTERVAL_TICKS)
-            && (std::mem::take(&mut self.image_placement_stale) || self.is_image_review_due())
+        if self.place_images(effects)
+            && (std::mem::take(&mut self.image_review_stale) || self.is_image_review_due())
         {
-            let holders = image_placement::holders(&self.state);
-            self.near = image_placement::by_digest(&holders);
-            effects.extend(self.sessions.hold(&holders));
             self.review_images(effects);
         }
         self.autoscale();
         self.reconcile_members();
         self.expire();
-        let due = self.state.dedup.next_expiry_ms().is_some_and(|at| at <= self.time_ms());
-        if due && self.ticks - self.advanced_at >= ADVANCE_TICKS {
+        if self.ticks - self.advanced_at >= ADVANCE_TICKS && self.has_expired_records() {
             self.advanced_at = self.ticks;
             self.pending.push((Waiter::Internal, internal(What::AdvanceTime(true))));
         }
+    }
+
+    /// Returns whether advancing time would remove a stored response or an upload.
+    fn has_expired_records(&self) -> bool {
+        let uploads = self.state.images.uploads().map(|upload| upload.expires_ms);
+        uploads
+            .chain(self.state.dedup.next_expiry_ms())
+            .min()
+            .is_some_and(|at| at <= self.time_ms())
     }
 
     /// Returns the next timeout of a sandbox, share or token, at which the leader advances time.
@@ -488,11 +506,6 @@ impl ControlPlane {
         let found = self.ranking.find(view, want);
         debug_assert_eq!(found, place(view, want).ok(), "the ranking is outdated");
         found
-    }
-
-    /// Returns the nodes assigned to an image.
-    pub(crate) fn near(&self, digest: &str) -> Vec<NodeId> {
-        self.near.get(digest).cloned().unwrap_or_default()
     }
 
     pub(crate) fn view(&self) -> View<'_> {
@@ -633,21 +646,6 @@ impl ControlPlane {
         }
     }
 
-    fn snapshot_saved(&mut self, index: u64, effects: &mut Vec<Effect>) {
-        self.saving = None;
-        self.saved = self.saved.max(index);
-        let keep = if self.replica.is_alone() { 0 } else { TAIL_ENTRIES };
-        let slowest = self.replica.slowest().unwrap_or(index);
-        let through = index.min(slowest.max(index.saturating_sub(keep)));
-        // Retain the entries after a snapshot in transit, or its receiver would need another
-        // snapshot.
-        let through = through.min(self.replica.pending_snapshot().unwrap_or(through));
-        // Raft still reads entries that it does not know to be applied, which lags on a slow disk.
-        let through = through.min(self.replica.applied_in_raft());
-        self.replica.compact(through);
-        effects.push(Effect::Compact(through));
-    }
-
     /// Fails all pending requests, sessions and watches after losing leadership.
     fn step_down(&mut self, effects: &mut Vec<Effect>) {
         let unknown = Refusal::unknown();
@@ -672,6 +670,7 @@ impl ControlPlane {
         effects.extend(self.watch_cache.end_all(&lost));
         self.proposals = Proposals::default();
         self.ranking = Ranking::default();
+        self.image_placement = ImagePlacement::default();
         self.autoscaler = Autoscaler::default();
         self.run_sets = run_sets::Controller::default();
         self.init_proposed = false;

@@ -1,9 +1,14 @@
-//! The handle's calls for health checks and key rotation.
+//! The handle's calls for health checks, key rotation and shutdown.
+
+use std::time::Duration;
 
 use tokio::sync::{oneshot, watch};
 use towline_proto::v1;
 
 use super::{Handle, Message, stopping};
+
+/// Time for which a stopping leader waits for its successor. Raft abandons a transfer by then.
+const RESIGN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The core's ability to serve requests.
 #[derive(Debug, Clone, Copy)]
@@ -18,6 +23,18 @@ impl Handle {
         let (reply, readiness) = oneshot::channel();
         self.send(Message::Readiness(reply)).await?;
         readiness.await.map_err(|_| stopping())
+    }
+
+    /// Transfers leadership, if this member leads and another can, and waits for the new leader.
+    pub(crate) async fn resign(&self) {
+        let (reply, replaced) = oneshot::channel();
+        let resign = async {
+            let _ = self.send(Message::Resign(reply)).await;
+            replaced.await
+        };
+        if tokio::time::timeout(RESIGN_TIMEOUT, resign).await.is_err() {
+            tracing::warn!("stopping although no other member has taken over leadership");
+        }
     }
 
     /// Returns a receiver of the key rings that the core applies.

@@ -55,7 +55,9 @@ impl Snapshots {
         self.busy = Arc::clone(&busy);
         self.tasks = JoinSet::new(); // Aborts the previous transfer.
         self.tasks.spawn(async move {
-            let snapshot = Snapshot::new(message, addresses, tls);
+            // The checksum of a large state would block other tasks.
+            let prepare = move || Snapshot::new(message, addresses, tls);
+            let Ok(snapshot) = tokio::task::spawn_blocking(prepare).await else { return };
             let index = snapshot.label.index;
             let sent = tokio::time::timeout(SNAPSHOT_TIMEOUT, snapshot.carry()).await;
             let result = sent.map_err(SendError::from).and_then(|sent| sent);

@@ -127,6 +127,7 @@ where
     Fut: Future<Output = Result<T, RpcError>>,
 {
     let mut backoff = RetrySchedule::new(policy);
+    let mut was_redirected = false;
     loop {
         let error = match call().await {
             Ok(answer) => {
@@ -135,6 +136,12 @@ where
             }
             Err(error) => error,
         };
+        // A redirect is followed at once, but members that name each other must not cause a loop.
+        was_redirected =
+            !was_redirected && matches!(error, RpcError::Elsewhere { ask: Some(_), .. });
+        if was_redirected && Instant::now() < backoff.until {
+            continue;
+        }
         let at_least = match &error {
             RpcError::Busy { retry_after, .. } => *retry_after,
             _ => Duration::ZERO,
@@ -199,6 +206,13 @@ mod tests {
         assert_eq!(attempts(&budget, quick(), RpcError::refused("x"), 4).await, (1, false));
         let busy = RpcError::Busy { reason: "x".into(), retry_after: Duration::from_secs(60) };
         assert_eq!(attempts(&budget, quick(), busy, 4).await, (1, false), "beyond the deadline");
+    }
+
+    #[tokio::test]
+    async fn one_redirect_is_followed_without_a_retry() {
+        let budget = RetryBudget { tenths: AtomicU32::new(0) };
+        let redirect = RpcError::Elsewhere { reason: "x".into(), ask: Some("a:1".into()) };
+        assert_eq!(attempts(&budget, quick(), redirect, 100).await, (2, false));
     }
 
     #[tokio::test]

@@ -9,7 +9,6 @@ use towline_proto::v1;
 /// A simulation event. `life` counts the restarts of a process, and an event for an earlier life is
 /// dropped.
 #[derive(Debug, Clone)]
-#[expect(clippy::large_enum_variant, reason = "few are held at once, each is moved a few times")]
 pub(crate) enum Event {
     /// A member's timer tick.
     Tick { member: usize, life: u64 },
@@ -19,6 +18,8 @@ pub(crate) enum Event {
     Raft(v1::RaftMessage),
     /// A member learns the outcome of a snapshot transfer.
     SnapshotSent { member: usize, to: u64, arrived: bool },
+    /// A member's driver reports that another is down, or asks it to resign.
+    Failover { member: usize, input: Input },
     /// A client starts its next operation or retries the current one.
     Attempt { client: usize, operation: u64, attempt: u64 },
     /// A client's request arrives.

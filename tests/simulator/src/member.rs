@@ -1,6 +1,6 @@
 //! A simulated member: its core, its log, and a disk that survives crashes.
 
-use towline_control_core::raft::wal::Wal;
+use towline_control_core::raft::wal::{Wal, stream_snapshot};
 use towline_control_core::{Config, ControlPlane, Effect, Input, Now};
 use towline_proto::v1::{ConfState, MemberRecord, WalRecord};
 
@@ -154,9 +154,10 @@ impl Member {
             }
             Effect::SaveSnapshot(snapshot) => {
                 wal.sync().map_err(fail)?;
-                let snapshot = snapshot.encode();
-                wal.save_snapshot(&snapshot).map_err(fail)?;
-                Writing { input: Input::SnapshotSaved(snapshot.index), sync: false }
+                let index = stream_snapshot(wal.disk_mut(), *snapshot);
+                let index = index.map_err(|error| error.to_string())?;
+                wal.snapshot_written(index).map_err(fail)?;
+                Writing { input: Input::SnapshotSaved(index), sync: false }
             }
             Effect::EncodeSnapshot(snapshot) => {
                 Writing { input: Input::SnapshotEncoded(snapshot.encode()), sync: false }

@@ -7,6 +7,7 @@ mod faults;
 mod jobs;
 mod machines;
 mod nodes;
+mod pressure;
 mod setup;
 mod sleep;
 mod storage;
@@ -246,6 +247,7 @@ impl World {
                 }
             }
             Event::Raft(message) => self.deliver(message)?,
+            Event::Failover { member, input } => self.member_input(member, input)?,
             Event::SnapshotSent { member, to, arrived } => {
                 self.member_input(member, Input::SnapshotSent { to, arrived })?;
             }
@@ -341,7 +343,9 @@ impl World {
     }
 
     fn member_input(&mut self, member: usize, input: Input) -> Result<(), String> {
+        let full = self.known_full(member);
         let effects = self.members[member].step(self.now, input);
+        self.check_targets(member, &full, &effects)?;
         let core = self.members[member].core.as_ref();
         if let Some(core) = core.filter(|core| core.leads()) {
             self.led.entry(core.term()).or_insert(self.now);
@@ -590,6 +594,7 @@ fn member_of(event: &Event, sessions: &BTreeMap<u64, Session>) -> Option<usize> 
         Event::Tick { member, .. }
         | Event::Written { member, .. }
         | Event::SnapshotSent { member, .. }
+        | Event::Failover { member, .. }
         | Event::Ask { member, .. }
         | Event::OperatorRequest { member, .. }
         | Event::Call { member, .. }

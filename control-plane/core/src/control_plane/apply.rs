@@ -3,7 +3,7 @@
 
 use towline_proto::v1::{self, command::What, node_directive::Directive};
 
-use super::{ControlPlane, Read, SNAPSHOT_BYTES};
+use super::{ControlPlane, Read};
 use crate::input::{Answer, Effect};
 use crate::invariants;
 use crate::metrics::storage::Operations;
@@ -11,17 +11,13 @@ use crate::planted::{Planted, is_planted};
 use crate::raft::command::{self, Halt};
 use crate::raft::proposals::Waiter;
 use crate::raft::replica::Committed;
-use crate::raft::snapshot::{self, Frozen, Unencoded};
-use crate::random::mix;
+use crate::raft::snapshot;
 use crate::refusal::Refusal;
 use crate::requests::document_features::DocumentFeatures;
 use crate::requests::storage::StorageAnswer;
 use crate::scheduler::ranking::Ranking;
 use crate::state::ApplyResult;
 use crate::watch::node_sessions::{Session, directive, must_reset};
-
-/// Number of records up to which a snapshot is cheap.
-const FEW_RECORDS: usize = 10_000;
 
 impl ControlPlane {
     pub(super) fn drive(&mut self, effects: &mut Vec<Effect>) -> Result<(), Halt> {
@@ -78,6 +74,7 @@ impl ControlPlane {
         self.document_features = DocumentFeatures::new(&self.state);
         self.applied = record.index;
         self.saved = record.index;
+        self.unsaved_bytes = 0;
         Ok(())
     }
 
@@ -89,6 +86,7 @@ impl ControlPlane {
             self.fail_all(waiters.unwrap_or_else(|stale| stale), effects);
             return Ok(());
         }
+        self.unsaved_bytes += entry.data.len();
         let batch = command::decode(entry.index, &entry.data)?;
         let steps = Operations::steps(&self.state, &batch);
         let (results, changes) = self.state.apply(&batch);
@@ -96,7 +94,7 @@ impl ControlPlane {
         if self.ready {
             self.wakes += changes.wakes;
         }
-        self.image_placement_stale |= batch.commands.iter().any(affects_image_placement);
+        self.image_review_stale |= batch.commands.iter().any(affects_image_review);
         if !batch.commands.iter().all(affects_only_sandboxes) {
             self.liveness.invalidate();
             self.may_drain = true;
@@ -200,6 +198,7 @@ impl ControlPlane {
         match result {
             Ok(ApplyResult::Node { id, epoch }) => {
                 self.liveness.record_heartbeat(id, self.now.mono_ms);
+                self.image_placement.note_session(id);
                 let opened = Session { node: id, epoch };
                 effects.extend(self.sessions.open(session, opened, &self.state));
             }
@@ -249,42 +248,6 @@ impl ControlPlane {
             }
         }
     }
-
-    /// Starts encoding a snapshot for a member that needs compacted entries.
-    fn offer_snapshot(&mut self, effects: &mut Vec<Effect>) {
-        // Raft repeats its request until it has a snapshot.
-        if self.replica.snapshot_wanted() && !self.encoding {
-            self.encoding = true;
-            effects.push(Effect::EncodeSnapshot(self.freeze()));
-        }
-    }
-
-    fn freeze(&self) -> Box<Unencoded> {
-        let label = self.replica.label(self.applied);
-        Box::new(Unencoded { label, state: Frozen::of(&self.state) })
-    }
-
-    fn save_snapshot(&mut self, effects: &mut Vec<Effect>) {
-        let entries = self.applied - self.saved.min(self.applied);
-        let bytes_due = self.replica.log_bytes() >= SNAPSHOT_BYTES
-            && entries >= self.config.snapshot_entries / 10;
-        let due = entries >= self.config.snapshot_entries || bytes_due;
-        let records =
-            self.state.sandboxes.len() + self.state.dedup.by_key.len() + self.state.audit.count();
-        let worth = snapshot_threshold_bytes(records, mix(self.config.member) ^ self.saved);
-        if !due || self.saving.is_some() || self.replica.log_bytes() < worth {
-            return;
-        }
-        self.saving = Some(self.applied);
-        effects.push(Effect::SaveSnapshot(self.freeze()));
-    }
-}
-
-/// Returns the log size that justifies a snapshot of `records` records: about a tenth of the
-/// snapshot's size (Ongaro, 2014, section 5.1.2). `jitter` varies it, so that a majority rarely
-/// snapshots at once.
-fn snapshot_threshold_bytes(records: usize, jitter: u64) -> usize {
-    records.saturating_sub(FEW_RECORDS) * (24 + (mix(jitter) % 16) as usize)
 }
 
 /// Returns whether a command changes nodes only in their reservations. Nearly all commands do.
@@ -304,8 +267,8 @@ fn affects_only_sandboxes(command: &v1::Command) -> bool {
     )
 }
 
-/// Returns whether a command can change the assignment of images to nodes.
-fn affects_image_placement(command: &v1::Command) -> bool {
+/// Returns whether a command can change the scans and attestations that nodes are assigned.
+fn affects_image_review(command: &v1::Command) -> bool {
     matches!(
         command.what,
         Some(
@@ -344,18 +307,5 @@ fn to_answer(done: ApplyResult) -> Answer {
         ApplyResult::Disk(disk) => Answer::Storage(StorageAnswer::Disk(*disk)),
         ApplyResult::Share(share) => Answer::Share(share),
         ApplyResult::Node { .. } | ApplyResult::Nothing => Answer::Done,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn snapshot_threshold_grows_with_state_and_differs_per_member() {
-        assert_eq!(snapshot_threshold_bytes(FEW_RECORDS, 7), 0);
-        let large = [1, 2, 3].map(|member| snapshot_threshold_bytes(500_000, mix(member)));
-        assert!(large.iter().all(|bytes| (10 << 20..20 << 20).contains(bytes)), "{large:?}");
-        assert!(large.iter().any(|bytes| *bytes != large[0]));
     }
 }

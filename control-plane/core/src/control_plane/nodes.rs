@@ -2,14 +2,19 @@
 
 use towline_proto::v1::{self, command::What, node_directive::Directive};
 
-use super::ControlPlane;
+use super::{ControlPlane, Read};
 use crate::input::{Effect, SessionId};
 use crate::planted::{Planted, is_planted};
 use crate::raft::command::{UNRESPONSIVE_GUESTS, internal, is_unresponsive};
 use crate::raft::proposals::Waiter;
 use crate::requests::admission::check_spec;
 use crate::scheduler::liveness::LEASE_MS;
+use crate::state::nodes::has_disk_pressure;
 use crate::watch::node_sessions::{directive, must_reset};
+
+/// Number of heartbeats that are confirmed without waiting for a tick. Answering a thousand at once
+/// would delay requests.
+const HEARTBEATS_PER_ROUND: usize = 100;
 
 impl ControlPlane {
     pub(super) fn open_session(
@@ -35,10 +40,31 @@ impl ControlPlane {
     ) {
         let Some(session) = self.sessions.get(id) else { return };
         self.liveness.record_heartbeat(session.node, self.now.mono_ms);
+        let recorded = self.state.nodes.get(session.node).is_some_and(has_disk_pressure);
+        if beat.disk_pressure != recorded {
+            let set = v1::SetNodeStateCommand {
+                node_id: session.node.to_vec(),
+                expect_epoch: session.epoch,
+                disk_pressure: Some(beat.disk_pressure),
+                ..Default::default()
+            };
+            self.pending.push((Waiter::Internal, internal(What::SetNodeState(set))));
+        }
         if is_planted(Planted::LeaseUnconfirmed) {
             return self.renew_lease(id, beat, effects);
         }
         self.reads.beats.push((id, beat));
+        if self.reads.beats.len() >= HEARTBEATS_PER_ROUND {
+            self.confirm_heartbeats();
+        }
+    }
+
+    /// Starts to confirm leadership for the waiting heartbeats.
+    pub(super) fn confirm_heartbeats(&mut self) {
+        let beats = std::mem::take(&mut self.reads.beats);
+        if !beats.is_empty() {
+            self.reads.fresh.push(Read::Beats(beats));
+        }
     }
 
     /// Renews a node's lease, unless one of its sandboxes is being rescheduled.

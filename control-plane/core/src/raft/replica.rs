@@ -7,6 +7,7 @@
 //! raft-rs draws it from a thread-local generator, which would make runs irreproducible.
 
 mod convert;
+mod failover;
 
 use std::collections::BTreeMap;
 
@@ -78,6 +79,7 @@ pub(crate) struct Replica {
     sending: BTreeMap<u64, u64>,
     /// The tick of each member's last message, and the command version that it advertised.
     last_message: BTreeMap<u64, (u64, u32)>,
+    early_election: Option<failover::EarlyElection>,
 }
 
 impl std::fmt::Debug for Replica {
@@ -147,6 +149,7 @@ impl Replica {
             transferred_at: 0,
             sending: BTreeMap::new(),
             last_message: BTreeMap::new(),
+            early_election: None,
         };
         replica.pin_timeout();
         if alone {
@@ -165,6 +168,8 @@ impl Replica {
             self.raw.tick();
         }
         self.pin_timeout();
+        self.tick_early_election();
+        self.raw.mut_store().free_compacted();
         self.expire_snapshots();
         self.transfer_if_stalled();
     }
@@ -208,7 +213,9 @@ impl Replica {
         let rejected = message.get_msg_type() == MessageType::MsgAppendResponse && message.reject;
         let from = message.from;
         self.last_message.insert(from, (self.ticks, version));
-        let _ = self.raw.step(message);
+        if self.screen_pre_vote(&message) {
+            let _ = self.raw.step(message);
+        }
         if rejected && self.leads() {
             self.repair_progress(from);
         }
@@ -315,11 +322,7 @@ impl Replica {
         if !is_stuck || is_planted(Planted::SlowLeaderKept) {
             return;
         }
-        let others = self.raw.raft.prs().iter().filter(|(id, _)| {
-            **id != self.member() && self.voters().contains(id) && self.answers(**id)
-        });
-        let successor = others.max_by_key(|(id, progress)| (progress.matched, **id));
-        if let Some(successor) = successor.map(|(id, _)| *id) {
+        if let Some(successor) = self.successor() {
             self.transferred_at = self.ticks;
             self.transfer_leadership(successor);
         }
@@ -437,7 +440,7 @@ impl Replica {
             return;
         }
         self.note_snapshots(&messages);
-        let ours = messages.iter().map(convert::message_from_raft).collect();
+        let ours = messages.into_iter().map(convert::into_message).collect();
         round.effects.push(Effect::Send(ours));
     }
 

@@ -5,20 +5,25 @@ use prost::Message;
 use prost::encoding::{DecodeContext, decode_key, message, skip_field};
 use towline_proto::ids::{CheckpointId, DiskId, NodeId, RunSetId, SandboxId};
 use towline_proto::v1::{
-    Checkpoint, DedupRecord, Disk, MembershipRecord, NodeRecord, RunSetRecord, SandboxRecord,
-    SnapshotRecord, StateSnapshot, StorageSnapshot,
+    AuditRecord, Checkpoint, DedupRecord, Disk, MembershipRecord, NodeRecord, RunSetRecord,
+    SandboxRecord, SnapshotRecord, StateSnapshot, StorageSnapshot,
 };
 
 use crate::planted::{Planted, is_planted};
 use crate::raft::command::Halt;
 use crate::refusal::Refusal;
 use crate::state::State;
+use crate::state::access::Revoked;
 use crate::state::audit::AuditLog;
 use crate::state::dedup::Key;
+use crate::state::images::Images;
 use crate::state::policies::{Policies, key};
+use crate::state::projects::Projects;
+use crate::state::scoped_tokens::ScopedTokens;
+use crate::state::sessions::Sessions;
 use crate::state::supply_chain::SupplyChain;
 use crate::state::table::Table;
-use crate::state::tokens::token_id;
+use crate::state::tokens::{Tokens, token_id};
 use crate::versions::{self, Feature};
 
 /// The newest format that this build reads and writes. A state is written in the oldest format that
@@ -31,18 +36,34 @@ const SANDBOXES: u32 = 5;
 const NODES: u32 = 6;
 const DEDUP: u32 = 10;
 
+/// Size from which a part of a streamed snapshot is written.
+const PART_BYTES: usize = 64 << 10;
+const AUDIT_ENTRIES_PER_PART: usize = 64;
+
 /// A point-in-time copy of the state. It is cheap to take, and can be encoded on another thread
 /// while the state changes.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Frozen {
-    /// Everything except the large tables.
-    small: StateSnapshot,
+    small: SmallTables,
     sandboxes: Table<SandboxId, SandboxRecord>,
     nodes: Table<NodeId, NodeRecord>,
     dedup: Table<Key, DedupRecord>,
+    audit: AuditLog,
+}
+
+/// Everything except the large tables.
+#[derive(Debug, Clone, PartialEq)]
+struct SmallTables {
+    /// The parts that are copied rather than shared.
+    copied: StateSnapshot,
+    projects: Projects,
+    tokens: Tokens,
+    scoped_tokens: ScopedTokens,
+    sessions: Sessions,
+    images: Images,
+    revoked: Revoked,
     policies: Policies,
     supply_chain: SupplyChain,
-    audit: AuditLog,
     run_sets: Table<RunSetId, RunSetRecord>,
     checkpoints: Table<CheckpointId, Checkpoint>,
     disks: Table<DiskId, Disk>,
@@ -67,97 +88,156 @@ pub fn encode(state: &State) -> Vec<u8> {
     Frozen::of(state).encode()
 }
 
-impl Frozen {
-    /// Takes a copy of the current state.
-    pub fn of(state: &State) -> Self {
-        let users = state.projects.users.iter();
-        let small = StateSnapshot {
+impl SmallTables {
+    fn of(state: &State) -> Self {
+        let copied = StateSnapshot {
             cluster_id: state.cluster_id.clone(),
             revision: state.revision,
             now_ms: state.now_ms,
-            projects: state.projects.by_name.values().cloned().collect(),
-            tokens: state.tokens.by_id.values().cloned().collect(),
-            scoped_tokens: state.scoped_tokens.records().cloned().collect(),
-            sessions: state.sessions.records().cloned().collect(),
-            images: state.images.iter().cloned().collect(),
-            users: users
-                .map(|(user, project)| MembershipRecord {
-                    user: user.clone(),
-                    project: project.clone(),
-                })
-                .collect(),
             members: state.members.iter().cloned().collect(),
             forgotten: state.forgotten.clone(),
             key_ring: state.key_ring.clone(),
-            revoked: state.revoked.iter().cloned().collect(),
-            image_uploads: state.images.uploads().cloned().collect(),
             pools: state.pools.by_name.values().cloned().collect(),
-            roles: state.projects.roles.values().cloned().collect(),
             sign_ons: state.sign_ons.values().cloned().collect(),
-            removed_users: state.projects.removed.values().cloned().collect(),
+            audit: state.audit.to_empty_record(),
             ..StateSnapshot::default()
         };
-        let dedup = match is_planted(Planted::SnapshotPartial) {
-            true => Table::default(),
-            false => state.dedup.by_key.clone(),
-        };
-        let (sandboxes, nodes) = (state.sandboxes.by_id.clone(), state.nodes.by_id.clone());
-        let (policies, run_sets) = (state.policies.clone(), state.run_sets.by_id.clone());
-        let supply_chain = state.supply_chain.clone();
         Self {
-            small,
-            audit: state.audit.clone(),
-            sandboxes,
-            nodes,
-            dedup,
-            policies,
-            supply_chain,
-            run_sets,
+            copied,
+            projects: state.projects.clone(),
+            tokens: state.tokens.clone(),
+            scoped_tokens: state.scoped_tokens.clone(),
+            sessions: state.sessions.clone(),
+            images: state.images.clone(),
+            revoked: state.revoked.clone(),
+            policies: state.policies.clone(),
+            supply_chain: state.supply_chain.clone(),
+            run_sets: state.run_sets.by_id.clone(),
             checkpoints: state.checkpoints.by_id.clone(),
             disks: state.disks.by_id.clone(),
         }
     }
 
-    /// Encodes the state. Protobuf allows the fields of a message to be appended separately.
-    pub fn encode(&self) -> Vec<u8> {
-        let mut whole = self.small.clone();
-        whole.policies = self.policies.documents.values().cloned().collect();
-        whole.secrets = self.policies.secrets.values().cloned().collect();
-        whole.run_sets = self.run_sets.values().cloned().collect();
-        whole.supply_chain = self.supply_chain.to_snapshot();
-        whole.audit = self.audit.to_record();
+    fn into_message(self) -> StateSnapshot {
+        let users = self.projects.users.iter().map(|(user, project)| MembershipRecord {
+            user: user.clone(),
+            project: project.clone(),
+        });
         let storage = StorageSnapshot {
             checkpoints: self.checkpoints.values().cloned().collect(),
             disks: self.disks.values().cloned().collect(),
         };
-        whole.storage = Some(storage).filter(|storage| *storage != StorageSnapshot::default());
-        whole.version = self.version(&whole);
-        let mut bytes = whole.encode_to_vec();
-        self.sandboxes.values().for_each(|it| message::encode(SANDBOXES, it, &mut bytes));
-        self.nodes.values().for_each(|it| message::encode(NODES, it, &mut bytes));
-        self.dedup.values().for_each(|it| message::encode(DEDUP, it, &mut bytes));
-        bytes
+        StateSnapshot {
+            projects: self.projects.by_name.values().cloned().collect(),
+            users: users.collect(),
+            roles: self.projects.roles.values().cloned().collect(),
+            removed_users: self.projects.removed.values().cloned().collect(),
+            tokens: self.tokens.by_id.values().cloned().collect(),
+            scoped_tokens: self.scoped_tokens.records().cloned().collect(),
+            sessions: self.sessions.records().cloned().collect(),
+            images: self.images.iter().cloned().collect(),
+            image_uploads: self.images.uploads().cloned().collect(),
+            revoked: self.revoked.iter().cloned().collect(),
+            policies: self.policies.documents.values().cloned().collect(),
+            secrets: self.policies.secrets.values().cloned().collect(),
+            run_sets: self.run_sets.values().cloned().collect(),
+            supply_chain: self.supply_chain.to_snapshot(),
+            storage: Some(storage).filter(|storage| *storage != StorageSnapshot::default()),
+            ..self.copied
+        }
+    }
+}
+
+impl Frozen {
+    /// Takes a copy of the current state.
+    pub fn of(state: &State) -> Self {
+        let dedup = match is_planted(Planted::SnapshotPartial) {
+            true => Table::default(),
+            false => state.dedup.by_key.clone(),
+        };
+        Self {
+            small: SmallTables::of(state),
+            sandboxes: state.sandboxes.by_id.clone(),
+            nodes: state.nodes.by_id.clone(),
+            dedup,
+            audit: state.audit.clone(),
+        }
     }
 
-    /// Returns the oldest format that can represent the state.
-    fn version(&self, whole: &StateSnapshot) -> u32 {
-        let Self {
-            small: _,
-            audit: _,
-            policies: _,
-            supply_chain: _,
-            run_sets: _,
-            checkpoints: _,
-            disks: _,
-            sandboxes,
-            nodes,
-            dedup,
-        } = self;
-        let features = std::iter::once(versions::of_snapshot(whole))
+    /// Encodes the state. Protobuf allows the fields of a message to be appended separately.
+    pub fn encode(&self) -> Vec<u8> {
+        let Self { small, sandboxes, nodes, dedup, audit } = self;
+        let mut whole = small.clone().into_message();
+        if let Some(record) = &mut whole.audit {
+            record.entries = audit.entries().cloned().collect();
+        }
+        let features = std::iter::once(versions::of_snapshot(&whole))
             .chain(sandboxes.values().map(versions::of_sandbox_record))
             .chain(nodes.values().map(versions::of_node_record))
             .chain(dedup.values().map(versions::of_dedup_record));
-        versions::newest(features).versions().snapshot
+        whole.version = versions::newest(features).versions().snapshot;
+        let mut bytes = whole.encode_to_vec();
+        sandboxes.values().for_each(|record| message::encode(SANDBOXES, record, &mut bytes));
+        nodes.values().for_each(|record| message::encode(NODES, record, &mut bytes));
+        dedup.values().for_each(|record| message::encode(DEDUP, record, &mut bytes));
+        bytes
+    }
+
+    /// Encodes the same message as [`Self::encode`] in one pass, and passes it to `write` in small
+    /// parts. The version is known only at the end, so it is the last field.
+    pub(crate) fn stream<E>(self, write: impl FnMut(&[u8]) -> Result<(), E>) -> Result<(), E> {
+        let Self { small, sandboxes, nodes, dedup, audit } = self;
+        let mut stream = Stream { write, buffer: Vec::new(), newest: Feature::Base };
+        stream.message(&small.into_message())?;
+        stream.table(SANDBOXES, sandboxes.values(), versions::of_sandbox_record)?;
+        stream.table(NODES, nodes.values(), versions::of_node_record)?;
+        stream.table(DEDUP, dedup.values(), versions::of_dedup_record)?;
+        // A reader merges the occurrences of an embedded message.
+        let mut entries = audit.entries().cloned().peekable();
+        while entries.peek().is_some() {
+            let entries = entries.by_ref().take(AUDIT_ENTRIES_PER_PART).collect();
+            let audit = Some(AuditRecord { entries, ..AuditRecord::default() });
+            stream.message(&StateSnapshot { audit, ..StateSnapshot::default() })?;
+        }
+        let version = stream.newest.versions().snapshot;
+        stream.message(&StateSnapshot { version, ..StateSnapshot::default() })?;
+        (stream.write)(&stream.buffer)
+    }
+}
+
+/// An encoder that writes whenever its buffer is full.
+struct Stream<W> {
+    write: W,
+    buffer: Vec<u8>,
+    /// The newest feature encoded so far.
+    newest: Feature,
+}
+
+impl<E, W: FnMut(&[u8]) -> Result<(), E>> Stream<W> {
+    fn message(&mut self, part: &StateSnapshot) -> Result<(), E> {
+        self.buffer.extend(part.encode_to_vec());
+        self.added(versions::of_snapshot(part))
+    }
+
+    fn table<'a, R: Message + 'a>(
+        &mut self,
+        field: u32,
+        mut records: impl Iterator<Item = &'a R>,
+        feature_of: fn(&R) -> Feature,
+    ) -> Result<(), E> {
+        records.try_for_each(|record| {
+            message::encode(field, record, &mut self.buffer);
+            self.added(feature_of(record))
+        })
+    }
+
+    fn added(&mut self, feature: Feature) -> Result<(), E> {
+        self.newest = self.newest.max(feature);
+        if self.buffer.len() >= PART_BYTES {
+            (self.write)(&self.buffer)?;
+            self.buffer.clear();
+        }
+        Ok(())
     }
 }
 
@@ -239,13 +319,13 @@ fn from_message(snapshot: StateSnapshot, records: &[Encoded<'_>]) -> Result<Stat
         state.tokens.by_id.insert(token_id(&token.id)?, token);
     }
     let projects = snapshot.projects.into_iter().map(|project| (project.name.clone(), project));
-    state.projects.by_name = projects.collect();
+    *state.projects.by_name = projects.collect();
     let users = snapshot.users.into_iter().map(|member| (member.user, member.project));
-    state.projects.users = users.collect();
+    *state.projects.users = users.collect();
     for user in snapshot.removed_users {
         state.projects.removed.insert(user.name.clone(), user);
     }
-    state.projects.roles =
+    *state.projects.roles =
         snapshot.roles.into_iter().map(|role| (role.user.clone(), role)).collect();
     state.pools.by_name =
         snapshot.pools.into_iter().map(|pool| (pool.name.clone(), pool)).collect();

@@ -9,12 +9,19 @@ use raft::{Error, GetEntriesContext, RaftState, Storage, StorageError, util};
 
 use crate::planted::{Planted, is_planted};
 
+/// Maximum number of compacted entries that are freed at once, which takes under a millisecond.
+const FREED_MAX: usize = 4096;
+/// Size above which a snapshot is moved into its message. Copying it would stall the leader.
+const CACHED_SNAPSHOT_BYTES_MAX: usize = 1 << 20;
+
 /// Entries after the last snapshot, hard state and membership.
 #[derive(Debug, Default)]
 pub(crate) struct LogStorage {
     /// Index and term just before the first entry.
     base: (u64, u64),
     entries: VecDeque<Entry>,
+    /// The number of leading `entries` that are compacted, but not freed yet.
+    compacted: usize,
     bytes: usize,
     pub(crate) hard_state: HardState,
     pub(crate) conf_state: ConfState,
@@ -29,7 +36,12 @@ impl LogStorage {
     }
 
     pub(crate) fn last(&self) -> u64 {
-        self.base.0 + self.entries.len() as u64
+        self.base.0 + (self.entries.len() - self.compacted) as u64
+    }
+
+    /// Returns the position in `entries` of an index after the base.
+    fn position(&self, index: u64) -> Option<usize> {
+        usize::try_from(index.checked_sub(self.base.0 + 1)?).ok()?.checked_add(self.compacted)
     }
 
     /// Returns the bytes of the stored entries.
@@ -41,8 +53,7 @@ impl LogStorage {
         if index == self.base.0 {
             return Some(self.base.1);
         }
-        let at = usize::try_from(index.checked_sub(self.base.0 + 1)?).ok()?;
-        self.entries.get(at).map(|entry| entry.term)
+        self.entries.get(self.position(index)?).map(|entry| entry.term)
     }
 
     /// Replaces everything from the first new entry's index on.
@@ -52,11 +63,16 @@ impl LogStorage {
             first.index > self.base.0 && first.index <= self.last() + 1,
             "raft appends within or right after the log"
         );
-        let keep = usize::try_from(first.index - self.base.0 - 1).unwrap_or(usize::MAX);
+        let keep = self.position(first.index).unwrap_or(usize::MAX);
         while self.entries.len() > keep {
             self.bytes -= self.entries.pop_back().map_or(0, |entry| entry.data.len());
         }
         for entry in new {
+            // Freeing keeps up with any rate of writes.
+            if self.compacted > 0 {
+                self.entries.pop_front();
+                self.compacted -= 1;
+            }
             self.bytes += entry.data.len();
             self.entries.push_back(entry.clone());
         }
@@ -65,8 +81,10 @@ impl LogStorage {
     /// Discards entries up to `index`.
     pub(crate) fn compact(&mut self, index: u64) {
         let Some(term) = self.term_of(index) else { return };
-        while self.entries.front().is_some_and(|entry| entry.index <= index) {
-            self.bytes -= self.entries.pop_front().map_or(0, |entry| entry.data.len());
+        while let Some(entry) = self.entries.get(self.compacted).filter(|next| next.index <= index)
+        {
+            self.bytes -= entry.data.len();
+            self.compacted += 1;
         }
         self.base = (index, term);
         let outdated =
@@ -76,9 +94,16 @@ impl LogStorage {
         }
     }
 
+    /// Frees some compacted entries. Called once per tick.
+    pub(crate) fn free_compacted(&mut self) {
+        let count = self.compacted.min(FREED_MAX);
+        self.entries.drain(..count);
+        self.compacted -= count;
+    }
+
     /// Resets the storage to a received snapshot.
     pub(crate) fn restore(&mut self, index: u64, term: u64, conf_state: ConfState) {
-        self.entries.clear();
+        self.compacted = self.entries.len();
         self.bytes = 0;
         self.base = (index, term);
         self.conf_state = conf_state;
@@ -130,7 +155,7 @@ impl Storage for LogStorage {
         if high > self.last() + 1 {
             return Err(Error::Store(StorageError::Unavailable));
         }
-        let start = usize::try_from(low - self.base.0 - 1).unwrap_or(usize::MAX);
+        let start = self.position(low).unwrap_or(usize::MAX);
         let count = usize::try_from(high - low).unwrap_or(usize::MAX);
         // Raft requests all remaining entries for a lagging member each time, so stop cloning at
         // the size limit.
@@ -163,9 +188,12 @@ impl Storage for LogStorage {
     }
 
     fn snapshot(&self, request_index: u64, _to: u64) -> raft::Result<Snapshot> {
-        match &*self.snapshot.borrow() {
+        match self.snapshot.take() {
             Some(snapshot) if snapshot.get_metadata().index >= request_index => {
-                Ok(snapshot.clone())
+                if snapshot.data.len() <= CACHED_SNAPSHOT_BYTES_MAX {
+                    self.snapshot.replace(Some(snapshot.clone()));
+                }
+                Ok(snapshot)
             }
             _ => {
                 self.snapshot_wanted.set(true);

@@ -17,6 +17,7 @@ mod recover;
 use prost::Message;
 use towline_proto::v1::{LogEntry, SnapshotRecord, WalRecord};
 
+use crate::raft::snapshot::Unencoded;
 use format::{Position, SegmentHeader, encode_record, segment_name, snapshot_name};
 
 /// Size of a segment file. Segments are zero-filled on creation, so that a sync changes no
@@ -38,7 +39,30 @@ pub trait Disk {
     fn sync(&mut self, name: &str) -> Result<(), DiskError>;
     /// Removes a file.
     fn remove(&mut self, name: &str) -> Result<(), DiskError>;
+
+    /// Atomically creates or replaces a file with the parts that `fill` writes. By default they are
+    /// collected in memory.
+    fn create_in_parts(
+        &mut self,
+        name: &str,
+        fill: impl FnOnce(&mut WritePart<'_>) -> Result<(), DiskError>,
+    ) -> Result<(), DiskError>
+    where
+        Self: Sized,
+    {
+        let mut bytes = Vec::new();
+        fill(&mut |offset, part| {
+            let end = offset + part.len();
+            bytes.resize(bytes.len().max(end), 0);
+            bytes[offset..end].copy_from_slice(part);
+            Ok(())
+        })?;
+        self.create(name, &bytes, bytes.len() as u64)
+    }
 }
+
+/// A function that writes bytes at an offset of a new file.
+pub type WritePart<'a> = dyn FnMut(usize, &[u8]) -> Result<(), DiskError> + 'a;
 
 /// A file operation that failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -255,4 +279,23 @@ impl<D: Disk> Wal<D> {
 pub fn write_snapshot(disk: &mut impl Disk, snapshot: &SnapshotRecord) -> Result<(), DiskError> {
     let bytes = format::encode_snapshot(snapshot);
     disk.create(&snapshot_name(snapshot.index), &bytes, bytes.len() as u64)
+}
+
+/// Like [`write_snapshot`], but encodes the state while writing it, so that its encoding is never
+/// all in memory. Returns the snapshot's index.
+pub fn stream_snapshot(disk: &mut impl Disk, snapshot: Unencoded) -> Result<u64, DiskError> {
+    let Unencoded { label, state } = snapshot;
+    disk.create_in_parts(&snapshot_name(label.index), |write| {
+        let start = format::snapshot_prefix(&label, 0, 0).len();
+        let mut length = 0;
+        let mut crc = 0;
+        state.stream(|part| {
+            let offset = start + length;
+            length += part.len();
+            crc = crc32c::crc32c_append(crc, part);
+            write(offset, part)
+        })?;
+        write(0, &format::snapshot_prefix(&label, length, crc))
+    })?;
+    Ok(label.index)
 }

@@ -113,6 +113,7 @@ impl Liveness {
                 node_id: id.to_vec(),
                 expect_epoch: node.epoch,
                 state: to.into(),
+                disk_pressure: None,
             });
         }
         if self.proposed.is_empty() {

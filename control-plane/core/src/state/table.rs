@@ -1,7 +1,8 @@
 //! An ordered table with constant-time clones (a persistent B-tree). A point-in-time copy of a
 //! large state can be encoded on another thread while the original changes.
 
-use std::ops::RangeBounds;
+use std::collections::BTreeMap;
+use std::ops::{Deref, DerefMut, RangeBounds};
 use std::sync::Arc;
 
 use imbl::OrdMap;
@@ -65,5 +66,39 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
     /// Returns whether the table is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+}
+
+/// A map with constant-time clones, for records that rarely change. A change copies the whole map
+/// if a clone still exists.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct SharedMap<K, V>(Arc<BTreeMap<K, V>>);
+
+impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
+    /// Removes the entries that `keep` rejects. It copies nothing if there are none.
+    pub(crate) fn retain(&mut self, keep: impl Fn(&K, &V) -> bool) {
+        if !self.iter().all(|(key, value)| keep(key, value)) {
+            Arc::make_mut(&mut self.0).retain(|key, value| keep(key, value));
+        }
+    }
+}
+
+impl<K, V> Default for SharedMap<K, V> {
+    fn default() -> Self {
+        Self(Arc::default())
+    }
+}
+
+impl<K, V> Deref for SharedMap<K, V> {
+    type Target = BTreeMap<K, V>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
+impl<K: Clone, V: Clone> DerefMut for SharedMap<K, V> {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        Arc::make_mut(&mut self.0)
     }
 }

@@ -25,8 +25,6 @@ pub(crate) struct Session {
 pub(crate) struct Sessions {
     by_id: BTreeMap<SessionId, Session>,
     by_node: BTreeMap<NodeId, SessionId>,
-    /// The image assignments last sent to each session.
-    held: BTreeMap<SessionId, BTreeSet<String>>,
     /// The checkpoint duties last sent to each node, in its current session.
     duties: BTreeMap<NodeId, v1::CheckpointDuties>,
     outdated: BTreeMap<SessionId, Outdated>,
@@ -74,7 +72,7 @@ impl Sessions {
         }
         let placed = state.sandboxes.on_node(session.node);
         directives.extend(placed.flat_map(|id| assignment(state, session.node, id)));
-        self.duties.retain(|node, _| *node != session.node && self.by_node.contains_key(node));
+        self.duties.remove(&session.node);
         directives.extend(self.changed_duties(state, session.node));
         directives.push(bookmark(state));
         effects.push(Effect::Directives(id, directives));
@@ -86,26 +84,8 @@ impl Sessions {
             && self.by_node.get(&session.node) == Some(&id)
         {
             self.by_node.remove(&session.node);
+            self.duties.remove(&session.node);
         }
-    }
-
-    /// Sends changed image assignments to nodes.
-    pub(crate) fn hold(&mut self, holders: &BTreeMap<NodeId, BTreeSet<String>>) -> Vec<Effect> {
-        let mut effects = Vec::new();
-        self.held.retain(|session, _| self.by_id.contains_key(session));
-        for (node, session) in &self.by_node {
-            let wanted = holders.get(node).cloned().unwrap_or_default();
-            let sent = self.held.entry(*session).or_default();
-            if *sent != wanted {
-                sent.clone_from(&wanted);
-                let images = v1::HeldImages { digests: wanted.into_iter().collect() };
-                effects.push(Effect::Directives(
-                    *session,
-                    vec![directive(Directive::HeldImages(images))],
-                ));
-            }
-        }
-        effects
     }
 
     /// Sends the revocation list to all nodes.
@@ -190,6 +170,7 @@ impl Sessions {
     pub(crate) fn end_of(&mut self, node: NodeId, why: &str) -> Vec<Effect> {
         let Some(id) = self.by_node.remove(&node) else { return Vec::new() };
         self.by_id.remove(&id);
+        self.duties.remove(&node);
         vec![must_reset(id, why), Effect::EndSession(id, Refusal::precondition(why))]
     }
 

@@ -1,6 +1,8 @@
 //! Fault injection: crashes, pauses and partitions of members and nodes.
 
-use super::{Event, Session, World};
+use towline_control_core::Input;
+
+use super::{Bug, Event, Session, World};
 use crate::rng::Rng;
 
 impl World {
@@ -18,6 +20,7 @@ impl World {
         let next = self.now + self.rng.range(100, most);
         self.queue.at(next, Event::Nemesis);
         let member = self.rng.index(self.members.len());
+        self.hasten_failover(member);
         if self.setup.storage && self.rng.percent(3) {
             return self.destroy_machine();
         }
@@ -40,6 +43,25 @@ impl World {
                 self.members[member].paused_until = self.now + self.rng.range(100, most);
             }
             _ => self.crash_node(),
+        }
+    }
+
+    /// Sometimes makes a member resign, or reports it to others as down. The report is true if it
+    /// crashes next. Otherwise a leader is replaced while it still believes that it leads.
+    fn hasten_failover(&mut self, member: usize) {
+        // The known seeds of planted bugs rely on ordinary elections.
+        if self.setup.bug != Bug::None || self.machines_rng.percent(40) {
+            return;
+        }
+        if self.machines_rng.percent(25) {
+            return self.queue.at(self.now, Event::Failover { member, input: Input::Resign });
+        }
+        for other in (0..self.members.len()).filter(|other| *other != member) {
+            for _ in 0..self.machines_rng.range(0, 4) {
+                let at = self.now + self.machines_rng.range(1, 200);
+                let input = Input::MemberDown(self.members[member].id);
+                self.queue.at(at, Event::Failover { member: other, input });
+            }
         }
     }
 

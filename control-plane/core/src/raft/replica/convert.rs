@@ -143,6 +143,16 @@ pub(crate) fn message_to_raft(message: v1::RaftMessage) -> Result<eraftpb::Messa
     Ok(raft)
 }
 
+/// Like [`message_from_raft`], but moves a snapshot's state unless it is shared.
+pub(crate) fn into_message(mut raft: eraftpb::Message) -> v1::RaftMessage {
+    let state = raft.has_snapshot().then(|| raft.mut_snapshot().take_data());
+    let mut message = message_from_raft(&raft);
+    if let Some((snapshot, state)) = message.snapshot.as_mut().zip(state) {
+        snapshot.state = state.into();
+    }
+    message
+}
+
 pub(crate) fn message_from_raft(raft: &eraftpb::Message) -> v1::RaftMessage {
     let has_snapshot = !raft.get_snapshot().get_metadata().get_conf_state().voters.is_empty()
         || raft.get_snapshot().get_metadata().index != 0;

@@ -2,11 +2,14 @@
 //! are 8-byte aligned, which shortens the search for records after corruption.
 
 use prost::Message;
+use prost::encoding::{WireType, encode_key};
 use towline_proto::v1::SnapshotRecord;
 
 pub(super) const SEGMENT_MAGIC: [u8; 8] = *b"towwal01";
 pub(super) const SNAPSHOT_MAGIC: [u8; 8] = *b"towsnp01";
 const RECORD_MAGIC: u32 = 0x7472_3031;
+/// The field number of `SnapshotRecord.state`.
+const STATE_FIELD: u32 = 4;
 
 /// Size of a segment header.
 pub(super) const HEADER_BYTES: u64 = 40;
@@ -125,6 +128,21 @@ pub(super) fn encode_snapshot(snapshot: &SnapshotRecord) -> Vec<u8> {
     snapshot.encode(&mut bytes).expect("a vector grows as needed");
     let crc = crc32c::crc32c(&bytes[20..]);
     bytes[16..20].copy_from_slice(&crc.to_le_bytes());
+    bytes
+}
+
+/// Returns the part of a snapshot file that precedes a state with this length and CRC. Its size
+/// depends on neither, so it can be written after the state.
+pub(super) fn snapshot_prefix(label: &SnapshotRecord, length: usize, crc: u32) -> Vec<u8> {
+    let mut fields = label.encode_to_vec();
+    encode_key(STATE_FIELD, WireType::LengthDelimited, &mut fields);
+    // A varint that is padded to eight bytes.
+    fields.extend((0..7).map(|digit| (length >> (7 * digit)).to_le_bytes()[0] | 0x80));
+    fields.push(0);
+    let mut bytes = SNAPSHOT_MAGIC.to_vec();
+    bytes.extend(((fields.len() + length) as u64).to_le_bytes());
+    bytes.extend(crc32c::crc32c_combine(crc32c::crc32c(&fields), crc, length).to_le_bytes());
+    bytes.extend(fields);
     bytes
 }
 

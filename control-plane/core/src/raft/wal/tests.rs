@@ -240,3 +240,36 @@ fn open_syncs_records_of_a_killed_process() {
     assert_eq!(last_of(&recovered), 4);
     assert!(!next.disk_mut().unsynced, "a power cut would take an acknowledged entry");
 }
+
+#[test]
+fn a_streamed_snapshot_holds_the_same_message_as_an_encoded_one() {
+    use towline_proto::v1::{AuditEntry, DedupRecord, StateSnapshot};
+
+    use crate::raft::snapshot::{self, Frozen, Unencoded};
+
+    let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/golden");
+    for (file, count) in std::fs::read_dir(golden).unwrap().zip(0u64..) {
+        let bytes = std::fs::read(file.unwrap().path()).unwrap();
+        // Enlarge the state, so that it takes a varying number of parts.
+        let mut message = StateSnapshot::decode(&bytes[..]).unwrap();
+        let keys = (0..count * 20).map(|key| key.to_be_bytes().repeat(100));
+        message.dedup.extend(keys.map(|key| DedupRecord { key, ..Default::default() }));
+        if let Some(audit) = &mut message.audit {
+            let next = audit.dropped_sequence + audit.entries.len() as u64 + 1;
+            let entry = |sequence| AuditEntry { sequence, ..Default::default() };
+            audit.entries.extend((next..next + 200).map(entry));
+        }
+        let state = snapshot::decode(1, &message.encode_to_vec()).unwrap();
+
+        let mut disk = log_of(3);
+        let label = SnapshotRecord { index: 2, term: 1, ..Default::default() };
+        let unencoded = Unencoded { label: label.clone(), state: Frozen::of(&state) };
+        assert_eq!(crate::raft::wal::stream_snapshot(&mut disk, unencoded), Ok(2));
+        let mut read = open(&disk).unwrap().1.snapshot.unwrap();
+        let streamed = std::mem::take(&mut read.state);
+        assert_eq!(read, label);
+        let encoded = snapshot::encode(&state);
+        assert_eq!(StateSnapshot::decode(&streamed[..]), StateSnapshot::decode(&encoded[..]));
+        assert_eq!(snapshot::decode(2, &streamed).unwrap(), state);
+    }
+}
