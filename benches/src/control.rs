@@ -6,10 +6,12 @@ mod etcd;
 mod failover;
 mod fill;
 mod gpus;
+mod growth;
 mod hollow;
 mod load;
 mod puts;
 mod scale;
+mod stalls;
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,11 +26,14 @@ use towline_proto::v1;
 use towline_rpc::grpc::{self, ControlPlaneClient};
 
 pub(crate) use self::fill::fill;
+use self::hollow::Hollow;
 use crate::{Row, report};
 
 const MEMBERS: [&str; 3] = ["m1", "m2", "m3"];
 /// Image of all sandboxes. Hollow nodes never read it.
 const IMAGE: &str = "hollow:1";
+/// Sandboxes per batch call.
+const BATCH: usize = 500;
 /// Timeout for steps that are slow with 10,000 nodes.
 const SLOW_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -44,6 +49,9 @@ pub(crate) struct ControlArgs {
     /// Number of sandboxes in the scale benchmark
     #[arg(long, default_value_t = 300_000)]
     control_sandboxes: usize,
+    /// Final number of sandboxes in the growth benchmark
+    #[arg(long, default_value_t = 1_000_000)]
+    control_growth: usize,
 }
 
 /// A benchmark that can run on its own. The variants are in table order.
@@ -59,11 +67,18 @@ pub(crate) enum Part {
     Losses,
     /// A cluster of the maximum size
     Scale,
+    /// Memory and restart time, as a cluster grows
+    Growth,
+}
+
+/// Returns a runtime with one worker, so that tasks which share a connection do not contend for it.
+fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()
 }
 
 /// Runs the selected benchmarks, or all of them if none is selected.
 pub(crate) fn measure(bin_dir: &Path, args: &ControlArgs) -> anyhow::Result<Vec<Row>> {
-    let runtime = tokio::runtime::Runtime::new()?;
+    let runtime = runtime()?;
     let is_selected = |part: &&Part| args.parts.is_empty() || args.parts.contains(part);
     let (nodes, sandboxes) = (args.control_nodes, args.control_sandboxes);
     let mut rows = Vec::new();
@@ -74,9 +89,48 @@ pub(crate) fn measure(bin_dir: &Path, args: &ControlArgs) -> anyhow::Result<Vec<
             Part::Puts => puts::measure(bin_dir, &runtime),
             Part::Losses => failover::measure(bin_dir, &runtime),
             Part::Scale => scale::measure(bin_dir, &runtime, nodes, sandboxes),
+            Part::Growth => growth::measure(bin_dir, &runtime, nodes, args.control_growth),
         }?));
     }
     Ok(rows)
+}
+
+/// Starts `nodes` hollow nodes and waits until sandboxes can be placed on all of them.
+async fn add_nodes(fleet: &Fleet, nodes: usize) -> anyhow::Result<Hollow> {
+    let hollow = Hollow::start(&MEMBERS.map(|member| fleet.admin_socket(member)), nodes).await?;
+    let (_, mut client) = leader(fleet).await?;
+    put_image(&mut client).await?;
+    until_registered(&mut client, nodes).await?;
+    Ok(hollow)
+}
+
+/// Creates `count` sandboxes in large calls.
+async fn add_sandboxes(
+    client: &mut ControlPlaneClient<Channel>,
+    count: usize,
+) -> anyhow::Result<()> {
+    for created in (0..count).step_by(BATCH) {
+        create_many(client, BATCH.min(count - created)).await?;
+    }
+    Ok(())
+}
+
+/// Returns a member's revision, once it has reached `minimum_revision`.
+async fn revision(socket: &Path, minimum_revision: Option<u64>) -> anyhow::Result<u64> {
+    let mut client = grpc::control_plane(grpc::connect_unix(socket).await?);
+    let page = v1::ListSandboxesRequest { limit: 1, minimum_revision, ..Default::default() };
+    Ok(client.list_sandboxes(page).await?.into_inner().revision)
+}
+
+/// Starts a stopped member, and returns the time until it has reached the revision `known`.
+async fn restart(fleet: &Fleet, member: &str, known: u64) -> anyhow::Result<Duration> {
+    let began = Instant::now();
+    fleet.start_member(member);
+    while revision(&fleet.admin_socket(member), Some(known)).await.is_err() {
+        anyhow::ensure!(began.elapsed() < SLOW_TIMEOUT, "the member did not restart in time");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    Ok(began.elapsed())
 }
 
 /// Starts three members with no nodes.

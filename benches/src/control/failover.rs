@@ -1,18 +1,21 @@
-//! Failover: write unavailability after a leader crash or a leadership transfer, and the time to
-//! reschedule the sandboxes of failed nodes.
+//! Failover: write unavailability after a leader crashes, stops or transfers leadership, and the
+//! time to reschedule the sandboxes of failed nodes.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use rustix::process::Signal;
 use tokio::runtime::Runtime;
 use tokio_stream::StreamExt as _;
 use towline_end_to_end::Fleet;
 use towline_proto::v1::{self, watch_event::Event};
+use towline_rpc::authority::CaCertificate;
 use towline_rpc::grpc;
+use towline_sdk::session::{RpcClient, Session};
 
 use super::hollow::Hollow;
-use super::{MEMBERS, create, key, leader, members, put_image};
+use super::{MEMBERS, add_nodes, create, key, leader, members};
 use crate::Row;
 use crate::stats::{median, ms, percentile};
 
@@ -23,38 +26,35 @@ const NODES: usize = 40;
 const LOST: usize = 8;
 const SANDBOXES: usize = 400;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for the other follower to reconnect to a restarted member.
+const SETTLE_TIME: Duration = Duration::from_millis(600);
+/// Time for which writes are timed after a signal. The first may still reach the old leader.
+const OBSERVATION_TIME: Duration = Duration::from_millis(300);
 
 pub(crate) fn measure(bin_dir: &Path, runtime: &Runtime) -> anyhow::Result<Vec<Row>> {
     let fleet = members(bin_dir)?;
-    let sockets = MEMBERS.map(|member| fleet.admin_socket(member));
-    let mut hollow = runtime.block_on(async {
-        let hollow = Hollow::start(&sockets, NODES).await?;
-        put_image(&mut leader(&fleet).await?.1).await?;
-        anyhow::Ok(hollow)
-    })?;
-    let (mut crashes, mut hand_overs) = (Vec::new(), Vec::new());
+    let mut hollow = runtime.block_on(add_nodes(&fleet, NODES))?;
+    let mut hand_overs = Vec::new();
+    let mut crashes = Vec::new();
+    let mut stops = Vec::new();
     for _ in 0..CRASHES {
         fleet.until_caught_up(MEMBERS.len());
         hand_overs.push(runtime.block_on(hand_over(&fleet))?);
-        let (name, _) = runtime.block_on(leader(&fleet))?;
-        let began = Instant::now();
-        fleet.kill(name);
-        runtime.block_on(until_write_succeeds(&fleet))?;
-        crashes.push(began.elapsed());
-        fleet.start_member(name);
+        for (signal, outages) in [(Signal::KILL, &mut crashes), (Signal::TERM, &mut stops)] {
+            fleet.until_caught_up(MEMBERS.len());
+            std::thread::sleep(SETTLE_TIME);
+            let (name, outage) = runtime.block_on(end_leader(&fleet, signal))?;
+            outages.push(outage);
+            fleet.start_member(name);
+        }
     }
     fleet.until_caught_up(MEMBERS.len());
     let moved = runtime.block_on(lose_nodes(&fleet, &mut hollow))?;
-    let (p50, p99) = (median(&crashes), percentile(&crashes, 0.99));
     let handed = median(&hand_overs);
     let (moved_p50, moved_p99) = (median(&moved), percentile(&moved, 0.99));
     Ok(vec![
-        Row {
-            label: "leader crash: time until the next acknowledged write",
-            goal: "p50 ≤ 1.5 s, p99 ≤ 3 s",
-            measured: format!("p50 {}, longest of {CRASHES} {}", ms(p50), ms(p99)),
-            met: p50 <= Duration::from_millis(1500) && p99 <= Duration::from_secs(3),
-        },
+        outage_row("leader crash: time until the next acknowledged write", &crashes),
+        outage_row("leader stop: time until the next acknowledged write", &stops),
         Row {
             label: "leadership transfer: time until the next acknowledged write",
             goal: "≤ 100 ms",
@@ -73,6 +73,48 @@ pub(crate) fn measure(bin_dir: &Path, runtime: &Runtime) -> anyhow::Result<Vec<R
             met: moved_p99 <= Duration::from_secs(15),
         },
     ])
+}
+
+pub(super) fn outage_row(label: &'static str, outages: &[Duration]) -> Row {
+    let longest = percentile(outages, 1.0);
+    let count = outages.len();
+    Row {
+        label,
+        goal: "≤ 0.5 s",
+        measured: format!("p50 {}, longest of {count} {}", ms(median(outages)), ms(longest)),
+        met: longest <= Duration::from_millis(500),
+    }
+}
+
+/// Ends the leader with a signal while a user writes through the SDK, with its usual retries.
+/// Returns the leader's name and the duration of the slowest write.
+pub(super) async fn end_leader(
+    fleet: &Fleet,
+    signal: Signal,
+) -> anyhow::Result<(&'static str, Duration)> {
+    let login = fleet.laptop.root().join("config/towline/contexts/fleet");
+    let read = |name: &str| std::fs::read_to_string(login.join(name));
+    let ca = CaCertificate::from_pem(&read("ca.pem")?)?;
+    let endpoints = MEMBERS.map(|member| fleet.endpoint(member)).to_vec();
+    let session = Session::in_memory(&read("cert.pem")?, &read("key.pem")?, ca, endpoints)?;
+    let write = async || {
+        let request = &create();
+        let began = Instant::now();
+        let call =
+            |mut client: RpcClient| async move { client.create_sandbox(request.clone()).await };
+        Box::pin(session.call(call)).await.map(|_| began.elapsed())
+    };
+    write().await?;
+    let (name, _) = leader(fleet).await?;
+    fleet.signal(name, signal);
+    let began = Instant::now();
+    let mut slowest = Duration::ZERO;
+    while began.elapsed() < OBSERVATION_TIME {
+        slowest = slowest.max(write().await?);
+    }
+    fleet.kill(name);
+    // The leader may have led until now, if the signal had no effect.
+    Ok((name, slowest.max(write().await?)))
 }
 
 /// Creates a sandbox, trying each member until one succeeds.

@@ -6,23 +6,19 @@ use std::path::Path;
 use towline_rpc::grpc;
 
 use super::hollow::Hollow;
-use super::{ControlArgs, create_many, put_image, until_registered};
-
-const BATCH: usize = 500;
+use super::{ControlArgs, add_sandboxes, put_image, until_registered};
 
 /// Fills the cluster whose leader owns `socket`, prints `ready`, and runs the nodes until standard
 /// input ends.
 #[expect(clippy::print_stdout, reason = "the caller waits for this line")]
 pub(crate) fn fill(socket: &Path, args: &ControlArgs) -> anyhow::Result<()> {
-    let runtime = tokio::runtime::Runtime::new()?;
+    let runtime = super::runtime()?;
     let _nodes = runtime.block_on(async {
         let nodes = Hollow::start(&[socket.to_owned()], args.control_nodes).await?;
         let mut client = grpc::control_plane(grpc::connect_unix(socket).await?);
         put_image(&mut client).await?;
         until_registered(&mut client, args.control_nodes).await?;
-        for created in (0..args.control_sandboxes).step_by(BATCH) {
-            create_many(&mut client, BATCH.min(args.control_sandboxes - created)).await?;
-        }
+        add_sandboxes(&mut client, args.control_sandboxes).await?;
         anyhow::Ok(nodes)
     })?;
     println!("ready");

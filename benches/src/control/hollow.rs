@@ -2,24 +2,31 @@
 //! immediately report each sandbox in its desired state.
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::{interval_at, sleep_until};
+use tokio::time::{MissedTickBehavior, interval_at, sleep_until};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use towline_proto::limits::HEARTBEAT_INTERVAL;
 use towline_proto::v1::{self, Desired, Phase, node_directive::Directive, node_report::Report};
 use towline_rpc::grpc;
+use towline_rpc::retry::{RetryPolicy, RetrySchedule};
 
-/// Number of nodes that share a connection to each member.
+/// Number of nodes that share a connection to each member. They send their heartbeats together,
+/// because a system call for each would take half of the machine.
 const NODES_PER_CONNECTION: usize = 100;
 /// Delay for batching observations, as in the node agent.
 const BATCH_DELAY: Duration = Duration::from_millis(50);
-/// Delay before trying the next member.
-const RECONNECT_DELAY: Duration = Duration::from_millis(200);
+/// Backoff before trying the next member, as in the node agent.
+const RECONNECT: RetryPolicy = RetryPolicy {
+    first: Duration::from_millis(100),
+    longest: Duration::from_secs(3),
+    deadline: Duration::from_secs(24 * 3600),
+};
+const HEARTBEATS_PER_HEALTH_REPORT: u64 = 60;
 
 /// Capacity of each node.
 pub(crate) const CAPACITY: v1::Capacity =
@@ -35,6 +42,7 @@ impl Hollow {
     pub(crate) async fn start(sockets: &[PathBuf], count: usize) -> anyhow::Result<Self> {
         let mut nodes = Vec::new();
         let mut channels = Vec::new();
+        let began = Instant::now();
         for number in 0..count {
             if number % NODES_PER_CONNECTION == 0 {
                 channels.clear();
@@ -42,8 +50,9 @@ impl Hollow {
                     channels.push(grpc::connect_unix(socket).await?);
                 }
             }
+            let offset = Duration::from_millis((number / NODES_PER_CONNECTION * 10 % 1000) as u64);
             let mut node = JoinSet::new();
-            node.spawn(run_node(format!("hollow-{number}"), channels.clone(), number));
+            node.spawn(run_node(format!("hollow-{number}"), channels.clone(), began + offset));
             nodes.push(node);
         }
         Ok(Self { nodes })
@@ -55,10 +64,12 @@ impl Hollow {
     }
 }
 
-async fn run_node(name: String, members: Vec<Channel>, number: usize) {
+/// Runs one node, whose heartbeats are due whole intervals after `phase`.
+async fn run_node(name: String, members: Vec<Channel>, phase: Instant) {
+    let mut backoff = RetrySchedule::new(RECONNECT);
     for member in members.iter().cycle() {
-        drop(session(&name, member.clone(), number).await);
-        tokio::time::sleep(RECONNECT_DELAY).await;
+        drop(session(&name, member.clone(), phase, &mut backoff).await);
+        tokio::time::sleep(backoff.next(Duration::ZERO).unwrap_or(RECONNECT.longest)).await;
     }
 }
 
@@ -77,15 +88,21 @@ fn register(name: &str) -> v1::RegisterNode {
     }
 }
 
-async fn session(name: &str, member: Channel, number: usize) -> anyhow::Result<()> {
+async fn session(
+    name: &str,
+    member: Channel,
+    phase: Instant,
+    backoff: &mut RetrySchedule,
+) -> anyhow::Result<()> {
     let (up, outgoing) = mpsc::channel(16);
     let wrap = |report: Report| v1::NodeReport { report: Some(report) };
     up.send(wrap(Report::Register(register(name)))).await?;
     let mut uplink = grpc::node_uplink(member);
     let mut down = uplink.session(ReceiverStream::new(outgoing)).await?.into_inner();
-    // Stagger the heartbeats.
-    let first = Duration::from_millis(number as u64 * 7 % 1000);
-    let mut beat = interval_at((Instant::now() + first).into(), HEARTBEAT_INTERVAL);
+    let first = phase + Duration::from_secs(phase.elapsed().as_secs() + 1);
+    let mut beat = interval_at(first.into(), HEARTBEAT_INTERVAL);
+    beat.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    let mut beats = 0u64;
     let (mut pending, mut sequence, mut due) = (Vec::new(), 0, None);
     let mut in_flight = false;
     loop {
@@ -96,6 +113,7 @@ async fn session(name: &str, member: Channel, number: usize) -> anyhow::Result<(
                     pending.push(observe(desired));
                     due = due.or_else(|| Some(Instant::now() + BATCH_DELAY));
                 }
+                Some(Directive::Registered(_)) => *backoff = RetrySchedule::new(RECONNECT),
                 Some(Directive::ObservedAck(_)) => in_flight = false,
                 Some(Directive::MustReset(reset)) => anyhow::bail!(reset.reason),
                 Some(_) => {}
@@ -105,7 +123,12 @@ async fn session(name: &str, member: Channel, number: usize) -> anyhow::Result<(
                 let now = clock_gettime(ClockId::Boottime);
                 let ms = now.tv_sec * 1000 + now.tv_nsec / 1_000_000;
                 let sent_boottime_ms = u64::try_from(ms)?;
-                up.send(wrap(Report::Heartbeat(v1::Heartbeat { sent_boottime_ms, key_generation: 0 }))).await?;
+                let heartbeat = v1::Heartbeat { sent_boottime_ms, ..Default::default() };
+                up.send(wrap(Report::Heartbeat(heartbeat))).await?;
+                if beats.is_multiple_of(HEARTBEATS_PER_HEALTH_REPORT) {
+                    up.send(wrap(Report::Health(health()))).await?;
+                }
+                beats += 1;
             }
             () = sleep_until(at.into()), if due.is_some() && !in_flight => {
                 (sequence, due, in_flight) = (sequence + 1, None, true);
@@ -113,6 +136,26 @@ async fn session(name: &str, member: Channel, number: usize) -> anyhow::Result<(
                 up.send(wrap(Report::Observed(v1::ObservedBatch { sequence, observed }))).await?;
             }
         }
+    }
+}
+
+/// Returns the report of a healthy node that stores every kind of data.
+fn health() -> v1::NodeHealth {
+    let total_bytes = CAPACITY.disk_mib << 20;
+    let file_system = v1::FileSystemSpace {
+        path: "/var/lib/towline/node".to_owned(),
+        total_bytes,
+        available_bytes: total_bytes / 2,
+        pressure: false,
+    };
+    let kinds = v1::SpaceKind::Sandboxes as i32..=v1::SpaceKind::Other as i32;
+    let bytes = total_bytes / 16;
+    let uses = kinds.map(|kind| v1::SpaceUse { kind, bytes, reclaimable_bytes: bytes / 4 });
+    let now_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    v1::NodeHealth {
+        file_systems: vec![file_system],
+        uses: uses.collect(),
+        certificate_expires_ms: (now_s + 30 * 24 * 3600) * 1000,
     }
 }
 

@@ -10,9 +10,8 @@ use tonic::transport::Channel;
 use towline_rpc::grpc;
 
 use super::etcd::{self, Etcd, Put};
-use super::hollow::Hollow;
 use super::load::{cpu, drive};
-use super::{MEMBERS, create, create_many, leader, members, put_image, until_registered};
+use super::{BATCH, MEMBERS, add_nodes, create, create_many, leader, members};
 use crate::Row;
 use crate::stats::{median, ms, percentile};
 
@@ -21,8 +20,7 @@ const ROUNDS: usize = 3;
 const ROUND: Duration = Duration::from_secs(5);
 const CALLERS: usize = 64;
 const CONNECTIONS: usize = 4;
-/// Sandboxes per batch call, and the number of concurrent batch calls.
-const BATCH: usize = 500;
+/// Number of concurrent batch calls.
 const BATCHES: usize = 4;
 const NODES: usize = 200;
 /// Size of an etcd value. A sandbox's record is larger.
@@ -45,11 +43,8 @@ pub(crate) fn measure(bin_dir: &Path, runtime: &Runtime) -> anyhow::Result<Vec<R
     let etcd = Etcd::start(&fleet.laptop.root().join("state"))?;
     let sync = sync_time(&fleet.laptop.root().join("state"))?;
     let results = runtime.block_on(async {
-        let sockets = MEMBERS.map(|member| fleet.admin_socket(member));
-        let _hollow = Hollow::start(&sockets, NODES).await?;
-        let (name, mut first) = leader(&fleet).await?;
-        put_image(&mut first).await?;
-        until_registered(&mut first, NODES).await?;
+        let _hollow = add_nodes(&fleet, NODES).await?;
+        let (name, _) = leader(&fleet).await?;
         let (mut ours, mut theirs) = (Vec::new(), Vec::new());
         for number in 0..CONNECTIONS {
             ours.push(grpc::connect_unix(&fleet.admin_socket(name)).await?);

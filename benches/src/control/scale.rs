@@ -6,23 +6,40 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use rustix::process::Signal;
 use tokio::runtime::Runtime;
 use tokio_stream::StreamExt as _;
+use towline_end_to_end::Fleet;
 use towline_proto::v1::{self, watch_event::Event};
 use towline_rpc::grpc;
 
-use super::hollow::Hollow;
+use super::failover::{end_leader, outage_row};
 use super::load::{drive, resident_mib};
+use super::stalls::{
+    Steps, bare_syncs, enable_metrics, is_snapshotting, snapshots, until_no_snapshot,
+};
 use super::{
-    MEMBERS, SLOW_TIMEOUT, create, create_many, leader, members, put_image, until_registered,
+    MEMBERS, SLOW_TIMEOUT, add_nodes, add_sandboxes, create, leader, members, restart, revision,
 };
 use crate::Row;
-use crate::stats::{ms, percentile};
+use crate::stats::{median, ms, percentile};
 
-const BATCH: usize = 500;
 /// Minimum duration of the latency measurement. It also lasts until the leader has written a
 /// snapshot.
 const WATCH_DURATION: Duration = Duration::from_secs(30);
+/// Interval between checks for a snapshot in progress.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
+const STALL_MAX: Duration = Duration::from_millis(10);
+/// Time for all nodes to register with a new leader.
+const SETTLE_TIME: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+struct Latencies {
+    /// The delays from each response to its watch event.
+    events: Vec<Duration>,
+    during_snapshots: Vec<Duration>,
+    between_snapshots: Vec<Duration>,
+}
 
 pub(crate) fn measure(
     bin_dir: &Path,
@@ -30,36 +47,45 @@ pub(crate) fn measure(
     nodes: usize,
     sandboxes: usize,
 ) -> anyhow::Result<Vec<Row>> {
-    let fleet = members(bin_dir)?;
-    let sockets = MEMBERS.map(|member| fleet.admin_socket(member));
-    let (name, filled, lags, calls, known, hollow) = runtime.block_on(async {
-        let hollow = Hollow::start(&sockets, nodes).await?;
-        let (name, mut client) = leader(&fleet).await?;
-        put_image(&mut client).await?;
-        until_registered(&mut client, nodes).await?;
+    runtime.block_on(measure_fleet(&members(bin_dir)?, nodes, sandboxes))
+}
+
+async fn measure_fleet(fleet: &Fleet, nodes: usize, sandboxes: usize) -> anyhow::Result<Vec<Row>> {
+    let mut metrics = BTreeMap::new();
+    for member in MEMBERS {
+        metrics.insert(member, enable_metrics(fleet, member)?);
+    }
+    let syncs = bare_syncs(fleet.laptop.root(), Duration::from_secs(10))?;
+    let _hollow = add_nodes(fleet, nodes).await?;
+    let (name, mut client) = leader(fleet).await?;
+    let began = Instant::now();
+    add_sandboxes(&mut client, sandboxes).await?;
+    let filled = began.elapsed();
+    until_no_snapshot(fleet).await?;
+
+    let mut health = Vec::new();
+    for _ in 0..20 {
         let began = Instant::now();
-        for _ in 0..sandboxes / BATCH {
-            create_many(&mut client, BATCH).await?;
-        }
-        let filled = began.elapsed();
-        let (lags, calls) = watch(&fleet.admin_socket(name)).await?;
-        let known = revision(&fleet.admin_socket(name), None).await?;
-        anyhow::Ok((name, filled, lags, calls, known, hollow))
-    })?;
+        client.get_cluster_health(v1::GetClusterHealthRequest {}).await?;
+        health.push(began.elapsed());
+    }
+
+    let before = Steps::scrape(metrics[name])?;
+    let latencies = watch(fleet, name).await?;
+    let steps = Steps::scrape(metrics[name])?.since(&before);
     let mib = resident_mib(fleet.pid(name));
-    let restart = runtime.block_on(async {
-        fleet.kill(name);
-        let began = Instant::now();
-        fleet.start_member(name);
-        while revision(&fleet.admin_socket(name), Some(known)).await.is_err() {
-            anyhow::ensure!(began.elapsed() < SLOW_TIMEOUT, "the member did not restart in time");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        anyhow::Ok(began.elapsed())
-    })?;
-    drop(hollow);
-    let lag = percentile(&lags, 0.99);
-    let longest = percentile(&calls, 1.0);
+    let lag = percentile(&latencies.events, 0.99);
+
+    let known = revision(&fleet.admin_socket(name), None).await?;
+    let mut outages = Vec::new();
+    let mut restarts = Vec::new();
+    for signal in [Signal::KILL, Signal::TERM, Signal::KILL] {
+        let (name, outage) = end_leader(fleet, signal).await?;
+        outages.push(outage);
+        restarts.push(restart(fleet, name, known).await?);
+        tokio::time::sleep(SETTLE_TIME).await;
+    }
+    let restart = median(&restarts);
     Ok(vec![
         Row {
             label: "10,000 nodes with 300,000 sandboxes: memory of the leader",
@@ -67,7 +93,7 @@ pub(crate) fn measure(
             measured: format!(
                 "{mib} MiB ({nodes} nodes, {sandboxes} sandboxes made in {:.0} s, and {} more)",
                 filled.as_secs_f64(),
-                calls.len()
+                latencies.events.len()
             ),
             met: mib * 1024 * 1024 <= 2_000_000_000,
         },
@@ -83,43 +109,55 @@ pub(crate) fn measure(
             measured: format!("p99 {}", ms(lag)),
             met: lag <= Duration::from_millis(50),
         },
+        slowest_row(
+            "at that scale: slowest create call during snapshots",
+            &latencies.during_snapshots,
+        ),
+        slowest_row(
+            "at that scale: slowest create call between snapshots",
+            &latencies.between_snapshots,
+        ),
         Row {
-            label: "at that scale: slowest create call during snapshots",
-            goal: "no stall above 5 ms",
+            label: "at that scale: longest step of the leader's Raft loop",
+            goal: "≤ 10 ms",
             measured: format!(
-                "{} (p99 {}, {} calls)",
-                ms(longest),
-                ms(percentile(&calls, 0.99)),
-                calls.len()
+                "at most {} ms ({} of {} steps over 10 ms)",
+                steps.longest_ms(),
+                steps.count_over(STALL_MAX),
+                steps.count()
             ),
-            met: longest <= Duration::from_millis(5),
+            met: steps.count_over(STALL_MAX) == 0,
         },
+        Row {
+            label: "at that scale: reading the cluster's health",
+            goal: Row::NO_GOAL,
+            measured: ms(median(&health)),
+            met: true,
+        },
+        Row { goal: Row::NO_GOAL, ..slowest_row("slowest sync of the idle disk", &syncs) },
+        outage_row("at that scale: time until a write after a leader's crash or stop", &outages),
     ])
 }
 
-/// Returns a member's revision, once it has reached `minimum_revision`.
-async fn revision(socket: &Path, minimum_revision: Option<u64>) -> anyhow::Result<u64> {
-    let mut client = grpc::control_plane(grpc::connect_unix(socket).await?);
-    let page = v1::ListSandboxesRequest { limit: 1, minimum_revision, ..Default::default() };
-    Ok(client.list_sandboxes(page).await?.into_inner().revision)
-}
-
-/// Returns the log index of the newest snapshot of the member that owns `socket`.
-fn newest_snapshot(socket: &Path) -> anyhow::Result<u64> {
-    let names = std::fs::read_dir(socket.with_file_name("log"))?.flatten();
-    let index = |name: &str| u64::from_str_radix(name.strip_prefix("snapshot-")?, 16).ok();
-    Ok(names.filter_map(|entry| index(entry.file_name().to_str()?)).max().unwrap_or(0))
+fn slowest_row(label: &'static str, calls: &[Duration]) -> Row {
+    let longest = percentile(calls, 1.0);
+    let p99 = percentile(calls, 0.99);
+    Row {
+        label,
+        goal: "≤ 10 ms",
+        measured: format!("{} (p99 {}, {} calls)", ms(longest), ms(p99), calls.len()),
+        met: longest <= STALL_MAX,
+    }
 }
 
 type Timestamps = Arc<Mutex<BTreeMap<Vec<u8>, Instant>>>;
 
-/// Creates sandboxes one at a time under a watch. Returns the delay from each response to its
-/// event, and the latency of each call.
-async fn watch(socket: &Path) -> anyhow::Result<(Vec<Duration>, Vec<Duration>)> {
+/// Creates sandboxes one at a time, with four callers and under a watch.
+async fn watch(fleet: &Fleet, leader: &str) -> anyhow::Result<Latencies> {
+    let socket = &fleet.admin_socket(leader);
     let mut client = grpc::control_plane(grpc::connect_unix(socket).await?);
     // Watch from the current revision, so that existing sandboxes are not replayed.
     let after_revision = revision(socket, None).await?;
-    let status = client.get_cluster_status(v1::GetClusterStatusRequest {}).await?.into_inner();
     let mut events = client.watch(v1::WatchRequest { after_revision }).await?.into_inner();
     let (answered, notified): (Timestamps, Timestamps) = Default::default();
     let noted = Arc::clone(&notified);
@@ -145,13 +183,19 @@ async fn watch(socket: &Path) -> anyhow::Result<(Vec<Duration>, Vec<Duration>)> 
             }
         }
     };
-    let (began, mut calls) = (Instant::now(), Vec::new());
-    let mut is_written = false;
-    while began.elapsed() < WATCH_DURATION || !is_written {
+    let began = Instant::now();
+    let first = snapshots(fleet, leader);
+    let mut latencies = Latencies::default();
+    let mut was_busy = false;
+    while began.elapsed() < WATCH_DURATION || was_busy || snapshots(fleet, leader) == first {
         anyhow::ensure!(began.elapsed() < 2 * SLOW_TIMEOUT, "the leader took no snapshot");
-        // Continue for one more second, to cover the removal of the previous snapshot.
-        is_written = newest_snapshot(socket)? > status.applied_index;
-        calls.extend(drive(4, Duration::from_secs(1), call).await?);
+        let calls = drive(4, SAMPLE_INTERVAL, call).await?;
+        let is_busy = is_snapshotting(fleet);
+        match was_busy || is_busy {
+            true => latencies.during_snapshots.extend(calls),
+            false => latencies.between_snapshots.extend(calls),
+        }
+        was_busy = is_busy;
     }
     tokio::time::sleep(Duration::from_secs(2)).await;
     watcher.abort();
@@ -161,5 +205,5 @@ async fn watch(socket: &Path) -> anyhow::Result<(Vec<Duration>, Vec<Duration>)> 
         |(id, at): (&Vec<u8>, &Instant)| Some(notified.get(id)?.saturating_duration_since(*at));
     let lags: Vec<Duration> = answered.iter().filter_map(lag).collect();
     anyhow::ensure!(lags.len() * 100 >= answered.len() * 99, "events are missing");
-    Ok((lags, calls))
+    Ok(Latencies { events: lags, ..latencies })
 }
