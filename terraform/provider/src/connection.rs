@@ -3,7 +3,8 @@
 //! Nothing is read or dialled before the first call that needs the cluster, because the same apply may
 //! still have to create the cluster and write the token file.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
 use std::time::Duration;
 
 use tokio::sync::OnceCell;
@@ -12,7 +13,7 @@ use towline_sdk::config::EMBEDDED;
 use towline_sdk::{Admin, Client, env_vars, human};
 
 use crate::diagnostic::{Diagnostic, Result};
-use crate::login;
+use crate::login::{self, Login};
 use crate::schema::{Attribute, Format, Schema, Type};
 use crate::value::Value;
 
@@ -68,6 +69,11 @@ pub(crate) fn schema() -> Schema {
             "The user name to log in as with the token. The default is `terraform`.",
         ),
         Attribute::optional(
+            "keep_login",
+            Type::Bool,
+            "Whether the login with the token stays after `destroy` has removed its last resource.",
+        ),
+        Attribute::optional(
             "context",
             Type::IDENTITY,
             "A `tow` context, instead of `endpoint` and a token. The default is `TOWLINE_CONTEXT`, \
@@ -77,6 +83,11 @@ pub(crate) fn schema() -> Schema {
             "connect_timeout",
             Type::TIMEOUT,
             "How long to wait for a cluster that is starting or unreachable. The default is `5m`.",
+        ),
+        Attribute::optional(
+            "skip_removal_check",
+            Type::Bool,
+            "Whether a plan may destroy an object that seems to be in use. The apply fails if it is.",
         ),
     ];
     Schema::new("towline", DESCRIPTION, attributes).with_rules(|config| {
@@ -97,13 +108,17 @@ fn is_endpoint(text: &str) -> bool {
 pub(crate) struct Cluster {
     pub(crate) client: Client,
     pub(crate) admin: Admin,
+    /// Absent for a `tow` context, which the provider only borrows.
+    pub(crate) login: Option<Login>,
 }
+
+type Attempt = OnceCell<Result<Rc<Cluster>>>;
 
 /// A connection that opens on first use.
 pub(crate) struct Connection {
     config: Value,
     /// A permanent failure is kept, so that a wrong secret is sent only once.
-    cluster: OnceCell<Result<Cluster>>,
+    cluster: RefCell<Rc<Attempt>>,
     /// The start of the current outage. All operations share it, so that each does not wait anew.
     outage: Cell<Option<Instant>>,
 }
@@ -119,7 +134,7 @@ impl Connection {
         };
         default("endpoint", ENDPOINT_VARIABLE, "endpoint");
         default("token_file", TOKEN_FILE_VARIABLE, "token");
-        Self { config, cluster: OnceCell::new(), outage: Cell::new(None) }
+        Self { config, cluster: RefCell::default(), outage: Cell::new(None) }
     }
 
     /// Returns whether the provider block is known. During a plan it may depend on resources that
@@ -151,15 +166,38 @@ impl Connection {
         self.outage.set(None);
     }
 
+    pub(crate) fn checks_removals(&self) -> bool {
+        self.is_known() && !self.config.flag("skip_removal_check")
+    }
+
+    pub(crate) fn keeps_login(&self) -> bool {
+        self.config.flag("keep_login")
+    }
+
+    /// Returns the cluster if the connection is open.
+    pub(crate) fn opened(&self) -> Option<Rc<Cluster>> {
+        self.cluster.borrow().get()?.clone().ok()
+    }
+
+    /// Closes a connection whose login can be repeated. Returns whether the next call logs in.
+    pub(crate) fn log_in_again(&self) -> bool {
+        let is_repeatable = |login: &Login| login.is_repeatable;
+        if self.opened().is_some_and(|cluster| cluster.login.as_ref().is_some_and(is_repeatable)) {
+            self.cluster.take();
+        }
+        !self.cluster.borrow().initialized()
+    }
+
     /// Returns the cluster, after one attempt to log in if that is still needed.
-    pub(crate) async fn cluster(&self) -> Result<&Cluster> {
+    pub(crate) async fn cluster(&self) -> Result<Rc<Cluster>> {
         let attempt = || async {
             match Box::pin(self.open()).await {
                 Err(error) if error.is_transient => Err(error),
-                settled => Ok(settled),
+                settled => Ok(settled.map(Rc::new)),
             }
         };
-        self.cluster.get_or_try_init(attempt).await?.as_ref().map_err(Clone::clone)
+        let cell = Rc::clone(&self.cluster.borrow());
+        cell.get_or_try_init(attempt).await?.clone()
     }
 
     async fn open(&self) -> Result<Cluster> {
@@ -177,7 +215,10 @@ impl Connection {
             |detail| Err(Diagnostic::error("Incomplete provider configuration", detail));
         let client = match (config.has("endpoint"), config.has("token") || config.has("token_file"))
         {
-            (true, true) => login::login(config).await?,
+            (true, true) => {
+                let (client, login) = login::login(config).await?;
+                return Ok(Cluster { admin: client.admin(), client, login: Some(login) });
+            }
             (true, false) => return incomplete("`endpoint` needs `token_file` or `token`."),
             (false, true) => return incomplete("`token_file` and `token` need `endpoint`."),
             (false, false) if config.has("user") => {
@@ -187,7 +228,7 @@ impl Connection {
         };
         let is_embedded = client.context() == EMBEDDED;
         let admin = if is_embedded { embedded_admin().await? } else { client.admin() };
-        Ok(Cluster { client, admin })
+        Ok(Cluster { client, admin, login: None })
     }
 }
 

@@ -15,21 +15,32 @@ use crate::value::Value;
 
 /// A resource type, with the connection that its operations use.
 pub(crate) struct Lifecycle<'a> {
-    pub(crate) resource: &'a dyn Resource,
+    pub(crate) resource: &'static dyn Resource,
     pub(crate) schema: &'a Schema,
     pub(crate) connection: &'a Connection,
     pub(crate) stop: &'a CancellationToken,
 }
 
 impl Lifecycle<'_> {
-    fn begin(&self, action: &'static str, resource: &Value) -> Operation<'_> {
+    pub(crate) fn begin(&self, action: &'static str, resource: &Value) -> Operation<'_> {
         Operation::new(self.connection, self.stop, action, schema::timeout(resource, action))
     }
 
     /// Returns the current state, or null if the object is gone.
     pub(crate) async fn refresh(&self, state: &Value) -> Result<Value> {
         let observed = self.resource.read(&self.begin("read", state), state).await?;
-        Ok(observed.map_or(Value::Null, |observed| self.schema.refresh(state, &observed)))
+        let current =
+            observed.map_or(Value::Null, |observed| self.schema.refresh(state, &observed));
+        self.track(state, &current);
+        Ok(current)
+    }
+
+    fn track(&self, before: &Value, after: &Value) {
+        if let Some(cluster) = self.connection.opened()
+            && let Some(login) = &cluster.login
+        {
+            login.track(self.schema.name, before, after);
+        }
     }
 
     /// Carries out a plan, and returns the new state with any errors and warnings.
@@ -59,6 +70,7 @@ impl Lifecycle<'_> {
             diagnostics.push(error);
             self.after_failure(&op, prior, planned)
         });
+        self.track(prior, &state);
         (state, diagnostics)
     }
 

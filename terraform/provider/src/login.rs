@@ -4,13 +4,15 @@
 //! only one use. The certificate is therefore kept in `$XDG_STATE_HOME/towline/terraform`, in a
 //! directory named by a digest of the endpoint, the user and the token.
 
+mod history;
+mod stored;
+
 use std::fs::{File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use sha2::{Digest as _, Sha256};
 use towline_rpc::enroll::{self, EnrollError, JoinToken};
 use towline_rpc::status::RpcError;
 use towline_sdk::config::{self, Context};
@@ -19,6 +21,9 @@ use towline_sdk::{Client, Error, ErrorKind, env_vars, small_file, v1};
 
 use crate::diagnostic::{Diagnostic, Result, describe};
 use crate::value::Value;
+
+pub(crate) use history::reason_to_stay;
+pub(crate) use stored::Login;
 
 const DEFAULT_USER: &str = "terraform";
 /// The name of the context in error messages.
@@ -30,7 +35,7 @@ const LOCK_INTERVAL: Duration = Duration::from_millis(20);
 const PROBES: usize = 3;
 
 /// Returns a client for a provider block with an endpoint and a token.
-pub(crate) async fn login(config: &Value) -> Result<Client> {
+pub(crate) async fn login(config: &Value) -> Result<(Client, Login)> {
     // The endpoint may come from the environment, which Terraform has not validated.
     if let Some(mistake) = crate::connection::schema().validate(config).pop() {
         return Err(Diagnostic::error("Invalid provider configuration", mistake.detail));
@@ -49,21 +54,32 @@ pub(crate) async fn login(config: &Value) -> Result<Client> {
             .hint("Set XDG_STATE_HOME to a writable directory.")
     };
     let _lock = lock(&dir).await.map_err(not_stored)?;
+    let with_login = |client| {
+        let login = Login::new(&dir, &client, token.is_secret());
+        (client, login)
+    };
     if let Some(client) = resume(&dir).await {
-        return Ok(client);
+        return Ok(with_login(client));
     }
     let members: Vec<String> = endpoint.split(',').map(|it| it.trim().to_owned()).collect();
     let (leader, enrolled) = match Box::pin(enroll::enroll_at_leader(&members, &token, user)).await
     {
         Ok(enrolled) => enrolled,
         // The cluster may have come back since the first try, and the token may be used up.
-        Err(error) => return resume(&dir).await.ok_or_else(|| explain(endpoint, user, error)),
+        Err(error) => {
+            return resume(&dir)
+                .await
+                .map(with_login)
+                .ok_or_else(|| explain(endpoint, user, error));
+        }
     };
     let context = store_enrolled(&dir, &leader, &enrolled).map_err(not_stored)?;
     let json = serde_json::to_vec(&context).map_err(|error| not_stored(error.into()))?;
     config::write_private(&dir.join(CONTEXT_FILE), &json).map_err(not_stored)?;
     let session = Session::open(CONTEXT, &context).await.map_err(Error::from)?;
-    Ok(Client::from_session(Arc::new(session)))
+    let (client, login) = with_login(Client::from_session(Arc::new(session)));
+    login.begin_list().map_err(not_stored)?;
+    Ok((client, login))
 }
 
 fn read_secret(config: &Value) -> Result<String> {
@@ -84,8 +100,7 @@ fn read_secret(config: &Value) -> Result<String> {
 fn directory(identity: &[&str]) -> Result<PathBuf> {
     let state = env_vars::state_dir()
         .map_err(|error| Diagnostic::error("Could not store the certificate", error.to_string()))?;
-    let digest = Sha256::digest(identity.join("\n"));
-    Ok(state.join("terraform").join(towline_rpc::identity::hex(&digest[..16])))
+    Ok(state.join("terraform").join(stored::file_name(identity)))
 }
 
 /// Excludes other provider processes from `dir` until the file is dropped.
@@ -129,8 +144,9 @@ fn explain(endpoint: &str, user: &str, error: EnrollError) -> Diagnostic {
     if is_transient {
         return Error::new(ErrorKind::Unreachable, detail).into();
     }
-    Diagnostic::error("Login refused", detail).hint(
+    Diagnostic::error("Login refused", detail).hint(&format!(
         "Use the cluster's operator secret, or an unused join token for this `user`: \
-         `tow token create --role operator`.",
-    )
+         `tow token create --role operator --name {user}`. `destroy` ends the provider's login, \
+         unless `keep_login` is set.",
+    ))
 }

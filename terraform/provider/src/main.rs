@@ -1,20 +1,23 @@
 //! The Towline provider for OpenTofu and Terraform, on plugin protocol 6.
 //!
 //! `protocol` carries Terraform's calls to `provider`. Validation and planning are pure functions of
-//! a `schema`, and need no cluster. `resources`, `data_sources` and `join_token` call the cluster
-//! through an `operation`, which retries them until its timeout.
+//! a `schema`, and only `removals` asks the cluster about a plan. `resources`, `data_sources` and
+//! `join_token` call the cluster through an `operation`, which retries them until its timeout.
 
 mod connection;
 mod data_sources;
 mod diagnostic;
 mod join_token;
 mod lifecycle;
+mod lifted_limits;
 mod login;
+mod logout;
 mod operation;
 mod protocol;
 mod provider;
 #[cfg(test)]
 mod reference;
+mod removals;
 mod resources;
 mod schema;
 mod value;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
-use towline_sdk::{Progress, checkpoints, human, sandboxes, v1};
+use towline_sdk::{Progress, Reason, checkpoints, human, sandboxes, v1};
 
 use crate::connection::{Cluster, Connection};
 use crate::diagnostic::{Diagnostic, Result};
@@ -27,6 +27,7 @@ pub(crate) struct Operation<'a> {
     /// The latest reason for waiting, in the control plane's words where it gave any.
     status: RefCell<String>,
     is_uncertain: Cell<bool>,
+    has_logged_in_again: Cell<bool>,
     /// The attributes as of the last completed step, which the state keeps if a later step fails.
     pub(crate) progress: RefCell<Option<Value>>,
     pub(crate) warnings: RefCell<Vec<Diagnostic>>,
@@ -47,6 +48,7 @@ impl<'a> Operation<'a> {
             deadline: Instant::now() + timeout,
             status: RefCell::new(format!("{} has not answered", connection.describe())),
             is_uncertain: Cell::new(false),
+            has_logged_in_again: Cell::new(false),
             progress: RefCell::default(),
             warnings: RefCell::default(),
         }
@@ -73,12 +75,17 @@ impl<'a> Operation<'a> {
     ) -> Result<T> {
         loop {
             let began = Instant::now();
-            let attempt = async { Ok(call(self.connection.cluster().await?).await?) };
+            let attempt = async { Ok(call(&*self.connection.cluster().await?).await?) };
             let result = self.bounded(Duration::ZERO, Box::pin(attempt)).await?;
             if let Some(value) = self.settle(began, result).await? {
                 return Ok(value);
             }
         }
+    }
+
+    /// Opens the connection. A deletion that needs no call does this, so that a logout can follow.
+    pub(crate) async fn connect(&self) -> Result<()> {
+        self.call(async |_| Ok(())).await
     }
 
     /// Like [`Self::call`], for a write. A repeated write may find its own effect: see
@@ -95,7 +102,7 @@ impl<'a> Operation<'a> {
                 continue;
             };
             let was_uncertain = self.is_uncertain.replace(true);
-            let result = self.bounded(WRITE_TIMEOUT, Box::pin(write(cluster))).await?;
+            let result = self.bounded(WRITE_TIMEOUT, Box::pin(write(&cluster))).await?;
             let result = result.map_err(Diagnostic::from);
             self.is_uncertain
                 .set(result.as_ref().is_err_and(|it| was_uncertain || it.is_transient));
@@ -113,6 +120,14 @@ impl<'a> Operation<'a> {
                 return Ok(Some(value));
             }
             Err(error) if error.is_transient => error,
+            // The `destroy` of another configuration may have removed the provider's user.
+            Err(error)
+                if error.is(Reason::NotLoggedIn)
+                    && !self.has_logged_in_again.replace(true)
+                    && self.connection.log_in_again() =>
+            {
+                error
+            }
             Err(error) => return Err(error),
         };
         let limit = match self.action {

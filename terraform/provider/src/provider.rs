@@ -2,6 +2,7 @@
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
+use std::io::{self, Write as _};
 
 use bytes::Bytes;
 use prost::Message;
@@ -13,17 +14,26 @@ use crate::data_sources::{self, DataSource};
 use crate::diagnostic::{Diagnostic, Result, attribute_step};
 use crate::join_token;
 use crate::lifecycle::Lifecycle;
+use crate::lifted_limits::LiftedLimits;
+use crate::logout::Logout;
 use crate::operation::Operation;
 use crate::protocol::messages::{self as m, AttributePath};
 use crate::protocol::msgpack::{decode, decode_json, encode};
+use crate::removals::Removals;
 use crate::resources::{self, Resource};
 use crate::schema::{STATE_VERSION, Schema};
 use crate::value::Value;
+
+/// The private data of a deletion that the command `destroy` has planned.
+const BY_DESTROY: &[u8] = b"(destroy)";
 
 pub(crate) struct Provider {
     resources: Vec<(Schema, &'static dyn Resource)>,
     data_sources: Vec<(Schema, DataSource)>,
     connection: OnceCell<Connection>,
+    removals: Removals,
+    lifted_limits: LiftedLimits,
+    logout: Logout,
     /// Cancelled when the user interrupts Terraform.
     stop: CancellationToken,
 }
@@ -34,6 +44,9 @@ impl Provider {
             resources: resources::ALL.iter().map(|it| (it.schema(), *it)).collect(),
             data_sources: DataSource::ALL.iter().map(|it| (it.schema(), *it)).collect(),
             connection: OnceCell::new(),
+            removals: Removals::default(),
+            lifted_limits: LiftedLimits::default(),
+            logout: Logout::default(),
             stop: CancellationToken::new(),
         }
     }
@@ -67,7 +80,7 @@ impl Provider {
             "PlanResourceChange" => {
                 let failed =
                     |error| m::PlanResponse { diagnostics: one(error), ..Default::default() };
-                self.plan(parse(request)?).unwrap_or_else(failed).encode_to_vec()
+                self.plan(parse(request)?).await.unwrap_or_else(failed).encode_to_vec()
             }
             "ApplyResourceChange" => {
                 let request: m::ChangeRequest = parse(request)?;
@@ -91,6 +104,14 @@ impl Provider {
                 self.stop.cancel();
                 Vec::new()
             }
+            "Shutdown" => {
+                if let Ok(connection) = self.connection()
+                    && let Err(error) = self.logout.finish(connection, &self.stop).await
+                {
+                    let _ = writeln!(io::stderr(), "[WARN] could not log out: {}", error.detail);
+                }
+                Vec::new()
+            }
             _ => return Err(Status::unimplemented(method)),
         })
     }
@@ -102,7 +123,7 @@ impl Provider {
             resources: self.resources.iter().map(|(schema, _)| named(schema)).collect(),
             data_sources: self.data_sources.iter().map(|(schema, _)| named(schema)).collect(),
             ephemeral_resources: BTreeMap::from([named(&join_token::schema())]),
-            capabilities: Some(m::Capabilities { schema_is_cacheable: true }),
+            capabilities: Some(m::Capabilities { plans_destroy: true, schema_is_cacheable: true }),
         }
     }
 
@@ -145,28 +166,61 @@ impl Provider {
             return m::StateResponse { state: request.state, diagnostics: one(warning) }
                 .encode_to_vec();
         }
-        let refresh =
-            async { self.lifecycle(&request.type_name)?.refresh(&decode(request.state)?).await };
+        let refresh = async {
+            let lifecycle = self.lifecycle(&request.type_name)?;
+            let current = lifecycle.refresh(&decode(request.state)?).await?;
+            self.removals.note_existing(lifecycle.schema.name, &current);
+            Ok(current)
+        };
         state(refresh.await)
     }
 
-    fn plan(&self, request: m::ChangeRequest) -> Result<m::PlanResponse> {
-        let schema = self.resource_schema(&request.type_name)?;
-        let (prior, config) = (decode(request.prior)?, decode(request.config)?);
+    async fn plan(&self, request: m::ChangeRequest) -> Result<m::PlanResponse> {
+        let lifecycle = self.lifecycle(&request.type_name)?;
+        let prior = decode(request.prior)?;
+        let mut response = m::PlanResponse { planned: encode(&Value::Null), ..Default::default() };
         if decode(request.next)?.is_null() {
-            return Ok(m::PlanResponse { planned: encode(&Value::Null), ..Default::default() });
+            self.removals.check_delete(&lifecycle, &prior).await?;
+            if self.removals.is_destroy() && lifecycle.connection.is_known() {
+                response.private = BY_DESTROY.into();
+            }
+            return Ok(response);
         }
-        let planned = schema.plan(&prior, &config);
+        let planned = lifecycle.schema.plan(&prior, &decode(request.config)?);
+        let replacing = lifecycle.schema.replacing(&prior, &planned);
+        if prior.is_null() {
+            // The name of a project, a user or a pool is its id.
+            let replaced = str::from_utf8(&request.private).ok().filter(|id| !id.is_empty());
+            self.removals
+                .check_create(&lifecycle, replaced.unwrap_or(planned.text("name")))
+                .await?;
+        } else {
+            self.removals.check_change(&lifecycle, &prior, &replacing).await?;
+            if replacing.is_empty() {
+                // If the user forces a replacement, Terraform plans a creation with this data next.
+                response.private = prior.text("id").into();
+            }
+        }
         let path = |name| AttributePath { steps: vec![attribute_step(name)] };
-        let requires_replace = schema.replacing(&prior, &planned).into_iter().map(path).collect();
-        Ok(m::PlanResponse { planned: encode(&planned), requires_replace, diagnostics: Vec::new() })
+        response.requires_replace = replacing.into_iter().map(path).collect();
+        response.planned = encode(&planned);
+        Ok(response)
     }
 
     async fn apply(&self, request: m::ChangeRequest) -> Result<m::ApplyResponse> {
         let lifecycle = self.lifecycle(&request.type_name)?;
         let (prior, planned) = (decode(request.prior)?, decode(request.next)?);
-        let (state, diagnostics) =
+        let (state, mut diagnostics) =
             lifecycle.apply(&prior, &planned, &decode(request.config)?).await;
+        if planned.is_null() {
+            diagnostics
+                .extend(self.lifted_limits.after_delete(&lifecycle, &prior, state.is_null()).await);
+        }
+        if request.private == BY_DESTROY && state.is_null() {
+            diagnostics.extend(self.logout.prepare(lifecycle.connection, &self.stop).await);
+        } else {
+            self.logout.cancel();
+        }
         let diagnostics = diagnostics.into_iter().map(Into::into).collect();
         Ok(m::ApplyResponse { state: encode(&state), diagnostics })
     }
@@ -194,6 +248,9 @@ impl Provider {
     async fn open(&self, request: m::ConfigRequest) -> Result<m::OpenResponse> {
         let config = decode(request.config)?;
         let (result, private) = join_token::open(self.connection()?, &self.stop, &config).await?;
+        if result.flag("revoke_on_close") {
+            self.removals.note_temporary_token(result.text("id"));
+        }
         Ok(m::OpenResponse { result: encode(&result), private, diagnostics: Vec::new() })
     }
 

@@ -3,6 +3,7 @@
 //! An update expects the version that the plan saw, so it never overwrites a change that the user has
 //! not reviewed.
 
+mod audit_retention;
 mod checkpoint;
 mod disk;
 mod image;
@@ -13,6 +14,7 @@ mod project;
 mod quota;
 pub(crate) mod sandbox;
 mod secret;
+mod signing_key;
 pub(crate) mod token;
 mod user;
 
@@ -26,6 +28,7 @@ use crate::schema::{Attribute, Schema, Type};
 use crate::value::Value;
 
 pub(crate) const ALL: &[&dyn Resource] = &[
+    &audit_retention::AuditRetention,
     &policy::Ceiling,
     &checkpoint::Checkpoint,
     &disk::Disk,
@@ -37,6 +40,7 @@ pub(crate) const ALL: &[&dyn Resource] = &[
     &quota::Quota,
     &sandbox::Sandbox,
     &secret::Secret,
+    &signing_key::SigningKey,
     &token::Token,
     &user::User,
 ];

@@ -106,6 +106,8 @@ pub(crate) struct NestedBlock {
 
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Capabilities {
+    #[prost(bool, tag = "1")]
+    pub(crate) plans_destroy: bool,
     #[prost(bool, tag = "2")]
     pub(crate) schema_is_cacheable: bool,
 }
@@ -202,6 +204,9 @@ pub(crate) struct ChangeRequest {
     pub(crate) next: Option<DynamicValue>,
     #[prost(message, optional, tag = "4")]
     pub(crate) config: Option<DynamicValue>,
+    /// `PlanResponse::private`, in the apply and in the second plan of a replacement.
+    #[prost(bytes = "vec", tag = "5")]
+    pub(crate) private: Vec<u8>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -210,6 +215,8 @@ pub(crate) struct PlanResponse {
     pub(crate) planned: Option<DynamicValue>,
     #[prost(message, repeated, tag = "2")]
     pub(crate) requires_replace: Vec<AttributePath>,
+    #[prost(bytes = "vec", tag = "3")]
+    pub(crate) private: Vec<u8>,
     #[prost(message, repeated, tag = "4")]
     pub(crate) diagnostics: Vec<Diagnostic>,
 }

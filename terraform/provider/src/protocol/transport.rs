@@ -27,7 +27,7 @@ const SHUTDOWN: &str = "/plugin.GRPCController/Shutdown";
 /// Size limit of a request, in bytes. A plan request carries a resource three times.
 const REQUEST_MAX: usize = 64 << 20;
 
-/// A call of the provider service.
+/// A call of the provider service, or `Shutdown`.
 pub(super) struct Call {
     pub(super) method: String,
     pub(super) request: Bytes,
@@ -90,10 +90,10 @@ impl Router {
     }
 
     async fn forward(self, path: String, request: Bytes) -> Result<Response<Vec<u8>>, Status> {
-        let Some(method) = path.strip_prefix(PROVIDER_SERVICE) else {
+        let method = path.strip_prefix(PROVIDER_SERVICE).unwrap_or_else(|| {
             self.shutdown.store(true, Ordering::Relaxed);
-            return Ok(Response::new(Vec::new()));
-        };
+            "Shutdown"
+        });
         let (reply, response) = oneshot::channel();
         // A failed send drops `reply`, which the next line reports.
         let _ = self.queue.send(Call { method: method.to_owned(), request, reply }).await;

@@ -9,7 +9,9 @@ use super::Declarative;
 use crate::schema::{Attribute, Format, Schema, Type};
 use crate::value::{Value, object};
 
-const DESCRIPTION: &str = r#"A project, which owns sandboxes and image names. It can be destroyed only when it has no users, sandboxes, image names or tokens. To rename a project that has users, set `create_before_destroy` in its `lifecycle` block, so that they move first.
+const DESCRIPTION: &str = r#"A project, which owns sandboxes and image names. A plan that destroys or replaces it fails if users, sandboxes or other contents would remain.
+
+A project with contents cannot be renamed. Add a second project with its own limits, move the users there and apply. Then remove the old one.
 
 ```hcl
 resource "towline_project" "ml" {

@@ -3,7 +3,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use tonic::async_trait;
-use towline_proto::ids::TokenId;
+use towline_proto::ids::{ClusterId, TokenId};
 use towline_sdk::admin::TokenOptions;
 use towline_sdk::session::{RpcClient, new_key};
 use towline_sdk::v1::{self, TokenRole};
@@ -17,7 +17,9 @@ use crate::operation::Operation;
 use crate::schema::{Attribute, Schema, Type};
 use crate::value::{Value, object};
 
-const DESCRIPTION: &str = r#"A join token. Once it is used up, expired or revoked, the next apply creates another, unless it is for a revoked user. Destroying it does not affect those who have joined with it.
+const DESCRIPTION: &str = r#"A join token. Once it is used up, expired or revoked, it stays in the state with `uses_left = 0`, and plans show no change. For a new one, apply with `-replace=towline_token.ada`, or set `keep_valid`. A new cluster gets new tokens.
+
+Destroying it does not affect those who have joined with it. To end a person's access with `destroy`, declare a `towline_user` for them.
 
 **The state and saved plans contain the secret**, in `token`. To keep it out of them, use the ephemeral `towline_join_token`.
 
@@ -71,8 +73,20 @@ fn named_user(token: &Value) -> Option<&str> {
 #[async_trait(?Send)]
 impl Resource for Token {
     fn schema(&self) -> Schema {
-        let uses_left = Attribute::computed("uses_left", Type::COUNT, "The uses that remain.");
-        let attributes = attributes().into_iter().chain([uses_left, Attribute::timeouts()]);
+        let own = [
+            Attribute::optional(
+                "keep_valid",
+                Type::Bool,
+                "Whether the next apply creates another token once this one is used up, expired or \
+                 revoked, as for machines that join later. A revoked user gets none.",
+            )
+            .updates_if(|prior, planned| {
+                !planned.flag("keep_valid") || prior.number("uses_left") != Some(0u32)
+            }),
+            Attribute::computed("uses_left", Type::COUNT, "The uses that remain."),
+            Attribute::timeouts(),
+        ];
+        let attributes = attributes().into_iter().chain(own);
         Schema::new("towline_token", DESCRIPTION, attributes)
     }
 
@@ -90,11 +104,7 @@ impl Resource for Token {
 
     async fn read(&self, op: &Operation<'_>, state: &Value) -> Result<Option<Value>> {
         let found = get::<v1::TokenSpec>(op, &state.text("id").into()).await?;
-        // Revoking a user revokes their tokens, and a new one would let them back in.
-        if found.is_none()
-            && let Some(name) = named_user(state)
-            && user::is_revoked(op, name).await?
-        {
+        if found.is_none() && stays_spent(op, state).await? {
             return Ok(Some(object! { uses_left: 0u32 }));
         }
         Ok(found.map(|found| {
@@ -120,6 +130,31 @@ impl Resource for Token {
     }
 }
 
+/// Returns whether a token that the cluster does not have stays in the state. The cluster forgets
+/// used, expired and revoked tokens alike, and none of these is a reason to grant access again.
+async fn stays_spent(op: &Operation<'_>, state: &Value) -> Result<bool> {
+    if !state.has("ttl") {
+        // An import has found nothing.
+        return Ok(false);
+    }
+    if !state.flag("keep_valid") && !predates_cluster(op, state).await? {
+        return Ok(true);
+    }
+    // Revoking a user revokes their tokens, and a new one would let them back in.
+    match named_user(state) {
+        Some(name) => user::is_revoked(op, name).await,
+        None => Ok(false),
+    }
+}
+
+/// Returns whether an earlier cluster has issued a token. Both ids hold their time of creation.
+async fn predates_cluster(op: &Operation<'_>, state: &Value) -> Result<bool> {
+    let id = async |cluster: &Cluster| Ok(cluster.client.session().context().cluster_id.clone());
+    let ids =
+        op.call(id).await?.parse::<ClusterId>().ok().zip(state.text("id").parse::<TokenId>().ok());
+    Ok(ids.is_some_and(|(cluster, token)| token.unix_ms() < cluster.unix_ms()))
+}
+
 /// Creates a token, and returns its attributes with the secret.
 pub(crate) async fn create(op: &Operation<'_>, planned: &Value) -> Result<Value> {
     if let Some(name) = named_user(planned) {
@@ -134,7 +169,7 @@ pub(crate) async fn create(op: &Operation<'_>, planned: &Value) -> Result<Value>
     };
     let key = new_key();
     let issue =
-        async |Cluster { client, admin }: &Cluster| issue(client, admin, &options, &key).await;
+        async |Cluster { client, admin, .. }: &Cluster| issue(client, admin, &options, &key).await;
     let created = op.write(issue).await?;
     let id = ids::id_text::<TokenId>(&created.token_id);
     op.progress.replace(Some(object! { id: id.as_str() }));

@@ -25,6 +25,9 @@ resource "towline_token" "ada" {
   role = "user"
   name = towline_user.ada.name
 }
+resource "towline_token" "expired" { ttl = "1s" }
+resource "towline_signing_key" "ml" { project = towline_project.ml.name }
+resource "towline_audit_retention" "cluster" { retention = "365d" }
 resource "towline_node_pool" "gpu" {
   name         = "gpu"
   max_size     = 2
@@ -106,6 +109,10 @@ fn opentofu_manages_the_current_context() {
     let greeting =
         cluster.tow(["exec", "--no-sync", "dev", "--", "sh", "-c", "echo \"$GREETING\""]);
     assert_eq!(greeting.finish(SHORT).ok().out(), "a \"b\" ${c}");
+
+    tofu.write("main.tf", &CONFIG.replace("name = \"ml\"", "name = \"ai\""));
+    assert_fails(tofu.run(&["plan"]), &["renames project `ml`, which still has user `ada`"]);
+    tofu.write("main.tf", CONFIG);
 
     cluster.tow(["stop", "dev"]).finish(SHORT).ok();
     assert_eq!(tofu.plan(), ["towline_sandbox.dev update"]);

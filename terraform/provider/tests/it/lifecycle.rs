@@ -230,12 +230,14 @@ fn import_everything(workspace: &Workspace<'_>, secrets: &[&str]) {
     };
     workspace.run(&[&["state", "rm"][..], &RESOURCES.map(|(address, _)| address)].concat()).ok();
     workspace.write("import.tf", &RESOURCES.map(block).concat());
-    // The cluster reports neither the origin of an image, nor which variables are secret, nor values.
+    // The cluster reports neither the origin of an image, nor which variables are secret, nor values,
+    // nor `keep_valid`.
     let updated = [
         "towline_image.local",
         "towline_image.pulled",
         "towline_sandbox.dev",
         "towline_secret.forge",
+        "towline_token.ada",
     ];
     apply(workspace, &all("no-op", &updated.map(|address| (address, "update"))), secrets);
     workspace.write("import.tf", "");

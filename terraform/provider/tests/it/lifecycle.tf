@@ -30,6 +30,8 @@ resource "towline_token" "ada" {
   name = towline_user.ada.name
   ttl  = var.updated ? "120m" : "1h"
   uses = 2
+
+  keep_valid = true
 }
 
 resource "towline_node_pool" "cpu" {

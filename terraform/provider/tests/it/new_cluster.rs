@@ -35,6 +35,7 @@ provider "towline" {
 }
 
 resource "towline_node_pool" "cpu" { name = "cpu" }
+resource "towline_token" "node" {}
 data "towline_cluster" "this" { depends_on = [terraform_data.cluster] }
 ephemeral "towline_join_token" "nodes" {}
 
@@ -47,10 +48,10 @@ resource "terraform_data" "joined" {
 "#;
 
 /// A control plane of one member, which is killed on drop.
-struct Member(Child);
+pub(crate) struct Member(Child);
 
 impl Member {
-    fn start(cluster: &Cluster, data: &str) -> Self {
+    pub(crate) fn start(cluster: &Cluster, data: &str) -> Self {
         let root = cluster.root();
         let (member, operator) = (root.join("member.secret"), root.join("operator.secret"));
         for (path, secret) in [(&member, "m".repeat(32).as_str()), (&operator, SECRET)] {
@@ -109,7 +110,7 @@ fn one_apply_is_enough(program: &'static str) {
     let _member = Member::start(&cluster, "second");
     workspace.set("TF_VAR_generation", "2");
     assert!(workspace.apply().ok().out().contains("were not refreshed"));
-    assert_eq!(workspace.plan(), ["towline_node_pool.cpu create"]);
+    assert_eq!(workspace.plan(), ["towline_node_pool.cpu create", "towline_token.node create"]);
     workspace.run(&["apply", "plan"]).ok();
 
     workspace.write("operator.secret", &SECRET.replace("operator", "mistaken"));

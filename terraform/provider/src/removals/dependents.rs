@@ -1,0 +1,190 @@
+//! Lists the objects for which the cluster would refuse a deletion.
+
+use std::collections::BTreeSet;
+
+use tokio::sync::OnceCell;
+use towline_proto::ids::{CheckpointId, DiskId, SandboxId, TokenId};
+use towline_sdk::admin::{CeilingSpec, Kind};
+use towline_sdk::ids::id_text;
+use towline_sdk::v1::{self, TokenRole};
+use towline_sdk::{Admin, ErrorKind, Reason, sandboxes};
+
+use super::conflicts::{CEILING, Cause, Dependent, Key, POOL, PROJECT, QUOTA, TOKEN, USER};
+use crate::connection::Cluster;
+use crate::diagnostic::{Diagnostic, Result};
+use crate::operation::Operation;
+use crate::value::Value;
+
+const DISK: &str = "towline_disk";
+const POLICY: &str = "towline_policy";
+
+type Found = towline_sdk::Result<Vec<Dependent>>;
+
+/// The cluster's longest lists, which are read at most once in a plan.
+#[derive(Default)]
+pub(super) struct Inventory {
+    sandboxes: OnceCell<Vec<v1::Sandbox>>,
+    checkpoints: OnceCell<Vec<v1::Checkpoint>>,
+}
+
+impl Inventory {
+    /// Returns the dependents of a resource. Fails for one that can never be deleted.
+    pub(super) async fn dependents(
+        &self,
+        op: &Operation<'_>,
+        key: &Key,
+        prior: &Value,
+        cause: Cause,
+    ) -> Result<Vec<Dependent>> {
+        if ![DISK, POLICY, POOL, PROJECT, USER].contains(&key.kind) {
+            return Ok(Vec::new());
+        }
+        let is_caller = async |Cluster { client, admin, .. }: &Cluster| {
+            Ok(!admin.is_admin_socket() && client.user() == key.id)
+        };
+        let reason = match key.kind {
+            PROJECT if key.id == "default" => "Every cluster has the project `default`.",
+            USER if op.call(is_caller).await? => "The provider is logged in as this user.",
+            _ => return op.call(async |cluster| self.list(cluster, key, prior, cause).await).await,
+        };
+        Err(Diagnostic::error("Cannot be destroyed", reason).hint("Forget it with `state rm`."))
+    }
+
+    async fn list(&self, cluster: &Cluster, key: &Key, prior: &Value, cause: Cause) -> Found {
+        let name = prior.text("name");
+        match key.kind {
+            PROJECT => {
+                let mut found = contents(&cluster.admin, name).await?;
+                found.extend(self.workloads(cluster, |project, _| project == name).await?);
+                if cause == Cause::Recreation {
+                    found.extend(limits(&cluster.admin, name).await?);
+                }
+                Ok(found)
+            }
+            USER => self.workloads(cluster, |_, owner| owner == name).await,
+            POOL => {
+                let nodes = cluster.client.list_nodes().await?.into_iter();
+                let ids: BTreeSet<_> =
+                    nodes.filter(|node| node.pool == name).map(|node| node.id).collect();
+                self.sandboxes(cluster, |sandbox, _| ids.contains(&sandbox.node_id)).await
+            }
+            POLICY => {
+                let project = prior.text("project");
+                self.sandboxes(cluster, |sandbox, spec| {
+                    sandbox.project == project && spec.policy == name
+                })
+                .await
+            }
+            _ => {
+                let is_disk = |mount: &v1::DiskMount| id_text::<DiskId>(&mount.disk_id) == key.id;
+                self.sandboxes(cluster, |_, spec| spec.disk_mounts().iter().any(is_disk)).await
+            }
+        }
+    }
+
+    async fn sandboxes(
+        &self,
+        cluster: &Cluster,
+        is_wanted: impl Fn(&v1::Sandbox, &v1::SandboxSpec) -> bool,
+    ) -> Found {
+        let all = self.sandboxes.get_or_try_init(|| cluster.admin.list_sandboxes()).await?;
+        let user = cluster.client.user();
+        let key = |id: &[u8]| Key::new("towline_sandbox", id_text::<SandboxId>(id));
+        let describe = |sandbox: &v1::Sandbox| {
+            let spec = sandbox.spec.as_ref().filter(|spec| is_wanted(sandbox, spec))?;
+            (sandbox.desired() != v1::Desired::Deleted).then(|| Dependent {
+                key: key(&sandbox.id),
+                name: format!("{}/{}", sandbox.project, sandboxes::name(sandbox)),
+                is_foreign: sandbox.owner != user
+                    || spec.folder.is_some()
+                    || sandbox.forked_from.is_some(),
+                parent: spec.service.as_ref().map(|service| key(&service.owner_id)),
+            })
+        };
+        Ok(all.iter().filter_map(describe).collect())
+    }
+
+    /// Returns the sandboxes, checkpoints and run sets whose project and owner are wanted.
+    async fn workloads(&self, cluster: &Cluster, is_wanted: impl Fn(&str, &str) -> bool) -> Found {
+        let Cluster { client, admin, .. } = cluster;
+        let mut found = self
+            .sandboxes(cluster, |sandbox, _| is_wanted(&sandbox.project, &sandbox.owner))
+            .await?;
+        let list = || async { if_supported(admin.list_checkpoints(None).await) };
+        for checkpoint in self.checkpoints.get_or_try_init(list).await? {
+            // The other kinds go with their sandbox or their disk.
+            if checkpoint.kind() == v1::CheckpointKind::Manual
+                && is_wanted(&checkpoint.project, &checkpoint.owner)
+            {
+                let id = id_text::<CheckpointId>(&checkpoint.id);
+                found.push(Dependent {
+                    is_foreign: checkpoint.owner != client.user(),
+                    ..dependent("towline_checkpoint", &id, &checkpoint.name)
+                });
+            }
+        }
+        for set in if_supported(admin.list_run_sets().await)? {
+            if is_wanted(&set.project, &set.owner) {
+                let name = set.spec.unwrap_or_default().name;
+                found.push(Dependent { is_foreign: true, ..dependent("run_set", &name, &name) });
+            }
+        }
+        Ok(found)
+    }
+}
+
+/// Returns the users, tokens, images, disks, policies and secrets of a project.
+async fn contents(admin: &Admin, project: &str) -> Found {
+    let mut found = Vec::new();
+    let users = admin.list::<v1::UserSpec>().await?;
+    for user in users.iter().filter(|user| user.spec.project == project) {
+        // The provider assigns a role to each of its users.
+        let is_foreign = user.spec.role() == TokenRole::Unspecified;
+        found.push(Dependent { is_foreign, ..dependent(USER, &user.name, &user.name) });
+    }
+    for token in admin.list_tokens().await?.iter().filter(|token| token.project == project) {
+        let id = id_text::<TokenId>(&token.id);
+        let is_for_user = matches!(token.role(), TokenRole::User | TokenRole::Operator);
+        let parent = is_for_user.then(|| Key::new(USER, &token.name));
+        found.push(Dependent { parent, ..dependent(TOKEN, &id, &id) });
+    }
+    for image in admin.list_images().await?.iter().filter(|image| image.project == project) {
+        found.push(dependent("towline_image", &format!("{project},{}", image.name), &image.name));
+    }
+    let disks = if_supported(admin.list_disks().await)?;
+    for disk in disks.iter().filter(|disk| disk.project == project) {
+        found.push(dependent(DISK, &id_text::<DiskId>(&disk.id), &disk.name));
+    }
+    let policies = named::<v1::PolicySpec>(admin, POLICY, project).await?.into_iter();
+    found.extend(policies.filter(|policy| towline_policy::built_in(&policy.name).is_none()));
+    found.extend(named::<v1::SecretSpec>(admin, "towline_secret", project).await?);
+    Ok(found)
+}
+
+async fn named<K: Kind>(admin: &Admin, kind: &'static str, project: &str) -> Found {
+    let listed = async { admin.clone().in_project(project).await?.list::<K>().await };
+    let listed = if_supported(listed.await)?;
+    let names = listed.iter().map(|object| &object.name);
+    Ok(names.map(|name| dependent(kind, &format!("{project}/{name}"), name)).collect())
+}
+
+/// Returns a project's quota and ceiling. They go with the project, and Terraform would not create
+/// them again for a new project of the same name.
+async fn limits(admin: &Admin, project: &str) -> Found {
+    let quota = admin.get::<v1::Amounts>(project).await?.map(|_| QUOTA);
+    let ceiling = admin.get::<CeilingSpec>(project).await?.map(|_| CEILING);
+    Ok(quota.into_iter().chain(ceiling).map(|kind| dependent(kind, project, project)).collect())
+}
+
+fn dependent(kind: &'static str, id: &str, name: &str) -> Dependent {
+    Dependent { key: Key::new(kind, id), name: name.to_owned(), is_foreign: false, parent: None }
+}
+
+/// Returns an empty list if an older control plane lacks the call, or if the project is gone.
+fn if_supported<T>(listed: towline_sdk::Result<Vec<T>>) -> towline_sdk::Result<Vec<T>> {
+    use Reason::{FailedPrecondition, InvalidArgument, NotFound};
+    listed.or_else(|error| match error.kind() {
+        ErrorKind::Refused(FailedPrecondition | InvalidArgument | NotFound) => Ok(Vec::new()),
+        _ => Err(error),
+    })
+}
