@@ -36,6 +36,7 @@ class Routes(unittest.TestCase):
         user = Api.of(embedded())
         [node] = user.names("nodes")
         self.assertEqual([len(api.get("health")["members"]) for api in [user, operator()]], [0, 1])
+        self.assertEqual(operator().get("health/nodes")["total"], 1)
         self.assertEqual([user.status("GET", path) for path in ["health/nodes", f"health/nodes/{node}"]], [403] * 2)
         space = wait_for("a report", lambda: operator().get(f"health/nodes/{node}")["file_systems"])[0]
         self.assertLess(space["available_bytes"], space["total_bytes"])

@@ -13,6 +13,7 @@ use towline_sdk::{Client, sessions};
 
 use crate::backend::{Backend, Credential};
 use crate::error::ApiError;
+use crate::routes::health::RecentReports;
 use crate::streams::Slots;
 
 /// Maximum number of cached clients. Each has its own connections.
@@ -30,6 +31,7 @@ const READ_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) struct Gateway {
     pub(crate) backend: Arc<dyn Backend>,
     pub(crate) slots: Slots,
+    pub(crate) reports: RecentReports,
     /// Whether single sign-on is configured.
     pub(crate) has_sso: bool,
     url: String,
@@ -49,7 +51,15 @@ struct Cached {
 impl Gateway {
     pub(crate) fn new(backend: Arc<dyn Backend>, url: String, has_sso: bool) -> Self {
         let scans = Arc::new(Semaphore::new(SCANS_MAX));
-        Self { backend, slots: Slots::default(), has_sso, url, scans, clients: Mutex::default() }
+        Self {
+            backend,
+            slots: Slots::default(),
+            reports: RecentReports::default(),
+            has_sso,
+            url,
+            scans,
+            clients: Mutex::default(),
+        }
     }
 
     /// Returns the base URL, without a trailing slash.

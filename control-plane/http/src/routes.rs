@@ -6,7 +6,7 @@ pub(crate) mod connections;
 pub(crate) mod disks;
 pub(crate) mod events;
 pub(crate) mod exec;
-mod health;
+pub(crate) mod health;
 pub(crate) mod images;
 pub(crate) mod nodes;
 mod projects;

@@ -46,9 +46,9 @@ export function Quorum({ health: { voters, reachable_voters } }: { health: Healt
       </div>
       <Proportions counts={Object.entries(counts)} />
       <div className="census">
-        {spare < 0 && `Lost: it takes ${plural(majority, "voter")}.`}
-        {spare === 0 && "It would not survive the loss of a voter."}
-        {spare > 0 && `It survives the loss of ${plural(spare, "voter")}.`}
+        {spare < 0 && `Lost. A quorum needs ${plural(majority, "voter")}.`}
+        {spare === 0 && "The cluster would not survive the loss of a voter."}
+        {spare > 0 && `The cluster survives the loss of ${plural(spare, "voter")}.`}
       </div>
     </section>
   );
@@ -115,7 +115,10 @@ function MemberTable({ members }: { members: Member[] }) {
               certificates.length > 0 &&
               certificates.map(({ name, expires_ms }) => (
                 <div key={name}>
-                  <time>{date(expires_ms)}</time> <span className="muted">{name}</span>
+                  <time>{date(expires_ms)}</time>{" "}
+                  <span className="muted">
+                    {name === "member" ? "member, renewed automatically" : name}
+                  </span>
                 </div>
               )),
           },

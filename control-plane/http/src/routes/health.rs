@@ -1,7 +1,11 @@
 //! The cluster's problems and members, and the real disk space of nodes.
 
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
 use axum::Json;
 use axum::extract::{Path, Query};
+use parking_lot::Mutex;
 use towline_proto::v1;
 use towline_sdk::Reason;
 use towline_sdk::views::{ClusterHealthView, NodeHealthView};
@@ -14,6 +18,9 @@ use crate::error::{ApiError, Reply};
 use crate::openapi as doc;
 use crate::page::{ListQuery, Page};
 use crate::search::{Search, contains};
+
+/// Time for which the reports of all nodes are reused.
+const REPORTS_LIFE: Duration = Duration::from_secs(5);
 
 pub(super) fn router() -> Routes {
     Routes::new()
@@ -34,6 +41,25 @@ async fn get_health(LastKnownUser(user): LastKnownUser) -> Reply<ClusterHealthVi
     Ok(Json(ClusterHealthView::from(&health)))
 }
 
+/// The reports of all nodes, so that a search does not fetch them from the leader for each key.
+#[derive(Debug, Default)]
+pub(crate) struct RecentReports(Mutex<Option<(Instant, Arc<[v1::NodeHealthRow]>)>>);
+
+impl RecentReports {
+    async fn get(&self, user: &User) -> Result<Arc<[v1::NodeHealthRow]>, ApiError> {
+        let recent = self.0.lock().clone().filter(|(fetched, _)| fetched.elapsed() < REPORTS_LIFE);
+        // The leader refuses any other caller.
+        if let Some((_, rows)) = recent
+            && user.inventory().await?.is_operator()
+        {
+            return Ok(rows);
+        }
+        let rows: Arc<[_]> = user.client.admin().node_health(&[]).await?.into();
+        *self.0.lock() = Some((Instant::now(), Arc::clone(&rows)));
+        Ok(rows)
+    }
+}
+
 /// Lists the disk space of nodes, fullest first. Operators only.
 #[utoipa::path(get, path = "/health/nodes", tag = "Cluster", params(ListQuery),
     responses((status = 200, description = "The matching nodes.", body = doc::NodesHealth)))]
@@ -42,7 +68,7 @@ async fn list_node_health(
     Query(query): Query<ListQuery>,
 ) -> Reply<Page<NodeHealthView>> {
     let search = Search::parse(query.q.as_deref())?;
-    let rows = user.client.admin().node_health(&[]).await?;
+    let rows = user.gateway.reports.get(&user).await?;
     let found =
         rows.iter().filter(|row| search.matches(|word| contains([row.node.as_str()], word)));
     query.page(found, fullest_first, NodeHealthView::from).map(Json)
