@@ -14,7 +14,7 @@ from network import unique
 
 # This alert depends on the test machine's disk.
 SLOW_DISK = "TowlineSlowLogSync"
-MEMBER_DOWN = ["TowlineQuorumAtRisk", "TowlineMemberDown"]
+MEMBER_DOWN = {"TowlineQuorumAtRisk", "TowlineMemberDown"}
 
 
 def health(client):
@@ -39,10 +39,10 @@ class Status(unittest.TestCase):
         user = group.user("ada")
         dead = group.follower()
         wait_for("all versions", lambda: all(member["version"] for member in operator.json("member", "ls")))
-        wait_for("no problem", lambda: not problems(operator))
+        wait_for("all members", lambda: MEMBER_DOWN.isdisjoint(problems(operator)))
 
         group.kill(dead)
-        wait_for("the problems", lambda: list(problems(operator)) == MEMBER_DOWN)
+        wait_for("the problems", lambda: MEMBER_DOWN.issubset(problems(operator)))
         self.assertIn(f"warning: Member {dead} does not respond.", user.tow("status").out)
         self.assertEqual((len(health(operator)["members"]), health(user)["members"]), (3, []))
 

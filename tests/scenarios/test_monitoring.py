@@ -9,7 +9,7 @@ import unittest
 import urllib.request
 
 import harness
-from clusters import Fleet
+from clusters import Fleet, embedded
 from harness import HERE, PYTHON, long_only, run, wait_for
 from monitoring import MONITORING, Prometheus, backup_table
 from network import MEMBERS, unique
@@ -142,6 +142,9 @@ class Long(Monitored):
         self.assertEqual(client.create().sh("echo works"), "works")
         wait_for("a failed export", lambda: metric('node_otlp_events_total{outcome="failed"}'))
         self.assertEqual(metric('node_otlp_events_total{outcome="exported"}'), 0)
+
+    def test_df_lists_the_images_of_an_embedded_cluster(self):
+        self.assertRegex(embedded().tow("df", "--largest").out, r"image +default +base:1 .* embedded")
 
     def test_users_see_only_their_own_usage(self):
         first, second = self.user(), self.user()

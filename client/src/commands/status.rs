@@ -29,6 +29,7 @@ pub struct StatusArgs {
 }
 
 /// The status, collected from the configuration, the supervisor and the control plane.
+#[derive(Default)]
 struct Status {
     context: Option<String>,
     endpoint: Option<String>,
@@ -81,13 +82,7 @@ async fn collect(env: &Env) -> anyhow::Result<Status> {
     let mut status = Status {
         context: selected.as_ref().map(|(name, _)| name.clone()),
         endpoint: selected.as_ref().map(|(_, context)| context.endpoint.clone()),
-        supervisor: None,
-        cluster: None,
-        nodes: Vec::new(),
-        health: None,
-        members_down: Vec::new(),
-        asleep: Asleep::default(),
-        problem: None,
+        ..Status::default()
     };
     let embedded = status.context.as_deref().is_none_or(|name| name == EMBEDDED);
     let result = if embedded {
@@ -241,7 +236,40 @@ fn relays(node: &v1::Node) -> String {
 
 #[cfg(test)]
 mod tests {
+    use tonic::{Request, Response};
+    use towline_rpc::grpc::{self, Listener};
+    use towline_test_support::control_plane::{FakeControlPlane, Reply, routes};
+
     use super::*;
+
+    struct WithoutHealth;
+
+    #[tonic::async_trait]
+    impl FakeControlPlane for WithoutHealth {
+        async fn list_members(
+            &self,
+            _: Request<v1::ListMembersRequest>,
+        ) -> Reply<v1::ListMembersResponse> {
+            let members = [("up", true), ("down", false)].map(|(name, answers)| {
+                let record = Some(v1::MemberRecord { name: name.into(), ..Default::default() });
+                v1::Member { record, answers, ..Default::default() }
+            });
+            Ok(Response::new(v1::ListMembersResponse { members: members.into() }))
+        }
+    }
+
+    #[tokio::test]
+    async fn a_dead_member_of_an_older_control_plane_is_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("admin.sock");
+        let listener = Listener::Unix(tokio::net::UnixListener::bind(&socket).unwrap());
+        tokio::spawn(grpc::serve(listener, routes(WithoutHealth), std::future::pending()));
+        let mut status = Status::default();
+        query_health(&Admin::connect_unix(&socket).await.unwrap(), &mut status).await.unwrap();
+        let mut warnings = text(&status);
+        warnings.retain(|line| line.starts_with("warning"));
+        assert_eq!(warnings, ["warning: Member down does not respond."]);
+    }
 
     #[test]
     fn relays_are_listed() {

@@ -44,6 +44,8 @@ impl Admin {
     pub async fn disk_consumers(&self, names: &[String]) -> Result<Vec<DiskConsumerView>> {
         let nodes = self.list_nodes().await?.into_iter();
         let nodes = nodes.filter(|node| names.is_empty() || names.contains(&node.name));
+        let embedded: Vec<_> =
+            nodes.clone().filter(|node| node.embedded).map(|node| node.id).collect();
         let nodes: BTreeMap<_, _> = nodes.map(|node| (node.id, node.name)).collect();
         let mut consumers = Vec::new();
         let mut add = |kind, project, name, bytes, holders: &[Vec<u8>]| {
@@ -63,7 +65,9 @@ impl Admin {
             add("sandbox", row.project, row.name, usage.disk_bytes, node.as_slice());
         }
         for image in self.list_images().await? {
-            add("image", image.project, image.name, image.bytes, &image.holders);
+            // An embedded node has its images without being assigned them.
+            let holders = if image.holders.is_empty() { &embedded } else { &image.holders };
+            add("image", image.project, image.name, image.bytes, holders);
         }
         for saved in self.list_checkpoints(None).await? {
             add("checkpoint", saved.project, saved.name, saved.charged_bytes, &saved.holders);
