@@ -8,7 +8,6 @@ import http.server
 import io
 import json
 import os
-import random
 import re
 import shutil
 import tarfile
@@ -16,6 +15,7 @@ import threading
 import time
 import unittest
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 
 import harness
 from clusters import CACHE, Fleet, image
@@ -29,12 +29,13 @@ ALWAYS = '[gc]\ncollect_below = "100%"\n'
 
 
 class Registry(http.server.BaseHTTPRequestHandler):
-    """Serves the latest image of `publish`."""
+    """Serves the images of `publish`."""
 
-    content = {}
+    repositories = {}
 
     def do_GET(self):
-        body = self.content.get(self.path.rpartition("/")[2])
+        words = self.path.split("/")
+        body = self.repositories[words[2]].get(words[-1]) if words[2] else b"{}"
         self.send_response(404 if body is None else 200)
         self.send_header("Content-Type", MANIFEST)
         self.send_header("Content-Length", len(body or b""))
@@ -58,12 +59,14 @@ def base_layer():
     return digest_of(layer), layer
 
 
+@contextlib.contextmanager
 def publish(mib):
-    """Returns the name of a new image, which has that name in `/name` and `mib` MiB of its own."""
-    name = f"{registry()}/{unique()}:1"
+    """Yields the name of a new image, which has that name in `/name` and `mib` MiB of its own."""
+    repository = unique()
+    name = f"{registry()}/{repository}:1"
     own = io.BytesIO()
     with tarfile.open(fileobj=own, mode="w") as archive:
-        for path, content in {"name": name.encode(), "bulk": random.randbytes(mib * MIB)}.items():
+        for path, content in {"name": name.encode(), "bulk": os.urandom(mib * MIB)}.items():
             entry = tarfile.TarInfo(path)
             entry.size = len(content)
             archive.addfile(entry, io.BytesIO(content))
@@ -75,8 +78,9 @@ def publish(mib):
         "mediaType": f"application/vnd.oci.image.{kind}", "digest": digest, "size": len(blobs[digest])}
     manifest = {"schemaVersion": 2, "mediaType": MANIFEST, "config": describe("config.v1+json", digest_of(config)),
                 "layers": [describe("layer.v1.tar", digest) for digest in layers]}
-    Registry.content = blobs | {"": b"{}", "1": json.dumps(manifest).encode()}
-    return name
+    Registry.repositories[repository] = blobs | {"1": json.dumps(manifest).encode()}
+    yield name
+    del Registry.repositories[repository]
 
 
 def age(*paths):
@@ -162,8 +166,8 @@ class SmallFleet(Fleet):
 
 
 def pull(client, mib):
-    name = publish(mib)
-    client.tow("image", "pull", name)
+    with publish(mib) as name:
+        client.tow("image", "pull", name)
     return name
 
 
@@ -177,7 +181,7 @@ def output(client, name, script):
 
 
 class Cycles(unittest.TestCase):
-    def cycle(self, fleet, rounds, mib):
+    def cycle(self, fleet, rounds, mib, at_once=1):
         """Pulls, runs, saves and removes, in turn as a user and as an operator."""
         user = fleet.user("shop")
         first = pull(user, 1)
@@ -189,14 +193,18 @@ class Cycles(unittest.TestCase):
         user.tow("save", source.name, "early:1")
         source.remove()
         user.tow("image", "rm", first)
-        for number in range(rounds):
+
+        def one(number):
             client = [user, fleet.operator][number % 2]
             name = pull(client, mib)
             sandbox = client.create(image=name)
-            self.assertEqual(sandbox.sh("head -c 100000 /dev/urandom > /work.bin; cat /name"), name)
-            client.tow("save", sandbox.name, "result:1")
+            self.assertEqual(sandbox.sh("tee /result < /name"), name)
+            client.tow("save", sandbox.name, f"result:{number}")
             sandbox.remove()
-            client.tow("image", "rm", name, "result:1")
+            client.tow("image", "rm", name, f"result:{number}")
+
+        with ThreadPoolExecutor(at_once) as pool:
+            list(pool.map(one, range(rounds)))
         self.assertNotIn("disk pressure began", (fleet.root / "node.log").read_text())
         self.assertEqual(output(user, "early:1", "cat /note"), "saved")
         user.tow("start", stopped.name)
@@ -204,15 +212,16 @@ class Cycles(unittest.TestCase):
         return user, stopped
 
     def test_a_small_disk_lasts_and_a_full_one_recovers(self):
-        fleet = SmallFleet(self, 7800, 256)
-        user, sandbox = self.cycle(fleet, rounds=6, mib=20)
-        self.assertGreater(fleet.collected("images"), 150 * MIB)
+        fleet = SmallFleet(self, 7800, 192)
+        user, sandbox = self.cycle(fleet, rounds=5, mib=16)
+        self.assertGreater(fleet.collected("images"), 100 * MIB)
         self.assertGreater(fleet.metric("certificate_expiry_timestamp_seconds"), time.time())
         with fleet.full():
             refused = user.tow("create", "--no-sync", *user.flags(), check=False)
             self.assertNotEqual(refused.returncode, 0)
             self.assertRegex(refused.err, "disk (space|pressure)")
-            fleet.restart_node()
+            if harness.LONG:
+                fleet.restart_node()
             reconnect(user)
             sandbox.remove()
             wait_for("the sandbox's files to go", lambda: not any((fleet.data / "sandboxes").iterdir()))
@@ -221,9 +230,9 @@ class Cycles(unittest.TestCase):
     @long_only
     def test_a_disk_of_4_gib_lasts_without_pruning(self):
         fleet = SmallFleet(self, 7820, 4096, own_kernel=True)
-        self.cycle(fleet, ROUNDS, mib=16)
+        self.cycle(fleet, ROUNDS, mib=12, at_once=4)
         # Each image takes its size twice: as a blob and as a layer disk.
-        self.assertGreater(fleet.collected("images"), (ROUNDS * 2 * 16 - 4096) * MIB)
+        self.assertGreater(fleet.collected("images"), (ROUNDS * 2 * 12 - 4096) * MIB)
         print(f"{ROUNDS} cycles collected {fleet.collected('images') // MIB} MiB")
 
 

@@ -12,6 +12,7 @@ use towline_proto::v1::{DiskFault, DiskRepair};
 use super::EffectExecutor;
 use super::start::StartedBy;
 use crate::error::{chain, permanent, transient};
+use crate::sandbox::forks::space;
 use crate::sandbox::repair::{RepairError, repair_copy};
 use crate::vm::Hypervisor;
 use crate::vm::guest_link::GuestLinkError;
@@ -108,6 +109,7 @@ impl EffectExecutor {
     ) -> Result<(), RepairError> {
         let sandbox = assignment.sandbox;
         let dir = self.store.sandbox(sandbox);
+        space::make_room(&dir, 0, &dir.upper()).await;
         let copy = repair_copy(driver, &assignment.spec, dir.upper()).await?;
         let report = &copy.report;
         // Nothing is awaited from here on, so a cancelled start cannot replace the disk of the next.

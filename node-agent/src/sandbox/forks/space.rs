@@ -23,7 +23,7 @@ pub(super) fn check(folder: &Path, snapshot_bytes: u64, disk: &Path) -> Result<(
 }
 
 /// Collects garbage if [`check`] would fail for lack of space.
-pub(super) async fn make_room(dir: &SandboxDir, snapshot_bytes: u64, disk: &Path) {
+pub(crate) async fn make_room(dir: &SandboxDir, snapshot_bytes: u64, disk: &Path) {
     if let Ok((disk_bytes, _)) = measure(&dir.file(""), disk) {
         dir.make_room(snapshot_bytes.saturating_add(disk_bytes)).await;
     }
