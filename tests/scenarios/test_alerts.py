@@ -46,6 +46,19 @@ class Status(unittest.TestCase):
         self.assertIn(f"warning: Member {dead} does not respond.", user.tow("status").out)
         self.assertEqual((len(health(operator)["members"]), health(user)["members"]), (3, []))
 
+    @long_only
+    def test_a_follower_leaves_the_reports_of_nodes_to_the_leader(self):
+        group = started_group(self, 5650)
+        group.add_node()
+        operator = group.operator
+        self.addCleanup(operator.remove_all)
+        operator.create()
+        for leader in ["m0", "m1"]:
+            group.leader()
+            operator.tow("member", "transfer", leader)
+            wait_for("the usage", lambda: operator.json("usage"))
+            wait_for("the disk space", lambda: operator.json("df")[0]["reported"])
+
 
 @long_only
 class Alerts(BrowserTest):
