@@ -1,7 +1,7 @@
 //! Waits until a second node has an image, so that it survives the loss of the node that created
 //! it.
 //!
-//! The control plane assigns each named image to two nodes, which fetch it in the background. Only
+//! The control plane assigns each image in use to two nodes, which fetch it in the background. Only
 //! those nodes know when the copy is complete, so this module polls them.
 
 use std::time::Duration;
@@ -18,6 +18,8 @@ use crate::guest::Guest;
 
 /// Timeout for the whole wait.
 const COPY_TIMEOUT: Duration = Duration::from_secs(600);
+/// The same for a run set's image. It is shorter, because an older control plane copies none.
+const RUN_SET_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for one node's response.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
@@ -50,6 +52,37 @@ pub async fn wait(
         Err(Failure::new(format!("no other node has fetched it within {limit}")))
     };
     outcome.unwrap_or_else(|_| late()).unwrap_or_else(SecondCopy::Unconfirmed)
+}
+
+/// Waits until a run set's image has a second copy or the set has ended, and warns otherwise.
+pub async fn wait_for_run_set(cluster: &Cluster, set: &v1::RunSet, frontend: &dyn Frontend) {
+    let Some(spec) = set.spec.as_ref().filter(|spec| !spec.image_digest.is_empty()) else { return };
+    // The holders of an unnamed image are not listed, so all nodes have to be probed.
+    if !cluster.list_nodes().await.is_ok_and(|nodes| (2..=CANDIDATES_MAX).contains(&nodes.len())) {
+        return;
+    }
+    let Ok(Some(source)) = cluster.sandbox_by_id(&spec.source_id).await else { return };
+    let name = "the run set's image".to_owned();
+    let image = v1::Image { name, digest: spec.image_digest.clone(), ..Default::default() };
+    let path = format!("{}/{}", set.project, spec.name);
+    let ended = async {
+        let has_ended = |found: Option<v1::RunSet>| found.is_none_or(|set| set.state().is_final());
+        while !cluster.find_run_set(&path).await.is_ok_and(has_ended) {
+            sleep(PROBE_INTERVAL).await;
+        }
+    };
+    let copied =
+        timeout(RUN_SET_TIMEOUT, Box::pin(poll(cluster, &image, &source.node_id, frontend)));
+    let outcome = tokio::select! {
+        () = Box::pin(ended) => return,
+        outcome = copied => outcome,
+    };
+    if !matches!(outcome, Ok(Ok(SecondCopy::Confirmed))) {
+        frontend.reporter().warning(format!(
+            "{} has no second copy yet, so attempts cannot be retried if the source's node is lost",
+            image.name
+        ));
+    }
 }
 
 async fn poll(
