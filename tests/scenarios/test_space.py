@@ -16,6 +16,7 @@ import time
 import unittest
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
+from typing import ClassVar
 
 import harness
 from clusters import CACHE, Fleet, image
@@ -31,7 +32,7 @@ ALWAYS = '[gc]\ncollect_below = "100%"\n'
 class Registry(http.server.BaseHTTPRequestHandler):
     """Serves the images of `publish`."""
 
-    repositories = {}
+    repositories: ClassVar[dict] = {}
 
     def do_GET(self):
         words = self.path.split("/")
