@@ -84,6 +84,7 @@ use crate::error::Outcome;
 
 /// Runs the parsed command line.
 pub async fn run(cli: Cli, env: Env) -> Outcome {
+    crate::env::select_project(cli.project.as_deref())?;
     match cli.verb {
         Verb::Up(args) => up::run(args, &env).await,
         Verb::Down(args) => down::run(args, &env).await,

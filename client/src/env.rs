@@ -1,6 +1,7 @@
 //! The global options and output of one invocation of `tow`.
 
 use std::path::PathBuf;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -13,6 +14,24 @@ use crate::output::Printer;
 use crate::tunnel::exec::reconnect_timeout;
 use crate::tunnel::terminal;
 
+/// The value of `--project`. It is not in [`Env`], whose set of fields is released.
+static PROJECT: OnceLock<Option<String>> = OnceLock::new();
+
+/// Sets the project in which this process acts. It cannot change afterwards.
+pub(crate) fn select_project(project: Option<&str>) -> anyhow::Result<()> {
+    let selected = PROJECT.get_or_init(|| project.map(str::to_owned));
+    anyhow::ensure!(
+        selected.as_deref() == project,
+        "this process already acts in another project: run the command in a new process"
+    );
+    Ok(())
+}
+
+/// Returns the value of `--project`, unless the command reads that flag itself.
+pub(crate) fn selected_project() -> Option<&'static str> {
+    PROJECT.get()?.as_deref()
+}
+
 /// State that every command receives.
 #[derive(Debug, Clone)]
 pub struct Env {
@@ -20,8 +39,6 @@ pub struct Env {
     pub printer: Printer,
     /// The value of `--context`.
     pub context: Option<String>,
-    /// The value of `--project`, unless the command reads that flag itself.
-    pub project: Option<String>,
 }
 
 impl Env {
@@ -41,7 +58,7 @@ impl Frontend for Env {
     }
 
     fn project(&self) -> Option<&str> {
-        self.project.as_deref()
+        selected_project()
     }
 
     fn ensure_embedded(

@@ -96,7 +96,7 @@ fn run(cli: Cli, printer: Printer) -> Outcome {
     // macOS starts programs with 256, which forwarded connections soon exhaust.
     let _ = towline_system::descriptors::raise_limit(DESCRIPTORS_MIN);
     let runtime = builder.enable_all().build()?;
-    let env = Env { printer, context: cli.context.clone(), project: cli.project.clone() };
+    let env = Env { printer, context: cli.context.clone() };
     let verbose = cli.verbose;
     let outcome = runtime.block_on(async {
         let is_long_running = matches!(cli.verb, Verb::Daemon(_))

@@ -24,7 +24,7 @@ pub struct OperatorArgs {
 impl OperatorArgs {
     /// Connects to the admin socket if one was given, and otherwise to the selected cluster.
     pub(crate) async fn connect(&self, env: &Env) -> anyhow::Result<Admin> {
-        match (&self.admin_socket, &env.project) {
+        match (&self.admin_socket, crate::env::selected_project()) {
             (Some(socket), None) => Ok(Admin::connect_unix(socket).await?),
             (Some(socket), Some(project)) => {
                 Ok(Admin::connect_unix(socket).await?.in_project(project).await?)

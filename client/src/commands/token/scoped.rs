@@ -41,7 +41,7 @@ impl ScopeArgs {
 
 /// Connects as the user, also in an embedded cluster, unless an admin socket or a project is given.
 async fn connect(operator: &OperatorArgs, env: &Env) -> anyhow::Result<(Admin, Option<Cluster>)> {
-    if operator.admin_socket.is_some() || env.project.is_some() {
+    if operator.admin_socket.is_some() || crate::env::selected_project().is_some() {
         return Ok((operator.connect(env).await?, None));
     }
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
