@@ -64,7 +64,14 @@ fn nodes_are_lost_and_nothing_runs_twice() {
 #[test]
 fn run_sets_end_and_no_attempt_runs_twice() {
     let play = |seed| run(Setup::fanning(seed)).unwrap_or_else(|it| panic!("run sets: {it}"));
-    let attempts: Vec<_> = (1..=seeds(8)).flat_map(|seed| play(seed).attempts).collect();
+    let mut attempts: Vec<_> = (1..=seeds(8)).flat_map(|seed| play(seed).attempts).collect();
+    // Few forks last until their check, so further seeds may be needed to cover one.
+    for seed in (seeds(8) + 1..).take(24) {
+        if attempts.iter().any(|attempt| attempt.forked && attempt.check_exit.is_some()) {
+            break;
+        }
+        attempts.extend(play(seed).attempts);
+    }
     let states: BTreeSet<_> = attempts.iter().map(|it| it.state().as_str_name()).collect();
     assert_eq!(states.len(), 5, "each final state occurs: {states:?}");
     let checked = || attempts.iter().filter(|it| it.check_exit.is_some());
