@@ -6,12 +6,19 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use towline_sdk::Admin;
+use towline_sdk::{Admin, human};
 use towline_workspace::cluster::{Cluster, Start, operator_admin, project_admin};
 
 #[doc(hidden)]
 pub use crate::compat::operator::*;
 use crate::env::Env;
+use crate::error::Failure;
+
+/// Returns the error for a name that no node has.
+pub(crate) fn unknown_node(name: &str) -> Failure {
+    let text = format!("there is no node `{}`", human::printable(name));
+    Failure::new(text).hint("`tow node ls` lists them")
+}
 
 /// Flags that select the connection to the control plane.
 #[derive(Debug, Clone, Args)]

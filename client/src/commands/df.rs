@@ -8,7 +8,7 @@ use towline_sdk::views::{DiskConsumerView, FileSystemView, NodeHealthView, Space
 
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
-use crate::operator::OperatorArgs;
+use crate::operator::{OperatorArgs, unknown_node};
 
 /// Number of rows that `--largest` prints as text.
 const LARGEST_MAX: usize = 20;
@@ -33,7 +33,7 @@ pub(super) async fn run(args: DfArgs, env: &Env) -> Outcome {
     let admin = args.operator.connect(env).await?;
     let rows = admin.node_health(&args.nodes).await?;
     if let Some(name) = args.nodes.iter().find(|name| rows.iter().all(|row| row.node != **name)) {
-        return Err(super::node::not_found(name).into());
+        return Err(unknown_node(name).into());
     }
     if args.largest {
         return print_largest(&admin.disk_consumers(&args.nodes).await?, env);

@@ -9,7 +9,7 @@ use towline_sdk::human;
 use towline_workspace::cluster::{Cluster, Start};
 
 use crate::env::Env;
-use crate::error::{Exit, Failure, Outcome};
+use crate::error::{Exit, Outcome};
 use crate::operator::OperatorArgs;
 use crate::output::lines::drivers;
 use crate::output::{gpus, json, object};
@@ -112,15 +112,13 @@ async fn all(env: &Env) -> anyhow::Result<Vec<v1::Node>> {
     Ok(cluster.list_nodes().await?)
 }
 
-pub(super) fn not_found(name: &str) -> Failure {
-    let text = format!("there is no node `{}`", human::printable(name));
-    Failure::new(text).hint("`tow node ls` lists them")
-}
-
 async fn inspect(args: NodeInspectArgs, env: &Env) -> Outcome {
     let nodes = all(env).await?;
     for name in &args.names {
-        let node = nodes.iter().find(|node| node.name == *name).ok_or_else(|| not_found(name))?;
+        let node = nodes
+            .iter()
+            .find(|node| node.name == *name)
+            .ok_or_else(|| crate::operator::unknown_node(name))?;
         object::print(&env.printer, &json::node(node))?;
     }
     Ok(Exit::OK)
