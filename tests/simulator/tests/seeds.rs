@@ -265,12 +265,12 @@ fn planted_bugs_of_leases_are_caught() {
     caught(&[
         (Bug::Core(LeaseUnconfirmed), Setup::losing, 8, &["was deposed and grants leases"]),
         (Bug::Core(LeaseIgnored), Setup::losing, 157, twice),
-        (Bug::LeaseUnchecked, Setup::losing, 113, twice),
+        (Bug::LeaseUnchecked, Setup::losing, 28, twice),
         (Bug::Core(StaleNodeHeard), Setup::losing, 113, twice),
         (Bug::Core(EpochKept), Setup::losing, 1, &["placed twice in one epoch"]),
-        (Bug::Core(DrainUnbounded), Setup::losing, 2, &["leave drained nodes at once"]),
-        (Bug::Core(MovedEarly), Setup::losing, 102, twice),
-        (Bug::Core(RetryUnproven), Setup::fanning, 25, &["runs twice"]),
+        (Bug::Core(DrainUnbounded), Setup::losing, 3, &["leave drained nodes at once"]),
+        (Bug::Core(MovedEarly), Setup::losing, 44, twice),
+        (Bug::Core(RetryUnproven), Setup::fanning, 24, &["runs twice"]),
     ]);
 }
 
