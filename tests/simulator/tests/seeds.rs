@@ -266,7 +266,7 @@ fn planted_bugs_of_leases_are_caught() {
         (Bug::Core(LeaseUnconfirmed), Setup::losing, 8, &["was deposed and grants leases"]),
         (Bug::Core(LeaseIgnored), Setup::losing, 157, twice),
         (Bug::LeaseUnchecked, Setup::losing, 28, twice),
-        (Bug::Core(StaleNodeHeard), Setup::losing, 113, twice),
+        (Bug::Core(StaleNodeHeard), Setup::losing, 269, twice),
         (Bug::Core(EpochKept), Setup::losing, 1, &["placed twice in one epoch"]),
         (Bug::Core(DrainUnbounded), Setup::losing, 3, &["leave drained nodes at once"]),
         (Bug::Core(MovedEarly), Setup::losing, 44, twice),
