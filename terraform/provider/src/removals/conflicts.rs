@@ -33,7 +33,7 @@ impl Key {
     }
 }
 
-/// What a plan does with a resource. An update counts as keeping it, because Terraform updates a
+/// A plan's effect on a resource. An update counts as keeping it, because Terraform updates a
 /// resource only after it has destroyed the objects that the resource referred to.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Fate {
