@@ -121,6 +121,20 @@ fn an_idle_sandbox_hibernates_frees_its_memory_and_resumes_after_a_restart() {
 }
 
 #[test]
+fn a_wake_that_times_out_before_its_boot_keeps_the_memory_for_the_next() {
+    let mut cluster = Cluster::new();
+    cluster.sleep(false);
+    assert!(cluster.settled().hibernated);
+    cluster.wake();
+    let record = cluster.world.find(|effect| matches!(effect, Effect::Persist { .. }));
+    cluster.world.answer(record, true);
+    act(&mut cluster, &Action::Tick(600));
+    assert_eq!(cluster.settled().phase(), Phase::Failed);
+    cluster.wake();
+    assert_eq!(cluster.settled().start, "resumed");
+}
+
+#[test]
 fn any_use_after_the_report_keeps_the_same_vm_running() {
     let uses: [fn(&mut Cluster); 4] = [
         |cluster| {
@@ -294,7 +308,9 @@ proptest! {
         cluster.world.settle_with_time();
         let before = cluster.status();
         prop_assert_eq!(before.generation, cluster.record.generation);
-        prop_assert_eq!(before.hibernated, !cluster.world.images.is_empty(), "{:?}", before);
+        // A wake that fails before it claims the image leaves it for the next start.
+        let has_image = !cluster.world.images.is_empty();
+        prop_assert_eq!(before.hibernated, has_image && before.phase() != Phase::Failed, "{:?}", before);
         if cluster.record.desired == Desired::Stopped {
             let is_refused = cluster.record.sleep.if_idle && before.usage() == Use::Resumed;
             prop_assert!(before.phase() == Phase::Stopped || is_refused, "{before:?}");
@@ -306,7 +322,7 @@ proptest! {
         prop_assert!(cluster.is_open() && cluster.world.images.is_empty());
         prop_assert!(cluster.world.idle_timeouts.contains_key(&id(1)));
         if before.phase() != Phase::Running && before.phase() != Phase::Paused {
-            prop_assert_eq!(after.start == "resumed", before.hibernated);
+            prop_assert_eq!(after.start == "resumed", has_image);
         }
     }
 
