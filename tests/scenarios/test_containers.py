@@ -152,6 +152,13 @@ class Faults(unittest.TestCase):
         self.assertIn("dockerd was killed by signal 9, and was started again", done.err)
         self.assertEqual(self.box.sh("docker run --rm --network=none busybox echo alive"), "alive")
 
+    def test_commands_wait_for_a_dockerd_whose_first_start_times_out(self):
+        self.box.sh("""real=$(which dockerd); mv $real $real.real
+            printf '#!/bin/sh\\nsleep 11; mv %s.real %s; exit 1' $real $real >$real; chmod +x $real""")
+        restart(self.box)
+        self.assertIn("busybox", self.box.sh("docker images"))
+        self.assertIn("exited with code 1", self.box.sh("cat /run/towline/containers/engine.log"))
+
     def test_a_dockerd_that_cannot_start_is_explained_and_can_be_repaired(self):
         self.box.sh("""mkdir -p /etc/docker; echo '{"no-such-key": 1}' >/etc/docker/daemon.json""")
         restart(self.box)

@@ -31,6 +31,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Bounds of the delay before a restart, which doubles while the engine fails to start.
 const RESTART_DELAY_MIN: Duration = Duration::from_millis(500);
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(30);
+/// A start that fails after this long may only have been too slow: on a busy machine, dockerd gives
+/// up on containerd. Commands wait for some further attempts, which find the programs in the cache.
+const SLOW_START: Duration = Duration::from_secs(10);
+const SLOW_RETRIES: u32 = 2;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum State {
@@ -122,7 +126,9 @@ impl Engine {
 
     async fn supervise(&self, execs: &ExecTable) {
         let mut delay = RESTART_DELAY_MIN;
+        let mut slow_retries = 0..SLOW_RETRIES;
         while !*self.stopping.borrow() {
+            let began = Instant::now();
             let name = self.program.name();
             let cause = match Box::pin(self.run(execs)).await {
                 Ok(How::Signal(signal)) => format!("{name} was killed by signal {signal}"),
@@ -133,6 +139,10 @@ impl Engine {
                 Err(refusal) => format!("cannot start {name}: {refusal}"),
             };
             self.log.note(&cause);
+            let is_awaited = *self.state.borrow() == State::Starting;
+            if is_awaited && began.elapsed() >= SLOW_START && slow_retries.next().is_some() {
+                continue;
+            }
             let exit = Some((Instant::now(), cause.clone()));
             *self.last_exit.lock() = exit;
             let was_ready = *self.state.borrow() == State::Ready;
