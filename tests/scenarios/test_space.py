@@ -19,7 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import ClassVar
 
 import harness
-from clusters import CACHE, Fleet, image
+from clusters import CACHE, Embedded, Fleet, image
 from harness import long_only, run, wait_for
 from network import unique
 from registries import MANIFEST, digest_of
@@ -284,6 +284,16 @@ class Safety(unittest.TestCase):
         self.assertEqual(fleet.images(), stored)
         other.rmdir()
         wait_for("the unused image to go", lambda: fleet.images() == before)
+
+    def test_an_embedded_node_leaves_what_an_older_release_stored(self):
+        owner = Embedded("upgraded", node=ALWAYS)
+        names = [pull(owner, 2) for _ in range(2)]
+        digests = [owner.json("image", "inspect", name)[0]["digest"] for name in names]
+        inherited, own = (owner.root / "cache/images/images" / digest[7:] for digest in digests)
+        age(inherited)
+        owner.tow("image", "rm", *names)
+        wait_for("the node's own image to go", lambda: not own.exists(), 90)
+        self.assertTrue(inherited.exists())
 
     def test_inodes_count_and_data_can_be_on_another_file_system(self):
         fleet = SmallFleet(self, 7880, 1024)

@@ -7,6 +7,7 @@ use std::fs;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use towline_images::Digest;
 
@@ -18,14 +19,21 @@ const NODES: &str = "images/nodes";
 /// Records that a node uses a cache.
 pub(crate) fn register(data_dir: &Path, cache_dir: &Path) -> io::Result<()> {
     let own = fs::canonicalize(data_dir)?;
-    let nodes = cache_dir.join(NODES);
     fs::create_dir_all(cache_dir)?;
-    private_dir(&nodes).map_err(io::Error::other)?;
-    let link = nodes.join(Digest::of(own.as_os_str().as_bytes()).hex());
-    match std::os::unix::fs::symlink(own, link) {
+    private_dir(&cache_dir.join(NODES)).map_err(io::Error::other)?;
+    match std::os::unix::fs::symlink(&own, link(&own, cache_dir)) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         result => result,
     }
+}
+
+/// Returns the time at which a node first registered.
+pub(super) fn registered_at(data_dir: &Path, cache_dir: &Path) -> io::Result<SystemTime> {
+    link(&fs::canonicalize(data_dir)?, cache_dir).symlink_metadata()?.modified()
+}
+
+fn link(data_dir: &Path, cache_dir: &Path) -> PathBuf {
+    cache_dir.join(NODES).join(Digest::of(data_dir.as_os_str().as_bytes()).hex())
 }
 
 /// Returns the data directory of another node that uses the cache, and forgets deleted ones.

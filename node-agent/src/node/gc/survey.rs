@@ -54,6 +54,12 @@ impl Survey {
             let digests = [record.image_digest, record.assignment.image_digest];
             digests.iter().flat_map(|text| text.parse()).for_each(|digest| store.protect(&digest));
         }
+        // A user's embedded clusters share a cache, and those of older releases do not register.
+        if executor.images.is_embedded() {
+            let registered = sharing::registered_at(executor.store.root(), &executor.cache_dir)?;
+            let inherited = eviction.entries().iter().filter(|entry| entry.added < registered);
+            inherited.for_each(|entry| store.protect(&entry.digest));
+        }
         let of_ready_guests = executor.ready.layers();
         of_ready_guests
             .iter()
