@@ -8,6 +8,7 @@ from xml.etree import ElementTree
 SKIPPED = re.compile(r"^SKIPPED: (.*)$", re.MULTILINE)
 # The reason for a test that belongs to another suite starts like this.
 ELSEWHERE = "runs in "
+CAUSE_MAX = 1000
 
 
 @dataclasses.dataclass(frozen=True)
@@ -50,7 +51,9 @@ def skip_reasons(case: Case) -> list[str]:
 
 def summarize(cases: list[Case], accepted: list[str]) -> tuple[list[str], bool]:
     """Returns a line for each failure and each skip, and whether there were only accepted skips."""
-    problems = [f"FAILED {case.group} {case.name}" for case in cases if case.failure is not None]
+    # A long log is often cut, so its end repeats the cause of each failure.
+    problems = [f"FAILED {case.group} {case.name} {' '.join(case.failure.split())[:CAUSE_MAX]}".rstrip()
+                for case in cases if case.failure is not None]
     lines = []
     elsewhere: dict[str, int] = {}
     for case in cases:
