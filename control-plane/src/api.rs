@@ -58,6 +58,7 @@ pub(crate) struct Service {
     /// The partial snapshot from another member.
     pub(crate) receiver: Arc<SnapshotReceiver>,
     pub(crate) usage: Arc<usage::Reports>,
+    pub(crate) registrations: Arc<node::Registrations>,
 }
 
 impl Service {
@@ -157,6 +158,7 @@ mod tests {
             ingress: None,
             receiver,
             usage,
+            registrations: Arc::default(),
         };
         let identity = Identity::new("cluster_a", LinkRole::Operator, "ada").unwrap();
         let (identity, not_before) = (Some(identity), Some(UNIX_EPOCH));

@@ -125,6 +125,7 @@ pub async fn start(config: Config) -> Result<Running> {
         ingress: ingress.as_ref().map(|server| server.address().clone()),
         receiver: Arc::default(),
         usage: Arc::default(),
+        registrations: Arc::default(),
     };
     let backups = backup::schedule::start(&config, &service, &mut tasks, until(stopped.clone()))?;
     tasks.spawn(health::monitor::start(&config, &service, backups, until(stopped.clone())));

@@ -1,10 +1,13 @@
 //! Hollow nodes, as in Kubemark: they hold the same sessions as real nodes but run nothing, and
 //! immediately report each sandbox in its desired state.
 
+use std::io;
 use std::path::PathBuf;
+use std::sync::LazyLock;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use rustix::time::{ClockId, clock_gettime};
+use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval_at, sleep_until};
@@ -37,16 +40,23 @@ pub(crate) struct Hollow {
     nodes: Vec<JoinSet<()>>,
 }
 
+/// The nodes' own thread, so that a timed call does not wait for their tasks.
+static RUNTIME: LazyLock<io::Result<Runtime>> = LazyLock::new(super::runtime);
+
 impl Hollow {
     /// Starts `count` nodes, which find the leader among `sockets`.
     pub(crate) async fn start(sockets: &[PathBuf], count: usize) -> anyhow::Result<Self> {
+        RUNTIME.as_ref()?.spawn(Self::connect(sockets.to_vec(), count)).await?
+    }
+
+    async fn connect(sockets: Vec<PathBuf>, count: usize) -> anyhow::Result<Self> {
         let mut nodes = Vec::new();
         let mut channels = Vec::new();
         let began = Instant::now();
         for number in 0..count {
             if number % NODES_PER_CONNECTION == 0 {
                 channels.clear();
-                for socket in sockets {
+                for socket in &sockets {
                     channels.push(grpc::connect_unix(socket).await?);
                 }
             }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures_util::{Stream, StreamExt};
+use tokio::sync::Semaphore;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use towline_control_core::scheduler::gpus::GPUS_MAX;
@@ -31,8 +32,24 @@ const GPU_TEXT_MAX: usize = 64;
 const GPU_PROBLEM_MAX: usize = 256;
 /// Deadline for a new session's registration.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum registrations in progress. All nodes reconnect at once after a failover, and other
+/// requests would otherwise wait behind them.
+const REGISTRATIONS_MAX: usize = 64;
+/// Time after which a registration lets the next begin. Even with slow commits, 10,000 nodes then
+/// register within their lease.
+const REGISTRATION_TURN: Duration = Duration::from_millis(50);
 /// Time without reports after which a session is closed, even if its connection is still open.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(NODE_LEASE.as_secs() * 3);
+
+/// The queue of the nodes that wait to register.
+#[derive(Debug)]
+pub(crate) struct Registrations(Semaphore);
+
+impl Default for Registrations {
+    fn default() -> Self {
+        Self(Semaphore::new(REGISTRATIONS_MAX))
+    }
+}
 
 #[tonic::async_trait]
 impl NodeUplink for Service {
@@ -45,11 +62,12 @@ impl NodeUplink for Service {
         let peer = peer(&request)?;
         let mut reports = request.into_inner();
         let node = register(&peer, &mut reports).await?;
+        let permit = self.registrations.0.acquire().await;
         revoked::check(&self.core, &peer)?;
         let (name, rotation) = (node.name.clone(), Arc::clone(&self.rotation));
         let confirmation = Confirmation { name, rotation };
         let sealer = self.keys.sealer().map_err(internal)?;
-        let (id, directives) = self.core.open_session(node).await?;
+        let (id, mut directives) = self.core.open_session(node).await?;
         let core = self.core.clone();
         let until = remaining_validity(&peer);
         let reporters = Arc::new(Reporters {
@@ -66,7 +84,10 @@ impl NodeUplink for Service {
             let _ = core.report(Input::CloseSession(id)).await;
         });
         let guard = SessionGuard { reader: reader.abort_handle(), core: self.core.clone(), id };
-        let items = ReceiverStream::new(directives).flat_map(|batch| {
+        let first = tokio::time::timeout(REGISTRATION_TURN, directives.recv()).await.ok().flatten();
+        drop(permit);
+        let batches = futures_util::stream::iter(first).chain(ReceiverStream::new(directives));
+        let items = batches.flat_map(|batch| {
             futures_util::stream::iter(match batch {
                 Ok(directives) => directives.into_iter().map(Ok).collect(),
                 Err(status) => vec![Err(status)],
