@@ -192,6 +192,11 @@ impl Root {
         Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
     }
 
+    /// Returns the number of free inodes.
+    pub fn free_inodes(&self) -> io::Result<u64> {
+        Ok(sys::fstatvfs(&self.fd)?.f_ffree)
+    }
+
     /// Opens the parent directory of a path that is expected to exist.
     pub(crate) fn parent(&self, path: &TreePath) -> io::Result<OwnedFd> {
         if self.may_fold() {

@@ -4,6 +4,7 @@
 //! A session is blocking code on its own thread between two bounded queues (`wire.rs`). This module
 //! connects those to the stream. Only one session at a time holds a tree's lock (`lock.rs`).
 
+mod burst;
 mod clean_stop;
 mod group;
 mod index;

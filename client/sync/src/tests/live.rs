@@ -84,6 +84,27 @@ async fn edits_download_after_an_upload_overflows_the_inotify_queue() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn bursts_and_the_edits_after_them_arrive_with_or_without_a_barrier() {
+    let pair = Pair::new();
+    let live = pair.start_session(pair.opener());
+    barrier(&live.handle(), Direction::Up).await;
+    for has_barrier in [false, true] {
+        let names: Vec<_> = (0..600).map(|number| format!("{has_barrier}-{number}")).collect();
+        names.iter().for_each(|name| fs::write(pair.guest().join(name), name).unwrap());
+        let has_arrived = |name: &String| text(pair.laptop().join(name)).as_ref() == Some(name);
+        if has_barrier {
+            barrier(&live.handle(), Direction::Down).await;
+            assert!(names.iter().all(has_arrived));
+        }
+        eventually("the burst arrives", || names.iter().all(has_arrived)).await;
+        let later = format!("later-{has_barrier}");
+        fs::write(pair.guest().join(&later), &later).unwrap();
+        eventually("a later edit arrives", || has_arrived(&later)).await;
+    }
+    live.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_open_file_is_downloaded_when_complete() {
     let pair = Pair::new();
     write(&pair.laptop().join("f"), "first");

@@ -9,7 +9,9 @@ use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 
 use rustix::fs::{self as sys, AtFlags, Gid, Mode, OFlags, RenameFlags, Timespec, Timestamps, Uid};
 use rustix::io::Errno;
-use towline_system::files::{Purpose, copy_attributes, flush_drive, is_unsupported, to_mode};
+use towline_system::files::{
+    Purpose, copy_attributes, flush_drive, is_unsupported, permissions, to_mode,
+};
 use towline_system::{Calls, random};
 
 use super::directories::{empty, hide, open_own_directory, remove_tree};
@@ -107,9 +109,10 @@ impl Stage {
         let name = self.fresh_name();
         let flags =
             OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let fd = sys::openat(&self.fd, &name, flags, Mode::RUSR | Mode::WUSR)?;
+        // The stage is private, and most files keep this mode.
+        let fd = sys::openat(&self.fd, &name, flags, to_mode(0o644))?;
         let file = StagedFile { fd, name, size, next: 0 };
-        if size > 0 {
+        if size > BLOCK as u64 {
             sys::ftruncate(&file.fd, size)?;
         }
         Ok(file)
@@ -117,8 +120,17 @@ impl Stage {
 
     /// Sets a file's owner, mode and modification time.
     pub fn finish(&mut self, file: StagedFile, mode: u32, mtime_ns: i64) -> io::Result<Staged> {
-        self.set_owner(&file.fd)?;
-        self.set_mode(&file.fd, mode)?;
+        // Even a change to the same value costs a journal transaction.
+        let stat = sys::fstat(&file.fd)?;
+        if file.next == 0 && file.size > 0 {
+            sys::ftruncate(&file.fd, file.size)?;
+        }
+        if self.owner != Some((Uid::from_raw(stat.st_uid), Gid::from_raw(stat.st_gid))) {
+            self.set_owner(&file.fd)?;
+        }
+        if permissions(&stat) != mode {
+            self.set_mode(&file.fd, mode)?;
+        }
         sys::futimens(&file.fd, &times(mtime_ns))?;
         if self.durable {
             flush_drive(&file.fd)?;

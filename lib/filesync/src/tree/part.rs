@@ -68,6 +68,15 @@ impl Part {
         Ok(())
     }
 
+    /// Like [`Self::block`], for a receiver that ignores the final hash. Only a file that can be
+    /// resumed is hashed.
+    pub fn block_unverified(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        match self.file.size < RESUMABLE_BYTES_MIN {
+            true => self.file.block(offset, bytes),
+            false => self.block(offset, bytes),
+        }
+    }
+
     /// Returns the file and its content hash.
     pub fn into_file(self) -> (StagedFile, ContentId) {
         let content = self.hasher.finish(self.file.size);

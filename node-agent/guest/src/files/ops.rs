@@ -170,7 +170,7 @@ impl Ops {
         };
         let (offset, bytes) = wire::split_data(frame)?;
         if let Ok(open) = file
-            && let Err(error) = retry_if_full(session, |_| open.block(offset, &bytes))?
+            && let Err(error) = retry_if_full(session, |_| open.block_unverified(offset, &bytes))?
         {
             *file = Err(error);
         }

@@ -23,6 +23,7 @@ use towline_proto::frame::Frame;
 use towline_proto::limits::GUEST_PROTOCOL;
 use towline_proto::v1::{self, StreamErrorCode};
 
+use super::burst::{self, Burst};
 use super::index::Index;
 use super::lock::TreeLock;
 use super::ops::Ops;
@@ -84,6 +85,7 @@ pub(super) struct Session {
     /// Whether the client was last notified that git holds a lock.
     reported_locked: bool,
     flushed: bool,
+    burst: Burst,
     /// The negotiated protocol version.
     pub(super) version: u32,
     /// The path of a volume, for the sandbox's feed. Empty for the project folder.
@@ -110,6 +112,7 @@ impl Session {
             hello_sequence,
             reported_locked,
             flushed,
+            burst: Burst::default(),
             version: GUEST_PROTOCOL,
             mount: Vec::new(),
             is_review: false,
@@ -254,6 +257,10 @@ impl Session {
     /// Pushes changes to the client. Files that are still open for writing are deferred.
     fn push_changes(&mut self, wire: &mut Wire) -> Result<(), Fault> {
         let began = Instant::now();
+        let free_inodes = self.root.free_inodes().unwrap_or_default();
+        if self.burst.continues(began, free_inodes) {
+            return self.hold_changes(wire);
+        }
         self.rescan(None)?;
         let took = began.elapsed();
         let index = self.tree_lock.index()?;
@@ -263,6 +270,9 @@ impl Session {
             let text = "too many changes in the sandbox; a full scan is needed";
             return Err(Refusal::new(StreamErrorCode::Internal, text).into());
         };
+        if self.burst.begins(began, free_inodes, changed.len()) {
+            return self.hold_changes(wire);
+        }
         let changed: Vec<TreePath> = changed.into_iter().cloned().collect();
         let upto = index.sequence();
         let (unfinished, changed): (Vec<_>, Vec<_>) =
@@ -282,6 +292,18 @@ impl Session {
         })?;
         let scanned = self.scanned(false)?;
         wire.send(FilesKind::News, &news(None, Some(scanned)))
+    }
+
+    /// Tells the client only that the folder is busy. In an idle folder it would apply the deletions
+    /// that it knows, which may be the start of a mass deletion.
+    fn hold_changes(&mut self, wire: &Wire) -> Result<(), Fault> {
+        wire.notify_after(burst::CHECK_INTERVAL);
+        let was_locked = self.reported_locked;
+        let mut scanned = self.scanned(false)?;
+        // The end of a git command is reported together with its changes.
+        self.reported_locked |= was_locked;
+        scanned.git_locked = self.reported_locked;
+        wire.send(FilesKind::News, &v1::FilesNews { entries: None, scanned: Some(scanned) })
     }
 
     /// Sends the entries at these paths and, with `contents`, the content of a few small files.

@@ -131,6 +131,17 @@ impl Wire {
         Ok(())
     }
 
+    /// Repeats the last notification after a delay, in place of [`Self::scan_done`].
+    pub(super) fn notify_after(&self, delay: Duration) {
+        let changes = self.changes.clone();
+        tokio::spawn(async move {
+            tokio::time::sleep(delay).await;
+            if let Some(changes) = changes.upgrade() {
+                let _ = changes.send(Input::Changed).await;
+            }
+        });
+    }
+
     /// Schedules another notification soon, for a file that is still open.
     pub(super) fn schedule_rescan(&self) {
         if let Some(alarm) = &self.alarm {
