@@ -27,6 +27,7 @@ mod lookup;
 mod one_way;
 mod polling;
 mod progress;
+mod read_ahead;
 mod reasons;
 mod recovery;
 mod remote_tree;

@@ -14,7 +14,7 @@ use towline_filesync::decide::Side;
 use towline_filesync::direction::SyncDirection;
 use towline_filesync::reconcile::Step;
 use towline_filesync::reconcile::groups::group_of;
-use towline_filesync::tree::{FileReader, Root, Scan};
+use towline_filesync::tree::{FileReader, Read, Root, Scan, read_blocks};
 use towline_filesync::wire::{self, FilesKind, PAGE_BYTES, ReceivedPrefix};
 use towline_filesync::{BLOCK, Entry, Kind, TreePath, entry, guard};
 use towline_proto::v1::{self, files_op::What};
@@ -24,6 +24,7 @@ use super::download::protocol_error;
 use super::engine::{Engine, content_id};
 use super::link::{Receiver, Sender, SyncError, printable};
 use super::progress::TransferProgress;
+use super::read_ahead::read_ahead;
 
 /// Changes in one frame.
 const OPS_PER_FRAME: usize = 1024;
@@ -69,6 +70,20 @@ impl Job {
         self.group_size == 0 || matches!(&self.kind, JobKind::Put(it, _) if read.survived_as(it))
     }
 
+    /// Reads a file of one block. Any other, and any that fails, is read when it is sent.
+    fn preload(&self, root: &Root) -> Option<Preloaded> {
+        let is_small = |entry: &Entry| entry.kind == Kind::File && entry.stamp.size <= BLOCK as u64;
+        if !matches!(&self.kind, JobKind::Put(listed, _) if is_small(listed)) {
+            return None;
+        }
+        let mut inline = Vec::new();
+        let read = read_blocks(root, &self.path, |now, _, block| {
+            inline = block.to_vec();
+            if is_small(now) { Ok(()) } else { Err(io::ErrorKind::FileTooLarge.into()) }
+        });
+        Some((read.ok().filter(|read| !read.changed && self.takes(&read.entry))?, inline))
+    }
+
     fn op(&self, what: What) -> v1::FilesOp {
         v1::FilesOp {
             expected: Some(entry::to_wire(&self.path, self.expected.as_ref())),
@@ -77,6 +92,9 @@ impl Job {
         }
     }
 }
+
+/// A small file and its content.
+type Preloaded = (Read, Vec<u8>);
 
 /// A record of a sent item. Results arrive in the same order.
 #[derive(Debug)]
@@ -113,8 +131,12 @@ impl Engine {
         let (sent_tx, sent) = mpsc::channel();
         let out = FrameSink::new(out.clone(), incoming.begin_offers());
         let is_atomic = self.groups.is_supported;
+        let root = &root;
+        let jobs = &jobs[..];
         std::thread::scope(|scope| {
             let sending = scope.spawn(move || {
+                // Reading and hashing run beside the compression, which is the slowest stage.
+                let preloaded = read_ahead(scope, jobs.iter().map(|job| job.preload(root)));
                 let page = v1::FilesOps::default();
                 Uploader {
                     root,
@@ -126,7 +148,7 @@ impl Engine {
                     bytes: 0,
                     is_torn: false,
                 }
-                .send_all(jobs, is_atomic)
+                .send_all(jobs, preloaded, is_atomic)
             });
             let taken = self.take_results(sent, incoming);
             // Closing this channel and `sent` stops the sending thread.
@@ -359,8 +381,8 @@ impl Engine {
 }
 
 /// Reads the laptop's files and sends them.
-struct Uploader {
-    root: Root,
+struct Uploader<'a> {
+    root: &'a Root,
     /// The sandbox's partial files from an earlier stream.
     prefixes: BTreeMap<TreePath, ReceivedPrefix>,
     out: FrameSink,
@@ -372,17 +394,22 @@ struct Uploader {
     is_torn: bool,
 }
 
-impl Uploader {
+impl Uploader<'_> {
     /// `is_atomic`: the guest answers a group only when it has all of it, so no answer is awaited before.
-    fn send_all(mut self, jobs: Vec<Job>, is_atomic: bool) -> Result<(), SyncError> {
+    fn send_all(
+        mut self,
+        jobs: &[Job],
+        preloaded: impl Iterator<Item = Option<Preloaded>>,
+        is_atomic: bool,
+    ) -> Result<(), SyncError> {
         let (mut unreported, mut rest_of_group) = (Vec::new(), 0);
-        let mut jobs = jobs.into_iter();
-        while let Some(job) = jobs.next() {
+        for (index, preloaded) in preloaded.enumerate() {
+            let job = jobs[index].clone();
             if rest_of_group == 0 {
                 rest_of_group = job.group_size.max(1);
                 self.is_torn = false;
                 if is_atomic && job.group_size > 0 {
-                    let group = std::iter::once(&job).chain(jobs.as_slice()).take(job.group_size);
+                    let group = jobs[index..].iter().take(job.group_size);
                     let paths = group.map(|job| wire::path(&job.path)).collect();
                     self.flush()?;
                     let group = v1::FilesLookup { paths, contents: false };
@@ -391,7 +418,11 @@ impl Uploader {
             }
             rest_of_group -= 1;
             let size = job.bytes();
-            unreported.push(if self.is_torn { Sent::Raced(job.path) } else { self.send(job)? });
+            unreported.push(if self.is_torn {
+                Sent::Raced(job.path)
+            } else {
+                self.send(job, preloaded)?
+            });
             self.progress_meter.finished(size);
             if is_atomic && rest_of_group > 0 {
                 continue;
@@ -420,7 +451,7 @@ impl Uploader {
         self.out.drain(|bytes| self.progress_meter.waiting(bytes))
     }
 
-    fn send(&mut self, job: Job) -> Result<Sent, SyncError> {
+    fn send(&mut self, job: Job, preloaded: Option<Preloaded>) -> Result<Sent, SyncError> {
         match job.kind.clone() {
             JobKind::Remove => {
                 self.add(&job, What::Remove(wire::path(&job.path)), Vec::new())?;
@@ -436,8 +467,22 @@ impl Uploader {
                 self.add(&job, What::Put(wanted.to_wire(&job.path)), Vec::new())?;
                 Ok(Sent::Job(Box::new((job, Some(now)))))
             }
-            JobKind::Put(_, mode) => self.send_file(job, mode),
+            JobKind::Put(_, mode) => match preloaded {
+                Some(file) => self.send_inline(job, mode, file),
+                None => self.send_file(job, mode),
+            },
         }
+    }
+
+    fn send_inline(
+        &mut self,
+        job: Job,
+        mode: u32,
+        (read, inline): Preloaded,
+    ) -> Result<Sent, SyncError> {
+        let wanted = Entry { mode, holds: None, ..read.entry.clone() };
+        self.add(&job, What::Put(wanted.to_wire(&job.path)), inline)?;
+        Ok(Sent::Job(Box::new((job, Some(read.entry)))))
     }
 
     fn send_file(&mut self, job: Job, mode: u32) -> Result<Sent, SyncError> {
@@ -490,11 +535,7 @@ impl Uploader {
                 Ok(Sent::Job(Box::new((job, Some(Entry::new(Kind::File, mode))))))
             }
             Ok(_) if !whole => Ok(Sent::Raced(job.path)),
-            Ok(read) => {
-                let wanted = Entry { mode, holds: None, ..read.entry.clone() };
-                self.add(&job, What::Put(wanted.to_wire(&job.path)), inline)?;
-                Ok(Sent::Job(Box::new((job, Some(read.entry)))))
-            }
+            Ok(read) => self.send_inline(job, mode, (read, inline)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Sent::Raced(job.path)),
             Err(error) => Ok(Sent::Failed(job.path, error.to_string())),
         }
@@ -502,7 +543,7 @@ impl Uploader {
 
     /// Opens a file and skips the prefix that the sandbox already has.
     fn open(&mut self, path: &TreePath) -> io::Result<FileReader> {
-        let mut reading = FileReader::open(&self.root, path)?;
+        let mut reading = FileReader::open(self.root, path)?;
         if let Some(prefixes) = self.prefixes.remove(path) {
             reading.pass_over(&prefixes, |offset| self.progress_meter.reached(offset))?;
         }
