@@ -5,12 +5,14 @@
 
 /// Configures the allocator. Call it before the first thread starts.
 pub fn tune_malloc() {
-    // SAFETY: both options take any number and only change how glibc allocates from here on.
+    // SAFETY: these options take any number and only change how glibc allocates from here on.
     #[cfg(target_env = "gnu")]
     unsafe {
         // Allocations of at least this size get their own mapping, which is unmapped when freed.
         // Setting it stops glibc from raising it dynamically.
-        libc::mallopt(libc::M_MMAP_THRESHOLD, 256 << 10);
+        libc::mallopt(libc::M_MMAP_THRESHOLD, 1 << 20);
+        // With lower thresholds, each frame of a transfer would fault its pages in again.
+        libc::mallopt(libc::M_TRIM_THRESHOLD, 2 << 20);
         // Each arena retains its own free memory.
         libc::mallopt(libc::M_ARENA_MAX, 4);
     }

@@ -17,6 +17,7 @@ mod flow;
 mod names;
 mod netlink;
 mod network;
+mod offload;
 mod packet;
 mod resolver;
 mod tcp;

@@ -21,6 +21,8 @@ use tokio::time::{Sleep, sleep};
 const O_NONBLOCK: i32 = 0o4000;
 /// Largest write that the kernel driver accepts.
 const WRITE_MAX: usize = 32 << 10;
+/// Largest read that the driver returns. Zeroing more of the buffer would cost more than the read.
+const READ_MAX: usize = 4 << 10;
 /// Delay before a writer retries after a hang-up.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 
@@ -87,7 +89,8 @@ impl AsyncRead for Port {
         loop {
             let mut guard = ready!(self.file()?.poll_read_ready(cx))?;
             let hung_up = guard.ready().is_read_closed();
-            let result = guard.try_io(|file| file.get_ref().read(into.initialize_unfilled()));
+            let space = into.initialize_unfilled_to(into.remaining().min(READ_MAX));
+            let result = guard.try_io(|file| file.get_ref().read(space));
             match result {
                 Ok(Ok(0)) => {
                     self.reregister()?;

@@ -25,8 +25,10 @@ use towline_proto::mux::terms::Terms;
 use super::shared::Shared;
 use super::{GuestSession, handles};
 
-/// Size of a write batch. A guest's port accepts 32 KiB, and padding may follow a node's batch.
+/// Size of a guest's write batch, which is the most that its port accepts.
 const BATCH: usize = 32 << 10;
+/// Size of a node's write batch. Each wakes the guest, and lets it send whole TCP segments.
+const HOST_BATCH: usize = 4 * BATCH + 64;
 /// Size of the read buffer. Many 4 KiB reads from a guest's port share one allocation.
 const READ_BUFFER: usize = 128 << 10;
 /// Minimum free space for a read.
@@ -57,7 +59,7 @@ where
                 return Poll::Ready(Err(error));
             }
             let wrote = pipe.poll_write(cx, |cx, out| {
-                shared.transmit(cx, out, BATCH);
+                shared.transmit(cx, out, HOST_BATCH);
                 pad_after(out, &markers);
             })?;
             let read = pipe.poll_read(cx, |bytes| match bytes {

@@ -12,6 +12,8 @@ use super::shared::Shared;
 
 /// Limit on slices per vectored write. A header and a body need two.
 const SLICES_MAX: usize = 8;
+/// Bytes of a reader's buffer that are zeroed at once. The buffer may be far larger than the data.
+const ZEROED_MAX: usize = 8 << 10;
 
 /// The sending half of a stream. `shutdown` sends FIN and waits until all data is transmitted;
 /// dropping the half before that resets the stream.
@@ -92,12 +94,21 @@ impl AsyncRead for MuxRecv {
         cx: &mut Context<'_>,
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let space = into.initialize_unfilled();
-        if space.is_empty() {
-            return Poll::Ready(Ok(()));
+        let start = into.filled().len();
+        while into.remaining() > 0 {
+            let initialized = into.initialized().len() - into.filled().len();
+            let step = into.remaining().min(initialized.max(ZEROED_MAX));
+            let len = match self.shared.poll_read(cx, self.id, into.initialize_unfilled_to(step)) {
+                Poll::Ready(Ok(len)) => len,
+                // An error recurs at the next read.
+                _ if into.filled().len() > start => break,
+                other => return other.map_ok(drop),
+            };
+            into.advance(len);
+            if len < step {
+                break;
+            }
         }
-        let len = std::task::ready!(self.shared.poll_read(cx, self.id, space))?;
-        into.advance(len);
         Poll::Ready(Ok(()))
     }
 }
