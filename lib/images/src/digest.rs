@@ -4,7 +4,8 @@ use std::fmt;
 use std::io::{self, Read, Write};
 use std::str::FromStr;
 
-use sha2::{Digest as _, Sha256};
+// On a processor without SHA instructions, ring is twice as fast as the sha2 crate.
+use ring::digest::{Context, SHA256};
 
 /// A SHA-256 digest. It displays as `sha256:…`; file names use [`Digest::hex`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -18,7 +19,11 @@ pub struct BadDigest(String);
 impl Digest {
     /// Returns the digest of some bytes.
     pub fn of(bytes: &[u8]) -> Digest {
-        Digest(Sha256::digest(bytes).into())
+        Self::from_ring(ring::digest::digest(&SHA256, bytes))
+    }
+
+    fn from_ring(digest: ring::digest::Digest) -> Digest {
+        Digest(digest.as_ref().try_into().expect("SHA-256 has 32 bytes"))
     }
 
     /// Returns the 64 hexadecimal digits without the prefix.
@@ -65,13 +70,13 @@ impl fmt::Debug for Digest {
 /// Wraps a reader or writer, and hashes and counts the bytes that pass through.
 pub(crate) struct Hashing<T> {
     inner: T,
-    hasher: Sha256,
+    hasher: Context,
     bytes: u64,
 }
 
 impl<T> Hashing<T> {
     pub(crate) fn new(inner: T) -> Hashing<T> {
-        Hashing { inner, hasher: Sha256::new(), bytes: 0 }
+        Hashing { inner, hasher: Context::new(&SHA256), bytes: 0 }
     }
 
     /// Returns the wrapped reader or writer.
@@ -86,12 +91,12 @@ impl<T> Hashing<T> {
 
     /// Returns the digest of the bytes so far.
     pub(crate) fn digest(&self) -> Digest {
-        Digest(self.hasher.clone().finalize().into())
+        Digest::from_ring(self.hasher.clone().finish())
     }
 
     /// Returns the wrapped reader or writer, the digest and the byte count.
     pub(crate) fn finish(self) -> (T, Digest, u64) {
-        (self.inner, Digest(self.hasher.finalize().into()), self.bytes)
+        (self.inner, Digest::from_ring(self.hasher.finish()), self.bytes)
     }
 }
 

@@ -2,10 +2,16 @@
 //!
 //! A disk's key is a digest of its layer chain and of the disk format. Images therefore share the
 //! disks of common lower layers, and each disk is built once, even under concurrent requests.
+//!
+//! A layer is read twice: to verify and index it, and to write its disk. The next layer needs only
+//! the index, so its first pass runs beside this layer's second.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::thread::{Scope, ScopedJoinHandle};
 
 use crate::Digest;
 use crate::document::{self, Blob, Config, ImageConfig, Manifest};
@@ -13,6 +19,7 @@ use crate::error::ImageError;
 use crate::layer::listing::Listing;
 use crate::layer::normalize::{self, Archive, Budget};
 use crate::layer::squashfs;
+use crate::layer::tree::Outcome;
 use crate::limits;
 use crate::store::{OnProgress, Progress, Store, read_document};
 use tokio::sync::OwnedSemaphorePermit;
@@ -52,6 +59,22 @@ struct Disk {
     layers: Vec<(usize, Blob, Digest)>,
     key: Digest,
     count: usize,
+}
+
+impl Disk {
+    fn describe(&self) -> String {
+        match &self.layers[..] {
+            [(first, ..), .., (last, ..)] => {
+                format!("layers {} to {} of {}", first + 1, last + 1, self.count)
+            }
+            [(only, ..)] => format!("layer {} of {}", only + 1, self.count),
+            [] => "no layer".to_owned(),
+        }
+    }
+
+    fn archives<'a>(&self, blobs: &dyn Blobs) -> Vec<Archive<'a>> {
+        self.layers.iter().map(|layer| archive(blobs, *layer)).collect()
+    }
 }
 
 /// Source of the blobs from which disks are built.
@@ -94,25 +117,54 @@ pub(crate) fn build_disks(
         return Err(ImageError::document("manifest", why));
     }
     let disks = plan(manifest, config, &squashfs::version()?);
+    std::thread::scope(|scope| build_all(store, &disks, blobs, progress, scope))
+}
+
+fn build_all<'scope>(
+    store: &'scope Store,
+    disks: &'scope [Disk],
+    blobs: &mut dyn Blobs,
+    progress: OnProgress<'_>,
+    scope: &'scope Scope<'scope, '_>,
+) -> Result<Vec<PathBuf>, ImageError> {
     let mut budget = Budget::default();
     let mut below: Option<&Disk> = None;
+    // The index of the disk below, if this call has built it. Its listing may not be stored yet.
+    let mut indexed: Option<Arc<Outcome>> = None;
+    let mut writer = None;
     let mut files = Vec::new();
-    for disk in &disks {
+    for disk in disks {
         let needed: Vec<_> = disk.layers.iter().map(|(_, blob, _)| *blob).collect();
-        let is_empty = match disk_state(store, disk) {
-            Some(is_empty) => is_empty,
-            None => {
-                // Wait before taking the lock: downloads can be slow, and other builds wait for the
-                // lock.
-                blobs.wait(&needed)?;
-                // Acquire the permit before the lock too, to avoid a deadlock between the two.
-                let _permit = blobs.acquire_permit();
-                let _lock = store.lock(&disk.key, progress)?;
-                match disk_state(store, disk) {
-                    Some(is_empty) => is_empty,
-                    None => build_disk(store, disk, below, blobs, &mut budget, progress)?,
-                }
-            }
+        let indexed_below = indexed.take();
+        let mut state = disk_state(store, disk);
+        let mut guards = None;
+        if state.is_none() {
+            // Wait before taking the lock: downloads can be slow, and other builds wait for the lock.
+            blobs.wait(&needed)?;
+            // Acquire the permit before the lock too, to avoid a deadlock between the two.
+            guards = Some((blobs.acquire_permit(), store.lock(&disk.key, progress)?));
+            state = disk_state(store, disk);
+        }
+        let is_empty = if let Some(is_empty) = state {
+            drop(guards);
+            is_empty
+        } else {
+            progress(Progress { stage: disk.describe(), done: 0, total: 0 });
+            let lower = match (&indexed_below, below) {
+                (Some(outcome), _) => &outcome.merged,
+                (None, Some(below)) => &read_listing(store, &below.key)?,
+                (None, None) => &Listing::default(),
+            };
+            let outcome = Arc::new(index_disk(store, disk, lower, blobs, &mut budget)?);
+            let is_empty = indexed.insert(Arc::clone(&outcome)).is_empty();
+            let paths = needed.iter().map(|blob| (blob.digest, blobs.path(&blob.digest)));
+            let paths: BTreeMap<_, _> = paths.collect();
+            join(writer.take())?;
+            writer = Some(scope.spawn(move || {
+                let _guards = guards;
+                write_disk(store, disk, &outcome, &|blob: &Digest| paths[blob].clone())
+            }));
+            is_empty
         };
         if store.tenant.is_some() {
             // The disk was found by diff ids that the config only claims: it may be another tenant's.
@@ -127,10 +179,16 @@ pub(crate) fn build_disks(
         }
         below = Some(disk);
     }
+    join(writer)?;
     if files.is_empty() {
         files.push(build_empty_root(store, progress)?);
     }
     Ok(files)
+}
+
+fn join(writer: Option<ScopedJoinHandle<'_, Result<(), ImageError>>>) -> Result<(), ImageError> {
+    let Some(writer) = writer else { return Ok(()) };
+    writer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 /// Returns the keys of all disks that this node would build for an image, including empty ones.
@@ -214,38 +272,35 @@ fn disk_state(store: &Store, disk: &Disk) -> Option<bool> {
     }
 }
 
-fn build_disk(
+/// The first pass, which verifies a disk's layers.
+fn index_disk(
     store: &Store,
     disk: &Disk,
-    below: Option<&Disk>,
+    lower: &Listing,
     blobs: &dyn Blobs,
     budget: &mut Budget,
-    progress: OnProgress<'_>,
-) -> Result<bool, ImageError> {
-    if let (Some((first, ..)), Some((last, ..))) = (disk.layers.first(), disk.layers.last()) {
-        let stage = if first == last {
-            format!("layer {} of {}", first + 1, disk.count)
-        } else {
-            format!("layers {} to {} of {}", first + 1, last + 1, disk.count)
-        };
-        progress(Progress { stage, done: 0, total: 0 });
-    }
-    let lower = match below {
-        Some(below) => read_listing(store, &below.key)?,
-        None => Listing::default(),
-    };
-    let archives: Vec<_> = disk.layers.iter().map(|layer| archive(blobs, *layer)).collect();
-    let outcome = normalize::scan(&archives, &lower, budget)?;
+) -> Result<Outcome, ImageError> {
+    let outcome = normalize::scan(&disk.archives(blobs), lower, budget)?;
     for (_, blob, diff_id) in &disk.layers {
         store.record_diff_id(&blob.digest, diff_id)?;
     }
+    Ok(outcome)
+}
+
+/// The second pass, which stores the disk and its listing.
+fn write_disk(
+    store: &Store,
+    disk: &Disk,
+    outcome: &Outcome,
+    blobs: &dyn Blobs,
+) -> Result<(), ImageError> {
     let is_empty = outcome.is_empty();
     if !is_empty {
         store.check_space(disk.layers.iter().map(|(_, blob, _)| disk_bytes(blob)).sum())?;
         let scratch = store.scratch()?;
         let made = scratch.path("disk");
         squashfs::make(&made, &outcome.root, |mut out| {
-            normalize::write(&archives, &outcome, &mut out).map(drop)
+            normalize::write(&disk.archives(blobs), outcome, &mut out).map(drop)
         })?;
         store.publish_file(&made, &store.layer(&disk.key, "squashfs"))?;
     }
@@ -253,8 +308,7 @@ fn build_disk(
     store.publish(&store.layer(&disk.key, "listing"), |file| {
         file.write_all(if is_empty { b"e" } else { b"d" })?;
         outcome.merged.write(file)
-    })?;
-    Ok(is_empty)
+    })
 }
 
 /// Returns the archives of a stored image's layers, lowest first.
