@@ -1,8 +1,9 @@
 //! Ranks a catalog's entries for a query by BM25.
 
+use std::collections::HashMap;
 use std::fmt;
 
-use bm25::{Embedder, EmbedderBuilder, Scorer, Tokenizer};
+use bm25::{Embedder, EmbedderBuilder, Tokenizer};
 
 use super::{Entries, Entry};
 
@@ -47,7 +48,8 @@ impl Tokenizer for Words {
 pub struct Index {
     names: Vec<String>,
     embedder: Embedder<u64, Words>,
-    scorer: Scorer<usize, u64>,
+    /// For each word, the entries that have it and the score that it gives them.
+    postings: HashMap<u64, Vec<(usize, f32)>>,
 }
 
 impl fmt::Debug for Index {
@@ -62,16 +64,20 @@ impl Index {
         let corpus: Vec<&str> = texts.iter().map(String::as_str).collect();
         let embedder: Embedder<u64, Words> =
             EmbedderBuilder::with_tokenizer_and_fit_to_corpus(Words, &corpus).build();
-        let mut scorer = Scorer::new();
+        let mut postings: HashMap<u64, Vec<(usize, f32)>> = HashMap::new();
         for (id, text) in corpus.iter().enumerate() {
-            // The scorer searches an embedding linearly, and each repeat of a word has its weight.
-            let mut embedding = embedder.embed(text);
-            embedding.0.sort_unstable_by_key(|token| token.index);
-            embedding.0.dedup_by_key(|token| token.index);
-            embedding.0.shrink_to_fit();
-            scorer.upsert(&id, embedding);
+            for token in embedder.embed(text).0 {
+                postings.entry(token.index).or_default().push((id, token.value));
+            }
         }
-        Self { names: entries.keys().cloned().collect(), embedder, scorer }
+        for list in postings.values_mut() {
+            // Each repeat of a word already has the weight of all.
+            list.dedup_by_key(|(id, _)| *id);
+            let having = list.len() as f32;
+            let rarity = (1.0 + (corpus.len() as f32 - having + 0.5) / (having + 0.5)).ln();
+            list.iter_mut().for_each(|(_, score)| *score *= rarity);
+        }
+        Self { names: entries.keys().cloned().collect(), embedder, postings }
     }
 
     /// Returns the names of the matching entries, the best first and equal ones by name. All
@@ -82,9 +88,13 @@ impl Index {
         if query.is_empty() {
             return self.names.iter().map(String::as_str).collect();
         }
-        let mut found = self.scorer.matches(&query);
-        found.sort_unstable_by(|a, b| b.score.total_cmp(&a.score).then(a.id.cmp(&b.id)));
-        found.iter().map(|it| self.names[it.id].as_str()).collect()
+        let mut scores = vec![0f32; self.names.len()];
+        for (id, score) in query.indices().filter_map(|word| self.postings.get(word)).flatten() {
+            scores[*id] += score;
+        }
+        let mut found: Vec<usize> = (0..scores.len()).filter(|id| scores[*id] > 0.0).collect();
+        found.sort_by(|first, second| scores[*second].total_cmp(&scores[*first]));
+        found.into_iter().map(|id| self.names[id].as_str()).collect()
     }
 
     /// Returns an entry's tools, those that share the most words with the query first.
@@ -117,6 +127,23 @@ mod tests {
     fn words_are_split_and_folded() {
         let words = Words.tokenize("listIssues of the read_files GitHub");
         assert_eq!(words, ["list", "issue", "listissue", "read", "file", "git", "hub", "github"]);
+    }
+
+    #[test]
+    fn the_ranking_is_that_of_the_reference_scorer() {
+        let entries = crate::catalog::built_in();
+        let index = Index::new(&entries);
+        let mut scorer = bm25::Scorer::new();
+        for (name, entry) in &entries {
+            scorer.upsert(&name.as_str(), index.embedder.embed(&text(name, entry)));
+        }
+        let words = entries.iter().flat_map(|(name, entry)| Words.tokenize(&text(name, entry)));
+        for query in words.collect::<Vec<_>>().windows(3).map(|words| words.join(" ")) {
+            let mut expected = scorer.matches(&index.embedder.embed(&query));
+            expected
+                .sort_by(|one, other| other.score.total_cmp(&one.score).then(one.id.cmp(other.id)));
+            assert!(index.search(&query).into_iter().eq(expected.iter().map(|found| found.id)));
+        }
     }
 
     #[test]
