@@ -17,7 +17,6 @@ mod flow;
 mod names;
 mod netlink;
 mod network;
-mod offload;
 mod packet;
 mod resolver;
 mod tcp;

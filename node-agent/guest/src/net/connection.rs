@@ -19,11 +19,6 @@ use super::packet::{FlowKey, PACKET_MAX};
 pub(super) trait Outgoing {
     /// Sends one packet of `len` bytes, which `fill` writes.
     fn packet(&mut self, len: usize, fill: &mut dyn FnMut(&mut [u8]));
-
-    /// Returns whether the packets must have their TCP checksums.
-    fn needs_checksums(&self) -> bool {
-        true
-    }
 }
 
 /// One TCP connection.
@@ -251,8 +246,7 @@ impl Device for Pipe<'_> {
         capabilities.max_transmission_unit = PACKET_MAX;
         // Skip receive checksums: packets come from this kernel's memory, not from a wire.
         capabilities.checksum.ipv4 = Checksum::Tx;
-        capabilities.checksum.tcp =
-            if self.out.needs_checksums() { Checksum::Tx } else { Checksum::None };
+        capabilities.checksum.tcp = Checksum::Tx;
         capabilities
     }
 }

@@ -7,7 +7,7 @@
     reason = "TUNSETIFF has no safe form; registering a descriptor with tokio is unsafe"
 )]
 
-use std::io::{self, IoSlice, IoSliceMut};
+use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::task::{Context, Poll, ready};
 
@@ -15,7 +15,6 @@ use rustix::fs::{Mode, OFlags};
 use tokio::io::unix::AsyncFd;
 
 use super::netlink::Netlink;
-use super::offload::{self, HEADER_LEN};
 
 /// The interface name in the sandbox.
 const NAME: &str = "tow0";
@@ -47,11 +46,9 @@ impl Tun {
     pub fn poll_receive(&self, cx: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>> {
         loop {
             let mut guard = ready!(self.file.poll_read_ready(cx))?;
-            let mut header = [0; HEADER_LEN];
-            let mut parts = [IoSliceMut::new(&mut header), IoSliceMut::new(into)];
-            match guard.try_io(|file| Ok(rustix::io::readv(file.get_ref(), &mut parts)?)) {
+            match guard.try_io(|file| Ok(rustix::io::read(file.get_ref(), &mut *into)?)) {
                 Ok(Err(error)) if error.kind() == io::ErrorKind::Interrupted => {}
-                Ok(result) => return Poll::Ready(result.map(|len| len.saturating_sub(HEADER_LEN))),
+                Ok(result) => return Poll::Ready(result),
                 Err(_) => {}
             }
         }
@@ -59,19 +56,7 @@ impl Tun {
 
     /// Sends one packet. It is dropped if the kernel's queue is full.
     pub fn send(&self, packet: &[u8]) {
-        self.write([0; HEADER_LEN], packet);
-    }
-
-    /// Sends a TCP segment that has no checksum.
-    pub(super) fn send_segment(&self, packet: &mut [u8]) {
-        if let Some(header) = offload::prepare(packet) {
-            self.write(header, packet);
-        }
-    }
-
-    fn write(&self, header: [u8; HEADER_LEN], packet: &[u8]) {
-        let parts = [IoSlice::new(&header), IoSlice::new(packet)];
-        let _ = rustix::io::writev(self.file.get_ref(), &parts);
+        let _ = rustix::io::write(self.file.get_ref(), packet);
     }
 }
 
@@ -85,7 +70,7 @@ fn open() -> io::Result<OwnedFd> {
         for (to, from) in request.ifr_name.iter_mut().zip(NAME.as_bytes()) {
             *to = from.cast_signed();
         }
-        let flags = libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_TUN_EXCL | libc::IFF_VNET_HDR;
+        let flags = libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_TUN_EXCL;
         request.ifr_ifru.ifru_flags = u16::try_from(flags).unwrap_or_default().cast_signed();
         libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request)
     };

@@ -42,10 +42,6 @@ pub trait Wire: Debug + Send + Sync {
     fn poll_receive(&self, cx: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>>;
     /// Sends one packet, which may be dropped.
     fn send(&self, packet: &[u8]);
-    /// Returns the TUN device, if this is one. It needs no TCP checksums.
-    fn as_tun(&self) -> Option<&Tun> {
-        None
-    }
 }
 
 impl Wire for Tun {
@@ -55,10 +51,6 @@ impl Wire for Tun {
 
     fn send(&self, packet: &[u8]) {
         Tun::send(self, packet);
-    }
-
-    fn as_tun(&self) -> Option<&Tun> {
-        Some(self)
     }
 }
 
@@ -246,13 +238,6 @@ impl Outgoing for &Shared {
             scratch.resize(len, 0);
         }
         fill(&mut scratch[..len]);
-        match self.wire.as_tun() {
-            Some(tun) => tun.send_segment(&mut scratch[..len]),
-            None => self.wire.send(&scratch[..len]),
-        }
-    }
-
-    fn needs_checksums(&self) -> bool {
-        self.wire.as_tun().is_none()
+        self.wire.send(&scratch[..len]);
     }
 }
