@@ -89,6 +89,14 @@ bench-previews: optimized
 	$(OPTIMIZED)/towline-node-agent prepare
 	/usr/bin/python3 benches/previews/ingress.py $(OPTIMIZED) $(ARGS)
 
+# Benchmark real cargo, npm and pytest projects against local runs (needs root; subset: ARGS='--only npm').
+.PHONY: bench-projects
+bench-projects: optimized
+	@tests/setup/packages.sh test
+	@tests/setup/packages.sh node
+	$(OPTIMIZED)/towline-node-agent prepare
+	/usr/bin/python3 benches/projects/everyday.py $(OPTIMIZED) $(ARGS)
+
 # Benchmark tow save against tar, zstd, umoci and buildah.
 bench-save: optimized-benches
 	@tests/setup/packages.sh bench

@@ -21,7 +21,8 @@ from mcp_client import Stdio
 from test_gateway import TINY
 
 RUNS = int(sys.argv[2]) if sys.argv[2:] else 500
-GOAL_MS = 10
+CALL_GOAL_MS = 3
+FIND_GOAL_MS = 10
 ENTRIES = 10_000
 WORDS = [f"word{rank}x" for rank in range(1, 5001)]
 WEIGHTS = [1 / rank for rank in range(1, 5001)]
@@ -45,8 +46,8 @@ def catalog() -> str:
     return "".join(entry(number) for number in range(ENTRIES))
 
 
-def row(figure: str, value: float, detail: str) -> None:
-    print(f"| {figure} | ≤ {GOAL_MS} ms | {value:.1f} ms ({detail}) | {'yes' if value <= GOAL_MS else '**no**'} |")
+def row(figure: str, goal: int, value: float, detail: str) -> None:
+    print(f"| {figure} | ≤ {goal} ms | {value:.1f} ms ({detail}) | {'yes' if value <= goal else '**no**'} |")
 
 
 def main() -> None:
@@ -69,9 +70,10 @@ def main() -> None:
     pairs = [(milliseconds(through_gateway), milliseconds(lambda: server.call("echo", text="hello")))
              for _ in range(RUNS)]
     through, direct = (statistics.median(times) for times in zip(*pairs, strict=True))
-    row("Warm gateway call over the server's own time", through - direct, f"{through:.1f} against {direct:.1f} ms")
+    row("Warm gateway call over the server's own time", CALL_GOAL_MS, through - direct,
+        f"{through:.1f} against {direct:.1f} ms")
     first, times = find(), sorted(find() for _ in range(RUNS))
-    row(f"`find` over {ENTRIES:,} entries", statistics.median(times),
+    row(f"`find` over {ENTRIES:,} entries", FIND_GOAL_MS, statistics.median(times),
         f"99th percentile {times[RUNS * 99 // 100]:.1f} ms; the first, which builds the index, {first:.0f} ms")
     gateway.close()
     server.close()

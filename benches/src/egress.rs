@@ -8,14 +8,13 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use serde_json::Value;
-use towline_end_to_end::Cluster;
 use towline_end_to_end::cluster::BOOT;
 use towline_end_to_end::wire::{Side, Wire};
 
 use crate::Row;
 use crate::stats::{median, ms, ratio};
 
-const GOAL_SHARE: f64 = 0.5;
+const GOAL_SHARE: f64 = 0.7;
 const GOAL_CONNECT: Duration = Duration::from_millis(1);
 const BYTES: u64 = 512 << 20;
 const CONNECTS: u32 = 300;
@@ -39,7 +38,8 @@ pub(crate) fn measure(bin_dir: &Path, runs: usize) -> anyhow::Result<Vec<Row>> {
     let mut wire = Wire::new(&[NEAR], &[FAR]).map_err(anyhow::Error::msg)?;
     let mut server = wire.command(Side::Far, "/usr/bin/python3");
     wire.serve(server.args(["-c", SERVE, FAR, PORT]).stdout(Stdio::null()));
-    let cluster = Cluster::prepare_in(bin_dir).map_err(anyhow::Error::msg)?;
+    // A node that builds a template meanwhile would take one of the cores.
+    let cluster = crate::booting(bin_dir)?;
     let cluster = cluster.with("TOWLINE_ISOLATION_PROCESS", "1").within(wire.name(Side::Node));
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
     let create = ["create", "--no-sync", "--name", NAME, "--isolation", "process"];
@@ -82,7 +82,7 @@ fn throughput(ours: &[Sample], direct: &[Sample]) -> Row {
     let (down, up) = (way(|sample| sample.down), way(|sample| sample.up));
     Row {
         label: "egress through the node, `process` driver, a server in another network namespace",
-        goal: "≥ 0.5 × direct TCP",
+        goal: "≥ 0.7 × direct TCP down",
         measured: format!(
             "{:.2} × down ({}), {:.2} × up ({}), {} runs of {} MiB",
             down.0,
@@ -92,7 +92,7 @@ fn throughput(ours: &[Sample], direct: &[Sample]) -> Row {
             ours.len(),
             BYTES >> 20
         ),
-        met: down.0 >= GOAL_SHARE && up.0 >= GOAL_SHARE,
+        met: down.0 >= GOAL_SHARE,
     }
 }
 

@@ -44,7 +44,7 @@ pub(crate) struct LinkArgs {
     /// Number of runs of each link benchmark
     #[arg(long, default_value_t = 5)]
     link_runs: usize,
-    /// Run only these link benchmarks, and write only the table of `first`
+    /// Run only these link benchmarks, and write only the results of `first` and `install`
     #[arg(long, value_name = "PARTS", value_delimiter = ',', requires = "link")]
     pub(crate) only: Vec<Part>,
     /// Length of the link outage in minutes
@@ -55,7 +55,7 @@ pub(crate) struct LinkArgs {
 /// A benchmark that can run on its own. The variants are in table order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Part {
-    /// First sync of a new sandbox, which has a table of its own
+    /// First sync of new and running sandboxes
     First,
     /// Throughput and latency of a published port
     Ports,
@@ -63,7 +63,7 @@ pub(crate) enum Part {
     Share,
     /// Keystroke latency during an upload
     Keys,
-    /// First sync of a running sandbox
+    /// First sync of a running sandbox with a longer delay, and with packet loss
     Files,
     /// Edit latency with 10,000 files
     Edits,
@@ -138,7 +138,7 @@ impl Bench<'_> {
 }
 
 /// Runs the selected benchmarks, or all of them if none is selected. Returns the rows of
-/// [`Part::First`], and the others.
+/// [`Part::First`] and [`Part::Install`], and the others.
 pub(crate) fn measure(args: &LinkArgs) -> anyhow::Result<(Vec<Row>, Vec<Row>)> {
     let fleet = Fleet::on_lan(&[MEMBER], &[NODE]).map_err(anyhow::Error::msg)?;
     fleet.lan().use_congestion_control("cubic").map_err(anyhow::Error::msg)?;
@@ -149,7 +149,8 @@ pub(crate) fn measure(args: &LinkArgs) -> anyhow::Result<(Vec<Row>, Vec<Row>)> {
     let (mut first, mut others) = (Vec::new(), Vec::new());
     for part in Part::value_variants() {
         if args.only.is_empty() || args.only.contains(part) {
-            let rows = if *part == Part::First { &mut first } else { &mut others };
+            let rows =
+                if matches!(part, Part::First | Part::Install) { &mut first } else { &mut others };
             rows.extend(crate::report(part.measure(&bench)?));
         }
     }

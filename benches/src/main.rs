@@ -51,8 +51,8 @@ struct Args {
     /// Number of four-way forks, and of cold starts to compare with
     #[arg(long, default_value_t = 5)]
     fork_runs: usize,
-    /// Number of pulls, each of a new image
-    #[arg(long, default_value_t = 5)]
+    /// Number of pulls
+    #[arg(long, default_value_t = 3)]
     pull_runs: usize,
     /// Number of runs of `tow save` and of its baselines
     #[arg(long, default_value_t = 5)]
@@ -60,6 +60,12 @@ struct Args {
     /// Run only the `tow save` benchmarks, without writing the table
     #[arg(long)]
     save: bool,
+    /// Run only the benchmark of a pull, and write its result
+    #[arg(long)]
+    pull: bool,
+    /// Run only the benchmarks of outbound traffic, and write their results
+    #[arg(long)]
+    egress: bool,
     /// Run only the benchmarks of start, first sync and forks, and write their table
     #[arg(long)]
     start: bool,
@@ -157,28 +163,35 @@ fn main() -> anyhow::Result<()> {
         println!("{}", table(&rows, None));
         return Ok(());
     }
+    let runs_all = !(args.start || args.pull || args.egress);
+    let transfers = args.write.then_some(page::TRANSFERS);
+    if args.egress || runs_all && root {
+        publish(&egress::measure(&bin_dir, args.egress_runs)?, Some(EMULATED), transfers)?;
+    }
+    if args.pull || runs_all {
+        publish(&pull::measure(&bin_dir, args.pull_runs)?, Some(EMULATED), transfers)?;
+    }
+    if !args.start && !runs_all {
+        return Ok(());
+    }
     let mut rows = report(start::measure(&bin_dir, args.warm_runs)?);
     rows.extend(report(forks(&bin_dir, args.fork_runs)?));
     publish(&rows, Some(EMULATED), args.write.then_some(page::START))?;
     if args.start {
         return Ok(());
     }
-    let (egress, many) = if root {
-        let egress = egress::measure(&bin_dir, args.egress_runs)?;
-        (egress, density::measure(&bin_dir, args.idle_sandboxes)?)
+    let many = if root {
+        density::measure(&bin_dir, args.idle_sandboxes)?
     } else {
         eprintln!("SKIPPED: the `process` driver's figures need root");
         Default::default()
     };
-    let pulls = pull::measure(&bin_dir, args.pull_runs)?;
     let cluster = booting(&bin_dir)?;
     let rows = [
         starts(&cluster, &bin_dir, &args, &Goals::EMULATED)?,
         exec::measure(&cluster, args.exec_runs)?,
         throughput::measure(&cluster)?,
         idle::measure(&cluster)?,
-        pulls,
-        egress,
         many,
     ]
     .concat();

@@ -12,6 +12,7 @@ use crate::{Row, chart};
 pub(crate) const PAGES: [&str; 2] = ["reference/performance.md", "internals/benchmarks.md"];
 /// The labels of the rows that describe the machine of these benchmarks.
 pub(crate) const START: &str = "make bench (start)";
+pub(crate) const TRANSFERS: &str = "make bench (transfers)";
 pub(crate) const FIRST_SYNC: &str = "make bench-link (first)";
 
 /// Writes the results of the benchmark `name`, and the machine that it ran on.

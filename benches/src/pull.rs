@@ -12,30 +12,33 @@ use towline_end_to_end::cluster::BOOT;
 use towline_end_to_end::oci::{File, layer, layout};
 use towline_end_to_end::registry::Registry;
 
-use crate::Row;
 use crate::stats::{median, ms, ratio};
+use crate::{Row, cold, warm};
 
-const GOAL: f64 = 1.2;
+const NAME: &str = "large";
+const GOAL: f64 = 1.0;
 /// Number of layers, and the uncompressed size of each.
-const LAYERS: usize = 3;
-const LAYER_BYTES: usize = 36 << 20;
+const LAYERS: usize = 5;
+const LAYER_BYTES: usize = 192 << 20;
 const FILE_BYTES: usize = 64 << 10;
 
-/// Measures both alternately, with a new image for each run so that nothing is cached. It uses its
-/// own cluster, whose images are removed with it.
+/// Measures both alternately. Each run has its own cluster, so that nothing is cached.
 pub(crate) fn measure(bin_dir: &Path, runs: usize) -> anyhow::Result<Vec<Row>> {
-    let cluster = Cluster::prepare_in(bin_dir).map_err(anyhow::Error::msg)?.with_own_images();
-    cluster.tow(["up", "--detach"]).finish(BOOT).ok();
-    let registry = Registry::start(&cluster.root().join("bench-registry"), false);
+    let scratch = tempfile::tempdir()?;
+    let registry = Registry::start(&scratch.path().join("registry"), false);
     let registry = registry.map_err(anyhow::Error::msg)?;
-    let (mut ours, mut pulls, mut baselines, mut bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
-    for run in 0..runs {
-        let name = format!("bench{run}");
-        let folder = cluster.root().join(&name);
-        make(&folder, run)?;
-        registry.push(&folder, &name);
-        let reference = format!("{}/{name}", registry.address());
-        bytes = registry.layers(&name).iter().map(|digest| size(&registry.blob(digest))).sum();
+    let folder = scratch.path().join(NAME);
+    make(&folder)?;
+    registry.push(&folder, NAME);
+    let reference = format!("{}/{NAME}", registry.address());
+    let bytes: u64 = registry.layers(NAME).iter().map(|digest| size(&registry.blob(digest))).sum();
+    let [mut ours, mut pulls, mut baselines] = [const { Vec::new() }; 3];
+    for _ in 0..runs {
+        let cluster = Cluster::prepare_in(bin_dir).map_err(anyhow::Error::msg)?.with_own_images();
+        cluster.tow(["up", "--detach"]).finish(BOOT).ok();
+        cold::import(&cluster)?;
+        warm::wait_for_template(&cluster, "bench:1", &[])?;
+        rustix::fs::sync();
         baselines.push(peer(cluster.root(), &reference)?);
         let start = Instant::now();
         cluster.tow(["image", "pull", &reference]).finish(BOOT).ok();
@@ -47,10 +50,10 @@ pub(crate) fn measure(bin_dir: &Path, runs: usize) -> anyhow::Result<Vec<Row>> {
     let (ours, pull, peer) = (median(&ours), median(&pulls), median(&baselines));
     let share = ratio(ours, peer);
     Ok(vec![Row {
-        label: "pull of a 60 MB image from a registry on loopback, and its first run",
-        goal: "≤ 1.2 × `skopeo copy` and mksquashfs (lz4) of the same layers",
+        label: "pull of a 1 GB image from a registry on loopback, and its first run",
+        goal: "≤ 1.0 × `skopeo copy` and mksquashfs (lz4) of the same layers",
         measured: format!(
-            "{share:.2} × ({} against {}, {runs} runs of {} MB; the pull alone {})",
+            "{share:.2} × ({} against {}, {runs} runs; {} MB compressed; the pull alone {})",
             ms(ours),
             ms(peer),
             bytes / 1_000_000,
@@ -64,21 +67,25 @@ fn size(path: &Path) -> u64 {
     path.metadata().map_or(0, |meta| meta.len())
 }
 
-/// Writes an image that is unique to `run`, with files that compress to about half.
-fn make(folder: &Path, run: usize) -> anyhow::Result<()> {
+/// Writes an image with files that compress to about half.
+fn make(folder: &Path) -> anyhow::Result<()> {
     let busybox = std::fs::read("/bin/busybox").context("busybox-static is required")?;
-    let mut noise = Noise::new(run);
+    let mut noise = Noise::new(0);
     let mut layers = vec![layer(&[
         File { path: "bin/true", mode: 0o755, content: &busybox },
         File { path: "bin/sh", mode: 0o755, content: &busybox },
     ])];
     for number in 0..LAYERS {
         let content = noise.bytes(LAYER_BYTES);
+        // With equal sizes, mksquashfs would spend its time on the search for duplicates.
+        let mut rest = &content[..];
+        let sizes = (1..).map(|file| file * 7919 % (2 * FILE_BYTES));
+        let contents: Vec<_> = sizes.map_while(|size| rest.split_off(..size)).collect();
         let paths: Vec<_> =
-            (0..LAYER_BYTES / FILE_BYTES).map(|file| format!("data/{number}/{file}")).collect();
+            (0..contents.len()).map(|file| format!("data/{number}/{file}")).collect();
         let files: Vec<_> = paths
             .iter()
-            .zip(content.chunks(FILE_BYTES))
+            .zip(contents)
             .map(|(path, content)| File { path, mode: 0o644, content })
             .collect();
         layers.push(layer(&files));

@@ -21,7 +21,7 @@ use crate::{Row, idle, pull};
 use baselines::{Buildah, Umoci};
 
 /// Sizes of the base image (excluding busybox), of the change, and of each file.
-const BASE_BYTES: usize = 2 << 30;
+const BASE_BYTES: usize = 200 << 20;
 const CHANGED_BYTES: usize = 200 << 20;
 const FILE_BYTES: usize = 64 << 10;
 const GOAL: f64 = 1.0;
@@ -30,7 +30,7 @@ const GOAL_MIB: u64 = 64;
 /// Measures Towline and each baseline in turn. The large change uses the `process` driver, so that
 /// no side is emulated. It uses its own cluster, whose images are removed with it.
 pub(crate) fn measure(bin_dir: &Path, runs: usize) -> anyhow::Result<Vec<Row>> {
-    let cluster = Cluster::prepare_in(bin_dir).map_err(anyhow::Error::msg)?;
+    let cluster = crate::booting(bin_dir)?;
     let cluster = cluster.with("TOWLINE_ISOLATION_PROCESS", "1").with_own_images();
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
     let mut rows = large_change(&cluster, runs)?;
@@ -77,7 +77,7 @@ fn large_change(cluster: &Cluster, runs: usize) -> anyhow::Result<Vec<Row>> {
     let grown_mib = peak_kib.load(Ordering::Relaxed).saturating_sub(before_kib) >> 10;
     let mut rows = vec![
         Row {
-            label: "`tow save` of 200 MB of changed files on an image of 2 GB, `process` driver",
+            label: "`tow save` of 200 MB of changed files, `process` driver",
             goal: "≤ 1.0 × one thread of `tar \\| zstd -3` of the same files",
             measured: format!("{share:.2} × ({} against {}, {runs} runs)", ms(ours), ms(packed)),
             met: share <= GOAL,

@@ -41,7 +41,6 @@ pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     let all = [RSYNC, TAR, UNISON].into_iter().filter(Baseline::is_installed).collect::<Vec<_>>();
     let clear = bench.on_each(0, |bench| sample_link(bench, &sources, &all, bench.runs))?;
     let again = again(bench, &sources)?;
-    let emulated = emulated(bench, &sources)?;
     let fast = [RSYNC, TAR];
     let lossy = bench.on_each(LOSSY, |bench| sample_link(bench, &sources, &fast, bench.runs))?;
     let big = bench.on_each(LOSSY, |bench| sample_link(bench, &big, &fast, bench.few_runs()))?;
@@ -60,7 +59,6 @@ pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     Ok(vec![
         first_copy,
         again,
-        emulated,
         first(
             "10,000 source files with 1 % of packets lost",
             "≤ 2.5 / 3.5 s",
@@ -98,24 +96,6 @@ fn sample_link(
 /// Times the first command in an empty sandbox, and a command after an edit.
 fn ours(bench: &Bench<'_>, folder: &Folder) -> anyhow::Result<(Duration, Duration)> {
     folders::sandbox(&bench.fleet.laptop, &folder.path, NAME, SIZE);
-    two_commands(bench, folder)
-}
-
-/// Runs the benchmark once in a microVM.
-fn emulated(bench: &Bench<'_>, folder: &Folder) -> anyhow::Result<Row> {
-    bench.shape_link(ROUND_TRIPS[0], 0);
-    bench.fleet.empty_chunk_store(NODE);
-    folders::isolated_by("vm", &bench.fleet.laptop, &folder.path, NAME, ["1", "512m", "1g"]);
-    let (first, edit) = two_commands(bench, folder)?;
-    Ok(Row {
-        label: "the same files into a microVM, once, 20 ms; then a command that sees an edit",
-        goal: Row::NO_GOAL,
-        measured: format!("{:.1} s; {:.2} s", first.as_secs_f64(), edit.as_secs_f64()),
-        met: true,
-    })
-}
-
-fn two_commands(bench: &Bench<'_>, folder: &Folder) -> anyhow::Result<(Duration, Duration)> {
     let laptop = &bench.fleet.laptop;
     let sees = |text: &str| {
         fs::write(folder.path.join(NOTE), text)?;

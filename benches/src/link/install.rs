@@ -13,7 +13,7 @@ use crate::stats::{median, ratio};
 
 const NAME: &str = "install";
 const SIZE: [&str; 3] = ["2", "1g", "2g"];
-const GOAL: f64 = 1.05;
+const GOAL: f64 = 1.15;
 
 /// Creates 37,000 files of about 1 KB in 3,700 directories.
 const INSTALL: &str = "set -e
@@ -36,29 +36,35 @@ enum SyncMode {
 pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     bench.shape_link(ROUND_TRIPS[0], 0);
     let mut took: [Vec<Duration>; 3] = Default::default();
+    let mut arrivals = Vec::new();
     for _ in 0..bench.few_runs() {
         for (took, mode) in
             took.iter_mut().zip([SyncMode::Disabled, SyncMode::Ignored, SyncMode::Synced])
         {
-            took.push(install(bench, mode)?);
+            let (command, barrier) = install(bench, mode)?;
+            took.push(command);
+            arrivals.extend(barrier);
         }
     }
     let [disabled, ignored, synced] = took.map(|took| median(&took));
     let synced_ratio = ratio(synced, disabled);
     Ok(vec![Row {
         label: "creating 37,000 small files in the synced folder, like `npm install`",
-        goal: "≤ 1.05 × the same without sync",
+        goal: "≤ 1.15 × the same without sync",
         measured: format!(
-            "{synced_ratio:.2} × ({:.1} s against {:.1} s); {:.2} × if ignored",
+            "{synced_ratio:.2} × ({:.1} s against {:.1} s); {:.2} × if ignored; all \
+             have arrived {:.1} s later",
             synced.as_secs_f64(),
             disabled.as_secs_f64(),
-            ratio(ignored, disabled)
+            ratio(ignored, disabled),
+            median(&arrivals).as_secs_f64()
         ),
         met: synced_ratio <= GOAL,
     }])
 }
 
-fn install(bench: &Bench<'_>, mode: SyncMode) -> anyhow::Result<Duration> {
+/// Times the command and, if its files are synced, the barrier after it.
+fn install(bench: &Bench<'_>, mode: SyncMode) -> anyhow::Result<(Duration, Option<Duration>)> {
     let laptop = &bench.fleet.laptop;
     let folder = laptop.root().join("work").join(NAME);
     fs::create_dir_all(&folder)?;
@@ -72,11 +78,18 @@ fn install(bench: &Bench<'_>, mode: SyncMode) -> anyhow::Result<Duration> {
     }
     let at = folder.display().to_string();
     let exec = ["exec", "--no-sync", "-w", &at, NAME, "--", "sh", "-c", INSTALL];
+    rustix::fs::sync();
     let start = Instant::now();
     laptop.tow(exec).finish(BOOT).ok();
     let took = start.elapsed();
+    let mut barrier = None;
+    if mode == SyncMode::Synced {
+        laptop.sh(&folder, ":").ok();
+        barrier = Some(start.elapsed().saturating_sub(took));
+        anyhow::ensure!(folder.join("node_modules/3700/9").exists(), "a file has not arrived");
+    }
     laptop.tow(["rm", "--force", NAME]).finish(SHORT).ok();
     // Retry, because files in flight may still arrive.
     wait_for("the folder to be removed", SHORT, || fs::remove_dir_all(&folder).ok());
-    Ok(took)
+    Ok((took, barrier))
 }

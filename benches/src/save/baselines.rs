@@ -84,7 +84,9 @@ impl Buildah {
         }
         let mut buildah = Self { store: root.join("buildah"), container: String::new() };
         let mut from = buildah.command("from");
-        let from = from.arg(format!("oci:{}", base.display())).output().context("buildah from")?;
+        // The path becomes the image's name, which must be lowercase.
+        let name = format!("oci:{}", base.strip_prefix(root)?.display());
+        let from = from.current_dir(root).arg(name).output().context("buildah from")?;
         let error = String::from_utf8_lossy(&from.stderr);
         anyhow::ensure!(from.status.success(), "buildah from: {error}");
         buildah.container = String::from_utf8(from.stdout)?.trim().to_owned();
