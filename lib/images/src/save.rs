@@ -8,7 +8,6 @@
 
 mod bytecode;
 pub(crate) mod document;
-mod encoder;
 pub(crate) mod entry;
 mod files;
 mod layer;
