@@ -203,7 +203,12 @@ class Moves(unittest.TestCase):
         writer = Writer()
         self.addCleanup(writer.remove)
         group, source = writer.group, writer.node()
+        others = [node["name"] for node in group.operator.json("node", "ls") if node["name"] != source]
+        for node in others:
+            group.operator.tow("node", "cordon", node)
         stopped = writer.client.create(isolation=ISOLATION)
+        for node in others:
+            group.operator.tow("node", "uncordon", node)
         self.addCleanup(stopped.remove)
         stopped.sh("echo kept > /file")
         writer.client.tow("stop", stopped.name)
