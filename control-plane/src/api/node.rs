@@ -35,8 +35,8 @@ const REGISTER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum registrations in progress. All nodes reconnect at once after a failover, and other
 /// requests would otherwise wait behind them.
 const REGISTRATIONS_MAX: usize = 64;
-/// Time after which a registration lets the next begin. Even with slow commits, 10,000 nodes then
-/// register within their lease.
+/// Time after which a registration lets the next begin. Slow commits must not keep nodes in the
+/// queue until their leases expire.
 const REGISTRATION_TURN: Duration = Duration::from_millis(50);
 /// Time without reports after which a session is closed, even if its connection is still open.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(NODE_LEASE.as_secs() * 3);

@@ -4,7 +4,7 @@ use std::fmt;
 use std::io::{self, Read, Write};
 use std::str::FromStr;
 
-// On a processor without SHA instructions, ring is twice as fast as the sha2 crate.
+// On a processor without SHA instructions, ring still uses vector instructions.
 use ring::digest::{Context, SHA256};
 
 /// A SHA-256 digest. It displays as `sha256:…`; file names use [`Digest::hex`].

@@ -27,7 +27,8 @@ use super::{GuestSession, handles};
 
 /// Size of a guest's write batch, which is the most that its port accepts.
 const BATCH: usize = 32 << 10;
-/// Size of a node's write batch. Each wakes the guest, and lets it send whole TCP segments.
+/// Size of a node's write batch: a stream's full send buffer and its frame headers. Each batch
+/// wakes the guest.
 const HOST_BATCH: usize = 4 * BATCH + 64;
 /// Size of the read buffer. Many 4 KiB reads from a guest's port share one allocation.
 const READ_BUFFER: usize = 128 << 10;
