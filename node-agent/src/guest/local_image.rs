@@ -122,6 +122,8 @@ async fn answer(
                 }
                 Some(remote.read(&image.server, &part).await)
             }
+            // A process waits for each lookup, which takes less time than waking a thread.
+            None if image.server.is_immediate(&request.body) => image.server.handle(&request.body),
             None => {
                 let image = Arc::clone(&image);
                 spawn_blocking(move || image.server.handle(&request.body)).await.ok()?

@@ -19,7 +19,8 @@ pub fn fuse_request(bytes: &[u8]) {
     if let Some(reply) = server.handle(bytes) {
         let len = u32::from_le_bytes([reply[0], reply[1], reply[2], reply[3]]);
         assert_eq!(len as usize, reply.len(), "the reply's length field is correct");
-        assert!(reply.len() <= crate::local::READ_MAX + 16, "the reply's size is bounded");
+        let limit = if server.is_immediate(bytes) { 4096 } else { crate::local::READ_MAX };
+        assert!(reply.len() <= limit + 16, "the reply's size is bounded");
     }
 }
 

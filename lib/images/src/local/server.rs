@@ -85,6 +85,24 @@ impl Server {
         Some(reply.unwrap_or_else(|error| Reply::error(request.unique, error)))
     }
 
+    /// Returns whether [`Self::handle`] answers a request quickly and from the manifest alone.
+    pub fn is_immediate(&self, request: &[u8]) -> bool {
+        let Some(request) = Request::parse(request) else { return true };
+        let entry = |index| self.manifest.entry(index);
+        let Some(node) = u32::try_from(request.node.wrapping_sub(1)).ok().and_then(entry) else {
+            return true;
+        };
+        let subject = match (request.opcode, request.body) {
+            (op::LOOKUP, [name @ .., 0]) if node.kind == Kind::Folder => {
+                self.manifest.child(&node, name).and_then(entry)
+            }
+            (op::GETATTR | op::READLINK, _) => Some(node),
+            _ => return false,
+        };
+        // Only files are revalidated on the host.
+        self.cutoff_ns.is_none() || subject.is_none_or(|entry| entry.kind != Kind::File)
+    }
+
     /// Returns the user messages queued since the last call.
     pub fn take_messages(&self) -> Vec<String> {
         let mut messages = self.messages.lock();

@@ -677,6 +677,26 @@ fn a_reused_image_has_the_files_as_they_were_when_it_was_validated() {
 }
 
 #[test]
+fn only_requests_that_leave_the_disk_alone_are_immediate() {
+    const LOOKUP: u32 = 1;
+    const READ: u32 = 15;
+    let machine = Machine::new();
+    machine.write("usr/tool", b"content");
+    let guest = machine.serve();
+    let directory = guest.find("usr").unwrap();
+    let requests = [
+        request(LOOKUP, 1, b"usr\0"),
+        request(LOOKUP, directory, b"missing\0"),
+        request(LOOKUP, directory, b"tool\0"),
+        request(READ, guest.find("usr/tool").unwrap(), &read_body(0, 7)),
+    ];
+    let immediate =
+        |server: &local::Server| requests.each_ref().map(|request| server.is_immediate(request));
+    assert_eq!(immediate(&guest.0), [true, true, true, false]);
+    assert_eq!(immediate(&guest.0.with_cutoff(0)), [true, true, false, false]);
+}
+
+#[test]
 fn a_damaged_manifest_is_an_error() {
     let machine = Machine::new();
     let home = Path::new("/home/u");
