@@ -109,18 +109,11 @@ struct Trees<'a> {
 
 impl Trees<'_> {
     fn first_steps(&self) -> BTreeMap<TreePath, Step> {
-        let mut steps = BTreeMap::new();
-        for path in self.bases.keys().chain(self.laptop.keys()).chain(self.guest.keys()) {
-            if !steps.contains_key(path) {
-                steps.insert(path.clone(), self.first_step(path));
-            }
-        }
-        steps
+        let rows = zip_trees(self.bases, self.laptop, self.guest);
+        rows.map(|row @ (path, ..)| (path.clone(), self.first_step(row))).collect()
     }
 
-    fn first_step(&self, path: &TreePath) -> Step {
-        let (base, laptop, guest) =
-            (self.bases.get(path), self.laptop.get(path), self.guest.get(path));
+    fn first_step(&self, (path, base, laptop, guest): region::Row<'_, Node, Node, Node>) -> Step {
         let decision = decide(base, laptop, guest);
         let way = self.way(path);
         if guard::goes_up_only(path) {

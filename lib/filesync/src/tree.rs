@@ -23,6 +23,8 @@ mod read;
 mod rule_files;
 mod scan;
 mod spelling;
+mod staged_file;
+mod subtree;
 #[cfg(test)]
 mod tests;
 mod watch;
@@ -38,7 +40,7 @@ use rustix::fs::{self as sys, Access, AtFlags, FileType, Mode, OFlags, Stat};
 use rustix::io::Errno;
 use towline_system::files::{self, Purpose, changed_ns, modified_ns, permissions};
 
-pub use apply::{Outcome, Owner, Stage, Staged, StagedFile};
+pub use apply::{Outcome, Owner, Stage, Staged};
 pub use displaced::{REPLACED, Rescued};
 pub use features::Features;
 pub use hints::{HintSource, Running};
@@ -48,6 +50,7 @@ pub use read::{FileReader, Read, content_of, read_blocks, read_small};
 pub use rule_files::read_index;
 pub use scan::{ENTRIES_MAX, Exclusion, LISTED_MAX, Scan, ScanOptions, scan};
 pub use spelling::NameCollision;
+pub use staged_file::StagedFile;
 pub use towline_system::Calls;
 pub use writers::read_after_save;
 

@@ -16,12 +16,16 @@ pub(crate) struct TrackedMap<T> {
 
 impl<T: Clone + PartialEq> TrackedMap<T> {
     pub(crate) fn insert(&mut self, path: TreePath, value: T) {
-        if self.tree.get(&path) != Some(&value) {
-            self.changed.insert(path.clone());
-            if let Some(before) = self.tree.insert(path.clone(), value) {
-                self.replaced.entry(path).or_insert(before);
+        match self.tree.entry(path.clone()) {
+            btree_map::Entry::Occupied(entry) if *entry.get() == value => return,
+            btree_map::Entry::Occupied(mut entry) => {
+                self.replaced.entry(path.clone()).or_insert(entry.insert(value));
+            }
+            btree_map::Entry::Vacant(entry) => {
+                entry.insert(value);
             }
         }
+        self.changed.insert(path);
     }
 
     pub(crate) fn remove(&mut self, path: &TreePath) {

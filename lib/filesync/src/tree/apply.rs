@@ -19,8 +19,7 @@ use super::displaced::Displaced;
 use super::finder_files::remove_directory;
 use super::git_lock::GitLock;
 use super::read::open_file;
-use super::{Root, content_of, is_absence, stat_at};
-use crate::content::BLOCK;
+use super::{Root, StagedFile, content_of, is_absence, stat_at};
 use crate::entry::{Entry, Kind};
 use crate::path::TreePath;
 
@@ -63,15 +62,6 @@ pub struct Stage {
 #[derive(Debug)]
 pub struct Staged(pub(super) Vec<u8>);
 
-/// A file that is being written in the stage.
-#[derive(Debug)]
-pub struct StagedFile {
-    fd: OwnedFd,
-    pub(super) name: Vec<u8>,
-    pub(super) size: u64,
-    pub(super) next: u64,
-}
-
 impl Stage {
     /// Creates a staging directory for this session. With `durable`, each file is flushed before it
     /// is renamed into place.
@@ -107,19 +97,21 @@ impl Stage {
     /// Creates a file of this size. Unwritten ranges are holes.
     pub fn file(&mut self, size: u64) -> io::Result<StagedFile> {
         let name = self.fresh_name();
-        let flags =
-            OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        // The stage is private, and most files keep this mode.
-        let fd = sys::openat(&self.fd, &name, flags, to_mode(0o644))?;
-        let file = StagedFile { fd, name, size, next: 0 };
-        if size > BLOCK as u64 {
-            sys::ftruncate(&file.fd, size)?;
-        }
-        Ok(file)
+        StagedFile::create(&self.fd, name, size)
     }
 
     /// Sets a file's owner, mode and modification time.
     pub fn finish(&mut self, file: StagedFile, mode: u32, mtime_ns: i64) -> io::Result<Staged> {
+        self.set_attributes(&file, mode, mtime_ns)?;
+        Ok(Staged(file.name))
+    }
+
+    pub(super) fn set_attributes(
+        &self,
+        file: &StagedFile,
+        mode: u32,
+        mtime_ns: i64,
+    ) -> io::Result<()> {
         // Even a change to the same value costs a journal transaction.
         let stat = sys::fstat(&file.fd)?;
         if file.next == 0 && file.size > 0 {
@@ -135,7 +127,7 @@ impl Stage {
         if self.durable {
             flush_drive(&file.fd)?;
         }
-        Ok(Staged(file.name))
+        Ok(())
     }
 
     /// Deletes an unfinished file.
@@ -278,7 +270,7 @@ impl Stage {
 
     fn clear(&self) -> io::Result<()> {
         let stage = self.root.calls.open_directory(&self.home, STAGE, Purpose::Search)?;
-        empty(&self.fd);
+        empty(self.root.calls, &self.fd);
         let _ = sys::unlinkat(&stage, &self.name, AtFlags::REMOVEDIR);
         let _ = sys::unlinkat(&self.home, STAGE, AtFlags::REMOVEDIR);
         Ok(())
@@ -629,7 +621,7 @@ impl Stage {
             let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
             let Ok(fd) = sys::openat(all, name, flags, Mode::empty()) else { continue };
             if sys::flock(&fd, sys::FlockOperation::NonBlockingLockExclusive).is_ok() {
-                empty(&fd);
+                empty(self.root.calls, &fd);
                 let _ = sys::unlinkat(all, name, AtFlags::REMOVEDIR);
             }
         }
@@ -641,38 +633,6 @@ impl Drop for Stage {
     fn drop(&mut self) {
         self.rescue();
         let _ = if self.stray { self.leave_stray() } else { self.clear() };
-    }
-}
-
-impl StagedFile {
-    /// Writes the block at `offset`. Blocks must be in order, start at a multiple of [`BLOCK`], and
-    /// end at the next multiple or the end of the file.
-    pub fn block(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let length = bytes.len() as u64;
-        let whole = (self.size.saturating_sub(offset)).min(BLOCK as u64);
-        if offset < self.next
-            || !offset.is_multiple_of(BLOCK as u64)
-            || length != whole
-            || length == 0
-        {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidData,
-                format!(
-                    "{length} bytes at {offset} are not a valid block of a file of {} bytes",
-                    self.size
-                ),
-            ));
-        }
-        let mut done = 0;
-        while done < bytes.len() {
-            match rustix::io::pwrite(&self.fd, &bytes[done..], offset + done as u64) {
-                Ok(written) => done += written,
-                Err(Errno::INTR) => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
-        self.next = offset + BLOCK as u64;
-        Ok(())
     }
 }
 

@@ -10,6 +10,9 @@ use towline_system::Calls;
 /// Maximum depth of a recursive removal; each level holds a descriptor.
 const DEPTH_MAX: usize = 512;
 
+/// The start of the name of a directory that is being built in a stage.
+pub(super) const SUBTREE_PREFIX: &[u8] = b"subtree-";
+
 pub(super) fn hide(directory: &OwnedFd) -> io::Result<()> {
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
     match sys::openat(directory, c".gitignore", flags, Mode::from_raw_mode(0o644)) {
@@ -56,12 +59,14 @@ pub(super) fn remove_tree(
     Ok(sys::unlinkat(parent, name, AtFlags::REMOVEDIR)?)
 }
 
-/// Unlinks the files of a staging directory.
-pub(super) fn empty(fd: &OwnedFd) {
+/// Removes the files and subtrees of a staging directory. Any other directory is a user's.
+pub(super) fn empty(calls: Calls, fd: &OwnedFd) {
     let Ok(listing) = sys::Dir::read_from(fd) else { return };
     for item in listing.flatten() {
         let name = item.file_name().to_bytes();
-        if name != b"." && name != b".." {
+        if name.starts_with(SUBTREE_PREFIX) {
+            let _ = remove_tree(calls, fd, name, 0);
+        } else if name != b"." && name != b".." {
             let _ = sys::unlinkat(fd, name, AtFlags::empty());
         }
     }

@@ -26,7 +26,7 @@ use crate::guard::goes_up_only;
 use crate::layout::{GitLayout, plain_worktree};
 use crate::names::fold;
 use crate::path::TreePath;
-use crate::reconcile::{below, zip_trees};
+use crate::reconcile::zip_trees;
 use crate::restrictions::Restrictions;
 
 /// The latest known state of a tree.
@@ -553,20 +553,19 @@ impl Rescan<'_> {
         take_all(&mut self.walk.scan.linked, path);
         take_all(&mut self.walk.scan.ignored_directories, path);
         take_all(&mut self.walk.scan.clutter, path);
-        let before = take_all(&mut self.walk.scan.entries, path);
-        // Record the removals first, so that they are reported even if the scan fails.
-        self.changed.extend(before.keys().cloned());
+        let mut before = take_all(&mut self.walk.scan.entries, path);
         if let Some(directory) = directory {
-            self.walk.name(parent.as_ref(), directory, path.name())?;
+            // The removals are reported even if the scan fails.
+            let scanned = self.walk.name(parent.as_ref(), directory, path.name());
+            scanned.inspect_err(|_| self.changed.extend(before.keys().cloned()))?;
         }
-        let now = &self.walk.scan.entries;
-        let itself = now.contains_key(path).then_some(path);
-        for path in before.keys().chain(itself).chain(below(now, path)) {
-            match differ(before.get(path), now.get(path)) {
+        for (path, now) in subtree(&self.walk.scan.entries, path) {
+            match differ(before.remove(path).as_ref(), Some(now)) {
                 true => self.changed.insert(path.clone()),
                 false => self.changed.remove(path),
             };
         }
+        self.changed.extend(before.into_keys());
         Ok(Extent::Subtree)
     }
 
@@ -658,10 +657,17 @@ fn touches(dirty: &DirtyPaths, file: &TreePath) -> bool {
         .any(|path| dirty.contains_key(&path))
 }
 
+/// Returns a path and its descendants.
+fn subtree<'a, T>(
+    tree: &'a BTreeMap<TreePath, T>,
+    top: &'a TreePath,
+) -> impl Iterator<Item = (&'a TreePath, &'a T)> {
+    tree.range(top..).take_while(move |(path, _)| *path == top || path.is_below(top))
+}
+
 fn take_all<T>(tree: &mut BTreeMap<TreePath, T>, path: &TreePath) -> BTreeMap<TreePath, T> {
-    let mut gone: Vec<TreePath> = below(tree, path).cloned().collect();
-    gone.push(path.clone());
-    gone.into_iter().filter_map(|path| tree.remove_entry(&path)).collect()
+    let count = subtree(tree, path).count();
+    tree.extract_if(path.., |_, _| true).take(count).collect()
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use std::time::Duration;
 use rustix::fs as sys;
 use towline_proto::v1;
 
-use super::apply::{Stage, StagedFile};
+use super::{Stage, StagedFile};
 use crate::content::{ContentHasher, ContentId};
 use crate::entry::{Entry, Kind, Stamp};
 use crate::path::TreePath;

@@ -44,6 +44,11 @@ impl FileReader {
         Ok(Self { calls: root.calls, fd, entry, from: 0, hasher: ContentHasher::default() })
     }
 
+    /// Fills a buffer from an offset.
+    pub fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        fill(&self.fd, offset, buffer)?.then_some(()).ok_or(io::ErrorKind::UnexpectedEof.into())
+    }
+
     /// Skips the prefix that the peer has, if it matches this file. `passing` receives the offset
     /// as progress.
     pub fn pass_over(

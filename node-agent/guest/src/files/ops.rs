@@ -74,14 +74,24 @@ impl Ops {
         }
         let message: v1::FilesOps = wire::expect(frame, FilesKind::Ops, "OPS")?;
         let last = message.last;
-        for op in wire::ops(message)? {
+        let mut ops = wire::ops(message)?.into_iter();
+        while let [op, ..] = ops.as_slice() {
             if self.streaming.is_some() {
                 return Err(Refusal::invalid("an op follows a streamed one in its frame").into());
             }
-            if !self.group.awaits(&op) {
+            let mut subtree = None;
+            if !self.group.awaits(op) {
                 results.results.extend(self.abort_group(session)?);
+                subtree = self.stage(session)?.0.put_subtree(ops.as_slice());
             }
-            results.results.extend(self.op(session, op)?);
+            if let Some(entries) = subtree {
+                for (entry, op) in entries.into_iter().zip(&mut ops) {
+                    let outcome = Ok(Outcome::Done(Some(entry)));
+                    results.results.push(answer(session, &op.path, outcome, false)?);
+                }
+            } else if let Some(op) = ops.next() {
+                results.results.extend(self.op(session, op)?);
+            }
         }
         debug_assert!(results.results.len() <= PAGE_ENTRIES_MAX + GROUP_MAX, "ops are bounded");
         if last {
