@@ -1,8 +1,11 @@
-//! Helpers for the start of a stream: reading its OPEN frame with a timeout, and refusing it with
-//! an ERROR frame.
+//! Helpers for streams: reading the OPEN frame with a timeout, refusing it with an ERROR frame, and
+//! reading frames in batches.
 
+use std::collections::VecDeque;
+use std::io;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 use towline_link::stream::{LinkStream, RESET_CANCELLED};
@@ -15,6 +18,10 @@ use crate::gates::Refused;
 /// Timeout for reading a stream's first frame, and for sending a refusal.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The size and the number of frames at which a batch ends.
+pub(crate) const BATCH_BYTES: usize = 512 << 10;
+const BATCH_LEN: usize = 32;
+
 /// Wraps both halves of a stream in frame codecs.
 pub(crate) fn framed<R, W>(reader: R, writer: W) -> (FrameReader<R>, FrameWriter<W>)
 where
@@ -22,6 +29,25 @@ where
     W: AsyncWrite + Unpin,
 {
     (FrameReader::new(reader), FrameWriter::new(writer))
+}
+
+/// Waits for a frame, and returns it with those that have already arrived. Passing each frame to a
+/// blocking thread would take longer than handling it. Cancel-safe.
+pub(crate) async fn read_batch<R: AsyncRead + Unpin>(
+    reader: &mut FrameReader<R>,
+) -> io::Result<Option<VecDeque<Frame>>> {
+    let Some(first) = reader.next().await? else { return Ok(None) };
+    let mut bytes = first.body.len();
+    let mut batch = VecDeque::from([first]);
+    // A stream that fails here ends at the next call.
+    while bytes < BATCH_BYTES
+        && batch.len() < BATCH_LEN
+        && let Some(Ok(Some(frame))) = reader.next().now_or_never()
+    {
+        bytes += frame.body.len();
+        batch.push_back(frame);
+    }
+    Ok(Some(batch))
 }
 
 /// Reads and decodes the OPEN frame.

@@ -22,6 +22,7 @@ use towline_streams::{FrameReader, FrameWriter};
 
 use crate::gates::Gates;
 use crate::sandbox::guest_config::{random, unix_ns};
+use crate::streams::read_batch;
 use crate::vm::disks::{self, DiskError};
 use crate::vm::ext4::{self, FileSystem};
 use receiver::Receiver;
@@ -133,16 +134,25 @@ async fn receive(
     let (mut reader, mut writer) = (FrameReader::new(from_client), FrameWriter::new(to_client));
     let end = Instant::now() + UPLOAD_TIMEOUT;
     let deadline = || end.min(Instant::now() + IDLE_TIMEOUT);
-    while !receiver.has_ended()
+    'upload: while !receiver.has_ended()
         && Instant::now() < end
-        && let Ok(Ok(Some(frame))) = timeout_at(deadline(), reader.next()).await
+        && let Ok(Ok(Some(mut batch))) = timeout_at(deadline(), read_batch(&mut reader)).await
     {
-        let reply;
-        (reply, receiver) = spawn_blocking(move || (receiver.take(frame), receiver)).await?;
-        if let Some(reply) = reply?
-            && !matches!(timeout_at(deadline(), writer.send(&reply)).await, Ok(Ok(())))
-        {
-            break;
+        let take_all = move || {
+            let mut replies = Vec::new();
+            while !receiver.has_ended()
+                && let Some(frame) = batch.pop_front()
+            {
+                replies.extend(receiver.take(frame)?);
+            }
+            io::Result::Ok((replies, receiver))
+        };
+        let replies;
+        (replies, receiver) = spawn_blocking(take_all).await??;
+        for reply in replies {
+            if !matches!(timeout_at(deadline(), writer.send(&reply)).await, Ok(Ok(()))) {
+                break 'upload;
+            }
         }
     }
     // The client opens its next stream while the disk is flushed.

@@ -6,7 +6,7 @@
 
 mod store;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Weak};
@@ -16,6 +16,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use towline_filesync::chunks::Assembler;
 use towline_filesync::wire::WireError;
@@ -24,12 +25,13 @@ use towline_proto::ids::SandboxId;
 use towline_proto::v1::{StreamError, StreamErrorCode};
 use towline_streams::{FrameReader, FrameWriter};
 
+use crate::streams::{BATCH_BYTES, read_batch};
 use store::{Scope, Segments};
 
 /// The store's directory within the data directory.
 pub const FOLDER: &str = "chunks";
 
-/// Streams per sandbox that may use the store at once, each with up to 24 MiB of the node's memory.
+/// Streams per sandbox that may use the store at once, each with up to 27 MiB of the node's memory.
 /// Further streams are spliced unchanged.
 const STREAMS_MAX: usize = 2;
 
@@ -104,43 +106,83 @@ impl Access {
         replies: mpsc::Sender<Frame>,
     ) -> io::Result<()> {
         let mut last_keepalive = Instant::now();
-        while let Some(frame) = from_laptop.next().await? {
-            let is_offer = frame.is(FrameKind::ChunksOffer);
-            if !is_offer && !frame.is(FrameKind::ChunksRest) {
-                to_guest.send(&frame).await?;
-                continue;
-            }
-            let taken;
-            (taken, self) = tokio::task::spawn_blocking(move || (self.take(&frame), self)).await?;
-            match taken {
-                Ok(Some(answer)) if is_offer => {
-                    replies.send(answer).await.map_err(io::Error::other)?;
+        while let Some(mut batch) = read_batch(&mut from_laptop).await? {
+            while !batch.is_empty() {
+                if let Some(frame) = batch.pop_front_if(|frame| !is_for_store(frame)) {
+                    to_guest.send(&frame).await?;
+                    continue;
                 }
-                Ok(Some(whole)) => to_guest.send(&whole).await?,
-                Ok(None) => {}
-                Err(error) => {
-                    let code = StreamErrorCode::Invalid.into();
-                    let refusal = StreamError { code, message: error.to_string() };
-                    // The client may already have disconnected.
-                    let _ = replies.send(Frame::message(FrameKind::Error, &refusal)).await;
-                    return Err(io::Error::other(error));
+                let outputs;
+                (outputs, self, batch) =
+                    spawn_blocking(move || (self.take(&mut batch), self, batch)).await?;
+                for output in outputs {
+                    output.send(&mut to_guest, &replies).await?;
                 }
-            }
-            if last_keepalive.elapsed() >= KEEPALIVE_INTERVAL && replies.try_send(ready()).is_ok() {
-                last_keepalive = Instant::now();
+                if last_keepalive.elapsed() >= KEEPALIVE_INTERVAL
+                    && replies.try_send(ready()).is_ok()
+                {
+                    last_keepalive = Instant::now();
+                }
             }
         }
         to_guest.finish().await
     }
 
-    /// Handles an offer or a chunk frame. Does blocking disk I/O.
-    fn take(&mut self, frame: &Frame) -> Result<Option<Frame>, WireError> {
+    /// Handles frames until the reassembled ones fill a batch. Does blocking disk I/O.
+    fn take(&mut self, batch: &mut VecDeque<Frame>) -> Vec<Output> {
         let mut store = self.scope.reader();
-        match frame.is(FrameKind::ChunksOffer) {
-            true => self.assembler.answer(frame, &mut store).map(Some),
-            false => self.assembler.assemble(frame, &mut store),
+        let mut outputs = Vec::new();
+        let mut bytes = 0;
+        while bytes < BATCH_BYTES
+            && let Some(frame) = batch.pop_front_if(|frame| is_for_store(frame))
+        {
+            let output = match frame.is(FrameKind::ChunksOffer) {
+                true => self.assembler.answer(&frame, &mut store).map(Output::Reply).map(Some),
+                false => self
+                    .assembler
+                    .assemble(&frame, &mut store)
+                    .map(|whole| whole.map(Output::ToGuest)),
+            };
+            outputs.extend(output.unwrap_or_else(|error| Some(Output::Refusal(error))));
+            match outputs.last() {
+                Some(Output::ToGuest(whole)) => bytes += whole.body.len(),
+                Some(Output::Refusal(_)) => break,
+                Some(Output::Reply(_)) | None => {}
+            }
+        }
+        outputs
+    }
+}
+
+/// The result of a frame for the store.
+enum Output {
+    ToGuest(Frame),
+    Reply(Frame),
+    Refusal(WireError),
+}
+
+impl Output {
+    async fn send(
+        self,
+        to_guest: &mut FrameWriter<impl AsyncWrite + Unpin>,
+        replies: &mpsc::Sender<Frame>,
+    ) -> io::Result<()> {
+        match self {
+            Self::ToGuest(frame) => to_guest.send(&frame).await,
+            Self::Reply(frame) => replies.send(frame).await.map_err(io::Error::other),
+            Self::Refusal(error) => {
+                let code = StreamErrorCode::Invalid.into();
+                let refusal = StreamError { code, message: error.to_string() };
+                // The client may already have disconnected.
+                let _ = replies.send(Frame::message(FrameKind::Error, &refusal)).await;
+                Err(io::Error::other(error))
+            }
         }
     }
+}
+
+fn is_for_store(frame: &Frame) -> bool {
+    frame.is(FrameKind::ChunksOffer) || frame.is(FrameKind::ChunksRest)
 }
 
 async fn down(

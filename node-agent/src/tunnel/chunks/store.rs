@@ -168,7 +168,7 @@ pub(super) struct Scope {
     key: [u8; 32],
 }
 
-/// Access to a scope for the duration of one frame. It is short-lived because an open segment keeps
+/// Access to a scope for the duration of one batch. It is short-lived because an open segment keeps
 /// its disk space after eviction.
 pub(super) struct Reader<'a> {
     scope: &'a Scope,
