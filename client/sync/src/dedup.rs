@@ -6,15 +6,54 @@
 use std::sync::mpsc;
 
 use towline_filesync::chunks::{Chunked, Offers};
+use towline_filesync::tree::{FileReader, Root};
 use towline_proto::v1::ChunksHave;
 
+use super::digests::DigestCache;
 use super::link::{Sender, SyncError};
 
 /// Bytes sent without an offer. At 100 Mbit/s they take as long as a 20 ms round trip.
 const DIRECT_BYTES: usize = 256 << 10;
 
+/// The files that a batch uploads.
+#[derive(Clone, Copy)]
+pub(super) struct Files<'a> {
+    pub(super) root: &'a Root,
+    pub(super) digests: Option<&'a DigestCache>,
+}
+
+impl Files<'_> {
+    /// Reads the chunks of a frame that have only been looked up, unless the node has them. An offer
+    /// cannot be withdrawn, so a file that has changed since then ends the stream.
+    fn load(self, frame: &mut Chunked, have: &[bool]) -> Result<(), SyncError> {
+        let Some(digests) = self.digests else { return Ok(()) };
+        digests.note_reply(have);
+        let loaded = frame.load(have, |path, offset, buffer| {
+            FileReader::open(self.root, path)?.read_exact_at(buffer, offset)
+        });
+        loaded.map_err(|error| {
+            digests.discard();
+            SyncError::Cut { doing: "reading a file that the node lacks", source: Some(error) }
+        })
+    }
+
+    /// Sends the rest of the oldest offer.
+    fn complete(
+        self,
+        offers: &mut Offers,
+        answer: &ChunksHave,
+        out: &Sender,
+    ) -> Result<(), SyncError> {
+        if let Some(oldest) = offers.oldest_mut() {
+            self.load(oldest, &answer.have)?;
+        }
+        out.send_uncompressed(offers.rest(answer)?)
+    }
+}
+
 /// The sink for the frames of one batch.
-pub(super) struct FrameSink {
+pub(super) struct FrameSink<'a> {
+    pub(super) files: Files<'a>,
     out: Sender,
     /// `None`: the node has no store.
     answers: Option<mpsc::Receiver<ChunksHave>>,
@@ -22,16 +61,21 @@ pub(super) struct FrameSink {
     offers: Option<Offers>,
 }
 
-impl FrameSink {
-    pub(super) fn new(out: Sender, answers: Option<mpsc::Receiver<ChunksHave>>) -> Self {
-        Self { out, answers, direct_bytes: 0, offers: None }
+impl<'a> FrameSink<'a> {
+    pub(super) fn new(
+        files: Files<'a>,
+        out: Sender,
+        answers: Option<mpsc::Receiver<ChunksHave>>,
+    ) -> Self {
+        Self { files, out, answers, direct_bytes: 0, offers: None }
     }
 
     /// Sends or queues a frame. Returns true if it was offered; the caller must then read the
     /// stream until the reply arrives.
-    pub(super) fn send(&mut self, next: Chunked) -> Result<bool, SyncError> {
+    pub(super) fn send(&mut self, mut next: Chunked) -> Result<bool, SyncError> {
         let Some(answers) = self.answers.as_ref().filter(|_| self.direct_bytes >= DIRECT_BYTES)
         else {
+            self.files.load(&mut next, &[])?;
             self.direct_bytes = self.direct_bytes.saturating_add(next.frame.body.len());
             return self.out.frame(next.frame).map(|()| false);
         };
@@ -40,10 +84,10 @@ impl FrameSink {
         // Complete only one frame per offer. Queued behind all answered frames, this offer would
         // leave the link idle for a round trip.
         if let Ok(answer) = answers.try_recv() {
-            self.out.send_uncompressed(offers.rest(&answer)?)?;
+            self.files.complete(offers, &answer, &self.out)?;
         }
         while !offers.has_room_for(&next) {
-            self.out.send_uncompressed(offers.rest(&wait(answers)?)?)?;
+            self.files.complete(offers, &wait(answers)?, &self.out)?;
         }
         self.out.send_uncompressed(offers.offer(next)).map(|()| true)
     }
@@ -59,7 +103,7 @@ impl FrameSink {
             return Ok(());
         };
         while !offers.is_empty() {
-            self.out.send_uncompressed(offers.rest(&wait(answers)?)?)?;
+            self.files.complete(offers, &wait(answers)?, &self.out)?;
             report(offers.bytes() as u64);
         }
         Ok(())

@@ -81,6 +81,8 @@ pub(super) struct Engine {
     /// Bases that a crash of the sandbox may have invalidated.
     pub(super) unverified: Unverified,
     pub(super) history: History,
+    /// The state directory that the folder's sandboxes share.
+    pub(super) shared_state: PathBuf,
     /// Paths at which a restored sandbox has a version that the folder has had, until they are planned.
     pub(super) outdated: BTreeSet<TreePath>,
     /// The sandbox is private and has yet to receive the folder.
@@ -175,6 +177,7 @@ impl Engine {
             state,
             unverified: Unverified::new(),
             history,
+            shared_state: target.shared_state(),
             outdated: BTreeSet::new(),
             awaits_upload: target.sandbox_state().join(crate::UPLOAD_MARKER).exists(),
             withheld,

@@ -12,6 +12,7 @@ mod conflicts;
 mod dedup;
 mod defer;
 mod dependencies;
+mod digests;
 mod download;
 mod engine;
 mod explain;

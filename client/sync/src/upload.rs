@@ -4,37 +4,31 @@
 //! Each change carries the entry that it expects in the sandbox. On a mismatch nothing is changed,
 //! and the path is retried in the next round.
 
+mod uploader;
+
 use std::collections::BTreeMap;
-use std::io;
 use std::sync::mpsc;
 
-use prost::Message as _;
-use towline_filesync::chunks::Chunked;
 use towline_filesync::decide::Side;
 use towline_filesync::direction::SyncDirection;
 use towline_filesync::reconcile::Step;
 use towline_filesync::reconcile::groups::group_of;
-use towline_filesync::tree::{FileReader, Read, Root, Scan, read_blocks};
-use towline_filesync::wire::{self, FilesKind, PAGE_BYTES, ReceivedPrefix};
-use towline_filesync::{BLOCK, Entry, Kind, TreePath, entry, guard};
-use towline_proto::v1::{self, files_op::What};
+use towline_filesync::tree::Scan;
+use towline_filesync::wire::{self, FilesKind};
+use towline_filesync::{Entry, Kind, TreePath, guard};
+use towline_proto::v1;
 
-use super::dedup::FrameSink;
+use super::dedup::{Files, FrameSink};
+use super::digests::DigestCache;
 use super::download::protocol_error;
 use super::engine::{Engine, content_id};
 use super::link::{Receiver, Sender, SyncError, printable};
 use super::progress::TransferProgress;
 use super::read_ahead::read_ahead;
+use uploader::Uploader;
 
-/// Changes in one frame.
-const OPS_PER_FRAME: usize = 1024;
-
-/// Reading a file of this size may take a while without producing output, because zeros and resumed
-/// prefixes are not sent.
-const FLUSH_BEFORE_BYTES: u64 = 1 << 20;
-
-/// Before a file of this size, draining all offers is worth a round trip.
-const DRAIN_BEFORE_BYTES: u64 = 64 << 20;
+/// A smaller batch is not worth loading the cache of digests.
+const CACHED_BATCH_BYTES_MIN: u64 = 4 << 20;
 
 /// One change for the sandbox.
 #[derive(Debug, Clone)]
@@ -63,38 +57,7 @@ impl Job {
             JobKind::Remove | JobKind::Set(..) => 0,
         }
     }
-
-    /// Returns whether this version of the file may be sent. A group's files are valid only as
-    /// listed.
-    fn takes(&self, read: &Entry) -> bool {
-        self.group_size == 0 || matches!(&self.kind, JobKind::Put(it, _) if read.survived_as(it))
-    }
-
-    /// Reads a file of one block. Any other, and any that fails, is read when it is sent.
-    fn preload(&self, root: &Root) -> Option<Preloaded> {
-        let is_small = |entry: &Entry| entry.kind == Kind::File && entry.stamp.size <= BLOCK as u64;
-        if !matches!(&self.kind, JobKind::Put(listed, _) if is_small(listed)) {
-            return None;
-        }
-        let mut inline = Vec::new();
-        let read = read_blocks(root, &self.path, |now, _, block| {
-            inline = block.to_vec();
-            if is_small(now) { Ok(()) } else { Err(io::ErrorKind::FileTooLarge.into()) }
-        });
-        Some((read.ok().filter(|read| !read.changed && self.takes(&read.entry))?, inline))
-    }
-
-    fn op(&self, what: What) -> v1::FilesOp {
-        v1::FilesOp {
-            expected: Some(entry::to_wire(&self.path, self.expected.as_ref())),
-            what: Some(what),
-            ..v1::FilesOp::default()
-        }
-    }
 }
-
-/// A small file and its content.
-type Preloaded = (Read, Vec<u8>);
 
 /// A record of a sent item. Results arrive in the same order.
 #[derive(Debug)]
@@ -129,26 +92,25 @@ impl Engine {
         let prefixes = std::mem::take(&mut self.remote_parts);
         let root = self.root.try_clone().map_err(SyncError::local("open the folder again"))?;
         let (sent_tx, sent) = mpsc::channel();
-        let out = FrameSink::new(out.clone(), incoming.begin_offers());
+        let answers = incoming.begin_offers();
+        // File systems without modes, such as FAT, also lack the change times that validate a digest.
+        let uses_cache =
+            answers.is_some() && bytes >= CACHED_BATCH_BYTES_MIN && self.root.features().has_modes;
+        let digests = uses_cache.then(|| DigestCache::load(&self.shared_state));
+        let files = Files { root: &root, digests: digests.as_ref() };
+        let uploader = Uploader::new(
+            FrameSink::new(files, out.clone(), answers),
+            prefixes,
+            sent_tx,
+            progress_meter,
+        );
         let is_atomic = self.groups.is_supported;
-        let root = &root;
         let jobs = &jobs[..];
         std::thread::scope(|scope| {
             let sending = scope.spawn(move || {
                 // Reading and hashing run beside the compression, which is the slowest stage.
-                let preloaded = read_ahead(scope, jobs.iter().map(|job| job.preload(root)));
-                let page = v1::FilesOps::default();
-                Uploader {
-                    root,
-                    prefixes,
-                    out,
-                    sent_tx,
-                    progress_meter,
-                    page,
-                    bytes: 0,
-                    is_torn: false,
-                }
-                .send_all(jobs, preloaded, is_atomic)
+                let preloaded = read_ahead(scope, jobs.iter().map(move |job| job.preload(files)));
+                uploader.send_all(jobs, preloaded, is_atomic)
             });
             let taken = self.take_results(sent, incoming);
             // Closing this channel and `sent` stops the sending thread.
@@ -158,7 +120,11 @@ impl Engine {
                 Ok(sent) => sent,
                 Err(panic) => std::panic::resume_unwind(panic),
             }
-        })
+        })?;
+        if let Some(Err(error)) = digests.map(|digests| digests.save(&local.entries)) {
+            tracing::debug!(%error, "could not save the folder's digests");
+        }
+        Ok(())
     }
 
     fn take_results(
@@ -377,203 +343,6 @@ impl Engine {
             self.state.guest.insert(job.path.clone(), remote.with_content(None));
         }
         Ok(())
-    }
-}
-
-/// Reads the laptop's files and sends them.
-struct Uploader<'a> {
-    root: &'a Root,
-    /// The sandbox's partial files from an earlier stream.
-    prefixes: BTreeMap<TreePath, ReceivedPrefix>,
-    out: FrameSink,
-    sent_tx: mpsc::Sender<Sent>,
-    progress_meter: TransferProgress,
-    page: v1::FilesOps,
-    bytes: usize,
-    /// A file of the current group was not sent whole, so the rest is not sent.
-    is_torn: bool,
-}
-
-impl Uploader<'_> {
-    /// `is_atomic`: the guest answers a group only when it has all of it, so no answer is awaited before.
-    fn send_all(
-        mut self,
-        jobs: &[Job],
-        preloaded: impl Iterator<Item = Option<Preloaded>>,
-        is_atomic: bool,
-    ) -> Result<(), SyncError> {
-        let (mut unreported, mut rest_of_group) = (Vec::new(), 0);
-        for (index, preloaded) in preloaded.enumerate() {
-            let job = jobs[index].clone();
-            if rest_of_group == 0 {
-                rest_of_group = job.group_size.max(1);
-                self.is_torn = false;
-                if is_atomic && job.group_size > 0 {
-                    let group = jobs[index..].iter().take(job.group_size);
-                    let paths = group.map(|job| wire::path(&job.path)).collect();
-                    self.flush()?;
-                    let group = v1::FilesLookup { paths, contents: false };
-                    self.frame(wire::frame(FilesKind::Group, &group).into())?;
-                }
-            }
-            rest_of_group -= 1;
-            let size = job.bytes();
-            unreported.push(if self.is_torn {
-                Sent::Raced(job.path)
-            } else {
-                self.send(job, preloaded)?
-            });
-            self.progress_meter.finished(size);
-            if is_atomic && rest_of_group > 0 {
-                continue;
-            }
-            // The receiving end is gone only when the barrier failed.
-            if unreported.drain(..).any(|sent| self.sent_tx.send(sent).is_err()) {
-                return Ok(());
-            }
-        }
-        self.page.last = true;
-        self.frame(Chunked::ops(&self.page))?;
-        self.drain()?;
-        self.out.end()
-    }
-
-    fn frame(&mut self, frame: Chunked) -> Result<(), SyncError> {
-        if self.out.send(frame)? {
-            // The receiver is gone only if the barrier failed, and then no reply comes.
-            let _ = self.sent_tx.send(Sent::Offer);
-            self.progress_meter.waiting(self.out.waiting());
-        }
-        Ok(())
-    }
-
-    fn drain(&mut self) -> Result<(), SyncError> {
-        self.out.drain(|bytes| self.progress_meter.waiting(bytes))
-    }
-
-    fn send(&mut self, job: Job, preloaded: Option<Preloaded>) -> Result<Sent, SyncError> {
-        match job.kind.clone() {
-            JobKind::Remove => {
-                self.add(&job, What::Remove(wire::path(&job.path)), Vec::new())?;
-                Ok(Sent::Job(Box::new((job, None))))
-            }
-            JobKind::Set(now, mode) => {
-                let wanted = Entry { mode, ..now.clone() };
-                self.add(&job, What::Set(wanted.to_wire(&job.path)), Vec::new())?;
-                Ok(Sent::Job(Box::new((job, Some(now)))))
-            }
-            JobKind::Put(now, mode) if now.kind != Kind::File => {
-                let wanted = Entry { mode, ..now.clone() };
-                self.add(&job, What::Put(wanted.to_wire(&job.path)), Vec::new())?;
-                Ok(Sent::Job(Box::new((job, Some(now)))))
-            }
-            JobKind::Put(_, mode) => match preloaded {
-                Some(file) => self.send_inline(job, mode, file),
-                None => self.send_file(job, mode),
-            },
-        }
-    }
-
-    fn send_inline(
-        &mut self,
-        job: Job,
-        mode: u32,
-        (read, inline): Preloaded,
-    ) -> Result<Sent, SyncError> {
-        let wanted = Entry { mode, holds: None, ..read.entry.clone() };
-        self.add(&job, What::Put(wanted.to_wire(&job.path)), inline)?;
-        Ok(Sent::Job(Box::new((job, Some(read.entry)))))
-    }
-
-    fn send_file(&mut self, job: Job, mode: u32) -> Result<Sent, SyncError> {
-        let mut inline = Vec::new();
-        let mut streamed = false;
-        let mut broken = None;
-        if job.bytes() >= FLUSH_BEFORE_BYTES {
-            // The read may outlast the timeout for the results of the queued ops.
-            self.flush()?;
-        }
-        if job.bytes() >= DRAIN_BEFORE_BYTES {
-            self.drain()?;
-        }
-        let read = self.open(&job.path).and_then(|reading| {
-            reading.blocks(|now, offset, block| {
-                if now.stamp.size <= BLOCK as u64 {
-                    inline = block.to_vec();
-                    return Ok(());
-                }
-                self.progress_meter.reached(offset);
-                let sent = match (std::mem::replace(&mut streamed, true), block) {
-                    // The sandbox already has the bytes before this offset.
-                    (false, []) => self.announce(&job, now, mode, offset),
-                    (false, _) => self.announce(&job, now, mode, 0),
-                    (true, _) => Ok(()),
-                };
-                let sent = sent.and_then(|()| match block {
-                    [] => Ok(()),
-                    block => self.frame(Chunked::data(offset, block)),
-                });
-                sent.map_err(|error| {
-                    broken = Some(error);
-                    io::Error::from(io::ErrorKind::BrokenPipe)
-                })
-            })
-        });
-        if let Some(error) = broken {
-            return Err(error);
-        }
-        let whole = read.as_ref().is_ok_and(|read| !read.changed && job.takes(&read.entry));
-        self.is_torn = !whole;
-        if streamed {
-            self.frame(wire::frame(FilesKind::OpEnd, &v1::FilesEnd { whole, entry: None }).into())?;
-        }
-        match read {
-            // The op was announced, so a result follows; it reports no change unless the file was
-            // whole.
-            Ok(read) if streamed => Ok(Sent::Job(Box::new((job, Some(read.entry))))),
-            Err(_) if streamed => {
-                Ok(Sent::Job(Box::new((job, Some(Entry::new(Kind::File, mode))))))
-            }
-            Ok(_) if !whole => Ok(Sent::Raced(job.path)),
-            Ok(read) => self.send_inline(job, mode, (read, inline)),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Sent::Raced(job.path)),
-            Err(error) => Ok(Sent::Failed(job.path, error.to_string())),
-        }
-    }
-
-    /// Opens a file and skips the prefix that the sandbox already has.
-    fn open(&mut self, path: &TreePath) -> io::Result<FileReader> {
-        let mut reading = FileReader::open(self.root, path)?;
-        if let Some(prefixes) = self.prefixes.remove(path) {
-            reading.pass_over(&prefixes, |offset| self.progress_meter.reached(offset))?;
-        }
-        Ok(reading)
-    }
-
-    /// Announces that the blocks of a file follow, starting at `from`.
-    fn announce(&mut self, job: &Job, now: &Entry, mode: u32, from: u64) -> Result<(), SyncError> {
-        let wanted = Entry { mode, ..now.clone() };
-        let op =
-            v1::FilesOp { streamed: true, from, ..job.op(What::Put(wanted.to_wire(&job.path))) };
-        self.page.ops.push(op);
-        self.flush()
-    }
-
-    fn add(&mut self, job: &Job, what: What, inline: Vec<u8>) -> Result<(), SyncError> {
-        let op = v1::FilesOp { inline, ..job.op(what) };
-        self.bytes += op.encoded_len();
-        self.page.ops.push(op);
-        if self.bytes < PAGE_BYTES && self.page.ops.len() < OPS_PER_FRAME {
-            Ok(())
-        } else {
-            self.flush()
-        }
-    }
-
-    fn flush(&mut self) -> Result<(), SyncError> {
-        self.bytes = 0;
-        let page = std::mem::take(&mut self.page);
-        if page.ops.is_empty() { Ok(()) } else { self.frame(Chunked::ops(&page)) }
     }
 }
 

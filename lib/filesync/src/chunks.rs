@@ -22,11 +22,12 @@ use towline_proto::limits::FRAME_BODY_MAX;
 use towline_proto::v1;
 
 use crate::compression::{Compressor, Decompressor, WINDOW_LOG};
+use crate::path::TreePath;
 use crate::wire::{self, FilesKind, WireError};
 
 /// Minimum chunk size. For a smaller chunk, the digest would be a large part of its compressed
 /// size.
-const CHUNK_MIN: usize = 256;
+pub const CHUNK_MIN: usize = 256;
 
 /// Maximum bytes of frames offered but not yet sent. Source code compresses to a fifth, which makes
 /// this three round trips of 80 ms at 100 Mbit/s.
@@ -50,6 +51,17 @@ pub struct Chunked {
     /// The whole frame.
     pub frame: Frame,
     chunks: Vec<Range<usize>>,
+    /// One for each chunk, or none.
+    sources: Vec<Source>,
+}
+
+/// A chunk's digest, which the sender already knows.
+#[derive(Debug)]
+pub struct Source {
+    /// The BLAKE3 of the chunk.
+    pub digest: Hash,
+    /// The chunk's file and offset, if the frame holds only a placeholder for it.
+    pub unread: Option<(TreePath, u64)>,
 }
 
 impl Chunked {
@@ -71,14 +83,49 @@ impl Chunked {
         Self::new(frame, std::iter::once(end - block.len()..end))
     }
 
+    /// Sets the sources of all chunks, or of none.
+    #[must_use]
+    pub fn with_sources(self, sources: Vec<Source>) -> Self {
+        assert!(sources.is_empty() || sources.len() == self.chunks.len(), "a chunk has one source");
+        Self { sources, ..self }
+    }
+
+    /// Replaces the placeholders with what `read` finds at their sources, except those that `have`
+    /// marks. Fails if the content no longer has its digest.
+    pub fn load(
+        &mut self,
+        have: &[bool],
+        read: impl Fn(&TreePath, u64, &mut [u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
+        for (index, Source { digest, unread }) in self.sources.iter().enumerate() {
+            let Some((path, offset)) = unread.as_ref().filter(|_| have.get(index) != Some(&true))
+            else {
+                continue;
+            };
+            let mut body = Vec::from(std::mem::take(&mut self.frame.body));
+            let chunk = &mut body[self.chunks[index].clone()];
+            read(path, *offset, chunk)?;
+            if blake3::hash(chunk) != *digest {
+                return Err(io::Error::other(format!("`{path}` changed during its upload")));
+            }
+            self.frame.body = body.into();
+        }
+        Ok(())
+    }
+
+    fn digest(&self, index: usize) -> Hash {
+        let hash = || blake3::hash(&self.frame.body[self.chunks[index].clone()]);
+        self.sources.get(index).map_or_else(hash, |source| source.digest)
+    }
+
     fn new(frame: Frame, chunks: impl Iterator<Item = Range<usize>>) -> Self {
-        Self { frame, chunks: chunks.filter(|chunk| chunk.len() >= CHUNK_MIN).collect() }
+        Self { chunks: chunks.filter(|chunk| chunk.len() >= CHUNK_MIN).collect(), ..frame.into() }
     }
 }
 
 impl From<Frame> for Chunked {
     fn from(frame: Frame) -> Self {
-        Self { frame, chunks: Vec::new() }
+        Self { frame, chunks: Vec::new(), sources: Vec::new() }
     }
 }
 
@@ -115,10 +162,10 @@ impl Offers {
     pub fn offer(&mut self, next: Chunked) -> Frame {
         let mut end = 0;
         let number = |bytes| u32::try_from(bytes).unwrap_or(u32::MAX);
-        let chunks = next.chunks.iter().map(|chunk| v1::Chunk {
+        let chunks = next.chunks.iter().enumerate().map(|(index, chunk)| v1::Chunk {
             gap: number(chunk.start - std::mem::replace(&mut end, chunk.end)),
             size: number(chunk.len()),
-            blake3: blake3::hash(&next.frame.body[chunk.clone()]).as_bytes().to_vec(),
+            blake3: next.digest(index).as_bytes().to_vec(),
         });
         let offer = v1::ChunksOffer { chunks: chunks.collect() };
         self.bytes += next.frame.body.len();
@@ -126,10 +173,15 @@ impl Offers {
         Frame::message(FrameKind::ChunksOffer, &offer)
     }
 
+    /// Returns the frame of the oldest offer.
+    pub fn oldest_mut(&mut self) -> Option<&mut Chunked> {
+        self.pending.front_mut()
+    }
+
     /// Consumes the reply to the oldest offer and returns the part of its frame still to send.
     pub fn rest(&mut self, answer: &v1::ChunksHave) -> Result<Frame, WireError> {
         let oldest = self.pending.pop_front().filter(|it| it.chunks.len() == answer.have.len());
-        let Chunked { frame, chunks } =
+        let Chunked { frame, chunks, .. } =
             oldest.ok_or(WireError::Chunks("reply matches no offer"))?;
         self.bytes -= frame.body.len();
         let (mut body, mut from) = (Vec::new(), 0);

@@ -1,18 +1,24 @@
 //! With a chunk store on the node, each chunk crosses the link only once.
 
 use std::fs;
+use std::mem::MaybeUninit;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::SystemTime;
 
+use rustix::fs::inotify;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex, split};
+use towline_filesync::tree::Root;
+use towline_filesync::{ContentId, TreePath};
 use towline_node_agent::tunnel::chunks::{Chunks, FOLDER};
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::FilesOpen;
 
 use super::support::{Ends, Pair, Random, barrier, framed, serve, tree};
 use crate::Direction;
+use crate::digests::{self, DigestCache};
 
 const MIB: u64 = 1 << 20;
 
@@ -157,4 +163,79 @@ async fn trees_converge_despite_broken_links_and_eviction() {
         assert_eq!(tree(pair.laptop()), tree(pair.guest()), "step {step}");
     }
     live.end().await;
+}
+
+/// Writes a file that is old enough for the cache of digests.
+fn write_old(path: &Path, content: &[u8]) {
+    fs::write(path, content).unwrap();
+    fs::File::open(path).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_second_sandbox_gets_unchanged_files_without_a_read() {
+    let node = Node::new(64);
+    let first = Pair::new();
+    // More than the offer window comes first, so the node has replied before the last files.
+    write_old(&first.laptop().join("0-weights"), &noise(0, 20 << 20));
+    for number in 100..200 {
+        write_old(&first.laptop().join(number.to_string()), &noise(number, 1000));
+    }
+    let last = first.laptop().join("last");
+    fs::create_dir(&last).unwrap();
+    for (name, length) in [("edited", 500), ("large", 200_000), ("small", 600)] {
+        write_old(&last.join(name), &noise(length, length));
+    }
+    node.push(&first).await;
+    write_old(&last.join("edited"), &noise(1, 500));
+
+    let watcher = inotify::init(inotify::CreateFlags::NONBLOCK).unwrap();
+    inotify::add_watch(&watcher, &last, inotify::WatchFlags::ACCESS).unwrap();
+    let second = first.another("second");
+    second.attempt(Direction::Up, node.opener(&second)).await.unwrap();
+    let mut buffer = [MaybeUninit::uninit(); 4096];
+    let mut events = inotify::Reader::new(&watcher, &mut buffer);
+    let mut read = Vec::new();
+    while let Ok(event) = events.next() {
+        read.extend(event.file_name().map(|name| name.to_string_lossy().into_owned()));
+    }
+    assert_eq!(read, ["edited"]);
+    assert_eq!(tree(second.laptop()), tree(second.guest()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_that_no_longer_has_its_cached_digests_is_read_again() {
+    let pair = Pair::new();
+    write_old(&pair.laptop().join("weights"), &noise(0, 5 << 20));
+    let path = TreePath::from_bytes(b"weights").unwrap();
+    let entry = Root::open(pair.laptop()).unwrap().stat(&path).unwrap().unwrap();
+    let entry = entry.with_content(Some(ContentId::of(b"older")));
+    let cache = DigestCache::load(&pair.shared_state());
+    cache.add(&path, &entry, &[(0, blake3::hash(b"older"))]);
+    cache.save(&[(path.clone(), entry.clone())].into()).unwrap();
+    Node::new(64).push(&pair).await;
+    assert_eq!(DigestCache::load(&pair.shared_state()).get(&path, &entry).unwrap().1.len(), 80);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_sandboxes_get_the_folder_whatever_is_cached() {
+    let nodes = [Node::new(64), Node::new(64), Node::new(4)];
+    let folder = Pair::quick();
+    let mut random = Random::new(2);
+    write_old(&folder.laptop().join("0-weights"), &noise(0, 4 << 20));
+    for step in 0..12 {
+        // An edit keeps its file's size and modification time.
+        for _ in 0..if step == 0 { 400 } else { 20 } {
+            let number = random.below(200);
+            let length = [0, 255, 256, 3000, 9000, 65_536, 65_537, 140_000][number % 8];
+            let mut content = noise(random.below(50), length);
+            content[..length.min(random.below(8) / 7 * 65_536)].fill(0);
+            write_old(&folder.laptop().join(number.to_string()), &content);
+        }
+        let node = &nodes[random.below(3)];
+        node.cut_at.store(random.below(8 << 20) as u64, Ordering::Relaxed);
+        let sandbox = folder.another(&format!("sandbox-{step}"));
+        node.push(&sandbox).await;
+        fs::remove_dir_all(sandbox.guest()).unwrap();
+    }
+    assert!(folder.shared_state().join(digests::FILE).exists());
 }
