@@ -21,7 +21,7 @@ use crate::{Row, idle, pull};
 use baselines::{Buildah, Umoci};
 
 /// Sizes of the base image (excluding busybox), of the change, and of each file.
-const BASE_BYTES: usize = 200 << 20;
+const BASE_BYTES: usize = 2 << 30;
 const CHANGED_BYTES: usize = 200 << 20;
 const FILE_BYTES: usize = 64 << 10;
 const GOAL: f64 = 1.0;

@@ -1,15 +1,11 @@
 //! SHA-256 digests in OCI syntax (`sha256:<64 hex digits>`), validated once on input.
 
-mod background;
-
 use std::fmt;
 use std::io::{self, Read, Write};
 use std::str::FromStr;
 
 // On a processor without SHA instructions, ring still uses vector instructions.
 use ring::digest::{Context, SHA256};
-
-pub(crate) use background::BackgroundHashing;
 
 /// A SHA-256 digest. It displays as `sha256:…`; file names use [`Digest::hex`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -81,6 +77,16 @@ pub(crate) struct Hashing<T> {
 impl<T> Hashing<T> {
     pub(crate) fn new(inner: T) -> Hashing<T> {
         Hashing { inner, hasher: Context::new(&SHA256), bytes: 0 }
+    }
+
+    /// Returns the wrapped reader or writer.
+    pub(crate) fn inner(&self) -> &T {
+        &self.inner
+    }
+
+    /// Returns the number of bytes so far.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
     }
 
     /// Returns the digest of the bytes so far.

@@ -1,7 +1,5 @@
 //! Writes a layer's archive: compresses it, hashes it before and after compression, and enforces
 //! size limits.
-//!
-//! Only the compression runs on the caller's thread. zstd's parallel mode would change the digests.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -9,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::{Compression, SaveError};
 use crate::Digest;
-use crate::digest::BackgroundHashing;
+use crate::digest::Hashing;
 use crate::error::ImageError;
 use crate::limits;
 use crate::store::Store;
@@ -23,7 +21,7 @@ const SPACE_CHECK_BYTES: u64 = 16 << 20;
 
 /// A layer that is being written.
 pub(super) struct Writer {
-    tar: tar::Writer<BackgroundHashing<Encoder>>,
+    tar: tar::Writer<Hashing<Encoder>>,
     path: PathBuf,
     store: Store,
     /// Declared size of the current file, and the bytes still expected.
@@ -43,13 +41,13 @@ pub(super) struct Layer {
 }
 
 enum Encoder {
-    Zstd(zstd::stream::write::Encoder<'static, BackgroundHashing<File>>),
-    Gzip(flate2::write::GzEncoder<BackgroundHashing<File>>),
+    Zstd(zstd::stream::write::Encoder<'static, Hashing<File>>),
+    Gzip(flate2::write::GzEncoder<Hashing<File>>),
 }
 
 impl Encoder {
     fn new(file: File, compression: Compression) -> io::Result<Self> {
-        let out = BackgroundHashing::new(file)?;
+        let out = Hashing::new(file);
         Ok(match compression {
             Compression::Zstd => Self::Zstd(zstd::stream::write::Encoder::new(out, ZSTD_LEVEL)?),
             // The gzip header has no file name or timestamp.
@@ -67,7 +65,7 @@ impl Encoder {
         }
     }
 
-    fn finish(self) -> io::Result<BackgroundHashing<File>> {
+    fn finish(self) -> io::Result<Hashing<File>> {
         match self {
             Self::Zstd(encoder) => encoder.finish(),
             Self::Gzip(encoder) => encoder.finish(),
@@ -96,10 +94,8 @@ impl Writer {
     ) -> Result<Self, SaveError> {
         store.check_space(SPACE_CHECK_BYTES)?;
         let made = File::create_new(&path).and_then(|file| Encoder::new(file, compression));
-        let encoder = made
-            .and_then(BackgroundHashing::new)
-            .map_err(|e| ImageError::io("create", &path, e))?;
-        let tar = tar::Writer::new(encoder);
+        let encoder = made.map_err(|e| ImageError::io("create", &path, e))?;
+        let tar = tar::Writer::new(Hashing::new(encoder));
         Ok(Self { tar, path, store: store.clone(), size: 0, rest: 0, space_checked_at: 0 })
     }
 
