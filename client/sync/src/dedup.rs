@@ -23,9 +23,9 @@ pub(super) struct Files<'a> {
 }
 
 impl Files<'_> {
-    /// Reads the chunks of a frame that have only been looked up, unless the node has them. An offer
+    /// Reads the content of a frame's placeholders, unless the node has their chunks. An offer
     /// cannot be withdrawn, so a file that has changed since then ends the stream.
-    fn load(self, frame: &mut Chunked, have: &[bool]) -> Result<(), SyncError> {
+    fn load(self, frame: &mut Chunked, have: &[bool], out: &Sender) -> Result<(), SyncError> {
         let Some(digests) = self.digests else { return Ok(()) };
         digests.note_reply(have);
         let loaded = frame.load(have, |path, offset, buffer| {
@@ -33,7 +33,8 @@ impl Files<'_> {
         });
         loaded.map_err(|error| {
             digests.discard();
-            SyncError::Cut { doing: "reading a file that the node lacks", source: Some(error) }
+            out.abort(error);
+            SyncError::Cut { doing: "reading a file that the node lacks", source: None }
         })
     }
 
@@ -45,7 +46,7 @@ impl Files<'_> {
         out: &Sender,
     ) -> Result<(), SyncError> {
         if let Some(oldest) = offers.oldest_mut() {
-            self.load(oldest, &answer.have)?;
+            self.load(oldest, &answer.have, out)?;
         }
         out.send_uncompressed(offers.rest(answer)?)
     }
@@ -75,7 +76,7 @@ impl<'a> FrameSink<'a> {
     pub(super) fn send(&mut self, mut next: Chunked) -> Result<bool, SyncError> {
         let Some(answers) = self.answers.as_ref().filter(|_| self.direct_bytes >= DIRECT_BYTES)
         else {
-            self.files.load(&mut next, &[])?;
+            self.files.load(&mut next, &[], &self.out)?;
             self.direct_bytes = self.direct_bytes.saturating_add(next.frame.body.len());
             return self.out.frame(next.frame).map(|()| false);
         };

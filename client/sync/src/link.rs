@@ -173,6 +173,8 @@ pub(super) struct Receiver {
 pub(super) struct Sender {
     handle: Handle,
     frames: mpsc::Sender<Frame>,
+    /// The receiving half's queue.
+    inputs: mpsc::WeakSender<Input>,
     /// Held while a frame goes out: packed frames must stay in order.
     compressor: Arc<Mutex<Option<Compressor>>>,
 }
@@ -437,6 +439,13 @@ impl Receiver {
 }
 
 impl Sender {
+    /// Fails the receiving half, which would otherwise wait for replies to frames that were not sent.
+    pub(super) fn abort(&self, error: io::Error) {
+        if let Some(inputs) = self.inputs.upgrade() {
+            self.handle.spawn(async move { drop(inputs.send(Input::Frame(Err(error))).await) });
+        }
+    }
+
     /// Enables compression for subsequent frames.
     pub(super) fn compress(&self, window_log: u32) -> io::Result<()> {
         let compressor = Compressor::new(window_log)?;
@@ -492,7 +501,12 @@ where
     let handle = Handle::current();
     let (to_work, inputs) = mpsc::channel(QUEUE);
     let (outgoing, mut from_work) = mpsc::channel::<Frame>(QUEUE);
-    let sender = Sender { handle: handle.clone(), frames: outgoing, compressor: Arc::default() };
+    let sender = Sender {
+        handle: handle.clone(),
+        frames: outgoing,
+        inputs: to_work.downgrade(),
+        compressor: Arc::default(),
+    };
     let receiver = Receiver {
         handle,
         inputs,

@@ -59,7 +59,7 @@ impl Job {
         self.group_size == 0 || matches!(&self.kind, JobKind::Put(it, _) if read.survived_as(it))
     }
 
-    /// Looks up the listed version's digests. A database is always read.
+    /// Looks up the listed version's digests. A group's files are always read.
     fn cached(&self, files: Files<'_>) -> Option<(Entry, Blocks)> {
         match &self.kind {
             JobKind::Put(listed, _) if self.group_size == 0 => {
