@@ -8,6 +8,7 @@
 
 mod bytecode;
 pub(crate) mod document;
+mod encoder;
 pub(crate) mod entry;
 mod files;
 mod layer;

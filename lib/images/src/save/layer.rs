@@ -2,9 +2,10 @@
 //! size limits.
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 
+use super::encoder::Encoder;
 use super::{Compression, SaveError};
 use crate::Digest;
 use crate::digest::Hashing;
@@ -13,9 +14,6 @@ use crate::limits;
 use crate::store::Store;
 use crate::tar::{self, Header};
 
-/// The levels are fixed, because another level would give another digest.
-const ZSTD_LEVEL: i32 = 3;
-const GZIP_LEVEL: u32 = 6;
 /// Number of bytes between checks of free disk space.
 const SPACE_CHECK_BYTES: u64 = 16 << 20;
 
@@ -38,52 +36,6 @@ pub(super) struct Layer {
     pub(super) bytes: u64,
     pub(super) diff_id: Digest,
     pub(super) unpacked: u64,
-}
-
-enum Encoder {
-    Zstd(zstd::stream::write::Encoder<'static, Hashing<File>>),
-    Gzip(flate2::write::GzEncoder<Hashing<File>>),
-}
-
-impl Encoder {
-    fn new(file: File, compression: Compression) -> io::Result<Self> {
-        let out = Hashing::new(file);
-        Ok(match compression {
-            Compression::Zstd => Self::Zstd(zstd::stream::write::Encoder::new(out, ZSTD_LEVEL)?),
-            // The gzip header has no file name or timestamp.
-            Compression::Gzip => {
-                let level = flate2::Compression::new(GZIP_LEVEL);
-                Self::Gzip(flate2::write::GzEncoder::new(out, level))
-            }
-        })
-    }
-
-    fn written(&self) -> u64 {
-        match self {
-            Self::Zstd(encoder) => encoder.get_ref().bytes(),
-            Self::Gzip(encoder) => encoder.get_ref().bytes(),
-        }
-    }
-
-    fn finish(self) -> io::Result<Hashing<File>> {
-        match self {
-            Self::Zstd(encoder) => encoder.finish(),
-            Self::Gzip(encoder) => encoder.finish(),
-        }
-    }
-}
-
-impl Write for Encoder {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        match self {
-            Self::Zstd(encoder) => encoder.write(bytes),
-            Self::Gzip(encoder) => encoder.write(bytes),
-        }
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
 }
 
 impl Writer {
@@ -181,7 +133,7 @@ impl Writer {
         let path = self.path;
         let finish = || {
             let (encoder, diff_id, unpacked) = self.tar.finish()?.finish();
-            let (_, digest, bytes) = encoder.finish()?.finish();
+            let (digest, bytes) = encoder.finish()?;
             io::Result::Ok((diff_id, unpacked, digest, bytes))
         };
         let (diff_id, unpacked, digest, bytes) = finish().map_err(|e| failed(&path, e))?;
