@@ -9,17 +9,17 @@ use std::ffi::OsStr;
 use std::fmt;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
-use std::sync::Arc;
 
 use towline_proto::limits::{PATH_COMPONENT_MAX, PATH_DEPTH_MAX};
+use triomphe::ThinArc;
 
 /// Maximum length of a path in bytes, as in Linux.
 pub const PATH_BYTES_MAX: usize = 4095;
 
-/// A path below the root, with any bytes that Linux allows in names. Clones share the bytes,
-/// because each path is in several trees.
+/// A path below the root, with any bytes that Linux allows in names. Each path is in several
+/// trees, so a clone is a single pointer to the shared bytes.
 #[derive(Clone, PartialEq, Eq, Hash)]
-pub struct TreePath(Arc<[u8]>);
+pub struct TreePath(ThinArc<(), u8>);
 
 /// An invalid path.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -59,7 +59,7 @@ impl TreePath {
             }
             joined.extend_from_slice(component);
         }
-        Self::bounded(joined)
+        Self::bounded(&joined)
     }
 
     /// Validates a relative path from a rule file or the command line.
@@ -77,23 +77,19 @@ impl TreePath {
         if self.depth() >= PATH_DEPTH_MAX {
             return Err(PathError::Depth(self.depth() + 1));
         }
-        let mut joined = Vec::with_capacity(self.0.len() + 1 + name.len());
-        joined.extend_from_slice(&self.0);
-        joined.push(b'/');
-        joined.extend_from_slice(name);
-        Self::bounded(joined)
+        Self::bounded(&[self.as_bytes(), b"/", name].concat())
     }
 
-    fn bounded(joined: Vec<u8>) -> Result<Self, PathError> {
+    fn bounded(joined: &[u8]) -> Result<Self, PathError> {
         if joined.len() > PATH_BYTES_MAX {
             return Err(PathError::Length(joined.len()));
         }
-        Ok(Self(joined.into()))
+        Ok(Self(ThinArc::from_header_and_slice((), joined)))
     }
 
     /// Returns the components, first to last.
     pub fn components(&self) -> impl DoubleEndedIterator<Item = &[u8]> {
-        self.0.split(|byte| *byte == b'/')
+        self.as_bytes().split(|byte| *byte == b'/')
     }
 
     /// Returns the number of components.
@@ -108,25 +104,23 @@ impl TreePath {
 
     /// Returns the parent directory; `None` if that is the root.
     pub fn parent(&self) -> Option<Self> {
-        let cut = self.0.iter().rposition(|byte| *byte == b'/')?;
-        Some(Self(self.0[..cut].into()))
+        let cut = self.as_bytes().iter().rposition(|byte| *byte == b'/')?;
+        Self::bounded(&self.as_bytes()[..cut]).ok()
     }
 
     /// Returns whether this is a descendant of `other`.
     pub fn is_below(&self, other: &Self) -> bool {
-        self.0.len() > other.0.len()
-            && self.0.starts_with(&other.0)
-            && self.0[other.0.len()] == b'/'
+        matches!(self.as_bytes().strip_prefix(other.as_bytes()), Some([b'/', ..]))
     }
 
     /// Returns the bytes, joined by `/`.
     pub fn as_bytes(&self) -> &[u8] {
-        &self.0
+        &self.0.slice
     }
 
     /// Returns the bytes as a [`Path`], which must only be resolved beneath a root's descriptor.
     pub fn as_path(&self) -> &Path {
-        Path::new(OsStr::from_bytes(&self.0))
+        Path::new(OsStr::from_bytes(self.as_bytes()))
     }
 
     /// Encodes the components for a message.
@@ -155,10 +149,10 @@ impl Ord for TreePath {
     /// suffices.
     fn cmp(&self, other: &Self) -> Ordering {
         // A successful search usually ends at a clone of its key.
-        if Arc::ptr_eq(&self.0, &other.0) {
+        if self.0.ptr() == other.0.ptr() {
             return Ordering::Equal;
         }
-        let (ours, theirs) = (&self.0[..], &other.0[..]);
+        let (ours, theirs) = (self.as_bytes(), other.as_bytes());
         let at = common_prefix_len(ours, theirs);
         let rank = |byte: &u8| if *byte == b'/' { 0 } else { *byte };
         ours.get(at).map(rank).cmp(&theirs.get(at).map(rank))
@@ -187,7 +181,7 @@ impl PartialOrd for TreePath {
 impl fmt::Display for TreePath {
     /// Escapes control characters and invalid UTF-8.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for chunk in self.0.utf8_chunks() {
+        for chunk in self.as_bytes().utf8_chunks() {
             for character in chunk.valid().chars() {
                 if character.is_control() {
                     write!(f, "{}", character.escape_default())?;
