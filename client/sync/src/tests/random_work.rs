@@ -196,7 +196,8 @@ impl Work {
     }
 
     /// Makes the kernel forget names. The FUSE drivers of NTFS and exFAT let it cache each spelling
-    /// separately, so for a moment a name would still lead to a file that was replaced under another.
+    /// separately, so for a moment a name would still lead to a file that was replaced under another,
+    /// or be missing although it was created under another.
     fn drop_kernel_cache(&self) {
         if matches!(self.file_system, Some(FileSystem::Ntfs | FileSystem::Exfat)) {
             let mount_point = self.pair.laptop().ancestors().nth(2).unwrap();
@@ -304,6 +305,7 @@ impl Work {
             }
             None => self.pair.attempt(direction, self.pair.opener()).await.unwrap(),
         };
+        self.drop_kernel_cache();
         self.check_removals(&before);
         if direction == Direction::Down && report.reasons().next().is_none() {
             self.assert_same(&report);
