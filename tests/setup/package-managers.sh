@@ -1,0 +1,66 @@
+#!/bin/sh
+# Installs the tools of the differential tests into a cache directory, if they are missing, and prints
+# one directory for each argument. A directory has its programs in `bin`, and works wherever it is
+# mounted. The default is all of them.
+#
+#   tests/setup/package-managers.sh [uv|pnpm|yarn|husky|poetry|pre-commit|berry]...
+set -eu
+uv=0.14.0
+poetry=2.5.4
+pre_commit=4.7.0
+# The last major version that runs on Debian 12's Node.js.
+pnpm=10.34.10
+yarn=1.22.22
+berry=4.19.0
+husky=9.1.7
+
+# Installs a Python package into a virtualenv. Its own scripts name the directory, so they are not used.
+from_pypi() {
+  /usr/bin/python3 -m venv --without-pip "$tool/venv"
+  /usr/bin/python3 -m pip --python "$tool/venv/bin/python" install --quiet --disable-pip-version-check "$package"
+  cat >"$tool/bin/$name" <<SCRIPT
+#!/bin/sh
+exec "\$(dirname "\$(readlink -f "\$0")")/../venv/bin/python" -m $1 "\$@"
+SCRIPT
+  chmod +x "$tool/bin/$name"
+}
+
+from_npm() {
+  npm install --prefix "$tool" --silent --no-audit --no-fund --ignore-scripts "$package"
+  ln -s "../node_modules/.bin/$1" "$tool/bin/$name"
+}
+
+# The local image serves only files that everybody can read.
+umask 022
+dir="${XDG_CACHE_HOME:-$HOME/.cache}/towline-package-managers"
+mkdir -p "$dir"
+exec 9>"$dir/lock"
+flock 9
+[ $# -gt 0 ] || set -- uv pnpm yarn husky poetry pre-commit berry
+for name; do
+  case "$name" in
+  uv) package="uv==$uv" ;;
+  poetry) package="poetry==$poetry" ;;
+  pre-commit) package="pre-commit==$pre_commit" ;;
+  pnpm) package="pnpm@$pnpm" ;;
+  yarn) package="yarn@$yarn" ;;
+  berry) package="@yarnpkg/cli-dist@$berry" ;;
+  husky) package="husky@$husky" ;;
+  *) echo "unknown tool: $name" >&2 && exit 2 ;;
+  esac
+  tool="$dir/$name"
+  if [ "$(cat "$tool/installed" 2>/dev/null)" != "$package" ]; then
+    echo "installing $package" >&2
+    rm -rf "$tool"
+    mkdir -p "$tool/bin"
+    case "$name" in
+    uv) /usr/bin/python3 -m pip install --quiet --root-user-action=ignore --upgrade --target "$tool" "$package" ;;
+    poetry) from_pypi poetry ;;
+    pre-commit) from_pypi pre_commit ;;
+    berry) from_npm yarn ;;
+    *) from_npm "$name" ;;
+    esac >&2
+    echo "$package" >"$tool/installed"
+  fi
+  echo "$tool"
+done
