@@ -3,14 +3,17 @@
 # one directory for each argument. A directory has its programs in `bin`, and works wherever it is
 # mounted. The default is all of them.
 #
-#   tests/setup/package-managers.sh [uv|pnpm|yarn|husky|poetry|pre-commit|berry]...
+#   tests/setup/package-managers.sh [uv|pnpm|yarn|husky|poetry|pre-commit|berry|backends]...
 set -eu
 uv=0.14.0
 poetry=2.5.4
 pre_commit=4.7.0
+setuptools=84.2.1
+poetry_core=2.5.0
 # The last major version that runs on Debian 12's Node.js.
 pnpm=10.34.10
 yarn=1.22.22
+# Yarn's current line, which is installed as `berry`.
 berry=4.19.0
 husky=9.1.7
 
@@ -36,12 +39,13 @@ dir="${XDG_CACHE_HOME:-$HOME/.cache}/towline-package-managers"
 mkdir -p "$dir"
 exec 9>"$dir/lock"
 flock 9
-[ $# -gt 0 ] || set -- uv pnpm yarn husky poetry pre-commit berry
+[ $# -gt 0 ] || set -- uv pnpm yarn husky poetry pre-commit berry backends
 for name; do
   case "$name" in
   uv) package="uv==$uv" ;;
   poetry) package="poetry==$poetry" ;;
   pre-commit) package="pre-commit==$pre_commit" ;;
+  backends) package="setuptools==$setuptools poetry-core==$poetry_core" ;;
   pnpm) package="pnpm@$pnpm" ;;
   yarn) package="yarn@$yarn" ;;
   berry) package="@yarnpkg/cli-dist@$berry" ;;
@@ -57,6 +61,8 @@ for name; do
     uv) /usr/bin/python3 -m pip install --quiet --root-user-action=ignore --upgrade --target "$tool" "$package" ;;
     poetry) from_pypi poetry ;;
     pre-commit) from_pypi pre_commit ;;
+    # Only the wheels, which the tests serve for editable installs.
+    backends) echo "$package" | xargs /usr/bin/python3 -m pip download --quiet --dest "$tool" ;;
     berry) from_npm yarn ;;
     *) from_npm "$name" ;;
     esac >&2

@@ -22,6 +22,7 @@ case "${1:-}" in
   vfio) needed="$needed busybox:busybox-static cpio:cpio jq:jq setpriv:util-linux strip:binutils" ;;
   services) needed="$needed /usr/lib/postgresql/15/bin/postgres:postgresql-15 redis-server:redis-server" ;;
   node) needed="$needed npm:npm" ;;
+  differential) needed="$needed npm:npm ccache:ccache make:make xz:xz-utils" ;;
   console) needed="$needed npm:npm chromium:chromium" ;;
   monitoring) needed="$needed promtool:prometheus" ;;
   podman) needed="$needed podman:podman crun:crun" ;;
@@ -37,6 +38,9 @@ case "${1:-}" in test | dist) [ -d /usr/lib/python3/dist-packages/pip ] || missi
 [ "${1:-}" != test ] || [ -d /usr/lib/python3/dist-packages/pytest ] || missing="$missing python3-pytest"
 # The tests' file system that ignores case is written in Python.
 [ "${1:-}" != test ] || [ -e /usr/lib/python3/dist-packages/fusepy.py ] || missing="$missing python3-fusepy"
+# The differential tests create virtualenvs with pip in them, and build git's test helper.
+[ "${1:-}" != differential ] || /usr/bin/python3 -c 'import ensurepip' 2>/dev/null || missing="$missing python3-venv"
+[ "${1:-}" != differential ] || [ -e /usr/include/zlib.h ] || missing="$missing zlib1g-dev"
 # The static guest agent needs the static C library, which comes with its headers.
 [ -e /usr/lib/x86_64-linux-gnu/libc.a ] || missing="$missing libc6-dev"
 [ -e /etc/ssl/certs/ca-certificates.crt ] || missing="$missing ca-certificates"
