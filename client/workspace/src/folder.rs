@@ -177,8 +177,8 @@ impl ProjectFolder {
             Failure::new(format!("cannot resolve the working directory `{}`", cwd.display()))
                 .because(error)
         })?;
-        let path = find_root(&cwd);
         let home = home.and_then(|home| fs::canonicalize(home).ok());
+        let path = find_root(&cwd, home.as_deref());
         reject_too_broad(&path, home.as_deref(), Platform::current())?;
         Self::at(&path)
     }
@@ -223,6 +223,14 @@ impl ProjectFolder {
         (!repository.starts_with(&self.path)).then_some(repository)
     }
 
+    /// Returns the repository that contains `directory`, if the folder lies above that repository.
+    pub(crate) fn repository_below(&self, directory: &Path) -> Option<PathBuf> {
+        let directory = fs::canonicalize(directory).ok()?;
+        let is_below = |above: &&Path| above.starts_with(&self.path) && *above != self.path;
+        let mut between = directory.ancestors().take_while(is_below);
+        between.find(|above| has_entry(above, ".git")).map(Path::to_owned)
+    }
+
     /// Returns a shell command that changes to a folder containing `repository`: the enclosing
     /// checkout if there is one, otherwise a new clone.
     pub fn to_have_git(&self, repository: &Path) -> String {
@@ -263,12 +271,17 @@ impl ProjectFolder {
     }
 }
 
-/// Returns the nearest ancestor with a `towline.toml`, else with `.git`, else `cwd` itself.
-fn find_root(cwd: &Path) -> PathBuf {
-    let with = |name: &str| {
-        cwd.ancestors().find(|dir| dir.join(name).symlink_metadata().is_ok()).map(Path::to_owned)
-    };
-    with(FILE).or_else(|| with(".git")).unwrap_or_else(|| cwd.to_owned())
+/// Returns the nearest ancestor with a `towline.toml`, else with `.git`, else `cwd` itself. An ancestor
+/// that is too broad does not count, such as a home directory that is a repository of dotfiles.
+fn find_root(cwd: &Path, home: Option<&Path>) -> PathBuf {
+    let is_allowed =
+        |directory: &&Path| reject_too_broad(directory, home, Platform::current()).is_ok();
+    let with = |name| cwd.ancestors().take_while(is_allowed).find(|above| has_entry(above, name));
+    with(FILE).or_else(|| with(".git")).unwrap_or(cwd).to_owned()
+}
+
+fn has_entry(directory: &Path, name: &str) -> bool {
+    directory.join(name).symlink_metadata().is_ok()
 }
 
 fn reject_too_broad(path: &Path, home: Option<&Path>, platform: Platform) -> Result<(), Failure> {
@@ -301,7 +314,24 @@ mod tests {
         fs::create_dir(root.join("a/b/.git")).unwrap();
         assert_eq!(ProjectFolder::find(&deep, None).unwrap().path, root.join("a/b"));
         fs::write(root.join("a").join(FILE), "").unwrap();
-        assert_eq!(ProjectFolder::find(&deep, None).unwrap().path, root.join("a"));
+        let folder = ProjectFolder::find(&deep, None).unwrap();
+        assert_eq!(folder.path, root.join("a"));
+        assert_eq!(folder.repository_below(&deep), Some(root.join("a/b")));
+        assert_eq!(folder.repository_below(&folder.path), None);
+    }
+
+    #[test]
+    fn files_in_the_home_directory_do_not_capture_a_folder_below_it() {
+        let home = tempfile::tempdir().unwrap();
+        let home = home.path().canonicalize().unwrap();
+        fs::create_dir(home.join(".git")).unwrap();
+        fs::write(home.join(FILE), "").unwrap();
+        let project = home.join("hello");
+        fs::create_dir_all(project.join("src")).unwrap();
+        assert_eq!(ProjectFolder::find(&project, Some(&home)).unwrap().path, project);
+        fs::create_dir(project.join(".git")).unwrap();
+        assert_eq!(ProjectFolder::find(&project.join("src"), Some(&home)).unwrap().path, project);
+        assert!(ProjectFolder::find(&home, Some(&home)).is_err());
     }
 
     #[test]

@@ -6,7 +6,9 @@ use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
+use towline_filesync::patterns::RULES_BYTES_MAX;
 use towline_filesync::tree::read_after_save;
+use towline_sdk::env_vars;
 
 /// Size limit of a file that holds a path, such as `commondir`.
 const PATH_FILE_BYTES_MAX: usize = 8 << 10;
@@ -29,7 +31,20 @@ impl Worktree {
         }
         // Git also skips a parent whose `.git` it cannot read.
         let enclosing = folder.ancestors().skip(1).find_map(|top| Self::at(top).ok().flatten());
+        let enclosing = enclosing.filter(|enclosing| !enclosing.is_home_that_ignores_all());
         enclosing.map_or_else(|| Self::at(folder), |enclosing| Ok(Some(enclosing)))
+    }
+
+    /// Returns whether this is a repository of dotfiles with the usual rule `*`, which would leave
+    /// nothing of a project below the home directory.
+    fn is_home_that_ignores_all(&self) -> bool {
+        let home = env_vars::get(env_vars::HOME).and_then(|home| fs::canonicalize(home).ok());
+        let ignores_all = |file: &PathBuf| {
+            let rules = read_bounded(file, RULES_BYTES_MAX).unwrap_or_default();
+            rules.split(|byte| *byte == b'\n').any(|line| line.trim_ascii_end() == b"*")
+        };
+        let files = [self.top.join(".gitignore"), self.common_directory.join("info/exclude")];
+        home.as_ref() == Some(&self.top) && files.iter().any(ignores_all)
     }
 
     /// Returns the working tree at `top`, if its repository has a `config`. A sandbox cannot create
