@@ -304,6 +304,7 @@ fn outcome(state: &State, why: Option<&TreePath>) -> SyncOutcome {
         why_is_blocked: why
             .is_some_and(|why| blocked.any(|path| why == path || why.is_below(path))),
         other_lines: others.lines(),
+        ..SyncOutcome::default()
     }
 }
 
@@ -324,6 +325,7 @@ fn synced(state: State, why: Option<&TreePath>) -> FolderSynced {
         held: held.collect(),
         why: state.why.unwrap_or_default(),
         outcome,
+        ..FolderSynced::default()
     }
 }
 

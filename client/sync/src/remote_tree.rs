@@ -25,7 +25,7 @@ impl Engine {
     ) -> Result<(), SyncError> {
         (self.progress)("scanning the sandbox's files".to_owned());
         let (known, git_layout) = (self.state.head.index.clone(), self.git.for_scan());
-        out.send(FilesKind::Scan, &v1::FilesScan { known, git_layout })?;
+        out.send(FilesKind::Scan, &v1::FilesScan { known, git_layout, ..Default::default() })?;
         let mut all = v1::FilesEntries::default();
         let scanned: v1::FilesScanned = loop {
             let frame = incoming.next("waiting for the sandbox's list of files")?;

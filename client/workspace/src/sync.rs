@@ -237,6 +237,7 @@ pub fn outcome(synced: &v1::FolderSynced) -> v1::SyncOutcome {
         unsynced: count("not synced"),
         why_is_blocked: ["held", "not synced"].iter().any(|label| synced.why.starts_with(label)),
         other_lines: synced.lines.iter().filter(is_other).cloned().collect(),
+        ..v1::SyncOutcome::default()
     }
 }
 

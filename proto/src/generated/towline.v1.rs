@@ -5710,7 +5710,7 @@ pub struct StreamOpen {
     pub project: ::prost::alloc::string::String,
     #[prost(
         oneof = "stream_open::Kind",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 24, 30, 31, 50, 51, 52, 53, 80, 81, 82, 60, 70, 90, 91, 92, 93, 100, 101"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 24, 30, 31, 50, 51, 52, 53, 80, 81, 82, 60, 70, 90, 91, 92, 93, 100, 101, 110, 111, 112, 113"
     )]
     pub kind: ::core::option::Option<stream_open::Kind>,
 }
@@ -5829,6 +5829,18 @@ pub mod stream_open {
         /// Client to guest: a connection to the guest agent's server for the E2B API.
         #[prost(message, tag = "101")]
         Envd(super::EnvdOpen),
+        /// Client to guest, or client to node: lists the commands that run or have a log.
+        #[prost(message, tag = "110")]
+        Commands(super::CommandsOpen),
+        /// Client to guest, or client to node: the log of one command.
+        #[prost(message, tag = "111")]
+        CommandLog(super::CommandLogOpen),
+        /// Client to guest: signals all processes of one command.
+        #[prost(message, tag = "112")]
+        CommandSignal(super::CommandSignalOpen),
+        /// Node to guest: the output and the exit statuses that the node has not stored.
+        #[prost(message, tag = "113")]
+        CommandUpdates(super::CommandUpdatesOpen),
     }
 }
 /// Answered by ERROR, or by EGRESS_OPENED. After that, the stream carries the raw bytes of an HTTP/1.1
@@ -5904,6 +5916,9 @@ pub struct ExecStart {
     /// With `main` and `detached`: start the command again at each boot, until it exits by itself.
     #[prost(bool, tag = "25")]
     pub restart: bool,
+    /// Keep a log of the output, as is always done for a main or a detached command.
+    #[prost(bool, tag = "26")]
+    pub keep_log: bool,
 }
 /// The settings of the client's user. They apply where the image supports them, and where neither
 /// the image, the sandbox nor `env` has its own.
@@ -6015,6 +6030,9 @@ pub struct ExecExit {
     pub stdout_bytes: u64,
     #[prost(uint64, tag = "3")]
     pub stderr_bytes: u64,
+    /// The number of bytes of input that the command read. Absent: unknown.
+    #[prost(uint64, optional, tag = "4")]
+    pub stdin_bytes: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ExecList {
@@ -6042,6 +6060,12 @@ pub struct ExecInfo {
     /// No client is attached or has received the exit status. Absent from older guest agents.
     #[prost(bool, optional, tag = "9")]
     pub unheard: ::core::option::Option<bool>,
+    /// The command has a log of its own. Only set in the answer to CommandsOpen, like the next field.
+    #[prost(bool, tag = "10")]
+    pub logged: bool,
+    /// 0: it has not ended. Without `exited`, it was lost with an earlier boot, at an unknown time.
+    #[prost(uint64, tag = "11")]
+    pub ended_unix_ms: u64,
 }
 /// The reason why a stream was rejected or failed. `code` is for programs and `message` for people.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6077,7 +6101,7 @@ pub struct LogOpen {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LogPart {
-    /// The newest main command. Empty: there is none.
+    /// The command. Empty: there is no main command.
     #[prost(bytes = "vec", tag = "1")]
     pub exec_id: ::prost::alloc::vec::Vec<u8>,
     /// The bytes of stdout and stderr that precede the records.
@@ -6100,6 +6124,81 @@ pub struct LogRecord {
     pub stderr: bool,
     #[prost(bytes = "vec", tag = "3")]
     pub data: ::prost::alloc::vec::Vec<u8>,
+}
+/// Answered by EXEC_LIST.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CommandsOpen {
+    /// The node answers with its copy, in any phase of the sandbox.
+    #[prost(bool, tag = "1")]
+    pub stored: bool,
+}
+/// Answered by one LOG_PART, or by the error UNKNOWN_EXEC.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CommandLogOpen {
+    /// The reader's position: the command, the offset and whether it has seen the end.
+    #[prost(bytes = "vec", tag = "1")]
+    pub exec_id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(uint64, tag = "2")]
+    pub offset: u64,
+    #[prost(bool, tag = "3")]
+    pub ended: bool,
+    /// The guest waits until there is more.
+    #[prost(bool, tag = "4")]
+    pub wait: bool,
+    /// The node answers from its copy, in any phase of the sandbox.
+    #[prost(bool, tag = "5")]
+    pub stored: bool,
+}
+/// Answered by KILLED. After SIGKILL, the answer comes once the processes have exited.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CommandSignalOpen {
+    #[prost(bytes = "vec", tag = "1")]
+    pub exec_id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(int32, tag = "2")]
+    pub signal: i32,
+}
+/// Answered by COMMAND_UPDATES.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CommandUpdatesOpen {
+    /// The request follows an answer, and the guest waits until there is more. Otherwise the node has
+    /// nothing, and the guest answers at once.
+    #[prost(bool, tag = "1")]
+    pub continues: bool,
+    /// What the node has stored of that answer. A shutdown waits for that.
+    #[prost(message, repeated, tag = "2")]
+    pub stored: ::prost::alloc::vec::Vec<CommandPosition>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CommandPosition {
+    #[prost(bytes = "vec", tag = "1")]
+    pub exec_id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(uint64, tag = "2")]
+    pub offset: u64,
+    /// As in LogPart.
+    #[prost(bool, tag = "3")]
+    pub ended: bool,
+    /// The exit status is known. It may come before the last output.
+    #[prost(bool, tag = "4")]
+    pub exited: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CommandUpdates {
+    #[prost(message, repeated, tag = "1")]
+    pub updates: ::prost::alloc::vec::Vec<CommandUpdate>,
+    /// The ids of all logs that the guest has.
+    #[prost(bytes = "vec", repeated, tag = "2")]
+    pub kept: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CommandUpdate {
+    /// Not `logged` for the log that the commands of the E2B API share.
+    #[prost(message, optional, tag = "1")]
+    pub info: ::core::option::Option<ExecInfo>,
+    #[prost(message, optional, tag = "2")]
+    pub part: ::core::option::Option<LogPart>,
+    /// This is the log that LogOpen reads.
+    #[prost(bool, tag = "3")]
+    pub newest: bool,
 }
 /// ---- stats (client to guest) ----
 /// Answered by STATS.
@@ -7756,6 +7855,9 @@ pub struct SyncFolder {
     /// Sync this volume. `folder` is then empty, so that a daemon without volumes refuses the request.
     #[prost(message, optional, tag = "9")]
     pub volume: ::core::option::Option<SyncVolume>,
+    /// Compare fresh scans of both trees, instead of relying on the record of their changes.
+    #[prost(bool, tag = "10")]
+    pub verify: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SyncVolume {
@@ -7792,6 +7894,13 @@ pub struct FolderSynced {
     /// Absent from older daemons.
     #[prost(message, optional, tag = "7")]
     pub outcome: ::core::option::Option<SyncOutcome>,
+    /// Those of `lines` that describe a lasting condition instead of an event or a failure. Every
+    /// barrier repeats them.
+    #[prost(string, repeated, tag = "12")]
+    pub lasting_lines: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The first of the paths that `ignored` summarises. Empty from older daemons.
+    #[prost(bytes = "vec", repeated, tag = "13")]
+    pub ignored_paths: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
 }
 /// The result of a barrier, for decisions.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7808,6 +7917,15 @@ pub struct SyncOutcome {
     /// Those of `FolderSynced.lines` that are about neither held paths nor conflicts.
     #[prost(string, repeated, tag = "4")]
     pub other_lines: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The number of changes that only the fresh scans of `SyncFolder.verify` found.
+    #[prost(uint64, tag = "5")]
+    pub repaired: u64,
+    /// The dependency directories that the sandbox has changed, and that differ from the local ones.
+    #[prost(bytes = "vec", repeated, tag = "6")]
+    pub sandbox_dependencies: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// A dependency directory that the sandbox had changed was replaced by the local one.
+    #[prost(bool, tag = "7")]
+    pub replaced_dependencies: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HeldPath {
@@ -8067,6 +8185,9 @@ pub struct FilesScan {
     /// Replaces the layout in `FilesHello`. Empty: unchanged.
     #[prost(bytes = "vec", tag = "2")]
     pub git_layout: ::prost::alloc::vec::Vec<u8>,
+    /// Look at every path instead of relying on the watcher, and answer with a `verification`.
+    #[prost(bool, tag = "3")]
+    pub verify: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FilesEntries {
@@ -8117,6 +8238,18 @@ pub struct FilesScanned {
     /// The watcher is degraded and may miss changes.
     #[prost(bool, tag = "7")]
     pub unwatched: bool,
+    /// Answers `FilesScan.verify`. Absent from older guest agents.
+    #[prost(message, optional, tag = "8")]
+    pub verification: ::core::option::Option<FilesVerification>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FilesVerification {
+    /// The number of changed paths that the watcher had not reported.
+    #[prost(uint64, tag = "1")]
+    pub missed: u64,
+    /// The digest of the whole listing, as defined by `towline-filesync`.
+    #[prost(bytes = "vec", tag = "2")]
+    pub digest: ::prost::alloc::vec::Vec<u8>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FilesSkipped {

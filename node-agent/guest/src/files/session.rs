@@ -363,6 +363,7 @@ impl Session {
             skipped: found.unfit().take(LISTED_MAX.min(100)).map(skipped).collect(),
             git_locked: self.reported_locked,
             unwatched: index.is_watcher_degraded(),
+            ..v1::FilesScanned::default()
         })
     }
 
