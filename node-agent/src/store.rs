@@ -11,7 +11,8 @@
 //! - `arriving.img`, `arriving.v1`: a disk that comes from another cluster (see `tunnel/transit`).
 //! - `feed*`: its event log (see `feed.rs`), which its removal moves to `<data_dir>/events`.
 //! - `history`: its commands and hosts since its creation (see `history.rs`).
-//! - `log`: the newest output of its main command (see `guest/log.rs`).
+//! - `log.commands`: the newest output and the exit statuses of its commands (see `guest/log.rs`).
+//! - `log`: the output of its newest main command.
 //! - `log.previous`: that output before its latest job.
 //! - `local.manifest`: the manifest of its local image, if it has one.
 //! - `local.cutoff.v1`: if that was reused, the time of its validation, in decimal Unix nanoseconds.

@@ -272,13 +272,24 @@ impl Tunnel {
             (Some(Kind::Log(open)), TicketTarget::Sandbox(sandbox)) if open.stored => {
                 let dir = self.sandboxes.sandbox(sandbox);
                 let path = if open.previous { dir.previous_log() } else { dir.log() };
-                let reading = crate::crashes::spawn_blocking(move || log::read(&path));
-                if let Ok(part) = reading.await
-                    && stream.writer.send_message(FrameKind::LogPart, &part).await.is_ok()
-                {
-                    let _ = stream.writer.finish().await;
-                }
-                return;
+                let read = move || Ok(Frame::message(FrameKind::LogPart, &log::read(&path)));
+                return answer_from_disk(stream, read).await;
+            }
+            (Some(Kind::Commands(open)), TicketTarget::Sandbox(sandbox)) if open.stored => {
+                let path = self.sandboxes.sandbox(sandbox).log();
+                let read = move || Ok(Frame::message(FrameKind::ExecList, &log::commands(&path)));
+                return answer_from_disk(stream, read).await;
+            }
+            (Some(Kind::CommandLog(open)), TicketTarget::Sandbox(sandbox)) if open.stored => {
+                let path = self.sandboxes.sandbox(sandbox).log();
+                let open = open.clone();
+                let read = move || match log::read_command(&path, &open.exec_id, open.offset) {
+                    Some(part) => Ok(Frame::message(FrameKind::LogPart, &part)),
+                    None => {
+                        Err(Refused::new(StreamErrorCode::UnknownExec, "the command has no log"))
+                    }
+                };
+                return answer_from_disk(stream, read).await;
             }
             (
                 Some(
@@ -295,6 +306,9 @@ impl Tunnel {
                     | Kind::Log(_)
                     | Kind::Stats(_)
                     | Kind::Kill(_)
+                    | Kind::Commands(_)
+                    | Kind::CommandLog(_)
+                    | Kind::CommandSignal(_)
                     | Kind::Diff(_),
                 ),
                 TicketTarget::Sandbox(sandbox),
@@ -415,6 +429,9 @@ impl Tunnel {
                     | Kind::Log(_)
                     | Kind::Stats(_)
                     | Kind::Kill(_)
+                    | Kind::Commands(_)
+                    | Kind::CommandLog(_)
+                    | Kind::CommandSignal(_)
                     | Kind::Diff(_)
                     | Kind::Save(_)
                     | Kind::Feed(_)
@@ -447,7 +464,13 @@ impl Tunnel {
                 Refused::new(StreamErrorCode::Ticket, "this needs a ticket for a sandbox")
             }
             (
-                Some(Kind::Layer(_) | Kind::GuestEvents(_) | Kind::Flush(_) | Kind::Activity(_)),
+                Some(
+                    Kind::Layer(_)
+                    | Kind::GuestEvents(_)
+                    | Kind::Flush(_)
+                    | Kind::Activity(_)
+                    | Kind::CommandUpdates(_),
+                ),
                 _,
             ) => Refused::new(StreamErrorCode::Unsupported, "only nodes open such streams"),
             (None, _) => Refused::new(
@@ -624,6 +647,22 @@ impl Tunnel {
             now_unix_s: now.as_secs(),
         };
         authority.verifier.verify(ticket, &context).map_err(|error| refused(error.to_string()))
+    }
+}
+
+/// Answers a stream with the one frame that a blocking function reads.
+async fn answer_from_disk(
+    mut stream: LinkStream,
+    read: impl FnOnce() -> Result<Frame, Refused> + Send + 'static,
+) {
+    match crate::crashes::spawn_blocking(read).await {
+        Ok(Ok(frame)) => {
+            if stream.writer.send(&frame).await.is_ok() {
+                let _ = stream.writer.finish().await;
+            }
+        }
+        Ok(Err(refused)) => streams::refuse(&mut stream.writer, &refused).await,
+        Err(_) => {}
     }
 }
 

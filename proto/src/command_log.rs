@@ -1,12 +1,12 @@
-//! The newest output of a sandbox's main command, with the time of each write.
+//! The newest output of a command, with the time of each write.
 //!
 //! The guest agent records it, and the node keeps a copy that outlives the VM. An offset counts the
 //! bytes of stdout and stderr together. The whole log fits in one frame.
 
 use std::collections::VecDeque;
 
-use crate::limits::{DATA_CHUNK_MAX, LOG_MAX};
-use crate::v1::{LogPart, LogRecord};
+use crate::limits::{DATA_CHUNK_MAX, LOG_MAX, LOG_TAIL};
+use crate::v1::{CommandPosition, CommandUpdate, LogPart, LogRecord};
 
 /// An upper bound on the bytes that encoding adds to a record.
 const RECORD_OVERHEAD: usize = 32;
@@ -41,6 +41,11 @@ impl CommandLog {
     /// Returns the offset after the newest output.
     pub fn end(&self) -> u64 {
         self.end
+    }
+
+    /// Returns the log's share of the limits, in bytes.
+    pub fn size(&self) -> usize {
+        self.size
     }
 
     /// Returns whether the command has exited and all of its output was recorded.
@@ -78,6 +83,23 @@ impl CommandLog {
                 self.offset = self.offset.saturating_add(oldest.data.len() as u64);
             }
         }
+    }
+
+    /// Drops the oldest output until the size is at most `max`.
+    pub fn shorten(&mut self, max: usize) {
+        while self.size > max
+            && let Some(oldest) = self.records.front_mut()
+        {
+            let dropped = oldest.data.len().min(self.size - max);
+            oldest.data = oldest.data.split_off(dropped);
+            self.size -= dropped;
+            self.offset = self.offset.saturating_add(dropped as u64);
+            if oldest.data.is_empty() {
+                self.records.pop_front();
+                self.size -= RECORD_OVERHEAD;
+            }
+        }
+        self.records.shrink_to_fit();
     }
 
     /// Returns what a reader lacks who has seen the command `exec_id` up to `offset`. That is the
@@ -118,6 +140,45 @@ impl LogPart {
         let len: u64 = self.records.iter().map(|record| record.data.len() as u64).sum();
         self.offset.saturating_add(len)
     }
+}
+
+impl CommandUpdate {
+    /// Returns the position of a reader who has this update.
+    pub fn position(&self) -> Option<CommandPosition> {
+        let part = self.part.as_ref()?;
+        Some(CommandPosition {
+            exec_id: part.exec_id.clone(),
+            offset: part.end(),
+            ended: part.ended,
+            exited: self.info.as_ref()?.exited.is_some(),
+        })
+    }
+}
+
+/// One of the logs that share a limit.
+#[derive(Debug, Clone, Copy)]
+pub struct Share {
+    /// Its size in bytes.
+    pub size: usize,
+    /// Whether its command has ended, and is not the newest main command.
+    pub is_past: bool,
+}
+
+/// Returns the index of the log to shorten and its new size, if the logs exceed `total_max`. The
+/// oldest past log is cut to its tail first. If none is left, the longest log is halved.
+pub fn next_to_shorten(
+    oldest_first: impl Iterator<Item = Share> + Clone,
+    total_max: usize,
+) -> Option<(usize, usize)> {
+    if oldest_first.clone().map(|log| log.size).sum::<usize>() <= total_max {
+        return None;
+    }
+    // The margin keeps a file's own overhead from selecting a log that is already short.
+    let past = oldest_first.clone().position(|log| log.is_past && log.size > 2 * LOG_TAIL);
+    past.map(|index| (index, LOG_TAIL)).or_else(|| {
+        let (index, longest) = oldest_first.enumerate().max_by_key(|(_, log)| log.size)?;
+        Some((index, longest.size / 2))
+    })
 }
 
 #[cfg(test)]
@@ -174,6 +235,28 @@ mod tests {
         log.finish();
         update(&log);
         update(&CommandLog::new(b"b"));
+    }
+
+    #[test]
+    fn a_shortened_log_keeps_its_end_and_its_offsets() {
+        let mut log = CommandLog::new(b"a");
+        log.push(0, true, b"first");
+        log.push(0, false, b"second");
+        log.shorten(RECORD_OVERHEAD + 3);
+        let part = log.after(b"", 0);
+        assert_eq!((part.offset, text(&part), log.size()), (8, b"ond".into(), RECORD_OVERHEAD + 3));
+        log.shorten(0);
+        assert_eq!((log.after(b"", 0).offset, log.size()), (11, 0));
+    }
+
+    #[test]
+    fn past_logs_are_shortened_before_the_longest() {
+        let past = |size| Share { size, is_past: true };
+        let current = |size| Share { size, is_past: false };
+        let next = |logs: &[Share]| next_to_shorten(logs.iter().copied(), LOG_MAX);
+        assert_eq!(next(&[past(LOG_MAX)]), None);
+        assert_eq!(next(&[current(LOG_MAX), past(9), past(LOG_MAX / 2)]), Some((2, LOG_TAIL)));
+        assert_eq!(next(&[past(LOG_TAIL), current(LOG_MAX), current(9)]), Some((1, LOG_MAX / 2)));
     }
 
     #[test]

@@ -141,6 +141,8 @@ pub enum FrameKind {
     Stats = 171,
     /// Empty: the signal was sent.
     Killed = 172,
+    /// `CommandUpdates`.
+    CommandUpdates = 173,
     /// `GuestEvents`.
     GuestEvents = 210,
     /// `RemovedSandboxes`.

@@ -52,8 +52,14 @@ pub const DETACHED_OUTPUT_MAX: usize = 8 << 20;
 /// Size of a detached (`-d`) exec's output spool on the sandbox's disk. Older output is dropped.
 pub const SPOOL_MAX: u64 = 256 << 20;
 
-/// Size of the main command's log, which has timestamps and outlives the VM. It fits in a frame.
+/// Size of a command's log, which has timestamps and outlives the VM. It fits in a frame.
 pub const LOG_MAX: usize = 1 << 20;
+/// Commands of a sandbox whose logs and exit statuses are kept. A guest keeps more if more are running.
+pub const COMMANDS_KEPT_MAX: usize = 100;
+/// Size of all logs of a sandbox. They are in the guest agent's memory.
+pub const LOGS_TOTAL_MAX: usize = 8 << 20;
+/// Size to which the log of an ended command is shortened, to make room for newer output.
+pub const LOG_TAIL: usize = 16 << 10;
 /// Time after which a guest agent answers a client that waits for more of the log.
 pub const LOG_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 

@@ -14,13 +14,19 @@ pub fn of(kind: Option<&Kind>) -> &'static str {
         Some(Kind::Copy(_)) => "cp",
         Some(Kind::Files(_) | Kind::LocalImage(_)) => "sync",
         Some(Kind::Tcp(_) | Kind::Udp(_) | Kind::Forward(_)) => "port",
-        Some(Kind::Log(_)) => "logs",
+        Some(Kind::Log(_) | Kind::CommandLog(_)) => "logs",
         Some(Kind::Feed(_)) => "events",
         Some(Kind::McpCall(_)) => "mcp",
         Some(Kind::Diff(_)) => "diff",
         Some(Kind::Save(_)) => "save",
-        Some(Kind::Kill(_)) => "kill",
-        Some(Kind::Ping(_) | Kind::ExecList(_) | Kind::PortList(_) | Kind::Stats(_)) => "inspect",
+        Some(Kind::Kill(_) | Kind::CommandSignal(_)) => "kill",
+        Some(
+            Kind::Ping(_)
+            | Kind::ExecList(_)
+            | Kind::Commands(_)
+            | Kind::PortList(_)
+            | Kind::Stats(_),
+        ) => "inspect",
         Some(Kind::ImageImport(_)) => "import",
         Some(Kind::ImageExport(_)) => "export",
         Some(Kind::ImagePull(_)) => "pull",

@@ -58,6 +58,7 @@ pub(crate) struct Exec {
     pub(crate) key: ExecKey,
     pub(crate) info: ExecInfo,
     pub(crate) started: Instant,
+    keeps_log: bool,
     state: Mutex<State>,
     changed: watch::Sender<()>,
 }
@@ -112,6 +113,7 @@ impl Exec {
             key,
             info,
             started: Instant::now(),
+            keeps_log: false,
             state: Mutex::new(State {
                 phase: Phase::Starting,
                 job: Job::Running,
@@ -144,7 +146,7 @@ impl Exec {
     }
 
     /// Waits until the process runs or has been refused.
-    async fn until_started(&self) -> Result<(), Refusal> {
+    pub(crate) async fn until_started(&self) -> Result<(), Refusal> {
         self.until(|state| match &state.phase {
             Phase::Starting => None,
             Phase::Refused(refusal) => Some(Err(refusal.clone())),

@@ -1,123 +1,136 @@
-//! Records the output of the newest main command, and serves it to clients and to the node. Until
-//! there is a main command, all commands of the E2B API share the log.
+//! Records the output and the exit statuses of commands, and serves them to clients and to the node.
 //!
 //! Each request gets one frame. The node asks again once it has stored an answer, so its next
 //! request acknowledges that answer.
+//!
+//! A request that names no command reads the log of the newest main command. Until there is one, it
+//! reads a log that all commands of the E2B API share.
+
+mod table;
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use tokio::io::AsyncRead;
 use tokio::sync::watch;
 use tokio::time::timeout;
-use towline_proto::command_log::CommandLog;
 use towline_proto::limits::LOG_WAIT_TIMEOUT;
-use towline_proto::v1::{LogOpen, LogPart};
-use towline_streams::FrameReader;
+use towline_proto::v1::{
+    CommandLogOpen, CommandUpdates, CommandUpdatesOpen, ExecInfo, ExecList, ExitStatus, LogOpen,
+    LogPart, StreamErrorCode,
+};
 
 use crate::exec::{ExecKey, ExecTable};
+use crate::refusal::Refusal;
+use table::Table;
 
 /// Time that a shutdown waits for the node to store the last output.
 const STORE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The id under which the commands of the E2B API are recorded. No exec has it.
+/// The id of the log that the commands of the E2B API share. No exec has it.
 pub(crate) const SHARED_KEY: ExecKey = *b"towline envd log";
 
-/// A handle to the guest's log.
+/// A handle to the guest's logs.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct MainLog(watch::Sender<State>);
+pub(crate) struct Logs(watch::Sender<Table>);
 
-#[derive(Debug, Default)]
-struct State {
-    log: CommandLog,
-    /// The node's latest request. An older node makes none.
-    stored: Option<LogOpen>,
-}
-
-impl State {
-    /// Returns whether the log has anything that the sender of `open` lacks.
-    fn is_ahead_of(&self, open: &LogOpen) -> bool {
-        let log = &self.log;
-        let seen = (&open.exec_id[..], open.offset, open.ended);
-        !log.exec_id().is_empty() && (log.exec_id(), log.end(), log.has_ended()) != seen
+impl Logs {
+    /// Begins the log of a command.
+    pub(crate) fn begin(&self, info: ExecInfo) {
+        self.0.send_modify(|table| table.begin(info));
     }
 
-    /// Returns whether the node has all that it will get.
-    fn is_stored(&self) -> bool {
-        let is_complete = |open| self.log.has_ended() && !self.is_ahead_of(open);
-        self.log.exec_id().is_empty() || self.stored.as_ref().is_none_or(is_complete)
-    }
-}
-
-impl MainLog {
-    /// Replaces the log with that of a new main command.
-    pub(crate) fn begin(&self, key: &ExecKey) {
-        self.0.send_modify(|state| state.log = CommandLog::new(key));
-    }
-
-    /// Begins the log under [`SHARED_KEY`], unless there is a log already.
+    /// Begins the log under [`SHARED_KEY`], unless it exists or a main command has run.
     pub(crate) fn begin_shared(&self) {
-        if self.0.borrow().log.exec_id().is_empty() {
-            self.begin(&SHARED_KEY);
-        }
+        self.0.send_modify(Table::begin_shared);
     }
 
-    /// Records output, if it is from the newest main command.
+    /// Records output, if the command has a log.
     pub(crate) fn record(&self, key: &ExecKey, stderr: bool, bytes: &[u8]) {
-        self.change(key, |log| log.push(unix_ms(), stderr, bytes));
+        self.0.send_if_modified(|table| table.record(key, unix_ms(), stderr, bytes));
+    }
+
+    /// Records a command's exit status.
+    pub(crate) fn exited(&self, key: &ExecKey, status: &ExitStatus) {
+        self.0.send_if_modified(|table| table.exited(key, unix_ms(), status));
     }
 
     /// Records the end of a command's output.
     pub(crate) fn finish(&self, key: &ExecKey) {
-        self.change(key, CommandLog::finish);
+        self.0.send_if_modified(|table| table.finish(key));
     }
 
-    fn change(&self, key: &ExecKey, change: impl FnOnce(&mut CommandLog)) {
-        self.0.send_if_modified(|state| {
-            let is_newest = state.log.exec_id() == key;
-            if is_newest {
-                change(&mut state.log);
-            }
-            is_newest
-        });
+    /// Returns whether a command has a log.
+    pub(crate) fn has(&self, key: &ExecKey) -> bool {
+        self.0.borrow().log(key).is_some()
     }
 
-    /// Waits for a limited time until the node has stored the output of a command that is ending.
+    /// Waits for a limited time until the node has stored the output of the commands that are ending.
     pub(crate) async fn flush(&self) {
         self.finish(&SHARED_KEY);
-        let mut changes = self.0.subscribe();
-        let _ = timeout(STORE_TIMEOUT, changes.wait_for(State::is_stored)).await;
+        self.wait(STORE_TIMEOUT, Table::is_stored).await;
     }
 
-    async fn read(&self, open: &LogOpen) -> LogPart {
+    /// Returns what the node lacks. It needs no keepalive, and an idle guest should stay idle.
+    pub(crate) async fn updates(&self, open: &CommandUpdatesOpen) -> CommandUpdates {
+        self.0.send_modify(|table| table.acknowledge(open));
+        if open.continues {
+            self.wait(Duration::MAX, Table::has_updates).await;
+        }
+        self.0.borrow().updates()
+    }
+
+    async fn read_newest(&self, open: &LogOpen) -> LogPart {
         if open.from_node {
-            self.0.send_modify(|state| state.stored = Some(open.clone()));
+            self.0.send_modify(|table| table.acknowledge_newest(open));
         }
         if open.wait {
-            // The node needs no keepalive, and an idle guest should stay idle.
             let limit = if open.from_node { Duration::MAX } else { LOG_WAIT_TIMEOUT };
-            let mut changes = self.0.subscribe();
-            let _ = timeout(limit, changes.wait_for(|state| state.is_ahead_of(open))).await;
+            self.wait(limit, |table| table.newest_is_ahead_of(open)).await;
         }
-        self.0.borrow().log.after(&open.exec_id, open.offset)
+        let table = self.0.borrow();
+        table.newest().map(|log| log.after(&open.exec_id, open.offset)).unwrap_or_default()
+    }
+
+    async fn read(&self, open: &CommandLogOpen) -> Option<LogPart> {
+        if open.wait {
+            let has_news = |table: &Table| {
+                let log = table.log(&open.exec_id);
+                log.is_none_or(|log| (log.end(), log.has_ended()) != (open.offset, open.ended))
+            };
+            self.wait(LOG_WAIT_TIMEOUT, has_news).await;
+        }
+        Some(self.0.borrow().log(&open.exec_id)?.after(&open.exec_id, open.offset))
+    }
+
+    async fn wait(&self, limit: Duration, is_ready: impl FnMut(&Table) -> bool) {
+        let mut changes = self.0.subscribe();
+        let _ = timeout(limit, changes.wait_for(is_ready)).await;
     }
 }
 
-/// Returns the answer to a request, or `None` if its sender has left.
-pub(crate) async fn answer<R: AsyncRead + Unpin>(
-    execs: &ExecTable,
-    open: &LogOpen,
-    reader: &mut FrameReader<R>,
-) -> Option<LogPart> {
-    let mut part = tokio::select! {
-        biased;
-        part = execs.workload().log().read(open) => part,
-        _ = reader.next() => return None,
-    };
-    if !open.wait {
-        let info = execs.list().execs.into_iter().find(|info| info.exec_id == part.exec_id);
-        part.attachable = info.is_some_and(|info| info.detached || info.unheard == Some(true));
+/// Answers a request for the log of the newest main command.
+pub(crate) async fn read_newest(execs: &ExecTable, open: &LogOpen) -> LogPart {
+    let part = execs.workload().logs().read_newest(open).await;
+    LogPart { attachable: !open.wait && execs.is_attachable(&part.exec_id), ..part }
+}
+
+/// Answers a request for the log of one command.
+pub(crate) async fn read(execs: &ExecTable, open: &CommandLogOpen) -> Result<LogPart, Refusal> {
+    let missing = || Refusal::new(StreamErrorCode::UnknownExec, "the command has no log");
+    let part = execs.workload().logs().read(open).await.ok_or_else(missing)?;
+    Ok(LogPart { attachable: !open.wait && execs.is_attachable(&part.exec_id), ..part })
+}
+
+/// Lists the commands that have a log, and the others while they run.
+pub(crate) fn commands(execs: &ExecTable) -> ExecList {
+    let mut all = execs.workload().logs().0.borrow().commands();
+    for exec in execs.list().execs {
+        match all.iter_mut().find(|logged| logged.exec_id == exec.exec_id) {
+            Some(logged) => logged.unheard = exec.unheard,
+            None if exec.exited.is_none() => all.push(exec),
+            None => {}
+        }
     }
-    Some(part)
+    ExecList { execs: all }
 }
 
 pub(crate) fn unix_ms() -> u64 {
@@ -129,22 +142,40 @@ pub(crate) fn unix_ms() -> u64 {
 mod tests {
     use super::*;
 
+    fn main_command(id: u8) -> ExecInfo {
+        ExecInfo { exec_id: vec![id; 16], main: true, ..ExecInfo::default() }
+    }
+
     #[tokio::test]
-    async fn only_the_newest_main_command_is_logged_and_the_node_acknowledges_it() {
-        let log = MainLog::default();
-        log.begin(&[1; 16]);
-        log.begin(&[2; 16]);
-        log.record(&[1; 16], false, b"old");
-        log.record(&[2; 16], true, b"new");
-        assert!(log.0.borrow().is_stored(), "an older node stores nothing");
+    async fn an_older_node_copies_and_acknowledges_only_the_newest_main_command() {
+        let logs = Logs::default();
+        logs.begin(main_command(1));
+        logs.begin(main_command(2));
+        logs.record(&[1; 16], false, b"old");
+        logs.record(&[2; 16], true, b"new");
+        assert!(logs.0.borrow().is_stored(), "the oldest nodes store nothing");
 
         let mut open = LogOpen { from_node: true, wait: true, ..LogOpen::default() };
-        let part = log.read(&open).await;
+        let part = logs.read_newest(&open).await;
         assert_eq!((part.records.len(), &part.records[0].data[..]), (1, &b"new"[..]));
         (open.offset, open.exec_id) = (part.end(), part.exec_id);
-        let (part, ()) = tokio::join!(log.read(&open), async { log.finish(&[2; 16]) });
-        assert!(part.ended && !log.0.borrow().is_stored());
-        log.read(&LogOpen { ended: true, wait: false, ..open }).await;
-        assert!(log.0.borrow().is_stored());
+        let (part, ()) = tokio::join!(logs.read_newest(&open), async { logs.finish(&[2; 16]) });
+        assert!(part.ended && !logs.0.borrow().is_stored());
+        logs.read_newest(&LogOpen { ended: true, wait: false, ..open }).await;
+        assert!(logs.0.borrow().is_stored());
+    }
+
+    #[tokio::test]
+    async fn a_reader_stays_with_its_command_when_a_newer_one_starts() {
+        let logs = Logs::default();
+        logs.begin(main_command(1));
+        let open = CommandLogOpen { exec_id: vec![1; 16], wait: true, ..CommandLogOpen::default() };
+        let (part, ()) = tokio::join!(logs.read(&open), async {
+            logs.begin(main_command(2));
+            logs.record(&[2; 16], false, b"tests");
+            logs.record(&[1; 16], false, b"server");
+        });
+        assert_eq!(part.unwrap().records[0].data, b"server");
+        assert_eq!(logs.read(&CommandLogOpen { exec_id: vec![3; 16], ..open }).await, None);
     }
 }

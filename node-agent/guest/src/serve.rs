@@ -138,9 +138,32 @@ where
             return answer(&mut writer, &Frame::message(FrameKind::ExecList, &list)).await;
         }
         Ok(Kind::Log(open)) => {
-            let Some(part) = log::answer(&services.execs, &open, &mut reader).await else { return };
+            let reading = log::read_newest(&services.execs, &open);
+            let Some(part) = unless_left(&mut reader, reading).await else { return };
             return answer(&mut writer, &Frame::message(FrameKind::LogPart, &part)).await;
         }
+        Ok(Kind::Commands(_)) => {
+            let list = log::commands(&services.execs);
+            return answer(&mut writer, &Frame::message(FrameKind::ExecList, &list)).await;
+        }
+        Ok(Kind::CommandLog(open)) => {
+            match unless_left(&mut reader, log::read(&services.execs, &open)).await {
+                Some(Ok(part)) => {
+                    return answer(&mut writer, &Frame::message(FrameKind::LogPart, &part)).await;
+                }
+                Some(Err(refusal)) => refusal,
+                None => return,
+            }
+        }
+        Ok(Kind::CommandUpdates(open)) => {
+            let reading = services.execs.workload().logs().updates(&open);
+            let Some(updates) = unless_left(&mut reader, reading).await else { return };
+            return answer(&mut writer, &Frame::message(FrameKind::CommandUpdates, &updates)).await;
+        }
+        Ok(Kind::CommandSignal(open)) => match kill::signal_command(&services.execs, &open).await {
+            Ok(()) => return answer(&mut writer, &Frame::raw(FrameKind::Killed, &b""[..])).await,
+            Err(refusal) => refusal,
+        },
         Ok(Kind::GuestEvents(open)) => {
             let batch = crate::events::answer(open, services.execs.folder(), &mut reader).await;
             let Some(batch) = batch else { return };
@@ -267,6 +290,18 @@ fn in_trace(mut kind: Kind, traceparent: &str) -> Kind {
         start.env.insert(0, format!("TRACEPARENT={traceparent}").into_bytes());
     }
     kind
+}
+
+/// Returns the result of `work`, or `None` if the client leaves first.
+async fn unless_left<R: AsyncRead + Unpin, T>(
+    reader: &mut FrameReader<R>,
+    work: impl Future<Output = T>,
+) -> Option<T> {
+    tokio::select! {
+        biased;
+        result = work => Some(result),
+        _ = reader.next() => None,
+    }
 }
 
 /// Sends the only frame of a short stream, ignoring a client that has disconnected.

@@ -35,7 +35,7 @@ pub async fn shut_down(workload: Option<&Workload>, grace: Duration, kernel: Ker
     sync(kernel);
     if let Some(workload) = workload {
         workload.end(grace.min(MAX_GRACE_PERIOD)).await;
-        tokio::join!(workload.log().flush(), crate::events::flush());
+        tokio::join!(workload.logs().flush(), crate::events::flush());
     }
     // Open files in the folder, including partial transfers, would keep the disk busy.
     let _held = files::close(Path::new(crate::root::FOLDER)).await;

@@ -23,7 +23,7 @@ pub use init::{INIT_NAME, run_init};
 
 use crate::containers::Engine;
 use crate::exec::{ExecKey, Spawner};
-use crate::log::MainLog;
+use crate::log::Logs;
 use crate::refusal::Refusal;
 use init::Init;
 
@@ -31,7 +31,7 @@ use init::Init;
 #[derive(Debug)]
 pub struct Workload {
     spool: PathBuf,
-    log: MainLog,
+    logs: Logs,
     kind: Kind,
 }
 
@@ -63,7 +63,7 @@ impl Workload {
     /// Creates a workload of plain host processes, for tests.
     pub fn host(spool: &Path) -> io::Result<Self> {
         let spawner = Arc::new(Spawner::start(None)?);
-        Ok(Self { spool: spool.to_owned(), log: MainLog::default(), kind: Kind::Host { spawner } })
+        Ok(Self { spool: spool.to_owned(), logs: Logs::default(), kind: Kind::Host { spawner } })
     }
 
     /// Creates the workload of a sandbox whose root is mounted at `root`.
@@ -83,7 +83,7 @@ impl Workload {
         };
         let workload = Self {
             spool: spool.to_owned(),
-            log: MainLog::default(),
+            logs: Logs::default(),
             kind: Kind::Sandbox(Box::new(sandbox)),
         };
         workload.enter().await?;
@@ -95,9 +95,9 @@ impl Workload {
         &self.spool
     }
 
-    /// Returns the log of the newest main command.
-    pub(crate) fn log(&self) -> &MainLog {
-        &self.log
+    /// Returns the logs of the commands.
+    pub(crate) fn logs(&self) -> &Logs {
+        &self.logs
     }
 
     /// Returns the cgroups. A host workload has none.

@@ -14,7 +14,7 @@ use towline_proto::limits::{DATA_CHUNK_MAX, DETACHED_OUTPUT_MAX, OUTPUT_ACK_STEP
 use super::output::Output;
 use super::stdin::{Next, Stdin};
 use super::{Exec, Job, Phase, State, spool};
-use crate::log::{MainLog, SHARED_KEY};
+use crate::log::{Logs, SHARED_KEY};
 use crate::nonblocking::NonBlocking;
 
 /// Total buffered bytes of all execs above which per-stream limits shrink, to keep the guest agent
@@ -127,10 +127,11 @@ pub(crate) async fn pump_output(
     exec: Arc<Exec>,
     which: OutputKind,
     from: Arc<NonBlocking>,
-    log: MainLog,
+    logs: Logs,
 ) {
     let mut buffer = vec![0; DATA_CHUNK_MAX];
-    let log_key = if exec.lock().stdout.is_followed() { SHARED_KEY } else { exec.key };
+    let is_followed = exec.lock().stdout.is_followed();
+    let is_stderr = which == OutputKind::Stderr;
     loop {
         let room = exec
             .until(|state| Some(state.room(which)).filter(|&room| room > 0))
@@ -139,7 +140,10 @@ pub(crate) async fn pump_output(
         match read_some(&exec, &from, &mut buffer[..room]).await {
             Ok(0) | Err(_) => break,
             Ok(len) => {
-                log.record(&log_key, which == OutputKind::Stderr, &buffer[..len]);
+                logs.record(&exec.key, is_stderr, &buffer[..len]);
+                if is_followed {
+                    logs.record(&SHARED_KEY, is_stderr, &buffer[..len]);
+                }
                 keep(&exec, which, &buffer[..len]).await;
             }
         }

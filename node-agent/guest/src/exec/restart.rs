@@ -62,7 +62,7 @@ impl Restarts {
     }
 
     /// Removes a command's record, unless the guest shuts down.
-    pub(super) async fn remove(&self, key: &ExecKey) {
+    pub(crate) async fn remove(&self, key: &ExecKey) {
         if self.is_stopping.load(Relaxed) {
             return;
         }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use rustix::pipe::{PipeFlags, fcntl_setpipe_size, pipe_with};
 use rustix::process::Pid;
 use tokio::io::AsyncReadExt;
-use towline_proto::v1::{ExecStart, ProcessEvent, StreamErrorCode, Terminal, User};
+use towline_proto::v1::{ExecInfo, ExecStart, ProcessEvent, StreamErrorCode, Terminal, User};
 
 use super::child::{Child, REPORT_LEN, Stage};
 use super::output::Output;
@@ -178,11 +178,12 @@ fn run(
         (None, None) => None,
     };
     let is_terminal = terminal.is_some();
-    let log = table.workload().log().clone();
-    if exec.info.main {
-        log.begin(&exec.key);
-    } else if exec.lock().stdout.is_followed() {
-        log.begin_shared();
+    let logs = table.workload().logs().clone();
+    if exec.keeps_log {
+        logs.begin(ExecInfo { pid: ns_pid, ..exec.info.clone() });
+    }
+    if exec.lock().stdout.is_followed() {
+        logs.begin_shared();
     }
     exec.change(|state| {
         if stdin.is_none() {
@@ -195,14 +196,15 @@ fn run(
     if let Some(stdin) = stdin {
         tokio::spawn(pump_stdin(Arc::clone(exec), stdin, is_terminal));
     }
-    tokio::spawn(pump_output(Arc::clone(exec), OutputKind::Stdout, stdout, log.clone()));
+    tokio::spawn(pump_output(Arc::clone(exec), OutputKind::Stdout, stdout, logs.clone()));
     if let Some(stderr) = stderr {
-        tokio::spawn(pump_output(Arc::clone(exec), OutputKind::Stderr, stderr, log.clone()));
+        tokio::spawn(pump_output(Arc::clone(exec), OutputKind::Stderr, stderr, logs.clone()));
     }
     let (table, exec) = (Arc::clone(table), Arc::clone(exec));
     tokio::spawn(async move {
         let engine = table.workload().engine();
         let ending = end::wait_for_exit(&exec, pid, exit, cgroup.as_ref(), engine).await;
+        logs.exited(&exec.key, &ending.status);
         if exec.info.main && exec.info.detached {
             table.restarts().exited(exec.key, &ending.status).await;
         }
@@ -210,7 +212,7 @@ fn run(
         table.ended(&exec, &ending);
         drop(cgroup);
         settle(&exec).await;
-        log.finish(&exec.key);
+        logs.finish(&exec.key);
     });
     Ok(())
 }

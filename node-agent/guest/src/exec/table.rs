@@ -184,7 +184,8 @@ impl ExecTable {
             started_unix_ms: unix_ms(),
             ..ExecInfo::default()
         };
-        let exec = Arc::new(Exec::new(key, info, stdout, stderr));
+        let keeps_log = request.main || request.detached || request.keep_log;
+        let exec = Arc::new(Exec { keeps_log, ..Exec::new(key, info, stdout, stderr) });
         execs.by_key.insert(key, Arc::clone(&exec));
         execs.order.push_back(key);
         Ok((exec, true))
@@ -261,6 +262,13 @@ impl ExecTable {
             exec.until(|state| (state.running().is_none() || state.has_exited()).then_some(()))
                 .await;
         }
+    }
+
+    /// Returns whether a reader can attach to an exec for its output, without displacing a client.
+    pub(crate) fn is_attachable(&self, exec_id: &[u8]) -> bool {
+        let Some(exec) = self.lock().by_key.get(exec_id).cloned() else { return false };
+        let is_followed = exec.lock().stdout.is_followed();
+        !is_followed && (exec.info.detached || info(&exec).unheard == Some(true))
     }
 
     /// Lists the execs in start order.

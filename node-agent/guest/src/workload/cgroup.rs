@@ -14,6 +14,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::MountFlags;
+use rustix::process::Pid;
 use tokio::time::{Instant, sleep};
 
 use crate::boot::{Kernel, mount};
@@ -219,33 +220,58 @@ impl Cgroups {
     pub(crate) async fn end_all(&self, grace: Duration) {
         // A container engine needs its helper processes to stop the containers in order.
         for path in self.exec_paths().iter().filter(|it| !it.ends_with(crate::containers::CGROUP)) {
-            for pid in fs::read_to_string(path.join("cgroup.procs")).unwrap_or_default().lines() {
-                let pid = pid.parse().ok().and_then(rustix::process::Pid::from_raw);
-                if let Some(pid) = pid {
-                    let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
-                    // A stopped process handles SIGTERM only after it continues.
-                    let _ = rustix::process::kill_process(pid, rustix::process::Signal::CONT);
-                }
-            }
+            signal_members(path, libc::SIGTERM);
         }
-        if !self.is_empty_within(grace).await {
+        if !is_empty_within(&self.workload(), grace).await {
             let _ = fs::write(self.workload().join("cgroup.kill"), "1");
-            self.is_empty_within(KILL_TIMEOUT).await;
+            is_empty_within(&self.workload(), KILL_TIMEOUT).await;
         }
     }
 
-    async fn is_empty_within(&self, bound: Duration) -> bool {
-        let until = Instant::now() + bound;
-        loop {
-            let events = fs::read_to_string(self.workload().join("cgroup.events"));
-            if events.is_ok_and(|events| events.lines().any(|line| line == "populated 0")) {
-                return true;
-            }
-            if Instant::now() >= until {
-                return false;
-            }
-            sleep(POLL_INTERVAL).await;
+    /// Signals every process that an exec has started, also one that has left its session or outlived
+    /// it. After SIGKILL, waits until they have exited.
+    pub(crate) async fn signal_exec(&self, key: &ExecKey, signal: i32) -> io::Result<()> {
+        let path = self.workload().join(hex::encode(key));
+        if signal != libc::SIGKILL {
+            signal_members(&path, signal);
+            return Ok(());
         }
+        match fs::write(path.join("cgroup.kill"), "1") {
+            // The cgroup is removed with its last process.
+            Err(_) if !path.exists() => return Ok(()),
+            written => written?,
+        }
+        match is_empty_within(&path, KILL_TIMEOUT).await {
+            true => Ok(()),
+            false => Err(io::Error::other("a process is blocked in the kernel, and exits later")),
+        }
+    }
+}
+
+/// Signals each process of a cgroup.
+fn signal_members(cgroup: &Path, signal: i32) {
+    let members = fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default();
+    for pid in members.lines().filter_map(|line| Pid::from_raw(line.parse().ok()?)) {
+        super::signal_process(pid, signal);
+        if signal == libc::SIGTERM {
+            // A stopped process handles SIGTERM only after it continues.
+            super::signal_process(pid, libc::SIGCONT);
+        }
+    }
+}
+
+/// Waits until a cgroup has no process or is gone. Returns whether that happened in time.
+async fn is_empty_within(cgroup: &Path, bound: Duration) -> bool {
+    let until = Instant::now() + bound;
+    loop {
+        let is_empty = match fs::read_to_string(cgroup.join("cgroup.events")) {
+            Ok(events) => events.lines().any(|line| line == "populated 0"),
+            Err(_) => !cgroup.exists(),
+        };
+        if is_empty || Instant::now() >= until {
+            return is_empty;
+        }
+        sleep(POLL_INTERVAL).await;
     }
 }
 
