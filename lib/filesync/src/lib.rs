@@ -6,6 +6,7 @@
 //! - [`guard`] and [`classes`], with [`patterns`], [`layout`] and [`git_index`]: paths that are
 //!   held or ignored. [`names`] compares their spellings.
 //! - [`direction`]: upload-only and download-only paths, which include [`dependencies`].
+//! - [`caches`]: the ignored paths that are not worth a message.
 //! - [`restrictions`]: the hidden and read-only paths of a sandbox's policy.
 //! - [`wire`], [`compression`] and [`chunks`]: frames, their compression and deduplication.
 //! - [`initial`]: the listing of a folder that a node has written into a new disk.
@@ -19,6 +20,7 @@
 //! Invariant: no input from a sandbox makes the client lose an edit, write outside the folder, or
 //! accept a file that could run code on it.
 
+pub mod caches;
 pub mod chunks;
 pub mod classes;
 #[doc(hidden)]
