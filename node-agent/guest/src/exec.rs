@@ -22,6 +22,7 @@ mod spool;
 mod start;
 mod stdin;
 mod table;
+mod unread;
 mod window;
 
 use std::sync::Arc;

@@ -347,7 +347,7 @@ impl Attachment {
                 status: Some(status.clone()),
                 stdout_bytes: state.stdout.end(),
                 stderr_bytes: state.stderr.end(),
-                ..ExecExit::default()
+                stdin_bytes: state.stdin.read,
             })),
             Phase::Starting | Phase::Running(_) | Phase::Refused(_) => {
                 (!self.follow).then_some(Next::End)

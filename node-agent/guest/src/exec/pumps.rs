@@ -13,7 +13,7 @@ use towline_proto::limits::{DATA_CHUNK_MAX, DETACHED_OUTPUT_MAX, OUTPUT_ACK_STEP
 
 use super::output::Output;
 use super::stdin::{Next, Stdin};
-use super::{Exec, Job, Phase, State, spool};
+use super::{Exec, Job, Phase, State, spool, unread};
 use crate::log::{Logs, SHARED_KEY};
 use crate::nonblocking::NonBlocking;
 
@@ -258,7 +258,14 @@ pub(crate) async fn pump_stdin(exec: Arc<Exec>, to: Arc<NonBlocking>, terminal: 
             Next::Close | Next::Dead => break,
         }
     }
-    exec.change(|state| state.with_stdin(Stdin::kill));
+    exec.change(|state| {
+        if state.has_exited() {
+            let written = state.stdin.consumed;
+            let left = if written == 0 { Ok(0) } else { unread::count(&*to, terminal) };
+            state.stdin.read = left.ok().map(|left| written.saturating_sub(left));
+        }
+        state.with_stdin(Stdin::kill);
+    });
 }
 
 /// Signals end of input on a terminal by writing the EOF character, twice after an unterminated

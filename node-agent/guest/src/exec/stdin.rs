@@ -23,6 +23,8 @@ pub(crate) struct Stdin {
     queued: usize,
     /// Offset after the last byte written to the process.
     pub(crate) consumed: u64,
+    /// The number of bytes that the process had read when it exited, if that is known.
+    pub(crate) read: Option<u64>,
     /// Offset of the end of input.
     eof: Option<u64>,
     /// Whether the process has closed stdin or exited.
