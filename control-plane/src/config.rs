@@ -77,7 +77,7 @@ impl Config {
     pub fn load(path: &Path) -> Result<Self> {
         let text = config_file::read(path, config_file::CONFIG_BYTES_MAX)
             .with_context(|| format!("reading the configuration `{}`", path.display()))?;
-        let mut config: Self = toml::from_str(&text)
+        let mut config: Self = towline_settings::from_toml(&text)
             .map_err(|error| anyhow::Error::msg(config_file::shorten(&error.to_string())))
             .with_context(|| format!("in the configuration `{}`", path.display()))?;
         config.check()?;

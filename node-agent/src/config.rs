@@ -17,10 +17,11 @@ use towline_link::relay::RELAYS_MAX;
 use towline_proto::labels;
 use towline_rpc::config_file::{self, CONFIG_BYTES_MAX, shorten};
 use towline_rpc::identity::check_name;
+use towline_settings::UnknownKey;
 
 use crate::egress::proxy::{ProxyMode, ProxyRules};
-use crate::egress::rules::{self, OperatorRules, RuleText};
-use crate::gpu::config::{self as gpus, GpuConfig, GpusFile};
+use crate::egress::rules::{OperatorRules, RuleText};
+use crate::gpu::config::{GpuConfig, GpusFile};
 use crate::vm::DiskLimits;
 use crate::vm::cloud_hypervisor;
 use crate::vm::qemu::AccelChoice;
@@ -49,54 +50,6 @@ const DISK_IOPS_MIN: u32 = 100;
 /// File name of the static guest agent, next to this executable.
 const GUEST_AGENT_FILE: &str = "towline-guest-agent-static";
 
-const KEYS: &[&str] = &[
-    "name",
-    "data_dir",
-    "cache_dir",
-    "control_plane",
-    "token_file",
-    "link_listen",
-    "link_advertise",
-    "relay",
-    "metrics_listen",
-    "spot_notice",
-    "spot_notice_url",
-    "embedded",
-    "pool",
-    "labels",
-    "guest_agent",
-    "kernel",
-    "memory_mib",
-    "cpus",
-    "disk_mib",
-    "chunk_store_mib",
-    "events_retention_s",
-    "events_retention_mib",
-    "accel",
-    "vmm",
-    "cloud_hypervisor",
-    "syft",
-    "grype",
-    "scan_timeout_s",
-    "landlock",
-    "helper",
-    "lease_s",
-    "guest_ping_s",
-    "disk_mib_s",
-    "disk_iops",
-    "guest_console",
-    "warm",
-    "ready_guests",
-    "private_registries",
-    "egress",
-    "isolation_process",
-    "gpus",
-    "checkpoints",
-    "gc",
-];
-/// Keys of `[egress]`.
-const EGRESS_KEYS: &[&str] = &["allow", "proxy", "proxy_names"];
-
 /// An error in loading the configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
@@ -109,7 +62,7 @@ pub enum ConfigError {
         #[source]
         source: std::io::Error,
     },
-    /// The file is not TOML, or a value has the wrong type.
+    /// The file is not TOML, a value has the wrong type, or a key is like none of its table.
     #[error("`{path}` cannot be used: {reason}")]
     Parse {
         /// The configuration file.
@@ -117,7 +70,7 @@ pub enum ConfigError {
         /// The parser's message.
         reason: String,
     },
-    /// The file has an unknown key.
+    /// The file has a misspelt key.
     #[error("`{path}` has the unknown key `{key}`; did you mean `{nearest}`?")]
     UnknownKey {
         /// The configuration file.
@@ -265,6 +218,7 @@ pub enum VmmChoice {
 }
 
 #[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields)]
 struct EgressFile {
     #[serde(default)]
     allow: Vec<RuleText>,
@@ -275,6 +229,7 @@ struct EgressFile {
 }
 
 #[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
 struct File {
     name: Option<String>,
     data_dir: Option<PathBuf>,
@@ -296,21 +251,29 @@ struct File {
     labels: Vec<String>,
     guest_agent: Option<PathBuf>,
     kernel: Option<PathBuf>,
+    #[serde(default, deserialize_with = "towline_settings::field::mebibytes")]
     memory_mib: Option<u64>,
     cpus: Option<u32>,
+    #[serde(default, deserialize_with = "towline_settings::field::mebibytes")]
     disk_mib: Option<u64>,
+    #[serde(default, deserialize_with = "towline_settings::field::mebibytes")]
     chunk_store_mib: Option<u64>,
+    #[serde(default, deserialize_with = "towline_settings::field::seconds")]
     events_retention_s: Option<u64>,
+    #[serde(default, deserialize_with = "towline_settings::field::mebibytes")]
     events_retention_mib: Option<u64>,
     accel: Option<String>,
     vmm: Option<String>,
     cloud_hypervisor: Option<PathBuf>,
     syft: Option<PathBuf>,
     grype: Option<PathBuf>,
+    #[serde(default, deserialize_with = "towline_settings::field::seconds")]
     scan_timeout_s: Option<u64>,
     landlock: Option<String>,
     helper: Option<PathBuf>,
+    #[serde(default, deserialize_with = "towline_settings::field::seconds")]
     lease_s: Option<u64>,
+    #[serde(default, deserialize_with = "towline_settings::field::seconds")]
     guest_ping_s: Option<u64>,
     disk_mib_s: Option<u32>,
     disk_iops: Option<u32>,
@@ -341,16 +304,10 @@ impl Config {
     }
 
     fn parse(path: &Path, text: &str) -> Result<Self, ConfigError> {
-        let parse =
-            |reason: String| ConfigError::Parse { path: path.into(), reason: shorten(&reason) };
         let value =
             |reason: String| ConfigError::Value { path: path.into(), reason: shorten(&reason) };
         let invalid = |error: ValueError| value(error.to_string());
-        let table: toml::Table = text.parse().map_err(|e: toml::de::Error| parse(e.to_string()))?;
-        if let Some((key, nearest)) = unknown_key(&table) {
-            return Err(ConfigError::UnknownKey { path: path.into(), key, nearest });
-        }
-        let file: File = table.try_into().map_err(|e: toml::de::Error| parse(e.to_string()))?;
+        let file: File = toml::from_str(text).map_err(|error| unreadable(path, text, error))?;
         let ready_guests = ready_guests(&file).map_err(invalid)?;
         let relay = RelayChoice::read(file.relay.as_ref(), file.link_advertise.as_deref());
         let missing = |key: &str| value(format!("`{key}` is missing"));
@@ -535,45 +492,16 @@ fn default_guest_agent() -> PathBuf {
     program.with_file_name(GUEST_AGENT_FILE)
 }
 
-/// Returns the first unknown key and the most similar known one.
-fn unknown_key(table: &toml::Table) -> Option<(String, &'static str)> {
-    let unknown = |table: &toml::Table, known: &'static [&'static str]| {
-        let key = table.keys().find(|key| !known.contains(&key.as_str()))?;
-        let key = shorten(key);
-        let nearest = nearest(&key, known);
-        Some((key, nearest))
-    };
-    let egress = table.get("egress").and_then(toml::Value::as_table);
-    let allow = egress.and_then(|egress| egress.get("allow")).and_then(toml::Value::as_array);
-    let rules = allow.into_iter().flatten().filter_map(toml::Value::as_table);
-    unknown(table, KEYS)
-        .or_else(|| unknown(table.get("gpus")?.as_table()?, gpus::KEYS))
-        .or_else(|| unknown(table.get("checkpoints")?.as_table()?, checkpoints::KEYS))
-        .or_else(|| {
-            unknown(table.get("checkpoints")?.get("bucket")?.as_table()?, checkpoints::BUCKET_KEYS)
-        })
-        .or_else(|| unknown(table.get("gc")?.as_table()?, gc::KEYS))
-        .or_else(|| unknown(egress?, EGRESS_KEYS))
-        .or_else(|| rules.into_iter().find_map(|rule| unknown(rule, rules::KEYS)))
-}
-
-fn nearest(key: &str, known: &'static [&'static str]) -> &'static str {
-    known.iter().min_by_key(|known| distance(key, known)).expect("there are keys")
-}
-
-/// Returns the Levenshtein distance between two strings.
-fn distance(a: &str, b: &str) -> usize {
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, from) in a.bytes().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = i + 1;
-        for (j, to) in b.bytes().enumerate() {
-            let replaced = diagonal + usize::from(from != to);
-            diagonal = row[j + 1];
-            row[j + 1] = replaced.min(row[j] + 1).min(diagonal + 1);
-        }
+/// Explains why a text is not a configuration file.
+fn unreadable(path: &Path, text: &str, error: toml::de::Error) -> ConfigError {
+    let path = path.to_owned();
+    if let Some(unknown) = UnknownKey::of::<File>(text, &error)
+        && let Some(nearest) = unknown.misspells()
+    {
+        return ConfigError::UnknownKey { path, key: unknown.key().to_owned(), nearest };
     }
-    row[b.len()]
+    let reason = shorten(&towline_settings::explain::<File>(text, error).to_string());
+    ConfigError::Parse { path, reason }
 }
 
 #[cfg(test)]
@@ -601,6 +529,14 @@ mod tests {
     }
 
     #[test]
+    fn a_key_with_a_unit_takes_a_size_or_a_duration() {
+        let text = format!("{GOOD}memory_mib = '1.5g'\ndisk_mib = 4096\nguest_ping_s = '2m'");
+        let config = Config::parse(Path::new("f"), &text).unwrap();
+        assert_eq!((config.memory_mib, config.disk_mib), (Some(1536), Some(4096)));
+        assert_eq!(config.guest_ping, Some(Duration::from_secs(120)));
+    }
+
+    #[test]
     fn a_bucket_is_checked_and_its_files_are_relative_to_the_configuration() {
         let dir = tempfile::tempdir().unwrap();
         let keys = dir.path().join("keys.toml");
@@ -617,6 +553,10 @@ mod tests {
     #[test]
     fn errors_name_the_invalid_key() {
         assert!(error("memry_mib = 1").contains("did you mean `memory_mib`?"));
+        assert!(error("memory = '4g'").contains("did you mean `memory_mib`?"));
+        assert!(error("collect_below = '9%'").contains("it belongs under `[gc]`"));
+        assert!(error("[gc]\ncpus = 1").contains("it belongs at the top of the file"));
+        assert!(error("[gpus]\ncolour = 1").contains("(known: devices, "));
         assert!(error("accel = \"xen\"").contains("auto, kvm or tcg"));
         assert!(error("landlock = \"yes\"").contains("auto or required"));
         assert!(error("vmm = \"xen\"").contains("auto, qemu or cloud-hypervisor"));

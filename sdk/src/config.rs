@@ -122,7 +122,7 @@ impl Config {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
             Err(source) => return Err(ConfigError::Io { what: "read", path, source }),
         };
-        toml::from_str(&text).map_err(|error| ConfigError::Invalid {
+        towline_settings::from_toml(&text).map_err(|error| ConfigError::Invalid {
             path,
             message: crate::suggest::explain_toml(&error),
         })

@@ -26,6 +26,7 @@ pub mod gpus;
 pub mod human;
 pub mod ids;
 pub mod images;
+mod interval;
 pub mod login;
 pub mod logs;
 pub mod metadata;

@@ -14,7 +14,7 @@ use towline_proto::v1::{self, Desired, Phase};
 
 use crate::sandboxes::{id_selector, phase};
 use crate::session::new_key;
-use crate::{Client, Progress, Result, config, human};
+use crate::{Client, Progress, Result, config};
 
 /// Timeout for starting a watch. Later records arrive only on changes.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -73,17 +73,7 @@ pub fn is_starting(sandbox: &v1::Sandbox) -> bool {
 
 /// Parses an idle timeout into seconds: a duration such as `10m`, or `off`, `never` or `0`.
 pub fn parse_idle(text: &str) -> Result<u64, String> {
-    if matches!(text, "off" | "never" | "0") {
-        return Ok(0);
-    }
-    match text.parse().map(Duration::from_secs).or(humantime::parse_duration(text)) {
-        Ok(idle) if (IDLE_MIN..=IDLE_MAX).contains(&idle) => Ok(idle.as_secs()),
-        _ => Err(format!(
-            "expected a duration from {} to {}, such as `10m`, or `off`",
-            human::timeout(IDLE_MIN.as_secs()),
-            human::timeout(IDLE_MAX.as_secs()),
-        )),
-    }
+    crate::interval::parse(text, IDLE_MIN..=IDLE_MAX)
 }
 
 /// Sets the idle timeout of a new sandbox. 0 disables it, whatever the project's default is.
@@ -220,5 +210,7 @@ mod tests {
         for text in ["", "1s", "31d", "-5", "on"] {
             assert!(parse_idle(text).unwrap_err().contains("from 2s to 30days"), "{text}");
         }
+        assert_eq!(parse_idle("2H"), Ok(7200));
+        assert!(parse_idle("10M").unwrap_err().contains("ambiguous"));
     }
 }

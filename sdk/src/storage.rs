@@ -1,13 +1,11 @@
 //! The storage options of a new sandbox: automatic checkpoints, its origin and its named disks.
 
-use std::time::Duration;
-
 use towline_proto::limits::{CHECKPOINT_INTERVAL_MAX, CHECKPOINT_INTERVAL_MIN};
 use towline_proto::v1::{self, Desired, Isolation, OnNodeLoss, Priority};
 
 use crate::checkpoints::DEFAULT_INTERVAL;
 use crate::rpc::NO_STORAGE;
-use crate::{Client, Error, ErrorKind, Reason, Result, human};
+use crate::{Client, Error, ErrorKind, Reason, Result};
 
 /// The storage options of a new sandbox.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -77,21 +75,10 @@ pub(crate) fn complete(mut spec: v1::SandboxSpec) -> v1::SandboxSpec {
     spec
 }
 
-/// Parses the interval between checkpoints into seconds: a duration such as `30s`, or `never` or `0`.
+/// Parses the interval between checkpoints into seconds: a duration such as `30s`, or `off`, `never`
+/// or `0`.
 pub fn parse_interval(text: &str) -> Result<u64, String> {
-    if matches!(text, "never" | "0") {
-        return Ok(0);
-    }
-    let interval = text.parse().map(Duration::from_secs).or(humantime::parse_duration(text));
-    let allowed = CHECKPOINT_INTERVAL_MIN..=CHECKPOINT_INTERVAL_MAX;
-    match interval {
-        Ok(interval) if allowed.contains(&interval) => Ok(interval.as_secs()),
-        _ => Err(format!(
-            "expected a duration from {} to {}, such as `30s`, or `never`",
-            human::timeout(allowed.start().as_secs()),
-            human::timeout(allowed.end().as_secs()),
-        )),
-    }
+    crate::interval::parse(text, CHECKPOINT_INTERVAL_MIN..=CHECKPOINT_INTERVAL_MAX)
 }
 
 /// Returns the disk size of a stored spec without its named disks, as a request gives it.

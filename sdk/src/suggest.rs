@@ -1,12 +1,15 @@
 //! "Did you mean" suggestions for errors in configuration files.
 
+pub use towline_settings::nearest;
+
 use crate::human;
 
 /// Maximum length in bytes of a parser error that quotes the faulty line. A longer error is reduced
 /// to its position and message.
 const REPORT_MAX: usize = 600;
 
-/// Formats a TOML error concisely. For an unknown key, suggests the closest known key.
+/// Formats a TOML error concisely. An unknown key that has no advice from
+/// [`towline_settings::from_toml`] yet gets the closest key of its table.
 pub fn explain_toml(error: &toml::de::Error) -> String {
     let message = error.message();
     if let Some((got, known)) = unknown_field(message) {
@@ -31,26 +34,4 @@ fn unknown_field(message: &str) -> Option<(&str, Vec<&str>)> {
     let (got, rest) = rest.split_once('`')?;
     let known = rest.split('`').skip(1).step_by(2).collect();
     Some((got, known))
-}
-
-/// Returns the known word with the smallest edit distance to `got`, if that distance is at most a
-/// third of the word's length. A distance of 1 is always accepted.
-pub fn nearest<'a>(got: &str, known: &[&'a str]) -> Option<&'a str> {
-    let (distance, word) =
-        known.iter().map(|word| (strsim::levenshtein(got, word), *word)).min_by_key(|(d, _)| *d)?;
-    (distance <= (word.chars().count().max(3) / 3).max(1)).then_some(word)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn finds_the_nearest_word_or_none() {
-        let known = ["image", "shape", "env"];
-        assert_eq!(nearest("imge", &known), Some("image"));
-        assert_eq!(nearest("enviroment", &known), None);
-        assert_eq!(nearest("evn", &known), None);
-        assert_eq!(nearest("shap", &known), Some("shape"));
-    }
 }

@@ -84,7 +84,7 @@ fn parse(text: &str) -> Result<Entries, FormatError> {
         Some(version) if version != VERSION => Err(FormatError::Version(version)),
         _ => Ok(()),
     };
-    let document: Document = toml::from_str(text).or_else(|error| {
+    let document: Document = towline_settings::from_toml(text).or_else(|error| {
         // A newer format may have other keys.
         check(toml::from_str::<Versioned>(text).ok().and_then(|it| it.version))?;
         Err(FormatError::Toml(error))

@@ -99,17 +99,23 @@ struct Resources {
 #[serde(deny_unknown_fields)]
 struct UserNodeConfig {
     cpus: Option<u32>,
+    #[serde(default, deserialize_with = "towline_settings::field::mebibytes")]
     memory_mib: Option<u64>,
+    #[serde(default, deserialize_with = "towline_settings::field::mebibytes")]
     disk_mib: Option<u64>,
     disk_mib_s: Option<u32>,
     disk_iops: Option<u32>,
     ready_guests: Option<u32>,
+    #[serde(default, deserialize_with = "towline_settings::field::seconds")]
     guest_ping_s: Option<u64>,
     kernel: Option<PathBuf>,
     syft: Option<PathBuf>,
     grype: Option<PathBuf>,
+    #[serde(default, deserialize_with = "towline_settings::field::seconds")]
     scan_timeout_s: Option<u64>,
+    #[serde(default, deserialize_with = "towline_settings::field::seconds")]
     events_retention_s: Option<u64>,
+    #[serde(default, deserialize_with = "towline_settings::field::mebibytes")]
     events_retention_mib: Option<u64>,
     /// Passed through unchanged; the node agent validates it.
     #[serde(default)]
@@ -209,7 +215,7 @@ fn user_node_config(layout: &Layout) -> anyhow::Result<UserNodeConfig> {
             return Err(Failure::new(text).because(error).into());
         }
     };
-    toml::from_str(&text).map_err(|error| {
+    towline_settings::from_toml(&text).map_err(|error| {
         let reason = towline_sdk::suggest::explain_toml(&error);
         Failure::usage(format!("`{}`: {reason}", path.display())).into()
     })

@@ -7,13 +7,15 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 
 use towline_sdk::human;
+use towline_settings::{duration, size};
 
+use values::ValueError;
 pub use values::{Invalid, line_count, signal, since_ms};
 
 /// Parses a size in Docker's syntax (`512m`, `1.5g`, or bytes without a unit; also `2GiB`) and
 /// returns mebibytes, rounded up.
 pub fn size_mib(text: &str) -> Result<u64, String> {
-    match values::bytes(text).map_err(|error| error.of(text).to_string())? {
+    match size::parse(text).map_err(|error| ValueError::Size(error).of(text).to_string())? {
         bytes if bytes < 1 << 20 => {
             Err(format!("`{text}` is less than 1 MiB: give a unit, for example 512m or 2g"))
         }
@@ -38,17 +40,16 @@ pub fn size_or_none(text: &str) -> Result<u64, String> {
 pub fn gpus_milli_or_none(text: &str) -> Result<u64, values::Invalid> {
     match text {
         "none" => Ok(u64::MAX),
-        _ => towline_sdk::gpus::parse_milli(text).ok_or_else(|| values::ValueError::Gpus.of(text)),
+        _ => towline_sdk::gpus::parse_milli(text).ok_or_else(|| ValueError::Gpus.of(text)),
     }
 }
 
 /// Parses a sandbox timeout (`90s`, `30m`, `2h`, `1d12h` or `never`) and returns seconds, rounded
 /// up. `never` is 0.
 pub fn timeout_s(text: &str) -> Result<u64, String> {
-    if text == "never" {
-        return Ok(0);
-    }
-    let duration = values::duration(text).map_err(|error| error.of(text).to_string())?;
+    let parsed = duration::parse_or_never(text);
+    let parsed = parsed.map_err(|error| ValueError::Duration(error).of(text).to_string())?;
+    let Some(duration) = parsed else { return Ok(0) };
     let seconds = duration.as_secs().saturating_add(u64::from(duration.subsec_nanos() > 0));
     if seconds == 0 {
         Err(format!("`{text}` is zero: use `never` to disable the timeout"))
@@ -147,10 +148,10 @@ mod tests {
     #[test]
     fn timeouts() {
         let good = [("90s", 90), ("2h", 7200), ("1d12h", 129_600), ("1500ms", 2), ("never", 0)];
-        for (text, seconds) in good {
+        for (text, seconds) in good.into_iter().chain([("90", 90), ("off", 0)]) {
             assert_eq!(timeout_s(text), Ok(seconds), "{text}");
         }
-        for text in ["", "0s", "2", "-1h", "soon", "99999999999999999999d"] {
+        for text in ["", "0s", "0", "-1h", "soon", "99999999999999999999d"] {
             assert!(timeout_s(text).is_err(), "{text}");
         }
         for text in ["30M", "1h 30 M", "1H30M"] {

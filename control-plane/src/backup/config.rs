@@ -21,7 +21,7 @@ pub struct BackupConfig {
     /// The bucket for backups, which may be that of checkpoints.
     pub bucket: Option<BucketConfig>,
     /// The time between backups, in seconds.
-    #[serde(default = "default_interval_s")]
+    #[serde(default = "default_interval_s", deserialize_with = "towline_settings::field::seconds")]
     pub interval_s: u64,
     /// The number of backups to keep.
     #[serde(default = "default_keep")]

@@ -32,7 +32,7 @@ pub struct BucketConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca_file: Option<PathBuf>,
     /// The limit on one request, in seconds.
-    #[serde(default = "default_timeout_s")]
+    #[serde(default = "default_timeout_s", deserialize_with = "towline_settings::field::seconds")]
     pub timeout_s: u64,
 }
 

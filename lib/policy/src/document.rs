@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use serde::Deserialize;
 use toml::Spanned;
 use towline_proto::v1::NodeFeature;
+use towline_settings::UnknownKey;
 
 use crate::events::{self, EventRule, EventRuleError, EventRuleText};
 use crate::files::{self, FileError, Files};
@@ -18,6 +19,7 @@ use crate::limits::{self, LimitError, Limits};
 use crate::lists::{HostList, UnknownList};
 use crate::mcp::{self, McpPattern, McpPatternError, McpRules};
 use crate::pattern::{Pattern, PatternError};
+use crate::spelling::{self, Quantity, SpellingError};
 
 /// Maximum size of a document in bytes.
 pub const DOCUMENT_MAX: usize = 256 << 10;
@@ -83,10 +85,10 @@ enum Problem {
     ManyFiles,
     #[error("the list has more than {} patterns; use `*` in names", mcp::PATTERNS_MAX)]
     ManyTools,
-    #[error("unknown key `{0}`: did you mean `{1}`?")]
-    Misspelt(String, String),
-    #[error("unknown key `{0}` (known: {1})")]
-    Unknown(String, String),
+    #[error("{0}")]
+    Key(UnknownKey),
+    #[error(transparent)]
+    Spelling(SpellingError),
     #[error("{0}")]
     Toml(String),
     #[error(transparent)]
@@ -160,23 +162,66 @@ struct LimitsText {
     egress_bytes: Option<Text>,
 }
 
+impl DocumentText {
+    fn parse(text: &str) -> Result<Self, Located> {
+        if text.len() > DOCUMENT_MAX {
+            return Err((DOCUMENT_MAX, Problem::Large));
+        }
+        toml::from_str(text).map_err(|error| {
+            let problem = match UnknownKey::of::<Self>(text, &error) {
+                Some(unknown) => Problem::Key(unknown),
+                None => Problem::Toml(reword(error.message())),
+            };
+            (error.span().map_or(0, |span| span.start), problem)
+        })
+    }
+
+    /// Returns all sizes and durations.
+    fn quantities(&self) -> impl Iterator<Item = (&Text, Quantity)> {
+        let LimitsText { memory, idle, egress_bytes } = &self.limits;
+        let limits = [
+            (memory, Quantity::Memory),
+            (idle, Quantity::Duration),
+            (egress_bytes, Quantity::Bytes),
+        ];
+        let windows = self.on_event.iter().map(|rule| (&rule.within, Quantity::Duration));
+        let ages = self.images.iter().flat_map(ImagesText::ages).map(|age| (age, Quantity::Age));
+        let all = limits.into_iter().chain(windows).chain(ages);
+        all.filter_map(|(text, quantity)| Some((text.as_ref()?, quantity)))
+    }
+}
+
+impl DocumentError {
+    fn new(text: &str, (offset, problem): Located) -> Self {
+        let before = &text[..text.floor_char_boundary(offset)];
+        let line = before.rsplit('\n').next().unwrap_or_default();
+        Self { line: 1 + before.matches('\n').count(), column: 1 + line.chars().count(), problem }
+    }
+}
+
 impl Document {
-    /// Parses a TOML document.
+    /// Validates a document that a user wrote, and returns the text to store.
+    ///
+    /// Sizes and durations follow the grammar of all settings. One that an older member or node
+    /// agent could not read is respelt, such as `1.5g` as `1536MiB`. The rest of the text stays.
+    pub fn admit(text: &str) -> Result<Cow<'_, str>, DocumentError> {
+        let body = without_bom(text);
+        let written = DocumentText::parse(body).map_err(|error| DocumentError::new(body, error))?;
+        let respelt = spelling::respell(body, written.quantities())
+            .map_err(|(at, error)| DocumentError::new(body, (at, Problem::Spelling(error))))?;
+        let stored = respelt.map_or(Cow::Borrowed(text), Cow::Owned);
+        Self::parse(&stored)?;
+        Ok(stored)
+    }
+
+    /// Parses a stored document. One that a user wrote goes through [`Self::admit`] first.
     pub fn parse(text: &str) -> Result<Self, DocumentError> {
         let text = without_bom(text);
         let parsed = Self::build(text).and_then(|(document, expanded)| match expanded {
             Some(expanded) => Ok(Self::build(&expanded).map_err(|(_, problem)| (0, problem))?.0),
             None => Ok(document),
         });
-        parsed.map_err(|(offset, problem)| {
-            let before = &text[..text.floor_char_boundary(offset)];
-            let line = before.rsplit('\n').next().unwrap_or_default();
-            DocumentError {
-                line: 1 + before.matches('\n').count(),
-                column: 1 + line.chars().count(),
-                problem,
-            }
-        })
+        parsed.map_err(|error| DocumentError::new(text, error))
     }
 
     /// Returns an equivalent document with the rules of its host lists in place of `include`. A
@@ -201,13 +246,8 @@ impl Document {
 
     /// Returns the document without its host lists, and its expanded text if it has `include`.
     fn build(text: &str) -> Result<(Self, Option<String>), Located> {
-        if text.len() > DOCUMENT_MAX {
-            return Err((DOCUMENT_MAX, Problem::Large));
-        }
-        let DocumentText { egress, files, images, limits, mcp, on_event } = toml::from_str(text)
-            .map_err(|error| {
-                (error.span().map_or(0, |span| span.start), explain(error.message()))
-            })?;
+        let DocumentText { egress, files, images, limits, mcp, on_event } =
+            DocumentText::parse(text)?;
         let mut document = Self {
             files: Files { hide: file_list(files.hide)?, read_only: file_list(files.read_only)? },
             limits: Limits {
@@ -313,27 +353,13 @@ fn mcp_list(patterns: &[Text]) -> Result<Vec<McpPattern>, Located> {
     patterns.iter().map(|text| at(text, McpPattern::parse)).collect()
 }
 
-/// Rewords a parser's message. For serde's "unknown field `x`, expected one of `a`, `b`", finds the
-/// nearest key.
-fn explain(message: &str) -> Problem {
-    let unknown =
-        message.strip_prefix("unknown field `").and_then(|m| m.rsplit_once("`, expected"));
-    let Some((key, expected)) = unknown else {
-        let message = message.replace("a sequence", "a list in brackets");
-        return Problem::Toml(match message.rsplit_once(", expected ") {
-            Some((found, expected)) => {
-                format!("{}, expected {}", crate::excerpt(found), crate::excerpt(expected))
-            }
-            None => crate::excerpt(&message),
-        });
-    };
-    let key = crate::excerpt(key);
-    let known: Vec<&str> = expected.split('`').skip(1).step_by(2).collect();
-    let distance = |word: &str| strsim::osa_distance(&key.to_ascii_lowercase(), word);
-    match known.iter().min_by_key(|word| distance(word)) {
-        Some(word) if distance(word) <= word.len().div_ceil(3) => {
-            Problem::Misspelt(key, (*word).to_owned())
+/// Shortens a parser's message, and replaces serde's word for a list.
+fn reword(message: &str) -> String {
+    let message = message.replace("a sequence", "a list in brackets");
+    match message.rsplit_once(", expected ") {
+        Some((found, expected)) => {
+            format!("{}, expected {}", crate::excerpt(found), crate::excerpt(expected))
         }
-        _ => Problem::Unknown(key, known.join(", ")),
+        None => crate::excerpt(&message),
     }
 }

@@ -65,7 +65,7 @@ pub(crate) struct EventRuleText {
     command: Option<Spanned<String>>,
     tool: Option<Spanned<String>>,
     count: Option<Spanned<u32>>,
-    within: Option<Spanned<String>>,
+    pub(crate) within: Option<Spanned<String>>,
     action: EventAction,
 }
 

@@ -144,6 +144,12 @@ struct DeadlinesText {
 }
 
 impl ImagesText {
+    /// Returns the deadlines and the greatest age of the database.
+    pub(crate) fn ages(&self) -> [&Option<Text>; 5] {
+        let DeadlinesText { critical, high, medium, low } = &self.deadlines;
+        [critical, high, medium, low, &self.database_max_age]
+    }
+
     pub(crate) fn build(self) -> Result<ImageRules, Located> {
         let mut rules = ImageRules::default();
         rules.require.extend(list(&self.require, Requirement::parse)?);
@@ -180,7 +186,7 @@ fn list<T>(texts: &[Text], parse: fn(&str) -> Result<T, ImagesError>) -> Result<
 }
 
 fn duration(text: &str) -> Result<Duration, ImagesError> {
-    let parsed = humantime::parse_duration(text).ok();
+    let parsed = crate::spelling::stored_duration(text);
     parsed.filter(|duration| *duration <= DURATION_MAX).ok_or(ImagesError::Duration)
 }
 

@@ -31,6 +31,7 @@ mod patch_clock;
 mod pattern;
 mod rules;
 mod secret;
+mod spelling;
 mod suggest;
 
 pub use built_in::{BUILT_IN, NameError, built_in, check_policy_name};

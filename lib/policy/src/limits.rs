@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::spelling::{stored_bytes, stored_duration};
+
 /// The resources that a sandbox may spend. `None` means no limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Limits {
@@ -34,27 +36,16 @@ const IDLE_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 /// The reason why a limit is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum LimitError {
-    #[error("expected a whole number above 0 with a unit, such as \"512MiB\" or \"16GiB\"")]
+    #[error("expected a size above 0 with a unit, such as \"512MiB\" or \"16GiB\"")]
     Size,
-    #[error("a memory limit is at least 1 MiB")]
+    #[error("a memory limit is at least 1 MiB: write it with a unit, such as \"16GiB\"")]
     Memory,
     #[error("expected a duration from 1 second to 365 days, such as \"30m\" or \"2h\"")]
     Duration,
 }
 
-/// Parses a size. As with Docker, `G`, `GB` and `GiB` are all powers of 1024.
 pub(crate) fn bytes(text: &str) -> Result<u64, LimitError> {
-    let (number, unit) = text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
-    let shift = match unit.trim_start().to_ascii_lowercase().as_str() {
-        "b" => 0,
-        "k" | "kb" | "ki" | "kib" => 10,
-        "m" | "mb" | "mi" | "mib" => 20,
-        "g" | "gb" | "gi" | "gib" => 30,
-        "t" | "tb" | "ti" | "tib" => 40,
-        _ => return Err(LimitError::Size),
-    };
-    let bytes = number.parse::<u64>().ok().and_then(|number| number.checked_mul(1 << shift));
-    bytes.filter(|bytes| *bytes > 0).ok_or(LimitError::Size)
+    stored_bytes(text).filter(|bytes| *bytes > 0).ok_or(LimitError::Size)
 }
 
 pub(crate) fn mebibytes(text: &str) -> Result<u64, LimitError> {
@@ -63,5 +54,5 @@ pub(crate) fn mebibytes(text: &str) -> Result<u64, LimitError> {
 
 pub(crate) fn duration(text: &str) -> Result<Duration, LimitError> {
     let valid = |duration: &Duration| (Duration::from_secs(1)..=IDLE_MAX).contains(duration);
-    humantime::parse_duration(text).ok().filter(valid).ok_or(LimitError::Duration)
+    stored_duration(text).filter(valid).ok_or(LimitError::Duration)
 }

@@ -91,7 +91,7 @@ impl Config {
     }
 
     fn parse(text: &str) -> Result<Self, String> {
-        let file: File = toml::from_str(text).map_err(|error| error.to_string())?;
+        let file: File = towline_settings::from_toml(text).map_err(|error| error.to_string())?;
         let uids = (file.uids_first.unwrap_or(UIDS_FIRST), file.uids_count.unwrap_or(UIDS_COUNT));
         let end = uids.0.checked_add(uids.1).filter(|_| uids.0 >= UIDS_MIN && uids.1 > 0);
         let Some(end) = end else {

@@ -5,11 +5,8 @@ use std::path::Path;
 use serde::Deserialize;
 use towline_checkpoints::{Bucket, BucketConfig, Error};
 
-pub(super) const KEYS: &[&str] = &["bucket"];
-pub(super) const BUCKET_KEYS: &[&str] =
-    &["url", "region", "prefix", "credentials_file", "ca_file", "timeout_s"];
-
 #[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(super) struct CheckpointsFile {
     bucket: Option<BucketConfig>,
 }

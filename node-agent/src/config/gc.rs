@@ -2,10 +2,10 @@
 
 use serde::Deserialize;
 use towline_node_core::space::{Mark, Marks};
-
-pub(super) const KEYS: &[&str] = &["pressure_below", "collect_below", "collect_until"];
+use towline_settings::size;
 
 #[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(super) struct GcFile {
     pressure_below: Option<String>,
     collect_below: Option<String>,
@@ -37,10 +37,9 @@ fn parse(text: &str) -> Option<Mark> {
         let percent = number.parse().ok().filter(|percent| *percent <= 100)?;
         return Some(Mark { percent, at_most: u64::MAX });
     }
-    [("MiB", 1 << 20), ("GiB", 1 << 30)].into_iter().find_map(|(unit, bytes)| {
-        let number: u64 = text.strip_suffix(unit)?.trim_end().parse().ok()?;
-        Some(Mark { percent: 100, at_most: number.checked_mul(bytes)? })
-    })
+    // A smaller size is a percentage or a number of gibibytes that lacks its unit.
+    let at_most = size::parse(text).ok().filter(|bytes| *bytes == 0 || *bytes >= 1 << 20)?;
+    Some(Mark { percent: 100, at_most })
 }
 
 #[cfg(test)]
@@ -50,8 +49,10 @@ mod tests {
     #[test]
     fn a_mark_is_a_percentage_or_a_size() {
         assert_eq!(parse("15%"), Some(Mark { percent: 15, at_most: u64::MAX }));
-        assert_eq!(parse("2 GiB"), Some(Mark { percent: 100, at_most: 2 << 30 }));
-        for text in ["", "15", "101%", "-1%", "1.5GiB", "GiB", "99999999999999GiB"] {
+        for text in ["1536 MiB", "1536MB", "1.5g"] {
+            assert_eq!(parse(text), Some(Mark { percent: 100, at_most: 1536 << 20 }));
+        }
+        for text in ["", "15", "101%", "-1%", "1,5GiB", "GiB", "99999999999999GiB"] {
             let file = GcFile { collect_until: Some(text.into()), ..GcFile::default() };
             assert!(file.read().unwrap_err().contains("`gc.collect_until`"), "{text}");
         }

@@ -18,6 +18,7 @@ const RULES_MAX: usize = 4096;
 
 /// One `[[egress.allow]]` as written.
 #[derive(Debug, Clone, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct RuleText {
     name: Option<String>,
     range: Option<String>,

@@ -7,8 +7,6 @@ use serde::Deserialize;
 use towline_node_helper::pci::{Address, InvalidAddress};
 use towline_proto::v1::Isolation;
 
-/// Keys of `[gpus]`.
-pub(crate) const KEYS: &[&str] = &["devices", "isolation", "driver", "cdi", "nvlink"];
 /// Maximum length of a device's name or model.
 pub(super) const TEXT_MAX: usize = 64;
 /// The value of `driver` with which images bring their own.
@@ -72,6 +70,7 @@ pub(crate) struct Listed {
 
 /// The table as it is written.
 #[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct GpusFile {
     devices: Option<toml::Value>,
     isolation: Option<String>,

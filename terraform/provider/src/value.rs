@@ -111,7 +111,9 @@ impl Value {
 
     /// Returns the duration that a string such as `1h30m` denotes.
     pub(crate) fn as_duration(&self) -> Option<Duration> {
-        humantime::parse_duration(self.as_text()).ok()
+        let text = self.as_text();
+        // A configuration may not say `10M`, but an older state can, where it means months.
+        towline_settings::duration::parse(text).or_else(|_| humantime::parse_duration(text)).ok()
     }
 
     /// Returns a duration attribute in seconds, or 0.

@@ -5,10 +5,11 @@
 pub const TABLE: &[(&str, &str, &[&str])] = &[
     ("towline-proto", "proto", &[]),
     ("towline-filesync", "lib/filesync", &["towline-system", "towline-proto"]),
-    ("towline-policy", "lib/policy", &["towline-proto"]),
+    ("towline-policy", "lib/policy", &["towline-settings", "towline-proto"]),
     ("towline-streams", "proto/streams", &["towline-proto"]),
     ("towline-telemetry", "lib/telemetry", &[]),
     ("towline-proxy", "lib/proxy", &[]),
+    ("towline-settings", "lib/settings", &[]),
     ("towline-system", "lib/system", &[]),
     ("towline-rpc", "proto/rpc", &["towline-proto", "towline-proxy", "towline-telemetry"]),
     (
@@ -32,6 +33,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         "towline-control-plane",
         "control-plane",
         &[
+            "towline-settings",
             "towline-attest",
             "towline-audit",
             "towline-bucket",
@@ -53,7 +55,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
     ("towline-images", "lib/images", &["towline-proto", "towline-proxy"]),
     ("towline-attest", "lib/attest", &["towline-proto"]),
     ("towline-audit", "lib/audit", &["towline-proto"]),
-    ("towline-bucket", "lib/bucket", &["towline-proxy"]),
+    ("towline-bucket", "lib/bucket", &["towline-settings", "towline-proxy"]),
     (
         "towline-scanner",
         "node-agent/scanner",
@@ -65,6 +67,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         "towline-http",
         "control-plane/http",
         &[
+            "towline-settings",
             "towline-console",
             "towline-control-core",
             "towline-sdk",
@@ -75,11 +78,12 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
     ),
     ("towline-console", "control-plane/console", &[]),
     ("towline-intercept", "node-agent/intercept", &[]),
-    ("towline-node-helper", "node-agent/helper", &[]),
+    ("towline-node-helper", "node-agent/helper", &["towline-settings"]),
     (
         "towline-node-agent",
         "node-agent",
         &[
+            "towline-settings",
             "towline-attest",
             "towline-checkpoints",
             "towline-scanner",
@@ -101,6 +105,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         "towline-sdk",
         "sdk",
         &[
+            "towline-settings",
             "towline-system",
             "towline-link",
             "towline-rpc",
@@ -126,7 +131,14 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
     (
         "towline-mcp",
         "client/mcp",
-        &["towline-workspace", "towline-sync", "towline-sdk", "towline-policy", "towline-proto"],
+        &[
+            "towline-settings",
+            "towline-workspace",
+            "towline-sync",
+            "towline-sdk",
+            "towline-policy",
+            "towline-proto",
+        ],
     ),
     (
         "towline-supply-chain",
@@ -145,6 +157,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         "towline-workspace",
         "client/workspace",
         &[
+            "towline-settings",
             "towline-system",
             "towline-attest",
             "towline-daemon",
@@ -182,6 +195,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         "towline-client",
         "client",
         &[
+            "towline-settings",
             "towline-system",
             "towline-attest",
             "towline-audit",
@@ -206,7 +220,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
     (
         "terraform-provider-towline",
         "terraform/provider",
-        &["towline-sdk", "towline-rpc", "towline-policy", "towline-proto"],
+        &["towline-settings", "towline-sdk", "towline-rpc", "towline-policy", "towline-proto"],
     ),
     (
         "towline-simulator",

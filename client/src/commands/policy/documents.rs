@@ -67,8 +67,8 @@ impl FileArgs {
             let hint = "`tow policy show dev` prints an example";
             return Err(Failure::usage(format!("{source} is empty")).hint(hint));
         }
-        Document::parse(&text).map_err(|error| Failure::usage(format!("{source}: {error}")))?;
-        Ok(text)
+        let stored = Document::admit(&text);
+        Ok(stored.map_err(|error| Failure::usage(format!("{source}: {error}")))?.into_owned())
     }
 
     fn is_stdin(&self) -> bool {

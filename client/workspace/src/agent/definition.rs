@@ -129,7 +129,7 @@ enum DefinitionError {
 
 impl Definition {
     fn parse(text: &str) -> Result<Self, DefinitionError> {
-        let definition: Self = toml::from_str(text).map_err(DefinitionError::Toml)?;
+        let definition: Self = towline_settings::from_toml(text).map_err(DefinitionError::Toml)?;
         if definition.version != VERSION {
             return Err(DefinitionError::Version);
         }

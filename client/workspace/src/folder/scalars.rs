@@ -31,7 +31,7 @@ pub(super) fn parse(text: &str) -> Result<FolderConfig, Error> {
     convert(root.get_mut(), text);
     FolderConfig::deserialize(Deserializer::from(root)).map_err(|mut error| {
         error.set_input(Some(text));
-        error
+        towline_settings::explain::<FolderConfig>(text, error)
     })
 }
 
@@ -131,6 +131,22 @@ mod tests {
             let text = format!("# first\n{line}\n");
             let advice = paste_advice(&text, &parse(&text).unwrap_err());
             assert!(advice.is_some_and(|advice| advice.contains(words)), "{line}: {advice:?}");
+        }
+    }
+
+    #[test]
+    fn unknown_keys_get_their_table_or_spelling() {
+        for (text, advice) in [
+            ("cpus = 8", "it belongs under `[shape]` (`shape.cpus`)"),
+            ("memory = '4g'", "it belongs under `[shape]` (`shape.memory`)"),
+            ("dockerfile = 'a'", "it belongs under `[build]`"),
+            ("idel = '1h'", "did you mean `idle`?"),
+            ("port = 80", "did you mean `ports`?"),
+            ("[shape]\nimage = 'a'", "it belongs at the top of the file"),
+            ("[services.db]\nports = 5432", "did you mean `port`?"),
+        ] {
+            let error = parse(text).unwrap_err().to_string();
+            assert!(error.contains(advice), "{text}: {error}");
         }
     }
 

@@ -1,9 +1,11 @@
-//! Parsers for sizes, durations, times, line counts and signals.
+//! Parsers for times, line counts and signals, and the error of all values.
 
 use std::time::Duration;
 
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, civil};
+use towline_settings::duration::{self, DurationError};
+use towline_settings::size::SizeError;
 
 /// The smallest number that is read as a Unix time (1973). A smaller one lacks its unit.
 const UNIX_TIME_MIN: u64 = 100_000_000;
@@ -11,16 +13,10 @@ const UNIX_TIME_MIN: u64 = 100_000_000;
 /// An invalid value. Each message follows the value's text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ValueError {
-    #[error("is not a size: use for example 512m or 1.5g")]
-    Size,
-    #[error("is ambiguous: use a point for decimals and no thousands separator, as in 1.5g")]
-    Comma,
-    #[error("is too large")]
-    TooLarge,
-    #[error("is ambiguous: write `m` for minutes or `months` for months")]
-    Months,
-    #[error("is not a duration: use for example 30m, 2h, 1d or never")]
-    Duration,
+    #[error(transparent)]
+    Size(SizeError),
+    #[error(transparent)]
+    Duration(DurationError),
     #[error("is not a time: use for example 10m, 2h, 2026-01-31 or 2026-01-31T09:00:00Z")]
     Time,
     #[error("is neither a number of lines nor `all`")]
@@ -42,38 +38,6 @@ impl ValueError {
     }
 }
 
-/// Parses a decimal number with an optional binary unit, and returns bytes, rounded up.
-pub(super) fn bytes(text: &str) -> Result<u64, ValueError> {
-    let lower = text.trim().to_ascii_lowercase();
-    let unit = lower.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.' || c == ',');
-    let number = &lower[..lower.len() - unit.len()];
-    let shift = match unit.trim_start() {
-        "" | "b" => 0,
-        "k" | "kb" | "ki" | "kib" => 10,
-        "m" | "mb" | "mi" | "mib" => 20,
-        "g" | "gb" | "gi" | "gib" => 30,
-        "t" | "tb" | "ti" | "tib" => 40,
-        _ => return Err(ValueError::Size),
-    };
-    if number.contains(',') {
-        return Err(ValueError::Comma);
-    }
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    let digits: u128 = format!("{whole}{fraction}").parse().map_err(|_| ValueError::Size)?;
-    let divisor = u32::try_from(fraction.len()).ok().and_then(|len| 10_u128.checked_pow(len));
-    let scaled = digits.checked_mul(1 << shift).ok_or(ValueError::TooLarge)?;
-    let bytes = scaled.div_ceil(divisor.ok_or(ValueError::Size)?);
-    u64::try_from(bytes).map_err(|_| ValueError::TooLarge)
-}
-
-/// Parses a duration such as `90s` or `1d12h`. `M` could mean minutes or months.
-pub(super) fn duration(text: &str) -> Result<Duration, ValueError> {
-    let duration = humantime::parse_duration(&text.to_ascii_lowercase());
-    let duration = duration.map_err(|_| ValueError::Duration)?;
-    let is_ambiguous = text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M");
-    if is_ambiguous { Err(ValueError::Months) } else { Ok(duration) }
-}
-
 /// Parses a time in the past and returns Unix milliseconds.
 pub fn since_ms(text: &str) -> Result<u64, Invalid> {
     since(text.trim(), Timestamp::now(), TimeZone::system()).map_err(|error| error.of(text))
@@ -87,9 +51,9 @@ fn since(text: &str, now: Timestamp, zone: TimeZone) -> Result<u64, ValueError> 
         let is_time = time.is_zero() || time.as_secs() >= UNIX_TIME_MIN;
         return is_time.then(|| millis(time)).ok_or(ValueError::Time);
     }
-    match duration(text.strip_suffix(" ago").unwrap_or(text)) {
+    match duration::parse(text.strip_suffix(" ago").unwrap_or(text)) {
         Ok(age) => return Ok(unix_ms(now).saturating_sub(millis(age))),
-        Err(ValueError::Months) => return Err(ValueError::Months),
+        Err(error @ DurationError::Months) => return Err(ValueError::Duration(error)),
         Err(_) => {}
     }
     let local = || Some(text.parse::<civil::DateTime>().ok()?.to_zoned(zone).ok()?.timestamp());
@@ -131,7 +95,7 @@ mod tests {
         }
         assert_eq!(since("2026-01-31"), Ok(1_769_846_400_000 - 9 * 3_600_000));
         assert_eq!(since("999years"), Ok(0));
-        assert_eq!(since("10M"), Err(ValueError::Months));
+        assert_eq!(since("10M"), Err(ValueError::Duration(DurationError::Months)));
         for text in ["", "10", "-5", "nan", "20260131", "01/02/2026", "soon"] {
             assert_eq!(since(text), Err(ValueError::Time), "{text}");
         }

@@ -54,8 +54,10 @@ pub(super) fn check_rights(spec: &mut v1::SandboxSpec) -> Result<(), Refusal> {
     Ok(())
 }
 
-pub(super) fn check_document(spec: &v1::PolicySpec) -> Result<(), Refusal> {
-    Document::parse(&spec.document).map(drop).map_err(invalid)
+/// Validates a document, and puts it in the form that every release can read.
+pub(super) fn check_document(spec: &mut v1::PolicySpec) -> Result<(), Refusal> {
+    spec.document = Document::admit(&spec.document).map_err(invalid)?.into_owned();
+    Ok(())
 }
 
 pub(super) fn check_secret(name: &str, spec: &v1::SecretSpec) -> Result<(), Refusal> {

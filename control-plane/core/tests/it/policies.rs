@@ -402,3 +402,11 @@ fn with_an_older_member_nodes_register_and_policies_are_refused() {
     assert_refused(world.write("ada", &web(), policy(OPEN), None), "older version");
     assert_refused(world.run_as("ada", spec("dev", &[], 256)), "older version");
 }
+
+#[test]
+fn nodes_get_new_spellings_in_the_stored_form_and_ambiguous_ones_are_refused() {
+    let mut world = World::with_policy("limits.memory = '0.5g'");
+    world.run_as("ada", spec("web", &[], 512)).unwrap();
+    assert_eq!(world.accesses().pop().unwrap().document, "limits.memory = \"512MiB\"");
+    assert_refused(world.write("ada", &web(), policy("limits.idle = '10M'"), None), "ambiguous");
+}

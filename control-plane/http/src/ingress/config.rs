@@ -38,10 +38,10 @@ pub struct IngressConfig {
     #[serde(default)]
     pub cpus: Option<u32>,
     /// Their default memory.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "towline_settings::field::mebibytes")]
     pub memory_mib: Option<u64>,
     /// Their default disk size.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "towline_settings::field::mebibytes")]
     pub disk_mib: Option<u64>,
 }
 

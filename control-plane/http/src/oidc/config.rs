@@ -39,7 +39,7 @@ pub struct OidcConfig {
     /// The groups that may sign on. The first one that a user belongs to applies.
     pub groups: Vec<OidcGroup>,
     /// The time after which a user must sign on again.
-    #[serde(default = "default_session_s")]
+    #[serde(default = "default_session_s", deserialize_with = "towline_settings::field::seconds")]
     pub session_s: u64,
     /// Whether a sign-on takes over a user of the same name who has enrolled with a join token.
     #[serde(default)]

@@ -19,7 +19,12 @@ fn a_typo_has_a_position_and_the_nearest_key() {
     );
     for (text, expected) in [
         ("[egres]", "did you mean `egress`?"),
-        ("allow = []", "unknown key `allow` (known: egress, files, images, limits, mcp, on_event)"),
+        ("allow = []", "unknown key `allow`: it belongs under `[egress]` or under `[mcp]`"),
+        ("[egress]\nmemory = '1g'", "it belongs under `[limits]`"),
+        (
+            "colour = 1",
+            "unknown key `colour` (known: egress, files, images, limits, mcp, on_event)",
+        ),
         ("[files]\nreadonly = []", "did you mean `read_only`?"),
         ("[egress]\nhttp = [{ host = 'a', method = [] }]", "did you mean `methods`?"),
         ("[egress]\nhttp = [{ path = '/' }]", "missing field `host`"),

@@ -9,6 +9,7 @@ mod lists;
 mod mcp;
 mod properties;
 mod secrets;
+mod spellings;
 
 use towline_policy::{Decision, Host, Request, Rules};
 use towline_proto::v1::{Allowance, SandboxAccess};

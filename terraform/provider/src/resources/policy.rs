@@ -139,7 +139,7 @@ impl Resource for Ceiling {
 
 fn attributes() -> [Attribute; 2] {
     [
-        Attribute::required("document", Type::STRING, "The TOML document. The plan validates it."),
+        Attribute::required("document", Type::Policy, "The TOML document. The plan validates it."),
         Attribute::computed("sandboxes", Type::COUNT, "The number of sandboxes under it.")
             .volatile(),
     ]
@@ -153,7 +153,7 @@ fn check_name(config: &Value) -> Option<Diagnostic> {
 
 fn check_document(config: &Value) -> Option<Diagnostic> {
     let error =
-        Document::parse(config.text("document")).err().filter(|_| config.has("document"))?;
+        Document::admit(config.text("document")).err().filter(|_| config.has("document"))?;
     Some(Diagnostic::invalid("document", format!("The document is not valid: {error}")))
 }
 

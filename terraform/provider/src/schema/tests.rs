@@ -105,3 +105,19 @@ fn states_of_other_releases_gain_and_lose_attributes() {
     assert_eq!(schema().conform(&old), prior());
     assert_eq!(prior().text("ttl"), "1h");
 }
+
+#[test]
+fn a_respelt_policy_is_equivalent() {
+    let limit = |size: &str| Value::from(format!("limits.memory = \"{size}\"").as_str());
+    assert!(Type::Policy.is_equivalent(&limit("1.5g"), &limit("1536MiB")));
+    assert!(!Type::Policy.is_equivalent(&limit("1.5g"), &limit("2GiB")));
+    assert!(!Type::Policy.is_equivalent(&limit("1.5g"), &Value::Unknown));
+}
+
+#[test]
+fn a_capital_m_is_refused_in_a_configuration_and_kept_in_a_state() {
+    let ttl = Attribute::optional("ttl", Type::Duration(1, 1 << 30), "");
+    assert!(types::check(&ttl, &"1M".into())[0].detail.contains("ambiguous"));
+    assert_eq!(types::check(&ttl, &"2H".into()), []);
+    assert_eq!(Value::from("1M").as_duration().map(|month| month.as_secs()), Some(2_630_016));
+}

@@ -3,9 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use towline_policy::Document;
 use towline_proto::ids::SandboxId;
 use towline_proto::labels::{self, LABELS_MAX};
 use towline_rpc::identity::check_name;
+use towline_settings::duration::{self, DurationError};
 
 use super::{Attribute, Origin};
 use crate::diagnostic::Diagnostic;
@@ -25,6 +27,8 @@ pub(crate) enum Type {
     /// A string that denotes a number of seconds between two inclusive bounds.
     Duration(u64, u64),
     Text(Format),
+    /// A policy or a ceiling, whose sizes and durations the cluster may respell.
+    Policy,
     Choice(&'static [&'static str]),
     /// A list of up to this many strings.
     Strings(usize, Format),
@@ -97,7 +101,7 @@ impl Type {
                 "variables of less than 128 KiB each, with no `=` in the name and no NUL".into()
             }
             Self::Map => "a map of strings that are not null".into(),
-            Self::Bool | Self::Objects(_) | Self::Block(_) => String::new(),
+            Self::Bool | Self::Policy | Self::Objects(_) | Self::Block(_) => String::new(),
         }
     }
 
@@ -115,6 +119,12 @@ impl Type {
         }
         match (self, one.as_duration()) {
             (Self::Duration(..), Some(duration)) => other.as_duration() == Some(duration),
+            (Self::Policy, _) if one != other => match (one, other) {
+                (Value::String(one), Value::String(other)) => {
+                    Document::admit(one).is_ok_and(|stored| Document::admit(other) == Ok(stored))
+                }
+                _ => false,
+            },
             _ => one == other,
         }
     }
@@ -127,6 +137,7 @@ impl Type {
             (Self::Duration(min, max), _) => value.as_duration().is_some_and(|duration| {
                 duration.subsec_nanos() == 0 && (*min..=*max).contains(&duration.as_secs())
             }),
+            (Self::Policy, Value::String(_)) => true,
             (Self::Text(format), Value::String(text)) => (format.accepts)(text),
             (Self::Choice(choices), Value::String(text)) => choices.contains(&text.as_str()),
             (Self::Strings(max, format) | Self::Set(max, format, _), Value::List(items)) => {
@@ -173,6 +184,11 @@ pub(super) fn check(attribute: &Attribute, value: &Value) -> Vec<Diagnostic> {
         (_, Value::Null | Value::Unknown) => Vec::new(),
         (Type::Block(attributes), _) => {
             check_all(attributes, value).into_iter().map(|mistake| mistake.at(name)).collect()
+        }
+        (Type::Duration(..), Value::String(text))
+            if duration::parse(text) == Err(DurationError::Months) =>
+        {
+            vec![Diagnostic::invalid(name, format!("`{name}` {}.", DurationError::Months))]
         }
         _ if !kind.accepts(value) => vec![invalid()],
         (_, Value::Map(entries)) => {
