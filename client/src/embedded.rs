@@ -26,6 +26,8 @@ pub(crate) use layout::INSTALL_HINT;
 pub use layout::Layout;
 pub use lock::Holder;
 pub use start::{ensure_started, own_session, start_detached};
+pub(crate) use stop::wind_down;
 pub use stop::{Stopped, stop};
+pub(crate) use supervisor::supervise_with;
 pub use supervisor::{Reporter, supervise};
 pub(crate) use support::Unsupported;

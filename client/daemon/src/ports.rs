@@ -2,7 +2,8 @@
 //!
 //! A port is either *persistent* (until it is unpublished or its sandbox is removed) or *leased*
 //! (while a client stays connected). Persistent ports are saved with the host port that they were
-//! bound to, so that the next daemon restores them at the same address.
+//! bound to, so that the next daemon restores them at the same address. While `tow down` has stopped
+//! the embedded cluster, its ports are remembered but not bound.
 //!
 //! `listen` binds and accepts, `datagrams` forwards UDP, `dial` opens streams, `watch` tracks the
 //! sandbox's state, and `state` reads and writes the file.
@@ -21,6 +22,7 @@ use std::sync::{Arc, Weak};
 use tokio::sync::{Mutex, Semaphore};
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::{PortMapping, PublishedPort, StreamErrorCode};
+use towline_sdk::config::is_down;
 use towline_sdk::transport::TransportError;
 use towline_streams::MemoryBudget;
 
@@ -140,20 +142,27 @@ impl Ports {
         };
         let mut table = self.table.lock().await;
         for record in records.into_iter().take(PORTS_MAX) {
-            match listen::bind(record.requested, record.host_port) {
-                Ok(bound) => {
-                    self.add(&mut table, record.scope, record.name, record.requested, bound);
-                }
-                Err(error) => {
-                    let port = record.requested.port;
-                    tracing::warn!(%error, port, "could not restore a port");
-                    continue;
-                }
-            }
-            if let Some(entry) = table.entries.last_mut() {
-                entry.persistent = true;
+            let state::Record { scope, name, requested, host_port } = record;
+            let entry = Entry::new(scope, name, requested, host_port);
+            self.add(&mut table, Entry { persistent: true, ..entry });
+        }
+        drop(table);
+        self.follow_clusters().await;
+    }
+
+    /// Closes the ports of a cluster that is down, and binds the closed ports of the others.
+    async fn follow_clusters(&self) {
+        let mut table = self.table.lock().await;
+        for entry in &mut table.entries {
+            if is_down(&entry.scope.context) {
+                entry.listening.close().await;
+            } else if entry.listening.is_closed()
+                && let Err(error) = self.listen(entry)
+            {
+                tracing::warn!(%error, port = entry.requested.port, "could not restore a port");
             }
         }
+        table.retain(|entry| !entry.listening.is_closed() || is_down(&entry.scope.context));
     }
 
     /// Publishes ports of a sandbox, reusing the listeners of those that are already published.
@@ -167,6 +176,7 @@ impl Ports {
         if let Some(mapping) = wanted.iter().find(|mapping| mapping.udp) {
             datagrams::check(&self.clusters, scope, mapping.port).await?;
         }
+        self.follow_clusters().await;
         let mut table = self.table.lock().await;
         let added = self.add_missing(&mut table, scope, name, wanted);
         if added.is_ok() {
@@ -203,8 +213,9 @@ impl Ports {
                 return Err(TransportError::new(StreamErrorCode::Limit, text)
                     .hint("tow ports --unpublish PORT"));
             }
-            let bound = listen::bind(*mapping, mapping.host_port)?;
-            self.add(table, scope.clone(), name.to_owned(), *mapping, bound);
+            let mut entry = Entry::new(scope.clone(), name.to_owned(), *mapping, mapping.host_port);
+            self.listen(&mut entry)?;
+            self.add(table, entry);
         }
         Ok(())
     }
@@ -253,6 +264,7 @@ impl Ports {
         context: &str,
         sandbox: Option<SandboxId>,
     ) -> Vec<PublishedPort> {
+        self.follow_clusters().await;
         self.table.lock().await.list(|entry| {
             let scope = &entry.scope;
             scope.config == config
@@ -294,36 +306,26 @@ impl Ports {
         let _ = self.slots.acquire_many(CONNECTIONS_MAX).await;
     }
 
-    fn add(
-        &self,
-        table: &mut Table,
-        scope: Scope,
-        name: String,
-        requested: Mapping,
-        bound: listen::Bound,
-    ) {
-        let connections = Arc::<AtomicU32>::default();
+    /// Binds a closed port, at its former address if that is free.
+    fn listen(&self, entry: &mut Entry) -> Result<(), TransportError> {
+        let bound = listen::bind(entry.requested, entry.listening.port)?;
         let forwarder = dial::Forwarder {
             clusters: Arc::clone(&self.clusters),
-            scope: scope.clone(),
-            port: requested.port,
+            scope: entry.scope.clone(),
+            port: entry.requested.port,
             memory: Arc::clone(&self.memory),
-            connections: Arc::clone(&connections),
+            connections: Arc::clone(&entry.connections),
         };
-        let listening = Listening::start(bound, &forwarder, &self.slots);
-        if !table.watches.iter().any(|watch| watch.scope == scope) {
-            let watch = Watch::start(self.me.clone(), Arc::clone(&self.clusters), scope.clone());
-            table.watches.push(watch);
+        entry.listening = Listening::start(bound, &forwarder, &self.slots);
+        Ok(())
+    }
+
+    fn add(&self, table: &mut Table, entry: Entry) {
+        if !table.watches.iter().any(|watch| watch.scope == entry.scope) {
+            let scope = entry.scope.clone();
+            table.watches.push(Watch::start(self.me.clone(), Arc::clone(&self.clusters), scope));
         }
-        table.entries.push(Entry {
-            scope,
-            name,
-            requested,
-            persistent: false,
-            leases: 0,
-            connections,
-            listening,
-        });
+        table.entries.push(entry);
     }
 
     fn store(&self, table: &Table) -> Result<(), TransportError> {
@@ -355,6 +357,19 @@ impl Table {
 }
 
 impl Entry {
+    /// Creates an entry that is closed, and that nothing wants yet.
+    fn new(scope: Scope, name: String, requested: Mapping, host_port: u16) -> Self {
+        Self {
+            scope,
+            name,
+            requested,
+            persistent: false,
+            leases: 0,
+            connections: Arc::default(),
+            listening: Listening::closed(host_port),
+        }
+    }
+
     /// Returns whether this entry satisfies the mapping, as requested or as bound.
     fn satisfies(&self, scope: &Scope, requested: Mapping) -> bool {
         self.scope == *scope && (self.requested == requested || self.bound_mapping() == requested)

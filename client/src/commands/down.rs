@@ -4,7 +4,7 @@
 use clap::Args;
 use towline_sdk::ssh_routes::SshDestination;
 
-use crate::embedded::{self, Layout, Stopped};
+use crate::embedded::{self, Layout};
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
 use crate::host;
@@ -34,18 +34,7 @@ pub(super) async fn run(args: DownArgs, env: &Env) -> Outcome {
         });
         return Box::pin(down).await.map(|()| Exit::OK);
     }
-    let text = match embedded::stop(&Layout::new()?, &env.printer).await? {
-        Stopped::WasDown => "the embedded cluster was down already".to_owned(),
-        Stopped::Now(0) => "the embedded cluster is down".to_owned(),
-        Stopped::Now(1) => {
-            "the embedded cluster is down; 1 sandbox was stopped, its disk is kept".to_owned()
-        }
-        Stopped::Now(n) => {
-            format!(
-                "the embedded cluster is down; {n} sandboxes were stopped, their disks are kept"
-            )
-        }
-    };
-    env.printer.answer(text)?;
+    let stopped = embedded::stop(&Layout::new()?, &env.printer).await?;
+    env.printer.answer(stopped.text())?;
     Ok(Exit::OK)
 }

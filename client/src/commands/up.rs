@@ -7,7 +7,7 @@ use clap::Args;
 use towline_sdk::login;
 use towline_sdk::ssh_routes::SshDestination;
 
-use crate::embedded::{self, Holder, Layout, Reporter};
+use crate::embedded::{self, Holder, Layout, Reporter, Stopped};
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::host;
@@ -88,8 +88,18 @@ async fn foreground(layout: &Layout, env: &Env) -> Outcome {
         let _ = env.printer.answer("the embedded cluster is up; Ctrl-C stops it");
     };
     let reporter = Reporter { to_stdout: false };
-    let ran = embedded::supervise(layout, &reporter, env.printer.verbose(), ready).await?;
+    let mut stopped = None;
+    let interrupted = async {
+        drop(progress.take());
+        stopped = Some(embedded::wind_down(layout, &env.printer).await);
+    };
+    let verbose = env.printer.verbose();
+    let ran =
+        Box::pin(embedded::supervise_with(layout, &reporter, verbose, ready, interrupted)).await?;
     drop(progress.take());
+    if let Some(stopped) = stopped {
+        env.printer.answer(Stopped::Now(stopped?).text())?;
+    }
     match ran {
         true => Ok(Exit::OK),
         false => Err(Failure::new("the embedded cluster is up already")

@@ -83,6 +83,8 @@ fn spawn(spec: &Spec) -> anyhow::Result<Child> {
     let mut command = Command::new(&spec.program);
     command.arg("--config").arg(&spec.config).stdin(Stdio::null()).kill_on_drop(true);
     command.envs(spec.env.iter().copied());
+    // Ctrl-C must reach only the supervisor, which needs its children to stop the sandboxes.
+    command.process_group(0);
     match spec.inherit_output {
         true => command.stdout(io::stderr()).stderr(Stdio::inherit()),
         false => {

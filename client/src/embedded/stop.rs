@@ -3,8 +3,11 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
+use towline_daemon::client::DaemonClient;
+use towline_daemon::runtime_dir::RuntimeDir;
 use towline_proto::v1;
 use towline_rpc::status::RpcError;
+use towline_sdk::config::EMBEDDED;
 use towline_sdk::session::new_key;
 
 use super::enroll::{self, Admin};
@@ -29,6 +32,21 @@ pub enum Stopped {
     Now(usize),
 }
 
+impl Stopped {
+    /// Returns the result as a line for the user.
+    pub(crate) fn text(&self) -> String {
+        let down = "the embedded cluster is down";
+        match self {
+            Self::WasDown => "the embedded cluster was down already".to_owned(),
+            Self::Now(0) => down.to_owned(),
+            Self::Now(1) => format!("{down}; 1 sandbox was stopped, its disk is kept"),
+            Self::Now(count) => {
+                format!("{down}; {count} sandboxes were stopped, their disks are kept")
+            }
+        }
+    }
+}
+
 /// Stops the cluster if it is running.
 pub async fn stop(layout: &Layout, printer: &Printer) -> anyhow::Result<Stopped> {
     let Some(holder) = Holder::find(&layout.lock())? else {
@@ -40,16 +58,8 @@ pub async fn stop(layout: &Layout, printer: &Printer) -> anyhow::Result<Stopped>
             }
         };
     };
-    let progress = printer.progress("stopping sandboxes");
-    let stopped = match stop_sandboxes(layout).await {
-        Ok(stopped) => stopped,
-        Err(error) => {
-            printer.warning(format!("could not stop all sandboxes: {error:#}"));
-            0
-        }
-    };
-    progress.set("stopping the embedded cluster");
-    std::fs::write(layout.down_mark(), b"").context("marking the cluster as down")?;
+    let stopped = wind_down(layout, printer).await?;
+    let _progress = printer.progress("stopping the embedded cluster");
     holder.terminate().context("signalling the supervisor")?;
     let gone = tokio::task::spawn_blocking(move || holder.wait(SUPERVISOR_TIMEOUT)).await??;
     match gone {
@@ -58,6 +68,30 @@ pub async fn stop(layout: &Layout, printer: &Printer) -> anyhow::Result<Stopped>
             .hint(format!("see `{}`", layout.log("supervisor").display()))
             .into()),
     }
+}
+
+/// Does all that precedes the end of the cluster's processes: stops its sandboxes, marks it as down
+/// and frees its published ports. Returns the number of sandboxes that were stopped.
+pub(crate) async fn wind_down(layout: &Layout, printer: &Printer) -> anyhow::Result<usize> {
+    let _progress = printer.progress("stopping sandboxes");
+    let stopped = stop_sandboxes(layout).await.unwrap_or_else(|error| {
+        printer.warning(format!("could not stop all sandboxes: {error:#}"));
+        0
+    });
+    std::fs::write(layout.down_mark(), b"").context("marking the cluster as down")?;
+    if let Err(error) = Box::pin(free_ports()).await {
+        printer.warning(format!("published ports may still be in use: {error:#}"));
+    }
+    Ok(stopped)
+}
+
+/// Makes the daemon close the cluster's listeners now. It looks at the mark before it lists ports.
+async fn free_ports() -> anyhow::Result<()> {
+    let daemon = DaemonClient::new(RuntimeDir::discover()?, EMBEDDED)?;
+    if daemon.status().await?.is_some_and(|status| status.ports > 0) {
+        daemon.list_ports(v1::ListPorts::default()).await?;
+    }
+    Ok(())
 }
 
 async fn stop_sandboxes(layout: &Layout) -> anyhow::Result<usize> {

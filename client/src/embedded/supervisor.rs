@@ -72,6 +72,17 @@ pub async fn supervise(
     verbose: bool,
     on_ready: impl FnOnce(),
 ) -> anyhow::Result<bool> {
+    supervise_with(layout, reporter, verbose, on_ready, async {}).await
+}
+
+/// Like [`supervise`]. After SIGINT, the cluster keeps running until `on_interrupt` has completed.
+pub(crate) async fn supervise_with(
+    layout: &Layout,
+    reporter: &Reporter,
+    verbose: bool,
+    on_ready: impl FnOnce(),
+    on_interrupt: impl Future<Output = ()>,
+) -> anyhow::Result<bool> {
     super::support::check()?;
     let Some(_lock) = Lock::try_take(&layout.lock()).context("locking the embedded cluster")?
     else {
@@ -91,12 +102,17 @@ pub async fn supervise(
         let mut signals = Signals::listen()?;
         let node = run_node(layout, reporter, &node, listen, node_stopping, on_ready, exits);
         let mut node = std::pin::pin!(node);
+        let ending = async {
+            if signals.any().await == SignalKind::interrupt() {
+                tokio::select! { () = on_interrupt => {}, _ = signals.any() => {} }
+            }
+        };
         let done = tokio::select! {
             done = &mut node => done,
-            () = signals.any() => {
+            () = Box::pin(ending) => {
                 let _ = stop_node.send(true);
                 // A second signal skips the node agent's graceful shutdown.
-                tokio::select! { done = node => done, () = signals.any() => Ok(()) }
+                tokio::select! { done = node => done, _ = signals.any() => Ok(()) }
             }
         };
         // Stop the control plane last, because the node agent reports to it until it exits.
@@ -243,12 +259,12 @@ impl Signals {
         ]))
     }
 
-    async fn any(&mut self) {
+    async fn any(&mut self) -> SignalKind {
         let [interrupt, terminate, hangup] = &mut self.0;
         tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-            _ = hangup.recv() => {}
+            _ = interrupt.recv() => SignalKind::interrupt(),
+            _ = terminate.recv() => SignalKind::terminate(),
+            _ = hangup.recv() => SignalKind::hangup(),
         }
     }
 }

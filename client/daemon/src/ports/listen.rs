@@ -57,7 +57,7 @@ pub(super) struct Listening {
     pub(super) addresses: Vec<SocketAddr>,
     /// The reason why the port differs from the requested one, or an empty string.
     pub(super) problem: String,
-    _accepting: JoinSet<()>,
+    accepting: JoinSet<()>,
 }
 
 /// Binds the addresses of a mapping, on port `preferred` if possible.
@@ -146,6 +146,22 @@ fn listen(address: SocketAddr, udp: bool) -> io::Result<Listener> {
 }
 
 impl Listening {
+    /// Returns a port that is remembered, but has no sockets.
+    pub(super) fn closed(port: u16) -> Self {
+        Self { port, addresses: Vec::new(), problem: String::new(), accepting: JoinSet::new() }
+    }
+
+    /// Returns whether the port has no sockets.
+    pub(super) fn is_closed(&self) -> bool {
+        self.accepting.is_empty()
+    }
+
+    /// Closes the sockets, and returns once another program can bind them.
+    pub(super) async fn close(&mut self) {
+        self.accepting.shutdown().await;
+        self.addresses.clear();
+    }
+
     /// Starts serving the sockets and forwarding their traffic.
     pub(super) fn start(bound: Bound, forwarder: &Forwarder, slots: &Arc<Semaphore>) -> Self {
         let Bound { listeners, port, problem } = bound;
@@ -160,7 +176,7 @@ impl Listening {
                 }
             };
         }
-        Self { port, addresses, problem, _accepting: accepting }
+        Self { port, addresses, problem, accepting }
     }
 }
 

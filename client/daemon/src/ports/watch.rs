@@ -1,7 +1,8 @@
 //! Watches a sandbox that has published ports.
 //!
 //! A running or sleeping sandbox keeps the daemon alive, and a removed one has its ports unpublished.
-//! A temporary outage of the control plane changes neither.
+//! A temporary outage of the control plane changes neither. If the cause is `tow down`, the ports are
+//! closed until the cluster is up again.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -13,6 +14,7 @@ use tokio_stream::StreamExt as _;
 use towline_proto::backoff::Backoff;
 use towline_proto::v1::{self, Desired, Phase};
 use towline_rpc::status::RpcError;
+use towline_sdk::config::is_down;
 
 use super::{Ports, Scope};
 use crate::clusters::Clusters;
@@ -21,6 +23,8 @@ use crate::clusters::Clusters;
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delays before restarting an interrupted watch.
 const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
+/// Interval of checks whether a cluster is still down.
+const DOWN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Number of consecutive failed watches after which the sandbox no longer keeps the daemon alive.
 const FAILURES_MAX: u32 = 10;
 
@@ -57,6 +61,15 @@ impl Watch {
 async fn follow(ports: Weak<Ports>, clusters: &Clusters, scope: Scope, running: &AtomicBool) {
     let (mut backoff, mut failures) = (RESTART_BACKOFF, 0);
     loop {
+        if is_down(&scope.context) {
+            running.store(false, Ordering::Relaxed);
+            follow_clusters(&ports);
+            while is_down(&scope.context) {
+                tokio::time::sleep(DOWN_POLL_INTERVAL).await;
+            }
+            backoff.reset();
+        }
+        follow_clusters(&ports);
         let mut received = false;
         if let Ended::Gone = watch(clusters, &scope, running, &mut received).await {
             if let Some(ports) = ports.upgrade() {
@@ -75,6 +88,13 @@ async fn follow(ports: Weak<Ports>, clusters: &Clusters, scope: Scope, running: 
             running.store(false, Ordering::Relaxed);
         }
         tokio::time::sleep(backoff.next_delay()).await;
+    }
+}
+
+/// Closes or binds the ports, in a separate task because dropping a port may abort this one.
+fn follow_clusters(ports: &Weak<Ports>) {
+    if let Some(ports) = ports.upgrade() {
+        tokio::spawn(async move { ports.follow_clusters().await });
     }
 }
 
