@@ -101,7 +101,14 @@ fn run(cli: Cli, printer: Printer) -> Outcome {
     let outcome = runtime.block_on(async {
         let is_long_running = matches!(cli.verb, Verb::Daemon(_))
             || matches!(&cli.verb, Verb::Up(args) if args.host.is_empty());
-        let level = if verbose || is_long_running { "info" } else { "off" };
+        let level = match &cli.verb {
+            // A terminal has the spinner for the steps of the start.
+            Verb::Up(args) if is_long_running && !args.supervise && printer.hints() && !verbose => {
+                "warn"
+            }
+            _ if verbose || is_long_running => "info",
+            _ => "off",
+        };
         let telemetry = towline_telemetry::logging::init_at("tow", level);
         // Long-running commands (`daemon`, `up`) get no root span.
         let span = if is_long_running { Span::default() } else { root_span(&cli.verb) };

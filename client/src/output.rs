@@ -71,10 +71,12 @@ impl Printer {
 
     /// Writes one line to stdout.
     pub fn answer(&self, line: impl AsRef<str>) -> io::Result<()> {
-        let mut out = io::stdout().lock();
-        out.write_all(line.as_ref().as_bytes())?;
-        out.write_all(b"\n")?;
-        out.flush()
+        progress::above(|| {
+            let mut out = io::stdout().lock();
+            out.write_all(line.as_ref().as_bytes())?;
+            out.write_all(b"\n")?;
+            out.flush()
+        })
     }
 
     /// Writes a view to stdout as one line of JSON, with sorted keys.
@@ -156,7 +158,7 @@ impl Printer {
 
     fn stderr(&self, line: &str) {
         // A failure to write to stderr cannot be reported anywhere.
-        let _ = writeln!(io::stderr().lock(), "{line}");
+        let _ = progress::above(|| writeln!(io::stderr().lock(), "{line}"));
     }
 }
 
