@@ -13,6 +13,7 @@ mod output;
 mod sandbox;
 mod signals;
 mod stdin;
+mod type_ahead;
 
 pub use dialer::{DialError, Dialer, ExecStream, Verdict};
 pub use driver::{Io, follow, run};

@@ -11,6 +11,7 @@ mod platform;
 pub mod process;
 pub mod routes;
 pub mod socket;
+pub mod terminal;
 
 pub mod files;
 mod identity;

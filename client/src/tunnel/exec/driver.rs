@@ -7,6 +7,7 @@
 
 mod suspend;
 
+use std::io::IsTerminal as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,6 +30,7 @@ use super::outage::{Outage, interrupts};
 use super::output::{Output, Written};
 use super::signals::{Received, Signals};
 use super::stdin;
+use super::type_ahead::{self, TypeAhead};
 use crate::error::Failure;
 use crate::tunnel::terminal::{self, RawMode};
 
@@ -94,6 +96,10 @@ struct Session<'a, D> {
     client: ExecClient,
     io: Io,
     input: Option<mpsc::Receiver<Bytes>>,
+    /// The latest input, if it comes from a terminal.
+    typed: Option<TypeAhead>,
+    /// The amount of input that the command had read when it exited.
+    input_read: Option<u64>,
     detach: DetachKeys,
     output: Output,
     /// Dropped before `signals`: no signal may end `tow` in raw mode.
@@ -130,6 +136,8 @@ impl<'a, D: Dialer> Session<'a, D> {
             dialer,
             client,
             input: None,
+            typed: None,
+            input_read: None,
             detach: DetachKeys::new(io.detach_keys.clone()),
             output: Output::spawn().context("starting the output thread")?,
             signals: Signals::listen().context("installing signal handlers")?,
@@ -156,7 +164,10 @@ impl<'a, D: Dialer> Session<'a, D> {
             };
             self.client.broken();
             let (cause, refused) = match stop {
-                Stop::Ended(ended) => return Ok(ended),
+                Stop::Ended(ended) => {
+                    self.return_type_ahead();
+                    return Ok(ended);
+                }
                 Stop::Failed(error) => return Err(error),
                 Stop::Broken(cause) => (cause, false),
                 Stop::Refused(cause) => (cause, true),
@@ -167,6 +178,19 @@ impl<'a, D: Dialer> Session<'a, D> {
             if let Some(ended) = self.wait(cause, refused).await? {
                 return Ok(ended);
             }
+        }
+    }
+
+    /// Returns the keys that a command has not read to the user.
+    fn return_type_ahead(&mut self) {
+        let Some((mut typed, read)) = self.typed.take().zip(self.input_read) else { return };
+        if let Some(mut input) = self.input.take() {
+            while let Ok(keys) = input.try_recv() {
+                typed.record(&keys);
+            }
+        }
+        if let Some(notice) = type_ahead::give_back(&typed.unread(read)) {
+            self.dialer.notice(&notice);
         }
     }
 
@@ -470,6 +494,7 @@ impl<'a, D: Dialer> Session<'a, D> {
                 None
             }
             Event::Exited(exit) => {
+                self.input_read = exit.stdin_bytes;
                 Some(Stop::Ended(Ended::Exited(exit.status.unwrap_or_default())))
             }
             Event::Refused(error) => {
@@ -495,6 +520,8 @@ impl<'a, D: Dialer> Session<'a, D> {
         }
         if first {
             self.io.terminal |= started.terminal;
+            let is_typed = self.io.stdin && std::io::stdin().is_terminal();
+            self.typed = is_typed.then(|| TypeAhead::at(started.stdin_received));
             return self.begin().err().map(Stop::Failed);
         }
         if reported.is_some() && self.io.terminal {
@@ -535,12 +562,19 @@ impl<'a, D: Dialer> Session<'a, D> {
             return None;
         };
         if self.raw.is_none() || self.detach.is_off() {
-            self.client.on_input(bytes);
+            self.pass_input(bytes);
             return None;
         }
         let typed = self.detach.on_typed(&bytes);
-        self.client.on_input(typed.pass.into());
+        self.pass_input(typed.pass.into());
         typed.detach.then_some(Ended::Left)
+    }
+
+    fn pass_input(&mut self, bytes: Bytes) {
+        if let Some(typed) = &mut self.typed {
+            typed.record(&bytes);
+        }
+        self.client.on_input(bytes);
     }
 
     /// Converts an error from the node or guest into a message and an exit code.

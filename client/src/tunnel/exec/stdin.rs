@@ -1,8 +1,9 @@
 //! Reads standard input on a dedicated thread, because a blocking read cannot be cancelled.
 //!
-//! At most [`CHUNKS`] chunks are queued for the driver. The thread ends with the process.
+//! At most [`CHUNKS`] chunks are queued for the driver. The thread ends with the process, and takes
+//! no more keys from a terminal once the driver has gone.
 
-use std::io;
+use std::io::{self, IsTerminal as _};
 use std::os::fd::AsFd;
 
 use bytes::Bytes;
@@ -27,7 +28,15 @@ fn read_all(send: &mpsc::Sender<Bytes>) {
     // In the background, a read of the terminal then fails instead of stopping `tow`.
     towline_workspace::signal::block(rustix::process::Signal::TTIN);
     let stdin = io::stdin();
+    let is_terminal = stdin.is_terminal();
     loop {
+        // Keys that are typed while the changes sync back belong to the user's shell.
+        if is_terminal
+            && descriptors::wait(&stdin, Operation::Read, None).is_ok()
+            && send.is_closed()
+        {
+            return;
+        }
         match read_some(stdin.as_fd()) {
             Ok(bytes) if bytes.is_empty() => return,
             Ok(bytes) => {
