@@ -80,7 +80,10 @@ fn run(bench: &Bench<'_>, folder: &Path, sandbox: Sandbox, isolation: &str) -> D
     let flags = ["--name", NAME, "--image", IMAGE, "--isolation", isolation];
     let mut flags = [flags, SHAPE].concat();
     if sandbox == Sandbox::Running {
-        laptop.tow_in(folder, ["create"].into_iter().chain(flags.drain(..))).finish(BOOT).ok();
+        // With `--no-wait`, the folder is left to the first command.
+        let create = ["create", "--no-wait"].into_iter().chain(flags.drain(..));
+        laptop.tow_in(folder, create).finish(BOOT).ok();
+        laptop.tow(["start", NAME]).finish(BOOT).ok();
     }
     rustix::fs::sync();
     let began = Instant::now();

@@ -100,5 +100,7 @@ pub(super) fn isolated_by(
     let create = ["create", "--quiet", "--isolation", isolation, "--image", "base:1"];
     let [cpus, memory, disk] = size;
     let size = ["--cpus", cpus, "--memory", memory, "--disk", disk, "--name", name];
-    laptop.tow_in(folder, create.iter().chain(&size)).finish(BOOT).ok();
+    // With `--no-wait`, the folder is left to the first command.
+    laptop.tow_in(folder, create.iter().chain(&size).chain(&["--no-wait"])).finish(BOOT).ok();
+    laptop.tow(["start", name]).finish(BOOT).ok();
 }

@@ -2,10 +2,9 @@
 
 use clap::Args;
 use towline_workspace::cluster::{Cluster, Start};
-use towline_workspace::folder::ProjectFolder;
+use towline_workspace::sandbox;
 use towline_workspace::session::{self, Readiness};
 use towline_workspace::workspace::{Options, Workspace};
-use towline_workspace::{sandbox, user};
 
 use crate::args::{DevcontainerArgs, PortArgs, SpecArgs, SyncFlags, WaitArgs};
 use crate::env::Env;
@@ -47,12 +46,8 @@ pub struct CreateArgs {
 }
 
 pub(super) async fn run(args: CreateArgs, env: &Env) -> Outcome {
-    let folder = if args.no_sync || args.count > 1 {
-        None
-    } else {
-        Some(ProjectFolder::find(&std::env::current_dir()?, user::home().as_deref())?)
-    };
-    if folder.is_none() && !args.synced.volume.is_empty() {
+    let has_folder = !args.no_sync && args.count == 1;
+    if !has_folder && !args.synced.volume.is_empty() {
         return Err(Failure::usage("`--volume` needs a project folder, which `-n` excludes").into());
     }
     let mut options = Options::default();
@@ -61,7 +56,11 @@ pub(super) async fn run(args: CreateArgs, env: &Env) -> Outcome {
     options.sync = args.synced.options();
     options.ports = args.ports.publish;
     options.wait = args.wait.wait();
-    let workspace = Workspace::new(folder, options, env)?;
+    let workspace = if has_folder {
+        Workspace::open(&std::env::current_dir()?, options, env)?
+    } else {
+        Workspace::new(None, options, env)?
+    };
     let cluster = Cluster::open(env, Start::Always).await?;
     let readiness = if args.no_wait { Readiness::Created } else { Readiness::Running };
     if args.count > 1 {

@@ -92,13 +92,14 @@ pub(crate) async fn check(
     }
     let unpublished = update_ports(guest.daemon(), found, &applied, now).await?;
     let lacks_ports = run_flags.is_none() && unpublished > 0;
-    if lacks_ports {
-        frontend.reporter().warning(format!(
+    let warning = lacks_ports.then(|| {
+        format!(
             "`{}`: ports: {unpublished} added and not published; `tow run` or `tow ports \
              --publish` publishes them",
             folder::FILE
-        ));
-    }
+        )
+    });
+    crate::reported::warn_once(found, "ports", warning, frontend.reporter());
     // A flag overrides an edit for one command only.
     if mismatches.is_empty() && !lacks_ports { store(found, now) } else { Ok(()) }
 }

@@ -183,15 +183,18 @@ impl Environment {
         let Some(recipe) = recipe.filter(|_| !has_flag) else { return Ok(()) };
         // The sandbox does not need the build, so a broken Dockerfile must not lock the user out.
         let problem = match builds.is_current(&recipe, &views::image_name(&spec)).await {
-            Ok(true) => return Ok(()),
-            Ok(false) => "the build's inputs have changed".to_owned(),
-            Err(error) => format!("{error:#}"),
+            Ok(true) => None,
+            Ok(false) => Some("the build's inputs have changed".to_owned()),
+            Err(error) => Some(format!("{error:#}")),
         };
         let flag = if self.devcontainer.is_some() { " --devcontainer" } else { "" };
-        frontend.reporter().warning(format!(
-            "{problem}; sandbox {} keeps its image, and `tow run --new{flag}` builds a new one",
-            sandbox::name(found)
-        ));
+        let warning = problem.map(|problem| {
+            format!(
+                "{problem}; sandbox {} keeps its image, and `tow run --new{flag}` builds a new one",
+                sandbox::name(found)
+            )
+        });
+        crate::reported::warn_once(found, "image", warning, frontend.reporter());
         Ok(())
     }
 }

@@ -12,6 +12,7 @@ pub mod error;
 pub mod frontend;
 pub mod guest;
 pub mod hints;
+mod reported;
 pub mod signal;
 
 // A folder and its settings.

@@ -168,14 +168,41 @@ pub async fn lease(
     wanted: &[PortMapping],
     frontend: &dyn Frontend,
 ) -> Result<Leased> {
+    let (leased, ports) = lease_silently(daemon, found, wanted).await?;
+    report(&ports, frontend);
+    Ok(leased)
+}
+
+/// Like [`lease`], for the ports that every command of a folder gets. An address is printed once.
+pub(crate) async fn lease_configured(
+    daemon: &DaemonClient,
+    found: &v1::Sandbox,
+    wanted: &[PortMapping],
+    frontend: &dyn Frontend,
+) -> Result<Leased> {
+    let (leased, ports) = lease_silently(daemon, found, wanted).await?;
+    for port in &ports {
+        if port.problem.is_empty() {
+            crate::reported::hint_once(found, describe_address(port), frontend.reporter());
+        } else {
+            frontend.reporter().warning(describe_remapping(port));
+        }
+    }
+    Ok(leased)
+}
+
+async fn lease_silently(
+    daemon: &DaemonClient,
+    found: &v1::Sandbox,
+    wanted: &[PortMapping],
+) -> Result<(Leased, Vec<PublishedPort>)> {
     let mut tasks = JoinSet::new();
     if wanted.is_empty() {
-        return Ok(Leased(tasks));
+        return Ok((Leased(tasks), Vec::new()));
     }
     let answer = daemon.publish(request(found, wanted.to_vec(), true)).await;
     let (ports, lease) = answer?;
     let ports = check_udp_support(filter_requested(ports, wanted), wanted)?;
-    report(&ports, frontend);
     // After a daemon restart, request the host ports that were actually assigned.
     let again: Vec<PortMapping> = ports.iter().filter_map(actual_mapping).collect();
     let daemon = daemon.clone();
@@ -196,7 +223,7 @@ pub async fn lease(
             };
         }
     });
-    Ok(Leased(tasks))
+    Ok((Leased(tasks), ports))
 }
 
 impl Leased {
@@ -373,13 +400,15 @@ fn actual_mapping(port: &PublishedPort) -> Option<PortMapping> {
     Some(PortMapping { host_port: port.host_port, ..port.asked.clone()? })
 }
 
+fn describe_address(port: &PublishedPort) -> String {
+    format!("port {} of the sandbox is at {}", sandbox_port(port), port.addresses.join(" and "))
+}
+
 /// Prints the addresses of ports: as a hint, or as a warning if a port was remapped.
 pub fn report(ports: &[PublishedPort], frontend: &dyn Frontend) {
     for port in ports {
         if port.problem.is_empty() {
-            let inside = sandbox_port(port);
-            let at = port.addresses.join(" and ");
-            frontend.reporter().hint(format!("port {inside} of the sandbox is at {at}"));
+            frontend.reporter().hint(describe_address(port));
         } else {
             frontend.reporter().warning(describe_remapping(port));
         }

@@ -11,7 +11,7 @@ use crate::{sandbox, state, user};
 /// The name that stands for the current folder's sandbox.
 pub const CURRENT: &str = ".";
 
-/// Returns the folder's newest sandbox, optionally restricted to one name.
+/// Returns the folder's sandbox with this name, or else its default one.
 pub async fn folder_sandbox(
     cluster: &Cluster,
     folder: &ProjectFolder,
@@ -23,10 +23,19 @@ pub async fn folder_sandbox(
         Some(name) => found.spec.as_ref().is_some_and(|spec| spec.name == name),
         None => !state::is_fork(found),
     };
-    // A coding agent's sandbox does not displace the user's own.
-    let rank =
-        |found: &v1::Sandbox| (state::agent(found).is_none(), found.created_ms, found.id.clone());
     Ok(all.into_iter().filter(usable).filter(named).max_by_key(rank))
+}
+
+/// Orders a folder's sandboxes, of which the highest is its default. That is the newest, except that a
+/// coding agent's does not displace the user's own, nor a named one that of a plain `tow run`.
+pub(crate) fn rank(found: &v1::Sandbox) -> impl Ord + use<> {
+    let is_own = state::agent(found).is_none();
+    (is_own, is_own && state::was_made_default(found), found.created_ms, found.id.clone())
+}
+
+/// Returns whether a sandbox is a candidate for the default of the user's own commands.
+pub(crate) fn can_be_default(found: &v1::Sandbox) -> bool {
+    usable(found) && !state::is_fork(found) && state::agent(found).is_none()
 }
 
 /// Returns whether `tow run` can reuse the sandbox: it is neither being removed nor created by

@@ -41,15 +41,17 @@ pub async fn ensure_all(
 ) -> Result<()> {
     for service in &owner.services {
         let found = find(cluster, service).await?;
-        if let Some(config) = wanted.get(&service.name)
-            && differs(&config.to_spec(&service.name, owner, "")?, &found)
-        {
+        if let Some(config) = wanted.get(&service.name) {
             let name = &service.name;
-            frontend.reporter().warning(format!(
-                "the service {name} differs from `{}`; `tow service rm {name}` removes it with \
-                 its data, and the next run creates it again",
-                crate::folder::FILE
-            ));
+            let warning = differs(&config.to_spec(name, owner, "")?, &found).then(|| {
+                format!(
+                    "the service {name} differs from `{}`; `tow service rm {name}` removes it with \
+                     its data, and the next run creates it again",
+                    crate::folder::FILE
+                )
+            });
+            let topic = format!("service {name}");
+            crate::reported::warn_once(owner, &topic, warning, frontend.reporter());
         }
         until_ready(cluster, found, frontend).await?;
     }

@@ -18,7 +18,7 @@ use crate::guest::Guest;
 use crate::signal::Termination;
 use crate::sync::{self, hooks};
 use crate::workspace::Workspace;
-use crate::{blocked, ports, review, sandbox, service, spec, state};
+use crate::{blocked, ports, reported, review, sandbox, service, spec, state};
 use auto_remove::{CLEANUP_TIMEOUT, Findings, findings_without_sync};
 
 pub use start::{Readiness, resume, start};
@@ -203,6 +203,9 @@ impl Session<'_> {
         let mut port_lease = None;
         if command.start.detached {
             published = ports::publish(guest.daemon(), &running, &wanted, frontend).await?;
+        } else if workspace.options.ports.is_empty() {
+            let lease = ports::lease_configured(guest.daemon(), &running, &wanted, frontend);
+            port_lease = Some(lease.await?);
         } else {
             port_lease = Some(ports::lease(guest.daemon(), &running, &wanted, frontend).await?);
         }
@@ -247,7 +250,8 @@ impl Session<'_> {
             if !is_private {
                 return sync::after(guest, running, folder, frontend).await;
             }
-            frontend.reporter().hint(review::advice(&sandbox::name(running)));
+            let advice = review::advice(&sandbox::name(running));
+            reported::hint_once(running, advice, frontend.reporter());
         } else if is_private {
             *findings = Findings::of_private_copy(cluster, running, frontend).await;
         } else {

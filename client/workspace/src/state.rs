@@ -66,6 +66,20 @@ pub(crate) fn has_general_image(found: &v1::Sandbox) -> bool {
     states.any(|state| state.join(GENERAL_IMAGE_MARKER).exists())
 }
 
+/// An empty marker file in the state directory of a sandbox that was created to be its folder's
+/// default: without a name, or with `--new`.
+const DEFAULT_MARKER: &str = "default";
+
+/// Records that a sandbox was created to be its folder's default.
+pub(crate) fn mark_default(created: &v1::Sandbox) -> Result<()> {
+    write(&directory(&created.id)?.join(DEFAULT_MARKER), b"")
+}
+
+/// Whether [`mark_default`] has marked a sandbox.
+pub(crate) fn was_made_default(found: &v1::Sandbox) -> bool {
+    directory(&found.id).is_ok_and(|state| state.join(DEFAULT_MARKER).exists())
+}
+
 /// Writes a file that only the user can read.
 pub(crate) fn write(path: &Path, bytes: &[u8]) -> Result<()> {
     write_private(path, bytes).with_context(|| format!("could not write `{}`", path.display()))

@@ -8,6 +8,7 @@ pub mod conflicts;
 pub mod file_rules;
 pub mod fork;
 pub mod hooks;
+pub(crate) mod messages;
 pub mod settings;
 mod trees;
 mod volumes;
@@ -44,7 +45,7 @@ const LOG_AFTER: Duration = Duration::from_secs(10);
 /// The file in a state directory that each sync session locks.
 const STATE_LOCK: &str = "lock";
 
-/// Returns the current project folder if it has ever been synced with a sandbox. Checks only the
+/// Returns the current project folder if it has ever had a sandbox that syncs. Checks only the
 /// file system, so that `tow exec` in other directories makes no RPC.
 pub fn known_folder() -> Option<ProjectFolder> {
     let folder = ProjectFolder::current()?;
@@ -56,7 +57,8 @@ fn mark(folder: &Path) -> Result<PathBuf> {
     Ok(env_vars::state_dir()?.join("folders").join(&hash.as_str()[..32]))
 }
 
-fn set_mark(folder: &Path) -> Result<()> {
+/// Makes a folder known to [`known_folder`].
+pub(crate) fn set_mark(folder: &Path) -> Result<()> {
     let mark = mark(folder)?;
     if !mark.exists() {
         config::write_private(&mark, folder.as_os_str().as_bytes())
@@ -69,6 +71,8 @@ fn set_mark(folder: &Path) -> Result<()> {
 #[derive(Debug, Default)]
 pub struct Leased {
     task: JoinSet<()>,
+    /// The reason why local edits have not reached the sandbox.
+    problem: Option<String>,
 }
 
 impl Leased {
@@ -77,7 +81,12 @@ impl Leased {
         for tree in trees::split(request)? {
             task.spawn(keep_syncing(daemon.clone(), tree.request));
         }
-        Ok(Self { task })
+        Ok(Self { task, problem: None })
+    }
+
+    /// Returns the warning of [`before_command`], if the command starts without the latest edits.
+    pub fn problem(&self) -> Option<&str> {
+        self.problem.as_deref()
     }
 
     /// Whether nothing is being synced, because sync is paused or the sandbox is a fork.
@@ -110,7 +119,7 @@ pub async fn before(
         if state::awaits_upload(found) {
             set_mark(&folder.path)?;
             let once = fork::merge(guest, found, folder, frontend, v1::SyncFolder::default());
-            report(&Box::pin(once).await?, frontend);
+            messages::before(found, &Box::pin(once).await?, frontend.reporter());
         }
         return Ok(Leased::default());
     }
@@ -120,9 +129,43 @@ pub async fn before(
         return Ok(Leased::default());
     }
     let synced = sync_once(guest, found, folder, frontend, v1::SyncFolder::default()).await?;
-    report(&synced, frontend);
+    messages::before(found, &synced, frontend.reporter());
+    lease(guest, found, folder)
+}
+
+/// Like [`before`], but only warns if the sandbox's disk is full, because the command may free it. If
+/// it does not, the barrier after the command fails.
+pub async fn before_command(
+    guest: &Guest<'_>,
+    found: &v1::Sandbox,
+    folder: &ProjectFolder,
+    frontend: &dyn Frontend,
+) -> Result<Leased> {
+    // A sandbox that never had the folder is too small for it, and has nothing to delete.
+    let has_folder = !state::is_fork(found) && has_synced(&state::directory(&found.id)?);
+    match Box::pin(before(guest, found, folder, frontend)).await {
+        Err(error) if has_folder && is_disk_full(&error) => {
+            tracing::debug!(error = format!("{error:#}"), "the barrier before a command failed");
+            let problem = format!(
+                "the disk of sandbox {} is full, so this command runs without your latest edits; \
+                 they arrive once there is space",
+                guest.name()
+            );
+            frontend.reporter().warning(&problem);
+            Ok(Leased { problem: Some(problem), ..lease(guest, found, folder)? })
+        }
+        synced => synced,
+    }
+}
+
+fn lease(guest: &Guest<'_>, found: &v1::Sandbox, folder: &ProjectFolder) -> Result<Leased> {
     let keep = request(found, folder, v1::SyncFolder { keep: true, ..Default::default() })?;
     Leased::new(guest.daemon(), &keep)
+}
+
+/// Returns whether a barrier failed because the sandbox's disk is full.
+fn is_disk_full(error: &Failure) -> bool {
+    error.sdk_kind() == Some(ErrorKind::Stream(v1::StreamErrorCode::NoSpace))
 }
 
 /// Builds a request to the daemon. Every sync except [`fork::merge`] passes through this function,
@@ -192,10 +235,12 @@ pub async fn after(
     let Some(synced) = final_barrier(guest, found, folder, frontend).await? else {
         return Ok(false);
     };
-    if !synced.ignored.is_empty() {
-        frontend.reporter().hint(format!(
-            "{}; `tow cp {}:PATH .` fetches one, and `!PATH` in .towignore syncs it",
-            human::printable(&synced.ignored),
+    let reporter = frontend.reporter();
+    if reporter.shows_hints()
+        && let Some(output) = messages::new_output(found, &synced, reporter)
+    {
+        reporter.hint(format!(
+            "{output}; `tow cp {}:PATH .` fetches one, and `!PATH` in .towignore syncs it",
             guest.name()
         ));
     }
@@ -210,12 +255,33 @@ pub async fn final_barrier(
     folder: &ProjectFolder,
     frontend: &dyn Frontend,
 ) -> Result<Option<v1::FolderSynced>> {
+    barrier_after(guest, found, folder, frontend, v1::SyncFolder::default()).await
+}
+
+/// Like [`final_barrier`], but compares fresh scans of both trees. It precedes the loss of a disk.
+pub(crate) async fn verified_barrier(
+    guest: &Guest<'_>,
+    found: &v1::Sandbox,
+    folder: &ProjectFolder,
+    frontend: &dyn Frontend,
+) -> Result<Option<v1::FolderSynced>> {
+    let options = v1::SyncFolder { verify: true, ..Default::default() };
+    barrier_after(guest, found, folder, frontend, options).await
+}
+
+async fn barrier_after(
+    guest: &Guest<'_>,
+    found: &v1::Sandbox,
+    folder: &ProjectFolder,
+    frontend: &dyn Frontend,
+    options: v1::SyncFolder,
+) -> Result<Option<v1::FolderSynced>> {
     if state::is_fork(found) || is_paused(found)? {
         return Ok(None);
     }
-    let after = request(found, folder, v1::SyncFolder { after: true, ..Default::default() })?;
+    let after = request(found, folder, v1::SyncFolder { after: true, ..options })?;
     let synced = send(frontend.reconnect_timeout(), guest, after, frontend).await?;
-    report(&synced, frontend);
+    messages::after(found, &synced, frontend.reporter());
     Ok(Some(synced))
 }
 
@@ -306,7 +372,11 @@ async fn send(
 }
 
 fn volume_failed(volume: &volumes::Volume, error: Failure, guest: &Guest<'_>) -> Failure {
-    let failure = Failure::new(format!("could not sync the volume `{}`", volume.text()));
+    let text = format!("could not sync the volume `{}`", volume.text());
+    if is_disk_full(&error) {
+        return error.context(text);
+    }
+    let failure = Failure::new(text);
     let name = guest.name();
     let kind = error.sdk_kind();
     let hint = if !volume.host.is_dir() {
@@ -366,6 +436,11 @@ async fn send_tree(
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
                 attempt = 1;
+            }
+            Err(OpenError::Refused(failure)) if failure.code == v1::StreamErrorCode::NoSpace => {
+                let hint = "delete files in the sandbox, as with `tow run -- rm -r DIR`, or create \
+                            a larger one: `tow run --new --disk SIZE`";
+                return Err(Failure::from(OpenError::Refused(failure)).hint(hint));
             }
             done => return done.map(|(synced, _)| synced).map_err(Failure::from),
         }

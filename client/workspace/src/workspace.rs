@@ -1,5 +1,7 @@
 //! A project folder with the user's options: finds or creates its sandbox.
 
+mod summary;
+
 use std::path::{Path, PathBuf};
 
 use towline_proto::v1;
@@ -20,7 +22,7 @@ use crate::ports::{self, PortSpec};
 use crate::queue::Wait;
 use crate::spec::SpecOptions;
 use crate::sync::settings::{Settings, SyncOptions};
-use crate::{access, applied_config, lock, sandbox, select, state, user};
+use crate::{access, applied_config, lock, sandbox, select, state, sync, user};
 
 /// The user's choices for a folder's sandbox. The default reuses the sandbox and syncs the folder.
 #[derive(Debug, Clone, Default)]
@@ -64,6 +66,8 @@ pub struct Workspace<'a> {
     spec: v1::SandboxSpec,
     /// The folder that a sandbox is bound to.
     folder: Option<ProjectFolder>,
+    /// The directory from which the folder was found.
+    directory: Option<PathBuf>,
     /// The folder that `config` came from, even if the sandbox is not bound to it.
     config_folder: Option<ProjectFolder>,
     pub(crate) config: FolderConfig,
@@ -82,7 +86,7 @@ impl<'a> Workspace<'a> {
             Err(_) if options.no_sync => None,
             Err(error) => return Err(error),
         };
-        Self::new(folder, options, frontend)
+        Ok(Self { directory: Some(directory.to_owned()), ..Self::new(folder, options, frontend)? })
     }
 
     /// Opens a known folder. Without one, only the options describe a sandbox.
@@ -117,6 +121,7 @@ impl<'a> Workspace<'a> {
             options,
             spec,
             folder,
+            directory: None,
             config_folder,
             config,
             environment,
@@ -199,10 +204,7 @@ impl<'a> Workspace<'a> {
             Some(provided) => provided,
             None => self.provide(cluster).await?,
         };
-        let created = Box::pin(self.create_with(cluster, provided, self.consent()?)).await?;
-        self.frontend.reporter().hint(format!("created sandbox {}", sandbox::name(&created)));
-        self.report_git_limits();
-        Ok(created)
+        Box::pin(self.create_with(cluster, provided, self.consent()?)).await
     }
 
     /// Creates a sandbox, even if the folder has one.
@@ -253,6 +255,7 @@ impl<'a> Workspace<'a> {
             sandbox::sleep::set_idle(cluster, found, idle_s, frontend.reporter()).await?;
         }
         self.environment.check(cluster, found, frontend).await?;
+        self.warn_of_wider_folder(found);
         access::extend(cluster, found, &wanted.allow, frontend.reporter()).await
     }
 
@@ -295,26 +298,36 @@ impl<'a> Workspace<'a> {
             if self.options.no_sync {
                 state::mark_no_sync(&created)?;
             }
+            if self.options.new || self.options.spec.name.is_none() {
+                state::mark_default(&created)?;
+            }
         }
+        if let Some(folder) = self.synced_folder() {
+            sync::set_mark(&folder.path)?;
+        }
+        Box::pin(self.summarise(cluster, &created)).await;
         access::review(cluster, &created, self.frontend.reporter()).await;
         Ok(created)
     }
 
-    /// Tells the user where git behaves differently in a sandbox of this folder.
-    fn report_git_limits(&self) {
-        let Some(folder) = &self.folder else { return };
+    /// Tells the user about a new sandbox.
+    async fn summarise(&self, cluster: &Cluster, created: &v1::Sandbox) {
         let reporter = self.frontend.reporter();
-        if let Some(repository) = folder.repository_elsewhere() {
-            reporter.notice(format!(
-                "git does not work in the sandbox: the repository `{}` is outside the folder",
-                repository.display()
-            ));
-            let first = folder.to_have_git(&repository);
-            reporter
-                .notice(format!("to use git in a sandbox, run `{first}` and repeat the command"));
+        self.warn_of_wider_folder(created);
+        if reporter.shows_hints() {
+            summary::created(created, self.synced_folder(), reporter).await;
+            if let Some(folder) = &self.folder {
+                summary::default_sandbox(cluster, created, folder, reporter).await;
+            }
         }
-        for notice in git::notices(&folder.path) {
-            reporter.notice(notice);
+        if let Some(folder) = &self.folder {
+            summary::git_limits(folder, reporter);
+        }
+    }
+
+    fn warn_of_wider_folder(&self, found: &v1::Sandbox) {
+        if let Some((folder, directory)) = self.synced_folder().zip(self.directory.as_ref()) {
+            summary::wider_folder(found, folder, directory, self.frontend.reporter());
         }
     }
 }

@@ -273,7 +273,7 @@ impl Workspace for LocalWorkspace<'_> {
             return Ok(Synced::new(work.await, Vec::from_iter(is_foreign.then(|| reason.into()))));
         };
         let guest = self.connect(sandbox).await?;
-        let _lease = explained(sync::before(&guest, sandbox, folder, self.frontend)).await?;
+        let lease = explained(sync::before_command(&guest, sandbox, folder, self.frontend)).await?;
         let output = work.await;
         let not_synced = match Box::pin(sync::final_barrier(&guest, sandbox, folder, self.frontend))
             .await
@@ -287,7 +287,8 @@ impl Workspace for LocalWorkspace<'_> {
                 vec![format!("the sync failed: {error:#}")]
             }
         };
-        Ok(Synced::new(output, not_synced))
+        let stale = lease.problem().map(str::to_owned);
+        Ok(Synced::new(output, stale.into_iter().chain(not_synced).collect()))
     }
 
     fn variables(&self, sandbox: &v1::Sandbox) -> Vec<Vec<u8>> {

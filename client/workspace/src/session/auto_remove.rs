@@ -5,7 +5,6 @@
 use std::time::Duration;
 
 use towline_proto::v1;
-use towline_sdk::human;
 use towline_sdk::removal::FolderKind;
 
 use crate::cluster::Cluster;
@@ -26,7 +25,7 @@ pub(super) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(4);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Findings {
     losses: Vec<Loss>,
-    /// A description of the ignored paths, which are discarded with the sandbox.
+    /// A description of the ignored output, which is discarded with the sandbox.
     ignored: String,
 }
 
@@ -44,7 +43,7 @@ impl Findings {
         folder: &ProjectFolder,
         frontend: &dyn Frontend,
     ) -> Result<Self> {
-        let Some(synced) = sync::final_barrier(guest, running, folder, frontend).await? else {
+        let Some(synced) = sync::verified_barrier(guest, running, folder, frontend).await? else {
             return Ok(Loss::SyncPaused.into());
         };
         let mut losses = removal::of_barrier(&synced);
@@ -52,7 +51,7 @@ impl Findings {
         if !losses.is_empty() || !synced.ignored.is_empty() {
             losses.splice(..0, removal::of_repositories(guest, running, folder).await);
         }
-        Ok(Self { losses, ignored: synced.ignored })
+        Ok(Self { losses, ignored: sync::messages::ignored_output(&synced).unwrap_or_default() })
     }
 
     /// Looks at the changes of a private sandbox.
@@ -107,7 +106,7 @@ impl Findings {
                     facts.losses = Facts::of(current).losses;
                 }
                 if !self.ignored.is_empty() {
-                    let ignored = human::printable(&self.ignored);
+                    let ignored = &self.ignored;
                     frontend
                         .reporter()
                         .warning(format!("`--rm` discards ignored output: {ignored}"));

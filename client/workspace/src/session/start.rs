@@ -18,7 +18,7 @@ use crate::{local_image, ports, sandbox, service, sync};
 pub enum Readiness {
     /// It exists, and starts in the background.
     Created,
-    /// It runs, has its private copy of the folder, and has run its lifecycle commands.
+    /// It runs, has the folder, and has run its lifecycle commands.
     Running,
 }
 
@@ -42,14 +42,11 @@ pub async fn start(
     Box::pin(service::ensure_all(cluster, &created, &workspace.config.services, frontend)).await?;
     let guest = Guest::of(frontend, cluster.clone(), &created)?;
     if let Some(folder) = workspace.synced_folder().filter(|_| readiness == Readiness::Running) {
+        let _lease = Box::pin(sync::before(&guest, &created, folder, frontend)).await?;
         if devcontainer::made(&created) {
-            let _lease = Box::pin(sync::before(&guest, &created, folder, frontend)).await?;
             let lifecycle = Box::pin(Lifecycle::lock(&guest, &created, reporter)).await?;
             Box::pin(lifecycle.run(&guest, &created, Occasion::Start, relay)).await?;
             Box::pin(sync::after(&guest, &created, folder, frontend)).await?;
-        }
-        if workspace.options.spec.private {
-            Box::pin(sync::before(&guest, &created, folder, frontend)).await?;
         }
     }
     let wanted = devcontainer::with_ports(&created, &workspace.ports)?;

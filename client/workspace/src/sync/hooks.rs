@@ -24,7 +24,7 @@ pub async fn sync_before(
 ) -> Result<Option<Leased>> {
     match synced {
         Some((found, folder)) => {
-            Box::pin(sync::before(guest, found, folder, frontend)).await.map(Some)
+            Box::pin(sync::before_command(guest, found, folder, frontend)).await.map(Some)
         }
         None => Ok(None),
     }
@@ -38,17 +38,23 @@ pub(crate) async fn start_and_sync(
     synced: SyncTarget<'_>,
     frontend: &dyn Frontend,
 ) -> Result<(v1::Sandbox, Option<Leased>)> {
+    let Some((found, folder)) = synced.filter(|(found, _)| awaits_upload(found)) else {
+        let running = starting.await?;
+        let synced = synced.map(|(_, folder)| (&running, folder));
+        let leased = sync_before(guest, synced, frontend).await?;
+        return Ok((running, leased));
+    };
     let early = async {
-        let synced = sync_before(guest, synced.filter(|(found, _)| awaits_upload(found)), frontend);
+        let synced = Box::pin(sync::before(guest, found, folder, frontend));
         // A lasting error recurs below, where a failure to start takes precedence.
         Ok(synced.await.inspect_err(|error| tracing::debug!(%error, "early sync failed")).ok())
     };
     let (running, early) = tokio::try_join!(starting, early)?;
-    let leased = match early.flatten() {
-        Some(leased) => Some(leased),
-        None => sync_before(guest, synced.map(|(_, folder)| (&running, folder)), frontend).await?,
+    let leased = match early {
+        Some(leased) => leased,
+        None => Box::pin(sync::before(guest, &running, folder, frontend)).await?,
     };
-    Ok((running, leased))
+    Ok((running, Some(leased)))
 }
 
 /// Returns whether a sandbox was just created, and waits for its folder.

@@ -62,12 +62,28 @@ pub(super) fn merge(all: &mut v1::FolderSynced, volume: &Volume, synced: v1::Fol
         all.why = synced.why;
         total.why_is_blocked = outcome.why_is_blocked;
     }
+    total.repaired += outcome.repaired;
+    let host = volume.host.display();
     if volume.origin == Origin::Virtualenv {
+        if !outcome.sandbox_dependencies.is_empty() {
+            total.sandbox_dependencies.push(volume.host.as_os_str().as_bytes().to_vec());
+        }
+        if outcome.replaced_dependencies {
+            let line = towline_sync::replaced_line(&host.to_string());
+            total.other_lines.push(line.clone());
+            all.lines.push(line);
+        }
         return;
     }
-    let host = volume.host.display();
+    total.sandbox_dependencies.extend(
+        outcome
+            .sandbox_dependencies
+            .iter()
+            .map(|path| volume.host.join(OsStr::from_bytes(path)).into_os_string().into_vec()),
+    );
     let in_volume = |line: &String| format!("{line}, in the volume {host}");
     all.lines.extend(synced.lines.iter().map(in_volume));
+    all.lasting_lines.extend(synced.lasting_lines.iter().map(in_volume));
     total.other_lines.extend(outcome.other_lines.iter().map(in_volume));
     total.conflicts += outcome.conflicts;
     total.unsynced += outcome.unsynced;
@@ -79,5 +95,8 @@ pub(super) fn merge(all: &mut v1::FolderSynced, volume: &Volume, synced: v1::Fol
     if !synced.ignored.is_empty() && !volume.read_only {
         let separator = if all.ignored.is_empty() { "" } else { "; " };
         all.ignored += &format!("{separator}{}, in the volume {host}", synced.ignored);
+        let in_sandbox = |path: &Vec<u8>| volume.guest.join(OsStr::from_bytes(path));
+        let paths = synced.ignored_paths.iter().map(in_sandbox);
+        all.ignored_paths.extend(paths.map(|path| path.into_os_string().into_vec()));
     }
 }
