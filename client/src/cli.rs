@@ -83,11 +83,11 @@ pub enum Verb {
     Stats(commands::stats::StatsArgs),
     /// Show resource usage by sandbox or project
     Usage(commands::usage::UsageArgs),
-    /// List the processes in a sandbox
+    /// List the processes or the commands in a sandbox
     Top(commands::top::TopArgs),
     /// Show detailed information about sandboxes
     Inspect(commands::inspect::InspectArgs),
-    /// Show the output of a sandbox's main command
+    /// Show the output of a sandbox's main command, or of another
     #[command(after_help = examples::LOGS)]
     Logs(commands::logs::LogsArgs),
     /// Copy files to and from a running sandbox
@@ -159,7 +159,7 @@ pub enum Verb {
     Disk(commands::disk::DiskArgs),
     /// Stop sandboxes, keeping their disks
     Stop(commands::stop::StopArgs),
-    /// Stop sandboxes at once, or signal their main commands
+    /// Stop sandboxes at once, signal their main commands, or end one command
     #[command(after_help = examples::KILL)]
     Kill(commands::kill::KillArgs),
     /// Start stopped sandboxes

@@ -1,5 +1,6 @@
 //! Connects a command in a sandbox to this process's terminal, and reports how it ended.
 
+use towline_proto::ids::ExecId;
 use towline_proto::v1;
 use towline_sdk::exec::{ExecClient, ExecMode};
 use towline_sdk::{human, ids};
@@ -27,11 +28,13 @@ pub(crate) struct Terminal<'a> {
     tty: TtyArgs,
     /// Whether the MCP gateway is served to the command.
     mcp: bool,
+    /// The id of the user's command.
+    exec_id: ExecId,
 }
 
 impl<'a> Terminal<'a> {
     pub(crate) fn new(args: &RunArgs, env: &'a Env) -> Self {
-        Self { env, tty: args.tty.clone(), mcp: args.mcp }
+        Self { env, tty: args.tty.clone(), mcp: args.mcp, exec_id: ids::exec_id() }
     }
 
     /// Returns a terminal for the lifecycle commands of a dev container.
@@ -48,7 +51,7 @@ impl Relay for Terminal<'_> {
     ) -> (Result<Ended, Failure>, CommandState) {
         let io =
             if start.detached { tty::detached() } else { self.tty.io(start.terminal.is_some()) };
-        start_once(guest, ids::exec_id(), start, io).await
+        start_once(guest, self.exec_id, start, io).await
     }
 
     async fn run_hook(&self, guest: &Guest<'_>, start: v1::ExecStart) -> Result<Ended, Failure> {
@@ -69,7 +72,7 @@ impl Relay for Terminal<'_> {
 /// Starts a command and relays its I/O as configured by `io`.
 pub(crate) async fn start_and_follow(
     guest: &Guest<'_>,
-    exec_id: towline_proto::ids::ExecId,
+    exec_id: ExecId,
     start: v1::ExecStart,
     io: Io,
 ) -> Result<Ended, Failure> {
@@ -79,7 +82,7 @@ pub(crate) async fn start_and_follow(
 /// Starts a command, after any move or restore that is in the way. Fails if a later one ends it.
 async fn start_once(
     guest: &Guest<'_>,
-    exec_id: towline_proto::ids::ExecId,
+    exec_id: ExecId,
     start: v1::ExecStart,
     io: Io,
 ) -> (Result<Ended, Failure>, CommandState) {
@@ -153,20 +156,24 @@ pub(crate) async fn report(
     found: &v1::Sandbox,
     finished: &Finished,
     is_detached: bool,
-    env: &Env,
+    terminal: &Terminal<'_>,
 ) -> Outcome {
+    let Terminal { env, exec_id, .. } = *terminal;
     let name = sandbox::name(found);
     if !is_detached || !matches!(finished.ended, Ended::Left | Ended::Exited(_)) {
         return Ok(finish(env, &finished.ended, &format!("tow attach {name}")));
     }
     if env.printer.json() {
         let now = cluster.sandbox_by_id(&found.id).await?.unwrap_or_else(|| found.clone());
-        env.printer.object(&json::sandbox_with_ports(&now, &finished.published))?;
+        let mut object = json::sandbox_with_ports(&now, &finished.published);
+        object["exec_id"] = exec_id.to_string().into();
+        env.printer.object(&object)?;
     } else {
         env.printer.answer(&name)?;
         env.printer.hint(format!(
             "`tow logs -f {name}` shows its output, `tow attach {name}` attaches to it"
         ));
+        env.printer.hint(format!("`tow kill {name} --exec {exec_id}` ends it"));
     }
     Ok(Exit::OK)
 }

@@ -1,4 +1,4 @@
-//! Prints the output of a sandbox's main command and its blocked connections.
+//! Prints the output of one of a sandbox's commands, and the sandbox's blocked connections.
 //!
 //! The output comes from the guest's log, which has times, or from the node's copy of it if the
 //! sandbox has stopped since. A running sandbox may have older output in the command's spool.
@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use clap::Args;
 use towline_proto::command_log::CommandLog;
+use towline_proto::ids::ExecId;
 use towline_proto::limits::LOG_MAX;
 use towline_proto::v1::{self, LogPart, StreamErrorCode};
-use towline_sdk::exec::{ExecClient, ExecMode};
+use towline_sdk::exec::{ExecClient, ExecMode, commands};
 use towline_sdk::{ErrorKind, feed, human, logs};
 use towline_workspace::guest::Guest;
 use towline_workspace::{parse, sandbox};
@@ -42,6 +43,9 @@ pub struct LogsArgs {
     /// Start each line with its time
     #[arg(short, long)]
     pub timestamps: bool,
+    /// Show the output of the command with this ID; `tow top --commands` lists them
+    #[arg(long, value_name = "ID", conflicts_with = "json")]
+    pub exec: Option<ExecId>,
     /// List blocked connections even if stderr is not a terminal
     #[arg(long)]
     pub blocked: bool,
@@ -83,26 +87,45 @@ async fn show(args: &LogsArgs, guest: &Guest<'_>, env: &Env) -> anyhow::Result<(
     let tail = args.tail.unwrap_or(usize::MAX);
     let mut view = View::new(args.since.unwrap_or(0), args.timestamps);
     let is_plain = tail == usize::MAX && args.since.is_none() && !args.timestamps;
-    let not_running = ErrorKind::Stream(StreamErrorCode::NotRunning);
-    let live = match logs::read(guest).await {
+    let chosen = match args.exec {
+        Some(id) => Some(id),
+        // The next request reports a problem, or waits for a lost connection.
+        None => Box::pin(commands::default_for_log(guest)).await.unwrap_or_default(),
+    };
+    let live = match chosen {
+        Some(id) => logs::read_command_live(guest, id, 0).await,
+        None => logs::read(guest).await,
+    };
+    let is_stored = |error: &towline_sdk::Error| {
+        use StreamErrorCode::{NotRunning, UnknownExec};
+        matches!(error.kind(), ErrorKind::Stream(NotRunning | UnknownExec))
+    };
+    let live = match live {
         Ok(part) if is_plain && part.attachable && (args.follow || part.offset > 0) => {
-            return attach(guest, args.follow, env).await;
+            return attach(guest, chosen, args.follow, env).await;
         }
         Ok(part) => Some(part).filter(|part| !part.exec_id.is_empty()),
-        Err(error) if error.kind() == not_running => None,
+        Err(error) if is_stored(&error) => None,
         // Older nodes and guest agents serve this, and it waits for a lost connection.
-        Err(_) if is_plain => return attach(guest, args.follow, env).await,
+        Err(_) if is_plain && chosen.is_none() => {
+            return attach(guest, None, args.follow, env).await;
+        }
         Err(error) => return Err(sandbox::explain_unsupported(error, &guest.name()).into()),
     };
     let follows = args.follow && live.is_some();
     let part = match live {
         Some(part) => part,
-        None => stored(guest).await?,
+        None => stored(guest, chosen).await?,
     };
     let selected = view.select(&part, tail);
     if selected.lacks_start {
-        let more = if part.attachable { "; `tow logs` without options shows more" } else { "" };
-        let size = human::bytes(LOG_MAX as u64);
+        let more = match part.attachable {
+            true => "; without --tail, --since and --timestamps, `tow logs` shows more",
+            false => "",
+        };
+        // A log that has reached its own limit is a little smaller. Others were cut to half or less.
+        let kept = part.end() - part.offset;
+        let size = human::bytes(if kept > LOG_MAX as u64 / 2 { LOG_MAX as u64 } else { kept });
         env.printer.note(format!("the log has only the newest {size} of output{more}"));
     }
     view.print(&selected.records)?;
@@ -119,15 +142,29 @@ pub(crate) async fn show_previous(guest: &Guest<'_>, exec_id: &[u8]) -> anyhow::
     Ok(part.exec_id == exec_id)
 }
 
-async fn stored(guest: &Guest<'_>) -> anyhow::Result<LogPart> {
+async fn stored(guest: &Guest<'_>, chosen: Option<ExecId>) -> anyhow::Result<LogPart> {
     let name = guest.name();
-    let part = logs::read_stored(guest).await;
-    let part = part.map_err(|error| sandbox::explain_unsupported(error, &name))?;
+    let part = match chosen {
+        Some(id) => logs::read_command_stored(guest, id, 0).await,
+        None => logs::read_stored(guest).await,
+    };
+    let part = part.map_err(|error| explain_command(error, &name))?;
     if part.exec_id.is_empty() {
-        let hint = "`tow logs` shows the output of `tow run`, not of `tow exec` or `tow shell`";
+        let hint = format!(
+            "`tow logs` shows the output of `tow run`; `tow top --commands {name}` lists other \
+             commands, for `--exec ID`"
+        );
         return Err(Failure::new(format!("sandbox {name} has no logs")).hint(hint).into());
     }
     Ok(part)
+}
+
+/// Converts the error of a request about one command of the sandbox `name`.
+pub(crate) fn explain_command(error: towline_sdk::Error, name: &str) -> Failure {
+    if error.kind() != ErrorKind::Stream(StreamErrorCode::UnknownExec) {
+        return sandbox::explain_unsupported(error, name);
+    }
+    Failure::new(error.to_string()).hint(format!("`tow top --commands {name}` lists its commands"))
 }
 
 /// Prints new output until the command exits or the sandbox stops.
@@ -139,8 +176,12 @@ async fn follow(
 ) -> anyhow::Result<()> {
     let mut reconnects = 0;
     while !last.ended {
-        let next = match logs::read_after(guest, &last).await {
+        let next = match logs::read_command_after(guest, &last).await {
             Ok(next) => next,
+            Err(error) if error.kind() == ErrorKind::Stream(StreamErrorCode::UnknownExec) => {
+                env.printer.note("the log has ended: a restart or a newer `tow run` replaced it");
+                last_words(guest, &last).await
+            }
             Err(error) => match guest.verdict().await {
                 Verdict::Gone(reason) => {
                     env.printer.note(reason.to_string());
@@ -160,10 +201,6 @@ async fn follow(
                 }
             },
         };
-        if next.exec_id != last.exec_id {
-            env.printer.note("the log has ended: a restart or a newer `tow run` replaced it");
-            break;
-        }
         if next.offset > last.end() {
             let skipped = human::bytes(next.offset - last.end());
             env.printer.note(format!("skipped {skipped} of output that came too fast"));
@@ -177,14 +214,29 @@ async fn follow(
 
 /// Returns the output after `last` that the node stored before the sandbox stopped.
 async fn last_words(guest: &Guest<'_>, last: &LogPart) -> LogPart {
+    let stored = match ExecId::try_from(&last.exec_id[..]) {
+        Ok(id) => logs::read_command_stored(guest, id, 0).await.ok(),
+        Err(_) => None,
+    };
+    // An older node has only the newest log.
+    let stored = match stored {
+        Some(stored) => Some(stored),
+        None => logs::read_stored(guest).await.ok().filter(|newest| newest.exec_id == last.exec_id),
+    };
     let mut log = CommandLog::default();
-    log.apply(logs::read_stored(guest).await.as_ref().unwrap_or(last));
+    log.apply(stored.as_ref().unwrap_or(last));
     LogPart { ended: true, ..log.after(&last.exec_id, last.end()) }
 }
 
 /// Prints the output that the command's spool or buffer still has.
-async fn attach(guest: &Guest<'_>, follow: bool, env: &Env) -> anyhow::Result<()> {
-    let resume = v1::ExecResume { newest_main: true, no_follow: !follow, ..Default::default() };
+async fn attach(
+    guest: &Guest<'_>,
+    chosen: Option<ExecId>,
+    follow: bool,
+    env: &Env,
+) -> anyhow::Result<()> {
+    let newest_main = chosen.is_none();
+    let resume = v1::ExecResume { newest_main, no_follow: !follow, ..Default::default() };
     let io = Io {
         stdin: false,
         terminal: false,
@@ -192,7 +244,8 @@ async fn attach(guest: &Guest<'_>, follow: bool, env: &Env) -> anyhow::Result<()
         detach_keys: Vec::new(),
         only_start: false,
     };
-    let client = ExecClient::new(Vec::new(), ExecMode::Attach(resume));
+    let client =
+        ExecClient::new(chosen.map(ExecId::to_vec).unwrap_or_default(), ExecMode::Attach(resume));
     let Err(error) = Box::pin(exec::run(guest, client, io)).await else { return Ok(()) };
     let has_stopped = |found: v1::Sandbox| sandbox::phase(&found) == v1::Phase::Stopped;
     if follow && guest.record().await.ok().flatten().is_some_and(has_stopped) {

@@ -5,6 +5,7 @@
 //! state machine, for callers that also need a terminal or signals.
 
 mod background;
+pub mod commands;
 mod protocol;
 
 use std::time::Duration;

@@ -44,7 +44,7 @@ pub async fn kill_all(transport: &impl Transport) -> Result<()> {
     request(transport, open, FrameKind::Killed, "kill request").await.map(drop)
 }
 
-async fn request(
+pub(crate) async fn request(
     transport: &impl Transport,
     open: Kind,
     answer: FrameKind,

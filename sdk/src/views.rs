@@ -5,6 +5,7 @@
 
 mod audit;
 mod cluster;
+mod command;
 mod event;
 mod gpus;
 mod health;
@@ -24,6 +25,7 @@ pub use cluster::{
     AccessView, AmountsView, ClusterView, MemberView, NewTokenView, ProjectView, TokenView,
     token_role,
 };
+pub use command::CommandView;
 pub use event::{AttributeView, EgressView, EventKind, EventView, McpCallView};
 pub use gpus::{FreeGpusView, GpuPartView, GpuRequestView, GpuUsageView};
 pub use health::{

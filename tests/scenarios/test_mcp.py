@@ -20,7 +20,7 @@ from mcp_client import HANDSHAKE, Stdio, ToolError
 from network import unique
 
 TOOLS = [f"sandbox_{it}" for it in
-         ["create", "list", "exec", "wait", "read", "write", "diff", "port", "save", "fork", "stop",
+         ["create", "list", "exec", "wait", "commands", "read", "write", "diff", "port", "save", "fork", "stop",
           "checkpoint", "checkpoints", "restore"]]
 
 
@@ -72,7 +72,7 @@ class Case(unittest.TestCase):
         self.assertEqual([tool["name"] for tool in tools], TOOLS)
         self.assertTrue(all(tool["outputSchema"]["properties"] for tool in tools))
         read_only = [tool["name"] for tool in tools if tool["annotations"]["readOnlyHint"]]
-        self.assertEqual(read_only, [f"sandbox_{it}" for it in ["list", "wait", "read", "diff", "checkpoints"]])
+        self.assertEqual(read_only, [f"sandbox_{it}" for it in ["list", "wait", "commands", "read", "diff", "checkpoints"]])
 
         box = client.call("sandbox_create")["name"]
         call = lambda tool, **arguments: client.call(f"sandbox_{tool}", **{"sandbox": box} | arguments)
@@ -196,7 +196,7 @@ class Tools(Case):
         server = self.serve("--policy", policy, "--sandbox", given.name, "--max-sandboxes=1")
         for tool, more in {"exec": {"command": "true"}, "wait": {"port": 1}, "read": {"path": "a"}, "diff": {},
                            "write": {"path": "a", "content": ""}, "port": {"port": 1}, "save": {"name": "a"},
-                           "fork": {}, "stop": {}, "checkpoint": {}, "checkpoints": {},
+                           "fork": {}, "stop": {}, "commands": {}, "checkpoint": {}, "checkpoints": {},
                            "restore": {"checkpoint": "a"}}.items():
             for name in [other.name, other.inspect()["id"]]:
                 self.refused("created or was given", server, f"sandbox_{tool}", sandbox=name, **more)

@@ -217,6 +217,7 @@ impl<W: Workspace> Server<W> {
         Ok(match call.name.as_str() {
             tools::LIST => success(&self.list(call.parse()?).await?),
             tools::WAIT => success(&Box::pin(self.wait(call.parse()?)).await?),
+            tools::COMMANDS => success(&Box::pin(self.commands(call.parse()?)).await?),
             tools::READ => success(&Box::pin(self.read(call.parse()?)).await?),
             tools::PORT => success(&Box::pin(self.port(call.parse()?)).await?),
             tools::SAVE => success(&Box::pin(self.save(call.parse()?)).await?),

@@ -65,14 +65,18 @@ Examples:
   # Show the last 20 lines of the sandbox named web, then follow its output
   tow logs --tail 20 -f web
   # Show the last ten minutes, with the time of each line
-  tow logs --since 10m --timestamps web";
+  tow logs --since 10m --timestamps web
+  # Show the output of one of the commands that `tow top --commands web` lists
+  tow logs --exec exec_01k7m3v9x2q8r5t6w4y0z1b2c3 web";
 
 pub(super) const KILL: &str = "\
 Examples:
   # Stop the sandbox named web without waiting for its processes
   tow kill web
   # Tell its server to reload
-  tow kill --signal HUP web";
+  tow kill --signal HUP web
+  # End one of the commands that `tow top --commands web` lists, and keep the sandbox running
+  tow kill --exec exec_01k7m3v9x2q8r5t6w4y0z1b2c3 web";
 
 pub(super) const BUILD: &str = "\
 Examples:

@@ -108,7 +108,7 @@ pub(super) async fn run(args: AgentArgs, env: &Env) -> Outcome {
         let advice = if args.trace { "" } else { "; `--trace` shows the commands that start it" };
         env.printer.warning(format!("{name} {failure}{advice}"));
     }
-    foreground::report(&cluster, &found, &finished, flags.detach, env).await
+    foreground::report(&cluster, &found, &finished, flags.detach, &terminal).await
 }
 
 /// Describes an end that the user did not ask for. `sh -e` and a crash end without a message.

@@ -42,7 +42,7 @@ pub struct AttachArgs {
     /// Key sequence for detaching without terminating the command
     #[arg(long, value_name = "K", default_value = "ctrl-p,ctrl-q", value_parser = keys)]
     pub detach_keys: DetachKeys,
-    /// Attach to the command with this ID; `tow why` lists running commands
+    /// Attach to the command with this ID; `tow top --commands` lists them
     #[arg(long, value_name = "ID")]
     pub exec: Option<ExecId>,
     /// Automatic port forwarding flags.

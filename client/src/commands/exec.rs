@@ -80,6 +80,7 @@ pub(super) async fn run(mut args: ExecArgs, env: &Env) -> Outcome {
         terminal,
         detached: args.detach,
         main: false,
+        keep_log: true,
         stdin_closed: args.detach,
         no_entrypoint: true,
         preferences: Some(preferences::current()),

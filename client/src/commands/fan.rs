@@ -133,6 +133,7 @@ pub(super) async fn run(args: FanArgs, env: &Env) -> Outcome {
                 tail: None,
                 since: None,
                 timestamps: false,
+                exec: None,
                 blocked: false,
                 json: args.json,
                 name,

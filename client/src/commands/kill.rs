@@ -1,10 +1,13 @@
-//! `tow kill`: stops sandboxes without a grace period, or signals their main commands.
+//! `tow kill`: stops sandboxes without a grace period, signals their main commands, or ends one
+//! command.
 
 use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Args;
-use towline_proto::v1::{self};
+use towline_proto::ids::ExecId;
+use towline_proto::v1;
+use towline_sdk::exec::commands;
 use towline_sdk::processes;
 use towline_workspace::cluster::{Cluster, Start};
 use towline_workspace::guest::Guest;
@@ -26,7 +29,11 @@ pub struct KillArgs {
     /// Signal name or number; any but KILL goes to the main command and leaves the sandbox running
     #[arg(short, long, default_value = "KILL", value_parser = parse::signal)]
     pub signal: i32,
-    /// Print one JSON object per sandbox
+    /// End only the command with this ID: the signal goes to all of its processes, and the sandbox
+    /// keeps running
+    #[arg(long, value_name = "ID")]
+    pub exec: Option<ExecId>,
+    /// Print one JSON object per sandbox, or with --exec the command
     #[arg(long)]
     pub json: bool,
 }
@@ -36,9 +43,15 @@ pub(super) async fn run(args: KillArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let mut exit = Exit::OK;
     for name in &args.names {
-        match Box::pin(kill(&cluster, name, args.signal, env)).await {
-            Ok(now) if env.printer.json() => env.printer.object(&json::sandbox(&now))?,
-            Ok(now) => env.printer.answer(sandbox::name(&now))?,
+        let killed = match args.exec {
+            Some(id) => Box::pin(kill_command(&cluster, name, id, args.signal, env)).await,
+            None => Box::pin(kill(&cluster, name, args.signal, env))
+                .await
+                .map(|now| (sandbox::name(&now), json::sandbox(&now))),
+        };
+        match killed {
+            Ok((_, object)) if env.printer.json() => env.printer.object(&object)?,
+            Ok((name, _)) => env.printer.answer(name)?,
             Err(error) => {
                 env.printer.failure(&error);
                 exit = Exit::NO;
@@ -46,6 +59,24 @@ pub(super) async fn run(args: KillArgs, env: &Env) -> Outcome {
         }
     }
     Ok(exit)
+}
+
+/// Signals all processes of a command. Returns its id and its JSON object.
+async fn kill_command(
+    cluster: &Cluster,
+    name: &str,
+    id: ExecId,
+    signal: i32,
+    env: &Env,
+) -> anyhow::Result<(String, serde_json::Value)> {
+    let found = sandbox::find(cluster, name).await?;
+    if !found.wakes_on_use() {
+        sandbox::must_run(&found, "signalled")?;
+    }
+    let guest = Guest::of(env, cluster.clone(), &found)?;
+    let command = commands::signal_and_find(&guest, &found, id, signal).await;
+    let command = command.map_err(|error| crate::logs::explain_command(error, &guest.name()))?;
+    Ok((id.to_string(), json::command(&found, &command)))
 }
 
 async fn kill(

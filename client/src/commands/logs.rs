@@ -1,4 +1,4 @@
-//! `tow logs`: prints the output of a sandbox's main command and its blocked connections.
+//! `tow logs`: prints the output of one of a sandbox's commands, and its blocked connections.
 
 use crate::env::Env;
 use crate::error::Outcome;

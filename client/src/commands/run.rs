@@ -20,5 +20,5 @@ pub(super) async fn run(args: RunArgs, env: &Env) -> Outcome {
     let terminal = Terminal::new(&args, env);
     let finished =
         Box::pin(session::run(&workspace, &cluster, &found, &command, &terminal)).await?;
-    foreground::report(&cluster, &found, &finished, args.detach, env).await
+    foreground::report(&cluster, &found, &finished, args.detach, &terminal).await
 }

@@ -1,8 +1,11 @@
-//! `tow top`: lists the processes in a sandbox. The guest chooses every value.
+//! `tow top`: lists the processes or the commands in a sandbox. The guest chooses every value.
+
+mod command_table;
 
 use clap::Args;
 use serde::Serialize;
 use towline_proto::v1;
+use towline_sdk::exec::commands;
 use towline_sdk::{human, processes};
 use towline_workspace::cluster::{Cluster, Start};
 use towline_workspace::guest::Guest;
@@ -26,7 +29,10 @@ pub struct TopArgs {
     /// Name or ID of the sandbox [default: this folder's]
     #[arg(value_name = "NAME")]
     pub name: Option<String>,
-    /// Print one JSON object per process
+    /// List the running and recent commands instead, with their IDs and exit statuses
+    #[arg(long)]
+    pub commands: bool,
+    /// Print one JSON object per process or command
     #[arg(long)]
     pub json: bool,
 }
@@ -50,6 +56,9 @@ struct ProcessView<'a> {
 pub(super) async fn run(args: TopArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let found = named_or_current(&cluster, args.name.as_deref()).await?;
+    if args.commands {
+        return Box::pin(list_commands(&Guest::of(env, cluster, &found)?, &found, env)).await;
+    }
     sandbox::must_run(&found, "measured")?;
     let guest = Guest::of(env, cluster, &found)?;
     let stats = processes::stats(&guest, true).await;
@@ -62,6 +71,17 @@ pub(super) async fn run(args: TopArgs, env: &Env) -> Outcome {
     }
     if stats.omitted > 0 {
         env.printer.warning(format!("{} more processes are not listed", stats.omitted));
+    }
+    Ok(Exit::OK)
+}
+
+async fn list_commands(guest: &Guest<'_>, found: &v1::Sandbox, env: &Env) -> Outcome {
+    let all = commands::list(guest, found).await;
+    let all = all.map_err(|error| sandbox::explain_unsupported(error, &guest.name()))?;
+    if env.printer.json() {
+        all.iter().try_for_each(|command| env.printer.object(&json::command(found, command)))?;
+    } else {
+        command_table::table(&all).iter().try_for_each(|line| env.printer.answer(line))?;
     }
     Ok(Exit::OK)
 }

@@ -9,8 +9,11 @@ use serde::Serialize;
 use serde_json::Value;
 use towline_proto::ids::SandboxId;
 use towline_proto::v1;
+use towline_sdk::exec::commands::Command;
 pub use towline_sdk::ids::id_text;
-use towline_sdk::views::{CapacityView, ExitStatusView, ImageView, NodeView, SandboxView};
+use towline_sdk::views::{
+    CapacityView, CommandView, ExitStatusView, ImageView, NodeView, SandboxView,
+};
 pub use towline_sdk::views::{
     desired, image_name as image, is_drained, isolation, node_state, on_node_loss, phase, priority,
 };
@@ -50,6 +53,18 @@ pub fn sandbox_with_ports(sandbox: &v1::Sandbox, ports: &[v1::PublishedPort]) ->
         ports: Vec<Value>,
     }
     value(WithPorts { sandbox: sandbox.into(), ports: ports.iter().map(port).collect() })
+}
+
+/// Returns a command as `tow top --commands --json` prints it.
+pub(crate) fn command(sandbox: &v1::Sandbox, command: &Command) -> Value {
+    #[derive(Serialize)]
+    struct InSandbox {
+        #[serde(flatten)]
+        command: CommandView,
+        #[serde(flatten)]
+        sandbox: SandboxRef,
+    }
+    value(InSandbox { command: command.into(), sandbox: sandbox.into() })
 }
 
 /// Returns a node as `tow node ls --json` prints it.

@@ -2,6 +2,7 @@
 
 pub(crate) mod audit;
 pub(crate) mod checkpoints;
+pub(crate) mod commands;
 pub(crate) mod connections;
 pub(crate) mod disks;
 pub(crate) mod events;
@@ -35,6 +36,7 @@ pub(crate) fn all() -> Routes {
         .merge(shares::router())
         .merge(disks::router())
         .merge(exec::router())
+        .merge(commands::router())
         .merge(events::router())
         .merge(connections::router())
         .merge(run_sets::router())

@@ -1,4 +1,4 @@
-//! The tools that run commands and wait for them.
+//! The tools that run commands, list them and wait for them.
 
 use std::future::pending;
 use std::io;
@@ -6,15 +6,16 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use tokio::io::{AsyncWrite, empty, sink};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, empty, sink};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use towline_proto::ids::ExecId;
 use towline_proto::v1::{self, exit_status::How};
+use towline_sdk::exec::commands::{self, Command, State};
 use towline_sdk::exec::{self, ExecClient, ExecMode};
 use towline_sdk::transport::Transport;
 use towline_sdk::user::UserSpec;
-use towline_sdk::{ErrorKind, feed, human, ports};
+use towline_sdk::{ErrorKind, feed, human, logs, ports};
 
 use super::error::{Error, within};
 use super::results::{self, Awaited, Blocked};
@@ -29,6 +30,10 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 const FEED_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of blocked connections in a result. The latest are kept.
 const BLOCKED_MAX: usize = 20;
+/// Maximum number of commands in a list.
+const LISTED_MAX: usize = 40;
+/// Maximum characters of a listed command.
+const COMMAND_CHARS_MAX: usize = 200;
 /// Maximum bytes of a command's arguments and variables, which is Linux's limit on one argument.
 const COMMAND_MAX: usize = 128 << 10;
 /// Maximum bytes of an awaited text.
@@ -48,10 +53,14 @@ pub(super) struct Finished {
 
 impl Finished {
     pub(super) fn exit_code(&self) -> Option<i32> {
-        match self.status.as_ref()?.how? {
-            How::Code(code) => Some(code),
-            How::Signal(signal) => Some(signal.saturating_add(128)),
-        }
+        exit_code(self.status.as_ref()?)
+    }
+}
+
+fn exit_code(status: &v1::ExitStatus) -> Option<i32> {
+    match status.how? {
+        How::Code(code) => Some(code),
+        How::Signal(signal) => Some(signal.saturating_add(128)),
     }
 }
 
@@ -107,8 +116,8 @@ impl<W: Workspace> Server<W> {
 
     pub(super) async fn wait(&self, request: tools::Wait) -> Result<results::Wait, Error> {
         let limit = duration(request.timeout_s)?;
-        let client = request.exec_id.as_deref().map(|id| attach(id, false)).transpose()?;
-        if client.is_none() && (request.port.is_none() || request.text.is_some()) {
+        let exec_id = request.exec_id.as_deref().map(parse_id).transpose()?;
+        if exec_id.is_none() && (request.port.is_none() || request.text.is_some()) {
             return Err(Error::Invalid("give `exec_id`, or only `port`"));
         }
         let text = request.text.as_deref().map(str::as_bytes);
@@ -122,14 +131,14 @@ impl<W: Workspace> Server<W> {
         let search = |to: &Capture| Search { to: to.clone(), text, end: Vec::new(), seen: &seen };
         let io = (empty(), search(&finished.stdout), search(&finished.stderr));
         let exit = async {
-            let Some(client) = client else { return pending().await };
-            exec::follow(&transport, client, io, pending()).await
+            let Some(exec_id) = exec_id else { return pending().await };
+            Box::pin(follow(&transport, &found, exec_id, io)).await
         };
         let work = Box::pin(async {
             Ok::<_, Error>(tokio::select! {
                 biased;
                 () = sleep(limit) => (Awaited::Timeout, None),
-                status = exit => (Awaited::Exit, Some(status?)),
+                status = exit => (Awaited::Exit, status?),
                 () = seen.cancelled() => (Awaited::Text, None),
                 listens = listening(&transport, request.port) => (listens?, None),
             })
@@ -143,9 +152,29 @@ impl<W: Workspace> Server<W> {
         Ok(results::Wait { event, output })
     }
 
-    /// Kills the process group of a background command, and waits until the command has exited.
+    pub(super) async fn commands(
+        &self,
+        request: tools::Commands,
+    ) -> Result<results::Commands, Error> {
+        let (_, found) = self.find(&request.sandbox).await?;
+        let transport = self.workspace.connect(&found).await?;
+        let mut all = Box::pin(commands::list(&transport, &found)).await?;
+        all.sort_by_key(|command| matches!(command.state, State::Running | State::Suspended));
+        let mut listed = all.split_off(all.len().saturating_sub(LISTED_MAX));
+        listed.sort_by_key(|command| command.info.started_unix_ms);
+        Ok(results::Commands { commands: listed.iter().map(view).collect() })
+    }
+
+    /// Kills all processes of a command, and waits until the command has exited.
     pub(super) async fn kill(&self, found: &v1::Sandbox, exec_id: &str) -> Result<(), Error> {
-        let (client, transport) = (attach(exec_id, true)?, self.workspace.connect(found).await?);
+        let exec_id = parse_id(exec_id)?;
+        let transport = self.workspace.connect(found).await?;
+        match Box::pin(commands::signal(&transport, exec_id, towline_proto::signal::KILL)).await {
+            Err(error) if error.kind() == ErrorKind::Stream(v1::StreamErrorCode::Unsupported) => {}
+            killed => return Ok(killed?),
+        }
+        // An older guest agent can kill only the process group.
+        let client = attach(exec_id, true);
         let killing = exec::follow(&transport, client, (empty(), sink(), sink()), async {});
         let text = "the command was killed, and has not exited yet";
         let killed = timeout(KILL_TIMEOUT, killing).await;
@@ -217,6 +246,7 @@ fn command(request: &tools::Exec) -> Result<v1::ExecStart, Error> {
     }
     start.cwd = request.cwd.clone().unwrap_or_default().into_bytes();
     start.stdin_closed = request.stdin.is_none();
+    start.keep_log = true;
     if let Some(user) = &request.user {
         let user = user.parse::<UserSpec>();
         user.map_err(|_| Error::Invalid("`user` is USER or USER:GROUP"))?.apply(&mut start);
@@ -231,12 +261,64 @@ fn command(request: &tools::Exec) -> Result<v1::ExecStart, Error> {
     Ok(start)
 }
 
+fn parse_id(exec_id: &str) -> Result<ExecId, Error> {
+    let text = "`exec_id` is not an id from sandbox_exec or sandbox_commands";
+    exec_id.parse().map_err(|_| Error::Invalid(text))
+}
+
+fn view(command: &Command) -> results::Command {
+    let info = &command.info;
+    let words = match &info.argv[..] {
+        [_, _, shell, _, script @ ..] if shell == SHELL.as_bytes() => script,
+        words => words,
+    };
+    results::Command {
+        exec_id: command.id.to_string(),
+        command: human::shortened(&String::from_utf8_lossy(&words.join(&b' ')), COMMAND_CHARS_MAX),
+        state: command.state.as_str(),
+        exit_code: info.exited.as_ref().and_then(exit_code),
+        background: info.detached,
+        age_s: human::now_ms().saturating_sub(info.started_unix_ms) / 1000,
+    }
+}
+
 /// Returns a client that follows a command's output from its start. Only an owner can send signals.
-fn attach(exec_id: &str, as_owner: bool) -> Result<ExecClient, Error> {
-    let invalid = |_| Error::Invalid("`exec_id` is not an id from sandbox_exec");
-    let exec_id = exec_id.parse::<ExecId>().map_err(invalid)?;
+fn attach(exec_id: ExecId, as_owner: bool) -> ExecClient {
     let resume = v1::ExecResume { take_stdin: as_owner, ..Default::default() };
-    Ok(ExecClient::new(exec_id.to_vec(), ExecMode::Attach(resume)))
+    ExecClient::new(exec_id.to_vec(), ExecMode::Attach(resume))
+}
+
+/// Copies a command's output from its start until it ends, and returns its exit status if it has one.
+async fn follow<'a>(
+    transport: &impl Transport,
+    found: &v1::Sandbox,
+    exec_id: ExecId,
+    mut io: (impl AsyncRead + Unpin, Search<'a>, Search<'a>),
+) -> Result<Option<v1::ExitStatus>, Error> {
+    // The spool of a background command has more than its log. Attaching to any other command would
+    // take it from its client.
+    let has_spool = match Box::pin(commands::find(transport, found, exec_id)).await {
+        Ok(command) if command.info.detached => {
+            let end = Box::pin(logs::read_command(transport, exec_id, u64::MAX)).await;
+            end.ok().is_none_or(|end| end.attachable)
+        }
+        Ok(_) => false,
+        // A spool may outlast the log.
+        Err(error) if error.kind() == ErrorKind::Stream(v1::StreamErrorCode::UnknownExec) => true,
+        Err(error) => return Err(error.into()),
+    };
+    if has_spool {
+        return Ok(Some(exec::follow(transport, attach(exec_id, false), io, pending()).await?));
+    }
+    let mut follower = logs::Follower::new(exec_id, 0);
+    while let Some(part) = follower.next(transport).await? {
+        for record in part.records {
+            let to = if record.stderr { &mut io.2 } else { &mut io.1 };
+            // Writing to a capture cannot fail.
+            let _ = to.write_all(&record.data).await;
+        }
+    }
+    Ok(Box::pin(commands::find(transport, found, exec_id)).await?.info.exited)
 }
 
 /// Waits until a process listens on a port. Without a port, never returns.

@@ -97,6 +97,29 @@ pub(super) struct Wait {
 }
 
 #[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct Command {
+    /// The id, for sandbox_wait and sandbox_stop.
+    pub exec_id: String,
+    /// The start of its script or command line.
+    pub command: String,
+    /// One of running, suspended, exited and interrupted.
+    pub state: &'static str,
+    /// The exit code, or 128 plus the signal that ended it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub exit_code: Option<i32>,
+    /// Whether it was started in the background.
+    pub background: bool,
+    /// The seconds since it started.
+    pub age_s: u64,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct Commands {
+    /// The running commands and the newest others, at most 40, oldest first.
+    pub commands: Vec<Command>,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
 pub(super) struct Read {
     pub content: String,
     /// The encoding of `content`: base64 if these bytes are not UTF-8 text.

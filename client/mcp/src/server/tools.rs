@@ -15,6 +15,7 @@ pub(super) const CREATE: &str = "sandbox_create";
 pub(super) const LIST: &str = "sandbox_list";
 pub(super) const EXEC: &str = "sandbox_exec";
 pub(super) const WAIT: &str = "sandbox_wait";
+pub(super) const COMMANDS: &str = "sandbox_commands";
 pub(super) const READ: &str = "sandbox_read";
 pub(super) const WRITE: &str = "sandbox_write";
 pub(super) const DIFF: &str = "sandbox_diff";
@@ -67,6 +68,14 @@ pub(super) fn all() -> Vec<Tool> {
             "Waits until a background command exits or prints a text, or a port accepts \
              connections, whichever is first. Returns the command's output from its start. A \
              timeout is a normal result, and the command keeps running.",
+            ReadOnly,
+            false,
+        ),
+        tool::<Commands, results::Commands>(
+            COMMANDS,
+            "List commands",
+            "Lists a sandbox's running and recent commands, with their exit codes. sandbox_wait \
+             returns the output of one, and sandbox_stop ends one.",
             ReadOnly,
             false,
         ),
@@ -124,7 +133,7 @@ pub(super) fn all() -> Vec<Tool> {
             "Stop a sandbox or command",
             "Stops a sandbox and keeps its files; the next call on it starts it again. With \
              `remove`, deletes it with all its files and changes. With `exec_id`, only kills that \
-             background command.",
+             command and all of its processes.",
             Destructive,
             false,
         ),
@@ -203,7 +212,7 @@ pub(super) struct Exec {
 pub(super) struct Wait {
     /// The name of the sandbox.
     pub sandbox: String,
-    /// The background command to wait for.
+    /// The command to wait for, from sandbox_exec or sandbox_commands.
     pub exec_id: Option<String>,
     /// Return once the command's output contains this text.
     pub text: Option<String>,
@@ -211,6 +220,13 @@ pub(super) struct Wait {
     pub port: Option<u16>,
     /// The seconds to wait, at most 3600. Default: 120.
     pub timeout_s: Option<u64>,
+}
+
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Commands {
+    /// The name of the sandbox.
+    pub sandbox: String,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -294,7 +310,7 @@ pub(super) struct Stop {
     /// Delete the sandbox with its files. Only for sandboxes that you created.
     #[serde(default)]
     pub remove: bool,
-    /// Kill only this background command, and leave the sandbox running.
+    /// Kill only this command, and leave the sandbox running.
     pub exec_id: Option<String>,
 }
 

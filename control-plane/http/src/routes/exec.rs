@@ -10,7 +10,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWrite;
 use tokio::time::sleep;
-use towline_proto::v1::exit_status::How;
+use towline_proto::v1::{ExecStart, exit_status::How};
 use towline_sdk::transport::DirectTransport;
 use towline_sdk::{Reason, exec};
 use utoipa_axum::routes;
@@ -116,7 +116,8 @@ async fn run(
     let mut stdout = Head::default();
     let mut stderr = Head::default();
     let io = (tokio::io::empty(), &mut stdout, &mut stderr);
-    let ended = exec::run_until(&transport, exec::command(argv), io, sleep(timeout)).await?;
+    let command = ExecStart { keep_log: true, ..exec::command(argv) };
+    let ended = exec::run_until(&transport, command, io, sleep(timeout)).await?;
     let (code, signal) = match ended.status.and_then(|status| status.how) {
         Some(How::Code(code)) => (Some(code), None),
         Some(How::Signal(signal)) => (None, Some(signal)),
