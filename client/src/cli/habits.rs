@@ -1,7 +1,9 @@
-//! Explains a command line that Docker accepts and `tow` does not, with the equivalent command.
+//! Explains a command line that `tow` does not accept, with the command that was probably meant: a
+//! habit from Docker, a typo, or a program without `tow run`.
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use towline_sdk::human;
+use towline_sdk::{human, suggest};
+use towline_workspace::command::missing;
 
 use super::conventions::CommandLine;
 
@@ -20,7 +22,8 @@ pub(super) fn explain(line: &CommandLine<'_>, error: &clap::Error) -> Option<cla
     let rest: Vec<&str> = rest.iter().map(AsRef::as_ref).collect();
     let (problem, hint) = match (error.kind(), error.get(ContextKind::InvalidArg)) {
         (ErrorKind::InvalidSubcommand, _) => {
-            (format!("there is no command `tow {command}`"), other_command(command, &rest)?)
+            let hint = other_command(command, &rest).or_else(|| typo_or_program(command, &rest))?;
+            (format!("there is no command `tow {}`", human::excerpt(command)), hint)
         }
         (ErrorKind::UnknownArgument, Some(ContextValue::String(flag))) => {
             let flag = flag.split('=').next().unwrap_or_default();
@@ -29,6 +32,18 @@ pub(super) fn explain(line: &CommandLine<'_>, error: &clap::Error) -> Option<cla
         (ErrorKind::MissingRequiredArgument, _) if command == "build" => {
             let hint = format!("`{}`", typed("build -t app:latest", &rest));
             ("an image needs a name, which `-t` gives it".to_owned(), hint)
+        }
+        (ErrorKind::MissingRequiredArgument, _) if command == "exec" => {
+            let [word] = rest[..] else { return None };
+            let hint = format!(
+                "`{}` runs it in this folder's sandbox, and `{} CMD` runs a command in the sandbox \
+                 of that name",
+                typed("exec --", &rest),
+                typed("exec", &rest)
+            );
+            (!word.starts_with('-')).then(|| {
+                (format!("`{word}` is taken for a sandbox, so the command is missing"), hint)
+            })?
         }
         _ => return None,
     };
@@ -52,6 +67,29 @@ fn other_command(command: &str, rest: &[&str]) -> Option<String> {
             "`tow attach NAME` waits for the main command, and exits with its code".to_owned()
         }
         _ => return None,
+    })
+}
+
+/// Returns the hint for a first word that is no command. An unknown subcommand is left to clap.
+fn typo_or_program(word: &str, rest: &[&str]) -> Option<String> {
+    let tree = super::command();
+    if word.is_empty() || tree.find_subcommand(word).is_some() {
+        return None;
+    }
+    let run = format!(
+        "`{}` runs it in this folder's sandbox",
+        typed("run --", &[&[word], rest].concat())
+    );
+    // Many programs, such as `sh`, are one letter away from a command.
+    if word.contains('/') || missing::on_path(word.as_ref()).is_some() {
+        return Some(run);
+    }
+    let shown = tree.get_subcommands().filter(|command| !command.is_hide_set());
+    let known: Vec<&str> = shown.map(clap::Command::get_name).collect();
+    let completed = || known.iter().copied().find(|name| word.len() > 2 && name.starts_with(word));
+    Some(match suggest::nearest(word, &known).or_else(completed) {
+        Some(near) => format!("did you mean `{}`?", typed(near, rest)),
+        None => format!("if it is a program, {run}; `tow help --all` lists the commands"),
     })
 }
 
@@ -92,4 +130,26 @@ fn other_flag(command: &str, flag: &str, rest: &[&str]) -> Option<String> {
 fn typed(command: &str, words: &[&str]) -> String {
     let words = shlex::try_join(words.iter().copied()).unwrap_or_default();
     format!("tow {command} {words}").trim_end().to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_typo_or_a_program_gets_the_command_that_was_meant() {
+        for (line, hint) in [
+            ("rnu -- make", "hint: did you mean `tow run -- make`?"),
+            ("chekpoint", "hint: did you mean `tow checkpoint`?"),
+            ("insp web", "hint: did you mean `tow inspect web`?"),
+            ("pytest -x", "`tow run -- pytest -x` runs it"),
+            ("sh", "hint: `tow run -- sh` runs it"),
+            ("./build.sh", "hint: `tow run -- ./build.sh` runs it"),
+            ("exec ls", "hint: `tow exec -- ls` runs it"),
+            ("image pul", "similar subcommand"),
+        ] {
+            let words: Vec<String> = line.split(' ').map(Into::into).collect();
+            let error = crate::cli::check(&words).unwrap_err();
+            assert!(error.to_string().contains(hint), "{line}: {error}");
+            assert_eq!(error.exit_code(), 2);
+        }
+    }
 }

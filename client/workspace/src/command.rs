@@ -4,6 +4,7 @@ pub mod interruption;
 pub mod missing;
 pub mod outcome;
 pub mod relay;
+mod shell_line;
 pub mod stop_reason;
 
 use towline_proto::v1;

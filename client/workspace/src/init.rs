@@ -3,65 +3,22 @@
 //! Apart from `idle`, a setting is active only where the default would fail. The others are shown as
 //! comments.
 
+mod node;
+mod python;
+mod toolchain;
+
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
-use crate::devcontainer;
+use crate::command::missing;
 use crate::error::{Context as _, Failure, Result};
 use crate::folder::FILE;
 use crate::frontend::Frontend;
 use crate::images::default;
-
-/// A kind of project.
-#[derive(Debug)]
-struct Language {
-    name: &'static str,
-    /// The files of which one marks such a project.
-    markers: &'static [&'static str],
-    /// The program that the local image must have.
-    program: &'static str,
-    image: &'static str,
-    command: &'static str,
-    /// The memory that its builds need, if that is more than the default.
-    memory: Option<&'static str>,
-}
-
-/// If a folder has several, the first decides. A `package.json` often only builds another project's assets.
-const LANGUAGES: &[Language] = &[
-    Language {
-        name: "Cargo",
-        markers: &["Cargo.toml"],
-        program: "cargo",
-        image: "rust:1",
-        command: "cargo test",
-        memory: Some("4g"),
-    },
-    Language {
-        name: "Go",
-        markers: &["go.mod", "go.work"],
-        program: "go",
-        image: "golang:1",
-        command: "go test ./...",
-        memory: None,
-    },
-    Language {
-        name: "Python",
-        markers: &["pyproject.toml", "requirements.txt", "setup.py"],
-        program: "python3",
-        image: "python:3",
-        command: "python3 -m pytest",
-        memory: None,
-    },
-    Language {
-        name: "npm",
-        markers: &["package.json"],
-        program: "npm",
-        image: "node:lts",
-        command: "npm test",
-        memory: None,
-    },
-];
+use crate::spec::host;
+use crate::{devcontainer, user};
+use toolchain::{Programs, Project, Toolchain};
 
 /// A `towline.toml` that has not been written yet.
 #[derive(Debug)]
@@ -69,7 +26,7 @@ const LANGUAGES: &[Language] = &[
 pub struct Proposal {
     /// The content of the file.
     pub text: String,
-    /// The kinds of project that the folder has, such as `Cargo` and `Dockerfile`.
+    /// The kinds of project that the folder has, such as `Cargo`, `uv` and `Dockerfile`.
     pub detected: Vec<&'static str>,
     /// A first command to try.
     pub command: String,
@@ -78,19 +35,24 @@ pub struct Proposal {
 impl Proposal {
     /// Looks at a folder, the selected cluster, and the programs on this process's `PATH`.
     pub fn for_folder(folder: &Path, frontend: &dyn Frontend) -> Self {
-        let path = std::env::var_os("PATH").unwrap_or_default();
+        let home = user::home();
         Self::new(folder, default::is_surely_local(frontend), |program| {
-            std::env::split_paths(&path).any(|directory| directory.join(program).is_file())
+            let installed = missing::on_path(program.as_ref());
+            installed.is_some_and(|path| host::is_served(&path, home.as_deref()))
         })
     }
 
     fn new(folder: &Path, is_local: bool, is_installed: impl Fn(&str) -> bool) -> Self {
         let has = |name: &&str| folder.join(name).is_file();
-        let languages: Vec<_> =
-            LANGUAGES.iter().filter(|language| language.markers.iter().any(has)).collect();
-        let language = languages.first();
         let dockerfile = ["Dockerfile", "Containerfile"].into_iter().find(has);
         let has_devcontainer = !devcontainer::candidates(folder).is_empty();
+        let programs = match (has_devcontainer, is_local) {
+            (true, _) => Programs::DevContainer,
+            (false, true) => Programs::Local(&is_installed),
+            (false, false) => Programs::Image,
+        };
+        let languages = Project { folder, programs }.toolchains();
+        let language = languages.first();
 
         let mut text = String::from(
             "# Settings of this folder's sandboxes. A flag of `tow run` overrides each of them.\n",
@@ -118,10 +80,10 @@ impl Proposal {
                     &image,
                 );
             }
-            Some(Language { program, .. }) => {
+            Some(Toolchain { program, .. }) => {
                 section(
                     &format!(
-                        "`{program}` is not installed on this machine, so sandboxes use an image that has it."
+                        "`{program}` is not among this machine's tools that a sandbox can use, so sandboxes use an image."
                     ),
                     true,
                     &image,
@@ -158,12 +120,13 @@ impl Proposal {
             );
         }
 
-        let mut detected: Vec<_> = languages.iter().map(|language| language.name).collect();
+        let mut detected: Vec<_> =
+            languages.iter().flat_map(|language| &language.names).copied().collect();
         detected.extend(dockerfile);
         detected.extend(has_devcontainer.then_some("dev container"));
         let flag = if has_devcontainer { " --devcontainer" } else { "" };
         let command = match language {
-            Some(language) => format!("tow run{flag} -- {}", language.command),
+            Some(language) => format!("tow run{flag} -- {}", language.command()),
             None => format!("tow shell{flag}"),
         };
         Self { text, detected, command }
@@ -240,6 +203,92 @@ mod tests {
         assert_eq!(config(&["Dockerfile"], true), (None, true));
         let remote = Proposal::new(folder_with(["go.mod"]).path(), false, |_| true);
         assert!(remote.text.contains("\nimage = \"golang:1\""), "{}", remote.text);
+    }
+
+    /// Returns the command for a folder on a machine with these programs. A file is `NAME` or
+    /// `NAME=TEXT`.
+    fn command(files: &[&str], installed: &[&str]) -> String {
+        let folder = tempfile::tempdir().unwrap();
+        for file in files {
+            let (name, text) = file.split_once('=').unwrap_or((file, ""));
+            let path = folder.path().join(name);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, text).unwrap();
+        }
+        let proposal = Proposal::new(folder.path(), true, |program| installed.contains(&program));
+        proposal.command.strip_prefix("tow run -- ").unwrap().to_owned()
+    }
+
+    #[test]
+    fn a_python_project_is_tested_with_its_own_package_manager() {
+        const DEV: &str = "pyproject.toml=dependency-groups.dev = ['pytest>=8']";
+        const EXTRA: &str = "pyproject.toml=project.optional-dependencies.test = ['pytest']";
+        for (files, expected) in [
+            (&["uv.lock", DEV][..], "uv run pytest"),
+            (&["uv.lock", EXTRA], "uv run --extra test pytest"),
+            (
+                &["uv.lock", "pyproject.toml=dependency-groups.qa = ['pytest']"],
+                "uv run --group qa pytest",
+            ),
+            (
+                &["uv.lock", "pyproject.toml=dependency-groups.'a;b' = ['pytest']"],
+                "uv run python --version",
+            ),
+            (&["pyproject.toml=[tool.uv]", "tests/a.py"], "uv run --with pytest pytest"),
+            (
+                &["pyproject.toml=tool.poetry.group.dev.dependencies.pytest = '^8'"],
+                "sh -c 'poetry install && poetry run pytest'",
+            ),
+            (&["poetry.lock", "pyproject.toml=not TOML"], "poetry install"),
+            (&["pdm.lock", DEV], "sh -c 'pdm install && pdm run pytest'"),
+            (
+                &["Pipfile=dev-packages.pytest = '*'"],
+                "sh -c 'pipenv install --dev && pipenv run pytest'",
+            ),
+            (&["setup.py", "test_a.py", ".venv/bin/pytest"], ".venv/bin/python -m pytest"),
+            (
+                &["requirements.txt"],
+                "sh -c 'python3 -m venv .venv && .venv/bin/pip install -r requirements.txt'",
+            ),
+            (
+                &[EXTRA, "tests/a.py"],
+                "sh -c 'python3 -m venv .venv && .venv/bin/pip install -e \".[test]\" pytest && \
+                 .venv/bin/python -m pytest'",
+            ),
+        ] {
+            assert_eq!(command(files, &["python3", "uv", "poetry", "pdm", "pipenv"]), expected);
+        }
+        assert_eq!(
+            command(&["uv.lock", DEV], &["python3"]),
+            "sh -c 'python3 -m pip install --quiet uv && python3 -m uv run pytest'"
+        );
+    }
+
+    #[test]
+    fn a_javascript_project_is_tested_with_its_own_package_manager() {
+        const TESTED: &str = r#"package.json={"scripts": {"test": "vitest run"}}"#;
+        const NEW: &str = r#"package.json={"scripts": {"test": "echo no test specified; exit 1"}}"#;
+        const MODULES: &str = "node_modules/a";
+        for (files, expected) in [
+            (&[TESTED, "pnpm-lock.yaml", "package-lock.json", MODULES][..], "pnpm test"),
+            (&[TESTED, "yarn.lock"], "sh -c 'yarn install && yarn test'"),
+            (&[TESTED, "bun.lock", MODULES], "bun run test"),
+            (&[TESTED, MODULES], "npm test"),
+            (&[NEW, "package-lock.json", MODULES], "npm install"),
+            (&[NEW, "pnpm-workspace.yaml", MODULES], "pnpm -r --if-present run test"),
+            (
+                &[r#"package.json={"packageManager": "yarn@4.1.0"}"#, "pnpm-lock.yaml"],
+                "yarn install",
+            ),
+            (&[r#"package.json={"scripts": {"build": "vite build"}}"#, MODULES], "npm run build"),
+            (&["package.json=[1]"], "npm install"),
+        ] {
+            assert_eq!(command(files, &["npm", "pnpm", "yarn", "bun"]), expected);
+        }
+        assert_eq!(
+            command(&[TESTED, "pnpm-lock.yaml", MODULES], &[]),
+            "sh -c 'npx --yes pnpm install && npx --yes pnpm test'"
+        );
     }
 
     #[test]

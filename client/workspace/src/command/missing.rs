@@ -1,5 +1,5 @@
 //! Explains a command that may have failed for want of something that this machine has: a
-//! dependency directory, or a program that is newer than the local image or outside it.
+//! shell, a dependency directory, or a program that is newer than the local image or outside it.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -12,6 +12,7 @@ use towline_sdk::config::write_private;
 use towline_sdk::human;
 
 use crate::command::outcome::Ended;
+use crate::command::shell_line;
 use crate::error::{self, CANNOT_EXECUTE, Exit, Failure, NOT_FOUND, Result};
 use crate::frontend::Frontend;
 use crate::guest::Guest;
@@ -24,6 +25,9 @@ const REPORTED: &str = "changed-programs";
 
 /// Maximum number of dependency directories in one hint.
 const NAMED_MAX: usize = 3;
+
+/// The directories in which package managers put a project's programs.
+const PROJECT_PROGRAMS: [&str; 3] = [".venv/bin", "venv/bin", "node_modules/.bin"];
 
 /// Adds a hint to the outcome of the command `argv`.
 pub async fn explain(
@@ -61,13 +65,61 @@ pub async fn explain(
         Err(error) => {
             let code = error::wanted_code(&error)
                 .filter(|code| [CANNOT_EXECUTE, NOT_FOUND].contains(code));
-            match code.and_then(|code| Some((code, hint(code)?))) {
-                Some((code, hint)) => Err(Failure::new(error.to_string()).code(code).hint(hint)),
-                None => Err(error),
-            }
+            let advice = match code {
+                Some(NOT_FOUND) => {
+                    let unknown = || not_a_program(found, argv.first()?);
+                    shell_line::advice(argv).or_else(unknown).or_else(|| hint(NOT_FOUND))
+                }
+                code => code.and_then(hint),
+            };
+            Err(with_hint(error, advice))
         }
         other => other,
     }
+}
+
+/// Adds a hint to the error of the command `argv` if it needs a shell. Unlike [`explain`], this needs
+/// neither the sandbox's record nor its folder.
+pub fn explain_shell_line(error: Failure, argv: &[Vec<u8>]) -> Failure {
+    let is_not_found = error::wanted_code(&error) == Some(NOT_FOUND);
+    with_hint(error, shell_line::advice(argv).filter(|_| is_not_found))
+}
+
+/// Returns the program of this name on this process's `PATH`.
+pub fn on_path(name: &Path) -> Option<PathBuf> {
+    search_path().map(|dir| dir.join(name)).find(|path| path.is_file())
+}
+
+fn with_hint(error: Failure, hint: Option<String>) -> Failure {
+    match (error::wanted_code(&error), hint) {
+        (Some(code), Some(hint)) => Failure::new(error.to_string()).code(code).hint(hint),
+        _ => error,
+    }
+}
+
+/// Explains a name that is not on this machine's `PATH` either, in a sandbox with the local image.
+fn not_a_program(found: &v1::Sandbox, command: &[u8]) -> Option<String> {
+    let name = Path::new(OsStr::from_bytes(command));
+    if !host::is_local(found) || command.contains(&b'/') || on_path(name).is_some() {
+        return None;
+    }
+    let shown = human::excerpt(&name.to_string_lossy());
+    let folder = found.spec.as_ref().and_then(|spec| spec.folder.as_ref());
+    let has = |bin: &str| {
+        folder.is_some_and(|folder| {
+            Path::new(OsStr::from_bytes(&folder.path)).join(bin).join(name).is_file()
+        })
+    };
+    Some(match PROJECT_PROGRAMS.into_iter().find(|bin| has(bin)) {
+        Some(bin) => format!(
+            "this folder has `{bin}/{shown}`, which is not on the PATH: run it by that path, or \
+             through your package manager"
+        ),
+        None => format!(
+            "it is not a program on this machine either; a sandbox does not have your shell's \
+             aliases and functions, and `type {shown}` shows what one stands for"
+        ),
+    })
 }
 
 /// Returns whether the guest's explanation of an exit can be that a file of the local image has changed.
@@ -106,9 +158,8 @@ fn missing_dependencies(paths: &[Vec<u8>], can_upload: bool) -> Option<String> {
 
 fn missing_program(found: &v1::Sandbox, command: &[u8]) -> Option<String> {
     let command = Path::new(OsStr::from_bytes(command));
-    let on_path = || search_path().map(|dir| dir.join(command)).find(|path| path.is_file());
     let program = match command.components().count() {
-        1 => on_path(),
+        1 => on_path(command),
         _ => Some(command.to_owned()).filter(|path| path.is_absolute() && path.is_file()),
     };
     let folder = found.spec.as_ref().and_then(|spec| spec.folder.as_ref());
