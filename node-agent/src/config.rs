@@ -19,6 +19,7 @@ use towline_rpc::config_file::{self, CONFIG_BYTES_MAX, shorten};
 use towline_rpc::identity::check_name;
 use towline_settings::UnknownKey;
 
+use crate::egress::advice::SettingsFile;
 use crate::egress::proxy::{ProxyMode, ProxyRules};
 use crate::egress::rules::{OperatorRules, RuleText};
 use crate::gpu::config::{GpuConfig, GpusFile};
@@ -330,6 +331,7 @@ impl Config {
         let chunk_store_mib = if file.embedded { 0 } else { CHUNK_STORE_MIB };
         let has_helper = file.helper.is_some() || helper_of_environment().is_some();
         let dir = path.with_file_name("");
+        let edited = SettingsFile::of(path, file.embedded);
         let gpus = file.gpus.map(|gpus| gpus.read(&dir, has_helper, file.isolation_process));
         Ok(Self {
             name,
@@ -405,8 +407,9 @@ impl Config {
             ready_guests,
             private_registries: file.private_registries,
             egress_proxy: ProxyRules::parse(file.egress.proxy, &file.egress.proxy_names)
-                .map_err(|error| value(error.to_string()))?,
-            egress: OperatorRules::parse(file.egress.allow).map_err(value)?,
+                .map_err(|error| value(error.to_string()))?
+                .written_in(edited.clone()),
+            egress: OperatorRules::parse(file.egress.allow).map_err(value)?.written_in(edited),
             isolation_process: file.isolation_process,
             gc: file.gc.read().map_err(value)?,
             checkpoint_bucket: file

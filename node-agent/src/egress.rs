@@ -6,6 +6,7 @@
 //! connections are limited. `screen` applies the sandbox's rules, and [`policy`] and [`proxy`] the
 //! node's. These are pure; the other modules do the I/O.
 
+pub(crate) mod advice;
 mod connection;
 pub mod dial;
 mod http;

@@ -107,11 +107,11 @@ pub(crate) fn decide_with_proxy(
     }
     if let Some(block) = blocks.first() {
         let rule = format!("{} {}", block.name, block.range);
-        return Decision { allowed: false, rule, hint: hint(&wanted, &blocks) };
+        return Decision { allowed: false, rule, hint: hint(rules, &wanted, &blocks) };
     }
     if wanted.port == MAIL_PORT {
         let rule = format!("mail port {MAIL_PORT}");
-        return Decision { allowed: false, rule, hint: hint(&wanted, &blocks) };
+        return Decision { allowed: false, rule, hint: hint(rules, &wanted, &blocks) };
     }
     Decision { allowed: true, rule: PUBLIC_RULE.into(), hint: String::new() }
 }
@@ -158,13 +158,12 @@ fn admits(rule: &Rule, wanted: &Destination<'_>, blocks: &[Special]) -> bool {
     wanted.name.is_some_and(|name| rule.matches_name(name)) && blocks.iter().all(|b| !b.guarded)
 }
 
-fn hint(wanted: &Destination<'_>, blocks: &[Special]) -> String {
-    let port = wanted.port;
+fn hint(rules: &OperatorRules, wanted: &Destination<'_>, blocks: &[Special]) -> String {
     let subject = match wanted.name {
         Some(name) if blocks.iter().all(|block| !block.guarded) => format!("name = \"{name}\""),
         _ => format!("range = \"{}\"", IpNet::from(wanted.address)),
     };
-    format!("an operator allows it in node-agent.toml: [[egress.allow]] {subject} ports = [{port}]")
+    rules.file.to_allow(&subject, wanted.port)
 }
 
 #[cfg(test)]

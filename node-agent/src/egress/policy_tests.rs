@@ -136,10 +136,10 @@ fn the_hinted_rule_allows_the_destination() {
     ];
     for (name, address, port) in cases {
         let decision = ask(Policy::Public, &none, (name, address, port));
-        let (_, rule) = decision.hint.split_once("[[egress.allow]] ").unwrap();
-        let text = rule.replace(" ports", "\nports");
-        let text: RuleText = toml::from_str(&text).unwrap();
-        let rules = OperatorRules::parse(vec![text]).unwrap();
+        let table = decision.hint.split('\'').nth(1).unwrap().replace(r"\n", "\n");
+        let table: toml::Table = table.parse().unwrap();
+        let texts: Vec<RuleText> = table["egress"]["allow"].clone().try_into().unwrap();
+        let rules = OperatorRules::parse(texts).unwrap();
         assert!(ask(Policy::Public, &rules, (name, address, port)).allowed, "{}", decision.hint);
     }
 }

@@ -10,6 +10,7 @@ use serde::Deserialize;
 use towline_proto::v1::EgressProtocol;
 use towline_proxy::{Proxies, Proxy};
 
+use super::advice::SettingsFile;
 use super::name::TargetName;
 use super::policy::{Decision, MAIL_PORT};
 
@@ -68,6 +69,7 @@ enum Pattern {
 pub struct ProxyRules {
     mode: ProxyMode,
     names: Vec<Pattern>,
+    file: SettingsFile,
 }
 
 impl ProxyRules {
@@ -85,7 +87,13 @@ impl ProxyRules {
             };
             pattern.ok_or_else(|| ProxyNamesError::Entry(text.clone()))
         };
-        Ok(Self { mode, names: names.iter().map(pattern).collect::<Result<_, _>>()? })
+        let names = names.iter().map(pattern).collect::<Result<_, _>>()?;
+        Ok(Self { mode, names, file: SettingsFile::default() })
+    }
+
+    /// Sets the file that hints name.
+    pub(crate) fn written_in(self, file: SettingsFile) -> Self {
+        Self { file, ..self }
     }
 }
 
@@ -170,10 +178,7 @@ impl EgressProxy {
                 hint: String::new(),
             });
         }
-        let hint = format!(
-            "if only the proxy can resolve it, an operator allows it in node-agent.toml: [egress] \
-             proxy_names = [\"{name}\"]"
-        );
+        let hint = self.rules.file.to_resolve_by_proxy(name.as_str());
         looks_public(name).then(|| Decision {
             allowed: false,
             rule: "unresolved name".into(),

@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::Deserialize;
 
+use super::advice::SettingsFile;
 use super::name::{NameError, TargetName};
 
 /// Keys of one rule.
@@ -64,7 +65,11 @@ pub struct Rule {
 
 /// All of the operator's allow rules.
 #[derive(Debug, Clone, Default)]
-pub struct OperatorRules(Vec<Rule>);
+pub struct OperatorRules {
+    rules: Vec<Rule>,
+    /// The file that takes further rules.
+    pub(crate) file: SettingsFile,
+}
 
 impl OperatorRules {
     /// Validates the rules of a configuration file.
@@ -73,12 +78,18 @@ impl OperatorRules {
             return Err(format!("`egress.allow` has {} rules; at most {RULES_MAX}", texts.len()));
         }
         let rules: Result<_, _> = texts.into_iter().map(Rule::parse).collect();
-        rules.map(Self).map_err(|error| error.to_string())
+        let rules = rules.map_err(|error: RuleError| error.to_string())?;
+        Ok(Self { rules, file: SettingsFile::default() })
+    }
+
+    /// Sets the file that hints name.
+    pub(crate) fn written_in(self, file: SettingsFile) -> Self {
+        Self { file, ..self }
     }
 
     /// Returns the rules that cover this port.
     pub(crate) fn for_port(&self, port: u16) -> impl Iterator<Item = &Rule> {
-        self.0.iter().filter(move |rule| rule.has_port(port))
+        self.rules.iter().filter(move |rule| rule.has_port(port))
     }
 }
 
