@@ -7,18 +7,19 @@ use std::os::unix::ffi::OsStringExt as _;
 
 use clap::Args;
 use towline_proto::v1;
-use towline_sdk::ids;
 use towline_sdk::user::UserSpec;
+use towline_sdk::{ErrorKind, human, ids};
 use towline_workspace::cluster::{Cluster, Start};
 use towline_workspace::command::{apply_config, check, missing, report_failure_cause, stop_reason};
 use towline_workspace::folder::{self, ProjectFolder};
+use towline_workspace::frontend::Frontend as _;
 use towline_workspace::guest::Guest;
 use towline_workspace::sync::{self, hooks};
 use towline_workspace::{blocked, devcontainer, ports, preferences, sandbox, select, spec};
 
 use crate::args::{AutoPublishArgs, EnvArgs, ForwardArgs, UNNAMED, refuse_detached};
 use crate::env::Env;
-use crate::error::{Exit, Outcome};
+use crate::error::{Exit, Failure, Outcome, to_failure};
 use crate::foreground::{finish, start_and_follow};
 use crate::tunnel::exec::Dialer as _;
 use crate::tunnel::tty::{self, TtyArgs};
@@ -68,7 +69,41 @@ pub struct ExecArgs {
 pub(super) async fn run(mut args: ExecArgs, env: &Env) -> Outcome {
     if args.name == UNNAMED {
         args.name = Box::pin(take_name(&mut args.command, env)).await?;
+        return Box::pin(execute(args, env)).await;
     }
+    let name = args.name.clone();
+    // With `--project`, the hint says how to list that project's sandboxes.
+    let is_plain = env.project().is_none();
+    let error = match Box::pin(execute(args, env)).await {
+        Ok(exit) => return Ok(exit),
+        Err(error) => to_failure(error),
+    };
+    // In `tow exec ls -l`, the command's first word is taken for the sandbox.
+    if !is_plain || !Box::pin(is_unknown(&name, &error, env)).await {
+        return Err(error.into());
+    }
+    let name = human::excerpt(&name);
+    let hint = format!(
+        "if `{name}` is the command, `tow exec -- {name} …` runs it in this folder's sandbox; \
+         `tow ls` lists sandboxes"
+    );
+    Err(error.hint(hint).into())
+}
+
+/// Returns whether the cause of an error is that no sandbox has this name.
+async fn is_unknown(name: &str, error: &Failure, env: &Env) -> bool {
+    if error.find::<sandbox::NoSuchSandbox>().is_some() {
+        return true;
+    }
+    // The daemon reports an unknown name like any other invalid request.
+    if error.sdk_kind() != Some(ErrorKind::Stream(v1::StreamErrorCode::Invalid)) {
+        return false;
+    }
+    let Ok(cluster) = Cluster::open(env, Start::UnlessDown).await else { return false };
+    matches!(select::is_sandbox(&cluster, name).await, Ok(false))
+}
+
+async fn execute(args: ExecArgs, env: &Env) -> Outcome {
     let terminal = if args.detach { None } else { args.tty.terminal() };
     refuse_detached(&args.forward, args.detach)?;
     let forwards = args.forward.forwards();
@@ -118,7 +153,7 @@ pub(super) async fn run(mut args: ExecArgs, env: &Env) -> Outcome {
     };
     let ended = match synced {
         Some((found, _)) => Box::pin(missing::explain(&guest, found, &argv, ended, env)).await?,
-        None => ended?,
+        None => ended.map_err(|error| missing::explain_shell_line(error, &argv))?,
     };
     match synced {
         Some((found, _)) => report_failure_cause(&guest, found, &ended, env).await,

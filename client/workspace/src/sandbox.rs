@@ -46,6 +46,11 @@ pub fn explain_unsupported(error: towline_sdk::Error, name: &str) -> Failure {
         .because(error)
 }
 
+/// The cause of the failure of [`find`] for an unknown id or name.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct NoSuchSandbox(String);
+
 /// Returns the sandbox with this id or name, or the current folder's for [`select::CURRENT`]. Fails if
 /// there is none.
 pub async fn find(cluster: &Cluster, id_or_name: &str) -> Result<v1::Sandbox> {
@@ -55,9 +60,11 @@ pub async fn find(cluster: &Cluster, id_or_name: &str) -> Result<v1::Sandbox> {
     cluster.find_own_sandbox(id_or_name).await?.ok_or_else(|| {
         let text = format!("there is no sandbox `{}`", human::printable(id_or_name));
         match cluster.project().map(human::printable) {
-            Some(project) => Failure::new(format!("{text} in project `{project}`"))
-                .hint(format!("`tow ls --project {project}` lists its sandboxes")),
-            None => Failure::new(text).hint("`tow ls` lists sandboxes"),
+            Some(project) => {
+                Failure::other(NoSuchSandbox(format!("{text} in project `{project}`")))
+                    .hint(format!("`tow ls --project {project}` lists its sandboxes"))
+            }
+            None => Failure::other(NoSuchSandbox(text)).hint("`tow ls` lists sandboxes"),
         }
     })
 }
