@@ -1,10 +1,12 @@
 //! Prints sandboxes: as a table, or one by one as they become ready.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use towline_proto::v1;
 use towline_sdk::{human, relocation, sleep};
 use towline_workspace::cluster::Cluster;
 use towline_workspace::session::Readiness;
-use towline_workspace::{local_image, sandbox};
+use towline_workspace::{local_image, sandbox, select, state};
 
 use crate::env::Env;
 use crate::error::{Exit, Outcome};
@@ -16,9 +18,47 @@ pub(crate) const HEADING: [&str; 7] =
 /// Index of the age column, which changes without an event.
 pub(crate) const AGE: usize = 5;
 
-pub(crate) fn table(all: &[v1::Sandbox]) -> Vec<String> {
+/// How each sandbox of a complete list relates to its folder and to the other sandboxes.
+#[derive(Debug, Default)]
+pub(crate) struct Marks {
+    defaults: BTreeSet<Vec<u8>>,
+    names: BTreeMap<Vec<u8>, String>,
+}
+
+impl Marks {
+    pub(crate) fn of(all: &[v1::Sandbox]) -> Self {
+        let names = all.iter().map(|one| (one.id.clone(), sandbox::name(one))).collect();
+        Self { defaults: select::folder_defaults(all), names }
+    }
+
+    /// Returns whether `tow run` uses the sandbox in its folder.
+    pub(crate) fn is_default(&self, one: &v1::Sandbox) -> bool {
+        self.defaults.contains(&one.id)
+    }
+
+    /// Returns a sandbox's row, with its mark after the folder.
+    pub(crate) fn row(&self, one: &v1::Sandbox) -> Vec<String> {
+        let mut row = row(one);
+        if let (Some(folder), Some(mark)) = (row.last_mut(), self.mark(one)) {
+            *folder = format!("{folder} ({mark})").trim_start().to_owned();
+        }
+        row
+    }
+
+    fn mark(&self, one: &v1::Sandbox) -> Option<String> {
+        let has_folder = one.spec.as_ref().is_some_and(|spec| spec.folder.is_some());
+        match one.forked_from.as_ref().map(|origin| self.names.get(&origin.sandbox_id)) {
+            Some(Some(source)) => Some(format!("fork of {source}")),
+            Some(None) => Some("fork".to_owned()),
+            None if self.is_default(one) => Some("default".to_owned()),
+            None => (has_folder && state::is_fork(one)).then(|| "private copy".to_owned()),
+        }
+    }
+}
+
+pub(crate) fn table(all: &[v1::Sandbox], marks: &Marks) -> Vec<String> {
     let mut rows = vec![HEADING.map(str::to_owned).to_vec()];
-    rows.extend(all.iter().map(row));
+    rows.extend(all.iter().map(|one| marks.row(one)));
     gpus::insert_column(&mut rows, AGE + 1, "CHECKPOINT", all.iter().map(storage::checkpoint));
     gpus::insert_column(&mut rows, AGE, "GPUS", all.iter().map(gpus::of_sandbox));
     human::table(&rows)
@@ -88,4 +128,36 @@ pub(crate) async fn print_when_ready(
         }
     }
     failed.map_or(Ok(Exit::OK), |error| Err(error.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn in_folder(id: u8, path: &str) -> v1::Sandbox {
+        let folder = Some(v1::Folder { path: path.into(), ..Default::default() });
+        let spec = v1::SandboxSpec { name: format!("box{id}"), folder, ..Default::default() };
+        v1::Sandbox {
+            id: vec![id; 16],
+            created_ms: id.into(),
+            spec: Some(spec),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn forks_and_the_default_of_each_folder_are_marked() {
+        let fork = |id, source| {
+            let origin = v1::ForkOrigin { sandbox_id: vec![source; 16], ..Default::default() };
+            v1::Sandbox { forked_from: Some(origin), ..in_folder(id, "/a") }
+        };
+        let all =
+            [in_folder(2, "/a"), in_folder(1, "/a"), in_folder(3, "/b"), fork(4, 1), fork(5, 9)];
+        let marks = Marks::of(&all);
+        let folders: Vec<String> = all.iter().filter_map(|one| marks.row(one).pop()).collect();
+        assert_eq!(
+            folders,
+            ["/a (default)", "/a", "/b (default)", "/a (fork of box1)", "/a (fork)"]
+        );
+    }
 }

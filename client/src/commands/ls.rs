@@ -18,7 +18,7 @@ use towline_workspace::sandbox;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
 use crate::output::{gpus, json, storage};
-use crate::sandbox_list::{AGE, HEADING, row, table};
+use crate::sandbox_list::{AGE, HEADING, Marks, row, table};
 
 /// Arguments of `tow ls`.
 #[derive(Debug, Args)]
@@ -81,6 +81,7 @@ pub(super) async fn run(args: LsArgs, env: &Env) -> Outcome {
         true => cluster.list_sandboxes_stale().await.map(|(all, as_of)| (all, Some(as_of)))?,
         false => (cluster.list_sandboxes(None).await?, None),
     };
+    let marks = Marks::of(&all);
     all.retain(|one| matches(&args.filter, one));
     if let Some(as_of) = as_of {
         match env.printer.json() || args.names {
@@ -90,11 +91,15 @@ pub(super) async fn run(args: LsArgs, env: &Env) -> Outcome {
         }
     }
     if env.printer.json() {
-        all.iter().try_for_each(|sandbox| env.printer.object(&object(sandbox, as_of)))?;
+        for sandbox in &all {
+            let mut object = object(sandbox, as_of);
+            object["folder_default"] = marks.is_default(sandbox).into();
+            env.printer.object(&object)?;
+        }
     } else if args.names {
         all.iter().try_for_each(|one| env.printer.answer(sandbox::name(one)))?;
     } else {
-        table(&all).iter().try_for_each(|line| env.printer.answer(line))?;
+        table(&all, &marks).iter().try_for_each(|line| env.printer.answer(line))?;
     }
     Ok(Exit::OK)
 }

@@ -28,6 +28,7 @@ pub struct PsArgs {
 pub(super) async fn run(args: PsArgs, quiet: bool, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let mut listed = cluster.list_sandboxes(None).await?;
+    let marks = sandbox_list::Marks::of(&listed);
     // As in Docker, a filter on the state implies `--all`.
     let lists_all = args.all || args.filter.iter().any(|filter| matches!(filter, Filter::State(_)));
     listed.retain(|one| lists_all || one.sleep.is_some() || !sandbox::has_stopped(one));
@@ -37,7 +38,9 @@ pub(super) async fn run(args: PsArgs, quiet: bool, env: &Env) -> Outcome {
     } else if quiet {
         listed.iter().try_for_each(|one| env.printer.answer(sandbox::name(one)))?;
     } else {
-        sandbox_list::table(&listed).iter().try_for_each(|line| env.printer.answer(line))?;
+        sandbox_list::table(&listed, &marks)
+            .iter()
+            .try_for_each(|line| env.printer.answer(line))?;
     }
     Ok(Exit::OK)
 }

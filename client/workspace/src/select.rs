@@ -1,5 +1,7 @@
 //! Selects an existing sandbox for a folder.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use towline_proto::v1::{self, Desired};
 use towline_sdk::ErrorKind;
 
@@ -36,6 +38,18 @@ pub(crate) fn rank(found: &v1::Sandbox) -> impl Ord + use<> {
 /// Returns whether a sandbox is a candidate for the default of the user's own commands.
 pub(crate) fn can_be_default(found: &v1::Sandbox) -> bool {
     usable(found) && !state::is_fork(found) && state::agent(found).is_none()
+}
+
+/// Returns the ids of the sandboxes that [`folder_sandbox`] selects, one for each folder in `all`.
+pub fn folder_defaults(all: &[v1::Sandbox]) -> BTreeSet<Vec<u8>> {
+    let mut candidates: Vec<_> =
+        all.iter().filter(|found| usable(found) && !state::is_fork(found)).collect();
+    candidates.sort_by_cached_key(|found| rank(found));
+    let by_folder = candidates.into_iter().filter_map(|found| {
+        let folder = found.spec.as_ref()?.folder.as_ref()?;
+        Some(((&folder.path, folder.device, folder.inode), found.id.clone()))
+    });
+    by_folder.collect::<BTreeMap<_, _>>().into_values().collect()
 }
 
 /// Returns whether `tow run` can reuse the sandbox: it is neither being removed nor created by
