@@ -7,6 +7,8 @@ from pathlib import Path
 from table import ROOT, Shard
 
 FOLDER = ROOT / "tests/scenarios"
+# The start of the line in which a module says how much it has run.
+COUNTED = "COUNTED: "
 # On this signal pytest still cleans up and writes its report.
 DEADLINE = ["timeout", "--foreground", "--signal=INT", "--kill-after=2m", "45m"]
 
@@ -28,7 +30,9 @@ def run_module(selection: str, env: dict[str, str], folder: Path) -> bool:
                           env=env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
                           text=True, errors="replace", check=False)
     has_passed = done.returncode == 0
-    details = done.stdout.strip().rpartition("\n")[2] if has_passed else f"\n{done.stdout}"
+    lines = done.stdout.strip().splitlines()
+    counts = [line.removeprefix(COUNTED) for line in lines if line.startswith(COUNTED)]
+    details = "; ".join([*lines[-1:], *counts]) if has_passed else f"\n{done.stdout}"
     print(f"{'PASS' if has_passed else 'FAIL':>12} [{time.monotonic() - began:8.3f}s] {selection}: {details}", flush=True)
     return has_passed
 

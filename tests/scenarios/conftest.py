@@ -47,3 +47,20 @@ def pytest_runtest_makereport() -> Generator[None, Any, None]:
     report = (yield).get_result()
     if report.failed:
         report.sections.append(("The ends of the logs", harness.log_tails()))
+
+
+@pytest.fixture(autouse=True)
+def sync_misses_nothing() -> Generator[None, None, None]:
+    """Fails a test in which a fresh scan found a change that sync had missed."""
+    yield
+    patterns = [f"{'*/' * depth}state/towline/sync/metrics.prom" for depth in (1, 2, 3)]
+    files = [file for pattern in patterns for file in harness.root.glob(pattern)] if harness.root else []
+    repairs = {str(file): file.read_text() for file in files}
+    for file in files:
+        file.unlink()
+    assert not repairs
+
+
+def pytest_terminal_summary(terminalreporter: Any) -> None:
+    if harness.counts:
+        terminalreporter.write_line("COUNTED: " + ", ".join(f"{count} {what}" for what, count in harness.counts.items()))

@@ -1,4 +1,5 @@
 """The namespaces, temporary directory and processes of one run."""
+import collections
 import contextlib
 import ctypes
 import os
@@ -19,6 +20,8 @@ CLONE_NEWNET = 0x40000000
 
 # Set by `session`: the folder of the binaries, the temporary directory, and its clean-up actions.
 binaries = root = cleanup = None
+# What the tests have counted, by its name in the plural. The run prints it.
+counts: collections.Counter[str] = collections.Counter()
 
 
 @contextlib.contextmanager

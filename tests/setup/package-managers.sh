@@ -3,7 +3,7 @@
 # one directory for each argument. A directory has its programs in `bin`, and works wherever it is
 # mounted. The default is all of them.
 #
-#   tests/setup/package-managers.sh [uv|pnpm|yarn|husky|poetry|pre-commit|berry|backends]...
+#   tests/setup/package-managers.sh [uv|pnpm|yarn|husky|poetry|pre-commit|berry|backends|samples]...
 set -eu
 uv=0.14.0
 poetry=2.5.4
@@ -16,6 +16,8 @@ yarn=1.22.22
 # Yarn's current line, which is installed as `berry`.
 berry=4.19.0
 husky=9.1.7
+# The packages that the guide for Python adds. uv also locks colorama, which pytest needs on Windows.
+samples="pytest==9.2.0 humanize==4.17.0 colorama==0.4.6"
 
 # Installs a Python package into a virtualenv. Its own scripts name the directory, so they are not used.
 from_pypi() {
@@ -39,13 +41,14 @@ dir="${XDG_CACHE_HOME:-$HOME/.cache}/towline-package-managers"
 mkdir -p "$dir"
 exec 9>"$dir/lock"
 flock 9
-[ $# -gt 0 ] || set -- uv pnpm yarn husky poetry pre-commit berry backends
+[ $# -gt 0 ] || set -- uv pnpm yarn husky poetry pre-commit berry backends samples
 for name; do
   case "$name" in
   uv) package="uv==$uv" ;;
   poetry) package="poetry==$poetry" ;;
   pre-commit) package="pre-commit==$pre_commit" ;;
   backends) package="setuptools==$setuptools poetry-core==$poetry_core" ;;
+  samples) package=$samples ;;
   pnpm) package="pnpm@$pnpm" ;;
   yarn) package="yarn@$yarn" ;;
   berry) package="@yarnpkg/cli-dist@$berry" ;;
@@ -61,8 +64,8 @@ for name; do
     uv) /usr/bin/python3 -m pip install --quiet --root-user-action=ignore --upgrade --target "$tool" "$package" ;;
     poetry) from_pypi poetry ;;
     pre-commit) from_pypi pre_commit ;;
-    # Only the wheels, which the tests serve for editable installs.
-    backends) echo "$package" | xargs /usr/bin/python3 -m pip download --quiet --dest "$tool" ;;
+    # Only the wheels, which the tests serve.
+    backends | samples) echo "$package" | xargs /usr/bin/python3 -m pip download --quiet --dest "$tool" ;;
     berry) from_npm yarn ;;
     *) from_npm "$name" ;;
     esac >&2

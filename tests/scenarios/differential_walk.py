@@ -1,0 +1,73 @@
+"""Describes a folder as JSON: its entries, and what git says about each repository in it.
+
+The same program runs in the plain folder, the local folder and the sandbox. It shares no code with Towline's
+scanner, and asks git which paths are ignored.
+"""
+import hashlib
+import json
+import os
+import stat
+import subprocess
+import sys
+from typing import Any
+
+# Git can store the same state in these in many ways, so `QUESTIONS` compares their meaning.
+GIT_STORAGE = {"index", "logs", "objects", "packed-refs", "refs"}
+QUESTIONS = {
+    "status": "status --porcelain=v2 --branch --untracked-files=all",
+    "refs": "for-each-ref",
+    "index": "ls-files --stage -v",
+    "stashes": "stash list --format=%H",
+    "objects": "rev-list --all --objects --count",
+}
+
+
+def describe(path: str) -> dict[str, Any]:
+    found = os.lstat(path)
+    mode = oct(stat.S_IMODE(found.st_mode))
+    if stat.S_ISLNK(found.st_mode):
+        return {"kind": "link", "content": os.readlink(path)}
+    if stat.S_ISDIR(found.st_mode):
+        return {"kind": "directory", "mode": mode}
+    if not stat.S_ISREG(found.st_mode):
+        return {"kind": "special", "mode": mode}
+    try:
+        with open(path, "rb") as file:
+            content = hashlib.file_digest(file, "sha1").hexdigest()
+    except PermissionError:
+        content = f"{found.st_size} unreadable bytes"
+    return {"kind": "file", "mode": mode, "content": content, "time": found.st_mtime_ns}
+
+
+def git(repository: str, words: str) -> str:
+    # Looking must change nothing, and must find no repository further up.
+    env = os.environ | {"GIT_OPTIONAL_LOCKS": "0", "GIT_DIR": ".git", "GIT_WORK_TREE": "."}
+    done = subprocess.run(["git", "-c", "core.fsmonitor=false", *words.split()], cwd=repository, env=env,
+                          stdin=subprocess.DEVNULL, capture_output=True, check=False)
+    return os.fsdecode(done.stdout) if done.returncode == 0 else f"exit status {done.returncode}"
+
+
+def walk() -> dict[str, Any]:
+    entries, repositories, ignored = {}, {}, []
+    for folder, directories, files in os.walk("."):
+        names = {*directories, *files}
+        # Towline keeps the sandbox's versions of conflicts here, and `tow sync` lists those.
+        skipped = {".tow"} if folder == "." else set()
+        if ".git" in folder.split("/") and "HEAD" in files and "logs" not in folder.split("/"):
+            skipped = GIT_STORAGE | {name for name in names if name.startswith("sharedindex.")}
+        directories[:] = set(directories) - skipped
+        for name in names - skipped:
+            path = os.path.join(folder, name)[2:]
+            try:
+                entries[path] = describe(path)
+            except OSError as error:
+                entries[path] = {"kind": error.strerror}
+        if ".git" in names:
+            repositories[folder[2:]] = {name: git(folder, words) for name, words in QUESTIONS.items()}
+            listed = git(folder, "ls-files -z --others --ignored --exclude-standard --directory")
+            ignored += [os.path.join(folder, path)[2:].rstrip("/") for path in listed.split("\0")[:-1]]
+    return {"entries": entries, "repositories": repositories, "ignored": ignored}
+
+
+if __name__ == "__main__":
+    json.dump(walk(), sys.stdout)

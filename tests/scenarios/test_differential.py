@@ -1,0 +1,82 @@
+"""`tow run -- COMMAND` leaves what COMMAND leaves without Towline, with real tools."""
+import itertools
+import unittest
+
+import differential_workflows as workflows
+from differential import Side, Twins
+from differential_laptop import ORDINARY_UID, Laptop, installed, laptop
+from differential_registry import registry
+from differential_workflows import Workflow
+from harness import long_only
+
+IN_SANDBOX = [Side.SANDBOX]
+SANDBOX_FIRST = [Side.SANDBOX, Side.LOCAL]
+LOCAL_FIRST = [Side.LOCAL, Side.SANDBOX]
+
+
+def play(machines: Laptop, workflow: Workflow, sides: list[Side]) -> None:
+    """Runs a workflow's steps on the given sides in turn."""
+    start = workflow.environment + "\n"
+    setup = f"{start}git init -q -b main\n{workflow.setup}\n{workflows.COMMIT}"
+    with Twins(machines, workflow.files, setup) as twins:
+        for step, side in zip(workflow.steps, itertools.cycle(sides)):
+            script, status = (step, 0) if isinstance(step, str) else step
+            if side is Side.LOCAL and twins.behind:
+                twins.step(side, start + workflow.install, start + workflow.probe)
+            twins.step(side, start + script, start + workflow.probe, status)
+
+
+class Short(unittest.TestCase):
+    def check(self, workflow: Workflow, sides: list[Side]) -> None:
+        play(laptop("uv", "pnpm", "husky"), workflow, sides)
+
+    def test_uv(self) -> None:
+        self.check(workflows.UV, SANDBOX_FIRST)
+
+    def test_pnpm(self) -> None:
+        self.check(workflows.PNPM, IN_SANDBOX)
+
+    def test_copies(self) -> None:
+        self.check(workflows.COPIES, IN_SANDBOX)
+
+    def test_sparse_checkout(self) -> None:
+        self.check(workflows.SPARSE, SANDBOX_FIRST)
+
+    def test_husky(self) -> None:
+        self.check(workflows.HUSKY, IN_SANDBOX)
+
+
+def on_all_sides(tools: list[str], **named: Workflow) -> type[unittest.TestCase]:
+    """Returns a class with a test for each workflow and each order of sides."""
+    orders = {"in_the_sandbox": IN_SANDBOX, "sandbox_first": SANDBOX_FIRST, "local_first": LOCAL_FIRST}
+
+    def case(workflow: Workflow, sides: list[Side]) -> object:
+        return lambda self: play(laptop(*tools), workflow, sides)
+
+    tests = {f"test_{name}_{order}": case(workflow, sides)
+             for name, workflow in named.items() for order, sides in orders.items()}
+    return long_only(type("Workflows", (unittest.TestCase,), tests))
+
+
+class Python(on_all_sides(["uv", "poetry"], uv=workflows.UV, uv_workspace=workflows.UV_WORKSPACE, pip=workflows.PIP,
+                          poetry=workflows.POETRY)):
+    def setUp(self) -> None:
+        registry().add_wheels(installed("backends"))
+
+
+Node = on_all_sides(["pnpm", "yarn", "berry"], pnpm=workflows.PNPM, pnpm_reinstall=workflows.PNPM_REINSTALL,
+                    npm=workflows.NPM, yarn=workflows.YARN, berry=workflows.BERRY)
+Builds = on_all_sides(["rust"], cargo=workflows.CARGO, make=workflows.MAKE, copies=workflows.COPIES,
+                      more_copies=workflows.MORE_COPIES)
+Git = on_all_sides(["husky", "pre-commit"], history=workflows.HISTORY, sparse=workflows.SPARSE,
+                   sparse_index=workflows.SPARSE_INDEX, submodules=workflows.SUBMODULES, worktrees=workflows.WORKTREES,
+                   husky=workflows.HUSKY, pre_commit=workflows.PRE_COMMIT)
+
+
+@long_only
+class OrdinaryUserInMicroVm(unittest.TestCase):
+    def test_uv_project(self) -> None:
+        play(laptop("uv", "pnpm", uid=ORDINARY_UID), workflows.UV, IN_SANDBOX)
+
+    def test_pnpm_workspace(self) -> None:
+        play(laptop("uv", "pnpm", uid=ORDINARY_UID), workflows.PNPM, IN_SANDBOX)
