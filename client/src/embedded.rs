@@ -14,6 +14,7 @@ mod enroll;
 mod health;
 mod layout;
 mod lock;
+mod ports;
 mod start;
 mod stop;
 mod supervisor;

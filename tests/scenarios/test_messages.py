@@ -4,6 +4,7 @@ import os
 import re
 import select
 import shlex
+import signal
 import socket
 import subprocess
 import termios
@@ -11,7 +12,7 @@ import unittest
 
 from clusters import Embedded, embedded
 from guides import ESCAPES
-from harness import TIMEOUT, run, wait_for
+from harness import TIMEOUT, processes, run, wait_for
 from network import unique
 
 
@@ -163,7 +164,15 @@ class Terminals(Case):
     def test_no_spinner_stays_above_a_result(self):
         name = self.tow("create", *self.client.flags()).out
         self.tow("exec", name, "touch", "/added")
-        lines = self.typed("diff", name) + self.typed("rm", name)
+        # The comparison waits for the stopped daemon, so its spinner appears.
+        daemon, = [pid for pid, command in processes(self.client.root).items() if command.endswith("tow daemon ")]
+        os.kill(daemon, signal.SIGSTOP)
+        try:
+            diff = self.start("diff", name)
+            diff.until("comparing")
+        finally:
+            os.kill(daemon, signal.SIGCONT)
+        lines = diff.screen() + self.typed("rm", name)
         self.assertIn("A /added", [line[:8] for line in lines])
         self.assertNotRegex("".join(lines), "[\u2800-\u28ff]")
 
@@ -200,13 +209,16 @@ class Stopping(Case):
         name = self.tow("run", "-d", "-p", port, *self.client.flags(), "--", "sleep", "600").out
         self.tow("down")
         self.assertTrue(is_free(port))
+        self.tow("up", "--detach")
+        self.assertFalse(is_free(port))
+        self.tow("down")
 
         up = self.start("up")
         up.until("Ctrl-C stops it")
         wait_for("the port", lambda: not is_free(port))
         self.tow("start", name)
         up.type("\x03")
-        self.assertEqual([line.removeprefix("^C") for line in up.screen()], [
+        self.assertEqual([line.removeprefix("^C") for line in up.screen() if line != "^C"], [
             "the embedded cluster is up; Ctrl-C stops it",
             "the embedded cluster is down; 1 sandbox was stopped, its disk is kept"])
         self.assertTrue(is_free(port))

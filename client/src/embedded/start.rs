@@ -53,7 +53,12 @@ pub async fn start_detached(layout: &Layout, printer: &Printer) -> anyhow::Resul
     let lines = child.stdout.take().context("the supervisor has no stdout")?;
     let progress = printer.progress("starting the embedded cluster");
     match timeout_at(Instant::now() + START_TIMEOUT, follow(lines, &progress)).await {
-        Ok(Startup::Ready) => Ok(()),
+        Ok(Startup::Ready) => {
+            if let Err(error) = Box::pin(super::ports::update()).await {
+                tracing::debug!(%error, "the published ports return with a delay");
+            }
+            Ok(())
+        }
         Ok(Startup::AlreadyRunning) => wait_for_other(layout, printer).await,
         Ok(Startup::Failed(report)) if report.hint.is_empty() => Err(Failure::new(report.text)
             .hint("`tow doctor` checks this machine; `tow up -v` shows the servers' logs")

@@ -3,11 +3,8 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use towline_daemon::client::DaemonClient;
-use towline_daemon::runtime_dir::RuntimeDir;
 use towline_proto::v1;
 use towline_rpc::status::RpcError;
-use towline_sdk::config::EMBEDDED;
 use towline_sdk::session::new_key;
 
 use super::enroll::{self, Admin};
@@ -79,19 +76,10 @@ pub(crate) async fn wind_down(layout: &Layout, printer: &Printer) -> anyhow::Res
         0
     });
     std::fs::write(layout.down_mark(), b"").context("marking the cluster as down")?;
-    if let Err(error) = Box::pin(free_ports()).await {
+    if let Err(error) = Box::pin(super::ports::update()).await {
         printer.warning(format!("published ports may still be in use: {error:#}"));
     }
     Ok(stopped)
-}
-
-/// Makes the daemon close the cluster's listeners now. It looks at the mark before it lists ports.
-async fn free_ports() -> anyhow::Result<()> {
-    let daemon = DaemonClient::new(RuntimeDir::discover()?, EMBEDDED)?;
-    if daemon.status().await?.is_some_and(|status| status.ports > 0) {
-        daemon.list_ports(v1::ListPorts::default()).await?;
-    }
-    Ok(())
 }
 
 async fn stop_sandboxes(layout: &Layout) -> anyhow::Result<usize> {

@@ -3,53 +3,97 @@
 //! It appears only on a terminal, and is cleared before a command's own output begins. Whatever is
 //! printed meanwhile goes through [`above`].
 
+use std::io::{self, Write as _};
 use std::sync::LazyLock;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
+use parking_lot::Mutex;
 pub use towline_workspace::frontend::Progress;
 use towline_workspace::frontend::ProgressLine;
+
+/// An operation that ends sooner writes nothing to the terminal.
+const SHOW_DELAY: Duration = Duration::from_millis(200);
+
+/// Interval between two frames.
+const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The visible lines. Concurrent operations get one each.
 static LINES: LazyLock<MultiProgress> = LazyLock::new(MultiProgress::new);
 
 /// The number of visible lines.
-static VISIBLE: AtomicUsize = AtomicUsize::new(0);
+static VISIBLE: Mutex<usize> = Mutex::new(0);
 
 /// Runs `print` with the visible lines erased, and draws them again below its output. Output that
 /// moves the cursor away from a spinner would leave the spinner on the screen.
 pub(crate) fn above<T>(print: impl FnOnce() -> T) -> T {
-    if VISIBLE.load(Ordering::Relaxed) == 0 { print() } else { LINES.suspend(print) }
+    let visible = VISIBLE.lock();
+    if *visible == 0 { print() } else { LINES.suspend(print) }
 }
 
-/// A visible progress line. Dropping it clears the line.
+/// A progress line. Dropping it clears the line.
 #[derive(Debug)]
-pub(super) struct Spinner(ProgressBar);
+pub(super) struct Spinner {
+    bar: ProgressBar,
+    /// The thread that draws the line, and a sender whose end stops it.
+    drawing: Option<(JoinHandle<()>, mpsc::Sender<()>)>,
+}
 
 impl Spinner {
     pub(super) fn start(text: String) -> Self {
-        VISIBLE.fetch_add(1, Ordering::Relaxed);
-        let bar = LINES.add(ProgressBar::new_spinner());
         let style = ProgressStyle::with_template("{spinner} {msg} ({elapsed})")
             .unwrap_or_else(|_| ProgressStyle::default_spinner());
-        bar.set_style(style);
-        bar.set_message(text);
-        bar.enable_steady_tick(Duration::from_millis(100));
-        Self(bar)
+        let bar = ProgressBar::hidden().with_style(style).with_message(text);
+        let (running, ended) = mpsc::channel();
+        let drawn = bar.clone();
+        let thread = std::thread::Builder::new().spawn(move || draw(drawn, &ended));
+        Self { bar, drawing: thread.ok().map(|thread| (thread, running)) }
+    }
+}
+
+/// Shows a line until its operation has ended.
+fn draw(bar: ProgressBar, ended: &mpsc::Receiver<()>) {
+    let outlasts = |time| ended.recv_timeout(time) == Err(RecvTimeoutError::Timeout);
+    if !outlasts(SHOW_DELAY) || LINES.is_hidden() {
+        return;
+    }
+    let mut visible = VISIBLE.lock();
+    if *visible == 0 {
+        move_to_empty_line();
+    }
+    *visible += 1;
+    let bar = LINES.add(bar);
+    drop(visible);
+    bar.tick();
+    while outlasts(TICK_INTERVAL) {
+        bar.tick();
+    }
+    bar.finish_and_clear();
+    LINES.remove(&bar);
+    *VISIBLE.lock() -= 1;
+}
+
+/// Moves the cursor to the next line unless it is in the first column, as it is not after `^C` or
+/// after output without a final newline. A full line of spaces wraps only then.
+fn move_to_empty_line() {
+    if let Ok(size) = rustix::termios::tcgetwinsize(io::stderr()) {
+        let _ = io::stderr().write_all((" ".repeat(size.ws_col.into()) + "\r").as_bytes());
     }
 }
 
 impl ProgressLine for Spinner {
     fn set(&self, text: String) {
-        self.0.set_message(text);
+        self.bar.set_message(text);
     }
 }
 
 impl Drop for Spinner {
     fn drop(&mut self) {
-        self.0.finish_and_clear();
-        LINES.remove(&self.0);
-        VISIBLE.fetch_sub(1, Ordering::Relaxed);
+        if let Some((thread, running)) = self.drawing.take() {
+            drop(running);
+            let _ = thread.join();
+        }
     }
 }

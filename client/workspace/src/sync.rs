@@ -8,7 +8,7 @@ pub mod conflicts;
 pub mod file_rules;
 pub mod fork;
 pub mod hooks;
-pub(crate) mod messages;
+mod messages;
 pub mod settings;
 mod trees;
 mod volumes;
@@ -30,6 +30,8 @@ use crate::folder::ProjectFolder;
 use crate::frontend::Frontend;
 use crate::guest::Guest;
 use crate::state;
+
+pub use messages::ignored_output;
 
 /// Number of attempts if the daemon dies during a request.
 const ATTEMPTS: u32 = 3;

@@ -51,7 +51,7 @@ impl Findings {
         if !losses.is_empty() || !synced.ignored.is_empty() {
             losses.splice(..0, removal::of_repositories(guest, running, folder).await);
         }
-        Ok(Self { losses, ignored: sync::messages::ignored_output(&synced).unwrap_or_default() })
+        Ok(Self { losses, ignored: sync::ignored_output(&synced).unwrap_or_default() })
     }
 
     /// Looks at the changes of a private sandbox.
