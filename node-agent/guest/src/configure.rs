@@ -108,6 +108,13 @@ pub async fn configure(
     let folder = if spec.folder.is_empty() {
         None
     } else {
+        made.extend(crate::tool_settings::directories(&user));
+        let owner = user.clone();
+        let installed =
+            blocking(move || crate::tool_settings::install(&root::open_root()?, &owner));
+        if let Err(error) = installed.await {
+            crate::agent::log(&format!("cannot write the settings of package managers: {error}"));
+        }
         let agents = mount_folder(configure, &user).await?;
         mount_named_disks(&shared, true, &user, kernel).await?;
         Some((agents, user.clone()))

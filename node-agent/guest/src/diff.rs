@@ -93,7 +93,10 @@ impl Trees {
     pub(crate) fn agent_paths(&self) -> Result<AgentPaths, Refusal> {
         let etc = Etc::open(&self.root, &self.upper, Some(&self.below))
             .map_err(|error| Refusal::io("cannot open the sandbox's files", &error))?;
-        Ok(AgentPaths::new(self.made.iter().map(Vec::as_slice)).with_generated(etc.changes()))
+        let root = RootFiles::beneath(self.open(&self.root)?);
+        let mut generated = etc.changes();
+        generated.append(&mut crate::tool_settings::unchanged(&root, &self.made));
+        Ok(AgentPaths::new(self.made.iter().map(Vec::as_slice)).with_generated(generated))
     }
 
     fn compare(&self, parts: mpsc::Sender<Frame>) -> Result<DiffDone, Refusal> {

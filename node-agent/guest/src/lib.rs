@@ -50,6 +50,7 @@ pub mod shutdown;
 mod sock_diag;
 mod stats;
 pub mod tcp;
+mod tool_settings;
 pub mod trust;
 pub mod udp;
 mod volumes;

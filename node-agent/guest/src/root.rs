@@ -182,7 +182,7 @@ fn mount_below(lower: &str, kernel: Kernel) -> io::Result<PathBuf> {
     Ok(BELOW.into())
 }
 
-fn open_root() -> io::Result<OwnedFd> {
+pub(crate) fn open_root() -> io::Result<OwnedFd> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     Ok(rustix::fs::open(ROOT, flags, Mode::empty())?)
 }

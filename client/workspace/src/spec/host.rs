@@ -1,6 +1,8 @@
 //! The variables of this machine that the tools of a local image need: `PATH` and the locations of
 //! toolchains, nothing else.
 
+mod pnpm;
+
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
@@ -55,7 +57,14 @@ pub(crate) fn for_sandbox(folder: Option<&Path>) -> Vec<Vec<u8>> {
 pub fn for_command(found: &v1::Sandbox) -> Vec<Vec<u8>> {
     let folder = found.spec.as_ref().and_then(|spec| spec.folder.as_ref());
     let folder = folder.map(|folder| Path::new(OsStr::from_bytes(&folder.path)));
-    if is_local(found) { variables(folder, &[]) } else { Vec::new() }
+    if !is_local(found) {
+        return Vec::new();
+    }
+    let mut env = variables(folder, &[]);
+    env.extend(
+        folder.zip(user::home()).and_then(|(folder, home)| pnpm::store_variable(folder, &home)),
+    );
+    env
 }
 
 fn variables(folder: Option<&Path>, except: &[&str]) -> Vec<Vec<u8>> {

@@ -1,0 +1,125 @@
+//! The user-level settings that package managers need in a sandbox with a project folder.
+//!
+//! The folder is a mount of its own, so no file in it can be a hard link to a cache in the home. Left
+//! to themselves, uv and pnpm warn about that, and pnpm moves its store into the folder. Files have
+//! the lowest precedence, and unlike the `npm_config_` variables they draw no warning from npm.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::os::fd::OwnedFd;
+
+use rustix::fs::{AtFlags, Gid, Mode, OFlags, Uid};
+use rustix::io::Errno;
+use towline_proto::v1::User;
+
+use crate::changes::Generated;
+use crate::credentials::RootFiles;
+use crate::root;
+
+const HEADER: &str =
+    "# Towline wrote this file. Edit it freely: it is written only if it is missing.\n";
+
+/// A generated file.
+struct SettingsFile {
+    /// The absolute path of its directory.
+    directory: String,
+    name: &'static str,
+    text: String,
+}
+
+/// Returns the files of a home directory; none if its path would need quoting in them.
+fn files(home: &[u8]) -> Vec<SettingsFile> {
+    let is_plain = |letter: char| letter.is_alphanumeric() || "/._-@+".contains(letter);
+    let home = str::from_utf8(home).unwrap_or_default().trim_end_matches('/');
+    if !home.starts_with('/') || !home.chars().all(is_plain) {
+        return Vec::new();
+    }
+    let file = |tool: &str, name, settings: &str| SettingsFile {
+        directory: format!("{home}/.config/{tool}"),
+        name,
+        text: format!("{HEADER}{settings}"),
+    };
+    let store = format!("{home}/.local/share/pnpm/store");
+    // The client sets this variable if the uploaded `node_modules` names another store. From version
+    // 11 on, pnpm reads the variable itself, and reads `config.yaml` instead of `rc`.
+    let rc = format!("store-dir=${{pnpm_config_store_dir:-{store}}}\npackage-import-method=copy\n");
+    vec![
+        file("pnpm", "rc", &rc),
+        file("pnpm", "config.yaml", &format!("storeDir: {store}\npackageImportMethod: copy\n")),
+        file("uv", "uv.toml", "link-mode = \"copy\"\n"),
+    ]
+}
+
+/// Returns the directories that [`install`] may create.
+pub(crate) fn directories(user: &User) -> impl Iterator<Item = Vec<u8>> + use<> {
+    files(&user.home).into_iter().map(|file| file.directory.into_bytes())
+}
+
+/// Writes each file that the user's home lacks.
+pub(crate) fn install(root: &OwnedFd, user: &User) -> io::Result<()> {
+    let create = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
+    for file in files(&user.home) {
+        let directory = root::make_folders(root, file.directory.as_bytes(), Some(user))?;
+        // A crash soon after the first boot leaves the file empty.
+        let found = rustix::fs::statat(&directory, file.name, AtFlags::SYMLINK_NOFOLLOW);
+        if found.is_ok_and(|found| found.st_size == 0) {
+            rustix::fs::unlinkat(&directory, file.name, AtFlags::empty())?;
+        }
+        let created =
+            match rustix::fs::openat(&directory, file.name, create, Mode::from_raw_mode(0o644)) {
+                Err(Errno::EXIST) => continue,
+                opened => opened?,
+            };
+        rustix::fs::fchown(&created, Some(Uid::from_raw(user.uid)), Some(Gid::from_raw(user.gid)))?;
+        File::from(created).write_all(file.text.as_bytes())?;
+    }
+    Ok(())
+}
+
+/// Returns the generated files that the workload has not edited, by their paths relative to the root.
+/// `made` has the directories that the guest agent may have created.
+pub(crate) fn unchanged(root: &RootFiles, made: &[Vec<u8>]) -> BTreeMap<Vec<u8>, Generated> {
+    let homes = made.iter().filter_map(|directory| directory.strip_suffix(b"/.config/uv"));
+    let unedited_path = |file: SettingsFile| {
+        let path = format!("{}/{}", file.directory.trim_start_matches('/'), file.name);
+        let now = root.read_up_to(&path, file.text.len() as u64 + 1).ok()?;
+        (now == file.text.as_bytes()).then(|| (path.into_bytes(), Generated::Unchanged))
+    };
+    homes.flat_map(files).filter_map(unedited_path).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn settings_of_the_image_or_the_user_are_kept_and_count_as_theirs() {
+        let scratch = tempfile::tempdir().unwrap();
+        let open = || OwnedFd::from(File::open(scratch.path()).unwrap());
+        let user = User {
+            uid: rustix::process::getuid().as_raw(),
+            gid: rustix::process::getgid().as_raw(),
+            home: b"/home/dev".to_vec(),
+            ..User::default()
+        };
+        let own = scratch.path().join("home/dev/.config/uv/uv.toml");
+        install(&open(), &user).unwrap();
+        fs::write(&own, "offline = true\n").unwrap();
+        install(&open(), &user).unwrap();
+        assert_eq!(fs::read_to_string(&own).unwrap(), "offline = true\n");
+        let made: Vec<Vec<u8>> = directories(&user).collect();
+        let generated = unchanged(&RootFiles::beneath(open()), &made);
+        let paths: Vec<&[u8]> = generated.keys().map(Vec::as_slice).collect();
+        assert_eq!(paths, [&b"home/dev/.config/pnpm/config.yaml"[..], b"home/dev/.config/pnpm/rc"]);
+    }
+
+    #[test]
+    fn a_home_that_would_need_quoting_gets_no_files() {
+        for home in ["", "/", "relative", "/home/a b", "/home/a\nb=c", "/home/${X}"] {
+            assert!(files(home.as_bytes()).is_empty(), "{home}");
+        }
+    }
+}
