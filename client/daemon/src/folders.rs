@@ -51,8 +51,11 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of held paths in one response.
 const HELD_MAX: usize = 1000;
 
-/// Maximum number of missing dependency directories in one response.
-const MISSING_MAX: usize = 16;
+/// Maximum number of ignored paths in one response.
+const IGNORED_MAX: usize = 100;
+
+/// Maximum number of dependency directories in one list of a response.
+const DEPENDENCIES_MAX: usize = 16;
 
 /// The sync sessions of all folders.
 #[derive(Debug)]
@@ -210,11 +213,15 @@ impl Folders {
             // Drop the update if the client is slow. It receives a later one.
             let _ = progress_tx.try_send(doing);
         });
+        let ask = async |asker: &SyncHandle| match wanted.verify {
+            true => asker.verify(wish.clone(), progress.clone()).await,
+            false => asker.request(wish.clone(), progress.clone()).await,
+        };
         for _ in 0..BARRIER_ATTEMPTS_MAX {
             let is_foreign = |it: &FolderSession| it.target == target && it.scope != scope;
             let is_shared = self.sessions.lock().await.iter().any(is_foreign);
             if let Some(asker) = self.asker(&scope, &target, volume, false).await
-                && let Some(state) = asker.request(wish.clone(), progress.clone()).await
+                && let Some(state) = ask(&asker).await
             {
                 // The other context's credentials may have ended.
                 let takes_over = is_shared && state.is_err();
@@ -304,7 +311,11 @@ fn outcome(state: &State, why: Option<&TreePath>) -> SyncOutcome {
         why_is_blocked: why
             .is_some_and(|why| blocked.any(|path| why == path || why.is_below(path))),
         other_lines: others.lines(),
-        ..SyncOutcome::default()
+        repaired: report.repaired,
+        sandbox_dependencies: (report.sandbox_dependencies.iter().take(DEPENDENCIES_MAX))
+            .map(|path| path.as_bytes().to_vec())
+            .collect(),
+        replaced_dependencies: !report.replaced_dependencies.is_empty(),
     }
 }
 
@@ -316,16 +327,18 @@ fn synced(state: State, why: Option<&TreePath>) -> FolderSynced {
         path: path.as_bytes().to_vec(),
         reason: held.reason().to_owned(),
     });
-    let missing = state.report.missing_dependencies.iter().take(MISSING_MAX);
+    let missing = state.report.missing_dependencies.iter().take(DEPENDENCIES_MAX);
+    let ignored_paths = state.report.ignored.iter().take(IGNORED_MAX);
     FolderSynced {
         missing_dependencies: missing.map(|path| path.as_bytes().to_vec()).collect(),
         only_there: state.report.only_there,
+        lasting_lines: state.report.lasting_lines(),
+        ignored_paths: ignored_paths.map(|path| path.as_bytes().to_vec()).collect(),
         lines,
         ignored: ignored.unwrap_or_default(),
         held: held.collect(),
         why: state.why.unwrap_or_default(),
         outcome,
-        ..FolderSynced::default()
     }
 }
 
@@ -340,7 +353,10 @@ fn failure(error: anyhow::Error) -> TransportError {
                 None => true,
             };
             let code = match error.downcast_ref::<SyncError>() {
-                Some(SyncError::Refused { code: code @ StreamErrorCode::Unsupported, .. }) => *code,
+                Some(SyncError::Refused {
+                    code: code @ (StreamErrorCode::Unsupported | StreamErrorCode::NoSpace),
+                    ..
+                }) => *code,
                 _ => StreamErrorCode::Internal,
             };
             let failure = TransportError::new(code, format!("{error:#}"));
@@ -474,10 +490,11 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_that_is_too_old_keeps_its_error_code() {
-        let refused =
-            SyncError::Refused { code: StreamErrorCode::Unsupported, message: "no".into() };
-        assert_eq!(failure(refused.into()).code, StreamErrorCode::Unsupported);
+    fn a_guest_that_is_too_old_or_full_keeps_its_error_code() {
+        for code in [StreamErrorCode::Unsupported, StreamErrorCode::NoSpace] {
+            let refused = SyncError::Refused { code, message: "no".into() };
+            assert_eq!(failure(refused.into()).code, code);
+        }
     }
 
     #[tokio::test(flavor = "multi_thread")]

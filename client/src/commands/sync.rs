@@ -98,7 +98,7 @@ pub(super) async fn run(args: SyncArgs, env: &Env) -> Outcome {
         relative_path(&folder.path, &cwd, path)
             .or_else(|error| volumes.iter().find_map(in_volume).map(Into::into).ok_or(error))
     };
-    let mut request = v1::SyncFolder { after: true, ..v1::SyncFolder::default() };
+    let mut request = v1::SyncFolder { after: true, verify: true, ..v1::SyncFolder::default() };
     let merges_fork = matches!(
         args.verb,
         None | Some(SyncVerb::Flush | SyncVerb::Accept { .. } | SyncVerb::Resolve { .. })
@@ -245,14 +245,28 @@ fn print_status(
     for conflict in conflicts {
         env.printer.answer(conflict_line(conflict))?;
     }
-    if synced.held.is_empty() && conflicts.is_empty() && sync::is_complete(synced) {
-        env.printer.answer("both sides are the same")?;
+    let outcome = sync::outcome(synced);
+    for directory in &outcome.sandbox_dependencies {
+        let path = human::printable(&String::from_utf8_lossy(directory));
+        let reason = "changed in the sandbox, which keeps its own until yours changes";
+        env.printer.answer(format!("differs   {path}  ({reason})"))?;
     }
-    for line in &sync::outcome(synced).other_lines {
+    if synced.held.is_empty() && conflicts.is_empty() && sync::is_complete(synced) {
+        let has_exceptions = !outcome.sandbox_dependencies.is_empty();
+        let subject = if has_exceptions { "all other files" } else { "both sides" };
+        env.printer.answer(format!("{subject} are the same"))?;
+    }
+    if outcome.repaired > 0 {
+        let count = outcome.repaired;
+        env.printer.note(format!(
+            "changes that only a fresh scan found, and that are now synced: {count}"
+        ));
+    }
+    for line in &outcome.other_lines {
         env.printer.warning(human::printable(line));
     }
-    if !synced.ignored.is_empty() {
-        env.printer.hint(human::printable(&synced.ignored));
+    if let Some(output) = sync::ignored_output(synced) {
+        env.printer.hint(output);
     }
     if !synced.held.is_empty() {
         env.printer.hint("`tow sync accept PATH` accepts a held change, once");
@@ -274,6 +288,8 @@ struct SyncView<'a> {
     conflicts: Vec<ConflictView>,
     notes: &'a [String],
     why: &'a str,
+    sandbox_dependencies: Vec<String>,
+    repaired: u64,
 }
 
 #[derive(Serialize)]
@@ -292,6 +308,7 @@ fn view<'a>(
         .held
         .iter()
         .map(|held| HeldView { path: json::bytes(&held.path), reason: &held.reason });
+    let outcome = sync::outcome(synced);
     SyncView {
         sandbox: found.into(),
         paused,
@@ -300,6 +317,12 @@ fn view<'a>(
         conflicts: conflicts.iter().map(Into::into).collect(),
         notes: &synced.lines,
         why: &synced.why,
+        sandbox_dependencies: outcome
+            .sandbox_dependencies
+            .iter()
+            .map(|path| json::bytes(path))
+            .collect(),
+        repaired: outcome.repaired,
     }
 }
 

@@ -30,6 +30,18 @@ pub fn upload_dependencies(state: &Path, is_enabled: bool) -> io::Result<()> {
     }
 }
 
+/// Reads a list of directories, each of which ends with a NUL byte. A missing file is an empty list.
+pub(super) fn read_record(file: &Path) -> Dependencies {
+    let bytes = fs::read(file).unwrap_or_default();
+    bytes.split(|byte| *byte == 0).filter_map(|path| TreePath::from_bytes(path).ok()).collect()
+}
+
+/// Writes the list that [`read_record`] reads.
+pub(super) fn write_record(file: &Path, directories: &Dependencies) -> io::Result<()> {
+    let paths = directories.iter().flat_map(|path| [path.as_bytes(), b"\0"].concat());
+    write_private(file, &paths.collect::<Vec<u8>>())
+}
+
 /// Keeps the dependency directories of one folder up to date.
 #[derive(Debug, Default)]
 pub(super) struct Tracker {
@@ -48,11 +60,14 @@ pub(super) struct Tracker {
 impl Tracker {
     pub(super) fn new(target: &Target) -> Self {
         let record = target.state.join(DEPENDENCIES_RECORD);
-        let bytes = fs::read(&record).unwrap_or_default();
-        let paths = bytes.split(|byte| *byte == 0).filter_map(|it| TreePath::from_bytes(it).ok());
-        let (marker, recorded) =
-            (target.sandbox_state().join(DEPENDENCIES_MARKER), paths.collect());
+        let marker = target.sandbox_state().join(DEPENDENCIES_MARKER);
+        let recorded = read_record(&record);
         Self { marker, record, recorded, ..Self::default() }
+    }
+
+    /// Returns all directories, whether or not they are uploaded.
+    pub(super) fn all(&self) -> impl Iterator<Item = &TreePath> {
+        self.uploaded.iter().chain(self.left_out.iter())
     }
 
     /// Looks for the directories in a current listing. Returns whether the uploaded ones changed.
@@ -64,9 +79,7 @@ impl Tracker {
             self.left_out = found.iter().filter(exists).cloned().collect();
         } else {
             if found != self.recorded {
-                let bytes: Vec<u8> =
-                    found.iter().flat_map(|path| [path.as_bytes(), b"\0"].concat()).collect();
-                write_private(&self.record, &bytes)?;
+                write_record(&self.record, &found)?;
                 self.recorded = found.clone();
             }
             (uploaded, self.left_out) = (found, Dependencies::default());

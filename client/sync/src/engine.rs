@@ -33,6 +33,7 @@ use super::history::History;
 use super::link::{Receiver, Sender, SyncError};
 use super::live::{self, SyncRequest};
 use super::one_way::OneWay;
+use super::ownership::Ownership;
 use super::polling::{Moment, Polling};
 use super::recovery::Unverified;
 use super::report::Report;
@@ -57,6 +58,15 @@ pub enum Direction {
     Up,
     /// After a command: the laptop must see the sandbox's edits.
     Down,
+}
+
+/// The source from which a barrier learns of changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Trust {
+    /// The marks that the watchers of both sides have left.
+    ChangeMarks,
+    /// A fresh scan of both trees.
+    FreshScans,
 }
 
 /// The part of a plan that a round applies.
@@ -100,6 +110,7 @@ pub(super) struct Engine {
     pub(super) dirty_paths: Option<BTreeSet<TreePath>>,
     /// One-way paths modified at their destination. They do not stay in the dirty set.
     pub(super) one_way: OneWay,
+    pub(super) ownership: Ownership,
     pub(super) groups: Groups,
     /// The stamp of the local `.towignore` when it last differed from its base.
     towignore_stamp: Option<Option<Stamp>>,
@@ -190,6 +201,7 @@ impl Engine {
             is_scanned: false,
             dirty_paths: None,
             one_way: OneWay::default(),
+            ownership: Ownership::new(target),
             groups: Groups::default(),
             towignore_stamp: None,
             is_remote_current: false,
@@ -328,12 +340,17 @@ impl Engine {
     fn barrier(
         &mut self,
         direction: Direction,
+        trust: Trust,
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<Report, SyncError> {
         // Before a command the last listing suffices: the guest refuses a change based on stale
         // data, and the next round rescans.
         let mut look = !(self.is_remote_current && direction == Direction::Up);
+        if trust == Trust::FreshScans {
+            self.verify(out, incoming)?;
+            look = !self.raced.is_empty();
+        }
         self.failed_locally.clear();
         // Earlier failures are tried again now.
         self.report.failed.clear();
@@ -349,6 +366,8 @@ impl Engine {
                 break;
             }
         }
+        self.finish_replacements()?;
+        self.report.sandbox_dependencies = self.ownership.of_sandbox();
         if direction == Direction::Down {
             self.drop_one_way_bases()?;
         }
@@ -373,6 +392,16 @@ impl Engine {
         let dependencies = &self.git.dependencies;
         let secrets = self.local.scan().secrets().filter(|it| !dependencies.uploaded.contains(it));
         self.report.secrets = secrets.cloned().collect();
+        // A virtualenv may be called `.env` too.
+        let is_dotenv = |path: &&TreePath| {
+            path.name().starts_with(b".env")
+                && towline_filesync::classes::may_be_secret(path)
+                && !dependencies.uploaded.contains(path)
+                && self.folder.join(path.as_path()).is_file()
+        };
+        let ignored_dotenv = self.local.scan().ignored().filter(is_dotenv).take(LISTED_MAX);
+        self.report.ignored_dotenv = ignored_dotenv.cloned().collect();
+        self.report.unlinked.retain(|(path, _)| !dependencies.uploaded.contains(path));
         self.report.missing_dependencies = dependencies.missing(&self.ignored_there);
         // Report this once per command. The barrier before a command does not always scan the
         // sandbox.
@@ -426,7 +455,9 @@ impl Engine {
             return Ok(());
         }
         let is_gone = |(path, base): &(&TreePath, &Base)| {
-            base.laptop().kind != Kind::Directory && !guest.contains_key(*path)
+            base.laptop().kind != Kind::Directory
+                && !guest.contains_key(*path)
+                && !local.ways.dependencies().contains(path)
         };
         let gone: Vec<TreePath> =
             bases.iter().filter(is_gone).map(|(path, _)| path.clone()).collect();
@@ -437,13 +468,14 @@ impl Engine {
     pub(super) fn handle_request(
         &mut self,
         request: &SyncRequest,
+        trust: Trust,
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<live::State, SyncError> {
         self.accepted.clone_from(&request.accept);
         self.local.invalidate();
         self.git.expire();
-        let report = self.barrier(request.direction, out, incoming);
+        let report = self.barrier(request.direction, trust, out, incoming);
         self.accepted.clear();
         let report = report?;
         if !self.held.iter().any(|(_, held)| *held == Held::MassDeletion) {

@@ -50,6 +50,11 @@ impl Engine {
         if let Some(why) = left.map_err(SyncError::local("read the folder's ignore rules"))? {
             return Ok(format!("stays here: {why}"));
         }
+        if self.ownership.owner(path) == Some(Side::Guest) {
+            let why = "owned by the sandbox, which has changed this dependency directory: it is \
+                       replaced when the local one changes";
+            return Ok(why.to_owned());
+        }
         if let Some(why) = self.one_way.why(path, self.way(path)) {
             return Ok(why.to_owned());
         }

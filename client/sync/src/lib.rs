@@ -26,6 +26,7 @@ mod link;
 mod live;
 mod lookup;
 mod one_way;
+mod ownership;
 mod polling;
 mod progress;
 mod read_ahead;
@@ -42,6 +43,7 @@ mod trees;
 mod unlisted;
 mod upload;
 mod uploadable;
+mod verify;
 mod withheld;
 
 #[cfg(test)]
@@ -64,7 +66,7 @@ pub use engine::Direction;
 pub use link::SyncError;
 pub use live::{OpenError, Opener, State, Stream, SyncHandle, SyncRequest, SyncSession};
 pub use reasons::{Wait, conflict_reason};
-pub use report::Report;
+pub use report::{Report, replaced_line};
 pub use repository::REPOSITORIES;
 pub use restrictions::RestrictionSource;
 pub use towline_system::memory;

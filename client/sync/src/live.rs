@@ -24,7 +24,7 @@ use towline_sdk::human;
 use towline_sdk::network::ReconnectBackoff;
 use towline_streams::{FrameReader, FrameWriter};
 
-use super::engine::{Direction, Engine, RoundMode};
+use super::engine::{Direction, Engine, RoundMode, Trust};
 use super::link::{self, Next, Receiver, Sender, SyncError};
 use super::polling::Moment;
 use super::state::Store;
@@ -156,6 +156,7 @@ pub struct State {
 /// A pending barrier request.
 pub(super) struct PendingRequest {
     options: SyncRequest,
+    trust: Trust,
     pub(super) progress: Progress,
     reply: oneshot::Sender<anyhow::Result<State>>,
 }
@@ -220,8 +221,26 @@ impl SyncHandle {
         options: SyncRequest,
         progress: Progress,
     ) -> Option<anyhow::Result<State>> {
+        self.send(options, Trust::ChangeMarks, progress).await
+    }
+
+    /// Like [`Self::request`], but compares fresh scans of both trees, and repairs what sync has missed.
+    pub async fn verify(
+        &self,
+        options: SyncRequest,
+        progress: Progress,
+    ) -> Option<anyhow::Result<State>> {
+        self.send(options, Trust::FreshScans, progress).await
+    }
+
+    async fn send(
+        &self,
+        options: SyncRequest,
+        trust: Trust,
+        progress: Progress,
+    ) -> Option<anyhow::Result<State>> {
         let (reply, state) = oneshot::channel();
-        self.0.send(PendingRequest { options, progress, reply }).await.ok()?;
+        self.0.send(PendingRequest { options, trust, progress, reply }).await.ok()?;
         state.await.ok()
     }
 }
@@ -562,7 +581,7 @@ fn serve(
         match wait(engine, incoming, timeout)? {
             Next::Request(request) => {
                 engine.progress = request.progress.clone();
-                let done = engine.handle_request(&request.options, out, incoming);
+                let done = engine.handle_request(&request.options, request.trust, out, incoming);
                 engine.progress = Arc::new(|_| {});
                 match done {
                     Ok(state) => request.answer(Ok(state)),

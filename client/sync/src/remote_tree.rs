@@ -23,11 +23,22 @@ impl Engine {
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<(), SyncError> {
+        let request = v1::FilesScan { known: self.state.head.index.clone(), ..Default::default() };
+        self.request_scan(request, out, incoming).map(drop)
+    }
+
+    /// Sends a scan request with the current layout, and applies the answer. Returns the guest's
+    /// verification, if it sent one.
+    pub(super) fn request_scan(
+        &mut self,
+        request: v1::FilesScan,
+        out: &Sender,
+        incoming: &mut Receiver,
+    ) -> Result<Option<v1::FilesVerification>, SyncError> {
         (self.progress)("scanning the sandbox's files".to_owned());
-        let (known, git_layout) = (self.state.head.index.clone(), self.git.for_scan());
-        out.send(FilesKind::Scan, &v1::FilesScan { known, git_layout, ..Default::default() })?;
+        out.send(FilesKind::Scan, &v1::FilesScan { git_layout: self.git.for_scan(), ..request })?;
         let mut all = v1::FilesEntries::default();
-        let scanned: v1::FilesScanned = loop {
+        let mut scanned: v1::FilesScanned = loop {
             let frame = incoming.next("waiting for the sandbox's list of files")?;
             if !wire::is(&frame, FilesKind::Entries) {
                 break wire::expect(&frame, FilesKind::Scanned, "SCANNED")?;
@@ -37,11 +48,12 @@ impl Engine {
         };
         // Buffered notifications predate this scan.
         self.apply_notifications(incoming)?;
+        let verification = scanned.verification.take();
         self.take_scan(all, scanned)?;
         self.unlisted.values_mut().for_each(|(_, lists)| *lists += 1);
         self.is_remote_current = true;
         self.groups.is_scanned = true;
-        Ok(())
+        Ok(verification)
     }
 
     /// Looks up paths that raced, since their cached entries may be wrong.

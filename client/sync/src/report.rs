@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use towline_filesync::TreePath;
 use towline_filesync::decide::Side;
+use towline_filesync::dependencies::LockFile;
 use towline_filesync::guard::Held;
 
 use super::reasons::{Reason, Wait, conflict_reason, side_name};
@@ -50,6 +51,8 @@ pub struct Report {
     pub ignored: Vec<TreePath>,
     /// Paths not uploaded because they look like secrets.
     pub secrets: Vec<TreePath>,
+    /// Dotenv files that are not uploaded because they are ignored.
+    pub ignored_dotenv: Vec<TreePath>,
     /// Paths not uploaded because only a sandbox's change to the ignore rules included them.
     pub kept_back: Vec<TreePath>,
     /// Before a command: descriptions of the `.towignore` rules that can never match.
@@ -79,6 +82,14 @@ pub struct Report {
     pub only_there: bool,
     /// Dependency directories that are not uploaded and that the sandbox lacks.
     pub missing_dependencies: Vec<TreePath>,
+    /// Dependency directories that the sandbox has changed, and owns until the local ones change.
+    pub sandbox_dependencies: Vec<TreePath>,
+    /// Dependency directories whose changes in the sandbox have given way to the local ones.
+    pub replaced_dependencies: Vec<TreePath>,
+    /// Lock files that came from the sandbox, each with the local directories that it describes.
+    pub behind: BTreeMap<TreePath, Vec<TreePath>>,
+    /// Number of changes that sync had missed, and that a fresh scan found.
+    pub repaired: u64,
 }
 
 /// Maximum number of paths per category that a report accumulates between barriers.
@@ -107,6 +118,49 @@ impl Report {
             .chain(self.orphans.iter().map(|path| (path, Reason::Orphan)))
     }
 
+    /// Returns those of [`Self::lines`] that describe a lasting condition, which every barrier finds
+    /// again. An edit that has not reached the sandbox is none, because each command misses it.
+    pub fn lasting_lines(&self) -> Vec<String> {
+        let is_open_there = |path: &&TreePath| {
+            let wait = self.waits.get(*path);
+            matches!(wait, Some(Wait::Open(Side::Guest) | Wait::DatabaseOpen(Side::Guest)))
+        };
+        let lasting = Self {
+            secrets: self.secrets.clone(),
+            ignored_dotenv: self.ignored_dotenv.clone(),
+            kept_back: self.kept_back.clone(),
+            dead_rules: self.dead_rules.clone(),
+            exposed: self.exposed.clone(),
+            skipped: self.skipped.clone(),
+            unfit_here: self.unfit_here.clone(),
+            unsettled: self.unsettled.iter().filter(is_open_there).cloned().collect(),
+            waits: self.waits.clone(),
+            orphans: self.orphans.clone(),
+            unwatched: self.unwatched,
+            unwatched_there: self.unwatched_there,
+            ..Self::default()
+        };
+        lasting.lines()
+    }
+
+    /// Returns the lines about the dependency directories that were replaced or have fallen behind.
+    fn dependency_lines(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        if !self.replaced_dependencies.is_empty() {
+            let directories: Vec<&TreePath> = self.replaced_dependencies.iter().collect();
+            lines.push(replaced_line(&named(&directories)));
+        }
+        for (lock_file, directories) in self.behind.iter().take(REASONS_MAX) {
+            let Some(LockFile { install, .. }) = LockFile::at(lock_file) else { continue };
+            lines.push(format!(
+                "behind on this machine: {} (the sandbox changed {lock_file}; run `{install}` here \
+                 before you work without the sandbox)",
+                named(&directories.iter().collect::<Vec<_>>())
+            ));
+        }
+        lines
+    }
+
     /// Returns the lines to display, most important first.
     pub fn lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
@@ -131,12 +185,21 @@ impl Report {
                 named(&self.outdated.iter().collect::<Vec<_>>())
             ));
         }
+        lines.extend(self.dependency_lines());
         for (reason, paths) in by_reason(self.reasons()) {
             lines.push(format!(
                 "{}: {} ({})",
                 reason.label(),
                 named(&paths),
                 reason.text(paths[0])
+            ));
+        }
+        if let Some(first) = self.ignored_dotenv.first() {
+            lines.push(format!(
+                "stayed here: {} (it is ignored; `--dotenv {first}` passes its variables, and a \
+                 line `!{}` in .towignore allows the upload)",
+                named(&self.ignored_dotenv.iter().collect::<Vec<_>>()),
+                String::from_utf8_lossy(first.name())
             ));
         }
         if !self.exposed.is_empty() {
@@ -187,6 +250,14 @@ impl Report {
     }
 }
 
+/// Returns the line about dependency directories that the local ones have replaced.
+pub fn replaced_line(directories: &str) -> String {
+    format!(
+        "replaced in the sandbox: {directories} (changed on this machine, which discards the \
+         sandbox's own changes there)"
+    )
+}
+
 /// Groups paths by reason. A sandbox can send any number of reasons, so only the first are kept.
 fn by_reason<'a>(
     items: impl Iterator<Item = (&'a TreePath, Reason<'a>)>,
@@ -231,6 +302,24 @@ mod tests {
 
     fn path(text: &str) -> TreePath {
         TreePath::from_bytes(text.as_bytes()).unwrap()
+    }
+
+    #[test]
+    fn failures_and_edits_that_have_not_arrived_are_not_lasting() {
+        let lasting = Report {
+            ignored_dotenv: vec![path(".env")],
+            skipped: vec![(path("socket"), "it is a socket".into())],
+            unsettled: vec![path("log")],
+            waits: [(path("log"), Wait::Open(Side::Guest))].into(),
+            ..Report::default()
+        };
+        let mut report = lasting.clone();
+        report.failed.push((path("source"), "permission denied".into()));
+        report.held.push((path("link"), Held::Symlink));
+        report.unsettled.push(path("edit"));
+        report.waits.insert(path("edit"), Wait::Open(Side::Laptop));
+        assert_eq!(report.lasting_lines(), lasting.lines());
+        assert_eq!((report.lines().len(), lasting.lines().len()), (6, 3));
     }
 
     #[test]

@@ -18,6 +18,7 @@ mod live;
 mod modes;
 mod names;
 mod one_way;
+mod ownership;
 mod random_work;
 mod reasons;
 mod repositories;
@@ -28,6 +29,7 @@ mod resume;
 mod round_trips;
 mod siege;
 mod support;
+mod verify;
 mod watchers;
 mod withheld;
 

@@ -25,7 +25,7 @@ pub async fn flush(cluster: &Cluster, found: &v1::Sandbox, frontend: &dyn Fronte
     let folder = found.spec.as_ref().and_then(ProjectFolder::of_sandbox);
     let Some(folder) = folder.filter(|_| is_running && has_synced) else { return Ok(()) };
     let guest = Guest::of(frontend, cluster.clone(), found)?;
-    Box::pin(sync::final_barrier(&guest, found, &folder, frontend)).await.map(drop)
+    Box::pin(sync::verified_barrier(&guest, found, &folder, frontend)).await.map(drop)
 }
 
 /// Returns a checkpoint to restore, and its sandbox. `word` names a checkpoint, or else a sandbox. A

@@ -1,11 +1,17 @@
 //! Dependency directories: virtualenvs, `node_modules` and the like.
 //!
 //! Pure. Git ignores them, but commands need them. The client finds them and lists them in the
-//! layout, and both ends then treat them as upload-only.
+//! layout, and both ends then treat them as upload-only. [`ownership`] keeps each one whole.
+
+mod lock_files;
+pub mod ownership;
 
 use std::collections::BTreeSet;
 
 use crate::path::TreePath;
+
+use lock_files::Ecosystem;
+pub use lock_files::LockFile;
 
 /// The last components of paths that hold installed packages.
 const NAMES: &[&str] = &[
@@ -35,7 +41,7 @@ pub(crate) const VIRTUALENV: [&[u8]; 6] =
 /// Directories in dependencies that each side keeps for itself: caches and repositories.
 const PRIVATE: &[&[u8]] = &[b"__pycache__", b".git"];
 /// The same, directly in `node_modules`.
-const NODE_CACHES: &[&[u8]] = &[b".cache", b".vite", b".vite-temp"];
+const NODE_CACHES: &[&[u8]] = &[b".astro", b".cache", b".tmp", b".vite", b".vite-temp", b".vitest"];
 
 /// Returns whether a directory is named like a dependency directory.
 pub(crate) fn is_named(directory: &TreePath) -> bool {
@@ -73,7 +79,13 @@ impl Dependencies {
 
     /// Returns whether a path is one of the directories or is in one.
     pub fn contains(&self, path: &TreePath) -> bool {
-        self.0.contains(path) || self.is_inside(path)
+        self.containing(path).is_some()
+    }
+
+    /// Returns the directory that a path is, or is in.
+    pub fn containing(&self, path: &TreePath) -> Option<&TreePath> {
+        let top = self.0.range::<TreePath, _>(..=path).next_back();
+        top.filter(|top| path == *top || path.is_below(top))
     }
 
     /// Returns whether a path is strictly below one of the directories.

@@ -91,7 +91,19 @@ pub fn reconcile(
     guest: &Nodes,
     context: PlanContext<'_>,
 ) -> BTreeMap<TreePath, Step> {
-    let trees = Trees { bases, laptop, guest, context };
+    reconcile_with_owners(bases, laptop, guest, context, &|_| None)
+}
+
+/// Like [`reconcile()`], for trees with dependency directories. `owner` returns the side whose version
+/// of an upload-only path stands, whatever the other side has done to it.
+pub fn reconcile_with_owners(
+    bases: &Nodes,
+    laptop: &Nodes,
+    guest: &Nodes,
+    context: PlanContext<'_>,
+    owner: &dyn Fn(&TreePath) -> Option<Side>,
+) -> BTreeMap<TreePath, Step> {
+    let trees = Trees { bases, laptop, guest, context, owner };
     let mut steps: BTreeMap<TreePath, Step> = trees.first_steps();
     hold_mass_deletion(context, bases, &mut steps);
     hierarchy::keep_needed_directories(&trees, &mut steps);
@@ -105,6 +117,7 @@ struct Trees<'a> {
     laptop: &'a Nodes,
     guest: &'a Nodes,
     context: PlanContext<'a>,
+    owner: &'a dyn Fn(&TreePath) -> Option<Side>,
 }
 
 impl Trees<'_> {

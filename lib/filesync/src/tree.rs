@@ -44,7 +44,7 @@ pub use apply::{Outcome, Owner, Stage, Staged};
 pub use displaced::{REPLACED, Rescued};
 pub use features::Features;
 pub use hints::{HintSource, Running};
-pub use listing::{Listing, Watching};
+pub use listing::{Listing, Watching, differ_visibly, differing_paths, digest};
 pub use part::{PARTIAL_FILE_TIMEOUT, Part, Parts};
 pub use read::{FileReader, Read, content_of, read_blocks, read_small};
 pub use rule_files::read_index;

@@ -343,6 +343,8 @@ impl Drop for Cluster {
             processes.iter().for_each(Process::kill);
             std::thread::sleep(Duration::from_millis(50));
         }
+        let repairs = std::fs::read_to_string(self.root().join("state/towline/sync/metrics.prom"));
+        assert!(repairs.is_err() || std::thread::panicking(), "sync missed changes: {repairs:?}");
     }
 }
 

@@ -7,7 +7,7 @@ use std::io;
 use towline_filesync::direction::SyncDirection;
 use towline_filesync::guard::{self, Held};
 use towline_filesync::reconcile::groups::{group_of, members};
-use towline_filesync::reconcile::{PlanContext, Step, reconcile};
+use towline_filesync::reconcile::{PlanContext, Step, reconcile_with_owners};
 use towline_filesync::tree::{Listing, Parts, Scan, content_of};
 use towline_filesync::{Entry, Kind, TreePath};
 
@@ -61,8 +61,14 @@ impl Engine {
     ) -> Result<(), SyncError> {
         self.drop_stale_bases(listing.scan());
         self.drop_bases_on_rule_change(listing.scan())?;
-        let dirty_paths = self.one_way.join(self.dirty_paths.take(), round_mode);
-        let mut unsettled = trees::unsettled(dirty_paths, self.listings(listing.scan()));
+        let mut unsettled = self.take_unsettled(listing, round_mode);
+        // An upload must not land in an installation that the sandbox has yet to report.
+        if self.ownership.may_upload(round_mode) && !self.is_initial_upload {
+            self.dirty_paths = Some(unsettled);
+            self.scan_guest(out, incoming)?;
+            unsettled = self.take_unsettled(listing, round_mode);
+        }
+        self.assign_owners(&mut unsettled, round_mode)?;
         let databases = self.databases(&unsettled, listing.scan());
         let grouped = databases.iter().flat_map(members).collect();
         unsettled.extend(trees::unsettled(Some(grouped), self.listings(listing.scan())));
@@ -82,7 +88,9 @@ impl Engine {
         let withheld_paths = self.withheld_paths(&unsettled, listing)?;
         excluded.extend(withheld_paths.iter().cloned());
         excluded.extend(claims.iter().flat_map(|claim| claim.paths.iter().cloned()));
-        self.read_touched(&unsettled, listing);
+        // The files of dependency directories were read when their owners were assigned.
+        let dependencies = &self.git.dependencies.uploaded;
+        self.read_touched(unsettled.iter().filter(|path| !dependencies.contains(path)), listing);
         let mut steps = self.plan(&unsettled, listing.scan(), &excluded, round_mode);
         let mut compare: Vec<TreePath> = paths_of(&steps, Step::Compare);
         if round_mode != RoundMode::Live {
@@ -118,9 +126,11 @@ impl Engine {
         self.store.write_intent(&mut self.state, moving)?;
         self.note_held(&steps);
         self.settle(&steps, local);
+        let lock_files = self.arriving_lock_files(&steps);
         let done = self
             .download(&steps, local, out, incoming)
             .and_then(|()| self.pull_repositories(&mut claims, &steps, &withheld_paths, listing));
+        self.note_lock_files(lock_files);
         self.withheld.commit(&self.state.head.committed)?;
         if let Some(changing) = changing {
             drop(changing);
@@ -129,6 +139,20 @@ impl Engine {
         done?;
         self.upload(&steps, listing.scan(), out, incoming)?;
         self.push_repositories(claims, &steps, out, incoming)
+    }
+
+    /// Empties the dirty set, and returns the paths on which the sides may disagree. Those of dependency
+    /// directories are set aside.
+    fn take_unsettled(
+        &mut self,
+        listing: &mut Listing,
+        round_mode: RoundMode,
+    ) -> BTreeSet<TreePath> {
+        let dirty_paths = self.one_way.join(self.dirty_paths.take(), round_mode);
+        self.ownership.forget(dirty_paths.as_ref());
+        let mut unsettled = trees::unsettled(dirty_paths, self.listings(listing.scan()));
+        self.set_aside(&mut unsettled, listing);
+        unsettled
     }
 
     /// Drops bases that may be stale after a crash. A base is valid if either side still matches
@@ -147,8 +171,12 @@ impl Engine {
     }
 
     /// Hashes files with a new stamp but the same size, since most have the same content.
-    fn read_touched(&self, unsettled: &BTreeSet<TreePath>, local: &mut Listing) {
-        for path in unsettled {
+    pub(crate) fn read_touched<'a>(
+        &self,
+        paths: impl Iterator<Item = &'a TreePath>,
+        local: &mut Listing,
+    ) {
+        for path in paths {
             let (Some(entry), Some(base)) =
                 (local.scan().entries.get(path), self.state.bases.get(path))
             else {
@@ -235,7 +263,9 @@ impl Engine {
             },
             has_worktree: &|gitdir| self.linked_worktree(gitdir, local).is_some(),
         };
-        let mut steps = reconcile(&trees.bases, &trees.laptop, &trees.guest, context);
+        let owner = |path: &TreePath| self.ownership.owner(path);
+        let mut steps =
+            reconcile_with_owners(&trees.bases, &trees.laptop, &trees.guest, context, &owner);
         self.protect(&mut steps, local);
         if self.keeps_its_files() {
             steps.retain(|_, step| {

@@ -41,6 +41,19 @@ impl Engine {
         Ok(has_changed)
     }
 
+    /// Checks the listing against a fresh scan, and returns the number of changes that it had missed.
+    pub(crate) fn verify_local(&mut self) -> Result<u64, SyncError> {
+        let mut local = std::mem::take(&mut self.local);
+        let missed = self.scan_local(&mut local).and_then(|_| {
+            let keep = |path: &TreePath| self.state.bases.contains_key(path);
+            let missed = local.verify(&self.root, &keep);
+            self.scan_local(&mut local)?;
+            missed.map_err(SyncError::local("list the folder"))
+        });
+        self.local = local;
+        missed
+    }
+
     /// Refreshes the listing for a round. Only a live round can do with hints.
     pub(super) fn scan_for_round(
         &mut self,

@@ -55,7 +55,7 @@ impl Remote {
     /// Lists the files and symlinks that the sandbox does not ignore, and the paths that it cannot read.
     pub(super) fn list(&mut self) -> Result<(BTreeMap<TreePath, Entry>, Vec<Skipped>), SyncError> {
         (self.progress)("scanning the sandbox's files".to_owned());
-        self.out.send(FilesKind::Scan, &v1::FilesScan::default())?;
+        self.out.send(FilesKind::Scan, &v1::FilesScan { verify: true, ..Default::default() })?;
         let (mut entries, mut bytes) = (BTreeMap::new(), 0);
         let scanned: v1::FilesScanned = loop {
             let frame = self.incoming.next("waiting for the sandbox's list of files")?;

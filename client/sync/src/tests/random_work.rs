@@ -101,6 +101,8 @@ impl Drop for Replay {
 struct Work {
     random: Random,
     pair: Pair,
+    /// A directory beside the trees, on the sandbox's file system.
+    store: tempfile::TempDir,
     file_system: Option<FileSystem>,
     watcher: Option<FaultyWatcher>,
     live: Option<LiveSession>,
@@ -120,6 +122,7 @@ async fn play(seed: u64, pair: Pair, file_system: Option<FileSystem>) -> u32 {
     let pair = watcher.iter().fold(pair, |pair, watcher| pair.with_hints(watcher.source()));
     let mut work = Work {
         random,
+        store: tempfile::tempdir_in(pair.guest().ancestors().nth(2).unwrap()).unwrap(),
         pair,
         file_system,
         watcher,
@@ -148,7 +151,9 @@ impl Work {
         let number = self.below(2);
         let side = [self.pair.laptop(), self.pair.guest()][number].to_owned();
         match self.below(100) {
-            0..40 => self.write(&side),
+            0..36 => self.write(&side),
+            36..40 if self.file_system.is_some() => self.write(&side),
+            36..40 => self.link_directory(&side),
             40..52 => self.remove(&side),
             52..66 => self.rename(&side),
             66..74 => self.change_mode(&side),
@@ -247,6 +252,20 @@ impl Work {
         }
     }
 
+    /// Creates a directory of files that have a second name outside the tree, as `cp -al` does.
+    fn link_directory(&mut self, side: &Path) {
+        let at = side.join(self.path());
+        if at.symlink_metadata().is_ok() || fs::create_dir_all(&at).is_err() {
+            return;
+        }
+        for name in ["a", "b"] {
+            let text = self.next_text();
+            let original = self.store.path().join(&text);
+            super::support::write(&original, &text);
+            fs::hard_link(original, at.join(name)).unwrap();
+        }
+    }
+
     fn remove(&mut self, side: &Path) {
         let Some(path) = self.existing(side) else { return };
         let at = side.join(path);
@@ -298,11 +317,13 @@ impl Work {
     async fn barrier(&mut self, direction: Direction) -> Report {
         let before = self.files(self.pair.laptop());
         self.note_remote_files();
+        let verifies = direction == Direction::Down && self.below(2) == 0;
         let report = match &self.watcher {
             Some(watcher) => {
                 let live = self.live.get_or_insert_with(|| LiveSession::start(&self.pair, watcher));
                 live.barrier(direction).await
             }
+            None if verifies => self.pair.pull_verified().await,
             None => self.pair.attempt(direction, self.pair.opener()).await.unwrap(),
         };
         self.drop_kernel_cache();

@@ -166,6 +166,14 @@ impl Pair {
         self.attempt(Direction::Down, self.opener()).await.unwrap()
     }
 
+    /// Like [`Self::pull`], but through [`verify`].
+    pub(super) async fn pull_verified(&self) -> Report {
+        let live = self.start_session(self.opener());
+        let report = verify(&live.handle()).await;
+        live.end().await;
+        report
+    }
+
     /// Runs one barrier in a new session that starts from the saved state.
     pub(super) async fn attempt(
         &self,
@@ -248,6 +256,14 @@ impl<F: Fn(FilesOpen) -> anyhow::Result<Ends> + Send + Sync + 'static> Opener fo
 
 pub(super) async fn barrier(handle: &SyncHandle, direction: Direction) -> Report {
     request(handle, barrier_request(direction)).await.report
+}
+
+/// Runs a barrier that compares fresh scans, and asserts that sync had missed nothing.
+pub(super) async fn verify(handle: &SyncHandle) -> Report {
+    let state = handle.verify(barrier_request(Direction::Down), quiet()).await;
+    let report = state.unwrap().unwrap().report;
+    assert_eq!(report.repaired, 0, "{report:?}");
+    report
 }
 
 pub(super) async fn request(handle: &SyncHandle, options: SyncRequest) -> State {

@@ -97,7 +97,7 @@ async fn of_synced_folder(
 ) -> Result<Vec<Loss>> {
     let mut losses = vec![Loss::SyncPaused];
     if !sync::is_paused(running)? {
-        let request = v1::SyncFolder { after: true, ..v1::SyncFolder::default() };
+        let request = v1::SyncFolder { after: true, verify: true, ..v1::SyncFolder::default() };
         let barrier = Box::pin(sync::sync_once(guest, running, folder, frontend, request));
         let synced = tokio::time::timeout(SYNC_TIMEOUT, barrier).await;
         losses = match synced.context("its last sync did not finish").flatten() {

@@ -2,7 +2,8 @@
 //!
 //! Pure. Files created or edited at the destination stay there; files deleted there are restored by
 //! the next barrier in that direction. If both sides changed a file, an upload overwrites the
-//! guest's version, but a download never overwrites the client's.
+//! guest's version, but a download never overwrites the client's. A dependency directory that has an
+//! owner is exempt, because its files are valid only together.
 
 use super::Trees;
 use crate::decide::{Decision, Side};
@@ -22,6 +23,13 @@ pub(super) fn one_way(
         SyncDirection::Down => (Side::Guest, Side::Laptop),
     };
     let mode = trees.node(from, path).map_or(0, |node| node.mode);
+    if way == SyncDirection::Up && decision != Decision::Settled {
+        match (trees.owner)(path) {
+            Some(Side::Guest) => return Err(Held::OneWay(way)),
+            Some(Side::Laptop) => return Ok(mirror(trees, path, decision)),
+            None => {}
+        }
+    }
     let has_new_mode = trees.bases.get(path).is_none_or(|base| base.mode != mode);
     match decision {
         Decision::Settled | Decision::Compare => Ok(decision),
@@ -36,5 +44,17 @@ pub(super) fn one_way(
             Ok(Decision::Take(from, mode))
         }
         Decision::Conflict => Err(Held::OtherHere),
+    }
+}
+
+/// Returns the decision that makes the guest's path a copy of the client's.
+fn mirror(trees: &Trees<'_>, path: &TreePath, decision: Decision) -> Decision {
+    let Some(local) = trees.node(Side::Laptop, path) else {
+        return Decision::RemoveFrom(Side::Guest);
+    };
+    match decision {
+        Decision::Mode(_) => Decision::Mode(local.mode),
+        Decision::Compare if trees.guest.contains_key(path) => decision,
+        _ => Decision::Take(Side::Laptop, local.mode),
     }
 }

@@ -4,6 +4,8 @@
 //! (`compare.rs`). A change to the rules or a lost event triggers a full rescan, so the result equals
 //! that of a new scan. The exception is a refresh from hints alone (`hints.rs`).
 
+mod verify;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Bound;
@@ -26,8 +28,9 @@ use crate::guard::goes_up_only;
 use crate::layout::{GitLayout, plain_worktree};
 use crate::names::fold;
 use crate::path::TreePath;
-use crate::reconcile::zip_trees;
 use crate::restrictions::Restrictions;
+
+pub use verify::{differ_visibly, differing_paths, digest};
 
 /// The latest known state of a tree.
 #[derive(Debug, Default)]
@@ -387,10 +390,7 @@ impl Listing {
         // Rebuild the map: incremental insertion leaves B-tree nodes half empty.
         scan.entries = scan.entries.into_iter().collect();
         let before = std::mem::replace(&mut self.scan, scan).entries;
-        let nothing = BTreeMap::<TreePath, ()>::new();
-        let both = zip_trees(&before, &self.scan.entries, &nothing);
-        let changed = both.filter(|(_, before, now, _)| differ(*before, *now));
-        self.changed.extend(changed.map(|(path, ..)| path.clone()));
+        self.changed.append(&mut differing_paths(&before, &self.scan.entries, differ));
         self.set_state(root, options, rules, git_files, watch)
     }
 
@@ -449,7 +449,7 @@ impl Listing {
                 done = Some(path);
             }
         }
-        for path in again.other_hard_links(dirty) {
+        for path in again.other_hard_links() {
             again.rescan(&path, Extent::Entry)?;
         }
         again.leave();
@@ -509,17 +509,20 @@ struct Rescan<'a> {
 }
 
 impl Rescan<'_> {
-    /// Returns the other hard links of the modified files.
-    fn other_hard_links(&self, dirty: &DirtyPaths) -> Vec<TreePath> {
+    /// Returns the other hard links of the modified files. A file that had only one name when it was
+    /// listed may be among them, because a new link causes no event for the old name.
+    fn other_hard_links(&self) -> Vec<TreePath> {
         let linked = &self.walk.scan.linked;
         let edited: BTreeSet<u64> =
             self.changed.iter().filter_map(|path| linked.get(path)).copied().collect();
         if edited.is_empty() {
             return Vec::new();
         }
-        let others = linked
-            .iter()
-            .filter(|(path, inode)| edited.contains(inode) && !dirty.contains_key(*path));
+        let others = self.walk.scan.entries.iter().filter(|(path, entry)| {
+            entry.kind == Kind::File
+                && edited.contains(&entry.stamp.inode)
+                && !self.changed.contains(*path)
+        });
         others.map(|(path, _)| path.clone()).collect()
     }
 
@@ -560,10 +563,10 @@ impl Rescan<'_> {
             scanned.inspect_err(|_| self.changed.extend(before.keys().cloned()))?;
         }
         for (path, now) in subtree(&self.walk.scan.entries, path) {
-            match differ(before.remove(path).as_ref(), Some(now)) {
-                true => self.changed.insert(path.clone()),
-                false => self.changed.remove(path),
-            };
+            // A mark is never removed: a path that is scanned twice equals itself the second time.
+            if differ(before.remove(path).as_ref(), Some(now)) {
+                self.changed.insert(path.clone());
+            }
         }
         self.changed.extend(before.into_keys());
         Ok(Extent::Subtree)

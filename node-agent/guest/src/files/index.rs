@@ -150,6 +150,12 @@ impl Index {
         Ok(())
     }
 
+    /// Checks the listing against a fresh scan, and returns the number of changes that it had missed.
+    /// The next refresh repairs it.
+    pub(super) fn verify(&mut self, root: &Root) -> io::Result<u64> {
+        self.listing.verify(root, &|_| true)
+    }
+
     /// Records the result of an op and returns the change's sequence number.
     pub(super) fn record(&mut self, path: &TreePath, entry: Option<&Entry>) -> u64 {
         self.listing.record(path, entry);

@@ -15,7 +15,7 @@ use towline_filesync::compression::WINDOW_LOG;
 use towline_filesync::layout::{self, GitLayout};
 use towline_filesync::restoration::Restoration;
 use towline_filesync::tree::{
-    Calls, FileReader, LISTED_MAX, Part, Parts, Root, Scan, ScanOptions, Stage, content_of,
+    Calls, FileReader, LISTED_MAX, Part, Parts, Root, Scan, ScanOptions, Stage, content_of, digest,
 };
 use towline_filesync::wire::{self, FilesKind, PAGE_BYTES, PAGE_ENTRIES_MAX, ReceivedPrefix};
 use towline_filesync::{BLOCK, Entry, Kind, Stamp, TreePath, entry, guard};
@@ -224,6 +224,7 @@ impl Session {
         let request: v1::FilesScan = wire::expect(frame, FilesKind::Scan, "SCAN")?;
         self.set_layout(&request.git_layout)?;
         self.rescan(Some(&*wire))?;
+        let verification = request.verify.then(|| self.verify(wire)).transpose()?;
         let index = self.tree_lock.index()?;
         let (reported, hello_sequence) = (index.state_at(self.reported), self.hello_sequence);
         // Omit the client's own changes if it has received their results on this stream.
@@ -239,9 +240,19 @@ impl Session {
         self.reported = index.sequence();
         let send_page = |page| wire.send(FilesKind::Entries, &page);
         self.send_entries(changed, !complete, send_page)?;
-        let scanned = self.scanned(complete)?;
+        let scanned = v1::FilesScanned { verification, ..self.scanned(complete)? };
         wire.send(FilesKind::Scanned, &scanned)?;
         self.watch(wire)
+    }
+
+    /// Checks the listing against a fresh scan, and repairs it.
+    fn verify(&mut self, wire: &Wire) -> Result<v1::FilesVerification, Fault> {
+        let index = self.tree_lock.index()?;
+        let missed = with_keepalive(Some(wire), FilesKind::Entries, || index.verify(&self.root));
+        let missed = missed.map_err(|error| Refusal::io("listing the sandbox's folder", &error))?;
+        self.rescan(Some(wire))?;
+        let digest = digest(&self.tree_lock.index()?.scan().entries).to_vec();
+        Ok(v1::FilesVerification { missed, digest })
     }
 
     /// Starts watching for changes in a live session, once the listing has a watcher.
@@ -355,15 +366,19 @@ impl Session {
             path: path.to_wire(),
             reason: reason.to_owned(),
         };
+        // Caches come last, so that many of them hide no other path.
+        let is_cache = |path: &&TreePath| towline_filesync::caches::is_cache(path.as_bytes());
+        let others = found.ignored().filter(|path| !is_cache(path));
+        let ignored = others.chain(found.ignored().filter(is_cache));
         Ok(v1::FilesScanned {
             index: Some(index.state_at(reported)),
             complete,
             ignored: found.ignored().count() as u64,
-            ignored_paths: found.ignored().take(100).map(wire::path).collect(),
+            ignored_paths: ignored.take(100).map(wire::path).collect(),
             skipped: found.unfit().take(LISTED_MAX.min(100)).map(skipped).collect(),
             git_locked: self.reported_locked,
             unwatched: index.is_watcher_degraded(),
-            ..v1::FilesScanned::default()
+            verification: None,
         })
     }
 

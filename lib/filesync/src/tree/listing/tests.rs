@@ -20,6 +20,8 @@ const OPTIONS: ScanOptions<'_> =
 enum Edit {
     Write(PathBuf, u8),
     Link(PathBuf),
+    /// Copies a file or a directory as hard links.
+    HardLink(PathBuf, PathBuf),
     MakeDirectories(PathBuf),
     Remove(PathBuf),
     Rename(PathBuf, PathBuf),
@@ -64,11 +66,22 @@ fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     fs::File::options().write(true).open(path)?.set_modified(time)
 }
 
+fn link_all(from: &Path, to: &Path) -> io::Result<()> {
+    if !from.symlink_metadata()?.is_dir() {
+        return fs::hard_link(from, to);
+    }
+    let names: Vec<_> = fs::read_dir(from)?.flatten().map(|entry| entry.file_name()).collect();
+    fs::create_dir(to)?;
+    names.iter().try_for_each(|name| link_all(&from.join(name), &to.join(name)))
+}
+
 /// Applies an edit, ignoring failures.
 fn apply(root: &Path, edit: &Edit) {
     let _ = match edit {
         Edit::Write(at, text) => write(&root.join(at), &[*text; 3]),
         Edit::Link(at) => symlink("a", root.join(at)),
+        Edit::HardLink(from, to) if to.starts_with(from) => Ok(()),
+        Edit::HardLink(from, to) => link_all(&root.join(from), &root.join(to)),
         Edit::MakeDirectories(at) => fs::create_dir_all(root.join(at)),
         Edit::Remove(at) => {
             fs::remove_dir_all(root.join(at)).or_else(|_| fs::remove_file(root.join(at)))
@@ -118,6 +131,38 @@ proptest! {
             None => Listing::default(),
         };
         follow(scratch.path(), listing, edits.into_iter())?;
+    }
+
+    /// No watcher sees a write through a link that is gone again, so only `verify` finds every content.
+    #[test]
+    fn hard_links_are_reported_and_verification_finds_the_rest(
+        edits in prop::collection::vec(prop_oneof![
+            3 => edit(&NAMES[..3]),
+            1 => (place(&NAMES[..3]), place(&NAMES[..3])).prop_map(|(from, to)| Edit::HardLink(from, to)),
+        ], 1..60),
+    ) {
+        let scratch = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+        let root = Root::open(scratch.path()).unwrap();
+        let mut listing = Listing::default();
+        let mut known = BTreeMap::new();
+        let mut refresh = |listing: &mut Listing| {
+            for path in listing.refresh(&root, OPTIONS, &|_| false).unwrap() {
+                match listing.scan().entries.get(&path) {
+                    Some(entry) => known.insert(path, entry.clone()),
+                    None => known.remove(&path),
+                };
+            }
+            settled(&known)
+        };
+        let fresh = || settled(&scan(&root, OPTIONS, &|_| false).unwrap().entries);
+        for edit in edits.iter().filter(|edit| !matches!(edit, Edit::Ignore(..))).chain([&Edit::Refresh]) {
+            apply(scratch.path(), edit);
+            if matches!(edit, Edit::Refresh) {
+                prop_assert!(refresh(&mut listing).keys().eq(fresh().keys()));
+            }
+        }
+        listing.verify(&root, &|_| false).unwrap();
+        prop_assert_eq!(refresh(&mut listing), fresh());
     }
 
     #[test]
@@ -199,7 +244,7 @@ fn in_listed_directories(folder: &Path, edit: Edit) -> Edit {
         Edit::Mode(at, mode) => Edit::Mode(inside(at), mode),
         Edit::Ignore(at, rules) => Edit::Ignore(listed(&at), rules),
         // A link would lead to a directory in one fixed spelling.
-        Edit::Link(_) | Edit::Refresh => Edit::Refresh,
+        Edit::Link(_) | Edit::HardLink(..) | Edit::Refresh => Edit::Refresh,
     }
 }
 
@@ -228,6 +273,7 @@ fn follow(
         }
         prop_assert_eq!(settled(&known), settled(&fresh.entries), "all changes were reported");
     }
+    prop_assert_eq!(listing.verify(&root, &|_| false).unwrap(), 0);
     Ok(())
 }
 
@@ -280,6 +326,11 @@ fn an_edit_is_seen_through_every_hard_link() {
     assert_eq!(changed(&mut listing), ["d/f", "g"]);
     std::thread::sleep(std::time::Duration::from_millis(50));
     changed(&mut listing);
+    write(&at("single"), b"old").unwrap();
+    changed(&mut listing);
+    fs::hard_link(at("single"), at("second")).unwrap();
+    write(&at("second"), b"edited").unwrap();
+    assert_eq!(changed(&mut listing), ["second", "single"]);
     if linked {
         fs::write(elsewhere.path().join("h"), "edited").unwrap();
         listing.invalidate();

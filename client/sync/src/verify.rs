@@ -1,0 +1,93 @@
+//! Checks the engine's knowledge of both trees against fresh scans.
+//!
+//! A barrier looks only at the paths that were marked as changed. A mark can be lost in four places:
+//! in the local listing, in the guest's listing, between the guest and the client, and in the engine's
+//! dirty set. Each is checked here, so that such a mistake costs time instead of work.
+
+use std::path::Path;
+use std::{fs, io};
+
+use parking_lot::Mutex;
+use towline_filesync::TreePath;
+use towline_filesync::tree::{ENTRIES_MAX, differ_visibly, differing_paths, digest};
+use towline_proto::v1;
+use towline_sdk::config::write_private;
+
+use super::engine::Engine;
+use super::link::{Receiver, Sender, SyncError};
+use super::trees;
+
+/// The file beside the sandboxes' state directories that counts the repairs, in the text format of
+/// Prometheus. It does not exist before the first repair.
+pub(super) const METRICS_FILE: &str = "metrics.prom";
+
+const METRIC: &str = "towline_sync_repairs_total";
+
+impl Engine {
+    /// Marks each path as changed that differs from what the engine knows, and counts those that
+    /// should have been marked already.
+    pub(super) fn verify(
+        &mut self,
+        out: &Sender,
+        incoming: &mut Receiver,
+    ) -> Result<(), SyncError> {
+        self.refresh_restrictions()?;
+        let local = self.verify_local()?;
+        let remote = self.verify_remote(out, incoming)?;
+        let unmarked = self.verify_dirty_paths();
+        let repaired = local + remote + unmarked;
+        if repaired > 0 {
+            let folder = self.folder.display();
+            tracing::warn!(%folder, local, remote, unmarked, "a fresh scan found missed changes");
+            self.report.repaired += repaired;
+            if let Err(error) = count(&self.shared_state.with_file_name(METRICS_FILE), repaired) {
+                tracing::warn!(%error, "could not update the sync metrics");
+            }
+        }
+        Ok(())
+    }
+
+    fn verify_remote(&mut self, out: &Sender, incoming: &mut Receiver) -> Result<u64, SyncError> {
+        let known = self.state.head.index.clone();
+        let request = v1::FilesScan { known, verify: true, ..v1::FilesScan::default() };
+        let verification = self.request_scan(request, out, incoming)?;
+        let missed = verification.as_ref().map_or(0, |found| found.missed.min(ENTRIES_MAX as u64));
+        if verification.as_ref().is_some_and(|found| found.digest == digest(&self.state.guest)) {
+            return Ok(missed);
+        }
+        let before = (*self.state.guest).clone();
+        self.request_scan(v1::FilesScan::default(), out, incoming)?;
+        // An older guest agent sends no digest, so the differences may just be recent changes.
+        let lost =
+            verification.map(|_| differing_paths(&before, &self.state.guest, differ_visibly));
+        Ok(missed + lost.map_or(0, |paths| paths.len() as u64))
+    }
+
+    fn verify_dirty_paths(&mut self) -> u64 {
+        let Some(dirty_paths) = &self.dirty_paths else { return 0 };
+        let local = self.local.scan();
+        let mut unmarked = trees::unsettled(None, self.listings(local));
+        unmarked.retain(|path| !dirty_paths.contains(path) && self.ownership.owner(path).is_none());
+        // A one-way path may differ for good, and is then kept out of the dirty set on purpose.
+        let is_lost = |path: &&TreePath| {
+            self.way(path).is_none()
+                && differ_visibly(local.entries.get(*path), self.state.guest.get(*path))
+        };
+        let lost = unmarked.iter().filter(is_lost).count() as u64;
+        self.dirty_paths.get_or_insert_default().append(&mut unmarked);
+        lost
+    }
+}
+
+/// Adds to the counter in a metrics file.
+fn count(file: &Path, repaired: u64) -> io::Result<()> {
+    // The sessions of all folders share the file.
+    static WRITING: Mutex<()> = Mutex::new(());
+    let _writing = WRITING.lock();
+    let text = fs::read_to_string(file).unwrap_or_default();
+    let before = text.lines().find_map(|line| line.strip_prefix(METRIC)?.trim().parse().ok());
+    let total = repaired.saturating_add(before.unwrap_or(0));
+    let help = "Changes that sync had missed until a fresh scan found them.";
+    let text = format!("# HELP {METRIC} {help}\n# TYPE {METRIC} counter\n{METRIC} {total}\n");
+    write_private(file, text.as_bytes())
+}
