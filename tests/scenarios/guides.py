@@ -5,6 +5,7 @@
 - Each line of that output must be a whole line of the real output, in the same order. `…` matches any
   text. Digests, times, durations, sizes and the widths of columns may differ.
 - `brisk-otter` stands for the name of the first sandbox that `tow` names itself, also in commands.
+- `exec_01k7m3v9x2q8r5t6w4y0z1b2c3` likewise stands for the ID of the newest command of `tow run -d`.
 - Another block that starts with a comment such as `# app/Makefile` is written to that file.
 - Any other block is not run.
 """
@@ -22,20 +23,25 @@ from network import network, unique
 
 DOCS = HERE.parents[1] / "docs"
 NAME = "brisk-otter"
+EXEC_ID = "exec_01k7m3v9x2q8r5t6w4y0z1b2c3"
 VARYING = (r"\b[0-9a-f]{8,}\b|\b\d{4}-\d\d-\d\d\b|\d\d:\d\d:\d\d"
            r"|\b\d[\d.]* ?(?:ms|s|min|m|h|B|[KMGT]iB|[kMG]B)\b")
 ESCAPES = r"\x1b(\[[0-?]*[ -/]*[@-~]|\].*?(\x07|\x1b\\))"
 # These commands only look, at something that may take a moment. They are repeated until they match.
 POLLED = ("curl ", "tow logs", "tow ls", "tow member ls", "tow node ls", "tow why")
 USERS = {"me": 1500, "towline": 1501, "towline-control": 1502}
-# Runs in new mount and PID namespaces, in the machine's folder. argv: the binaries and the user.
+# Runs in new mount and PID namespaces, in the machine's folder. argv: the binaries, the user, and
+# directories of tools, which go under /opt.
 BOOT = """
 mount --bind etc /etc; mount --bind home /home; mount -t tmpfs -o mode=755 programs /usr/local/bin
 for program in tow towline-control-plane towline-node-agent towline-node-helper towline-guest-agent-static; do
   touch /usr/local/bin/$program; mount --bind "$1/$program" /usr/local/bin/$program
 done
+uid=$2; shift 2
+[ $# = 0 ] || mount -t tmpfs -o mode=755 tools /opt
+for tool; do mkdir "/opt/${tool##*/}"; mount --bind "$tool" "/opt/${tool##*/}"; PATH=/opt/${tool##*/}/bin:$PATH; done
 cd /home/me
-exec setsid --ctty setpriv --reuid "$2" --regid "$2" --clear-groups --pdeathsig keep bash --norc --noediting +H -i
+exec setsid --ctty setpriv --reuid "$uid" --regid "$uid" --clear-groups --pdeathsig keep bash --norc --noediting +H -i
 """
 
 
@@ -65,7 +71,7 @@ def missing_line(expected, output):
 class Machine(contextlib.AbstractContextManager):
     """A shell in a terminal, with the new home /home/me, a copy of /etc, and Towline in /usr/local/bin."""
 
-    def __init__(self, user="me"):
+    def __init__(self, user="me", tools=()):
         network()
         self.folder = harness.root / unique()
         self.home = self.folder / "home/me"
@@ -88,7 +94,8 @@ class Machine(contextlib.AbstractContextManager):
                "PS2": "", "GIT_PAGER": "cat", "XDG_RUNTIME_DIR": "/home/me/.run",
                "TOWLINE_NO_PROGRESS": "1", "TOWLINE_ACCEL": "tcg", "TOWLINE_WARM": "off"}
         self.shell = subprocess.Popen(
-            ["unshare", "--pid", "--kill-child", "--mount-proc", "sh", "-ec", BOOT, "sh", harness.binaries, str(self.uid)],
+            ["unshare", "--pid", "--kill-child", "--mount-proc", "sh", "-ec", BOOT, "sh", harness.binaries, str(self.uid),
+             *tools],
             cwd=self.folder, env=env, stdin=far_end, stdout=far_end, stderr=far_end)
         os.close(far_end)
         self.read()
@@ -134,16 +141,18 @@ class Machine(contextlib.AbstractContextManager):
     def follow(self, page, instead=None):
         """Runs a page. `instead` maps a block that is not run to a command or a function that has its effect."""
         instead = instead or {}
-        name, problems = None, []
+        name, exec_id, problems = None, EXEC_ID, []
 
         def problem(command, expected):
-            nonlocal name
-            status, output = self.type(command.replace(NAME, name or NAME))
+            nonlocal name, exec_id
+            status, output = self.type(command.replace(NAME, name or NAME).replace(EXEC_ID, exec_id))
+            if command.startswith("tow run -d") and (started := re.search(r"\bexec_\w+", output)):
+                exec_id = started[0]
             if not name and (created := re.search(r"created sandbox ([a-z]+-[a-z]+)\b", output)):
                 name = created[1]
             if bool(status) != command.endswith("# fails"):
                 return f"`{command}` ended with {status}"
-            line = missing_line(expected, output.replace(name or NAME, NAME))
+            line = missing_line(expected, output.replace(name or NAME, NAME).replace(exec_id, EXEC_ID))
             return line and f"`{command}` did not print `{line}`"
 
         for command, expected in steps((DOCS / page).read_text()):

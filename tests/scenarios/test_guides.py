@@ -13,6 +13,8 @@ import harness
 import images
 import supply_chain
 from clusters import CAPACITY, Fleet
+from differential_laptop import installed
+from differential_registry import PORT, URL, registry
 from guides import DOCS, Machine, missing_line
 from harness import HERE, PYTHON, long_only, wait_for
 from network import BUNDLE, MEMBERS, network, unique
@@ -40,8 +42,8 @@ def fleet():
 class Guide(unittest.TestCase):
     """The test `test_a_b` runs the page `guides/a-b.md`."""
 
-    def start(self, user="me"):
-        self.machine = self.enterContext(Machine(user))
+    def start(self, user="me", tools=()):
+        self.machine = self.enterContext(Machine(user, [installed(tool) for tool in tools]))
         return self.machine
 
     def follow(self, **options):
@@ -67,6 +69,7 @@ class Pages(unittest.TestCase):
         for page in (DOCS / "guides").glob("*.md"):
             self.assertLess(len(page.read_text().split()), 600, page.name)
             self.assertIn(f"test_{page.stem.replace('-', '_')}", tests)
+            self.assertIn(f"(guides/{page.name})", (DOCS / "index.md").read_text())
 
     def test_only_what_varies_may_differ(self):
         output = "one\nsaved  0123456789ab in 1.5 s\n3 rows\n"
@@ -101,6 +104,27 @@ class Sandboxes(Guide):
         self.start().prepare(PROJECT)
         self.import_image(images.postgres(), "postgres:17")
         self.follow()
+
+
+@long_only
+class DailyWork(Guide):
+    def follow_with(self, tool, variable):
+        """Follows the page with a registry on loopback, which `variable` selects on both sides."""
+        machine = self.start(tools=[tool])
+        machine.prepare(f"export {variable} && tow up --detach")
+        machine.prepare(f'tow() {{ [[ $1 != run || $2 = -d ]] || set -- run --reverse {PORT} "${{@:2}}"; '
+                        f'[ $1 != run ] || set -- run -e {variable} "${{@:2}}"; command tow "$@"; }}')
+        self.follow()
+        self.assertNotIn("running", machine.type("tow top --commands")[1])
+
+    def test_work_in_python(self):
+        registry().add_wheels(installed("samples"))
+        self.follow_with("uv", f"UV_DEFAULT_INDEX={URL}/simple")
+
+    def test_work_in_node(self):
+        for name in ["ms", "dotenv"]:
+            registry().add_npm(name, "1.0.0", [])
+        self.follow_with("pnpm", f"npm_config_registry={URL}/npm/")
 
 
 @long_only
@@ -164,6 +188,22 @@ class SharedCluster(Guide):
         self.start()
         self.join_fleet()
         self.follow()
+
+    def test_run_in_ci(self):
+        machine = self.start()
+        machine.give(debian(), ".image")
+        machine.prepare(f"{PROJECT} && echo reports/ >.gitignore && mkdir ci")
+        for name, script in {
+            "install-dependencies": "mkdir -p /srv && echo ready >/srv/index.html",
+            "serve": "exec httpd -fv -p 8080 -h /srv",
+            "test": "mkdir reports; until wget -qO reports/junit.xml 127.0.0.1:8080; do sleep 1; done; [ $CI = true ]",
+        }.items():
+            machine.prepare(f"printf '#!/bin/sh\\n%s\\n' '{script}' >ci/{name}.sh && chmod +x ci/{name}.sh")
+        self.join_fleet()
+        machine.prepare("tow login cp1.corp.example:7420 --token-file ~/me.token --user tester")
+        self.follow(instead=PULL)
+        self.assertIn("response:200", machine.type("cat server.log")[1])
+        self.assertEqual(machine.type("tow ls --names")[1].strip(), "")
 
     def test_move_between_clusters(self):
         self.start().prepare(PROJECT)
