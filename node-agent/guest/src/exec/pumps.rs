@@ -289,6 +289,8 @@ pub(crate) async fn settle(exec: &Exec) {
         (closed && state.has_exited()).then_some(())
     })
     .await;
+    // The exit has also woken the input pump, whose count of the input that was read belongs in EXIT.
+    tokio::task::yield_now().await;
     exec.change(|state| {
         if let Phase::Running(running) = &mut state.phase {
             let status = running.exited.take().unwrap_or_default();
