@@ -196,7 +196,10 @@ class Twins(contextlib.AbstractContextManager["Twins"]):
         lines = [line for line in self.said if is_listed(line)]
         # A line names only its first few paths, and `tow sync` lists the rest.
         is_held = any("held: " in line for line in lines) and not set(held).isdisjoint(lineage(path))
-        return is_held or any(names(line, path) for line in lines if "held: " not in line)
+        if is_held or any(names(line, path) for line in lines if "held: " not in line):
+            return True
+        is_cut = any(re.search(r"not synced: .*, and \d+ more", line) for line in lines)
+        return is_cut and self.tow("sync", "why", "--", path).out.startswith(("not synced", "stayed here"))
 
     def compare_trees(self, acting: Side, plain: Tree, trees: dict[Side, Tree], held: list[str]) -> None:
         changed = set(self.plain.differences(plain))

@@ -24,7 +24,8 @@ QUESTIONS = {
 
 def describe(path: str) -> dict[str, Any]:
     found = os.lstat(path)
-    mode = oct(stat.S_IMODE(found.st_mode))
+    # The manual lists set-id bits as a difference without a message.
+    mode = oct(stat.S_IMODE(found.st_mode) & ~(stat.S_ISUID | stat.S_ISGID))
     if stat.S_ISLNK(found.st_mode):
         return {"kind": "link", "content": os.readlink(path)}
     if stat.S_ISDIR(found.st_mode):
