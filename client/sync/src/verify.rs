@@ -8,8 +8,8 @@ use std::path::Path;
 use std::{fs, io};
 
 use parking_lot::Mutex;
-use towline_filesync::TreePath;
 use towline_filesync::tree::{ENTRIES_MAX, differ_visibly, differing_paths, digest};
+use towline_filesync::{TreePath, guard};
 use towline_proto::v1;
 use towline_sdk::config::write_private;
 
@@ -68,10 +68,18 @@ impl Engine {
         let local = self.local.scan();
         let mut unmarked = trees::unsettled(None, self.listings(local));
         unmarked.retain(|path| !dirty_paths.contains(path) && self.ownership.owner(path).is_none());
-        // A one-way path may differ for good, and is then kept out of the dirty set on purpose.
+        // One-way paths and git's merged files may differ for good, and leave the dirty set on purpose.
         let is_lost = |path: &&TreePath| {
-            self.way(path).is_none()
-                && differ_visibly(local.entries.get(*path), self.state.guest.get(*path))
+            let local = local.entries.get(*path);
+            let remote = self.state.guest.get(*path);
+            let has_changed = match self.state.bases.get(*path) {
+                Some(base) => {
+                    differ_visibly(local, Some(&base.laptop()))
+                        || differ_visibly(remote, Some(&base.guest()))
+                }
+                None => !guard::waits_for_git(path),
+            };
+            has_changed && self.way(path).is_none() && differ_visibly(local, remote)
         };
         let lost = unmarked.iter().filter(is_lost).count() as u64;
         self.dirty_paths.get_or_insert_default().append(&mut unmarked);
