@@ -47,6 +47,25 @@ class Git(Project):
         done = self.tow("exec", self.name, "--", "sh", "-ec", "git branch --show-current; git status -s")
         self.assertEqual(done.out, "main", done.err)
 
+    def test_an_operation_arrives_whole_or_is_held_whole(self) -> None:
+        harmless = "git worktree add -q tree feature; git sparse-checkout set --no-cone /shared; git init -q inner"
+        self.assertNotIn("held", self.there(harmless).err)
+        listed = "git ls-files -t; git -C tree status -sb; git -C inner config core.bare"
+        self.assertEqual(self.here(listed), "S library\nH shared\n## feature\nfalse")
+        done = self.there("git init -q copy; cd copy; git remote add origin ..; echo new >new", "--rm")
+        self.assertIn("held: copy/.git (", done.err)
+        self.assertFalse((self.root / "copy").exists())
+        self.tow("sync", "accept", "copy/.git")
+        self.assertEqual(self.here("cd copy; git remote; git status -s"), "origin\n?? new")
+        self.assertNotIn("held", self.there("git worktree remove tree; rm -r inner copy").err)
+        self.assertEqual(self.here("git status -s; git worktree list | wc -l"), "1")
+
+    def test_a_hook_in_an_ignored_directory_runs_in_the_sandbox(self) -> None:
+        self.here("""mkdir -p .husky/_; cd .husky/_; echo '*' >.gitignore; git config core.hooksPath .husky/_
+            printf '#!/bin/sh\\necho refused; exit 1\\n' >pre-commit; chmod +x pre-commit""")
+        self.assertIn("refused", self.there("git commit --allow-empty -m new").err)
+        self.assertEqual(self.here("git log -1 --format=%s"), "main")
+
     def test_a_forks_refs_are_merged_by_value(self) -> None:
         self.there("git branch old; git pack-refs --all", isolation="vm")
         fork = f"{self.name}-fork"

@@ -38,7 +38,7 @@ impl Engine {
             (RoundMode::Live, Step::ToLaptop(_)) => self.replaces_directory(path),
             (RoundMode::Idle, Step::ToLaptop(_)) => is_bulk && self.replaces_directory(path),
             (RoundMode::Live, Step::ToGuest(_)) => self.root.is_open_for_writing(path),
-            (RoundMode::Idle, Step::RemoveLaptop) => is_bulk,
+            (RoundMode::Idle, Step::RemoveLaptop) => is_bulk && !self.uncommitted.contains(path),
             _ => false,
         };
         let mut waiting: BTreeSet<TreePath> =

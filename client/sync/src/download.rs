@@ -358,6 +358,11 @@ impl Engine {
         local: &Scan,
         stage: &mut LazyStage,
     ) -> Result<(), SyncError> {
+        if self.repositories.admissions.was_swapped(path, content) {
+            stage.get(self)?.discard(file);
+            self.raced.insert(path.clone());
+            return Ok(());
+        }
         let now = local.entries.get(path);
         if let Some(now) = now.filter(|now| self.has_local_content(path, now, content)) {
             // The content is unchanged, so apply only the time and mode.

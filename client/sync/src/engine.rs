@@ -375,6 +375,7 @@ impl Engine {
         let reported = std::mem::take(&mut self.report.held).into_iter();
         self.report.held =
             reported.filter_map(|(path, _)| self.held_as(&path).map(|held| (path, held))).collect();
+        self.report.held.retain(|(_, held)| *held != Held::PartOfOperation);
         self.report.unsettled = self.raced.iter().cloned().collect();
         self.report.waits = self.waits(out, incoming)?;
         self.report.orphans.clone_from(&self.groups.orphans);
@@ -386,7 +387,9 @@ impl Engine {
             || !self.repositories.blocked.is_empty()
             || self.raced.iter().any(|path| self.changed_remotely(path))
             || self.held.iter().any(|(path, held)| {
-                *held == Held::OtherHere || *held == Held::GitLocked && self.changed_remotely(path)
+                matches!(held, Held::OtherHere | Held::SparseCheckout)
+                    || *held == Held::PartOfOperation && self.state.guest.contains_key(path)
+                    || *held == Held::GitLocked && self.changed_remotely(path)
             });
         // Packages ship test keys, which are not worth a line after every command.
         let dependencies = &self.git.dependencies;
@@ -484,7 +487,7 @@ impl Engine {
         }
         let why = request.why.as_ref().map(|path| self.why(path, &report, out, incoming));
         let why = why.transpose()?;
-        Ok(live::State { report, held: self.held.clone(), why })
+        Ok(live::State { report, held: self.listed_as_held(), why })
     }
 
     /// Returns the only direction in which a path syncs; `None` for both.

@@ -1,6 +1,8 @@
 //! Git on this machine: where a folder's repository is, its settings, and the identity for commits in a sandbox.
 
 pub(crate) mod command;
+pub(crate) mod config;
+pub(crate) mod hooks;
 mod notices;
 pub(crate) mod settings;
 pub(crate) mod worktree;

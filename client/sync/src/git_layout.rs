@@ -1,7 +1,7 @@
 //! Finds the git working trees of a folder, and their ignore rules and indexes outside of it.
 //!
-//! The result is a `GitLayout`, by which both ends classify paths. Git is run only with configuration that a
-//! sandbox cannot write, and an index counts only if a sandbox cannot write it.
+//! The result is a `GitLayout`, by which both ends classify paths. Git is run only with
+//! guarded configuration, and an index counts only if a sandbox cannot write it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -21,6 +21,7 @@ use towline_filesync::{TreePath, guard};
 use crate::Target;
 use crate::dependencies::Tracker;
 use crate::git::command::{git, output};
+use crate::git::hooks::Hooks;
 use crate::git::settings::Settings;
 use crate::git::worktree::{Worktree, read_bounded};
 
@@ -54,6 +55,7 @@ pub(super) struct Layout {
     /// By working tree whose index is outside the folder, with the version of that index.
     tracked: BTreeMap<PathBuf, (Version, GitWorktree)>,
     pub(super) dependencies: Tracker,
+    pub(super) hooks: Hooks,
     /// The dependency directories are current. They are looked for once per barrier.
     knows_dependencies: bool,
     /// The folder's file system ignores case.
@@ -101,6 +103,7 @@ impl Layout {
             let mut may_differ = has_new_rules || known != self.nested;
             if may_differ || !self.knows_dependencies {
                 may_differ |= self.dependencies.update(root, listing)?;
+                may_differ |= self.hooks.find_generated(root, listing)?;
                 self.knows_dependencies = true;
             }
             if !(may_differ && self.update()?) {
@@ -143,6 +146,13 @@ impl Layout {
         TreePath::from_bytes(&worktree.top).ok()
     }
 
+    /// Returns the top of each working tree whose index is in the folder, with that index.
+    pub(super) fn indexes(&self) -> impl Iterator<Item = (Option<TreePath>, TreePath)> {
+        self.current.worktrees.iter().filter_map(|tree| {
+            Some((TreePath::from_bytes(&tree.top).ok(), TreePath::from_bytes(&tree.index).ok()?))
+        })
+    }
+
     /// Describes all known working trees again; returns whether the layout changed.
     fn update(&mut self) -> io::Result<bool> {
         self.ignore_files.clear();
@@ -158,15 +168,20 @@ impl Layout {
         let root = self.describe(&folder, around.as_ref())?;
         self.excludes = root.ignore_files.last().map(|file| file.text.clone()).unwrap_or_default();
         let mut worktrees = vec![root];
+        let mut hooks = self.hooks_of(&folder, around.as_ref());
         let tops = self.nested.iter().filter_map(TreePath::parent);
         let tops: BTreeSet<PathBuf> = tops.map(|top| folder.join(top.as_path())).collect();
         for top in &tops {
             if let Some(worktree) = Worktree::configured_at(top)? {
                 worktrees.push(self.describe(top, Some(&worktree))?);
+                hooks.append(&mut self.hooks_of(top, Some(&worktree)));
             }
         }
         self.settings.retain(|top, _| *top == folder || tops.contains(top));
-        let dependencies = self.dependencies.uploaded.iter().map(|it| it.as_bytes().to_vec());
+        self.hooks.set(hooks.into_iter());
+        let hooks = self.hooks.generated().filter(|_| !self.dependencies.is_unsupported);
+        let dependencies =
+            self.dependencies.uploaded.iter().chain(hooks).map(|it| it.as_bytes().to_vec());
         let (dependencies, upload_only) = (dependencies.collect(), self.upload_only);
         let layout = GitLayout { worktrees, dependencies, upload_only };
         if layout == *self.current {
@@ -175,6 +190,17 @@ impl Layout {
         self.encoded = layout::encode(&layout)?;
         (self.current, self.is_unsent) = (Arc::new(layout), true);
         Ok(true)
+    }
+
+    /// Returns the hooks directory of a described working tree if it is in the folder, both as it is
+    /// named and behind its symlinks.
+    fn hooks_of(&self, directory: &Path, worktree: Option<&Worktree>) -> Vec<TreePath> {
+        let settings = self.settings.get(directory);
+        let configured = settings.and_then(|(_, settings)| settings.hooks_path.clone());
+        let named = configured.or_else(|| Some(worktree?.common_directory.join("hooks")));
+        let real = named.as_ref().and_then(|named| fs::canonicalize(named).ok());
+        let paths = named.into_iter().chain(real);
+        paths.filter_map(|path| self.inside(&path.components().collect::<PathBuf>())).collect()
     }
 
     /// Describes a working tree from `directory` downwards: its top, or the folder if that is a subdirectory.
@@ -295,7 +321,7 @@ impl Layout {
         Ok(GitIgnoreFile { name, prefix, text })
     }
 
-    /// Returns whether no sandbox can write the configuration of a working tree.
+    /// Returns whether the configuration of a working tree is outside the folder or guarded.
     fn is_trusted(&self, worktree: &Worktree) -> bool {
         let files = [worktree.config(), worktree.git_directory.join("config.worktree")];
         files.iter().filter_map(|file| self.inside(file)).all(|file| is_guarded(&file))

@@ -8,10 +8,15 @@
 //!    (`pull.rs`): each ref by its value, and the index path by path. If an operation cannot move
 //!    safely, nothing is merged.
 //! 2. The laptop's files then replace the sandbox's (`push.rs`), so the sandbox needs no git.
+//!
+//! A git operation arrives whole or is held whole. Its harmless changes to guarded files are admitted
+//! (`admission.rs`). If any part stays held, so do the others (`whole.rs` and `sparse.rs`).
 
+mod admission;
 mod ancestor;
 mod checkout;
 mod find;
+mod flags;
 mod index;
 mod merge;
 mod objects;
@@ -22,30 +27,37 @@ mod refs;
 mod reftable;
 mod sides;
 mod snapshot;
+mod sparse;
 mod transfer;
+mod whole;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 
-use towline_filesync::TreePath;
 use towline_filesync::guard::{self, Held};
 use towline_filesync::reconcile::Step;
 use towline_filesync::tree::{Listing, Scan};
+use towline_filesync::{Kind, TreePath};
 use towline_proto::v1;
 
 use crate::engine::{Engine, RoundMode};
 use crate::link::{Receiver, Sender, SyncError};
+use admission::Admissions;
 use ancestor::Ancestors;
 pub use ancestor::REPOSITORIES;
 use find::{Repository, git_directory_of};
 use objects::removes_objects;
 use sides::Sides;
+use whole::Unit;
 
 /// The engine's state for repositories.
 #[derive(Debug)]
 pub(crate) struct Repositories {
     pub(crate) ancestors: Ancestors,
+    pub(crate) admissions: Admissions,
+    /// The repositories and worktrees that this round adds or removes.
+    units: Vec<Unit>,
     /// The owner of the sandbox's files, if the guest has named it.
     owner: Option<v1::FilesOwner>,
     has_git: Option<bool>,
@@ -62,6 +74,8 @@ impl Repositories {
     pub(crate) fn new(state: &Path) -> Self {
         Self {
             ancestors: Ancestors::new(state),
+            admissions: Admissions::default(),
+            units: Vec::new(),
             owner: None,
             has_git: None,
             pending: None,
@@ -89,6 +103,8 @@ enum Stop {
     Locked,
     /// An operation is running, and may end by itself before the folder is idle.
     Busy,
+    /// Its index needs files that are held.
+    Held,
     /// A side changed meanwhile.
     Raced,
     /// The user must act: a path, and the reason.
@@ -126,6 +142,7 @@ impl Engine {
         local: &Scan,
     ) -> Vec<Claim> {
         self.repositories.blocked.clear();
+        self.repositories.admissions.expire();
         let ancestors = &self.repositories.ancestors;
         let pending = self.repositories.pending.get_or_insert_with(|| {
             let heads = local.entries.keys().filter(|path| path.name() == b"HEAD");
@@ -167,6 +184,11 @@ impl Engine {
         claims
     }
 
+    /// Returns whether the sandbox's change to a guarded path was found to be harmless.
+    pub(crate) fn admits(&self, path: &TreePath) -> bool {
+        self.repositories.admissions.admits(path, self.state.guest.get(path))
+    }
+
     fn has_new_version(&self, path: &TreePath, local: &Scan) -> bool {
         let sides = local.entries.get(path).zip(self.state.guest.get(path));
         !self.state.bases.get(path).zip(sides).is_some_and(|(base, (laptop, guest))| {
@@ -186,7 +208,12 @@ impl Engine {
         incoming: &mut Receiver,
     ) -> Result<Vec<TreePath>, SyncError> {
         self.drop_needless_conflicts(steps, local);
-        let mut postponed = Vec::new();
+        let is_directory = |path: &TreePath| {
+            self.state.guest.get(path).is_some_and(|entry| entry.kind == Kind::Directory)
+        };
+        let is_accepted = |path: &TreePath| self.accepts(path) || self.is_in_accepted_unit(path);
+        self.git.hooks.hold_changes(steps, is_directory, is_accepted);
+        let mut postponed = self.keep_units_whole(steps, local, round_mode);
         for Claim { repository, must_sync, sides, .. } in claims {
             let is_pruned = [Step::RemoveLaptop, Step::RemoveGuest]
                 .iter()
@@ -195,6 +222,16 @@ impl Engine {
                 let pending = self.repositories.pending.get_or_insert_default();
                 pending.extend(repository.folder_path(b"HEAD"));
                 let read = self.read_sides(repository, local, round_mode, out, incoming);
+                let read = read.and_then(|mut sides| {
+                    self.plan_sparse_checkouts(
+                        repository,
+                        &mut sides,
+                        steps,
+                        round_mode,
+                        &mut postponed,
+                    )?;
+                    Ok(sides)
+                });
                 if let Err(Stop::Stream(error)) = read {
                     return Err(error);
                 }
@@ -225,6 +262,8 @@ impl Engine {
             let Some(Ok(sides)) = read else { continue };
             let pulled = if self.are_objects_late(repository, steps) {
                 Err(Stop::Raced)
+            } else if let Some(stop) = self.awaits_files(sides) {
+                Err(stop)
             } else {
                 self.pull(repository, sides, withheld, listing)
             };
@@ -237,6 +276,7 @@ impl Engine {
                 Err(stop) => *read = Some(Err(stop)),
             }
         }
+        self.reveal_new_files(steps, listing.scan());
         Ok(())
     }
 
@@ -260,7 +300,9 @@ impl Engine {
             });
             let waiting = repository.changed.iter().cloned();
             match pushed {
-                Ok(()) => {
+                // It stays pending, so that a later round can apply the flags.
+                Ok(held) if !held.is_empty() => self.hold_flags(held),
+                Ok(_) => {
                     let pending = self.repositories.pending.iter_mut();
                     pending
                         .for_each(|pending| pending.retain(|other| Some(other) != head.as_ref()));
@@ -270,7 +312,7 @@ impl Engine {
                         }
                     }
                 }
-                Err(Stop::Locked) => {}
+                Err(Stop::Locked | Stop::Held) => {}
                 Err(Stop::Busy) => self.deferred.extend(waiting),
                 Err(Stop::Raced) => self.raced.extend(waiting.chain(head)),
                 Err(Stop::Blocked(path, reason)) => self.repositories.blocked.push((path, reason)),
@@ -281,11 +323,29 @@ impl Engine {
         Ok(())
     }
 
+    /// Lists indexes as held, after their other changes have synced.
+    fn hold_flags(&mut self, indexes: Vec<TreePath>) {
+        for index in indexes {
+            let entry = (index, Held::IndexFlags);
+            if self.changed_remotely(&entry.0) && !self.report.held.contains(&entry) {
+                self.report.held.push(entry.clone());
+            }
+            self.held.insert(self.held.partition_point(|other| *other < entry), entry);
+        }
+    }
+
     /// Schedules another round for repositories and worktrees whose HEAD has just synced as a file.
     /// Both sides may have them now, and their ancestor is known only until the next change.
     fn adopt_new_checkouts(&mut self, steps: &BTreeMap<TreePath, Step>) {
         let is_transfer =
             |step: &Step| !matches!(step, Step::Adopt | Step::Held(_) | Step::Compare);
+        // A submodule that is checked out again may still have its HEAD.
+        let checked_out = steps.iter().filter(|(path, step)| {
+            path.name() == b".git"
+                && matches!(step, Step::ToLaptop(_))
+                && self.state.bases.contains_key(*path)
+        });
+        self.raced.extend(checked_out.map(|(path, _)| path.clone()));
         for (path, _) in
             steps.iter().filter(|(path, step)| path.name() == b"HEAD" && is_transfer(step))
         {

@@ -24,6 +24,9 @@ const OBJECT: usize = 40;
 /// The bits of the flags that hold the length of the name.
 const NAME_LENGTH: u16 = 0xfff;
 
+/// The flag of a path that `git update-index --assume-unchanged` marked.
+const ASSUME_UNCHANGED: u16 = 0x8000;
+
 /// The flag that announces two more bytes of flags.
 const EXTENDED: u16 = 0x4000;
 
@@ -120,6 +123,14 @@ impl Index {
                 skips_worktree: extended & SKIP_WORKTREE != 0,
             };
             Some((&entry.name[..], object))
+        })
+    }
+
+    /// Returns the paths whose files git assumes to be unchanged.
+    pub fn assumed_unchanged(&self) -> impl Iterator<Item = &[u8]> {
+        self.entries.iter().filter_map(|entry| {
+            let flags = entry.staged.get(4 + self.id_size..)?.first_chunk()?;
+            (u16::from_be_bytes(*flags) & ASSUME_UNCHANGED != 0).then_some(&entry.name[..])
         })
     }
 

@@ -27,6 +27,15 @@ pub enum Held {
     OneWay(SyncDirection),
     /// The path is download-only, and downloading it would overwrite a local change.
     OtherHere,
+    /// The path is the `.git` of a repository, submodule or worktree that was added or removed, and
+    /// that is held with all of its files.
+    Repository,
+    /// The path is the index of a sparse checkout that adds or removes held files.
+    SparseCheckout,
+    /// The path is an index with new flags that hide changes to files from git.
+    IndexFlags,
+    /// The path belongs to a git operation that is held whole, under the name of another path.
+    PartOfOperation,
 }
 
 impl Held {
@@ -41,6 +50,20 @@ impl Held {
             Self::UpOnly | Self::OneWay(SyncDirection::Up) => "upload-only",
             Self::OneWay(SyncDirection::Down) => "download-only",
             Self::OtherHere => "download-only, and the local copy differs",
+            Self::Repository => {
+                "a repository or worktree was added or removed, and waits with all of its files; \
+                 git could run code from it or contact its remotes"
+            }
+            Self::SparseCheckout => {
+                "a sparse checkout adds or removes held files; it waits with the repository's \
+                 branches until you accept those files together"
+            }
+            Self::IndexFlags => {
+                "its new skip-worktree or assume-unchanged flags would hide changes from `git status`"
+            }
+            Self::PartOfOperation => {
+                "part of a git operation that is held whole; `tow sync` names it"
+            }
         }
     }
 }

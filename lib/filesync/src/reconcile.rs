@@ -168,11 +168,11 @@ impl Trees<'_> {
         }
         let is_linked = path.parent().is_some_and(|git| git.name() != b".git");
         match (laptop, decision) {
-            // The index is deleted together with its linked worktree.
-            (Some(_), Decision::RemoveFrom(_)) if is_linked => {
-                let accepted = (self.context.accepted)(path);
-                if accepted { Step::RemoveLaptop } else { Step::Held(Held::Git) }
+            // The index is deleted together with its repository or linked worktree.
+            (Some(_), Decision::RemoveFrom(_)) if (self.context.accepted)(path) => {
+                Step::RemoveLaptop
             }
+            (Some(_), Decision::RemoveFrom(_)) if is_linked => Step::Held(Held::Git),
             (None, Decision::Take(..) | Decision::Compare)
                 if is_linked && self.bases.contains_key(path) =>
             {

@@ -100,6 +100,11 @@ impl Engine {
             self.compare(&compare, listing, out, incoming)?;
             steps = self.plan(&unsettled, listing.scan(), &excluded, round_mode);
         }
+        if !self.keeps_its_files()
+            && self.admit_git_changes(&steps, listing.scan(), out, incoming)?
+        {
+            steps = self.plan(&unsettled, listing.scan(), &excluded, round_mode);
+        }
         self.report_outdated(&steps);
         if let Some(dirty_paths) = &mut self.dirty_paths {
             self.one_way.leave(dirty_paths, &steps, &listing.scan().ways);
@@ -251,7 +256,7 @@ impl Engine {
         }
         let context = PlanContext {
             git_locked: local.git_locked() || self.remote_git_locked,
-            accepted: &|path| self.accepts(path),
+            accepted: &|path| self.accepts(path) || self.admits(path),
             files: &|| self.files(),
             removed: self.files_removed,
             kept_by_git: &|path| self.is_kept_by_git(path),
@@ -307,8 +312,14 @@ impl Engine {
         self.held = held.collect();
         let reported: BTreeSet<TreePath> =
             self.report.held.iter().map(|(path, _)| path.clone()).collect();
-        let new = self.held.iter().filter(|(path, _)| self.remote_changes.contains(path));
-        self.report.held.extend(new.filter(|(path, _)| !reported.contains(path)).cloned());
+        let mut new = self.listed_as_held();
+        new.retain(|(path, _)| self.remote_changes.contains(path) && !reported.contains(path));
+        self.report.held.append(&mut new);
+    }
+
+    /// Returns the held paths, with one for each git operation that is held whole.
+    pub(crate) fn listed_as_held(&self) -> Vec<(TreePath, Held)> {
+        self.held.iter().filter(|(_, held)| *held != Held::PartOfOperation).cloned().collect()
     }
 
     /// Updates the bases of paths on which both sides already agree.

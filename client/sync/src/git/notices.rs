@@ -3,7 +3,9 @@
 use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
+use std::process::{Command, Stdio};
 
 use super::worktree::{Worktree, read_bounded};
 
@@ -51,14 +53,88 @@ pub fn notices(folder: &Path) -> Vec<String> {
                 .to_owned(),
         );
     }
+    notices.extend(hooks_notice(&worktree));
     notices
+}
+
+/// Returns a warning if git runs hooks here that it cannot find in a sandbox.
+fn hooks_notice(worktree: &Worktree) -> Option<String> {
+    let git = |arguments: &[&OsStr]| {
+        let mut git = Command::new("git");
+        git.arg("--git-dir").arg(&worktree.git_directory).args(["-c", "core.fsmonitor=false"]);
+        git.args(arguments).current_dir(&worktree.top).stdin(Stdio::null());
+        git.output().ok().filter(|output| output.status.success()).map(|output| output.stdout)
+    };
+    let setting =
+        git(&["config", "--null", "--show-origin", "--path", "core.hooksPath"].map(OsStr::new));
+    // The output is `file:ORIGIN NUL VALUE NUL`.
+    let fields = setting.as_deref().and_then(|setting| setting.strip_prefix(b"file:"));
+    let paths = fields.into_iter().flat_map(|fields| fields.split(|byte| *byte == 0));
+    let mut paths = paths.map(|path| worktree.top.join(OsStr::from_bytes(path)));
+    let origin = paths.next().and_then(|origin| fs::canonicalize(origin).ok());
+    let named = paths.next().unwrap_or_else(|| worktree.common_directory.join("hooks"));
+    let hooks = fs::canonicalize(named).ok().filter(|hooks| has_hook(hooks))?;
+    let shown = hooks.display();
+    let (cause, remedy) = if !hooks.starts_with(&worktree.top) {
+        let remedy = "copy them into the folder and run `git config core.hooksPath DIRECTORY`";
+        (format!("`{shown}` is outside the folder"), remedy.to_owned())
+    } else if let Some(origin) = origin.filter(|origin| !origin.starts_with(&worktree.top)) {
+        let cause = format!("`core.hooksPath` is set in `{}`", origin.display());
+        (cause, format!("run `git config core.hooksPath {shown}` here"))
+    } else {
+        // Of the ignored directories, only the hooks' own is uploaded for them.
+        let parent = hooks.parent()?.strip_prefix(&worktree.top).ok()?;
+        let probe = hooks.parent()?.as_os_str();
+        git(&[OsStr::new("check-ignore"), OsStr::new("--quiet"), probe])?;
+        return Some(format!(
+            "git hooks run in the sandbox only if it gets the ignored directory `{0}`; a line \
+             `up: /{0}/` in .towignore uploads it",
+            parent.display()
+        ));
+    };
+    Some(format!(
+        "git hooks do not run in the sandbox, because {cause}; to run them there, {remedy}"
+    ))
+}
+
+fn has_hook(directory: &Path) -> bool {
+    fs::read_dir(directory).into_iter().flatten().flatten().any(|entry| {
+        let is_program =
+            |found: fs::Metadata| found.is_file() && found.permissions().mode() & 0o100 != 0;
+        !entry.file_name().as_bytes().contains(&b'.')
+            && fs::metadata(entry.path()).is_ok_and(is_program)
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use std::process::Command;
-
     use super::*;
+
+    #[test]
+    fn hooks_that_a_sandbox_cannot_find_get_a_notice() {
+        for (script, wanted) in [
+            ("hook .git/hooks", None),
+            ("hook own; git config core.hooksPath own; echo own >.gitignore", None),
+            ("mkdir ../empty; git config core.hooksPath ../empty", None),
+            ("hook ../hooks; git config core.hooksPath ../hooks", Some("outside the folder")),
+            ("hook ../hooks; rm -r .git/hooks; ln -s ../../hooks .git", Some("outside the folder")),
+            (
+                "hook own; git config -f ../shared core.hooksPath own; git config include.path ../../shared",
+                Some("is set in"),
+            ),
+            ("hook a/own; git config core.hooksPath a/own; echo /a >.gitignore", Some("`up: /a/`")),
+        ] {
+            let scratch = tempfile::tempdir().unwrap();
+            let scratch = scratch.path().canonicalize().unwrap();
+            let script = format!(
+                "hook() {{ mkdir -p $1; install /dev/null $1/pre-commit; }}; git init -q top; cd top; {script}"
+            );
+            let status = Command::new("sh").args(["-ec", &script]).current_dir(&scratch).status();
+            assert!(status.unwrap().success(), "{script}");
+            let found = notices(&scratch.join("top")).concat();
+            assert!(wanted.map_or(found.is_empty(), |it| found.contains(it)), "{script}: {found}");
+        }
+    }
 
     #[test]
     fn subdirectories_alternates_reftable_and_lfs_get_a_notice() {

@@ -1,4 +1,4 @@
-//! The settings that decide what git ignores, from `git config`.
+//! The settings that decide what git ignores and where its hooks are, from `git config`.
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -13,6 +13,8 @@ use super::worktree::Worktree;
 pub(crate) struct Settings {
     /// `core.excludesFile`, or its default.
     pub(crate) excludes_file: Option<PathBuf>,
+    /// `core.hooksPath`, as an absolute path.
+    pub(crate) hooks_path: Option<PathBuf>,
     /// `core.ignoreCase`.
     pub(crate) ignore_case: bool,
     /// `core.precomposeUnicode`.
@@ -46,6 +48,7 @@ impl Settings {
                 _ => {}
             }
         }
+        settings.hooks_path = worktree.and_then(|worktree| hooks_path(&all, &worktree.top));
         if has_excludes_file {
             // Git expands `~` and `%(prefix)` only when asked for a path.
             let path = config(worktree, &["--null", "--path", "core.excludesFile"]).await?;
@@ -54,6 +57,20 @@ impl Settings {
             settings.excludes_file = path.map(|path| top.join(OsStr::from_bytes(path)));
         }
         Ok(settings)
+    }
+}
+
+/// Returns the effective `core.hooksPath` in the output of `git config`.
+fn hooks_path(records: &[u8], top: &Path) -> Option<PathBuf> {
+    let records = records.split(|byte| *byte == 0);
+    let mut values: Vec<&[u8]> =
+        records.filter_map(|record| record.strip_prefix(b"core.hookspath\n")).collect();
+    // One value is from the command line, with which Towline disables the hooks.
+    values.remove(values.iter().position(|value| *value == b"/dev/null")?);
+    let path = Path::new(OsStr::from_bytes(values.pop()?));
+    match path.strip_prefix("~") {
+        Ok(in_home) => Some(Path::new(&std::env::var_os("HOME")?).join(in_home)),
+        Err(_) => Some(top.join(path)),
     }
 }
 

@@ -47,9 +47,9 @@ impl Worktree {
         home.as_ref() == Some(&self.top) && files.iter().any(ignores_all)
     }
 
-    /// Returns the working tree at `top`, if its repository has a `config`. A sandbox cannot create
-    /// or remove that file, so it cannot escape the enclosing repository's ignore rules with `git
-    /// init`.
+    /// Returns the working tree at `top`, if its repository has a `config`. A sandbox can create or
+    /// remove that file only where nothing is ignored, so it cannot escape the enclosing
+    /// repository's ignore rules with `git init`.
     pub(crate) fn configured_at(top: &Path) -> io::Result<Option<Self>> {
         let Some(worktree) = Self::at(top)? else { return Ok(None) };
         let config = worktree.config();

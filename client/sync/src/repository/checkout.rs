@@ -1,6 +1,7 @@
 //! Runs git in a working tree of the folder: to change its index, and to ask about commits. All
 //! functions block.
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs;
 use std::io;
@@ -12,8 +13,12 @@ use tokio::runtime::Handle;
 use towline_filesync::TreePath;
 use towline_filesync::git_index::StagedObject;
 
+use super::flags::Flagged;
 use super::index::Staged;
 use crate::git::command;
+
+/// The options with which git treats paths outside a sparse checkout like any others.
+const NOT_SPARSE: [&str; 2] = ["-c", "core.sparseCheckout=false"];
 
 /// The main working tree of a repository or submodule, or a linked one.
 #[derive(Debug)]
@@ -52,6 +57,14 @@ impl Checkout {
         match &self.below {
             None => TreePath::from_bytes(path).ok(),
             Some(top) => TreePath::from_bytes(&[top.as_bytes(), b"/", path].concat()).ok(),
+        }
+    }
+
+    /// Converts a path in the folder to a path in the working tree.
+    pub(super) fn name_of<'a>(&self, path: &'a TreePath) -> Option<&'a [u8]> {
+        match &self.below {
+            None => Some(path.as_bytes()),
+            Some(top) => path.as_bytes().strip_prefix(top.as_bytes())?.strip_prefix(b"/"),
         }
     }
 
@@ -165,17 +178,17 @@ impl Checkout {
         Ok(())
     }
 
-    /// Sets the stages of these paths in the index, in one atomic change. `id_size` is the length
-    /// of an object id. With `refresh`, git also caches the status of the files that match.
+    /// Sets the stages of these paths in the index, in one atomic change, and then the flags.
+    /// `id_size` is the length of an object id. Git then caches the status of the files, without
+    /// which `git merge --abort`, `git diff-index` and others take them for modified.
     pub(super) fn update_index(
         &self,
         updates: &Staged,
+        flags: &[Flagged],
         id_size: usize,
-        refresh: bool,
     ) -> io::Result<()> {
         let mut script = Vec::new();
         let mut intended = Vec::new();
-        let mut skipped = Vec::new();
         for path in updates.keys() {
             script.extend([b"0 ", &b"00".repeat(id_size)[..], b"\t", path, b"\0"].concat());
         }
@@ -191,9 +204,6 @@ impl Checkout {
                         .bytes(),
                 );
                 script.extend(&name);
-                if object.skips_worktree {
-                    skipped.extend(&name);
-                }
             }
         }
         let no_filters = self.options_without_filters()?;
@@ -202,20 +212,39 @@ impl Checkout {
             git.args(arguments).env("GIT_LITERAL_PATHSPECS", "1");
             run(git, input)
         };
-        git(&["update-index", "-z", "--index-info"], &script)?;
-        // The staged content is right without the rest, which fails if a file has just changed.
-        if !skipped.is_empty() {
-            let _ = git(&["update-index", "--skip-worktree", "-z", "--stdin"], &skipped);
+        if !script.is_empty() {
+            git(&["update-index", "-z", "--index-info"], &script)?;
         }
+        // The staged content is right without this, which fails if a file has just changed.
         if !intended.is_empty() {
-            let _ = git(
-                &["add", "-N", "-f", "--pathspec-from-file=-", "--pathspec-file-nul"],
-                &intended,
-            );
+            let add = ["add", "-N", "-f", "--pathspec-from-file=-", "--pathspec-file-nul"];
+            let _ = git(&[&NOT_SPARSE[..], &add].concat(), &intended);
         }
-        if refresh {
-            let _ =
-                git(&["update-index", "-q", "--ignore-submodules", "--unmerged", "--refresh"], b"");
+        for (flagged, is_set) in
+            flags.iter().flat_map(|flagged| [(flagged, false), (flagged, true)])
+        {
+            let names = flagged.to_change(is_set, updates);
+            if !names.is_empty() {
+                let option = flagged.flag.option(is_set);
+                git(&["update-index", option, "-z", "--stdin"], &records(names))?;
+            }
+        }
+        let _ = git(&["update-index", "-q", "--ignore-submodules", "--unmerged", "--refresh"], b"");
+        Ok(())
+    }
+
+    /// Clears the skip-worktree flag of those of these paths that are in the index.
+    pub(super) fn stop_skipping(&self, names: &BTreeSet<&[u8]>) -> io::Result<()> {
+        let no_filters = self.options_without_filters()?;
+        let git = |arguments: &[&str], input: &[u8]| {
+            let mut git = self.git(&no_filters);
+            git.args(NOT_SPARSE).args(arguments);
+            run(git, input)
+        };
+        let tracked = git(&["ls-files", "-z"], b"")?;
+        let input = records(tracked.split(|byte| *byte == 0).filter(|name| names.contains(name)));
+        if !input.is_empty() {
+            git(&["update-index", "--no-skip-worktree", "-z", "--stdin"], &input)?;
         }
         Ok(())
     }
@@ -240,6 +269,11 @@ impl Checkout {
         git.args(arguments).env("GIT_NO_REPLACE_OBJECTS", "1");
         git
     }
+}
+
+/// Returns paths as git reads them with `-z`.
+fn records<'a>(names: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> {
+    names.into_iter().flat_map(|name| [name, b"\0"].concat()).collect()
 }
 
 fn run(git: Command, input: &[u8]) -> io::Result<Vec<u8>> {

@@ -40,6 +40,11 @@ impl Repository {
         TreePath::from_bytes(inside.strip_prefix(b"/")?).ok()
     }
 
+    /// Returns the path in the folder of a checkout's index.
+    pub(super) fn index_path(&self, prefix: &[u8]) -> Option<TreePath> {
+        self.folder_path(in_checkout(prefix, "index")?.as_bytes())
+    }
+
     pub(super) fn has_checkout(&self, prefix: &[u8]) -> bool {
         self.checkouts.iter().any(|checkout| checkout.prefix == prefix)
     }

@@ -1,7 +1,7 @@
 //! Merges indexes path by path, and adapts the laptop's index to the sandbox's files.
 //!
 //! Pure. The sandbox's index file is never copied, because git trusts its cached file status and
-//! its flags, which could hide a change from `git status`.
+//! its flags, which could hide a change from `git status`. `flags.rs` merges the flags.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -48,7 +48,6 @@ pub(super) struct Merged {
 /// difference, also one that an earlier merge had to leave out.
 pub(super) fn merge(indexes: &Versions<Staged>, has_laptop_staged: bool) -> Merged {
     let mut merged = Merged::default();
-    let is_sparse = indexes.laptop.values().flatten().any(|object| object.skips_worktree);
     let paths: BTreeSet<&Vec<u8>> = indexes.all().into_iter().flat_map(Staged::keys).collect();
     for path in paths {
         let stages = indexes.map(|index| index.get(path).map_or(&[][..], Vec::as_slice));
@@ -66,12 +65,6 @@ pub(super) fn merge(indexes: &Versions<Staged>, has_laptop_staged: bool) -> Merg
         if contents.is_new_in_guest() && contents.is_new_on_laptop() {
             merged.has_collision = true;
         } else if contents.is_new_in_guest() {
-            // A path stays outside a sparse checkout, and a new one follows the sandbox.
-            let flagged = stages.laptop.first().or(stages.guest.first().filter(|_| is_sparse));
-            let is_skipped = flagged.is_some_and(|object| object.skips_worktree);
-            for object in &mut contents.guest {
-                object.skips_worktree = is_skipped && object.stage == 0;
-            }
             merged.updates.insert(path.clone(), contents.guest);
         }
     }

@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use towline_filesync::TreePath;
 use towline_filesync::git_index::Index;
 use towline_filesync::tree::{ENTRIES_MAX, Listing};
+use towline_filesync::{Kind, TreePath};
 
 use super::checkout::Checkout;
 use super::find::Repository;
+use super::flags::{self, Flag, Flagged};
 use super::index::{self, Staged};
 use super::merge::{self, Obstacle};
 use super::refs::{self, Refs, STASH};
@@ -25,17 +26,26 @@ const SPARSE_DIRECTORIES_MAX: usize = 4096;
 #[derive(Debug, Default)]
 struct IndexPlan {
     updates: Staged,
+    flags: Vec<Flagged>,
+    /// New flags wait for the user's acceptance.
+    holds_flags: bool,
     id_size: usize,
     /// The laptop has staged nothing since the last sync.
     is_following: bool,
-    /// The sandbox's index is missing or malformed.
-    is_damaged: bool,
-    /// Git needs the status of the files to abort what is in progress.
-    needs_refresh: bool,
+    /// The sandbox's index is missing or malformed, or skips a file that the laptop keeps.
+    must_upload: bool,
+    /// The flagged paths that the laptop's index has without a conflict.
+    merged_paths: flags::Names,
     /// The updated paths that the laptop's index lacks.
     added: Vec<Vec<u8>>,
     /// Paths that the sandbox staged and that stay untracked on the laptop.
     left_out: Vec<TreePath>,
+}
+
+impl IndexPlan {
+    fn changes_index(&self) -> bool {
+        !self.updates.is_empty() || self.flags.iter().any(|flagged| flagged.before != flagged.after)
+    }
 }
 
 impl Engine {
@@ -55,6 +65,7 @@ impl Engine {
         let differences = base.differences(&sides.guest);
         if differences.iter().all(|(_, role)| role.is_index())
             && !sides.has_guest_staged(repository)
+            && !may_hold_flags(repository, sides)
         {
             sides.ancestor.snapshot.clone_from(&sides.guest);
             return Ok(());
@@ -112,7 +123,7 @@ impl Engine {
                 self.drop_forced_additions(checkout, commit, &mut plan, listing)
                     .map_err(failed())?;
             }
-            plan.needs_refresh |= continues;
+            self.drop_hiding_flags(repository, checkout, &mut plan);
             plans.push(plan);
         }
 
@@ -214,6 +225,38 @@ impl Engine {
         Ok(())
     }
 
+    /// Leaves out the new flags that would hide an existing file from `git status`, unless the user
+    /// has accepted the index.
+    fn drop_hiding_flags(
+        &self,
+        repository: &Repository,
+        checkout: &Checkout,
+        plan: &mut IndexPlan,
+    ) {
+        let is_accepted =
+            repository.index_path(&checkout.prefix).is_some_and(|index| self.accepts(&index));
+        for Flagged { flag, before, after } in &mut plan.flags {
+            after.retain(|name| {
+                if before.contains(name) {
+                    return true;
+                }
+                let Some(path) = checkout.folder_path(name) else { return false };
+                if !plan.merged_paths.contains(name) && !plan.updates.contains_key(name) {
+                    return false;
+                }
+                if *flag == Flag::AssumeUnchanged || self.state.guest.contains_key(&path) {
+                    plan.holds_flags |= !is_accepted;
+                    return is_accepted;
+                }
+                // The directory of a submodule may stay. A file stays if it was edited here.
+                let found = self.root.stat(&path).ok().flatten();
+                let is_kept = found.is_some_and(|entry| entry.kind != Kind::Directory);
+                plan.must_upload |= is_kept;
+                !is_kept
+            });
+        }
+    }
+
     /// Records what the sandbox's commits mean for file sync, before they are checked out: the paths
     /// that a later `git reset` must not expose, and the deletions that git can undo.
     fn follow_commits(
@@ -289,21 +332,22 @@ impl Engine {
         plan: &IndexPlan,
         sides: &mut Sides,
     ) -> Result<(), Stop> {
-        if plan.is_damaged {
+        if plan.must_upload {
             sides.ancestor.staged.insert(checkout.prefix.clone(), None);
         }
-        if plan.updates.is_empty() {
+        sides.held_flags.extend(plan.holds_flags.then(|| checkout.prefix.clone()));
+        if !plan.changes_index() {
             return Ok(());
         }
         let index = in_checkout(&checkout.prefix, "index").ok_or(Stop::Raced)?;
         let path = repository.folder_path(index.as_bytes()).ok_or(Stop::Raced)?;
-        if let Err(error) = checkout.update_index(&plan.updates, plan.id_size, plan.needs_refresh) {
+        if let Err(error) = checkout.update_index(&plan.updates, &plan.flags, plan.id_size) {
             let is_locked = checkout.directory.join("index.lock").exists();
             return Err(if is_locked { Stop::Raced } else { blocked(&path)(error) });
         }
         self.report.came_down += 1;
         let staged = crate::engine::content_id(&self.root, &path);
-        if plan.is_following {
+        if plan.is_following && !plan.must_upload {
             sides.ancestor.staged.insert(checkout.prefix.clone(), staged);
         }
         // A split index may have a new shared part, which only the next scan lists.
@@ -314,6 +358,16 @@ impl Engine {
         sides.is_stale |= sides.laptop.index(&checkout.prefix).is_none();
         Ok(())
     }
+}
+
+/// Returns whether an index that is not settled has flags that an earlier merge may have held.
+fn may_hold_flags(repository: &Repository, sides: &Sides) -> bool {
+    repository.checkouts.iter().any(|Checkout { prefix, .. }| {
+        repository.index_path(prefix).is_some_and(|index| repository.changed.contains(&index))
+            && flags::has_more_flags(sides.guest.index(prefix).as_ref(), || {
+                sides.laptop.index(prefix)
+            })
+    })
 }
 
 fn read_refs(repository: &Repository, snapshot: &Snapshot) -> io::Result<Refs> {
@@ -405,7 +459,7 @@ fn plan_index(checkout: &Checkout, sides: &Sides) -> io::Result<(IndexPlan, bool
         return Err(io::Error::other("its index on this machine is damaged"));
     }
     if parsed.guest.is_none() {
-        return Ok((IndexPlan { is_damaged: has_local_file, ..IndexPlan::default() }, false));
+        return Ok((IndexPlan { must_upload: has_local_file, ..IndexPlan::default() }, false));
     }
     let synced = sides.ancestor.staged.get(&checkout.prefix).copied().flatten();
     let is_following = synced == Some(sides.laptop.staged_id(&checkout.prefix));
@@ -422,8 +476,21 @@ fn plan_index(checkout: &Checkout, sides: &Sides) -> io::Result<(IndexPlan, bool
     }
     let merged = index::merge(&indexes, !is_following);
     let first = indexes.laptop.values().chain(indexes.guest.values()).flatten().next();
+    let assumed = parsed.map(|index| flags::assumed_unchanged(index.as_ref()));
+    let flags = vec![
+        Flagged::merge(Flag::SkipWorktree, indexes.map(flags::skipped), !is_following),
+        Flagged::merge(Flag::AssumeUnchanged, assumed, !is_following),
+    ];
+    let is_merged =
+        |name: &&Vec<u8>| indexes.laptop.get(*name).is_some_and(|stages| stages[0].stage == 0);
     let plan = IndexPlan {
-        needs_refresh: indexes.guest.values().flatten().any(|object| object.stage > 0),
+        merged_paths: flags
+            .iter()
+            .flat_map(|flagged| &flagged.after)
+            .filter(is_merged)
+            .cloned()
+            .collect(),
+        flags,
         id_size: first.map_or(0, |object| object.id.len()),
         added: merged
             .updates

@@ -14,19 +14,22 @@ use crate::engine::Engine;
 use crate::link::{Receiver, Sender};
 
 impl Engine {
-    /// Writes the files that differ, and each index in which the laptop has staged something.
+    /// Writes the files that differ, and each index in which the laptop has staged something. Returns
+    /// the indexes whose flags are held.
     pub(super) fn push(
         &mut self,
         repository: &Repository,
         mut sides: Sides,
         out: &Sender,
         incoming: &mut Receiver,
-    ) -> Result<(), Stop> {
+    ) -> Result<Vec<TreePath>, Stop> {
         let mut edits = sides.ancestor.snapshot.edits_to(&sides.laptop);
         let staging: Vec<&Checkout> = repository
             .checkouts
             .iter()
-            .filter(|checkout| sides.has_laptop_staged(checkout))
+            .filter(|checkout| {
+                sides.has_laptop_staged(checkout) || sides.copied.contains(&checkout.prefix)
+            })
             .collect();
         for checkout in &staging {
             edits.extend(self.index_edits(checkout, &sides));
@@ -45,7 +48,13 @@ impl Engine {
             written?;
         }
         self.record_parts(repository, &sides);
-        Ok(())
+        let is_replaced =
+            |prefix: &Vec<u8>| staging.iter().any(|checkout| checkout.prefix == *prefix);
+        let held = sides.held_flags.iter().filter(|prefix| !is_replaced(prefix));
+        let held: Vec<TreePath> = held.filter_map(|prefix| repository.index_path(prefix)).collect();
+        // Without its base, the index still counts as changed after a restart.
+        self.drop_bases(&held)?;
+        Ok(held)
     }
 
     /// Returns the edits that give the sandbox the laptop's index.

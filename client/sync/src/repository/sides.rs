@@ -24,6 +24,13 @@ pub(super) struct Sides {
     pub(super) is_stale: bool,
     /// The sandbox's side is from a checkpoint, and has not been synced since.
     pub(super) is_restored: bool,
+    /// The prefixes of the checkouts whose index in the sandbox is a plain copy of the laptop's. Git
+    /// there takes every file for modified until it refreshes the index.
+    pub(super) copied: Vec<Vec<u8>>,
+    /// The files that a change of a sparse checkout adds or removes in this round.
+    pub(super) moving: Vec<TreePath>,
+    /// The prefixes of the checkouts whose new flags wait for the user's acceptance.
+    pub(super) held_flags: Vec<Vec<u8>>,
 }
 
 impl Sides {
@@ -90,6 +97,14 @@ impl Engine {
         self.infer_ancestor(repository, &mut ancestor, &laptop, Side::Laptop);
         let guest = self.read_guest(repository, &ancestor.snapshot, local, out, incoming)?;
         self.infer_ancestor(repository, &mut ancestor, &guest, Side::Guest);
+        let is_copied = |prefix: &Vec<u8>| {
+            let index = laptop.get(prefix, "index");
+            !ancestor.staged.contains_key(prefix)
+                && index.is_some()
+                && is_same(index, guest.get(prefix, "index"))
+        };
+        let prefixes = repository.checkouts.iter().map(|checkout| checkout.prefix.clone());
+        let copied = prefixes.filter(is_copied).collect();
         for Checkout { prefix, .. } in &repository.checkouts {
             ancestor.staged.entry(prefix.clone()).or_insert_with(|| {
                 let is_known = laptop.get(prefix, "index").is_none()
@@ -100,7 +115,17 @@ impl Engine {
                 (is_known && is_idle).then(|| laptop.staged_id(prefix))
             });
         }
-        Ok(Sides { ancestor, saved, laptop, guest, is_stale: false, is_restored })
+        Ok(Sides {
+            ancestor,
+            saved,
+            laptop,
+            guest,
+            is_stale: false,
+            is_restored,
+            copied,
+            moving: Vec::new(),
+            held_flags: Vec::new(),
+        })
     }
 
     /// Completes the ancestor of checkouts that have only synced as files, with those files of one

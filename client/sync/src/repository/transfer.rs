@@ -124,6 +124,29 @@ impl Engine {
         Ok(snapshot)
     }
 
+    /// Fetches the listed versions of small files. One that has changed is left out, and tried again.
+    pub(super) fn fetch_files(
+        &mut self,
+        wanted: &[(TreePath, Entry)],
+        out: &Sender,
+        incoming: &mut Receiver,
+    ) -> Result<BTreeMap<TreePath, File>, SyncError> {
+        let mut files = BTreeMap::new();
+        for wanted in wanted.chunks(REQUEST_PATHS_MAX) {
+            let paths = wanted.iter().map(|(path, _)| wire::path(path)).collect();
+            out.send(FilesKind::Get, &v1::FilesGet { paths, parts: Vec::new() })?;
+            let mut page = Vec::new().into_iter();
+            for (path, listed) in wanted {
+                match receive_file(path, listed, &mut page, incoming)? {
+                    Ok(file) => drop(files.insert(path.clone(), file)),
+                    Err(Stop::Raced) => drop(self.raced.insert(path.clone())),
+                    Err(_) => {}
+                }
+            }
+        }
+        Ok(files)
+    }
+
     /// Applies edits to the folder, and records them in `laptop`.
     pub(super) fn write_laptop(
         &mut self,

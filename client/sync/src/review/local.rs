@@ -160,7 +160,10 @@ impl Local {
             brings_back: None,
             has_worktree: &|_| false,
         };
-        let steps = reconcile(&before, &before, &after, context);
+        let mut steps = reconcile(&before, &before, &after, context);
+        let is_directory =
+            |path: &TreePath| after.get(path).is_some_and(|node| node.what == NodeKind::Directory);
+        self.layout.hooks.hold_changes(&mut steps, is_directory, |path| selection.accepts(path));
         let reason = |path: &TreePath| match steps.get(path) {
             Some(Step::Held(held)) => Some(held.reason()),
             _ => None,

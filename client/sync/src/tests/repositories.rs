@@ -4,12 +4,17 @@
 mod generated;
 mod operations;
 mod refs;
+mod whole;
 
 use std::path::Path;
 use std::process::{Command, Output};
 
+use towline_filesync::TreePath;
+use towline_filesync::guard::Held;
+
 use super::restores::Checkpoint;
-use super::support::Pair;
+use super::support::{Pair, barrier_request, request};
+use crate::{Direction, State, SyncRequest};
 
 /// The options of `git init` for each way to store refs that this machine's git has.
 fn ref_formats() -> Vec<&'static str> {
@@ -68,6 +73,32 @@ fn describe(folder: &Path) -> String {
         git for-each-ref --format='%(refname) %(objectname) %(tree)'; git stash list --format=%H
         git ls-files --stage; git status --porcelain=v2 --branch; git status";
     sh(folder, script)
+}
+
+/// Describes the working files, and the settings, flags and status of every checkout among them.
+fn describe_layout(folder: &Path) -> String {
+    let script = "export GIT_OPTIONAL_LOCKS=0
+        find . -name .git -prune -o -name .tow -prune -o -print | sort
+        for top in $(find . -name .git -prune | sort); do (
+            cd ${top%.git}; echo $top; git config --list; git ls-files -v --stage
+            cat $(git rev-parse --git-path info/sparse-checkout) 2>/dev/null || true
+            git status --porcelain=v2 --branch
+        ) done";
+    sh(folder, script)
+}
+
+/// Syncs, and accepts these paths.
+async fn accept(pair: &Pair, paths: Vec<TreePath>) -> State {
+    let live = pair.start_session(pair.opener());
+    let wanted = SyncRequest { accept: paths, ..barrier_request(Direction::Down) };
+    let state = request(&live.handle(), wanted).await;
+    live.end().await;
+    state
+}
+
+/// Syncs, and returns all that is held.
+async fn held(pair: &Pair) -> Vec<(TreePath, Held)> {
+    accept(pair, Vec::new()).await.held
 }
 
 /// Syncs without a message, and asserts that both sides are the same and sound.

@@ -37,6 +37,14 @@ impl Listing {
         Ok(found.into_iter().collect())
     }
 
+    /// Returns whether a path exists, git ignores all of it, and no `.towignore` decides about it.
+    pub fn is_generated(&mut self, root: &Root, path: &TreePath) -> io::Result<bool> {
+        Ok(root.exists(path)?
+            && self.query_rules(root, path, |rules| rules.is_in_towignore(path, true))?
+                == Some(false)
+            && self.is_ignored_by_git(root, path)?)
+    }
+
     /// Returns the paths that look like dependencies, and that are ignored or have ignored content.
     fn candidates(&self, root: &Root) -> Vec<TreePath> {
         let scan = self.scan();

@@ -1,7 +1,7 @@
 //! Random git commands on both sides, with pauses, outages and killed daemons.
 //!
 //! `TOWLINE_GIT_SEEDS` sets the number of seeds; `TOWLINE_GIT_SEED` replays one.
-//! `TOWLINE_GIT_STEPS` shortens the first test, and `conditions.rs` has further variables.
+//! `TOWLINE_GIT_STEPS` shortens the first two tests, and `conditions.rs` has further variables.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -9,16 +9,20 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use towline_test_support::file_systems::Mount;
 
-use super::{assert_same, create, describe, ref_formats, sh, sides, try_sh};
+use super::whole::ADD_WORKTREE;
+use super::{
+    accept, assert_same, create, describe, describe_layout, held, ref_formats, sh, sides, try_sh,
+};
 use crate::tests::conditions;
 use crate::tests::faults::cut_after;
 use crate::tests::restores::{Checkpoint, boot};
-use crate::tests::support::{Pair, Random, barrier, number};
+use crate::tests::support::{Pair, Random, barrier, number, sized};
 use crate::{Direction, Report, SyncSession};
 
 const FILES: [&str; 5] = ["shared", "library", "added", "d/one", "d/two"];
 const BRANCHES: [&str; 5] = ["main", "feature", "fix", "fix/one", "topic/a"];
 const OPERATIONS: [&str; 5] = ["merge", "rebase", "cherry-pick", "revert", "am"];
+const FLAGS: [&str; 2] = ["skip-worktree", "assume-unchanged"];
 
 /// Ends every operation, and keeps the commits that it has made.
 const QUIT: &str =
@@ -137,6 +141,53 @@ impl Game {
         }
     }
 
+    /// Returns a random script that changes settings, flags or the set of checkouts, and whether a
+    /// sandbox's run of it may be held. `url` is that of another repository.
+    fn layout_command(&mut self, url: &str) -> (String, bool) {
+        let step = self.history.len();
+        let file = self.random.one_of(&FILES);
+        let branch = self.random.one_of(&BRANCHES);
+        let submodule = "git -c protocol.file.allow=always submodule";
+        let edit = format!("echo {} >", "x".repeat(step + 10));
+        let harmless = match self.random.below(22) {
+            0..=2 => format!(
+                "git sparse-checkout set {}",
+                self.random.one_of(&[
+                    "--cone d",
+                    "--cone --sparse-index e",
+                    "--no-cone /d/one /.gitmodules"
+                ])
+            ),
+            3 => format!("git sparse-checkout {}", self.random.one_of(&["add d", "reapply"])),
+            4 | 5 => "git sparse-checkout disable".to_owned(),
+            6 => format!("git switch -c {branch}-{step} --track {branch}"),
+            7 => format!("git branch -m {branch}"),
+            8 => format!("git init -q inner; cd inner; {edit}a; git add a; git commit -m {step}"),
+            9 => format!("rm -rf {}", self.random.one_of(&["inner", "copy"])),
+            10 => ADD_WORKTREE.to_owned(),
+            11 => "test -d tree; git worktree repair tree; git worktree remove --force tree"
+                .to_owned(),
+            12 => format!("{submodule} deinit --force lib"),
+            13 => format!("{edit}new-{step}; git add --sparse -N new-{step}"),
+            14 | 15 => format!(
+                "mkdir -p d e; {edit}{file}; {edit}e/f; git add --sparse {file} e; git commit -am {step}"
+            ),
+            16 => format!("git update-index --no-{} {file}", self.random.one_of(&FLAGS)),
+            17 => {
+                return (format!("git update-index --{} {file}", self.random.one_of(&FLAGS)), true);
+            }
+            18 => return (format!("git remote add remote-{step} {url}"), true),
+            19 => return (format!("git clone {url} copy"), true),
+            _ => {
+                return (
+                    format!("{submodule} update --init lib || {submodule} add {url} lib"),
+                    true,
+                );
+            }
+        };
+        (harmless, false)
+    }
+
     fn run(&mut self, on_laptop: bool, script: &str) -> std::process::Output {
         self.history.push(format!("{}: {script}", if on_laptop { "laptop" } else { "sandbox" }));
         try_sh(sides(&self.pair, on_laptop).0, script)
@@ -178,7 +229,10 @@ impl Game {
         }
         self.history.push("sync".to_owned());
         let live = self.live.get_or_insert_with(|| self.pair.start_session(self.pair.opener()));
-        let mut report = barrier(&live.handle(), Direction::Down).await;
+        let mut report = match self.history.len() % 3 {
+            0 => crate::tests::support::verify(&live.handle()).await,
+            _ => barrier(&live.handle(), Direction::Down).await,
+        };
         report.conflicts.extend(conflicts);
         report
     }
@@ -216,6 +270,39 @@ async fn random_commands_on_alternating_sides_give_what_one_repository_gives() {
         assert_eq!(game.sync().await.lines(), Vec::<String>::new());
         game.pause().await;
         assert_same(&game.pair);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn random_changes_of_the_layout_give_what_one_repository_gives_after_one_acceptance() {
+    for (seed, format) in seeds() {
+        let mut game = Game::new(seed, format).await;
+        let [plain, library] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        create(plain.path(), format);
+        create(library.path(), format);
+        for _ in 0..number("TOWLINE_GIT_STEPS").unwrap_or(sized(10, 40) as u64) {
+            let on_laptop = game.random.below(3) == 0;
+            let (script, may_be_held) = game.layout_command(library.path().to_str().unwrap());
+            let script = format!("git update-index -q --refresh >/dev/null || true; {script}");
+            let output = game.run(on_laptop, &script);
+            let expected = try_sh(plain.path(), &script);
+            assert_eq!(output.status, expected.status, "{output:?}\n{expected:?}");
+            let mut lines = game.sync().await.lines();
+            if may_be_held && !on_laptop {
+                game.pause().await;
+                let waiting = held(&game.pair).await;
+                assert!(waiting.len() <= 1, "{waiting:?}");
+                let state =
+                    accept(&game.pair, waiting.into_iter().map(|(path, _)| path).collect()).await;
+                assert_eq!(state.held, []);
+                lines = state.report.lines();
+            }
+            assert_eq!(lines, Vec::<String>::new());
+            let expected = describe_layout(plain.path());
+            assert_eq!(describe_layout(game.pair.laptop()), expected, "on the laptop");
+            assert_eq!(describe_layout(game.pair.guest()), expected, "in the sandbox");
+        }
+        game.pause().await;
     }
 }
 
