@@ -159,7 +159,7 @@ pub enum Verb {
     Disk(commands::disk::DiskArgs),
     /// Stop sandboxes, keeping their disks
     Stop(commands::stop::StopArgs),
-    /// Stop sandboxes at once, signal their main commands, or end one command
+    /// Stop sandboxes at once, or signal or end a command
     #[command(after_help = examples::KILL)]
     Kill(commands::kill::KillArgs),
     /// Start stopped sandboxes
