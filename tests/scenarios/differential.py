@@ -195,7 +195,9 @@ class Twins(contextlib.AbstractContextManager["Twins"]):
     def is_named(self, path: str, held: list[str]) -> bool:
         lines = [line for line in self.said if is_listed(line)]
         # A line names only its first few paths, and `tow sync` lists the rest.
-        is_held = any("held: " in line for line in lines) and not set(held).isdisjoint(lineage(path))
+        # A held removal also keeps the directories above it.
+        is_near_held = any(it in lineage(path) or path in lineage(it) for it in held)
+        is_held = is_near_held and any("held: " in line for line in lines)
         if is_held or any(names(line, path) for line in lines if "held: " not in line):
             return True
         is_cut = any(re.search(r"not synced: .*, and \d+ more", line) for line in lines)
