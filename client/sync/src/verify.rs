@@ -72,14 +72,12 @@ impl Engine {
         let is_lost = |path: &&TreePath| {
             let local = local.entries.get(*path);
             let remote = self.state.guest.get(*path);
-            let has_changed = match self.state.bases.get(*path) {
-                Some(base) => {
-                    differ_visibly(local, Some(&base.laptop()))
-                        || differ_visibly(remote, Some(&base.guest()))
-                }
-                None => !guard::waits_for_git(path),
-            };
-            has_changed && self.way(path).is_none() && differ_visibly(local, remote)
+            let is_recorded = self.state.bases.get(*path).is_some_and(|base| {
+                !differ_visibly(local, Some(&base.laptop()))
+                    && !differ_visibly(remote, Some(&base.guest()))
+            });
+            let may_differ = is_recorded || guard::waits_for_git(path) || self.way(path).is_some();
+            !may_differ && differ_visibly(local, remote)
         };
         let lost = unmarked.iter().filter(is_lost).count() as u64;
         self.dirty_paths.get_or_insert_default().append(&mut unmarked);
