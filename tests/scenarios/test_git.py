@@ -52,7 +52,7 @@ class Git(Project):
         self.assertNotIn("held", self.there(harmless).err)
         listed = "git ls-files -t; git -C tree status -sb; git -C inner config core.bare"
         self.assertEqual(self.here(listed), "S library\nH shared\n## feature\nfalse")
-        done = self.there("git init -q copy; cd copy; git remote add origin ..; echo new >new", "--rm")
+        done = self.there("git init -q copy; cd copy; git remote add origin ..; echo new >new")
         self.assertIn("held: copy/.git (", done.err)
         self.assertFalse((self.root / "copy").exists())
         self.tow("sync", "accept", "copy/.git")
