@@ -197,6 +197,9 @@ class Twins(contextlib.AbstractContextManager["Twins"]):
         # A line names only its first few paths, and `tow sync` lists the rest.
         # A held removal also keeps the directories above it.
         is_near_held = any(it in lineage(path) or path in lineage(it) for it in held)
+        # A repository or worktree is held under the name of its `.git`, with its files and its git directory.
+        tops = [it.rpartition("/")[0] for it in held if it.endswith("/.git")]
+        is_near_held |= any(top in lineage(path) or ".git" in path.split("/") for top in tops)
         is_held = is_near_held and any("held: " in line for line in lines)
         if is_held or any(names(line, path) for line in lines if "held: " not in line):
             return True

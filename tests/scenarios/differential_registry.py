@@ -73,7 +73,8 @@ class Registry:
     def add_wheel(self, filename: str, content: bytes) -> None:
         self.append(f"/files/{filename}", "application/octet-stream", content)
         link = f'<a href="/files/{filename}#sha256={hashlib.sha256(content).hexdigest()}">{filename}</a>\n'
-        self.append(f"/simple/{filename.partition('-')[0]}/", "text/html", link.encode())
+        project = filename.partition("-")[0].replace("_", "-")
+        self.append(f"/simple/{project}/", "text/html", link.encode())
 
     def add_wheels(self, folder: Path) -> None:
         for path in folder.glob("*.whl"):

@@ -10,8 +10,9 @@ UNREPEATABLE = [
     "*node_modules/.modules.yaml", "*node_modules/.pnpm-workspace-state*.json", "*.dist-info/uv_cache.json",
     "*.dist-info/RECORD", "*.yarn/install-state.gz",
 ]
-CACHE_ENDINGS = ("__pycache__", ".egg-info")
-DEPENDENCY_NAMES = {"node_modules", ".pnp.cjs"}
+# `pnpm install` hoists a member of the workspace, and `pnpm add` does not.
+CACHE_ENDINGS = ("__pycache__", ".egg-info", ".pnpm/node_modules/member")
+DEPENDENCY_NAMES = {"node_modules", ".pnp.cjs", ".yarn"}
 
 
 def lineage(path: str) -> Iterator[str]:

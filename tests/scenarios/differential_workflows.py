@@ -158,7 +158,7 @@ CARGO = Workflow(
     setup="cargo add greeting@1; cargo fetch",
     steps=["cargo add extra; cargo build", "cargo add greeting@2; cargo update",
            "cargo new --lib member; cargo add --path member", "sed -i 's/{}/version {}/' src/main.rs",
-           "cargo remove extra", "cargo test --workspace", COMMIT, "cargo vendor", COMMIT],
+           "cargo remove extra", "cargo test --workspace", COMMIT, "cargo vendor --respect-source-config", COMMIT],
     probe="cargo run --quiet --locked; cargo tree --quiet --locked",
 )
 
@@ -194,7 +194,7 @@ MORE_COPIES = dataclasses.replace(
            "cp -al c snapshot; tar -c c snapshot | tar -x --one-top-level=restored; rm -r c",
            "truncate -s 8M sparse; echo end >>sparse; cp --sparse=always sparse a/", "cp -rs $PWD/a/deep links",
            "ln -s missing dangling; touch \"$(printf 'new\\nline')\" \"$(printf 'not\\377text')\" ./-dash",
-           "mv a/deep a/Deep; mv a/tool a/Tool; mkdir a/deep; cp a/Deep/1 a/deep/",
+           "mv a/deep a/Deep; mv a/tool a/Tool; mkdir a/deep; cp -p a/Deep/1 a/deep/",
            "tar -c a | tar -x --overwrite", "tar -cf /dev/null --remove-files restored"],
 )
 

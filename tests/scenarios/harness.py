@@ -96,4 +96,6 @@ def kill_all():
 
 def log_tails():
     tail = lambda path: path.read_bytes()[-3000:].decode(errors="replace")
-    return "\n".join(f"--- {path}\n{tail(path)}" for path in sorted(root.rglob("*.log")))
+    # Unlike `rglob`, `os.walk` survives the broken links and the long paths that some tests leave.
+    logs = [Path(folder, name) for folder, _, names in os.walk(root) for name in names if name.endswith(".log")]
+    return "\n".join(f"--- {path}\n{tail(path)}" for path in sorted(logs) if os.path.isfile(path))

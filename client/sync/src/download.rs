@@ -409,7 +409,17 @@ impl Engine {
         remote: Entry,
         stage: &mut LazyStage,
     ) -> Result<(), SyncError> {
-        let mtime_ns = remote.stamp.mtime_ns;
+        // A file that was just uploaded is fetched only to be sure of its content. Its time must not
+        // undo a local `touch`, which the next round uploads instead.
+        let base = self.state.bases.get(path);
+        let is_time_old =
+            base.is_some_and(|base| base.guest().stamp.mtime_ns == remote.stamp.mtime_ns);
+        let mut mtime_ns = remote.stamp.mtime_ns;
+        if is_time_old && !self.has_time_of(now, &remote) {
+            mtime_ns = now.stamp.mtime_ns;
+            self.remote_changes.remove(path);
+            self.raced.insert(path.clone());
+        }
         let done = if (now.mode, now.stamp.mtime_ns) == (modes.merged, mtime_ns) {
             now.clone()
         } else {

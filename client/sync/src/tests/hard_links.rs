@@ -25,3 +25,17 @@ async fn a_broken_hard_link_is_reported_on_either_side() {
         assert!(pair.pull().await.lines().is_empty(), "it has one name now");
     }
 }
+
+/// A new link changes the file's change time in the sandbox, so it is fetched although it is the same.
+#[tokio::test(flavor = "multi_thread")]
+async fn fetching_an_unchanged_file_does_not_undo_a_local_touch() {
+    let pair = Pair::new();
+    write(&pair.laptop().join("file"), "same");
+    pair.push().await;
+    fs::hard_link(pair.guest().join("file"), pair.guest().join("link")).unwrap();
+    write(&pair.laptop().join("file"), "same");
+    let time = |side: &std::path::Path| side.join("file").metadata().unwrap().modified().unwrap();
+    let touched = time(pair.laptop());
+    assert!(pair.pull().await.lines().is_empty());
+    assert_eq!([time(pair.laptop()), time(pair.guest())], [touched; 2]);
+}

@@ -78,7 +78,7 @@ impl Ecosystem {
     pub(super) fn of(directory: &TreePath) -> Self {
         let is_of_yarn = directory.components().nth_back(1) == Some(&b".yarn"[..]);
         match directory.name() {
-            b"node_modules" | b"bower_components" | b"jspm_packages" => Self::Node,
+            b"node_modules" | b"bower_components" | b"jspm_packages" | b".yarn" => Self::Node,
             _ if is_of_yarn || super::is_named_file(directory) => Self::Node,
             b".pixi" => Self::Pixi,
             b"vendor" | b"bundle" => Self::Vendor,

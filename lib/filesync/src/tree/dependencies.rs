@@ -55,7 +55,10 @@ impl Listing {
         let ignored = scan.ignored_directories.keys().filter(|it| may_be_environment(it));
         let directories: BTreeSet<TreePath> =
             ignored.flat_map(|path| [Some(path.clone()), path.parent()]).flatten().collect();
-        let directories = directories.into_iter().filter(|it| is_named(it) || has_marker(it));
+        // Yarn's archives are found inside `.yarn`, unless git ignores all of that directory.
+        let is_yarn = |path: &TreePath| path.name() == b".yarn" && scan.left.contains_key(path);
+        let directories =
+            directories.into_iter().filter(|it| is_named(it) || is_yarn(it) || has_marker(it));
         // The folder may itself be a virtualenv.
         let is_virtualenv = exists(TreePath::from_bytes(b"pyvenv.cfg").ok());
         let is_part = |path: &TreePath| is_virtualenv && VIRTUALENV.contains(&path.as_bytes());

@@ -312,6 +312,14 @@ pub const DENY: &[(Denied, &str)] = {
         // Paths in the home directory.
         (HomeName(".git"), "remote URLs may hold tokens; tools run without it"),
         (HomePath(".m2/settings.xml"), "passwords of Maven"),
+        // pnpm changes these at every install, after which a sandbox could no longer read them.
+        (HomePath(".local/share/pnpm/store/v3"), "pnpm's store; the sandbox has its own"),
+        (HomePath(".local/share/pnpm/store/v10/files"), "pnpm's store; the sandbox has its own"),
+        (HomePath(".local/share/pnpm/store/v10/index"), "pnpm's store; the sandbox has its own"),
+        (HomePath(".local/share/pnpm/store/v11/files"), "pnpm's store; the sandbox has its own"),
+        (HomePath(".local/share/pnpm/store/v11/index.db"), "pnpm's store; the sandbox has its own"),
+        (HomePath(".local/share/pnpm/store/v11/index.db-shm"), "part of that database"),
+        (HomePath(".local/share/pnpm/store/v11/index.db-wal"), "part of that database"),
         (HomePath(".rustup/downloads"), "not needed"),
         (HomePath(".rustup/tmp"), "not needed"),
         (HomePath(".cargo/registry/.package-cache"), "lock"),
