@@ -271,6 +271,7 @@ impl Engine {
                 Ok(()) => {
                     self.save_ancestor(repository, sides)?;
                     self.repair_local_indexes(repository, sides);
+                    self.refresh_local_indexes(repository, listing.scan());
                 }
                 Err(Stop::Stream(error)) => return Err(error),
                 Err(stop) => *read = Some(Err(stop)),
@@ -278,6 +279,28 @@ impl Engine {
         }
         self.reveal_new_files(steps, listing.scan());
         Ok(())
+    }
+
+    /// Refreshes the indexes that a pull left alone although git moved refs in the sandbox. A switch
+    /// to another branch and back stages nothing, but gives files new times.
+    fn refresh_local_indexes(&self, repository: &Repository, local: &Scan) {
+        let is_moved_ref =
+            |path: &TreePath| !guard::goes_up_only(path) && self.changed_remotely(path);
+        if !repository.changed.iter().any(is_moved_ref) {
+            return;
+        }
+        for checkout in &repository.checkouts {
+            let is_untouched = repository.index_path(&checkout.prefix).is_some_and(|index| {
+                self.changed_remotely(&index)
+                    && local
+                        .entries
+                        .get(&index)
+                        .is_some_and(|entry| self.root.is_unchanged(&index, entry))
+            });
+            if is_untouched {
+                checkout.refresh_index();
+            }
+        }
     }
 
     /// Makes the sandbox's side of each repository equal to the laptop's. The objects must have been

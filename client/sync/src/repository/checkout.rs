@@ -20,6 +20,9 @@ use crate::git::command;
 /// The options with which git treats paths outside a sparse checkout like any others.
 const NOT_SPARSE: [&str; 2] = ["-c", "core.sparseCheckout=false"];
 
+/// The command that caches the status of the files that match the index.
+const REFRESH: [&str; 5] = ["update-index", "-q", "--ignore-submodules", "--unmerged", "--refresh"];
+
 /// The main working tree of a repository or submodule, or a linked one.
 #[derive(Debug)]
 pub(super) struct Checkout {
@@ -229,8 +232,15 @@ impl Checkout {
                 git(&["update-index", option, "-z", "--stdin"], &records(names))?;
             }
         }
-        let _ = git(&["update-index", "-q", "--ignore-submodules", "--unmerged", "--refresh"], b"");
+        let _ = git(&REFRESH, b"");
         Ok(())
+    }
+
+    /// Makes git cache the status of the files. If this fails, the next `git status` does it.
+    pub(super) fn refresh_index(&self) {
+        if let Ok(no_filters) = self.options_without_filters() {
+            let _ = run(self.git(no_filters.iter().map(String::as_str).chain(REFRESH)), b"");
+        }
     }
 
     /// Clears the skip-worktree flag of those of these paths that are in the index.

@@ -48,6 +48,9 @@ async fn commands_that_do_not_refresh_the_index_see_no_modified_files() {
     sh(pair.guest(), "git diff-index --quiet HEAD; echo edit >api/main; git commit -qam edit");
     pair.pull().await;
     sh(pair.laptop(), "git diff-index --quiet HEAD");
+    sh(pair.guest(), "git switch -q feature; git switch -q main");
+    pair.pull().await;
+    sh(pair.laptop(), "git diff-index --quiet HEAD");
 }
 
 #[tokio::test(flavor = "multi_thread")]
