@@ -8,7 +8,7 @@ import enum
 import functools
 import json
 import re
-from typing import Any
+from typing import Any, Self
 
 import harness
 from differential_laptop import WALK, Laptop
@@ -78,7 +78,7 @@ class Twins(contextlib.AbstractContextManager["Twins"]):
         self.behind: set[str] = set()
         self.said_behind: set[str] = set()
 
-    def __enter__(self) -> "Twins":
+    def __enter__(self) -> Self:
         self.tow("run", "--name", self.name, *self.laptop.shape, "--", "true")
         self.plain = self.walk(None)
         self.local = self.walk(Side.LOCAL)

@@ -24,8 +24,8 @@ QUESTIONS = {
 
 def describe(path: str) -> dict[str, Any]:
     found = os.lstat(path)
-    # The manual lists set-id bits as a difference without a message.
-    mode = oct(stat.S_IMODE(found.st_mode) & ~(stat.S_ISUID | stat.S_ISGID))
+    # The manual lists the set-id and sticky bits as a difference without a message.
+    mode = oct(stat.S_IMODE(found.st_mode) & ~(stat.S_ISUID | stat.S_ISGID | stat.S_ISVTX))
     if stat.S_ISLNK(found.st_mode):
         return {"kind": "link", "content": os.readlink(path)}
     if stat.S_ISDIR(found.st_mode):
@@ -48,6 +48,21 @@ def git(repository: str, words: str) -> str:
     return os.fsdecode(done.stdout) if done.returncode == 0 else f"exit status {done.returncode}"
 
 
+def is_broken_worktree(folder: str) -> bool:
+    """Returns whether a linked worktree needs `git worktree repair`. The manual lists that its index does not sync."""
+    if not os.path.isfile(os.path.join(folder, ".git")):
+        return False
+    own = os.path.join(folder, git(folder, "rev-parse --absolute-git-dir").rstrip("\n"))
+    try:
+        with open(os.path.join(own, "gitdir")) as pointer:
+            registered = os.path.join(own, pointer.read().rstrip("\n"))
+    except OSError:
+        return False
+    is_registered = os.path.realpath(registered) == os.path.realpath(os.path.join(folder, ".git"))
+    main = subprocess.run(["git", f"--git-dir={own}/../..", "rev-parse", "--git-dir"], capture_output=True, check=False)
+    return not is_registered or main.returncode != 0
+
+
 def walk() -> dict[str, Any]:
     entries, repositories, ignored = {}, {}, []
     for folder, directories, files in os.walk("."):
@@ -64,7 +79,8 @@ def walk() -> dict[str, Any]:
             except OSError as error:
                 entries[path] = {"kind": error.strerror}
         if ".git" in names:
-            repositories[folder[2:]] = {name: git(folder, words) for name, words in QUESTIONS.items()}
+            if not is_broken_worktree(folder):
+                repositories[folder[2:]] = {name: git(folder, words) for name, words in QUESTIONS.items()}
             listed = git(folder, "ls-files -z --others --ignored --exclude-standard --directory")
             ignored += [os.path.join(folder, path)[2:].rstrip("/") for path in listed.split("\0")[:-1]]
     return {"entries": entries, "repositories": repositories, "ignored": ignored}
