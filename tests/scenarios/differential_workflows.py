@@ -118,6 +118,7 @@ PNPM_REINSTALL = dataclasses.replace(
     steps=["pnpm --filter web add 'member@workspace:*'", EDIT_PACKAGE, "pnpm add --workspace-root --save-dev extra",
            "rm -r node_modules packages/web/node_modules; pnpm install --frozen-lockfile",
            ("pnpm --recursive test", 1), "pnpm exec extra", "pnpm prune --prod", "pnpm install", COMMIT],
+    environment="export npm_config_confirm_modules_purge=false",
 )
 NPM = Workflow(
     files=NODE_FILES,
@@ -195,7 +196,7 @@ MORE_COPIES = dataclasses.replace(
            "truncate -s 8M sparse; echo end >>sparse; cp --sparse=always sparse a/", "cp -rs $PWD/a/deep links",
            "ln -s missing dangling; touch \"$(printf 'new\\nline')\" \"$(printf 'not\\377text')\" ./-dash",
            "mv a/deep a/Deep; mv a/tool a/Tool; mkdir a/deep; cp -p a/Deep/1 a/deep/",
-           "tar -c a | tar -x --overwrite", "tar -cf /dev/null --remove-files restored"],
+           "tar -cf a.tar a; tar -xf a.tar --overwrite; rm a.tar", "tar -cf /dev/null --remove-files restored"],
 )
 
 GIT_FILES = {f"{folder}/{n}": f"{folder} {n}\n" for folder in ["api", "web", "docs"] for n in range(3)}
