@@ -381,7 +381,8 @@ pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Erro
     if let Some(rewritten) = line.rewrite(matches.as_ref()) {
         matches = command().try_get_matches_from(rewritten);
     }
-    let mut matches = matches.map_err(|error| habits::explain(&line, &error).unwrap_or(error))?;
+    let mut matches =
+        matches.map_err(|error| habits::explain(&command(), &line, &error).unwrap_or(error))?;
     let project = projects::selected(&matches);
     let mut cli =
         Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command()))?;
@@ -412,6 +413,25 @@ mod tests {
     fn parse_error(args: &[&str]) -> String {
         let args = ["tow"].iter().chain(args).map(OsString::from);
         parse(args).unwrap_err().to_string()
+    }
+
+    #[test]
+    fn a_typo_or_a_program_gets_the_command_that_was_meant() {
+        for (line, hint) in [
+            ("rnu -- make", "hint: did you mean `tow run -- make`?"),
+            ("chekpoint", "hint: did you mean `tow checkpoint`?"),
+            ("insp web", "hint: did you mean `tow inspect web`?"),
+            ("pytest -x", "`tow run -- pytest -x` runs it"),
+            ("sh", "hint: `tow run -- sh` runs it"),
+            ("./build.sh", "hint: `tow run -- ./build.sh` runs it"),
+            ("exec ls", "hint: `tow exec -- ls` runs it"),
+            ("image pul", "similar subcommand"),
+        ] {
+            let words: Vec<String> = line.split(' ').map(Into::into).collect();
+            let error = check(&words).unwrap_err();
+            assert!(error.to_string().contains(hint), "{line}: {error}");
+            assert_eq!(error.exit_code(), 2);
+        }
     }
 
     #[test]

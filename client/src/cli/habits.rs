@@ -1,6 +1,7 @@
 //! Explains a command line that `tow` does not accept, with the command that was probably meant: a
 //! habit from Docker, a typo, or a program without `tow run`.
 
+use clap::Command;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use towline_sdk::{human, suggest};
 use towline_workspace::command::missing;
@@ -16,13 +17,18 @@ const RENAMED: &[(&str, &str)] = &[
 ];
 
 /// Returns a more helpful error than `error`, if there is one.
-pub(super) fn explain(line: &CommandLine<'_>, error: &clap::Error) -> Option<clap::Error> {
+pub(super) fn explain(
+    tree: &Command,
+    line: &CommandLine<'_>,
+    error: &clap::Error,
+) -> Option<clap::Error> {
     let command = line.command(0);
     let rest: Vec<_> = line.rest().iter().map(|word| word.to_string_lossy()).collect();
     let rest: Vec<&str> = rest.iter().map(AsRef::as_ref).collect();
     let (problem, hint) = match (error.kind(), error.get(ContextKind::InvalidArg)) {
         (ErrorKind::InvalidSubcommand, _) => {
-            let hint = other_command(command, &rest).or_else(|| typo_or_program(command, &rest))?;
+            let hint =
+                other_command(command, &rest).or_else(|| typo_or_program(tree, command, &rest))?;
             (format!("there is no command `tow {}`", human::excerpt(command)), hint)
         }
         (ErrorKind::UnknownArgument, Some(ContextValue::String(flag))) => {
@@ -71,8 +77,7 @@ fn other_command(command: &str, rest: &[&str]) -> Option<String> {
 }
 
 /// Returns the hint for a first word that is no command. An unknown subcommand is left to clap.
-fn typo_or_program(word: &str, rest: &[&str]) -> Option<String> {
-    let tree = super::command();
+fn typo_or_program(tree: &Command, word: &str, rest: &[&str]) -> Option<String> {
     if word.is_empty() || tree.find_subcommand(word).is_some() {
         return None;
     }
@@ -85,7 +90,7 @@ fn typo_or_program(word: &str, rest: &[&str]) -> Option<String> {
         return Some(run);
     }
     let shown = tree.get_subcommands().filter(|command| !command.is_hide_set());
-    let known: Vec<&str> = shown.map(clap::Command::get_name).collect();
+    let known: Vec<&str> = shown.map(Command::get_name).collect();
     let completed = || known.iter().copied().find(|name| word.len() > 2 && name.starts_with(word));
     Some(match suggest::nearest(word, &known).or_else(completed) {
         Some(near) => format!("did you mean `{}`?", typed(near, rest)),
@@ -130,26 +135,4 @@ fn other_flag(command: &str, flag: &str, rest: &[&str]) -> Option<String> {
 fn typed(command: &str, words: &[&str]) -> String {
     let words = shlex::try_join(words.iter().copied()).unwrap_or_default();
     format!("tow {command} {words}").trim_end().to_owned()
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn a_typo_or_a_program_gets_the_command_that_was_meant() {
-        for (line, hint) in [
-            ("rnu -- make", "hint: did you mean `tow run -- make`?"),
-            ("chekpoint", "hint: did you mean `tow checkpoint`?"),
-            ("insp web", "hint: did you mean `tow inspect web`?"),
-            ("pytest -x", "`tow run -- pytest -x` runs it"),
-            ("sh", "hint: `tow run -- sh` runs it"),
-            ("./build.sh", "hint: `tow run -- ./build.sh` runs it"),
-            ("exec ls", "hint: `tow exec -- ls` runs it"),
-            ("image pul", "similar subcommand"),
-        ] {
-            let words: Vec<String> = line.split(' ').map(Into::into).collect();
-            let error = crate::cli::check(&words).unwrap_err();
-            assert!(error.to_string().contains(hint), "{line}: {error}");
-            assert_eq!(error.exit_code(), 2);
-        }
-    }
 }

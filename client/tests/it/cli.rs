@@ -69,7 +69,7 @@ fn exit_codes_without_a_cluster() {
     let folder = home.folder("project");
     let cases: [(&[&str], i32, &str); 12] = [
         (&[], 2, "Usage"),
-        (&["no-such-verb"], 2, "unrecognized"),
+        (&["no-such-verb"], 2, "there is no command `tow no-such-verb`"),
         (&["run", "--no-such-flag"], 2, "--no-such-flag"),
         (&["run", "--gpus", "1.5", "--", "true"], 2, "a share of one"),
         (&["run", "--memory", "lots", "--", "true"], 2, "not a size"),

@@ -82,7 +82,8 @@ fn resize(terminal: &Terminal, tow: &str) {
     terminal.resize(91, 27);
     terminal.wait("27 91", SHORT);
     terminal.key("C-c");
-    terminal.wait("\nleft-2", SHORT);
+    // As with a local command, the shell continues on the line of the echoed key.
+    terminal.wait("^Cleft-2", SHORT);
 }
 
 fn ctrl_c(terminal: &Terminal, tow: &str) {
