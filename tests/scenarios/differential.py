@@ -74,6 +74,8 @@ class Twins(contextlib.AbstractContextManager["Twins"]):
         self.faults: list[str] = []
         # The differences that were named, until they end.
         self.named: set[tuple[Side, str]] = set()
+        # The sandbox's paths with a set-id or sticky bit.
+        self.special_modes: set[str] = set()
         # The local dependency directories that lack the sandbox's changes, and those for which `tow` has said so.
         self.behind: set[str] = set()
         self.said_behind: set[str] = set()
@@ -104,7 +106,9 @@ class Twins(contextlib.AbstractContextManager["Twins"]):
 
     def walk(self, side: Side | None) -> Tree:
         if side is Side.SANDBOX:
-            return Tree.parse(self.tow("exec", "--no-sync", self.name, "--", PYTHON, "-IS", WALK).out)
+            tree = Tree.parse(self.tow("exec", "--no-sync", self.name, "--", PYTHON, "-IS", WALK).out)
+            self.special_modes = {path for path, it in tree.entries.items() if int(it.get("mode", "0"), 8) > 0o777}
+            return tree
         return Tree.parse((self.laptop.local if side else self.laptop.plain).run(self.folder, PYTHON, "-IS", WALK).out)
 
     def step(self, side: Side, script: str, probe: str = "true", status: int = 0) -> None:
@@ -202,6 +206,8 @@ class Twins(contextlib.AbstractContextManager["Twins"]):
         is_near_held |= any(top in lineage(path) or ".git" in path.split("/") for top in tops)
         is_held = is_near_held and any("held: " in line for line in lines)
         if is_held or any(names(line, path) for line in lines if "held: " not in line):
+            return True
+        if any(re.search(r", and \d+ more \(set-id", line) for line in lines) and path in self.special_modes:
             return True
         is_cut = any(re.search(r"not synced: .*, and \d+ more", line) for line in lines)
         return is_cut and self.tow("sync", "why", "--", path).out.startswith(("not synced", "stayed here"))

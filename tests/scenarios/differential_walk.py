@@ -24,8 +24,7 @@ QUESTIONS = {
 
 def describe(path: str) -> dict[str, Any]:
     found = os.lstat(path)
-    # The manual lists the set-id and sticky bits as a difference without a message.
-    mode = oct(stat.S_IMODE(found.st_mode) & ~(stat.S_ISUID | stat.S_ISGID | stat.S_ISVTX))
+    mode = oct(stat.S_IMODE(found.st_mode))
     if stat.S_ISLNK(found.st_mode):
         return {"kind": "link", "content": os.readlink(path)}
     if stat.S_ISDIR(found.st_mode):
@@ -49,7 +48,7 @@ def git(repository: str, words: str) -> str:
 
 
 def is_broken_worktree(folder: str) -> bool:
-    """Returns whether a linked worktree needs `git worktree repair`. The manual lists that its index does not sync."""
+    """Returns whether a linked worktree needs `git worktree repair`. Its index does not sync."""
     if not os.path.isfile(os.path.join(folder, ".git")):
         return False
     own = os.path.join(folder, git(folder, "rev-parse --absolute-git-dir").rstrip("\n"))

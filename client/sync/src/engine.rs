@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use towline_filesync::compression::WINDOW_LOG;
+use towline_filesync::decide::Side;
 use towline_filesync::direction::SyncDirection;
 use towline_filesync::guard::{self, Held};
 use towline_filesync::reconcile::Step;
@@ -405,12 +406,19 @@ impl Engine {
         let ignored_dotenv = self.local.scan().ignored().filter(is_dotenv).take(LISTED_MAX);
         self.report.ignored_dotenv = ignored_dotenv.cloned().collect();
         self.report.unlinked.retain(|(path, _)| !dependencies.uploaded.contains(path));
+        // The sandbox listed its hard links before an upload broke one.
+        if self.report.unlinked.iter().any(|(_, side)| *side == Side::Guest) {
+            self.report.hard_linked.clear();
+        }
         self.report.missing_dependencies = dependencies.missing(&self.ignored_there);
         // Report this once per command. The barrier before a command does not always scan the
         // sandbox.
         self.report.unwatched_there &= direction == Direction::Down;
         self.report.bound();
         if direction == Direction::Up {
+            self.report.hard_linked.clear();
+            self.report.special_modes.clear();
+            self.report.stranded_indexes.clear();
             self.report.unwatched = self.local.watcher_degraded();
             self.report.dead_rules = self.local.scan().dead_rules().cloned().collect();
             self.report.exposed = self.exposed.paths(&self.folder, &self.root, self.local.scan());

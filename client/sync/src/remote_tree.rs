@@ -170,6 +170,8 @@ impl Engine {
         self.report.ignored_count = scanned.ignored;
         self.report.ignored = wire::paths(scanned.ignored_paths)?;
         self.ignored_there.clone_from(&self.report.ignored);
+        self.report.hard_linked = wire::paths(scanned.hard_linked)?;
+        self.report.special_modes = wire::paths(scanned.special_modes)?;
         self.report.skipped.clear();
         for skipped in scanned.skipped.into_iter().take(LISTED_MAX) {
             let path = wire::paths(vec![v1::FilesPath { path: skipped.path }])?.remove(0);

@@ -74,6 +74,12 @@ pub struct Report {
     pub orphans: Vec<TreePath>,
     /// Hard-linked files that were replaced, and on which side.
     pub unlinked: Vec<(TreePath, Side)>,
+    /// Files that have several names in the sandbox, and are separate files locally.
+    pub hard_linked: Vec<TreePath>,
+    /// Paths that have a set-id or sticky bit in the sandbox, which the local ones do not get.
+    pub special_modes: Vec<TreePath>,
+    /// Indexes that changed in the sandbox, of linked worktrees that git can no longer find.
+    pub stranded_indexes: Vec<TreePath>,
     /// Local edits are found by polling, because some or all directories are unwatched.
     pub unwatched: bool,
     /// Edits in the sandbox may sync only at barriers, because directories are unwatched there.
@@ -136,6 +142,9 @@ impl Report {
             unsettled: self.unsettled.iter().filter(is_open_there).cloned().collect(),
             waits: self.waits.clone(),
             orphans: self.orphans.clone(),
+            hard_linked: self.hard_linked.clone(),
+            special_modes: self.special_modes.clone(),
+            stranded_indexes: self.stranded_indexes.clone(),
             unwatched: self.unwatched,
             unwatched_there: self.unwatched_there,
             ..Self::default()
@@ -159,6 +168,21 @@ impl Report {
             ));
         }
         lines
+    }
+
+    /// Returns the lines about what a command left in the sandbox, and the local folder lacks.
+    fn difference_lines(&self) -> impl Iterator<Item = String> {
+        let differences = [
+            (&self.hard_linked, "hard links arrive as separate files"),
+            (&self.special_modes, "set-id and sticky bits do not sync"),
+            (&self.stranded_indexes, "its worktree was moved; run `git worktree repair` in it"),
+        ];
+        differences.into_iter().filter(|(paths, _)| !paths.is_empty()).map(|(paths, reason)| {
+            format!(
+                "differs on this machine: {} ({reason})",
+                named(&paths.iter().collect::<Vec<_>>())
+            )
+        })
     }
 
     /// Returns the lines to display, most important first.
@@ -221,6 +245,7 @@ impl Report {
                 ));
             }
         }
+        lines.extend(self.difference_lines());
         if self.unwatched {
             lines.push(format!(
                 "edits here reach a running command with a delay, because the folder is polled: \

@@ -48,7 +48,7 @@ pub use listing::{Listing, Watching, differ_visibly, differing_paths, digest};
 pub use part::{PARTIAL_FILE_TIMEOUT, Part, Parts};
 pub use read::{FileReader, Read, content_of, read_blocks, read_small};
 pub use rule_files::read_index;
-pub use scan::{ENTRIES_MAX, Exclusion, LISTED_MAX, Scan, ScanOptions, scan};
+pub use scan::{ENTRIES_MAX, Exclusion, LISTED_MAX, LostMetadata, Scan, ScanOptions, scan};
 pub use spelling::NameCollision;
 pub use staged_file::StagedFile;
 pub use towline_system::Calls;

@@ -8241,6 +8241,12 @@ pub struct FilesScanned {
     /// Answers `FilesScan.verify`. Absent from older guest agents.
     #[prost(message, optional, tag = "8")]
     pub verification: ::core::option::Option<FilesVerification>,
+    /// The first few synced files that have several names.
+    #[prost(message, repeated, tag = "9")]
+    pub hard_linked: ::prost::alloc::vec::Vec<FilesPath>,
+    /// The first few synced paths that have a set-id or sticky bit.
+    #[prost(message, repeated, tag = "10")]
+    pub special_modes: ::prost::alloc::vec::Vec<FilesPath>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FilesVerification {

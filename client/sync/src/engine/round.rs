@@ -130,6 +130,7 @@ impl Engine {
         self.note_arriving(&steps, local);
         self.store.write_intent(&mut self.state, moving)?;
         self.note_held(&steps);
+        self.note_stranded_indexes(&steps, local);
         self.settle(&steps, local);
         let lock_files = self.arriving_lock_files(&steps);
         let done = self
@@ -315,6 +316,21 @@ impl Engine {
         let mut new = self.listed_as_held();
         new.retain(|(path, _)| self.remote_changes.contains(path) && !reported.contains(path));
         self.report.held.append(&mut new);
+    }
+
+    /// Reports the sandbox's changes to the index of a linked worktree that git cannot find. Only
+    /// git can merge an index, and it needs the worktree for that.
+    fn note_stranded_indexes(&mut self, steps: &BTreeMap<TreePath, Step>, local: &Scan) {
+        let is_stranded = |index: &&TreePath| {
+            let gitdir = index.parent().and_then(|own| own.join(b"gitdir").ok());
+            gitdir.is_some_and(|gitdir| {
+                local.entries.contains_key(&gitdir)
+                    && self.linked_worktree(&gitdir, local).is_none()
+            })
+        };
+        let kept = steps.iter().filter(|(_, step)| **step == Step::Held(Held::UpOnly));
+        let stranded = kept.map(|(path, _)| path).filter(is_stranded).cloned().collect();
+        self.report.stranded_indexes = stranded;
     }
 
     /// Returns the held paths, with one for each git operation that is held whole.

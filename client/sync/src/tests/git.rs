@@ -188,6 +188,26 @@ async fn a_worktree_in_the_folder_works_on_both_sides() {
     assert!(!remote.exists() && !guest.join(".git/worktrees/tree").exists());
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn what_is_staged_in_a_moved_worktree_is_named_until_it_is_repaired() {
+    let Some(pair) = repository().await else { return };
+    let [local, remote] = [pair.laptop(), pair.guest()].map(|side| side.join("moved"));
+    git(pair.laptop(), &["worktree", "add", "--quiet", "-b", "side", "tree"]);
+    write(&pair.laptop().join("tree/.git"), "gitdir: ../.git/worktrees/tree\n");
+    fs::rename(pair.laptop().join("tree"), &local).unwrap();
+    pair.push().await;
+    write(&remote.join("new"), "made there");
+    git(&remote, &["add", "new"]);
+    let line = "differs on this machine: .git/worktrees/tree/index (its worktree was moved; run \
+                `git worktree repair` in it)";
+    assert_eq!(pair.pull().await.lasting_lines(), [line]);
+
+    git(&local, &["worktree", "repair"]);
+    pair.push().await;
+    assert_eq!(pair.pull().await.lines(), [""; 0]);
+    assert_eq!(status(&local), status(&remote));
+}
+
 /// Its checked-out files would not be updated.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_worktree_outside_the_folder_stays_at_its_branch() {

@@ -1,6 +1,7 @@
 //! Replacing a file that has several names breaks the link, which is reported.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 
 use super::support::{Pair, read, write};
 
@@ -14,7 +15,7 @@ async fn a_broken_hard_link_is_reported_on_either_side() {
     for (linked, other, name, place) in sides {
         write(&linked.join(name), "old");
         fs::hard_link(linked.join(name), linked.join(name).with_extension("link")).unwrap();
-        assert!(pair.pull().await.lines().is_empty());
+        pair.pull().await;
         write(&other.join(name), "new content");
         let line = format!(
             "hard link broken: {name} (replaced {place}; its other names keep the old content)"
@@ -24,6 +25,26 @@ async fn a_broken_hard_link_is_reported_on_either_side() {
         write(&other.join(name), "newer content");
         assert!(pair.pull().await.lines().is_empty(), "it has one name now");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn metadata_that_stays_in_the_sandbox_is_named_while_it_lasts() {
+    let pair = Pair::new();
+    write(&pair.laptop().join("shared/file"), "text");
+    pair.push().await;
+    let shared = pair.guest().join("shared");
+    fs::hard_link(shared.join("file"), pair.guest().join("link")).unwrap();
+    fs::set_permissions(&shared, fs::Permissions::from_mode(0o1755)).unwrap();
+    assert_eq!(
+        pair.pull().await.lasting_lines(),
+        [
+            "differs on this machine: link, shared/file (hard links arrive as separate files)",
+            "differs on this machine: shared (set-id and sticky bits do not sync)",
+        ]
+    );
+    fs::remove_file(pair.guest().join("link")).unwrap();
+    fs::set_permissions(&shared, fs::Permissions::from_mode(0o755)).unwrap();
+    assert_eq!(pair.pull().await.lines(), [""; 0]);
 }
 
 /// A new link changes the file's change time in the sandbox, so it is fetched although it is the same.
@@ -36,6 +57,6 @@ async fn fetching_an_unchanged_file_does_not_undo_a_local_touch() {
     write(&pair.laptop().join("file"), "same");
     let time = |side: &std::path::Path| side.join("file").metadata().unwrap().modified().unwrap();
     let touched = time(pair.laptop());
-    assert!(pair.pull().await.lines().is_empty());
+    assert!(pair.pull().await.conflicts.is_empty());
     assert_eq!([time(pair.laptop()), time(pair.guest())], [touched; 2]);
 }

@@ -18,7 +18,7 @@ use rustix::io::Errno;
 use super::compare::differences;
 use super::hints::{HintSource, Hints};
 use super::rule_files::{rules, track};
-use super::scan::{DIRECTORY, Exclusion, RULE_FILES, UNREADABLE, Walk, differ};
+use super::scan::{DIRECTORY, Exclusion, RULE_FILES, UNREADABLE, Walk, differ, has_special_mode};
 use super::watch::{DirtyPaths, Extent, Watch};
 use super::{Root, Scan, ScanOptions, stat_at};
 use crate::classes::{Class, Rules, is_never_synced};
@@ -173,6 +173,7 @@ impl Listing {
             None => self.scan.entries.remove(path),
         };
         self.scan.linked.remove(path);
+        self.scan.lost_metadata.remove(path);
     }
 
     /// Makes the next refresh find what a watcher can miss, such as a write through another hard
@@ -545,6 +546,8 @@ impl Rescan<'_> {
             && (now.kind, now.mode, now.stamp.inode)
                 == (Kind::Directory, before.mode, before.stamp.inode)
             && !self.walk.scan.is_unfit(path)
+            && (self.walk.rules.is_laptop()
+                || has_special_mode(&found.stat) == self.walk.scan.lost_metadata.contains_key(path))
         {
             // The directory's content has its own watch.
             return Ok(Extent::Entry);
@@ -554,6 +557,7 @@ impl Rescan<'_> {
         }
         take_all(&mut self.walk.scan.left, path);
         take_all(&mut self.walk.scan.linked, path);
+        take_all(&mut self.walk.scan.lost_metadata, path);
         take_all(&mut self.walk.scan.ignored_directories, path);
         take_all(&mut self.walk.scan.clutter, path);
         let mut before = take_all(&mut self.walk.scan.entries, path);

@@ -52,6 +52,19 @@ pub enum Exclusion {
     Unfit(String),
 }
 
+/// Metadata of a synced path that does not reach the other side.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LostMetadata {
+    /// The file has several names, which arrive as separate files.
+    HardLinks,
+    /// A set-id or sticky bit.
+    SpecialMode,
+}
+
+/// The set-user-id, set-group-id and sticky bits.
+const SPECIAL_BITS: sys::RawMode = 0o7000;
+
 /// The names of the files that hold a directory's rules.
 pub(super) const RULE_FILES: [&[u8]; 2] = [b".gitignore", b".towignore"];
 
@@ -71,6 +84,9 @@ pub struct Scan {
     pub(super) dead_rules: BTreeMap<Option<TreePath>, Vec<String>>,
     /// The inodes of hard-linked files. inotify reports a write for only one of the links.
     pub(super) linked: BTreeMap<TreePath, u64>,
+    /// In the sandbox: the paths whose metadata does not sync whole, except those of git and of
+    /// package managers.
+    pub(super) lost_metadata: BTreeMap<TreePath, LostMetadata>,
     /// The directories among the ignored paths.
     pub(super) ignored_directories: BTreeMap<TreePath, ()>,
     /// The files that an editor or the Finder left. They are never synced.
@@ -97,6 +113,12 @@ impl Scan {
             Exclusion::Unfit(reason) => Some((path, reason.as_str())),
             _ => None,
         })
+    }
+
+    /// Returns the paths that have this kind of metadata.
+    #[doc(hidden)]
+    pub fn losing(&self, metadata: LostMetadata) -> impl Iterator<Item = &TreePath> {
+        self.lost_metadata.iter().filter(move |(_, lost)| **lost == metadata).map(|(path, _)| path)
     }
 
     /// Describes the `.towignore` rules that can never match, each with its file and line.
@@ -137,6 +159,11 @@ impl Scan {
             && (below(&self.left, directory).any(stays)
                 || below(&self.clutter, directory).next().is_some())
     }
+}
+
+/// Returns whether a path has a set-id or sticky bit.
+pub(super) fn has_special_mode(stat: &sys::Stat) -> bool {
+    stat.st_mode & SPECIAL_BITS != 0
 }
 
 /// Lists the tree beneath a root. `keep` reports previously synced paths, which stay synced even if
@@ -302,9 +329,22 @@ impl Walk<'_> {
         }
         if entry.kind == Kind::File && found.stat.st_nlink > 1 {
             self.scan.linked.insert(path.clone(), entry.stamp.inode);
+            self.note_lost(&path, LostMetadata::HardLinks);
+        }
+        if has_special_mode(&found.stat) {
+            self.note_lost(&path, LostMetadata::SpecialMode);
         }
         self.scan.entries.insert(path, entry);
         Ok(())
+    }
+
+    fn note_lost(&mut self, path: &TreePath, metadata: LostMetadata) {
+        let is_reported = !self.rules.is_laptop()
+            && !path.components().any(|name| name == b".git")
+            && !self.rules.directions().dependencies().contains(path);
+        if is_reported {
+            self.scan.lost_metadata.insert(path.clone(), metadata);
+        }
     }
 
     /// Scans a subdirectory. Returns false if it no longer exists.

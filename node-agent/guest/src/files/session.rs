@@ -15,7 +15,8 @@ use towline_filesync::compression::WINDOW_LOG;
 use towline_filesync::layout::{self, GitLayout};
 use towline_filesync::restoration::Restoration;
 use towline_filesync::tree::{
-    Calls, FileReader, LISTED_MAX, Part, Parts, Root, Scan, ScanOptions, Stage, content_of, digest,
+    Calls, FileReader, LISTED_MAX, LostMetadata, Part, Parts, Root, Scan, ScanOptions, Stage,
+    content_of, digest,
 };
 use towline_filesync::wire::{self, FilesKind, PAGE_BYTES, PAGE_ENTRIES_MAX, ReceivedPrefix};
 use towline_filesync::{BLOCK, Entry, Kind, Stamp, TreePath, entry, guard};
@@ -370,6 +371,7 @@ impl Session {
         let is_cache = |path: &&TreePath| towline_filesync::caches::is_cache(path.as_bytes());
         let others = found.ignored().filter(|path| !is_cache(path));
         let ignored = others.chain(found.ignored().filter(is_cache));
+        let losing = |metadata| found.losing(metadata).take(100).map(wire::path).collect();
         Ok(v1::FilesScanned {
             index: Some(index.state_at(reported)),
             complete,
@@ -379,6 +381,8 @@ impl Session {
             git_locked: self.reported_locked,
             unwatched: index.is_watcher_degraded(),
             verification: None,
+            hard_linked: losing(LostMetadata::HardLinks),
+            special_modes: losing(LostMetadata::SpecialMode),
         })
     }
 
