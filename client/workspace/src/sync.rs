@@ -238,10 +238,11 @@ pub async fn after(
         return Ok(false);
     };
     let reporter = frontend.reporter();
-    if reporter.shows_hints()
+    // A script or a coding agent would look for the output too, so this is not only a hint.
+    if !reporter.is_quiet()
         && let Some(output) = messages::new_output(found, &synced, reporter)
     {
-        reporter.hint(format!(
+        reporter.note(format!(
             "{output}; `tow cp {}:PATH .` fetches one, and `!PATH` in .towignore syncs it",
             guest.name()
         ));
