@@ -74,7 +74,7 @@ class Twins(contextlib.AbstractContextManager["Twins"]):
         self.faults: list[str] = []
         # The differences that were named, until they end.
         self.named: set[tuple[Side, str]] = set()
-        # The sandbox's paths with a set-id or sticky bit.
+        # The paths that were seen with a set-id or sticky bit.
         self.special_modes: set[str] = set()
         # The local dependency directories that lack the sandbox's changes, and those for which `tow` has said so.
         self.behind: set[str] = set()
@@ -106,10 +106,12 @@ class Twins(contextlib.AbstractContextManager["Twins"]):
 
     def walk(self, side: Side | None) -> Tree:
         if side is Side.SANDBOX:
-            tree = Tree.parse(self.tow("exec", "--no-sync", self.name, "--", PYTHON, "-IS", WALK).out)
-            self.special_modes = {path for path, it in tree.entries.items() if int(it.get("mode", "0"), 8) > 0o777}
-            return tree
-        return Tree.parse((self.laptop.local if side else self.laptop.plain).run(self.folder, PYTHON, "-IS", WALK).out)
+            done = self.tow("exec", "--no-sync", self.name, "--", PYTHON, "-IS", WALK)
+        else:
+            done = (self.laptop.local if side else self.laptop.plain).run(self.folder, PYTHON, "-IS", WALK)
+        tree = Tree.parse(done.out)
+        self.special_modes |= {path for path, it in tree.entries.items() if int(it.get("mode", "0"), 8) > 0o777}
+        return tree
 
     def step(self, side: Side, script: str, probe: str = "true", status: int = 0) -> None:
         """Runs a script and then a probe, and fails on each difference that `tow` has not named."""

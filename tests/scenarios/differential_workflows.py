@@ -117,8 +117,8 @@ PNPM_REINSTALL = dataclasses.replace(
     PNPM,
     steps=["pnpm --filter web add 'member@workspace:*'", EDIT_PACKAGE, "pnpm add --workspace-root --save-dev extra",
            "rm -r node_modules packages/web/node_modules; pnpm install --frozen-lockfile",
-           ("pnpm --recursive test", 1), "pnpm exec extra", "pnpm prune --prod", "pnpm install", COMMIT],
-    environment="export npm_config_confirm_modules_purge=false",
+           ("pnpm --recursive test", 1), "pnpm exec extra", "CI=true pnpm prune --prod", "CI=true pnpm install",
+           COMMIT],
 )
 NPM = Workflow(
     files=NODE_FILES,

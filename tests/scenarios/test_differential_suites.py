@@ -73,3 +73,5 @@ def batches(suite: str, program: str, folder: str, *patterns: str) -> type[unitt
 Coreutils = batches("coreutils", COREUTILS, "tests", "cp/*", "mv/*", "ln/* readlink/* mkdir/* rmdir/*",
                     "touch/* chmod/* install/*", "rm/*")
 GitCheckouts = batches("git", GIT, "t", "t200*", "t201*", "t202*", "t210* t220*", "t240[1-6]*", "t1011* t1090*")
+GitHistory = batches("git", GIT, "t", "t3200* t3203*", "t340[0-3]* t3407*", "t350[1-7]*", "t3903* t3905*",
+                     "t7001* t3600* t3700*", "t710[1-7]*", "t7501* t7502*", "t7600* t7611*")

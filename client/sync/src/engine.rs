@@ -19,7 +19,7 @@ use towline_filesync::guard::{self, Held};
 use towline_filesync::reconcile::Step;
 use towline_filesync::restoration::{self, Descent};
 use towline_filesync::tree::{
-    Calls, LISTED_MAX, Listing, Parts, Rescued, Root, Scan, content_of, read_index,
+    Calls, LISTED_MAX, Listing, LostMetadata, Parts, Rescued, Root, Scan, content_of, read_index,
 };
 use towline_filesync::wire::{self, FilesKind, ReceivedPrefix};
 use towline_filesync::{ContentId, Entry, Kind, Stamp, TreePath};
@@ -410,6 +410,8 @@ impl Engine {
         if self.report.unlinked.iter().any(|(_, side)| *side == Side::Guest) {
             self.report.hard_linked.clear();
         }
+        let special_modes = self.local.scan().losing(LostMetadata::SpecialMode).take(LISTED_MAX);
+        self.report.special_modes.extend(special_modes.cloned());
         self.report.missing_dependencies = dependencies.missing(&self.ignored_there);
         // Report this once per command. The barrier before a command does not always scan the
         // sandbox.

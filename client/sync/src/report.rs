@@ -76,7 +76,7 @@ pub struct Report {
     pub unlinked: Vec<(TreePath, Side)>,
     /// Files that have several names in the sandbox, and are separate files locally.
     pub hard_linked: Vec<TreePath>,
-    /// Paths that have a set-id or sticky bit in the sandbox, which the local ones do not get.
+    /// Paths that have a set-id or sticky bit, which the other side does not get.
     pub special_modes: Vec<TreePath>,
     /// Indexes that changed in the sandbox, of linked worktrees that git can no longer find.
     pub stranded_indexes: Vec<TreePath>,

@@ -145,9 +145,11 @@ impl Engine {
             let Some(base) = path.and_then(|path| self.state.bases.get(&path)) else { continue };
             let then = if side == Side::Laptop { base.laptop() } else { base.guest() };
             let content = base.laptop().content();
-            if file.entry.is_version(&then)
-                || content.is_some() && content == content_of(now, inner)
-            {
+            // If git replaced an index just after its upload, the base has the id of its bytes.
+            let has_content = |known: ContentId| {
+                Some(known) == content_of(now, inner) || known == ContentId::of(&file.bytes)
+            };
+            if file.entry.is_version(&then) || content.is_some_and(has_content) {
                 let inferred = File { entry: base.guest(), bytes: file.bytes.clone() };
                 ancestor.snapshot.0.entry(inner.clone()).or_insert(inferred);
             }

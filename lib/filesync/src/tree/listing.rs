@@ -18,7 +18,7 @@ use rustix::io::Errno;
 use super::compare::differences;
 use super::hints::{HintSource, Hints};
 use super::rule_files::{rules, track};
-use super::scan::{DIRECTORY, Exclusion, RULE_FILES, UNREADABLE, Walk, differ, has_special_mode};
+use super::scan::{DIRECTORY, Exclusion, RULE_FILES, UNREADABLE, Walk, differ};
 use super::watch::{DirtyPaths, Extent, Watch};
 use super::{Root, Scan, ScanOptions, stat_at};
 use crate::classes::{Class, Rules, is_never_synced};
@@ -546,8 +546,8 @@ impl Rescan<'_> {
             && (now.kind, now.mode, now.stamp.inode)
                 == (Kind::Directory, before.mode, before.stamp.inode)
             && !self.walk.scan.is_unfit(path)
-            && (self.walk.rules.is_laptop()
-                || has_special_mode(&found.stat) == self.walk.scan.lost_metadata.contains_key(path))
+            && self.walk.lost_metadata(path, &found.stat).as_ref()
+                == self.walk.scan.lost_metadata.get(path)
         {
             // The directory's content has its own watch.
             return Ok(Extent::Entry);

@@ -84,8 +84,7 @@ pub struct Scan {
     pub(super) dead_rules: BTreeMap<Option<TreePath>, Vec<String>>,
     /// The inodes of hard-linked files. inotify reports a write for only one of the links.
     pub(super) linked: BTreeMap<TreePath, u64>,
-    /// In the sandbox: the paths whose metadata does not sync whole, except those of git and of
-    /// package managers.
+    /// The paths whose metadata does not sync whole.
     pub(super) lost_metadata: BTreeMap<TreePath, LostMetadata>,
     /// The directories among the ignored paths.
     pub(super) ignored_directories: BTreeMap<TreePath, ()>,
@@ -159,11 +158,6 @@ impl Scan {
             && (below(&self.left, directory).any(stays)
                 || below(&self.clutter, directory).next().is_some())
     }
-}
-
-/// Returns whether a path has a set-id or sticky bit.
-pub(super) fn has_special_mode(stat: &sys::Stat) -> bool {
-    stat.st_mode & SPECIAL_BITS != 0
 }
 
 /// Lists the tree beneath a root. `keep` reports previously synced paths, which stay synced even if
@@ -329,22 +323,28 @@ impl Walk<'_> {
         }
         if entry.kind == Kind::File && found.stat.st_nlink > 1 {
             self.scan.linked.insert(path.clone(), entry.stamp.inode);
-            self.note_lost(&path, LostMetadata::HardLinks);
         }
-        if has_special_mode(&found.stat) {
-            self.note_lost(&path, LostMetadata::SpecialMode);
+        if let Some(lost) = self.lost_metadata(&path, &found.stat) {
+            self.scan.lost_metadata.insert(path.clone(), lost);
         }
         self.scan.entries.insert(path, entry);
         Ok(())
     }
 
-    fn note_lost(&mut self, path: &TreePath, metadata: LostMetadata) {
-        let is_reported = !self.rules.is_laptop()
-            && !path.components().any(|name| name == b".git")
-            && !self.rules.directions().dependencies().contains(path);
-        if is_reported {
-            self.scan.lost_metadata.insert(path.clone(), metadata);
-        }
+    /// Returns the metadata of a path that does not sync and is worth a message. Git and package
+    /// managers cope without theirs, and a local backup may have linked every file.
+    pub(super) fn lost_metadata(&self, path: &TreePath, stat: &sys::Stat) -> Option<LostMetadata> {
+        let is_file = sys::FileType::from_raw_mode(stat.st_mode).is_file();
+        let lost = if stat.st_mode & SPECIAL_BITS != 0 {
+            LostMetadata::SpecialMode
+        } else if is_file && stat.st_nlink > 1 && !self.rules.is_laptop() {
+            LostMetadata::HardLinks
+        } else {
+            return None;
+        };
+        let is_of_tool = path.components().any(|name| name == b".git")
+            || self.rules.directions().dependencies().contains(path);
+        (!is_of_tool).then_some(lost)
     }
 
     /// Scans a subdirectory. Returns false if it no longer exists.
