@@ -119,6 +119,7 @@ PNPM_REINSTALL = dataclasses.replace(
            "rm -r node_modules packages/web/node_modules; pnpm install --frozen-lockfile",
            ("pnpm --recursive test", 1), "pnpm exec extra", "CI=true pnpm prune --prod", "CI=true pnpm install",
            COMMIT],
+    install="CI=true pnpm install",
 )
 NPM = Workflow(
     files=NODE_FILES,

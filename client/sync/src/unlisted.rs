@@ -87,7 +87,7 @@ impl Engine {
         let listings = self.listings(local);
         let mut excluded = trees::unlisted_local(&self.root, unsettled, listings);
         let unlisted = excluded.iter().filter(|path| !local.leaves(path));
-        let look = |path: &TreePath| self.root.stat(path).ok()?.map(|now| now.stamp);
+        let look = |path: &TreePath| self.root.identity(path).unwrap_or(Some(Stamp::default()));
         let made: BTreeMap<TreePath, Option<Stamp>> =
             unlisted.map(|path| (path.clone(), look(path))).collect();
         excluded.extend(trees::ignored_only_directories(unsettled, listings));
@@ -103,8 +103,9 @@ impl Engine {
             }
         }
         // A path may have been created after the scan, unless the next scan also omits it.
-        let is_new =
-            |(path, stamp): &(&TreePath, &Option<Stamp>)| self.made.get(*path) != Some(*stamp);
+        let is_new = |(path, stamp): &(&TreePath, &Option<Stamp>)| {
+            stamp.is_none() || self.made.get(*path) != Some(*stamp)
+        };
         self.raced.extend(made.iter().filter(is_new).map(|(path, _)| path.clone()));
         self.made = made;
         lookup(&missing, false, out, incoming, |path, found, _| {
@@ -112,9 +113,13 @@ impl Engine {
                 self.unlisted.remove(&path);
                 return;
             };
-            let is_new = !self.state.bases.contains_key(&path);
+            let synced_kind = self.state.bases.get(&path).map(|base| base.guest().kind);
+            let is_new = synced_kind.is_none();
             let (stamp, lists) = self.unlisted.entry(path.clone()).or_insert((found.stamp, 0));
-            let is_same = std::mem::replace(stamp, found.stamp) == found.stamp;
+            // The stamp of a symlink or a directory is only its inode, which a new one can reuse.
+            let may_be_recreated = found.kind == Kind::Symlink
+                || found.kind == Kind::Directory && synced_kind != Some(Kind::Directory);
+            let is_same = std::mem::replace(stamp, found.stamp) == found.stamp && !may_be_recreated;
             if *lists == 0 || *lists < IGNORED_AFTER_LISTINGS && !is_new && !is_same {
                 // Possibly recreated after the sandbox reported it deleted; the next listing
                 // decides.

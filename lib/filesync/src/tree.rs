@@ -173,12 +173,22 @@ impl Root {
 
     /// Returns whether a file of any type exists at a path.
     pub fn exists(&self, path: &TreePath) -> io::Result<bool> {
+        Ok(self.identity(path)?.is_some())
+    }
+
+    /// Returns the inode and change time of a file of any type; `None` if it does not exist. Unlike
+    /// its stamp, they tell a symlink or a directory from an earlier one whose inode it reuses.
+    pub fn identity(&self, path: &TreePath) -> io::Result<Option<Stamp>> {
         let found = self
             .parent(path)
             .and_then(|parent| Ok(sys::statat(&parent, path.name(), AtFlags::SYMLINK_NOFOLLOW)?));
         match found {
-            Ok(_) => Ok(true),
-            Err(error) if is_absence(&error) => Ok(false),
+            Ok(stat) => Ok(Some(Stamp {
+                inode: stat.st_ino,
+                ctime_ns: changed_ns(&stat),
+                ..Stamp::default()
+            })),
+            Err(error) if is_absence(&error) => Ok(None),
             Err(error) => Err(error),
         }
     }

@@ -107,8 +107,8 @@ impl Engine {
         let copied = prefixes.filter(is_copied).collect();
         for Checkout { prefix, .. } in &repository.checkouts {
             ancestor.staged.entry(prefix.clone()).or_insert_with(|| {
-                let is_known = laptop.get(prefix, "index").is_none()
-                    || is_same(laptop.get(prefix, "index"), ancestor.snapshot.get(prefix, "index"));
+                let is_known =
+                    is_same(laptop.get(prefix, "index"), ancestor.snapshot.get(prefix, "index"));
                 // File sync does not adapt an index to the sandbox, which an operation needs.
                 let is_idle =
                     operation::in_progress(&laptop, &refs::read(&laptop), prefix).is_none();

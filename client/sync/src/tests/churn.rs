@@ -1,5 +1,5 @@
-//! Both sides create, replace, rename and delete their own files during continuous sync, as builds
-//! do. No conflict occurs, and no deleted file reappears.
+//! Both sides create, replace, rename and delete their own files, symlinks and directories during
+//! continuous sync, as builds do. No conflict occurs, and no deleted file reappears.
 #![allow(clippy::print_stderr, reason = "prints the seed of a failure")]
 
 use std::fs;
@@ -41,6 +41,10 @@ async fn edits_to_disjoint_files_never_conflict() {
     }
 }
 
+fn remove(path: &Path) {
+    let _ = fs::remove_file(path).or_else(|_| fs::remove_dir_all(path));
+}
+
 /// Edits a directory that only this side writes to.
 fn churn(mut random: Random, top: &Path) {
     fs::create_dir_all(top).unwrap();
@@ -52,9 +56,12 @@ fn churn(mut random: Random, top: &Path) {
         let (path, directory) = name(&mut random);
         // The content often has the same size as before, but always differs.
         let text = format!("{number:04}").repeat(1 + random.below(2));
-        match random.below(10) {
+        match random.below(14) {
             0..4 => {
                 fs::create_dir_all(directory).unwrap();
+                if !fs::symlink_metadata(&path).is_ok_and(|found| found.is_file()) {
+                    remove(&path);
+                }
                 fs::write(path, text).unwrap();
             }
             4..6 => drop(fs::remove_file(path)),
@@ -66,7 +73,20 @@ fn churn(mut random: Random, top: &Path) {
                 fs::create_dir_all(&directory).unwrap();
                 let new = directory.join("new");
                 fs::write(&new, text).unwrap();
+                if path.is_dir() {
+                    remove(&path);
+                }
                 fs::rename(new, path).unwrap();
+            }
+            9 | 10 => {
+                fs::create_dir_all(directory).unwrap();
+                remove(&path);
+                std::os::unix::fs::symlink(text, path).unwrap();
+            }
+            11 | 12 => {
+                remove(&path);
+                fs::create_dir_all(&path).unwrap();
+                fs::write(path.join("inner"), text).unwrap();
             }
             _ => drop(fs::remove_dir_all(top.join("d"))),
         }

@@ -134,6 +134,15 @@ async fn a_restore_brings_back_no_deleted_branch_or_amended_commit() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn an_index_that_synced_only_as_a_file_is_removed_with_the_local_one() {
+    let pair = synced("").await;
+    std::fs::remove_dir_all(pair.state().join(crate::REPOSITORIES)).unwrap();
+    sh(pair.laptop(), "rm .git/index");
+    sync_quietly(&pair).await;
+    assert!(!pair.guest().join(".git/index").exists());
+}
+
 /// Returns the laptop and the sandbox, or the reverse.
 fn sides(pair: &Pair, laptop_first: bool) -> (&Path, &Path) {
     if laptop_first { (pair.laptop(), pair.guest()) } else { (pair.guest(), pair.laptop()) }

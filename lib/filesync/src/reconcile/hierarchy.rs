@@ -138,8 +138,10 @@ impl Rule {
 
     fn apply(self, trees: &Trees<'_>, path: &TreePath, step: Step) -> Step {
         match self {
+            // The file may turn out to be unchanged, and then nothing conflicts.
+            Self::NoParent | Self::LaptopStays if step == Step::Compare => step,
             Self::NoParent => match step {
-                Step::ToLaptop(_) | Step::Conflict | Step::Held(_) | Step::Compare
+                Step::ToLaptop(_) | Step::Conflict | Step::Held(_)
                     if trees.guest.contains_key(path) =>
                 {
                     let directory = trees.guest[path].what == NodeKind::Directory;

@@ -263,6 +263,28 @@ proptest! {
         let rest = plan(&nodes(&synced.laptop), &nodes(&synced.laptop), &nodes(&synced.guest));
         prop_assert!(rest.values().all(|step| *step == Step::Adopt), "a second plan is empty");
     }
+
+    #[test]
+    fn touched_files_are_compared_before_anything_conflicts(
+        first in prop::collection::vec(edit(), 0..12),
+        edits in prop::collection::vec(edit(), 0..8),
+    ) {
+        let mut base = Model::new();
+        first.iter().for_each(|edit| apply_edit(&mut base, edit));
+        let mut edited = base.clone();
+        edits.iter().for_each(|edit| apply_edit(&mut edited, edit));
+        let (base, edited) = (nodes(&base), nodes(&edited));
+        let mut touched = base.clone();
+        for node in touched.values_mut() {
+            if let NodeKind::File { content, .. } = &mut node.what {
+                *content = Content::Unread;
+            }
+        }
+        for steps in [plan(&base, &edited, &touched), plan(&base, &touched, &edited)] {
+            let has = |wanted: Step| steps.values().any(|step| *step == wanted);
+            prop_assert!(has(Step::Compare) || !has(Step::Conflict), "{steps:?}");
+        }
+    }
 }
 
 #[test]
