@@ -15,16 +15,17 @@ name="towline-$version-x86_64-linux"
 rm -rf "$dist"
 mkdir -p "$dist"
 
+echo "building the guest kernel archive" >&2
+"$binaries/towline-node-agent" kernel pack "$dist/towline-kernel-$version.tar.zst"
+
 echo "building the tarball" >&2
 DESTDIR="$dist/stage/tarball" packaging/install.sh "$binaries" /usr/local
 install -D -m 644 LICENSE "$dist/stage/tarball/usr/local/share/doc/towline/LICENSE"
+install -D -m 644 "$dist/towline-kernel-$version.tar.zst" "$dist/stage/tarball/usr/local/share/towline/towline-kernel.tar.zst"
 tar --create --xz --file "$dist/$name.tar.xz" --sort=name --owner=0 --group=0 --numeric-owner \
   --directory "$dist/stage/tarball/usr" --transform "s/^local/$name/" local
 
 packaging/debs.sh "$binaries" "$dist"
-
-echo "building the guest kernel archive" >&2
-"$binaries/towline-node-agent" kernel pack "$dist/towline-kernel-$version.tar.zst"
 
 # The platform x86_64-linux replaces this provider with one that needs no glibc.
 install -D --strip "$binaries/terraform-provider-towline" \

@@ -76,6 +76,10 @@ impl Frontend for Env {
     fn reconnect_timeout(&self) -> Duration {
         reconnect_timeout(terminal::is_interactive())
     }
+
+    fn ask(&self, question: &str) -> Option<bool> {
+        crate::prompt::can_ask().then(|| crate::prompt::ask(question).unwrap_or(false))
+    }
 }
 
 async fn ensure_embedded(env: &Env, start: Start, has_context: bool) -> anyhow::Result<()> {

@@ -25,6 +25,7 @@ mod logs;
 mod mcp;
 pub mod operator;
 pub mod output;
+mod own_path;
 mod prompt;
 mod sandbox_list;
 mod ssh_key;

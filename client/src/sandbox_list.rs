@@ -46,6 +46,9 @@ impl Marks {
     }
 
     fn mark(&self, one: &v1::Sandbox) -> Option<String> {
+        if towline_workspace::sync::is_folder_gone(one) {
+            return Some("folder gone".to_owned());
+        }
         let has_folder = one.spec.as_ref().is_some_and(|spec| spec.folder.is_some());
         match one.forked_from.as_ref().map(|origin| self.names.get(&origin.sandbox_id)) {
             Some(Some(source)) => Some(format!("fork of {source}")),

@@ -23,9 +23,9 @@ use crate::egress::advice::SettingsFile;
 use crate::egress::proxy::{ProxyMode, ProxyRules};
 use crate::egress::rules::{OperatorRules, RuleText};
 use crate::gpu::config::{GpuConfig, GpusFile};
-use crate::vm::DiskLimits;
 use crate::vm::cloud_hypervisor;
 use crate::vm::qemu::AccelChoice;
+use crate::vm::{DiskLimits, Nesting};
 
 pub use relay::RelayChoice;
 pub use spot::{Cloud, SpotNotice};
@@ -167,6 +167,8 @@ pub struct Config {
     pub events_retention: crate::feed::Retention,
     /// KVM or emulation.
     pub accel: AccelChoice,
+    /// Whether guests get nested virtualisation.
+    pub nesting: Nesting,
     /// The VMM that runs VMs.
     pub vmm: VmmChoice,
     /// Path of the Cloud Hypervisor executable.
@@ -279,6 +281,8 @@ struct File {
     disk_mib_s: Option<u32>,
     disk_iops: Option<u32>,
     #[serde(default)]
+    nested_virtualization: bool,
+    #[serde(default)]
     guest_console: bool,
     warm: Option<bool>,
     #[serde(default)]
@@ -370,6 +374,7 @@ impl Config {
                     return Err(value(format!("`accel` is `{other}`; expected auto, kvm or tcg")));
                 }
             },
+            nesting: if file.nested_virtualization { Nesting::Allowed } else { Nesting::Denied },
             vmm: match file.vmm.as_deref() {
                 None | Some("auto") => VmmChoice::Auto,
                 Some("qemu") => VmmChoice::Qemu,

@@ -1,18 +1,19 @@
 //! `towline-node-agent doctor`: checks that this machine can run a node, and suggests fixes.
 //!
-//! It changes nothing. With a configuration it boots one small guest to find out which VMM would be
-//! used.
+//! It changes nothing but the cache. With a configuration it boots, saves and restores a small guest.
 
 mod gpus;
 mod kernel;
+mod microvm;
 mod scanners;
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use anyhow::Context;
 use serde_json::{Value, json};
-use towline_images::distribution::{Distribution, Package};
+use towline_images::distribution::{Distribution, Package, UPDATE_ADVICE, known_fault, kvm_advice};
 use towline_node_helper::client::Helper;
 
 use crate::config::{Config, VmmChoice, cache_of_environment};
@@ -20,9 +21,10 @@ use crate::error::chain;
 use crate::node::drivers::vm_driver;
 use crate::node::{capacity, prepare};
 use crate::vm::disks;
-use crate::vm::{Vmm, cloud_hypervisor, confine, qemu};
+use crate::vm::{Hypervisor, Vmm, cloud_hypervisor, confine, qemu};
 
 pub use kernel::guest_kernel;
+pub use microvm::microvm;
 pub use scanners::scanners;
 
 /// Programs that the node agent runs: name, package, and the effect of its absence.
@@ -125,9 +127,12 @@ pub async fn check(config: Option<&Config>) -> Vec<Check> {
             checks.push(disk_space("cache_dir", &config.cache_dir));
             checks.push(reflinks(&config.data_dir));
             checks.push(offered_capacity(config));
-            let (check, vmm) = driver(config).await;
+            let (check, driver) = driver(config).await;
             checks.push(check);
-            chosen = vmm;
+            if let Some(driver) = driver {
+                checks.push(microvm::with_driver(driver.as_ref(), &config.cache_dir).await);
+                chosen = Vmm::of_driver(driver.capabilities().driver);
+            }
         }
         None => {
             checks.extend(cache_of_environment().map(|cache| guest_kernel(&cache, None)));
@@ -176,7 +181,7 @@ fn kvm(by_helper: bool) -> Check {
             format!("{KVM} exists, but this user may not open it"),
             "add the node agent's user to the group kvm: usermod -aG kvm USER",
         ),
-        Err(error) => Check::note(NAME, format!("{KVM}: {error}"), "modprobe kvm-intel or kvm-amd"),
+        Err(error) => Check::note(NAME, format!("{KVM}: {error}"), kvm_advice()),
     }
 }
 
@@ -241,7 +246,12 @@ fn program(name: &'static str, package: Package, without: &str) -> Check {
     let mut places = std::env::split_paths(&path).chain(system).map(|dir| dir.join(name));
     let todo = Distribution::of_host().advice(package);
     match places.find(|path| path.is_file()) {
-        Some(path) => Check::ok(name, path.display().to_string()),
+        Some(path) => match known_fault(package, &path) {
+            Some(fault) => {
+                Check::note(name, format!("`{}` {fault}", path.display()), UPDATE_ADVICE)
+            }
+            None => Check::ok(name, path.display().to_string()),
+        },
         None if NEEDED.contains(&name) => {
             Check::missing(name, format!("not found: {without}"), todo)
         }
@@ -336,7 +346,7 @@ fn offered_capacity(config: &Config) -> Check {
 }
 
 /// Checks which driver sandboxes would use, by initialising it.
-async fn driver(config: &Config) -> (Check, Option<Vmm>) {
+async fn driver(config: &Config) -> (Check, Option<Arc<dyn Hypervisor>>) {
     const NAME: &str = "driver";
     let wanted = config.clone();
     let prepared = tokio::task::spawn_blocking(move || prepare(&wanted)).await;
@@ -364,7 +374,7 @@ async fn driver(config: &Config) -> (Check, Option<Vmm>) {
                     Check::note(NAME, found, format!("unavailable: {}", has.missing.join("; ")))
                 }
             };
-            (check, Vmm::of_driver(has.driver))
+            (check, Some(driver))
         }
     }
 }

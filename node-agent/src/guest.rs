@@ -4,6 +4,7 @@
 //! The guest is untrusted: its texts are truncated, its events rate-limited and its streams
 //! counted. Nothing it sends affects another sandbox.
 
+mod clock;
 mod commands;
 mod events;
 mod halting;

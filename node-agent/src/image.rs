@@ -314,6 +314,15 @@ impl Images {
         keep(&manifest, &own).map_err(|error| store_failure(&error))
     }
 
+    /// Makes a sandbox's local image follow this host, before a boot. A guest that continues from
+    /// saved memory needs the manifest that it had.
+    pub(crate) fn renew_local(&self, dir: &SandboxDir) {
+        if self.embedded {
+            // A sandbox with an OCI image has no manifest.
+            let _ = fs::remove_file(dir.local_manifest());
+        }
+    }
+
     /// Returns whether this node runs on its client's machine.
     pub(crate) fn is_embedded(&self) -> bool {
         self.embedded

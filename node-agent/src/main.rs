@@ -47,6 +47,9 @@ enum Verb {
         #[arg(long)]
         json: bool,
     },
+    /// Run only the check that boots, saves and restores a guest, for `tow doctor`
+    #[command(hide = true)]
+    Microvm,
     /// Drain this node before a shutdown and wait until its sandboxes have moved or stopped; a reboot ends the drain
     Drain {
         /// Stop sandboxes that cannot move after this many seconds
@@ -89,7 +92,10 @@ enum KernelVerb {
         #[arg(long)]
         json: bool,
     },
-    /// Get the newest kernel from apt or from the host, for the node agent's next start
+    /// Get the kernel if it is missing, and print each step, for `tow up`
+    #[command(hide = true)]
+    Ensure,
+    /// Download the newest kernel, for the node agent's next start
     Update,
     /// Write a kernel archive with its licence and source notice, and print the kernel's release
     Pack {
@@ -158,6 +164,10 @@ async fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
             show(&doctor::scanners(&settings, &cache_dir(config.as_ref())?).await, json);
             Ok(())
         }
+        Some(Verb::Microvm) => {
+            show(&[doctor::microvm(&config.context("--config FILE is missing")?).await], true);
+            Ok(())
+        }
         Some(Verb::Drain { stop_after, timeout }) => {
             let config = config.context("--config FILE is missing")?;
             let [stop_after, timeout] =
@@ -209,6 +219,9 @@ fn run_kernel(verb: KernelVerb, config: Option<&Config>) -> anyhow::Result<ExitC
             if check.grade == Grade::Missing {
                 return Ok(ExitCode::FAILURE);
             }
+        }
+        KernelVerb::Ensure => {
+            kernel::ensure_from(&cache_dir(config)?, configured, &|step| println!("{step}"))?;
         }
         KernelVerb::Update => {
             let kernel = kernel::update(&cache_dir(config)?, configured, &progress)?;

@@ -186,6 +186,7 @@ pub async fn run(
         result = serve_metrics(&config, source) => result,
         result = join.run() => result.context("joining the cluster"),
         never = Box::pin(collector.run()) => match never {},
+        never = executor.guests.follow_clock() => match never {},
         never = templates => match never {},
         never = Arc::clone(&executor.guests.usage).monitor() => match never {},
         never = Arc::clone(&executor.gpus).monitor() => match never {},

@@ -129,6 +129,12 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
         self.snapshot_compat_key()
     }
 
+    /// Returns whether a snapshot that was saved with this [`Hypervisor::machine_compat_key`] can be
+    /// restored.
+    fn accepts_machine_key(&self, key: &str) -> bool {
+        self.machine_compat_key() == Some(key)
+    }
+
     /// The released name of [`Hypervisor::snapshot_compat_key`]. A trait method cannot be aliased
     /// from the compatibility module.
     #[doc(hidden)]
@@ -168,6 +174,17 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
     fn strays(&self, _folder: &Path) -> Vec<Vm> {
         Vec::new()
     }
+}
+
+/// Whether guests can run virtual machines of their own with the host's KVM. That exposes KVM's most
+/// complex code, through which guests have escaped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Nesting {
+    /// Guests see neither VMX nor SVM.
+    #[default]
+    Denied,
+    /// Guests see them if the host's KVM offers them.
+    Allowed,
 }
 
 /// A VM that is killed on drop.

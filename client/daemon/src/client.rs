@@ -246,7 +246,7 @@ impl DaemonClient {
         let frame = Frame::message(FrameKind::DaemonRequest, &request);
         let deadline = Instant::now() + START_TIMEOUT;
         for _ in 0..REPLACEMENTS_MAX {
-            let stream = match connect(&self.runtime_dir.socket()).await? {
+            let stream = match self.connect().await? {
                 Some(stream) => stream,
                 None if start => self.start(deadline).await?,
                 None => return Ok(None),
@@ -264,13 +264,21 @@ impl DaemonClient {
         bail!("the daemon exited {REPLACEMENTS_MAX} times without responding; see {}", self.log())
     }
 
+    /// Connects to the daemon of this session, or else to one that an earlier session started.
+    async fn connect(&self) -> anyhow::Result<Option<UnixStream>> {
+        match (connect(&self.runtime_dir.socket()).await?, self.runtime_dir.lasting_socket()) {
+            (None, Some(lasting)) => Ok(connect(lasting).await.unwrap_or(None)),
+            (stream, _) => Ok(stream),
+        }
+    }
+
     /// Starts a daemon and connects to it, or to one that another process started concurrently.
     async fn start(&self, deadline: Instant) -> anyhow::Result<UnixStream> {
         loop {
             let status = timeout_at(deadline, self.spawn()).await.with_context(|| {
                 format!("waiting for the daemon to start; see {}", self.log())
             })??;
-            if let Some(stream) = connect(&self.runtime_dir.socket()).await? {
+            if let Some(stream) = self.connect().await? {
                 return Ok(stream);
             }
             if status != TAKEN && status != READY {

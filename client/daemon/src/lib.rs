@@ -21,6 +21,7 @@ mod clusters;
 pub mod file_rules;
 mod folders;
 mod host_image;
+mod listener;
 mod ports;
 pub mod runtime_dir;
 mod server;
@@ -31,7 +32,7 @@ pub use server::run;
 /// The version that `tow` and the daemon compare. A daemon of another version is replaced.
 ///
 /// Increment the suffix whenever the daemon's behaviour changes.
-pub const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "+5");
+pub const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "+6");
 
 /// Name of the host image's manifest in a sandbox's state directory.
 pub const MANIFEST: &str = "local.manifest";

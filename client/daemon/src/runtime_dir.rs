@@ -2,6 +2,9 @@
 //!
 //! The directory is `$XDG_RUNTIME_DIR/towline`, or `towline-<uid>` in the temporary directory.
 //! Another user could create the latter first, so the owner and mode are checked before use.
+//!
+//! A logout removes the former, and another session may name another one. The daemon therefore also
+//! listens in the state directory, beside the sync state whose locks it holds.
 
 use std::fs;
 use std::io;
@@ -19,6 +22,8 @@ const SOCKET_NAME_MAX: usize = 32;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RuntimeDir {
     dir: PathBuf,
+    /// The socket in the state directory, unless its path is too long.
+    lasting_socket: Option<PathBuf>,
 }
 
 /// The reason why a runtime directory is unusable.
@@ -57,13 +62,18 @@ impl RuntimeDir {
     /// Opens the directory that the environment selects, creating it if necessary.
     pub fn discover() -> Result<Self, RuntimeDirError> {
         let runtime = env_vars::get(env_vars::XDG_RUNTIME_DIR).map(PathBuf::from);
-        match runtime.filter(|dir| dir.is_absolute()) {
-            Some(runtime) => Self::at(runtime.join("towline")),
-            None => {
+        let runtime = runtime.filter(|dir| dir.is_absolute());
+        let opened = match runtime.map(|runtime| Self::at(runtime.join("towline"))) {
+            // A shell in tmux keeps the variable after a logout has removed the directory.
+            None | Some(Err(RuntimeDirError::Io { .. })) => {
                 let uid = rustix::process::geteuid().as_raw();
                 Self::at(temporary(&std::env::temp_dir(), uid, socket::path_max()))
             }
-        }
+            Some(opened) => opened,
+        };
+        let lasting_socket = env_vars::state_dir().ok().map(|state| state.join(DAEMON_SOCKET));
+        let fits = |path: &PathBuf| path.as_os_str().len() <= socket::path_max();
+        Ok(Self { lasting_socket: lasting_socket.filter(fits), ..opened? })
     }
 
     /// Opens the directory `dir`, creating it if necessary.
@@ -78,7 +88,7 @@ impl RuntimeDir {
             Err(error) => return Err(io(error)),
         }
         check(&dir)?;
-        let runtime_dir = Self { dir };
+        let runtime_dir = Self { dir, lasting_socket: None };
         runtime_dir.socket_named(DAEMON_SOCKET)?;
         Ok(runtime_dir)
     }
@@ -86,6 +96,11 @@ impl RuntimeDir {
     /// Returns the path of the daemon's socket.
     pub fn socket(&self) -> PathBuf {
         self.dir.join(DAEMON_SOCKET)
+    }
+
+    /// Returns the path of the daemon's second socket, which outlasts this directory.
+    pub(crate) fn lasting_socket(&self) -> Option<&Path> {
+        self.lasting_socket.as_deref()
     }
 
     /// Returns the path of another socket, if this system can bind it.

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use rustix::fs::{FlockOperation, flock};
-use tokio::net::{UnixListener, UnixStream};
+use tokio::net::UnixStream;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -43,6 +43,7 @@ use super::client::{READY, TAKEN};
 use super::clusters::Clusters;
 use super::folders::Folders;
 use super::host_image::HostImageExports;
+use super::listener::Listener;
 use super::ports::{Mapping, Ports, Scope};
 use crate::runtime_dir::RuntimeDir;
 
@@ -73,7 +74,7 @@ pub async fn run() -> anyhow::Result<()> {
     if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
         return report_status(TAKEN);
     }
-    let listener = bind(&runtime_dir)?;
+    let listener = Listener::bind(&runtime_dir)?;
     let mut signals = [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()]
         .map(signal)
         .into_iter()
@@ -90,18 +91,6 @@ pub async fn run() -> anyhow::Result<()> {
 fn report_status(status: &[u8]) -> anyhow::Result<()> {
     let mut stdout = io::stdout().lock();
     stdout.write_all(status).and_then(|()| stdout.flush()).context("reporting readiness")
-}
-
-/// Binds the socket, replacing a stale one. The caller must hold the lock.
-fn bind(runtime_dir: &RuntimeDir) -> anyhow::Result<UnixListener> {
-    let socket = runtime_dir.socket();
-    match fs::remove_file(&socket) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            return Err(error).with_context(|| format!("removing the old {}", socket.display()));
-        }
-        _ => {}
-    }
-    UnixListener::bind(&socket).with_context(|| format!("listening at {}", socket.display()))
 }
 
 /// State shared by all connections.
@@ -125,7 +114,7 @@ enum Shutdown {
 
 async fn serve(
     runtime_dir: &RuntimeDir,
-    listener: UnixListener,
+    listener: Listener,
     lock: fs::File,
     signals: &mut [Signal],
 ) -> anyhow::Result<()> {
@@ -150,7 +139,7 @@ async fn serve(
                 idle_at = Instant::now() + IDLE_TIMEOUT;
                 truncate_log();
                 match accepted {
-                    Ok((stream, _)) if admit(&stream, connections.len()) => {
+                    Ok(stream) if admit(&stream, connections.len()) => {
                         let (shared, shutdown) = (Arc::clone(&shared), shutdown.clone());
                         connections.spawn(connection(stream, shared, shutdown));
                     }
@@ -181,7 +170,6 @@ async fn serve(
     shared.ports.shutdown().await;
     shared.folders.shutdown().await;
     shared.host_image.shutdown();
-    let _ = fs::remove_file(runtime_dir.socket());
     drop(lock);
     drop(shutdown_requests); // wakes the tasks that wait for the socket and lock to be released
     tracing::info!(?why, streams = shared.streams.load(Ordering::Relaxed), "daemon shutting down");

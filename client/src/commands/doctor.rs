@@ -1,7 +1,7 @@
 //! `tow doctor`: checks this machine and suggests fixes.
 //!
 //! Exits with 1 if a requirement is missing: one of the embedded cluster, unless this machine is only
-//! a client. Changes nothing without `--fix`.
+//! a client. Changes nothing but the cache without `--fix`.
 
 mod fix;
 mod kernel;
@@ -15,7 +15,7 @@ use clap::Args;
 use serde::{Deserialize, Serialize};
 use towline_daemon::client::DaemonClient;
 use towline_daemon::runtime_dir::{RuntimeDir, RuntimeDirError};
-use towline_images::distribution::{Distribution, Package};
+use towline_images::distribution::{Distribution, Package, UPDATE_ADVICE, known_fault, kvm_advice};
 use towline_rpc::identity::CertificateInfo;
 use towline_sdk::config::{Config, EMBEDDED};
 use towline_sdk::{env_vars, human};
@@ -150,8 +150,10 @@ async fn apply_fixes(checks: &[Check], layout: &Layout, env: &Env) -> anyhow::Re
 
 /// Returns a command that installs all missing packages. It needs root, so the user runs it.
 fn install(checks: &[Check]) -> Option<String> {
-    let lacks =
-        |name: &str| checks.iter().any(|check| check.name == name && check.grade != Grade::Ok);
+    let lacks = |name: &str| {
+        let has_failed = checks.iter().any(|check| check.name == name && check.grade != Grade::Ok);
+        has_failed && find_program(name).is_none()
+    };
     let packages: Vec<Package> =
         PROGRAMS.iter().filter(|(name, _)| lacks(name)).map(|(_, package)| *package).collect();
     let command =
@@ -172,6 +174,9 @@ async fn check_all(layout: &Layout) -> Vec<Check> {
     checks.push(kernel::guest_kernel(layout).await);
     checks.extend(scanners::check(layout).await);
     checks.push(kvm());
+    if checks.iter().all(|check| check.grade != Grade::Missing) {
+        checks.push(kernel::microvm(layout).await);
+    }
     checks.push(disk(layout));
     checks.push(memory());
     checks.push(folders(layout));
@@ -274,12 +279,26 @@ fn find_program(name: &str) -> Option<PathBuf> {
 fn program(name: &'static str, package: Package) -> Check {
     let todo = Distribution::of_host().advice(package);
     match find_program(name) {
-        Some(path) => Check::ok(name, path.display().to_string()),
+        Some(path) => match known_fault(package, &path) {
+            Some(fault) => {
+                Check::note(name, format!("`{}` {fault}", path.display()), UPDATE_ADVICE)
+            }
+            None => Check::ok(name, path.display().to_string()),
+        },
+        None if package == Package::Qemu && has_cloud_hypervisor() => {
+            Check::ok(name, "not needed, as long as Cloud Hypervisor can use KVM")
+        }
         None if package == Package::Kmod => {
             Check::note(name, "not found: guests have no /lib/modules", todo)
         }
         None => Check::missing(name, "not found", todo),
     }
+}
+
+fn has_cloud_hypervisor() -> bool {
+    let is_named =
+        std::env::var_os("TOWLINE_CLOUD_HYPERVISOR").is_some_and(|path| !path.is_empty());
+    is_named || find_program("cloud-hypervisor").is_some()
 }
 
 fn binary(name: &'static str) -> Check {
@@ -342,7 +361,7 @@ fn kvm() -> Check {
         Err(_) => Check::note(
             NAME,
             format!("no /dev/kvm; {EMULATED}"),
-            "run only what you trust, or use a machine with hardware virtualisation",
+            format!("{}; until then, run only what you trust", kvm_advice()),
         ),
     }
 }

@@ -15,11 +15,11 @@ pub struct DownArgs {
     /// Remove the services from this machine over SSH instead, keeping their data
     #[arg(long, value_name = "USER@MACHINE")]
     pub host: Vec<SshDestination>,
-    /// Also delete the machine's sandboxes, images and cluster state
-    #[arg(long, requires = "host")]
+    /// Also delete the machine's sandboxes, images, caches and cluster state
+    #[arg(long)]
     pub purge: bool,
     /// Do not ask for confirmation
-    #[arg(short, long, requires = "host")]
+    #[arg(short, long)]
     pub yes: bool,
     /// Print one JSON object per machine
     #[arg(long, requires = "host")]
@@ -33,6 +33,11 @@ pub(super) async fn run(args: DownArgs, env: &Env) -> Outcome {
             env.printer.result(view, format!("{} is down, and its data is {data}", view.host))
         });
         return Box::pin(down).await.map(|()| Exit::OK);
+    }
+    if args.purge {
+        Box::pin(embedded::purge(&Layout::new()?, args.yes, &env.printer)).await?;
+        env.printer.answer("the embedded cluster is down, and its data is deleted")?;
+        return Ok(Exit::OK);
     }
     let stopped = embedded::stop(&Layout::new()?, &env.printer).await?;
     env.printer.answer(stopped.text())?;

@@ -15,7 +15,9 @@ use towline_workspace::folder::{self, ProjectFolder};
 use towline_workspace::frontend::Frontend as _;
 use towline_workspace::guest::Guest;
 use towline_workspace::sync::{self, hooks};
-use towline_workspace::{blocked, devcontainer, ports, preferences, sandbox, select, spec};
+use towline_workspace::{
+    blocked, devcontainer, ports, preferences, sandbox, select, spec, system_update,
+};
 
 use crate::args::{AutoPublishArgs, EnvArgs, ForwardArgs, UNNAMED, refuse_detached};
 use crate::env::Env;
@@ -194,6 +196,7 @@ async fn connect<'a>(
     let found = sandbox::find(&cluster, name).await?;
     let found = Box::pin(sandbox::settle_and_wait(&cluster, found, &env.printer)).await?;
     let found = Box::pin(sandbox::wake(&cluster, found, &env.printer)).await?;
+    let found = Box::pin(system_update::follow(&cluster, found, &start.argv, env)).await?;
     let guest = Guest::of(env, cluster, &found)?;
     if found.spec.as_ref().and_then(ProjectFolder::of_sandbox).as_ref() != Some(&folder) {
         return Ok((guest, None));

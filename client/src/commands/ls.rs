@@ -94,6 +94,7 @@ pub(super) async fn run(args: LsArgs, env: &Env) -> Outcome {
         for sandbox in &all {
             let mut object = object(sandbox, as_of);
             object["folder_default"] = marks.is_default(sandbox).into();
+            object["folder_gone"] = towline_workspace::sync::is_folder_gone(sandbox).into();
             env.printer.object(&object)?;
         }
     } else if args.names {

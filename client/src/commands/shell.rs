@@ -12,7 +12,7 @@ use towline_workspace::folder::ProjectFolder;
 use towline_workspace::guest::Guest;
 use towline_workspace::sync::hooks;
 use towline_workspace::workspace::{Options, current_or_new};
-use towline_workspace::{blocked, ports, preferences, sandbox};
+use towline_workspace::{blocked, ports, preferences, sandbox, system_update};
 
 use crate::args::{AutoPublishArgs, DevcontainerArgs, EnvArgs, ForwardArgs, SpecArgs};
 use crate::env::Env;
@@ -95,6 +95,7 @@ pub(super) async fn run(args: ShellArgs, env: &Env) -> Outcome {
     {
         apply_config(&guest, &found, folder, &mut start, env).await?;
     }
+    let found = Box::pin(system_update::follow(&cluster, found, &[], env)).await?;
     let found = sandbox::ensure_running(&cluster, found, &env.printer).await?;
     guest.note_running(&found);
     let folder = folder.filter(|_| !args.no_sync);

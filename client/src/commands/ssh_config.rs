@@ -62,7 +62,7 @@ pub(super) fn run(args: &SshConfigArgs, env: &Env) -> Outcome {
 fn host_block(env: &Env) -> anyhow::Result<String> {
     let known_hosts = key_directory()?.join("known_hosts");
     write(&known_hosts, &host_key()?.known_hosts()?)?;
-    let program = std::env::current_exe().context("could not locate tow")?;
+    let program = crate::own_path::lasting().context("could not locate tow")?;
     let mut proxy = vec![text(&program)?, "ssh-proxy"];
     if let Some(context) = &env.context {
         towline_sdk::config::Config::load()?.selected(Some(context))?;

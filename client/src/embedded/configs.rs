@@ -50,6 +50,8 @@ struct NodeConfig {
     warm: bool,
     isolation_process: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
+    nested_virtualization: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     guest_ping_s: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     guest_agent: Option<PathBuf>,
@@ -108,6 +110,7 @@ struct UserNodeConfig {
     ready_guests: Option<u32>,
     #[serde(default, deserialize_with = "towline_settings::field::seconds")]
     guest_ping_s: Option<u64>,
+    nested_virtualization: Option<bool>,
     kernel: Option<PathBuf>,
     syft: Option<PathBuf>,
     grype: Option<PathBuf>,
@@ -133,9 +136,8 @@ struct UserNodeConfig {
 pub(super) fn write(layout: &Layout) -> anyhow::Result<SocketAddr> {
     let listen =
         previous_address(layout).filter(|address| is_free(*address)).map_or_else(free_port, Ok)?;
-    let user = user_node_config(layout)?;
     let console = reusable_address(layout, "http-url", &[listen]);
-    let mut ingress = user.ingress;
+    let mut ingress = user_node_config(layout)?.ingress;
     let address = reusable_address(layout, "ingress-url", &[listen, console]);
     ingress.entry("listen").or_insert(address.to_string().into());
     ingress.entry("domain").or_insert(DOMAIN.into());
@@ -146,6 +148,19 @@ pub(super) fn write(layout: &Layout) -> anyhow::Result<SocketAddr> {
         http: Some(HttpConfig { listen: console }),
         ingress,
     };
+    let node = node_config(layout, listen)?;
+    store(layout.member_config(), &member)?;
+    store(layout.node_config(), &node)?;
+    Ok(listen)
+}
+
+/// Writes the node's configuration to another file, for checks that need no cluster.
+pub(crate) fn write_node_config(layout: &Layout, path: PathBuf) -> anyhow::Result<()> {
+    store(path, &node_config(layout, (Ipv4Addr::LOCALHOST, 1).into())?)
+}
+
+fn node_config(layout: &Layout, listen: SocketAddr) -> anyhow::Result<NodeConfig> {
+    let user = user_node_config(layout)?;
     let accel = env_vars::get(env_vars::TOWLINE_ACCEL);
     let isolation_process = match env_vars::get(env_vars::TOWLINE_ISOLATION_PROCESS) {
         Some(value) if value == "1" => true,
@@ -157,7 +172,7 @@ pub(super) fn write(layout: &Layout) -> anyhow::Result<SocketAddr> {
         ),
     };
     let [syft, grype] = configured_scanners(layout)?;
-    let node = NodeConfig {
+    Ok(NodeConfig {
         name: NODE.to_owned(),
         data_dir: layout.node(),
         cache_dir: layout.cache.clone(),
@@ -168,6 +183,7 @@ pub(super) fn write(layout: &Layout) -> anyhow::Result<SocketAddr> {
         accel: accel.map_or_else(|| "auto".into(), |accel| accel.to_string_lossy().into_owned()),
         warm: env_vars::get(env_vars::TOWLINE_WARM).is_none_or(|value| value != "off"),
         isolation_process,
+        nested_virtualization: user.nested_virtualization,
         guest_ping_s: user.guest_ping_s,
         guest_agent: env_vars::get(env_vars::TOWLINE_GUEST_AGENT).map(PathBuf::from),
         kernel: configured_kernel(layout)?,
@@ -187,10 +203,7 @@ pub(super) fn write(layout: &Layout) -> anyhow::Result<SocketAddr> {
         egress: user.egress,
         gpus: user.gpus,
         gc: user.gc,
-    };
-    store(layout.member_config(), &member)?;
-    store(layout.node_config(), &node)?;
-    Ok(listen)
+    })
 }
 
 /// Returns the guest kernel that the user's node settings name, relative to their directory.

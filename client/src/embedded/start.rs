@@ -10,7 +10,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::process::{ChildStdout, Command};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::error::Elapsed;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::child::open_log;
 use super::health;
@@ -18,9 +19,9 @@ use super::layout::Layout;
 use super::lock::Holder;
 use super::support;
 use crate::error::Failure;
-use crate::output::Printer;
+use crate::output::{Printer, Progress};
 
-/// Timeout for the whole startup. The node may download the guest kernel on first use.
+/// Timeout for each step of the startup.
 const START_TIMEOUT: Duration = Duration::from_secs(240);
 /// Interval of health checks while another process starts the cluster.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -52,7 +53,7 @@ pub async fn start_detached(layout: &Layout, printer: &Printer) -> anyhow::Resul
         .context("could not start the supervisor of the embedded cluster")?;
     let lines = child.stdout.take().context("the supervisor has no stdout")?;
     let progress = printer.progress("starting the embedded cluster");
-    match timeout_at(Instant::now() + START_TIMEOUT, follow(lines, &progress)).await {
+    match follow(lines, &progress).await {
         Ok(Startup::Ready) => {
             if let Err(error) = Box::pin(super::ports::update()).await {
                 tracing::debug!(%error, "the published ports return with a delay");
@@ -94,20 +95,20 @@ struct FailureReport {
     hint: String,
 }
 
-async fn follow(stdout: ChildStdout, progress: &crate::output::Progress) -> Startup {
+async fn follow(stdout: ChildStdout, progress: &Progress) -> Result<Startup, Elapsed> {
     let mut lines: Lines<BufReader<ChildStdout>> = BufReader::new(stdout).lines();
-    while let Ok(Some(line)) = lines.next_line().await {
+    while let Ok(Some(line)) = timeout(START_TIMEOUT, lines.next_line()).await? {
         match line.split_once(' ').unwrap_or((&line, "")) {
             ("step", text) => progress.set(text),
-            ("ready", _) => return Startup::Ready,
-            ("other", _) => return Startup::AlreadyRunning,
+            ("ready", _) => return Ok(Startup::Ready),
+            ("other", _) => return Ok(Startup::AlreadyRunning),
             ("failed", text) => {
-                return serde_json::from_str(text).map_or(Startup::Exited, Startup::Failed);
+                return Ok(serde_json::from_str(text).map_or(Startup::Exited, Startup::Failed));
             }
             _ => {}
         }
     }
-    Startup::Exited
+    Ok(Startup::Exited)
 }
 
 /// Waits until the cluster of another supervisor is ready.

@@ -118,7 +118,7 @@ fn has_vm(sandbox: &v1::Sandbox) -> bool {
     )
 }
 
-async fn list(admin: &mut Admin) -> anyhow::Result<Vec<v1::Sandbox>> {
+pub(super) async fn list(admin: &mut Admin) -> anyhow::Result<Vec<v1::Sandbox>> {
     let mut all = Vec::new();
     let mut page = Vec::new();
     loop {

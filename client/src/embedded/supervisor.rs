@@ -16,12 +16,12 @@ use super::child::{self, Spec, Stopping};
 use super::enroll::{self, Admin};
 use super::layout::Layout;
 use super::lock::Lock;
-use super::{configs, health};
+use super::{configs, health, kernel};
 use crate::error::Failure;
 
 /// Timeout for the control plane's first response.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout for the node's registration. It may first probe KVM and download the guest kernel.
+/// Timeout for the node's registration. It may first probe KVM.
 const NODE_TIMEOUT: Duration = Duration::from_secs(180);
 /// Number of exits before readiness after which startup fails.
 const EXITS_MAX: u32 = 3;
@@ -136,6 +136,10 @@ async fn run_node(
         admin = prepare(layout, listen, member_exits) => admin?,
         _ = stopping.wait_for(|stop| *stop) => return Ok(()),
     };
+    tokio::select! {
+        ensured = kernel::ensure(layout, |step| reporter.step(step)) => ensured?,
+        _ = stopping.wait_for(|stop| *stop) => return Ok(()),
+    }
     reporter.step("starting the node agent");
     let watching = async {
         wait_node(layout, &mut admin, node_exits, reporter).await?;
@@ -213,7 +217,7 @@ async fn wait_node(
         };
         check_startup(began + NODE_TIMEOUT, exits, layout, "node-agent", error)?;
         if !reported && began.elapsed() > Duration::from_secs(3) {
-            reporter.step("waiting for the node (it downloads the guest kernel on first use)");
+            reporter.step("waiting for the node");
             reported = true;
         }
         sleep(POLL_INTERVAL).await;

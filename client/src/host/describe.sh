@@ -5,6 +5,7 @@ fact uid "$(id -u)"
 fact platform "$(uname -s) $(uname -m)"
 fact hostname "$(uname -n)"
 fact system "$([ ! -r /etc/os-release ] || { . /etc/os-release && echo "${ID:-} ${ID_LIKE:-}"; })"
+fact libc "$(getconf GNU_LIBC_VERSION 2>/dev/null)"
 [ ! -d /run/systemd/system ] || fact systemd yes
 [ ! -c /dev/kvm ] || fact kvm yes
 ! command -v sudo >/dev/null || fact sudo yes

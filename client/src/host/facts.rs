@@ -23,6 +23,11 @@ pub(super) fn values<'a>(output: &'a str, key: &str) -> impl Iterator<Item = &'a
     output.lines().filter_map(move |line| Some(line.split_once(&prefix)?.1.trim()))
 }
 
+/// Parses the digits at the start of a text.
+pub(super) fn leading_number(text: &str) -> Option<u32> {
+    text.split(|character: char| !character.is_ascii_digit()).next()?.parse().ok()
+}
+
 /// A machine's hardware and operating system.
 #[derive(Debug, Default)]
 pub(super) struct System {
@@ -37,6 +42,8 @@ pub(super) struct System {
     distribution: String,
     has_systemd: bool,
     free_bytes: Option<u64>,
+    /// The minor version of its glibc 2.
+    glibc: Option<u32>,
 }
 
 impl System {
@@ -58,6 +65,7 @@ impl System {
             distribution: text("system"),
             has_systemd: text("systemd") == "yes",
             free_bytes: text("disk").parse::<u64>().ok().map(|kib| kib.saturating_mul(1024)),
+            glibc: text("libc").strip_prefix("glibc 2.").and_then(leading_number),
         }
     }
 
@@ -84,6 +92,18 @@ impl System {
             return Err(refusal.hint("use a physical or virtual machine"));
         }
         Ok(())
+    }
+
+    /// Fails if programs that need this minor version of glibc 2 would not start on the machine.
+    pub(super) fn check_glibc(&self, needed: u32) -> Result<(), Failure> {
+        let Some(found) = self.glibc.filter(|found| *found < needed) else { return Ok(()) };
+        let text = format!(
+            "it has glibc 2.{found}, and the programs beside this `tow` were built for 2.{needed}"
+        );
+        Err(Failure::new(text).hint(
+            "name a directory with the release's Debian packages in --packages; they run on \
+             Debian 12, Ubuntu 24.04 and newer",
+        ))
     }
 
     /// Fails if a first installation would not fit, and returns a warning if space is short.
@@ -188,6 +208,14 @@ mod tests {
             let error = System::parse(&GOOD.replace(good, bad)).check().unwrap_err();
             assert!(error.to_string().contains(named), "{error}");
         }
+    }
+
+    #[test]
+    fn programs_for_a_newer_glibc_are_refused() {
+        let system = System::parse("towline libc glibc 2.36\n");
+        system.check_glibc(36).unwrap();
+        let error = system.check_glibc(39).unwrap_err().to_string();
+        assert!(error.contains("2.36") && error.contains("2.39"), "{error}");
     }
 
     #[test]

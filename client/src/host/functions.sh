@@ -101,7 +101,7 @@ as_node() {
   runuser -u towline -- env XDG_CACHE_HOME=/var/cache towline-node-agent "$@" </dev/null
 }
 
-# Ubuntu has no package of Debian's cloud kernel, and only root can read its own kernels. The node
+# A node that cannot download a kernel takes the host's, which on Ubuntu only root can read. The node
 # agent also looks for those beside their modules, and keeps what it has unpacked.
 prepare_kernel() {
   install -d -m 700 -o towline -g towline /var/cache/towline /var/lib/towline/node

@@ -5,6 +5,7 @@
 
 use std::io;
 use std::process::{ExitStatus, Stdio};
+use std::time::Duration;
 
 use tokio::io::{
     AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, BufReader,
@@ -30,6 +31,9 @@ const SSH_FAILED: i32 = 255;
 const OUTPUT_MAX: u64 = 4 << 20;
 /// Number of a failed script's last lines that the error shows.
 const ERROR_LINES: usize = 15;
+/// The line that shows that sudo has started the command, and the timeout for it.
+const ROOT_MARKER: &str = "towline root yes";
+const SUDO_TIMEOUT: Duration = Duration::from_secs(120);
 /// The remedy for a step that has none of its own.
 pub(super) const REPEAT: &str = "correct that, and repeat the command";
 
@@ -46,7 +50,10 @@ pub(super) use call;
 enum Root {
     Login,
     Sudo,
+    /// With this input, which is empty if sudo does not read a password.
     SudoWithPassword(Vec<u8>),
+    /// With a password that sudo has read and accepted before.
+    SudoWithValidPassword(Vec<u8>),
 }
 
 /// A machine to which `ssh` has logged in.
@@ -55,6 +62,18 @@ pub(super) struct Machine {
     pub(super) system: System,
     root: Root,
     printer: Printer,
+}
+
+/// Reads up to the end of [`ROOT_MARKER`]'s line, or of the output, and no further.
+async fn skip_to_marker(output: &mut (impl AsyncRead + Unpin)) -> io::Result<()> {
+    let marker = format!("{ROOT_MARKER}\n");
+    let mut output = output.take(OUTPUT_MAX);
+    let mut seen = Vec::new();
+    let mut byte = [0];
+    while !seen.ends_with(marker.as_bytes()) && output.read(&mut byte).await? == 1 {
+        seen.extend(byte);
+    }
+    Ok(())
 }
 
 /// A step in progress, which names itself in its failure.
@@ -111,12 +130,15 @@ impl Machine {
                 password.iter().position(|byte| *byte == b'\n').unwrap_or(password.len()),
             );
             password.push(b'\n');
-            self.root = Root::SudoWithPassword(password);
+            self.root = Root::SudoWithPassword(password.clone());
             tried =
                 self.execute("sed 's/.*/towline unread yes/'", tokio::io::empty(), |_| ()).await;
-            if tried.as_ref().is_ok_and(|output| facts::values(output, "unread").next().is_some()) {
-                self.root = Root::SudoWithPassword(Vec::new());
-            }
+            let is_unread = |output: &String| facts::values(output, "unread").next().is_some();
+            self.root = if tried.as_ref().is_ok_and(is_unread) {
+                Root::SudoWithPassword(Vec::new())
+            } else {
+                Root::SudoWithValidPassword(password)
+            };
         }
         let remedy = "log in as root, or as a user who may run sudo; if sudo needs a password, run this command in a terminal";
         let step = Step {
@@ -209,7 +231,16 @@ impl Machine {
             Root::Login => ("", &[][..]),
             Root::Sudo => ("sudo -n ", &[][..]),
             // With `-k`, sudo reads the password even if it was given recently.
-            Root::SudoWithPassword(password) => ("sudo -k -S -p '' ", &password[..]),
+            Root::SudoWithPassword(password) | Root::SudoWithValidPassword(password) => {
+                ("sudo -k -S -p '' ", &password[..])
+            }
+        };
+        // Some versions of sudo-rs also consume the input that follows the password.
+        let awaits_sudo = matches!(self.root, Root::SudoWithValidPassword(_));
+        let command = if awaits_sudo {
+            format!("sh -c 'echo {ROOT_MARKER}; exec {command}'")
+        } else {
+            command.to_owned()
         };
         let mut ssh = self.destination.command(&["-T"]);
         ssh.arg(format!("{prefix}{command}")).kill_on_drop(true);
@@ -217,6 +248,10 @@ impl Machine {
             ssh.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
         if let Some(stdin) = &mut child.stdin {
             let _ = stdin.write_all(password).await;
+        }
+        if awaits_sudo && let Some(stdout) = &mut child.stdout {
+            // Sudo waits for another password if this one has been changed meanwhile.
+            tokio::time::timeout(SUDO_TIMEOUT, skip_to_marker(stdout)).await??;
         }
         Ok(child)
     }

@@ -10,7 +10,7 @@ use std::process::Command;
 use anyhow::Context as _;
 use sha2::{Digest as _, Sha256};
 
-use super::facts::VERSION;
+use super::facts::{VERSION, leading_number};
 use crate::error::Failure;
 
 /// Builds a [`Recipe`]'s file from its path in the package and in `packaging`.
@@ -97,6 +97,8 @@ pub(super) struct Packages {
     pub(super) member: Part,
     pub(super) node: Part,
     pub(super) kernel: Option<Part>,
+    /// The minor version of glibc 2 that the programs need; 0 for packages, which apt checks.
+    pub(super) glibc: u32,
 }
 
 /// Returns this program's version as Debian writes it, without a revision.
@@ -131,7 +133,15 @@ impl Packages {
             [bin.to_owned(), prefix.join("lib/towline"), prefix.join("share/towline")];
         let kernel =
             directories.iter().find_map(|directory| kernel(directory).transpose()).transpose()?;
-        Ok(Self { member: MEMBER.with_programs(bin)?, node: NODE.with_programs(bin)?, kernel })
+        let member = MEMBER.with_programs(bin)?;
+        let node = NODE.with_programs(bin)?;
+        let mut glibc = 0;
+        for Upload { path, .. } in member.uploads.iter().chain(&node.uploads) {
+            let needed = needed_glibc(path);
+            glibc =
+                glibc.max(needed.with_context(|| format!("could not read `{}`", path.display()))?);
+        }
+        Ok(Self { member, node, kernel, glibc })
     }
 
     fn from_debs(directory: &Path) -> anyhow::Result<Self> {
@@ -145,7 +155,12 @@ impl Packages {
             })?;
             Part::of_file(&directory.join(name), "install_upload")
         };
-        Ok(Self { member: part(&MEMBER)?, node: part(&NODE)?, kernel: kernel(directory)? })
+        Ok(Self {
+            member: part(&MEMBER)?,
+            node: part(&NODE)?,
+            kernel: kernel(directory)?,
+            glibc: 0,
+        })
     }
 }
 
@@ -249,6 +264,16 @@ impl Recipe {
     }
 }
 
+/// Returns the highest minor version of glibc 2 that a program names; 0 for a static one. The names
+/// of symbol versions are among the dynamic strings, near the start of the file.
+fn needed_glibc(program: &Path) -> io::Result<u32> {
+    const START_BYTES: u64 = 1 << 20;
+    let mut start = Vec::new();
+    File::open(program)?.take(START_BYTES).read_to_end(&mut start)?;
+    let minor = |name: &[u8]| leading_number(str::from_utf8(name.strip_prefix(b"GLIBC_2.")?).ok()?);
+    Ok(start.split(|byte| *byte == 0).filter_map(minor).max().unwrap_or(0))
+}
+
 fn check_version(program: &Path) -> anyhow::Result<()> {
     let output = Command::new(program).arg("--version").output();
     let output = output.with_context(|| format!("could not run `{}`", program.display()))?;
@@ -266,6 +291,16 @@ fn check_version(program: &Path) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    fn the_needed_glibc_is_the_highest_version_that_the_linker_recorded() {
+        let program = std::env::current_exe().unwrap();
+        let listed = Command::new("readelf").arg("--version-info").arg(&program).output().unwrap();
+        let listed = String::from_utf8(listed.stdout).unwrap();
+        let highest = listed.split("GLIBC_2.").skip(1).filter_map(leading_number).max();
+        assert_eq!(Some(needed_glibc(&program).unwrap()), highest);
+    }
 
     #[test]
     fn only_a_package_of_this_version_and_architecture_is_chosen() {

@@ -77,6 +77,8 @@ pub(crate) async fn up(
     let (mut machines, mut hosts) = (Vec::new(), Vec::new());
     for destination in options.hosts {
         let machine = Machine::open(destination, printer).await?;
+        let fits = machine.system.check_glibc(packages.glibc);
+        fits.map_err(|error| error.context(format!("{destination} cannot be set up")))?;
         hosts.push(examine(&machine, &printer).await?);
         machines.push(machine);
     }

@@ -3,6 +3,7 @@
 //! A folder is identified by its canonical path, device and inode. `/`, the home directory and its
 //! ancestors are never project folders. File sync is in `sync.rs`.
 
+mod identity;
 mod scalars;
 
 use std::collections::BTreeMap;
@@ -32,7 +33,7 @@ const VALUE_MAX: usize = 1024;
 pub struct ProjectFolder {
     /// The canonical path.
     pub path: PathBuf,
-    /// The device number.
+    /// The number of its device when it was first seen.
     pub device: u64,
     /// The inode number.
     pub inode: u64,
@@ -193,8 +194,16 @@ impl ProjectFolder {
             Failure::new(format!("cannot access the folder `{}`", path.display())).because(error)
         })?;
         // macOS numbers volumes as they appear, so a restart would separate a folder from its sandbox.
-        let device = if Platform::current() == Platform::MacOs { 0 } else { meta.dev() };
+        let device =
+            if Platform::current() == Platform::MacOs { 0 } else { identity::device(path, &meta) };
         Ok(Self { path: path.to_owned(), device, inode: meta.ino() })
+    }
+
+    /// Records the folder's identity, so that it outlasts a change of its device number.
+    pub(crate) fn remember(&self) {
+        if let Err(error) = identity::remember(&self.path, self.device) {
+            tracing::debug!(%error, "could not record the folder's identity");
+        }
     }
 
     /// Returns a sandbox's folder if it still exists on this machine with the same identity.

@@ -31,6 +31,11 @@ pub trait Frontend: Debug + Send + Sync {
 
     /// Returns how long to wait for an unreachable sandbox in which a command has just ended.
     fn reconnect_timeout(&self) -> Duration;
+
+    /// Asks the user a question whose default answer is no. Returns `None` if nobody can answer.
+    fn ask(&self, _question: &str) -> Option<bool> {
+        None
+    }
 }
 
 /// The condition under which an operation starts the embedded cluster.

@@ -51,6 +51,7 @@ mod placement;
 pub mod ports;
 pub mod session;
 pub mod sync;
+pub mod system_update;
 
 // Private copies of the folder, and the work in them.
 pub mod fork;

@@ -71,6 +71,13 @@ pub fn is_exported(spec: &v1::SandboxSpec) -> bool {
     matches!(image, Some(Source::Local(image)) if image.lent)
 }
 
+/// Returns whether each boot gives a sandbox this machine's current system. A node on another machine
+/// keeps the manifest of the first.
+pub(crate) fn follows_this_machine(cluster: &Cluster, found: &v1::Sandbox) -> bool {
+    let image = found.spec.as_ref().and_then(|spec| spec.image.as_ref()?.source.as_ref());
+    cluster.context() == EMBEDDED && matches!(image, Some(Source::Local(_)))
+}
+
 /// Records the user's consent for newly created sandboxes, if `spec` opts in.
 pub fn allow(cluster: &Cluster, spec: &v1::SandboxSpec, created: &[v1::Sandbox]) -> Result<()> {
     if cluster.context() == EMBEDDED || !is_exported(spec) {

@@ -5,6 +5,7 @@ pub(crate) mod sleep;
 mod waiting;
 
 use std::slice::from_ref;
+use std::time::SystemTime;
 
 use towline_proto::v1::{self, Desired, Phase};
 use towline_sdk::sandboxes::{describe, lost};
@@ -12,8 +13,9 @@ use towline_sdk::{human, relocation, views};
 
 use crate::cluster::Cluster;
 use crate::error::{Failure, Result};
+use crate::folder::ProjectFolder;
 use crate::frontend::Reporter;
-use crate::local_image::{allow, export};
+use crate::local_image::{allow, export, follows_this_machine};
 use crate::{select, state};
 use waiting::Status;
 
@@ -78,6 +80,7 @@ pub async fn create(
     // Placement can take a while if it preempts other sandboxes.
     let _progress = reporter.progress("scheduling");
     crate::sync::file_rules::check_image(cluster, &spec).await?;
+    ProjectFolder::of_sandbox(&spec).iter().for_each(ProjectFolder::remember);
     let created = cluster.create_sandbox(spec.clone()).await?;
     allow(cluster, &spec, from_ref(&created))?;
     sleep::report_dropped(&spec, &created, reporter);
@@ -269,9 +272,21 @@ pub async fn wait_running(
     sandbox: &v1::Sandbox,
     reporter: &dyn Reporter,
 ) -> Result<v1::Sandbox> {
+    let began = SystemTime::now();
     export(cluster, from_ref(sandbox), reporter).await?;
     let status = Status::new(describe(sandbox), reporter);
-    Ok(status.during(cluster.wait_running(sandbox, &status)).await?)
+    let running = status.during(cluster.wait_running(sandbox, &status)).await?;
+    if follows_this_machine(cluster, &running) && has_rebooted(sandbox, &running) {
+        state::mark_boot(&running, began)?;
+    }
+    Ok(running)
+}
+
+/// Returns whether a sandbox that had started before has booted again between two of its records.
+fn has_rebooted(before: &v1::Sandbox, after: &v1::Sandbox) -> bool {
+    let was_down = matches!(phase(before), Phase::Stopped | Phase::Stopping | Phase::Failed);
+    let start = after.observed.as_ref().map(|observed| observed.start.as_str());
+    was_down && matches!(start, Some("cold" | "warm"))
 }
 
 /// Waits until a move or a restore has ended, and then until the sandbox runs if it is to run.

@@ -19,6 +19,7 @@ pub async fn folder_sandbox(
     folder: &ProjectFolder,
     name: Option<&str>,
 ) -> Result<Option<v1::Sandbox>> {
+    folder.remember();
     let all = cluster.list_sandboxes(Some(folder.to_proto())).await?;
     // A fork is selected only by name.
     let named = |found: &v1::Sandbox| match name {

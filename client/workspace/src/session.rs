@@ -18,7 +18,7 @@ use crate::guest::Guest;
 use crate::signal::Termination;
 use crate::sync::{self, hooks};
 use crate::workspace::Workspace;
-use crate::{blocked, ports, reported, review, sandbox, service, spec, state};
+use crate::{blocked, ports, reported, review, sandbox, service, spec, state, system_update};
 use auto_remove::{CLEANUP_TIMEOUT, Findings, findings_without_sync};
 
 pub use start::{Readiness, resume, start};
@@ -63,6 +63,9 @@ pub async fn run(
 ) -> Result<Finished> {
     let frontend = workspace.frontend;
     let session = Session { workspace, cluster, command, frontend };
+    // This may ask a question, which ctrl-c must be able to end.
+    let found = system_update::follow(cluster, found.clone(), &command.start.argv, frontend);
+    let found = &Box::new(Box::pin(found).await?);
     let mut signals = Termination::listen().context("installing signal handlers")?;
     let mut findings = Findings::default();
     let finished = Box::pin(session.run(found, relay, &mut signals, &mut findings)).await;
@@ -223,6 +226,10 @@ impl Session<'_> {
         let mut start = command.start.clone();
         if start.restart {
             Box::pin(check_restart(cluster, running)).await?;
+        }
+        let other = start.argv.first().and_then(|name| spec::host::other_program(running, name));
+        if other.is_some() {
+            reported::warn_once(running, "other-program", other, frontend.reporter());
         }
         start.env.splice(..0, spec::host::for_command(running));
         // That image's entrypoint would pass a missing command to Node.js as a script.

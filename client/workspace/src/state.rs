@@ -1,6 +1,7 @@
 //! The state that this machine keeps about a sandbox, out of the sandbox's reach.
 
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use towline_proto::v1;
 use towline_sdk::config::write_private;
@@ -48,6 +49,24 @@ pub(crate) fn is_detached(found: &v1::Sandbox) -> bool {
 /// Records that a sandbox was created without the folder's files, so that forking it uploads none.
 pub(crate) fn mark_no_sync(found: &v1::Sandbox) -> Result<()> {
     write(&directory(&found.id)?.join(NO_SYNC_MARKER), b"")
+}
+
+/// An empty marker file whose time is that at which a sandbox with the local image last began to boot.
+const BOOT_MARKER: &str = "booted";
+
+/// Records that a sandbox got its local image at this time.
+pub(crate) fn mark_boot(found: &v1::Sandbox, began: SystemTime) -> Result<()> {
+    let marker = directory(&found.id)?.join(BOOT_MARKER);
+    write(&marker, b"")?;
+    let stamped = std::fs::File::open(&marker).and_then(|file| file.set_modified(began));
+    stamped.with_context(|| format!("could not write `{}`", marker.display()))
+}
+
+/// Returns the time at which a sandbox got its local image, as far as this machine knows.
+pub(crate) fn boot_time(found: &v1::Sandbox) -> SystemTime {
+    let marker = directory(&found.id).ok().map(|state| state.join(BOOT_MARKER));
+    let marked = marker.and_then(|marker| marker.metadata().ok()?.modified().ok());
+    marked.unwrap_or(UNIX_EPOCH + Duration::from_millis(found.created_ms))
 }
 
 /// An empty marker file in the state directory of a sandbox that got the general-purpose image by

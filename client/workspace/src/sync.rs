@@ -54,6 +54,14 @@ pub fn known_folder() -> Option<ProjectFolder> {
     mark(&folder.path).ok()?.exists().then_some(folder)
 }
 
+/// Returns whether a sandbox's folder was on this machine, and has been deleted, moved or replaced.
+pub fn is_folder_gone(found: &v1::Sandbox) -> bool {
+    let Some(spec) = &found.spec else { return false };
+    let path = spec.folder.as_ref().map(|folder| std::ffi::OsStr::from_bytes(&folder.path));
+    let was_here = path.is_some_and(|path| mark(Path::new(path)).is_ok_and(|mark| mark.exists()));
+    was_here && ProjectFolder::of_sandbox(spec).is_none()
+}
+
 fn mark(folder: &Path) -> Result<PathBuf> {
     let hash = blake3::hash(folder.as_os_str().as_bytes()).to_hex();
     Ok(env_vars::state_dir()?.join("folders").join(&hash.as_str()[..32]))

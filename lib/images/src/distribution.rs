@@ -2,6 +2,8 @@
 //! node runs. Both doctors word their advice with it.
 
 use std::fs;
+use std::path::Path;
+use std::process::{Command, Stdio};
 
 /// A family of distributions that share a package manager and package names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -13,8 +15,10 @@ pub enum Distribution {
     },
     /// Ubuntu and its derivatives.
     Ubuntu,
-    /// Fedora and its derivatives.
+    /// Fedora and its derivatives, other than the RHEL family.
     Fedora,
+    /// RHEL, CentOS Stream, Rocky Linux and AlmaLinux. Their QEMU lacks the microvm machine.
+    Rhel,
     /// Arch Linux and its derivatives.
     Arch,
     /// Any other.
@@ -57,7 +61,9 @@ impl Distribution {
             Self::Ubuntu
         } else if is("debian") {
             Self::Debian { version: field("VERSION_ID").parse().ok().filter(|_| id == "debian") }
-        } else if is("fedora") || is("rhel") {
+        } else if is("rhel") || is("centos") {
+            Self::Rhel
+        } else if is("fedora") {
             Self::Fedora
         } else if is("arch") {
             Self::Arch
@@ -67,23 +73,35 @@ impl Distribution {
     }
 
     /// Returns the command that installs the packages when run as root, or `None` if the package
-    /// manager is unknown.
+    /// manager is unknown. Packages that the distribution lacks are left out.
     pub fn install_command(self, packages: &[Package]) -> Option<String> {
         let manager = match self {
             Self::Debian { .. } | Self::Ubuntu => "apt-get install -y",
-            Self::Fedora => "dnf install -y",
+            Self::Fedora | Self::Rhel => "dnf install -y",
             Self::Arch => "pacman -S --needed",
             Self::Other => return None,
         };
-        let names: Vec<_> = packages.iter().map(|&package| self.name(package)).collect();
-        Some(format!("{manager} {}", names.join(" ")))
+        let offered = packages.iter().filter(|&&package| self.offers(package));
+        let names: Vec<_> = offered.map(|&package| self.name(package)).collect();
+        (!names.is_empty()).then(|| format!("{manager} {}", names.join(" ")))
     }
 
     /// Returns advice on installing a package: the command, or else the package's usual name.
     pub fn advice(self, package: Package) -> String {
-        self.install_command(&[package]).unwrap_or_else(|| {
-            format!("install this distribution's package of {}", self.name(package))
+        self.install_command(&[package]).unwrap_or_else(|| match (self, package) {
+            (Self::Rhel, Package::Qemu) => "this distribution's QEMU cannot run microVMs: put the \
+                static `cloud-hypervisor` of one of its releases on your PATH; it needs /dev/kvm"
+                .to_owned(),
+            (Self::Rhel, Package::Kernel) => {
+                "use a kernel archive, because this distribution's kernel cannot boot as a guest"
+                    .to_owned()
+            }
+            _ => format!("install this distribution's package of {}", self.name(package)),
         })
+    }
+
+    fn offers(self, package: Package) -> bool {
+        self != Self::Rhel || !matches!(package, Package::Qemu | Package::Kernel)
     }
 
     fn name(self, package: Package) -> &'static str {
@@ -96,9 +114,39 @@ impl Distribution {
             (Package::Kmod, _) => "kmod",
             (Package::Kernel, Self::Debian { .. }) => "linux-image-cloud-amd64",
             (Package::Kernel, Self::Ubuntu) => "linux-image-virtual",
-            (Package::Kernel, Self::Fedora) => "kernel-core kernel-modules",
+            (Package::Kernel, Self::Fedora | Self::Rhel) => "kernel-core kernel-modules",
             (Package::Kernel, Self::Arch | Self::Other) => "linux",
         }
+    }
+}
+
+/// The next step for a program with a [`known_fault`].
+pub const UPDATE_ADVICE: &str = "update its package";
+
+/// Returns the known fault of the installed version of a package's program, if it has one.
+pub fn known_fault(package: Package, program: &Path) -> Option<&'static str> {
+    if package != Package::SquashfsTools {
+        return None;
+    }
+    let output = Command::new(program).arg("-version").stdin(Stdio::null()).output().ok()?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    let is_faulty = corrupts_sparse_files(text.split_whitespace().nth(2)?);
+    is_faulty.then_some("can corrupt sparse files in images, which version 4.7.5 fixes")
+}
+
+fn corrupts_sparse_files(mksquashfs_version: &str) -> bool {
+    ["4.7", "4.7.1", "4.7.2", "4.7.3", "4.7.4"].contains(&mksquashfs_version)
+}
+
+/// Returns the next step on a host without `/dev/kvm`.
+pub fn kvm_advice() -> &'static str {
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    if release.to_ascii_lowercase().contains("microsoft") {
+        "on Windows 11, set `nestedVirtualization=true` under `[wsl2]` in .wslconfig, run \
+         `wsl --shutdown`, and then `modprobe kvm-intel` or `modprobe kvm-amd` as root"
+    } else {
+        "enable virtualisation in the firmware or for this VM, and run `modprobe kvm-intel` or \
+         `modprobe kvm-amd` as root"
     }
 }
 
@@ -125,6 +173,7 @@ mod tests {
     fn each_family_gets_its_own_command() {
         let apt = Some("apt-get install -y qemu-system-x86 kmod");
         let dnf = Some("dnf install -y qemu-system-x86-core kmod");
+        let dnf_without_qemu = Some("dnf install -y kmod");
         let pacman = Some("pacman -S --needed qemu-system-x86 kmod");
         let debian = |version| Distribution::Debian { version };
         for (text, distribution, command) in [
@@ -134,6 +183,8 @@ mod tests {
             ("ID=ubuntu\nID_LIKE=debian\nVERSION_ID=\"24.04\"", Distribution::Ubuntu, apt),
             ("ID=pop\nID_LIKE=\"ubuntu debian\"", Distribution::Ubuntu, apt),
             ("ID=fedora\nVERSION_ID=42", Distribution::Fedora, dnf),
+            ("ID=rocky\nID_LIKE=\"rhel centos fedora\"", Distribution::Rhel, dnf_without_qemu),
+            ("ID=\"rhel\"\nID_LIKE=\"fedora\"", Distribution::Rhel, dnf_without_qemu),
             ("ID=arch\nBUILD_ID=rolling", Distribution::Arch, pacman),
             ("ID='endeavouros'\r\nID_LIKE='arch'\r\n", Distribution::Arch, pacman),
             ("ID=nixos", Distribution::Other, None),
@@ -144,6 +195,7 @@ mod tests {
             assert_eq!(found.as_deref(), command, "{text}");
         }
         assert!(Distribution::Other.advice(Package::SquashfsTools).ends_with("squashfs-tools"));
+        assert!(Distribution::Rhel.advice(Package::Qemu).contains("cloud-hypervisor"));
     }
 
     #[test]

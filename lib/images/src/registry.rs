@@ -36,7 +36,7 @@ mod upload;
 
 pub use address_policy::PrivateRegistries;
 pub use credentials::Credentials;
-pub use download::{download_artifact, download_url};
+pub use download::{download_artifact, download_pinned, download_url};
 pub use error::PullError;
 pub use pull::{PullRequest, PulledReferrers, Puller};
 pub use push::{PushRequest, Pushed, Pusher};

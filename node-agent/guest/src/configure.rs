@@ -92,7 +92,12 @@ pub async fn configure(
     let user = user(&settings).await?;
     made.push(user.home.clone());
     mount_named_disks(&shared, false, &user, kernel).await?;
-    if !configure.local_image {
+    if configure.local_image {
+        let (owner, image) = (user.clone(), mounted.below.clone());
+        if let Err(error) = blocking(move || crate::accounts::add(&owner, &image)).await {
+            crate::agent::log(&format!("cannot add the user to /etc/passwd: {error}"));
+        }
+    } else {
         // As in Docker, any user may listen on any port.
         let _ = std::fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0");
         let (volumes, owner) = (configure.image_volumes.clone(), user.clone());

@@ -7,6 +7,7 @@
 //! dispatches streams. The guest agent does not trust the workload, and the node does not trust the
 //! guest agent.
 
+mod accounts;
 mod activity;
 pub mod agent;
 pub mod boot;

@@ -4,13 +4,14 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::v1::exec_open::How;
 use towline_proto::v1::{
-    CopyOpen, ExecOpen, FilesOpen, Stats, StreamErrorCode, StreamOpen, User, stream_open::Kind,
+    CopyOpen, ExecOpen, FilesOpen, SetClock, Stats, StreamErrorCode, StreamOpen, User,
+    stream_open::Kind,
 };
 use towline_streams::{FrameReader, FrameWriter};
 
@@ -131,7 +132,9 @@ where
         }
         Ok(Kind::Envd(_)) => return envd::serve(&services.envd, reader, writer).await,
         Ok(Kind::Ping(_)) => {
-            return answer(&mut writer, &Frame::raw(FrameKind::Pong, &b""[..])).await;
+            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+            let clock = SetClock { unix_ns: u64::try_from(now.as_nanos()).unwrap_or(u64::MAX) };
+            return answer(&mut writer, &Frame::message(FrameKind::Pong, &clock)).await;
         }
         Ok(Kind::ExecList(_)) => {
             let list = services.execs.list();

@@ -42,6 +42,8 @@ const SYSTEM_READ: [&str; 7] = [
     "/proc/self",
     "/sys/kernel/mm",
 ];
+/// The stores of Nix and Guix, in which each library has a prefix of its own.
+const PACKAGE_STORES: [&str; 2] = ["/nix/store", "/gnu/store"];
 /// Devices that any VMM may use.
 const DEVICES: [&str; 1] = ["/dev/null"];
 
@@ -83,6 +85,25 @@ pub fn abi() -> Option<u32> {
     u32::try_from(abi).ok().filter(|&abi| abi > 0)
 }
 
+/// Returns the directories with the libraries and the firmware of a program that is installed in a
+/// prefix of its own. `program` is a canonical path.
+pub(crate) fn installation(program: &Path) -> Vec<PathBuf> {
+    if let Some(store) = PACKAGE_STORES.iter().find(|store| program.starts_with(store)) {
+        return vec![store.into()];
+    }
+    let parent_of = |name: &str| {
+        let directory = program.ancestors().skip(1).find(|above| above.ends_with(name))?;
+        directory.parent()
+    };
+    let (prefix, directories) = match (parent_of("Cellar"), parent_of("bin")) {
+        // Homebrew links each package from `Cellar` into the other two.
+        (Some(prefix), _) => (prefix, ["Cellar", "opt", "lib"]),
+        (None, Some(prefix)) => (prefix, ["lib", "lib64", "share/qemu"]),
+        (None, None) => return Vec::new(),
+    };
+    directories.iter().map(|directory| prefix.join(directory)).collect()
+}
+
 /// Builds the Landlock ruleset. Paths that do not exist are skipped.
 pub fn prepare(files: &Files) -> io::Result<RulesetCreated> {
     rules(files).map_err(|error| io::Error::other(format!("landlock: {error}")))
@@ -98,7 +119,9 @@ fn rules(files: &Files) -> Result<RulesetCreated, RulesetError> {
         .handle_access(AccessNet::from_all(NEWEST))?
         .scope(Scope::from_all(NEWEST))?
         .create()?;
+    let installation = installation(&files.program);
     let execute = SYSTEM_EXECUTE.iter().map(Path::new).chain([files.program.as_path()]);
+    let execute = execute.chain(paths(&installation));
     let may_read = SYSTEM_READ.iter().map(Path::new).chain(paths(&files.read));
     let devices = DEVICES.iter().map(Path::new).chain(paths(&files.devices));
     let lists: [(Vec<&Path>, _); 4] = [
@@ -262,6 +285,20 @@ mod tests {
         let write_much = format!("head -c 5000 /bin/sh > {own}/big");
         assert!(run(&allowed, &write_much, limits));
         assert!(!run(&allowed, &write_much, Limits { file_bytes: 1000, ..limits }));
+    }
+
+    #[test]
+    fn a_program_gets_the_libraries_of_its_own_prefix() {
+        let cases: [(&str, &[&str]); 4] = [
+            ("/opt/qemu/bin/qemu", &["/opt/qemu/lib", "/opt/qemu/lib64", "/opt/qemu/share/qemu"]),
+            ("/nix/store/abc-qemu-10.1/bin/qemu", &["/nix/store"]),
+            ("/brew/Cellar/qemu/11.1/bin/qemu", &["/brew/Cellar", "/brew/opt", "/brew/lib"]),
+            ("/srv/cloud-hypervisor", &[]),
+        ];
+        for (program, expected) in cases {
+            let expected: Vec<PathBuf> = expected.iter().map(PathBuf::from).collect();
+            assert_eq!(installation(Path::new(program)), expected);
+        }
     }
 
     #[test]

@@ -65,6 +65,9 @@ pub(crate) fn collect(
     }
     if !SYSTEM.iter().any(|tree| program.starts_with(tree)) {
         contents.add_system(program)?;
+        for directory in crate::confine::installation(program) {
+            contents.add_system(&directory)?;
+        }
     }
     for (mount, fd) in mounts.iter().zip(fds) {
         let tree = clone_tree(fd, "", true).map_err(|error| bind_error(&mount.path, &error))?;
@@ -149,6 +152,7 @@ impl Contents {
             }
         }
         for (path, target) in &self.links {
+            create_parent(path)?;
             std::os::unix::fs::symlink(target, path)?;
         }
         // Mount parents before their children.

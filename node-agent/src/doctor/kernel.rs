@@ -39,7 +39,7 @@ pub fn guest_kernel(cache_dir: &Path, configured: Option<&Path>) -> Check {
 fn describe(status: Status) -> Check {
     let (found, snapshots) = match status {
         Status::Download { package: Some(package) } => {
-            let todo = format!("the node downloads {package} with apt when it first starts");
+            let todo = format!("the node downloads {package} when it first starts");
             return Check::note(NAME, "not downloaded yet", todo);
         }
         Status::Download { package: None } => {
@@ -65,6 +65,6 @@ fn describe(status: Status) -> Check {
     if snapshots {
         return Check::ok(NAME, found);
     }
-    let found = format!("{found}; virtio_blk is built in, so there are no warm starts or forks");
-    Check::note(NAME, found, "use a release's kernel archive for those")
+    let found = format!("{found}; virtio_blk is built in, so there are no warm starts");
+    Check::note(NAME, found, "`towline-node-agent kernel update` downloads a kernel that has them")
 }

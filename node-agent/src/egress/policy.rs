@@ -158,7 +158,20 @@ fn admits(rule: &Rule, wanted: &Destination<'_>, blocks: &[Special]) -> bool {
     wanted.name.is_some_and(|name| rule.matches_name(name)) && blocks.iter().all(|b| !b.guarded)
 }
 
+/// The benchmarking range, which VPN clients use for addresses that stand for names.
+const FAKE_IP_RANGE: IpNet =
+    IpNet::new_assert(IpAddr::V4(std::net::Ipv4Addr::new(198, 18, 0, 0)), 15);
+
 fn hint(rules: &OperatorRules, wanted: &Destination<'_>, blocks: &[Special]) -> String {
+    if let (Some(_), [block]) = (wanted.name, blocks)
+        && block.range == FAKE_IP_RANGE
+    {
+        let advice = rules.file.to_allow(&format!("range = \"{FAKE_IP_RANGE}\""), wanted.port);
+        return format!(
+            "a VPN client in fake-IP mode gives every name an address in this range; if you use \
+             one, {advice}; that also opens the private hosts that the VPN reaches"
+        );
+    }
     let subject = match wanted.name {
         Some(name) if blocks.iter().all(|block| !block.guarded) => format!("name = \"{name}\""),
         _ => format!("range = \"{}\"", IpNet::from(wanted.address)),

@@ -14,12 +14,14 @@ use futures_util::future::BoxFuture;
 use hickory_resolver::TokioResolver;
 use hickory_resolver::proto::rr::RecordType;
 use hickory_resolver::proto::serialize::binary::BinEncodable as _;
-use tokio::sync::{OnceCell, Semaphore};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use towline_proto::v1::DnsRecord;
 
 use super::name::TargetName;
 
+const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// Maximum concurrent `getaddrinfo` calls, each on its own thread.
 const SYSTEM_LOOKUPS_MAX: usize = 128;
 /// Timeout of a lookup: twice that of a default stub resolver.
@@ -63,7 +65,8 @@ pub trait Resolve: fmt::Debug + Send + Sync {
 /// A resolver that uses the host's configuration.
 pub struct SystemResolver {
     running: Arc<Semaphore>,
-    dns: OnceCell<TokioResolver>,
+    /// The DNS client, and the content of [`RESOLV_CONF`] from which it was built.
+    dns: Mutex<Option<(Vec<u8>, TokioResolver)>>,
 }
 
 impl fmt::Debug for SystemResolver {
@@ -74,7 +77,19 @@ impl fmt::Debug for SystemResolver {
 
 impl Default for SystemResolver {
     fn default() -> Self {
-        Self { running: Arc::new(Semaphore::new(SYSTEM_LOOKUPS_MAX)), dns: OnceCell::new() }
+        Self { running: Arc::new(Semaphore::new(SYSTEM_LOOKUPS_MAX)), dns: Mutex::default() }
+    }
+}
+
+impl SystemResolver {
+    /// Returns a DNS client for the host's current name servers, which change with its network.
+    async fn dns(&self) -> Result<TokioResolver, ResolveError> {
+        let now = tokio::fs::read(RESOLV_CONF).await.unwrap_or_default();
+        let mut known = self.dns.lock();
+        if let Some((_, resolver)) = known.as_ref().filter(|(then, _)| *then == now) {
+            return Ok(resolver.clone());
+        }
+        Ok(known.insert((now, system_dns()?)).1.clone())
     }
 }
 
@@ -101,10 +116,7 @@ impl Resolve for SystemResolver {
         record_type: u16,
     ) -> BoxFuture<'_, Result<Vec<DnsRecord>, ResolveError>> {
         Box::pin(async move {
-            let work = async {
-                let resolver = self.dns.get_or_try_init(|| async { system_dns() }).await?;
-                dns_records(resolver, &name, record_type).await
-            };
+            let work = async { dns_records(&self.dns().await?, &name, record_type).await };
             timeout(LOOKUP_TIMEOUT, work).await.unwrap_or(Err(ResolveError::TimedOut))
         })
     }

@@ -50,10 +50,7 @@ impl Guest {
             return self.set_saved(false);
         }
         self.resume_saved().await;
-        let command = Some(Command::SetClock(SetClock { unix_ns: unix_ns() }));
-        if !self.vm.is_process_sandbox() && !self.command(GuestCommand { command }) {
-            tracing::warn!(sandbox = %self.sandbox, "guest does not accept commands after a copy");
-        }
+        self.set_clock();
     }
 
     /// Resumes and thaws a guest that was frozen for a snapshot. The caller must hold `orders`.

@@ -98,11 +98,11 @@ pub(crate) async fn vm_driver(
         let QemuConfig { cache_dir, kernel, initramfs, starter, disk_limits, .. } = qemu.clone();
         let wanted =
             CloudHypervisorConfig { cache_dir, program, kernel, initramfs, starter, disk_limits };
-        match CloudHypervisor::new(wanted).await {
+        match CloudHypervisor::with_nesting(wanted, config.nesting).await {
             Ok(driver) => return Ok(Arc::new(driver)),
             Err(error) if choice == VmmChoice::CloudHypervisor => return Err(error),
             Err(error) => tracing::info!(reason = chain(&error), "cloud hypervisor not used"),
         }
     }
-    Ok(Arc::new(Qemu::new(qemu).await?))
+    Ok(Arc::new(Qemu::with_nesting(qemu, config.nesting).await?))
 }

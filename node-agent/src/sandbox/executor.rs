@@ -30,7 +30,7 @@ use towline_node_core::{Assignment, Failure, FoundVm, Input, Record, Run};
 use towline_proto::frame::FrameKind;
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::{
-    GuestCommand, Isolation, PingOpen, Shutdown, StreamError, StreamOpen, guest_command,
+    GuestCommand, Isolation, PingOpen, SetClock, Shutdown, StreamError, StreamOpen, guest_command,
     stream_open,
 };
 use towline_streams::Priority;
@@ -44,7 +44,7 @@ use crate::feed::Feeds;
 use crate::gates::{Gates, Refused};
 use crate::gpu::Gpus;
 use crate::guest::{Guest, Guests, exit_reason};
-use crate::host::boot_id;
+use crate::host::{boot_id, unix_ns};
 use crate::image::Images;
 use crate::image::peers::Peers;
 use crate::sandbox::forks::Forks;
@@ -342,10 +342,15 @@ async fn ping(guest: &Guest) -> Result<(), PingError> {
     let (mut reader, mut writer) = streams::framed(recv, send);
     let kind = Some(stream_open::Kind::Ping(PingOpen { guest: true }));
     let open = StreamOpen { kind, ..StreamOpen::default() };
+    let sent_ns = unix_ns();
     let sent = writer.send_message(FrameKind::Open, &open).await;
     sent.map_err(PingError::Io)?;
     match reader.next().await {
-        Ok(Some(frame)) if frame.is(FrameKind::Pong) => Ok(()),
+        Ok(Some(frame)) if frame.is(FrameKind::Pong) => {
+            let reading = SetClock::decode(frame.body).unwrap_or_default();
+            guest.check_clock(reading.unix_ns, &(sent_ns..=unix_ns()));
+            Ok(())
+        }
         Ok(Some(frame)) if frame.is(FrameKind::Error) => {
             let error = StreamError::decode(frame.body).unwrap_or_default();
             let message = error.message.chars().filter(|c| !c.is_control()).take(300).collect();

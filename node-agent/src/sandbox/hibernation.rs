@@ -186,7 +186,8 @@ impl Hibernations {
     ) -> Option<Result<Metadata, Unusable>> {
         let bytes = fs::read(dir.file(MEMORY).join(METADATA)).ok()?;
         let metadata = Metadata::decode(&bytes[..]).unwrap_or_default();
-        let machine_key = driver.and_then(Hypervisor::machine_compat_key);
+        let machine_key = Some(metadata.machine_key.as_str())
+            .filter(|key| driver.is_some_and(|driver| driver.accepts_machine_key(key)));
         Some(self.check(&metadata, dir, epoch, machine_key).map(|()| metadata))
     }
 

@@ -28,7 +28,7 @@ use super::probe::{self, Subject};
 use super::template::{CompatKey, TemplateSource, Templates};
 use super::{
     Accel, BootFiles, Capabilities, DiskLimits, GpuDevices, Hypervisor, HypervisorError,
-    LINK_SOCKET, Starter, Vm, VmExit, VmShape, VmSpec, Vmm,
+    LINK_SOCKET, Nesting, Starter, Vm, VmExit, VmShape, VmSpec, Vmm,
 };
 use crate::error::chain;
 use crate::vm::kernel::Kernel;
@@ -86,6 +86,7 @@ pub struct CloudHypervisorConfig {
 #[derive(Debug)]
 pub struct CloudHypervisor {
     program: PathBuf,
+    nesting: Nesting,
     kernel: Kernel,
     initramfs: PathBuf,
     capabilities: Capabilities,
@@ -143,7 +144,15 @@ impl CloudHypervisor {
     /// Checks the executable and probes KVM. The probe has a timeout and runs once per kernel, VMM
     /// and host boot.
     pub async fn new(config: CloudHypervisorConfig) -> Result<Self, HypervisorError> {
-        let driver = Self::find(&config)?;
+        Self::with_nesting(config, Nesting::Denied).await
+    }
+
+    /// Like [`Self::new`], with a choice of nested virtualisation.
+    pub async fn with_nesting(
+        config: CloudHypervisorConfig,
+        nesting: Nesting,
+    ) -> Result<Self, HypervisorError> {
+        let driver = Self::find_with_nesting(&config, nesting)?;
         let subject = Subject {
             cache_dir: &config.cache_dir,
             driver: driver.capabilities.driver,
@@ -160,6 +169,13 @@ impl CloudHypervisor {
 
     /// Checks the executable without probing KVM.
     pub fn find(config: &CloudHypervisorConfig) -> Result<Self, HypervisorError> {
+        Self::find_with_nesting(config, Nesting::Denied)
+    }
+
+    fn find_with_nesting(
+        config: &CloudHypervisorConfig,
+        nesting: Nesting,
+    ) -> Result<Self, HypervisorError> {
         let program = fs::canonicalize(&config.program).map_err(|error| {
             let program = config.program.display().to_string();
             HypervisorError::Missing { program, problem: error.to_string(), hint: INSTALL }
@@ -182,8 +198,8 @@ impl CloudHypervisor {
             version,
             accel: Accel::Kvm,
             accel_reason: String::new(),
-            // A kernel with the block driver built in cannot be saved before it has probed its
-            // disks.
+            // A kernel with the block driver built in probes its disks before it can be saved as
+            // a template.
             snapshot: config.kernel.has_module("virtio_blk"),
             hotplug: true,
             gpu: config.starter.is_helper(),
@@ -199,6 +215,7 @@ impl CloudHypervisor {
             config.clone();
         let mut driver = Self {
             program,
+            nesting,
             kernel,
             initramfs,
             capabilities,
@@ -208,16 +225,17 @@ impl CloudHypervisor {
         };
         // A snapshot retains the rate limits with which it was taken.
         let limits = format!("{disk_limits:?}");
-        if driver.capabilities.snapshot {
-            let fits = CompatKey {
-                program: &driver.program,
-                version: &driver.capabilities.version,
-                kernel: &driver.kernel,
-                initramfs: &driver.initramfs,
-                machine: &["cloud-hypervisor", config::MACHINE, &limits],
-            };
-            driver.templates = Templates::new(&cache_dir, &fits);
-        }
+        let mut machine = vec!["cloud-hypervisor", config::MACHINE, limits.as_str()];
+        machine.extend((nesting == Nesting::Allowed).then_some("nested"));
+        let fits = CompatKey {
+            program: &driver.program,
+            version: &driver.capabilities.version,
+            kernel: &driver.kernel,
+            initramfs: &driver.initramfs,
+            machine: &machine,
+            series: &driver.capabilities.version,
+        };
+        driver.templates = Templates::new(&cache_dir, &fits, driver.capabilities.snapshot);
         Ok(driver)
     }
 
@@ -394,6 +412,10 @@ impl Hypervisor for CloudHypervisor {
         self.templates.machine_key()
     }
 
+    fn accepts_machine_key(&self, key: &str) -> bool {
+        self.templates.accepts_machine_key(key)
+    }
+
     fn fits(&self) -> Option<&str> {
         self.snapshot_compat_key()
     }
@@ -417,6 +439,7 @@ impl Hypervisor for CloudHypervisor {
     fn with_boot_files(&self, files: &BootFiles) -> Option<Arc<dyn Hypervisor>> {
         Some(Arc::new(Self {
             program: self.program.clone(),
+            nesting: self.nesting,
             kernel: files.replace_in(&self.kernel),
             initramfs: files.initramfs.clone(),
             capabilities: self.capabilities.clone(),

@@ -1,8 +1,8 @@
 //! The guest kernel: found, unpacked and cached by digest. It is never installed on the host.
 //!
 //! It comes from the first of these: the configured path, a kernel archive that is installed with
-//! the node agent, Debian's cloud kernel through the host's apt, and the host's own kernel. The
-//! last two are remembered until [`update`] is called.
+//! the node agent, Debian's cloud kernel through the host's apt or from a mirror, and the host's
+//! own kernel. The last two are remembered until [`update`] is called.
 //!
 //! [`ensure`] is idempotent, safe to call from several processes at once, and needs no privileges.
 
@@ -14,6 +14,7 @@ mod contents;
 pub(crate) mod elf;
 mod error;
 mod host;
+mod mirror;
 pub(crate) mod modules;
 pub(crate) mod modules_disk;
 mod pack;
@@ -80,12 +81,12 @@ pub enum Status {
         release: String,
         /// The file that it comes from.
         origin: String,
-        /// Whether its guests can be saved, for warm starts and forks.
+        /// Whether its guests can be saved as templates, for warm starts.
         snapshots: bool,
     },
-    /// The kernel has to be downloaded with apt.
+    /// The kernel has to be downloaded.
     Download {
-        /// The package, if apt's lists have it.
+        /// The package, unless apt's lists lack it.
         package: Option<String>,
     },
 }
@@ -106,7 +107,7 @@ pub fn ensure_from(
     Finder::new(cache_dir, configured)?.ensure(progress)
 }
 
-/// Like [`ensure_from`], but replaces a kernel from apt or from the host with the newest one. The
+/// Like [`ensure_from`], but replaces a downloaded kernel or the host's with the newest one. The
 /// previous kernel stays in the cache, because running sandboxes use it.
 pub fn update(
     cache_dir: &Path,
@@ -153,14 +154,20 @@ impl Finder {
         if let Some(kernel) = self.cache.current() {
             return Ok(kernel);
         }
-        let kernel = if self.host.has_debian_apt {
-            let deb = package::download(writer.work(), progress);
-            deb.and_then(|deb| add_download(&writer, &deb, progress)).or_else(|error| {
-                progress(&format!("trying the host's kernel, because apt provided none: {error}"));
-                self.add_from_host(&writer, progress).map_err(|host| error.followed_by(&host))
-            })?
+        let deb = if self.host.has_debian_apt {
+            Some(package::download(writer.work(), progress))
         } else {
-            self.add_from_host(&writer, progress)?
+            self.host.download.as_ref().map(|package| package.download(writer.work(), progress))
+        };
+        let kernel = match deb.map(|deb| add_download(&writer, &deb?, progress)) {
+            Some(Ok(kernel)) => kernel,
+            Some(Err(error)) => {
+                progress(&format!(
+                    "trying the host's kernel, because the download failed: {error}"
+                ));
+                self.add_from_host(&writer, progress).map_err(|host| error.followed_by(&host))?
+            }
+            None => self.add_from_host(&writer, progress)?,
         };
         writer.set_current(kernel)
     }
@@ -174,6 +181,8 @@ impl Finder {
         // No fallback: a mirror's outage must not change the kind of kernel.
         let kernel = if self.host.has_debian_apt {
             add_download(&writer, &package::download_newest(writer.work(), progress)?, progress)?
+        } else if let Some(package) = &self.host.download {
+            add_download(&writer, &package.download(writer.work(), progress)?, progress)?
         } else {
             self.add_from_host(&writer, progress)?
         };
@@ -189,7 +198,12 @@ impl Finder {
             (None, None) if self.host.has_debian_apt => {
                 return Ok(Status::Download { package: package::listed() });
             }
-            (None, None) => self.host.kernel()?,
+            (None, None) => match &self.host.download {
+                Some(package) => {
+                    return Ok(Status::Download { package: Some(package.name().to_owned()) });
+                }
+                None => self.host.kernel()?,
+            },
         };
         let origin = source.path().display().to_string();
         if let Some(kernel) = self.cache.entry(source.digest()) {

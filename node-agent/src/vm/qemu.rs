@@ -8,6 +8,7 @@ mod command;
 mod migrate;
 mod snapshot;
 mod stream;
+mod version;
 
 pub(super) use migrate::resume;
 
@@ -16,7 +17,6 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
@@ -30,10 +30,11 @@ use super::procfs::touched_bytes;
 use super::template::{CompatKey, TemplateSource, Templates};
 use super::{
     Accel, BootFiles, Capabilities, DiskLimits, GpuDevices, Hypervisor, HypervisorError,
-    LINK_SOCKET, Starter, Vm, VmShape, VmSpec, Vmm, tsc,
+    LINK_SOCKET, Nesting, Starter, Vm, VmShape, VmSpec, Vmm, tsc,
 };
 use crate::error::chain;
 use crate::vm::kernel::Kernel;
+use version::{Installed, Series};
 
 const PROGRAM: &str = "qemu-system-x86_64";
 const INSTALL: &str = "install QEMU; `towline-node-agent doctor` names the package";
@@ -76,6 +77,8 @@ pub struct QemuConfig {
 #[derive(Debug)]
 pub struct Qemu {
     program: PathBuf,
+    installed: Arc<Installed>,
+    nesting: Nesting,
     kernel: Kernel,
     initramfs: PathBuf,
     tsc_khz: Option<u64>,
@@ -104,15 +107,26 @@ impl Qemu {
     /// Finds QEMU and probes KVM. The probe has a timeout and runs once per kernel, QEMU and host
     /// boot.
     pub async fn new(config: QemuConfig) -> Result<Self, HypervisorError> {
+        Self::with_nesting(config, Nesting::Denied).await
+    }
+
+    /// Like [`Self::new`], with a choice of nested virtualisation.
+    pub async fn with_nesting(
+        config: QemuConfig,
+        nesting: Nesting,
+    ) -> Result<Self, HypervisorError> {
         let program = find_program()?;
-        let version = version(&program)?;
+        let version = version::ask(&program)?;
+        let series = Series::parse(&version);
         let landlock = confine::is_available();
         let mut missing = config.starter.missing();
         if !landlock {
             missing.push("landlock: this kernel cannot confine QEMU to its own files".to_owned());
         }
         let mut qemu = Self {
+            installed: Arc::new(Installed::new(&program, series)),
             program,
+            nesting,
             kernel: config.kernel,
             initramfs: config.initramfs,
             tsc_khz: tsc::khz(),
@@ -148,7 +162,8 @@ impl Qemu {
             }
             Err(reason) => qemu.capabilities.accel_reason = chain(&reason),
         }
-        // A kernel with the block driver built in probes its disks before it can be saved.
+        // A kernel with the block driver built in probes its disks before it can be saved as a
+        // template. Forks and hibernation save the guest with its disks.
         qemu.capabilities.snapshot = qemu.kernel.has_module("virtio_blk");
         let accel = qemu.capabilities.accel;
         let fits = CompatKey {
@@ -156,11 +171,10 @@ impl Qemu {
             version: &qemu.capabilities.version,
             kernel: &qemu.kernel,
             initramfs: &qemu.initramfs,
-            machine: &["qemu", command::MACHINE, accel.as_str(), command::cpu(accel)],
+            machine: &["qemu", command::MACHINE, accel.as_str(), command::cpu(accel, nesting)],
+            series: &series.to_string(),
         };
-        if qemu.capabilities.snapshot {
-            qemu.templates = Templates::new(&config.cache_dir, &fits);
-        }
+        qemu.templates = Templates::new(&config.cache_dir, &fits, qemu.capabilities.snapshot);
         Ok(qemu)
     }
 
@@ -230,8 +244,7 @@ impl Qemu {
     /// Returns whether QEMU can map a file privately without write access to it, as it can from
     /// version 8.2 on.
     fn maps_read_only(&self) -> bool {
-        let mut numbers = self.capabilities.version.split('.').map(|it| it.parse::<u32>().ok());
-        numbers.next().flatten().zip(numbers.next().flatten()) >= Some((8, 2))
+        self.installed.series() >= Series(8, 2)
     }
 
     fn files(&self, spec: &VmSpec, accel: Accel) -> Files {
@@ -320,6 +333,10 @@ impl Hypervisor for Qemu {
         self.templates.machine_key()
     }
 
+    fn accepts_machine_key(&self, key: &str) -> bool {
+        self.templates.accepts_machine_key(key)
+    }
+
     fn fits(&self) -> Option<&str> {
         self.snapshot_compat_key()
     }
@@ -351,6 +368,8 @@ impl Hypervisor for Qemu {
     fn with_boot_files(&self, files: &BootFiles) -> Option<Arc<dyn Hypervisor>> {
         Some(Arc::new(Self {
             program: self.program.clone(),
+            installed: Arc::clone(&self.installed),
+            nesting: self.nesting,
             kernel: files.replace_in(&self.kernel),
             initramfs: files.initramfs.clone(),
             tsc_khz: self.tsc_khz,
@@ -362,7 +381,13 @@ impl Hypervisor for Qemu {
     }
 
     fn adopt(&self, dir: &Path) -> Result<Option<Vm>, HypervisorError> {
-        self.starter.find(dir, &self.program, Vmm::Qemu)
+        // An update may have installed QEMU at another path, as Nix and Homebrew do.
+        let of_earlier_install = || {
+            let is_qemu =
+                |vm: &Vm| vm.identity().executable.file_name() == self.program.file_name();
+            Vm::recorded(dir).filter(is_qemu)
+        };
+        Ok(self.starter.find(dir, &self.program, Vmm::Qemu)?.or_else(of_earlier_install))
     }
 
     fn strays(&self, folder: &Path) -> Vec<Vm> {
@@ -412,7 +437,7 @@ async fn save(vm: &Vm, to: &Path) -> io::Result<File> {
 
 /// Returns the version of the QEMU that would be used.
 pub(crate) fn installed_version() -> Result<String, HypervisorError> {
-    version(&find_program()?)
+    version::ask(&find_program()?)
 }
 
 fn find_program() -> Result<PathBuf, HypervisorError> {
@@ -426,22 +451,4 @@ fn find_program() -> Result<PathBuf, HypervisorError> {
             problem: "it is not on the PATH".into(),
             hint: INSTALL,
         })
-}
-
-fn version(program: &Path) -> Result<String, HypervisorError> {
-    let missing = |problem: String| HypervisorError::Missing {
-        program: program.display().to_string(),
-        problem,
-        hint: INSTALL,
-    };
-    let output = Command::new(program)
-        .arg("--version")
-        .stdin(Stdio::null())
-        .output()
-        .map_err(|error| missing(error.to_string()))?;
-    let text = String::from_utf8_lossy(&output.stdout);
-    match text.lines().next().and_then(|line| line.strip_prefix("QEMU emulator version ")) {
-        Some(version) => Ok(version.to_owned()),
-        None => Err(missing(format!("it does not report its version ({})", output.status))),
-    }
 }

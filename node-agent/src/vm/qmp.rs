@@ -44,6 +44,11 @@ impl Qmp {
         self.send("getfd", json!({ "fdname": name }), Some(fd)).await.map(drop)
     }
 
+    /// Passes a descriptor to QEMU, which can then open it as `/dev/fdset/SET`.
+    pub(super) async fn add_fd(&mut self, set: u32, fd: BorrowedFd<'_>) -> io::Result<()> {
+        self.send("add-fd", json!({ "fdset-id": set }), Some(fd)).await.map(drop)
+    }
+
     /// Waits for an event with this name.
     pub(super) async fn event(&mut self, name: &str) -> io::Result<Value> {
         for _ in 0..SKIPPED_MAX {

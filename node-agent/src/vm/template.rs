@@ -92,13 +92,15 @@ pub(super) trait TemplateSource: Hypervisor {
 /// One driver's templates in the cache directory.
 #[derive(Debug, Default)]
 pub(super) struct Templates {
-    /// False for a driver that cannot take snapshots: there are no templates then.
+    /// False for a kernel whose guests cannot be saved before they have their disks.
     enabled: bool,
     dir: PathBuf,
-    /// The snapshot compatibility key.
+    /// The snapshot compatibility key; empty for a driver that takes no snapshots.
     key: String,
-    /// The same without the kernel and the initramfs.
+    /// The same without the kernel and the initramfs, and for any build of the VMM's series.
     machine_key: String,
+    /// The machine key that release 0.3.0 stored in memory images.
+    released_machine_key: String,
     drops: Mutex<BTreeMap<VmShape, u32>>,
 }
 
@@ -111,6 +113,8 @@ pub(super) struct CompatKey<'a> {
     pub(super) initramfs: &'a Path,
     /// The driver's machine layout.
     pub(super) machine: &'a [&'a str],
+    /// The part of the version that the VMM's snapshots depend on.
+    pub(super) series: &'a str,
 }
 
 impl CompatKey<'_> {
@@ -120,40 +124,54 @@ impl CompatKey<'_> {
     }
 
     fn key_with(&self, kernel: Option<&str>, initramfs: Option<&str>) -> String {
-        let processor = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-        let processor: Vec<&str> = processor
-            .split("\n\n")
-            .next()
-            .unwrap_or_default()
-            .lines()
-            .filter(|line| line.starts_with("model name") || line.starts_with("flags"))
-            .collect();
         let program = fs::metadata(self.program).map(|meta| (meta.len(), meta.mtime())).ok();
-        let parts: Value =
-            json!([self.machine, kernel, initramfs, self.version, program, processor, boot_id(),]);
-        digest(parts.to_string().as_bytes())[..24].to_owned()
+        let (machine, version) = (self.machine, self.version);
+        key_of(&json!([machine, kernel, initramfs, version, program, processor(), boot_id()]))
+    }
+
+    /// Returns a key that a security update of the VMM leaves unchanged.
+    fn machine_key(&self) -> String {
+        key_of(&json!([self.machine, self.series, processor(), boot_id()]))
     }
 }
 
+fn key_of(parts: &Value) -> String {
+    digest(parts.to_string().as_bytes())[..24].to_owned()
+}
+
+/// Returns the model and the features of this host's processor.
+fn processor() -> Vec<String> {
+    let text = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let first = text.split("\n\n").next().unwrap_or_default();
+    let is_wanted = |line: &&str| line.starts_with("model name") || line.starts_with("flags");
+    first.lines().filter(is_wanted).map(str::to_owned).collect()
+}
+
 impl Templates {
-    pub(super) fn new(cache_dir: &Path, fits: &CompatKey<'_>) -> Self {
+    pub(super) fn new(cache_dir: &Path, fits: &CompatKey<'_>, enabled: bool) -> Self {
         Self {
-            enabled: true,
+            enabled,
             dir: cache_dir.join("templates"),
             key: fits.key(),
-            machine_key: fits.key_with(None, None),
+            machine_key: fits.machine_key(),
+            released_machine_key: fits.key_with(None, None),
             drops: Mutex::default(),
         }
     }
 
-    /// Returns the snapshot compatibility key, or `None` if templates are disabled.
+    /// Returns the snapshot compatibility key, or `None` if the driver takes no snapshots.
     pub(super) fn key(&self) -> Option<&str> {
-        self.enabled.then_some(&self.key)
+        Some(self.key.as_str()).filter(|key| !key.is_empty())
     }
 
     /// Like [`Self::key`], without the kernel and the initramfs.
     pub(super) fn machine_key(&self) -> Option<&str> {
-        self.enabled.then_some(&self.machine_key)
+        self.key().and(Some(&self.machine_key))
+    }
+
+    /// Returns whether a memory image with this machine key can be restored.
+    pub(super) fn accepts_machine_key(&self, key: &str) -> bool {
+        self.key().is_some() && (key == self.machine_key || key == self.released_machine_key)
     }
 
     /// Returns the path of the template for a VM, and an open file that keeps it readable if it is

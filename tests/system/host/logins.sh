@@ -42,6 +42,8 @@ refused "if sudo needs a password, run this command in a terminal" up --host $ho
 says "becoming root failed"
 close_logins
 rm "$work/one/home/me/.ssh/authorized_keys"
+# The node's download of the guest kernel must fail on loopback.
+echo '127.0.0.1 deb.debian.org archive.debian.org' >>"$work/one/etc/hosts"
 ! typed "'s password=$password" "Password for sudo=$password" -- up --host $host || fail "the node has no kernel"
 says "preparing the guest kernel failed"
 says "towline-kernel-$version.tar.zst"

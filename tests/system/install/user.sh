@@ -3,7 +3,7 @@
 # Run it as root.
 #
 #   tests/system/install/user.sh cargo           `cargo install` from a local git URL, at HEAD
-#   tests/system/install/user.sh tarball DIST    the tarball and kernel archive, without a network
+#   tests/system/install/user.sh tarball DIST    the tarball, without a network
 set -eu
 checkout=$(cd "$(dirname "$0")/../../.." && pwd)
 . "$checkout/tests/setup/assert.sh"
@@ -28,12 +28,11 @@ case $1 in
       PATH=~/.cargo/bin:$PATH'
     ;;
   tarball)
-    cp "$2"/towline-*-linux.tar.xz "$2"/towline-kernel-*.tar.zst "$home/"
-    size=$(stat -c %s "$home"/towline-*-linux.tar.xz)
-    [ "$size" -le 35000000 ] || fail "the tarball has $size bytes; the limit is 35 MB"
+    cp "$2"/towline-*-linux.tar.xz "$home/"
+    size=$(($(stat -c %s "$home"/towline-*-linux.tar.xz) - $(stat -c %s "$2"/towline-kernel-*.tar.zst)))
+    [ "$size" -le 35000000 ] || fail "the tarball has $size bytes without the kernel; the limit is 35 MB"
     network=$checkout/tests/setup/offline.sh
     install='mkdir -p ~/.local && tar -xf towline-*-linux.tar.xz -C ~/.local --strip-components=1
-      mv towline-kernel-*.tar.zst ~/.local/share/towline/
       PATH=~/.local/bin:$PATH'
     ;;
   *) fail "usage: $0 cargo | tarball DIST" ;;

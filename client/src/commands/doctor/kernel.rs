@@ -1,5 +1,5 @@
-//! The checks of the architecture and the guest kernel. The node agent chooses the kernel, so it is
-//! the one that is asked.
+//! The checks of the architecture, the guest kernel and a real microVM. The node agent chooses the
+//! kernel and starts the VM, so it is the one that is asked.
 
 use std::ffi::OsString;
 use std::process::Stdio;
@@ -46,6 +46,22 @@ pub(super) async fn guest_kernel(layout: &Layout) -> Check {
         Err(error) => {
             Check::missing(NAME, format!("not checked: {error:#}"), "fix that, and check again")
         }
+    }
+}
+
+/// Boots, saves and restores a guest with the embedded node's settings.
+pub(super) async fn microvm(layout: &Layout) -> Check {
+    const NAME: &str = "microVM";
+    let answer = async {
+        let work = tempfile::tempdir()?;
+        let config = work.path().join("node-agent.toml");
+        embedded::write_node_config(layout, config.clone())?;
+        let args = vec!["--config".into(), config.into_os_string(), "microvm".into()];
+        ask(layout, args).await?.pop().context("the node agent printed no check")
+    };
+    match answer.await {
+        Ok(Answer { grade, found, todo }) => Check { name: NAME, grade, found, todo, fix: None },
+        Err(error) => Check::note(NAME, format!("not tested: {error:#}"), ""),
     }
 }
 

@@ -116,7 +116,7 @@ fn entry(args: &InstallArgs, check: CheckWords, env: &Env) -> anyhow::Result<Ent
         let cause = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
         Failure::usage(cause).hint(format!("`tow mcp {verb} --help` lists the flags"))
     })?;
-    let tow = std::env::current_exe().context("finding the path of `tow`")?;
+    let tow = crate::own_path::lasting().context("finding the path of `tow`")?;
     let variable = |name: &str| Some((name.to_owned(), env_vars::get(name)?.into_string().ok()?));
     Ok(Entry {
         name: name.to_owned(),

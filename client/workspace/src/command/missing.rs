@@ -2,10 +2,9 @@
 //! shell, a dependency directory, or a program that is newer than the local image or outside it.
 
 use std::ffi::OsStr;
-use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 use towline_proto::v1;
 use towline_sdk::config::write_private;
@@ -17,6 +16,7 @@ use crate::error::{self, CANNOT_EXECUTE, Exit, Failure, NOT_FOUND, Result};
 use crate::frontend::Frontend;
 use crate::guest::Guest;
 use crate::spec::host;
+use crate::system_update::{self, changed_program, has_changed};
 use crate::{local_image, sandbox, state, user};
 
 /// The marker in a sandbox's state directory whose time is that of the last report of changed
@@ -37,17 +37,21 @@ pub async fn explain(
     ended: Result<Ended>,
     frontend: &dyn Frontend,
 ) -> Result<Ended> {
+    let cluster = guest.cluster().await;
+    let follows = cluster.is_ok_and(|cluster| local_image::follows_this_machine(cluster, found));
     let hint = |code| {
         if !host::is_local(found) {
             missing_dependencies(&guest.missing_dependencies(), local_image::suits_nodes())
         } else if code == NOT_FOUND {
-            missing_program(found, argv.first()?)
+            missing_program(found, argv.first()?, follows)
         } else {
             None
         }
     };
     match ended {
         Ok(Ended::Exited(mut status)) if may_have_read_changed_file(found, &status) => {
+            // Without the marker, the user restarts the sandbox as the notice says.
+            let _ = system_update::note_stale_read(found);
             // The node's notice names the file, but may not have arrived.
             if let Some(notice) = guest.changed_reason(found).await {
                 status.reason = notice;
@@ -58,6 +62,7 @@ pub async fn explain(
             let Exit(code) = ended.exit();
             match (1..=NOT_FOUND).contains(&code).then(|| hint(code)).flatten() {
                 Some(hint) => frontend.reporter().note(hint),
+                None if follows => {}
                 None => report_changed_programs(found, frontend),
             }
             Ok(ended)
@@ -87,7 +92,7 @@ pub fn explain_shell_line(error: Failure, argv: &[Vec<u8>]) -> Failure {
 
 /// Returns the program of this name on this process's `PATH`.
 pub fn on_path(name: &Path) -> Option<PathBuf> {
-    search_path().map(|dir| dir.join(name)).find(|path| path.is_file())
+    host::on_path(name)
 }
 
 fn with_hint(error: Failure, hint: Option<String>) -> Failure {
@@ -156,69 +161,54 @@ fn missing_dependencies(paths: &[Vec<u8>], can_upload: bool) -> Option<String> {
     })
 }
 
-fn missing_program(found: &v1::Sandbox, command: &[u8]) -> Option<String> {
+/// Explains a program that a sandbox with the local image lacks. `follows` is true if a restart gives
+/// the sandbox this machine's current programs.
+fn missing_program(found: &v1::Sandbox, command: &[u8], follows: bool) -> Option<String> {
     let command = Path::new(OsStr::from_bytes(command));
-    let program = match command.components().count() {
-        1 => on_path(command),
-        _ => Some(command.to_owned()).filter(|path| path.is_absolute() && path.is_file()),
-    };
     let folder = found.spec.as_ref().and_then(|spec| spec.folder.as_ref());
     let is_synced = |path: &Path| {
         folder.is_some_and(|folder| path.starts_with(OsStr::from_bytes(&folder.path)))
     };
-    match program {
+    let since = state::boot_time(found);
+    match host::resolve(command) {
         Some(program) if is_synced(&program) => None,
-        Some(program) if !host::is_served(&program, user::home().as_deref()) => Some(format!(
-            "`{}` is not part of the local image; link it from ~/.local/bin, then `tow run --new`",
-            human::printable(&program.to_string_lossy())
-        )),
-        Some(program) if changed_ms(&program) > found.created_ms => Some(changed(&program, found)),
+        Some(program) if !host::is_served(&program, user::home().as_deref()) => {
+            let then = if follows { "" } else { ", then `tow run --new`" };
+            Some(format!("{}{then}", host::explain_unserved(&program)))
+        }
+        Some(program) if has_changed(&program, since) => Some(changed(&program, found, follows)),
         // A shell or a script may have looked for another program.
-        _ => Some(changed(&changed_program(found.created_ms)?, found)),
+        _ => Some(changed(&changed_program(since)?, found, follows)),
     }
 }
 
-/// Tells an interactive user once that programs have changed since the sandbox got its image.
+/// Tells an interactive user once that programs have changed since a sandbox on another machine got
+/// its image.
 fn report_changed_programs(found: &v1::Sandbox, frontend: &dyn Frontend) {
     if !frontend.reporter().shows_hints() || !host::is_local(found) {
         return;
     }
     let Ok(state) = state::directory(&found.id) else { return };
     let marker = state.join(REPORTED);
-    if let Some(program) = changed_program(found.created_ms.max(changed_ms(&marker))) {
-        frontend.reporter().hint(changed(&program, found));
+    let reported = marker.metadata().and_then(|metadata| metadata.modified()).unwrap_or(UNIX_EPOCH);
+    if let Some(program) = changed_program(state::boot_time(found).max(reported)) {
+        frontend.reporter().hint(changed(&program, found, false));
         // Without the marker, the hint is only repeated.
         let _ = write_private(&marker, b"");
     }
 }
 
-fn changed(program: &Path, found: &v1::Sandbox) -> String {
+fn changed(program: &Path, found: &v1::Sandbox, follows: bool) -> String {
+    let program = human::printable(&program.to_string_lossy());
+    let name = sandbox::name(found);
+    let remedy = if follows {
+        format!("started; `tow restart {name}` keeps its disk, and gives it")
+    } else {
+        "was created; `tow run --new` creates one with".to_owned()
+    };
     format!(
-        "`{}` was installed or changed after sandbox {} was created; `tow run --new` creates one \
-         with your current programs",
-        human::printable(&program.to_string_lossy()),
-        sandbox::name(found)
+        "`{program}` was installed or changed after sandbox {name} {remedy} your current programs"
     )
-}
-
-/// Returns a program of the local image on the `PATH` that has changed since a time.
-fn changed_program(since_ms: u64) -> Option<PathBuf> {
-    let home = user::home();
-    let dirs = search_path().filter(|dir| host::is_served(dir, home.as_deref()));
-    let entries = dirs.filter(|dir| changed_ms(dir) > since_ms).flat_map(fs::read_dir).flatten();
-    entries.flatten().map(|entry| entry.path()).find(|path| changed_ms(path) > since_ms)
-}
-
-fn search_path() -> impl Iterator<Item = PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path).collect::<Vec<_>>().into_iter()
-}
-
-/// Returns the time at which a path last changed; 0 if it does not exist.
-fn changed_ms(path: &Path) -> u64 {
-    let ms =
-        path.symlink_metadata().map(|meta| meta.ctime() * 1000 + meta.ctime_nsec() / 1_000_000);
-    ms.ok().and_then(|ms| u64::try_from(ms).ok()).unwrap_or(0)
 }
 
 #[cfg(test)]

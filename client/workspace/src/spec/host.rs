@@ -4,12 +4,13 @@
 mod pnpm;
 
 use std::ffi::{OsStr, OsString};
+use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use towline_images::local::rules;
 use towline_proto::v1::{self, image_ref::Source};
-use towline_sdk::env_vars;
+use towline_sdk::{env_vars, human};
 
 use crate::user;
 
@@ -17,6 +18,8 @@ use crate::user;
 pub(crate) const VIRTUAL_ENV: &str = "VIRTUAL_ENV";
 /// The activated Conda environment.
 const CONDA_PREFIX: &str = "CONDA_PREFIX";
+/// The directories of Nix and Guix, to which their profiles link.
+const PACKAGE_STORES: [&str; 2] = ["/nix/store", "/gnu/store"];
 /// The standard program directories of a Linux system.
 const SYSTEM_PATH: &[&str] =
     &["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
@@ -88,16 +91,88 @@ pub(crate) fn is_served(path: &Path, home: Option<&Path>) -> bool {
     is_in(Path::new("/"), rules::SYSTEM) || home.is_some_and(|home| is_in(home, rules::HOME))
 }
 
+/// Returns the spelling under which the local image has a directory. Version managers and Nix put links
+/// on the `PATH` that pass through directories which the image lacks.
+fn spelled_for_image(dir: PathBuf, home: Option<&Path>) -> PathBuf {
+    let is_right = |resolved: &PathBuf| {
+        if is_served(&dir, home) {
+            PACKAGE_STORES.iter().any(|store| resolved.starts_with(store))
+        } else {
+            is_served(resolved, home)
+        }
+    };
+    let resolved = fs::canonicalize(&dir).ok().filter(is_right);
+    resolved.unwrap_or(dir)
+}
+
+fn search_path() -> Vec<PathBuf> {
+    std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()).collect()
+}
+
+/// Returns the directories of a sandbox's `PATH` that come from the local image.
+pub(crate) fn served_path() -> Vec<PathBuf> {
+    let home = user::home();
+    let path = local_path(std::env::var_os("PATH").as_deref(), home.as_deref(), &[]);
+    std::env::split_paths(&path).filter(|dir| is_served(dir, home.as_deref())).collect()
+}
+
+/// Returns the program of this name on this process's `PATH`.
+pub(crate) fn on_path(name: &Path) -> Option<PathBuf> {
+    search_path().into_iter().map(|dir| dir.join(name)).find(|path| path.is_file())
+}
+
+/// Returns the program that a shell on this machine runs for a name or an absolute path, as the local
+/// image would spell it.
+pub(crate) fn resolve(command: &Path) -> Option<PathBuf> {
+    if command.components().count() != 1 {
+        return Some(command.to_owned()).filter(|path| path.is_absolute() && path.is_file());
+    }
+    let dir = on_path(command)?.parent()?.to_owned();
+    Some(spelled_for_image(dir, user::home().as_deref()).join(command))
+}
+
+/// Explains that the local image lacks a program, and names the remedy.
+pub(crate) fn explain_unserved(program: &Path) -> String {
+    let remedy = if program.starts_with("/snap") {
+        "a snap cannot run in a sandbox, so install the program in another way"
+    } else {
+        "link it from ~/.local/bin"
+    };
+    let program = human::printable(&program.to_string_lossy());
+    format!("`{program}` is not part of the local image; {remedy}")
+}
+
+/// Returns a warning if the sandbox runs another program for a command's name than this machine does.
+pub(crate) fn other_program(found: &v1::Sandbox, command: &[u8]) -> Option<String> {
+    let name = Path::new(OsStr::from_bytes(command));
+    let here = resolve(name).filter(|_| is_local(found) && !command.contains(&b'/'))?;
+    let folder = found.spec.as_ref().and_then(|spec| spec.folder.as_ref());
+    let folder = folder.map(|folder| PathBuf::from(OsStr::from_bytes(&folder.path)));
+    let mut synced = folder.into_iter().chain(env_vars::get(VIRTUAL_ENV).map(PathBuf::from));
+    let is_synced = here.is_relative() || synced.any(|root| here.starts_with(root));
+    if is_synced || is_served(&here, user::home().as_deref()) {
+        return None;
+    }
+    let there = served_path().into_iter().map(|dir| dir.join(name)).find(|path| path.is_file())?;
+    if fs::canonicalize(&here).ok() == fs::canonicalize(&there).ok() {
+        return None;
+    }
+    let there = human::printable(&there.to_string_lossy());
+    Some(format!("the sandbox runs `{there}`, because {}", explain_unserved(&here)))
+}
+
 /// Returns the client's `PATH` without directories that the sandbox cannot have, followed by the
 /// standard directories.
 fn local_path(path: Option<&OsStr>, home: Option<&Path>, synced: &[&Path]) -> OsString {
+    let is_synced = |dir: &PathBuf| synced.iter().any(|root| dir.starts_with(root));
     let is_available = |dir: &PathBuf| {
         is_served(dir, None)
-            || synced.iter().any(|root| dir.starts_with(root))
+            || is_synced(dir)
             || home.is_some_and(|home| dir.starts_with(home) && dir.is_dir())
     };
-    let own = path.map(std::env::split_paths).into_iter().flatten();
-    let own: Vec<PathBuf> = own.filter(|dir| dir.is_absolute() && is_available(dir)).collect();
+    let own = path.map(std::env::split_paths).into_iter().flatten().filter(|dir| dir.is_absolute());
+    let own = own.map(|dir| if is_synced(&dir) { dir } else { spelled_for_image(dir, home) });
+    let own: Vec<PathBuf> = own.filter(is_available).collect();
     let cargo = home.map(|home| home.join(".cargo/bin"));
     let cargo = cargo.filter(|dir| dir.is_dir() && !own.contains(dir));
     let personal = rules::LINKED_PROGRAMS.iter().filter_map(|name| Some(home?.join(name)));
@@ -132,6 +207,11 @@ mod tests {
         assert_eq!(
             path("~/.pyenv/shims:~/gone:/snap/bin:relative:/opt/go/bin:/usr/bin:/usr/bin"),
             format!("~/.cargo/bin:~/.pyenv/shims:/opt/go/bin:/usr/bin:{standard}")
+        );
+        std::os::unix::fs::symlink(".pyenv", home.path().join("session")).unwrap();
+        assert_eq!(
+            path("~/session/shims:/usr/bin"),
+            format!("~/.cargo/bin:~/.pyenv/shims:/usr/bin:{standard}")
         );
         let activated = "/srv/p/.venv/bin:~/.cargo/bin:/usr/bin";
         assert_eq!(path(activated), format!("{activated}:{standard}"));

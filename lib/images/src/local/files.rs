@@ -1,8 +1,8 @@
 //! Reads host files, provided they have not changed since the image was built.
 //!
 //! A file is opened beneath the root by its path in the manifest, without following symlinks. Its
-//! device, inode, size and times must match the manifest when it is opened, and before and after
-//! each read. A file replaced by rename is still served from the old inode while its descriptor is
+//! inode, size and times must match the manifest when it is opened, and before and after each read.
+//! The device number need not, because a reboot can change it. A file replaced by rename is still served from the old inode while its descriptor is
 //! cached. Otherwise a changed file is an error, so a guest never sees a mix of old and new
 //! content.
 
@@ -37,7 +37,7 @@ struct DescriptorCache {
 /// A file could not be read. The message follows the file's path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ReadError {
-    /// The file has changed since the image was built.
+    /// The file has changed since the image was built. Nodes recognise this text from a client.
     #[error(
         "changed on the laptop since the sandbox started: run again with --new to use the new one"
     )]
@@ -59,8 +59,7 @@ impl Files {
             return Some(entry);
         };
         let (then, now) = (entry.identity, identity(&stat));
-        let is_same_file = (now.device, now.inode) == (then.device, then.inode);
-        if !is_same_file || now.ctime_ns <= then.ctime_ns || now.ctime_ns >= cutoff_ns {
+        if now.inode != then.inode || now.ctime_ns <= then.ctime_ns || now.ctime_ns >= cutoff_ns {
             return Some(entry);
         }
         let permissions = u16::try_from(stat.st_mode & 0o7777).unwrap_or_default();
@@ -160,8 +159,8 @@ fn unchanged(file: &OwnedFd, expected: &Identity) -> Result<(), ReadError> {
     let now = identity(&stat);
     let same = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile
         && stat.st_mode & 0o004 != 0
-        && (now.device, now.inode, now.size, now.mtime_ns)
-            == (expected.device, expected.inode, expected.size, expected.mtime_ns)
+        && (now.inode, now.size, now.mtime_ns)
+            == (expected.inode, expected.size, expected.mtime_ns)
         && (now.ctime_ns == expected.ctime_ns || now.links != expected.links);
     if same { Ok(()) } else { Err(ReadError::Changed) }
 }

@@ -63,6 +63,8 @@ pub const HOME: &[Allowed] = &[
     allow(".rbenv", "Ruby versions"),
     allow(".rvm", "Ruby versions"),
     allow(".nvm", "Node versions"),
+    allow(".fnm", "Node versions, older fnm"),
+    allow(".tool-versions", "the default versions of asdf and mise"),
     allow(".volta", "Node versions"),
     allow(".npm-global", "Node programs"),
     allow(".yarn/bin", "Node programs"),

@@ -289,10 +289,18 @@ impl Server {
     }
 
     fn report_read_error(&self, index: u32, error: ReadError) -> Errno {
-        self.notify(index, &error.to_string());
         match error {
-            ReadError::Changed => Errno::STALE,
-            ReadError::Os(_) => Errno::IO,
+            ReadError::Changed => {
+                // A node that reads the files itself builds a new manifest at each boot.
+                let message = "changed on the laptop since the sandbox started: after `tow restart`, \
+                               the sandbox has the new one";
+                self.notify(index, message);
+                Errno::STALE
+            }
+            ReadError::Os(_) => {
+                self.notify(index, &error.to_string());
+                Errno::IO
+            }
         }
     }
 

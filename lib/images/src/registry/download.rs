@@ -2,7 +2,7 @@
 //! address policy, and may be on this machine or its network.
 
 use reqwest::header::LOCATION;
-use reqwest::{Method, Request, Url};
+use reqwest::{Method, Request, Response, Url};
 use serde::Deserialize;
 
 use super::address_policy::PrivateRegistries;
@@ -12,7 +12,7 @@ use super::manifest;
 use super::reference::{Reference, Version};
 use super::retry::RetryPolicy;
 use super::session::{Get, Options, REDIRECTS_MAX, Session, resolve_location};
-use super::transport::{Transport, display_host, read};
+use super::transport::{Transport, chunk, display_host, read};
 use crate::Digest;
 
 #[derive(Deserialize)]
@@ -66,6 +66,36 @@ pub async fn download_artifact(
 /// Returns the content of a URL, which may have at most `limit` bytes. Only a URL on this machine may
 /// use plain HTTP.
 pub async fn download_url(text: &str, limit: u64) -> Result<Vec<u8>, PullError> {
+    read(get(text, false).await?, limit, RetryPolicy::default().settle, "file").await
+}
+
+/// Returns the content of a URL, which must have this size and digest. The digest makes plain HTTP
+/// safe. `progress` gets the number of bytes so far.
+pub async fn download_pinned(
+    url: &str,
+    size: u64,
+    expected: Digest,
+    mut progress: impl FnMut(u64),
+) -> Result<Vec<u8>, PullError> {
+    let mut response = get(url, true).await?;
+    let host = display_host(response.url());
+    let mut bytes = Vec::new();
+    while let Some(chunk) = chunk(&mut response).await? {
+        bytes.extend_from_slice(&chunk);
+        if bytes.len() as u64 > size {
+            return Err(PullError::Protocol { host, why: format!("file exceeds {size} bytes") });
+        }
+        progress(bytes.len() as u64);
+    }
+    let found = Digest::of(&bytes);
+    if found != expected {
+        return Err(PullError::WrongDigest { host, expected, found });
+    }
+    Ok(bytes)
+}
+
+/// Requests a URL and follows its redirects.
+async fn get(text: &str, allows_plain: bool) -> Result<Response, PullError> {
     let mut url = Url::parse(text).map_err(|error| PullError::BadReference {
         reference: text.chars().take(100).collect(),
         why: error.to_string(),
@@ -80,9 +110,10 @@ pub async fn download_url(text: &str, limit: u64) -> Result<Vec<u8>, PullError> 
         version: Version::Tag(String::new()),
     };
     let retry = RetryPolicy::default();
-    let transport = Transport::to(&server, false, &PrivateRegistries::Any, &retry).await?;
     let is_plain = url.scheme() != "https";
-    if is_plain && !transport.is_loopback() {
+    let insecure = is_plain && allows_plain;
+    let transport = Transport::to(&server, insecure, &PrivateRegistries::Any, &retry).await?;
+    if is_plain && !allows_plain && !transport.is_loopback() {
         return Err(protocol("the URL must use HTTPS".into()));
     }
     for _ in 0..=REDIRECTS_MAX {
@@ -93,9 +124,7 @@ pub async fn download_url(text: &str, limit: u64) -> Result<Vec<u8>, PullError> 
                 url = resolve_location(&url, location, is_plain)
                     .map_err(|error| protocol(format!("redirect location {error}")))?;
             }
-            None if status.is_success() => {
-                return read(response, limit, retry.settle, "file").await;
-            }
+            None if status.is_success() => return Ok(response),
             None => {
                 let (what, said) = ("the file".to_owned(), String::new());
                 return Err(PullError::Status { host, status: status.as_u16(), what, said });

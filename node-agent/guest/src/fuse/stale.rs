@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 
 /// The explanation for the user.
 pub(crate) const EXPLANATION: &str = "a file of the local image changed on your machine after the \
-    sandbox was created, and cannot be read (\"Stale file handle\"): `tow run --new` creates a \
-    sandbox with the current files";
+    sandbox started, and cannot be read (\"Stale file handle\"): `tow inspect` names the file and the \
+    remedy";
 
 /// The time of the latest such read.
 static LATEST: Mutex<Option<Instant>> = Mutex::new(None);

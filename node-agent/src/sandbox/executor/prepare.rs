@@ -117,6 +117,8 @@ impl EffectExecutor {
             if let Some(snapshot) = &snapshot {
                 // This replaces any disk left by a failed attempt.
                 snapshot.copy_disk_to(&dir)?;
+            } else if !executor.has_memory_image(&assignment) {
+                executor.images.renew_local(&dir);
             }
             let mut progress = |text: String| {
                 // Drop the progress report if the queue is full.

@@ -247,12 +247,21 @@ impl EffectExecutor {
         hibernation::discard(&dir);
         if let Some(reason) = problem {
             tracing::warn!(%sandbox, reason, "memory not resumed, booting instead");
+            self.images.renew_local(&dir);
             self.notify(Input::MemoryNotResumed { sandbox, run, reason }).await;
         }
         if assignment.sleep.memory_id != 0 {
             self.feeds.of(sandbox).note("waking up: it starts from its disk");
         }
         Ok(None)
+    }
+
+    /// Returns whether a sandbox's next start resumes its memory. Blocks.
+    pub(super) fn has_memory_image(&self, assignment: &Assignment) -> bool {
+        let dir = self.store.sandbox(assignment.sandbox);
+        let driver = self.driver(assignment).ok().map(AsRef::as_ref);
+        let found = self.hibernations.find(&dir, assignment.epoch, driver);
+        matches!(found, Some(Ok(image)) if image.memory_id == assignment.sleep.memory_id)
     }
 
     /// Resumes an image. After an outer error, the image is still there for another attempt.

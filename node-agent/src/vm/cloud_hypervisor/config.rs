@@ -7,7 +7,7 @@
 use serde::Serialize;
 
 use super::CloudHypervisor;
-use crate::vm::{DiskLimits, GpuDevices, HypervisorError, LINK_SOCKET, VmSpec, utf8};
+use crate::vm::{DiskLimits, GpuDevices, HypervisorError, LINK_SOCKET, Nesting, VmSpec, utf8};
 
 /// Version of the machine layout; bump it when older snapshots become incompatible.
 pub(super) const MACHINE: &str = "v1";
@@ -65,7 +65,7 @@ impl VmConfig {
 struct Cpus {
     boot_vcpus: u32,
     max_vcpus: u32,
-    /// Nested virtualisation; always off.
+    /// Nested virtualisation.
     nested: bool,
 }
 
@@ -180,7 +180,11 @@ pub(super) fn of(vmm: &CloudHypervisor, spec: &VmSpec) -> Result<VmConfig, Hyper
         false => "panic=-1 cryptomgr.notests random.trust_cpu=on quiet",
     };
     Ok(VmConfig {
-        cpus: Cpus { boot_vcpus: spec.cpus, max_vcpus: spec.cpus, nested: false },
+        cpus: Cpus {
+            boot_vcpus: spec.cpus,
+            max_vcpus: spec.cpus,
+            nested: vmm.nesting == Nesting::Allowed,
+        },
         memory: Memory { size: spec.memory_mib << 20 },
         payload: Payload {
             kernel: utf8(&vmm.kernel.vmlinux)?,

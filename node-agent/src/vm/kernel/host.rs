@@ -1,4 +1,5 @@
-//! The kernels that a host offers: an archive installed with the node agent, apt, and its own.
+//! The kernels that a host offers: an archive installed with the node agent, a download, and its
+//! own.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -9,6 +10,7 @@ use towline_images::distribution::{Distribution, Package};
 use super::KernelError;
 use super::contents::{Contents, Source, version_key};
 use super::error::Defect;
+use super::mirror::PinnedPackage;
 
 /// The directories of the kernel archive, relative to that of the executable.
 const ARCHIVE_DIRS: [&str; 3] = ["", "../lib/towline", "../share/towline"];
@@ -25,6 +27,8 @@ pub(super) struct Host {
     pub(super) distribution: Distribution,
     /// Whether apt can download Debian's cloud kernel.
     pub(super) has_debian_apt: bool,
+    /// The kernel to download without apt.
+    pub(super) download: Option<PinnedPackage>,
 }
 
 impl Host {
@@ -34,7 +38,8 @@ impl Host {
             matches!(distribution, Distribution::Debian { version: None | Some(DEBIAN_MIN..) });
         let path = std::env::var_os("PATH").unwrap_or_default();
         let has_apt = std::env::split_paths(&path).any(|dir| dir.join("apt-get").is_file());
-        Self { root: "/".into(), distribution, has_debian_apt: is_debian && has_apt }
+        let download = Some(PinnedPackage::cloud_kernel());
+        Self { root: "/".into(), distribution, has_debian_apt: is_debian && has_apt, download }
     }
 
     /// Returns the newest of the host's own kernels that guests can boot.

@@ -113,7 +113,7 @@ fn install(root: &Path, release: &str) -> PathBuf {
 /// Returns the sources of a Fedora host whose root directory and cache are in `dir`.
 fn finder(dir: &Path, pinned: Option<&Path>) -> Finder {
     let (root, distribution) = (dir.join("host"), Distribution::Fedora);
-    let host = Host { root, distribution, has_debian_apt: false };
+    let host = Host { root, distribution, has_debian_apt: false, download: None };
     Finder { cache: Cache::new(&dir.join("cache")), pinned: pinned.map(Path::to_owned), host }
 }
 
@@ -204,6 +204,43 @@ fn the_hosts_kernel_is_kept_until_an_update_and_a_pin_overrides_it() {
     assert!(matches!(pinned.status().unwrap(), Status::Cached { kernel, .. } if kernel == old));
     assert_eq!(unpinned.ensure(quiet).unwrap(), new);
     assert_eq!(released(&new.vmlinux), None);
+}
+
+/// Serves one response on loopback, and returns the server's URL.
+fn serve_once(body: Vec<u8>) -> String {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}/debian", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        let (mut stream, _) = listener.accept().unwrap();
+        let lines = io::BufRead::lines(io::BufReader::new(&stream));
+        lines.map_while(Result::ok).take_while(|line| !line.is_empty()).for_each(drop);
+        write!(stream, "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", body.len()).unwrap();
+        stream.write_all(&body).unwrap();
+    });
+    url
+}
+
+#[test]
+fn without_apt_the_pinned_kernel_comes_from_the_first_mirror_that_has_it_intact() {
+    let dir = tempfile::tempdir().unwrap();
+    install(&dir.path().join("tree"), "6.1.0");
+    install(&dir.path().join("host"), "6.9.0");
+    let tar = Command::new("tar").arg("-cC").arg(dir.path().join("tree")).arg(".").output();
+    let package = tar.unwrap().stdout;
+    let mut damaged = package.clone();
+    damaged[0] ^= 1;
+    let with_mirrors = |bodies: &[&Vec<u8>]| {
+        let mut finder = finder(dir.path(), None);
+        finder.host.download = Some(mirror::PinnedPackage {
+            mirrors: bodies.iter().map(|body| serve_once((*body).clone())).collect(),
+            path: "pool/kernel_1_amd64.deb".into(),
+            size: package.len() as u64,
+            digest: format!("sha256:{}", digest(&package)),
+        });
+        finder
+    };
+    assert_eq!(with_mirrors(&[&damaged]).ensure(&|_| {}).unwrap().release, "6.9.0");
+    assert_eq!(with_mirrors(&[&damaged, &package]).update(&|_| {}).unwrap().release, "6.1.0");
 }
 
 #[test]

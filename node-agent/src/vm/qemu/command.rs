@@ -9,10 +9,13 @@ use std::path::{Path, PathBuf};
 
 use towline_proto::mux::PORT_NAME;
 
+use super::migrate::RESTORE_FD_SET;
 use super::stream::MEMORY_BLOCK;
 use super::{Qemu, Start};
 use crate::vm::handle::QMP_SOCKET;
-use crate::vm::{Accel, DiskLimits, HypervisorError, LAYER_DISKS_MAX, LINK_SOCKET, VmSpec, utf8};
+use crate::vm::{
+    Accel, DiskLimits, HypervisorError, LAYER_DISKS_MAX, LINK_SOCKET, Nesting, VmSpec, utf8,
+};
 
 /// The emulated CPU: all features except those that slow an emulated kernel. With `erms` it copies
 /// byte by byte (measured: system calls that move data are five times slower), with `smap` it
@@ -35,10 +38,12 @@ pub(super) const FILE_BACKEND: &str = "memory-backend-file";
 pub(super) const MACHINE: &str = "v1";
 
 /// Returns the CPU model, which determines the instructions that a guest sees.
-pub(super) fn cpu(accel: Accel) -> &'static str {
-    match accel {
-        Accel::Kvm => "host",
-        Accel::Tcg | Accel::None => TCG_CPU,
+pub(super) fn cpu(accel: Accel, nesting: Nesting) -> &'static str {
+    match (accel, nesting) {
+        (Accel::Kvm, Nesting::Denied) => "host,-vmx,-svm",
+        (Accel::Kvm, Nesting::Allowed) => "host",
+        // Emulated SVM is QEMU's own code, and does not reach the host's KVM.
+        (Accel::Tcg | Accel::None, _) => TCG_CPU,
     }
 }
 
@@ -73,7 +78,7 @@ pub(super) fn arguments(
             args.pair("-accel", format!("tcg,thread=multi,tb-size={TRANSLATIONS_MIB}"));
         }
     }
-    args.add(&["-cpu", cpu(accel)]);
+    args.add(&["-cpu", cpu(accel, qemu.nesting)]);
     args.pair("-smp", spec.cpus.to_string());
     args.pair("-m", format!("{}M", spec.memory_mib));
     args.pair("-kernel", utf8(&qemu.kernel.vmlinux)?);
@@ -114,6 +119,10 @@ pub(super) fn arguments(
         Start::Boot | Start::WithGpus(_) | Start::Probe => {}
         // A template is saved while paused, but must run as soon as it is restored.
         Start::ToBeSaved => args.add(&["-global", "migration.store-global-state=off"]),
+        Start::Restore(saved, _) if qemu.installed.series().has_file_migration() => {
+            args.pair("-add-fd", format!("fd={},set={RESTORE_FD_SET}", saved.as_raw_fd()));
+            args.pair("-incoming", format!("file:/dev/fdset/{RESTORE_FD_SET}"));
+        }
         Start::Restore(saved, _) => args.pair("-incoming", format!("fd:{}", saved.as_raw_fd())),
     }
     if spec.console {
@@ -224,6 +233,12 @@ mod tests {
             assert_eq!(line, format!(" initrdmem={at},3145729 memmap=4M${at}"));
             assert!(args.0.last().unwrap().contains(&format!(",addr={at},")));
         }
+    }
+
+    #[test]
+    fn kvm_guests_get_no_virtualisation_extensions_by_default() {
+        assert_eq!(cpu(Accel::Kvm, Nesting::default()), "host,-vmx,-svm");
+        assert_eq!(cpu(Accel::Kvm, Nesting::Allowed), "host");
     }
 
     #[test]

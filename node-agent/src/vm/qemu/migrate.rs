@@ -9,6 +9,7 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
+use super::version::Series;
 use crate::vm::Vm;
 use crate::vm::qmp::Qmp;
 
@@ -17,6 +18,9 @@ pub(super) const SIZE_MAX: u64 = 1 << 30;
 
 /// Allowance in a snapshot for device state, on top of the memory and a few bytes per page.
 pub(super) const DEVICES_MIB: u64 = 256;
+/// The descriptor sets through which QEMU opens the files that it restores from and saves to.
+pub(super) const RESTORE_FD_SET: u32 = 1;
+const SAVE_FD_SET: u32 = 2;
 /// Timeout for reading all guest memory from a busy disk.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Interval for polling a QEMU that is starting or loading memory. It sends no event for either.
@@ -34,6 +38,7 @@ pub(super) async fn resume_restored(vm: &Vm) -> io::Result<()> {
         while qmp.execute("query-status", json!({})).await?["status"] == "inmigrate" {
             sleep(POLL_INTERVAL).await;
         }
+        close_fd_set(&mut qmp, RESTORE_FD_SET).await;
         qmp.execute("cont", json!({})).await.map(drop)
     };
     tokio::select! {
@@ -61,21 +66,21 @@ pub(in crate::vm) async fn resume(dir: &Path) -> io::Result<bool> {
         }
         sleep(POLL_INTERVAL).await;
     };
+    close_fd_set(&mut qmp, SAVE_FD_SET).await;
     qmp.execute("cont", json!({})).await?;
     Ok(before["running"] != true)
 }
 
 /// Pauses the guest and writes its memory and device state to the file.
 pub(super) async fn migrate(vm: &Vm, file: &File) -> io::Result<()> {
-    const NAME: &str = "template";
     let mut qmp = Qmp::connect(vm.dir()).await?;
     let events = json!([{ "capability": "events", "state": true }]);
     qmp.execute("migrate-set-capabilities", json!({ "capabilities": events })).await?;
     // The default bandwidth limit is meant for networks.
     qmp.execute("migrate-set-parameters", json!({ "max-bandwidth": 1_u64 << 40 })).await?;
     qmp.execute("stop", json!({})).await?;
-    qmp.send_fd(NAME, file.as_fd()).await?;
-    qmp.execute("migrate", json!({ "uri": format!("fd:{NAME}") })).await?;
+    let uri = pass_file(&mut qmp, file).await?;
+    qmp.execute("migrate", json!({ "uri": uri })).await?;
     loop {
         let status = qmp.event("MIGRATION").await?;
         match status["status"].as_str().unwrap_or_default() {
@@ -93,4 +98,26 @@ pub(super) async fn migrate(vm: &Vm, file: &File) -> io::Result<()> {
         sleep(POLL_INTERVAL).await;
     }
     Ok(())
+}
+
+/// Passes the file to QEMU, and returns the URI by which it migrates to it.
+async fn pass_file(qmp: &mut Qmp, file: &File) -> io::Result<String> {
+    const NAME: &str = "template";
+    // The running QEMU may be older than the installed one.
+    let version = qmp.execute("query-version", json!({})).await?;
+    let number = |name: &str| version["qemu"][name].as_u64().unwrap_or(0);
+    if !Series(number("major"), number("minor")).has_file_migration() {
+        qmp.send_fd(NAME, file.as_fd()).await?;
+        return Ok(format!("fd:{NAME}"));
+    }
+    // The set may still hold the file of an earlier save.
+    close_fd_set(qmp, SAVE_FD_SET).await;
+    qmp.add_fd(SAVE_FD_SET, file.as_fd()).await?;
+    Ok(format!("file:/dev/fdset/{SAVE_FD_SET}"))
+}
+
+/// Closes the descriptors of a set, which would keep a deleted snapshot on the disk. QEMU refuses
+/// if there is no such set.
+async fn close_fd_set(qmp: &mut Qmp, set: u32) {
+    let _ = qmp.execute("remove-fd", json!({ "fdset-id": set })).await;
 }

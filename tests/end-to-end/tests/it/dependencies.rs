@@ -66,15 +66,9 @@ fn virtualenvs_and_own_programs_follow_each_command() {
     assert_eq!(tow(None, &deactivated).ok().out(), "own\nlinked\nnone");
 
     script(&home.join("bin/newer"), "newer");
-    let refused = tow(None, &["run", "--", "newer"]).expect(127).err();
-    assert!(refused.contains("bin/newer") && refused.contains("--new"), "{refused}");
+    assert_eq!(tow(None, &["run", "--", "newer"]).ok().out(), "newer");
     script(&home.join("bin/unread"), "rewritten");
-    for words in
-        [&["run", "--", "unread"][..], &["exec", "box", "sh", "-c", "cat ~/bin/unread; true"]]
-    {
-        let said = tow(None, words).err();
-        assert!(said.contains("--new"), "{words:?}: {said}");
-    }
+    assert_eq!(tow(None, &["exec", "box", "unread"]).ok().out(), "rewritten");
 
     let without = ["run", "--rm", "--no-dependencies", "--", "sh", "-c", "newer; test -e .venv"];
     assert_eq!(tow(None, &without).expect(1).out(), "newer");

@@ -46,7 +46,12 @@ fn secrets_are_excluded_and_changed_files_are_never_mixed() {
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
     let folder = cluster.folder("work");
     secrets(&cluster, &folder);
-    check_replaced_files(&cluster, &folder);
+    // A running process keeps the sandbox from being restarted with the new files.
+    cluster.tow_in(&folder, ["run", "--detach", "--", "sleep", "3600"]).finish(BOOT).ok();
+    check_replaced_files(&cluster, &folder, "tow restart");
+    cluster.tow_in(&folder, ["restart", "."]).finish(BOOT).ok();
+    let renewed = cluster.sh(&folder, "cat $HOME/.cargo/bin/changing").ok();
+    assert_eq!(renewed.out(), "new-content-that-is-longer");
     check_build_across_kills(&cluster, &folder);
 }
 
@@ -68,7 +73,7 @@ fn remote_node_gets_the_clients_tools_but_no_secrets() {
     let here = fleet.laptop.command("sh", &folder).args(["-c", script]).output().unwrap();
     let here = String::from_utf8(here.stdout).unwrap();
     assert_eq!(fleet.laptop.sh(&folder, script).ok().out(), here.trim());
-    check_replaced_files(&fleet.laptop, &folder);
+    check_replaced_files(&fleet.laptop, &folder, "--new");
 }
 
 fn plant_secrets(home: &Path) {
@@ -133,7 +138,7 @@ fn secrets(cluster: &Cluster, folder: &Path) {
 }
 
 /// Checks that a file replaced on the client reads as the old content or fails with a clear error.
-fn check_replaced_files(cluster: &Cluster, folder: &Path) {
+fn check_replaced_files(cluster: &Cluster, folder: &Path, remedy: &str) {
     let file = cluster.home().join(".cargo/bin/changing");
     let show = "cat $HOME/.cargo/bin/changing";
     assert_eq!(cluster.sh(folder, show).ok().out(), "old-content");
@@ -148,33 +153,35 @@ fn check_replaced_files(cluster: &Cluster, folder: &Path) {
         "a mix, or the new content under the old name: {shown}\n{}",
         again.err()
     );
-    check_refusal_is_reported(cluster, &again, "changing");
+    check_refusal_is_reported(cluster, &again, "changing", remedy);
     // The guest has never read this file, so the old content is not cached anywhere.
     fs::write(file.with_file_name("unread"), "rewritten in place\n").unwrap();
     let script = "cat $HOME/.cargo/bin/unread || { echo refused; exit 3; }";
     let again = cluster.sh(folder, script).expect(3);
     assert_eq!(again.out(), "refused", "{}", again.err());
-    check_refusal_is_reported(cluster, &again, "unread");
+    check_refusal_is_reported(cluster, &again, "unread", remedy);
     let other = file.with_file_name("tool");
     fs::write(&other, "#!/bin/sh\necho rewritten in place\n").unwrap();
     let again = cluster.sh(folder, "cat $HOME/.cargo/bin/tool || echo refused").ok();
     let old = "#!/bin/sh\necho tool-runs";
     assert!([old, "refused"].contains(&again.out().as_str()), "{}\n{}", again.out(), again.err());
-    check_refusal_is_reported(cluster, &again, "tool");
+    check_refusal_is_reported(cluster, &again, "tool", remedy);
 }
 
-/// Checks that `tow run` names the remedy for a failed read, and `tow inspect` also the file.
-fn check_refusal_is_reported(cluster: &Cluster, run: &Finished, file: &str) {
+/// Checks that `tow run` explains a failed read, and `tow inspect` names the file and the remedy.
+fn check_refusal_is_reported(cluster: &Cluster, run: &Finished, file: &str, remedy: &str) {
     if run.out() != "refused" {
         return;
     }
     let name = cluster.json(["ls", "--json"])[0]["name"].as_str().unwrap().to_owned();
-    let names_file = |text: &str| text.contains(&format!("/{file}")) && text.contains("--new");
+    let names_file = |text: &str| text.contains(&format!("/{file}")) && text.contains(remedy);
     wait_for("the reason to name the changed file", SHORT, || {
         names_file(cluster.inspect(&name)["reason"].as_str()?).then_some(())
     });
-    let warnings = run.err().lines().filter(|line| line.starts_with("warning:")).count();
-    assert!(warnings == 1 && run.err().contains("--new"), "{}", run.err());
+    let explains = |line: &str| {
+        line.starts_with("warning:") && (names_file(line) || line.contains("tow inspect"))
+    };
+    assert!(run.err().lines().any(explains), "{}", run.err());
 }
 
 /// Runs the client's compiler while the node agent that serves it is killed.

@@ -1,0 +1,151 @@
+//! Makes a sandbox with the local image follow updates of this machine. A guest gets the current
+//! programs when it boots, so a sandbox is restarted, with its disk, before the next command.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use towline_proto::v1::{self, Desired, Phase};
+use towline_sdk::{human, processes};
+
+use crate::cluster::Cluster;
+use crate::error::Result;
+use crate::frontend::Frontend;
+use crate::guest::Guest;
+use crate::local_image::follows_this_machine;
+use crate::reported::Reported;
+use crate::spec::host;
+use crate::{lock, sandbox, state, user};
+
+/// Files that the system's package manager rewrites when it installs anything.
+const SYSTEM_WITNESSES: [&str; 5] = [
+    "/etc/ld.so.cache",
+    "/var/lib/dpkg/status",
+    "/var/lib/pacman/local",
+    "/var/lib/rpm/rpmdb.sqlite",
+    "/lib/apk/db/installed",
+];
+/// Directories in the home that change when a toolchain is installed or updated.
+const HOME_WITNESSES: [&str; 8] = [
+    ".rustup/toolchains",
+    ".rustup/update-hashes",
+    ".local/share/uv/python",
+    ".local/share/mise/installs",
+    ".local/share/fnm/node-versions",
+    ".nvm/versions/node",
+    ".pyenv/versions",
+    ".asdf/installs",
+];
+/// The marker in a sandbox's state directory whose time is that of its last read of a changed file.
+const STALE_READ_MARKER: &str = "stale-read";
+/// The topic under which the user has been told that a sandbox's programs are out of date.
+const TOPIC: &str = "system-update";
+
+/// Restarts the sandbox if this machine's programs have changed since it booted, and returns its
+/// current record. Running processes are ended only with the user's consent.
+pub async fn follow(
+    cluster: &Cluster,
+    found: v1::Sandbox,
+    argv: &[Vec<u8>],
+    frontend: &dyn Frontend,
+) -> Result<v1::Sandbox> {
+    let is_running =
+        sandbox::phase(&found) == Phase::Running && found.desired() == Desired::Running;
+    let keeps_its_image = is_running || found.sleep.is_some();
+    if !keeps_its_image || !follows_this_machine(cluster, &found) || change(&found, argv).is_none()
+    {
+        return Ok(found);
+    }
+    Box::pin(restart(cluster, found, argv, frontend)).await
+}
+
+async fn restart(
+    cluster: &Cluster,
+    found: v1::Sandbox,
+    argv: &[Vec<u8>],
+    frontend: &dyn Frontend,
+) -> Result<v1::Sandbox> {
+    let reporter = frontend.reporter();
+    let name = sandbox::name(&found);
+    let lock_name = format!("restart-{}", &blake3::hash(&found.id).to_hex()[..16]);
+    let _lock = lock::take(&lock_name, &format!("the restart of sandbox {name}"), reporter).await?;
+    let found = cluster.sandbox_by_id(&found.id).await?.unwrap_or(found);
+    let running = sandbox::ensure_running(cluster, found, reporter).await?;
+    // Another command may have restarted it, or it may have woken without its memory.
+    let Some(change) = change(&running, argv) else { return Ok(running) };
+    let cause = format!("{change} has changed on this machine since sandbox {name} started");
+    let guest = Guest::of(frontend, cluster.clone(), &running)?;
+    let is_idle = processes::stats(&guest, false).await.is_ok_and(|stats| stats.threads == 0);
+    if is_idle {
+        reporter.hint(format!("{cause}; restarting it with the same disk"));
+    } else if !may_end_processes(&running, &cause, frontend) {
+        return Ok(running);
+    }
+    let stopped = sandbox::stop(cluster, &running, reporter).await?;
+    let starting = cluster.set_desired(&stopped, Desired::Running).await?;
+    sandbox::wait_running(cluster, &starting, reporter).await
+}
+
+/// Asks the user, or else warns them, once for each boot.
+fn may_end_processes(running: &v1::Sandbox, cause: &str, frontend: &dyn Frontend) -> bool {
+    let reporter = frontend.reporter();
+    let boot = format!("{:?}", state::boot_time(running));
+    if Reported::of(running, reporter).conditions(TOPIC, vec![boot]).is_empty() {
+        return false;
+    }
+    let question = format!("{cause}. Restart it? That keeps its disk, and ends its processes.");
+    frontend.ask(&question).unwrap_or_else(|| {
+        let name = sandbox::name(running);
+        reporter.warning(format!(
+            "{cause}; it gets the new version at the first command after its processes have ended, \
+             or with `tow restart {name}`"
+        ));
+        false
+    })
+}
+
+/// Records that a command could not read a changed file, so that the next one restarts the sandbox.
+pub(crate) fn note_stale_read(found: &v1::Sandbox) -> Result<()> {
+    state::write(&state::directory(&found.id)?.join(STALE_READ_MARKER), b"")
+}
+
+/// Describes something in a sandbox's image that has changed since it booted.
+fn change(found: &v1::Sandbox, argv: &[Vec<u8>]) -> Option<String> {
+    let since = state::boot_time(found);
+    let home = user::home();
+    let command = argv.first().and_then(|word| host::resolve(Path::new(OsStr::from_bytes(word))));
+    let command = command.filter(|program| host::is_served(program, home.as_deref()));
+    let in_home = HOME_WITNESSES.iter().filter_map(|path| Some(home.as_ref()?.join(path)));
+    let mut witnesses = SYSTEM_WITNESSES.iter().map(PathBuf::from).chain(in_home);
+    let changed = command
+        .filter(|program| has_changed(program, since))
+        .or_else(|| changed_program(since))
+        .or_else(|| witnesses.find(|path| has_changed(path, since)));
+    if let Some(path) = changed {
+        return Some(format!("`{}`", human::printable(&path.to_string_lossy())));
+    }
+    let marker = state::directory(&found.id).ok()?.join(STALE_READ_MARKER);
+    has_changed(&marker, since).then(|| "a file of the local image".to_owned())
+}
+
+/// Returns a program of the local image on the `PATH` that was installed or replaced after a time.
+pub(crate) fn changed_program(since: SystemTime) -> Option<PathBuf> {
+    let directories = host::served_path().into_iter().filter(|dir| has_changed(dir, since));
+    let entries = directories.flat_map(fs::read_dir).flatten().flatten();
+    entries.map(|entry| entry.path()).find(|path| has_changed(path, since))
+}
+
+/// Returns whether a file has changed after a time. A time in the future is from a wrong clock, and
+/// would count after every restart.
+pub(crate) fn has_changed(path: &Path, since: SystemTime) -> bool {
+    let is_recent = |metadata: fs::Metadata| {
+        let seconds = u64::try_from(metadata.ctime()).unwrap_or(0);
+        let nanoseconds = u32::try_from(metadata.ctime_nsec()).unwrap_or(0);
+        let changed = UNIX_EPOCH + Duration::new(seconds, nanoseconds);
+        since < changed && changed <= SystemTime::now()
+    };
+    path.symlink_metadata().is_ok_and(is_recent) || path.metadata().is_ok_and(is_recent)
+}
