@@ -28,6 +28,8 @@ jobs:
     container:
       image: rust:1.95-bookworm
       options: --privileged --init
+      volumes:
+        - /tmp
     strategy:
       fail-fast: false
       matrix:

@@ -81,7 +81,7 @@ pub(crate) fn read_files(config_dir: &Path, redactor: &mut Redactor) -> Vec<Part
 
 /// Asks the daemon, `tow doctor`, the servers' programs and the journal, all at once.
 pub(crate) async fn ask_programs(config_dir: &Path) -> Vec<Part> {
-    let doctor = async { text_of(std::env::current_exe()?, "doctor").await };
+    let doctor = async { text_of(std::env::current_exe()?, &["doctor", "--no-microvm"]).await };
     let mut parts = vec![
         Part::collect("client/doctor.txt", doctor).boxed_local(),
         Part::collect("daemon/status.json", daemon_status()).boxed_local(),
@@ -89,7 +89,7 @@ pub(crate) async fn ask_programs(config_dir: &Path) -> Vec<Part> {
     for server in SERVERS.iter().filter(|server| may_exist(&server_config(config_dir, server))) {
         let unit = format!("towline-{server}");
         let program = Layout::binary(&unit).unwrap_or_else(|_| PathBuf::from(&unit));
-        let version = text_of(program, "--version");
+        let version = text_of(program, &["--version"]);
         parts.push(Part::collect(format!("server/{server}.version"), version).boxed_local());
         parts.push(Part::collect(format!("server/{server}.log"), journal(unit)).boxed_local());
     }
@@ -145,9 +145,9 @@ async fn journal(unit: String) -> anyhow::Result<Content> {
     Ok(Content::Text { text: entries.rev().flatten().copied().collect(), truncated })
 }
 
-async fn text_of(program: PathBuf, argument: &str) -> anyhow::Result<Content> {
-    let (text, truncated) = output_of(program.as_ref(), &[argument]).await?;
-    ensure!(!text.is_empty(), "`{} {argument}` printed nothing", program.display());
+async fn text_of(program: PathBuf, arguments: &[&str]) -> anyhow::Result<Content> {
+    let (text, truncated) = output_of(program.as_ref(), arguments).await?;
+    ensure!(!text.is_empty(), "`{} {}` printed nothing", program.display(), arguments.join(" "));
     Ok(Content::Text { text, truncated })
 }
 

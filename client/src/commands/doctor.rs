@@ -35,6 +35,9 @@ pub struct DoctorArgs {
     /// Test this build's system calls instead, in a scratch folder and without a cluster
     #[arg(long, conflicts_with = "fix")]
     pub self_test: bool,
+    /// Start no microVM, for a support bundle
+    #[arg(long, hide = true)]
+    pub no_microvm: bool,
     /// Print one JSON object per check
     #[arg(long)]
     pub json: bool,
@@ -109,9 +112,13 @@ pub(super) async fn run(args: DoctorArgs, env: &Env) -> Outcome {
         return self_test::run(&env.printer).await;
     }
     let layout = Layout::new()?;
-    let mut checks = check_all(&layout).await;
+    let with_progress = async || {
+        let _progress = env.printer.progress("checking this machine");
+        check_all(&layout, !args.no_microvm).await
+    };
+    let mut checks = with_progress().await;
     if args.fix && apply_fixes(&checks, &layout, env).await? {
-        checks = check_all(&layout).await;
+        checks = with_progress().await;
     }
     for check in &checks {
         match env.printer.json() {
@@ -162,7 +169,7 @@ fn install(checks: &[Check]) -> Option<String> {
     Some(format!("install the missing packages: {sudo}{command}"))
 }
 
-async fn check_all(layout: &Layout) -> Vec<Check> {
+async fn check_all(layout: &Layout, with_microvm: bool) -> Vec<Check> {
     if let Some(unsupported) = Unsupported::find() {
         let mode = Check::note("client only", unsupported.to_string(), "");
         return vec![mode, folders(layout), daemon().await, cluster(layout).await];
@@ -174,7 +181,7 @@ async fn check_all(layout: &Layout) -> Vec<Check> {
     checks.push(kernel::guest_kernel(layout).await);
     checks.extend(scanners::check(layout).await);
     checks.push(kvm());
-    if checks.iter().all(|check| check.grade != Grade::Missing) {
+    if with_microvm && checks.iter().all(|check| check.grade != Grade::Missing) {
         checks.push(kernel::microvm(layout).await);
     }
     checks.push(disk(layout));

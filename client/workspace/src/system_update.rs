@@ -54,7 +54,7 @@ pub async fn follow(
 ) -> Result<v1::Sandbox> {
     let is_running =
         sandbox::phase(&found) == Phase::Running && found.desired() == Desired::Running;
-    let keeps_its_image = is_running || found.sleep.is_some();
+    let keeps_its_image = is_running || found.wakes_on_use();
     if !keeps_its_image || !follows_this_machine(cluster, &found) || change(&found, argv).is_none()
     {
         return Ok(found);

@@ -63,10 +63,12 @@ pub(crate) fn collect(
     for path in SYSTEM.iter().map(Path::new) {
         contents.add_system(path)?;
     }
-    if !SYSTEM.iter().any(|tree| program.starts_with(tree)) {
+    let is_system = |path: &Path| SYSTEM.iter().any(|tree| path.starts_with(tree));
+    if !is_system(program) {
         contents.add_system(program)?;
-        for directory in crate::confine::installation(program) {
-            contents.add_system(&directory)?;
+        let installation = crate::confine::installation(program);
+        for directory in installation.iter().filter(|directory| !is_system(directory)) {
+            contents.add_system(directory)?;
         }
     }
     for (mount, fd) in mounts.iter().zip(fds) {

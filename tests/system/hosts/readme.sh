@@ -1,0 +1,19 @@
+#!/bin/sh
+# Follows the README as the current user, with the `tow` on the PATH: a first run, a fork, a sleep and
+# the removal. It deletes that user's embedded cluster, so run it only in a throwaway account.
+set -eu
+. "$(dirname "$0")/../../setup/assert.sh"
+cd "$(mktemp -d)"
+trap 'tow down --purge --yes' EXIT
+
+step "the first run needs no root"
+tow doctor
+tow run --name first --cpus 1 --memory 512m -- sh -c 'id -un >user; echo memory >/dev/shm/mark' </dev/null
+equal "$(cat user)" "$(id -un)"
+tow doctor | grep '^ok .*microVM' || fail "the doctor did not restore a guest"
+
+step "a fork and a sleep keep the memory"
+equal "$(tow exec "$(tow fork)" -- cat /dev/shm/mark </dev/null)" memory
+tow sleep first
+equal "$(tow run -- cat /dev/shm/mark </dev/null)" memory
+echo "passed"
