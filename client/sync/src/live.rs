@@ -317,7 +317,12 @@ async fn run_session(
                     true => Some(NOT_RUNNING_TIMEOUT),
                     false => ended.held.map(|_| FAILING_TIMEOUT),
                 };
-                (OpenError { retry: error.may_retry(), error: error.into() }, timeout)
+                // Programs change the folder under a round that no command waits for. Live sync
+                // must outlast an error that this causes.
+                let may_pass = matches!(error, SyncError::Local { .. })
+                    && !ended.has_failed_request
+                    && retries.times < ATTEMPTS;
+                (OpenError { retry: error.may_retry() || may_pass, error: error.into() }, timeout)
             }
             Err(none) => (none, None),
         };
@@ -530,6 +535,8 @@ struct Ended {
     held: Option<Duration>,
     /// The number of barriers completed.
     barriers: u64,
+    /// The error is that of a barrier.
+    has_failed_request: bool,
 }
 
 /// Syncs over one stream until it breaks or the session ends.
@@ -542,14 +549,15 @@ fn follow(
     requests.into_iter().rev().for_each(|request| incoming.requeue(request));
     let began = Instant::now();
     let mut barriers = 0;
-    let why = serve(&mut engine, out, &mut incoming, &mut barriers);
+    let mut has_failed_request = false;
+    let why = serve(&mut engine, out, &mut incoming, &mut barriers, &mut has_failed_request);
     let held = match &why {
         _ if incoming.answers() > 0 => Some(began.elapsed()),
         // A refused handshake shows that the peer is reachable, however long it took.
         Err(error @ SyncError::Refused { .. }) if !error.is_not_running() => Some(Duration::ZERO),
         _ => None,
     };
-    Ended { engine, requests: incoming.into_requests(), why, held, barriers }
+    Ended { engine, requests: incoming.into_requests(), why, held, barriers, has_failed_request }
 }
 
 fn serve(
@@ -557,6 +565,7 @@ fn serve(
     out: &Sender,
     incoming: &mut Receiver,
     barriers: &mut u64,
+    has_failed_request: &mut bool,
 ) -> Result<(), SyncError> {
     engine.handshake(out, incoming)?;
     if engine.is_initial_upload {
@@ -587,6 +596,7 @@ fn serve(
                     Ok(state) => request.answer(Ok(state)),
                     Err(error) => {
                         incoming.requeue(request);
+                        *has_failed_request = true;
                         return Err(error);
                     }
                 }

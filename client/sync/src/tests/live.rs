@@ -315,6 +315,23 @@ async fn sync_waits_for_a_node_to_adopt_the_sandbox() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_passing_local_error_between_barriers_does_not_end_sync() {
+    let pair = Pair::quick();
+    let away = pair.laptop().with_extension("away");
+    let (opener, from, to) = (pair.opener(), away.clone(), pair.laptop().to_owned());
+    // The folder returns when the session tries again.
+    let live = pair.start_session(move |open| {
+        let _ = fs::rename(&from, &to);
+        opener(open)
+    });
+    barrier(&live.handle(), Direction::Up).await;
+    fs::rename(pair.laptop(), &away).unwrap();
+    write(&pair.guest().join("result"), "done");
+    eventually("the download", || pair.laptop().join("result").exists()).await;
+    live.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_broken_stream_is_reopened_and_misses_nothing() {
     let pair = Pair::new();
     write(&pair.laptop().join("f"), "first");

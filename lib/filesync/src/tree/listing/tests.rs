@@ -75,12 +75,18 @@ fn link_all(from: &Path, to: &Path) -> io::Result<()> {
     names.iter().try_for_each(|name| link_all(&from.join(name), &to.join(name)))
 }
 
+/// Returns whether a copy to `path` would lie in `directory`, also by way of a symlink, and so never end.
+fn is_inside(path: &Path, directory: &Path) -> bool {
+    let parent = path.parent().and_then(|parent| parent.canonicalize().ok());
+    parent.zip(directory.canonicalize().ok()).is_some_and(|(parent, top)| parent.starts_with(top))
+}
+
 /// Applies an edit, ignoring failures.
 fn apply(root: &Path, edit: &Edit) {
     let _ = match edit {
         Edit::Write(at, text) => write(&root.join(at), &[*text; 3]),
         Edit::Link(at) => symlink("a", root.join(at)),
-        Edit::HardLink(from, to) if to.starts_with(from) => Ok(()),
+        Edit::HardLink(from, to) if is_inside(&root.join(to), &root.join(from)) => Ok(()),
         Edit::HardLink(from, to) => link_all(&root.join(from), &root.join(to)),
         Edit::MakeDirectories(at) => fs::create_dir_all(root.join(at)),
         Edit::Remove(at) => {
