@@ -134,7 +134,7 @@ class Month(unittest.TestCase):
         for path in [cache, laptop.client.root / "data/towline", laptop.client.root / "state/towline"]:
             self.assertFalse(path.exists(), path)
         self.assertTrue((laptop.folder / ".git").is_dir())
-        self.assertEqual(laptop.daemons(), [])
+        wait_for("the daemon to exit", lambda: not laptop.daemons())
 
 
 class MicroVm(unittest.TestCase):
