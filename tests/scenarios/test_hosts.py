@@ -110,6 +110,7 @@ class Month(unittest.TestCase):
         laptop.update_tool()
         terminal = Terminal(f"{harness.binaries}/tow run -- tool", laptop.client, laptop.folder)
         terminal.until("Restart it?")
+        self.assertEqual(laptop.sh("cat /var/tmp/state"), "kept")
         terminal.type("y\n")
         self.assertEqual(terminal.screen()[-1], str(laptop.version))
 
@@ -135,6 +136,7 @@ class Month(unittest.TestCase):
             self.assertFalse(path.exists(), path)
         self.assertTrue((laptop.folder / ".git").is_dir())
         wait_for("the daemon to exit", lambda: not laptop.daemons())
+        self.assertIn("--yes", laptop.tow("down", "--purge", check=False).err)
 
 
 class MicroVm(unittest.TestCase):

@@ -28,9 +28,9 @@ pub(crate) async fn purge(
             Ok(all) => all.iter().for_each(|found| printer.warning(describe_loss(found))),
             Err(error) => printer.warning(format!("the sandboxes cannot be listed: {error:#}")),
         }
-        if !is_confirmed {
-            confirm()?;
-        }
+    }
+    if !is_confirmed {
+        confirm()?;
     }
     stop::stop(layout, printer).await?;
     let mut config = Config::load()?;
@@ -39,7 +39,7 @@ pub(crate) async fn purge(
         config.store()?;
     }
     // Other clusters still need the daemon and their sync state.
-    if config.context.is_empty() {
+    if config.context.is_empty() && env_vars::get(env_vars::TOWLINE_TOKEN).is_none() {
         DaemonClient::new(RuntimeDir::discover()?, EMBEDDED)?.shutdown().await?;
         remove(&env_vars::state_dir()?)?;
     }

@@ -21,7 +21,7 @@ use crate::spec::host;
 use crate::{lock, sandbox, state, user};
 
 /// Files that the system's package manager rewrites when it installs anything.
-const SYSTEM_WITNESSES: [&str; 5] = [
+const PACKAGE_DATABASES: [&str; 5] = [
     "/etc/ld.so.cache",
     "/var/lib/dpkg/status",
     "/var/lib/pacman/local",
@@ -29,7 +29,7 @@ const SYSTEM_WITNESSES: [&str; 5] = [
     "/lib/apk/db/installed",
 ];
 /// Directories in the home that change when a toolchain is installed or updated.
-const HOME_WITNESSES: [&str; 8] = [
+const TOOLCHAIN_DIRECTORIES: [&str; 8] = [
     ".rustup/toolchains",
     ".rustup/update-hashes",
     ".local/share/uv/python",
@@ -71,7 +71,8 @@ async fn restart(
     let reporter = frontend.reporter();
     let name = sandbox::name(&found);
     let lock_name = format!("restart-{}", &blake3::hash(&found.id).to_hex()[..16]);
-    let _lock = lock::take(&lock_name, &format!("the restart of sandbox {name}"), reporter).await?;
+    let holder = format!("the restart of sandbox {name}");
+    let held = lock::take(&lock_name, &holder, reporter).await?;
     let found = cluster.sandbox_by_id(&found.id).await?.unwrap_or(found);
     let running = sandbox::ensure_running(cluster, found, reporter).await?;
     // Another command may have restarted it, or it may have woken without its memory.
@@ -79,11 +80,17 @@ async fn restart(
     let cause = format!("{change} has changed on this machine since sandbox {name} started");
     let guest = Guest::of(frontend, cluster.clone(), &running)?;
     let is_idle = processes::stats(&guest, false).await.is_ok_and(|stats| stats.threads == 0);
-    if is_idle {
+    let _held = if is_idle {
         reporter.hint(format!("{cause}; restarting it with the same disk"));
-    } else if !may_end_processes(&running, &cause, frontend) {
-        return Ok(running);
-    }
+        held
+    } else {
+        // Other commands must not wait for the user's answer.
+        drop(held);
+        if !may_end_processes(&running, &cause, frontend) {
+            return Ok(running);
+        }
+        lock::take(&lock_name, &holder, reporter).await?
+    };
     let stopped = sandbox::stop(cluster, &running, reporter).await?;
     let starting = cluster.set_desired(&stopped, Desired::Running).await?;
     sandbox::wait_running(cluster, &starting, reporter).await
@@ -118,12 +125,12 @@ fn change(found: &v1::Sandbox, argv: &[Vec<u8>]) -> Option<String> {
     let home = user::home();
     let command = argv.first().and_then(|word| host::resolve(Path::new(OsStr::from_bytes(word))));
     let command = command.filter(|program| host::is_served(program, home.as_deref()));
-    let in_home = HOME_WITNESSES.iter().filter_map(|path| Some(home.as_ref()?.join(path)));
-    let mut witnesses = SYSTEM_WITNESSES.iter().map(PathBuf::from).chain(in_home);
+    let in_home = TOOLCHAIN_DIRECTORIES.iter().filter_map(|path| Some(home.as_ref()?.join(path)));
+    let mut indicators = PACKAGE_DATABASES.iter().map(PathBuf::from).chain(in_home);
     let changed = command
         .filter(|program| has_changed(program, since))
         .or_else(|| changed_program(since))
-        .or_else(|| witnesses.find(|path| has_changed(path, since)));
+        .or_else(|| indicators.find(|path| has_changed(path, since)));
     if let Some(path) = changed {
         return Some(format!("`{}`", human::printable(&path.to_string_lossy())));
     }
