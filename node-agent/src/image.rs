@@ -291,7 +291,8 @@ impl Images {
         })
     }
 
-    /// Fetches the manifest from the client, if the sandbox uses a remote image and has none yet.
+    /// Fetches the manifest from the client, if the sandbox uses a remote image. A sandbox that has one
+    /// takes a newer one before it boots, and keeps its own if the client is away.
     pub(crate) async fn fetch_manifest(
         &self,
         assignment: &Assignment,
@@ -300,9 +301,22 @@ impl Images {
     ) -> Result<(), Failure> {
         let own = dir.local_manifest();
         // A clone inherits its source's manifest.
-        let has_one = own.exists() || assignment.pending_fork().is_some();
-        let Some(remote) = self.remote(assignment).filter(|_| !has_one) else { return Ok(()) };
-        if self.bytes_of_manifests() > MANIFESTS_MAX {
+        let remote = self.remote(assignment).filter(|_| assignment.pending_fork().is_none());
+        let Some(remote) = remote else { return Ok(()) };
+        let is_full = self.bytes_of_manifests() > MANIFESTS_MAX;
+        if own.exists() {
+            // Saved memory needs the manifest that it had.
+            if assignment.sleep.memory_id != 0 || is_full {
+                return Ok(());
+            }
+            let current = dir.record().map(|record| record.image_digest).unwrap_or_default();
+            let Some(newer) = remote.fetch_newer_manifest(&current).await else { return Ok(()) };
+            let next = own.with_extension("next");
+            let _ = fs::remove_file(&next);
+            let replaced = keep(&newer, &next).and_then(|()| fs::rename(&next, &own));
+            return replaced.map_err(|error| store_failure(&error));
+        }
+        if is_full {
             let reason =
                 "too many local images are in use on this node: use an OCI image (`--image REF`)";
             return Err(permanent(reason.into()));

@@ -237,6 +237,14 @@ impl Client {
         call!(self.control_plane(), set_expiry, request).await
     }
 
+    /// Binds the caller's sandboxes and run sets of a folder to its new path. A sandbox mounts the folder
+    /// there from its next boot on.
+    pub async fn rename_folder(&self, from: v1::Folder, to: v1::Folder) -> Result<()> {
+        let request =
+            v1::RenameFolderRequest { idempotency_key: new_key(), from: Some(from), to: Some(to) };
+        call!(self.control_plane(), rename_folder, request).await.map(drop)
+    }
+
     /// Reports for each node whether a sandbox with this spec would fit. Creates nothing.
     pub async fn explain_placement(
         &self,

@@ -5,6 +5,7 @@
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -85,6 +86,13 @@ impl Known {
         !self.is_cut_off && self.read_at.elapsed() >= max
     }
 
+    /// Returns whether the directory at `path` is not the sandbox's folder. A sync session keeps its
+    /// folder open, so no new directory has the same inode.
+    fn is_other_folder(&self, path: &Path) -> bool {
+        let folder = self.sandbox.spec.as_ref().and_then(|spec| spec.folder.as_ref());
+        folder.zip(path.metadata().ok()).is_some_and(|(folder, found)| folder.inode != found.ino())
+    }
+
     /// Returns the rules for the folder or a volume. A volume's patterns are relative to the volume,
     /// and also to the project folder that contains it or else to its parent.
     fn for_tree(&self, tree: &Path, is_volume: bool) -> anyhow::Result<Restrictions> {
@@ -108,8 +116,30 @@ impl SandboxRules {
         let (rules, tree) = (Arc::clone(self), tree.to_owned());
         Arc::new(move || {
             let (rules, tree) = (Arc::clone(&rules), tree.clone());
-            Box::pin(async move { rules.current().await?.for_tree(&tree, is_volume) })
+            Box::pin(async move {
+                let known =
+                    if is_volume { rules.current().await? } else { rules.of_folder(&tree).await? };
+                known.for_tree(&tree, is_volume)
+            })
         })
+    }
+
+    /// Like [`Self::current`], but fails if another directory has replaced the sandbox's folder at `path`.
+    async fn of_folder(self: Arc<Self>, path: &Path) -> anyhow::Result<Known> {
+        let mut known = Arc::clone(&self).current().await?;
+        let spec = known.sandbox.spec.as_ref();
+        let folder = spec.and_then(|spec| spec.folder.as_ref());
+        let has_moved = folder.is_some_and(|folder| folder.path != path.as_os_str().as_bytes());
+        if has_moved || known.is_other_folder(path) {
+            // The sandbox's record is from before it followed its folder.
+            let reading = self.reading.lock().await;
+            self.last.lock().take();
+            drop(reading);
+            known = self.refresh().await?;
+        }
+        let shown = path.display();
+        anyhow::ensure!(!known.is_other_folder(path), "another folder has replaced `{shown}`");
+        Ok(known)
     }
 
     /// Returns rules that are recent, or the last ones if the control plane is unreachable.

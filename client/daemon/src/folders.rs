@@ -265,6 +265,13 @@ impl Folders {
         if let Some(session) = all.iter().find(|session| session.target == *target) {
             return Some(session.live.handle());
         }
+        // The session from before a move of the folder holds the lock on the state.
+        if let Some(at) = all.iter().position(|session| session.target.state == target.state) {
+            if !target.folder.exists() {
+                return None;
+            }
+            tokio::spawn(all.swap_remove(at).live.end());
+        }
         // Pause and shutdown set their flag before ending sessions, so no new session escapes.
         if background && (target.is_paused() || self.is_shut_down.load(Ordering::Relaxed)) {
             return None;

@@ -9,6 +9,7 @@ mod profile;
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -35,7 +36,7 @@ use towline_streams::{FrameReader, FrameWriter, serve_requests};
 
 use super::clusters::Clusters;
 use super::ports::Scope;
-use crate::MANIFEST;
+use crate::{MANIFEST, PREVIOUS_MANIFEST};
 use profile::Profile;
 
 /// Maximum number of concurrent requests per stream. Each one holds a block in memory.
@@ -66,6 +67,8 @@ struct Exports {
 #[derive(Debug)]
 struct HostImageExport {
     scope: Scope,
+    /// Changes when the manifest is renewed.
+    stamp: Option<(u64, i64, i64)>,
     /// The time of the last request for this export, which restarts its timeouts.
     requested: watch::Sender<Instant>,
     task: AbortHandle,
@@ -122,30 +125,21 @@ impl HostImageExports {
     fn start(&self, scope: Scope, manifest: PathBuf) {
         let mut exports = self.exports.lock();
         while exports.tasks.try_join_next().is_some() {}
+        let stamp = fs::metadata(&manifest).ok();
+        let stamp = stamp.map(|file| (file.ino(), file.ctime(), file.ctime_nsec()));
+        let is_outdated =
+            |export: &mut HostImageExport| export.scope == scope && export.stamp != stamp;
+        exports.all.extract_if(.., is_outdated).for_each(|export| export.task.abort());
         exports.all.retain(|export| !export.task.is_finished());
         if let Some(export) = exports.all.iter().find(|export| export.scope == scope) {
             export.requested.send_replace(Instant::now());
             return;
         }
         let (requested, requests) = watch::channel(Instant::now());
-        let (clusters, servers) = (Arc::clone(&self.clusters), Arc::clone(&self.servers));
-        let task_scope = scope.clone();
-        let task = exports.tasks.spawn(async move {
-            let record = manifest.with_file_name(RECORD_FILE);
-            match spawn_blocking(move || servers.open(&manifest)).await {
-                Ok(Ok(server)) => {
-                    if serve_with_retries(&clusters, &task_scope, &server, requests).await {
-                        let _ = fs::remove_file(record);
-                    }
-                }
-                Ok(Err(error)) => {
-                    let sandbox = task_scope.sandbox;
-                    tracing::warn!(%error, %sandbox, "could not export the host image");
-                }
-                Err(error) => tracing::error!(%error, "could not export the host image"),
-            }
-        });
-        exports.all.push(HostImageExport { scope, requested, task });
+        let clusters = Arc::clone(&self.clusters);
+        let servers = Arc::clone(&self.servers);
+        let task = exports.tasks.spawn(run(clusters, servers, scope.clone(), manifest, requests));
+        exports.all.push(HostImageExport { scope, stamp, requested, task });
     }
 
     /// Returns whether any export is active.
@@ -176,16 +170,46 @@ impl Servers {
     }
 }
 
+/// Exports a manifest, or the previous one if the node has kept that.
+async fn run(
+    clusters: Arc<Clusters>,
+    servers: Arc<Servers>,
+    scope: Scope,
+    manifest: PathBuf,
+    requests: watch::Receiver<Instant>,
+) {
+    let record = manifest.with_file_name(RECORD_FILE);
+    let previous = Some(manifest.with_file_name(PREVIOUS_MANIFEST)).filter(|path| path.exists());
+    for manifest in [manifest].into_iter().chain(previous) {
+        let servers = Arc::clone(&servers);
+        let opened = spawn_blocking(move || servers.open(&manifest)).await;
+        let server = match opened {
+            Ok(Ok(server)) => server,
+            Ok(Err(error)) => {
+                return tracing::warn!(%error, sandbox = %scope.sandbox, "could not export the host image");
+            }
+            Err(error) => return tracing::error!(%error, "could not export the host image"),
+        };
+        match serve_with_retries(&clusters, &scope, &server, requests.clone()).await {
+            Some(StreamErrorCode::Invalid) => {}
+            None | Some(StreamErrorCode::Internal) => return,
+            Some(_) => break,
+        }
+    }
+    // The export was refused, so only `tow` may start it again.
+    let _ = fs::remove_file(record);
+}
+
 /// Serves the image, reconnecting until the sandbox is removed, stopped or unreachable for too
 /// long.
 ///
-/// Returns whether the export was refused, in which case only `tow` may start it again.
+/// Returns the code of the last failure.
 async fn serve_with_retries(
     clusters: &Clusters,
     scope: &Scope,
     server: &Arc<Server>,
     mut requested: watch::Receiver<Instant>,
-) -> bool {
+) -> Option<StreamErrorCode> {
     let (mut backoff, mut last_used, mut refresh) =
         (ReconnectBackoff::up_to(MAX_BACKOFF), Instant::now(), false);
     loop {
@@ -214,7 +238,7 @@ async fn serve_with_retries(
             let failure = ended.err();
             let why = failure.as_ref().map(|failure| failure.message.as_str());
             tracing::info!(sandbox = %scope.sandbox, why, "host image export ended");
-            return failure.is_some_and(|failure| failure.code != StreamErrorCode::Internal);
+            return failure.map(|failure| failure.code);
         }
         if began.elapsed() > MAX_BACKOFF {
             backoff.reset();

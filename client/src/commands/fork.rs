@@ -5,7 +5,7 @@ use clap::Args;
 use towline_workspace::cluster::{Cluster, Start};
 use towline_workspace::fork::Source;
 use towline_workspace::session::Readiness;
-use towline_workspace::{review, sandbox};
+use towline_workspace::{review, sandbox, system_update};
 
 use crate::env::Env;
 use crate::error::Outcome;
@@ -35,6 +35,7 @@ pub(super) async fn run(args: ForkArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let found = sandbox::find(&cluster, &args.name).await?;
     let found = Box::pin(sandbox::wake(&cluster, found, &env.printer)).await?;
+    let found = Box::pin(system_update::follow(&cluster, found, &[], env)).await?;
     let source = if args.no_sync {
         Source::unsynced(&cluster, &found, env)?
     } else {

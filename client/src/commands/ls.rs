@@ -13,7 +13,7 @@ use towline_sdk::metadata::{Filter, matches};
 use towline_sdk::sandboxes::AsOf;
 use towline_sdk::views::SandboxView;
 use towline_workspace::cluster::{Cluster, Start, operator_admin};
-use towline_workspace::sandbox;
+use towline_workspace::{folder_move, sandbox};
 
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
@@ -76,6 +76,9 @@ pub(super) async fn run(args: LsArgs, env: &Env) -> Outcome {
     }
     if args.watch {
         return watch(&cluster, &args.filter, env).await;
+    }
+    if !args.stale {
+        folder_move::follow_current(&cluster).await;
     }
     let (mut all, as_of) = match args.stale {
         true => cluster.list_sandboxes_stale().await.map(|(all, as_of)| (all, Some(as_of)))?,

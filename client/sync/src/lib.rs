@@ -96,8 +96,7 @@ impl Target {
     /// Returns the directory of the state that all sandboxes of the folder share, next to their
     /// own.
     fn shared_state(&self) -> PathBuf {
-        let name = blake3::hash(self.folder.as_os_str().as_bytes()).to_hex();
-        self.sandbox_state().with_file_name(format!("folder-{}", &name[..32]))
+        self.sandbox_state().with_file_name(folder_state_name(&self.folder))
     }
 
     /// Returns the sandbox's state directory, which for a volume encloses its own.
@@ -130,6 +129,16 @@ pub fn state_directory(sandbox_id: &[u8]) -> anyhow::Result<PathBuf> {
     let mut id = String::new();
     sandbox_id.iter().try_for_each(|byte| write!(id, "{byte:02x}"))?;
     Ok(base.join("towline/sync").join(id))
+}
+
+/// Returns the directory of the state that all sandboxes of a folder share.
+#[doc(hidden)]
+pub fn folder_state(folder: &Path) -> anyhow::Result<PathBuf> {
+    Ok(state_directory(&[])?.join(folder_state_name(folder)))
+}
+
+fn folder_state_name(folder: &Path) -> String {
+    format!("folder-{}", &blake3::hash(folder.as_os_str().as_bytes()).to_hex()[..32])
 }
 
 /// The parent of the volumes' state directories, in a sandbox's.

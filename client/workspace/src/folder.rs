@@ -4,6 +4,7 @@
 //! ancestors are never project folders. File sync is in `sync.rs`.
 
 mod identity;
+mod places;
 mod scalars;
 
 use std::collections::BTreeMap;
@@ -199,19 +200,49 @@ impl ProjectFolder {
         Ok(Self { path: path.to_owned(), device, inode: meta.ino() })
     }
 
-    /// Records the folder's identity, so that it outlasts a change of its device number.
-    pub(crate) fn remember(&self) {
-        if let Err(error) = identity::remember(&self.path, self.device) {
+    /// Records the folder's identity, so that it outlasts a move or a change of its device number. A move
+    /// that the context's cluster has yet to learn of stays recorded.
+    pub(crate) fn remember(&self, context: &str) {
+        let mut places = self.places();
+        places.entry(context.to_owned()).or_insert_with(|| self.to_proto());
+        self.store(&places);
+    }
+
+    /// Records that the context's cluster knows the folder at its current path.
+    pub(crate) fn remember_move(&self, context: &str) {
+        let mut places = self.places();
+        places.insert(context.to_owned(), self.to_proto());
+        self.store(&places);
+    }
+
+    fn store(&self, places: &places::Places) {
+        let stored = identity::remember(&self.path, self.device);
+        if let Err(error) = stored.and_then(|()| places::write(&self.path, places)) {
             tracing::debug!(%error, "could not record the folder's identity");
         }
     }
 
+    fn places(&self) -> places::Places {
+        places::read(&self.path, |place| Self::of_proto(place).is_some())
+    }
+
+    /// Returns the folder's earlier places, by the contexts whose clusters still know it there.
+    pub(crate) fn moved_from(&self) -> BTreeMap<String, v1::Folder> {
+        let mut places = self.places();
+        places.retain(|_, place| Self::of_proto(place).is_none());
+        places
+    }
+
     /// Returns a sandbox's folder if it still exists on this machine with the same identity.
     pub fn of_sandbox(spec: &v1::SandboxSpec) -> Option<Self> {
-        let folder = spec.folder.as_ref()?;
+        Self::of_proto(spec.folder.as_ref()?)
+    }
+
+    fn of_proto(folder: &v1::Folder) -> Option<Self> {
         let path = Path::new(std::ffi::OsStr::from_bytes(&folder.path));
-        let local = Self::at(path).ok()?;
-        (local.to_proto() == *folder).then_some(local)
+        // A symlink to the folder's new place may have been left at the old one.
+        let is_canonical = || fs::canonicalize(path).is_ok_and(|real| real == path);
+        Self::at(path).ok().filter(|local| local.to_proto() == *folder && is_canonical())
     }
 
     /// Converts the folder to its wire representation.

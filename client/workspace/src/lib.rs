@@ -33,6 +33,7 @@ pub mod access;
 pub mod agent;
 pub mod checkpoint;
 pub mod docker;
+pub mod folder_move;
 pub mod lock;
 pub mod queue;
 pub mod sandbox;

@@ -1,5 +1,5 @@
 //! Exports this machine's system as the image of sandboxes on other machines. A manifest of its
-//! files is written when a sandbox is created, and the daemon then serves the files.
+//! files is written before each boot, and the daemon then serves the files.
 //!
 //! The user must opt in with `--image local` at creation. That consent is recorded locally, so no
 //! response from a cluster can trigger an export. A node on this machine reads the files directly.
@@ -7,8 +7,10 @@
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 use std::{fs, io};
 
+use towline_daemon::PREVIOUS_MANIFEST;
 use towline_daemon::client::DaemonClient;
 use towline_daemon::runtime_dir::RuntimeDir;
 use towline_images::local;
@@ -71,11 +73,49 @@ pub fn is_exported(spec: &v1::SandboxSpec) -> bool {
     matches!(image, Some(Source::Local(image)) if image.lent)
 }
 
-/// Returns whether each boot gives a sandbox this machine's current system. A node on another machine
-/// keeps the manifest of the first.
+/// Returns whether each boot gives a sandbox this machine's current system.
 pub(crate) fn follows_this_machine(cluster: &Cluster, found: &v1::Sandbox) -> bool {
+    is_read_by_node(cluster, found) || has_manifest(found)
+}
+
+/// Returns whether a sandbox has the local image, and its node is on this machine.
+pub(crate) fn is_read_by_node(cluster: &Cluster, found: &v1::Sandbox) -> bool {
     let image = found.spec.as_ref().and_then(|spec| spec.image.as_ref()?.source.as_ref());
     cluster.context() == EMBEDDED && matches!(image, Some(Source::Local(_)))
+}
+
+/// Returns whether this machine exports its system to a sandbox.
+fn has_manifest(found: &v1::Sandbox) -> bool {
+    manifest_of(&found.id).is_ok_and(|manifest| manifest.exists())
+}
+
+/// Offers this machine's current system to a stopped sandbox that is about to boot. The daemon falls back
+/// on the manifest that the node has, if the node does not take the new one.
+pub(crate) async fn renew(
+    cluster: &Cluster,
+    stopped: &v1::Sandbox,
+    reporter: &dyn Reporter,
+) -> Result<()> {
+    // Saved memory needs the manifest that it had.
+    if stopped.sleep.is_some() || !has_manifest(stopped) {
+        return Ok(());
+    }
+    let began = SystemTime::now();
+    let built = scan(reporter).await?;
+    let manifest = manifest_of(&stopped.id)?;
+    let in_use = stopped.observed.as_ref().map(|observed| observed.image_digest.clone());
+    let replace = move || {
+        let previous = manifest.with_file_name(PREVIOUS_MANIFEST);
+        let digest = local::open(&previous).ok().map(|opened| opened.digest().to_string());
+        if digest.is_none() || digest != in_use {
+            replace(&manifest, &previous)?;
+        }
+        replace(&built, &manifest)
+    };
+    tokio::task::spawn_blocking(replace).await?.context("could not store the new manifest")?;
+    state::mark_boot(stopped, began)?;
+    // This ends the export of the old manifest, which the node would otherwise find first.
+    export(cluster, std::slice::from_ref(stopped), reporter).await
 }
 
 /// Records the user's consent for newly created sandboxes, if `spec` opts in.
@@ -114,7 +154,12 @@ pub async fn export(
             else {
                 continue;
             };
-            persist(&from, &manifest)
+            // A fork has whichever of its source's manifests the node took.
+            let previous = from.with_file_name(PREVIOUS_MANIFEST);
+            let inherit = || persist(&previous, &manifest.with_file_name(PREVIOUS_MANIFEST));
+            let inherited = if previous.exists() { inherit() } else { Ok(()) };
+            inherited
+                .and_then(|()| persist(&from, &manifest))
                 .with_context(|| format!("could not write `{}`", manifest.display()))?;
         }
         let sandbox_id = sandbox.id.clone();
@@ -155,14 +200,29 @@ async fn prepare_manifest(
             return Ok(None);
         }
         check_node(sandbox, &nodes, architecture::of_this_machine())?;
-        let _progress = reporter.progress("scanning this machine's system");
-        let home = PathBuf::from(OsString::from_vec(user::current()?.home));
-        let cache = env_vars::cache_dir()?;
-        let build = move || local::build(&cache, Path::new("/"), &home, &mut |_| {});
-        let built = tokio::task::spawn_blocking(build).await?;
-        *written = Some(built.context("could not scan this machine's system")?.path);
+        *written = Some(scan(reporter).await?);
     }
     Ok(written.clone())
+}
+
+/// Writes a manifest of this machine's system into the cache, and returns its path.
+async fn scan(reporter: &dyn Reporter) -> Result<PathBuf> {
+    let _progress = reporter.progress("scanning this machine's system");
+    let home = PathBuf::from(OsString::from_vec(user::current()?.home));
+    let cache = env_vars::cache_dir()?;
+    let build = move || local::build(&cache, Path::new("/"), &home, &mut |_| {});
+    let built = tokio::task::spawn_blocking(build).await?;
+    Ok(built.context("could not scan this machine's system")?.path)
+}
+
+/// Like [`persist`], but atomically replaces an existing file.
+fn replace(from: &Path, to: &Path) -> io::Result<()> {
+    let new = to.with_extension(format!("new-{}", std::process::id()));
+    persist(from, &new)?;
+    fs::rename(&new, to)?;
+    // A rename between two links to one file removes neither.
+    let _ = fs::remove_file(&new);
+    Ok(())
 }
 
 /// Links or copies a manifest out of the cache, from which it is eventually evicted.

@@ -15,8 +15,8 @@ use crate::cluster::Cluster;
 use crate::error::{Failure, Result};
 use crate::folder::ProjectFolder;
 use crate::frontend::Reporter;
-use crate::local_image::{allow, export, follows_this_machine};
-use crate::{select, state};
+use crate::local_image::{allow, export, is_read_by_node, renew};
+use crate::{folder_move, select, state};
 use waiting::Status;
 
 pub use towline_sdk::sandboxes::{name, phase, reason};
@@ -59,6 +59,7 @@ pub async fn find(cluster: &Cluster, id_or_name: &str) -> Result<v1::Sandbox> {
     if id_or_name == select::CURRENT {
         return Box::pin(select::own_current(cluster)).await;
     }
+    folder_move::follow_current(cluster).await;
     cluster.find_own_sandbox(id_or_name).await?.ok_or_else(|| {
         let text = format!("there is no sandbox `{}`", human::printable(id_or_name));
         match cluster.project().map(human::printable) {
@@ -80,7 +81,9 @@ pub async fn create(
     // Placement can take a while if it preempts other sandboxes.
     let _progress = reporter.progress("scheduling");
     crate::sync::file_rules::check_image(cluster, &spec).await?;
-    ProjectFolder::of_sandbox(&spec).iter().for_each(ProjectFolder::remember);
+    if let Some(folder) = ProjectFolder::of_sandbox(&spec) {
+        folder.remember(cluster.context());
+    }
     let created = cluster.create_sandbox(spec.clone()).await?;
     allow(cluster, &spec, from_ref(&created))?;
     sleep::report_dropped(&spec, &created, reporter);
@@ -232,7 +235,17 @@ async fn start(
         reason => format!("stopped ({reason})"),
     };
     reporter.hint(format!("sandbox {} was {state}; starting it", name(&sandbox)));
-    Ok(cluster.set_desired(&sandbox, Desired::Running).await?)
+    request_start(cluster, &sandbox, reporter).await
+}
+
+/// Asks for a stopped sandbox to run, with this machine's current system if that is its image.
+pub(crate) async fn request_start(
+    cluster: &Cluster,
+    stopped: &v1::Sandbox,
+    reporter: &dyn Reporter,
+) -> Result<v1::Sandbox> {
+    Box::pin(renew(cluster, stopped, reporter)).await?;
+    Ok(cluster.set_desired(stopped, Desired::Running).await?)
 }
 
 /// Stops a sandbox, waits until it has stopped, and returns its new record.
@@ -276,8 +289,11 @@ pub async fn wait_running(
     export(cluster, from_ref(sandbox), reporter).await?;
     let status = Status::new(describe(sandbox), reporter);
     let running = status.during(cluster.wait_running(sandbox, &status)).await?;
-    if follows_this_machine(cluster, &running) && has_rebooted(sandbox, &running) {
-        state::mark_boot(&running, began)?;
+    if has_rebooted(sandbox, &running) {
+        state::unmark_moved(&running)?;
+        if is_read_by_node(cluster, &running) {
+            state::mark_boot(&running, began)?;
+        }
     }
     Ok(running)
 }

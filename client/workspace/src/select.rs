@@ -8,6 +8,7 @@ use towline_sdk::ErrorKind;
 use crate::cluster::Cluster;
 use crate::error::{Context as _, Failure, Result};
 use crate::folder::ProjectFolder;
+use crate::folder_move::sandboxes_of;
 use crate::{sandbox, state, user};
 
 /// The name that stands for the current folder's sandbox.
@@ -19,8 +20,7 @@ pub async fn folder_sandbox(
     folder: &ProjectFolder,
     name: Option<&str>,
 ) -> Result<Option<v1::Sandbox>> {
-    folder.remember();
-    let all = cluster.list_sandboxes(Some(folder.to_proto())).await?;
+    let all = sandboxes_of(cluster, folder).await?;
     // A fork is selected only by name.
     let named = |found: &v1::Sandbox| match name {
         Some(name) => found.spec.as_ref().is_some_and(|spec| spec.name == name),
@@ -77,7 +77,7 @@ pub async fn running_for_sync(
         }
         return Ok(found);
     }
-    let mut running = cluster.list_sandboxes(Some(folder.to_proto())).await?;
+    let mut running = sandboxes_of(cluster, folder).await?;
     running.retain(|found| sandbox::phase(found) == v1::Phase::Running || found.wakes_on_use());
     running.retain(|found| !state::is_fork(found));
     match &running[..] {
@@ -168,7 +168,7 @@ fn current_folder() -> Result<ProjectFolder> {
 }
 
 async fn private_copies(cluster: &Cluster, folder: &ProjectFolder) -> Result<Vec<v1::Sandbox>> {
-    let mut all = cluster.list_sandboxes(Some(folder.to_proto())).await?;
+    let mut all = sandboxes_of(cluster, folder).await?;
     all.retain(|found| found.desired() != Desired::Deleted && state::is_fork(found));
     Ok(all)
 }

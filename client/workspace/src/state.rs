@@ -69,6 +69,37 @@ pub(crate) fn boot_time(found: &v1::Sandbox) -> SystemTime {
     marked.unwrap_or(UNIX_EPOCH + Duration::from_millis(found.created_ms))
 }
 
+/// A file with the new path of a moved folder, in the state directory of a sandbox whose guest still has
+/// it at the old one.
+const MOVED_MARKER: &str = "moved";
+
+/// Records that a sandbox must boot to have its folder at `path`.
+pub(crate) fn mark_moved(found: &v1::Sandbox, path: &Path) -> Result<()> {
+    write(&directory(&found.id)?.join(MOVED_MARKER), path.as_os_str().as_encoded_bytes())
+}
+
+/// Returns whether a sandbox must boot to have its folder at the path in its spec.
+pub(crate) fn has_moved(found: &v1::Sandbox) -> bool {
+    let marked = || std::fs::read(directory(&found.id).ok()?.join(MOVED_MARKER)).ok();
+    let folder = found.spec.as_ref().and_then(|spec| spec.folder.as_ref());
+    folder.is_some_and(|folder| marked().is_some_and(|path| path == folder.path))
+}
+
+/// Records that a sandbox has booted since its folder moved.
+pub(crate) fn unmark_moved(found: &v1::Sandbox) -> Result<()> {
+    if has_moved(found) {
+        write(&directory(&found.id)?.join(MOVED_MARKER), b"")?;
+    }
+    Ok(())
+}
+
+/// Returns the path of the file that marks a folder as synced. The folder's other records have the same
+/// name with an extension.
+pub(crate) fn folder_mark(folder: &Path) -> Result<PathBuf> {
+    let hash = blake3::hash(folder.as_os_str().as_encoded_bytes()).to_hex();
+    Ok(towline_sdk::env_vars::state_dir()?.join("folders").join(&hash.as_str()[..32]))
+}
+
 /// An empty marker file in the state directory of a sandbox that got the general-purpose image by
 /// default.
 const GENERAL_IMAGE_MARKER: &str = "general-image";

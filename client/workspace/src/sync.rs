@@ -11,7 +11,7 @@ pub mod hooks;
 mod messages;
 pub mod settings;
 mod trees;
-mod volumes;
+pub(crate) mod volumes;
 
 use std::cell::Cell;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
@@ -22,7 +22,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use towline_daemon::client::{DaemonClient, OpenError};
 use towline_proto::v1;
-use towline_sdk::{ErrorKind, config, env_vars, human};
+use towline_sdk::{ErrorKind, config, human};
 use towline_sync::Target;
 
 use crate::error::{Context as _, Failure, Result};
@@ -51,25 +51,24 @@ const STATE_LOCK: &str = "lock";
 /// file system, so that `tow exec` in other directories makes no RPC.
 pub fn known_folder() -> Option<ProjectFolder> {
     let folder = ProjectFolder::current()?;
-    mark(&folder.path).ok()?.exists().then_some(folder)
+    let is_known = |path: &Path| state::folder_mark(path).is_ok_and(|mark| mark.exists());
+    let was_known =
+        |place: &v1::Folder| is_known(Path::new(std::ffi::OsStr::from_bytes(&place.path)));
+    (is_known(&folder.path) || folder.moved_from().values().any(was_known)).then_some(folder)
 }
 
 /// Returns whether a sandbox's folder was on this machine, and has been deleted, moved or replaced.
 pub fn is_folder_gone(found: &v1::Sandbox) -> bool {
     let Some(spec) = &found.spec else { return false };
     let path = spec.folder.as_ref().map(|folder| std::ffi::OsStr::from_bytes(&folder.path));
-    let was_here = path.is_some_and(|path| mark(Path::new(path)).is_ok_and(|mark| mark.exists()));
+    let was_here = path
+        .is_some_and(|path| state::folder_mark(Path::new(path)).is_ok_and(|mark| mark.exists()));
     was_here && ProjectFolder::of_sandbox(spec).is_none()
-}
-
-fn mark(folder: &Path) -> Result<PathBuf> {
-    let hash = blake3::hash(folder.as_os_str().as_bytes()).to_hex();
-    Ok(env_vars::state_dir()?.join("folders").join(&hash.as_str()[..32]))
 }
 
 /// Makes a folder known to [`known_folder`].
 pub(crate) fn set_mark(folder: &Path) -> Result<()> {
-    let mark = mark(folder)?;
+    let mark = state::folder_mark(folder)?;
     if !mark.exists() {
         config::write_private(&mark, folder.as_os_str().as_bytes())
             .with_context(|| format!("could not write `{}`", mark.display()))?;

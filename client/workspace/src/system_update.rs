@@ -1,5 +1,6 @@
-//! Makes a sandbox with the local image follow updates of this machine. A guest gets the current
-//! programs when it boots, so a sandbox is restarted, with its disk, before the next command.
+//! Makes a sandbox follow updates of this machine and moves of its folder. A guest gets the local
+//! image's current programs and the folder's path when it boots, so a sandbox is restarted, with its
+//! disk, before the next command.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -12,7 +13,7 @@ use towline_proto::v1::{self, Desired, Phase};
 use towline_sdk::{human, processes};
 
 use crate::cluster::Cluster;
-use crate::error::Result;
+use crate::error::{Failure, Result, TOWLINE_FAILED};
 use crate::frontend::Frontend;
 use crate::guest::Guest;
 use crate::local_image::follows_this_machine;
@@ -44,8 +45,8 @@ const STALE_READ_MARKER: &str = "stale-read";
 /// The topic under which the user has been told that a sandbox's programs are out of date.
 const TOPIC: &str = "system-update";
 
-/// Restarts the sandbox if this machine's programs have changed since it booted, and returns its
-/// current record. Running processes are ended only with the user's consent.
+/// Restarts the sandbox if this machine's programs or the folder's path have changed since it booted,
+/// and returns its current record. Running processes are ended only with the user's consent.
 pub async fn follow(
     cluster: &Cluster,
     found: v1::Sandbox,
@@ -54,12 +55,21 @@ pub async fn follow(
 ) -> Result<v1::Sandbox> {
     let is_running =
         sandbox::phase(&found) == Phase::Running && found.desired() == Desired::Running;
-    let keeps_its_image = is_running || found.wakes_on_use();
-    if !keeps_its_image || !follows_this_machine(cluster, &found) || change(&found, argv).is_none()
-    {
+    let keeps_its_guest = is_running || found.wakes_on_use();
+    if !keeps_its_guest || cause(cluster, &found, argv).is_none() {
         return Ok(found);
     }
     Box::pin(restart(cluster, found, argv, frontend)).await
+}
+
+/// Returns the reason why a sandbox needs a restart.
+fn cause(cluster: &Cluster, found: &v1::Sandbox, argv: &[Vec<u8>]) -> Option<String> {
+    let name = sandbox::name(found);
+    if state::has_moved(found) {
+        return Some(format!("the folder has moved since sandbox {name} started"));
+    }
+    let change = follows_this_machine(cluster, found).then(|| change(found, argv))??;
+    Some(format!("{change} has changed on this machine since sandbox {name} started"))
 }
 
 async fn restart(
@@ -76,8 +86,7 @@ async fn restart(
     let found = cluster.sandbox_by_id(&found.id).await?.unwrap_or(found);
     let running = sandbox::ensure_running(cluster, found, reporter).await?;
     // Another command may have restarted it, or it may have woken without its memory.
-    let Some(change) = change(&running, argv) else { return Ok(running) };
-    let cause = format!("{change} has changed on this machine since sandbox {name} started");
+    let Some(cause) = cause(cluster, &running, argv) else { return Ok(running) };
     let guest = Guest::of(frontend, cluster.clone(), &running)?;
     let is_idle = processes::stats(&guest, false).await.is_ok_and(|stats| stats.threads == 0);
     let _held = if is_idle {
@@ -86,25 +95,36 @@ async fn restart(
     } else {
         // Other commands must not wait for the user's answer.
         drop(held);
-        if !may_end_processes(&running, &cause, frontend) {
+        let question = format!("{cause}. Restart it? That keeps its disk, and ends its processes.");
+        if state::has_moved(&running) {
+            // No command could find its working directory.
+            if frontend.ask(&question) != Some(true) {
+                let hint = format!("`tow restart {name}` keeps its disk, and ends its processes");
+                return Err(Failure::new(cause).hint(hint).code(TOWLINE_FAILED));
+            }
+        } else if !may_end_processes(&running, &cause, &question, frontend) {
             return Ok(running);
         }
         lock::take(&lock_name, &holder, reporter).await?
     };
     let stopped = sandbox::stop(cluster, &running, reporter).await?;
-    let starting = cluster.set_desired(&stopped, Desired::Running).await?;
+    let starting = sandbox::request_start(cluster, &stopped, reporter).await?;
     sandbox::wait_running(cluster, &starting, reporter).await
 }
 
 /// Asks the user, or else warns them, once for each boot.
-fn may_end_processes(running: &v1::Sandbox, cause: &str, frontend: &dyn Frontend) -> bool {
+fn may_end_processes(
+    running: &v1::Sandbox,
+    cause: &str,
+    question: &str,
+    frontend: &dyn Frontend,
+) -> bool {
     let reporter = frontend.reporter();
     let boot = format!("{:?}", state::boot_time(running));
     if Reported::of(running, reporter).conditions(TOPIC, vec![boot]).is_empty() {
         return false;
     }
-    let question = format!("{cause}. Restart it? That keeps its disk, and ends its processes.");
-    frontend.ask(&question).unwrap_or_else(|| {
+    frontend.ask(question).unwrap_or_else(|| {
         let name = sandbox::name(running);
         reporter.warning(format!(
             "{cause}; it gets the new version at the first command after its processes have ended, \

@@ -68,6 +68,8 @@ pub enum Request {
     ForkSandbox(v1::ForkSandboxRequest),
     /// Sets the timeout after which a sandbox is stopped.
     SetExpiry(v1::SetExpiryRequest),
+    /// Binds the caller's sandboxes of a folder to its new path.
+    RenameFolder(v1::RenameFolderRequest),
     /// Adds an allowance to a sandbox, or removes one.
     SetAllowance(v1::SetAllowanceRequest),
     /// Sets the CPUs and memory for a sandbox's next start.

@@ -104,6 +104,7 @@ impl ControlPlane {
                 self.queue_proposal(id, Some(key), What::SetExpiry(command));
                 Ok(())
             }
+            Request::RenameFolder(rename) => self.rename_folder(id, &caller, rename),
             Request::SetAllowance(set) => self.set_allowance(id, &caller, &set),
             Request::ResizeSandbox(resize) => self.resize(id, &caller, &resize),
             Request::SleepSandbox(sleep) => self.sleep(id, &caller, sleep),

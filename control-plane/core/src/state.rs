@@ -13,6 +13,7 @@ pub mod dedup;
 pub mod disks;
 pub mod draining;
 pub mod expiry;
+mod folders;
 pub mod forks;
 pub mod gangs;
 pub(crate) mod image_uses;
@@ -250,6 +251,7 @@ impl State {
             Some(What::SetDesired(set)) => self.set_desired(set, changes),
             Some(What::ForkSandbox(fork)) => self.fork_sandbox(fork, changes),
             Some(What::SetExpiry(set)) => self.set_expiry(set, changes),
+            Some(What::RenameFolder(rename)) => self.rename_folder(rename, changes),
             Some(What::ResizeSandbox(resize)) => self.resize_sandbox(resize, changes),
             Some(What::RegisterNode(register)) => self.register_node(register, changes),
             Some(What::ReportObserved(report)) => self.report_observed(report, changes),

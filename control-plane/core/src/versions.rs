@@ -80,6 +80,8 @@ pub(crate) enum Feature {
     Sleep,
     /// Uploads that count against a quota, and requests that select a project.
     Fleet,
+    /// Sandboxes that follow their folder to a new path.
+    RenamedFolders,
 }
 
 /// One row of the version table.
@@ -93,7 +95,7 @@ pub(crate) struct Versions {
 
 impl Feature {
     /// The newest feature of this build.
-    pub(crate) const LATEST: Self = Self::Fleet;
+    pub(crate) const LATEST: Self = Self::RenamedFolders;
 
     /// The version table. Released rows never change.
     pub(crate) const fn versions(self) -> Versions {
@@ -124,6 +126,7 @@ impl Feature {
             Self::Checkpoints => (24, 23),
             Self::Sleep => (25, 24),
             Self::Fleet => (26, 25),
+            Self::RenamedFolders => (27, 25),
         };
         Versions { command, snapshot }
     }

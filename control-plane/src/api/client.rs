@@ -420,6 +420,15 @@ impl ControlPlane for Service {
         expect!(answer, Answer::Several(sandboxes) => v1::ForkSandboxResponse { sandboxes })
     }
 
+    async fn rename_folder(
+        &self,
+        request: Request<v1::RenameFolderRequest>,
+    ) -> Reply<v1::RenameFolderResponse> {
+        let answer =
+            self.call(&request, CoreRequest::RenameFolder(request.get_ref().clone())).await?;
+        expect!(answer, Answer::Done => v1::RenameFolderResponse {})
+    }
+
     async fn set_expiry(&self, request: Request<v1::SetExpiryRequest>) -> Reply<v1::Sandbox> {
         let answer = self.call(&request, CoreRequest::SetExpiry(request.get_ref().clone())).await?;
         expect!(answer, Answer::Sandbox(sandbox) => *sandbox)

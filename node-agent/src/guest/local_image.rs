@@ -189,6 +189,17 @@ impl RemoteImage {
     /// Fetches the client's manifest into the cache and returns its path.
     pub(crate) async fn fetch_manifest(&self) -> Result<PathBuf, ManifestError> {
         let digest = self.export.manifest().await.ok_or(ManifestError::NotAnnounced)?;
+        self.cache_manifest(digest).await
+    }
+
+    /// Like [`Self::fetch_manifest`], if the client soon offers another manifest than `current`.
+    pub(crate) async fn fetch_newer_manifest(&self, current: &str) -> Option<PathBuf> {
+        let digest = self.export.newer_manifest().await.filter(|new| new.to_string() != current)?;
+        let fetched = self.cache_manifest(digest).await;
+        fetched.inspect_err(|error| tracing::warn!(%error, "keeping the old manifest")).ok()
+    }
+
+    async fn cache_manifest(&self, digest: Digest) -> Result<PathBuf, ManifestError> {
         let (path, cache) = (self.cache.path(&digest), self.cache.clone());
         if spawn_blocking(move || cache.get(&digest).is_some()).await.unwrap_or_default() {
             return Ok(path);

@@ -31,6 +31,8 @@ use crate::streams;
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for the client's first connection. It scans all of its files first.
 const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_secs(150);
+/// Time for which a boot waits for the client to offer a newer manifest.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for one block, across reconnects. It is shorter than the guest's own timeout, which
 /// would give no reason.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(100);
@@ -65,6 +67,8 @@ struct Streams {
     open: Vec<ExportStream>,
     /// The time at which a stream last ended.
     disconnected_at: Instant,
+    /// The manifest that each waiting read needs.
+    awaited: Vec<Digest>,
 }
 
 #[derive(Debug)]
@@ -112,6 +116,7 @@ impl HostImageExports {
                 tokio::select! {
                     () = export.fetch_over(manifest, &open.profile, reader, writer) => return,
                     refused = until_refused(dir, epoch, open) => refused,
+                    () = export.until_another_is_needed(manifest) => another_image(),
                 }
             }
         };
@@ -133,12 +138,17 @@ fn check(dir: &SandboxDir, epoch: u64, open: &LocalImageOpen) -> Result<Digest, 
     if record.rest.is_some() || !is_needed {
         return refused(StreamErrorCode::NotRunning, "the sandbox is not running");
     }
-    if !record.image_digest.is_empty() && record.image_digest != open.manifest {
-        return refused(StreamErrorCode::Invalid, "the sandbox has another image");
+    // Until a guest is up, the node may still take a newer manifest.
+    if record.came_up && !record.image_digest.is_empty() && record.image_digest != open.manifest {
+        return Err(another_image());
     }
     open.manifest.parse().map_err(|_| {
         Refused::new(StreamErrorCode::Invalid, "the stream names no valid manifest digest")
     })
+}
+
+fn another_image() -> Refused {
+    Refused::new(StreamErrorCode::Invalid, "the sandbox has another image")
 }
 
 async fn until_refused(dir: &SandboxDir, epoch: u64, open: &LocalImageOpen) -> Refused {
@@ -152,7 +162,26 @@ async fn until_refused(dir: &SandboxDir, epoch: u64, open: &LocalImageOpen) -> R
 
 impl HostImageExport {
     fn disconnected_at(disconnected_at: Instant) -> Self {
-        Self { streams: watch::Sender::new(Streams { open: Vec::new(), disconnected_at }) }
+        Self {
+            streams: watch::Sender::new(Streams {
+                open: Vec::new(),
+                disconnected_at,
+                awaited: Vec::new(),
+            }),
+        }
+    }
+
+    /// Like [`Self::manifest`], for a sandbox that can do with the manifest that it has.
+    pub(crate) async fn newer_manifest(&self) -> Option<Digest> {
+        timeout(RENEWAL_TIMEOUT, self.manifest()).await.ok()?
+    }
+
+    /// Waits until a read needs another manifest than this one. The client offers that when it is refused.
+    async fn until_another_is_needed(&self, manifest: Digest) {
+        let needs_another =
+            |streams: &Streams| streams.awaited.iter().any(|other| *other != manifest);
+        // The sender lives as long as `self`.
+        let _ = self.streams.subscribe().wait_for(needs_another).await;
     }
 
     /// Waits for a client to connect and returns the digest of its manifest.
@@ -207,8 +236,12 @@ impl HostImageExport {
         let until = streams.borrow().disconnected_at + RECONNECT_TIMEOUT;
         let has_it = |stream: &&ExportStream| stream.manifest == manifest;
         let is_connected = |streams: &Streams| streams.open.iter().any(|stream| has_it(&stream));
+        let is_missing = !is_connected(&streams.borrow());
+        let _awaited = is_missing.then(|| Awaited::new(self, manifest));
         let streams = timeout_at(until, streams.wait_for(is_connected)).await.ok()?.ok()?;
-        streams.open.iter().rfind(has_it).map(|stream| stream.requests.clone())
+        let requests = streams.open.iter().rfind(has_it).map(|stream| stream.requests.clone());
+        drop(streams);
+        requests
     }
 
     /// Sends requests over a stream and dispatches the responses, until the stream ends.
@@ -256,6 +289,29 @@ impl HostImageExport {
                 }
             }
         }
+    }
+}
+
+/// Lists a manifest as awaited until it is dropped.
+struct Awaited<'a> {
+    export: &'a HostImageExport,
+    manifest: Digest,
+}
+
+impl<'a> Awaited<'a> {
+    fn new(export: &'a HostImageExport, manifest: Digest) -> Self {
+        export.streams.send_modify(|streams| streams.awaited.push(manifest));
+        Self { export, manifest }
+    }
+}
+
+impl Drop for Awaited<'_> {
+    fn drop(&mut self) {
+        self.export.streams.send_modify(|streams| {
+            if let Some(at) = streams.awaited.iter().position(|other| *other == self.manifest) {
+                streams.awaited.swap_remove(at);
+            }
+        });
     }
 }
 
@@ -361,6 +417,19 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_manifest_is_refused_only_when_a_read_needs_another() {
+        let export = HostImageExport::disconnected_at(Instant::now());
+        let old = Digest::of(b"old");
+        tokio::select! {
+            biased;
+            answer = export.fetch(old, LocalContentWanted::default()) => panic!("{answer:?}"),
+            () = export.until_another_is_needed(old) => panic!("it is the one that is needed"),
+            () = export.until_another_is_needed(Digest::of(b"new")) => {}
+        }
+        assert!(export.streams.borrow().awaited.is_empty());
+    }
+
+    #[tokio::test]
     async fn a_long_disconnected_client_is_not_awaited() {
         let long_ago = Instant::now().checked_sub(RECONNECT_TIMEOUT).unwrap();
         let export = HostImageExport::disconnected_at(long_ago);
@@ -396,6 +465,9 @@ mod tests {
         assert!(check(&dir, 2, &open).is_ok());
         assert_eq!(code(1), StreamErrorCode::Ticket);
         record.image_digest = Digest::of(b"another").to_string();
+        dir.set_record(&record).unwrap();
+        assert!(check(&dir, 2, &open).is_ok(), "a boot may take a newer manifest");
+        record.came_up = true;
         dir.set_record(&record).unwrap();
         assert_eq!(code(2), StreamErrorCode::Invalid);
         record.rest = Some(Rest::Stopped { reason: String::new() });

@@ -4302,6 +4302,17 @@ pub struct SetExpiryRequest {
     pub ttl_s: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenameFolderRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
+    #[prost(message, optional, tag = "2")]
+    pub from: ::core::option::Option<Folder>,
+    #[prost(message, optional, tag = "3")]
+    pub to: ::core::option::Option<Folder>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenameFolderResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ResizeSandboxRequest {
     #[prost(bytes = "vec", tag = "1")]
     pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
@@ -9258,7 +9269,7 @@ pub struct Command {
     pub idempotency: ::core::option::Option<Idempotency>,
     #[prost(
         oneof = "command::What",
-        tags = "2, 3, 90, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 50, 51, 60, 61, 70, 71, 72, 65, 85, 86, 87, 100, 101, 102, 110, 120, 121"
+        tags = "2, 3, 90, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 50, 51, 60, 61, 70, 71, 72, 65, 85, 86, 87, 100, 101, 102, 110, 120, 121, 130"
     )]
     pub what: ::core::option::Option<command::What>,
 }
@@ -9397,6 +9408,9 @@ pub mod command {
         Sleep(super::SleepCommand),
         #[prost(message, tag = "121")]
         Share(super::ShareCommand),
+        /// From version 27 on.
+        #[prost(message, tag = "130")]
+        RenameFolder(super::RenameFolderCommand),
     }
 }
 /// As in `SignOnRequest`.
@@ -9638,6 +9652,16 @@ pub struct SetExpiryCommand {
     #[prost(uint64, tag = "2")]
     pub ttl_s: u64,
     /// The required owner. Empty: the caller is an operator.
+    #[prost(string, tag = "3")]
+    pub owner: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenameFolderCommand {
+    #[prost(message, optional, tag = "1")]
+    pub from: ::core::option::Option<Folder>,
+    #[prost(message, optional, tag = "2")]
+    pub to: ::core::option::Option<Folder>,
+    /// Only this user's sandboxes and run sets change, even if the user is an operator.
     #[prost(string, tag = "3")]
     pub owner: ::prost::alloc::string::String,
 }

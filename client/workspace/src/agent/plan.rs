@@ -94,7 +94,7 @@ async fn existing(
             && state::agent(found).as_ref() == Some(&agent.name)
             && !(wants_login && key_of(agent, found).is_some())
     };
-    let all = cluster.list_sandboxes(Some(folder.to_proto())).await?;
+    let all = crate::folder_move::sandboxes_of(cluster, folder).await?;
     Ok(all.into_iter().filter(is_suitable).max_by_key(|found| (found.created_ms, found.id.clone())))
 }
 

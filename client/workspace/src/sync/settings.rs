@@ -171,7 +171,7 @@ fn activated_virtualenv() -> Option<Volume> {
 }
 
 fn known_record(folder: &Path) -> Result<PathBuf> {
-    Ok(super::mark(folder)?.with_extension("volumes"))
+    Ok(state::folder_mark(folder)?.with_extension("volumes"))
 }
 
 /// Returns the volumes that have been used with a project folder.

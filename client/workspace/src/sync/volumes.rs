@@ -227,6 +227,32 @@ pub(super) fn of_sandbox(sandbox_id: &[u8]) -> Result<Vec<Volume>> {
     load(&state::directory(sandbox_id)?.join(RECORD))
 }
 
+/// Gives new paths to the volumes that have moved with a sandbox's folder, inside it or beside it.
+pub(crate) fn follow_move(sandbox_id: &[u8], old: &Path, new: &Path) -> Result<()> {
+    let before = of_sandbox(sandbox_id)?;
+    let mut all = before.clone();
+    for volume in &mut all {
+        let is_beside = !volume.host.starts_with(old);
+        let host = moved(&volume.host, old, new);
+        let Some(host) = host.filter(|host| !is_beside || host.is_dir() && !volume.host.exists())
+        else {
+            continue;
+        };
+        // Commands expect such a volume at the same relative path as on this machine.
+        if volume.guest == volume.host {
+            volume.guest.clone_from(&host);
+        }
+        volume.host = host;
+    }
+    if all == before { Ok(()) } else { store(&state::directory(sandbox_id)?.join(RECORD), all) }
+}
+
+/// Returns the path that relates to `new` as `path` does to `old`.
+fn moved(path: &Path, old: &Path, new: &Path) -> Option<PathBuf> {
+    let mut pairs = old.ancestors().zip(new.ancestors());
+    pairs.find_map(|(old, new)| Some(new.join(path.strip_prefix(old).ok()?)))
+}
+
 /// Reads a record. An unreadable one is an error, because `--rm` must not overlook a volume.
 pub(super) fn load(path: &Path) -> Result<Vec<Volume>> {
     let failed = || format!("could not read `{}`", path.display());

@@ -55,7 +55,12 @@ impl Journal {
 /// Replaces the state directory of a copy with that of its source.
 pub(super) fn copy_state(source: &v1::Sandbox, copy: &v1::Sandbox) -> Result<()> {
     // The consent to an export is for one cluster.
-    let omitted = [FILE, local_image::MANIFEST, local_image::CONSENT_MARKER];
+    let omitted = [
+        FILE,
+        local_image::MANIFEST,
+        towline_daemon::PREVIOUS_MANIFEST,
+        local_image::CONSENT_MARKER,
+    ];
     state::forget(&copy.id)?;
     let from = state::directory(&source.id)?;
     let copied = copy_tree(&from, &state::directory(&copy.id)?, &omitted);

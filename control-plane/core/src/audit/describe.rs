@@ -75,6 +75,7 @@ pub(super) fn of_request(state: &State, caller: &Caller, request: &Request) -> O
         }
         Request::SetExpiry(it) if renews_lease(state, it) => return read("sandbox"),
         Request::SetExpiry(it) => sandbox("sandbox.timeout", &it.id, details::duration(it.ttl_s)),
+        Request::RenameFolder(_) => change("folder.rename", ""),
         Request::SetAllowance(it) if it.remove => {
             sandbox("sandbox.disallow", &it.id, it.pattern.clone())
         }
@@ -293,6 +294,7 @@ pub(super) fn of_command(state: &State, command: &v1::Command) -> Option<AuditEv
         | What::CreateGang(_)
         | What::ForkSandbox(_)
         | What::SetExpiry(_)
+        | What::RenameFolder(_)
         | What::ResizeSandbox(_)
         | What::SetAllowance(_)
         | What::Sleep(_)

@@ -261,7 +261,7 @@ fn check_paths(spec: &SandboxSpec) -> Result<(), Refusal> {
 }
 
 /// Checks that a path is empty or absolute, has no NUL, and is within Linux's length limit.
-fn check_path(what: &str, path: &[u8]) -> Result<(), Refusal> {
+pub(super) fn check_path(what: &str, path: &[u8]) -> Result<(), Refusal> {
     let absolute = path.is_empty() || path[0] == b'/';
     if absolute && path.len() <= PATH_MAX && !path.contains(&0) {
         return Ok(());

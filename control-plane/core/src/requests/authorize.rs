@@ -88,6 +88,7 @@ fn allowed(request: &Request) -> Allowed {
         | Request::SetDesired(_)
         | Request::ForkSandbox(_)
         | Request::SetExpiry(_)
+        | Request::RenameFolder(_)
         | Request::ResizeSandbox(_)
         | Request::SleepSandbox(_)
         | Request::WakeSandbox(_)

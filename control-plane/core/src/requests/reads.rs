@@ -125,6 +125,7 @@ impl ControlPlane {
             | Request::SetDesired(_)
             | Request::ForkSandbox(_)
             | Request::SetExpiry(_)
+            | Request::RenameFolder(_)
             | Request::SetAllowance(_)
             | Request::ResizeSandbox(_)
             | Request::SleepSandbox(_)

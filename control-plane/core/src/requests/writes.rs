@@ -33,6 +33,24 @@ impl ControlPlane {
         self.pending.push((Waiter::Request(id), Command { idempotency, what: Some(what) }));
     }
 
+    pub(super) fn rename_folder(
+        &mut self,
+        id: RequestId,
+        caller: &Caller,
+        request: v1::RenameFolderRequest,
+    ) -> Result<(), Refusal> {
+        for folder in [&request.from, &request.to] {
+            let named = folder.as_ref().filter(|folder| !folder.path.is_empty());
+            let folder = named.ok_or_else(|| Refusal::invalid("specify both folders"))?;
+            super::admission::check_path("the folder", &folder.path)?;
+        }
+        let key = idempotency_for(caller, &request.idempotency_key, &request)?;
+        let owner = caller.name.clone();
+        let command = v1::RenameFolderCommand { from: request.from, to: request.to, owner };
+        self.queue_proposal(id, Some(key), What::RenameFolder(command));
+        Ok(())
+    }
+
     pub(super) fn set_desired(
         &mut self,
         id: RequestId,

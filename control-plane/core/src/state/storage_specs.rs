@@ -52,18 +52,7 @@ impl State {
             });
         }
         check_mounts(&storage.disks)?;
-        let folder = spec.folder.as_ref().map(|folder| String::from_utf8_lossy(&folder.path));
-        let hides = |mount: &&DiskMount| {
-            folder.as_ref().is_some_and(|folder| {
-                overlap(folder, &mount.path) && mount.path.len() <= folder.len()
-            })
-        };
-        if let Some(mount) = storage.disks.iter().find(hides) {
-            return Err(Refusal::invalid(format!(
-                "disk `{}` at `{}` would hide the synced folder: mount it elsewhere, or inside the folder",
-                mount.name, mount.path
-            )));
-        }
+        check_folder_is_visible(spec.folder.as_ref(), &storage.disks)?;
         let has_sources = !storage.from_checkpoint.is_empty() || !storage.disks.is_empty();
         match storage.arriving_move_id.len() {
             0 => spec.initial_upload &= !has_sources,
@@ -227,7 +216,7 @@ fn check_policy(spec: &SandboxSpec) -> Result<(), Refusal> {
     }
 }
 
-fn check_mounts(mounts: &[DiskMount]) -> Result<(), Refusal> {
+pub(super) fn check_mounts(mounts: &[DiskMount]) -> Result<(), Refusal> {
     if mounts.len() > DISK_MOUNTS_MAX {
         return Err(Refusal::invalid(format!(
             "a sandbox mounts at most {DISK_MOUNTS_MAX} named disks"
@@ -263,6 +252,25 @@ fn check_mounts(mounts: &[DiskMount]) -> Result<(), Refusal> {
         }
     }
     Ok(())
+}
+
+/// Refuses a named disk that is mounted at or above the folder.
+pub(super) fn check_folder_is_visible(
+    folder: Option<&v1::Folder>,
+    mounts: &[DiskMount],
+) -> Result<(), Refusal> {
+    let Some(folder) = folder.map(|folder| String::from_utf8_lossy(&folder.path)) else {
+        return Ok(());
+    };
+    let hides =
+        |mount: &&DiskMount| overlap(&folder, &mount.path) && mount.path.len() <= folder.len();
+    match mounts.iter().find(hides) {
+        Some(mount) => Err(Refusal::invalid(format!(
+            "disk `{}` at `{}` would hide the synced folder: mount it elsewhere, or inside the folder",
+            mount.name, mount.path
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// Returns whether one path is the other, or lies beneath it.

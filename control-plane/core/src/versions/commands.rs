@@ -71,6 +71,9 @@ pub(crate) fn of_command(command: &v1::Command) -> Feature {
         What::CreateRunSet(create) => run_sets::of_create(create),
         What::StepRunSet(step) => run_sets::of_step(step),
         What::SetExpiry(v1::SetExpiryCommand { id: _, ttl_s: _, owner: _ }) => Feature::Timeouts,
+        What::RenameFolder(v1::RenameFolderCommand { from: _, to: _, owner: _ }) => {
+            Feature::RenamedFolders
+        }
         What::ForkSandbox(fork) => {
             let v1::ForkSandboxCommand { id: _, fork_id: _, ids: _, name: _, owner: _ } = fork;
             Feature::Forks

@@ -49,6 +49,7 @@ fn rows() -> Vec<(Request, &'static [Role])> {
         SetDesired(empty()) => PEOPLE,
         ForkSandbox(empty()) => PEOPLE,
         SetExpiry(empty()) => PEOPLE,
+        RenameFolder(empty()) => PEOPLE,
         ResizeSandbox(empty()) => PEOPLE,
         SleepSandbox(empty()) => PEOPLE,
         WakeSandbox(empty()) => PEOPLE,

@@ -94,3 +94,50 @@ fn a_local_image_runs_only_on_a_node_of_its_architecture() {
     assert_ne!(amd64, arm64);
     assert_eq!(snapshot_version(&world), Some(22));
 }
+
+fn folder(path: &str) -> v1::Folder {
+    v1::Folder { path: path.into(), device: 1, inode: 2 }
+}
+
+fn create_in(world: &mut World, user: &str, path: &str) -> Vec<u8> {
+    let image = Some(v1::ImageRef {
+        source: Some(v1::image_ref::Source::Local(v1::LocalImage {
+            lent: true,
+            ..Default::default()
+        })),
+    });
+    let spec = Some(v1::SandboxSpec { image, folder: Some(folder(path)), ..Default::default() });
+    let request = v1::CreateSandboxRequest { idempotency_key: world.key(), spec };
+    world.ask(user, Request::CreateSandbox(request)).map(sandbox).unwrap().id
+}
+
+fn rename(world: &mut World, user: &str, from: &str, to: &str) -> Result<Answer, Refusal> {
+    let request = v1::RenameFolderRequest {
+        idempotency_key: world.key(),
+        from: Some(folder(from)),
+        to: Some(folder(to)),
+    };
+    world.ask(user, Request::RenameFolder(request))
+}
+
+#[test]
+fn only_the_callers_sandboxes_of_a_folder_follow_its_rename() {
+    let mut world = World::new();
+    let all = [("ada", "/app"), ("ada", "/app"), ("ada", "/app/sub"), ("bob", "/app")];
+    let ids = all.map(|(user, path)| create_in(&mut world, user, path));
+    let paths = |world: &World| {
+        let records = world.core.state().sandboxes.after(None);
+        let sandboxes: Vec<_> = records.filter_map(|(_, record)| record.sandbox.clone()).collect();
+        ids.clone().map(|id| {
+            let found = sandboxes.iter().find(|found| found.id == id).unwrap();
+            String::from_utf8(found.spec.clone().unwrap().folder.unwrap().path).unwrap()
+        })
+    };
+    rename(&mut world, "root", "/app", "/taken").unwrap();
+    for bad in ["", "relative", "/a\0b"] {
+        assert!(rename(&mut world, "ada", "/app", bad).is_err(), "{bad}");
+    }
+    assert_eq!(paths(&world), all.map(|(_, path)| path));
+    rename(&mut world, "ada", "/app", "/new").unwrap();
+    assert_eq!(paths(&world), ["/new", "/new", "/app/sub", "/app"]);
+}

@@ -9,7 +9,7 @@ use towline_proto::v1::{LocalContent, LocalContentWanted};
 
 use super::files::ReadError;
 use super::fuse::Reply;
-use super::server::{ReadRange, Server};
+use super::server::{CHANGED_NOTICE, ReadRange, Server};
 use crate::Digest;
 
 /// Size of a block. The last block of a file is shorter, and may be empty.
@@ -76,8 +76,8 @@ impl Server {
 
     /// Returns the reply for a read that failed, and queues `problem` as a message for the user.
     pub fn error_reply(&self, range: &ReadRange, problem: &str) -> Vec<u8> {
-        self.notify(range.index, problem);
         let has_changed = problem == ReadError::Changed.to_string();
+        self.notify(range.index, if has_changed { CHANGED_NOTICE } else { problem });
         Reply::error(range.unique, if has_changed { Errno::STALE } else { Errno::IO })
     }
 }

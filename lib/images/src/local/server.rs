@@ -25,6 +25,9 @@ pub const READ_MAX: usize = 1 << 20;
 /// Maximum number of queued user messages. Further changed files almost always have the same cause.
 const MESSAGES_MAX: usize = 64;
 
+/// The message for a file that has changed. It follows the file's name.
+pub(super) const CHANGED_NOTICE: &str = "changed on the laptop since the sandbox started: after `tow restart`, the sandbox has the new one";
+
 /// Serves one local image to one guest. Requests may be handled by several threads at once.
 #[derive(Debug)]
 pub struct Server {
@@ -291,10 +294,7 @@ impl Server {
     fn report_read_error(&self, index: u32, error: ReadError) -> Errno {
         match error {
             ReadError::Changed => {
-                // A node that reads the files itself builds a new manifest at each boot.
-                let message = "changed on the laptop since the sandbox started: after `tow restart`, \
-                               the sandbox has the new one";
-                self.notify(index, message);
+                self.notify(index, CHANGED_NOTICE);
                 Errno::STALE
             }
             ReadError::Os(_) => {

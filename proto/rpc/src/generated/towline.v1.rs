@@ -1301,6 +1301,32 @@ pub mod control_plane_client {
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "SetIdleTimeout"));
             self.inner.unary(req, path, codec).await
         }
+        /// Binds the caller's sandboxes and run sets of a folder to its new path. A guest mounts the folder
+        /// there from its next boot on.
+        pub async fn rename_folder(
+            &mut self,
+            request: impl tonic::IntoRequest<::towline_proto::v1::RenameFolderRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::RenameFolderResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/RenameFolder",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "RenameFolder"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Returns the address of the ingress, which serves previews and the E2B API.
         pub async fn get_ingress(
             &mut self,
@@ -3120,6 +3146,15 @@ pub mod control_plane_server {
             request: tonic::Request<::towline_proto::v1::SetIdleTimeoutRequest>,
         ) -> std::result::Result<
             tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        >;
+        /// Binds the caller's sandboxes and run sets of a folder to its new path. A guest mounts the folder
+        /// there from its next boot on.
+        async fn rename_folder(
+            &self,
+            request: tonic::Request<::towline_proto::v1::RenameFolderRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::RenameFolderResponse>,
             tonic::Status,
         >;
         /// Returns the address of the ingress, which serves previews and the E2B API.
@@ -5365,6 +5400,54 @@ pub mod control_plane_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SetIdleTimeoutSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/towline.v1.ControlPlane/RenameFolder" => {
+                    #[allow(non_camel_case_types)]
+                    struct RenameFolderSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::RenameFolderRequest,
+                    > for RenameFolderSvc<T> {
+                        type Response = ::towline_proto::v1::RenameFolderResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::RenameFolderRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::rename_folder(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RenameFolderSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -73,7 +73,12 @@ fn remote_node_gets_the_clients_tools_but_no_secrets() {
     let here = fleet.laptop.command("sh", &folder).args(["-c", script]).output().unwrap();
     let here = String::from_utf8(here.stdout).unwrap();
     assert_eq!(fleet.laptop.sh(&folder, script).ok().out(), here.trim());
-    check_replaced_files(&fleet.laptop, &folder, "--new");
+    fleet.laptop.tow_in(&folder, ["run", "--detach", "--", "sleep", "3600"]).finish(BOOT).ok();
+    check_replaced_files(&fleet.laptop, &folder, "tow restart");
+    fleet.laptop.sh(&folder, "echo kept >/var/tmp/state").ok();
+    fleet.laptop.tow_in(&folder, ["restart", "."]).finish(BOOT).ok();
+    let renewed = fleet.laptop.sh(&folder, "cat /var/tmp/state $HOME/.cargo/bin/changing").ok();
+    assert_eq!(renewed.out(), "kept\nnew-content-that-is-longer");
 }
 
 fn plant_secrets(home: &Path) {
