@@ -18,7 +18,6 @@ truncate -s 7G /nested.img
 mkfs.ext4 -q /nested.img
 mkdir -p "$place"
 mount -o loop /nested.img "$place"
-install -m 755 cloud-hypervisor /usr/local/bin/cloud-hypervisor
 mkdir -p "$place/xdg" "$place/tmp" "$place/home"
 mv cache "$place/xdg/towline"
 chown -R $user:$user "$place"
@@ -33,22 +32,26 @@ export TOWLINE_GUEST_AGENT=/opt/nested/towline-guest-agent-static
 export TOWLINE_LONG=1 TOWLINE_BIN_DIR=/opt/nested
 # Everything takes several times as long when nested.
 export TOWLINE_TEST_PATIENCE=4
-export TOWLINE_HELPER=/run/towline/helper.sock
 uname -r
-cloud-hypervisor --version
 as_user() {
   setpriv --reuid $user --regid $user --clear-groups "$@"
 }
-cat > helper.toml <<END
+if [ -e cloud-hypervisor ]; then
+  install -m 755 cloud-hypervisor /usr/local/bin/cloud-hypervisor
+  cloud-hypervisor --version
+  export TOWLINE_HELPER=/run/towline/helper.sock
+  cat > helper.toml <<END
 agent_uid = $user
 agent_gid = $user
 programs = ["/usr/local/bin/cloud-hypervisor"]
 END
-./towline-node-helper --config helper.toml > helper.log 2>&1 &
-for _ in $(seq 100); do
-  [ -S $TOWLINE_HELPER ] && break
-  sleep 0.1
-done
+  ./towline-node-helper --config helper.toml > helper.log 2>&1 &
+  for _ in $(seq 100); do
+    [ -S $TOWLINE_HELPER ] && break
+    sleep 0.1
+  done
+fi
+
 # Runs the benchmarks with $1 starts and $2 forks.
 benchmark() {
   # No helper, because the memory of other users' processes cannot be read.
@@ -143,6 +146,28 @@ part_checkpoints() {
   tow restore before
   inside "cd /var/tmp; grep -x cached file; n=\$(wc -l < numbers); [ \$n -ge $least ]; seq \$n | cmp - numbers"
   tow rm --force writer
+  tow down
+}
+
+# A laptop's embedded cluster, with QEMU and KVM and without the helper, boots, forks, hibernates and wakes.
+part_qemu() {
+  chown $user /dev/kvm
+  enter_project
+  export TOWLINE_WARM=off TOWLINE_ACCEL=kvm
+  tow() { as_user /opt/nested/tow "$@"; }
+  inside() { tow exec --no-sync "$1" -- sh -ec "$2"; }
+  tow image import /opt/nested/busybox busybox:1
+  tow create --quiet --no-sync --image busybox:1 --name first --cpus 1 --memory 256MiB --disk 1GiB
+  ls -l "/proc/$(pidof qemu-system-x86_64)/fd" | grep -q kvm-vcpu
+  grep -qw svm /proc/cpuinfo
+  inside first 'echo memory >/dev/shm/mark; busybox grep -w hypervisor /proc/cpuinfo; ! busybox grep -Eqw "svm|vmx" /proc/cpuinfo'
+  copy=$(tow fork first)
+  [ "$(inside "$copy" 'cat /dev/shm/mark')" = memory ]
+  tow rm --force "$copy"
+  tow sleep first
+  if pidof qemu-system-x86_64; then echo "error: a sleeping sandbox has a VMM" >&2; exit 1; fi
+  [ "$(inside first 'cat /dev/shm/mark')" = memory ]
+  tow rm --force first
   tow down
 }
 

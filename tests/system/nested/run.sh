@@ -1,19 +1,13 @@
 #!/bin/sh
-# Tests with a real Cloud Hypervisor on a machine without hardware virtualisation. It runs inside a
-# Towline sandbox whose emulated processor has AMD SVM, so KVM works there and Cloud Hypervisor can boot
-# real guests. The caller provides the Cloud Hypervisor binary:
+# Tests with KVM on a machine without hardware virtualisation. It runs inside a Towline sandbox whose
+# emulated processor has AMD SVM, so KVM works there and a VMM can boot real guests. The part `qemu` uses
+# this machine's QEMU. For the others, the caller provides the Cloud Hypervisor binary:
 #
 #   TOWLINE_CLOUD_HYPERVISOR=/path/to/cloud-hypervisor tests/system/nested/run.sh BIN_DIR PART...
 #
 # The parts are the functions in inside.sh. `bench` needs `make optimized-benches`, and the others
 # need `make test-guests`.
 set -eu
-vmm="${TOWLINE_CLOUD_HYPERVISOR:-}"
-if [ -z "$vmm" ]; then
-  echo "SKIPPED: no Cloud Hypervisor binary (TOWLINE_CLOUD_HYPERVISOR names none)"
-  exit 0
-fi
-[ -x "$vmm" ] || { echo "error: TOWLINE_CLOUD_HYPERVISOR is $vmm, which is not executable" >&2; exit 1; }
 here=$(cd "$(dirname "$0")" && pwd)
 bin=$(cd "$1" && pwd)
 shift
@@ -21,6 +15,13 @@ shift
 for part; do
   grep -q "^part_$part()" "$here/inside.sh" || { echo "error: inside.sh has no part $part" >&2; exit 1; }
 done
+vmm="${TOWLINE_CLOUD_HYPERVISOR:-}"
+if [ "$*" = qemu ]; then
+  vmm=""
+elif [ ! -x "$vmm" ]; then
+  echo "error: TOWLINE_CLOUD_HYPERVISOR must name the binary of Cloud Hypervisor" >&2
+  exit 1
+fi
 cache="${XDG_CACHE_HOME:-$HOME/.cache}/towline"
 qemu=$("$here/qemu.sh" "$cache/qemu-nested")
 export PATH="$qemu:$PATH"
@@ -28,7 +29,7 @@ echo "== nesting in $(qemu-system-x86_64 --version | head -n 1)" >&2
 
 cd "$here/../../.."
 tests=""
-if [ "$*" != bench ] && [ "$*" != checkpoints ]; then
+if [ "$*" != bench ] && [ "$*" != checkpoints ] && [ "$*" != qemu ]; then
   tests="node-agent end-to-end"
   # With --workspace and --test, crates get the same features as in the gate, and are not built again.
   built=$(cargo build --quiet --workspace --locked --test it --bin towline-benches --message-format json-render-diagnostics)
@@ -57,10 +58,15 @@ for test in $tests; do
     sed -n 's/.*"executable":"\([^"]*\)".*/\1/p')
   strip -o "$work/bring/$test-tests" "$found"
 done
-for name in tow towline-control-plane towline-node-agent towline-node-helper towline-benches; do
+for name in tow towline-control-plane towline-node-agent ${vmm:+towline-node-helper towline-benches}; do
   strip -o "$work/bring/$name" "$bin/$name"
 done
-cp "$vmm" "$work/bring/cloud-hypervisor"
+if [ -n "$vmm" ]; then
+  cp "$vmm" "$work/bring/cloud-hypervisor"
+else
+  . "$here/../../setup/machines.sh"
+  root="" busybox_image "$work/bring/busybox"
+fi
 cp "$bin/towline-guest-agent-static" "$here/inside.sh" "$here/../../setup/offline.sh" "$work/bring/"
 # The nested guests use the same guest kernel.
 cp -a "$cache/kernels" "$work/bring/cache/"
