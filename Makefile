@@ -84,8 +84,9 @@ peers:
 	@[ "$$(id -u)" != 0 ] || tests/setup/console.sh >/dev/null
 
 # Builds the static guest agent with profile $(1) and puts it beside the binaries of each profile in $(2).
+# $(3) selects further targets.
 define static_guest
-	$(STATIC) -p towline-guest-agent --profile $(1)
+	$(STATIC) -p towline-guest-agent --profile $(1) $(3)
 	@for to in $(2); do mkdir -p $(TARGET)/$$to && \
 	  cp -f $(TARGET)/$(GUEST_TRIPLE)/$(1)/towline-guest-agent $(TARGET)/$$to/.guest-agent.tmp && \
 	  mv -f $(TARGET)/$$to/.guest-agent.tmp $(TARGET)/$$to/towline-guest-agent-static || exit; done
@@ -94,8 +95,9 @@ endef
 guest:
 	$(call static_guest,guest,debug release optimized)
 
+# The tests' echo guest is built with it, so that their dependencies are compiled once.
 guest-dev:
-	$(call static_guest,guest-dev,debug)
+	$(call static_guest,guest-dev,debug,--bins -p towline-streams --example echo_guest)
 
 optimized: setup guest
 	cargo build --profile optimized $(BINARIES)
@@ -110,7 +112,6 @@ test-build:
 
 # The guests and the kernel that tests boot. Tests have no network, so the kernel is downloaded here.
 test-guests: guest-dev test-build
-	$(STATIC) -p towline-streams --example echo_guest --profile guest-dev
 	$(TARGET)/debug/towline-node-agent prepare
 
 # What a machine that cannot run the servers can test, such as a Mac.
@@ -128,7 +129,8 @@ lint:
 	cargo fmt --all --check
 	tests/setup/lint-scripts.sh
 	tests/setup/console-build.sh lint
-	cargo clippy --quiet --workspace --all-targets -- -D warnings
+	/usr/bin/python3 tests/runner/lint.py
+	clippy-driver --edition 2024 --emit metadata --out-dir $(TARGET)/tmp -D warnings packaging/build.rs
 
 lint-terraform: test-build
 	@tests/system/terraform/lint.sh $(TARGET)/debug
@@ -136,7 +138,6 @@ lint-terraform: test-build
 manual:
 	/usr/bin/python3 tests/tidy/manual.py $(TARGET)/manual
 
-# With --examples, dependencies get the same features as under clippy, so they are not checked again.
 docs: manual
 	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" cargo doc --quiet --workspace --lib --examples --no-deps --document-private-items
 

@@ -47,7 +47,7 @@ jobs:
           fetch-depth: 0
       - uses: ./.github/actions/setup
       - uses: ./.github/actions/cloud-hypervisor
-        if: contains(matrix.shard, 'cloud-hypervisor') || startsWith(matrix.shard, 'nested/')
+        if: contains(matrix.shard, 'cloud-hypervisor') || (startsWith(matrix.shard, 'nested/') && matrix.shard != 'nested/qemu')
       - run: make test
       - uses: actions/upload-artifact@v4
         if: ${{ !cancelled() }}

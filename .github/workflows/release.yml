@@ -7,6 +7,29 @@ permissions:
   contents: read
 
 jobs:
+  test:
+    name: ${{ matrix.suite }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init
+      volumes:
+        - /tmp
+    strategy:
+      matrix:
+        suite: [gate, upgrade]
+    env:
+      CARGO_PROFILE_DEV_DEBUG: "false"
+      SUITE: ${{ matrix.suite }}
+    steps:
+      # The upgrade suite builds earlier releases.
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+      - uses: ./.github/actions/setup
+      - run: make test
+
   build:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
@@ -44,7 +67,7 @@ jobs:
       - run: sh install.sh && ~/.local/bin/tow doctor --self-test
 
   publish:
-    needs: macos
+    needs: [test, macos]
     runs-on: ubuntu-24.04
     permissions:
       contents: write

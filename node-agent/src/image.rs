@@ -310,7 +310,10 @@ impl Images {
                 return Ok(());
             }
             let current = dir.record().map(|record| record.image_digest).unwrap_or_default();
-            let Some(newer) = remote.fetch_newer_manifest(&current).await else { return Ok(()) };
+            let Some(newer) = remote.fetch_newer_manifest(assignment.generation, &current).await
+            else {
+                return Ok(());
+            };
             let next = own.with_extension("next");
             let _ = fs::remove_file(&next);
             let replaced = keep(&newer, &next).and_then(|()| fs::rename(&next, &own));

@@ -1,12 +1,14 @@
 """Runs shards: their prerequisites, commands, Rust tests and scenarios, each as a timed step."""
+import contextlib
 import functools
 import os
 import shutil
 import signal
 import subprocess
 import sys
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import reports
@@ -37,6 +39,23 @@ def run_command(command: str, env: dict[str, str], minutes: float, skips: list[s
     return process.returncode == 0
 
 
+@contextlib.contextmanager
+def heartbeat(title: str) -> Iterator[None]:
+    """Repeats a step's title each minute in a log, where cargo and nextest show no progress bar."""
+    def repeat() -> None:
+        minutes = 0
+        while not sys.stdout.isatty() and not has_ended.wait(60):
+            minutes += 1
+            print(f"{title} ({minutes} min)", flush=True)
+
+    has_ended = threading.Event()
+    threading.Thread(target=repeat, daemon=True).start()
+    try:
+        yield
+    finally:
+        has_ended.set()
+
+
 class Executor:
     def __init__(self, table: Table, command_minutes: float = COMMAND_MINUTES) -> None:
         self.command_minutes = command_minutes
@@ -65,12 +84,16 @@ class Executor:
                     for name, value in shard.env.items()}
         env = defaults | self.env
         steps: list[Case] = []
+        missing = {name for name in shard.needs if self.table.prerequisites[name].install and not self.installed.get(name)}
+        count = len(missing) + len(shard.run) + bool(shard.rust) + bool(shard.scenarios)
 
         def step(name: str, action: Callable[[list[str]], bool]) -> bool:
-            print(f"== {shard.name}: {name}", flush=True)
+            title = f"== {shard.name}, step {len(steps) + 1} of {count}: {name}"
+            print(title, flush=True)
             began = time.monotonic()
             skips: list[str] = []
-            has_passed = action(skips)
+            with heartbeat(title):
+                has_passed = action(skips)
             steps.append(Case("step", name, time.monotonic() - began, None if has_passed else "failed",
                               output="".join(skips)))
             return has_passed
@@ -95,6 +118,7 @@ class Executor:
         print(f"== {shard.name}: minutes per step, with JUnit reports in {folder.relative_to(ROOT)}")
         for case in steps:
             print(f"{case.seconds / 60:6.1f}  {case.name}")
-        print(*lines, sep="\n")
+        passed = [case for case in cases if case.group != "step" and case.failure is None and case.skip is None]
+        print(*([f"PASSED  {len(passed):4} tests"] if passed else []), *lines, sep="\n")
         sys.stdout.flush()
         return has_passed

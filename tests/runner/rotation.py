@@ -1,12 +1,12 @@
-"""Records each shard's last pass on this machine, and chooses the shards that are due."""
+"""Records each shard's last pass on this machine, and the shards that are waiting for their turn."""
 import dataclasses
-import hashlib
 import json
 import os
+import subprocess
 import time
 from pathlib import Path
 
-from table import Shard
+from table import ROOT, Shard
 
 RECORDS = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "towline-tests/passes")
 
@@ -22,6 +22,14 @@ class Pass:
         return f"passed on {day} at {self.commit[:8]} in {self.minutes:.1f} min"
 
 
+@dataclasses.dataclass
+class Queue:
+    # The commit of the last rotation.
+    commit: str = ""
+    # The shards that failed, or were touched and did not fit, in the order in which they will run.
+    waiting: list[str] = dataclasses.field(default_factory=list)
+
+
 def record_path(shard: Shard) -> Path:
     return RECORDS / f"{shard.name.replace('/', '.')}.json"
 
@@ -33,19 +41,49 @@ def last_pass(shard: Shard) -> Pass | None:
         return None
 
 
-def record(shard: Shard, passed: Pass) -> None:
+def write(path: Path, value: Pass | Queue) -> None:
     RECORDS.mkdir(parents=True, exist_ok=True)
-    record_path(shard).write_text(json.dumps(dataclasses.asdict(passed)))
+    path.write_text(json.dumps(dataclasses.asdict(value)))
 
 
-def by_urgency(shards: list[Shard], passes: dict[str, Pass | None], commit: str) -> list[Shard]:
-    """Sorts shards by their last pass. Those without one come first, in an order that the commit decides."""
-    def key(shard: Shard) -> tuple[float, bytes]:
-        passed = passes[shard.name]
-        return passed.time if passed else 0, hashlib.sha256(f"{commit} {shard.name}".encode()).digest()
-
-    return sorted(shards, key=key)
+def read_queue() -> Queue:
+    try:
+        return Queue(**json.loads((RECORDS / "queue").read_text()))
+    except (OSError, ValueError, TypeError):
+        return Queue()
 
 
-def fits(shard: Shard, minutes: float) -> bool:
-    return shard.minutes is not None and shard.minutes <= minutes
+def write_queue(queue: Queue) -> None:
+    write(RECORDS / "queue", queue)
+
+
+def record(shard: Shard, passed: Pass | None) -> None:
+    """Records a pass, which ends a shard's wait, or a failure, which makes it first in line."""
+    queue = read_queue()
+    queue.waiting = [name for name in queue.waiting if name != shard.name]
+    if passed:
+        write(record_path(shard), passed)
+    elif shard.heavy:
+        queue.waiting.insert(0, shard.name)
+    write_queue(queue)
+
+
+def git(*words: str) -> list[str]:
+    """Returns the lines that git prints, or none if it fails."""
+    done = subprocess.run(["git", "-c", "core.quotePath=false", *words], cwd=ROOT, capture_output=True, text=True,
+                          check=False)
+    return done.stdout.splitlines() if done.returncode == 0 else []
+
+
+def current_commit() -> str:
+    return next(iter(git("rev-parse", "HEAD")), "unknown")
+
+
+def changed_paths(queue: Queue) -> list[str]:
+    """Returns the paths that differ from the last rotation. Without one, the change is what the upstream
+    branch lacks, or else the last commit."""
+    base = git("rev-parse", "--verify", f"{queue.commit}^{{commit}}")
+    if not base:
+        upstream = git("merge-base", "HEAD", "origin/main")
+        base = upstream if upstream and upstream != [current_commit()] else ["HEAD^"]
+    return git("diff", "--name-only", "--no-renames", *base)

@@ -1,5 +1,6 @@
-"""Runs a shard's scenarios with pytest. Each module has its own process, namespaces and clusters."""
+"""Runs a shard's scenarios with pytest. Each selection has its own process, namespaces and clusters."""
 import concurrent.futures
+import re
 import subprocess
 import time
 from pathlib import Path
@@ -15,16 +16,23 @@ DEADLINE = ["timeout", "--foreground", "--signal=INT", "--kill-after=2m", "45m"]
 
 def expand(selections: list[str]) -> list[str]:
     """Replaces `*` with all modules that are not named."""
-    others = sorted({path.stem for path in FOLDER.glob("test_*.py")} - set(selections))
+    others = sorted({path.stem for path in FOLDER.glob("test_*.py")} - set(" ".join(selections).split()))
     return [name for selection in selections for name in (others if selection == "*" else [selection])]
 
 
-def run_module(selection: str, env: dict[str, str], folder: Path) -> bool:
-    """Runs a selection such as `test_ssh` or `test_ssh Long InMicroVm`."""
-    module, *classes = selection.split()
-    path = FOLDER / f"{module}.py"
-    tests = [f"{path}::{name}" for name in classes] or [str(path)]
-    report = folder / f"{selection.replace(' ', '.')}.xml"
+def node_ids(selection: str) -> list[str]:
+    """Returns pytest's names for a selection such as `test_ssh Long InMicroVm test_git`."""
+    found = []
+    for part in re.split(r" (?=test_)", selection):
+        module, *classes = part.split()
+        path = FOLDER / f"{module}.py"
+        found += [f"{path}::{name}" for name in classes] or [str(path)]
+    return found
+
+
+def run_selection(selection: str, env: dict[str, str], folder: Path) -> bool:
+    tests = node_ids(selection)
+    report = folder / f"{selection.replace(' ', '.')[:200]}.xml"
     began = time.monotonic()
     done = subprocess.run([*DEADLINE, "/usr/bin/python3", "-m", "pytest", "--quiet", f"--junit-xml={report}", *tests],
                           env=env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
@@ -39,5 +47,5 @@ def run_module(selection: str, env: dict[str, str], folder: Path) -> bool:
 
 def run(shard: Shard, env: dict[str, str], folder: Path) -> bool:
     with concurrent.futures.ThreadPoolExecutor(shard.jobs) as pool:
-        results = list(pool.map(lambda selection: run_module(selection, env, folder), expand(shard.scenarios)))
+        results = list(pool.map(lambda selection: run_selection(selection, env, folder), expand(shard.scenarios)))
     return all(results)

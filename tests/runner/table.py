@@ -27,6 +27,8 @@ class Shard:
     about: str
     minutes: float | None = None
     needs: list[str] = dataclasses.field(default_factory=list)
+    paths: list[str] = dataclasses.field(default_factory=list)
+    required_by: list[str] = dataclasses.field(default_factory=list)
     env: dict[str, str] = dataclasses.field(default_factory=dict)
     run: list[str] = dataclasses.field(default_factory=list)
     rust: RustTests = dataclasses.field(default_factory=dict)
@@ -69,9 +71,9 @@ def shards_of(name: str, suite: dict[str, Any]) -> list[Shard]:
         return [Shard(name=name, **suite)]
     found = []
     for part, own in shards.items():
-        needs = suite.get("needs", []) + own.get("needs", [])
+        joined = {key: suite.get(key, []) + own.get(key, []) for key in ["needs", "paths"]}
         env = suite.get("env", {}) | own.get("env", {})
-        found.append(Shard(name=f"{name}/{part}", **(suite | own | {"needs": needs, "env": env})))
+        found.append(Shard(name=f"{name}/{part}", **(suite | own | joined | {"env": env})))
     return found
 
 

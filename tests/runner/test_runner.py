@@ -1,11 +1,12 @@
 """Tests of the runner itself."""
-import collections
 import os
+import subprocess
+import sys
 
 import pytest
 import reports
-import rotation
 import rust
+import scenarios
 import table
 from execution import Executor, run_command
 from reports import Case
@@ -80,24 +81,15 @@ def test_an_ignored_test_needs_a_suite_and_a_pattern_needs_a_test():
     assert errors("fast::boot") == ["no suite", "no test"]
 
 
-def rotated_shards():
-    return [shard for shard in table.load().shards if shard.heavy and rotation.fits(shard, 15)]
+def test_a_suite_that_was_asked_for_fails_if_it_cannot_run():
+    env = os.environ | {"TOWLINE_GPUS": ""}
+    done = subprocess.run([sys.executable, table.ROOT / "tests/runner", "run", "gpu"], env=env, check=False,
+                          capture_output=True, text=True)
+    assert done.returncode == 1 and "FAILED gpu: needs a GPU" in done.stdout
 
 
-def test_rotation_reaches_every_shard():
-    shards = rotated_shards()
-    passes = dict.fromkeys(shard.name for shard in shards)
-    for day in range(1, len(shards) + 1):
-        minutes_left = 15
-        for shard in rotation.by_urgency(shards, passes, f"commit {day}"):
-            if rotation.fits(shard, minutes_left):
-                minutes_left -= shard.minutes
-                passes[shard.name] = rotation.Pass(day, "", shard.minutes)
-    assert shards and all(passes.values())
-
-
-def test_without_records_the_commit_chooses():
-    shards = rotated_shards()
-    passes = dict.fromkeys(shard.name for shard in shards)
-    firsts = collections.Counter(rotation.by_urgency(shards, passes, str(commit))[0].name for commit in range(2000))
-    assert set(firsts) == set(passes)
+def test_modules_share_a_process_and_the_others_get_their_own():
+    assert [os.path.basename(name) for name in scenarios.node_ids("test_ssh A B test_git")] == [
+        "test_ssh.py::A", "test_ssh.py::B", "test_git.py"]
+    expanded = scenarios.expand(["test_ssh test_git", "*"])
+    assert "test_etc" in expanded and "test_git" not in expanded

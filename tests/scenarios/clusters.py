@@ -190,7 +190,20 @@ class Fleet:
         wait_for(f"the node to be {state}", lambda: states() == [state], 180)
 
 
-embedded, fleet = functools.cache(Embedded), functools.cache(Fleet)
+@functools.cache
+def embedded():
+    """Returns the embedded cluster that all modules in this process share."""
+    shared = Embedded()
+    harness.clients.append(shared)
+    return shared
+
+
+@functools.cache
+def fleet():
+    """Returns the fleet that all modules in this process share."""
+    shared = Fleet()
+    harness.clients.append(shared.operator)
+    return shared
 
 
 class Sandbox:

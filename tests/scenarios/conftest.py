@@ -49,6 +49,14 @@ def pytest_runtest_makereport() -> Generator[None, Any, None]:
         report.sections.append(("The ends of the logs", harness.log_tails()))
 
 
+@pytest.fixture(autouse=True, scope="module")
+def leaves_no_sandbox() -> Generator[None, None, None]:
+    """Removes a module's sandboxes, because the next module in this process shares its clusters."""
+    yield
+    for client in harness.clients:
+        client.remove_all()
+
+
 @pytest.fixture(autouse=True)
 def sync_misses_nothing() -> Generator[None, None, None]:
     """Fails a test in which a fresh scan found a change that sync had missed."""

@@ -20,6 +20,8 @@ CLONE_NEWNET = 0x40000000
 
 # Set by `session`: the folder of the binaries, the temporary directory, and its clean-up actions.
 binaries = root = cleanup = None
+# The users of the clusters that modules share.
+clients: list = []
 # What the tests have counted, by its name in the plural. The run prints it.
 counts: collections.Counter[str] = collections.Counter()
 

@@ -143,6 +143,7 @@ class OwnAgent(Case):
         self.agent("tool", "--rm")
         self.assertEqual(len(self.events("download")), 1)
 
+    @long_only
     def test_a_browser_reaches_the_login(self):
         self.tow("secret", "rm", "TOOL_KEY")
         script = "mkdir /w; curl -s http://login.corp.example >/w/callback; exec httpd -f -p 127.0.0.1:8123 -h /w"

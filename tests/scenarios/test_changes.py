@@ -84,6 +84,7 @@ class Changes(unittest.TestCase):
         self.check_stopped_and_kept(box, "egress")
         self.assertLess(int(box.sh("wc -c < /download")), 8 << 20)
 
+    @long_only
     def test_an_idle_sandbox_is_stopped_and_kept(self):
         box = self.sandbox('[egress]\nallow = ["*.corp.example"]')
         box.sh("echo kept > /file")

@@ -163,6 +163,7 @@ class Clients(unittest.TestCase):
         (network().folder / flag).touch()
         wait_for("the second event", lambda: received()[-1] == "second")
 
+    @long_only
     def test_a_websocket_streams_and_is_masked(self):
         request = ("GET /repos/acme/socket HTTP/1.1\r\nHost: api.forge.example\r\nUpgrade: websocket\r\n"
                    "Connection: Upgrade\r\nSec-WebSocket-Version: 13\r\nAuthorization: Bearer $TOKEN\r\n"

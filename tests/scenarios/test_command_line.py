@@ -3,7 +3,7 @@ import subprocess
 import unittest
 
 from clusters import embedded, fleet
-from harness import run, wait_for
+from harness import long_only, run, wait_for
 from network import unique
 
 
@@ -50,6 +50,7 @@ class CommandLine(unittest.TestCase):
         self.tow(*private, "--name", f"{self.name}-b", "--", "true")
         self.assertIn("several private copies", self.tow("apply", check=False).err)
 
+    @long_only
     def test_a_command_says_that_its_sandbox_was_stopped(self):
         command = embedded().command("exec", "--", "sh", "-c", "touch started; exec sleep 600")
         with subprocess.Popen(command, env=embedded().env, cwd=self.folder, stdin=subprocess.DEVNULL,
@@ -58,6 +59,7 @@ class CommandLine(unittest.TestCase):
             self.tow("stop")
             self.assertIn(f"sandbox {self.name} was stopped", running.communicate(timeout=60)[1])
 
+    @long_only
     def test_another_users_sandbox_must_be_named(self):
         project, operator = unique(), fleet().operator
         owner = fleet().user(project)

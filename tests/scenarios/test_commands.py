@@ -4,7 +4,7 @@ import subprocess
 
 import harness
 from clusters import fleet
-from harness import wait_for
+from harness import long_only, wait_for
 from mcp_client import Stdio
 from network import unique
 from test_http import Api, new_user
@@ -140,6 +140,7 @@ class Commands(Case):
         call("stop", exec_id=server["exec_id"])
         self.assertNotIn("sleep 1001", self.tow("top").out)
 
+    @long_only
     def test_a_fork_has_its_own_copy_of_each_command(self):
         server = self.serve(isolation="vm", memory="512m")
         fork = self.tow("fork").out
@@ -159,6 +160,7 @@ class OnAFleet(Case):
         self.folder({"a": "1\n"}, client=fleet().operator)
         self.addCleanup(self.client.remove_all)
 
+    @long_only
     def test_a_follower_and_the_stored_logs_outlast_the_node_agent(self):
         server = self.serve()
         follower = self.follow("logs", "-f", "--tail=1")

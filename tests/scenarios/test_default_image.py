@@ -10,7 +10,7 @@ from pathlib import Path
 import harness
 import images
 from clusters import Fleet
-from harness import run
+from harness import long_only, run
 from mcp_client import Stdio
 from network import network, unique
 from projects import SMALL, Project
@@ -80,6 +80,7 @@ class DefaultImage(unittest.TestCase):
         self.assertEqual((named.out, "default image" in named.err), ("a script for node: cargo", False))
         self.assertIn("it would be placed", project.tow("why", "--placement", *SMALL).out)
 
+    @long_only
     def test_the_projects_default_follows_the_flag_and_the_folder(self):
         operator, name = fleet().operator, unique()
         first, second = (f"{PLAIN}/{name}:{tag}" for tag in "12")
@@ -117,6 +118,7 @@ class DefaultImage(unittest.TestCase):
 
 
 class Architecture(unittest.TestCase):
+    @long_only
     def test_an_arm64_image_is_refused_before_its_upload_or_else_by_the_node(self):
         user = fleet().user(unique())
         stated = user.json("node", "inspect", "n1") + user.json("image", "inspect", "base:1")

@@ -50,6 +50,7 @@ class Settings(Case):
         project.tow("shell", input="true\n")
         self.assertEqual(project.read("log").split()[5:], ["start", "attach"])
 
+    @long_only
     def test_the_image_label_the_profile_and_the_mounts_apply(self):
         files = {"/home/dev/.profile": "echo greeting; PATH=/home/dev/tools:/bin; [ ! -e /tmp/later ] || . /tmp/later",
                  "/home/dev/tools/manager": "#!/bin/sh\necho managed", "/code/node_modules/left": "from the image"}
@@ -71,6 +72,7 @@ class Settings(Case):
         project.tow("restart")
         wait_for("the entrypoint", lambda: project.tow("exec", "--", "cat", "/entrypoint").out == "root\nroot")
 
+    @long_only
     def test_a_mount_never_moves_a_volume(self):
         shared = Project({"app/file": "kept"})
         mounts = [f"source=${{localWorkspaceFolder}},target={target},type=bind" for target in ["/data", "/other/app"]]
@@ -134,6 +136,7 @@ class Settings(Case):
 
 
 class Lifecycle(Case):
+    @long_only
     def test_servers_keep_running_and_block_nothing(self):
         ticks = "while echo tick >/dev/stderr; do echo >>/tmp/{}; sleep 0.1; done"
         project = project_with(postStartCommand=f"({ticks.format('started')}) &",

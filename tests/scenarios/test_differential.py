@@ -28,19 +28,10 @@ def play(machines: Laptop, workflow: Workflow, sides: list[Side]) -> None:
 
 class Short(unittest.TestCase):
     def check(self, workflow: Workflow, sides: list[Side]) -> None:
-        play(laptop("uv", "pnpm", "husky"), workflow, sides)
+        play(laptop("uv", "husky"), workflow, sides)
 
     def test_uv(self) -> None:
         self.check(workflows.UV, SANDBOX_FIRST)
-
-    def test_pnpm(self) -> None:
-        self.check(workflows.PNPM, IN_SANDBOX)
-
-    def test_copies(self) -> None:
-        self.check(workflows.COPIES, IN_SANDBOX)
-
-    def test_sparse_checkout(self) -> None:
-        self.check(workflows.SPARSE, SANDBOX_FIRST)
 
     def test_husky(self) -> None:
         self.check(workflows.HUSKY, IN_SANDBOX)

@@ -85,6 +85,7 @@ class Disks(unittest.TestCase):
         run("e2fsck", "-fn", disk)
         self.assertEqual(list(self.directory.glob(".new-*")), [])
 
+    @long_only
     def test_a_clean_disk_gains_a_journal_once(self) -> None:
         self.create("echo kept > /kept")
         self.assert_sound(self.disk)
@@ -120,6 +121,7 @@ class Disks(unittest.TestCase):
         self.stop()
         self.assert_sound(self.disk)
 
+    @long_only
     def test_a_disk_that_cannot_be_repaired_is_unchanged(self) -> None:
         self.create("true")
         with self.disk.open("r+b") as file:
@@ -146,6 +148,7 @@ class Disks(unittest.TestCase):
         refused = self.client.tow("start", self.name, check=False)
         self.assertIn("could not be repaired: a copy of it needs", refused.err)
 
+    @long_only
     def test_a_full_disk_starts_and_gains_its_journal_when_it_has_room(self) -> None:
         self.create("echo kept > /kept")
         remove_journal(self.disk)
@@ -186,6 +189,7 @@ class Disks(unittest.TestCase):
         found: dict[int, str] = processes(self.directory / ".new-repair-")
         return {pid: command for pid, command in found.items() if "qemu-system" in command}
 
+    @long_only
     def test_a_microvm_repairs_both_its_file_systems(self) -> None:
         script = "for root in /state /var/lib/docker; do mkdir -p $root/broken; echo kept > $root/kept; done"
         self.create(script, "--docker", image=engine_image(), isolation="vm")
@@ -228,6 +232,7 @@ class LoopDevices(unittest.TestCase):
         script = f"for kind in ext4 squashfs; do mkdir -p /$kind; {program} -o loop /$kind.img /$kind; cat /$kind/file; done"
         self.assertEqual(box.sh(script), "inside\ninside")
 
+    @long_only
     def test_images_are_mounted_and_keep_their_data_over_a_restart(self) -> None:
         box = self.create()
         self.mount(box)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import images
 from clusters import Sandbox, embedded
-from harness import run
+from harness import long_only, run
 from network import unique
 from projects import Project
 
@@ -53,6 +53,7 @@ class Etc(unittest.TestCase):
         files = [scratch / "etc" / it for it in NAMES]
         return name, {file.name: file.read_text() for file in files if file.exists()}
 
+    @long_only
     def test_generated_lines_are_no_changes(self):
         embedded().tow("image", "import", images.build("bare"), "bare:1")
         for name in [image(), "bare:1"]:
@@ -66,6 +67,7 @@ class Etc(unittest.TestCase):
             self.assertEqual(self.changes(box), [])
         self.assertEqual(self.save(box, "--squash")[1], {})
 
+    @long_only
     def test_git_s_settings_are_kept_and_saved_without_the_identity(self):
         box = self.create()
         script = "git config --system core.abbrev 12; git config --system --add include.path /more; /postinst"
@@ -84,6 +86,7 @@ class Etc(unittest.TestCase):
             self.assertEqual(files["hostname"], "builder\n")
         self.assertEqual(self.create("Bob", image=name).sh(settings).split(), ["cat", "12", "true", "Bob"])
 
+    @long_only
     def test_the_identity_outlasts_a_new_file_and_yields_to_its_settings(self):
         box = self.create()
         for script in ["rm gitconfig", "echo '[a]' >gitconfig", "echo '[b]' >new; mv new gitconfig"]:
@@ -119,6 +122,7 @@ class Etc(unittest.TestCase):
         self.assertEqual(box.sh("grep -c nameserver /etc/resolv.conf; stat -c %s /etc/machine-id /etc/hosts").split(),
                          ["1", "33", str(17 << 20)])
 
+    @long_only
     def test_a_fork_has_the_edits_and_its_own_names(self):
         box = self.create(isolation="vm")
         box.sh("git config --system core.abbrev 12; sed -i '$a 192.0.2.1 db' /etc/hosts; echo mine >/etc/machine-id")

@@ -2,7 +2,7 @@
 import unittest
 
 from clusters import embedded
-from harness import run
+from harness import long_only, run
 from network import network, unique
 
 
@@ -33,6 +33,7 @@ class Files(unittest.TestCase):
                  for folder in ["customer-data", ".github", "src"] for path in (self.root / folder).iterdir()}
         self.assertEqual(found, files | {"src/main": "changed\n"})
 
+    @long_only
     def test_a_hidden_file_that_git_tracks_gets_a_warning(self):
         self.folder('[files]\nhide = ["*.csv"]', {"list.csv": "private"})
         run("git", "init", "--quiet", self.root)

@@ -43,6 +43,7 @@ def check_restart(test, box):
 
 
 class Everywhere(unittest.TestCase):
+    @long_only
     def test_both_clusters_decide_alike_also_after_stop_and_start(self):
         for client in [embedded(), fleet().user(unique())]:
             box = corp_sandbox(client)
@@ -86,6 +87,7 @@ class Everywhere(unittest.TestCase):
             self.assertNotEqual(user.tow(*words, input="[egress]", check=False).returncode, 0, words)
         self.assertEqual(reached(), bounded)
 
+    @long_only
     def test_a_node_that_is_cut_off_keeps_the_policy_and_ends_allowances(self):
         box = corp_sandbox(fleet().user(unique()))
         good, bad = unique(), unique()
@@ -109,6 +111,7 @@ class Everywhere(unittest.TestCase):
         fleet().until_node_is("ready")
         self.assertEqual(network().events(containing=bad), [])
 
+    @long_only
     def test_the_value_is_in_no_file_and_survives_restarts(self):
         box = corp_sandbox(fleet().user(unique()))
         self.addCleanup(box.remove)

@@ -4,7 +4,7 @@ import subprocess
 
 import images
 from clusters import embedded
-from harness import run
+from harness import long_only, run
 from test_review import Project
 
 
@@ -66,6 +66,7 @@ class Git(Project):
         self.assertIn("refused", self.there("git commit --allow-empty -m new").err)
         self.assertEqual(self.here("git log -1 --format=%s"), "main")
 
+    @long_only
     def test_a_forks_refs_are_merged_by_value(self) -> None:
         self.there("git branch old; git pack-refs --all", isolation="vm")
         fork = f"{self.name}-fork"

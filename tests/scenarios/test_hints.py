@@ -5,6 +5,7 @@ import unittest
 
 from clusters import embedded, image
 from guides import Machine
+from harness import long_only
 from network import unique
 
 
@@ -44,6 +45,7 @@ class Hints(unittest.TestCase):
         self.assertEqual(self.advised(*run, "ll", code=127), ["type ll"])
         self.assertEqual(self.advised(*run, "own-linter", code=127), [".venv/bin/own-linter"])
 
+    @long_only
     def test_a_policy_takes_the_sizes_and_durations_of_flags(self):
         policy = embedded().policy('[limits]\nmemory = "0.25g"\nidle = "2H"\n')
         self.assertIn('memory = "256MiB"\nidle = "2h"', self.tow("policy", "show", policy).out)

@@ -5,7 +5,7 @@ import tomllib
 import unittest
 
 from clusters import embedded
-from harness import HERE, PYTHON, run, wait_for
+from harness import HERE, PYTHON, long_only, run, wait_for
 from network import network, unique
 
 ADDRESS = "11.77.0.5"
@@ -45,6 +45,7 @@ class HostLists(unittest.TestCase):
                 go mod download corp.example/large@v1.0.0; wc -c < go/pkg/mod/corp.example/large@v1.0.0/data""")
             self.assertEqual(int(size), 8 << 20)
 
+    @long_only
     def test_git_lfs_uploads_and_verifies_under_dev(self):
         oid = self.create("dev", image="local").sh(f"""
             cd $(mktemp -d); git init -q; git remote add origin https://github.com/acme/app.git

@@ -45,7 +45,7 @@ class Disk:
         self.path = path
         self.file = path.with_suffix(".img")
         path.mkdir()
-        run("mkfs.ext4", "-q", self.file, "64M")
+        run("mkfs.ext4", "-q", "-E", "lazy_journal_init", self.file, "4G")
         self.mount(self.attach())
         harness.cleanup.callback(run, "umount", "--lazy", path, check=False)
 
@@ -174,7 +174,9 @@ def play(test, isolation, rounds):
         found = laptop.sh("cat /var/tmp/state up; tool; pwd; cp up down")
         test.assertEqual(found.split(), ["kept", str(number), str(laptop.version), str(laptop.folder)])
         test.assertEqual((laptop.folder / "down").read_text(), f"{number}\n")
+        generation = laptop.client.json("inspect", "box")[0]["generation"]
         test.assertEqual(fetch_once(laptop), f"{number}\n")
+        test.assertEqual(laptop.client.json("inspect", "box")[0]["generation"], generation, "a second restart")
         test.assertEqual(len(laptop.daemons()), 1)
     test.assertEqual([(it["name"], it["folder_gone"]) for it in laptop.client.json("ls")], [("box", False)])
     laptop.tow("rm", "--force", "box")

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import images
 from clusters import embedded, fleet
-from harness import processes, run, wait_for
+from harness import long_only, processes, run, wait_for
 from network import unique
 
 DESCRIBE = """find . -mindepth 1 -type f | sort | xargs stat -c '%n %a %s %Y'
@@ -61,6 +61,7 @@ class InitialUpload(unittest.TestCase):
         self.assertFalse((self.root / ".tow-conflicts").exists())
         self.assert_agree(**shape)
 
+    @long_only
     def test_a_microvm_starts_with_the_folder_and_keeps_it_across_a_restart(self):
         self.folder(embedded())
         name = unique()
@@ -69,6 +70,7 @@ class InitialUpload(unittest.TestCase):
         self.client.tow("stop", name)
         self.assert_agree(isolation="vm")
 
+    @long_only
     def test_a_remote_node_writes_a_second_sandbox_from_its_chunk_store(self):
         self.folder(fleet().operator)
         for _ in range(2):
@@ -92,6 +94,7 @@ class InitialUpload(unittest.TestCase):
         self.assertEqual(self.sh(f"ls app.db*; {CHANGE_TIMES}").out, "app.db\napp.db-journal\n1")
         self.change_both_sides()
 
+    @long_only
     def test_a_start_that_waits_for_its_upload_survives_the_node_agent(self):
         self.folder(embedded())
         self.sh("true")
@@ -108,6 +111,7 @@ class InitialUpload(unittest.TestCase):
             self.assertEqual(ran.result().out, "ran")
         self.assert_agree()
 
+    @long_only
     def test_a_folder_that_exceeds_the_disk_is_an_error(self):
         self.folder(embedded())
         (self.root / "z").write_bytes(b"x" * (260 << 20))

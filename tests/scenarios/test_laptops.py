@@ -8,7 +8,7 @@ import unittest
 
 import harness
 from clusters import Client, fleet
-from harness import wait_for
+from harness import long_only, wait_for
 from network import unique
 
 
@@ -69,6 +69,7 @@ class SelfTest(unittest.TestCase):
 
 
 class Sleep(unittest.TestCase):
+    @long_only
     def test_a_jump_of_the_wall_clock_replaces_only_a_dead_link(self):
         [library] = glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
         client = fleet().user(unique())

@@ -12,7 +12,7 @@ import unittest
 
 from clusters import Embedded, embedded
 from guides import ESCAPES
-from harness import TIMEOUT, processes, run, wait_for
+from harness import TIMEOUT, long_only, processes, run, wait_for
 from network import unique
 
 
@@ -111,6 +111,7 @@ class Once(Case):
         self.assertEqual(discard([".mypy_cache"]), "")
         self.assertRegex(discard([".mypy_cache", "dist"]), r"discards ignored output: 1 ignored path .*\(dist\)")
 
+    @long_only
     def test_a_named_sandbox_does_not_take_over_but_a_new_one_does(self):
         self.tow("run", *self.client.flags(), "--", "touch", "/tmp/first")
         name = unique()

@@ -111,6 +111,7 @@ class Short(Monitored):
         sandbox.remove()
         self.assertGreaterEqual(metric(f'project_cpu_seconds_total{{project="{client.project}"'), row["cpu_ms"] / 1000)
 
+    @long_only
     def test_df_shows_operators_what_uses_the_space(self):
         client = self.user()
         operator = monitored().operator

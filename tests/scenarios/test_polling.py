@@ -6,7 +6,7 @@ import unittest
 from pathlib import Path
 
 from clusters import Embedded
-from harness import HERE, PYTHON, TIMEOUT, wait_for
+from harness import HERE, PYTHON, TIMEOUT, long_only, wait_for
 from network import unique
 
 POLLED = "the folder is polled"
@@ -43,6 +43,7 @@ class PortableCalls(unittest.TestCase):
         self.assertEqual((tow.returncode, out), (0, "edited"), err)
         return err
 
+    @long_only
     def test_hints_bring_edits_to_a_running_command(self) -> None:
         self.assertNotIn(POLLED, self.edit_during_a_command(portable().root / "work" / unique()))
 

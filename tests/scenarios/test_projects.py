@@ -3,6 +3,7 @@ import unittest
 
 import images
 from clusters import Client, Sandbox, embedded, fleet
+from harness import long_only
 from network import unique
 
 PRIVATE = '-H "Authorization: Bearer $KEY" https://api.forge.example/private'
@@ -56,6 +57,7 @@ class Projects(unittest.TestCase):
         self.assertLessEqual({"secret.put", "secret.delete", "policy.put", "policy.delete", "ceiling.put",
                               "sandbox.create", "sandbox.delete"}, self.audited())
 
+    @long_only
     def test_a_name_means_only_the_object_of_the_selected_project(self) -> None:
         operator, flag = self.operator, self.flag
         theirs = self.user.create()
@@ -78,6 +80,7 @@ class Projects(unittest.TestCase):
         self.assertEqual(self.user.json("disk", "ls") + self.user.json("ls"), [])
         self.assertEqual(Sandbox(operator, name).inspect()["id"], own["id"])
 
+    @long_only
     def test_an_image_gets_the_name_and_the_signature_of_the_selected_project(self) -> None:
         operator, flag = self.operator, self.flag
         [shared] = operator.json("image", "inspect", "base:1")
@@ -104,6 +107,7 @@ class Projects(unittest.TestCase):
         for line in LISTS:
             self.user.tow(*line.split(), self.flag)
 
+    @long_only
     def test_the_owner_of_an_embedded_cluster_manages_the_secrets_of_any_project(self) -> None:
         owner = embedded()
         owner.tow("project", "create", self.project)

@@ -65,6 +65,7 @@ class GitWork(Case):
         self.start(f"{script}; git checkout -qf; git update-ref refs/remotes/origin/main HEAD", "--rm")
         self.assertEqual(self.names(), [])
 
+    @long_only
     def test_a_repository_that_cannot_be_read_is_named(self):
         self.start("mkdir build; cp -r .git build/.git", image="base:1")
         self.assertIn("git is missing, or cannot read `build`", self.tow("rm", self.name).err)
@@ -129,7 +130,8 @@ class Sync(Case):
         api, path = Api.of(self.client), f"sandboxes/{self.name}"
         status, refusal = api.call("DELETE", path)
         self.assertEqual((status, refusal["reason"]), (409, "FAILED_PRECONDITION"))
-        self.root = self.root.rename(self.root.with_suffix(".moved"))
+        self.root.rename(self.root.with_suffix(".moved"))
+        self.root.mkdir()
         self.assertIn("its folder was moved", self.refused("rm", self.name))
         [warning] = api.ok("DELETE", f"{path}?force=true")["warnings"]
         self.assertIn("unapplied changes", warning)
@@ -144,6 +146,7 @@ class Sync(Case):
 
 
 class Forks(Case):
+    @long_only
     def test_a_fork_made_over_http_is_reviewed_and_protected(self):
         self.write({"edited": "1\n", "deleted": "1\n", "both": "1\n"})
         self.start("true", image="base:1", isolation="vm")

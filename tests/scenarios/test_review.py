@@ -129,6 +129,7 @@ class Review(Project):
         self.assertEqual(set(tree(self.root)), {"a", "b"})
         self.assertEqual(self.client.json("inspect", self.name)[0]["phase"], "stopped")
 
+    @long_only
     def test_guards_and_file_rules_hold(self):
         self.folder({".gitignore": "local/\n", "ci/job": "original", "hidden/list": "private", "a": "1"})
         self.write({"local/token": "private"})

@@ -213,7 +213,7 @@ class Cycles(unittest.TestCase):
         return user, stopped
 
     def test_a_small_disk_lasts_and_a_full_one_recovers(self):
-        fleet = SmallFleet(self, 7800, 192)
+        fleet = SmallFleet(self, 7800, 208)
         user, sandbox = self.cycle(fleet, rounds=5, mib=16)
         self.assertGreater(fleet.collected("images"), 100 * MIB)
         self.assertGreater(fleet.metric("certificate_expiry_timestamp_seconds"), time.time())

@@ -190,6 +190,7 @@ class Logins(unittest.TestCase):
         self.addCleanup(box.remove)
         return box
 
+    @long_only
     def test_a_login_is_the_same_as_under_sshd(self):
         box = self.create()
         box.sh("ssh-keygen -q -N '' -t ed25519 -f /tmp/key")

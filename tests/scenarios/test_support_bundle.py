@@ -9,6 +9,7 @@ from pathlib import Path
 
 import harness
 from clusters import Client, Embedded, Sandbox, fleet
+from harness import long_only
 from network import unique
 
 
@@ -106,6 +107,7 @@ class SupportBundle(unittest.TestCase):
         self.addCleanup(mark.touch)
         self.assertIn("not running", self.bundle(client, "--config-dir", etc)[1]["cluster"])
 
+    @long_only
     def test_a_member_needs_no_login_and_a_user_gets_only_their_view(self) -> None:
         machine = Client(unique())
         (machine.root / "control-plane.toml").symlink_to(fleet().root / "member.toml")

@@ -60,6 +60,7 @@ class Tokens(unittest.TestCase):
             self.assertIn("was revoked", stream.communicate(timeout=harness.TIMEOUT)[0].decode())
         self.assertIn("was revoked", job.refusal("ls"))
 
+    @long_only
     def test_a_holder_and_its_user_share_a_folder_on_one_machine(self):
         user, name = embedded(), unique()
         folder = user.root / "work" / name

@@ -26,6 +26,11 @@ impl Health {
     pub fn is_ready(&self) -> bool {
         self.nodes.iter().any(|node| node.state() == v1::NodeState::Ready)
     }
+
+    /// Returns the number of times that the embedded node has registered.
+    pub(super) fn node_epoch(&self) -> u64 {
+        self.nodes.iter().filter(|node| node.embedded).map(|node| node.epoch).sum()
+    }
 }
 
 /// Queries the health of the running cluster.

@@ -140,9 +140,11 @@ async fn run_node(
         ensured = kernel::ensure(layout, |step| reporter.step(step)) => ensured?,
         _ = stopping.wait_for(|stop| *stop) => return Ok(()),
     }
+    // After a crash or a power cut, the node of the last run still counts as ready.
+    let earlier_epoch = health::query(&mut admin).await?.node_epoch();
     reporter.step("starting the node agent");
     let watching = async {
-        wait_node(layout, &mut admin, node_exits, reporter).await?;
+        wait_node(layout, &mut admin, earlier_epoch, node_exits, reporter).await?;
         reporter.line("ready");
         on_ready();
         loop {
@@ -204,6 +206,7 @@ async fn wait_member(layout: &Layout, exits: &watch::Sender<u32>) -> anyhow::Res
 async fn wait_node(
     layout: &Layout,
     admin: &mut Admin,
+    earlier_epoch: u64,
     exits: &watch::Sender<u32>,
     reporter: &Reporter,
 ) -> anyhow::Result<()> {
@@ -211,7 +214,7 @@ async fn wait_node(
     let mut reported = false;
     loop {
         let error = match health::query(admin).await {
-            Ok(health) if health.is_ready() => return Ok(()),
+            Ok(health) if health.is_ready() && health.node_epoch() > earlier_epoch => return Ok(()),
             Ok(_) => anyhow::anyhow!("the node has not registered yet"),
             Err(error) => error,
         };

@@ -59,7 +59,11 @@ async fn rename(client: &Client, from: v1::Folder, folder: &ProjectFolder) -> Re
         if (has_guest || found.sleep.is_some()) && old != folder.path {
             state::mark_moved(found, &folder.path)?;
         }
-        volumes::follow_move(&found.id, &old, &folder.path)?;
+        volumes::follow_move(
+            &state::directory(&found.id)?.join(volumes::RECORD),
+            &old,
+            &folder.path,
+        )?;
     }
     if !sandboxes.is_empty() {
         match client
@@ -96,6 +100,7 @@ fn copy_records(old: &Path, new: &Path) -> Result<()> {
     for extension in ["", "toml", "volumes"] {
         copy(&from.with_extension(extension), &to.with_extension(extension))?;
     }
+    volumes::follow_move(&to.with_extension("volumes"), old, new)?;
     let from = towline_sync::folder_state(old).map_err(Failure::other)?;
     let to = towline_sync::folder_state(new).map_err(Failure::other)?;
     for entry in fs::read_dir(from).into_iter().flatten().flatten() {

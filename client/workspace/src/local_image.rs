@@ -7,7 +7,6 @@
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 use std::{fs, io};
 
 use towline_daemon::PREVIOUS_MANIFEST;
@@ -75,13 +74,8 @@ pub fn is_exported(spec: &v1::SandboxSpec) -> bool {
 
 /// Returns whether each boot gives a sandbox this machine's current system.
 pub(crate) fn follows_this_machine(cluster: &Cluster, found: &v1::Sandbox) -> bool {
-    is_read_by_node(cluster, found) || has_manifest(found)
-}
-
-/// Returns whether a sandbox has the local image, and its node is on this machine.
-pub(crate) fn is_read_by_node(cluster: &Cluster, found: &v1::Sandbox) -> bool {
     let image = found.spec.as_ref().and_then(|spec| spec.image.as_ref()?.source.as_ref());
-    cluster.context() == EMBEDDED && matches!(image, Some(Source::Local(_)))
+    cluster.context() == EMBEDDED && matches!(image, Some(Source::Local(_))) || has_manifest(found)
 }
 
 /// Returns whether this machine exports its system to a sandbox.
@@ -96,11 +90,9 @@ pub(crate) async fn renew(
     stopped: &v1::Sandbox,
     reporter: &dyn Reporter,
 ) -> Result<()> {
-    // Saved memory needs the manifest that it had.
-    if stopped.sleep.is_some() || !has_manifest(stopped) {
+    if !has_manifest(stopped) {
         return Ok(());
     }
-    let began = SystemTime::now();
     let built = scan(reporter).await?;
     let manifest = manifest_of(&stopped.id)?;
     let in_use = stopped.observed.as_ref().map(|observed| observed.image_digest.clone());
@@ -113,7 +105,6 @@ pub(crate) async fn renew(
         replace(&built, &manifest)
     };
     tokio::task::spawn_blocking(replace).await?.context("could not store the new manifest")?;
-    state::mark_boot(stopped, began)?;
     // This ends the export of the old manifest, which the node would otherwise find first.
     export(cluster, std::slice::from_ref(stopped), reporter).await
 }

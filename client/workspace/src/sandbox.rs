@@ -5,7 +5,7 @@ pub(crate) mod sleep;
 mod waiting;
 
 use std::slice::from_ref;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use towline_proto::v1::{self, Desired, Phase};
 use towline_sdk::sandboxes::{describe, lost};
@@ -15,11 +15,13 @@ use crate::cluster::Cluster;
 use crate::error::{Failure, Result};
 use crate::folder::ProjectFolder;
 use crate::frontend::Reporter;
-use crate::local_image::{allow, export, is_read_by_node, renew};
+use crate::local_image::{allow, export, follows_this_machine, renew};
 use crate::{folder_move, select, state};
 use waiting::Status;
 
 pub use towline_sdk::sandboxes::{name, phase, reason};
+
+const ENDED_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Fails unless the sandbox is running. `action` is a past participle, such as `saved`.
 pub fn must_run(sandbox: &v1::Sandbox, action: &str) -> Result<(), Failure> {
@@ -113,6 +115,7 @@ pub async fn wake(
         sandbox = Box::pin(settle(cluster, sandbox, reporter)).await?;
     }
     if sandbox.wakes_on_use() && sandbox.desired() != Desired::Deleted {
+        Box::pin(prepare_boot(cluster, &sandbox, reporter)).await?;
         let waking = Box::pin(cluster.wake_sandbox(&sandbox)).await;
         let asleep = || format!("sandbox {} is asleep and could not be woken", name(&sandbox));
         let waking = Box::new(waking.map_err(|error| Failure::from(error).context(asleep()))?);
@@ -185,6 +188,21 @@ pub async fn ensure_running(
     Ok(running)
 }
 
+/// Waits until a sandbox that was listed as running is reported as ended, and returns that record. After a
+/// reboot of a node, its sandboxes are listed as running until it has reported them.
+pub(crate) async fn until_found_ended(cluster: &Cluster, listed: &v1::Sandbox) -> v1::Sandbox {
+    loop {
+        tokio::time::sleep(ENDED_POLL_INTERVAL).await;
+        if phase(listed) == Phase::Running
+            && let Ok(Some(now)) = cluster.sandbox_by_id(&listed.id).await
+            && now.generation == listed.generation
+            && phase(&now) == Phase::Stopped
+        {
+            return now;
+        }
+    }
+}
+
 /// Waits for the end of any move or restore, successful or not, and returns the record after it. A
 /// command that started earlier would be ended by it.
 pub async fn settle(
@@ -244,8 +262,27 @@ pub(crate) async fn request_start(
     stopped: &v1::Sandbox,
     reporter: &dyn Reporter,
 ) -> Result<v1::Sandbox> {
-    Box::pin(renew(cluster, stopped, reporter)).await?;
+    Box::pin(prepare_boot(cluster, stopped, reporter)).await?;
     Ok(cluster.set_desired(stopped, Desired::Running).await?)
+}
+
+/// If a sandbox's next start is a boot, records that it then has this machine's current system and the
+/// folder's current path.
+async fn prepare_boot(
+    cluster: &Cluster,
+    found: &v1::Sandbox,
+    reporter: &dyn Reporter,
+) -> Result<()> {
+    let has_guest = !matches!(phase(found), Phase::Stopped | Phase::Stopping | Phase::Failed);
+    if has_guest || found.memory_id != 0 {
+        return Ok(());
+    }
+    if follows_this_machine(cluster, found) {
+        let began = SystemTime::now();
+        renew(cluster, found, reporter).await?;
+        state::mark_boot(found, began)?;
+    }
+    state::unmark_moved(found)
 }
 
 /// Stops a sandbox, waits until it has stopped, and returns its new record.
@@ -285,24 +322,9 @@ pub async fn wait_running(
     sandbox: &v1::Sandbox,
     reporter: &dyn Reporter,
 ) -> Result<v1::Sandbox> {
-    let began = SystemTime::now();
     export(cluster, from_ref(sandbox), reporter).await?;
     let status = Status::new(describe(sandbox), reporter);
-    let running = status.during(cluster.wait_running(sandbox, &status)).await?;
-    if has_rebooted(sandbox, &running) {
-        state::unmark_moved(&running)?;
-        if is_read_by_node(cluster, &running) {
-            state::mark_boot(&running, began)?;
-        }
-    }
-    Ok(running)
-}
-
-/// Returns whether a sandbox that had started before has booted again between two of its records.
-fn has_rebooted(before: &v1::Sandbox, after: &v1::Sandbox) -> bool {
-    let was_down = matches!(phase(before), Phase::Stopped | Phase::Stopping | Phase::Failed);
-    let start = after.observed.as_ref().map(|observed| observed.start.as_str());
-    was_down && matches!(start, Some("cold" | "warm"))
+    Ok(status.during(cluster.wait_running(sandbox, &status)).await?)
 }
 
 /// Waits until a move or a restore has ended, and then until the sandbox runs if it is to run.

@@ -128,7 +128,14 @@ impl Session<'_> {
         let guest = Guest::of(frontend, self.cluster.clone(), found)?;
         let signalled =
             |signal| Finished { ended: Ended::Signalled(signal), published: Vec::new() };
-        let prepared = match signals.or(Box::pin(self.prepare(&guest, found))).await {
+        let preparing = async {
+            let ended = tokio::select! {
+                prepared = Box::pin(self.prepare(&guest, found)) => return prepared,
+                ended = Box::pin(sandbox::until_found_ended(self.cluster, found)) => ended,
+            };
+            Box::pin(self.prepare(&guest, &ended)).await
+        };
+        let prepared = match signals.or(Box::pin(preparing)).await {
             Ok(prepared) => prepared?,
             Err(signal) => return Ok(signalled(signal)),
         };

@@ -85,7 +85,7 @@ pub(crate) fn has_moved(found: &v1::Sandbox) -> bool {
     folder.is_some_and(|folder| marked().is_some_and(|path| path == folder.path))
 }
 
-/// Records that a sandbox has booted since its folder moved.
+/// Records that a sandbox boots with its folder at the current path.
 pub(crate) fn unmark_moved(found: &v1::Sandbox) -> Result<()> {
     if has_moved(found) {
         write(&directory(&found.id)?.join(MOVED_MARKER), b"")?;

@@ -9,8 +9,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use towline_proto::v1::{self, Desired, Phase};
-use towline_sdk::{human, processes};
+use towline_proto::v1::{self, Desired, Phase, StreamErrorCode};
+use towline_sdk::{ErrorKind, human, processes};
 
 use crate::cluster::Cluster;
 use crate::error::{Failure, Result, TOWLINE_FAILED};
@@ -88,7 +88,11 @@ async fn restart(
     // Another command may have restarted it, or it may have woken without its memory.
     let Some(cause) = cause(cluster, &running, argv) else { return Ok(running) };
     let guest = Guest::of(frontend, cluster.clone(), &running)?;
-    let is_idle = processes::stats(&guest, false).await.is_ok_and(|stats| stats.threads == 0);
+    let stats = processes::stats(&guest, false).await;
+    // After a reboot of this machine, the record can lag behind a guest that has gone.
+    let is_gone =
+        |error: &towline_sdk::Error| error.kind() == ErrorKind::Stream(StreamErrorCode::NotRunning);
+    let is_idle = stats.map_or_else(|error| is_gone(&error), |stats| stats.threads == 0);
     let _held = if is_idle {
         reporter.hint(format!("{cause}; restarting it with the same disk"));
         held

@@ -193,8 +193,16 @@ impl RemoteImage {
     }
 
     /// Like [`Self::fetch_manifest`], if the client soon offers another manifest than `current`.
-    pub(crate) async fn fetch_newer_manifest(&self, current: &str) -> Option<PathBuf> {
-        let digest = self.export.newer_manifest().await.filter(|new| new.to_string() != current)?;
+    pub(crate) async fn fetch_newer_manifest(
+        &self,
+        generation: u64,
+        current: &str,
+    ) -> Option<PathBuf> {
+        let digest = self
+            .export
+            .manifest_for_boot(generation)
+            .await
+            .filter(|new| new.to_string() != current)?;
         let fetched = self.cache_manifest(digest).await;
         fetched.inspect_err(|error| tracing::warn!(%error, "keeping the old manifest")).ok()
     }

@@ -74,6 +74,8 @@ struct Streams {
 #[derive(Debug)]
 struct ExportStream {
     manifest: Digest,
+    /// The sandbox's generation when the stream was opened.
+    generation: u64,
     ahead: Mutex<Prefetcher>,
     requests: mpsc::Sender<BlockRequest>,
 }
@@ -112,9 +114,10 @@ impl HostImageExports {
             Ok(manifest) => {
                 tracing::info!(%sandbox, %manifest, "a client exports its system");
                 let export = self.of(sandbox);
+                let generation = dir.record().map_or(0, |record| record.assignment.generation);
                 let LinkStream { reader, writer } = &mut stream;
                 tokio::select! {
-                    () = export.fetch_over(manifest, &open.profile, reader, writer) => return,
+                    () = export.fetch_over(manifest, generation, &open.profile, reader, writer) => return,
                     refused = until_refused(dir, epoch, open) => refused,
                     () = export.until_another_is_needed(manifest) => another_image(),
                 }
@@ -171,9 +174,16 @@ impl HostImageExport {
         }
     }
 
-    /// Like [`Self::manifest`], for a sandbox that can do with the manifest that it has.
-    pub(crate) async fn newer_manifest(&self) -> Option<Digest> {
-        timeout(RENEWAL_TIMEOUT, self.manifest()).await.ok()?
+    /// Returns the manifest that a client soon offers for the boot at this generation. An earlier stream
+    /// does not count: that of a killed daemon stays open until its link times out.
+    pub(crate) async fn manifest_for_boot(&self, generation: u64) -> Option<Digest> {
+        let offered = |streams: &Streams| {
+            let newest = streams.open.iter().rfind(|stream| stream.generation >= generation);
+            newest.map(|stream| stream.manifest)
+        };
+        let mut streams = self.streams.subscribe();
+        let waited = streams.wait_for(|streams| offered(streams).is_some());
+        offered(&*timeout(RENEWAL_TIMEOUT, waited).await.ok()?.ok()?)
     }
 
     /// Waits until a read needs another manifest than this one. The client offers that when it is refused.
@@ -248,6 +258,7 @@ impl HostImageExport {
     async fn fetch_over<R, W>(
         &self,
         manifest: Digest,
+        generation: u64,
         profile: &[LocalContentWanted],
         reader: &mut FrameReader<R>,
         writer: &mut FrameWriter<W>,
@@ -258,7 +269,12 @@ impl HostImageExport {
         let (requests, mut waiting) = mpsc::channel(IN_FLIGHT_MAX);
         let ahead = Mutex::new(Prefetcher::new(profile));
         self.streams.send_modify(|streams| {
-            streams.open.push(ExportStream { manifest, ahead, requests: requests.clone() });
+            streams.open.push(ExportStream {
+                manifest,
+                generation,
+                ahead,
+                requests: requests.clone(),
+            });
         });
         // Dropped before the pending requests, so that their retries do not pick this stream.
         let _open = StreamGuard { export: self, requests };
@@ -362,7 +378,7 @@ mod tests {
         let (read, write) = tokio::io::split(near);
         let (mut reader, mut writer) = (FrameReader::new(read), FrameWriter::new(write));
         let manifest = server.manifest().digest();
-        let node = export.fetch_over(manifest, &[], &mut reader, &mut writer);
+        let node = export.fetch_over(manifest, 1, &[], &mut reader, &mut writer);
         let (read, write) = tokio::io::split(far);
         let (mut reader, mut writer) = (FrameReader::new(read), FrameWriter::new(write));
         let daemon = async {

@@ -65,6 +65,7 @@ imitate_fedora_offline() {
 printf 'root:x:0:0::/root:/bin/sh\ndev:x:1000:1000::/home/dev:/bin/sh\n' >"$root/etc/passwd"
 printf 'root:x:0:\ndev:x:1000:\n' >"$root/etc/group"
 echo '127.0.0.1 localhost' >"$root/etc/hosts"
+install -D -m 644 /etc/ssl/certs/ca-certificates.crt "$root/etc/ssl/certs/ca-certificates.crt"
 install -d -m 700 -o 1000 -g 1000 "$root/home/dev"
 mkdir -p "$root/opt/towline" "$root/opt/tests"
 mount --bind "$root" "$root"

@@ -40,6 +40,8 @@ mke2fs -q -t ext4 -O ^has_journal project.ext4
 mount -o "loop=$device" project.ext4 work/project
 rmdir work/project/lost+found
 echo 'disk_mib = 1048576' > config/towline/node-agent.toml
+head -c 32 /dev/urandom | od -An -tx1 | tr -d ' \n' > config/backup.key
+chmod 600 config/backup.key
 tow up --detach
 
 mkdir -p run/rootfs/etc
@@ -50,7 +52,8 @@ umoci new --image run/layout:base
 tar -C run/rootfs -cf run/layer.tar etc
 umoci raw add-layer --image run/layout:base run/layer.tar
 tow image import run/layout base:1
-small="--quiet --isolation process --image base:1 --cpus 1 --memory 128m --disk 256m"
+shape="--quiet --image base:1 --cpus 1 --disk 256m"
+small="$shape --isolation process --memory 128m"
 
 # A sandbox with a synced folder and a file on its disk.
 cd work/project
@@ -82,6 +85,34 @@ tow access revoke leaver
 tow create $small --no-sync --name removed
 tow rm --force removed
 
+# A checkpoint that differs from its sandbox's disk, and a named disk.
+put() { echo "$1" > "$root/run/note" && tow cp "$root/run/note" "$2"; }
+tow disk create data --size 32m
+tow create $small --no-sync --name writer --disk-mount data:/data
+put 'from the named disk' writer:/data/note
+tow rm --force writer
+tow create $small --no-sync --name checkpointed
+put 'from the checkpoint' checkpointed:/etc/note
+tow checkpoint --sandbox checkpointed --name before
+put 'after the checkpoint' checkpointed:/etc/note
+tow stop checkpointed
+
+# A hibernated microVM.
+tow create $shape --isolation vm --no-sync --name sleeper --memory 192m
+put 'from the sleeper' sleeper:/etc/note
+tow sleep sleeper
+
+# The member takes a backup when it starts with a schedule. An encrypted backup does not compress, so it
+# comes before the ballast.
+tow down
+printf '[backup]\nkey_file = "%s"\ndirectory = "%s"\n' "$root/config/backup.key" "$root/backups" |
+  cat "$root/data/towline/control-plane.toml" - > "$root/run/member.toml"
+"$bin/towline-control-plane" --config "$root/run/member.toml" &
+timeout 120 sh -c 'until ls "$0"/*.manifest > /dev/null 2>&1; do sleep 1; done' "$root/backups"
+kill $!
+wait
+tow up --detach
+
 # A member writes a snapshot after 1,000 log entries that take 16 MiB.
 for _ in $(seq 1000); do tow image tag base:1 base:1 > /dev/null; done
 mkdir "$root/work/ballast"
@@ -104,5 +135,8 @@ finish
 trap 'rm -rf "$root"' EXIT
 unset LD_PRELOAD
 sleep 1
+
+# Saved memory is valid only until the host reboots, so no test could resume it. Its size is kept.
+find "$root/data" -path '*/memory/*' -type f -size +1M -exec sh -c 'size=$(stat -c %s "$0"); : > "$0"; truncate -s "$size" "$0"' {} ';'
 tar -C "$root" --sparse --exclude=data/towline/log --exclude='*.log' -c \
-  project.ext4 audit.jsonl config data state cache/images | zstd -19 -f -o "$out"
+  project.ext4 audit.jsonl backups config data state cache/images | zstd -19 --long -f -o "$out"

@@ -19,7 +19,7 @@ use crate::error::{Context as _, Failure, Result};
 use crate::state;
 
 /// The record's name in a sandbox's state directory.
-pub(super) const RECORD: &str = "volumes.toml";
+pub(crate) const RECORD: &str = "volumes.toml";
 const VERSION: u32 = 1;
 
 /// Maximum length of a volume's description.
@@ -227,9 +227,9 @@ pub(super) fn of_sandbox(sandbox_id: &[u8]) -> Result<Vec<Volume>> {
     load(&state::directory(sandbox_id)?.join(RECORD))
 }
 
-/// Gives new paths to the volumes that have moved with a sandbox's folder, inside it or beside it.
-pub(crate) fn follow_move(sandbox_id: &[u8], old: &Path, new: &Path) -> Result<()> {
-    let before = of_sandbox(sandbox_id)?;
+/// Gives new paths to the volumes of a record that have moved with a folder, inside it or beside it.
+pub(crate) fn follow_move(record: &Path, old: &Path, new: &Path) -> Result<()> {
+    let before = load(record)?;
     let mut all = before.clone();
     for volume in &mut all {
         let is_beside = !volume.host.starts_with(old);
@@ -244,7 +244,7 @@ pub(crate) fn follow_move(sandbox_id: &[u8], old: &Path, new: &Path) -> Result<(
         }
         volume.host = host;
     }
-    if all == before { Ok(()) } else { store(&state::directory(sandbox_id)?.join(RECORD), all) }
+    if all == before { Ok(()) } else { store(record, all) }
 }
 
 /// Returns the path that relates to `new` as `path` does to `old`.

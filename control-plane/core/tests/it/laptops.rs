@@ -108,7 +108,7 @@ fn create_in(world: &mut World, user: &str, path: &str) -> Vec<u8> {
     });
     let spec = Some(v1::SandboxSpec { image, folder: Some(folder(path)), ..Default::default() });
     let request = v1::CreateSandboxRequest { idempotency_key: world.key(), spec };
-    world.ask(user, Request::CreateSandbox(request)).map(sandbox).unwrap().id
+    world.ask(user, Request::CreateSandbox(request)).map(sandbox).expect("a sandbox").id
 }
 
 fn rename(world: &mut World, user: &str, from: &str, to: &str) -> Result<Answer, Refusal> {

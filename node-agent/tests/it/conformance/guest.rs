@@ -413,22 +413,11 @@ pub(crate) fn process() -> Option<Process> {
 
 /// Returns the static guest agent named by the environment, or builds it.
 pub(crate) fn guest_agent() -> PathBuf {
-    const TARGET: &str = "x86_64-unknown-linux-gnu";
-    if let Some(given) = std::env::var_os("TOWLINE_GUEST_AGENT") {
-        return given.into();
-    }
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let target_dir =
-        std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root.join("target"), PathBuf::from);
-    let built = Command::new(env!("CARGO"))
-        .current_dir(root)
-        .env("RUSTFLAGS", "-C target-feature=+crt-static")
-        .args(["build", "-q", "-p", "towline-guest-agent", "--profile", "guest-dev"])
-        .args(["--target", TARGET])
-        .status()
-        .unwrap();
-    assert!(built.success(), "building the guest agent: {built}");
-    target_dir.join(TARGET).join("guest-dev/towline-guest-agent")
+    let given = std::env::var_os("TOWLINE_GUEST_AGENT");
+    given.map_or_else(
+        || crate::vm_support::static_guests().join("towline-guest-agent"),
+        PathBuf::from,
+    )
 }
 
 /// Builds a layer from the host's shell, tools and their libraries, once per directory.

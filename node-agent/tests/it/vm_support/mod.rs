@@ -88,8 +88,13 @@ pub(crate) fn config() -> Option<QemuConfig> {
     Some(QemuConfig { cache_dir, kernel, initramfs, accel, starter, disk_limits })
 }
 
-/// Builds the static echo guest, which is quick when it is up to date.
 fn echo_guest() -> PathBuf {
+    static_guests().join("examples/echo_guest")
+}
+
+/// Builds the static guests as `make guest-dev` does, and returns their directory. Other arguments would
+/// compile their dependencies again.
+pub(crate) fn static_guests() -> PathBuf {
     const TARGET: &str = "x86_64-unknown-linux-gnu";
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let target_dir =
@@ -97,10 +102,11 @@ fn echo_guest() -> PathBuf {
     let built = Command::new(env!("CARGO"))
         .current_dir(root)
         .env("RUSTFLAGS", "-C target-feature=+crt-static")
-        .args(["build", "-q", "-p", "towline-streams", "--example", "echo_guest"])
+        .args(["build", "-q", "-p", "towline-guest-agent", "--bins"])
+        .args(["-p", "towline-streams", "--example", "echo_guest"])
         .args(["--profile", "guest-dev", "--target", TARGET])
         .status()
         .unwrap();
-    assert!(built.success(), "building the echo guest: {built}");
-    target_dir.join(TARGET).join("guest-dev/examples/echo_guest")
+    assert!(built.success(), "building the guests: {built}");
+    target_dir.join(TARGET).join("guest-dev")
 }

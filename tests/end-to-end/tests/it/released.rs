@@ -28,33 +28,93 @@ impl Drop for Mounted {
 
 #[test]
 fn data_of_release_476c286_opens_whole() {
-    opens_whole("476c286", "towline-released", "200", |_, _| {});
+    opens_whole("476c286", "towline-released", "200", &[], |_, _| {});
 }
 
 #[test]
 fn data_of_release_ff3057d6_opens_whole() {
-    opens_whole("ff3057d6", "towline-ff3057d6", "201", |cluster, project| {
-        let tow = |line: &str| cluster.tow(line.split(' ')).finish(SHORT).ok().out().to_owned();
-        assert!(tow("secret ls").contains("FORGE"));
-        assert!(tow("policy show corp").contains("forge.example"));
-        assert!(tow("access ls").contains("leaver"));
-        let events = tow("events in-snapshot");
-        assert!(events.contains("2026-09-"), "no event of the recording in: {events}");
-        tow("audit verify");
-        tow(&format!("audit verify {}", cluster.root().join("audit.jsonl").display()));
+    opens_whole("ff3057d6", "towline-ff3057d6", "201", &[], check_records);
+}
 
-        // Without an ancestor, the deleted branch would return.
-        let mut git = cluster.command("git", project);
-        Running::start(git.args(["branch", "-D", "old"]), None).finish(SHORT).ok();
-        cluster.tow_in(project, ["sync", "flush"]).finish(BOOT).ok();
-        let refs = tow("cp in-snapshot:.git/packed-refs -");
-        assert!(refs.contains("refs/heads/main") && !refs.contains("refs/heads/old"), "{refs}");
+#[test]
+fn data_of_release_85e693a1_opens_whole() {
+    let more = ["checkpointed", "sleeper"];
+    opens_whole("85e693a1", "towline-85e693a1", "202", &more, |cluster, project| {
+        check_records(cluster, project);
+        let tow = |line: &str| cluster.tow(line.split(' ')).finish(BOOT).ok();
+        tow("start checkpointed");
+        assert_eq!(read(cluster, "checkpointed", "/etc/note"), "after the checkpoint\n");
+        tow("restore before");
+        assert_eq!(read(cluster, "checkpointed", "/etc/note"), "from the checkpoint\n");
+        tow(
+            "create --name reader --no-sync --isolation process --image base:1 --disk 256m --disk-mount data:/data",
+        );
+        assert_eq!(read(cluster, "reader", "/data/note"), "from the named disk\n");
+        // Its memory is from another boot of the host, so it wakes from its disk.
+        assert_eq!(cluster.inspect("sleeper")["state"], "asleep");
+        tow("start sleeper");
+        assert_eq!(read(cluster, "sleeper", "/etc/note"), "from the sleeper\n");
+        check_backup(cluster);
     });
+}
+
+/// Restores the archive's backup, which replays its log and checks the state.
+fn check_backup(cluster: &Cluster) {
+    let root = cluster.root().display();
+    let config = cluster.root().join("restore.toml");
+    let text = format!(
+        "data_dir = \"{root}/restored\"\nlisten = \"127.0.0.1:1\"\nmember_name = \"embedded\"\n\
+         [backup]\nkey_file = \"{root}/config/backup.key\"\ndirectory = \"{root}/backups\"\n"
+    );
+    fs::write(&config, text).unwrap();
+    let member = |arguments: &[&str]| {
+        let mut command =
+            cluster.command(cluster.bin().join("towline-control-plane"), cluster.root());
+        command.arg("--config").arg(&config).args(arguments);
+        Running::start(&mut command, None).finish(BOOT).ok().out()
+    };
+    let listed: serde_json::Value =
+        serde_json::from_str(&member(&["list-backups", "--json"])).unwrap();
+    member(&["restore", listed["backups"][0]["name"].as_str().unwrap()]);
+    let recovered = member(&["recover", "--others-are-gone"]);
+    assert!(recovered.contains("FORGE"), "{recovered}");
+}
+
+/// Checks the secret, the policy, the user, the events, the audit log and the repository.
+fn check_records(cluster: &Cluster, project: &Path) {
+    let tow = |line: &str| cluster.tow(line.split(' ')).finish(SHORT).ok().out().to_owned();
+    assert!(tow("secret ls").contains("FORGE"));
+    assert!(tow("policy show corp").contains("forge.example"));
+    assert!(tow("access ls").contains("leaver"));
+    let events = tow("events in-snapshot");
+    assert!(events.contains("2026-09-"), "no event of the recording in: {events}");
+    tow("audit verify");
+    tow(&format!("audit verify {}", cluster.root().join("audit.jsonl").display()));
+
+    // Without an ancestor, the deleted branch would return.
+    let mut git = cluster.command("git", project);
+    Running::start(git.args(["branch", "-D", "old"]), None).finish(SHORT).ok();
+    cluster.tow_in(project, ["sync", "flush"]).finish(BOOT).ok();
+    let refs = tow("cp in-snapshot:.git/packed-refs -");
+    assert!(refs.contains("refs/heads/main") && !refs.contains("refs/heads/old"), "{refs}");
+}
+
+fn read(cluster: &Cluster, sandbox: &str, path: &str) -> String {
+    let copy = cluster.root().join("copy");
+    let _ = fs::remove_file(&copy);
+    cluster.tow(["cp", &format!("{sandbox}:{path}"), copy.to_str().unwrap()]).finish(SHORT).ok();
+    fs::read_to_string(copy).unwrap()
 }
 
 /// Checks what every archive holds, and then calls `check_more` with the project folder. `name` is
 /// the directory in `/tmp` that the archive was recorded in.
-fn opens_whole(release: &str, name: &str, device: &str, check_more: impl Fn(&Cluster, &Path)) {
+fn opens_whole(
+    release: &str,
+    name: &str,
+    device: &str,
+    more_sandboxes: &[&str],
+    check_more: impl Fn(&Cluster, &Path),
+) {
     if !rustix::process::geteuid().is_root() {
         skipped!("the `process` driver needs root");
     }
@@ -79,18 +139,12 @@ fn opens_whole(release: &str, name: &str, device: &str, check_more: impl Fn(&Clu
         names.sort();
         names
     };
-    assert_eq!(names(&["ls", "--json"]), ["in-log", "in-snapshot"]);
+    let mut sandboxes = [&["in-log", "in-snapshot"], more_sandboxes].concat();
+    sandboxes.sort_unstable();
+    assert_eq!(names(&["ls", "--json"]), sandboxes);
     assert_eq!(names(&["image", "ls", "--json"]), ["base:1", "saved:1", "tagged:1"]);
 
-    let read = |sandbox: &str, path: &str| {
-        let copy = cluster.root().join("copy");
-        let _ = fs::remove_file(&copy);
-        cluster
-            .tow(["cp", &format!("{sandbox}:{path}"), copy.to_str().unwrap()])
-            .finish(SHORT)
-            .ok();
-        fs::read_to_string(copy).unwrap()
-    };
+    let read = |sandbox, path| read(&cluster, sandbox, path);
     for name in ["in-log", "in-snapshot"] {
         cluster.tow(["start", name]).finish(BOOT).ok();
         assert_eq!(read(name, "/etc/greeting"), "from the layer\n");

@@ -31,11 +31,17 @@ fn a_cluster_is_upgraded_and_back_under_load() {
         laptop.tow(exec).finish(BOOT).ok().out()
     };
     exec("echo work > /kept; exec sleep 100000 > /dev/null 2>&1 &");
-    fleet.log_in_with("heir", "user", &["--user", "heir"]);
     fleet.log_in("ops", "operator");
-    let owner = laptop.inspect("kept")["owner"].as_str().unwrap().to_owned();
-    // No release can store this command.
-    let transfer = || laptop.tow(["access", "transfer", &owner, "heir", "kept"]).finish(SHORT);
+    // No release can store the command with which a sandbox follows its folder.
+    let folder = laptop.folder("before");
+    let flags = SMALL.iter().copied().filter(|flag| *flag != "--no-sync");
+    laptop
+        .tow_in(&folder, ["create", "--name", "bound"].into_iter().chain(flags))
+        .finish(BOOT)
+        .ok();
+    let renamed = folder.with_file_name("after");
+    std::fs::rename(&folder, &renamed).unwrap();
+    let follow = || laptop.tow_in(&renamed, ["inspect", "."]).finish(SHORT);
 
     let (over, count) = (AtomicBool::new(false), AtomicUsize::new(0));
     let made = std::thread::scope(|scope| {
@@ -88,7 +94,7 @@ fn a_cluster_is_upgraded_and_back_under_load() {
             laptop.tow(["member", "transfer", "m1"]).finish(SHORT);
             (fleet.leader() == "m1").then_some(())
         });
-        let refused = transfer().expect(1).err();
+        let refused = follow().expect(1).err();
         assert!(refused.contains("version"), "{refused}");
         replace("m3", None);
         // No new feature was used, so a rollback is possible.
@@ -109,8 +115,37 @@ fn a_cluster_is_upgraded_and_back_under_load() {
         });
     }
     assert_eq!(exec("cat /kept"), "work");
-    wait_for("the new command to be accepted", SHORT, || (transfer().code == 0).then_some(()));
-    assert_eq!(laptop.inspect("kept")["owner"], "heir");
+    wait_for("the new command to be accepted", SHORT, || (follow().code == 0).then_some(()));
+    assert_eq!(laptop.inspect("bound")["folder"], renamed.to_str().unwrap());
+}
+
+#[test]
+fn a_microvm_that_the_release_hibernated_wakes_with_its_memory() {
+    let Some(old) = std::env::var_os("TOWLINE_OLD_BIN_DIR").map(PathBuf::from) else {
+        skipped!("TOWLINE_OLD_BIN_DIR names no older binaries: make test-upgrade builds them");
+    };
+    let cluster = or_skip!(Cluster::prepare_in(&old)).with("TOWLINE_WARM", "off").with_own_images();
+    if cluster.tow(["sleep", "--help"]).finish(SHORT).code != 0 {
+        skipped!("this release has no sleep");
+    }
+    cluster.tow(["up", "--detach"]).finish(BOOT).ok();
+    or_skip!(Busybox::find()).import(&cluster);
+    let create =
+        "create --no-sync --name sleeper --image base:1 --cpus 1 --memory 256m --disk 256m";
+    cluster.tow(create.split(' ')).finish(BOOT).ok();
+    cluster
+        .tow(["exec", "sleeper", "--", "sh", "-c", "echo memory >/dev/shm/mark"])
+        .finish(BOOT)
+        .ok();
+    cluster.tow(["sleep", "sleeper"]).finish(BOOT).ok();
+    cluster.tow(["down"]).finish(BOOT).ok();
+
+    let new = |line: &str| {
+        let mut command = cluster.command(bin_dir().join("tow"), cluster.root());
+        Running::start(command.args(line.split(' ')), None).finish(BOOT).ok().out()
+    };
+    new("start sleeper");
+    assert_eq!(new("exec sleeper -- cat /dev/shm/mark"), "memory");
 }
 
 #[test]
