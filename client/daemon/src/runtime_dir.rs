@@ -121,6 +121,22 @@ impl RuntimeDir {
         Ok(env_vars::state_dir()?.join(format!("ports-{}.json", &hash.as_str()[..16])))
     }
 
+    /// Takes over the ports of the last daemon, which may have had another runtime directory. A daemon
+    /// with the lasting socket is the only one of its state directory.
+    pub(crate) fn inherit_ports(&self) -> io::Result<()> {
+        let Some(state) = self.lasting_socket().and_then(Path::parent) else { return Ok(()) };
+        let is_ports = |file: &fs::DirEntry| {
+            let name = file.file_name();
+            name.as_encoded_bytes().starts_with(b"ports-")
+                && file.path().extension() == Some("json".as_ref())
+        };
+        let files = fs::read_dir(state).into_iter().flatten().flatten().filter(is_ports);
+        match files.max_by_key(|file| file.metadata().and_then(|found| found.modified()).ok()) {
+            Some(newest) => fs::rename(newest.path(), self.ports().map_err(io::Error::other)?),
+            None => Ok(()),
+        }
+    }
+
     /// Returns the path of the lock file. Only the lock's holder may bind or unlink the socket.
     pub fn lock(&self) -> PathBuf {
         self.dir.join("daemon.lock")

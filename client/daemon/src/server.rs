@@ -123,6 +123,9 @@ async fn serve(
         tracing::warn!(%error, "could not raise the limit on descriptors");
     }
     let clusters = Arc::<Clusters>::default();
+    if let Err(error) = runtime_dir.inherit_ports() {
+        tracing::warn!(%error, "could not take over the last daemon's ports");
+    }
     let ports = Ports::new(Arc::clone(&clusters), runtime_dir.ports()?);
     ports.restore().await;
     let folders = Folders::new(Arc::clone(&clusters));
