@@ -43,7 +43,7 @@ def plan(executor: Executor) -> tuple[list[Shard], list[Shard]]:
     due = selection.unique([*selection.required(shards, changed), *waiting, *touched])
     passes = {shard.name: passed.time for shard in shards if (passed := rotation.last_pass(shard))}
     others = [shard for shard in shards if shard not in due]
-    return due, selection.overdue(others, passes, rotation.current_commit())
+    return due, selection.overdue(others, passes, time.strftime("%F", time.gmtime()))
 
 
 def rotate(executor: Executor, minutes: float) -> list[str]:

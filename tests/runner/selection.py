@@ -46,10 +46,11 @@ def touched(shards: list[Shard], changed: list[str], files: list[str]) -> list[S
     return [shard for *_, shard in sorted(ranked, key=lambda entry: entry[:2])]
 
 
-def overdue(shards: list[Shard], last_passes: dict[str, float], commit: str) -> list[Shard]:
-    """Sorts shards by their last pass. Those without one come first, in an order that the commit decides."""
+def overdue(shards: list[Shard], last_passes: dict[str, float], day: str) -> list[Shard]:
+    """Sorts shards by their last pass. Those without one come first, in an order that the day decides.
+    A machine that keeps no records thus reaches all of them, and a new commit does not change the plan."""
     def key(shard: Shard) -> tuple[float, bytes]:
-        return last_passes.get(shard.name, 0), hashlib.sha256(f"{commit} {shard.name}".encode()).digest()
+        return last_passes.get(shard.name, 0), hashlib.sha256(f"{day} {shard.name}".encode()).digest()
 
     return sorted(filter(fits, shards), key=key)
 

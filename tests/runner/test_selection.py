@@ -61,10 +61,10 @@ def test_a_failed_shard_is_first_in_line_until_it_passes(tmp_path, monkeypatch):
 def test_every_shard_that_fits_gets_its_turn():
     passes = {}
     for day in range(1, len(SHARDS) + 1):
-        passes |= {shard.name: day for shard in selection.within(selection.overdue(SHARDS, passes, f"commit {day}"))}
+        passes |= {shard.name: day for shard in selection.within(selection.overdue(SHARDS, passes, str(day)))}
     assert set(passes) == {shard.name for shard in SHARDS if selection.fits(shard)}
 
 
-def test_without_records_the_commit_chooses():
-    firsts = collections.Counter(selection.overdue(SHARDS, {}, str(commit))[0].name for commit in range(2000))
+def test_without_records_the_day_chooses():
+    firsts = collections.Counter(selection.overdue(SHARDS, {}, str(day))[0].name for day in range(2000))
     assert set(firsts) == {shard.name for shard in SHARDS if selection.fits(shard)}
