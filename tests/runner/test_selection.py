@@ -14,19 +14,17 @@ FILES = [str(path.relative_to(table.ROOT)) for folder in table.ROOT.iterdir() if
 COMMITS = tomllib.loads(Path(__file__).with_name("commits.toml").read_text())
 
 
-def chosen(changed, minutes=selection.MINUTES):
+def chosen(changed):
     here = [shard for shard in SHARDS if not {"cloud-hypervisor", "gpu", "internet"} & set(shard.needs)]
     due = selection.unique([*selection.required(here, changed), *selection.touched(here, changed, FILES)])
-    return [shard.name for shard in selection.within(due, minutes)]
+    return [shard.name for shard in selection.within(due)]
 
 
 @pytest.mark.parametrize("commit", COMMITS)
 def test_a_commit_runs_the_shards_that_can_notice_it(commit):
-    changed = COMMITS[commit]["changed"]
+    found = chosen(COMMITS[commit]["changed"])
     expected = COMMITS[commit]["runs"]
-    # Corrected minutes may move one of the later shards to the next run, but not the first.
-    assert set(expected) <= set(chosen(changed, 2 * selection.MINUTES))
-    assert set(expected[:1]) <= set(chosen(changed)) and bool(chosen(changed)) == bool(expected)
+    assert set(expected) <= set(found) and bool(found) == bool(expected), found
 
 
 @pytest.mark.parametrize("shard", SHARDS, ids=lambda shard: shard.name)
