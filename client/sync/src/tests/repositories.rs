@@ -76,11 +76,13 @@ fn describe(folder: &Path) -> String {
 }
 
 /// Describes the working files, and the settings, flags and status of every checkout among them.
+/// `core.ignoreCase` is left out, because it describes the file system and so differs between the sides.
 fn describe_layout(folder: &Path) -> String {
     let script = "export GIT_OPTIONAL_LOCKS=0
         find . -name .git -prune -o -name .tow -prune -o -print | sort
         for top in $(find . -name .git -prune | sort); do (
-            cd ${top%.git}; echo $top; git config --list; git ls-files -v --stage
+            cd ${top%.git}; echo $top; git config --list | grep -v ^core.ignorecase=
+            git ls-files -v --stage
             cat $(git rev-parse --git-path info/sparse-checkout) 2>/dev/null || true
             git status --porcelain=v2 --branch
         ) done";
