@@ -2,6 +2,7 @@
 //! forwards ports, syncs the changes back, and removes a temporary sandbox.
 
 mod auto_remove;
+mod deadline;
 mod start;
 
 use towline_proto::v1;
@@ -19,7 +20,8 @@ use crate::signal::Termination;
 use crate::sync::{self, hooks};
 use crate::workspace::Workspace;
 use crate::{blocked, ports, reported, review, sandbox, service, spec, state, system_update};
-use auto_remove::{CLEANUP_TIMEOUT, Findings, findings_without_sync};
+use auto_remove::{Findings, findings_without_sync};
+use deadline::cleanup_deadline;
 
 pub use start::{Readiness, resume, start};
 
@@ -70,8 +72,11 @@ pub async fn run(
     let mut findings = Findings::default();
     let finished = Box::pin(session.run(found, relay, &mut signals, &mut findings)).await;
     if workspace.options.remove {
-        let is_signalled = matches!(finished, Ok(Finished { ended: Ended::Signalled(_), .. }));
-        findings.apply(cluster, found, frontend, &mut signals, is_signalled).await;
+        let received = match finished {
+            Ok(Finished { ended: Ended::Signalled(signal), .. }) => Some(signal),
+            _ => None,
+        };
+        findings.apply(cluster, found, frontend, &mut signals, received).await;
     }
     drop(signals);
     if let Some(installer) = workspace.agent.as_ref().and_then(|agent| agent.installer.as_ref()) {
@@ -172,12 +177,16 @@ impl Session<'_> {
             Ok(ended @ (Ended::Exited(_) | Ended::OutputClosed)) if has_folder => {
                 hooks::wait(final_sync, signals).await.end(ended, reporter)
             }
-            Ok(Ended::Signalled(_))
+            Ok(Ended::Signalled(signal))
                 if workspace.options.remove && state != CommandState::NeverBegan =>
             {
                 // After a failure or a timeout the sandbox is kept, and that is reported.
-                if let Ok(Err(error)) = tokio::time::timeout(CLEANUP_TIMEOUT, final_sync).await {
-                    reporter.warning(format!("the last sync failed: {error:#}"));
+                let deadline = cleanup_deadline(Some(signal), async || signals.next().await);
+                tokio::select! {
+                    synced = final_sync => if let Err(error) = synced {
+                        reporter.warning(format!("the last sync failed: {error:#}"));
+                    },
+                    () = deadline => reporter.warning("the last sync did not finish in time"),
                 }
                 ended
             }

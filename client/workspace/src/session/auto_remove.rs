@@ -2,11 +2,10 @@
 //!
 //! Only this module acts on `remove_on_exit`. A sandbox that it retains stays until `tow rm`.
 
-use std::time::Duration;
-
 use towline_proto::v1;
 use towline_sdk::removal::FolderKind;
 
+use super::deadline::cleanup_deadline;
 use crate::cluster::Cluster;
 use crate::command::outcome::CommandState;
 use crate::error::Result;
@@ -17,9 +16,6 @@ use crate::placement::Placement;
 use crate::removal::{self, Facts, Intent, Loss, Outcome};
 use crate::signal::Termination;
 use crate::{sandbox, sync};
-
-/// Timeout for the final sync, and again for the removal, after a termination signal.
-pub(super) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The findings of a run about its sandbox.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -68,15 +64,15 @@ impl Findings {
 
     /// Removes the sandbox or prints why it is retained. Neither affects the exit code.
     ///
-    /// `found` is its record from before the command. `signalled` is true if a termination signal has
-    /// already arrived.
+    /// `found` is its record from before the command. `received` is the termination signal that has
+    /// already arrived, if any.
     pub(super) async fn apply(
         self,
         cluster: &Cluster,
         found: &v1::Sandbox,
         frontend: &dyn Frontend,
         signals: &mut Termination,
-        signalled: bool,
+        received: Option<i32>,
     ) {
         let name = sandbox::name(found);
         let mut facts = Facts::of(found.clone());
@@ -86,12 +82,7 @@ impl Findings {
         } else {
             facts.losses.extend(self.losses);
         }
-        let deadline = async {
-            if !signalled {
-                signals.next().await;
-            }
-            tokio::time::sleep(CLEANUP_TIMEOUT).await;
-        };
+        let deadline = cleanup_deadline(received, async || signals.next().await);
         let remove = async {
             let current = cluster.sandbox_by_id(&found.id).await;
             // A command that a move or a restore has ended may look finished.
