@@ -78,8 +78,8 @@ dist-tools:
 # The programs of other projects that the gate tests against.
 peers:
 	@tests/setup/otlp-receiver.sh >/dev/null
-	@tests/setup/terraform.sh >/dev/null || ! command -v micromamba >/dev/null
-	@tests/setup/supply-chain.sh >/dev/null || ! command -v micromamba >/dev/null
+	@tests/setup/optional.sh tests/setup/terraform.sh >/dev/null
+	@tests/setup/optional.sh tests/setup/supply-chain.sh >/dev/null
 	@[ "$$(id -u)" != 0 ] || tests/setup/container-images.sh busybox docker >/dev/null
 	@[ "$$(id -u)" != 0 ] || tests/setup/console.sh >/dev/null
 

@@ -9,6 +9,7 @@ SKIPPED = re.compile(r"^SKIPPED: (.*)$", re.MULTILINE)
 # The reason for a test that belongs to another suite starts like this.
 ELSEWHERE = "runs in "
 CAUSE_MAX = 1000
+NAMED_SKIPS_MAX = 10
 
 
 @dataclasses.dataclass(frozen=True)
@@ -49,12 +50,19 @@ def skip_reasons(case: Case) -> list[str]:
     return [case.skip] if case.skip is not None else SKIPPED.findall(case.output)
 
 
+def skip_lines(reason: str, names: list[str]) -> list[str]:
+    """Names the tests that were skipped for one reason. Without root there are hundreds, so many are counted."""
+    if len(names) > NAMED_SKIPS_MAX:
+        return [f"SKIPPED {len(names)} tests, which the JUnit reports name: {reason}"]
+    return [f"SKIPPED {name}: {reason}" for name in names]
+
+
 def summarize(cases: list[Case], accepted: list[str]) -> tuple[list[str], bool]:
-    """Returns a line for each failure and each skip, and whether there were only accepted skips."""
+    """Returns the lines that report failures and skips, and whether there were only accepted skips."""
     # A long log is often cut, so its end repeats the cause of each failure.
     problems = [f"FAILED {case.group} {case.name} {' '.join(case.failure.split())[:CAUSE_MAX]}".rstrip()
                 for case in cases if case.failure is not None]
-    lines = []
+    skipped: dict[str, list[str]] = {}
     elsewhere: dict[str, int] = {}
     for case in cases:
         for reason in skip_reasons(case):
@@ -62,8 +70,9 @@ def summarize(cases: list[Case], accepted: list[str]) -> tuple[list[str], bool]:
             if reason.startswith(ELSEWHERE):
                 elsewhere[reason] = elsewhere.get(reason, 0) + 1
             elif any(text in line for text in accepted):
-                lines.append(f"SKIPPED {line}")
+                skipped.setdefault(reason, []).append(case.name)
             else:
                 problems.append(f"FAILED {line}: provide that, or list the skip in tests/suites.toml")
+    lines = [line for reason, names in skipped.items() for line in skip_lines(reason, names)]
     lines += [f"NOT RUN {count:4} tests, each of which {reason}" for reason, count in sorted(elsewhere.items())]
     return lines + problems, not problems

@@ -72,6 +72,12 @@ def test_tests_of_other_suites_are_counted():
     assert has_passed and lines == ["NOT RUN    2 tests, each of which runs in the suite slow"]
 
 
+def test_many_skips_for_one_reason_take_one_line():
+    cases = [Case("", str(number), skip="needs root") for number in range(11)] + [Case("", "a", skip="needs KVM")]
+    lines, has_passed = reports.summarize(cases, ["needs"])
+    assert has_passed and lines == ["SKIPPED 11 tests, which the JUnit reports name: needs root", "SKIPPED a: needs KVM"]
+
+
 def test_an_ignored_test_needs_a_suite_and_a_pattern_needs_a_test():
     def errors(name):
         found = rust.table_errors(table.parse(TABLE), [rust.Test("crate", "", "", name, is_ignored=True)])

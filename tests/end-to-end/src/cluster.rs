@@ -45,6 +45,14 @@ impl Cluster {
         Self::prepare_in(&bin_dir())
     }
 
+    /// Like [`Self::prepare`], for a test that cannot do without `process` sandboxes.
+    pub fn prepare_for_processes() -> Result<Self, String> {
+        if !rustix::process::geteuid().is_root() {
+            return Err("the `process` driver needs root".to_owned());
+        }
+        Ok(Self::prepare()?.allowing("process"))
+    }
+
     /// Like [`Self::prepare`], with the binaries in `bin`.
     pub fn prepare_in(bin: &Path) -> Result<Self, String> {
         // Keep the path short, because it is a prefix of Unix socket addresses.
@@ -102,10 +110,11 @@ impl Cluster {
         self.variables.push((name, value.to_owned()));
     }
 
-    /// Allows sandboxes of this isolation. `process` needs root.
+    /// Allows sandboxes of this isolation. Without root, the cluster still has only microVMs.
     #[must_use]
     pub fn allowing(self, isolation: &str) -> Self {
-        if isolation == "process" { self.with("TOWLINE_ISOLATION_PROCESS", "1") } else { self }
+        let has_processes = isolation == "process" && rustix::process::geteuid().is_root();
+        if has_processes { self.with("TOWLINE_ISOLATION_PROCESS", "1") } else { self }
     }
 
     /// Makes `run` and `create` use `--isolation process`, for tests whose subject is not the VM.

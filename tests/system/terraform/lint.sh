@@ -8,8 +8,8 @@ checkout=$(cd "$(dirname "$0")/../../.." && pwd)
 . "$checkout/tests/setup/assert.sh"
 . "$checkout/tests/system/terraform/workspace.sh"
 if [ "$1" != --offline ]; then
-  if ! tools=$("$checkout/tests/setup/terraform.sh" providers); then
-    ! command -v micromamba >/dev/null || exit 1
+  tools=$("$checkout/tests/setup/optional.sh" "$checkout/tests/setup/terraform.sh" providers)
+  if [ -z "$tools" ]; then
     echo "SKIPPED: the checks of the Terraform modules need micromamba"
     exit 0
   fi

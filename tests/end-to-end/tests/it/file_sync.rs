@@ -17,7 +17,7 @@ impl Project {
     /// Creates a folder with these files, each containing `old`, and its sandbox `box`.
     fn new(files: &[&str]) -> Result<Self, String> {
         let busybox = Busybox::find()?;
-        let cluster = Cluster::prepare()?.allowing("process").with("TOWLINE_WARM", "off");
+        let cluster = Cluster::prepare_for_processes()?.with("TOWLINE_WARM", "off");
         cluster.configure_node("");
         cluster.tow(["up", "--detach"]).finish(BOOT).ok();
         busybox.import(&cluster);

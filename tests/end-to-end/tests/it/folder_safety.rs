@@ -22,7 +22,7 @@ struct Project {
 impl Project {
     fn new() -> Result<Self, String> {
         let busybox = Busybox::find()?;
-        let cluster = Cluster::prepare()?.allowing("process");
+        let cluster = Cluster::prepare_for_processes()?;
         cluster.configure_node("");
         cluster.tow(["up", "--detach"]).finish(BOOT).ok();
         busybox.import(&cluster);

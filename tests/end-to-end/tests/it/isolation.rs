@@ -79,10 +79,7 @@ fn process_sandbox_lifecycle() {
 /// A sandbox with an unresponsive guest agent is reported as `unknown` and left alone.
 #[test]
 fn sandbox_is_unknown_while_its_guest_agent_hangs() {
-    if !rustix::process::geteuid().is_root() {
-        skipped!("the `process` driver needs root");
-    }
-    let cluster = or_skip!(Cluster::prepare()).allowing("process");
+    let cluster = or_skip!(Cluster::prepare_for_processes());
     let busybox = or_skip!(Busybox::find());
     cluster.configure_node("guest_ping_s = 1\n");
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();

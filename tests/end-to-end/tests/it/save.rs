@@ -152,15 +152,9 @@ fn saved_image_matches_the_sandbox() {
     cluster.tow(gzip.into_iter().chain([out.to_str().unwrap()])).finish(SHORT).ok();
     check_with_other_tools(&out, &cluster.root().join("others"), &seen);
 
-    if !rustix::process::geteuid().is_root() {
-        println!("SKIPPED: the `process` driver needs root");
-        return;
-    }
     // A different node, driver and time give the same digest.
-    let there = or_skip!(Cluster::prepare())
-        .allowing("process")
-        .with("TOWLINE_WARM", "off")
-        .with_own_images();
+    let there =
+        or_skip!(Cluster::prepare_for_processes()).with("TOWLINE_WARM", "off").with_own_images();
     there.tow(["up", "--detach"]).finish(BOOT).ok();
     there.tow(["image", "import", folder.to_str().unwrap(), "base:1"]).finish(SHORT).ok();
     let there = SaveFixture(&there);

@@ -14,7 +14,7 @@ const OFFER: [&str; 8] =
 #[test]
 fn gangs_preemption_and_quotas_on_a_small_node() {
     let busybox = or_skip!(Busybox::find());
-    let cluster = or_skip!(Cluster::prepare()).allowing("process").with("TOWLINE_WARM", "off");
+    let cluster = or_skip!(Cluster::prepare_for_processes()).with("TOWLINE_WARM", "off");
     cluster.configure_node(NODE);
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
     busybox.import(&cluster);
