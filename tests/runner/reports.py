@@ -51,7 +51,7 @@ def skip_reasons(case: Case) -> list[str]:
 
 
 def skip_lines(reason: str, names: list[str]) -> list[str]:
-    """Names the tests that were skipped for one reason. Without root there are hundreds, so many are counted."""
+    """Names the tests that were skipped for one reason, or only counts them if there are many, as without root."""
     if len(names) > NAMED_SKIPS_MAX:
         return [f"SKIPPED {len(names)} tests, which the JUnit reports name: {reason}"]
     return [f"SKIPPED {name}: {reason}" for name in names]

@@ -162,7 +162,7 @@ class Alerts(BrowserTest):
         with self.filled("n1", free_bytes=0):
             self.check("TowlineNodeDiskPressure", "Node n1 is short of disk space", "tow df")
             # The node may have freed a few megabytes of its own since.
-            self.assertRegex(self.operator.tow("df").out, r"n1 +512 MiB .* (9\d|100)% +disk pressure")
+            self.assertRegex(self.operator.tow("df").out, r"n1 +512 MiB .* (98|99|100)% +disk pressure")
             self.assertRegex(self.operator.tow("node", "ls").out, r"n1 .* ready, disk pressure")
 
     def full_member(self):
