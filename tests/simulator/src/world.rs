@@ -181,8 +181,7 @@ impl World {
         while let Some((time, event)) = self.queue.pop() {
             self.now = time;
             self.events += 1;
-            let line = format!("{time} {event:?}");
-            self.trace = self.trace.rotate_left(7) ^ hash(line.as_bytes());
+            self.trace = self.trace.rotate_left(7) ^ hash(&time.to_le_bytes());
             self.handle(event)?;
             if self.now > end && self.events.is_multiple_of(256) && self.settled()? {
                 return Ok(self.report());
@@ -376,6 +375,7 @@ impl World {
             }
         }
         let digest = hash(&snapshot::encode(core.state()));
+        self.trace = self.trace.rotate_left(7) ^ digest;
         match self.agreed.insert(index, digest) {
             Some(other) if other != digest => {
                 Err(format!("members do not agree on the state at index {index}"))

@@ -160,7 +160,7 @@ impl Setup {
 /// The statistics of a successful run.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Report {
-    /// A hash of all events in order.
+    /// A hash of the times of all events and of the replicated states, in order. A refactoring keeps it.
     pub trace: u64,
     /// The number of events.
     pub events: u64,
