@@ -179,6 +179,7 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
 /// Whether guests can run virtual machines of their own with the host's KVM. That exposes KVM's most
 /// complex code, through which guests have escaped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[doc(hidden)] // internal
 pub enum Nesting {
     /// Guests see neither VMX nor SVM.
     #[default]

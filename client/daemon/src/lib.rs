@@ -37,7 +37,7 @@ pub const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "+6");
 /// Name of the host image's manifest in a sandbox's state directory.
 pub const MANIFEST: &str = "local.manifest";
 /// The name of the manifest that the node had before the last boot, next to [`MANIFEST`].
-#[doc(hidden)]
+#[doc(hidden)] // internal
 pub const PREVIOUS_MANIFEST: &str = "local.previous";
 
 /// Formats a port of a sandbox: `80`, or `53/udp`.

@@ -132,7 +132,7 @@ pub fn state_directory(sandbox_id: &[u8]) -> anyhow::Result<PathBuf> {
 }
 
 /// Returns the directory of the state that all sandboxes of a folder share.
-#[doc(hidden)]
+#[doc(hidden)] // internal
 pub fn folder_state(folder: &Path) -> anyhow::Result<PathBuf> {
     Ok(state_directory(&[])?.join(folder_state_name(folder)))
 }

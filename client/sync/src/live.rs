@@ -225,6 +225,7 @@ impl SyncHandle {
     }
 
     /// Like [`Self::request`], but compares fresh scans of both trees, and repairs what sync has missed.
+    #[doc(hidden)] // internal
     pub async fn verify(
         &self,
         options: SyncRequest,

@@ -126,6 +126,7 @@ impl Report {
 
     /// Returns those of [`Self::lines`] that describe a lasting condition, which every barrier finds
     /// again. An edit that has not reached the sandbox is none, because each command misses it.
+    #[doc(hidden)] // internal
     pub fn lasting_lines(&self) -> Vec<String> {
         let is_open_there = |path: &&TreePath| {
             let wait = self.waits.get(*path);
@@ -276,6 +277,7 @@ impl Report {
 }
 
 /// Returns the line about dependency directories that the local ones have replaced.
+#[doc(hidden)] // internal
 pub fn replaced_line(directories: &str) -> String {
     format!(
         "replaced in the sandbox: {directories} (changed on this machine, which discards the \

@@ -33,6 +33,7 @@ pub(crate) async fn sandboxes_of(
 
 /// Binds the sandboxes of the current folder to it if it has moved. For a command that does not depend
 /// on that, so a failure is only logged.
+#[doc(hidden)] // internal
 pub async fn follow_current(client: &Client) {
     if let Some(folder) = ProjectFolder::current()
         && let Err(error) = follow(client, &folder).await

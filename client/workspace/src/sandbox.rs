@@ -53,6 +53,7 @@ pub fn explain_unsupported(error: towline_sdk::Error, name: &str) -> Failure {
 /// The cause of the failure of [`find`] for an unknown id or name.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
+#[doc(hidden)] // internal
 pub struct NoSuchSandbox(String);
 
 /// Returns the sandbox with this id or name, or the current folder's for [`select::CURRENT`]. Fails if

@@ -42,6 +42,7 @@ pub(crate) fn can_be_default(found: &v1::Sandbox) -> bool {
 }
 
 /// Returns the ids of the sandboxes that [`folder_sandbox`] selects, one for each folder in `all`.
+#[doc(hidden)] // internal
 pub fn folder_defaults(all: &[v1::Sandbox]) -> BTreeSet<Vec<u8>> {
     let mut candidates: Vec<_> =
         all.iter().filter(|found| usable(found) && !state::is_fork(found)).collect();

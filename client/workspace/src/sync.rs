@@ -58,6 +58,7 @@ pub fn known_folder() -> Option<ProjectFolder> {
 }
 
 /// Returns whether a sandbox's folder was on this machine, and has been deleted, moved or replaced.
+#[doc(hidden)] // internal
 pub fn is_folder_gone(found: &v1::Sandbox) -> bool {
     let Some(spec) = &found.spec else { return false };
     let path = spec.folder.as_ref().map(|folder| std::ffi::OsStr::from_bytes(&folder.path));
@@ -94,6 +95,7 @@ impl Leased {
     }
 
     /// Returns the warning of [`before_command`], if the command starts without the latest edits.
+    #[doc(hidden)] // internal
     pub fn problem(&self) -> Option<&str> {
         self.problem.as_deref()
     }
@@ -144,6 +146,7 @@ pub async fn before(
 
 /// Like [`before`], but only warns if the sandbox's disk is full, because the command may free it. If
 /// it does not, the barrier after the command fails.
+#[doc(hidden)] // internal
 pub async fn before_command(
     guest: &Guest<'_>,
     found: &v1::Sandbox,

@@ -47,6 +47,7 @@ const TOPIC: &str = "system-update";
 
 /// Restarts the sandbox if this machine's programs or the folder's path have changed since it booted,
 /// and returns its current record. Running processes are ended only with the user's consent.
+#[doc(hidden)] // internal
 pub async fn follow(
     cluster: &Cluster,
     found: v1::Sandbox,

@@ -25,6 +25,7 @@ const CACHE_ENDINGS: &[&[u8]] = &[b".pyc", b".pyo", b".tsbuildinfo"];
 const INSTALLED: &[&[u8]] = &[b".venv", b"venv", b"node_modules"];
 
 /// Returns whether a path, with `/` between its components, is a cache or lies in one.
+#[doc(hidden)] // internal
 pub fn is_cache(path: &[u8]) -> bool {
     components(path).any(|name| {
         let is_hidden = name.starts_with(b".") || name.starts_with(b"__");
@@ -35,6 +36,7 @@ pub fn is_cache(path: &[u8]) -> bool {
 }
 
 /// Returns those of the ignored paths that are neither caches nor installed packages.
+#[doc(hidden)] // internal
 pub fn outputs(ignored: &[Vec<u8>]) -> Vec<&[u8]> {
     // A directory that ignores itself is listed by its entries.
     let tagged: Vec<&[u8]> = ignored.iter().filter_map(|path| path.strip_suffix(TAG)).collect();

@@ -83,6 +83,7 @@ impl Dependencies {
     }
 
     /// Returns the directory that a path is, or is in.
+    #[doc(hidden)] // internal
     pub fn containing(&self, path: &TreePath) -> Option<&TreePath> {
         let top = self.0.range::<TreePath, _>(..=path).next_back();
         top.filter(|top| path == *top || path.is_below(top))

@@ -127,6 +127,7 @@ impl Index {
     }
 
     /// Returns the paths whose files git assumes to be unchanged.
+    #[doc(hidden)] // internal
     pub fn assumed_unchanged(&self) -> impl Iterator<Item = &[u8]> {
         self.entries.iter().filter_map(|entry| {
             let flags = entry.staged.get(4 + self.id_size..)?.first_chunk()?;

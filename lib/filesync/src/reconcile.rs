@@ -96,6 +96,7 @@ pub fn reconcile(
 
 /// Like [`reconcile()`], for trees with dependency directories. `owner` returns the side whose version
 /// of an upload-only path stands, whatever the other side has done to it.
+#[doc(hidden)] // internal
 pub fn reconcile_with_owners(
     bases: &Nodes,
     laptop: &Nodes,

@@ -178,6 +178,7 @@ impl Root {
 
     /// Returns the inode and change time of a file of any type; `None` if it does not exist. Unlike
     /// its stamp, they tell a symlink or a directory from an earlier one whose inode it reuses.
+    #[doc(hidden)] // internal
     pub fn identity(&self, path: &TreePath) -> io::Result<Option<Stamp>> {
         let found = self
             .parent(path)

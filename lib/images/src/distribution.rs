@@ -121,9 +121,11 @@ impl Distribution {
 }
 
 /// The next step for a program with a [`known_fault`].
+#[doc(hidden)] // internal
 pub const UPDATE_ADVICE: &str = "update its package";
 
 /// Returns the known fault of the installed version of a package's program, if it has one.
+#[doc(hidden)] // internal
 pub fn known_fault(package: Package, program: &Path) -> Option<&'static str> {
     if package != Package::SquashfsTools {
         return None;
@@ -139,6 +141,7 @@ fn corrupts_sparse_files(mksquashfs_version: &str) -> bool {
 }
 
 /// Returns the next step on a host without `/dev/kvm`.
+#[doc(hidden)] // internal
 pub fn kvm_advice() -> &'static str {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     if release.to_ascii_lowercase().contains("microsoft") {

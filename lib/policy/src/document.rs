@@ -204,6 +204,7 @@ impl Document {
     ///
     /// Sizes and durations follow the grammar of all settings. One that an older member or node
     /// agent could not read is respelt, such as `1.5g` as `1536MiB`. The rest of the text stays.
+    #[doc(hidden)] // internal
     pub fn admit(text: &str) -> Result<Cow<'_, str>, DocumentError> {
         let body = without_bom(text);
         let written = DocumentText::parse(body).map_err(|error| DocumentError::new(body, error))?;

@@ -6,6 +6,7 @@ use std::time::Duration;
 /// A mistake in a duration. Each message follows the duration's text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[doc(hidden)] // internal
 pub enum DurationError {
     /// The text is not a sequence of numbers and units.
     #[error("is not a duration: use for example 90s, 30m, 2h or 1d")]
@@ -16,6 +17,7 @@ pub enum DurationError {
 }
 
 /// Parses a duration.
+#[doc(hidden)] // internal
 pub fn parse(text: &str) -> Result<Duration, DurationError> {
     if let Ok(seconds) = text.trim().parse() {
         return Ok(Duration::from_secs(seconds));
@@ -27,12 +29,14 @@ pub fn parse(text: &str) -> Result<Duration, DurationError> {
 }
 
 /// Parses the duration of a setting that can be disabled. `never` and `off` are `None`.
+#[doc(hidden)] // internal
 pub fn parse_or_never(text: &str) -> Result<Option<Duration>, DurationError> {
     let is_never = ["never", "off"].iter().any(|word| text.trim().eq_ignore_ascii_case(word));
     if is_never { Ok(None) } else { parse(text).map(Some) }
 }
 
 /// Returns a duration as a whole number of the largest unit that divides it, such as `90m`.
+#[doc(hidden)] // internal
 pub fn exact(duration: Duration) -> String {
     let seconds = duration.as_secs();
     if duration.subsec_nanos() > 0 {

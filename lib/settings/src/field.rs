@@ -10,11 +10,13 @@ use serde::de::{self, Deserializer, Unexpected, Visitor};
 use crate::{duration, size};
 
 /// Reads a size as mebibytes.
+#[doc(hidden)] // internal
 pub fn mebibytes<'de, D: Deserializer<'de>, T: From<u64>>(from: D) -> Result<T, D::Error> {
     from.deserialize_any(Unit::Mebibytes).map(T::from)
 }
 
 /// Reads a duration as seconds.
+#[doc(hidden)] // internal
 pub fn seconds<'de, D: Deserializer<'de>, T: From<u64>>(from: D) -> Result<T, D::Error> {
     from.deserialize_any(Unit::Seconds).map(T::from)
 }

@@ -17,11 +17,13 @@ use layout::Table;
 const QUOTED_MAX: usize = 80;
 
 /// Reads a TOML file like [`toml::from_str`], with advice if a key is unknown.
+#[doc(hidden)] // internal
 pub fn from_toml<T: DeserializeOwned>(text: &str) -> Result<T, Error> {
     toml::from_str(text).map_err(|error| explain::<T>(text, error))
 }
 
 /// Adds advice to the error of reading `text` as a `T`, if its cause is an unknown key.
+#[doc(hidden)] // internal
 pub fn explain<T: DeserializeOwned>(text: &str, error: Error) -> Error {
     match UnknownKey::of::<T>(text, &error) {
         Some(unknown) => Error::custom(format_args!("line {}: {unknown}", unknown.line)),
@@ -31,6 +33,7 @@ pub fn explain<T: DeserializeOwned>(text: &str, error: Error) -> Error {
 
 /// A key that its table does not have. It is displayed with advice, and without its line.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[doc(hidden)] // internal
 pub struct UnknownKey {
     /// The start of the key, without control characters.
     key: String,

@@ -6,6 +6,7 @@ const WORD_MAX: usize = 100;
 const ABBREVIATION_MIN: usize = 3;
 
 /// Returns the known word that `typed` most likely misspells, if there is one.
+#[doc(hidden)] // internal
 pub fn nearest<'a>(typed: &str, known: &[&'a str]) -> Option<&'a str> {
     let near = known.iter().filter_map(|word| Some((typos(typed, word)?, *word)));
     near.min_by_key(|(typos, _)| *typos).map(|(_, word)| word)

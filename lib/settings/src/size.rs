@@ -4,6 +4,7 @@
 /// A mistake in a size. Each message follows the size's text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[doc(hidden)] // internal
 pub enum SizeError {
     /// The text is not a number and a unit.
     #[error("is not a size: use for example 512m or 1.5g")]
@@ -17,6 +18,7 @@ pub enum SizeError {
 }
 
 /// Parses a size and returns bytes, rounded up.
+#[doc(hidden)] // internal
 pub fn parse(text: &str) -> Result<u64, SizeError> {
     let text = text.trim();
     let lower = text.strip_prefix('+').unwrap_or(text).to_ascii_lowercase();
@@ -42,6 +44,7 @@ pub fn parse(text: &str) -> Result<u64, SizeError> {
 }
 
 /// Returns a size as a whole number of the largest unit that divides it, such as `1536MiB`.
+#[doc(hidden)] // internal
 pub fn exact(bytes: u64) -> String {
     let units = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
     let unit = units.into_iter().find(|(_, shift)| bytes.trailing_zeros() >= *shift);

@@ -7,6 +7,7 @@ use std::os::fd::{AsFd, AsRawFd as _};
 /// Appends bytes to a terminal's input, as if they were typed.
 ///
 /// Linux refuses this if `dev.tty.legacy_tiocsti` is 0, as it is on recent distributions.
+#[doc(hidden)] // internal
 pub fn push_input(terminal: impl AsFd, bytes: &[u8]) -> io::Result<()> {
     for byte in bytes {
         let descriptor = terminal.as_fd().as_raw_fd();

@@ -22,6 +22,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(90);
 const MEMORY_MIB: u64 = 256;
 
 /// Runs the check with the configured driver, unless the kernel would have to be downloaded.
+#[doc(hidden)] // internal
 pub async fn microvm(config: &Config) -> Check {
     let wanted = config.clone();
     let prepared = tokio::task::spawn_blocking(move || {

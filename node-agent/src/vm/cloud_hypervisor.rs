@@ -148,6 +148,7 @@ impl CloudHypervisor {
     }
 
     /// Like [`Self::new`], with a choice of nested virtualisation.
+    #[doc(hidden)] // internal
     pub async fn with_nesting(
         config: CloudHypervisorConfig,
         nesting: Nesting,

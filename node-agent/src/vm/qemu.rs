@@ -111,6 +111,7 @@ impl Qemu {
     }
 
     /// Like [`Self::new`], with a choice of nested virtualisation.
+    #[doc(hidden)] // internal
     pub async fn with_nesting(
         config: QemuConfig,
         nesting: Nesting,

@@ -23,5 +23,6 @@ mod node_agent;
 mod node_core;
 mod node_helper;
 mod proto;
+mod release_85e693a1;
 mod release_ff3057d6;
 mod streams;

@@ -1,6 +1,7 @@
 //! Generates the committed code from `proto/schema`, for the `generate` binary and for the test
 //! that checks it is current. protox compiles the schema, so protoc is not needed.
 
+pub mod api;
 pub mod dependencies;
 mod graph;
 pub mod imports;

@@ -85,12 +85,14 @@ pub async fn explain(
 
 /// Adds a hint to the error of the command `argv` if it needs a shell. Unlike [`explain`], this needs
 /// neither the sandbox's record nor its folder.
+#[doc(hidden)] // internal
 pub fn explain_shell_line(error: Failure, argv: &[Vec<u8>]) -> Failure {
     let is_not_found = error::wanted_code(&error) == Some(NOT_FOUND);
     with_hint(error, shell_line::advice(argv).filter(|_| is_not_found))
 }
 
 /// Returns the program of this name on this process's `PATH`.
+#[doc(hidden)] // internal
 pub fn on_path(name: &Path) -> Option<PathBuf> {
     host::on_path(name)
 }

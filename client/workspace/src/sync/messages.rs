@@ -45,6 +45,7 @@ pub(super) fn new_output(
 }
 
 /// Describes all ignored output in the sandbox. Caches and installed packages are not output.
+#[doc(hidden)] // internal
 pub fn ignored_output(synced: &v1::FolderSynced) -> Option<String> {
     if synced.ignored_paths.is_empty() {
         // An older daemon sends only its summary.

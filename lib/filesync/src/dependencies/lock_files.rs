@@ -19,6 +19,7 @@ pub(super) enum Ecosystem {
 
 /// The lock file of one package manager.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[doc(hidden)] // internal
 pub struct LockFile {
     /// The file's name.
     pub name: &'static str,

@@ -13,6 +13,7 @@ use crate::path::TreePath;
 
 /// The sides that have changed a path, or any path of a directory, since its last upload.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[doc(hidden)] // internal
 pub struct Changes {
     /// The local directory has changed.
     pub local: bool,
@@ -24,6 +25,7 @@ pub struct Changes {
 
 /// The way in which the directories of one installation sync.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[doc(hidden)] // internal
 pub enum Treatment {
     /// The sandbox has changed nothing, so local changes are uploaded as they happen.
     Follow,
@@ -71,6 +73,7 @@ impl Changes {
 
 /// The time of a decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[doc(hidden)] // internal
 pub enum Moment {
     /// Before or after a command.
     Barrier,
@@ -99,6 +102,7 @@ fn is_same(a: Option<&Entry>, b: Option<&Entry>, equal: impl Fn(&Entry, &Entry) 
 
 /// The identity of the dependency directories that are valid only together.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[doc(hidden)] // internal
 pub enum Installation {
     /// The tree is itself a Python environment.
     Root,
@@ -122,6 +126,7 @@ impl Installation {
 
 /// Returns the dependency directory that contains a path: one that the client found, or one that an
 /// `up:` rule or an upload-only volume covers. `exists` reports local paths.
+#[doc(hidden)] // internal
 pub fn directory_of(
     path: &TreePath,
     ways: &DirectionRules,

@@ -38,6 +38,7 @@ impl Listing {
     }
 
     /// Returns whether a path exists, git ignores all of it, and no `.towignore` decides about it.
+    #[doc(hidden)] // internal
     pub fn is_generated(&mut self, root: &Root, path: &TreePath) -> io::Result<bool> {
         Ok(root.exists(path)?
             && self.query_rules(root, path, |rules| rules.is_in_towignore(path, true))?

@@ -55,6 +55,7 @@ pub enum Exclusion {
 /// Metadata of a synced path that does not reach the other side.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[doc(hidden)] // internal
 pub enum LostMetadata {
     /// The file has several names, which arrive as separate files.
     HardLinks,
@@ -115,7 +116,7 @@ impl Scan {
     }
 
     /// Returns the paths that have this kind of metadata.
-    #[doc(hidden)]
+    #[doc(hidden)] // internal
     pub fn losing(&self, metadata: LostMetadata) -> impl Iterator<Item = &TreePath> {
         self.lost_metadata.iter().filter(move |(_, lost)| **lost == metadata).map(|(path, _)| path)
     }

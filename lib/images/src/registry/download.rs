@@ -71,6 +71,7 @@ pub async fn download_url(text: &str, limit: u64) -> Result<Vec<u8>, PullError> 
 
 /// Returns the content of a URL, which must have this size and digest. The digest makes plain HTTP
 /// safe. `progress` gets the number of bytes so far.
+#[doc(hidden)] // internal
 pub async fn download_pinned(
     url: &str,
     size: u64,

@@ -1,5 +1,6 @@
 //! Integration tests of the repository layout. One binary, because each link costs seconds.
 
+mod api;
 mod dependencies;
 mod docs;
 mod generated;

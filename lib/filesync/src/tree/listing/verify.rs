@@ -13,6 +13,7 @@ use crate::tree::{Root, Scan, ScanOptions};
 impl Listing {
     /// Compares the listing with a fresh scan, and returns the number of changes that it had missed.
     /// The next refresh repairs the listing and returns their paths.
+    #[doc(hidden)] // internal
     pub fn verify(&mut self, root: &Root, keep: &dyn Fn(&TreePath) -> bool) -> io::Result<u64> {
         let Some(state) = &self.state else { return Ok(0) };
         let excludes = state.excludes.clone();
@@ -43,6 +44,7 @@ impl Listing {
 }
 
 /// Returns the paths whose entries differ between two listings, according to `differ`.
+#[doc(hidden)] // internal
 pub fn differing_paths(
     first: &BTreeMap<TreePath, Entry>,
     second: &BTreeMap<TreePath, Entry>,
@@ -57,6 +59,7 @@ pub fn differing_paths(
 
 /// Returns whether two entries differ in what `ls -l` shows. A new hard link, for example, changes
 /// only a file's change time.
+#[doc(hidden)] // internal
 pub fn differ_visibly(first: Option<&Entry>, second: Option<&Entry>) -> bool {
     fn visible(entry: &Entry) -> (Kind, u32, &[u8], Option<(u64, i64)>) {
         let content = (entry.stamp.size, entry.stamp.mtime_ns);
@@ -66,6 +69,7 @@ pub fn differ_visibly(first: Option<&Entry>, second: Option<&Entry>) -> bool {
 }
 
 /// Returns the digest of a listing. Two ends with the same digest know the same version of each path.
+#[doc(hidden)] // internal
 pub fn digest(entries: &BTreeMap<TreePath, Entry>) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new();
     let mut record = Vec::new();

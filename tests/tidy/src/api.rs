@@ -1,0 +1,66 @@
+//! Compares what the crates export with what the releases exported.
+//!
+//! `tests/compat` lists the released paths, and its build proves that they still resolve. Only the
+//! SDK and the protocol may export more as public API. Any other crate marks a new item as internal:
+//!
+//! ```ignore
+//! /// Returns the node's name.
+//! #[doc(hidden)] // internal
+//! pub fn name(&self) -> &str
+//! ```
+
+mod exports;
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+
+pub use self::exports::{Export, Exports, MARK};
+use crate::imports::read_sources;
+
+/// The crates whose new items are public API.
+pub const STABLE: [&str; 2] = ["towline_proto", "towline_sdk"];
+
+/// Returns the paths that the sources in `dir` import or name in a list of methods.
+pub fn released(dir: &Path) -> Result<BTreeSet<String>> {
+    let mut paths = BTreeSet::new();
+    for (file, text) in read_sources(dir)? {
+        let parsed = syn::parse_file(&text).with_context(|| format!("parsing {file}"))?;
+        collect(&parsed.items, &mut paths);
+    }
+    Ok(paths)
+}
+
+fn collect(items: &[syn::Item], paths: &mut BTreeSet<String>) {
+    for item in items {
+        match item {
+            syn::Item::Use(import) => {
+                let leaves = exports::leaves(&import.tree, Vec::new());
+                paths.extend(leaves.iter().map(|leaf| leaf.path.join("::")));
+            }
+            syn::Item::Mod(module) => {
+                module.content.iter().for_each(|(_, items)| collect(items, paths));
+            }
+            syn::Item::Macro(list) if list.ident.is_none() => {
+                let text = list.mac.tokens.to_string().replace(char::is_whitespace, "");
+                let Some((owner, methods)) = text.rsplit_once(':') else { continue };
+                let owner = owner.split('<').next().unwrap_or(owner);
+                paths.extend(methods.split(',').map(|method| format!("{owner}::{method}")));
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Returns the exports that are neither released nor marked as internal.
+pub fn unmarked<'a>(exports: &'a Exports, released: &BTreeSet<String>) -> Vec<&'a Export> {
+    // A released type can have several paths, and the lists name its methods by only one of them.
+    let is_released = |export: &&Export| released.contains(&export.path);
+    let methods = exports.all.iter().filter(|export| export.is_method).filter(is_released);
+    let known: BTreeSet<&str> = methods.map(|method| method.definition.as_str()).collect();
+    let is_new = |export: &&Export| {
+        !export.is_module && !is_released(export) && !known.contains(export.definition.as_str())
+    };
+    exports.all.iter().filter(is_new).filter(|export| !export.is_internal).collect()
+}
