@@ -247,7 +247,7 @@ async fn attach(
     let client =
         ExecClient::new(chosen.map(ExecId::to_vec).unwrap_or_default(), ExecMode::Attach(resume));
     let Err(error) = Box::pin(exec::run(guest, client, io)).await else { return Ok(()) };
-    let has_stopped = |found: v1::Sandbox| sandbox::phase(&found) == v1::Phase::Stopped;
+    let has_stopped = |found: v1::Sandbox| found.is_down() && !found.is_lost();
     if follow && guest.record().await.ok().flatten().is_some_and(has_stopped) {
         env.printer.note(error.to_string());
         return Ok(());

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use towline_proto::lifecycle::Lifecycle;
 use towline_proto::v1;
 use towline_sdk::{human, relocation, sleep};
 use towline_workspace::cluster::Cluster;
@@ -81,8 +82,8 @@ pub(crate) fn row(one: &v1::Sandbox) -> Vec<String> {
     ]
 }
 
-/// Formats the phase, with the reason for an unrequested stop: `stopped (timeout 2h)`. A move takes
-/// the place of the phase. Without a reason, a problem with checkpoints is shown.
+/// Formats the state, with the reason for an unrequested stop: `stopped (timeout 2h)`. A move shows
+/// its step. Without a reason, a problem with checkpoints is shown.
 pub(crate) fn status(one: &v1::Sandbox) -> String {
     if let Some(step) = relocation::describe(one) {
         return step;
@@ -92,13 +93,14 @@ pub(crate) fn status(one: &v1::Sandbox) -> String {
         let detail = storage::problem(one).unwrap_or_else(|| memory.to_owned());
         return format!("asleep ({})", human::shortened(&detail, MAX_REASON_CHARS));
     }
-    let phase = json::phase(one);
+    let state = one.lifecycle();
+    let name = state.name();
     let reason = sandbox::reason(one);
-    let ended = matches!(sandbox::phase(one), v1::Phase::Stopped | v1::Phase::Failed);
+    let ended = matches!(state, Lifecycle::Stopped | Lifecycle::Failed);
     let reason = Some(reason).filter(|reason| ended && !matches!(reason.as_str(), "" | "stopped"));
     match reason.or_else(|| storage::problem(one)) {
-        Some(reason) => format!("{phase} ({})", human::shortened(&reason, MAX_REASON_CHARS)),
-        None => phase,
+        Some(reason) => format!("{name} ({})", human::shortened(&reason, MAX_REASON_CHARS)),
+        None => name.to_owned(),
     }
 }
 

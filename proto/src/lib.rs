@@ -14,12 +14,12 @@ mod cause;
 pub mod command_log;
 #[doc(hidden)]
 mod compat;
-mod desired;
 pub mod durable;
 pub mod events;
 pub mod frame;
 pub mod ids;
 pub mod labels;
+pub mod lifecycle;
 pub mod limits;
 pub mod mux;
 pub mod process;

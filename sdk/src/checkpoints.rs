@@ -6,11 +6,11 @@ use tokio::time::Instant;
 use towline_proto::ids::CheckpointId;
 use towline_proto::reason::Reason;
 use towline_proto::v1::get_checkpoint_request::Which;
-use towline_proto::v1::{self, CheckpointKind, CheckpointState, Phase};
+use towline_proto::v1::{self, CheckpointKind, CheckpointState};
 
 use crate::rpc::call_storage;
 use crate::session::new_key;
-use crate::{Admin, Client, Error, ErrorKind, Progress, Result, human, sandboxes};
+use crate::{Admin, Client, Error, ErrorKind, Progress, Result, human};
 
 /// Interval between the checkpoints of a sandbox that is restored after the loss of its node.
 pub const DEFAULT_INTERVAL: Duration = Duration::from_secs(30);
@@ -53,7 +53,7 @@ pub fn describe_progress(checkpoint: &v1::Checkpoint) -> Option<String> {
 
 /// Chooses the checkpoint for a restore that names none, among those of the sandbox, oldest first.
 fn choose_default(sandbox: &v1::Sandbox, all: Vec<v1::Checkpoint>) -> Option<v1::Checkpoint> {
-    let needs_recovery = matches!(sandboxes::phase(sandbox), Phase::Lost | Phase::Unknown);
+    let needs_recovery = sandbox.is_lost() || sandbox.is_unreachable();
     let is_usable = |checkpoint: &v1::Checkpoint| {
         checkpoint.state() == CheckpointState::Ready
             && !matches!(checkpoint.kind(), CheckpointKind::BeforeRestore | CheckpointKind::Disk)
@@ -200,6 +200,8 @@ impl Admin {
 
 #[cfg(test)]
 mod tests {
+    use towline_proto::v1::Phase;
+
     use CheckpointKind::{Automatic, BeforeRestore, Manual, Move};
 
     use super::*;

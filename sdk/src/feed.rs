@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use towline_proto::events;
 use towline_proto::frame::{Frame, FrameKind};
+use towline_proto::lifecycle::{Lifecycle, PausedBy};
 use towline_proto::v1::{self, FeedEntry, FeedKind, stream_open::Kind};
 
 use crate::Result;
@@ -101,9 +102,7 @@ async fn collect(transport: &impl Transport, kind: Kind) -> Result<Vec<FeedEntry
 /// running, so it resumes after that has been set to paused and back.
 pub fn paused_by_rule(sandbox: &v1::Sandbox) -> Option<&str> {
     let observed = sandbox.observed.as_ref()?;
-    let is_held = observed.phase() == v1::Phase::Paused
-        && sandbox.desired() == v1::Desired::Running
-        && observed.cause_of_phase() == Some(v1::Cause::EventRule);
+    let is_held = sandbox.lifecycle() == Lifecycle::Paused(PausedBy::Rule);
     is_held.then_some(&observed.reason)
 }
 

@@ -38,6 +38,7 @@ pub mod projects;
 mod queue;
 pub mod relocation;
 pub mod removal;
+mod restart;
 mod rpc;
 pub mod run_sets;
 pub mod sandboxes;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
+use towline_proto::lifecycle::Lifecycle;
 use towline_proto::limits::{METADATA_BYTES_MAX, METADATA_ENTRIES_MAX};
 use towline_proto::v1::{self, Phase};
 
@@ -47,7 +48,7 @@ pub enum Filter {
         /// Its value; `None` for any.
         value: Option<String>,
     },
-    /// `state=STATE`, as [`views::state`] names it. Docker's `status` is a synonym.
+    /// `state=STATE`, as [`Lifecycle::name`] or [`views::state`] names it. Docker's `status` is a synonym.
     State(String),
     /// `name=TEXT`: a part of the name.
     Name(String),
@@ -71,7 +72,7 @@ impl Filter {
             state => state,
         };
         let phase = Phase::from_str_name(&format!("PHASE_{}", state.to_ascii_uppercase()));
-        if state != "asleep" && phase.is_none() {
+        if !Lifecycle::NAMES.contains(&state.as_str()) && phase.is_none() {
             return Err("expected a state, such as `running`, `asleep` or `stopped`".into());
         }
         Ok(Self::State(state))
@@ -84,7 +85,9 @@ impl Filter {
                 let actual = spec.and_then(|spec| spec.metadata.get(key));
                 actual.is_some() && value.as_ref().is_none_or(|value| actual == Some(value))
             }
-            Self::State(state) => views::state(sandbox) == *state,
+            Self::State(state) => {
+                sandbox.lifecycle().name() == state || views::state(sandbox) == *state
+            }
             Self::Name(part) => spec.is_some_and(|spec| spec.name.contains(part)),
         }
     }

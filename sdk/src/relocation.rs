@@ -64,7 +64,7 @@ pub(crate) fn has_succeeded(started: &v1::Sandbox, now: &v1::Sandbox) -> Result<
             recovery.lost_node, recovery.checkpoint
         ),
         None if now.epoch > started.epoch => return Ok(true),
-        None if now.desired() == v1::Desired::Deleted => "it is being removed".to_owned(),
+        None if now.is_deleted() => "it is being removed".to_owned(),
         None if status.problem.is_empty() => "the request was cancelled".to_owned(),
         None => status.problem,
     };

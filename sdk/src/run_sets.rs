@@ -46,7 +46,7 @@ impl Client {
         let last = call!(self.control_plane(), delete_run_set, request).await?;
         // The listing includes the sandboxes of earlier tries, which the set no longer names.
         let is_of_set = |sandbox: &&v1::Sandbox| {
-            sandbox.desired() == v1::Desired::Deleted
+            sandbox.is_deleted()
                 && sandbox.project == last.project
                 && last.spec.as_ref().is_some_and(|spec| spec.name == sandbox.run_set)
         };

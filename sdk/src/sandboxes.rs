@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tonic::Streaming;
 use towline_proto::ids::SandboxId;
+use towline_proto::lifecycle::{BootStep, Lifecycle};
 use towline_proto::reason::Reason;
 use towline_proto::v1::get_sandbox_request::Which;
 use towline_proto::v1::{self, Desired, Phase};
@@ -15,7 +16,7 @@ use towline_rpc::status::RpcError;
 
 use crate::rpc::call;
 use crate::session::{RpcClient, new_key};
-use crate::{Admin, Client, ErrorKind, Result, human, ids, relocation, sleep};
+use crate::{Admin, Client, ErrorKind, Result, human, ids, relocation};
 
 /// Returns a request for the sandbox with this id or name.
 pub fn selector(id_or_name: &str) -> v1::GetSandboxRequest {
@@ -40,7 +41,7 @@ pub fn name(sandbox: &v1::Sandbox) -> String {
 
 /// Returns the phase that the node last reported.
 pub fn phase(sandbox: &v1::Sandbox) -> Phase {
-    sandbox.observed.as_ref().map_or(Phase::Placed, v1::Observed::phase)
+    sandbox.phase()
 }
 
 /// Returns the node's printable explanation of the current phase, which may be empty.
@@ -53,22 +54,17 @@ pub fn describe(sandbox: &v1::Sandbox) -> String {
     if let Some(step) = relocation::describe(sandbox) {
         return format!("{}: {step}", name(sandbox));
     }
-    let status = match phase(sandbox) {
-        _ if is_saving_disks(sandbox) => "saving its named disks",
-        _ if sleep::is_asleep(sandbox) => "asleep",
-        Phase::Running | Phase::Stopping if sandbox.sleep.is_some() => "falling asleep",
-        Phase::Placed | Phase::Preparing | Phase::Booting if sandbox.memory_id != 0 => "waking",
-        Phase::Unspecified | Phase::Placed => "waiting for the node",
-        Phase::Preparing => "preparing image",
-        Phase::Booting => "booting",
-        Phase::Running => "running",
-        Phase::Paused => "paused",
-        Phase::Stopping => "stopping",
-        Phase::Stopped => "stopped",
-        Phase::Failed => "failed",
-        Phase::Unknown => "state unknown",
-        Phase::Lost => "lost",
-        Phase::Deleting | Phase::Gone => "removing",
+    let status = match sandbox.lifecycle() {
+        Lifecycle::Starting if sandbox.memory_id != 0 => "waking",
+        Lifecycle::Starting => match sandbox.boot_step() {
+            None | Some(BootStep::Waiting) => "waiting for the node",
+            Some(BootStep::Preparing) => "preparing image",
+            Some(BootStep::Booting) => "booting",
+        },
+        Lifecycle::FallingAsleep(_) => "falling asleep",
+        Lifecycle::Deleting if is_saving_disks(sandbox) => "saving its named disks",
+        Lifecycle::Deleting => "removing",
+        state => state.name(),
     };
     match reason(sandbox).as_str() {
         "" => format!("{}: {status}", name(sandbox)),
@@ -79,9 +75,7 @@ pub fn describe(sandbox: &v1::Sandbox) -> String {
 /// Returns whether the sandbox's removal waits for the final checkpoint of the disks that it writes.
 pub(crate) fn is_saving_disks(sandbox: &v1::Sandbox) -> bool {
     let mounts = sandbox.spec.as_ref().map_or(&[][..], v1::SandboxSpec::disk_mounts);
-    sandbox.desired() == Desired::Deleted
-        && phase(sandbox) != Phase::Gone
-        && mounts.iter().any(|mount| !mount.clone)
+    sandbox.is_deleted() && !sandbox.is_gone() && mounts.iter().any(|mount| !mount.clone)
 }
 
 /// Returns the spec of a sandbox that runs an OCI image with the cluster's defaults.

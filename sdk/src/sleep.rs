@@ -9,10 +9,11 @@ use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 use tonic::{Code, Status};
 use towline_proto::backoff::Backoff;
+use towline_proto::lifecycle::{Lifecycle, Memory};
 use towline_proto::limits::{IDLE_MAX, IDLE_MIN};
-use towline_proto::v1::{self, Desired, Phase};
+use towline_proto::v1::{self};
 
-use crate::sandboxes::{id_selector, phase};
+use crate::sandboxes::id_selector;
 use crate::session::new_key;
 use crate::{Client, Progress, Result, config};
 
@@ -43,32 +44,23 @@ fn explain_unimplemented(status: Status) -> Status {
 
 /// Returns whether a sandbox has finished falling asleep.
 pub fn is_asleep(sandbox: &v1::Sandbox) -> bool {
-    sandbox.sleep.is_some()
-        && sandbox.desired() != Desired::Deleted
-        && matches!(phase(sandbox), Phase::Stopped | Phase::Paused)
+    sandbox.sleeping_memory().is_some()
 }
 
 /// Returns whether a sandbox is asleep, and its processes will continue when it wakes.
 pub fn has_memory(sandbox: &v1::Sandbox) -> bool {
-    let is_saved = sandbox.observed.as_ref().is_some_and(|observed| observed.hibernated);
-    is_asleep(sandbox)
-        && (sandbox.desired() == Desired::Paused || is_saved && sandbox.memory_id != 0)
+    matches!(sandbox.sleeping_memory(), Some(Memory::Saved | Memory::Frozen))
 }
 
 /// Returns whether a sandbox is on its way to running on its own disk, as it is after a wake.
 pub fn is_starting(sandbox: &v1::Sandbox) -> bool {
-    let reported = sandbox.observed.as_ref().map_or(0, |observed| observed.generation);
-    let is_pending = match phase(sandbox) {
-        Phase::Placed | Phase::Preparing | Phase::Booting => true,
-        Phase::Unknown | Phase::Lost => false,
-        _ => reported < sandbox.generation,
+    let is_pending = match sandbox.lifecycle() {
+        Lifecycle::Starting | Lifecycle::Resuming => sandbox.should_run(),
+        // The node may still act on an earlier request, such as a sleep that was withdrawn.
+        Lifecycle::Running => !sandbox.is_acknowledged(),
+        _ => false,
     };
-    let has_sources =
-        sandbox.storage.as_ref().is_some_and(|storage| !storage.source_ids.is_empty());
-    sandbox.desired() == Desired::Running
-        && is_pending
-        && sandbox.relocation().is_none()
-        && !has_sources
+    is_pending && !sandbox.awaits_disk()
 }
 
 /// Parses an idle timeout into seconds: a duration such as `10m`, or `off`, `never` or `0`.
@@ -110,7 +102,7 @@ impl Client {
         sandbox: &v1::Sandbox,
         progress: &impl Progress,
     ) -> Result<v1::Sandbox> {
-        if !sandbox.wakes_on_use() || sandbox.desired() == Desired::Deleted {
+        if !sandbox.wakes_on_use() || sandbox.is_deleted() {
             return Ok(sandbox.clone());
         }
         if sandbox.relocation().is_some() {
@@ -130,8 +122,7 @@ impl Client {
             match timeout(WATCH_TIMEOUT, Box::pin(self.session().watch(id_selector(id)))).await {
                 Ok(Ok(mut changes)) => {
                     while let Some(Ok(now)) = changes.next().await {
-                        if now.sleep.is_none() || now.desired() == Desired::Deleted || !holds(&now)
-                        {
+                        if now.sleep.is_none() || now.is_deleted() || !holds(&now) {
                             return was_asleep;
                         }
                         was_asleep = true;
@@ -162,6 +153,8 @@ impl Client {
 
 #[cfg(test)]
 mod tests {
+    use towline_proto::v1::{Desired, Phase};
+
     use super::*;
 
     fn record(desired: Desired, phase: Phase, reported: u64) -> v1::Sandbox {

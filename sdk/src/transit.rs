@@ -14,7 +14,7 @@ mod tests;
 
 use std::time::{Duration, Instant};
 
-use towline_proto::v1::{self, Desired, Phase, StreamErrorCode, TransitAction, TransitState};
+use towline_proto::v1::{self, StreamErrorCode, TransitAction, TransitState};
 
 use crate::{Client, Error, ErrorKind, Progress, Reason, Result, human, sandboxes};
 use decision::{Destination, End, Memory, Next, Source};
@@ -162,7 +162,7 @@ impl Transit {
 
     /// Reads the source, and then the copy.
     async fn read(&self) -> Result<(Source<Vec<u8>>, Destination<Vec<u8>>, Records)> {
-        let exists = |sandbox: &v1::Sandbox| sandbox.desired() != Desired::Deleted;
+        let exists = |sandbox: &v1::Sandbox| !sandbox.is_deleted();
         let record = self.from.sandbox_by_id(&self.source_id).await?.filter(exists);
         let source = match record.as_ref().map(|record| (record, leaving(record))) {
             None => Source::Gone,
@@ -174,7 +174,7 @@ impl Transit {
             }
             Some((record, Some(transit))) => Source::Leaving {
                 copy: transit.sandbox_id.clone(),
-                is_stopped: has_stopped(record),
+                is_stopped: record.has_ended() && !record.is_lost(),
                 is_prepared: transit.prepared,
             },
         };
@@ -245,10 +245,7 @@ impl Transit {
             }
             Step::Stop => {
                 let stopped = self.from.wait_stopped(source, progress).await?;
-                return match sandboxes::phase(&stopped) {
-                    Phase::Lost => Err(sandboxes::lost(&stopped)),
-                    _ => Ok(None),
-                };
+                return if stopped.is_lost() { Err(sandboxes::lost(&stopped)) } else { Ok(None) };
             }
             Step::Leave => {
                 check_movable(&self.from, source)?;
@@ -306,13 +303,6 @@ impl Transit {
         };
         Err(Error::new(kind, message).with_sandbox(name))
     }
-}
-
-fn has_stopped(sandbox: &v1::Sandbox) -> bool {
-    sandbox.observed.as_ref().is_some_and(|observed| {
-        let is_current = observed.generation >= sandbox.generation;
-        is_current && matches!(observed.phase(), Phase::Stopped | Phase::Failed)
-    })
 }
 
 fn may_retry(error: &Error, since: Instant) -> bool {

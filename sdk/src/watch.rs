@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tokio_stream::StreamExt as _;
-use towline_proto::v1::{self, Desired, Phase};
+use towline_proto::lifecycle::{Action, Lifecycle, PausedBy};
+use towline_proto::v1::{self};
 use towline_rpc::status::RpcError;
 
 use crate::checkpoints::{POLL_INTERVAL, TRANSFER_STALL_TIMEOUT};
-use crate::relocation::{has_succeeded, is_interrupted};
-use crate::sandboxes::{describe, id_selector, is_saving_disks, lost, name, phase, reason};
+use crate::relocation::has_succeeded;
+use crate::sandboxes::{describe, id_selector, is_saving_disks, lost, name, reason};
 use crate::{Client, Error, ErrorKind, Progress, Result, human};
 
 /// Longest wait without any change. An emulated boot on a busy machine takes tens of seconds. A
@@ -36,19 +37,20 @@ impl Client {
         sandbox: &v1::Sandbox,
         progress: &impl Progress,
     ) -> Result<v1::Sandbox> {
-        self.wait(sandbox, progress, |now, is_current| match phase(now) {
-            _ if now.desired() == Desired::Running && is_interrupted(now) => Ok(false),
-            Phase::Running if is_current => Ok(true),
+        self.wait(sandbox, progress, |now, is_current| match now.lifecycle() {
+            state if state.is_interrupted() => Ok(false),
+            // It has run, even if somebody has already asked for another state.
+            _ if is_current && now.guest_runs() => Ok(true),
             _ if now.generation > sandbox.generation && is_current && has_idled(now) => Ok(true),
-            Phase::Failed | Phase::Stopped if is_current && stays_down(now) => Err(failed(now)),
-            Phase::Lost => Err(lost(now)),
-            Phase::Paused if is_current && let Some(reason) = crate::feed::paused_by_rule(now) => {
-                let reason = human::printable(reason);
+            Lifecycle::Starting if now.should_run() => Ok(false),
+            _ if now.is_lost() => Err(lost(now)),
+            _ if is_current && now.is_down() => Err(failed(now)),
+            Lifecycle::Paused(PausedBy::Rule) if is_current => {
                 let message =
-                    format!("sandbox {} is paused until it is resumed: {reason}", name(now));
+                    format!("sandbox {} is paused until it is resumed: {}", name(now), reason(now));
                 Err(Error::new(ErrorKind::SandboxChanged, message))
             }
-            _ if now.desired() != Desired::Running => {
+            _ if !now.should_run() => {
                 let cause = match now.desired_reason.as_str() {
                     "" => "another client requested it".into(),
                     cause => human::printable(cause),
@@ -73,19 +75,16 @@ impl Client {
                 let message = format!("sandbox {} was not paused: {cause}", name(now));
                 Err(Error::new(ErrorKind::SandboxChanged, message).with_sandbox(name(now)))
             };
-            match phase(now) {
-                Phase::Paused if is_current => Ok(true),
-                Phase::Lost => Err(lost(now)),
-                _ if now.desired() != Desired::Paused => {
+            match now.lifecycle() {
+                _ if is_current && now.guest_is_frozen() => Ok(true),
+                Lifecycle::Lost => Err(lost(now)),
+                _ if !now.has_requested(Action::Pause) => {
                     not_paused("another client requested a different state")
                 }
-                Phase::Running if is_current => {
-                    not_paused(&format!("it is running: {}", reason(now)))
-                }
-                Phase::Stopped if is_current => {
-                    not_paused(&format!("it is stopped: {}", reason(now)))
-                }
-                Phase::Failed if is_current => not_paused(&format!("it failed: {}", reason(now))),
+                _ if !is_current => Ok(false),
+                Lifecycle::Pausing => not_paused(&format!("it is running: {}", reason(now))),
+                Lifecycle::Failed => not_paused(&format!("it failed: {}", reason(now))),
+                _ if now.is_down() => not_paused(&format!("it is stopped: {}", reason(now))),
                 _ => Ok(false),
             }
         })
@@ -100,20 +99,16 @@ impl Client {
         progress: &impl Progress,
     ) -> Result<v1::Sandbox> {
         self.wait(sandbox, progress, |now, is_current| {
-            let is_pause = now.desired() == Desired::Paused;
-            match phase(now) {
-                Phase::Lost => Err(lost(now)),
-                _ if now.sleep.is_none() => Ok(true),
-                _ if !is_current => Ok(false),
-                Phase::Stopped => Ok(true),
-                Phase::Paused => Ok(is_pause),
-                Phase::Running if !is_pause => Ok(false),
-                Phase::Running | Phase::Failed => {
-                    let message =
-                        format!("sandbox {} did not fall asleep: {}", name(now), reason(now));
-                    Err(Error::new(ErrorKind::SandboxChanged, message).with_sandbox(name(now)))
-                }
-                _ => Ok(false),
+            let is_not_frozen = now.has_requested(Action::Pause) && now.guest_runs();
+            if now.is_lost() {
+                Err(lost(now))
+            } else if now.sleep.is_none() {
+                Ok(true)
+            } else if is_current && (now.has_failed() || is_not_frozen) {
+                let message = format!("sandbox {} did not fall asleep: {}", name(now), reason(now));
+                Err(Error::new(ErrorKind::SandboxChanged, message).with_sandbox(name(now)))
+            } else {
+                Ok(is_current && now.sleeping_memory().is_some())
             }
         })
         .await
@@ -126,8 +121,11 @@ impl Client {
         progress: &impl Progress,
     ) -> Result<v1::Sandbox> {
         self.wait(sandbox, progress, |now, is_current| {
-            let is_down = matches!(phase(now), Phase::Stopped | Phase::Failed | Phase::Lost);
-            Ok(is_current && is_down && stays_down(now))
+            let starts_again = match now.lifecycle() {
+                Lifecycle::Starting => now.should_run(),
+                state => state.is_interrupted(),
+            };
+            Ok(is_current && now.is_down() && !starts_again)
         })
         .await
     }
@@ -140,9 +138,9 @@ impl Client {
         progress: &impl Progress,
     ) -> Result<v1::Sandbox> {
         let placed = self.wait(sandbox, progress, |now, _| has_succeeded(sandbox, now)).await?;
-        match placed.desired() {
-            Desired::Running => Box::pin(self.wait_running(&placed, progress)).await,
-            _ => Ok(placed),
+        match placed.should_run() {
+            true => Box::pin(self.wait_running(&placed, progress)).await,
+            false => Ok(placed),
         }
     }
 
@@ -152,7 +150,7 @@ impl Client {
         sandbox: &v1::Sandbox,
         progress: &impl Progress,
     ) -> Result<Option<u64>> {
-        match self.wait(sandbox, progress, |now, _| Ok(phase(now) == Phase::Gone)).await {
+        match self.wait(sandbox, progress, |now, _| Ok(now.is_gone())).await {
             Ok(last) => Ok(last.observed.map(|observed| observed.freed_bytes)),
             Err(error) if error.kind() == ErrorKind::SandboxRemoved => Ok(None),
             Err(error) => Err(error),
@@ -240,7 +238,7 @@ impl Client {
                 Some(Err(RpcError::NotFound(_))) => return Err(removed()),
                 Some(Err(error)) => return Ok(WatchEnd::Interrupted(self.rpc_error(error))),
                 // A writer's removal can outlast a leader. The next watch tells whether it is gone.
-                None if last.desired() == Desired::Deleted && !is_saving_disks(last) => {
+                None if last.is_deleted() && !is_saving_disks(last) => {
                     return Err(removed());
                 }
                 None => {
@@ -259,7 +257,7 @@ impl Client {
             tokio::time::sleep(STALL_TIMEOUT).await;
             return stalled(sandbox, STALL_TIMEOUT);
         }
-        let is_silent = phase(sandbox) == Phase::Unknown;
+        let is_silent = sandbox.is_unreachable();
         let timeout = if is_silent { STALL_TIMEOUT } else { TRANSFER_STALL_TIMEOUT };
         let (mut seen, mut changed_at) = (None, Instant::now());
         while changed_at.elapsed() < timeout {
@@ -285,14 +283,6 @@ impl Client {
     fn rpc_error(&self, error: RpcError) -> Error {
         Error::from_rpc(&self.session().context().endpoint, error, None)
     }
-}
-
-/// Returns whether a sandbox that is not running stays so. A move or a restore starts it again, also
-/// if it is cancelled.
-fn stays_down(sandbox: &v1::Sandbox) -> bool {
-    let observed = sandbox.observed.as_ref().map_or(0, |observed| observed.generation);
-    sandbox.desired() != Desired::Running
-        || (!is_interrupted(sandbox) && observed >= sandbox.generation)
 }
 
 /// Returns whether a sandbox has fallen asleep by itself, which only a running one does.

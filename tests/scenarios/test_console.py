@@ -138,7 +138,7 @@ class Fleet(SiteTest):
         shown("Ready", "Running", ["Ready 3"])
         site().kill("build-2")
         try:
-            shown("Suspect", "Unknown", ["Ready 2", "Suspect 1"])
+            shown("Suspect", "Unreachable", ["Ready 2", "Suspect 1"])
             nodes.screenshot("node-dead")
         finally:
             site().start("build-2")

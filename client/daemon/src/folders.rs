@@ -20,14 +20,14 @@ use tokio::time::timeout;
 use towline_filesync::TreePath;
 use towline_link::stream::{LinkRecv, LinkSend};
 use towline_proto::ids::SandboxId;
+use towline_proto::lifecycle::BootStep;
 use towline_proto::v1::daemon_answer::Answer;
 use towline_proto::v1::stream_open::Kind;
 use towline_proto::v1::{
-    Desired, FilesOpen, FolderSynced, FolderSyncing, GetSandboxRequest, HeldPath, Phase,
-    StreamErrorCode, StreamOpen, SyncFolder, SyncOutcome, Volume, get_sandbox_request,
+    FilesOpen, FolderSynced, FolderSyncing, GetSandboxRequest, HeldPath, StreamErrorCode,
+    StreamOpen, SyncFolder, SyncOutcome, Volume, get_sandbox_request,
 };
 use towline_sdk::transport::{Connector, TransportError};
-use towline_sdk::{relocation, sandboxes};
 use towline_sync::{
     Direction, OpenError, Opener, Report, RestrictionSource, State, Stream, SyncError, SyncHandle,
     SyncRequest, SyncSession, Target,
@@ -436,9 +436,8 @@ impl Opener for SandboxOpener {
 /// Returns whether a sandbox is stopped for a move or a restore, or its node fetches its disk.
 async fn is_relocating(cluster: &Connector, sandbox: SandboxId) -> bool {
     let Some(found) = record(cluster, sandbox).await else { return false };
-    let has_sources = found.storage.as_ref().is_some_and(|storage| !storage.source_ids.is_empty());
-    let is_fetching = has_sources && sandboxes::phase(&found) == Phase::Preparing;
-    found.desired() == Desired::Running && (relocation::is_interrupted(&found) || is_fetching)
+    let is_fetching = found.awaits_disk() && found.boot_step() == Some(BootStep::Preparing);
+    found.lifecycle().is_interrupted() || (found.should_run() && is_fetching)
 }
 
 #[cfg(test)]

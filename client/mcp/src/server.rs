@@ -8,6 +8,7 @@ mod checkpoints;
 mod commands;
 mod error;
 mod files;
+mod hold;
 mod lifecycle;
 mod results;
 mod rights;
@@ -19,14 +20,15 @@ use std::time::Duration;
 
 use rmcp::model::CallToolResult;
 use towline_proto::ids::SandboxId;
-use towline_proto::v1::{self, Desired, Phase};
+use towline_proto::v1::{self};
 use towline_sdk::removal::Loss;
-use towline_sdk::sandboxes::{name, phase};
-use towline_sdk::{human, ids, relocation};
+use towline_sdk::sandboxes::name;
+use towline_sdk::{human, ids};
 
 pub use self::checkpoints::discard_checkpoints;
 pub(crate) use self::checkpoints::restore_unsynced;
 use self::error::Error;
+use self::hold::{Hold, hold_on};
 pub use self::results::{Blocked, ChangedFile};
 pub use self::rights::Rights;
 use crate::handler::{self, Call, Calls, Handler, failure, success};
@@ -243,11 +245,11 @@ impl<W: Workspace> Server<W> {
 
     /// Restarts a sandbox's timeout, unless a person has changed it.
     async fn renew(&self, entry: &Entry) -> Result<(), Error> {
-        let is_leased = |spec: &v1::SandboxSpec| spec.timeout_s == LEASE_S;
+        let has_own_timeout = |spec: &v1::SandboxSpec| spec.timeout_s == LEASE_S;
         if let Some(found) = self.record(entry).await?
-            && found.spec.as_ref().is_some_and(is_leased)
+            && found.spec.as_ref().is_some_and(has_own_timeout)
             // The timeout keeps running while an idle sandbox sleeps.
-            && (found.desired() == Desired::Running || found.wakes_on_use())
+            && (found.should_run() || found.wakes_on_use())
         {
             self.workspace.client().await?.set_ttl(&found, LEASE_S).await?;
         }
@@ -287,7 +289,7 @@ impl<W: Workspace> Server<W> {
     /// Returns the current record of an entry, and forgets a sandbox that was removed.
     async fn record(&self, entry: &Entry) -> Result<Option<v1::Sandbox>, Error> {
         let found = self.workspace.client().await?.sandbox_by_id(&entry.id).await?;
-        let found = found.filter(|found| found.desired() != Desired::Deleted);
+        let found = found.filter(|found| !found.is_deleted());
         if found.is_none() {
             self.forget(&entry.id);
         }
@@ -306,19 +308,11 @@ impl<W: Workspace> Server<W> {
     /// Like [`Self::find`], and refuses a sandbox that a person has stopped or paused.
     async fn usable(&self, text: &str) -> Result<(Entry, v1::Sandbox), Error> {
         let (entry, found) = self.find(text).await?;
-        if found.wakes_on_use() {
-            return Ok((entry, found));
+        match hold_on(&found) {
+            Some(Hold::Paused) => Err(Error::Paused(entry.name)),
+            Some(Hold::Stopped) if !entry.may_start => Err(Error::Stopped(entry.name)),
+            Some(Hold::Stopped) | None => Ok((entry, found)),
         }
-        if found.desired() == Desired::Paused {
-            return Err(Error::Paused(entry.name));
-        }
-        let has_ended = matches!(phase(&found), Phase::Stopping | Phase::Stopped | Phase::Failed);
-        let is_down =
-            found.desired() != Desired::Running || has_ended && !relocation::is_interrupted(&found);
-        if is_down && !entry.may_start {
-            return Err(Error::Stopped(entry.name));
-        }
-        Ok((entry, found))
     }
 
     /// Like [`Self::usable`], and starts the sandbox.

@@ -203,6 +203,6 @@ async fn connect<'a>(
     }
     apply_config(&guest, &found, &folder, start, env).await?;
     devcontainer::add_env(&found, start)?;
-    let running = sandbox::phase(&found) == v1::Phase::Running;
+    let running = found.lifecycle().is_running();
     Ok((guest, (syncs && running).then_some((found, folder))))
 }

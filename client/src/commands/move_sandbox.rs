@@ -64,7 +64,7 @@ pub(super) async fn run(args: MoveArgs, env: &Env) -> Outcome {
     let (mut now, line);
     if args.cancel {
         now = cluster.cancel_relocation(&found).await?;
-        if now.desired() == v1::Desired::Running {
+        if now.should_run() {
             now = sandbox::wait_running(&cluster, &now, &env.printer).await?;
         }
         line = format!("{name} stays on its node");
@@ -77,7 +77,7 @@ pub(super) async fn run(args: MoveArgs, env: &Env) -> Outcome {
         line = format!("moved {name} to node {node}");
     }
     env.printer.result(&json::sandbox(&now), line)?;
-    if now.desired() == v1::Desired::Running {
+    if now.should_run() {
         Box::pin(session::resume(&cluster, &now, env, &Terminal::for_hooks(env))).await?;
     }
     Ok(Exit::OK)
@@ -111,7 +111,7 @@ async fn report(outcome: transit::Outcome, env: &Env) -> Outcome {
              `tow --context {context} ...`, or after `tow context use {context}`"
         ));
     }
-    if now.desired() == v1::Desired::Running {
+    if now.should_run() {
         Box::pin(session::resume(&cluster, &now, env, &Terminal::for_hooks(env))).await?;
     }
     Ok(Exit::OK)

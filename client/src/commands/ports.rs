@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use serde::Serialize;
 use towline_proto::ids::SandboxId;
-use towline_proto::v1::{self, ListPorts, ListeningPort, Phase, PortMapping, PublishedPort};
+use towline_proto::v1::{self, ListPorts, ListeningPort, PortMapping, PublishedPort};
 use towline_sdk::human;
 use towline_workspace::cluster::{Cluster, Start};
 use towline_workspace::folder::ProjectFolder;
@@ -78,14 +78,14 @@ pub(super) async fn run(args: PortsArgs, env: &Env) -> Outcome {
     ports::publish(daemon, &found, &mappings(&args.publish), env).await?;
     let request = ListPorts { sandbox_id: found.id.clone() };
     let published = daemon.list_ports(request).await?;
-    let listening = match sandbox::phase(&found) {
+    let listening = match found.lifecycle() {
         _ if found.sleep.is_some() => {
             let name = sandbox::name(&found);
             let wakes = if found.wakes_on_use() { "; a published port wakes it" } else { "" };
             env.printer.hint(format!("sandbox {name} is asleep{wakes}"));
             Vec::new()
         }
-        Phase::Running => listening(&guest).await?,
+        state if state.is_running() => listening(&guest).await?,
         _ => {
             let name = sandbox::name(&found);
             env.printer

@@ -44,7 +44,7 @@ pub(super) async fn run(args: RestoreArgs, env: &Env) -> Outcome {
     if !env.printer.quiet() && !env.printer.json() {
         notes(&restored).iter().for_each(|note| env.printer.note(note));
     }
-    if restored.desired() == v1::Desired::Running {
+    if restored.should_run() {
         Box::pin(session::resume(&cluster, &restored, env, &Terminal::for_hooks(env))).await?;
     }
     Ok(Exit::OK)
@@ -58,7 +58,7 @@ fn notes(restored: &v1::Sandbox) -> Vec<String> {
         let replaced = human::printable(&restoration.replaced);
         notes.push(format!("`tow restore {replaced}` undoes this"));
     }
-    if restored.desired() != v1::Desired::Running && !restored.wakes_on_use() {
+    if !restored.should_run() && !restored.wakes_on_use() {
         notes.push(format!("`tow start {}` starts it", sandbox::name(restored)));
     }
     if restored.spec.as_ref().is_some_and(|spec| spec.folder.is_some()) {

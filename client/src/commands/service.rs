@@ -159,8 +159,8 @@ async fn view<'a>(
     service: &'a v1::ServiceRef,
 ) -> anyhow::Result<ServiceView<'a>> {
     let found = service::find(cluster, service).await?;
-    let has_exited = sandbox::phase(&found) == v1::Phase::Running
-        && found.observed.as_ref().is_some_and(|it| it.main_exit.is_some());
+    let has_exited =
+        found.guest_runs() && found.observed.as_ref().is_some_and(|it| it.main_exit.is_some());
     Ok(ServiceView {
         name: &service.name,
         sandbox: sandbox::name(&found),

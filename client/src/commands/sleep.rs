@@ -1,8 +1,8 @@
 //! `tow sleep`: puts sandboxes to sleep now. A command or a connection wakes them.
 
 use clap::Args;
-use towline_proto::v1::{self, Desired};
-use towline_sdk::sleep;
+use towline_proto::lifecycle::Memory;
+use towline_proto::v1::{self};
 use towline_workspace::cluster::{Cluster, Start};
 use towline_workspace::{checkpoint, sandbox};
 
@@ -35,7 +35,7 @@ pub(super) async fn run(args: SleepArgs, env: &Env) -> Outcome {
         }
         let now = Box::pin(sandbox::put_to_sleep(&cluster, &found, options, &env.printer)).await?;
         env.printer.result(&json::sandbox(&now), sandbox::name(&now))?;
-        if let Some(note) = surprise(&now, args.discard_memory) {
+        if let Some(note) = surprise(&now, &args) {
             env.printer.note(format!("sandbox {} {note}", sandbox::name(&now)));
         }
     }
@@ -43,14 +43,16 @@ pub(super) async fn run(args: SleepArgs, env: &Env) -> Outcome {
 }
 
 /// Describes any outcome other than the requested one.
-fn surprise(now: &v1::Sandbox, discards_memory: bool) -> Option<String> {
-    Some(match now.desired() {
-        Desired::Running => "was woken again at once".to_owned(),
-        _ if now.sleep.is_none() => "was stopped or removed meanwhile".to_owned(),
-        Desired::Paused => "cannot save its memory, so it is frozen and keeps its reservation; \
-                            `--discard-memory` frees that"
+fn surprise(now: &v1::Sandbox, args: &SleepArgs) -> Option<String> {
+    Some(match now.sleeping_memory() {
+        _ if now.should_run() => "was woken again at once".to_owned(),
+        None => "was stopped or removed meanwhile".to_owned(),
+        Some(Memory::Frozen) => "cannot save its memory, so it is frozen and keeps its \
+                                 reservation; `--discard-memory` frees that"
             .to_owned(),
-        _ if discards_memory || sleep::has_memory(now) => return None,
-        _ => format!("sleeps without its processes: {}", sandbox::reason(now)),
+        Some(Memory::Discarded) if !args.discard_memory => {
+            format!("sleeps without its processes: {}", sandbox::reason(now))
+        }
+        Some(Memory::Saved | Memory::Discarded) => return None,
     })
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use futures_util::{StreamExt as _, stream};
 use serde::Serialize;
-use towline_proto::v1::{self, Phase};
+use towline_proto::v1::{self};
 use towline_sdk::views::GpuUsageView;
 use towline_sdk::{human, processes};
 use towline_workspace::cluster::{Cluster, Start};
@@ -100,7 +100,7 @@ async fn measure(
     }
     if names.is_empty() {
         chosen = cluster.list_sandboxes(None).await?;
-        chosen.retain(|one| sandbox::phase(one) == Phase::Running && one.sleep.is_none());
+        chosen.retain(|one| one.lifecycle().is_running());
     }
     let samples = stream::iter(&chosen).map(|one| sample(cluster, one, env));
     let samples: Vec<_> = samples.buffered(CONCURRENT_MAX).collect().await;

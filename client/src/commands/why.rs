@@ -12,10 +12,10 @@ use std::time::Duration;
 use clap::Args;
 use serde::Serialize;
 use towline_proto::ids::ExecId;
-use towline_proto::v1::{self, EgressDecision, Phase};
+use towline_proto::v1::{self, EgressDecision};
+use towline_sdk::sleep;
 use towline_sdk::views::{AllowanceView, EgressView, SandboxView};
 use towline_sdk::{feed, human};
-use towline_sdk::{sleep, views};
 use towline_workspace::cluster::{Cluster, Start};
 use towline_workspace::guest::Guest;
 use towline_workspace::select::named_or_current;
@@ -77,7 +77,7 @@ pub(super) async fn run(args: WhyArgs, env: &Env) -> Outcome {
     let node = node_of(&cluster, &found).await;
     let guest = Guest::of(env, cluster, &found)?;
     let execs = async {
-        if sandbox::phase(&found) != Phase::Running {
+        if !found.guest_runs() {
             return Some(Vec::new());
         }
         let listed = tokio::time::timeout(LIST_TIMEOUT, execs(&guest)).await;
@@ -117,6 +117,7 @@ struct WhyView {
     id: String,
     name: String,
     node: Option<node_choice::ChoiceView>,
+    lifecycle: &'static str,
     phase: String,
     desired: String,
     reason: String,
@@ -179,6 +180,7 @@ fn view(why: &Why) -> WhyView {
         id: sandbox.id,
         name: sandbox.name,
         node: why.node.as_ref().map(|node| node_choice::view(node, &why.sandbox)),
+        lifecycle: sandbox.lifecycle,
         phase: sandbox.phase,
         desired: sandbox.desired,
         reason: sandbox.reason,
@@ -233,7 +235,7 @@ fn lines(why: &Why) -> Vec<String> {
 
 fn state(found: &v1::Sandbox) -> String {
     let (phase, desired) = (json::phase(found), json::desired(found));
-    let mut text = format!("{} is {}", sandbox::name(found), views::state(found));
+    let mut text = format!("{} is {}", sandbox::name(found), found.lifecycle().name());
     if found.since_ms != 0 {
         text.push_str(&format!(" for {}", human::age(found.since_ms)));
     }
@@ -254,7 +256,7 @@ fn lifetime(why: &Why, spec: &v1::SandboxSpec) -> Vec<String> {
     match &why.execs {
         None => all.push("running commands: unknown, the guest did not respond".into()),
         Some(execs) if execs.is_empty() => {
-            if sandbox::phase(&why.sandbox) == Phase::Running && spec.idle_s() == 0 {
+            if why.sandbox.lifecycle().is_running() && spec.idle_s() == 0 {
                 let name = sandbox::name(&why.sandbox);
                 all.push(format!(
                     "no command is running; the sandbox runs until `tow stop {name}` or `tow rm {name}`"
@@ -318,7 +320,7 @@ mod tests {
             remove_on_exit: true,
             ..Default::default()
         };
-        let observed = v1::Observed { phase: Phase::Running.into(), ..Default::default() };
+        let observed = v1::Observed { phase: v1::Phase::Running.into(), ..Default::default() };
         let sandbox = v1::Sandbox {
             spec: Some(spec),
             desired: v1::Desired::Running.into(),

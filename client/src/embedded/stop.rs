@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
+use towline_proto::lifecycle::BootStep;
 use towline_proto::v1;
 use towline_rpc::status::RpcError;
 use towline_sdk::session::new_key;
@@ -105,17 +106,8 @@ async fn stop_sandboxes(layout: &Layout) -> anyhow::Result<usize> {
 }
 
 fn has_vm(sandbox: &v1::Sandbox) -> bool {
-    use v1::Phase;
-    let phase = sandbox.observed.clone().unwrap_or_default().phase();
-    matches!(
-        phase,
-        Phase::Preparing
-            | Phase::Booting
-            | Phase::Running
-            | Phase::Paused
-            | Phase::Stopping
-            | Phase::Unknown
-    )
+    let has_begun = sandbox.boot_step().is_some_and(|step| step != BootStep::Waiting);
+    has_begun || sandbox.has_guest() || sandbox.guest_shuts_down()
 }
 
 pub(super) async fn list(admin: &mut Admin) -> anyhow::Result<Vec<v1::Sandbox>> {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use towline_proto::v1::{self, Desired, Phase};
+use towline_proto::v1::{self};
 use towline_sdk::checkpoints;
 
 use crate::cluster::Cluster;
@@ -20,7 +20,7 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Syncs a running sandbox with its folder, if this machine has done so before.
 pub async fn flush(cluster: &Cluster, found: &v1::Sandbox, frontend: &dyn Frontend) -> Result<()> {
-    let is_running = found.desired() == Desired::Running && sandbox::phase(found) == Phase::Running;
+    let is_running = found.lifecycle().is_running();
     let has_synced = sync::has_synced(&state::directory(&found.id)?);
     let folder = found.spec.as_ref().and_then(ProjectFolder::of_sandbox);
     let Some(folder) = folder.filter(|_| is_running && has_synced) else { return Ok(()) };
@@ -61,11 +61,10 @@ async fn default_of(cluster: &Cluster, name: &str) -> Result<(v1::Checkpoint, v1
     let found = sandbox::find(cluster, name).await?;
     let Some(checkpoint) = cluster.default_checkpoint(&found).await? else {
         let name = sandbox::name(&found);
-        let text = match sandbox::phase(&found) {
-            Phase::Lost | Phase::Unknown => {
-                format!("sandbox {name} has no checkpoint off its node")
-            }
-            _ => format!("sandbox {name} has no checkpoint to go back to"),
+        let text = if found.is_lost() || found.is_unreachable() {
+            format!("sandbox {name} has no checkpoint off its node")
+        } else {
+            format!("sandbox {name} has no checkpoint to go back to")
         };
         let hint = "`tow checkpoint` takes one, and `tow checkpoint ls` lists them";
         return Err(Failure::new(text).hint(hint));

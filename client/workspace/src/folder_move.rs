@@ -8,8 +8,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use towline_proto::v1::{self, Phase};
-use towline_sdk::sandboxes::phase;
+use towline_proto::v1::{self};
 use towline_sdk::{Client, ErrorKind, Reason, human};
 
 use crate::error::{Context as _, Failure, Result};
@@ -56,7 +55,7 @@ async fn rename(client: &Client, from: v1::Folder, folder: &ProjectFolder) -> Re
     sandboxes.retain(|found| found.owner == client.user());
     // The local changes come first, because they can be repeated after an interruption.
     for found in &sandboxes {
-        let has_guest = !matches!(phase(found), Phase::Stopped | Phase::Failed);
+        let has_guest = !found.is_down();
         if (has_guest || found.sleep.is_some()) && old != folder.path {
             state::mark_moved(found, &folder.path)?;
         }

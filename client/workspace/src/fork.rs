@@ -1,14 +1,14 @@
 //! Forks a sandbox, so that each copy can later be reviewed and applied.
 
-use towline_proto::v1::{self, Desired, Phase};
+use towline_proto::v1::{self};
 
 use crate::cluster::Cluster;
 use crate::error::Result;
 use crate::folder::ProjectFolder;
 use crate::frontend::Frontend;
 use crate::guest::Guest;
+use crate::removal;
 use crate::sync::fork::Inheritance;
-use crate::{removal, sandbox};
 
 /// A sandbox that is ready to be forked.
 #[derive(Debug)]
@@ -38,8 +38,7 @@ impl<'a> Source<'a> {
         frontend: &'a dyn Frontend,
     ) -> Result<Self> {
         // The control plane rejects a source that is not running, with the reason.
-        let is_running =
-            sandbox.desired() == Desired::Running && sandbox::phase(sandbox) == Phase::Running;
+        let is_running = sandbox.lifecycle().is_running();
         let folder = sandbox.spec.as_ref().and_then(ProjectFolder::of_sandbox);
         let Some(folder) = folder.filter(|_| is_running) else {
             return Self::unsynced(cluster, sandbox, frontend);

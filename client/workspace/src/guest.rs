@@ -10,8 +10,9 @@ use tokio::sync::OnceCell;
 use towline_daemon::client::{DaemonClient, OpenError};
 use towline_daemon::runtime_dir::RuntimeDir;
 use towline_proto::ids::SandboxId;
+use towline_proto::lifecycle::Lifecycle;
 use towline_proto::v1::stream_open::Kind;
-use towline_proto::v1::{self, Desired, Phase};
+use towline_proto::v1::{self};
 use towline_sdk::projects::needs_project;
 use towline_sdk::transport::{OpenedStream, Transport, TransportError};
 use towline_sdk::{Client, human, ids, sleep};
@@ -19,7 +20,7 @@ use towline_sdk::{Client, human, ids, sleep};
 use crate::cluster::{self, Cluster, Start};
 use crate::error::{Failure, Result};
 use crate::frontend::{Frontend, Reporter};
-use crate::placement::{Placement, is_in_passage};
+use crate::placement::{Placement, is_switching_disks};
 use crate::{sandbox, select};
 
 /// Timeout for fetching a sandbox's record.
@@ -255,9 +256,9 @@ impl<'a> Guest<'a> {
     }
 
     /// Returns whether the sandbox is between two runs because of a move, a restore or a recovery.
-    pub(crate) async fn is_in_passage(&self) -> bool {
+    pub(crate) async fn is_switching_disks(&self) -> bool {
         let found = self.record_within(VERDICT_TIMEOUT).await;
-        found.is_ok_and(|found| found.as_ref().is_some_and(is_in_passage))
+        found.is_ok_and(|found| found.as_ref().is_some_and(is_switching_disks))
     }
 
     /// Returns the reason why no command can be running in the sandbox now, if there is one.
@@ -300,9 +301,7 @@ impl<'a> Guest<'a> {
     pub async fn announcing_wake<T>(&self, command: impl Future<Output = T>) -> T {
         let announce = async {
             tokio::time::sleep(ANNOUNCE_DELAY).await;
-            let is_waking = |found: v1::Sandbox| {
-                sleep::is_starting(&found) && sandbox::phase(&found) != Phase::Running
-            };
+            let is_waking = |found: v1::Sandbox| sleep::is_starting(&found) && !found.guest_runs();
             if self.record().await.ok().flatten().is_some_and(is_waking) {
                 self.reporter().notice(format!("waiting for sandbox {} to start", self.name()));
             }
@@ -326,7 +325,7 @@ impl<'a> Guest<'a> {
         let now = tokio::time::timeout(REASON_TIMEOUT, fetch).await.ok()?.ok()??;
         let reason = sandbox::reason(&now);
         let is_unchanged = reason.is_empty() || reason == sandbox::reason(before);
-        (!is_unchanged && sandbox::phase(&now) == Phase::Running).then_some(reason)
+        (!is_unchanged && now.guest_runs()).then_some(reason)
     }
 }
 
@@ -378,10 +377,8 @@ impl Transport for Guest<'_> {
 
 /// Returns whether a sandbox sleeps with its memory, or is about to.
 fn is_suspended(found: &v1::Sandbox) -> bool {
-    let is_falling = found.sleep.is_some()
-        && found.memory_id != 0
-        && found.desired() == Desired::Stopped
-        && !sandbox::has_stopped(found);
+    let is_falling =
+        matches!(found.lifecycle(), Lifecycle::FallingAsleep(_)) && found.memory_id != 0;
     is_falling || sleep::has_memory(found)
 }
 
@@ -393,11 +390,9 @@ fn why_gone(found: &v1::Sandbox) -> Option<Failure> {
         reason => format!(": {}", human::printable(reason)),
     };
     let again = || format!("`tow start {name}` starts it again; its disk is kept");
-    match sandbox::phase(found) {
-        _ if found.desired() == Desired::Deleted => {
-            Some(Failure::new(format!("sandbox {name} was removed")))
-        }
-        _ if is_in_passage(found) => {
+    match found.lifecycle() {
+        Lifecycle::Deleting => Some(Failure::new(format!("sandbox {name} was removed"))),
+        _ if is_switching_disks(found) => {
             let activity = towline_sdk::relocation::describe(found);
             let activity = activity.unwrap_or_else(|| "starting from a checkpoint".to_owned());
             Some(Failure::new(format!("sandbox {name} is not running at the moment ({activity})")))
@@ -406,29 +401,27 @@ fn why_gone(found: &v1::Sandbox) -> Option<Failure> {
             Failure::new(format!("sandbox {name} is asleep"))
                 .hint(format!("`tow start {name}` wakes it")),
         ),
-        Phase::Stopped if found.sleep.is_some() => Some(
+        Lifecycle::Asleep(..) => Some(
             Failure::new(format!("sandbox {name} is asleep, without its processes"))
                 .hint(format!("`tow start {name}` wakes it; its disk is kept")),
         ),
-        // Its node has yet to report the start.
-        Phase::Stopped if found.memory_id != 0 && sleep::is_starting(found) => None,
-        Phase::Paused => {
+        // Its node has yet to report the wake.
+        Lifecycle::Starting if found.memory_id != 0 => None,
+        Lifecycle::Paused(_) => {
             let text = format!("sandbox {name} is paused{because}");
             let hint = format!("`tow resume {name}` resumes it");
             Some(Failure::new(text).hint(hint))
         }
-        Phase::Stopped => {
-            let text = format!("sandbox {name} is stopped{because}");
-            Some(Failure::new(text).hint(again()))
-        }
-        Phase::Failed => {
-            let text = format!("sandbox {name} failed{because}");
-            Some(Failure::new(text).hint(again()))
-        }
-        Phase::Lost => Some(
+        _ if found.is_lost() => Some(
             Failure::new(format!("sandbox {name} is lost with its node{because}"))
                 .hint(format!("`tow rm {name}` removes its record")),
         ),
+        Lifecycle::Failed => {
+            Some(Failure::new(format!("sandbox {name} failed{because}")).hint(again()))
+        }
+        _ if found.is_down() => {
+            Some(Failure::new(format!("sandbox {name} is stopped{because}")).hint(again()))
+        }
         _ => None,
     }
 }

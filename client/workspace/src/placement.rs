@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use towline_proto::v1::{self, Desired, Phase};
-use towline_sdk::{human, relocation, sandboxes};
+use towline_proto::v1::{self};
+use towline_sdk::{human, sandboxes};
 
 /// A sandbox's placement at the start of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,13 +21,9 @@ fn restoration(sandbox: &v1::Sandbox) -> Option<&v1::Restoration> {
 
 /// Returns whether a sandbox runs no command now, but will run again with a disk from a checkpoint,
 /// or with its own if that fails.
-pub(crate) fn is_in_passage(sandbox: &v1::Sandbox) -> bool {
-    let has_sources =
-        sandbox.storage.as_ref().is_some_and(|storage| !storage.source_ids.is_empty());
-    let is_starting =
-        matches!(sandboxes::phase(sandbox), Phase::Placed | Phase::Preparing | Phase::Booting);
-    sandbox.desired() == Desired::Running
-        && (relocation::is_interrupted(sandbox) || has_sources && is_starting)
+pub(crate) fn is_switching_disks(sandbox: &v1::Sandbox) -> bool {
+    let is_starting = sandbox.should_run() && sandbox.boot_step().is_some();
+    sandbox.lifecycle().is_interrupted() || (is_starting && sandbox.awaits_disk())
 }
 
 impl Placement {
@@ -49,8 +45,7 @@ impl Placement {
     pub(crate) fn is_interrupted(self, now: &v1::Sandbox) -> bool {
         let is_replaced = self.epoch.is_some_and(|epoch| now.epoch > epoch)
             || self.new_restoration(now).is_some();
-        is_in_passage(now)
-            || is_replaced && now.storage.is_some() && now.desired() == Desired::Running
+        is_switching_disks(now) || is_replaced && now.storage.is_some() && now.should_run()
     }
 
     /// Describes the interruption, given the record of the sandbox that runs again.
@@ -79,6 +74,8 @@ impl Placement {
 
 #[cfg(test)]
 mod tests {
+    use towline_proto::v1::{Desired, Phase};
+
     use super::*;
 
     fn record(epoch: u64, phase: Phase, storage: v1::StorageStatus) -> v1::Sandbox {

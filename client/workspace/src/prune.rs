@@ -1,8 +1,9 @@
 //! Finds and removes what is no longer in use: stopped sandboxes, unused images and nodes' caches.
 
 use towline_proto::frame::FrameKind;
+use towline_proto::lifecycle::Lifecycle;
 use towline_proto::v1::stream_open::Kind;
-use towline_proto::v1::{self, Desired, Phase};
+use towline_proto::v1::{self};
 use towline_sdk::{human, views};
 
 use crate::cluster::Cluster;
@@ -97,17 +98,27 @@ fn is_unused(image: &v1::Image, removed: &[(String, String)]) -> bool {
 }
 
 /// Returns whether the sandbox neither runs nor sleeps, and has no pending state change.
+#[deny(clippy::wildcard_enum_match_arm)]
 fn is_prunable(found: &v1::Sandbox) -> bool {
-    let observed = found.observed.clone().unwrap_or_default();
-    let current = observed.generation >= found.generation;
+    let has_ended = match found.lifecycle() {
+        Lifecycle::Stopped | Lifecycle::Failed | Lifecycle::Lost => found.is_acknowledged(),
+        Lifecycle::Starting
+        | Lifecycle::Running
+        | Lifecycle::Pausing
+        | Lifecycle::Paused(_)
+        | Lifecycle::Resuming
+        | Lifecycle::FallingAsleep(_)
+        | Lifecycle::Asleep(..)
+        | Lifecycle::Stopping
+        | Lifecycle::Moving(..)
+        | Lifecycle::Restoring(_)
+        | Lifecycle::Leaving
+        | Lifecycle::Arriving
+        | Lifecycle::Unreachable(_)
+        | Lifecycle::Deleting => false,
+    };
     // A service is removed with its owner.
-    found.desired() != Desired::Deleted
-        && found.spec.as_ref().is_none_or(|spec| spec.service.is_none())
-        && current
-        && (found.sleep.is_none() || observed.phase() == Phase::Lost)
-        && found.relocation().is_none()
-        && found.transit().is_none()
-        && matches!(observed.phase(), Phase::Stopped | Phase::Failed | Phase::Lost)
+    has_ended && found.spec.as_ref().is_none_or(|spec| spec.service.is_none())
 }
 
 /// Garbage-collects one node's image store.
@@ -143,6 +154,8 @@ pub async fn collect_on(
 
 #[cfg(test)]
 mod tests {
+    use towline_proto::v1::{Desired, Phase};
+
     use super::*;
 
     fn found(desired: Desired, phase: Phase, seen: u64) -> v1::Sandbox {

@@ -176,7 +176,7 @@ pub fn changed(name: &str) -> String {
 /// because it could not be examined.
 pub async fn dispose(cluster: &Cluster, id: &str, frontend: &dyn Frontend) -> Result<bool> {
     let found = cluster.find_sandbox(id).await?;
-    let Some(found) = found.filter(|found| found.desired() != Desired::Deleted) else {
+    let Some(found) = found.filter(|found| !found.is_deleted()) else {
         return Ok(true);
     };
     let name = sandbox::name(&found);
@@ -188,8 +188,7 @@ pub async fn dispose(cluster: &Cluster, id: &str, frontend: &dyn Frontend) -> Re
         Outcome::Changed => changed(&name),
     };
     let current = cluster.find_sandbox(id).await?;
-    let may_run =
-        |current: &v1::Sandbox| current.desired() == Desired::Running || current.sleep.is_some();
+    let may_run = |current: &v1::Sandbox| current.should_run() || current.sleep.is_some();
     if let Some(running) = current.filter(may_run) {
         cluster.set_desired(&running, Desired::Stopped).await?;
     }

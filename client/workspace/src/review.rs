@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use towline_filesync::restrictions::Restrictions;
 use towline_proto::builtin::{REPOSITORIES, program_name};
-use towline_proto::v1::{self, Desired, Phase};
+use towline_proto::lifecycle::{Action, Lifecycle};
+use towline_proto::v1::{self, Desired};
 use towline_sdk::{ErrorKind, processes};
 use towline_sync::review::{Applied, Changes, Review, ReviewError, Selection};
 
@@ -108,18 +109,16 @@ pub(crate) async fn while_running<T>(
             Box::pin(sandbox::ensure_running(cluster, found.clone(), frontend.reporter())).await?;
         return work(found).await;
     }
-    let phase = sandbox::phase(found);
-    if found.desired() == Desired::Paused {
+    if found.has_requested(Action::Pause) {
         sandbox::must_run(found, "read")?;
         return Err(Failure::new(format!("sandbox {} is being paused", sandbox::name(found))));
     }
-    let is_down =
-        matches!(phase, Phase::Stopped | Phase::Failed) && !sandbox::is_between_runs(found);
-    if found.desired() != Desired::Stopped && !is_down {
+    let is_down = matches!(found.lifecycle(), Lifecycle::Stopped | Lifecycle::Failed);
+    if !found.has_requested(Action::Stop) && !is_down {
         return work(&sandbox::ensure_running(cluster, found.clone(), frontend.reporter()).await?)
             .await;
     }
-    if matches!(phase, Phase::Running | Phase::Stopping) {
+    if found.lifecycle() == Lifecycle::Stopping {
         sandbox::wait_stopped(cluster, found, frontend.reporter()).await?;
     }
     let mut signals = Termination::listen().context("installing signal handlers")?;

@@ -7,9 +7,11 @@ mod waiting;
 use std::slice::from_ref;
 use std::time::{Duration, SystemTime};
 
-use towline_proto::v1::{self, Desired, Phase};
+use towline_proto::lifecycle::{Action, Lifecycle, PausedBy, Target};
+use towline_proto::remedy::Remedy;
+use towline_proto::v1::{self, Desired};
+use towline_sdk::human;
 use towline_sdk::sandboxes::{describe, lost};
-use towline_sdk::{human, relocation, views};
 
 use crate::cluster::Cluster;
 use crate::error::{Failure, Result};
@@ -30,11 +32,13 @@ pub fn must_run(sandbox: &v1::Sandbox, action: &str) -> Result<(), Failure> {
         let text = format!("sandbox {name} is asleep: only a running sandbox can be {action}");
         return Err(Failure::new(text).hint(format!("`tow start {name}` wakes it")));
     }
-    let hint = match phase(sandbox) {
+    let state = sandbox.lifecycle();
+    let hint = match state.permits(Action::Use).map_err(|obstacle| obstacle.remedy(&name)) {
         // If the state is unknown, the operation itself finds out.
-        Phase::Running | Phase::Unknown => return Ok(()),
-        Phase::Paused => format!("`tow resume {name}`"),
-        _ => format!("`tow start {name}`"),
+        _ if state.is_running() || sandbox.is_unreachable() => return Ok(()),
+        Ok(()) | Err(Some(Remedy::StartSandbox { .. })) => format!("`tow start {name}`"),
+        Err(Some(Remedy::ResumeSandbox { .. })) => format!("`tow resume {name}`"),
+        Err(_) => format!("it is {}; `tow why {name}` has the details", state.name()),
     };
     let text = format!("sandbox {name} is not running: only a running sandbox can be {action}");
     Err(Failure::new(text).hint(hint))
@@ -115,7 +119,7 @@ pub async fn wake(
     if sandbox.wakes_on_use() {
         sandbox = Box::pin(settle(cluster, sandbox, reporter)).await?;
     }
-    if sandbox.wakes_on_use() && sandbox.desired() != Desired::Deleted {
+    if sandbox.wakes_on_use() && !sandbox.is_deleted() {
         Box::pin(prepare_boot(cluster, &sandbox, reporter)).await?;
         let waking = Box::pin(cluster.wake_sandbox(&sandbox)).await;
         let asleep = || format!("sandbox {} is asleep and could not be woken", name(&sandbox));
@@ -124,7 +128,7 @@ pub async fn wake(
         sleep::report_lost_memory(Some(&sandbox), &running, reporter);
         return Ok(running);
     }
-    if towline_sdk::sleep::is_starting(&sandbox) && phase(&sandbox) != Phase::Running {
+    if towline_sdk::sleep::is_starting(&sandbox) && !sandbox.guest_runs() {
         sandbox = Box::pin(wait_running(cluster, &sandbox, reporter)).await?;
     }
     sleep::report_lost_memory(None, &sandbox, reporter);
@@ -150,35 +154,44 @@ pub async fn ensure_running(
     reporter: &dyn Reporter,
 ) -> Result<v1::Sandbox> {
     let sandbox = settle(cluster, sandbox, reporter).await?;
-    let sandbox = match phase(&sandbox) {
-        phase if sandbox.wakes_on_use() && phase != Phase::Lost => {
-            return Box::pin(wake(cluster, sandbox, reporter)).await;
-        }
-        _ if sandbox.desired() == Desired::Paused => {
+    let sandbox = match sandbox.lifecycle() {
+        Lifecycle::Lost => return Err(lost(&sandbox).into()),
+        _ if sandbox.wakes_on_use() => return Box::pin(wake(cluster, sandbox, reporter)).await,
+        _ if sandbox.has_requested(Action::Pause) => {
             reporter.hint(format!("sandbox {} is paused; resuming it", name(&sandbox)));
             cluster.set_desired(&sandbox, Desired::Running).await?
         }
-        Phase::Running if sandbox.desired() == Desired::Running => {
+        Lifecycle::Running => {
             // The daemon may have restarted since the sandbox started.
             export(cluster, from_ref(&sandbox), reporter).await?;
             sleep::report_lost_memory(None, &sandbox, reporter);
             return Ok(sandbox);
         }
-        Phase::Paused if let Some(reason) = towline_sdk::feed::paused_by_rule(&sandbox) => {
+        Lifecycle::Paused(PausedBy::Rule) => {
             let name = name(&sandbox);
-            let reason = human::printable(reason);
+            let reason = reason(&sandbox);
             let hint =
                 format!("`tow trace {name}` shows what it did; `tow resume {name}` resumes it");
             return Err(Failure::new(format!("sandbox {name} is paused: {reason}")).hint(hint));
         }
-        Phase::Lost => return Err(lost(&sandbox).into()),
-        // Another client has woken or started it.
-        _ if towline_sdk::sleep::is_starting(&sandbox) => sandbox,
-        Phase::Stopped | Phase::Failed | Phase::Stopping => {
-            start(cluster, sandbox, reporter).await?
-        }
-        _ if sandbox.desired() != Desired::Running => start(cluster, sandbox, reporter).await?,
-        _ => sandbox,
+        // Another client has woken or started it, or its node must answer first.
+        Lifecycle::Starting
+        | Lifecycle::Resuming
+        | Lifecycle::Pausing
+        | Lifecycle::Paused(_)
+        | Lifecycle::Unreachable(Target::Running) => sandbox,
+        // The control plane refuses the start with its reason, if the state does not permit one.
+        Lifecycle::FallingAsleep(_)
+        | Lifecycle::Asleep(..)
+        | Lifecycle::Stopping
+        | Lifecycle::Stopped
+        | Lifecycle::Failed
+        | Lifecycle::Moving(..)
+        | Lifecycle::Restoring(_)
+        | Lifecycle::Leaving
+        | Lifecycle::Arriving
+        | Lifecycle::Unreachable(_)
+        | Lifecycle::Deleting => start(cluster, sandbox, reporter).await?,
     };
     let running = wait_running(cluster, &sandbox, reporter).await?;
     // The reason of a sandbox that has just started is a notice, such as that of a disk repair.
@@ -194,10 +207,12 @@ pub async fn ensure_running(
 pub(crate) async fn until_found_ended(cluster: &Cluster, listed: &v1::Sandbox) -> v1::Sandbox {
     loop {
         tokio::time::sleep(ENDED_POLL_INTERVAL).await;
-        if phase(listed) == Phase::Running
+        if listed.guest_runs()
             && let Ok(Some(now)) = cluster.sandbox_by_id(&listed.id).await
             && now.generation == listed.generation
-            && phase(&now) == Phase::Stopped
+            && now.is_down()
+            && !now.is_lost()
+            && !now.has_failed()
         {
             return now;
         }
@@ -215,8 +230,8 @@ pub async fn settle(
         sandbox = match Box::pin(wait_relocated(cluster, &sandbox, reporter)).await {
             Err(error) if error.sdk_kind() == Some(towline_sdk::ErrorKind::RelocationFailed) => {
                 let now = cluster.sandbox_by_id(&sandbox.id).await?;
-                match now.filter(|now| now.desired() != Desired::Deleted) {
-                    Some(now) if now.desired() == Desired::Running => {
+                match now.filter(|now| !now.is_deleted()) {
+                    Some(now) if now.should_run() => {
                         Box::pin(wait_running(cluster, &now, reporter)).await?
                     }
                     Some(now) => now,
@@ -236,7 +251,7 @@ pub async fn settle_and_wait(
     reporter: &dyn Reporter,
 ) -> Result<v1::Sandbox> {
     let sandbox = settle(cluster, sandbox, reporter).await?;
-    if crate::placement::is_in_passage(&sandbox) {
+    if crate::placement::is_switching_disks(&sandbox) {
         return Box::pin(wait_running(cluster, &sandbox, reporter)).await;
     }
     Ok(sandbox)
@@ -274,7 +289,7 @@ async fn prepare_boot(
     found: &v1::Sandbox,
     reporter: &dyn Reporter,
 ) -> Result<()> {
-    let has_guest = !matches!(phase(found), Phase::Stopped | Phase::Stopping | Phase::Failed);
+    let has_guest = found.is_lost() || !(found.is_down() || found.guest_shuts_down());
     if has_guest || found.memory_id != 0 {
         return Ok(());
     }
@@ -292,11 +307,29 @@ pub async fn stop(
     sandbox: &v1::Sandbox,
     reporter: &dyn Reporter,
 ) -> Result<v1::Sandbox> {
-    let stopping = cluster.set_desired(sandbox, Desired::Stopped).await?;
+    finish_stop(cluster, cluster.set_desired(sandbox, Desired::Stopped).await?, reporter).await
+}
+
+/// Like [`stop`], but leaves a sandbox as it is that could not start again.
+#[doc(hidden)] // internal
+pub async fn stop_for_restart(
+    cluster: &Cluster,
+    sandbox: &v1::Sandbox,
+    reporter: &dyn Reporter,
+) -> Result<v1::Sandbox> {
+    let stopping = cluster.stop_for_restart(sandbox, v1::BootSize::default()).await?;
+    finish_stop(cluster, stopping, reporter).await
+}
+
+async fn finish_stop(
+    cluster: &Cluster,
+    stopping: v1::Sandbox,
+    reporter: &dyn Reporter,
+) -> Result<v1::Sandbox> {
     if !has_stopped(&stopping) {
         wait_stopped(cluster, &stopping, reporter).await?;
     }
-    Ok(cluster.sandbox_by_id(&sandbox.id).await?.unwrap_or(stopping))
+    Ok(cluster.sandbox_by_id(&stopping.id).await?.unwrap_or(stopping))
 }
 
 /// Resumes a paused or sleeping sandbox and waits until it is running.
@@ -308,9 +341,9 @@ pub async fn resume(
     if sandbox.sleep.is_some() {
         return Box::pin(ensure_running(cluster, sandbox, reporter)).await;
     }
-    if !matches!(sandbox.desired(), Desired::Paused | Desired::Running) {
+    if !sandbox.desired().is_up() {
         let name = name(&sandbox);
-        let text = format!("sandbox {name} is not paused: it is {}", views::phase(&sandbox));
+        let text = format!("sandbox {name} is not paused: it is {}", sandbox.lifecycle().name());
         return Err(Failure::new(text).hint(format!("`tow start {name}`")));
     }
     let resuming = cluster.start_or_resume(&sandbox).await?;
@@ -383,11 +416,5 @@ pub async fn wait_gone(
 
 /// Returns whether a sandbox has stopped, failed or been lost. One that sleeps may have stopped.
 pub fn has_stopped(sandbox: &v1::Sandbox) -> bool {
-    matches!(phase(sandbox), Phase::Stopped | Phase::Failed | Phase::Lost)
-        && !is_between_runs(sandbox)
-}
-
-/// Returns whether a move or a restore stops a sandbox, and will start it again.
-pub(crate) fn is_between_runs(sandbox: &v1::Sandbox) -> bool {
-    sandbox.desired() == Desired::Running && relocation::is_interrupted(sandbox)
+    sandbox.is_down() && !sandbox.lifecycle().is_interrupted()
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use towline_proto::v1::{self, Desired};
+use towline_proto::v1::{self};
 use towline_sdk::ErrorKind;
 
 use crate::cluster::Cluster;
@@ -58,7 +58,7 @@ pub fn folder_defaults(all: &[v1::Sandbox]) -> BTreeSet<Vec<u8>> {
 /// `--rm`.
 pub(crate) fn usable(found: &v1::Sandbox) -> bool {
     let throwaway = found.spec.as_ref().is_some_and(|spec| spec.remove_on_exit);
-    found.desired() != Desired::Deleted && !throwaway
+    !found.is_deleted() && !throwaway
 }
 
 /// Returns the named sandbox, or the folder's only one that runs or sleeps.
@@ -79,7 +79,7 @@ pub async fn running_for_sync(
         return Ok(found);
     }
     let mut running = sandboxes_of(cluster, folder).await?;
-    running.retain(|found| sandbox::phase(found) == v1::Phase::Running || found.wakes_on_use());
+    running.retain(|found| found.lifecycle().is_running() || found.wakes_on_use());
     running.retain(|found| !state::is_fork(found));
     match &running[..] {
         [] => {
@@ -170,7 +170,7 @@ fn current_folder() -> Result<ProjectFolder> {
 
 async fn private_copies(cluster: &Cluster, folder: &ProjectFolder) -> Result<Vec<v1::Sandbox>> {
     let mut all = sandboxes_of(cluster, folder).await?;
-    all.retain(|found| found.desired() != Desired::Deleted && state::is_fork(found));
+    all.retain(|found| !found.is_deleted() && state::is_fork(found));
     Ok(all)
 }
 

@@ -436,7 +436,7 @@ async fn send_tree(
                 attempt += 1;
             }
             Err(OpenError::Refused(failure))
-                if failure.retry && Box::pin(guest.is_in_passage()).await =>
+                if failure.retry && Box::pin(guest.is_switching_disks()).await =>
             {
                 on_progress("waiting for the sandbox's move or restore".to_owned());
                 tokio::time::sleep(RETRY_DELAY).await;

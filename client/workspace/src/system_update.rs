@@ -9,7 +9,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use towline_proto::v1::{self, Desired, Phase, StreamErrorCode};
+use towline_proto::v1::{self, StreamErrorCode};
 use towline_sdk::{ErrorKind, human, processes};
 
 use crate::cluster::Cluster;
@@ -54,8 +54,7 @@ pub async fn follow(
     argv: &[Vec<u8>],
     frontend: &dyn Frontend,
 ) -> Result<v1::Sandbox> {
-    let is_running =
-        sandbox::phase(&found) == Phase::Running && found.desired() == Desired::Running;
+    let is_running = found.lifecycle().is_running();
     let keeps_its_guest = is_running || found.wakes_on_use();
     if !keeps_its_guest || cause(cluster, &found, argv).is_none() {
         return Ok(found);

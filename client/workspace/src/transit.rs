@@ -256,8 +256,7 @@ impl<'a> Mover<'a> {
             }
             (Step::Leave, _) => {
                 Box::pin(self.flush(source)).await;
-                journal.was_running |=
-                    source.desired() == Desired::Running || source.wakes_on_use();
+                journal.was_running |= source.should_run() || source.wakes_on_use();
                 journal.store(&source.id)
             }
             (Step::Arrive, Some(copy)) => Box::pin(self.hand_over(source, copy, journal)).await,

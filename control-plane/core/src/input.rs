@@ -78,6 +78,10 @@ pub enum Request {
     SleepSandbox(v1::SleepSandboxRequest),
     /// Starts a sandbox that sleeps until it is used.
     WakeSandbox(v1::WakeSandboxRequest),
+    /// Stops a sandbox, unless it could not start again.
+    StopForRestart(v1::RestartStepRequest),
+    /// Starts a sandbox from its disk, with a new size.
+    BootSandbox(v1::RestartStepRequest),
     /// Sets the time without use after which a sandbox falls asleep.
     SetIdleTimeout(v1::SetIdleTimeoutRequest),
     /// Creates a share. The driver checks that a public one is allowed, and derives the tokens.

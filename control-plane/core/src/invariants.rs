@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use towline_proto::ids::NodeId;
 use towline_proto::limits::SHARES_MAX;
-use towline_proto::v1::{Attempt, AttemptState, Desired, Sandbox, SandboxRecord};
+use towline_proto::v1::{Attempt, AttemptState, Sandbox, SandboxRecord};
 
 use crate::scheduler::resources::Resources;
 use crate::state::State;
@@ -16,7 +16,7 @@ use crate::state::quotas::Usage;
 use crate::state::references::References;
 use crate::state::replacing::may_be_replaced;
 use crate::state::run_sets::{image_of, name_of, sandboxes_of};
-use crate::state::sandboxes::{held_by, runs};
+use crate::state::sandboxes::held_by;
 use crate::state::shares::first_end_ms;
 
 /// A violated invariant.
@@ -85,7 +85,7 @@ fn run_sets_are_consistent(state: &State) -> Result<(), Violation> {
         }
     }
     for (id, record) in state.sandboxes.after(None) {
-        let is_member = |it: &&Sandbox| !it.run_set.is_empty() && it.desired() != Desired::Deleted;
+        let is_member = |it: &&Sandbox| !it.run_set.is_empty() && !it.is_deleted();
         let Some(sandbox) = record.sandbox.as_ref().filter(is_member) else { continue };
         let set = state.run_sets.by_name(&sandbox.project, &sandbox.run_set);
         if !set.is_some_and(|set| sandboxes_of(set).any(|it| it == sandbox.id)) {
@@ -115,7 +115,7 @@ fn sandboxes_are_consistent(state: &State) -> Result<(), Violation> {
         if sandbox.gpus.is_empty() == (wanted && record.computing) {
             return Err(Violation(format!("{id} has GPUs {:?}, and should not", sandbox.gpus)));
         }
-        if runs(observed.phase()) && !record.computing {
+        if observed.phase().uses_compute() && !record.computing {
             return Err(Violation(format!("{id} runs without CPU and memory reserved for it")));
         }
     }
@@ -149,7 +149,7 @@ fn timeouts_are_tracked(state: &State) -> Result<(), Violation> {
 fn sleep_is_consistent(state: &State) -> Result<(), Violation> {
     for (id, record) in state.sandboxes.after(None) {
         let Some(sandbox) = &record.sandbox else { continue };
-        let is_down = matches!(sandbox.desired(), Desired::Stopped | Desired::Paused);
+        let is_down = !sandbox.should_run() && !sandbox.is_deleted();
         if sandbox.sleep.is_some() && !(is_down && sandbox.run_set.is_empty()) {
             return Err(Violation(format!("{id} is asleep, and should not be")));
         }
@@ -182,7 +182,7 @@ fn names_are_unique(state: &State) -> Result<(), Violation> {
     let mut names = BTreeSet::new();
     for (id, record) in state.sandboxes.after(None) {
         let Some(sandbox) = record.sandbox.as_ref() else { continue };
-        if sandbox.desired() == Desired::Deleted {
+        if sandbox.is_deleted() {
             continue;
         }
         let name = sandbox.spec.as_ref().map_or("", |spec| spec.name.as_str());

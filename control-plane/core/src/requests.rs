@@ -12,6 +12,7 @@ pub(crate) mod follower_reads;
 pub(crate) mod image_stores;
 mod images;
 mod lifecycle;
+mod machines;
 mod members;
 mod membership;
 pub(crate) mod names;
@@ -27,6 +28,7 @@ mod shares;
 mod sign_on;
 mod sleep;
 pub(crate) mod storage;
+mod subjects;
 pub(crate) mod supply_chain;
 pub(crate) mod writes;
 
@@ -83,6 +85,7 @@ impl ControlPlane {
         let Some((caller, request)) = self.narrow(id, caller, request)? else { return Ok(()) };
         self.check_enrollment(&caller)?;
         self.check_membership(&caller, &request)?;
+        self.check_lifecycle(&caller, &request)?;
         match request {
             Request::CreateSandbox(request) => self.create_one(id, &caller, request, effects),
             Request::CreateGang(request) => self.create_gang(id, &caller, request),
@@ -109,6 +112,8 @@ impl ControlPlane {
             Request::ResizeSandbox(resize) => self.resize(id, &caller, &resize),
             Request::SleepSandbox(sleep) => self.sleep(id, &caller, sleep),
             Request::WakeSandbox(wake) => self.wake(id, &caller, wake),
+            Request::StopForRestart(stop) => self.stop_for_restart(id, &caller, &stop),
+            Request::BootSandbox(boot) => self.boot(id, &caller, &boot),
             Request::SetIdleTimeout(set) => self.set_idle_timeout(id, &caller, set),
             Request::CreateShare { request, creator, issued_ms } => {
                 self.create_share(id, &caller, request, (creator, issued_ms))

@@ -253,6 +253,7 @@ impl State {
             Some(What::SetExpiry(set)) => self.set_expiry(set, changes),
             Some(What::RenameFolder(rename)) => self.rename_folder(rename, changes),
             Some(What::ResizeSandbox(resize)) => self.resize_sandbox(resize, changes),
+            Some(What::BootSandbox(boot)) => self.boot_sandbox(boot, changes),
             Some(What::RegisterNode(register)) => self.register_node(register, changes),
             Some(What::ReportObserved(report)) => self.report_observed(report, changes),
             Some(What::SetNodeState(set)) => self.set_node_state(set, changes),
@@ -357,7 +358,7 @@ pub(crate) fn view_of(
         sandbox.observed.get_or_insert_default().reason =
             format!("it goes on elsewhere: node `{name}` is drained");
     }
-    if !nodes::is_silent(node) || !sandboxes::is_active(&sandbox) {
+    if !nodes::is_silent(node) || sandbox.is_down() {
         return sandbox;
     }
     let name = node.node.as_ref().map_or("", |node| node.name.as_str());
@@ -366,10 +367,8 @@ pub(crate) fn view_of(
         true => ", and it is started anew on another one if that lasts",
         false => "",
     };
-    observed.reason = format!(
-        "node `{name}` is silent; it last said {}{waits}",
-        sandboxes::phase_name(observed.phase())
-    );
+    observed.reason =
+        format!("node `{name}` is silent; it last said {}{waits}", observed.phase().name());
     observed.set_phase(v1::Phase::Unknown);
     sandbox.since_ms = sandbox.since_ms.max(node.since_ms);
     sandbox
@@ -383,7 +382,7 @@ pub(crate) fn visible_phase(
     let Some(sandbox) = &record.sandbox else { return v1::Phase::Unspecified };
     let node = NodeId::try_from(sandbox.node_id.as_slice()).ok();
     let silent = node.and_then(|id| nodes.get(&id)).is_some_and(nodes::is_silent);
-    if silent && sandboxes::is_active(sandbox) {
+    if silent && !sandbox.is_down() {
         return v1::Phase::Unknown;
     }
     sandbox.observed.as_ref().map(v1::Observed::phase).unwrap_or_default()

@@ -19,7 +19,7 @@ mod supply_chain;
 pub(crate) use audit::of_note;
 pub(crate) use commands::of_command;
 pub(crate) use records::{of_dedup_record, of_node_record, of_sandbox_record, of_snapshot};
-use towline_proto::v1::{self, Desired, OnNodeLoss, Phase, Priority, TokenRole};
+use towline_proto::v1::{self, Desired, OnNodeLoss, Priority, TokenRole};
 
 use crate::raft::command::needs_enforcement;
 
@@ -56,7 +56,7 @@ pub(crate) enum Feature {
     /// The declarative API, pool objects, autoscaling and the roles of users.
     Resources,
     /// Rotated keys, and drains that a node starts itself.
-    Lifecycle,
+    KeyRotation,
     /// Requests for all of a node's GPUs, GPU health and memory, idle GPUs, and resizing of GPUs.
     Gpus,
     /// Policies, ceilings, allowances and secrets.
@@ -82,6 +82,8 @@ pub(crate) enum Feature {
     Fleet,
     /// Sandboxes that follow their folder to a new path.
     RenamedFolders,
+    /// A boot with a new size in one command, and writers that give up their named disks.
+    Restarts,
 }
 
 /// One row of the version table.
@@ -95,7 +97,7 @@ pub(crate) struct Versions {
 
 impl Feature {
     /// The newest feature of this build.
-    pub(crate) const LATEST: Self = Self::RenamedFolders;
+    pub(crate) const LATEST: Self = Self::Restarts;
 
     /// The version table. Released rows never change.
     pub(crate) const fn versions(self) -> Versions {
@@ -114,7 +116,7 @@ impl Feature {
             Self::OperatorLabels => (12, 11),
             Self::ProjectImages => (13, 12),
             Self::Resources => (14, 13),
-            Self::Lifecycle => (15, 14),
+            Self::KeyRotation => (15, 14),
             Self::Gpus => (16, 15),
             Self::Policies => (17, 16),
             Self::Agents => (18, 17),
@@ -126,7 +128,7 @@ impl Feature {
             Self::Checkpoints => (24, 23),
             Self::Sleep => (25, 24),
             Self::Fleet => (26, 25),
-            Self::RenamedFolders => (27, 25),
+            Self::RenamedFolders | Self::Restarts => (27, 25),
         };
         Versions { command, snapshot }
     }
@@ -260,12 +262,14 @@ fn of_image_ref(v1::ImageRef { source }: &v1::ImageRef) -> Feature {
 }
 
 fn of_desired(desired: Desired) -> Feature {
-    match desired {
-        Desired::Unspecified | Desired::Running | Desired::Stopped | Desired::Deleted => {
-            Feature::Base
-        }
-        Desired::Paused => Feature::Forks,
-    }
+    of_version(desired.first_version())
+}
+
+/// Returns the feature that has introduced a phase or a desired state with this command version.
+fn of_version(command: u32) -> Feature {
+    let features = [Feature::Base, Feature::Forks, Feature::Drains];
+    let found = features.into_iter().find(|feature| feature.versions().command >= command);
+    found.unwrap_or(Feature::LATEST)
 }
 
 fn of_observed(observed: &v1::Observed) -> Feature {
@@ -294,21 +298,7 @@ fn of_observed(observed: &v1::Observed) -> Feature {
     if let Some(v1::JobStatus { id: _, exit: _, interrupted: _ }) = job {
         return Feature::Agents;
     }
-    match observed.phase() {
-        Phase::Unspecified
-        | Phase::Placed
-        | Phase::Preparing
-        | Phase::Booting
-        | Phase::Running
-        | Phase::Stopping
-        | Phase::Stopped
-        | Phase::Failed
-        | Phase::Lost
-        | Phase::Deleting
-        | Phase::Gone => Feature::Base,
-        Phase::Paused => Feature::Forks,
-        Phase::Unknown => Feature::Drains,
-    }
+    of_version(observed.phase().first_version())
 }
 
 fn of_job(v1::Job { id: _, argv: _, env: _, offline: _ }: &v1::Job) -> Feature {
@@ -378,7 +368,7 @@ fn of_member(member: &v1::MemberRecord) -> Feature {
 
 fn of_key_ring(ring: &v1::KeyRing) -> Feature {
     let v1::KeyRing { generation: _, phase: _, since_ms: _, sealed: _ } = ring;
-    Feature::Lifecycle
+    Feature::KeyRotation
 }
 
 fn of_amounts(amounts: &v1::Amounts) -> Feature {
@@ -476,8 +466,9 @@ mod tests {
             (SandboxSpec { node_labels: vec!["a=b".into()], timeout_s: 1, ..base() }, 10, 9),
         ];
         for (spec, command, snapshot) in cases {
-            let version =
-                |what| of_command(&crate::raft::command::internal(what)).versions().command;
+            let version = |what| {
+                of_command(&v1::Command { idempotency: None, what: Some(what) }).versions().command
+            };
             let spec = Some(spec);
             let create = v1::CreateSandboxCommand { spec: spec.clone(), ..Default::default() };
             assert_eq!(version(What::CreateSandbox(create.clone())), command, "{spec:?}");

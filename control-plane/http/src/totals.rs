@@ -106,11 +106,6 @@ impl Totals {
     }
 }
 
-/// Returns the name of a phase, as in a sandbox's `phase`.
-pub(crate) fn phase_name(phase: v1::Phase) -> String {
-    phase.as_str_name().trim_start_matches("PHASE_").to_ascii_lowercase()
-}
-
 impl Overview {
     pub(crate) fn of(inventory: &Inventory) -> Self {
         let mut phases: BTreeMap<v1::Phase, u64> = BTreeMap::new();
@@ -120,7 +115,7 @@ impl Overview {
         }
         let sandboxes = SandboxCounts {
             total: phases.values().sum(),
-            phases: phases.into_iter().map(|(phase, count)| (phase_name(phase), count)).collect(),
+            phases: phases.into_iter().map(|(phase, count)| (phase.name(), count)).collect(),
         };
         Self { revision: inventory.revision, sandboxes, ..Self::of_nodes(inventory.nodes()) }
     }

@@ -119,6 +119,21 @@ impl ControlPlane for Service {
         expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
     }
 
+    async fn stop_for_restart(
+        &self,
+        request: Request<v1::RestartStepRequest>,
+    ) -> Reply<v1::Sandbox> {
+        let answer =
+            self.call(&request, CoreRequest::StopForRestart(request.get_ref().clone())).await?;
+        expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
+    }
+
+    async fn boot_sandbox(&self, request: Request<v1::RestartStepRequest>) -> Reply<v1::Sandbox> {
+        let answer =
+            self.call(&request, CoreRequest::BootSandbox(request.get_ref().clone())).await?;
+        expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
+    }
+
     async fn set_idle_timeout(
         &self,
         request: Request<v1::SetIdleTimeoutRequest>,

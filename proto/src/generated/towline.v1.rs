@@ -2374,7 +2374,7 @@ pub struct StorageCommand {
     pub owner: ::prost::alloc::string::String,
     #[prost(
         oneof = "storage_command::What",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13"
     )]
     pub what: ::core::option::Option<storage_command::What>,
 }
@@ -2408,6 +2408,10 @@ pub mod storage_command {
         Transit(super::SetTransitRequest),
         #[prost(message, tag = "12")]
         Prune(super::PruneCheckpointsCommand),
+        /// From version 27 on. The id of a sandbox whose named disks are saved once more, and whose
+        /// mounts of them become clones.
+        #[prost(bytes, tag = "13")]
+        ReleaseDisks(::prost::alloc::vec::Vec<u8>),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4271,6 +4275,23 @@ pub struct SetDesiredRequest {
     /// Precondition on the record's generation. 0: none.
     #[prost(uint64, tag = "4")]
     pub expect_generation: u64,
+}
+/// The size for a sandbox's next boot. Zero keeps the present value.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BootSize {
+    #[prost(uint32, tag = "1")]
+    pub cpus: u32,
+    #[prost(uint64, tag = "2")]
+    pub memory_mib: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RestartStepRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub idempotency_key: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(message, optional, tag = "3")]
+    pub size: ::core::option::Option<BootSize>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ForkSandboxRequest {
@@ -9269,7 +9290,7 @@ pub struct Command {
     pub idempotency: ::core::option::Option<Idempotency>,
     #[prost(
         oneof = "command::What",
-        tags = "2, 3, 90, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 50, 51, 60, 61, 70, 71, 72, 65, 85, 86, 87, 100, 101, 102, 110, 120, 121, 130"
+        tags = "2, 3, 90, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 50, 51, 60, 61, 70, 71, 72, 65, 85, 86, 87, 100, 101, 102, 110, 120, 121, 130, 131"
     )]
     pub what: ::core::option::Option<command::What>,
 }
@@ -9411,6 +9432,9 @@ pub mod command {
         /// From version 27 on.
         #[prost(message, tag = "130")]
         RenameFolder(super::RenameFolderCommand),
+        /// Resizes a sandbox that does not run, discards its saved memory and starts it.
+        #[prost(message, tag = "131")]
+        BootSandbox(super::ResizeSandboxCommand),
     }
 }
 /// As in `SignOnRequest`.

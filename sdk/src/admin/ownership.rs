@@ -40,7 +40,7 @@ impl Admin {
     /// Lists what a user owns, in all projects.
     pub async fn holdings(&self, user: &str) -> Result<Vec<Holding>> {
         let sandboxes = self.list_sandboxes().await?.into_iter().filter_map(|sandbox| {
-            let is_deleted = sandbox.desired() == v1::Desired::Deleted;
+            let is_deleted = sandbox.is_deleted();
             let spec = sandbox.spec?;
             let is_part = spec.service.is_some() || !sandbox.run_set.is_empty();
             (!is_deleted && !is_part).then_some(Holding {

@@ -73,7 +73,7 @@ pub async fn list(transport: &impl Transport, sandbox: &v1::Sandbox) -> Result<V
         }
         stored => stored?,
     };
-    let has_memory = sleep::has_memory(sandbox) || sandboxes::phase(sandbox) == v1::Phase::Paused;
+    let has_memory = sleep::has_memory(sandbox) || sandbox.guest_is_frozen();
     Ok(merge(live, stored, has_memory))
 }
 

@@ -1,10 +1,12 @@
 //! Decides whether a sandbox is removed. Sans-IO.
+#![deny(clippy::wildcard_enum_match_arm)]
 
 use std::fmt;
 
-use towline_proto::v1::{self, Desired, Phase, TransitState};
+use towline_proto::lifecycle::Lifecycle;
+use towline_proto::v1::{self};
 
-use crate::{human, relocation, sandboxes};
+use crate::{human, sandboxes};
 
 /// Maximum number of losses in one description.
 const DESCRIBED_MAX: usize = 8;
@@ -157,21 +159,32 @@ impl Facts {
 }
 
 fn storage_loss(sandbox: &v1::Sandbox) -> Option<Loss> {
-    let is_lost = sandboxes::phase(sandbox) == Phase::Lost;
-    match sandbox.desired() {
-        Desired::Deleted => None,
+    match sandbox.lifecycle() {
+        Lifecycle::Leaving => Some(Loss::InTransit),
         // The source still has an arriving sandbox, and the removal aborts the move.
-        _ if let Some(transit) = sandbox.transit() => match transit.state() {
-            TransitState::Arriving => Some(Loss::Relocating),
-            _ => Some(Loss::InTransit),
-        },
-        Desired::Running if relocation::is_interrupted(sandbox) => Some(Loss::Relocating),
-        _ => (is_lost && sandboxes::is_protected(sandbox)).then_some(Loss::Restorable),
+        Lifecycle::Arriving => Some(Loss::Relocating),
+        state @ (Lifecycle::Moving(..) | Lifecycle::Restoring(_)) if state.is_interrupted() => {
+            Some(Loss::Relocating)
+        }
+        Lifecycle::Lost | Lifecycle::Moving(..) | Lifecycle::Restoring(_) | Lifecycle::Starting => {
+            (sandbox.is_lost() && sandboxes::is_protected(sandbox)).then_some(Loss::Restorable)
+        }
+        Lifecycle::Running
+        | Lifecycle::Pausing
+        | Lifecycle::Paused(_)
+        | Lifecycle::Resuming
+        | Lifecycle::FallingAsleep(_)
+        | Lifecycle::Asleep(..)
+        | Lifecycle::Stopping
+        | Lifecycle::Stopped
+        | Lifecycle::Failed
+        | Lifecycle::Unreachable(_)
+        | Lifecycle::Deleting => None,
     }
 }
 
 fn has_disk(sandbox: &v1::Sandbox) -> bool {
-    sandbox.desired() != Desired::Deleted && sandboxes::phase(sandbox) != Phase::Lost
+    !sandbox.is_deleted() && !sandbox.is_lost()
 }
 
 /// The result of [`decide`].

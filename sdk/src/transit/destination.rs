@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use towline_proto::lifecycle::{Action, Obstacle};
 use towline_proto::storage::NodeBinding;
-use towline_proto::v1::{self, Desired, Phase, image_ref::Source};
+use towline_proto::v1::{self, image_ref::Source};
 use towline_proto::{architecture, labels};
 
 use super::{image, refusal};
@@ -28,7 +29,7 @@ pub fn check_movable(client: &Client, sandbox: &v1::Sandbox) -> Result<()> {
     let binding = sandbox.node_binding();
     let why = if sandbox.owner != client.user() {
         "it belongs to another user"
-    } else if sandboxes::phase(sandbox) == Phase::Lost {
+    } else if sandbox.is_lost() {
         return Err(sandboxes::lost(sandbox));
     } else if super::is_arriving(sandbox) {
         "it is still arriving: finish or cancel that move from its source"
@@ -42,10 +43,11 @@ pub fn check_movable(client: &Client, sandbox: &v1::Sandbox) -> Result<()> {
         "it mounts named disks, which belong to a project of this cluster: copy their files instead"
     } else if spec.remove_on_exit || spec.remove_on_timeout {
         "it is temporary, and is removed with the program that created it"
-    } else if sandbox.relocation().is_some() {
-        "it is being restored or moved to another node: wait for that"
-    } else if sandbox.desired() == Desired::Paused || sandboxes::phase(sandbox) == Phase::Paused {
-        "it is paused, and its memory does not move: resume or stop it"
+    } else if let Err(obstacle) = sandbox.permits(Action::Leave)
+        // This check is repeated at each step of the move.
+        && obstacle != Obstacle::Leaving
+    {
+        &format!("{}: {}", obstacle.cause(), obstacle.next_step())
     } else {
         return Ok(());
     };
@@ -146,9 +148,7 @@ impl Plan<'_> {
         let name = &self.spec.name;
         match self.to.find_sandbox(name).await? {
             None => Ok(()),
-            Some(other) if other.desired() == Desired::Deleted => {
-                self.to.wait_removed(&other, &()).await.map(drop)
-            }
+            Some(other) if other.is_deleted() => self.to.wait_removed(&other, &()).await.map(drop),
             Some(_) => Err(self.refuse(&format!("has a sandbox {name} already: remove that one"))),
         }
     }

@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use tokio::time::timeout;
 use towline_proto::ids::SandboxId;
+use towline_proto::lifecycle::Lifecycle;
 use towline_proto::limits::WAKE_TIMEOUT;
-use towline_proto::v1::{self, Desired, Phase, StreamErrorCode};
+use towline_proto::v1::{self, StreamErrorCode};
 
 use super::error::TransportError;
 use super::tickets::INTERACTIVE_RETRIES;
-use crate::sandboxes::{id_selector, name, phase};
+use crate::sandboxes::{id_selector, name};
 use crate::session::Session;
 use crate::{Client, ErrorKind, Reason, sleep};
 
@@ -26,7 +27,7 @@ pub(super) async fn record(session: &Session, sandbox: SandboxId) -> Option<Box<
 
 /// Returns whether a sandbox accepts streams only after a wake, or after one that is under way.
 pub(super) fn is_awaited(found: &v1::Sandbox) -> bool {
-    found.wakes_on_use() && found.desired() != Desired::Deleted || sleep::is_starting(found)
+    found.wakes_on_use() && !found.is_deleted() || sleep::is_starting(found)
 }
 
 /// Wakes a sandbox and waits for it. Returns whether it may accept a stream now.
@@ -36,9 +37,7 @@ pub(super) async fn wake(
 ) -> Result<bool, TransportError> {
     if !is_awaited(found) {
         // Another caller's wake may have ended since the refusal.
-        return Ok(found.desired() == Desired::Running
-            && phase(found) == Phase::Running
-            && found.relocation().is_none());
+        return Ok(found.lifecycle() == Lifecycle::Running);
     }
     let client = Client::from_session(Arc::clone(session));
     let waking = async {

@@ -28,9 +28,14 @@ pub struct SandboxView {
     pub project: String,
     /// The user who created the sandbox.
     pub owner: String,
+    /// The sandbox's state: `starting`, `running`, `pausing`, `paused`, `resuming`,
+    /// `falling-asleep`, `asleep`, `stopping`, `stopped`, `failed`, `moving`, `restoring`, `leaving`,
+    /// `arriving`, `unreachable`, `lost` or `deleting`.
+    pub lifecycle: &'static str,
     /// The observed phase, such as `running`.
     pub phase: String,
-    /// `asleep`, or else the phase.
+    /// `asleep`, `preparing` while a move or a restore interrupts it, or else the phase. Prefer
+    /// `lifecycle`.
     pub state: String,
     /// Its sleep, from the moment that it begins to fall asleep; otherwise null.
     pub sleep: Option<SleepView>,
@@ -118,6 +123,7 @@ impl From<&v1::Sandbox> for SandboxView {
             name: spec.name.clone(),
             project: sandbox.project.clone(),
             owner: sandbox.owner.clone(),
+            lifecycle: sandbox.lifecycle().name(),
             phase: phase(sandbox),
             state: state(sandbox),
             sleep: SleepView::of(sandbox),
@@ -418,9 +424,16 @@ pub fn phase(sandbox: &v1::Sandbox) -> String {
     enum_name(phase.as_str_name(), "PHASE_")
 }
 
-/// Returns the state that users see: `asleep`, or else the name of the observed phase.
+/// Returns the state in the terms of the node's phases. [`v1::Sandbox::lifecycle`] is more precise.
 pub fn state(sandbox: &v1::Sandbox) -> String {
-    if is_asleep(sandbox) { "asleep".into() } else { phase(sandbox) }
+    if is_asleep(sandbox) {
+        "asleep".into()
+    } else if sandbox.lifecycle().is_interrupted() && !sandbox.has_guest() {
+        // A script that waits for `stopped` must not take a move for the end of its sandbox.
+        v1::Phase::Preparing.name()
+    } else {
+        phase(sandbox)
+    }
 }
 
 /// Returns the name of the desired state.

@@ -27,9 +27,16 @@ pub fn released(dir: &Path) -> Result<BTreeSet<String>> {
     let mut paths = BTreeSet::new();
     for (file, text) in read_sources(dir)? {
         let parsed = syn::parse_file(&text).with_context(|| format!("parsing {file}"))?;
-        collect(&parsed.items, &mut paths);
+        paths.extend(imported_paths(&parsed.items));
     }
     Ok(paths)
+}
+
+/// Returns the paths that items import, or name in a list of methods.
+pub(crate) fn imported_paths(items: &[syn::Item]) -> BTreeSet<String> {
+    let mut paths = BTreeSet::new();
+    collect(items, &mut paths);
+    paths
 }
 
 fn collect(items: &[syn::Item], paths: &mut BTreeSet<String>) {

@@ -101,7 +101,7 @@ pub fn read_sources(src: &Path) -> io::Result<Vec<Source>> {
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(dir)? {
             let path = entry?.path();
-            if path.is_dir() {
+            if path.is_dir() && !path.ends_with("node_modules") {
                 dirs.push(path);
             } else if path.extension().is_some_and(|extension| extension == "rs") {
                 let name = path.strip_prefix(src).map_err(io::Error::other)?;

@@ -6,6 +6,7 @@ pub mod dependencies;
 mod graph;
 pub mod imports;
 pub mod links;
+pub mod style;
 mod tokens;
 
 use std::path::{Path, PathBuf};

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 use towline_proto::backoff::Backoff;
-use towline_proto::v1::{self, Desired, Phase};
+use towline_proto::v1::{self};
 use towline_rpc::status::RpcError;
 use towline_sdk::config::is_down;
 
@@ -119,12 +119,11 @@ async fn watch(
         match changes.next().await.map(|next| next.map_err(RpcError::from)) {
             Some(Ok(now)) => {
                 *received = true;
-                let phase = now.observed.as_ref().map_or(Phase::Placed, v1::Observed::phase);
-                deleted = now.desired() == Desired::Deleted;
-                if phase == Phase::Gone {
+                deleted = now.is_deleted();
+                if now.is_gone() {
                     return Ended::Gone;
                 }
-                let runs = (now.desired().is_up() || now.sleep.is_some()) && phase != Phase::Lost;
+                let runs = (now.desired().is_up() || now.sleep.is_some()) && !now.is_lost();
                 running.store(runs, Ordering::Relaxed);
             }
             Some(Err(RpcError::NotFound(_))) => return Ended::Gone,

@@ -1,6 +1,6 @@
 //! The tools that take, list and restore checkpoints.
 
-use towline_proto::v1::{self, CheckpointState, Desired};
+use towline_proto::v1::{self, CheckpointState};
 use towline_sdk::{Client, checkpoints, human, ids, views};
 
 use super::error::Error;
@@ -19,7 +19,7 @@ const LISTED_MAX: usize = 100;
 pub async fn discard_checkpoints(client: &Client, sandbox_id: &[u8]) {
     let discard = async {
         let found = client.sandbox_by_id(sandbox_id).await?;
-        if found.is_some_and(|found| found.desired() != Desired::Deleted) {
+        if found.is_some_and(|found| !found.is_deleted()) {
             return Ok(());
         }
         for checkpoint in client.list_checkpoints(Some(sandbox_id)).await? {

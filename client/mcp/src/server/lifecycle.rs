@@ -5,12 +5,13 @@ use std::cell::Cell;
 use futures_util::future::{join_all, try_join_all};
 use tokio_util::sync::CancellationToken;
 use towline_proto::ids::SandboxId;
-use towline_proto::v1::{self, Desired, Phase};
+use towline_proto::v1::{self, Desired};
 use towline_sdk::images::{self, SaveOutcome};
-use towline_sdk::sandboxes::{name, phase};
-use towline_sdk::{human, ids, relocation, views};
+use towline_sdk::sandboxes::name;
+use towline_sdk::{human, ids, views};
 
 use super::error::{Error, within};
+use super::hold::{Hold, hold_on};
 use super::{LEASE_S, Server, Workspace, discard_checkpoints, results, rights, tools};
 
 /// Maximum number of images in a list.
@@ -194,7 +195,7 @@ impl<W: Workspace> Server<W> {
                 "removed"
             }
             // A restart must not undo a person's pause.
-            _ if found.desired() == Desired::Paused && !found.wakes_on_use() => {
+            _ if hold_on(&found) == Some(Hold::Paused) => {
                 return Err(Error::Paused(entry.name));
             }
             (false, Some(exec_id)) => {
@@ -202,16 +203,11 @@ impl<W: Workspace> Server<W> {
                 "running"
             }
             (false, None) => {
-                let is_down = |sandbox: &v1::Sandbox| {
-                    matches!(phase(sandbox), Phase::Stopped | Phase::Failed | Phase::Lost)
-                        && !relocation::is_interrupted(sandbox)
-                };
-                let was_up =
-                    found.desired() == Desired::Running && !is_down(&found) || found.wakes_on_use();
+                let was_up = hold_on(&found).is_none() && !found.is_lost();
                 let client = self.workspace.client().await?;
                 let stopping = client.set_desired(&found, Desired::Stopped).await?;
                 self.update(&found.id, |entry| entry.may_start |= was_up);
-                if !is_down(&stopping) {
+                if !stopping.is_down() {
                     Box::pin(client.wait_stopped(&stopping, &())).await?;
                 }
                 "stopped"
@@ -227,6 +223,7 @@ fn view(sandbox: &v1::Sandbox, given: bool) -> results::Sandbox {
     results::Sandbox {
         name: name(sandbox),
         id: ids::id_text::<SandboxId>(&sandbox.id),
+        lifecycle: sandbox.lifecycle().name(),
         phase: views::state(sandbox),
         image: views::image_name(&spec),
         policy: spec.policy,

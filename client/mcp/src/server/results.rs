@@ -10,6 +10,8 @@ pub(super) struct Sandbox {
     /// The name, which other tools take as `sandbox`.
     pub name: String,
     pub id: String,
+    /// The state, such as `running`, `asleep`, `moving` or `stopped`.
+    pub lifecycle: &'static str,
     /// The state, such as running or stopped.
     pub phase: String,
     pub image: String,

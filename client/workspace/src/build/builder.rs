@@ -12,7 +12,8 @@ use tokio::io::{AsyncRead, AsyncWrite, empty, sink};
 use tokio::net::UnixStream;
 use towline_filesync::copy::{self, pack_selected};
 use towline_filesync::tree::Root;
-use towline_proto::v1::{self, CopyDirection, Desired, Isolation, Phase};
+use towline_proto::lifecycle::Lifecycle;
+use towline_proto::v1::{self, CopyDirection, Desired, Isolation};
 use towline_sdk::images::export::Destination;
 use towline_sdk::images::import::{self, Source};
 use towline_sdk::user::UserSpec;
@@ -148,7 +149,7 @@ async fn find_or_create(
         let image = find(images, &views::image_name(&spec));
         let has = found.observed.as_ref().map_or("", |observed| &observed.image_digest);
         let is_outdated = !has.is_empty() && image.is_some_and(|image| image.digest != has);
-        let is_gone = found.desired() == Desired::Deleted || sandbox::phase(&found) == Phase::Lost;
+        let is_gone = found.is_deleted() || found.is_lost();
         if !is_outdated && !is_gone {
             return Ok((
                 reuse(cluster, found, spec.shape.unwrap_or_default(), frontend).await?,
@@ -170,7 +171,7 @@ async fn reuse(
     wanted: v1::Shape,
     frontend: &dyn Frontend,
 ) -> Result<v1::Sandbox> {
-    if found.desired() != Desired::Stopped || sandbox::phase(&found) == Phase::Stopping {
+    if found.lifecycle() != Lifecycle::Stopped {
         found = cluster.set_desired(&found, Desired::Stopped).await?;
         sandbox::wait_stopped(cluster, &found, frontend.reporter()).await?;
     }

@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use towline_proto::v1::{self, Desired, Phase};
+use towline_proto::lifecycle::Target;
+use towline_proto::v1::{self};
 use towline_sdk::human;
 
 use crate::command::outcome::Ended;
@@ -37,43 +38,39 @@ pub async fn report(guest: &Guest<'_>, ended: &Ended, frontend: &dyn Frontend) {
 /// Describes what happened to a sandbox, if that ends its commands.
 fn cause(record: &v1::Sandbox) -> Option<String> {
     let name = sandbox::name(record);
-    Some(match (stop_reason(record), record.desired()) {
-        _ if sandbox::phase(record) == Phase::Lost => {
-            format!("the node of sandbox {name} was lost")
-        }
-        (_, Desired::Stopped) if record.sleep.is_some() => {
+    Some(match (stop_reason(record), Target::of(record)) {
+        _ if record.is_lost() => format!("the node of sandbox {name} was lost"),
+        (_, Some(Target::Asleep(_))) if !record.desired().is_up() => {
             format!("sandbox {name} was put to sleep without its memory")
         }
         (Some(reason), _) => format!("sandbox {name} was stopped: {}", human::printable(reason)),
-        (None, Desired::Stopped) => {
+        (None, Some(Target::Stopped)) => {
             format!("sandbox {name} was stopped with `tow stop` or `tow down`")
         }
-        (None, Desired::Deleted) => format!("sandbox {name} was removed"),
-        (None, _) => return None,
+        (None, None) => format!("sandbox {name} was removed"),
+        (None, Some(_)) => return None,
     })
 }
 
 /// Returns the reason why the cluster is currently stopping or rescheduling the sandbox.
 fn stop_reason(record: &v1::Sandbox) -> Option<&str> {
     let observed = record.observed.as_ref()?;
-    let reason = match (record.desired(), observed.phase()) {
-        // Stopped, or already starting on another node.
-        (Desired::Stopped, _)
-        | (Desired::Running, Phase::Placed | Phase::Preparing | Phase::Booting) => {
-            &record.desired_reason
-        }
-        // Still on the node that is being vacated.
-        (Desired::Running, Phase::Stopping) => &observed.reason,
-        (Desired::Running, Phase::Running) if observed.generation < record.generation => {
-            &observed.reason
-        }
-        _ => return None,
+    let reason = match Target::of(record)? {
+        Target::Stopped => &record.desired_reason,
+        // It is already starting on another node.
+        Target::Running if record.boot_step().is_some() => &record.desired_reason,
+        // It is still on the node that is being drained.
+        Target::Running if record.guest_shuts_down() => &observed.reason,
+        Target::Running if record.guest_runs() && !record.is_acknowledged() => &observed.reason,
+        Target::Running | Target::Paused | Target::Asleep(_) => return None,
     };
     Some(reason.as_str()).filter(|reason| !reason.is_empty())
 }
 
 #[cfg(test)]
 mod tests {
+    use towline_proto::v1::{Desired, Phase};
+
     use super::*;
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use towline_proto::v1::{self, Phase};
+use towline_proto::v1::{self};
 use towline_sdk::removal::{Facts, FolderKind, Loss, working_trees};
 use towline_sdk::{human, processes};
 use towline_sync::Target;
@@ -14,8 +14,8 @@ use crate::folder::ProjectFolder;
 use crate::frontend::Frontend;
 use crate::guest::Guest;
 use crate::review::{self, Interrupted};
+use crate::state;
 use crate::sync::{self, fork};
-use crate::{sandbox, state};
 
 /// Timeout for a running sandbox's first response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -40,7 +40,7 @@ pub fn known(found: v1::Sandbox) -> (Facts, Option<ProjectFolder>) {
         (None, _) => "its folder was moved or deleted, or is on another machine",
         (_, None) if is_synced => "another user or machine syncs its folder",
         (_, Some(state)) if is_synced && !sync::has_synced(&state) => return (facts, None),
-        _ if sandbox::phase(found) == Phase::Unknown => "its node does not answer",
+        _ if found.is_unreachable() => "its node does not answer",
         (folder, _) => return (facts, folder),
     };
     facts.losses.push(Loss::Unknown(cause.to_owned()));

@@ -3,7 +3,8 @@
 
 use std::fs;
 
-use towline_proto::v1::{self, Desired};
+use towline_proto::lifecycle::Action;
+use towline_proto::v1::{self};
 use towline_sdk::config::write_private;
 use towline_sdk::removal::{Decision, decide};
 use towline_sdk::{ErrorKind, run_sets};
@@ -53,7 +54,7 @@ pub async fn of(
     }
     let changes = Box::pin(review::changes(cluster, &found, frontend)).await?;
     let found = record().await?;
-    if found.desired() == Desired::Stopped {
+    if found.has_requested(Action::Stop) {
         changes.store(&cache)?;
         write_private(&marker, found.generation.to_string().as_bytes())
             .with_context(|| format!("could not write `{}`", marker.display()))?;
@@ -75,7 +76,7 @@ fn cached(found: &v1::Sandbox) -> Option<Changes> {
 /// stopped sandbox hold only for its generation. Any other sandbox is removed with its set.
 pub async fn discard(cluster: &Cluster, found: v1::Sandbox) -> Result<Facts> {
     let mut facts = facts(found);
-    if facts.sandbox.desired() == Desired::Stopped
+    if facts.sandbox.has_requested(Action::Stop)
         && let Decision::Remove(removal) = decide(&facts, Intent::RunSet)
     {
         match Box::pin(cluster.request_removal(&removal)).await {

@@ -1,7 +1,7 @@
 //! Messages about a sandbox's sleep, and changes to its idle timeout.
 
-use towline_proto::v1::{self, Cause, Phase};
-use towline_sdk::sandboxes::{name, phase, reason};
+use towline_proto::v1::{self, Cause};
+use towline_sdk::sandboxes::{name, reason};
 use towline_sdk::{Client, ErrorKind, human, sleep};
 
 use crate::error::Result;
@@ -37,11 +37,11 @@ pub(super) fn report_lost_memory(
 
 /// Returns why a sandbox has woken without its memory, if it has. The text may be empty.
 fn lost_memory(before: Option<&v1::Sandbox>, running: &v1::Sandbox) -> Option<String> {
-    let observed = running.observed.as_ref().filter(|_| phase(running) == Phase::Running)?;
+    let observed = running.observed.as_ref().filter(|_| running.guest_runs())?;
     if observed.cause() == Cause::Sleep && running.memory_id != 0 {
         return Some(reason(running));
     }
-    let before = before.filter(|before| phase(before) == Phase::Stopped)?;
+    let before = before.filter(|before| before.is_down())?;
     // Without a `memory_id` the memory was discarded on request, and the node knows no reason.
     let has_failed = before.memory_id != 0 && !sleep::has_memory(before);
     (observed.start != "resumed").then(|| if has_failed { reason(before) } else { String::new() })
@@ -90,6 +90,8 @@ pub(crate) fn report_dropped(
 
 #[cfg(test)]
 mod tests {
+    use towline_proto::v1::Phase;
+
     use super::*;
 
     fn record(phase: Phase, change: impl FnOnce(&mut v1::Observed)) -> v1::Sandbox {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
-use towline_proto::v1::{self, Phase};
+use towline_proto::v1::{self};
 use towline_sdk::{checkpoints, human, sandboxes};
 
 use crate::frontend::{Progress, Reporter};
@@ -64,8 +64,7 @@ impl towline_sdk::Progress for Status<'_> {
         self.line.sandbox(sandbox);
         *self.state.lock() = sandboxes::describe(sandbox);
         *self.transfer.lock() = None;
-        let seen = sandbox.observed.as_ref().map_or(0, |observed| observed.generation);
-        let is_silent = seen < sandbox.generation || sandboxes::phase(sandbox) == Phase::Unknown;
+        let is_silent = !sandbox.is_acknowledged() || sandbox.is_unreachable();
         *self.unanswered.lock() = is_silent.then(|| sandboxes::name(sandbox));
     }
 
@@ -79,6 +78,8 @@ impl towline_sdk::Progress for Status<'_> {
 
 #[cfg(test)]
 mod tests {
+    use towline_proto::v1::Phase;
+
     use towline_sdk::Progress as _;
 
     use super::*;

@@ -2,8 +2,7 @@
 //!
 //! [`crate::sync`] performs the sync and decides how long to retry.
 
-use towline_proto::v1::{self, Phase};
-use towline_sdk::sandboxes::phase;
+use towline_proto::v1::{self};
 
 use crate::command::outcome::Ended;
 use crate::error::{Context as _, Exit, Failure, Result};
@@ -59,7 +58,7 @@ pub(crate) async fn start_and_sync(
 
 /// Returns whether a sandbox was just created, and waits for its folder.
 fn awaits_upload(found: &v1::Sandbox) -> bool {
-    let is_starting = matches!(phase(found), Phase::Placed | Phase::Preparing | Phase::Booting);
+    let is_starting = found.boot_step().is_some();
     found.spec.as_ref().is_some_and(|spec| spec.initial_upload)
         && found.generation == 1
         && is_starting

@@ -14,7 +14,7 @@ import { Actions } from "./sandbox/Actions";
 import { Allowances, Connections } from "./sandbox/Connections";
 import { Graphs } from "./sandbox/Graphs";
 import { Previews } from "./sandbox/Previews";
-import { CheckpointAge, Checkpoints, statusOf, StorageNotices } from "./sandbox/Storage";
+import { CheckpointAge, Checkpoints, StorageNotices } from "./sandbox/Storage";
 import { Timeline } from "./sandbox/Timeline";
 import { resources } from "./Sandboxes";
 
@@ -27,7 +27,7 @@ export function Sandbox({ id }: { id: string }) {
     <Page
       title={query.data ? query.data.name || query.data.id : "Sandbox"}
       parent={{ name: "Sandboxes", path: "/sandboxes" }}
-      status={sandbox && <Status status={statusOf(sandbox)} />}
+      status={sandbox && <Status status={sandbox.lifecycle} />}
       actions={sandbox && <Actions sandbox={sandbox} />}
     >
       <Loaded query={query}>{(sandbox) => <Details key={sandbox.id} sandbox={sandbox} />}</Loaded>

@@ -10,21 +10,22 @@ import { Pager, Table } from "../components/Table";
 import { Relative, Status } from "../components/values";
 import { mib, milli, plural, shortImage } from "../format";
 import { paths } from "../paths";
-import { CheckpointAge, statusOf } from "./sandbox/Storage";
+import { CheckpointAge } from "./sandbox/Storage";
 
 // prettier-ignore
-const PHASES = [
-  "running", "paused", "asleep", "stopped", "failed", "unknown", "lost",
-  "placed", "preparing", "booting", "stopping", "deleting",
+const STATES = [
+  "running", "paused", "asleep", "stopped", "failed", "unreachable", "lost", "starting", "pausing",
+  "resuming", "falling-asleep", "stopping", "moving", "restoring", "leaving", "arriving", "deleting",
 ];
 
 export function Sandboxes() {
-  const filters = useFilters("q", "phase", "project", "owner", "node");
+  const filters = useFilters("q", "state", "phase", "project", "owner", "node");
   return (
     <Page title="Sandboxes">
       <div className="toolbar">
         <Search filters={filters} name="q" hint="Search by name, ID, project, owner or image" />
-        <Choice filters={filters} name="phase" any="Any phase" options={PHASES} />
+        <Choice filters={filters} name="state" any="Any state" options={STATES} />
+        <Applied filters={filters} name="phase" />
         <Applied filters={filters} name="project" />
         <Applied filters={filters} name="owner" />
         <Applied filters={filters} name="node" />
@@ -37,15 +38,13 @@ export function Sandboxes() {
 }
 
 interface ListProps {
-  filters: Partial<Record<"q" | "phase" | "project" | "owner" | "node", string>>;
+  filters: Partial<Record<"q" | "state" | "phase" | "project" | "owner" | "node", string>>;
   isFiltered?: boolean;
 }
 
 export function SandboxList({ filters, isFiltered }: ListProps) {
   const cursor = useCursor(filters);
-  // The API has `asleep` as a state, whose phase is `stopped` or `paused`.
-  const asleep = filters.phase === "asleep" && { phase: undefined, state: "asleep" };
-  const params = { query: { ...filters, ...asleep, after: cursor.after } };
+  const params = { query: { ...filters, after: cursor.after } };
   const query = useLive(["sandboxes", params], (signal) =>
     api.GET("/api/v1/sandboxes", { params, signal }),
   );
@@ -91,7 +90,7 @@ export function SandboxTable({ rows, isFiltered }: { rows: SandboxItem[]; isFilt
           name: "Name",
           cell: ({ id, name }) => <Link href={paths.sandbox(id)}>{name || id}</Link>,
         },
-        { name: "Phase", cell: (sandbox) => <Status status={statusOf(sandbox)} /> },
+        { name: "State", cell: (sandbox) => <Status status={sandbox.lifecycle} /> },
         { name: "Project", cell: (sandbox) => sandbox.project },
         { name: "Owner", cell: (sandbox) => sandbox.owner },
         { name: "Image", cell: (sandbox) => shortImage(sandbox.image) },

@@ -8,6 +8,7 @@ mod storage;
 pub(super) mod supply_chain;
 
 use towline_proto::ids::{NodeId, RunSetId, SandboxId, ShareId, TokenId};
+use towline_proto::lifecycle::Action;
 use towline_proto::v1::{self, AuditEvent, Desired, TokenRole, command::What};
 
 use super::system_event;
@@ -81,6 +82,12 @@ pub(super) fn of_request(state: &State, caller: &Caller, request: &Request) -> O
         }
         Request::SetAllowance(it) => sandbox("sandbox.allow", &it.id, details::allowance(it)),
         Request::ResizeSandbox(it) => sandbox("sandbox.resize", &it.id, details::resize(it)),
+        Request::StopForRestart(stop) => sandbox("sandbox.stop", &stop.id, String::new()),
+        Request::BootSandbox(boot) => {
+            let v1::BootSize { cpus, memory_mib } = boot.size.unwrap_or_default();
+            let resize = v1::ResizeSandboxRequest { cpus, memory_mib, ..Default::default() };
+            sandbox("sandbox.start", &boot.id, details::resize(&resize))
+        }
         Request::SleepSandbox(sleep) => sandbox("sandbox.sleep", &sleep.id, String::new()),
         Request::WakeSandbox(wake) => {
             // Callers that arrive together all ask, and most find it awake.
@@ -296,6 +303,7 @@ pub(super) fn of_command(state: &State, command: &v1::Command) -> Option<AuditEv
         | What::SetExpiry(_)
         | What::RenameFolder(_)
         | What::ResizeSandbox(_)
+        | What::BootSandbox(_)
         | What::SetAllowance(_)
         | What::Sleep(_)
         | What::Share(_)
@@ -450,10 +458,10 @@ fn node_name(state: &State, id: &[u8]) -> String {
 }
 
 fn desired_action(desired: Desired) -> &'static str {
-    match desired {
-        Desired::Running | Desired::Unspecified => "sandbox.start",
-        Desired::Paused => "sandbox.pause",
-        Desired::Stopped => "sandbox.stop",
-        Desired::Deleted => "sandbox.delete",
+    match desired.action() {
+        Some(Action::Pause) => "sandbox.pause",
+        Some(Action::Stop) => "sandbox.stop",
+        Some(Action::Delete) => "sandbox.delete",
+        _ => "sandbox.start",
     }
 }

@@ -5,7 +5,7 @@ use towline_proto::v1::{self, command::What, node_directive::Directive};
 use super::{ControlPlane, Read};
 use crate::input::{Effect, SessionId};
 use crate::planted::{Planted, is_planted};
-use crate::raft::command::{UNRESPONSIVE_GUESTS, internal, is_unresponsive};
+use crate::raft::command::{UNRESPONSIVE_GUESTS, internal};
 use crate::raft::proposals::Waiter;
 use crate::requests::admission::check_spec;
 use crate::scheduler::liveness::LEASE_MS;
@@ -97,7 +97,7 @@ impl ControlPlane {
         if self.cluster_version() < UNRESPONSIVE_GUESTS {
             // Some members do not support this phase. If it persists, the next session reports it
             // again.
-            observed.retain(|observed| !is_unresponsive(observed));
+            observed.retain(|observed| !observed.is_unresponsive());
         }
         self.strip_report(session.node, &mut observed);
         let (node_id, node_epoch) = (session.node.to_vec(), session.epoch);

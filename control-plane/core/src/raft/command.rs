@@ -3,9 +3,7 @@
 
 use bytes::Bytes;
 use prost::Message;
-use towline_proto::v1::{
-    AuditNote, Command, CommandBatch, Observed, OnNodeLoss, Phase, SandboxSpec, command::What,
-};
+use towline_proto::v1::{AuditNote, Command, CommandBatch, OnNodeLoss, SandboxSpec, command::What};
 
 use crate::versions::{self, Feature};
 
@@ -39,6 +37,8 @@ pub(crate) const CHECKPOINTS: u32 = Feature::Checkpoints.versions().command;
 pub(crate) const SLEEP: u32 = Feature::Sleep.versions().command;
 /// The first version in which uploads count against quotas, and requests can select a project.
 pub(crate) const FLEET: u32 = Feature::Fleet.versions().command;
+/// The first version in which a writer can give up its named disks.
+pub(crate) const RESTARTS: u32 = Feature::Restarts.versions().command;
 
 /// Maximum number of commands in one log entry.
 pub const BATCH_COMMANDS_MAX: usize = 1000;
@@ -102,11 +102,6 @@ pub(crate) fn version_of(command: &Command) -> u32 {
     versions::of_command(command).versions().command
 }
 
-/// Returns whether a report marks the guest as unresponsive.
-pub(crate) fn is_unresponsive(observed: &Observed) -> bool {
-    observed.phase() == Phase::Unknown
-}
-
 /// Returns whether the sandbox is rescheduled when its node is lost.
 pub(crate) fn is_replaced(spec: &SandboxSpec) -> bool {
     spec.on_node_loss() == OnNodeLoss::Replace
@@ -134,7 +129,7 @@ pub fn decode(index: u64, data: &[u8]) -> Result<CommandBatch, Halt> {
         // its build ignore the report, and all members must reach the same state.
         for command in &mut batch.commands {
             if let Some(What::ReportObserved(report)) = &mut command.what {
-                report.observed.retain(|observed| !is_unresponsive(observed));
+                report.observed.retain(|observed| !observed.is_unresponsive());
             }
         }
     }
@@ -148,6 +143,8 @@ pub(crate) fn internal(what: What) -> Command {
 
 #[cfg(test)]
 mod tests {
+    use towline_proto::v1::{Observed, Phase};
+
     use towline_proto::v1::{Desired, TokenRole};
 
     use super::*;

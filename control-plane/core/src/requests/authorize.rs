@@ -92,6 +92,8 @@ fn allowed(request: &Request) -> Allowed {
         | Request::ResizeSandbox(_)
         | Request::SleepSandbox(_)
         | Request::WakeSandbox(_)
+        | Request::StopForRestart(_)
+        | Request::BootSandbox(_)
         | Request::SetIdleTimeout(_)
         | Request::CreateShare { .. }
         | Request::DeleteShare(_)

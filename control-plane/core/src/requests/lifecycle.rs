@@ -1,91 +1,134 @@
-//! Requests that machines make without an operator, and the readiness of this member.
+//! Requests that start, pause, stop, restart and delete sandboxes.
 
-use towline_proto::v1::{self, Command, DrainAction, Idempotency, MemberRole, command::What};
+use towline_proto::lifecycle::Action;
+use towline_proto::v1::{self, Desired, command::What, sleep_command};
 
-use super::admission::check_timeout;
-use super::writes::idempotency_for;
+use super::admission::check_shape;
+use super::subjects::subjects;
+use super::writes::{idempotency_for, required_owner};
 use crate::control_plane::ControlPlane;
-use crate::input::{Caller, RequestId};
-use crate::raft::membership::role_in;
-use crate::raft::proposals::Waiter;
+use crate::input::{Caller, Request, RequestId};
 use crate::refusal::Refusal;
-use crate::state::draining::drain_of;
-
-/// Number of sandboxes that move at once off a node that is about to go away.
-const SHUTDOWN_MOVES_MAX: u32 = 64;
-/// Maximum number of committed entries that a ready member has yet to apply.
-const UNAPPLIED_MAX: u64 = 1000;
+use crate::state::expiry::is_spared_by_sleep;
+use crate::state::sandboxes::{check_logged, refusal, tolerated_obstacle};
 
 impl ControlPlane {
-    /// Returns the reason why this member cannot serve requests, or `None` if it can.
-    pub fn unready(&self) -> Option<&'static str> {
-        let leader = self.replica.progress().get(&self.replica.leader()).copied();
-        if role_in(&self.replica.group(), self.config.member) == MemberRole::Removed {
-            Some("not in the group")
-        } else if !leader.is_some_and(|leader| leader.answers) {
-            Some("no leader")
-        } else if (self.replica.leads() && !self.ready)
-            || self.replica.commit_index().saturating_sub(self.applied) > UNAPPLIED_MAX
-        {
-            Some("applying the log")
-        } else {
-            None
-        }
-    }
-
-    /// Returns the number of voters in the applied configuration.
-    pub fn voters(&self) -> usize {
-        self.replica.group().voters.len()
-    }
-
-    /// Starts or cancels a drain of the calling node. It can cancel only its own.
-    pub(super) fn drain_self(
-        &mut self,
-        id: RequestId,
+    /// Refuses an action that the lifecycle's table refuses and the state machine does not.
+    pub(super) fn check_lifecycle(
+        &self,
         caller: &Caller,
-        request: &v1::DrainSelfRequest,
+        request: &Request,
     ) -> Result<(), Refusal> {
-        let key = idempotency_for(caller, &request.idempotency_key, request)?;
-        let name = caller.name.clone();
-        let what = match request.action() {
-            DrainAction::Unspecified => return Err(Refusal::invalid("no drain action specified")),
-            DrainAction::Start => {
-                check_timeout(request.stop_after_s)?;
-                What::DrainNodes(v1::DrainNodesCommand {
-                    names: vec![name],
-                    pool: String::new(),
-                    at_once: SHUTDOWN_MOVES_MAX,
-                    stop_after_s: request.stop_after_s,
-                    by_node: true,
-                })
+        for subject in subjects(request) {
+            if let Some(action) = subject.action
+                && let Ok((_, record)) =
+                    self.state.sandboxes.owned(subject.id, &required_owner(caller))
+                && let Some(obstacle) = tolerated_obstacle(record, action)
+                && let Some(sandbox) = &record.sandbox
+            {
+                return Err(refusal(sandbox, action, obstacle));
             }
-            DrainAction::Cancel => {
-                let node = self.state.nodes.id_of(&name).and_then(|id| self.state.nodes.get(id));
-                match node.and_then(drain_of).is_some_and(|drain| drain.by_node) {
-                    true => What::CordonNode(v1::CordonNodeCommand { name, cordoned: false }),
-                    false => What::AdvanceTime(true),
-                }
-            }
-        };
-        self.queue_proposal(id, Some(key), what);
+        }
         Ok(())
     }
 
-    /// Queues the removal of the member called `name`, unless it responds, so that a machine that
-    /// lost its disk can join under that name with a new Raft id. `key` is that of the join.
-    pub(super) fn remove_predecessor(&mut self, name: &str, key: &Idempotency) {
-        let progress = self.replica.progress();
-        let is_silent = |id: u64| progress.get(&id).is_some_and(|member| !member.answers);
-        let has_predecessor =
-            self.state.members.present().any(|it| it.name == name && is_silent(it.id));
-        // After a repeated join, the member of that name is the caller itself.
-        if !has_predecessor || self.state.dedup.stored_response(key).is_some() {
-            return;
+    pub(super) fn set_desired(
+        &mut self,
+        id: RequestId,
+        caller: &Caller,
+        set: &v1::SetDesiredRequest,
+    ) -> Result<(), Refusal> {
+        if set.desired().action().is_none() {
+            return Err(Refusal::invalid(
+                "no desired state specified: use running, paused, stopped or deleted",
+            ));
         }
-        let (name, wanted) = (name.to_owned(), MemberRole::Removed.into());
-        // Real caller names contain no spaces, so this one cannot collide.
-        let idempotency = Some(Idempotency { caller: format!("replace {name}"), ..key.clone() });
-        let what = What::SetMember(v1::SetMemberCommand { name, wanted, ..Default::default() });
-        self.pending.push((Waiter::Internal, Command { idempotency, what: Some(what) }));
+        let key = idempotency_for(caller, &set.idempotency_key, set)?;
+        let command = v1::SetDesiredCommand {
+            id: set.id.clone(),
+            desired: set.desired,
+            expect_generation: set.expect_generation,
+            owner: required_owner(caller),
+        };
+        // A retried request gets its stored response, even if a drain has started since.
+        if self.state.dedup.stored_response(&key).is_none() {
+            self.check_start(&command)?;
+        }
+        self.queue_proposal(id, Some(key), self.without_countdown(command));
+        Ok(())
+    }
+
+    /// Turns the stop of a sleeping sandbox into a sleep without memory, if the end of its sleep would
+    /// start a timeout that deletes it. Nobody who stops a sandbox expects to lose its disk.
+    fn without_countdown(&self, command: v1::SetDesiredCommand) -> What {
+        let is_spared = self.state.sandbox(&command.id).is_some_and(|sandbox| {
+            is_spared_by_sleep(sandbox)
+                && [0, sandbox.generation].contains(&command.expect_generation)
+        });
+        if command.desired().action() != Some(Action::Stop) || !is_spared {
+            return What::SetDesired(command);
+        }
+        let options = v1::SleepOptions { until_started: true, discard_memory: true };
+        let action = Some(sleep_command::Action::Sleep(options));
+        What::Sleep(v1::SleepCommand { id: command.id, owner: command.owner, action })
+    }
+
+    pub(super) fn stop_for_restart(
+        &mut self,
+        id: RequestId,
+        caller: &Caller,
+        request: &v1::RestartStepRequest,
+    ) -> Result<(), Refusal> {
+        let key = idempotency_for(caller, &request.idempotency_key, request)?;
+        let owner = required_owner(caller);
+        if self.state.dedup.stored_response(&key).is_none() {
+            self.check_boot(request, &owner)?;
+            let (_, record) = self.state.sandboxes.owned(&request.id, &owner)?;
+            // The stop would cancel a move between nodes, but not one between clusters.
+            if record.sandbox.as_ref().is_some_and(|sandbox| sandbox.relocation().is_none()) {
+                check_logged(record, Action::Start)?;
+            }
+            self.state.check_room_to_restart(record, request.size.unwrap_or_default())?;
+        }
+        let desired = Desired::Stopped.into();
+        let stop =
+            v1::SetDesiredCommand { id: request.id.clone(), desired, expect_generation: 0, owner };
+        self.queue_proposal(id, Some(key), self.without_countdown(stop));
+        Ok(())
+    }
+
+    pub(super) fn boot(
+        &mut self,
+        id: RequestId,
+        caller: &Caller,
+        request: &v1::RestartStepRequest,
+    ) -> Result<(), Refusal> {
+        let key = idempotency_for(caller, &request.idempotency_key, request)?;
+        let owner = required_owner(caller);
+        if self.state.dedup.stored_response(&key).is_none() {
+            self.check_boot(request, &owner)?;
+        }
+        let v1::BootSize { cpus, memory_mib } = request.size.unwrap_or_default();
+        let command = v1::ResizeSandboxCommand {
+            id: request.id.clone(),
+            cpus,
+            memory_mib,
+            owner,
+            gpus: None,
+        };
+        self.queue_proposal(id, Some(key), What::BootSandbox(command));
+        Ok(())
+    }
+
+    /// Makes the checks of a start that the state machine does not make.
+    fn check_boot(&mut self, request: &v1::RestartStepRequest, owner: &str) -> Result<(), Refusal> {
+        let size = request.size.unwrap_or_default();
+        let v1::BootSize { cpus, memory_mib } = size;
+        check_shape(&v1::Shape { cpus, memory_mib, ..Default::default() })?;
+        let (_, record) = self.state.sandboxes.owned(&request.id, owner)?;
+        if let Some(sandbox) = &record.sandbox {
+            self.state.check_node_not_drained(sandbox)?;
+        }
+        self.check_may_run_with(&request.id, owner, size)
     }
 }

@@ -8,9 +8,10 @@ use towline_proto::remedy::Remedy;
 use towline_proto::v1::get_sandbox_request::Which;
 use towline_proto::v1::resource::Status;
 use towline_proto::v1::resource_spec::Kind;
-use towline_proto::v1::{self, Desired, ResourceId, ResourceKind, TokenRole, command::What};
+use towline_proto::v1::{self, ResourceId, ResourceKind, TokenRole, command::What};
 
 use super::enrollment::is_local;
+use super::subjects::{Effect, Subject, subjects};
 use super::writes::{check_name, idempotency_for};
 use crate::control_plane::ControlPlane;
 use crate::input::{Caller, Request, RequestId, Role};
@@ -18,13 +19,12 @@ use crate::raft::command::{OWNERSHIP, internal};
 use crate::raft::proposals::Waiter;
 use crate::refusal::Refusal;
 use crate::state::policies::key_of;
-use crate::state::sandboxes::has_ended;
 
 /// Returns the refusal for the owner of a sandbox in a project that they have left.
 pub(super) fn left_project(sandbox: &v1::Sandbox) -> Refusal {
     let v1::Sandbox { project, owner, .. } = sandbox;
     let name = sandbox.spec.as_ref().map_or("", |spec| spec.name.as_str());
-    let next_step = if sandbox.desired() == Desired::Running && !has_ended(sandbox) {
+    let next_step = if sandbox.should_run() && !sandbox.has_ended() {
         "sync or copy its files and remove it"
     } else {
         "ask an operator to start it so that you can fetch its files"
@@ -35,29 +35,6 @@ pub(super) fn left_project(sandbox: &v1::Sandbox) -> Refusal {
     ))
     .with_reason(Reason::Forbidden)
     .with_remedy(Remedy::LeaveSandbox { sandbox: format!("{project}/{name}") })
-}
-
-/// Returns the ids of the sandboxes that a write runs, extends or derives something from.
-fn used_sandboxes(request: &Request) -> Vec<&Vec<u8>> {
-    fn served(spec: &v1::SandboxSpec) -> Option<&Vec<u8>> {
-        Some(&spec.service.as_ref()?.owner_id)
-    }
-    match request {
-        Request::SetDesired(set) if set.desired().is_up() => vec![&set.id],
-        Request::ForkSandbox(fork) => vec![&fork.id],
-        Request::ResizeSandbox(resize) => vec![&resize.id],
-        Request::WakeSandbox(wake) => vec![&wake.id],
-        Request::CreateShare { request, .. } => vec![&request.sandbox_id],
-        Request::SetAllowance(set) if !set.remove => vec![&set.id],
-        Request::CreateSandbox(create) => create.spec.iter().filter_map(served).collect(),
-        Request::CreateGang(gang) => gang.specs.iter().filter_map(served).collect(),
-        Request::Storage(request) => request.used_sandbox().into_iter().collect(),
-        Request::CreateRunSet(create) => create.spec.iter().map(|spec| &spec.source_id).collect(),
-        Request::CreateScopedToken { request, .. } => {
-            request.scope.iter().flat_map(|scope| &scope.sandbox_ids).collect()
-        }
-        _ => Vec::new(),
-    }
 }
 
 impl ControlPlane {
@@ -71,24 +48,28 @@ impl ControlPlane {
             return Ok(());
         }
         let changed = self.changed_by_settings(caller, request);
-        let owned =
-            |id: &Vec<u8>| self.state.sandboxes.owned(id, &caller.name).ok()?.1.sandbox.as_ref();
-        let mut used = used_sandboxes(request).into_iter().filter_map(owned).chain(&changed);
+        let owned = |subject: Subject<'_>| {
+            self.state.sandboxes.owned(subject.id, &caller.name).ok()?.1.sandbox.as_ref()
+        };
+        let used = subjects(request).into_iter().filter(|subject| subject.effect == Effect::Uses);
+        let mut used = used.filter_map(owned).chain(&changed);
         match used.find(|sandbox| !self.state.is_member(&caller.name, &sandbox.project)) {
             Some(sandbox) => Err(left_project(sandbox)),
             None => Ok(()),
         }
     }
 
-    /// Returns the sandbox that a request of the declarative API runs or resizes.
+    /// Returns the sandbox that a request of the declarative API runs, resizes or prolongs.
     fn changed_by_settings(&self, caller: &Caller, request: &Request) -> Option<v1::Sandbox> {
         let Request::PutResource(put) = request else { return None };
         let Kind::Sandbox(wanted) = put.spec.as_ref()?.kind.as_ref()? else { return None };
         let current = self.state.resource(caller, put.id.as_ref()?).ok()?;
         let Status::Sandbox(sandbox) = current.status? else { return None };
-        let shape = sandbox.spec.as_ref()?.shape?;
+        let spec = sandbox.spec.as_ref()?;
+        let shape = spec.shape?;
         let is_resized = (wanted.cpus, wanted.memory_mib) != (shape.cpus, shape.memory_mib);
-        (wanted.desired() != Desired::Stopped || is_resized).then_some(sandbox)
+        (wanted.desired().is_up() || is_resized || wanted.timeout_s != spec.timeout_s)
+            .then_some(sandbox)
     }
 
     /// Refuses a user who is revoked. The driver checks each certificate when a call arrives, but

@@ -5,7 +5,8 @@
 use std::collections::BTreeSet;
 
 use towline_policy::{BUILT_IN, Document, Pattern, built_in};
-use towline_proto::v1::{self, Desired, ResourceId, ResourceKind, command::What};
+use towline_proto::lifecycle::Action;
+use towline_proto::v1::{self, ResourceId, ResourceKind, command::What};
 
 use super::admission::{MEMORY_MIB, check_timeout};
 use super::writes::{idempotency_for, required_owner};
@@ -17,9 +18,11 @@ use crate::scheduler::features::needed_features;
 use crate::scheduler::placement::{DEFAULT_MEMORY_MIB, Requirements};
 use crate::scheduler::resources::amount;
 use crate::state::allowances::{ALLOWANCES_MAX, no_network};
+use crate::state::draining::needs_boot;
 use crate::state::nodes::is_declared_lost;
 use crate::state::policies::{CLUSTER, Key, layers};
-use crate::state::sandboxes::{has_ended, node_id};
+use crate::state::resizing::resized;
+use crate::state::sandboxes::node_id;
 
 /// Maximum number of secrets of a sandbox.
 const SECRETS_MAX: usize = 32;
@@ -175,15 +178,24 @@ impl ControlPlane {
     /// Refuses to start a sandbox on a drained node, or against its policy.
     pub(crate) fn check_start(&mut self, set: &v1::SetDesiredCommand) -> Result<(), Refusal> {
         self.state.check_not_drained(set)?;
-        let is_down = |it: &v1::Sandbox| it.desired() == Desired::Stopped || has_ended(it);
-        let starts = set.desired() == Desired::Running
-            && self.owned(&set.id, &set.owner).is_some_and(is_down);
+        let starts = set.desired().action() == Some(Action::Start)
+            && self.owned(&set.id, &set.owner).is_some_and(needs_boot);
         if starts { self.check_may_run(&set.id, &set.owner) } else { Ok(()) }
     }
 
     /// Refuses to start or fork a sandbox that exceeds its memory limit, or whose node would ignore
     /// its rules.
     pub(super) fn check_may_run(&mut self, id: &[u8], owner: &str) -> Result<(), Refusal> {
+        self.check_may_run_with(id, owner, v1::BootSize::default())
+    }
+
+    /// Like [`Self::check_may_run`], for a sandbox that gets another size.
+    pub(super) fn check_may_run_with(
+        &mut self,
+        id: &[u8],
+        owner: &str,
+        size: v1::BootSize,
+    ) -> Result<(), Refusal> {
         let Some(sandbox) = self.owned(id, owner) else { return Ok(()) };
         let Some(spec) = &sandbox.spec else { return Ok(()) };
         if (needs_enforcement(spec) || self.state.policies.has_ceiling(&sandbox.project))
@@ -196,7 +208,7 @@ impl ControlPlane {
             )));
         }
         self.check_node_of(sandbox, &self.document_features.of(&sandbox.project, &spec.policy))?;
-        let memory_mib = spec.shape.unwrap_or_default().memory_mib;
+        let memory_mib = resized(sandbox, size).memory_mib;
         self.check_memory_of(id, owner, memory_mib)
     }
 

@@ -2,6 +2,7 @@
 //! (`read_index`). Users see only their own sandboxes; others are reported as missing.
 
 use towline_proto::ids::{NodeId, SandboxId};
+use towline_proto::lifecycle::{Action, Obstacle};
 use towline_proto::purpose::is_open_to_former_member;
 use towline_proto::reason::Reason;
 use towline_proto::remedy::Remedy;
@@ -19,6 +20,7 @@ use crate::refusal::Refusal;
 use crate::scheduler::placement::{Requirements, explain, offers};
 use crate::state::State;
 use crate::state::nodes::is_silent;
+use crate::state::sandboxes::refusal;
 use crate::state::sandboxes::{no_sandbox, node_id, sandbox_id};
 
 /// Maximum number of records per page.
@@ -130,6 +132,8 @@ impl ControlPlane {
             | Request::ResizeSandbox(_)
             | Request::SleepSandbox(_)
             | Request::WakeSandbox(_)
+            | Request::StopForRestart(_)
+            | Request::BootSandbox(_)
             | Request::SetIdleTimeout(_)
             | Request::CreateShare { .. }
             | Request::DeleteShare(_)
@@ -299,10 +303,11 @@ fn ticket(
         return Ok(for_store(node(state, id)?, keep));
     }
     let which = v1::GetSandboxRequest { which: Some(Which::Id(request.sandbox_id.clone())) };
-    let (id, record) = find(state, caller, &which)?;
+    let (_, record) = find(state, caller, &which)?;
     let sandbox = record.sandbox.clone().unwrap_or_default();
-    if sandbox.desired() == v1::Desired::Deleted {
-        return Err(Refusal::precondition(format!("{id} is being deleted")));
+    // A ticket also opens the logs and events of a sandbox that does not run.
+    if sandbox.is_deleted() {
+        return Err(refusal(&sandbox, Action::Use, Obstacle::Deleting));
     }
     let owner = required_owner(&user_of(state, caller));
     let owner_left = !owner.is_empty() && !state.is_member(&owner, &sandbox.project);

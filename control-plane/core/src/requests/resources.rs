@@ -4,9 +4,10 @@
 use std::collections::BTreeSet;
 
 use towline_proto::labels;
+use towline_proto::lifecycle::Action;
 use towline_proto::v1::resource::Status;
 use towline_proto::v1::resource_spec::Kind;
-use towline_proto::v1::{self, Desired, ResourceId, ResourceKind, TokenRole, command::What};
+use towline_proto::v1::{self, ResourceId, ResourceKind, TokenRole, command::What};
 
 use super::admission::{TEXT_MAX, check_shape, check_timeout, excerpt};
 use super::enrollment::is_local;
@@ -274,7 +275,8 @@ fn check_spec(name: &str, spec: &mut Kind) -> Result<(), Refusal> {
         Kind::Image(image) => check_digest(&image.digest),
         Kind::Sandbox(settings) => {
             let v1::SandboxSettings { cpus, memory_mib, timeout_s, .. } = *settings;
-            let is_valid = settings.desired().is_up() || settings.desired() == Desired::Stopped;
+            let is_valid =
+                settings.desired().action().is_some_and(|action| action != Action::Delete);
             require(is_valid, "a sandbox's desired state is running, paused or stopped")?;
             require(
                 cpus != 0 && memory_mib != 0,

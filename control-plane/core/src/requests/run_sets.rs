@@ -4,6 +4,7 @@ use std::ops::Bound;
 
 use prost::Message as _;
 use towline_proto::ids::RunSetId;
+use towline_proto::lifecycle::Action;
 use towline_proto::limits::{ATTEMPTS_MAX, RUN_SET_BYTES_MAX, RUN_SET_NAME_MAX};
 use towline_proto::v1::{self, NodeFeature, RunSet, StopOn, command::What};
 
@@ -17,7 +18,7 @@ use crate::raft::command::AGENTS;
 use crate::refusal::Refusal;
 use crate::scheduler::features;
 use crate::state::run_sets::{run_set_id, summary, template_of};
-use crate::state::sandboxes::check_not_deleted;
+use crate::state::sandboxes::check_logged;
 
 /// Maximum length of an attempt's label.
 const LABEL_MAX: usize = 256;
@@ -57,9 +58,9 @@ impl ControlPlane {
 
     /// Refuses a set whose attempts could not start, and returns whether it gets a base.
     fn check_source(&mut self, spec: &v1::RunSetSpec, owner: &str) -> Result<bool, Refusal> {
-        let (id, record) = self.state.sandboxes.owned(&spec.source_id, owner)?;
+        let (_, record) = self.state.sandboxes.owned(&spec.source_id, owner)?;
         let source = record.sandbox.clone().unwrap_or_default();
-        check_not_deleted(id, &source)?;
+        check_logged(record, Action::Configure)?;
         let template = template_of(&source);
         if template.service.is_some() {
             return Err(Refusal::invalid("a service cannot be a run set's source: use its owner"));

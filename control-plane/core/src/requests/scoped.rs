@@ -6,8 +6,9 @@
 mod manage;
 
 use towline_proto::ids::{SandboxId, TokenId};
+use towline_proto::lifecycle::Action;
 use towline_proto::v1::get_checkpoint_request::Which;
-use towline_proto::v1::{self, Desired, ResourceKind, ScopedToken, TokenRole, TokenScope, Verb};
+use towline_proto::v1::{self, ResourceKind, ScopedToken, TokenRole, TokenScope, Verb};
 
 use super::admission::{check_key, excerpt};
 use super::policies::check_rights;
@@ -227,7 +228,8 @@ impl ControlPlane {
                 on_sandbox(Verb::Create, &it.id).map(|()| &mut it.idempotency_key)
             }
             Request::SetDesired(it) => {
-                let verb = if it.desired() == Desired::Deleted { Verb::Remove } else { Verb::Stop };
+                let deletes = it.desired().action() == Some(Action::Delete);
+                let verb = if deletes { Verb::Remove } else { Verb::Stop };
                 on_sandbox(verb, &it.id).map(|()| &mut it.idempotency_key)
             }
             Request::SetExpiry(it) => {
@@ -235,6 +237,9 @@ impl ControlPlane {
             }
             Request::ResizeSandbox(it) => {
                 on_sandbox(Verb::Stop, &it.id).map(|()| &mut it.idempotency_key)
+            }
+            Request::StopForRestart(step) | Request::BootSandbox(step) => {
+                on_sandbox(Verb::Stop, &step.id).map(|()| &mut step.idempotency_key)
             }
             Request::SleepSandbox(sleep) => {
                 on_sandbox(Verb::Stop, &sleep.id).map(|()| &mut sleep.idempotency_key)
@@ -275,7 +280,75 @@ impl ControlPlane {
                     false => Err(manage::no_token(target)),
                 }
             }
-            _ => Err(outside_scope()),
+            Request::Storage(
+                StorageRequest::SetTransit(_)
+                | StorageRequest::CreateDisk(_)
+                | StorageRequest::DeleteDisk(_)
+                | StorageRequest::GetCheckpoint(_)
+                | StorageRequest::ListCheckpoints(_)
+                | StorageRequest::ListDisks
+                | StorageRequest::Report(_)
+                | StorageRequest::Open(_)
+                | StorageRequest::ListBucketRoots(_),
+            )
+            | Request::SetAllowance(_)
+            | Request::RenameFolder(_)
+            | Request::PutResource(_)
+            | Request::DeleteResource(_)
+            | Request::CreateRunSet(_)
+            | Request::CancelRunSet(_)
+            | Request::DeleteRunSet(_)
+            | Request::SetQuota(_)
+            | Request::RecordImageUpload(_)
+            | Request::SupplyChain(_)
+            | Request::CreateToken { .. }
+            | Request::RevokeToken(_)
+            | Request::CreateSession { .. }
+            | Request::DeleteSession(_)
+            | Request::RevokeAccess(_)
+            | Request::TransferOwnership(_)
+            | Request::UseToken { .. }
+            | Request::CordonNode(_)
+            | Request::LabelNode(_)
+            | Request::DeclareNodeLost(_)
+            | Request::RemoveNode(_)
+            | Request::DrainNodes(_)
+            | Request::DrainSelf(_)
+            | Request::ConfigureAudit(_)
+            | Request::RecordAudit(_)
+            | Request::SignOn { .. }
+            | Request::SetKeyRing(_)
+            | Request::AddMember { .. }
+            | Request::ChangeMember(_)
+            | Request::GetSandbox(_)
+            | Request::ListSandboxes(_)
+            | Request::IssueTicket(_)
+            | Request::GetRunSet(_)
+            | Request::ListRunSets(_)
+            | Request::ListImages
+            | Request::ListAllImages
+            | Request::AuthorizeImageRead(_)
+            | Request::ReviewImages(_)
+            | Request::ListNodes
+            | Request::GetNode(_)
+            | Request::ExplainPlacement(_)
+            | Request::ListOffers(_)
+            | Request::ListProjects
+            | Request::GetOwnProject
+            | Request::GetResource(_)
+            | Request::ListResources(_)
+            | Request::ListResourcesIn(..)
+            | Request::SelectProject(_)
+            | Request::ListMembers
+            | Request::ListTokens
+            | Request::ListScopedTokens
+            | Request::GetSession(_)
+            | Request::GetStoredSession(_)
+            | Request::GetShared { .. }
+            | Request::GetInventory
+            | Request::ListAccess
+            | Request::ListAudit(_)
+            | Request::ClusterStatus => Err(outside_scope()),
         }
     }
 

@@ -3,7 +3,7 @@
 use towline_proto::ids::SandboxId;
 use towline_proto::limits::{SHARE_LIFE_DEFAULT, SHARE_LIFE_MAX};
 use towline_proto::v1::share_command::Action;
-use towline_proto::v1::{self, Desired, Share, command::What};
+use towline_proto::v1::{self, Share, command::What};
 
 use super::scoped::{is_visible, user_of};
 use super::writes::{idempotency_for, required_owner};
@@ -74,7 +74,7 @@ impl ControlPlane {
     pub(super) fn get_shared(&self, id: SandboxId) -> Result<Answer, Refusal> {
         let record = self.state.sandboxes.get(id).ok_or_else(|| no_sandbox(id))?;
         let mut sandbox = self.state.view(record);
-        if sandbox.desired() == Desired::Deleted {
+        if sandbox.is_deleted() {
             return Err(no_sandbox(id));
         }
         let now_ms = self.time_ms();

@@ -9,7 +9,7 @@ use prost::Message;
 use towline_proto::limits::DISK_MOUNTS_MAX;
 use towline_proto::v1::report_checkpoint_request::Outcome;
 use towline_proto::v1::storage_command::What as Change;
-use towline_proto::v1::{self, CheckpointKind, StorageCommand, TransitAction, command::What};
+use towline_proto::v1::{self, CheckpointKind, StorageCommand, command::What};
 
 pub(crate) use self::reads::{Transfers, find_checkpoint};
 use super::admission::{check_new_gpus, check_pool};
@@ -93,21 +93,6 @@ impl StorageRequest {
                 | Self::Open(_)
                 | Self::ListBucketRoots(_)
         )
-    }
-
-    /// Returns the id of the sandbox that the request runs or derives something from. A former
-    /// member of its project can only cancel, abort or finish what they have started.
-    pub(super) fn used_sandbox(&self) -> Option<&Vec<u8>> {
-        match self {
-            Self::CreateCheckpoint(create) => Some(&create.sandbox_id),
-            Self::Restore(restore) => Some(&restore.id),
-            Self::Move(request) if !request.cancel => Some(&request.id),
-            Self::SetTransit(set) => {
-                matches!(set.action(), TransitAction::Leave | TransitAction::Arrive)
-                    .then_some(&set.id)
-            }
-            _ => None,
-        }
     }
 }
 

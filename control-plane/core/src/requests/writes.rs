@@ -2,7 +2,7 @@
 
 use prost::Message;
 use towline_proto::ids::TokenId;
-use towline_proto::v1::{self, Command, Desired, Idempotency, TokenRole, command::What};
+use towline_proto::v1::{self, Command, Idempotency, TokenRole, command::What};
 
 use super::admission::{check_key, check_new_gpus, check_shape, check_timeout};
 use crate::control_plane::ControlPlane;
@@ -48,32 +48,6 @@ impl ControlPlane {
         let owner = caller.name.clone();
         let command = v1::RenameFolderCommand { from: request.from, to: request.to, owner };
         self.queue_proposal(id, Some(key), What::RenameFolder(command));
-        Ok(())
-    }
-
-    pub(super) fn set_desired(
-        &mut self,
-        id: RequestId,
-        caller: &Caller,
-        set: &v1::SetDesiredRequest,
-    ) -> Result<(), Refusal> {
-        if set.desired() == Desired::Unspecified {
-            return Err(Refusal::invalid(
-                "no desired state specified: use running, paused, stopped or deleted",
-            ));
-        }
-        let key = idempotency_for(caller, &set.idempotency_key, set)?;
-        let command = v1::SetDesiredCommand {
-            id: set.id.clone(),
-            desired: set.desired,
-            expect_generation: set.expect_generation,
-            owner: required_owner(caller),
-        };
-        // A retried request gets its stored response, even if a drain has started since.
-        if self.state.dedup.stored_response(&key).is_none() {
-            self.check_start(&command)?;
-        }
-        self.queue_proposal(id, Some(key), What::SetDesired(command));
         Ok(())
     }
 

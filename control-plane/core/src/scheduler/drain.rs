@@ -5,7 +5,7 @@
 //! state.
 
 use towline_proto::ids::{NodeId, SandboxId};
-use towline_proto::v1::{self, Desired, Drain, command::What};
+use towline_proto::v1::{self, Drain, command::What};
 
 use crate::control_plane::ControlPlane;
 use crate::planted::{Planted, is_planted};
@@ -20,12 +20,20 @@ use crate::state::draining::drain_of;
 use crate::state::nodes::is_ready;
 use crate::state::relocation::{check_movable, check_portable};
 use crate::state::replacing::may_be_replaced;
-use crate::state::sandboxes::has_ended;
 
 /// Ticks between scans.
 const SCAN_INTERVAL_TICKS: u64 = 3;
 /// Maximum number of evictions per node in one scan.
 const EVICTIONS_MAX: usize = 100;
+
+/// What a drain may do to a sandbox that does not move with its disk.
+#[derive(Debug, Clone, Copy)]
+struct Eviction {
+    /// Start a reschedulable sandbox from its image on another node.
+    may_restart: bool,
+    /// Stop any other sandbox.
+    may_stop: bool,
+}
 
 impl ControlPlane {
     pub(crate) fn drain(&mut self) {
@@ -65,7 +73,7 @@ impl ControlPlane {
         let has_turn = moving < usize::try_from(drain.at_once).unwrap_or(usize::MAX)
             || is_planted(Planted::DrainUnbounded);
         let is_over = drain.stop_at_ms != 0 && drain.stop_at_ms <= self.time_ms();
-        let is_up = sandbox.desired().is_up() && !has_ended(sandbox);
+        let may_stop = is_over && sandbox.is_live();
         let keeps_disk = self.is_moved_by_drain(record);
         let is_due = self.storage_scan.is_due(id.as_bytes(), self.now.mono_ms);
         if keeps_disk && has_turn && is_due && check_movable(record).is_ok() {
@@ -84,9 +92,11 @@ impl ControlPlane {
                 return true;
             }
             // Only older nodes may have room, on which a reschedulable sandbox can still restart.
-            return self.evict_without_disk(id, drain, true, is_over && is_up);
+            return self.evict_without_disk(id, drain, Eviction { may_restart: true, may_stop });
         }
-        self.evict_without_disk(id, drain, has_turn && (!keeps_disk || is_over), is_over && is_up)
+        // A sandbox that can move with its disk waits for that until the drain's deadline.
+        let may_restart = has_turn && (!keeps_disk || is_over);
+        self.evict_without_disk(id, drain, Eviction { may_restart, may_stop })
     }
 
     /// Proposes to restart a reschedulable sandbox from its image, or to stop another one.
@@ -94,8 +104,7 @@ impl ControlPlane {
         &mut self,
         id: SandboxId,
         drain: &Drain,
-        may_restart: bool,
-        may_stop: bool,
+        Eviction { may_restart, may_stop }: Eviction,
     ) -> bool {
         let Some(record) = self.state.sandboxes.get(id) else { return false };
         let Some(sandbox) = &record.sandbox else { return false };
@@ -143,7 +152,7 @@ impl ControlPlane {
             (spec.remove_on_exit || spec.remove_on_timeout) && !spec.needs_lease()
         };
         self.cluster_version() >= CHECKPOINTS
-            && sandbox.desired() != Desired::Deleted
+            && !sandbox.is_deleted()
             && sandbox.transit().is_none()
             && !(record.computing && sandbox.spec.as_ref().is_some_and(is_temporary))
             && check_portable(sandbox).is_ok()

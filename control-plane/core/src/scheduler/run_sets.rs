@@ -10,10 +10,11 @@ mod launch;
 use std::collections::BTreeMap;
 
 use towline_proto::ids::{NodeId, RunSetId, SandboxId};
+use towline_proto::lifecycle::Lifecycle;
 use towline_proto::v1::step_run_set_command::Action;
 use towline_proto::v1::{
-    self, Attempt, AttemptState, Desired, Phase, RunSet, RunSetRecord, RunSetState, StopOn,
-    TokenRole, command::What,
+    self, Attempt, AttemptState, Desired, RunSet, RunSetRecord, RunSetState, StopOn, TokenRole,
+    command::What,
 };
 
 use self::attempts::{Next, Rules, START_TIMEOUT_MS, Seen};
@@ -23,7 +24,6 @@ use crate::raft::proposals::Waiter;
 use crate::refusal::{Refusal, RefusalKind};
 use crate::scheduler::resources::Resources;
 use crate::state::run_sets::{image_of, name_of};
-use crate::state::sandboxes::has_ended;
 use crate::state::{State, visible_phase};
 
 /// Default of `RunSetSpec.wait_s`.
@@ -85,9 +85,8 @@ impl Step {
 
     /// Adds a change of a sandbox, unless it has no effect.
     fn steering(mut self, seen: Option<Seen<'_>>, desired: Desired, job: Option<v1::Job>) -> Self {
-        let changes = |it: &&v1::Sandbox| {
-            it.desired() != Desired::Deleted && (it.desired() != desired || job.is_some())
-        };
+        let changes =
+            |it: &&v1::Sandbox| !it.is_deleted() && (it.desired() != desired || job.is_some());
         if let Some(sandbox) = seen.map(|seen| seen.sandbox).filter(changes) {
             let (id, expect_generation) = (sandbox.id.clone(), sandbox.generation);
             let steer = v1::SteerSandbox { id, expect_generation, desired: desired.into(), job };
@@ -240,11 +239,11 @@ impl ControlPlane {
         }
         let (base, has_image) = (see(&self.state, &set.base_id), !image_of(set).is_empty());
         // Any request for the base changes its generation, and may change its memory.
-        let is_usable = base.is_some_and(|Seen { sandbox, phase }| {
+        let is_usable = base.is_some_and(|Seen { sandbox, state }| {
             let is_late = now_ms.saturating_sub(sandbox.since_ms) > START_TIMEOUT_MS;
-            let is_stuck =
-                phase == Phase::Unknown && has_image || phase != Phase::Running && is_late;
-            sandbox.generation == 1 && !has_ended(sandbox) && !is_stuck
+            let is_stuck = matches!(state, Lifecycle::Unreachable(_)) && has_image
+                || state != Lifecycle::Running && is_late;
+            sandbox.generation == 1 && !sandbox.has_ended() && !is_stuck
         });
         // Without an image, a retry needs the base. With one, it must not keep the attempts out.
         let is_needed = match has_image {
@@ -311,7 +310,8 @@ impl ControlPlane {
     /// Describes an attempt that may still run, but whose state is unknown.
     fn silent_attempt(&self, busy: &[&Attempt]) -> Option<String> {
         let is_silent = |attempt: &&&Attempt| {
-            see(&self.state, &attempt.sandbox_id).is_some_and(|seen| seen.phase == Phase::Unknown)
+            let seen = see(&self.state, &attempt.sandbox_id);
+            seen.is_some_and(|seen| matches!(seen.state, Lifecycle::Unreachable(_)))
         };
         let Attempt { number, node, .. } = busy.iter().find(is_silent)?;
         Some(format!(
@@ -352,5 +352,6 @@ fn give_up(set: &RunSet, attempts: &[&Attempt], reason: &str, rules: &Rules) -> 
 fn see<'a>(state: &'a State, id: &[u8]) -> Option<Seen<'a>> {
     let record = state.sandboxes.get(SandboxId::try_from(id).ok()?)?;
     let phase = visible_phase(&state.nodes.by_id, record);
-    Some(Seen { sandbox: record.sandbox.as_ref()?, phase })
+    let sandbox = record.sandbox.as_ref()?;
+    Some(Seen { sandbox, state: Lifecycle::with_phase(sandbox, phase) })
 }

@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use towline_proto::ids::CheckpointId;
 use towline_proto::v1::report_checkpoint_request::Outcome;
 use towline_proto::v1::storage_command::What;
-use towline_proto::v1::{self, Checkpoint, CheckpointKind, CheckpointState, Phase, RelocationStep};
+use towline_proto::v1::{self, Checkpoint, CheckpointKind, CheckpointState, RelocationStep};
 
 use crate::control_plane::ControlPlane;
-use crate::raft::command::{CHECKPOINTS, internal};
+use crate::raft::command::{CHECKPOINTS, RESTARTS, internal};
 use crate::raft::proposals::Waiter;
 use crate::state::State;
 use crate::state::checkpoints::{checkpoint_id, created_ms, is_being_copied, is_final, is_pending};
@@ -74,6 +74,7 @@ impl ControlPlane {
         }
         let now_ms = self.time_ms();
         let mono_ms = self.now.mono_ms;
+        let can_release = self.cluster_version() >= RESTARTS;
         let state = &self.state;
         let scan = &mut self.storage_scan;
         scan.attempts.retain(|_, attempts| mono_ms < attempts.next_ms + BACKOFF_MS.end());
@@ -81,7 +82,9 @@ impl ControlPlane {
         let sandboxes = sandboxes.filter_map(|(_, record)| record.sandbox.as_ref());
         let mut steps: Vec<What> = sandboxes
             .filter_map(|sandbox| {
-                stalled(state, sandbox, now_ms).or_else(|| due(state, sandbox, now_ms))
+                stalled(state, sandbox, now_ms)
+                    .or_else(|| release(state, scan, sandbox, mono_ms).filter(|_| can_release))
+                    .or_else(|| due(state, sandbox, now_ms))
             })
             .collect();
         let batch: Vec<_> =
@@ -122,11 +125,31 @@ fn stalled(state: &State, sandbox: &v1::Sandbox, now_ms: u64) -> Option<What> {
     }))
 }
 
+/// Takes the named disks away from a writer whose owner has left the project. That owner can still
+/// copy files into the sandbox, which must not reach the project's disks.
+fn release(
+    state: &State,
+    scan: &mut StorageScan,
+    sandbox: &v1::Sandbox,
+    mono_ms: u64,
+) -> Option<What> {
+    let is_due = state.must_release_disks(sandbox)
+        // A deletion saves the disks and releases them by itself.
+        && !sandbox.is_deleted()
+        && sandbox.relocation().is_none()
+        && !state.checkpoints.of_subject(&sandbox.id).any(is_pending)
+        && state.check_storage_node(&sandbox.node_id).is_ok()
+        && scan.is_due(&sandbox.id, mono_ms);
+    is_due.then(|| {
+        scan.note_attempt(&sandbox.id, mono_ms);
+        What::ReleaseDisks(sandbox.id.clone())
+    })
+}
+
 /// Orders a sandbox's next automatic checkpoint, if it is due.
 fn due(state: &State, sandbox: &v1::Sandbox, now_ms: u64) -> Option<What> {
     let all = || state.checkpoints.of_subject(&sandbox.id).rev();
     let interval_ms = interval_s(sandbox) * 1000;
-    let phase = sandbox.observed.as_ref().map(v1::Observed::phase);
     let step = sandbox.relocation().map_or(RelocationStep::Copying, v1::Relocation::step);
     let is_due = if state.saves_at_stop(sandbox) {
         let is_over = |attempt: &Checkpoint| {
@@ -134,7 +157,6 @@ fn due(state: &State, sandbox: &v1::Sandbox, now_ms: u64) -> Option<What> {
         };
         all().filter(|checkpoint| is_final(checkpoint, sandbox)).all(is_over)
     } else {
-        let runs = matches!(phase, Some(Phase::Running | Phase::Paused | Phase::Unknown));
         let latest = || all().find(|checkpoint| checkpoint.kind() == CheckpointKind::Automatic);
         // The next one waits for the copy of the previous one, so that copies never fall behind.
         let is_over = |latest: &Checkpoint| {
@@ -143,7 +165,7 @@ fn due(state: &State, sandbox: &v1::Sandbox, now_ms: u64) -> Option<What> {
                 && !is_of_paused_sleep(latest, sandbox)
         };
         interval_ms != 0
-            && runs
+            && sandbox.has_guest()
             && sandbox.desired().is_up()
             && step == RelocationStep::Copying
             && latest().is_none_or(is_over)

@@ -2,10 +2,12 @@
 //!
 //! The node ends an allowance on time. The record keeps an expired one until the next change.
 
+use towline_proto::lifecycle::Action;
 use towline_proto::v1;
 
 use super::resources::check_room;
-use super::sandboxes::{check_not_deleted, no_sandbox};
+use super::sandboxes::check_logged;
+use super::sandboxes::no_sandbox;
 use super::{ApplyResult, Changes, State};
 use crate::refusal::Refusal;
 
@@ -33,7 +35,7 @@ impl State {
     ) -> Result<ApplyResult, Refusal> {
         let (id, record) = self.sandboxes.owned(&set.id, &set.owner)?;
         let mut sandbox = record.sandbox.clone().unwrap_or_default();
-        check_not_deleted(id, &sandbox)?;
+        check_logged(record, Action::Configure)?;
         let had_allowance = sandbox.allowances.iter().any(|it| it.pattern == set.pattern);
         sandbox.allowances = unexpired(&sandbox, self.now_ms);
         sandbox.allowances.retain(|it| it.pattern != set.pattern);

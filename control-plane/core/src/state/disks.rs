@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use towline_proto::ids::DiskId;
 use towline_proto::limits::{DISK_MIB_MAX, DISK_MIB_MIN, DISKS_MAX};
 use towline_proto::remedy::Remedy;
-use towline_proto::v1::{self, Checkpoint, CheckpointKind, CheckpointState, Desired, Disk};
+use towline_proto::v1::{self, Checkpoint, CheckpointKind, CheckpointState, Disk};
 
 use super::quotas::Usage;
 use super::sandboxes::sandbox_id;
@@ -166,8 +166,7 @@ impl State {
     fn mounters(&self, disk: &Disk) -> impl Iterator<Item = &v1::Sandbox> {
         let all = self.sandboxes.with_storage().filter_map(|(_, record)| record.sandbox.as_ref());
         all.filter(|sandbox| {
-            sandbox.desired() != Desired::Deleted
-                && mounts_of(sandbox).iter().any(|mount| mount.disk_id == disk.id)
+            !sandbox.is_deleted() && mounts_of(sandbox).iter().any(|mount| mount.disk_id == disk.id)
         })
     }
 
@@ -187,9 +186,9 @@ impl State {
         }
         let disk = self.disks.find(&mount.disk_id).ok_or_else(|| no_disk(&mount.name))?;
         let Some(writer) = self.sandbox(&disk.writer_id) else { return Ok(()) };
-        let next_step = match writer.desired() {
-            Desired::Deleted => "wait until its removal has saved the disk",
-            _ => "remove that sandbox",
+        let next_step = match writer.is_deleted() {
+            true => "wait until its removal has saved the disk",
+            false => "remove that sandbox",
         };
         Err(Refusal::in_use(format!(
             "`{}` is the writer of disk `{}`: {next_step}, or mount a clone",
@@ -213,6 +212,48 @@ impl State {
         for mount in mounts_of(sandbox) {
             let disk = self.disks.find_mut(&mount.disk_id);
             if let Some(disk) = disk.filter(|disk| disk.writer_id == sandbox.id) {
+                disk.writer_id.clear();
+            }
+        }
+    }
+
+    /// Returns whether a sandbox is still the writer of disks that it must give up, because its owner
+    /// has moved to another project.
+    pub(crate) fn must_release_disks(&self, sandbox: &v1::Sandbox) -> bool {
+        let mounts = mounts_of(sandbox).iter();
+        let mut written = mounts.filter(|mount| self.is_writer(&sandbox.id, &mount.disk_id));
+        // A release that has begun is finished even if the owner returns.
+        written.any(|mount| mount.clone || self.has_moved_away(&sandbox.owner, &sandbox.project))
+    }
+
+    /// Turns a writer's mounts into clones, and orders the checkpoint that saves its disks a last time.
+    pub(super) fn begin_release(
+        &mut self,
+        id: &[u8],
+        changes: &mut Changes,
+    ) -> Result<ApplyResult, Refusal> {
+        let (id, record) = self.sandboxes.owned(id, "")?;
+        if !record.sandbox.as_ref().is_some_and(|sandbox| self.must_release_disks(sandbox)) {
+            return Err(Refusal::precondition(format!("{id} keeps its named disks")));
+        }
+        self.revision += 1;
+        if let Some(sandbox) = self.sandboxes.sandbox_mut(id) {
+            let storage = sandbox.spec.iter_mut().flat_map(|spec| &mut spec.storage);
+            storage.flat_map(|storage| &mut storage.disks).for_each(|mount| mount.clone = true);
+            sandbox.revision = self.revision;
+        }
+        changes.sandboxes.insert(id);
+        self.order(id, CheckpointKind::Automatic, "", changes);
+        Ok(ApplyResult::Nothing)
+    }
+
+    /// Ends a release. A ready checkpoint that has a mount as a clone was ordered after it began.
+    pub(super) fn release_cloned_disks(&mut self, checkpoint_id: &[u8]) {
+        let Some(checkpoint) = self.checkpoints.find(checkpoint_id) else { return };
+        let mounts = checkpoint.spec.iter().flat_map(v1::SandboxSpec::disk_mounts);
+        for mount in mounts.filter(|mount| mount.clone) {
+            let disk = self.disks.find_mut(&mount.disk_id);
+            if let Some(disk) = disk.filter(|disk| disk.writer_id == checkpoint.sandbox_id) {
                 disk.writer_id.clear();
             }
         }

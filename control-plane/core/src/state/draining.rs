@@ -10,6 +10,7 @@
 use std::collections::BTreeSet;
 
 use towline_proto::ids::{NodeId, SandboxId};
+use towline_proto::lifecycle::Action;
 use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, Desired, Drain, Move, Phase, SandboxRecord};
 
@@ -17,9 +18,8 @@ use super::expiry::expiry;
 use super::nodes::{is_ready, no_node};
 use super::relocation::unfinished;
 use super::replacing::may_be_replaced;
-use super::sandboxes::{
-    Sandboxes, has_ended, held_by, no_sandbox, node_id, sandbox_id, shape_with,
-};
+use super::sandboxes::{DesiredState, write_desired};
+use super::sandboxes::{Sandboxes, held_by, no_sandbox, node_id, sandbox_id, shape_with};
 use super::{ApplyResult, Changes, State};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::{Refusal, RefusalKind};
@@ -38,6 +38,11 @@ pub(crate) fn move_reservation(record: &SandboxRecord) -> Option<(NodeId, Resour
     let all = shape_with(sandbox, gpus);
     let is_stopped = sandbox.relocation().is_some() && !record.computing;
     Some((move_target(record)?, if is_stopped { all.storage() } else { all }))
+}
+
+/// Returns whether a start of the sandbox takes room on its node, as a resumption does not.
+pub(crate) fn needs_boot(sandbox: &v1::Sandbox) -> bool {
+    !sandbox.is_live() && !sandbox.is_deleted()
 }
 
 /// Returns the drain that applies to a node.
@@ -116,14 +121,15 @@ impl State {
         let Some(sandbox) = record.and_then(|(_, record)| record.sandbox.as_ref()) else {
             return Ok(());
         };
-        let is_down = match sandbox.desired() {
-            Desired::Stopped => true,
-            Desired::Running | Desired::Paused => has_ended(sandbox),
-            Desired::Deleted | Desired::Unspecified => false,
-        };
-        if set.desired() != Desired::Running || !is_down || sandbox.relocation().is_some() {
+        let starts = set.desired().action() == Some(Action::Start) && needs_boot(sandbox);
+        if !starts || sandbox.relocation().is_some() {
             return Ok(());
         }
+        self.check_node_not_drained(sandbox)
+    }
+
+    /// Refuses a sandbox whose node is drained, and so would not start it.
+    pub(crate) fn check_node_not_drained(&self, sandbox: &v1::Sandbox) -> Result<(), Refusal> {
         let node = node_id(&sandbox.node_id).ok().and_then(|id| self.nodes.get(id)?.node.as_ref());
         // A lost node has its own, final refusal.
         let Some(node) = node.filter(|node| node.drain.is_some() && !node.declared_lost) else {
@@ -157,7 +163,7 @@ impl State {
         let name = node.and_then(|it| it.node.as_ref()).map_or("", |node| node.name.as_str());
         if leave.node_id.is_empty() {
             let over = drain.stop_at_ms != 0 && drain.stop_at_ms <= self.now_ms;
-            if !over || !sandbox.desired().is_up() || has_ended(&sandbox) {
+            if !over || !sandbox.is_live() {
                 return Err(Refusal::precondition(format!("{id} is not due to be stopped")));
             }
             let reason = format!("node `{name}` was drained");
@@ -257,7 +263,6 @@ impl State {
             node_id: to.to_vec(),
             epoch: before.epoch + u64::from(!is_planted(Planted::EpochKept)),
             generation: before.generation + 1,
-            desired: Desired::Stopped.into(),
             revision: self.revision,
             since_ms: self.now_ms,
             gpus,
@@ -272,13 +277,14 @@ impl State {
             ..Default::default()
         };
         record.computing = start.is_some();
-        if let Some((cause, reason)) = start {
-            sandbox.set_desired(Desired::Running);
-            sandbox.set_desired_cause(cause);
-            sandbox.desired_reason = reason;
-            sandbox.sleep = None;
-            observed.set_phase(Phase::Placed);
-        }
+        let new = match start {
+            Some((cause, reason)) => {
+                observed.set_phase(Phase::Placed);
+                DesiredState { desired: Desired::Running, cause, reason, sleep: None }
+            }
+            None => DesiredState::continuing(&sandbox, Desired::Stopped),
+        };
+        write_desired(&mut sandbox, new);
         sandbox.observed = Some(observed);
         // The timeout of a sleeping sandbox runs on, or stays suspended.
         if sandbox.sleep.is_none() {

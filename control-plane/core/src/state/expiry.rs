@@ -8,9 +8,11 @@
 use std::time::Duration;
 
 use towline_proto::ids::SandboxId;
+use towline_proto::lifecycle::Action;
 use towline_proto::v1::{self, Desired, SleepTrigger};
 
-use super::sandboxes::{Sandboxes, check_not_deleted, has_ended, no_sandbox};
+use super::sandboxes::check_logged;
+use super::sandboxes::{Sandboxes, no_sandbox};
 use super::sleep::{is_held_paused, trigger_of};
 use super::{ApplyResult, Changes, State};
 use crate::planted::{Planted, is_planted};
@@ -51,14 +53,22 @@ pub(super) fn expiry(sandbox: &v1::Sandbox, now_ms: u64) -> u64 {
 /// Returns whether a sandbox has a timeout that is running.
 pub(crate) fn is_timed(sandbox: &v1::Sandbox) -> bool {
     let runs = match trigger_of(sandbox) {
+        // The user did not ask for a sleep for idleness, so the deadline that they set still applies.
         Some(trigger) => trigger == SleepTrigger::Idle,
-        None if is_leased(sandbox) => sandbox.desired() != Desired::Deleted,
-        None => sandbox.desired().is_up() && !has_ended(sandbox),
+        // The client that would remove such a sandbox may be gone, also while the sandbox is stopped.
+        None if is_deleted_at_timeout(sandbox) => !sandbox.is_deleted(),
+        None => sandbox.is_live(),
     };
     runs && sandbox.spec.as_ref().is_some_and(|spec| spec.timeout_s != 0)
 }
 
-fn is_leased(sandbox: &v1::Sandbox) -> bool {
+/// Returns whether a sandbox's sleep suspends a timeout that would otherwise delete it.
+pub(crate) fn is_spared_by_sleep(sandbox: &v1::Sandbox) -> bool {
+    is_deleted_at_timeout(sandbox)
+        && trigger_of(sandbox).is_some_and(|trigger| trigger != SleepTrigger::Idle)
+}
+
+fn is_deleted_at_timeout(sandbox: &v1::Sandbox) -> bool {
     sandbox.spec.as_ref().is_some_and(|spec| spec.remove_on_timeout)
         && sleep_at_timeout(sandbox).is_none()
 }
@@ -84,7 +94,7 @@ impl State {
             if let Some(mut options) = record.and_then(sleep_at_timeout) {
                 options.until_started |= record.is_some_and(is_held_paused);
                 self.fall_asleep(id, SleepTrigger::Timeout, options, changes);
-            } else if record.is_some_and(is_leased) {
+            } else if record.is_some_and(is_deleted_at_timeout) {
                 self.update_desired(id, Desired::Deleted, v1::Cause::Timeout, &reason, changes);
                 self.lose_if_declared(id, changes);
             } else {
@@ -101,10 +111,10 @@ impl State {
         set: &v1::SetExpiryCommand,
         changes: &mut Changes,
     ) -> Result<ApplyResult, Refusal> {
-        let (id, _) = self.sandboxes.owned(&set.id, &set.owner)?;
+        let (id, record) = self.sandboxes.owned(&set.id, &set.owner)?;
+        check_logged(record, Action::Configure)?;
         let record = self.sandboxes.by_id.get_mut(&id).ok_or_else(|| no_sandbox(id))?;
         let sandbox = record.sandbox.get_or_insert_default();
-        check_not_deleted(id, sandbox)?;
         self.revision += 1;
         sandbox.revision = self.revision;
         sandbox.spec.get_or_insert_default().timeout_s = set.ttl_s;

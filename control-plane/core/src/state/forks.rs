@@ -7,14 +7,17 @@
 use std::collections::BTreeSet;
 
 use towline_proto::ids::SandboxId;
+use towline_proto::lifecycle::Action;
+use towline_proto::lifecycle::Lifecycle;
 use towline_proto::remedy::Remedy;
-use towline_proto::v1::{self, Desired, Phase, SandboxRecord};
+use towline_proto::v1::{self, Phase, SandboxRecord};
 
 use super::allowances::unexpired;
-use super::draining::move_target;
+use super::nodes::is_silent;
 use super::quotas::Usage;
-use super::relocation::check_not_relocating;
-use super::sandboxes::{NewSandbox, no_free_name, node_id, phase_name, sandbox_id, shape_of};
+use super::sandboxes::check_logged;
+use super::sandboxes::refusal;
+use super::sandboxes::{NewSandbox, no_free_name, node_id, sandbox_id, shape_of};
 use super::scoped_tokens::E2B_TOKEN_KEY;
 use super::services::service_of;
 use super::storage::spec_of_copy;
@@ -41,12 +44,7 @@ impl State {
         if ids.is_empty() || ids.len() > FORK_MAX {
             return Err(Refusal::invalid(format!("a fork creates 1 to {FORK_MAX} copies")));
         }
-        if move_target(&record).is_some() {
-            let name = origin.spec.as_ref().map_or("", |spec| spec.name.as_str());
-            return Err(Refusal::precondition(format!(
-                "`{name}` is moving to another node: try again once it is running"
-            )));
-        }
+        check_logged(&record, Action::Fork)?;
         self.can_be_forked(&origin)?;
         let names = self.clone_names(&origin.project, &fork.name, &ids)?;
         self.reserve_clones(&origin, ids.len())?;
@@ -94,29 +92,11 @@ impl State {
     }
 
     pub(crate) fn can_be_forked(&self, origin: &v1::Sandbox) -> Result<(), Refusal> {
-        check_not_relocating(origin)?;
+        let is_silent = self.node_record(&origin.node_id).is_some_and(is_silent);
+        let phase = if is_silent && !origin.is_down() { Phase::Unknown } else { origin.phase() };
+        let permitted = Lifecycle::with_phase(origin, phase).permits(Action::Fork);
+        permitted.map_err(|obstacle| refusal(origin, Action::Fork, obstacle))?;
         let observed = origin.observed.clone().unwrap_or_default();
-        let phase = self.view_phase(origin);
-        if origin.desired() != Desired::Running || phase != Phase::Running {
-            let name = origin.spec.as_ref().map_or("", |spec| spec.name.as_str());
-            let sandbox = name.to_owned();
-            let (state, next_step, remedy) = match origin.desired() {
-                _ if origin.sleep.is_some() => {
-                    ("asleep".to_owned(), "start it first", Some(Remedy::StartSandbox { sandbox }))
-                }
-                Desired::Paused => (
-                    "paused".to_owned(),
-                    "resume it first",
-                    Some(Remedy::ResumeSandbox { sandbox }),
-                ),
-                Desired::Deleted => ("being deleted".to_owned(), "choose another", None),
-                _ => (phase_name(phase), "start it first", Some(Remedy::StartSandbox { sandbox })),
-            };
-            return Err(Refusal::precondition(format!(
-                "only a running sandbox can be forked, and `{name}` is {state}: {next_step}"
-            ))
-            .with_remedy(remedy));
-        }
         if service_of(origin).is_some() {
             return Err(Refusal::precondition(
                 "a service cannot be forked: fork its owner, and add a service to the fork",
@@ -138,11 +118,6 @@ impl State {
             observed.driver
         ))
         .with_remedy(Remedy::UseVmIsolation))
-    }
-
-    fn view_phase(&self, sandbox: &v1::Sandbox) -> Phase {
-        let record = SandboxRecord { sandbox: Some(sandbox.clone()), ..Default::default() };
-        self.view(&record).observed.as_ref().map_or(Phase::Placed, v1::Observed::phase)
     }
 
     pub(super) fn reserve_clones(

@@ -28,6 +28,11 @@ impl State {
         }
     }
 
+    /// Returns whether a user can still log in, but belongs to another project than this one.
+    pub(super) fn has_moved_away(&self, user: &str, project: &str) -> bool {
+        matches!(self.membership(user), Membership::Of(own) if own != project)
+    }
+
     fn membership(&self, user: &str) -> Membership {
         if self.revoked.has(TokenRole::User, user) && !self.has_user(user) {
             return Membership::None;

@@ -6,7 +6,7 @@ use towline_policy::{Document, built_in};
 use towline_proto::remedy::Remedy;
 use towline_proto::v1::resource::Status;
 use towline_proto::v1::resource_spec::Kind;
-use towline_proto::v1::{self, Desired, PolicyRecord, ResourceId, ResourceKind, SecretRecord};
+use towline_proto::v1::{self, PolicyRecord, ResourceId, ResourceKind, SecretRecord};
 
 use super::resources::{check_room, count};
 use super::table::Table;
@@ -191,7 +191,7 @@ impl State {
         if id.kind() == ResourceKind::Policy {
             let users = self.sandboxes.references.under(&key);
             let users = users.filter_map(|id| self.sandboxes.get(id)?.sandbox.as_ref());
-            let users = users.filter(|sandbox| sandbox.desired() != Desired::Deleted).count();
+            let users = users.filter(|sandbox| !sandbox.is_deleted()).count();
             if users > 0 {
                 return Err(Refusal::in_use(format!(
                     "policy `{}` is used by {}: remove the sandboxes first",

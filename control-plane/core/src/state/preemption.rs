@@ -9,7 +9,7 @@ use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::v1::{self, Desired, Priority};
 
 use super::draining::move_target;
-use super::sandboxes::{Sandboxes, has_ended, no_sandbox, sandbox_id};
+use super::sandboxes::{Sandboxes, no_sandbox, sandbox_id};
 use super::{ApplyResult, Changes, State};
 #[doc(hidden)]
 pub use crate::compat::MADE_ROOM;
@@ -29,9 +29,7 @@ pub(super) fn is_low(sandbox: &v1::Sandbox) -> bool {
 fn is_preemptible(record: &v1::SandboxRecord) -> bool {
     record.computing
         && move_target(record).is_none()
-        && record.sandbox.as_ref().is_some_and(|sandbox| {
-            is_low(sandbox) && sandbox.desired().is_up() && !has_ended(sandbox)
-        })
+        && record.sandbox.as_ref().is_some_and(|sandbox| is_low(sandbox) && sandbox.is_live())
 }
 
 impl Sandboxes {

@@ -8,14 +8,16 @@
 mod grants;
 
 use towline_proto::ids::SandboxId;
+use towline_proto::lifecycle::Action;
 use towline_proto::v1::{
-    self, Desired, Forgotten as DataLossWindow, MemberRecord, MemberRole, Phase, SandboxRecord,
+    self, Desired, Forgotten as DataLossWindow, MemberRecord, MemberRole, SandboxRecord,
 };
 
 pub use self::grants::Grants;
 use super::expiry::expiry;
 use super::projects::DEFAULT_PROJECT;
-use super::sandboxes::{NewSandbox, has_ended, held_by, is_end, node_id, sandbox_id, shorten};
+use super::sandboxes::{DesiredState, write_desired};
+use super::sandboxes::{NewSandbox, held_by, node_id, sandbox_id, shorten};
 use super::{ApplyResult, Changes, State};
 use crate::refusal::Refusal;
 
@@ -86,8 +88,8 @@ impl State {
         let desired = offered.desired.unwrap_or_default();
         let mut observed = offered.observed.unwrap_or_default();
         let id = sandbox_id(&desired.sandbox_id)?;
-        let is_deleted = desired.desired() == Desired::Deleted
-            || matches!(observed.phase(), Phase::Deleting | Phase::Gone);
+        let is_deleted =
+            desired.desired().action() == Some(Action::Delete) || observed.phase().is_deletion();
         if is_deleted || !self.may_have_forgotten(id) {
             return Err(Refusal::precondition(format!("{id} cannot be adopted")));
         }
@@ -111,7 +113,7 @@ impl State {
             project => project.to_owned(),
         };
         self.projects.ensure(&project, self.now_ms);
-        let ended = is_end(observed.phase());
+        let ended = observed.phase().is_end();
         let mut spec = desired.spec.clone().unwrap_or_default();
         // Otherwise a node could obtain any secret by reporting a sandbox that names it.
         spec.secrets.clear();
@@ -145,24 +147,22 @@ impl State {
         }
         let wanted = if ended { Desired::Stopped } else { desired.desired() };
         let mut sandbox = self.new_sandbox(new);
-        sandbox.desired = wanted.into();
         sandbox.epoch = desired.epoch;
         sandbox.generation = generation;
         sandbox.job.clone_from(&desired.job);
         // The node knows too little of a sleep, so it continues on terms that neither remove nor
         // wake the sandbox against its owner's will.
-        sandbox.sleep =
-            desired.sleep.filter(|_| desired.desired() == Desired::Stopped).map(|sleep| {
-                let trigger = v1::SleepTrigger::Request.into();
-                Box::new(v1::Sleep {
-                    trigger,
-                    until_started: !sleep.if_idle,
-                    since_ms: self.now_ms,
-                })
-            });
-        if sandbox.sleep.is_some() {
-            sandbox.set_desired_cause(v1::Cause::Sleep);
-        }
+        let is_stopped = desired.desired().action() == Some(Action::Stop);
+        let sleep = desired.sleep.filter(|_| is_stopped).map(|sleep| v1::Sleep {
+            trigger: v1::SleepTrigger::Request.into(),
+            until_started: !sleep.if_idle,
+            since_ms: self.now_ms,
+        });
+        let cause = if sleep.is_some() { v1::Cause::Sleep } else { v1::Cause::Unspecified };
+        write_desired(
+            &mut sandbox,
+            DesiredState { cause, sleep, ..DesiredState::requested(wanted) },
+        );
         // A disk that has not been built yet must not become an empty one.
         if let Some(storage) = &desired.storage {
             let status = sandbox.storage.get_or_insert_default();
@@ -191,7 +191,7 @@ impl State {
 /// Advances a record's generation beyond any that its node may have seen.
 fn renew(record: &mut SandboxRecord) {
     let Some(sandbox) = record.sandbox.as_mut() else { return };
-    let ended = has_ended(sandbox);
+    let ended = sandbox.has_ended();
     sandbox.generation += GENERATIONS_LOST;
     // The disk may have changed since.
     sandbox.memory_id = 0;
@@ -199,8 +199,9 @@ fn renew(record: &mut SandboxRecord) {
         return;
     }
     // The node would treat a newer generation with desired state `Running` as a start request.
-    if sandbox.desired() != Desired::Deleted {
-        sandbox.set_desired(Desired::Stopped);
+    if !sandbox.is_deleted() {
+        let stopped = DesiredState::continuing(sandbox, Desired::Stopped);
+        write_desired(sandbox, stopped);
     }
     if let Some(observed) = &mut sandbox.observed {
         observed.generation = sandbox.generation;

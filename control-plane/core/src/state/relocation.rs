@@ -8,10 +8,11 @@
 //! reported a verified copy of a checkpoint that was ordered after the stop.
 
 use towline_proto::ids::{NodeId, SandboxId};
-use towline_proto::remedy::Remedy;
+use towline_proto::lifecycle::Action;
+use towline_proto::lifecycle::Obstacle;
 use towline_proto::storage::NodeBinding;
 use towline_proto::v1::{
-    self, Cause, Checkpoint, CheckpointKind, CheckpointState, Desired, Move, OnNodeLoss, Phase,
+    self, Cause, Checkpoint, CheckpointKind, CheckpointState, Desired, Move, OnNodeLoss,
     Relocation, RelocationStep, SandboxRecord,
 };
 
@@ -19,9 +20,10 @@ use super::checkpoints::{created_ms, is_final, is_pending, restored_ms};
 use super::draining::drain_of;
 use super::nodes::{is_declared_lost, is_silent};
 use super::quotas::Usage;
-use super::sandboxes::{check_not_deleted, has_ended, no_sandbox, node_id, shape_with};
+use super::sandboxes::check_logged;
+use super::sandboxes::refusal;
+use super::sandboxes::{no_sandbox, node_id, shape_with};
 use super::storage::name_of;
-use super::transit::check_not_in_transit;
 use super::{ApplyResult, Changes, State};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::{Refusal, RefusalKind};
@@ -38,18 +40,6 @@ pub(crate) fn is_halted(record: &SandboxRecord) -> bool {
         })
 }
 
-/// Refuses a sandbox that is being moved or restored.
-pub(crate) fn check_not_relocating(sandbox: &v1::Sandbox) -> Result<(), Refusal> {
-    let Some(moving) = sandbox.relocation() else { return Ok(()) };
-    let name = name_of(sandbox);
-    let activity = match moving.restore_id.is_empty() {
-        true => format!("is moving to node `{}`", moving.node_name),
-        false => "is being restored".to_owned(),
-    };
-    Err(Refusal::precondition(format!("`{name}` {activity}: try again when that has ended"))
-        .with_remedy(Remedy::CancelMove { sandbox: name.to_owned() }))
-}
-
 /// Refuses a sandbox that is bound to its node.
 pub(crate) fn check_portable(sandbox: &v1::Sandbox) -> Result<(), Refusal> {
     let obstacle = match sandbox.node_binding() {
@@ -64,35 +54,10 @@ pub(crate) fn check_portable(sandbox: &v1::Sandbox) -> Result<(), Refusal> {
     Err(Refusal::precondition(format!("`{}` cannot leave its node: {obstacle}", name_of(sandbox))))
 }
 
-/// Refuses a sandbox whose state does not allow a move to start now.
+/// Refuses a sandbox that cannot begin a move now.
 pub(crate) fn check_movable(record: &SandboxRecord) -> Result<(), Refusal> {
-    let sandbox = record.sandbox.as_ref().ok_or_else(|| Refusal::invalid("missing sandbox"))?;
-    check_portable(sandbox)?;
-    check_not_relocating(sandbox)?;
-    check_not_in_transit(sandbox)?;
-    let name = name_of(sandbox);
-    let observed = sandbox.observed.clone().unwrap_or_default();
-    let is_up = matches!(observed.phase(), Phase::Running | Phase::Unknown)
-        && observed.generation == sandbox.generation;
-    let is_settled = match sandbox.desired() {
-        Desired::Deleted => {
-            return Err(Refusal::precondition(format!("`{name}` is being deleted")));
-        }
-        _ if !record.computing => has_ended(sandbox),
-        Desired::Paused => {
-            return Err(Refusal::precondition(format!(
-                "`{name}` is paused, and its memory cannot move: resume or stop it first"
-            ))
-            .with_remedy(Remedy::ResumeSandbox { sandbox: name.to_owned() }));
-        }
-        desired => desired == Desired::Running && is_up,
-    };
-    match is_settled && record.r#move.is_none() {
-        true => Ok(()),
-        false => Err(Refusal::precondition(format!(
-            "`{name}` is starting or stopping: try again in a moment"
-        ))),
-    }
+    record.sandbox.as_ref().map_or(Ok(()), check_portable)?;
+    check_logged(record, Action::Move)
 }
 
 /// Returns a spec with the pool and the GPUs that it has after a move.
@@ -129,8 +94,9 @@ impl State {
         let (id, record) = self.sandboxes.owned(&command.id, owner)?;
         let record = record.clone();
         let sandbox = record.sandbox.clone().unwrap_or_default();
-        check_expected(id, &sandbox, command.expect_epoch)?;
-        check_not_relocating(&sandbox)?;
+        check_epoch(id, &sandbox, command.expect_epoch)?;
+        let action = if command.restore_id.is_empty() { Action::Move } else { Action::Restore };
+        check_logged(&record, action)?;
         self.check_storage_node(&sandbox.node_id)?;
         let mut moving = Relocation { node_id: sandbox.node_id.clone(), ..Relocation::default() };
         if command.restore_id.is_empty() {
@@ -225,7 +191,11 @@ impl State {
         sandbox: &v1::Sandbox,
         id: &[u8],
     ) -> Result<&Checkpoint, Refusal> {
-        check_not_in_transit(sandbox)?;
+        // A recovery replaces a move or a restore that waited for the lost node.
+        match sandbox.lifecycle().permits(Action::Restore) {
+            Ok(()) | Err(Obstacle::Moving | Obstacle::Restoring) => {}
+            Err(obstacle) => return Err(refusal(sandbox, Action::Restore, obstacle)),
+        }
         let name = name_of(sandbox);
         if !sandbox.run_set.is_empty() {
             return Err(Refusal::precondition(format!(
@@ -273,9 +243,9 @@ impl State {
         let Some(moving) = sandbox.relocation() else { return };
         let is_restore = !moving.restore_id.is_empty();
         if moving.step() == RelocationStep::Stopping {
-            if has_ended(&sandbox) && moving.discard {
+            if sandbox.has_ended() && moving.discard {
                 self.complete_restore(id, &sandbox, "", changes);
-            } else if has_ended(&sandbox) {
+            } else if sandbox.has_ended() {
                 let kind =
                     if is_restore { CheckpointKind::BeforeRestore } else { CheckpointKind::Move };
                 let checkpoint = self.order(id, kind, "", changes);
@@ -432,7 +402,7 @@ impl State {
     pub(crate) fn recovery_point(&self, record: &SandboxRecord) -> Option<&Checkpoint> {
         let sandbox = record.sandbox.as_ref()?;
         let is_wanted = sandbox.spec.as_ref()?.on_node_loss() == OnNodeLoss::Restore
-            && sandbox.desired() != Desired::Deleted
+            && !sandbox.is_deleted()
             && sandbox.transit().is_none();
         self.newest_off_node(sandbox).filter(|_| is_wanted)
     }
@@ -447,7 +417,7 @@ impl State {
     ) -> Result<ApplyResult, Refusal> {
         let (id, record) = self.sandboxes.owned(&command.id, owner)?;
         let sandbox = record.sandbox.clone().ok_or_else(|| no_sandbox(id))?;
-        check_expected(id, &sandbox, command.expect_epoch)?;
+        check_epoch(id, &sandbox, command.expect_epoch)?;
         check_portable(&sandbox)?;
         let checkpoint = self.checkpoint_to_restore(&sandbox, &command.checkpoint_id)?.clone();
         let is_newest = self.recovery_point(record).is_some_and(|point| point.id == checkpoint.id);
@@ -478,8 +448,7 @@ pub(super) fn unfinished(moving: &Relocation, why: &str) -> String {
     }
 }
 
-fn check_expected(id: SandboxId, sandbox: &v1::Sandbox, epoch: u64) -> Result<(), Refusal> {
-    check_not_deleted(id, sandbox)?;
+fn check_epoch(id: SandboxId, sandbox: &v1::Sandbox, epoch: u64) -> Result<(), Refusal> {
     match sandbox.epoch == epoch {
         true => Ok(()),
         false => Err(Refusal::precondition(format!("{id} has just moved: try again"))),

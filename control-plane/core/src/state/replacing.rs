@@ -11,7 +11,7 @@ use towline_proto::v1::{self, Desired, Phase, SandboxRecord};
 
 use super::draining::move_target;
 use super::nodes::{is_declared_lost, is_silent, no_node};
-use super::sandboxes::{has_ended, held_by, no_sandbox, node_id, sandbox_id};
+use super::sandboxes::{held_by, no_sandbox, node_id, sandbox_id};
 use super::{ApplyResult, Changes, State};
 use crate::raft::command::is_replaced;
 use crate::refusal::Refusal;
@@ -21,8 +21,8 @@ use crate::refusal::Refusal;
 pub(crate) fn may_be_replaced(record: &SandboxRecord) -> bool {
     record.sandbox.as_ref().is_some_and(|sandbox| {
         sandbox.spec.as_ref().is_some_and(is_replaced)
-            && sandbox.desired() == Desired::Running
-            && !has_ended(sandbox)
+            && sandbox.should_run()
+            && !sandbox.has_ended()
     })
 }
 
@@ -100,7 +100,7 @@ impl State {
         let sandbox = record.sandbox.clone()?;
         let node = self.node_of(&sandbox).filter(|record| is_declared_lost(record))?;
         let name = node.node.as_ref().map(|node| node.name.clone()).unwrap_or_default();
-        if sandbox.desired() == Desired::Deleted {
+        if sandbox.is_deleted() {
             // The node will never confirm the deletion.
             let gone = v1::Observed {
                 sandbox_id: sandbox.id.clone(),
@@ -137,16 +137,9 @@ impl State {
     }
 
     /// Refuses to start a sandbox whose node was declared lost.
-    pub(super) fn check_node_not_lost(
-        &self,
-        sandbox: &v1::Sandbox,
-        desired: Desired,
-    ) -> Result<(), Refusal> {
+    pub(super) fn check_node_not_lost(&self, sandbox: &v1::Sandbox) -> Result<(), Refusal> {
         let lost = self.node_of(sandbox).filter(|record| is_declared_lost(record));
         let Some(node) = lost.and_then(|record| record.node.as_ref()) else { return Ok(()) };
-        if !desired.is_up() {
-            return Ok(());
-        }
         let name = sandbox.spec.as_ref().map_or("", |spec| spec.name.as_str());
         let mut checkpoints = self.checkpoints.of_subject(&sandbox.id);
         if checkpoints.any(|checkpoint| self.check_usable(checkpoint).is_ok()) {

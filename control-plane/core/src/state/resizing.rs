@@ -4,10 +4,11 @@
 //! reserves the shape it has then. A running sandbox is refused: its VM has a fixed size, and
 //! reservations must never be below a node's actual usage.
 
-use towline_proto::remedy::Remedy;
+use towline_proto::lifecycle::Action;
 use towline_proto::v1::{self, Desired};
 
-use super::sandboxes::{check_not_deleted, node_id};
+use super::sandboxes::check_logged;
+use super::sandboxes::node_id;
 use super::{ApplyResult, Changes, State};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::{Refusal, RefusalKind};
@@ -15,6 +16,16 @@ use crate::scheduler::gpus::mismatch::Mismatch;
 use crate::scheduler::placement::Requirements;
 use crate::scheduler::resources::{Resources, Shortage, amount, fits};
 use crate::state::nodes::limits_of;
+
+/// Returns a sandbox's shape with another size.
+pub(crate) fn resized(sandbox: &v1::Sandbox, size: v1::BootSize) -> v1::Shape {
+    let before = sandbox.spec.as_ref().and_then(|spec| spec.shape).unwrap_or_default();
+    v1::Shape {
+        cpus: if size.cpus == 0 { before.cpus } else { size.cpus },
+        memory_mib: if size.memory_mib == 0 { before.memory_mib } else { size.memory_mib },
+        ..before
+    }
+}
 
 impl State {
     pub(super) fn resize_sandbox(
@@ -24,16 +35,12 @@ impl State {
     ) -> Result<ApplyResult, Refusal> {
         let (id, record) = self.sandboxes.owned(&resize.id, &resize.owner)?;
         let sandbox = record.sandbox.clone().unwrap_or_default();
-        check_not_deleted(id, &sandbox)?;
-        self.check_node_not_lost(&sandbox, Desired::Running)?;
+        check_logged(record, Action::Configure)?;
+        self.check_node_not_lost(&sandbox)?;
         let spec = sandbox.spec.clone().unwrap_or_default();
         let before = spec.shape.unwrap_or_default();
-        let or = |new: u64, old: u64| if new == 0 { old } else { new };
-        let shape = v1::Shape {
-            cpus: if resize.cpus == 0 { before.cpus } else { resize.cpus },
-            memory_mib: or(resize.memory_mib, before.memory_mib),
-            ..before
-        };
+        let size = v1::BootSize { cpus: resize.cpus, memory_mib: resize.memory_mib };
+        let shape = resized(&sandbox, size);
         let gpus = match &resize.gpus {
             None => spec.gpus.clone(),
             Some(new) => (new.all || new.count != 0 || new.share_milli != 0).then(|| new.clone()),
@@ -42,12 +49,8 @@ impl State {
         if shape == before && !has_new_gpus {
             return Ok(ApplyResult::Sandbox(Box::new(self.view(record))));
         }
-        if record.computing && !is_planted(Planted::ResizeUnguarded) {
-            let name = &spec.name;
-            return Err(Refusal::precondition(format!(
-                "`{name}` is not stopped: stop it, resize it, then start it again"
-            ))
-            .with_remedy(Remedy::StopAndResize { sandbox: name.clone() }));
+        if !is_planted(Planted::ResizeUnguarded) {
+            check_logged(record, Action::Resize)?;
         }
         self.check_fits_node(&sandbox, &shape)?;
         let gpu_idle_s = if gpus.is_some() { spec.gpu_idle_s } else { 0 };
@@ -91,7 +94,11 @@ impl State {
     }
 
     /// Refuses a shape that exceeds the total capacity of the node that holds the sandbox's disk.
-    fn check_fits_node(&self, sandbox: &v1::Sandbox, shape: &v1::Shape) -> Result<(), Refusal> {
+    pub(super) fn check_fits_node(
+        &self,
+        sandbox: &v1::Sandbox,
+        shape: &v1::Shape,
+    ) -> Result<(), Refusal> {
         let node = self.nodes.get(node_id(&sandbox.node_id)?).and_then(|it| it.node.as_ref());
         let Some(node) = node else { return Ok(()) };
         let (limits, want) = (limits_of(node), Resources::of_shape(shape).compute());

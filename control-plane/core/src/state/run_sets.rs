@@ -9,6 +9,7 @@ mod members;
 use std::collections::{BTreeMap, BTreeSet};
 
 use towline_proto::ids::RunSetId;
+use towline_proto::lifecycle::Action;
 use towline_proto::v1::{self, AttemptState, Desired, RunSet, RunSetRecord, RunSetState};
 
 pub(crate) use self::members::{copy_spec, template_of};
@@ -16,7 +17,8 @@ use super::allowances::unexpired;
 use super::image_uses::ByImage;
 use super::policies::{Key, key};
 use super::resources::check_room;
-use super::sandboxes::{check_not_deleted, shorten};
+use super::sandboxes::check_logged;
+use super::sandboxes::shorten;
 use super::table::Table;
 use super::{ApplyResult, Changes, State};
 use crate::refusal::{Refusal, RefusalKind};
@@ -90,9 +92,9 @@ impl State {
     ) -> Result<ApplyResult, Refusal> {
         let id = run_set_id(&create.id)?;
         let mut spec = create.spec.clone().ok_or_else(|| Refusal::invalid("missing spec"))?;
-        let (source_id, source) = self.sandboxes.owned(&spec.source_id, &create.owner)?;
+        let (_, source) = self.sandboxes.owned(&spec.source_id, &create.owner)?;
+        check_logged(source, Action::Configure)?;
         let source = source.sandbox.clone().unwrap_or_default();
-        check_not_deleted(source_id, &source)?;
         self.check_new_run_set(id, &source.project, &spec)?;
         // An operator may use any digest.
         if !spec.image_digest.is_empty() && !create.owner.is_empty() {

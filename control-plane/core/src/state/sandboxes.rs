@@ -1,33 +1,34 @@
-//! The sandbox table, and the commands that create sandboxes and update their desired and observed
-//! state.
+//! The sandbox table and its indexes. The child modules have the commands that change it.
 //!
 //! A sandbox reserves disk from its creation until its record is removed. It reserves CPU and
 //! memory (`computing`) from its creation or start until its node reports that it has exited.
 //! Invariant: `Node.reserved` is the sum over the node's sandboxes.
 
+mod boot;
+mod create;
+mod desired;
+mod observed;
+mod permission;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::remedy::Remedy;
-use towline_proto::v1::{self, Cause, Desired, Phase, SandboxRecord, SleepTrigger, TransitState};
+use towline_proto::v1::{self, Phase, SandboxRecord};
 
-use super::draining::move_target;
-use super::expiry::expiry;
+pub(super) use self::create::NewSandbox;
+pub(super) use self::desired::{DesiredState, write_desired};
+pub(crate) use self::permission::{check_logged, refusal, tolerated_obstacle};
 use super::image_uses::{ByImage, SandboxesByImage};
 use super::preemption::is_low;
 use super::quotas::Usage;
 use super::references::References;
-use super::relocation::{check_not_relocating, is_halted};
 use super::shares::first_end_ms;
-use super::sleep::trigger_of;
 use super::table::Table;
-use super::transit::check_not_in_transit;
-use super::{ApplyResult, Changes, State};
-use crate::planted::{Planted, is_planted};
 use crate::refusal::{Refusal, RefusalKind};
 use crate::requests::names;
-use crate::scheduler::gpus::{self, Gpus};
-use crate::scheduler::resources::{Resources, Shortage, amount};
+use crate::scheduler::gpus::Gpus;
+use crate::scheduler::resources::Resources;
 
 /// Maximum length of the reason in a node's report.
 const REASON_MAX: usize = 1024;
@@ -145,7 +146,7 @@ impl Sandboxes {
         if self.by_id.contains_key(&id) {
             return Err(Refusal::new(RefusalKind::AlreadyExists, format!("{id} already exists")));
         }
-        if sandbox.desired() != Desired::Deleted {
+        if !sandbox.is_deleted() {
             self.by_name.insert(name_key(sandbox), id);
         }
         self.by_node.entry(node).or_default().insert(id);
@@ -227,491 +228,21 @@ impl Sandboxes {
     }
 }
 
-/// The parameters of a new sandbox.
-#[derive(Debug)]
-pub(super) struct NewSandbox {
-    pub(super) id: SandboxId,
-    pub(super) project: String,
-    pub(super) owner: String,
-    pub(super) spec: v1::SandboxSpec,
-    pub(super) node_id: Vec<u8>,
-    pub(super) forked_from: Option<v1::ForkOrigin>,
-    pub(super) gpus: Vec<v1::GpuPart>,
-}
-
-impl State {
-    pub(super) fn create_sandbox(
-        &mut self,
-        create: &v1::CreateSandboxCommand,
-        changes: &mut Changes,
-    ) -> Result<ApplyResult, Refusal> {
-        let id = sandbox_id(&create.id)?;
-        if create.node_id.is_empty() {
-            return Err(Refusal::new(
-                RefusalKind::Raced,
-                "the first attempt of this request failed",
-            ));
-        }
-        let node = node_id(&create.node_id)?;
-        self.check_not_removed(&create.owner)?;
-        let mut spec = create.spec.clone().ok_or_else(|| Refusal::invalid("missing spec"))?;
-        // A project that an operator has selected may have been deleted since.
-        if !std::mem::take(&mut spec.project).is_empty() {
-            self.projects.check_exists(&create.project)?;
-        }
-        let shape = spec.shape.ok_or_else(|| Refusal::invalid("missing shape"))?;
-        let image_digest = self.admit_storage(&create.project, &create.owner, &spec)?;
-        if self.sandboxes.by_id.contains_key(&id) {
-            return Err(Refusal::new(RefusalKind::AlreadyExists, format!("{id} already exists")));
-        }
-        self.policies.check_exist(&create.project, &spec)?;
-        spec.service.as_ref().map(|it| self.owner_for(it, &create.owner)).transpose()?;
-        spec.name = self.take_name(&create.project, &spec.name, id)?;
-        let want = Resources::of_shape(&shape);
-        let gpus = self.nodes.reserve_on_ready(node, want, spec.gpus.as_ref()).map_err(|_| {
-            Refusal::new(RefusalKind::Raced, format!("{node} is out of capacity: try again"))
-        })?;
-        let takes = Resources { gpus: Gpus::of_parts(&gpus), ..want };
-        if let Err(refusal) = self.within_quota(&create.project, Usage::new(1, takes)) {
-            self.nodes.release(node, takes);
-            return Err(refusal);
-        }
-        let sandbox = self.new_sandbox(NewSandbox {
-            id,
-            project: create.project.clone(),
-            owner: create.owner.clone(),
-            spec,
-            node_id: create.node_id.clone(),
-            forked_from: None,
-            gpus,
-        });
-        let record = SandboxRecord {
-            sandbox: Some(sandbox.clone()),
-            image_digest,
-            computing: true,
-            r#move: None,
-        };
-        self.sandboxes.insert(record)?;
-        self.link_service(&sandbox, changes);
-        changes.sandboxes.insert(id);
-        changes.desired.insert(id);
-        if sandbox.storage.is_none() {
-            return Ok(ApplyResult::Sandbox(Box::new(sandbox)));
-        }
-        self.begin_storage(id, changes);
-        Ok(self.sandbox_result(id))
-    }
-
-    /// Builds a newly placed sandbox. The caller has reserved its resources.
-    pub(super) fn new_sandbox(&mut self, new: NewSandbox) -> v1::Sandbox {
-        self.revision += 1;
-        let observed = v1::Observed {
-            sandbox_id: new.id.to_vec(),
-            epoch: 1,
-            generation: 1,
-            phase: Phase::Placed.into(),
-            ..Default::default()
-        };
-        let mut sandbox = v1::Sandbox {
-            storage: new.spec.storage.as_ref().map(|_| Box::default()),
-            id: new.id.to_vec(),
-            project: new.project,
-            owner: new.owner,
-            spec: Some(new.spec),
-            desired: Desired::Running.into(),
-            generation: 1,
-            epoch: 1,
-            node_id: new.node_id,
-            expires_ms: 0,
-            desired_reason: String::new(),
-            desired_cause: Cause::Unspecified.into(),
-            observed: Some(observed),
-            revision: self.revision,
-            created_ms: self.now_ms,
-            since_ms: self.now_ms,
-            forked_from: new.forked_from,
-            gpus: new.gpus,
-            allowances: Vec::new(),
-            services: Vec::new(),
-            job: None,
-            run_set: String::new(),
-            sleep: None,
-            memory_id: 0,
-            shares: Vec::new(),
-        };
-        sandbox.expires_ms = expiry(&sandbox, self.now_ms);
-        sandbox
-    }
-
-    pub(super) fn take_name(
-        &self,
-        project: &str,
-        wanted: &str,
-        id: SandboxId,
-    ) -> Result<String, Refusal> {
-        if wanted.is_empty() {
-            return self.sandboxes.free_name_from_id(project, id).ok_or_else(no_free_name);
-        }
-        match self.sandboxes.by_name(project, wanted) {
-            None => Ok(wanted.to_owned()),
-            Some((taken, _)) => Err(Refusal::new(
-                RefusalKind::AlreadyExists,
-                format!("the name `{wanted}` is taken by {taken}: remove it or choose another"),
-            )),
-        }
-    }
-
-    pub(super) fn set_desired(
-        &mut self,
-        set: &v1::SetDesiredCommand,
-        changes: &mut Changes,
-    ) -> Result<ApplyResult, Refusal> {
-        let (id, record) = self.sandboxes.owned(&set.id, &set.owner)?;
-        let sandbox = record.sandbox.clone().unwrap_or_default();
-        if set.expect_generation != 0 && set.expect_generation != sandbox.generation {
-            return Err(Refusal::precondition(format!(
-                "{id} is at generation {}, not {}: read it again and retry",
-                sandbox.generation, set.expect_generation
-            )));
-        }
-        let desired = set.desired();
-        if desired != Desired::Deleted {
-            check_not_deleted(id, &sandbox)?;
-        }
-        let again = desired == Desired::Running && has_ended(&sandbox) && !is_halted(record);
-        let ends_sleep = desired == Desired::Stopped
-            && sandbox.sleep.is_some()
-            && !is_planted(Planted::StopKeepsSleep);
-        if sandbox.desired() == desired && !again && !ends_sleep {
-            return Ok(ApplyResult::Sandbox(Box::new(self.view(record))));
-        }
-        if desired.is_up() {
-            check_not_relocating(&sandbox)?;
-        }
-        let is_leaving =
-            sandbox.transit().is_some_and(|side| side.state() == TransitState::Leaving);
-        if desired.is_up() || is_leaving {
-            check_not_in_transit(&sandbox)?;
-        }
-        if desired == Desired::Paused
-            && (sandbox.desired() != Desired::Running || has_ended(&sandbox))
-        {
-            let name = sandbox.spec.as_ref().map_or("", |spec| spec.name.as_str());
-            return Err(Refusal::precondition(format!(
-                "cannot pause `{name}`: it is not running; start it first"
-            ))
-            .with_remedy(Remedy::StartSandbox { sandbox: name.to_owned() }));
-        }
-        if desired == Desired::Paused && move_target(record).is_some() {
-            return Err(Refusal::precondition(format!(
-                "{id} is moving to another node: try again once it is running"
-            )));
-        }
-        self.check_node_not_lost(&sandbox, desired)?;
-        if desired == Desired::Running && sandbox.sleep.is_some() {
-            self.begin_wake(&sandbox, changes)?;
-        } else if desired == Desired::Running && !record.computing {
-            self.reserve_again(id, &sandbox, "start")?;
-        }
-        if desired == Desired::Running && (again || !sandbox.desired().is_up()) {
-            // A job belongs to one boot, even if it has not started.
-            self.sandboxes.set_job(id, None);
-        }
-        let steered = self.update_desired(id, desired, Cause::Unspecified, "", changes);
-        let lost = self.lose_if_declared(id, changes);
-        Ok(ApplyResult::Sandbox(Box::new(lost.unwrap_or(steered))))
-    }
-
-    /// Reserves CPU, memory and GPUs for a sandbox that starts after having released them. A
-    /// refusal says that it cannot do `action`.
-    pub(super) fn reserve_again(
-        &mut self,
-        id: SandboxId,
-        sandbox: &v1::Sandbox,
-        action: &str,
-    ) -> Result<(), Refusal> {
-        let node = node_id(&sandbox.node_id)?;
-        let want = shape_of(sandbox).compute();
-        let gpus = sandbox.spec.as_ref().and_then(|spec| spec.gpus.as_ref());
-        let given = self.nodes.reserve(node, want, gpus).map_err(|short| {
-            let (free, name) = self.nodes.free_and_name(node);
-            let (what, wanted, left) = match short {
-                Some(Shortage::Memory) => {
-                    ("memory", amount(want.memory_mib), amount(free.memory_mib))
-                }
-                Some(Shortage::Cpus) => ("CPUs", want.cpus.to_string(), free.cpus.to_string()),
-                Some(Shortage::Gpus) => {
-                    let spec = sandbox.spec.as_ref();
-                    if let Some(obstacle) = spec.and_then(|it| self.gpu_obstacle(sandbox, it)) {
-                        return Refusal::no_capacity(format!("cannot {action}: {obstacle}"));
-                    }
-                    let asked = gpus.map(gpus::describe).unwrap_or_default();
-                    return Refusal::new(
-                        RefusalKind::Exhausted,
-                        format!(
-                            "cannot {action}: it needs {asked}, and node `{name}`, which holds its \
-                             disk, has too few free: stop another sandbox on that node"
-                        ),
-                    );
-                }
-                _ => ("capacity", "some".into(), "none".into()),
-            };
-            Refusal::new(
-                RefusalKind::Exhausted,
-                format!(
-                    "cannot {action}: it needs {wanted} of {what} and node `{name}`, which holds \
-                     its disk, has {left} free: stop another sandbox on that node"
-                ),
-            )
-        })?;
-        let takes = Resources { gpus: Gpus::of_parts(&given), ..want };
-        if let Err(refusal) = self.within_quota(&sandbox.project, Usage::new(0, takes)) {
-            self.nodes.release(node, takes);
-            return Err(refusal);
-        }
-        self.sandboxes.set_computing(id, true, given);
-        Ok(())
-    }
-
-    /// Sets a sandbox's desired state. `cause` and `reason` explain a change that no client
-    /// requested.
-    pub(super) fn update_desired(
-        &mut self,
-        id: SandboxId,
-        desired: Desired,
-        cause: Cause,
-        reason: &str,
-        changes: &mut Changes,
-    ) -> v1::Sandbox {
-        // A sleeping sandbox that is only resized, or must give up its room, can still wake.
-        let sleeps_on = desired == Desired::Stopped
-            && matches!(cause, Cause::Sleep | Cause::Preempted | Cause::NodeDrained);
-        let sleep =
-            self.sandbox(id.as_bytes()).and_then(|sandbox| sandbox.sleep.as_deref().copied());
-        self.steer_sandbox(id, desired, (cause, reason), sleep.filter(|_| sleeps_on), changes)
-    }
-
-    /// Like `update_desired`, with the sleep that the sandbox has afterwards.
-    pub(super) fn steer_sandbox(
-        &mut self,
-        id: SandboxId,
-        desired: Desired,
-        (cause, reason): (Cause, &str),
-        sleep: Option<v1::Sleep>,
-        changes: &mut Changes,
-    ) -> v1::Sandbox {
-        self.revision += 1;
-        self.end_move(id);
-        let (now_ms, revision) = (self.now_ms, self.revision);
-        let Some(record) = self.sandboxes.by_id.get_mut(&id) else {
-            return v1::Sandbox::default();
-        };
-        let sandbox = record.sandbox.get_or_insert_default();
-        // Pausing and resuming continue the same run, so the timeout is not reset.
-        let stays_up = sandbox.desired().is_up() && desired.is_up() && !has_ended(sandbox);
-        let resets_expiry = match (trigger_of(sandbox), sleep.map(|sleep| sleep.trigger())) {
-            (None, None) => !stays_up,
-            // So does a sleep for idleness.
-            (_, Some(SleepTrigger::Idle)) => false,
-            (Some(SleepTrigger::Idle), None) => !desired.is_up(),
-            _ => true,
-        };
-        sandbox.sleep = sleep.map(Box::new);
-        if !(desired.is_up() || sleep.is_some() && is_planted(Planted::MemoryKept)) {
-            sandbox.memory_id = 0;
-        }
-        sandbox.set_desired(desired);
-        sandbox.set_desired_cause(cause);
-        reason.clone_into(&mut sandbox.desired_reason);
-        sandbox.generation += 1;
-        sandbox.revision = revision;
-        if desired == Desired::Running && !stays_up {
-            let generation = sandbox.generation;
-            let observed = sandbox.observed.get_or_insert_default();
-            observed.set_phase(Phase::Placed);
-            observed.generation = generation;
-            observed.reason.clear();
-            observed.set_cause(Cause::Unspecified);
-            observed.main_exit = None;
-            observed.set_usage(v1::Use::Unspecified);
-            observed.hibernated = false;
-            sandbox.since_ms = now_ms;
-        }
-        if resets_expiry {
-            self.sandboxes.reset_expiry(id, now_ms);
-        }
-        let sandbox = self.sandboxes.get(id).and_then(|record| record.sandbox.clone());
-        let sandbox = sandbox.unwrap_or_default();
-        if desired == Desired::Deleted {
-            self.sandboxes.free_name(id, &sandbox);
-        }
-        changes.sandboxes.insert(id);
-        changes.desired.insert(id);
-        changes.continued.remove(&id);
-        sandbox
-    }
-
-    pub(super) fn report_observed(
-        &mut self,
-        report: &v1::ReportObservedCommand,
-        changes: &mut Changes,
-    ) -> Result<ApplyResult, Refusal> {
-        let node = node_id(&report.node_id)?;
-        self.nodes.check_epoch(node, report.node_epoch)?;
-        for observed in &report.observed {
-            self.observe(node, observed, changes);
-        }
-        Ok(ApplyResult::Nothing)
-    }
-
-    /// Applies a node's report on one sandbox. Ignores stale reports and reports on other nodes'
-    /// sandboxes.
-    fn observe(&mut self, node: NodeId, observed: &v1::Observed, changes: &mut Changes) {
-        let Ok(id) = sandbox_id(&observed.sandbox_id) else { return };
-        let Some(record) = self.sandboxes.by_id.get_mut(&id) else { return };
-        let Some(sandbox) = record.sandbox.as_mut() else { return };
-        let seen = sandbox.observed.as_ref().map_or(0, |o| o.generation);
-        let stale = observed.epoch != sandbox.epoch || observed.generation < seen;
-        if sandbox.node_id != node.as_bytes()
-            || stale
-            || observed.generation > sandbox.generation
-            || !may_report(observed.phase())
-            || (runs(observed.phase()) && !record.computing)
-        {
-            return;
-        }
-        let deleted = sandbox.desired() == Desired::Deleted;
-        if observed.phase() == Phase::Gone && deleted {
-            self.forget(id, observed, changes);
-            return;
-        }
-        let mut observed = observed.clone();
-        if observed.phase() == Phase::Gone {
-            observed.set_phase(Phase::Lost);
-            "the node destroyed it without being asked to".clone_into(&mut observed.reason);
-        }
-        shorten(&mut observed.reason);
-        if let Some(exit) = observed.job.as_mut().and_then(|job| job.exit.as_mut()) {
-            shorten(&mut exit.reason);
-        }
-        // A restarted node agent does not know which driver its predecessor used.
-        if let Some(before) = sandbox.observed.as_ref().filter(|_| observed.driver.is_empty()) {
-            observed.driver.clone_from(&before.driver);
-            observed.isolation.clone_from(&before.isolation);
-        }
-        // The cause alone is no change, because an older member does not keep it.
-        if let Some(before) = &mut sandbox.observed {
-            before.cause = observed.cause;
-        }
-        if sandbox.observed.as_ref() == Some(&observed) {
-            return;
-        }
-        self.revision += 1;
-        sandbox.revision = self.revision;
-        if sandbox.observed.as_ref().map(v1::Observed::phase) != Some(observed.phase()) {
-            sandbox.since_ms = self.now_ms;
-        }
-        let current = observed.generation == sandbox.generation;
-        let ended = current && is_end(observed.phase());
-        let is_up = current && observed.phase() == Phase::Running;
-        let leaves = move_target(record).is_some();
-        // A sandbox that is stopped for a move or a restore must be able to start here again.
-        let keeps_room = is_halted(record);
-        let computing = record.computing;
-        let sandbox = record.sandbox.get_or_insert_default();
-        let step = sandbox.relocation().map(v1::Relocation::step);
-        sandbox.observed = Some(observed);
-        let freed = shape_of(sandbox).compute();
-        let is_idle = trigger_of(sandbox) == Some(SleepTrigger::Idle);
-        if ended && sandbox.spec.as_ref().is_some_and(|spec| !spec.secrets.is_empty()) {
-            changes.access.insert(id);
-        }
-        if ended && step == Some(v1::RelocationStep::Copying) {
-            self.abandon_relocation(id, "the sandbox stopped meanwhile", changes);
-        }
-        if ended && !keeps_room && (computing || is_planted(Planted::ReleasedTwice)) {
-            self.sandboxes.set_computing(id, false, Vec::new());
-            self.nodes.release(node, freed);
-        }
-        if ended && !is_idle {
-            self.sandboxes.reset_expiry(id, self.now_ms);
-        }
-        match step {
-            // `advance_relocation` takes the next step.
-            Some(_) => {}
-            None if ended && leaves => self.complete_move(id, changes),
-            None if ended || is_up => self.end_move(id),
-            None => {}
-        }
-        changes.sandboxes.insert(id);
-    }
-
-    /// Removes the record of a sandbox that its node has destroyed.
-    pub(super) fn forget(&mut self, id: SandboxId, observed: &v1::Observed, changes: &mut Changes) {
-        let Some(record) = self.sandboxes.remove(id) else { return };
-        self.revision += 1;
-        let held = held_by(&record);
-        let mut sandbox = record.sandbox.unwrap_or_default();
-        if let Ok(node) = node_id(&sandbox.node_id)
-            && !is_planted(Planted::RoomKept)
-        {
-            self.nodes.release(node, held);
-        }
-        sandbox.revision = self.revision;
-        sandbox.since_ms = self.now_ms;
-        sandbox.observed = Some(observed.clone());
-        changes.sandboxes.insert(id);
-        changes.removed.push(sandbox);
-    }
-}
-
 /// Returns the resources that a sandbox has reserved on its node.
 pub(crate) fn held_by(record: &SandboxRecord) -> Resources {
     let shape = record.sandbox.as_ref().map(shape_of).unwrap_or_default();
     if record.computing { shape } else { shape.storage() }
 }
 
-/// Returns whether the sandbox is running or about to, so that an unresponsive node makes its phase
-/// unknown.
-pub(super) fn is_active(sandbox: &v1::Sandbox) -> bool {
-    let phase = sandbox.observed.as_ref().map(v1::Observed::phase);
-    phase.is_none_or(|phase| !is_end(phase))
-}
-
 /// Returns the display name of a phase, such as `running`.
 pub fn phase_name(phase: Phase) -> String {
-    phase.as_str_name().trim_start_matches("PHASE_").to_lowercase()
-}
-
-pub(crate) fn has_ended(sandbox: &v1::Sandbox) -> bool {
-    sandbox
-        .observed
-        .as_ref()
-        .is_some_and(|o| o.generation == sandbox.generation && is_end(o.phase()))
+    phase.name()
 }
 
 /// Returns whether the sandbox has run at its present epoch. A node reports the driver once it has
 /// started a VM, and the record retains it across starts.
 pub(crate) fn has_run(sandbox: &v1::Sandbox) -> bool {
     sandbox.observed.as_ref().is_some_and(|observed| !observed.driver.is_empty())
-}
-
-pub(super) fn is_end(phase: Phase) -> bool {
-    matches!(phase, Phase::Stopped | Phase::Failed | Phase::Lost)
-        || (phase == Phase::Paused && is_planted(Planted::PauseFreesRoom))
-}
-
-/// Returns whether a phase uses CPU and memory. Once they are released, only a start reserves them
-/// again.
-pub(crate) fn runs(phase: Phase) -> bool {
-    matches!(
-        phase,
-        Phase::Preparing | Phase::Booting | Phase::Running | Phase::Paused | Phase::Unknown
-    )
-}
-
-fn may_report(phase: Phase) -> bool {
-    !matches!(phase, Phase::Unspecified | Phase::Placed)
 }
 
 /// Returns the resources of a running sandbox, including its assigned GPUs.
@@ -734,14 +265,6 @@ pub(super) fn shorten(reason: &mut String) {
     if reason.len() > REASON_MAX {
         let end = (0..=REASON_MAX).rev().find(|&at| reason.is_char_boundary(at)).unwrap_or(0);
         reason.truncate(end);
-    }
-}
-
-/// Refuses a sandbox that is being deleted.
-pub(crate) fn check_not_deleted(id: SandboxId, sandbox: &v1::Sandbox) -> Result<(), Refusal> {
-    match sandbox.desired() == Desired::Deleted {
-        true => Err(Refusal::precondition(format!("{id} is being deleted"))),
-        false => Ok(()),
     }
 }
 

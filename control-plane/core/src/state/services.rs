@@ -4,10 +4,12 @@
 //! `Sandbox.services`.
 
 use towline_proto::ids::SandboxId;
+use towline_proto::lifecycle::Action;
 use towline_proto::services::SERVICES_MAX;
 use towline_proto::v1::{self, Desired};
 
-use super::sandboxes::{check_not_deleted, has_ended, sandbox_id};
+use super::sandboxes::check_logged;
+use super::sandboxes::sandbox_id;
 use super::{Changes, State};
 use crate::refusal::{Refusal, RefusalKind};
 
@@ -21,18 +23,14 @@ impl State {
         service: &v1::ServiceSpec,
         user: &str,
     ) -> Result<v1::Sandbox, Refusal> {
-        let (id, record) = self.sandboxes.owned(&service.owner_id, user)?;
+        let (_, record) = self.sandboxes.owned(&service.owner_id, user)?;
         let owner = record.sandbox.clone().unwrap_or_default();
-        check_not_deleted(id, &owner)?;
+        check_logged(record, Action::AddService)?;
         let spec = owner.spec.clone().unwrap_or_default();
         let obstacle = if spec.service.is_some() {
             "it is a service itself: add the service to its owner"
-        } else if owner.relocation().is_some() {
-            "it is being moved or restored: try again when that has ended"
         } else if spec.needs_lease() {
             "it may move to another node: create it without rescheduling"
-        } else if !owner.desired().is_up() || has_ended(&owner) || owner.sleep.is_some() {
-            "it is not running: start it first"
         } else if owner.services.iter().any(|it| it.name == service.name) {
             let message = format!("`{}` already has the service `{}`", spec.name, service.name);
             return Err(Refusal::new(RefusalKind::AlreadyExists, message));
@@ -60,7 +58,7 @@ impl State {
         let related = all.filter(|(it, _)| !it.services.is_empty() || service_of(it).is_some());
         let related: Vec<_> = related.map(|(it, is_gone)| (it.clone(), is_gone)).collect();
         for (sandbox, is_gone) in related {
-            let is_deleted = is_gone || sandbox.desired() == Desired::Deleted;
+            let is_deleted = is_gone || sandbox.is_deleted();
             if let Some(service) = service_of(&sandbox).filter(|_| is_deleted) {
                 let unlink =
                     |all: &mut Vec<v1::ServiceRef>| all.retain(|it| it.sandbox_id != sandbox.id);
@@ -73,7 +71,7 @@ impl State {
             } else if sandbox.sleep.is_some() {
                 self.sleep_with_owner(&sandbox, changes);
                 continue;
-            } else if !sandbox.desired().is_up() || has_ended(&sandbox) {
+            } else if !sandbox.is_live() {
                 Desired::Stopped
             } else if is_requested {
                 Desired::Running
@@ -90,7 +88,7 @@ impl State {
         let Some(service) = self.sandboxes.get(id).and_then(|it| it.sandbox.as_ref()) else {
             return;
         };
-        if wanted != Desired::Stopped {
+        if wanted.action() != Some(Action::Stop) {
             let set = v1::SetDesiredCommand {
                 id: id.to_vec(),
                 desired: wanted.into(),

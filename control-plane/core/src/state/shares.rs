@@ -4,12 +4,14 @@
 //! another owner. `requests::shares` checks the rights that a creator can lose and regain.
 
 use towline_proto::ids::SandboxId;
+use towline_proto::lifecycle;
 use towline_proto::limits::SHARES_MAX;
 use towline_proto::remedy::Remedy;
 use towline_proto::v1::share_command::Action;
 use towline_proto::v1::{self, Share, TokenRole};
 
-use super::sandboxes::{Sandboxes, check_not_deleted, no_sandbox};
+use super::sandboxes::check_logged;
+use super::sandboxes::{Sandboxes, no_sandbox};
 use super::scoped_tokens::holder;
 use super::storage::name_of;
 use super::{ApplyResult, Changes, State};
@@ -45,7 +47,7 @@ impl State {
         let mut shares = sandbox.shares.clone();
         let done = match &command.action {
             Some(Action::Create(wanted)) => {
-                check_not_deleted(id, sandbox)?;
+                check_logged(record, lifecycle::Action::Configure)?;
                 if self.has_lost_creator(wanted) {
                     return Err(Refusal::unauthenticated("your access was revoked: log in again"));
                 }

@@ -5,21 +5,20 @@
 //! one. It is cleared by every change after which the memory might not match the disk.
 
 use towline_proto::ids::SandboxId;
+use towline_proto::lifecycle::Action;
 use towline_proto::reason::Reason;
 use towline_proto::remedy::Remedy;
-use towline_proto::v1::sleep_command::Action;
-use towline_proto::v1::{
-    self, Cause, Desired, NodeFeature, Phase, SandboxRecord, SleepOptions, SleepTrigger, Use,
-};
+use towline_proto::v1::sleep_command;
+use towline_proto::v1::{self, Cause, Desired, NodeFeature, SleepOptions, SleepTrigger, Use};
 
 use super::checkpoints::created_ms;
-use super::draining::move_target;
 use super::nodes::is_silent;
-use super::relocation::{check_not_relocating, is_halted};
-use super::sandboxes::{check_not_deleted, has_ended, no_sandbox, node_id, sandbox_id, shape_of};
+use super::relocation::is_halted;
+use super::sandboxes::check_logged;
+use super::sandboxes::{DesiredState, write_desired};
+use super::sandboxes::{no_sandbox, node_id, sandbox_id, shape_of};
 use super::services::service_of;
 use super::storage::name_of;
-use super::transit::check_not_in_transit;
 use super::{ApplyResult, Changes, State};
 use crate::refusal::Refusal;
 use crate::scheduler::features;
@@ -34,9 +33,7 @@ pub(crate) fn trigger_of(sandbox: &v1::Sandbox) -> Option<SleepTrigger> {
 
 /// Returns whether a user or a rule on its events has paused a sandbox. No wake may undo that.
 pub(super) fn is_held_paused(sandbox: &v1::Sandbox) -> bool {
-    let phase = sandbox.observed.as_ref().map(v1::Observed::phase);
-    sandbox.sleep.is_none()
-        && (sandbox.desired() == Desired::Paused || phase == Some(Phase::Paused))
+    sandbox.sleep.is_none() && (sandbox.has_requested(Action::Pause) || sandbox.guest_is_frozen())
 }
 
 /// Returns whether the node may still refuse the stop, because it has been ordered for idleness.
@@ -55,7 +52,7 @@ pub(super) fn desired_sleep(sandbox: &v1::Sandbox) -> Option<v1::DesiredSleep> {
 /// Returns whether a checkpoint was taken during a sandbox's sleep in a pause, and so is current.
 pub(crate) fn is_of_paused_sleep(checkpoint: &v1::Checkpoint, sandbox: &v1::Sandbox) -> bool {
     sandbox.sleep.is_some()
-        && sandbox.observed.as_ref().is_some_and(|observed| observed.phase() == Phase::Paused)
+        && sandbox.guest_is_frozen()
         && checkpoint.state() == v1::CheckpointState::Ready
         && created_ms(checkpoint) > sandbox.since_ms
 }
@@ -79,29 +76,16 @@ fn check_may_sleep(sandbox: &v1::Sandbox) -> Result<(), Refusal> {
     Err(Refusal::precondition(format!("`{}` {obstacle}", name_of(sandbox))))
 }
 
-/// Refuses a sandbox that is on its way to another node or cluster, or is being restored.
-fn check_stays(id: SandboxId, record: &SandboxRecord) -> Result<(), Refusal> {
-    let sandbox = record.sandbox.as_ref().ok_or_else(|| no_sandbox(id))?;
-    check_not_relocating(sandbox)?;
-    check_not_in_transit(sandbox)?;
-    match move_target(record) {
-        None => Ok(()),
-        Some(_) => Err(Refusal::precondition(format!(
-            "{id} is moving to another node: try again once it is running"
-        ))),
-    }
-}
-
 /// Returns the refusal to wake a sandbox that only a start or a resumption runs again.
 fn stays_down(sandbox: &v1::Sandbox) -> Refusal {
     let name = name_of(sandbox);
     let start = Remedy::StartSandbox { sandbox: name.to_owned() };
-    let (state, remedy) = match (&sandbox.sleep, sandbox.desired()) {
-        (Some(_), _) => ("sleeps until it is started: start it", start),
-        (None, Desired::Paused) => {
-            ("is paused, not asleep: resume it", Remedy::ResumeSandbox { sandbox: name.to_owned() })
-        }
-        (None, _) => ("is stopped, not asleep: start it", start),
+    let (state, remedy) = if sandbox.sleep.is_some() {
+        ("sleeps until it is started: start it", start)
+    } else if sandbox.has_requested(Action::Pause) {
+        ("is paused, not asleep: resume it", Remedy::ResumeSandbox { sandbox: name.to_owned() })
+    } else {
+        ("is stopped, not asleep: start it", start)
     };
     Refusal::precondition(format!("`{name}` {state}")).with_remedy(remedy)
 }
@@ -115,49 +99,24 @@ impl State {
         let (id, record) = self.sandboxes.owned(&command.id, &command.owner)?;
         let record = record.clone();
         let sandbox = record.sandbox.as_ref().ok_or_else(|| no_sandbox(id))?;
-        check_not_deleted(id, sandbox)?;
         match command.action {
-            Some(Action::Wake(_)) => self.wake(sandbox, changes)?,
-            Some(Action::Sleep(options)) => {
-                check_may_sleep(sandbox)?;
-                check_stays(id, &record)?;
-                self.sleep_on_request(id, sandbox, options, changes)?;
+            Some(sleep_command::Action::Wake(_)) => {
+                check_logged(&record, Action::Configure)?;
+                self.wake(sandbox, changes)?;
             }
-            Some(Action::SetIdleS(idle_s)) => {
+            Some(sleep_command::Action::Sleep(options)) => {
                 check_may_sleep(sandbox)?;
-                check_stays(id, &record)?;
+                check_logged(&record, Action::Sleep)?;
+                self.fall_asleep(id, SleepTrigger::Request, options, changes);
+            }
+            Some(sleep_command::Action::SetIdleS(idle_s)) => {
+                check_may_sleep(sandbox)?;
+                check_logged(&record, Action::SetIdleTimeout)?;
                 self.set_idle_timeout(id, idle_s, changes);
             }
             None => return Err(Refusal::invalid("the command is empty")),
         }
         Ok(self.sandbox_result(id))
-    }
-
-    fn sleep_on_request(
-        &mut self,
-        id: SandboxId,
-        sandbox: &v1::Sandbox,
-        options: SleepOptions,
-        changes: &mut Changes,
-    ) -> Result<(), Refusal> {
-        let name = name_of(sandbox);
-        if sandbox.sleep.is_none() {
-            if !sandbox.desired().is_up() || has_ended(sandbox) {
-                return Err(Refusal::precondition(format!(
-                    "`{name}` cannot sleep, because it is not running: start it first"
-                ))
-                .with_remedy(Remedy::StartSandbox { sandbox: name.to_owned() }));
-            }
-            // A new `memory_id` would make the node delete an image that it has yet to resume.
-            let phase = sandbox.observed.as_ref().map(v1::Observed::phase);
-            if !matches!(phase, Some(Phase::Running | Phase::Paused | Phase::Unknown)) {
-                return Err(Refusal::precondition(format!(
-                    "`{name}` is starting: try again once it is running"
-                )));
-            }
-        }
-        self.fall_asleep(id, SleepTrigger::Request, options, changes);
-        Ok(())
     }
 
     /// Puts a running or paused sandbox to sleep, or changes the terms of its sleep.
@@ -173,8 +132,10 @@ impl State {
         let (desired, memory_id) = if options.discard_memory || is_halted(record) {
             (Desired::Stopped, 0)
         } else if sandbox.sleep.is_some() {
+            // Only the terms change, and the node must keep the memory that it has saved.
             (sandbox.desired(), sandbox.memory_id)
         } else if trigger == SleepTrigger::Idle || self.can_hibernate(sandbox) {
+            // An idle sandbox stops even without its memory, because a pause would free nothing.
             (Desired::Stopped, sandbox.generation + 1)
         } else {
             (Desired::Paused, 0)
@@ -185,8 +146,10 @@ impl State {
             since_ms: sandbox.sleep.as_ref().map_or(self.now_ms, |sleep| sleep.since_ms),
         };
         // A newer generation would make the node start a paused sandbox that has exited.
-        let desired = if has_ended(sandbox) { Desired::Stopped } else { desired };
-        self.steer_sandbox(id, desired, (Cause::Sleep, ASLEEP), Some(sleep), changes);
+        let desired = if sandbox.has_ended() { Desired::Stopped } else { desired };
+        let reason = ASLEEP.to_owned();
+        let new = DesiredState { desired, cause: Cause::Sleep, reason, sleep: Some(sleep) };
+        self.steer_sandbox(id, new, changes);
         if let Some(sandbox) = self.sandboxes.sandbox_mut(id) {
             sandbox.memory_id = memory_id;
         }
@@ -210,10 +173,11 @@ impl State {
 
     fn wake(&mut self, sandbox: &v1::Sandbox, changes: &mut Changes) -> Result<(), Refusal> {
         let sandbox = self.woken_with(sandbox).clone();
-        if sandbox.desired() == Desired::Running {
+        // Callers that arrive together all ask, and only the first finds it asleep.
+        if sandbox.should_run() {
             return Ok(());
         }
-        self.check_node_not_lost(&sandbox, Desired::Running)?;
+        self.check_node_not_lost(&sandbox)?;
         if !sandbox.wakes_on_use() {
             return Err(stays_down(&sandbox));
         }
@@ -242,7 +206,9 @@ impl State {
         let services = sandbox.services.iter().filter_map(|link| self.sandbox(&link.sandbox_id));
         let services: Vec<_> =
             services.filter(|service| service.sleep.is_some()).cloned().collect();
-        services.iter().try_for_each(check_not_relocating)?;
+        for service in &services {
+            check_logged(self.sandboxes.owned(&service.id, "")?.1, Action::Start)?;
+        }
         self.reserve_to_wake(sandbox, &services)?;
         for id in services.iter().filter_map(|service| sandbox_id(&service.id).ok()) {
             self.update_desired(id, Desired::Running, Cause::Unspecified, "", changes);
@@ -298,7 +264,7 @@ impl State {
         sandbox.revision = self.revision;
         changes.sandboxes.insert(id);
         // The node of any other sandbox gets the spec with its next start.
-        if sandbox.desired().is_up() && !has_ended(sandbox) {
+        if sandbox.is_live() {
             if !changes.desired.contains(&id) {
                 changes.continued.insert(id);
             }
@@ -311,17 +277,17 @@ impl State {
         let reported = changes.sandboxes.iter().filter_map(|id| {
             let record = self.sandboxes.get(*id)?;
             let sandbox = record.sandbox.as_ref()?;
-            let observed = sandbox.observed.as_ref().filter(|observed| {
-                observed.generation == sandbox.generation && observed.phase() == Phase::Running
-            })?;
+            let is_current = sandbox.is_acknowledged() && sandbox.guest_runs();
+            let observed = sandbox.observed.as_ref().filter(|_| is_current)?;
             let applies = match observed.usage() {
                 Use::Unspecified => false,
                 Use::Resumed => stops_if_idle(sandbox),
                 Use::Idle => {
-                    sandbox.desired() == Desired::Running
+                    sandbox.should_run()
                         && sandbox.spec.as_ref().is_some_and(|spec| spec.idle_s() != 0)
                         && sandbox.job.is_none()
-                        && check_may_sleep(sandbox).and_then(|()| check_stays(*id, record)).is_ok()
+                        && check_may_sleep(sandbox).is_ok()
+                        && check_logged(record, Action::Sleep).is_ok()
                 }
             };
             applies.then_some((*id, observed.usage()))
@@ -339,10 +305,7 @@ impl State {
     /// Withdraws a stop that the node has refused. The same run continues.
     fn stay_awake(&mut self, id: SandboxId, changes: &mut Changes) {
         let Some(sandbox) = self.sandboxes.sandbox_mut(id) else { return };
-        sandbox.set_desired(Desired::Running);
-        sandbox.set_desired_cause(Cause::Unspecified);
-        sandbox.desired_reason.clear();
-        sandbox.sleep = None;
+        write_desired(sandbox, DesiredState::requested(Desired::Running));
         sandbox.memory_id = 0;
         self.renew_desired(id, changes);
         changes.continued.insert(id);
@@ -351,18 +314,17 @@ impl State {
     /// Gives the services of a sleeping sandbox the same sleep.
     pub(super) fn sleep_with_owner(&mut self, owner: &v1::Sandbox, changes: &mut Changes) {
         let Some(sleep) = owner.sleep.as_deref() else { return };
-        if stops_if_idle(owner) && !has_ended(owner) {
+        // The node may still refuse the owner's stop, and the owner would then lack its services.
+        if stops_if_idle(owner) && !owner.has_ended() {
             return;
         }
         // Memory is of no use to a service whose owner boots, and a pause would keep its room.
-        let discard_memory = owner.desired() == Desired::Stopped && owner.memory_id == 0;
+        let discard_memory = !owner.desired().is_up() && owner.memory_id == 0;
         let options = SleepOptions { until_started: sleep.until_started, discard_memory };
         for link in &owner.services {
             let Some(service) = self.sandbox(&link.sandbox_id) else { continue };
             let is_due = match service.sleep.as_deref() {
-                None => {
-                    service.desired().is_up() && !has_ended(service) && !is_held_paused(service)
-                }
+                None => service.is_live() && !is_held_paused(service),
                 Some(own) => {
                     let has_memory = service.desired().is_up() || service.memory_id != 0;
                     (own.trigger, own.until_started) != (sleep.trigger, sleep.until_started)

@@ -5,14 +5,14 @@ use towline_proto::ids::{CheckpointId, SandboxId};
 use towline_proto::remedy::Remedy;
 use towline_proto::v1::storage_command::What;
 use towline_proto::v1::{
-    self, CheckpointKind, CheckpointState, Desired, NodeFeature, Phase, SandboxRecord, TransitState,
+    self, CheckpointKind, CheckpointState, Desired, NodeFeature, SandboxRecord, TransitState,
 };
 
 use super::checkpoints::{is_final, is_pending, nodes_of, restored_ms};
 use super::draining::move_target;
 use super::nodes::{is_declared_lost, is_ready};
 use super::relocation::is_halted;
-use super::sandboxes::{has_ended, has_run, node_id, sandbox_id};
+use super::sandboxes::{has_run, node_id, sandbox_id};
 use super::sleep::desired_sleep;
 use super::{ApplyResult, Changes, State};
 use crate::planted::{Planted, is_planted};
@@ -41,6 +41,7 @@ impl State {
             Some(What::Recover(recover)) => self.recover_sandbox(recover, owner, changes),
             Some(What::CreateDisk(disk)) => self.create_disk(disk),
             Some(What::DeleteDisk(id)) => self.delete_disk(id, owner, changes),
+            Some(What::ReleaseDisks(id)) => self.begin_release(id, changes),
             Some(What::Transit(request)) => self.set_transit(request, owner, changes),
             None => Err(Refusal::invalid("the command is empty")),
         }
@@ -120,8 +121,7 @@ impl State {
         let states: Vec<CheckpointState> = attempts.map(v1::Checkpoint::state).collect();
         if states.is_empty() {
             self.order(id, CheckpointKind::Automatic, "", changes);
-        } else if sandbox.desired() == Desired::Deleted && states.contains(&CheckpointState::Ready)
-        {
+        } else if sandbox.is_deleted() && states.contains(&CheckpointState::Ready) {
             self.release_disks(&sandbox);
             self.renew_desired(id, changes);
         }
@@ -129,9 +129,9 @@ impl State {
 
     /// Returns whether a sandbox is stopped, and should have a checkpoint of that state.
     pub(crate) fn saves_at_stop(&self, sandbox: &v1::Sandbox) -> bool {
-        let is_periodic = interval_s(sandbox) != 0 && sandbox.desired() != Desired::Deleted;
+        let is_periodic = interval_s(sandbox) != 0 && !sandbox.is_deleted();
         (is_periodic || self.writes_disks(sandbox))
-            && has_ended(sandbox)
+            && sandbox.has_ended()
             && sandbox.relocation().is_none()
             && sandbox.transit().is_none()
             && !self.node_record(&sandbox.node_id).is_none_or(is_declared_lost)
@@ -141,7 +141,7 @@ impl State {
         let Some(sandbox) = self.sandbox(id.as_bytes()).cloned() else { return };
         if has_run(&sandbox) {
             self.edit_storage(id, changes, |status| status.source_ids.clear());
-        } else if changes.desired.contains(&id) && sandbox.desired() != Desired::Deleted {
+        } else if changes.desired.contains(&id) && !sandbox.is_deleted() {
             for source in source_ids(&sandbox) {
                 self.request_copy(source, &sandbox.node_id, changes);
             }
@@ -158,7 +158,7 @@ impl State {
         changes.duties.extend(node_id(&sandbox.node_id));
         changes.duties.extend(self.checkpoints.of_sandbox(id).flat_map(nodes_of));
         // A sandbox that waited for its recovery may have lost its last checkpoint.
-        if sandbox.observed.as_ref().map(v1::Observed::phase) != Some(Phase::Lost) {
+        if !sandbox.is_lost() {
             self.lose_if_declared(id, changes);
         }
     }
@@ -213,7 +213,7 @@ impl State {
             Some(moving) if moving.restore_id.is_empty() => Some("it moves to another node"),
             Some(_) => Some("it is restored from a checkpoint"),
             None if move_target(record).is_some() => Some("its node is drained"),
-            None if sandbox.desired() == Desired::Deleted && self.writes_disks(sandbox) => {
+            None if sandbox.is_deleted() && self.writes_disks(sandbox) => {
                 Some("it is removed, once its named disks are saved")
             }
             None => None,

@@ -1,6 +1,7 @@
 //! Tests of the rules for checkpoints and named disks. The simulator covers faults and races.
 
 use towline_proto::ids::NodeId;
+use towline_proto::v1::Phase;
 use towline_proto::v1::report_checkpoint_request::Outcome;
 use towline_proto::v1::{CheckpointPart, Command, CommandBatch, SandboxSpec, command};
 

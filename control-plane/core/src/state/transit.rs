@@ -5,28 +5,18 @@
 //! removed or move on, and then looks void. The source therefore records `PREPARE` before `ARRIVE`.
 
 use towline_proto::ids::SandboxId;
-use towline_proto::remedy::Remedy;
+use towline_proto::lifecycle::Action;
 use towline_proto::v1::{self, Cause, Desired, Phase, Transit, TransitAction, TransitState};
 
-use super::relocation::check_not_relocating;
-use super::sandboxes::{check_not_deleted, node_id, shape_of};
+use super::sandboxes::check_logged;
+use super::sandboxes::{DesiredState, write_desired};
+use super::sandboxes::{node_id, shape_of};
 use super::storage::name_of;
 use super::{ApplyResult, Changes, State};
 use crate::refusal::Refusal;
 
 /// Maximum length of each field of a `Transit`.
 const FIELD_MAX: usize = 256;
-
-/// Refuses a sandbox that is moving between clusters.
-pub(crate) fn check_not_in_transit(sandbox: &v1::Sandbox) -> Result<(), Refusal> {
-    let Some(transit) = sandbox.transit() else { return Ok(()) };
-    let name = name_of(sandbox);
-    let direction = if transit.state() == TransitState::Leaving { "to" } else { "from" };
-    Err(Refusal::precondition(format!(
-        "`{name}` is moving {direction} another cluster: finish or cancel that move first"
-    ))
-    .with_remedy(Remedy::FinishTransit { sandbox: name.to_owned() }))
-}
 
 impl State {
     /// Turns a new sandbox into a stopped one that waits for its disk.
@@ -38,7 +28,7 @@ impl State {
         self.sandboxes.set_computing(id, false, Vec::new());
         if let Some(record) = self.sandboxes.by_id.get_mut(&id) {
             let sandbox = record.sandbox.get_or_insert_default();
-            sandbox.set_desired(Desired::Stopped);
+            write_desired(sandbox, DesiredState::requested(Desired::Stopped));
             sandbox.observed.get_or_insert_default().set_phase(Phase::Stopped);
         }
         self.sandboxes.reset_expiry(id, self.now_ms);
@@ -71,12 +61,10 @@ impl State {
         let came_by_this_move = storage.is_some_and(|storage| storage.arriving_move_id == *move_id);
         let has_missed_prepare =
             sandbox.transit().is_some_and(|side| side.prepared) && !wanted.prepared;
-        let is_deleted = sandbox.desired() == Desired::Deleted;
+        let is_deleted = sandbox.is_deleted();
         match (request.action(), side) {
             (TransitAction::Leave, None) => {
-                check_not_deleted(id, &sandbox)?;
-                check_not_in_transit(&sandbox)?;
-                check_not_relocating(&sandbox)?;
+                check_logged(record, Action::Leave)?;
                 let transit =
                     Transit { state: TransitState::Leaving.into(), prepared: false, ..wanted };
                 self.edit_storage(id, changes, |status| status.transit = Some(transit));

@@ -74,6 +74,11 @@ pub(crate) fn of_command(command: &v1::Command) -> Feature {
         What::RenameFolder(v1::RenameFolderCommand { from: _, to: _, owner: _ }) => {
             Feature::RenamedFolders
         }
+        What::BootSandbox(boot) => {
+            let v1::ResizeSandboxCommand { id: _, cpus: _, memory_mib: _, owner: _, gpus: _ } =
+                boot;
+            Feature::Restarts
+        }
         What::ForkSandbox(fork) => {
             let v1::ForkSandboxCommand { id: _, fork_id: _, ids: _, name: _, owner: _ } = fork;
             Feature::Forks
@@ -104,7 +109,7 @@ pub(crate) fn of_command(command: &v1::Command) -> Feature {
             at_once: _,
             stop_after_s: _,
             by_node,
-        }) => Feature::Drains.max(Feature::Lifecycle.when(*by_node)),
+        }) => Feature::Drains.max(Feature::KeyRotation.when(*by_node)),
         What::SetKeyRing(ring) => of_key_ring(ring),
         What::Audit(event) => super::audit::of_event(event),
         What::ConfigureAudit(settings) => super::audit::of_settings(settings),

@@ -208,7 +208,7 @@ fn of_node(node: &v1::Node) -> Feature {
         Feature::LostNodes.when(*declared_lost || !pool.is_empty()),
         newest(drain.iter().map(
             |v1::Drain { number: _, at_once: _, stop_at_ms: _, by_node, unfinished: _ }| {
-                Feature::Drains.max(Feature::Lifecycle.when(*by_node))
+                Feature::Drains.max(Feature::KeyRotation.when(*by_node))
             },
         )),
         newest(gpus.iter().map(of_gpu)),

@@ -35,6 +35,7 @@ pub(super) fn of_command(v1::StorageCommand { owner: _, what }: &v1::StorageComm
             restore_id: _,
             discard: _,
         })) => newest(gpus.iter().map(of_gpu_request)),
+        Some(What::ReleaseDisks(_)) => Feature::Restarts,
         Some(What::CreateDisk(disk)) => of_disk(disk),
         Some(What::Transit(v1::SetTransitRequest {
             idempotency_key: _,

@@ -15,15 +15,17 @@ use crate::resources::id;
 
 const ALL: &[Role] = &[Role::User, Role::Operator, Role::Node, Role::Member, Role::Stranger];
 const PEOPLE: &[Role] = &[Role::User, Role::Operator];
+const NODES: &[Role] = &[Role::Node];
+const PEOPLE_AND_NODES: &[Role] = &[Role::User, Role::Operator, Role::Node];
 const OPERATORS: &[Role] = &[Role::Operator];
 
-/// Builds the rows, and a match that does not compile while a variant of `Request` has no row.
+/// Builds the rows, and a match that does not compile while a variant of the enum has no row.
 macro_rules! matrix {
-    ($($variant:ident $(($($value:expr),*))? $({$($field:ident: $init:expr),*})? => $roles:expr,)*) => {{
-        let _has_row = |request: &Request| match request {
-            $(Request::$variant { .. } => (),)*
+    ($kind:ident: $($variant:ident $(($($value:expr),*))? $({$($field:ident: $init:expr),*})? => $roles:expr,)*) => {{
+        let _has_row = |request: &$kind| match request {
+            $($kind::$variant { .. } => (),)*
         };
-        vec![$((Request::$variant $(($($value),*))? $({$($field: $init),*})?, $roles),)*]
+        vec![$(($kind::$variant $(($($value),*))? $({$($field: $init),*})?, $roles),)*]
     }};
 }
 
@@ -38,6 +40,7 @@ fn ada() -> Caller {
 fn rows() -> Vec<(Request, &'static [Role])> {
     let token = TokenId::from_parts(1, [1; 10]);
     let mut rows = matrix! {
+        Request:
         UseToken { used: empty(), key_sha256: empty(), is_back: false } => ALL,
         CreateSandbox(empty()) => PEOPLE,
         CreateGang(empty()) => PEOPLE,
@@ -53,6 +56,8 @@ fn rows() -> Vec<(Request, &'static [Role])> {
         ResizeSandbox(empty()) => PEOPLE,
         SleepSandbox(empty()) => PEOPLE,
         WakeSandbox(empty()) => PEOPLE,
+        StopForRestart(empty()) => PEOPLE,
+        BootSandbox(empty()) => PEOPLE,
         SetIdleTimeout(empty()) => PEOPLE,
         CreateShare { request: empty(), creator: ada(), issued_ms: 0 } => PEOPLE,
         DeleteShare(empty()) => PEOPLE,
@@ -114,24 +119,23 @@ fn rows() -> Vec<(Request, &'static [Role])> {
         SignOn { request: empty(), id: token, secret_sha256: empty() } => [Role::Member].as_slice(),
         AddMember { name: empty(), request: empty() } => [Role::Member].as_slice(),
     };
-    let by_people = [
-        StorageRequest::CreateCheckpoint(empty()),
-        StorageRequest::GetCheckpoint(empty()),
-        StorageRequest::ListCheckpoints(empty()),
-        StorageRequest::DeleteCheckpoint(empty()),
-        StorageRequest::Restore(empty()),
-        StorageRequest::Move(empty()),
-        StorageRequest::SetTransit(empty()),
-        StorageRequest::CreateDisk(empty()),
-        StorageRequest::DeleteDisk(empty()),
-    ];
-    rows.extend(by_people.map(|request| (Request::Storage(request), PEOPLE)));
-    let by_nodes = [
-        StorageRequest::Report(empty()),
-        StorageRequest::Open(empty()),
-        StorageRequest::ListBucketRoots(empty()),
-    ];
-    rows.extend(by_nodes.map(|request| (Request::Storage(request), [Role::Node].as_slice())));
+    let storage = matrix! {
+        StorageRequest:
+        CreateCheckpoint(empty()) => PEOPLE,
+        GetCheckpoint(empty()) => PEOPLE,
+        ListCheckpoints(empty()) => PEOPLE,
+        DeleteCheckpoint(empty()) => PEOPLE,
+        Restore(empty()) => PEOPLE,
+        Move(empty()) => PEOPLE,
+        SetTransit(empty()) => PEOPLE,
+        CreateDisk(empty()) => PEOPLE,
+        ListDisks => PEOPLE,
+        DeleteDisk(empty()) => PEOPLE,
+        Report(empty()) => NODES,
+        Open(empty()) => NODES,
+        ListBucketRoots(empty()) => NODES,
+    };
+    rows.extend(storage.into_iter().map(|(request, roles)| (Request::Storage(request), roles)));
     let fetch = v1::IssueTicketRequest { image_digest: "sha256:0".into(), ..empty() };
     rows.push((Request::IssueTicket(fetch), &[Role::Node]));
     rows.push((
@@ -168,6 +172,114 @@ fn each_role_may_make_exactly_its_requests() {
             assert!(!misrouted, "{request:?}");
         }
     }
+}
+
+/// The roles of requests whose answer also depends on the caller's project, so that
+/// `supply_chain.rs` tests the rest.
+fn supply_chain_rows() -> Vec<(Request, &'static [Role])> {
+    let rows = matrix! {
+        SupplyChainRequest:
+        ListKeys(None) => PEOPLE,
+        KeyFor(empty(), empty()) => NODES,
+        AddFirstKey(empty()) => PEOPLE_AND_NODES,
+        RotateKey(empty(), empty()) => PEOPLE,
+        SetAttestations(empty()) => NODES,
+        GetImage(empty()) => PEOPLE_AND_NODES,
+        ListImages(empty()) => PEOPLE,
+        GetDatabase => PEOPLE_AND_NODES,
+        SetDatabase(empty()) => OPERATORS,
+        ReportScan(empty()) => NODES,
+    };
+    rows.into_iter().map(|(request, roles)| (Request::SupplyChain(request), roles)).collect()
+}
+
+#[test]
+fn no_other_role_may_make_a_request_of_the_supply_chain() {
+    let mut world = World::new();
+    for (request, permitted) in supply_chain_rows() {
+        for role in ALL.iter().filter(|role| !permitted.contains(role)) {
+            let refusal = world.ask_as(*role, "ada", request.clone()).unwrap_err();
+            assert_eq!(refusal.kind, RefusalKind::Denied, "{role:?}, {request:?}");
+        }
+    }
+}
+
+/// Returns the name of a request's variant, such as `Move` for `Storage(Move(..))`.
+fn variant(request: &Request) -> String {
+    let text = format!("{request:?}");
+    let mut words = text.split(|character: char| !character.is_alphabetic());
+    words.find(|word| !["Storage", "SupplyChain"].contains(word)).unwrap().to_owned()
+}
+
+/// The calls of the schema that have another name in the core, or that the member authorizes with
+/// another request before it answers them itself.
+const SERVED_AS: &[(&str, &str)] = &[
+    ("CreateSandboxes", "CreateSandbox"),
+    ("Enroll", "UseToken"),
+    ("GetClusterHealth", "ListMembers"),
+    ("GetClusterStatus", "ClusterStatus"),
+    ("GetImageTrust", "GetImage"),
+    ("GetKeyStatus", "ListTokens"),
+    ("GetScanDatabase", "GetDatabase"),
+    ("ListImageTrust", "ListImages"),
+    ("ListNodeHealth", "GetInventory"),
+    ("ListSigningKeys", "ListKeys"),
+    ("ListUsage", "ListSandboxes"),
+    ("MoveSandbox", "Move"),
+    ("OpenCheckpoint", "Open"),
+    ("ReportCheckpoint", "Report"),
+    ("RestoreSandbox", "Restore"),
+    ("RotateKeys", "SetKeyRing"),
+    ("RotateSigningKey", "RotateKey"),
+    ("SetScanDatabase", "SetDatabase"),
+    ("SignStatement", "KeyFor"),
+];
+
+/// The calls that the member authorizes by the caller's certificate alone.
+const WITHOUT_REQUEST: &[&str] =
+    &["GetHttpUrl", "GetIngress", "GetMemberHealth", "RenewCertificate", "Watch", "WatchSandbox"];
+
+#[test]
+fn each_call_of_the_schema_has_a_row() {
+    let schema = include_str!("../../../../proto/schema/towline/v1/control.proto");
+    let calls =
+        schema.lines().filter_map(|line| line.trim().strip_prefix("rpc ")?.split('(').next());
+    let all = rows().into_iter().chain(supply_chain_rows());
+    let known: Vec<String> = all.map(|(request, _)| variant(&request)).collect();
+    let has_row = |call: &&str| {
+        let served_as = SERVED_AS.iter().find(|(name, _)| name == call);
+        WITHOUT_REQUEST.contains(call)
+            || known.iter().any(|row| row == served_as.map_or(*call, |(_, row)| row))
+    };
+    assert_eq!(calls.filter(|call| !has_row(call)).collect::<Vec<_>>(), [""; 0]);
+}
+
+/// A request's debug output shows the fields of the schema, so this finds a new one by itself.
+#[test]
+fn each_request_that_names_a_sandbox_is_tried_by_a_former_member() {
+    const ID_OF_SOMETHING_ELSE: &[&str] = &[
+        "UseToken",
+        "GetRunSet",
+        "CancelRunSet",
+        "DeleteRunSet",
+        "DeleteCheckpoint",
+        "DeleteDisk",
+        // `previews.rs` tests it, because it needs a share.
+        "DeleteShare",
+    ];
+    let (mut world, sandbox) = Standing::Member.world();
+    let tried = requests_about(&mut world, &sandbox);
+    let tried: Vec<String> = tried.iter().map(|(request, _)| variant(request)).collect();
+    let has_id = |request: &Request| {
+        let text = format!("{request:?}");
+        [" id: []", " sandbox_id: []"].iter().any(|field| text.contains(field))
+    };
+    let by_users = rows().into_iter().filter(|(_, roles)| roles.contains(&Role::User));
+    let names =
+        by_users.filter(|(request, _)| has_id(request)).map(|(request, _)| variant(&request));
+    let missing =
+        names.filter(|name| !tried.contains(name) && !ID_OF_SOMETHING_ELSE.contains(&&**name));
+    assert_eq!(missing.collect::<Vec<_>>(), [""; 0]);
 }
 
 /// The change to the user `ada` since she created a sandbox in project `web`.
@@ -324,6 +436,41 @@ fn requests_about(world: &mut World, sandbox: &v1::Sandbox) -> Vec<(Request, Opt
         (share, FORBIDDEN),
         (Request::GetResource(secret), Some(Reason::NotFound)),
     ];
+    macro_rules! about {
+        ($message:ident { $id:ident $(, $field:ident: $value:expr)* }) => {{
+            let mut message = v1::$message { idempotency_key: key.clone(), ..empty() };
+            message.$id = sandbox.id.clone();
+            $(message.$field = $value;)*
+            message
+        }};
+    }
+    let leave = v1::TransitAction::Leave.into();
+    let longer = v1::SandboxSettings {
+        desired: Desired::Stopped.into(),
+        cpus: 1,
+        memory_mib: 128,
+        timeout_s: 60,
+    };
+    rows.extend([
+        (world.put_request(&resource, Kind::Sandbox(longer), None), FORBIDDEN),
+        (Request::SetExpiry(about!(SetExpiryRequest { id })), FORBIDDEN),
+        (Request::SetIdleTimeout(about!(SetIdleTimeoutRequest { id })), FORBIDDEN),
+        (Request::StopForRestart(about!(RestartStepRequest { id })), FORBIDDEN),
+        (Request::BootSandbox(about!(RestartStepRequest { id })), FORBIDDEN),
+        (Request::SleepSandbox(about!(SleepSandboxRequest { id })), None),
+    ]);
+    let storage = [
+        (
+            StorageRequest::CreateCheckpoint(about!(CreateCheckpointRequest { sandbox_id })),
+            FORBIDDEN,
+        ),
+        (StorageRequest::Restore(about!(RestoreSandboxRequest { id })), FORBIDDEN),
+        (StorageRequest::Move(about!(MoveSandboxRequest { id })), FORBIDDEN),
+        (StorageRequest::Move(about!(MoveSandboxRequest { id, cancel: true })), None),
+        (StorageRequest::SetTransit(about!(SetTransitRequest { id, action: leave })), FORBIDDEN),
+        (StorageRequest::ListCheckpoints(empty()), None),
+    ];
+    rows.extend(storage.map(|(request, reason)| (Request::Storage(request), reason)));
     let open = ["sync", "cp", "diff", "inspect", "logs", "events"];
     let closed = ["", "exec", "attach", "port", "mcp", "save", "kill", "other"];
     rows.extend(open.map(|purpose| (ticket_for(sandbox, purpose), None)));

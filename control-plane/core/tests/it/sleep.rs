@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test's helpers fail the test")]
 
 pub(crate) mod cluster;
+mod restarts;
 mod services;
 
 use towline_control_core::{Caller, Input, Refusal, Request, RequestId, Role};

@@ -4,6 +4,7 @@
 
 mod access;
 mod cluster;
+mod lifecycle;
 mod sleep;
 
 use prost::Message as _;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use axum::Json;
 use http::StatusCode;
 use serde::Deserialize;
+use towline_proto::reason::Reason;
 use towline_proto::v1::{self, Desired, SleepTrigger};
 use towline_sdk::removal::Intent;
 use towline_sdk::{ErrorKind, human, processes, sandboxes};
@@ -76,7 +77,7 @@ pub(super) async fn pause(
     // The timeout of a sandbox that is merely idle still runs.
     let is_paused = match &sandbox.sleep {
         Some(sleep) => sleep.trigger() != SleepTrigger::Idle,
-        None => sandbox.desired() != Desired::Running && sandbox.expires_ms == 0,
+        None => !sandbox.should_run() && sandbox.expires_ms == 0,
     };
     if is_paused {
         return Err(Error::new(StatusCode::CONFLICT, "the sandbox is already paused"));
@@ -133,13 +134,21 @@ pub(super) async fn connect(
     }
     let timeout = Timeout::new(request.timeout);
     let has_timeout = sandbox.spec.as_ref().is_some_and(|spec| spec.timeout_s != 0);
-    let extends = has_timeout && sandbox.expires_ms < human::now_ms() + timeout.seconds() * 1000;
+    let mut extends =
+        has_timeout && sandbox.expires_ms < human::now_ms() + timeout.seconds() * 1000;
+    // The resumption comes first, so that its refusal leaves the timeout as it is.
+    if is_paused {
+        *sandbox = resume(&caller, &sandbox, &request).await?;
+    }
     if extends {
         let ttl_s = if is_paused { timeout.while_starting() } else { timeout.seconds() };
-        caller.client().set_ttl(&sandbox, ttl_s).await?;
-    }
-    if is_paused {
-        *sandbox = Box::pin(resume(&caller, &sandbox, &request)).await?;
+        match caller.client().set_ttl(&sandbox, ttl_s).await {
+            // A token that may only wake the sandbox has done so, and the old timeout applies.
+            Err(error) if is_paused && error.kind() == ErrorKind::Refused(Reason::Forbidden) => {
+                extends = false;
+            }
+            changed => drop(changed?),
+        }
     }
     let is_public = view::is_public(&sandbox, &caller.ingress.address);
     let connection = Box::pin(start::open(&caller, &sandbox, is_public)).await?;
@@ -156,12 +165,11 @@ async fn resume(
 ) -> Result<v1::Sandbox> {
     let client = caller.client();
     if request.memory == Some(false) {
-        let stopping = client.set_desired(sandbox, Desired::Stopped).await?;
-        Box::pin(client.wait_stopped(&stopping, &())).await?;
-        if request.resizes(sandbox) {
-            client.resize_sandbox(sandbox, request.cpu_count, request.memory_mb).await?;
-        }
-    } else if sandbox.wakes_on_use() {
+        let cpus = request.cpu_count.unwrap_or_default();
+        let memory_mib = request.memory_mb.unwrap_or_default();
+        return Ok(client.reboot_sandbox(sandbox, v1::BootSize { cpus, memory_mib }, &()).await?);
+    }
+    if sandbox.wakes_on_use() {
         return Ok(client.wake_sandbox(sandbox).await?);
     }
     // This leaves a sandbox paused that a policy's rule has paused.

@@ -4,12 +4,11 @@ use std::time::Duration;
 
 use axum::Json;
 use serde::{Deserialize, Serialize};
-use towline_proto::v1::Phase;
-use towline_sdk::{human, processes, sandboxes};
+use towline_sdk::{human, processes};
 
 use super::error::Result;
 use super::request::{Found, Query};
-use super::view::{self, State};
+use super::view::{self};
 
 /// Interval between the two measurements that give the use of the CPUs.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
@@ -47,8 +46,7 @@ pub(super) async fn get(
     let now_s = now_ms / 1000;
     let includes_now = range.start.is_none_or(|start| start <= now_s + RESOLUTION_S)
         && range.end.is_none_or(|end| now_s <= end.saturating_add(RESOLUTION_S));
-    let is_running = view::state(&sandbox) == Some(State::Running)
-        && sandboxes::phase(&sandbox) == Phase::Running;
+    let is_running = sandbox.lifecycle().is_running();
     if !includes_now || !is_running {
         return Ok(Json(Vec::new()));
     }

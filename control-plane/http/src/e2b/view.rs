@@ -5,9 +5,9 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde::Serialize;
 use towline_proto::ids::SandboxId;
+use towline_proto::lifecycle::{Lifecycle, Target};
 use towline_proto::shares;
-use towline_proto::v1::{self, Desired, Phase, image_ref::Source};
-use towline_sdk::sandboxes;
+use towline_proto::v1::{self, image_ref::Source};
 
 /// The version of E2B's guest server whose features the guest agent has. The SDKs check it.
 const ENVD_VERSION: &str = "0.6.4";
@@ -32,20 +32,24 @@ pub(super) enum State {
 
 /// Returns a sandbox's state, or `None` if it is lost or being removed.
 pub(super) fn state(sandbox: &v1::Sandbox) -> Option<State> {
-    match (sandbox.desired(), sandboxes::phase(sandbox)) {
-        (Desired::Deleted, _) | (_, Phase::Lost) => None,
-        (Desired::Running, Phase::Failed | Phase::Stopped | Phase::Paused)
-            if is_current(sandbox) =>
-        {
-            Some(State::Paused)
-        }
-        (Desired::Running, _) => Some(State::Running),
-        _ => Some(State::Paused),
-    }
-}
-
-fn is_current(sandbox: &v1::Sandbox) -> bool {
-    sandbox.observed.as_ref().is_some_and(|observed| observed.generation >= sandbox.generation)
+    let runs = match sandbox.lifecycle() {
+        Lifecycle::Lost | Lifecycle::Deleting => return None,
+        Lifecycle::Running | Lifecycle::Resuming => true,
+        Lifecycle::Starting | Lifecycle::Stopping => sandbox.should_run(),
+        // A move is none of the caller's doing, and a connection waits for its end.
+        Lifecycle::Moving(target, _)
+        | Lifecycle::Restoring(target)
+        | Lifecycle::Unreachable(target) => target == Target::Running,
+        Lifecycle::Pausing
+        | Lifecycle::Paused(_)
+        | Lifecycle::FallingAsleep(_)
+        | Lifecycle::Asleep(..)
+        | Lifecycle::Stopped
+        | Lifecycle::Failed
+        | Lifecycle::Leaving
+        | Lifecycle::Arriving => false,
+    };
+    Some(if runs { State::Running } else { State::Paused })
 }
 
 /// Returns the id that is also part of the sandbox's host names.
@@ -151,7 +155,7 @@ pub(super) struct Detail {
     metadata: BTreeMap<String, String>,
     allow_internet_access: bool,
     network: Network,
-    lifecycle: Lifecycle,
+    lifecycle: TimeoutTerms,
     /// These two are always null, but the SDK requires them.
     paused_retention_seconds: (),
     expires_at: (),
@@ -166,7 +170,7 @@ struct Network {
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Lifecycle {
+struct TimeoutTerms {
     on_timeout: &'static str,
     auto_resume: bool,
 }
@@ -195,7 +199,7 @@ impl Detail {
                 allow_out: spec.allow,
                 allow_public_traffic: is_public(sandbox, address),
             },
-            lifecycle: Lifecycle {
+            lifecycle: TimeoutTerms {
                 on_timeout: if is_killed { "kill" } else { "pause" },
                 auto_resume: auto_pause.is_some_and(|options| !options.until_started),
             },

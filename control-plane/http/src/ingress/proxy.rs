@@ -15,7 +15,6 @@ use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use towline_proto::v1;
-use towline_sdk::sandboxes::phase;
 
 use super::connections::Connection;
 use super::exchanges::Exchange;
@@ -94,9 +93,9 @@ pub(super) async fn serve(
 /// Answers E2B's question whether a sandbox runs, which often follows a pause at another member.
 async fn health(ingress: &Ingress, target: &Target) -> Result<Response, Refusal> {
     let sandbox = ingress.read(target.sandbox, true).await?;
-    match (sandbox.desired(), phase(&sandbox)) {
-        (v1::Desired::Running, v1::Phase::Running) => Ok(StatusCode::NO_CONTENT.into_response()),
-        _ => Err(Refusal::NotRunning),
+    match sandbox.lifecycle().is_running() {
+        true => Ok(StatusCode::NO_CONTENT.into_response()),
+        false => Err(Refusal::NotRunning),
     }
 }
 

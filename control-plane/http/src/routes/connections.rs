@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 use towline_control_core::Inventory;
 use towline_policy::{Document, Host, Pattern, Request, Rules, Verdict};
 use towline_proto::ids::SandboxId;
-use towline_proto::v1::{self, EgressDecision, EgressProtocol, FeedEntry, Phase};
+use towline_proto::lifecycle::Lifecycle;
+use towline_proto::v1::{self, EgressDecision, EgressProtocol, FeedEntry};
 use towline_sdk::ids::id_text;
 use towline_sdk::views::EgressView;
 use towline_sdk::{Client, connections, feed};
@@ -224,7 +225,7 @@ fn asking(inventory: &Inventory, all: bool) -> (Vec<v1::Sandbox>, usize) {
         let any_asks = || inventory.documents(project, name).iter().any(asks);
         if (all || sandbox.owner == inventory.user.name)
             && *known.entry((project, name)).or_insert_with(any_asks)
-            && inventory.phase(record) == Phase::Running
+            && Lifecycle::with_phase(sandbox, inventory.phase(record)).is_running()
         {
             found.push(sandbox);
         }

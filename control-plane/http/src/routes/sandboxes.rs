@@ -103,7 +103,7 @@ struct SandboxQuery {
     q: Option<String>,
     /// The observed phase, such as `running`.
     phase: Option<String>,
-    /// `asleep`, or the phase of a sandbox that is not asleep.
+    /// A value of a sandbox's `lifecycle` or `state`, such as `asleep` or `moving`.
     state: Option<String>,
     /// Metadata that a sandbox must have: `KEY` or `KEY=VALUE`, or a JSON object of keys and values.
     metadata: Option<String>,
@@ -173,9 +173,9 @@ async fn list_sandboxes(user: User, Query(query): Query<SandboxQuery>) -> Reply<
                 && matches(&metadata, sandbox)
                 && (state.is_none()
                     // A view is a copy, and its state differs only if the node is silent.
-                    || match phase_of(record) {
-                        Phase::Unknown => matches(state.as_slice(), &inventory.view(record)),
-                        _ => matches(state.as_slice(), sandbox),
+                    || match phase_of(record) == sandbox.phase() {
+ true => matches(state.as_slice(), sandbox),
+ false => matches(state.as_slice(), &inventory.view(record)),
                     })
         });
         let mut matches: Vec<_> = selected.collect();

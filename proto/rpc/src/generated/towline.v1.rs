@@ -1277,6 +1277,57 @@ pub mod control_plane_client {
                 .insert(GrpcMethod::new("towline.v1.ControlPlane", "WakeSandbox"));
             self.inner.unary(req, path, codec).await
         }
+        /// Stops a sandbox, unless it could not start again right now with the given size.
+        pub async fn stop_for_restart(
+            &mut self,
+            request: impl tonic::IntoRequest<::towline_proto::v1::RestartStepRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/StopForRestart",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "StopForRestart"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Starts a stopped or sleeping sandbox from its disk, with the given size and without any saved
+        /// memory. A refusal changes nothing.
+        pub async fn boot_sandbox(
+            &mut self,
+            request: impl tonic::IntoRequest<::towline_proto::v1::RestartStepRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/towline.v1.ControlPlane/BootSandbox",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("towline.v1.ControlPlane", "BootSandbox"));
+            self.inner.unary(req, path, codec).await
+        }
         pub async fn set_idle_timeout(
             &mut self,
             request: impl tonic::IntoRequest<::towline_proto::v1::SetIdleTimeoutRequest>,
@@ -3137,6 +3188,23 @@ pub mod control_plane_server {
         async fn wake_sandbox(
             &self,
             request: tonic::Request<::towline_proto::v1::WakeSandboxRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        >;
+        /// Stops a sandbox, unless it could not start again right now with the given size.
+        async fn stop_for_restart(
+            &self,
+            request: tonic::Request<::towline_proto::v1::RestartStepRequest>,
+        ) -> std::result::Result<
+            tonic::Response<::towline_proto::v1::Sandbox>,
+            tonic::Status,
+        >;
+        /// Starts a stopped or sleeping sandbox from its disk, with the given size and without any saved
+        /// memory. A refusal changes nothing.
+        async fn boot_sandbox(
+            &self,
+            request: tonic::Request<::towline_proto::v1::RestartStepRequest>,
         ) -> std::result::Result<
             tonic::Response<::towline_proto::v1::Sandbox>,
             tonic::Status,
@@ -5352,6 +5420,102 @@ pub mod control_plane_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = WakeSandboxSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/towline.v1.ControlPlane/StopForRestart" => {
+                    #[allow(non_camel_case_types)]
+                    struct StopForRestartSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::RestartStepRequest,
+                    > for StopForRestartSvc<T> {
+                        type Response = ::towline_proto::v1::Sandbox;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::RestartStepRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::stop_for_restart(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = StopForRestartSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/towline.v1.ControlPlane/BootSandbox" => {
+                    #[allow(non_camel_case_types)]
+                    struct BootSandboxSvc<T: ControlPlane>(pub Arc<T>);
+                    impl<
+                        T: ControlPlane,
+                    > tonic::server::UnaryService<
+                        ::towline_proto::v1::RestartStepRequest,
+                    > for BootSandboxSvc<T> {
+                        type Response = ::towline_proto::v1::Sandbox;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                ::towline_proto::v1::RestartStepRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ControlPlane>::boot_sandbox(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = BootSandboxSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

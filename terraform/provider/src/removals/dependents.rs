@@ -92,7 +92,7 @@ impl Inventory {
         let key = |id: &[u8]| Key::new("towline_sandbox", id_text::<SandboxId>(id));
         let describe = |sandbox: &v1::Sandbox| {
             let spec = sandbox.spec.as_ref().filter(|spec| is_wanted(sandbox, spec))?;
-            (sandbox.desired() != v1::Desired::Deleted).then(|| Dependent {
+            (!sandbox.is_deleted()).then(|| Dependent {
                 key: key(&sandbox.id),
                 name: format!("{}/{}", sandbox.project, sandboxes::name(sandbox)),
                 is_foreign: sandbox.owner != user

@@ -182,7 +182,7 @@ async fn retire(op: &Operation<'_>, prior: &Value) -> Result<()> {
             let detail = format!("Someone uncordoned node `{name}` before it was drained.");
             return Err(Diagnostic::error("Drain cancelled", detail));
         }
-        held.retain(|sandbox| sandboxes::phase(sandbox) != v1::Phase::Stopped);
+        held.retain(|sandbox| !sandbox.is_down() || sandbox.relocation().is_some());
         op.pause(&drain_status(&node, &held)).await?;
     };
     put(op, &key, v1::NodeSpec { labels: Vec::new(), cordoned: true }, Expect::Any).await?;

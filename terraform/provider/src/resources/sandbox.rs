@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use tonic::async_trait;
 use towline_proto::ids::SandboxId;
+use towline_proto::lifecycle::{Action, Target};
 use towline_sdk::admin::{Expect, Object, ResourceName};
 use towline_sdk::v1::{self, Desired, SandboxSettings};
 use towline_sdk::{Reason, ids};
@@ -139,7 +140,7 @@ fn id(record: &Record) -> ResourceName {
 }
 
 fn is_deleted(record: &Record) -> bool {
-    record.status.desired() == Desired::Deleted
+    record.status.is_deleted()
 }
 
 fn env(record: &Record) -> &[Vec<u8>] {
@@ -174,7 +175,7 @@ async fn reread(op: &Operation<'_>, record: Record) -> Result<Record> {
 
 /// Stops a paused sandbox, whose processes survive neither a move nor a restore.
 async fn unpause(op: &Operation<'_>, record: Record) -> Result<Record> {
-    if record.status.desired() != Desired::Paused {
+    if !record.status.has_requested(Action::Pause) {
         return Ok(record);
     }
     let stopped = SandboxSettings { desired: Desired::Stopped.into(), ..record.spec };
@@ -205,8 +206,8 @@ fn steps(current: SandboxSettings, is_down: bool, wanted: SandboxSettings) -> Ve
         steps.extend([with(current, Desired::Stopped), with(wanted, Desired::Stopped)]);
     }
     // Only a running sandbox can be paused.
-    let is_stopped = steps.last().is_some_and(|last| last.desired() == Desired::Stopped);
-    if is_stopped && wanted.desired() == Desired::Paused {
+    let is_stopped = steps.last().is_some_and(|last| !last.desired().is_up());
+    if is_stopped && wanted.desired().action() == Some(Action::Pause) {
         steps.push(with(wanted, Desired::Running));
     }
     steps.push(wanted);
@@ -222,19 +223,26 @@ async fn converge(op: &Operation<'_>, mut record: Record, planned: &Value) -> Re
         memory_mib: planned.number("memory_mib").unwrap_or(record.spec.memory_mib),
         timeout_s: planned.seconds("ttl"),
     };
+    let is_resized = (wanted.cpus, wanted.memory_mib) != (record.spec.cpus, record.spec.memory_mib);
+    let action = wanted.desired().action();
+    if is_resized && wanted.desired().is_up() {
+        // A size for which there is no room must not leave the sandbox stopped.
+        let size = v1::BootSize { cpus: wanted.cpus, memory_mib: wanted.memory_mib };
+        op.write(async |cluster| cluster.client.stop_for_restart(&record.status, size).await)
+            .await?;
+        record = settle(op, fetch(op, &id(&record)).await?).await?;
+    }
     if record.status.sleep.is_some() {
-        let is_resized =
-            (wanted.cpus, wanted.memory_mib) != (record.spec.cpus, record.spec.memory_mib);
-        if wanted.desired() == Desired::Running && !is_resized {
+        if action == Some(Action::Start) && !is_resized {
             wanted.desired = record.spec.desired;
         } else {
-            let wakes = wanted.desired() == Desired::Paused && !is_resized;
+            let wakes = action == Some(Action::Pause) && !is_resized;
             record =
                 end_sleep(op, &record, if wakes { Desired::Running } else { Desired::Stopped })
                     .await?;
         }
     }
-    let is_down = ["failed", "stopped"].contains(&state(&record.status).as_str());
+    let is_down = matches!(state(&record.status), "failed" | "stopped");
     for step in steps(record.spec, is_down, wanted) {
         record =
             settle(op, put(op, &id(&record), step, Expect::Version(record.version)).await?).await?;
@@ -288,11 +296,11 @@ async fn settle(op: &Operation<'_>, record: Record) -> Result<Record> {
     op.progress.replace(Some(observe(&record)));
     let sandbox = &record.status;
     let status: v1::Sandbox = op
-        .call(async |cluster| match sandbox.desired() {
-            _ if sandbox.sleep.is_some() => cluster.client.wait_asleep(sandbox, op).await,
-            Desired::Stopped => cluster.client.wait_stopped(sandbox, op).await,
-            Desired::Paused => cluster.client.wait_paused(sandbox, op).await,
-            _ => cluster.client.wait_running(sandbox, op).await,
+        .call(async |cluster| match Target::of(sandbox) {
+            Some(Target::Asleep(_)) => cluster.client.wait_asleep(sandbox, op).await,
+            Some(Target::Stopped) => cluster.client.wait_stopped(sandbox, op).await,
+            Some(Target::Paused) => cluster.client.wait_paused(sandbox, op).await,
+            Some(Target::Running) | None => cluster.client.wait_running(sandbox, op).await,
         })
         .await?;
     Ok(Object { status, ..record })

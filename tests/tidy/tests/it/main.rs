@@ -6,4 +6,5 @@ mod docs;
 mod generated;
 mod imports;
 mod signals;
+mod style;
 mod suites;

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::Serialize;
+use towline_proto::lifecycle::{Action, Obstacle};
 use towline_proto::storage::NodeBinding;
-use towline_proto::v1::{self, Desired, NodeFeature, OnNodeLoss};
+use towline_proto::v1::{self, NodeFeature, OnNodeLoss};
 use towline_sdk::human;
 use towline_workspace::sandbox;
 
@@ -47,7 +48,7 @@ pub(super) fn of_nodes<'a>(
     let positions: BTreeMap<&[u8], usize> =
         nodes.iter().enumerate().map(|(at, node)| (node.id.as_slice(), at)).collect();
     let mut plans: Vec<Plan<'a>> = nodes.iter().map(|_| Plan::default()).collect();
-    for found in sandboxes.iter().filter(|found| found.desired() != Desired::Deleted) {
+    for found in sandboxes.iter().filter(|found| !found.is_deleted()) {
         let Some(&at) = positions.get(found.node_id.as_slice()) else { continue };
         let running = found.desired().is_up() && !sandbox::has_stopped(found);
         match obstacle(found, running, &nodes[at], others) {
@@ -74,8 +75,7 @@ fn obstacle(
             && other.pool == spec.pool
     };
     // Such a sandbox can also restart from its image.
-    let is_replaced =
-        spec.on_node_loss() == OnNodeLoss::Replace && found.desired() == Desired::Running;
+    let is_replaced = spec.on_node_loss() == OnNodeLoss::Replace && found.should_run();
     let is_temporary = (spec.remove_on_exit || spec.remove_on_timeout) && !spec.needs_lease();
     let has_feature = node.features().any(|feature| feature == NodeFeature::Checkpoints);
     Some(match found.node_binding() {
@@ -85,7 +85,9 @@ fn obstacle(
         Some(NodeBinding::HasServices) => "it has services",
         Some(NodeBinding::RunSet) => "it belongs to a run set",
         _ if found.transit().is_some() => "it is moving between clusters",
-        _ if found.desired() == Desired::Paused => "it is paused, and its memory cannot move",
+        _ if found.permits(Action::Move) == Err(Obstacle::HoldsMemory) => {
+            Obstacle::HoldsMemory.cause()
+        }
         _ if is_running && is_temporary => "it is temporary, and a move would end its command",
         _ if !others.iter().any(is_open) => "its pool has no other open node",
         _ if is_replaced && !has_feature => return None,
@@ -111,6 +113,8 @@ pub(super) fn news(found: &v1::Sandbox) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use towline_proto::v1::Desired;
+
     use super::*;
 
     fn node(id: u8, pool: &str) -> v1::Node {

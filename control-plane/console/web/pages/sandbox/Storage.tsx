@@ -13,12 +13,6 @@ const STEPS: Record<string, string> = {
   sending: "saving its last changes",
 };
 
-/** Returns the state, or the move or restore that makes a sandbox pass through several. */
-export function statusOf({ state, storage }: SandboxItem): string {
-  if (!storage?.relocation || state === "unknown" || state === "lost") return state;
-  return storage.relocation.kind === "move" ? "moving" : "restoring";
-}
-
 /** The age of the newest checkpoint, and of the newest one off the node if that is older. */
 export function CheckpointAge({ storage }: { storage: Storage }) {
   const { checkpoint_ms, protected_ms, problem } = storage;

@@ -71,6 +71,7 @@ pub(super) fn of_command(state: &State, command: &v1::StorageCommand) -> Option<
             let node = node_name(state, &recover.node_id);
             ("sandbox.recover", &recover.id, details::recovery(node, &recover.checkpoint_id))
         }
+        What::ReleaseDisks(id) => ("disk.release", id, "its owner has left the project".to_owned()),
         // Periodic checkpoints, and the upkeep of copies.
         What::Order(_) | What::Report(_) | What::Copy(_) | What::Prune(_)
         // Only requests cause these.

@@ -9,10 +9,10 @@
 
 use std::time::Duration;
 
-use towline_proto::v1::{self, Attempt, AttemptState, Desired, Phase, exit_status::How};
+use towline_proto::lifecycle::{Action, Lifecycle};
+use towline_proto::v1::{self, Attempt, AttemptState, Desired, exit_status::How};
 
 use crate::planted::{Planted, is_planted};
-use crate::state::sandboxes::has_ended;
 
 /// Maximum number of retries of an attempt.
 const RETRIES_MAX: u32 = 2;
@@ -42,11 +42,11 @@ impl Rules {
     }
 }
 
-/// A sandbox, with the phase that the API shows.
+/// A sandbox, with the state that the API shows.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Seen<'a> {
     pub(super) sandbox: &'a v1::Sandbox,
-    pub(super) phase: Phase,
+    pub(super) state: Lifecycle,
 }
 
 /// An attempt's next move.
@@ -77,10 +77,10 @@ pub(super) fn next(attempt: &Attempt, seen: Option<Seen<'_>>, rules: &Rules) -> 
             None => discard(attempt.clone()),
         };
     }
-    let Some(seen) = seen.filter(|seen| seen.sandbox.desired() != Desired::Deleted) else {
+    let Some(seen) = seen.filter(|seen| !seen.sandbox.is_deleted()) else {
         return discard(ended(attempt, AttemptState::Cancelled, "its sandbox was removed", rules));
     };
-    if seen.phase == Phase::Lost && has_ended(seen.sandbox) {
+    if seen.state == Lifecycle::Lost && seen.sandbox.has_ended() {
         return retry(attempt, &cause(seen.sandbox), rules);
     }
     match attempt.state() {
@@ -90,16 +90,16 @@ pub(super) fn next(attempt: &Attempt, seen: Option<Seen<'_>>, rules: &Rules) -> 
     }
 }
 
-fn starting(attempt: &Attempt, Seen { sandbox, phase }: Seen<'_>, rules: &Rules) -> Next {
+fn starting(attempt: &Attempt, Seen { sandbox, state }: Seen<'_>, rules: &Rules) -> Next {
     if is_stopped_by_user(sandbox) {
         return discard(ended(attempt, AttemptState::Cancelled, "its sandbox was stopped", rules));
     }
-    if sandbox.desired() == Desired::Stopped || has_ended(sandbox) {
+    if !sandbox.is_live() {
         return retry(attempt, &cause(sandbox), rules);
     }
-    match phase {
-        Phase::Running if sandbox.desired() == Desired::Running => Next::Command,
-        Phase::Unknown => retry(
+    match state {
+        Lifecycle::Running => Next::Command,
+        Lifecycle::Unreachable(_) => retry(
             attempt,
             &format!("its sandbox on node `{}` did not respond", attempt.node),
             rules,
@@ -112,9 +112,9 @@ fn starting(attempt: &Attempt, Seen { sandbox, phase }: Seen<'_>, rules: &Rules)
 }
 
 fn stopping(attempt: &Attempt, Seen { sandbox, .. }: Seen<'_>, rules: &Rules) -> Next {
-    if sandbox.desired() != Desired::Stopped {
+    if sandbox.desired().is_up() {
         stop(attempt.clone())
-    } else if has_ended(sandbox) {
+    } else if sandbox.has_ended() {
         Next::Check
     } else if rules.is_over(attempt.since_ms, START_TIMEOUT_S) {
         stop(ended(attempt, AttemptState::Error, "its sandbox did not stop for the check", rules))
@@ -124,7 +124,7 @@ fn stopping(attempt: &Attempt, Seen { sandbox, .. }: Seen<'_>, rules: &Rules) ->
 }
 
 /// Returns the next move of an attempt whose sandbox has its command or its check.
-fn with_job(attempt: &Attempt, Seen { sandbox, phase }: Seen<'_>, rules: &Rules) -> Next {
+fn with_job(attempt: &Attempt, Seen { sandbox, state }: Seen<'_>, rules: &Rules) -> Next {
     let is_check = attempt.state() != AttemptState::Running;
     let id = if is_check { &attempt.check_id } else { &attempt.command_id };
     // A user's start clears the job.
@@ -138,8 +138,8 @@ fn with_job(attempt: &Attempt, Seen { sandbox, phase }: Seen<'_>, rules: &Rules)
     if let Some(exit) = exit {
         return exited(attempt, exit, is_check, rules);
     }
-    let is_over =
-        has_ended(sandbox) || phase == Phase::Unknown && is_planted(Planted::RetryUnproven);
+    let is_over = sandbox.has_ended()
+        || matches!(state, Lifecycle::Unreachable(_)) && is_planted(Planted::RetryUnproven);
     if is_over || status.is_some_and(|it| it.interrupted) {
         return match (is_check, is_over) {
             (true, _) => retry_check(attempt, &cause(sandbox), rules),
@@ -251,7 +251,7 @@ pub(super) fn ended(
 
 /// Returns whether a user stopped the sandbox, directly or with a timeout.
 fn is_stopped_by_user(sandbox: &v1::Sandbox) -> bool {
-    sandbox.desired() == Desired::Stopped
+    sandbox.has_requested(Action::Stop)
         && matches!(sandbox.cause_of_desired(), None | Some(v1::Cause::Timeout))
 }
 

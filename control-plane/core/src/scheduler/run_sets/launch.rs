@@ -4,8 +4,9 @@
 //! filling the log with refused steps.
 
 use towline_proto::ids::NodeId;
+use towline_proto::lifecycle::Lifecycle;
 use towline_proto::v1::step_run_set_command::Action;
-use towline_proto::v1::{self, Attempt, AttemptState, NodeFeature, Phase, RunSet, RunSetRecord};
+use towline_proto::v1::{self, Attempt, AttemptState, NodeFeature, RunSet, RunSetRecord};
 
 use super::attempts::moved;
 use super::{Step, see};
@@ -52,7 +53,7 @@ impl ControlPlane {
         };
         self.check_template(&set.project, template)?;
         if let Some(base) = see(&self.state, &set.base_id) {
-            if !matches!(base.phase, Phase::Running | Phase::Unknown) {
+            if !matches!(base.state, Lifecycle::Running | Lifecycle::Unreachable(_)) {
                 return Ok(None);
             }
             let room = self.fork_room(base.sandbox, attempts.len().min(FORK_MAX));

@@ -4,6 +4,7 @@
 //! epoch of the order. That is the only fence that the stores need.
 
 use towline_proto::ids::{CheckpointId, SandboxId};
+use towline_proto::lifecycle::Action;
 use towline_proto::limits::CHECKPOINTS_MAX;
 use towline_proto::remedy::Remedy;
 use towline_proto::v1::report_checkpoint_request::Outcome;
@@ -13,7 +14,8 @@ use super::{is_complete, is_pending, no_checkpoint, nodes_of, restored_ms};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::{Refusal, RefusalKind};
 use crate::state::quotas::Usage;
-use crate::state::sandboxes::{check_not_deleted, has_ended, has_run, sandbox_id, shorten};
+use crate::state::sandboxes::check_logged;
+use crate::state::sandboxes::{has_run, sandbox_id, shorten};
 use crate::state::storage::{check_name, id_bytes, name_of, source_ids};
 use crate::state::{ApplyResult, Changes, State};
 
@@ -47,7 +49,7 @@ impl State {
             self.order(id, CheckpointKind::Automatic, "", changes);
             return Ok(ApplyResult::Nothing);
         }
-        check_not_deleted(id, &sandbox)?;
+        check_logged(record, Action::Checkpoint)?;
         self.check_room_for_checkpoint(&sandbox.project)?;
         if !order.name.is_empty() {
             check_name("checkpoint", &order.name, CheckpointId::PREFIX)?;
@@ -145,7 +147,7 @@ impl State {
             epoch: sandbox.epoch,
             image_digest: record.image_digest,
             captured_ms: self.now_ms,
-            stopped_generation: if has_ended(&sandbox) { sandbox.generation } else { 0 },
+            stopped_generation: if sandbox.has_ended() { sandbox.generation } else { 0 },
             project: sandbox.project,
             owner: sandbox.owner,
             sandbox_id: sandbox.id,
@@ -286,8 +288,7 @@ impl State {
         let mut sources = source_ids(&sandbox).iter().filter_map(|id| self.checkpoints.find(id));
         let source = sources.find(|source| is_complete(source)).cloned();
         // The removal of a writer must not wait for a disk that no longer exists.
-        let is_removed =
-            sandbox.desired() == v1::Desired::Deleted && order.kind() != CheckpointKind::Manual;
+        let is_removed = sandbox.is_deleted() && order.kind() != CheckpointKind::Manual;
         if has_run(&sandbox) && !is_removed {
             let problem = "the sandbox's disk is missing on its node";
             self.fail_checkpoint(&order.id, problem, changes);
@@ -312,6 +313,7 @@ impl State {
         }
         self.request_second_copy(id, changes);
         self.save_named_disks(id, changes);
+        self.release_cloned_disks(id);
     }
 
     /// Gives a sandbox's checkpoints to the sandbox's new owner.

@@ -1,6 +1,7 @@
 //! The effects of run sets on sandboxes: forks, copies from the image, jobs, stops and removals.
 
 use towline_proto::ids::SandboxId;
+use towline_proto::lifecycle;
 use towline_proto::v1::step_run_set_command::Action;
 use towline_proto::v1::{self, RunSet, RunSetRecord, SandboxRecord, SandboxSpec};
 
@@ -10,8 +11,8 @@ use crate::requests::names;
 use crate::scheduler::gpus::Gpus;
 use crate::scheduler::resources::Resources;
 use crate::state::allowances::unexpired;
-use crate::state::draining::move_target;
 use crate::state::quotas::Usage;
+use crate::state::sandboxes::check_logged;
 use crate::state::sandboxes::{NewSandbox, node_id, sandbox_id};
 use crate::state::storage::spec_of_copy;
 use crate::state::{Changes, State};
@@ -101,11 +102,7 @@ impl State {
         changes: &mut Changes,
     ) -> Result<(), Refusal> {
         let record = self.sandboxes.owned(source, "")?.1.clone();
-        if move_target(&record).is_some() {
-            return Err(Refusal::precondition(
-                "the source is moving to another node: try again once it is running",
-            ));
-        }
+        check_logged(&record, lifecycle::Action::Fork)?;
         let origin = record.sandbox.unwrap_or_default();
         self.can_be_forked(&origin)?;
         self.reserve_clones(&origin, clones.len())?;

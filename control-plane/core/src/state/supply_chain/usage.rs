@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use towline_proto::ids::SandboxId;
-use towline_proto::v1::{self, Desired};
+use towline_proto::v1::{self};
 
 use crate::state::State;
 use crate::state::images::SHARED;
@@ -32,7 +32,7 @@ impl Uses<'_> {
         let records =
             ids.filter_map(|id| state.sandboxes.get(*id)).filter(|record| record.computing);
         let sandboxes = records.filter_map(|record| record.sandbox.as_ref());
-        sandboxes.filter(|sandbox| sandbox.desired() != Desired::Deleted)
+        sandboxes.filter(|sandbox| !sandbox.is_deleted())
     }
 }
 

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use towline_policy::Pattern;
 use towline_proto::ids::{NodeId, SandboxId};
+use towline_proto::lifecycle::{Lifecycle, Target};
 use towline_sdk::admin::Object;
-use towline_sdk::v1::{self, Desired, Isolation, OnNodeLoss, Phase, Priority};
+use towline_sdk::v1::{self, Desired, Isolation, OnNodeLoss, Priority};
 use towline_sdk::{ids, metadata, sandboxes, sleep, views};
 
 use super::storage;
@@ -329,19 +330,38 @@ pub(super) fn desired(planned: &Value) -> Desired {
 }
 
 /// Returns the value of `state`: what was requested, unless the sandbox will not get there by itself.
-pub(super) fn state(sandbox: &v1::Sandbox) -> String {
-    let is_current =
-        sandbox.observed.as_ref().is_some_and(|it| it.generation >= sandbox.generation);
+pub(super) fn state(sandbox: &v1::Sandbox) -> &'static str {
+    let requested = match Target::of(sandbox) {
+        None => "deleted",
+        // A sleep is no drift, because the sandbox wakes when it is needed.
+        Some(Target::Running | Target::Asleep(_)) => "running",
+        Some(Target::Paused) => "paused",
+        Some(Target::Stopped) => "stopped",
+    };
     let recovers =
         sandbox.spec.as_ref().is_some_and(|spec| spec.on_node_loss() == OnNodeLoss::Restore);
-    match sandboxes::phase(sandbox) {
-        _ if sandbox.relocation().is_some() && sandbox.sleep.is_none() => views::desired(sandbox),
-        Phase::Lost if !recovers => views::phase(sandbox),
-        _ if sandbox.sleep.is_some() => "running".into(),
-        Phase::Failed | Phase::Stopped if is_current && sandbox.desired().is_up() => {
-            views::phase(sandbox)
+    match sandbox.lifecycle() {
+        Lifecycle::Lost if !recovers => "lost",
+        state @ (Lifecycle::Stopped | Lifecycle::Failed) if sandbox.desired().is_up() => {
+            state.name()
         }
-        _ => views::desired(sandbox),
+        Lifecycle::Starting
+        | Lifecycle::Running
+        | Lifecycle::Pausing
+        | Lifecycle::Paused(_)
+        | Lifecycle::Resuming
+        | Lifecycle::FallingAsleep(_)
+        | Lifecycle::Asleep(..)
+        | Lifecycle::Stopping
+        | Lifecycle::Stopped
+        | Lifecycle::Failed
+        | Lifecycle::Moving(..)
+        | Lifecycle::Restoring(_)
+        | Lifecycle::Leaving
+        | Lifecycle::Arriving
+        | Lifecycle::Unreachable(_)
+        | Lifecycle::Lost
+        | Lifecycle::Deleting => requested,
     }
 }
 
