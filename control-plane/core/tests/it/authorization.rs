@@ -264,6 +264,8 @@ fn each_request_that_names_a_sandbox_is_tried_by_a_former_member() {
         "DeleteRunSet",
         "DeleteCheckpoint",
         "DeleteDisk",
+        // Its id only narrows a listing.
+        "ListCheckpoints",
         // `previews.rs` tests it, because it needs a share.
         "DeleteShare",
     ];
@@ -468,7 +470,6 @@ fn requests_about(world: &mut World, sandbox: &v1::Sandbox) -> Vec<(Request, Opt
         (StorageRequest::Move(about!(MoveSandboxRequest { id })), FORBIDDEN),
         (StorageRequest::Move(about!(MoveSandboxRequest { id, cancel: true })), None),
         (StorageRequest::SetTransit(about!(SetTransitRequest { id, action: leave })), FORBIDDEN),
-        (StorageRequest::ListCheckpoints(empty()), None),
     ];
     rows.extend(storage.map(|(request, reason)| (Request::Storage(request), reason)));
     let open = ["sync", "cp", "diff", "inspect", "logs", "events"];

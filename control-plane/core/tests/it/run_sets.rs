@@ -73,7 +73,7 @@ fn a_source_that_cannot_be_forked_needs_an_image() {
     let mut cluster = Cluster::new(&[4]);
     cluster.world.set(&cluster.source.id, Desired::Stopped).unwrap();
     let refusal = cluster.try_fan("ada", cluster.spec(2)).unwrap_err();
-    assert!(refusal.message.contains("only a running sandbox can be forked"), "{refusal}");
+    assert!(refusal.message.contains("because it is not running"), "{refusal}");
     cluster.fan(with_image(cluster.spec(2)));
     assert_eq!(cluster.names(), ["fan-1", "fan-2", "source"]);
     assert_eq!(cluster.states(), [Running, Running]);
