@@ -15,13 +15,13 @@ use std::collections::BTreeMap;
 
 use towline_proto::v1::{self, AuditEvent, AuditSettings, Command, command::What};
 
+use crate::caller::{Caller, idempotency_for};
 use crate::control_plane::ControlPlane;
-use crate::input::{Answer, Caller, Effect, Request, RequestId};
-use crate::raft::command::internal;
-use crate::raft::proposals::Waiter;
+use crate::formats::command::internal;
+use crate::input::{Answer, Effect, Request, RequestId};
+use crate::proposals::Waiter;
 use crate::refusal::{Refusal, RefusalKind};
-use crate::requests::writes::idempotency_for;
-use crate::state::audit::on_sandbox;
+use crate::state::cluster::audit::on_sandbox;
 use budget::Budgets;
 use describe::{Described, Recorded};
 

@@ -5,6 +5,7 @@
 //! state.
 
 mod apply;
+mod negotiation;
 mod nodes;
 mod snapshots;
 
@@ -14,16 +15,19 @@ use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::v1::{self, Command, command::What};
 
 use crate::audit::Auditor;
-use crate::input::{Caller, Effect, Input, Now, Request, RequestId, SessionId, WatchId};
-use crate::metrics::storage::Operations;
-use crate::planted::{Planted, is_planted};
-use crate::raft::clocks::Clocks;
-use crate::raft::command::{
+use crate::caller::Caller;
+use crate::capacity::requirements::Requirements;
+use crate::formats::command::{
     self, BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, COMMAND_BYTES_MAX, Halt, internal,
 };
-use crate::raft::proposals::{Proposals, Waiter};
+use crate::formats::snapshot;
+use crate::input::{Effect, Input, Now, Request, RequestId, SessionId, WatchId};
+use crate::metrics::storage::Operations;
+use crate::planted::{Planted, is_planted};
+use crate::proposals::{Proposals, Waiter};
+use crate::raft::clocks::Clocks;
+use crate::raft::recovered::Recovered;
 use crate::raft::replica::{InitialState, Replica};
-use crate::raft::snapshot;
 use crate::random::{IdSource, mix};
 use crate::refusal::{Refusal, RefusalKind};
 use crate::requests::document_features::DocumentFeatures;
@@ -35,7 +39,7 @@ use crate::scheduler::fragmentation::Demand;
 use crate::scheduler::image_placement::ImagePlacement;
 use crate::scheduler::image_review::ImageReview;
 use crate::scheduler::liveness::Liveness;
-use crate::scheduler::placement::{Placement, Requirements, View, place};
+use crate::scheduler::placement::{Placement, View, place};
 use crate::scheduler::preempt::PendingPreemption;
 use crate::scheduler::ranking::Ranking;
 use crate::scheduler::run_sets;
@@ -69,17 +73,6 @@ pub struct Config {
     pub seed: [u64; 2],
     /// Number of log entries between snapshots.
     pub snapshot_entries: u64,
-}
-
-/// The durable state read at startup.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct Recovered {
-    /// The newest snapshot.
-    pub snapshot: Option<v1::SnapshotRecord>,
-    /// The newest term, vote and commit.
-    pub hard_state: v1::HardState,
-    /// Contiguous log entries. Those that the snapshot covers are ignored.
-    pub entries: Vec<v1::LogEntry>,
 }
 
 /// One member of the control plane.

@@ -1,12 +1,17 @@
 //! The inputs and effects of the core.
 
+pub(crate) mod storage;
+pub(crate) mod supply_chain;
+
 use towline_proto::ids::{SandboxId, TokenId};
 use towline_proto::v1;
 
-use crate::raft::snapshot::Unencoded;
+use self::storage::{StorageAnswer, StorageRequest};
+use self::supply_chain::{SupplyChainAnswer, SupplyChainRequest};
+pub use crate::caller::{Caller, Role};
+use crate::formats::snapshot::Unencoded;
+use crate::inventory::Inventory;
 use crate::refusal::Refusal;
-use crate::requests::storage::{StorageAnswer, StorageRequest};
-use crate::requests::supply_chain::{SupplyChainAnswer, SupplyChainRequest};
 
 /// The driver's clocks, sampled once per input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -29,30 +34,6 @@ pub struct SessionId(pub u64);
 /// Driver-assigned id of a watch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WatchId(pub u64);
-
-/// The authenticated role of a caller.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Role {
-    /// A user, who can read and modify only their own resources.
-    User,
-    /// An operator, who can read and modify all resources.
-    Operator,
-    /// A node agent.
-    Node,
-    /// A current or joining member of the control plane.
-    Member,
-    /// An unauthenticated caller, such as one that presents a join token.
-    Stranger,
-}
-
-/// The sender of a request.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Caller {
-    /// The caller's role.
-    pub role: Role,
-    /// The name in the caller's certificate.
-    pub name: String,
-}
 
 /// A request to the control plane.
 #[derive(Debug, Clone, PartialEq)]
@@ -335,7 +316,7 @@ pub enum Answer {
     /// A session or link of the HTTP API.
     Session(v1::SessionRecord),
     /// The nodes and the caller's sandboxes.
-    Inventory(Box<crate::Inventory>),
+    Inventory(Box<Inventory>),
     /// Enrolled and revoked identities.
     Access(Vec<v1::Access>),
     /// One page of the audit log. The driver fills in the public key and the signature.

@@ -7,17 +7,17 @@ use towline_proto::ids::NodeId;
 use towline_proto::limits::SHARES_MAX;
 use towline_proto::v1::{Attempt, AttemptState, Sandbox, SandboxRecord};
 
-use crate::scheduler::resources::Resources;
+use crate::capacity::resources::Resources;
 use crate::state::State;
-use crate::state::draining::{drain_of, move_reservation, move_target};
-use crate::state::expiry::is_timed;
-use crate::state::nodes::{ceiling_of, limits_of, reserved_of};
-use crate::state::quotas::Usage;
-use crate::state::references::References;
-use crate::state::replacing::may_be_replaced;
-use crate::state::run_sets::{image_of, name_of, sandboxes_of};
-use crate::state::sandboxes::held_by;
-use crate::state::shares::first_end_ms;
+use crate::state::fleet::draining::{drain_of, move_reservation, move_target};
+use crate::state::fleet::nodes::{ceiling_of, limits_of, reserved_of};
+use crate::state::fleet::replacing::may_be_replaced;
+use crate::state::tenants::quotas::Usage;
+use crate::state::workloads::expiry::is_timed;
+use crate::state::workloads::references::References;
+use crate::state::workloads::run_sets::{image_of, name_of, sandboxes_of};
+use crate::state::workloads::sandboxes::held_by;
+use crate::state::workloads::shares::first_end_ms;
 
 /// A violated invariant.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

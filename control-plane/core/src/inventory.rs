@@ -5,12 +5,11 @@ use std::collections::BTreeSet;
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::v1;
 
-use crate::input::{Caller, Role};
-use crate::requests::reads::can_see;
-use crate::requests::scoped::{held_by, user_of};
-use crate::state::nodes::is_silent;
-use crate::state::policies::{Policies, layers};
+use crate::caller::{Caller, Role, can_see};
+use crate::state::fleet::nodes::is_silent;
 use crate::state::table::Table;
+use crate::state::tenants::policies::{Policies, layers};
+use crate::state::tenants::visibility::{held_by, user_of};
 use crate::state::{State, view_of, visible_phase};
 
 /// A point-in-time copy of the state. It is cheap to take, even of a large state.

@@ -17,12 +17,18 @@ pub mod refusal;
 pub mod scheduler;
 pub mod state;
 
+mod admission;
 mod audit;
+mod caller;
+mod capacity;
 #[doc(hidden)]
 mod compat;
 mod control_plane;
+mod formats;
 mod inventory;
 mod metrics;
+mod names;
+mod proposals;
 mod random;
 mod requests;
 mod share_key;
@@ -31,14 +37,15 @@ mod watch;
 
 #[doc(hidden)]
 pub use compat::*;
-pub use control_plane::{Config, ControlPlane, Recovered};
+pub use control_plane::{Config, ControlPlane};
+pub use input::storage::{StorageAnswer, StorageRequest};
+pub use input::supply_chain::{SupplyChainAnswer, SupplyChainRequest};
 pub use input::{Answer, Caller, Effect, Input, Now, Request, RequestId, Role, SessionId, WatchId};
 pub use inventory::Inventory;
 pub use metrics::storage::{ProtectedSandbox, StorageMetrics, StorageOperation};
 pub use metrics::{Metrics, MetricsSnapshot};
+pub use raft::recovered::Recovered;
 pub use refusal::{Refusal, RefusalKind};
-pub use requests::storage::{StorageAnswer, StorageRequest};
-pub use requests::supply_chain::{SupplyChainAnswer, SupplyChainRequest};
 pub use scheduler::autoscale::{PoolNodes, ScaledPool};
 pub use scheduler::image_review::ImageCounts;
 pub use scheduler::resources::Resources;

@@ -8,15 +8,15 @@ use towline_proto::ids::{CheckpointId, NodeId, SandboxId};
 use towline_proto::v1;
 
 use self::storage::StorageMetrics;
+use crate::capacity::gpus::Gpus;
+use crate::capacity::resources::Resources;
 use crate::control_plane::ControlPlane;
 use crate::scheduler::autoscale::ScaledPool;
-use crate::scheduler::gpus::Gpus;
 use crate::scheduler::image_review::ImageCounts;
-use crate::scheduler::resources::Resources;
-use crate::state::nodes::{limits_of, reserved_of};
-use crate::state::sandboxes::phase_name;
+use crate::state::fleet::nodes::{limits_of, reserved_of};
 use crate::state::table::Table;
 use crate::state::visible_phase;
+use crate::state::workloads::sandboxes::phase_name;
 
 /// One member's metrics. Cluster-wide values reflect the log as far as this member has applied it.
 #[derive(Debug, Clone, Default, PartialEq)]

@@ -4,7 +4,6 @@
 //! write by default.
 
 mod access;
-pub(crate) mod admission;
 mod authorize;
 pub(crate) mod document_features;
 mod enrollment;
@@ -15,7 +14,6 @@ mod lifecycle;
 mod machines;
 mod members;
 mod membership;
-pub(crate) mod names;
 mod policies;
 mod projects;
 pub(crate) mod reads;
@@ -34,14 +32,14 @@ pub(crate) mod writes;
 
 use towline_proto::v1::{self, command::What};
 
+use crate::admission::check_timeout;
+use crate::caller::{Caller, idempotency_for, required_owner};
 use crate::control_plane::{ControlPlane, Read};
-use crate::input::{Answer, Caller, Effect, Request, RequestId};
-use crate::raft::proposals::IN_FLIGHT_MAX;
+use crate::input::{Answer, Effect, Request, RequestId};
+use crate::proposals::IN_FLIGHT_MAX;
 use crate::refusal::Refusal;
-use crate::state::labels;
-use admission::check_timeout;
+use crate::state::fleet::labels;
 use authorize::authorize;
-use writes::{idempotency_for, required_owner};
 
 impl ControlPlane {
     pub(crate) fn request(

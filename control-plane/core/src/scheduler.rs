@@ -1,7 +1,7 @@
 //! Scheduling: places sandboxes and images on nodes, and moves sandboxes off lost or draining
 //! nodes.
 //!
-//! `placement`, `ranking`, `fragmentation` and `gpus` choose a node. `create`, `preempt`, `drain`
+//! `placement`, `ranking` and `fragmentation` choose a node. `create`, `preempt`, `drain`
 //! and `reschedule` run on the leader and propose the resulting commands. `autoscale` does the same
 //! for the sizes that `pool_size` computes, and `run_sets` for the attempts of run sets.
 //! `moves` chooses where a sandbox goes with its disk, and `storage` looks after checkpoints.
@@ -9,9 +9,7 @@
 pub(crate) mod autoscale;
 mod create;
 mod drain;
-pub(crate) mod features;
 pub mod fragmentation;
-pub mod gpus;
 pub(crate) mod image_placement;
 pub(crate) mod image_review;
 pub(crate) mod liveness;
@@ -21,7 +19,8 @@ mod pool_size;
 pub(crate) mod preempt;
 pub mod ranking;
 mod reschedule;
-pub mod resources;
 pub(crate) mod run_sets;
 pub(crate) mod services;
 pub(crate) mod storage;
+
+pub use crate::capacity::{gpus, resources};

@@ -5,59 +5,26 @@
 //! reach the same state. For the same reason, text that is stored in the state, such as
 //! `desired_reason` and the reasons in [`State::view`], must not be reworded.
 
-pub mod access;
-pub(crate) mod allowances;
-pub mod audit;
-pub mod checkpoints;
-pub mod dedup;
-pub mod disks;
-pub mod draining;
-pub mod expiry;
-mod folders;
-pub mod forks;
-pub mod gangs;
-pub(crate) mod image_uses;
-pub mod images;
-mod keys;
-pub mod labels;
-pub mod members;
-mod membership;
-pub mod nodes;
-pub mod policies;
-pub mod pools;
-pub mod preemption;
-pub mod projects;
-pub mod quotas;
-pub mod recovery;
-pub(crate) mod references;
-pub(crate) mod relocation;
-mod removed_users;
-pub mod replacing;
-pub mod resizing;
+pub(crate) mod catalog;
+pub(crate) mod cluster;
+pub(crate) mod data;
+pub(crate) mod fleet;
 pub(crate) mod resources;
-pub(crate) mod ring;
-pub mod run_sets;
-pub mod sandboxes;
-pub mod scoped_tokens;
-pub(crate) mod services;
-pub mod sessions;
-pub(crate) mod shares;
-mod sign_ons;
-pub(crate) mod sleep;
-pub(crate) mod storage;
-mod storage_specs;
-pub mod supply_chain;
 pub mod table;
-pub mod tokens;
-mod transfers;
-mod transit;
-mod users;
+pub(crate) mod tenants;
+pub(crate) mod workloads;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use towline_proto::ids::{NodeId, SandboxId, TokenId};
 use towline_proto::v1::{self, Command, CommandBatch, command::What};
 
+pub use self::catalog::{images, supply_chain};
+pub use self::cluster::{audit, dedup, members, recovery};
+pub use self::data::{checkpoints, disks};
+pub use self::fleet::{draining, labels, nodes, pools, replacing};
+pub use self::tenants::{access, policies, projects, quotas, scoped_tokens, sessions, tokens};
+pub use self::workloads::{expiry, forks, gangs, preemption, resizing, run_sets, sandboxes};
 #[doc(hidden)]
 pub use crate::compat::Done;
 use crate::refusal::{Refusal, RefusalKind};

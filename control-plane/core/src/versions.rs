@@ -10,7 +10,6 @@
 
 mod audit;
 mod commands;
-mod negotiation;
 mod records;
 mod run_sets;
 mod storage;
@@ -21,7 +20,7 @@ pub(crate) use commands::of_command;
 pub(crate) use records::{of_dedup_record, of_node_record, of_sandbox_record, of_snapshot};
 use towline_proto::v1::{self, Desired, OnNodeLoss, Priority, TokenRole};
 
-use crate::raft::command::needs_enforcement;
+use crate::capacity::requirements::needs_enforcement;
 
 /// A change of the replicated formats. Ordered by age: a member that supports one supports all
 /// before it.

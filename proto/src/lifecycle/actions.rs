@@ -2,7 +2,7 @@
 //!
 //! No match here has a wildcard arm, so a new state or action does not compile until it has its
 //! cells. The replicated state machine applies this table too. A cell that changes therefore needs
-//! care in `control-plane/core/src/state/sandboxes/permission.rs`, whose test compares the result
+//! care in `control-plane/core/src/state/workloads/sandboxes/permission.rs`, whose test compares the result
 //! with the released rules.
 
 use self::Action::{

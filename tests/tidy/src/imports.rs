@@ -1,6 +1,6 @@
 //! Checks the direction of imports between the modules of a crate.
 //!
-//! `lib.rs`, `main.rs`, `bin/` and `compat.rs` may import anything, and any
+//! `lib.rs`, `main.rs`, `bin/`, `compat.rs` and files of tests may import anything, and any
 //! module may re-export its old names from `compat`.
 
 use std::collections::BTreeSet;
@@ -14,6 +14,8 @@ use crate::graph::{cycles, imports, module_path};
 pub enum Rule {
     /// A module imports only modules that come later in this list. Every module must be listed.
     Layers(&'static [&'static str]),
+    /// Any layer may import these items of a higher module, to add methods to its type.
+    Extended(&'static str, &'static [&'static str]),
     /// No module imports an item that `lib.rs` defines or re-exports.
     NoRootItems,
     /// Only the listed importers import any of the listed modules.
@@ -41,7 +43,40 @@ pub const TABLE: &[(&str, &[Rule])] = &[
     ),
     ("client/workspace/src", &[Rule::CycleAtMost(4)]),
     ("client/supply-chain/src", &[Rule::CycleAtMost(4)]),
+    (
+        "control-plane/core/src",
+        &[
+            Rule::Layers(CONTROL_CORE_LAYERS),
+            Rule::Extended("control_plane", &["ControlPlane", "Read", "READ_RETRY_TICKS"]),
+            Rule::NoRootItems,
+        ],
+    ),
     ("node-agent/src", &[Rule::Layers(NODE_AGENT_LAYERS), Rule::NoRootItems]),
+];
+
+const CONTROL_CORE_LAYERS: &[&str] = &[
+    "control_plane",
+    "metrics",
+    "requests",
+    "audit",
+    "scheduler",
+    "watch",
+    "proposals",
+    "raft",
+    "input",
+    "formats",
+    "versions",
+    "inventory",
+    "invariants",
+    "admission",
+    "state",
+    "capacity",
+    "caller",
+    "names",
+    "share_key",
+    "random",
+    "refusal",
+    "planted",
 ];
 
 const NODE_AGENT_LAYERS: &[&str] = &[
@@ -120,7 +155,7 @@ pub fn check(sources: &[Source], rules: &[Rule]) -> Vec<Violation> {
     for (file, text) in sources {
         let path = module_path(file);
         let from = path[0];
-        if EXEMPT.contains(&from) {
+        if EXEMPT.contains(&from) || file.ends_with("_tests.rs") {
             continue;
         }
         let mut report =
@@ -130,6 +165,13 @@ pub fn check(sources: &[Source], rules: &[Rule]) -> Vec<Violation> {
             report(1, format!("`{from}` is missing from the layers in tests/tidy/src/imports.rs"));
         }
         for import in imports(text, &path) {
+            let extends = |rule: &Rule| match (rule, import.path.as_slice()) {
+                (Rule::Extended(module, items), [to, item]) => module == to && items.contains(item),
+                _ => false,
+            };
+            if rules.iter().any(extends) {
+                continue;
+            }
             for message in
                 rules.iter().filter_map(|rule| rule.breach(&path, &import.path, &modules))
             {
@@ -157,7 +199,7 @@ impl Rule {
         let from = importer[0];
         let to = *imported.first()?;
         match self {
-            Self::CycleAtMost(_) => None,
+            Self::CycleAtMost(_) | Self::Extended(..) => None,
             Self::SeparateChildren(parent) => {
                 let own = importer.get(1)?;
                 let other = imported.get(1)?;

@@ -12,14 +12,14 @@ use towline_proto::lifecycle::Action;
 use towline_proto::v1::{self, AuditEvent, Desired, TokenRole, command::What};
 
 use super::system_event;
-use crate::input::{Caller, Request, Role};
+use crate::caller::{Caller, Role, can_see};
+use crate::input::Request;
 use crate::refusal::{Refusal, RefusalKind};
-use crate::requests::reads::{can_see, find};
-use crate::requests::scoped::{held_by, user_of};
 use crate::state::State;
-use crate::state::audit::{USER_DELETE, id_text, on_sandbox};
-use crate::state::policies::CLUSTER;
-use crate::state::scoped_tokens::holder;
+use crate::state::cluster::audit::{USER_DELETE, id_text, on_sandbox};
+use crate::state::tenants::policies::CLUSTER;
+use crate::state::tenants::scoped_tokens::holder;
+use crate::state::tenants::visibility::{find, held_by, user_of};
 use details::word;
 
 /// The roles of the control plane itself, and of a caller without a valid certificate.

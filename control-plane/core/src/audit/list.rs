@@ -3,10 +3,11 @@
 use towline_proto::v1::{self, AuditEntry, AuditEvent, ListAuditRequest};
 
 use super::describe::SYSTEM;
+use crate::caller::{Caller, Role};
 use crate::control_plane::ControlPlane;
-use crate::input::{Answer, Caller, Role};
+use crate::input::Answer;
 use crate::state::State;
-use crate::state::audit::{PROJECT_DELETE, USER_DELETE};
+use crate::state::cluster::audit::{PROJECT_DELETE, USER_DELETE};
 
 /// Maximum number of entries in a page, and of those that are examined for it.
 const PAGE_MAX: usize = 1000;

@@ -4,17 +4,17 @@
 use towline_proto::v1::{self, command::What, node_directive::Directive};
 
 use super::{ControlPlane, Read};
+use crate::formats::command::{self, Halt};
+use crate::formats::snapshot;
+use crate::input::storage::StorageAnswer;
 use crate::input::{Answer, Effect};
 use crate::invariants;
 use crate::metrics::storage::Operations;
 use crate::planted::{Planted, is_planted};
-use crate::raft::command::{self, Halt};
-use crate::raft::proposals::Waiter;
+use crate::proposals::Waiter;
 use crate::raft::replica::Committed;
-use crate::raft::snapshot;
 use crate::refusal::Refusal;
 use crate::requests::document_features::DocumentFeatures;
-use crate::requests::storage::StorageAnswer;
 use crate::scheduler::ranking::Ranking;
 use crate::state::ApplyResult;
 use crate::watch::node_sessions::{Session, directive, must_reset};
@@ -191,7 +191,7 @@ impl ControlPlane {
 
     fn opened(
         &mut self,
-        session: crate::SessionId,
+        session: crate::input::SessionId,
         result: Result<ApplyResult, Refusal>,
         effects: &mut Vec<Effect>,
     ) {
@@ -225,7 +225,8 @@ impl ControlPlane {
             }
             Read::Watch(id, caller, which) => {
                 let caller = self.state.with_assigned_role(caller);
-                let find = |()| crate::requests::reads::find(&self.state, &caller, &which);
+                let find =
+                    |()| crate::state::tenants::visibility::find(&self.state, &caller, &which);
                 match self.check_holder(&caller).and_then(find) {
                     Ok((sandbox, record)) => {
                         let view = self.state.view(record);

@@ -3,13 +3,13 @@
 use towline_proto::v1::{self, command::What, node_directive::Directive};
 
 use super::{ControlPlane, Read};
+use crate::admission::check_spec;
+use crate::formats::command::{UNRESPONSIVE_GUESTS, internal};
 use crate::input::{Effect, SessionId};
 use crate::planted::{Planted, is_planted};
-use crate::raft::command::{UNRESPONSIVE_GUESTS, internal};
-use crate::raft::proposals::Waiter;
-use crate::requests::admission::check_spec;
+use crate::proposals::Waiter;
 use crate::scheduler::liveness::LEASE_MS;
-use crate::state::nodes::has_disk_pressure;
+use crate::state::fleet::nodes::has_disk_pressure;
 use crate::watch::node_sessions::{directive, must_reset};
 
 /// Number of heartbeats that are confirmed without waiting for a tick. Answering a thousand at once

@@ -1,8 +1,8 @@
 //! Decides when to take a snapshot, and how much of the log to keep behind it.
 
 use super::ControlPlane;
+use crate::formats::snapshot::{Frozen, Unencoded};
 use crate::input::Effect;
-use crate::raft::snapshot::{Frozen, Unencoded};
 use crate::random::mix;
 
 /// Log entries retained behind a snapshot for slow members.

@@ -10,7 +10,7 @@ use towline_proto::v1::{self, CheckpointState, command::What};
 
 use crate::control_plane::ControlPlane;
 use crate::refusal::Refusal;
-use crate::state::sleep::is_of_paused_sleep;
+use crate::state::workloads::sleep::is_of_paused_sleep;
 use crate::state::{ApplyResult, State};
 
 /// Maximum number of sandboxes that have series of their own.

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use towline_proto::v1::{ConfState, MemberRole, MembershipChange, MembershipStep};
 
-use crate::state::members::Members;
+use crate::state::cluster::members::Members;
 
 /// Maximum lag, in entries, of a learner that can be promoted. One round replicates that much.
 const BEHIND_MAX: u64 = 64;

@@ -17,9 +17,9 @@ use raft::eraftpb::{self, ConfState, EntryType, MessageType};
 use raft::{Config, ProgressState, RawNode, SnapshotStatus, StateRole, Storage as _};
 use towline_proto::v1;
 
+use crate::formats::command::Halt;
 use crate::input::Effect;
 use crate::planted::{Planted, is_planted};
-use crate::raft::command::Halt;
 use crate::raft::membership::Progress;
 use crate::raft::storage::LogStorage;
 use crate::random::mix;

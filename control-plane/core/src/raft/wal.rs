@@ -17,7 +17,7 @@ mod recover;
 use prost::Message;
 use towline_proto::v1::{LogEntry, SnapshotRecord, WalRecord};
 
-use crate::raft::snapshot::Unencoded;
+use crate::formats::snapshot::Unencoded;
 use format::{Position, SegmentHeader, encode_record, segment_name, snapshot_name};
 
 /// Size of a segment file. Segments are zero-filled on creation, so that a sync changes no
@@ -134,7 +134,7 @@ pub struct Wal<D> {
 }
 
 /// An opened log and its recovered contents.
-pub type Opened<D> = (Wal<D>, crate::Recovered);
+pub type Opened<D> = (Wal<D>, crate::raft::recovered::Recovered);
 
 impl<D: Disk> Wal<D> {
     /// Opens a member's log, or creates one on an empty disk.

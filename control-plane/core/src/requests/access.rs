@@ -3,12 +3,12 @@
 use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, Access, Command, RevokeAccessRequest, TokenRole, command::What};
 
+use crate::caller::{Caller, Role, idempotency_for};
 use crate::control_plane::ControlPlane;
-use crate::input::{Caller, Effect, RequestId, Role};
-use crate::raft::proposals::Waiter;
+use crate::input::{Effect, RequestId};
+use crate::proposals::Waiter;
 use crate::refusal::Refusal;
-use crate::requests::writes::idempotency_for;
-use crate::state::tokens;
+use crate::state::tenants::tokens;
 
 impl ControlPlane {
     /// Enrolls an identity with a join token.

@@ -6,9 +6,10 @@
 use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, ResourceKind};
 
-use super::storage::StorageRequest;
-use super::supply_chain::SupplyChainRequest;
-use crate::input::{Caller, Request, Role};
+use crate::caller::{Caller, Role};
+use crate::input::Request;
+use crate::input::storage::StorageRequest;
+use crate::input::supply_chain::SupplyChainRequest;
 use crate::refusal::Refusal;
 
 /// The roles that are authorized for a request.

@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use towline_policy::Document;
 use towline_proto::v1::{self, NodeFeature};
 
+use crate::capacity::features;
 use crate::control_plane::ControlPlane;
 use crate::refusal::Refusal;
-use crate::scheduler::features;
 use crate::state::State;
-use crate::state::nodes::is_declared_lost;
-use crate::state::policies::{Key, key_of, layers};
-use crate::state::sandboxes::node_id;
+use crate::state::fleet::nodes::is_declared_lost;
+use crate::state::tenants::policies::{Key, key_of, layers};
+use crate::state::workloads::sandboxes::node_id;
 use crate::versions::Feature;
 
 /// The features of each stored document that needs any.

@@ -7,12 +7,12 @@ use towline_proto::ids::SandboxId;
 use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, TokenRecord, TokenRole, command::What};
 
+use crate::caller::{Caller, Role};
 use crate::control_plane::ControlPlane;
-use crate::input::{Caller, Role};
-use crate::raft::command::internal;
-use crate::raft::proposals::Waiter;
+use crate::formats::command::internal;
+use crate::proposals::Waiter;
 use crate::refusal::Refusal;
-use crate::state::projects::DEFAULT_PROJECT;
+use crate::state::tenants::projects::DEFAULT_PROJECT;
 
 /// Lifetime of the internal token that records a membership. The next command consumes it.
 const INTERNAL_TOKEN_LIFETIME_MS: u64 = 60_000;

@@ -6,8 +6,9 @@
 //! state are not served here. Invariant: no response is older than the consistency that was
 //! requested.
 
+use crate::caller::Caller;
 use crate::control_plane::{ControlPlane, READ_RETRY_TICKS};
-use crate::input::{Caller, Effect, Request, RequestId};
+use crate::input::{Effect, Request, RequestId};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::Refusal;
 

@@ -7,13 +7,14 @@ use towline_proto::remedy::Remedy;
 use towline_proto::v1;
 
 use super::images::check_digest;
+use crate::caller::Caller;
 use crate::control_plane::ControlPlane;
-use crate::input::{Answer, Caller};
+use crate::input::Answer;
 use crate::refusal::Refusal;
 use crate::scheduler::image_placement::{COPIES, Holders};
 use crate::state::State;
-use crate::state::nodes::{has_disk_pressure, no_node};
-use crate::state::sandboxes::node_id;
+use crate::state::fleet::nodes::{has_disk_pressure, no_node};
+use crate::state::workloads::sandboxes::node_id;
 
 /// Maximum number of images in a garbage-collection ticket. The list must fit in one frame.
 const KEEP_MAX: usize = 10_000;

@@ -5,14 +5,15 @@
 
 use towline_proto::v1::{self, command::What};
 
+use crate::caller::{Caller, Role, idempotency_for};
 use crate::control_plane::ControlPlane;
-use crate::input::{Answer, Caller, RequestId, Role};
-use crate::raft::command::FLEET;
+use crate::formats::command::FLEET;
+use crate::input::{Answer, RequestId};
 use crate::refusal::Refusal;
-use crate::requests::writes::{check_name, idempotency_for};
+use crate::requests::writes::check_name;
 use crate::scheduler::image_placement::Holders;
-use crate::state::images::{OPERATOR_PREFIX, SHARED, operators_only};
-use crate::state::pools::to_u32;
+use crate::state::catalog::images::{OPERATOR_PREFIX, SHARED, operators_only};
+use crate::state::fleet::pools::to_u32;
 use crate::versions::Feature;
 
 impl ControlPlane {

@@ -3,14 +3,14 @@
 use towline_proto::lifecycle::Action;
 use towline_proto::v1::{self, Desired, command::What, sleep_command};
 
-use super::admission::check_shape;
 use super::subjects::subjects;
-use super::writes::{idempotency_for, required_owner};
+use crate::admission::check_shape;
+use crate::caller::{Caller, idempotency_for, required_owner};
 use crate::control_plane::ControlPlane;
-use crate::input::{Caller, Request, RequestId};
+use crate::input::{Request, RequestId};
 use crate::refusal::Refusal;
-use crate::state::expiry::is_spared_by_sleep;
-use crate::state::sandboxes::{check_logged, refusal, tolerated_obstacle};
+use crate::state::workloads::expiry::is_spared_by_sleep;
+use crate::state::workloads::sandboxes::{check_logged, refusal, tolerated_obstacle};
 
 impl ControlPlane {
     /// Refuses an action that the lifecycle's table refuses and the state machine does not.

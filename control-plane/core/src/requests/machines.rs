@@ -2,14 +2,14 @@
 
 use towline_proto::v1::{self, Command, DrainAction, Idempotency, MemberRole, command::What};
 
-use super::admission::check_timeout;
-use super::writes::idempotency_for;
+use crate::admission::check_timeout;
+use crate::caller::{Caller, idempotency_for};
 use crate::control_plane::ControlPlane;
-use crate::input::{Caller, RequestId};
+use crate::input::RequestId;
+use crate::proposals::Waiter;
 use crate::raft::membership::role_in;
-use crate::raft::proposals::Waiter;
 use crate::refusal::Refusal;
-use crate::state::draining::drain_of;
+use crate::state::fleet::draining::drain_of;
 
 /// Number of sandboxes that move at once off a node that is about to go away.
 const SHUTDOWN_MOVES_MAX: u32 = 64;

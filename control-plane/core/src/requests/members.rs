@@ -2,9 +2,10 @@
 
 use towline_proto::v1::{self, MemberChange, MemberRecord, MemberRole, command::What};
 
+use crate::caller::{Caller, idempotency_for};
 use crate::control_plane::ControlPlane;
-use crate::input::{Answer, Caller, Effect, RequestId};
-use crate::raft::command::VERSION;
+use crate::formats::command::VERSION;
+use crate::input::{Answer, Effect, RequestId};
 use crate::raft::membership::{Action, next_step, role_in};
 use crate::refusal::Refusal;
 
@@ -74,7 +75,7 @@ impl ControlPlane {
             self.queue_proposal(id, None, What::SetMember(set));
             return Ok(());
         }
-        let key = super::writes::idempotency_for(caller, &join.idempotency_key, join)?;
+        let key = idempotency_for(caller, &join.idempotency_key, join)?;
         if join.replaces {
             self.remove_predecessor(&name, &key);
         }
@@ -102,7 +103,7 @@ impl ControlPlane {
         request: &v1::ChangeMemberRequest,
         effects: &mut Vec<Effect>,
     ) -> Result<(), Refusal> {
-        let key = super::writes::idempotency_for(caller, &request.idempotency_key, request)?;
+        let key = idempotency_for(caller, &request.idempotency_key, request)?;
         let wanted = match request.change() {
             MemberChange::Promote => MemberRole::Voter,
             MemberChange::Remove => MemberRole::Removed,

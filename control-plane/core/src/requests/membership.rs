@@ -12,13 +12,14 @@ use towline_proto::v1::{self, ResourceId, ResourceKind, TokenRole, command::What
 
 use super::enrollment::is_local;
 use super::subjects::{Effect, Subject, subjects};
-use super::writes::{check_name, idempotency_for};
+use super::writes::check_name;
+use crate::caller::{Caller, Role, idempotency_for};
 use crate::control_plane::ControlPlane;
-use crate::input::{Caller, Request, RequestId, Role};
-use crate::raft::command::{OWNERSHIP, internal};
-use crate::raft::proposals::Waiter;
+use crate::formats::command::{OWNERSHIP, internal};
+use crate::input::{Request, RequestId};
+use crate::proposals::Waiter;
 use crate::refusal::Refusal;
-use crate::state::policies::key_of;
+use crate::state::tenants::policies::key_of;
 
 /// Returns the refusal for the owner of a sandbox in a project that they have left.
 pub(super) fn left_project(sandbox: &v1::Sandbox) -> Refusal {

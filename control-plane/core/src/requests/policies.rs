@@ -4,58 +4,28 @@
 
 use std::collections::BTreeSet;
 
-use towline_policy::{BUILT_IN, Document, Pattern, built_in};
+use towline_policy::{BUILT_IN, Document, built_in};
 use towline_proto::lifecycle::Action;
 use towline_proto::v1::{self, ResourceId, ResourceKind, command::What};
 
-use super::admission::{MEMORY_MIB, check_timeout};
-use super::writes::{idempotency_for, required_owner};
+use crate::admission::rights::{canonical, invalid};
+use crate::admission::{MEMORY_MIB, check_timeout};
+use crate::caller::{Caller, idempotency_for, required_owner};
+use crate::capacity::features::needed_features;
+use crate::capacity::requirements::{DEFAULT_MEMORY_MIB, Requirements, needs_enforcement};
+use crate::capacity::resources::amount;
 use crate::control_plane::ControlPlane;
-use crate::input::{Caller, RequestId};
-use crate::raft::command::{AGENTS, CHECKPOINTS, POLICIES, needs_enforcement};
+use crate::formats::command::{AGENTS, CHECKPOINTS, POLICIES};
+use crate::input::RequestId;
 use crate::refusal::Refusal;
-use crate::scheduler::features::needed_features;
-use crate::scheduler::placement::{DEFAULT_MEMORY_MIB, Requirements};
-use crate::scheduler::resources::amount;
-use crate::state::allowances::{ALLOWANCES_MAX, no_network};
-use crate::state::draining::needs_boot;
-use crate::state::nodes::is_declared_lost;
-use crate::state::policies::{CLUSTER, Key, layers};
-use crate::state::resizing::resized;
-use crate::state::sandboxes::node_id;
+use crate::state::fleet::draining::needs_boot;
+use crate::state::fleet::nodes::is_declared_lost;
+use crate::state::tenants::policies::{CLUSTER, Key, layers};
+use crate::state::workloads::resizing::resized;
+use crate::state::workloads::sandboxes::node_id;
 
-/// Maximum number of secrets of a sandbox.
-const SECRETS_MAX: usize = 32;
 /// Names that clients translate or refuse, so that no sandbox could select such a policy.
 const NETWORK_MODES: [&str; 3] = ["bridge", "default", "host"];
-
-/// Validates a spec's policy, patterns and secrets, and puts them in canonical form.
-pub(super) fn check_rights(spec: &mut v1::SandboxSpec) -> Result<(), Refusal> {
-    if spec.policy.is_empty() {
-        BUILT_IN[0].clone_into(&mut spec.policy);
-    }
-    towline_policy::check_policy_name(&spec.policy).map_err(invalid)?;
-    if spec.allow.len() > ALLOWANCES_MAX || spec.secrets.len() > SECRETS_MAX {
-        return Err(Refusal::invalid(format!(
-            "a sandbox has at most {SECRETS_MAX} secrets, and {ALLOWANCES_MAX} destinations outside \
-             its policy"
-        )));
-    }
-    if spec.policy == "none" && !spec.allow.is_empty() {
-        return Err(no_network());
-    }
-    for pattern in &mut spec.allow {
-        *pattern = canonical(pattern)?;
-    }
-    for name in &spec.secrets {
-        towline_policy::check_secret_name(name).map_err(invalid)?;
-    }
-    for list in [&mut spec.allow, &mut spec.secrets] {
-        let mut seen = BTreeSet::new();
-        list.retain(|item| seen.insert(item.clone()));
-    }
-    Ok(())
-}
 
 /// Validates a document, and puts it in the form that every release can read.
 pub(super) fn check_document(spec: &mut v1::PolicySpec) -> Result<(), Refusal> {
@@ -81,14 +51,6 @@ pub(super) fn check_own_policy(name: &str) -> Result<(), Refusal> {
         return Err(Refusal::invalid(message));
     }
     towline_policy::check_policy_name(name).map_err(invalid)
-}
-
-fn canonical(pattern: &str) -> Result<String, Refusal> {
-    Ok(Pattern::parse(pattern).map_err(invalid)?.to_string())
-}
-
-fn invalid(error: impl std::error::Error) -> Refusal {
-    Refusal::invalid(error.to_string())
 }
 
 impl ControlPlane {

@@ -2,8 +2,9 @@
 
 use towline_proto::v1;
 
+use crate::caller::{Caller, Role};
 use crate::control_plane::ControlPlane;
-use crate::input::{Answer, Caller, Role};
+use crate::input::Answer;
 use crate::refusal::Refusal;
 use crate::state::State;
 use crate::versions::Feature;

@@ -1,27 +1,26 @@
 //! Read requests, served from the applied state. The caller ensures that the state is recent enough
 //! (`read_index`). Users see only their own sandboxes; others are reported as missing.
 
-use towline_proto::ids::{NodeId, SandboxId};
+use towline_proto::ids::NodeId;
 use towline_proto::lifecycle::{Action, Obstacle};
 use towline_proto::purpose::is_open_to_former_member;
 use towline_proto::reason::Reason;
 use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, get_sandbox_request::Which};
 
-use super::admission::{check_spec, excerpt};
 use super::image_stores::used_images;
 use super::membership::left_project;
-use super::scoped::{is_visible, user_of};
-use super::writes::required_owner;
+use crate::admission::check_spec;
+use crate::caller::{Caller, Role, required_owner};
+use crate::capacity::requirements::Requirements;
 use crate::control_plane::ControlPlane;
-use crate::input::Request;
-use crate::input::{Answer, Caller, Role};
+use crate::input::{Answer, Request};
 use crate::refusal::Refusal;
-use crate::scheduler::placement::{Requirements, explain, offers};
+use crate::scheduler::placement::{explain, offers};
 use crate::state::State;
-use crate::state::nodes::is_silent;
-use crate::state::sandboxes::refusal;
-use crate::state::sandboxes::{no_sandbox, node_id, sandbox_id};
+use crate::state::fleet::nodes::is_silent;
+use crate::state::tenants::visibility::{find, is_visible, user_of};
+use crate::state::workloads::sandboxes::{node_id, refusal, sandbox_id};
 
 /// Maximum number of records per page.
 const PAGE_MAX: usize = 1000;
@@ -113,9 +112,9 @@ impl ControlPlane {
             Request::GetSession(digest) | Request::GetStoredSession(digest) => {
                 self.state.sessions.valid(digest, self.time_ms()).cloned().map(Answer::Session)
             }
-            Request::GetInventory => {
-                Ok(Answer::Inventory(Box::new(crate::Inventory::of(&self.state, caller))))
-            }
+            Request::GetInventory => Ok(Answer::Inventory(Box::new(
+                crate::inventory::Inventory::of(&self.state, caller),
+            ))),
             Request::ListAccess => Ok(Answer::Access(self.access())),
             Request::ListAudit(request) => Ok(self.list_audit(caller, request)),
             Request::ClusterStatus => Ok(Answer::Status(self.status())),
@@ -204,35 +203,6 @@ pub(super) fn page_limit(requested: u32) -> usize {
         0 => PAGE_MAX,
         limit => limit.min(PAGE_MAX),
     }
-}
-
-/// Finds a sandbox that is visible to the caller.
-pub(crate) fn find<'a>(
-    state: &'a State,
-    caller: &Caller,
-    which: &v1::GetSandboxRequest,
-) -> Result<(SandboxId, &'a v1::SandboxRecord), Refusal> {
-    match &which.which {
-        Some(Which::Id(bytes)) => {
-            let id = sandbox_id(bytes)?;
-            let record = state.sandboxes.get(id).filter(|record| is_visible(state, caller, record));
-            Ok((id, record.ok_or_else(|| no_sandbox(id))?))
-        }
-        Some(Which::Name(path)) => {
-            let own = || (state.project_of(&caller.name), path.as_str());
-            let (project, name) = path.rsplit_once('/').unwrap_or_else(own);
-            let found = state.sandboxes.by_name(project, name);
-            found
-                .filter(|(_, record)| is_visible(state, caller, record))
-                .ok_or_else(|| Refusal::not_found(format!("no sandbox named `{}`", excerpt(path))))
-        }
-        None => Err(Refusal::invalid("no sandbox specified: give an id or a name")),
-    }
-}
-
-pub(crate) fn can_see(caller: &Caller, record: &v1::SandboxRecord) -> bool {
-    let owner = record.sandbox.as_ref().map(|sandbox| sandbox.owner.as_str());
-    caller.role == Role::Operator || owner == Some(caller.name.as_str())
 }
 
 fn list(

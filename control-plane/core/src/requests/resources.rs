@@ -9,15 +9,16 @@ use towline_proto::v1::resource::Status;
 use towline_proto::v1::resource_spec::Kind;
 use towline_proto::v1::{self, ResourceId, ResourceKind, TokenRole, command::What};
 
-use super::admission::{TEXT_MAX, check_shape, check_timeout, excerpt};
 use super::enrollment::is_local;
 use super::images::check_digest;
 use super::policies::{check_document, check_own_policy, check_secret};
-use super::writes::{check_name, idempotency_for, required_owner};
+use super::writes::check_name;
+use crate::admission::{TEXT_MAX, check_shape, check_timeout};
+use crate::caller::{Caller, Role, idempotency_for, required_owner};
 use crate::control_plane::ControlPlane;
-use crate::input::{Answer, Caller, RequestId, Role};
-use crate::refusal::Refusal;
-use crate::state::images::operators_only;
+use crate::input::{Answer, RequestId};
+use crate::refusal::{Refusal, excerpt};
+use crate::state::catalog::images::operators_only;
 use crate::state::resources::not_found;
 
 /// Maximum length of the name of a new project, user or pool.
@@ -290,7 +291,7 @@ fn check_spec(name: &str, spec: &mut Kind) -> Result<(), Refusal> {
 
 fn check_project(project: &v1::ProjectSpec) -> Result<(), Refusal> {
     let v1::ProjectSpec { description, default_image, default_idle_s } = project;
-    super::sleep::check_idle(*default_idle_s)?;
+    crate::admission::check_idle(*default_idle_s)?;
     require(
         description.len() <= DESCRIPTION_MAX && !description.chars().any(char::is_control),
         &format!("a description has at most {DESCRIPTION_MAX} bytes, on one line"),

@@ -5,10 +5,11 @@ use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, TokenRole, command::What};
 
 use super::enrollment::is_person;
+use crate::caller::{Caller, Role};
 use crate::control_plane::ControlPlane;
-use crate::input::{Caller, Request, Role};
-use crate::raft::command::internal;
-use crate::raft::proposals::Waiter;
+use crate::formats::command::internal;
+use crate::input::Request;
+use crate::proposals::Waiter;
 use crate::refusal::Refusal;
 use crate::versions::Feature;
 

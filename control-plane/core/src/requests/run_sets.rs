@@ -8,17 +8,17 @@ use towline_proto::lifecycle::Action;
 use towline_proto::limits::{ATTEMPTS_MAX, RUN_SET_BYTES_MAX, RUN_SET_NAME_MAX};
 use towline_proto::v1::{self, NodeFeature, RunSet, StopOn, command::What};
 
-use super::admission::{ENV_ENTRY_MAX, check_env, check_timeout, excerpt};
 use super::images::check_digest;
-use super::names;
-use super::writes::{idempotency_for, required_owner};
+use crate::admission::{ENV_ENTRY_MAX, check_env, check_timeout};
+use crate::caller::{Caller, Role, idempotency_for, required_owner};
+use crate::capacity::features;
 use crate::control_plane::ControlPlane;
-use crate::input::{Answer, Caller, RequestId, Role};
-use crate::raft::command::AGENTS;
-use crate::refusal::Refusal;
-use crate::scheduler::features;
-use crate::state::run_sets::{run_set_id, summary, template_of};
-use crate::state::sandboxes::check_logged;
+use crate::formats::command::AGENTS;
+use crate::input::{Answer, RequestId};
+use crate::names;
+use crate::refusal::{Refusal, excerpt};
+use crate::state::workloads::run_sets::{run_set_id, summary, template_of};
+use crate::state::workloads::sandboxes::check_logged;
 
 /// Maximum length of an attempt's label.
 const LABEL_MAX: usize = 256;

@@ -10,44 +10,19 @@ use towline_proto::lifecycle::Action;
 use towline_proto::v1::get_checkpoint_request::Which;
 use towline_proto::v1::{self, ResourceKind, ScopedToken, TokenRole, TokenScope, Verb};
 
-use super::admission::{check_key, excerpt};
-use super::policies::check_rights;
-use super::reads::can_see;
-use super::storage::{StorageRequest, find_checkpoint};
-use super::writes::idempotency_for;
+use super::storage::find_checkpoint;
+use crate::admission::rights::check_rights;
+use crate::caller::{Caller, check_key, idempotency_for};
 use crate::control_plane::{ControlPlane, Read};
-use crate::input::{Answer, Caller, Request, RequestId, Role};
-use crate::refusal::Refusal;
-use crate::state::State;
-use crate::state::sandboxes::{no_sandbox, sandbox_id};
-use crate::state::scoped_tokens::{ended, holder, marked_key};
+use crate::input::storage::StorageRequest;
+use crate::input::{Answer, Request, RequestId};
+use crate::refusal::{Refusal, excerpt};
+use crate::state::tenants::scoped_tokens::{ended, holder, marked_key};
+use crate::state::tenants::visibility::{held_by, user_of};
+use crate::state::workloads::sandboxes::{no_sandbox, sandbox_id};
 
 /// The policy without a network, which is within every scope.
 const NO_NETWORK: &str = "none";
-
-/// Returns the token that a caller holds.
-pub(crate) fn held_by(caller: &Caller) -> Option<TokenId> {
-    holder(&caller.name).filter(|_| matches!(caller.role, Role::User | Role::Operator))
-}
-
-/// Returns whether a caller may see a sandbox.
-pub(crate) fn is_visible(state: &State, caller: &Caller, record: &v1::SandboxRecord) -> bool {
-    match (held_by(caller), &record.sandbox) {
-        (Some(token), Some(sandbox)) => {
-            // The sandbox may have been transferred since the token got it.
-            state.scoped_tokens.covers(token, &sandbox.id)
-                && can_see(&user_of(state, caller), record)
-        }
-        _ => can_see(caller, record),
-    }
-}
-
-/// Returns the user for whom a caller acts.
-pub(crate) fn user_of(state: &State, caller: &Caller) -> Caller {
-    let Some(token) = held_by(caller) else { return caller.clone() };
-    let name = state.scoped_tokens.get(token).map_or(&caller.name, |token| &token.user);
-    Caller { role: Role::User, name: name.clone() }
-}
 
 fn outside_scope() -> Refusal {
     Refusal::forbidden("a scoped token may not do this: use the user's own login")
@@ -274,7 +249,7 @@ impl ControlPlane {
             }
             Request::CreateScopedToken { request, .. } => Ok(&mut request.idempotency_key),
             Request::RevokeScopedToken(it) => {
-                let target = crate::state::tokens::token_id(&it.token_id)?;
+                let target = crate::state::tenants::tokens::token_id(&it.token_id)?;
                 match self.state.scoped_tokens.lineage(target).any(|id| id == token) {
                     true => Ok(&mut it.idempotency_key),
                     false => Err(manage::no_token(target)),

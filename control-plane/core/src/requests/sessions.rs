@@ -3,9 +3,9 @@
 use towline_proto::limits::{LINK_LIFE, SESSION_LIFE};
 use towline_proto::v1::{self, command::What};
 
-use super::writes::idempotency_for;
+use crate::caller::{Caller, idempotency_for};
 use crate::control_plane::ControlPlane;
-use crate::input::{Caller, RequestId};
+use crate::input::RequestId;
 use crate::refusal::Refusal;
 
 impl ControlPlane {

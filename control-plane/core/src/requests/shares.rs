@@ -5,13 +5,13 @@ use towline_proto::limits::{SHARE_LIFE_DEFAULT, SHARE_LIFE_MAX};
 use towline_proto::v1::share_command::Action;
 use towline_proto::v1::{self, Share, command::What};
 
-use super::scoped::{is_visible, user_of};
-use super::writes::{idempotency_for, required_owner};
+use crate::caller::{Caller, Role, idempotency_for, required_owner};
 use crate::control_plane::ControlPlane;
-use crate::input::{Answer, Caller, RequestId, Role};
+use crate::input::{Answer, RequestId};
 use crate::refusal::Refusal;
-use crate::state::sandboxes::no_sandbox;
-use crate::state::shares::end_ms;
+use crate::state::tenants::visibility::{is_visible, user_of};
+use crate::state::workloads::sandboxes::no_sandbox;
+use crate::state::workloads::shares::end_ms;
 
 impl ControlPlane {
     /// Creates a share with the rights of `creator`, the caller's certificate. `caller` is the user

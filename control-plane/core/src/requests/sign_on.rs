@@ -5,12 +5,13 @@ use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, TokenRole, command::What};
 
 use super::enrollment::is_local;
-use super::scoped::user_of;
-use super::writes::{check_name, idempotency_for};
+use super::writes::check_name;
+use crate::caller::{Caller, Role, idempotency_for};
 use crate::control_plane::ControlPlane;
-use crate::input::{Caller, RequestId, Role};
+use crate::input::RequestId;
 use crate::refusal::Refusal;
-use crate::state::scoped_tokens::holder;
+use crate::state::tenants::scoped_tokens::holder;
+use crate::state::tenants::visibility::user_of;
 
 /// Lifetime of the join token that a client receives through its browser.
 const TOKEN_LIFE_MS: u64 = 300_000;

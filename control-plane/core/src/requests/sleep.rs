@@ -1,27 +1,15 @@
 //! Putting sandboxes to sleep, waking them, and their idle timeouts.
 
-use towline_proto::limits::{IDLE_MAX, IDLE_MIN};
 use towline_proto::v1::sleep_command::Action;
 use towline_proto::v1::{self, Desired, Idempotency, command::What};
 
-use super::writes::{idempotency_for, required_owner};
+use crate::admission::check_idle;
+use crate::caller::{Caller, idempotency_for, required_owner};
 use crate::control_plane::ControlPlane;
-use crate::input::{Caller, RequestId};
-use crate::raft::command::SLEEP;
+use crate::formats::command::SLEEP;
+use crate::input::RequestId;
 use crate::refusal::Refusal;
-use crate::state::sleep::set_idle_s;
-
-/// Validates an idle timeout.
-pub(super) fn check_idle(seconds: u64) -> Result<(), Refusal> {
-    let (least, most) = (IDLE_MIN.as_secs(), IDLE_MAX.as_secs());
-    if seconds == 0 || (least..=most).contains(&seconds) {
-        return Ok(());
-    }
-    Err(Refusal::invalid(format!(
-        "an idle timeout is {least} seconds to {} days: change it, or turn it off",
-        most / (24 * 3600)
-    )))
-}
+use crate::state::workloads::sleep::set_idle_s;
 
 impl ControlPlane {
     /// Gives a new sandbox its own idle timeout, or else its project's.

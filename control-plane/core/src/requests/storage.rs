@@ -12,13 +12,15 @@ use towline_proto::v1::storage_command::What as Change;
 use towline_proto::v1::{self, CheckpointKind, StorageCommand, command::What};
 
 pub(crate) use self::reads::{Transfers, find_checkpoint};
-use super::admission::{check_new_gpus, check_pool};
-use super::writes::{check_name, idempotency_for, required_owner};
+use super::writes::check_name;
+use crate::admission::{check_new_gpus, check_pool};
+use crate::caller::{Caller, Role, idempotency_for, required_owner};
 use crate::control_plane::{ControlPlane, Read};
-use crate::input::{Answer, Caller, Effect, Request, RequestId, Role};
-use crate::raft::command::CHECKPOINTS;
+use crate::formats::command::CHECKPOINTS;
+use crate::input::storage::StorageRequest;
+use crate::input::{Answer, Effect, Request, RequestId};
 use crate::refusal::Refusal;
-use crate::state::checkpoints::checkpoint_id;
+use crate::state::data::checkpoints::checkpoint_id;
 
 /// Length of a lineage.
 const ID_BYTES: usize = 16;
@@ -26,75 +28,6 @@ const ID_BYTES: usize = 16;
 const DIGEST_BYTES: usize = 32;
 /// Maximum length of a problem that a node reports. A longer one is truncated.
 const PROBLEM_MAX: usize = 512;
-
-/// A request about checkpoints, moves or named disks.
-#[derive(Debug, Clone, PartialEq)]
-pub enum StorageRequest {
-    /// Orders a checkpoint of a sandbox.
-    CreateCheckpoint(v1::CreateCheckpointRequest),
-    /// Gets a checkpoint by id or name.
-    GetCheckpoint(v1::GetCheckpointRequest),
-    /// Lists one page of the caller's checkpoints.
-    ListCheckpoints(v1::ListCheckpointsRequest),
-    /// Deletes a checkpoint.
-    DeleteCheckpoint(v1::DeleteCheckpointRequest),
-    /// Starts to replace a sandbox's disks with one of its checkpoints.
-    Restore(v1::RestoreSandboxRequest),
-    /// Starts or cancels a move to another node.
-    Move(v1::MoveSandboxRequest),
-    /// Records a step of a move between clusters.
-    SetTransit(v1::SetTransitRequest),
-    /// Creates a named disk.
-    CreateDisk(v1::CreateDiskRequest),
-    /// Lists the named disks that the caller can mount.
-    ListDisks,
-    /// Deletes a named disk.
-    DeleteDisk(v1::DeleteDiskRequest),
-    /// A node reports on one of its duties.
-    Report(v1::ReportCheckpointRequest),
-    /// A node looks up a checkpoint that is among its duties.
-    Open(v1::OpenCheckpointRequest),
-    /// A node lists the manifests that the bucket must keep.
-    ListBucketRoots(v1::ListBucketRootsRequest),
-}
-
-/// The response to a [`StorageRequest`], unless that is a sandbox or nothing.
-#[derive(Debug, Clone, PartialEq)]
-pub enum StorageAnswer {
-    /// One checkpoint.
-    Checkpoint(Box<v1::Checkpoint>),
-    /// One page of checkpoints.
-    Checkpoints(v1::ListCheckpointsResponse),
-    /// One named disk.
-    Disk(v1::Disk),
-    /// A list of named disks.
-    Disks(Vec<v1::Disk>),
-    /// A checkpoint as a node may see it. The driver derives the keys and signs the tickets.
-    Opened {
-        /// The record.
-        checkpoint: Box<v1::Checkpoint>,
-        /// The lineages whose keys the node may have.
-        keyed: Vec<Vec<u8>>,
-        /// The other nodes that have a copy, those that respond first.
-        sources: Vec<v1::Node>,
-    },
-    /// The manifests that the bucket must keep.
-    BucketRoots(v1::ListBucketRootsResponse),
-}
-
-impl StorageRequest {
-    /// Returns whether the request changes nothing.
-    pub(crate) fn is_read(&self) -> bool {
-        matches!(
-            self,
-            Self::GetCheckpoint(_)
-                | Self::ListCheckpoints(_)
-                | Self::ListDisks
-                | Self::Open(_)
-                | Self::ListBucketRoots(_)
-        )
-    }
-}
 
 impl ControlPlane {
     pub(super) fn storage_request(

@@ -6,8 +6,8 @@
 use towline_proto::lifecycle::Action;
 use towline_proto::v1::{self, TransitAction};
 
-use super::storage::StorageRequest;
 use crate::input::Request;
+use crate::input::storage::StorageRequest;
 
 /// A sandbox that a request acts on.
 #[derive(Debug)]

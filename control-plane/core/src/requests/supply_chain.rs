@@ -1,75 +1,25 @@
 //! Requests for signing keys, attestations, the vulnerability database and scans.
 
 mod findings;
-pub(crate) mod views;
+mod views;
 
 use towline_proto::v1::supply_chain_command::What;
 use towline_proto::v1::{self, Idempotency};
 
 use super::images::check_digest;
-use super::writes::idempotency_for;
+use crate::caller::{Caller, Role, idempotency_for};
 use crate::control_plane::{ControlPlane, Read};
-use crate::input::{Answer, Caller, Request, RequestId, Role};
+use crate::input::supply_chain::{SupplyChainAnswer, SupplyChainRequest};
+use crate::input::{Answer, Request, RequestId};
 use crate::refusal::Refusal;
-use crate::state::images::SHARED;
-use crate::state::scoped_tokens::ended;
+use crate::state::catalog::images::SHARED;
+use crate::state::catalog::supply_chain::command;
+use crate::state::tenants::scoped_tokens::ended;
 
 /// Maximum length of a database's format version.
 const SCHEMA_MAX: usize = 64;
 /// The time by which a database's build may be ahead of the cluster's clock.
 const BUILT_AHEAD_MAX_MS: u64 = 24 * 3600 * 1000;
-
-/// A request about the supply chain.
-#[derive(Debug, Clone, PartialEq)]
-pub enum SupplyChainRequest {
-    /// Lists the keys of a project, by default the caller's, without their private parts.
-    ListKeys(Option<String>),
-    /// Reads the key with which a node signs for a person, with its sealed private part.
-    KeyFor(v1::ImageActor, String),
-    /// Adds a key that the driver generated, unless its project has one.
-    AddFirstKey(v1::SigningKey),
-    /// Replaces a project's key with one that the driver generated.
-    RotateKey(v1::RotateSigningKeyRequest, v1::SigningKey),
-    /// Replaces the attestation index of an image.
-    SetAttestations(v1::SetAttestationsRequest),
-    /// Gets an image's attestations and findings.
-    GetImage(v1::GetImageTrustRequest),
-    /// Lists one page of images with their overdue findings.
-    ListImages(v1::ListImageTrustRequest),
-    /// Gets the vulnerability database.
-    GetDatabase,
-    /// Replaces the vulnerability database.
-    SetDatabase(v1::SetScanDatabaseRequest),
-    /// Records a node's scan of an image.
-    ReportScan(v1::ReportScanRequest),
-}
-
-/// The response to a [`SupplyChainRequest`] that reads.
-#[derive(Debug, Clone, PartialEq)]
-pub enum SupplyChainAnswer {
-    /// The keys of one project.
-    Keys(v1::SigningKeys),
-    /// One image.
-    Image(Box<v1::GetImageTrustResponse>),
-    /// One page of images.
-    Images(v1::ListImageTrustResponse),
-    /// The vulnerability database.
-    Database(v1::ScanDatabaseStatus),
-}
-
-impl SupplyChainRequest {
-    /// Returns whether the request reads what all users of a project can see.
-    pub(crate) fn reads_project(&self) -> bool {
-        matches!(
-            self,
-            Self::ListKeys(_) | Self::GetImage(_) | Self::ListImages(_) | Self::GetDatabase
-        )
-    }
-}
-
-pub(crate) fn command(what: What) -> v1::command::What {
-    v1::command::What::SupplyChain(v1::SupplyChainCommand { what: Some(what) })
-}
 
 impl ControlPlane {
     pub(super) fn supply_chain_request(

@@ -1,17 +1,16 @@
 //! Write requests: validates each one and queues the command that it becomes.
 
-use prost::Message;
 use towline_proto::ids::TokenId;
 use towline_proto::v1::{self, Command, Idempotency, TokenRole, command::What};
 
-use super::admission::{check_key, check_new_gpus, check_shape, check_timeout};
+use crate::admission::{check_new_gpus, check_shape, check_timeout};
+use crate::caller::{Caller, idempotency_for, required_owner};
 use crate::control_plane::ControlPlane;
-use crate::input::{Caller, RequestId, Role};
-use crate::raft::proposals::Waiter;
-use crate::random::fingerprint;
+use crate::input::RequestId;
+use crate::proposals::Waiter;
 use crate::refusal::Refusal;
 use crate::scheduler::placement::disk_pressure;
-use crate::state::forks::FORK_MAX;
+use crate::state::workloads::forks::FORK_MAX;
 
 /// Maximum lifetime of a join token.
 const TOKEN_LIFE_MAX_S: u64 = 30 * 24 * 3600;
@@ -42,7 +41,7 @@ impl ControlPlane {
         for folder in [&request.from, &request.to] {
             let named = folder.as_ref().filter(|folder| !folder.path.is_empty());
             let folder = named.ok_or_else(|| Refusal::invalid("specify both folders"))?;
-            super::admission::check_path("the folder", &folder.path)?;
+            crate::admission::check_path("the folder", &folder.path)?;
         }
         let key = idempotency_for(caller, &request.idempotency_key, &request)?;
         let owner = caller.name.clone();
@@ -65,8 +64,8 @@ impl ControlPlane {
             )));
         }
         if !fork.name.is_empty() {
-            crate::requests::names::check(&fork.name)?;
-            crate::requests::names::check(&format!("{}-{count}", fork.name))?;
+            crate::names::check(&fork.name)?;
+            crate::names::check(&format!("{}-{count}", fork.name))?;
         }
         let command = v1::ForkSandboxCommand {
             id: fork.id,
@@ -182,28 +181,6 @@ impl ControlPlane {
         self.queue_proposal(id, Some(key), What::CreateToken(record));
         Ok(())
     }
-}
-
-/// Returns the owner that a sandbox must have for the caller to modify it. Empty for an operator,
-/// who can modify any.
-pub(crate) fn required_owner(caller: &Caller) -> String {
-    match caller.role {
-        Role::Operator => String::new(),
-        _ => caller.name.clone(),
-    }
-}
-
-pub(crate) fn idempotency_for(
-    caller: &Caller,
-    key: &[u8],
-    request: &impl Message,
-) -> Result<Idempotency, Refusal> {
-    check_key(key)?;
-    Ok(Idempotency {
-        caller: caller.name.clone(),
-        key: key.to_vec(),
-        fingerprint: fingerprint(&request.encode_to_vec()),
-    })
 }
 
 pub(crate) fn check_name(what: &str, name: &str) -> Result<(), Refusal> {

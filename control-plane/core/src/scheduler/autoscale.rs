@@ -11,21 +11,22 @@ use towline_proto::reason::Reason;
 use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, NodeState, command::What, resource_spec::Kind};
 
-use super::gpus::{Gpus, WHOLE};
-use super::placement::{Requirements, complete, takes_on};
+use super::placement::takes_on;
 use super::pool_size::{self, Plan, PoolNode, SILENCE_MS};
-use super::resources::Resources;
+use crate::capacity::gpus::{Gpus, WHOLE};
+use crate::capacity::requirements::{Requirements, complete};
+use crate::capacity::resources::Resources;
 use crate::control_plane::ControlPlane;
-use crate::raft::command::internal;
-use crate::raft::proposals::{Creation, Waiter};
+use crate::formats::command::internal;
+use crate::proposals::{Creation, Waiter};
 use crate::refusal::Refusal;
-use crate::state::draining::move_target;
-use crate::state::nodes::{has_disk_pressure, is_ready, is_released, is_silent};
-use crate::state::pools::to_u32;
-use crate::state::quotas::Usage;
-use crate::state::replacing::may_be_replaced;
+use crate::state::fleet::draining::move_target;
+use crate::state::fleet::nodes::{has_disk_pressure, is_ready, is_released, is_silent};
+use crate::state::fleet::pools::to_u32;
+use crate::state::fleet::replacing::may_be_replaced;
 use crate::state::resources::version_of;
-use crate::state::run_sets::image_of;
+use crate::state::tenants::quotas::Usage;
+use crate::state::workloads::run_sets::image_of;
 
 /// Interval between scans.
 const SCAN_INTERVAL_MS: u64 = 1000;

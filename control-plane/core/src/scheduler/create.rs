@@ -4,16 +4,16 @@
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::{self, Command, command::What};
 
+use crate::admission::check_spec;
+use crate::caller::{Caller, idempotency_for};
+use crate::capacity::requirements::{Requirements, complete};
 use crate::control_plane::ControlPlane;
-use crate::input::{Caller, Effect, RequestId};
-use crate::raft::command::{CHECKPOINTS, INITIAL_UPLOAD};
-use crate::raft::proposals::{Creation, Waiter};
+use crate::formats::command::{CHECKPOINTS, INITIAL_UPLOAD};
+use crate::input::{Effect, RequestId};
+use crate::names;
+use crate::proposals::{Creation, Waiter};
 use crate::refusal::Refusal;
-use crate::requests::admission::check_spec;
-use crate::requests::names;
-use crate::requests::writes::idempotency_for;
-use crate::scheduler::placement::{Requirements, complete};
-use crate::state::gangs::GANG_MAX;
+use crate::state::workloads::gangs::GANG_MAX;
 
 /// Maximum number of times that a creation is placed again after losing a race.
 const PLACEMENT_RETRIES_MAX: u32 = 8;

@@ -7,19 +7,19 @@
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::v1::{self, Drain, command::What};
 
+use crate::capacity::requirements::Requirements;
+use crate::capacity::resources::Resources;
 use crate::control_plane::ControlPlane;
+use crate::formats::command::{CHECKPOINTS, DRAINS, internal};
 use crate::planted::{Planted, is_planted};
-use crate::raft::command::{CHECKPOINTS, DRAINS, internal};
-use crate::raft::proposals::Waiter;
+use crate::proposals::Waiter;
 use crate::scheduler::moves::Room;
-use crate::scheduler::placement::Requirements;
-use crate::scheduler::resources::Resources;
 use crate::scheduler::storage::storage_command;
-use crate::state::checkpoints::{is_being_copied, is_pending};
-use crate::state::draining::drain_of;
-use crate::state::nodes::is_ready;
-use crate::state::relocation::{check_movable, check_portable};
-use crate::state::replacing::may_be_replaced;
+use crate::state::data::checkpoints::{is_being_copied, is_pending};
+use crate::state::data::relocation::{check_movable, check_portable};
+use crate::state::fleet::draining::drain_of;
+use crate::state::fleet::nodes::is_ready;
+use crate::state::fleet::replacing::may_be_replaced;
 
 /// Ticks between scans.
 const SCAN_INTERVAL_TICKS: u64 = 3;

@@ -11,10 +11,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use towline_proto::v1::{self, GpuRequest};
 
-use crate::scheduler::gpus::{WHOLE, is_offered};
-use crate::scheduler::placement::{DEFAULT_CPUS, DEFAULT_MEMORY_MIB, Placement};
-use crate::scheduler::resources::Resources;
-use crate::state::nodes::Nodes;
+use crate::capacity::gpus::{WHOLE, is_offered};
+use crate::capacity::requirements::{DEFAULT_CPUS, DEFAULT_MEMORY_MIB};
+use crate::capacity::resources::Resources;
+use crate::scheduler::placement::Placement;
+use crate::state::fleet::nodes::Nodes;
 
 /// Number of request classes used for scoring. Few occur in practice, and each slows every
 /// decision.

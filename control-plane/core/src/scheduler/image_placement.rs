@@ -14,9 +14,9 @@ use towline_proto::v1::{self, NodeRecord, node_directive::Directive};
 use crate::control_plane::ControlPlane;
 use crate::input::Effect;
 use crate::state::State;
-use crate::state::draining::drain_of;
-use crate::state::nodes::{has_disk_pressure, is_silent};
-use crate::state::ring::Ring;
+use crate::state::cluster::ring::Ring;
+use crate::state::fleet::draining::drain_of;
+use crate::state::fleet::nodes::{has_disk_pressure, is_silent};
 use crate::watch::node_sessions::directive;
 
 /// Replicas per image.

@@ -9,12 +9,12 @@ use towline_proto::v1::supply_chain_command::What;
 use towline_proto::v1::{self, ScanState, node_directive::Directive};
 
 use crate::control_plane::ControlPlane;
+use crate::formats::command::internal;
 use crate::input::{Effect, SessionId};
-use crate::raft::command::internal;
-use crate::raft::proposals::Waiter;
-use crate::requests::supply_chain::command;
-use crate::requests::supply_chain::views::{Clocks, view};
-use crate::state::supply_chain::usage::Usage;
+use crate::proposals::Waiter;
+use crate::state::catalog::supply_chain::command;
+use crate::state::catalog::supply_chain::usage::Usage;
+use crate::state::catalog::supply_chain::views::{Clocks, view};
 use crate::state::{Changes, State};
 use crate::watch::node_sessions::directive;
 

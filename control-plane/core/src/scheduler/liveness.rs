@@ -12,7 +12,7 @@ use towline_proto::v1::{NodeRecord, NodeState, SetNodeStateCommand};
 
 use crate::planted::{Planted, is_planted};
 use crate::state::State;
-use crate::state::nodes::{is_declared_lost, is_released, is_silent};
+use crate::state::fleet::nodes::{is_declared_lost, is_released, is_silent};
 
 /// Duration of the lease that each heartbeat response grants.
 pub(crate) const LEASE_MS: u64 = NODE_LEASE.as_secs() * 1000;

@@ -4,14 +4,15 @@ use towline_proto::ids::NodeId;
 use towline_proto::v1::storage_command::What;
 use towline_proto::v1::{self, NodeFeature, SandboxRecord, StorageCommand};
 
+use crate::capacity::requirements::Requirements;
+use crate::capacity::resources::Resources;
 use crate::control_plane::ControlPlane;
-use crate::raft::command::CHECKPOINTS;
+use crate::formats::command::CHECKPOINTS;
 use crate::refusal::Refusal;
-use crate::scheduler::placement::{Requirements, obstacle, try_node};
-use crate::scheduler::resources::Resources;
-use crate::state::nodes::{is_declared_lost, no_node};
-use crate::state::relocation::{check_movable, check_portable, should_run, spec_after_move};
-use crate::state::storage::name_of;
+use crate::scheduler::placement::{obstacle, try_node};
+use crate::state::data::relocation::{check_movable, check_portable, should_run, spec_after_move};
+use crate::state::data::storage::name_of;
+use crate::state::fleet::nodes::{is_declared_lost, no_node};
 
 /// A node, and the resources that a sandbox takes on it.
 pub(crate) type Room = (NodeId, Resources);

@@ -1,6 +1,7 @@
 //! Tests of node selection and of its refusals.
 
-use towline_proto::v1::{Capacity, Driver, Node, NodeRecord};
+use towline_proto::remedy::Remedy;
+use towline_proto::v1::{Capacity, Driver, Isolation, Node, NodeRecord};
 
 use super::*;
 

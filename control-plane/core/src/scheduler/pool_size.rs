@@ -6,10 +6,11 @@
 use towline_proto::ids::NodeId;
 use towline_proto::v1::{self, NodeState};
 
-use super::placement::{Requirements, View, takes_on};
-use super::resources::Resources;
-use crate::state::nodes::reserved_of;
-use crate::state::pools::to_u32;
+use super::placement::{View, takes_on};
+use crate::capacity::requirements::Requirements;
+use crate::capacity::resources::Resources;
+use crate::state::fleet::nodes::reserved_of;
+use crate::state::fleet::pools::to_u32;
 
 /// Time for which a node must be unresponsive before it is released, and again before its record
 /// is removed.

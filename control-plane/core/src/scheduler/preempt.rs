@@ -12,16 +12,17 @@ use std::collections::BTreeMap;
 use towline_proto::ids::NodeId;
 use towline_proto::v1::{self, Priority, command::What};
 
+use crate::capacity::requirements::Requirements;
+use crate::capacity::resources::Resources;
 use crate::control_plane::ControlPlane;
+use crate::formats::command::{SCHEDULING, internal};
 use crate::input::{Effect, RequestId};
-use crate::raft::command::{SCHEDULING, internal};
-use crate::raft::proposals::{Creation, Waiter};
+use crate::proposals::{Creation, Waiter};
 use crate::refusal::{Refusal, RefusalKind};
-use crate::scheduler::placement::{Rank, Requirements, try_node, try_node_after_freeing};
-use crate::scheduler::resources::Resources;
-use crate::state::nodes::limits_of;
-use crate::state::quotas::Usage;
-use crate::state::sandboxes::shape_of;
+use crate::scheduler::placement::{Rank, try_node, try_node_after_freeing};
+use crate::state::fleet::nodes::limits_of;
+use crate::state::tenants::quotas::Usage;
+use crate::state::workloads::sandboxes::shape_of;
 
 /// Maximum number of victims per creation, and of waiting creations.
 const VICTIMS_MAX: usize = 16;

@@ -13,7 +13,8 @@ use std::collections::BinaryHeap;
 use towline_proto::ids::NodeId;
 
 use self::candidates::{Candidate, Candidates, Room};
-use crate::scheduler::placement::{Placement, Rank, Requirements, View, try_node};
+use crate::capacity::requirements::Requirements;
+use crate::scheduler::placement::{Placement, Rank, View, try_node};
 
 /// Maximum number of cached classes, and of scores in all of them. The least recently used class is
 /// evicted.

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 
 use super::candidates::CHANGES_MAX;
 use super::*;
+use crate::capacity::resources::Resources;
 use crate::scheduler::fragmentation::Demand;
 use crate::scheduler::placement::place;
-use crate::scheduler::resources::Resources;
-use crate::state::nodes::Nodes;
+use crate::state::fleet::nodes::Nodes;
 
 /// A node change or a query.
 #[derive(Debug, Clone)]

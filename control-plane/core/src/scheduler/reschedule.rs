@@ -7,15 +7,15 @@
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::v1::{self, command::What};
 
+use crate::capacity::requirements::Requirements;
+use crate::capacity::resources::Resources;
 use crate::control_plane::ControlPlane;
-use crate::raft::command::internal;
-use crate::raft::proposals::{Replacement, Waiter};
-use crate::scheduler::placement::Requirements;
-use crate::scheduler::resources::Resources;
+use crate::formats::command::internal;
+use crate::proposals::{Replacement, Waiter};
 use crate::scheduler::storage::storage_command;
-use crate::state::draining::move_target;
-use crate::state::nodes::is_ready;
-use crate::state::replacing::may_be_replaced;
+use crate::state::fleet::draining::move_target;
+use crate::state::fleet::nodes::is_ready;
+use crate::state::fleet::replacing::may_be_replaced;
 
 /// Ticks between scans.
 const SCAN_INTERVAL_TICKS: u64 = 5;

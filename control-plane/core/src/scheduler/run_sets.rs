@@ -18,12 +18,12 @@ use towline_proto::v1::{
 };
 
 use self::attempts::{Next, Rules, START_TIMEOUT_MS, Seen};
+use crate::capacity::resources::Resources;
 use crate::control_plane::ControlPlane;
-use crate::raft::command::{AGENTS, internal};
-use crate::raft::proposals::Waiter;
+use crate::formats::command::{AGENTS, internal};
+use crate::proposals::Waiter;
 use crate::refusal::{Refusal, RefusalKind};
-use crate::scheduler::resources::Resources;
-use crate::state::run_sets::{image_of, name_of};
+use crate::state::workloads::run_sets::{image_of, name_of};
 use crate::state::{State, visible_phase};
 
 /// Default of `RunSetSpec.wait_s`.

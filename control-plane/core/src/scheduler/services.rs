@@ -1,41 +1,13 @@
-//! Admission and placement of services, which run on their owner's node.
+//! The placement of services, which run on their owner's node.
 
-use towline_proto::services::check_name;
 use towline_proto::v1;
 
+use crate::capacity::requirements::Requirements;
+use crate::capacity::resources::Resources;
 use crate::control_plane::ControlPlane;
 use crate::refusal::Refusal;
-use crate::scheduler::placement::{Placement, Requirements, obstacle, try_node};
-use crate::scheduler::resources::Resources;
-use crate::state::sandboxes::node_id;
-
-/// Maximum number of a service's ports.
-const PORTS_MAX: usize = 16;
-/// Maximum size of a service's variables for its owner, whose record holds them too.
-const OWNER_ENV_MAX: usize = 4096;
-
-/// Validates the service part of a spec.
-pub(crate) fn check_service(spec: &v1::SandboxSpec) -> Result<(), Refusal> {
-    let Some(service) = &spec.service else { return Ok(()) };
-    check_name(&service.name).map_err(|error| Refusal::invalid(error.to_string()))?;
-    let is_port = |port: &u32| (1..=u16::MAX.into()).contains(port);
-    if !(1..=PORTS_MAX).contains(&service.ports.len()) || !service.ports.iter().all(is_port) {
-        return Err(Refusal::invalid(format!(
-            "a service has 1 to {PORTS_MAX} ports, each 1 to 65535"
-        )));
-    }
-    let is_variable = |it: &String| it.find('=').is_some_and(|at| at > 0) && !it.contains('\0');
-    let size: usize = service.owner_env.iter().map(String::len).sum();
-    if size > OWNER_ENV_MAX || !service.owner_env.iter().all(is_variable) {
-        return Err(Refusal::invalid(format!(
-            "a service's variables for its owner are `NAME=value`, of up to {OWNER_ENV_MAX} bytes in all"
-        )));
-    }
-    match spec.needs_lease() {
-        true => Err(Refusal::invalid("a service stays on its owner's node: disable rescheduling")),
-        false => Ok(()),
-    }
-}
+use crate::scheduler::placement::{Placement, obstacle, try_node};
+use crate::state::workloads::sandboxes::node_id;
 
 impl ControlPlane {
     /// Places `user`'s new service on its owner's node.

@@ -11,13 +11,15 @@ use towline_proto::v1::storage_command::What;
 use towline_proto::v1::{self, Checkpoint, CheckpointKind, CheckpointState, RelocationStep};
 
 use crate::control_plane::ControlPlane;
-use crate::raft::command::{CHECKPOINTS, RESTARTS, internal};
-use crate::raft::proposals::Waiter;
+use crate::formats::command::{CHECKPOINTS, RESTARTS, internal};
+use crate::proposals::Waiter;
 use crate::state::State;
-use crate::state::checkpoints::{checkpoint_id, created_ms, is_being_copied, is_final, is_pending};
-use crate::state::nodes::{has_disk_pressure, is_ready};
-use crate::state::sleep::is_of_paused_sleep;
-use crate::state::storage::interval_s;
+use crate::state::data::checkpoints::{
+    checkpoint_id, created_ms, is_being_copied, is_final, is_pending,
+};
+use crate::state::data::storage::interval_s;
+use crate::state::fleet::nodes::{has_disk_pressure, is_ready};
+use crate::state::workloads::sleep::is_of_paused_sleep;
 
 /// Ticks between scans.
 const SCAN_INTERVAL_TICKS: u64 = 5;

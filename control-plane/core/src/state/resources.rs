@@ -12,17 +12,16 @@ use towline_proto::v1::resource::Status;
 use towline_proto::v1::resource_spec::Kind;
 use towline_proto::v1::{self, Desired, Resource, ResourceId, ResourceKind};
 
-use super::draining::drains_itself;
-use super::images::SHARED;
-use super::policies::CLUSTER;
-use super::sleep::trigger_of;
-use super::{ApplyResult, Changes, State, tokens};
-use crate::input::{Caller, Role};
+use super::catalog::images::SHARED;
+use super::fleet::draining::drains_itself;
+use super::tenants::policies::CLUSTER;
+use super::tenants::tokens;
+use super::tenants::visibility::find;
+use super::workloads::sleep::trigger_of;
+use super::{ApplyResult, Changes, State};
+use crate::caller::{Caller, Role, required_owner};
 use crate::random::fingerprint;
-use crate::refusal::{Refusal, RefusalKind};
-use crate::requests::admission::excerpt;
-use crate::requests::reads::find;
-use crate::requests::writes::required_owner;
+use crate::refusal::{Refusal, RefusalKind, excerpt};
 
 /// Returns the version of a spec, which is never 0.
 pub(crate) fn version_of(spec: &Kind) -> u64 {

@@ -10,8 +10,8 @@ use towline_policy::SECRET_VALUE_MAX;
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::v1;
 
-use crate::state::allowances::unexpired;
-use crate::state::policies::layers;
+use crate::state::tenants::policies::layers;
+use crate::state::workloads::allowances::unexpired;
 use crate::state::{Changes, State};
 
 /// Approximate limit of the updates that one node receives per tick.
@@ -69,7 +69,7 @@ pub(super) fn affected(state: &State, changes: &Changes) -> impl Iterator<Item =
 }
 
 /// Returns a sandbox's access if it is on `node`, in the form that
-/// [`Policies::fill`](crate::state::policies::Policies::fill) completes.
+/// [`Policies::fill`](crate::state::tenants::policies::Policies::fill) completes.
 pub(super) fn access(state: &State, node: NodeId, id: SandboxId) -> Option<v1::SandboxAccess> {
     let record = state.sandboxes.get(id)?;
     let sandbox = record.sandbox.as_ref().filter(|it| it.node_id == node.as_bytes())?;

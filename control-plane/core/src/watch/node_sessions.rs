@@ -11,7 +11,7 @@ use super::access::{Outdated, access, affected};
 use crate::input::{Effect, SessionId};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::Refusal;
-use crate::state::storage::keeps_checkpoints;
+use crate::state::data::storage::keeps_checkpoints;
 use crate::state::{Changes, State};
 
 /// A registered session.

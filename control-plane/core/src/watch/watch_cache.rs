@@ -9,10 +9,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::{self, watch_event::Event};
 
-use crate::input::{Caller, Effect, Role, WatchId};
+use crate::caller::{Caller, Role};
+use crate::input::{Effect, WatchId};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::Refusal;
-use crate::requests::scoped::{is_visible, user_of};
+use crate::state::tenants::visibility::{is_visible, user_of};
 use crate::state::{Changes, State};
 
 /// Maximum number of cached sandbox changes over all batches, which take a few MiB.

@@ -7,7 +7,7 @@ use towline_proto::ids::CheckpointId;
 use towline_proto::v1::{self, image_ref::Source, resource_spec::Kind};
 
 use crate::audit::DAY_S;
-use crate::state::audit::id_text;
+use crate::state::cluster::audit::id_text;
 
 /// Returns the last word of a protobuf enum value, such as `user` for `TOKEN_ROLE_USER`.
 pub(super) fn word(name: &str) -> String {

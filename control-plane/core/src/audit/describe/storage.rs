@@ -6,9 +6,9 @@ use towline_proto::v1::{self, AuditEvent, TransitAction, storage_command::What};
 use super::details::{self, word};
 use super::{Described, Recorded, in_project, node_name, on_id};
 use crate::audit::system_event;
-use crate::requests::storage::StorageRequest as Request;
+use crate::input::storage::StorageRequest as Request;
 use crate::state::State;
-use crate::state::audit::{id_text, on_checkpoint, on_disk};
+use crate::state::cluster::audit::{id_text, on_checkpoint, on_disk};
 
 /// Describes a request of the actor of `by`.
 pub(super) fn of_request(state: &State, by: &AuditEvent, request: &Request) -> Described {

@@ -4,7 +4,7 @@ use towline_proto::v1::{self, AuditEvent};
 
 use super::{Described, Recorded, for_user, in_project};
 use crate::audit::system_event;
-use crate::requests::supply_chain::SupplyChainRequest as Request;
+use crate::input::supply_chain::SupplyChainRequest as Request;
 use crate::state::State;
 
 /// Describes a request of the actor of `by`.

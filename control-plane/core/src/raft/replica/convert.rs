@@ -5,7 +5,7 @@
 use raft::eraftpb;
 use towline_proto::v1;
 
-use crate::raft::command::VERSION;
+use crate::formats::command::VERSION;
 
 /// An enum value that raft-rs does not define.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

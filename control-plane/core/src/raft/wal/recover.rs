@@ -9,7 +9,7 @@ use super::format::{
     segment_name, snapshot_name,
 };
 use super::{Disk, Opened, Segment, Wal, WalError};
-use crate::Recovered;
+use crate::raft::recovered::Recovered;
 
 pub(super) fn open<D: Disk>(
     mut disk: D,

@@ -245,7 +245,7 @@ fn open_syncs_records_of_a_killed_process() {
 fn a_streamed_snapshot_holds_the_same_message_as_an_encoded_one() {
     use towline_proto::v1::{AuditEntry, DedupRecord, StateSnapshot};
 
-    use crate::raft::snapshot::{self, Frozen, Unencoded};
+    use crate::formats::snapshot::{self, Frozen, Unencoded};
 
     let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/golden");
     for (file, count) in std::fs::read_dir(golden).unwrap().zip(0u64..) {

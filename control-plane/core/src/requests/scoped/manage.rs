@@ -4,16 +4,16 @@ use prost::Message as _;
 use towline_proto::ids::TokenId;
 use towline_proto::v1::{self, ScopedToken, TokenScope, Verb, command::What};
 
-use super::{check_rights_within, held_by, require, scope_of};
+use super::{check_rights_within, require, scope_of};
+use crate::admission::rights::check_rights;
+use crate::caller::{Caller, Role, idempotency_for};
 use crate::control_plane::ControlPlane;
-use crate::input::{Answer, Caller, RequestId, Role};
-use crate::refusal::Refusal;
-use crate::requests::admission::excerpt;
+use crate::input::{Answer, RequestId};
+use crate::refusal::{Refusal, excerpt};
 use crate::requests::enrollment::is_local;
-use crate::requests::policies::check_rights;
-use crate::requests::writes::idempotency_for;
-use crate::state::scoped_tokens::holder;
-use crate::state::tokens::token_id;
+use crate::state::tenants::scoped_tokens::holder;
+use crate::state::tenants::tokens::token_id;
+use crate::state::tenants::visibility::held_by;
 
 /// The default and the maximum lifetime of a token.
 const LIFETIME_S: u64 = 3600;

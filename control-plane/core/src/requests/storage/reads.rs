@@ -7,18 +7,18 @@ use prost::Message as _;
 use towline_proto::ids::{CheckpointId, NodeId, TokenId};
 use towline_proto::v1::{self, CheckpointKind, CheckpointState, get_checkpoint_request::Which};
 
-use super::{StorageAnswer, StorageRequest};
+use crate::caller::{Caller, Role};
 use crate::control_plane::ControlPlane;
-use crate::input::{Answer, Caller, Role};
-use crate::refusal::Refusal;
-use crate::requests::admission::excerpt;
+use crate::input::Answer;
+use crate::input::storage::{StorageAnswer, StorageRequest};
+use crate::refusal::{Refusal, excerpt};
 use crate::requests::reads::{PAGE_BYTES_MAX, misrouted, page_limit};
-use crate::requests::scoped::{held_by, user_of};
 use crate::state::State;
-use crate::state::checkpoints::{checkpoint_id, no_checkpoint};
-use crate::state::nodes::no_node;
-use crate::state::sandboxes::sandbox_id;
-use crate::state::scoped_tokens::E2B_TOKEN_KEY;
+use crate::state::data::checkpoints::{checkpoint_id, no_checkpoint};
+use crate::state::fleet::nodes::no_node;
+use crate::state::tenants::scoped_tokens::E2B_TOKEN_KEY;
+use crate::state::tenants::visibility::{held_by, user_of};
+use crate::state::workloads::sandboxes::sandbox_id;
 
 /// Maximum number of lineages in one request for the bucket's roots.
 const LINEAGES_MAX: usize = 1000;

@@ -8,7 +8,7 @@ use towline_proto::v1::{self, ImageFinding, VulnerabilitySeverity as Severity};
 
 use crate::refusal::Refusal;
 use crate::requests::images::check_digest;
-use crate::state::supply_chain::FINDINGS_MAX;
+use crate::state::catalog::supply_chain::FINDINGS_MAX;
 
 /// Maximum number of findings in a report.
 const REPORTED_MAX: usize = 20_000;

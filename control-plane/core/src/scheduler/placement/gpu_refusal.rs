@@ -6,11 +6,13 @@ use towline_proto::ids::NodeId;
 use towline_proto::remedy::Remedy;
 use towline_proto::v1;
 
-use super::{NODES_NAMED, Rejection, Requirements, free_gpus, is_schedulable};
+use super::refusals::NODES_NAMED;
+use super::{Rejection, free_gpus, is_schedulable};
+use crate::capacity::gpus::mismatch::Mismatch;
+use crate::capacity::gpus::{self, decimal};
+use crate::capacity::requirements::Requirements;
+use crate::capacity::resources::{Resources, Shortage};
 use crate::refusal::Refusal;
-use crate::scheduler::gpus::mismatch::Mismatch;
-use crate::scheduler::gpus::{self, decimal};
-use crate::scheduler::resources::{Resources, Shortage};
 
 /// A node, its reservations in flight, and the reason why it was filtered out.
 type Rejected<'a> = (NodeId, &'a v1::Node, Resources, Rejection);
@@ -43,7 +45,7 @@ pub(super) fn refusal(want: &Requirements, rejected: &[Rejected<'_>]) -> Option<
         suitable.min_by_key(|(.., why)| matches!(why, Rejection::OtherPool))
     {
         let name = &other.name;
-        let (_, reason, _) = super::verdict(other, *pending, want, *why);
+        let (_, reason, _) = super::explain::verdict(other, *pending, want, *why);
         let remedy = match why {
             Rejection::Shortage(_) | Rejection::Smaller(_) => return None,
             Rejection::OtherPool if other.pool.is_empty() => Some(Remedy::OmitPool),

@@ -9,11 +9,12 @@ use prost::Message as _;
 use towline_proto::ids::NodeId;
 use towline_proto::v1;
 
+use crate::capacity::gpus::WHOLE;
+use crate::capacity::requirements::{Requirements, complete};
+use crate::capacity::resources::Resources;
 use crate::planted::{Planted, is_planted};
-use crate::scheduler::gpus::WHOLE;
-use crate::scheduler::placement::{Requirements, View, complete, pending_on};
-use crate::scheduler::resources::Resources;
-use crate::state::nodes::{limits_of, reserved_of};
+use crate::scheduler::placement::{View, pending_on};
+use crate::state::fleet::nodes::{limits_of, reserved_of};
 
 /// Length of the change log. A class that missed more changes rescans all nodes, which costs about
 /// the same.

@@ -10,15 +10,16 @@ use towline_proto::v1::{self, Attempt, AttemptState, NodeFeature, RunSet, RunSet
 
 use super::attempts::moved;
 use super::{Step, see};
+use crate::capacity::requirements::Requirements;
+use crate::capacity::resources::Resources;
 use crate::control_plane::ControlPlane;
 use crate::refusal::Refusal;
-use crate::scheduler::placement::{Requirements, obstacle, pending_on};
-use crate::scheduler::resources::Resources;
-use crate::state::forks::FORK_MAX;
-use crate::state::nodes::{reserved_of, take};
-use crate::state::quotas::Usage;
-use crate::state::run_sets::{copy_spec, image_of, template_of};
-use crate::state::sandboxes::{node_id, shape_of};
+use crate::scheduler::placement::{obstacle, pending_on};
+use crate::state::fleet::nodes::{reserved_of, take};
+use crate::state::tenants::quotas::Usage;
+use crate::state::workloads::forks::FORK_MAX;
+use crate::state::workloads::run_sets::{copy_spec, image_of, template_of};
+use crate::state::workloads::sandboxes::{node_id, shape_of};
 
 /// The forks of a sandbox that fit on its node and in its project's quota.
 #[derive(Debug)]

@@ -1,0 +1,123 @@
+//! Version negotiation for rolling upgrades. The leader proposes only commands that every member
+//! supports, so members can be upgraded one at a time, and downgraded until a new feature is used.
+
+use std::mem::take;
+
+use towline_proto::ids::NodeId;
+use towline_proto::v1::{self, command::What};
+
+use super::ControlPlane;
+use crate::formats::command::{
+    AGENTS, CHECKPOINTS, DEFAULT_PEER_VERSION, GPUS, LABELS, POLICIES, SLEEP, VERSION, internal,
+};
+use crate::input::Effect;
+use crate::proposals::Waiter;
+use crate::refusal::Refusal;
+
+/// Ticks between checks of the versions that members advertise.
+const SCAN_INTERVAL_TICKS: u64 = 10;
+
+impl ControlPlane {
+    /// Returns the newest command version that every member supports.
+    pub(crate) fn cluster_version(&self) -> u32 {
+        let all =
+            self.state.members.present().map(|member| member.understands.max(DEFAULT_PEER_VERSION));
+        all.min().unwrap_or(VERSION).min(VERSION)
+    }
+
+    /// Returns the refusal for a command that some member does not support.
+    pub(crate) fn version_skew(&self) -> Refusal {
+        let oldest = self.state.members.present().min_by_key(|member| member.understands);
+        let name = oldest.map_or("", |member| member.name.as_str());
+        Refusal::precondition(format!(
+            "member `{name}` of the control plane is of an older version that does not support this \
+             request: upgrade it first"
+        ))
+    }
+
+    /// Strips from a registration the fields that some member does not support.
+    pub(crate) fn without_unsupported(&mut self, reported: v1::RegisterNode) -> v1::RegisterNode {
+        let (version, mut node) = (self.cluster_version(), reported.clone());
+        if version < LABELS {
+            node.labels.clear();
+        }
+        if version < GPUS {
+            node.gpus.retain(|gpu| gpu.problem.is_empty());
+            node.gpus.iter_mut().for_each(|gpu| gpu.memory_mib = 0);
+        }
+        if version < AGENTS {
+            node.features.clear();
+        }
+        if version < CHECKPOINTS {
+            node.features.retain(|feature| *feature != i32::from(v1::NodeFeature::Checkpoints));
+        }
+        // A member that is still joining has no version yet. That must not withdraw secrets.
+        node.enforces_policies &= version >= POLICIES || !self.state.policies.secrets.is_empty();
+        if node == reported {
+            self.stripped.remove(&node.name);
+        } else {
+            self.stripped.insert(node.name.clone(), version);
+        }
+        node
+    }
+
+    /// Strips from a node's report the fields that some member does not support. The node reports
+    /// them again in a later session.
+    pub(crate) fn strip_report(&mut self, node: NodeId, report: &mut [v1::Observed]) {
+        let version = self.cluster_version();
+        let mut is_stripped = false;
+        for observed in report {
+            if version < AGENTS {
+                is_stripped |= observed.job.take().is_some();
+            }
+            if version < SLEEP {
+                is_stripped |= take(&mut observed.usage) != 0;
+                is_stripped |= take(&mut observed.hibernated);
+            }
+        }
+        if !is_stripped {
+            return;
+        }
+        if let Some(node) = self.state.nodes.get(node).and_then(|record| record.node.as_ref()) {
+            self.stripped.insert(node.name.clone(), version);
+        }
+    }
+
+    /// Forces nodes with a stripped registration to register again, once the members support more.
+    pub(crate) fn reregister_stripped(&mut self, effects: &mut Vec<Effect>) {
+        if self.stripped.is_empty() {
+            return;
+        }
+        let version = self.cluster_version();
+        // A node keeps its entry until it registers again, because a stripped registration may
+        // still be in flight.
+        for (name, _) in self.stripped.iter().filter(|(_, stripped_to)| **stripped_to < version) {
+            if let Some(node) = self.state.nodes.id_of(name) {
+                effects.extend(self.sessions.end_of(node, "the control plane was upgraded"));
+            }
+        }
+    }
+
+    /// Replicates the versions that members advertise, so that they are known after a leader change
+    /// or while a member is down.
+    pub(crate) fn record_peer_versions(&mut self) {
+        if !self.ticks.is_multiple_of(SCAN_INTERVAL_TICKS) {
+            return;
+        }
+        let own = self.config.member;
+        for member in self.state.members.present() {
+            let max_version =
+                if member.id == own { Some(VERSION) } else { self.replica.version_of(member.id) };
+            let Some(max_version) =
+                max_version.map(|max_version| max_version.max(DEFAULT_PEER_VERSION))
+            else {
+                continue;
+            };
+            if max_version != member.understands.max(DEFAULT_PEER_VERSION) {
+                let (name, understands) = (member.name.clone(), max_version);
+                let set = v1::SetMemberCommand { name, understands, ..Default::default() };
+                self.pending.push((Waiter::Internal, internal(What::SetMember(set))));
+            }
+        }
+    }
+}

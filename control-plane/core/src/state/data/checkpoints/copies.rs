@@ -1,0 +1,215 @@
+//! The choice of the nodes that keep a checkpoint: two of them, unless the bucket has it.
+//!
+//! The state machine requests the second copy together with the report of the first. The leader's
+//! scan repeats failed requests, and replaces the copies of nodes that leave.
+
+use std::cmp::Reverse;
+
+use towline_proto::ids::NodeId;
+use towline_proto::v1::{self, Checkpoint, CheckpointKind, CheckpointState, NodeRecord};
+
+use super::{is_being_copied, no_checkpoint, stored_bytes, subject_of};
+use crate::refusal::Refusal;
+use crate::state::data::storage::{interval_s, keeps_checkpoints, source_ids};
+use crate::state::fleet::nodes::{is_ready, is_silent, limits_of, reserved_of};
+use crate::state::{ApplyResult, Changes, State};
+
+const COPIES: usize = 2;
+/// Time after which the copies of an unresponsive node are replaced.
+const SILENCE_MAX_MS: u64 = 60 * 1000;
+
+impl State {
+    pub(in crate::state) fn copy_checkpoint(
+        &mut self,
+        copy: &v1::CopyCheckpointCommand,
+        changes: &mut Changes,
+    ) -> Result<ApplyResult, Refusal> {
+        let id = &copy.checkpoint_id;
+        let checkpoint = self.checkpoints.find(id).ok_or_else(|| no_checkpoint(""))?;
+        if !copy.remove.is_empty() {
+            if !self.surplus_nodes(checkpoint).contains(&&copy.remove) {
+                return Err(Refusal::precondition("the copy is still needed"));
+            }
+            self.edit_checkpoint(id, changes, |checkpoint| {
+                checkpoint.holders.retain(|node| *node != copy.remove);
+                checkpoint.fetchers.retain(|node| *node != copy.remove);
+            });
+        }
+        if self.node_record(&copy.add).is_some() {
+            self.request_copy(id, &copy.add, changes);
+        }
+        Ok(ApplyResult::Nothing)
+    }
+
+    /// Tells a node to fetch a checkpoint, unless it has it or is fetching it.
+    pub(in crate::state) fn request_copy(&mut self, id: &[u8], node: &[u8], changes: &mut Changes) {
+        let is_missing = |checkpoint: &Checkpoint| {
+            let mut nodes = checkpoint.holders.iter().chain(&checkpoint.fetchers);
+            !checkpoint.parts.is_empty() && nodes.all(|other| other != node)
+        };
+        if self.checkpoints.find(id).is_some_and(is_missing) {
+            self.edit_checkpoint(id, changes, |checkpoint| checkpoint.fetchers.push(node.to_vec()));
+        }
+    }
+
+    /// Tells a node to check all of its copies, and to fetch what is missing. Its name may have
+    /// passed to a machine with an empty disk. It remains a holder meanwhile, because its copy may
+    /// be the last.
+    pub(in crate::state) fn recheck_copies(&mut self, node: NodeId, changes: &mut Changes) {
+        let node_id = node.to_vec();
+        let is_unchecked = |checkpoint: &&Checkpoint| {
+            checkpoint.holders.contains(&node_id) && !checkpoint.fetchers.contains(&node_id)
+        };
+        let held = self.checkpoints.on_node(node).filter(is_unchecked);
+        for id in held.map(|checkpoint| checkpoint.id.clone()).collect::<Vec<_>>() {
+            self.edit_checkpoint(&id, changes, |checkpoint| {
+                checkpoint.fetchers.push(node.to_vec());
+            });
+        }
+    }
+
+    /// Requests a copy on the best peer, if the checkpoint needs one.
+    pub(in crate::state) fn request_second_copy(&mut self, id: &[u8], changes: &mut Changes) {
+        let checkpoint = self.checkpoints.find(id).filter(|found| self.lacks_copy(found));
+        let Some(checkpoint) = checkpoint else { return };
+        let peer = self.previous_peer(checkpoint).or_else(|| self.peers(checkpoint).pop());
+        if let Some(peer) = peer {
+            self.request_copy(id, peer.as_bytes(), changes);
+        }
+    }
+
+    /// Returns whether a checkpoint should get another copy now.
+    pub(crate) fn lacks_copy(&self, checkpoint: &Checkpoint) -> bool {
+        let mut holders = checkpoint.holders.iter().filter_map(|node| self.node_record(node));
+        let staying = checkpoint.holders.iter().filter(|node| self.stays(node)).count();
+        staying < COPIES
+            && !is_being_copied(checkpoint)
+            && !checkpoint.in_bucket
+            && holders.any(is_ready)
+            && self.is_worth_copying(checkpoint)
+    }
+
+    fn is_worth_copying(&self, checkpoint: &Checkpoint) -> bool {
+        let is_this = |other: &Checkpoint| other.id == checkpoint.id;
+        match (checkpoint.kind(), self.sandbox(&checkpoint.sandbox_id)) {
+            (CheckpointKind::Manual | CheckpointKind::BeforeRestore, _) => true,
+            (CheckpointKind::Disk, None) => {
+                self.checkpoints.of_subject(subject_of(checkpoint)).next_back().is_some_and(is_this)
+            }
+            (_, Some(sandbox)) => {
+                interval_s(sandbox) != 0 && self.history_of(sandbox).next().is_some_and(is_this)
+            }
+            (_, None) => false,
+        }
+    }
+
+    /// Returns whether a node can be expected to keep its copies.
+    fn stays(&self, node: &[u8]) -> bool {
+        self.node_record(node).is_some_and(|record| {
+            let is_gone = is_silent(record) && self.now_ms > record.since_ms + SILENCE_MAX_MS;
+            let leaves = |node: &v1::Node| node.declared_lost || node.released;
+            let is_in_service = |node: &v1::Node| !leaves(node) && node.drain.is_none();
+            !is_gone && record.node.as_ref().is_some_and(is_in_service)
+        })
+    }
+
+    /// Returns the node that has the previous checkpoint, and so needs only the difference.
+    fn previous_peer(&self, checkpoint: &Checkpoint) -> Option<NodeId> {
+        let newest_first = self.checkpoints.of_subject(subject_of(checkpoint)).rev();
+        let mut holders = newest_first.flat_map(|other| &other.holders);
+        let peer = holders.find(|node| {
+            self.node_record(node).is_some_and(|record| may_hold(record, checkpoint, 0))
+        });
+        NodeId::try_from(peer?.as_slice()).ok()
+    }
+
+    /// Returns the nodes that could get a copy, the best one last. A node of the sandbox's pool is
+    /// best, because the sandbox can be recovered there.
+    pub(crate) fn peers(&self, checkpoint: &Checkpoint) -> Vec<NodeId> {
+        let needed_mib = stored_bytes(checkpoint).div_ceil(1 << 20);
+        let pool = checkpoint.spec.as_ref().map(|spec| &spec.pool);
+        let able = self.nodes.iter().filter(|(_, record)| may_hold(record, checkpoint, needed_mib));
+        let mut ranked: Vec<_> = able
+            .filter_map(|(id, record)| {
+                let node = record.node.as_ref()?;
+                let copies = self.checkpoints.by_node.get(&id).map_or(0, |ids| ids.len());
+                Some((pool == Some(&node.pool), Reverse(copies), free_disk_mib(node), id))
+            })
+            .collect();
+        ranked.sort_unstable();
+        ranked.into_iter().map(|(.., id)| id).collect()
+    }
+
+    /// Returns the nodes whose copies of a checkpoint can be given up, one at a time.
+    pub(crate) fn surplus_nodes<'record>(
+        &self,
+        checkpoint: &'record Checkpoint,
+    ) -> Vec<&'record Vec<u8>> {
+        let is_unreachable = |node: &&Vec<u8>| !self.node_record(node).is_some_and(is_ready);
+        let new_copies =
+            checkpoint.fetchers.iter().filter(|node| !checkpoint.holders.contains(node));
+        let mut surplus: Vec<_> = new_copies.filter(is_unreachable).collect();
+        let sandbox = self.sandbox(&checkpoint.sandbox_id);
+        let runs_sandbox = |node: &Vec<u8>| {
+            let is_target = |moving: &v1::Relocation| moving.node_id == *node;
+            sandbox.is_some_and(|sandbox| {
+                sandbox.node_id == *node || sandbox.relocation().is_some_and(is_target)
+            })
+        };
+        let is_dependable = |node: &&Vec<u8>| self.stays(node) && !is_unreachable(node);
+        let dependable = checkpoint.holders.iter().filter(is_dependable).count();
+        let is_safe = dependable >= COPIES || checkpoint.in_bucket;
+        for node in checkpoint.holders.iter().filter(|node| !runs_sandbox(node)) {
+            let is_removed = self.node_record(node).is_none();
+            if is_removed || dependable > COPIES || (is_safe && !self.stays(node)) {
+                surplus.push(node);
+            }
+        }
+        surplus
+    }
+
+    /// Counts the checkpoints whose only copy is on a node that leaves, and that another can take.
+    pub(crate) fn copies_to_rescue(&self, id: NodeId) -> usize {
+        let needs_rescue = |checkpoint: &&Checkpoint| {
+            !checkpoint.in_bucket
+                && !checkpoint.holders.iter().any(|node| self.stays(node))
+                && self.is_worth_copying(checkpoint)
+                && !self.peers(checkpoint).is_empty()
+        };
+        self.checkpoints.on_node(id).filter(needs_rescue).count()
+    }
+
+    /// Returns whether removing a node's machine could lose a checkpoint. Of several empty nodes
+    /// with the only copies, the first one is kept.
+    pub(crate) fn has_last_copy(&self, id: NodeId) -> bool {
+        let outlasts = |other: NodeId| {
+            let is_busy = self.sandboxes.on_node(other).next().is_some();
+            other != id && self.stays(other.as_bytes()) && (is_busy || other < id)
+        };
+        self.checkpoints.on_node(id).any(|checkpoint| {
+            let holders = checkpoint.holders.iter();
+            let mut holders = holders.filter_map(|node| NodeId::try_from(node.as_slice()).ok());
+            let is_source = |sandbox| source_ids(sandbox).contains(&checkpoint.id);
+            let matters = self.is_worth_copying(checkpoint)
+                || self.sandbox(&checkpoint.sandbox_id).is_some_and(is_source);
+            matters && !checkpoint.in_bucket && !holders.any(outlasts)
+        })
+    }
+}
+
+fn may_hold(record: &NodeRecord, checkpoint: &Checkpoint, needed_mib: u64) -> bool {
+    let is_able = |node: &v1::Node| {
+        let is_open = !node.cordoned && !node.released && !node.embedded;
+        is_open
+            && keeps_checkpoints(node)
+            && !checkpoint.holders.contains(&node.id)
+            && free_disk_mib(node) >= needed_mib
+    };
+    checkpoint.state() == CheckpointState::Ready
+        && is_ready(record)
+        && record.node.as_ref().is_some_and(is_able)
+}
+
+fn free_disk_mib(node: &v1::Node) -> u64 {
+    limits_of(node).minus(reserved_of(node)).disk_mib
+}

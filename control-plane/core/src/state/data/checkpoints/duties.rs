@@ -1,0 +1,125 @@
+//! A node's view of checkpoints: its duties, and the keys and peers that they entitle it to.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use towline_proto::ids::NodeId;
+use towline_proto::v1::{self, Checkpoint, CheckpointKind, OnNodeLoss};
+
+use super::{checkpoint_id, is_complete, is_pending, no_checkpoint, nodes_of};
+use crate::refusal::Refusal;
+use crate::state::State;
+use crate::state::data::storage::source_ids;
+use crate::state::fleet::nodes::{is_declared_lost, is_ready};
+
+/// A checkpoint that a node may work on.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Opened {
+    /// The record.
+    pub checkpoint: Checkpoint,
+    /// The lineages whose keys the node may have. A node that only keeps a copy gets none.
+    pub keyed_lineages: Vec<Vec<u8>>,
+    /// The other nodes with a copy, those that respond first.
+    pub holders: Vec<NodeId>,
+}
+
+impl State {
+    /// Returns all checkpoints that a node must take, fetch or keep.
+    pub fn checkpoint_duties(&self, node: NodeId) -> v1::CheckpointDuties {
+        let sandboxes = self.sandboxes.on_node(node).filter_map(|id| self.sandbox(id.as_bytes()));
+        let sources = sandboxes.flat_map(source_ids).filter_map(|id| self.checkpoints.find(id));
+        let all = self.checkpoints.on_node(node).chain(sources);
+        let all: BTreeMap<_, _> = all.map(|checkpoint| (&checkpoint.id, checkpoint)).collect();
+        let node = node.to_vec();
+        let mut duties = v1::CheckpointDuties::default();
+        for checkpoint in all.into_values() {
+            if is_pending(checkpoint) {
+                duties.take.push(self.order_for(checkpoint));
+                continue;
+            }
+            let is_ready = self.is_kept_ready(checkpoint, &node);
+            duties.hold.push(v1::CheckpointCopy {
+                checkpoint_id: checkpoint.id.clone(),
+                parts: checkpoint.parts.clone(),
+                fetch: checkpoint.fetchers.contains(&node),
+                ready_for: if is_ready { checkpoint.sandbox_id.clone() } else { Vec::new() },
+            });
+        }
+        duties
+    }
+
+    fn order_for(&self, checkpoint: &Checkpoint) -> v1::CheckpointOrder {
+        let parent = |lineage: Vec<u8>| {
+            let newest_first = self.checkpoints.of_subject(&checkpoint.sandbox_id).rev();
+            let held = newest_first.filter(|other| other.holders.contains(&checkpoint.node_id));
+            held.flat_map(|other| &other.parts).find(|part| part.lineage == lineage).cloned()
+        };
+        v1::CheckpointOrder {
+            checkpoint_id: checkpoint.id.clone(),
+            sandbox_id: checkpoint.sandbox_id.clone(),
+            epoch: checkpoint.epoch,
+            stopped: checkpoint.stopped_generation != 0,
+            // An upload would lengthen a move's downtime.
+            to_bucket: checkpoint.kind() != CheckpointKind::Move,
+            parents: lineages_of_order(checkpoint).into_iter().filter_map(parent).collect(),
+        }
+    }
+
+    /// Returns whether a node keeps a disk file with this checkpoint, to start its sandbox quickly.
+    fn is_kept_ready(&self, checkpoint: &Checkpoint, node: &Vec<u8>) -> bool {
+        let Some(sandbox) = self.sandbox(&checkpoint.sandbox_id) else { return false };
+        if sandbox.node_id == *node {
+            return is_complete(checkpoint) && source_ids(sandbox).contains(&checkpoint.id);
+        }
+        let is_target = sandbox.relocation().is_some_and(|moving| moving.node_id == *node);
+        let policy = sandbox.spec.as_ref().map(v1::SandboxSpec::on_node_loss);
+        let is_there =
+            |other: &&Checkpoint| other.holders.contains(node) || other.fetchers.contains(node);
+        (is_target || policy == Some(OnNodeLoss::Restore))
+            && self.history_of(sandbox).find(is_there).is_some_and(|new| new.id == checkpoint.id)
+    }
+
+    /// Returns a checkpoint for a node that has a duty for it, or that has its sandbox.
+    pub fn open_checkpoint(&self, node: NodeId, id: &[u8]) -> Result<Opened, Refusal> {
+        let id = checkpoint_id(id)?;
+        let has_sandbox = |checkpoint: &Checkpoint| {
+            let sandbox = self.sandbox(&checkpoint.sandbox_id);
+            sandbox.is_some_and(|sandbox| sandbox.node_id == node.as_bytes())
+        };
+        let may_open = |checkpoint: &&Checkpoint| {
+            has_sandbox(checkpoint) || nodes_of(checkpoint).any(|other| other == node)
+        };
+        let found = self.checkpoints.get(id).filter(may_open);
+        let checkpoint = found.ok_or_else(|| no_checkpoint(&id.to_string()))?;
+        let keyed_lineages = if is_pending(checkpoint) {
+            lineages_of_order(checkpoint)
+        } else if has_sandbox(checkpoint) || self.is_kept_ready(checkpoint, &node.to_vec()) {
+            checkpoint.parts.iter().map(|part| part.lineage.clone()).collect()
+        } else {
+            Vec::new()
+        };
+        let exists =
+            |other: &NodeId| self.nodes.get(*other).is_some_and(|found| !is_declared_lost(found));
+        let holders = checkpoint.holders.iter();
+        let holders = holders.filter_map(|holder| NodeId::try_from(holder.as_slice()).ok());
+        let mut holders: Vec<_> = holders.filter(|holder| *holder != node).filter(exists).collect();
+        holders.sort_by_key(|holder| !self.nodes.get(*holder).is_some_and(is_ready));
+        Ok(Opened { checkpoint: checkpoint.clone(), keyed_lineages, holders })
+    }
+
+    /// Returns the manifests of all checkpoints in these lineages.
+    pub fn bucket_roots(&self, lineages: &[Vec<u8>]) -> v1::ListBucketRootsResponse {
+        let wanted: BTreeSet<&Vec<u8>> = lineages.iter().collect();
+        let parts = self.checkpoints.after(None).flat_map(|checkpoint| &checkpoint.parts);
+        let windows = self.forgotten.iter().map(|window| window.until_ms);
+        v1::ListBucketRootsResponse {
+            parts: parts.filter(|part| wanted.contains(&part.lineage)).cloned().collect(),
+            forgotten_until_ms: windows.max().unwrap_or(0),
+        }
+    }
+}
+
+fn lineages_of_order(checkpoint: &Checkpoint) -> Vec<Vec<u8>> {
+    let mounts = checkpoint.spec.iter().flat_map(v1::SandboxSpec::disk_mounts);
+    let named = mounts.map(|mount| mount.disk_id.clone());
+    std::iter::once(checkpoint.sandbox_id.clone()).chain(named).collect()
+}

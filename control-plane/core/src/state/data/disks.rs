@@ -1,0 +1,313 @@
+//! Named disks. A disk is a range of its sandbox's disk file, so it moves with that sandbox. Its
+//! stored content is that range of the writer's newest checkpoint.
+//!
+//! Invariant: a disk has at most one writer, whose record exists.
+
+use std::collections::BTreeMap;
+
+use towline_proto::ids::DiskId;
+use towline_proto::limits::{DISK_MIB_MAX, DISK_MIB_MIN, DISKS_MAX};
+use towline_proto::remedy::Remedy;
+use towline_proto::v1::{self, Checkpoint, CheckpointKind, CheckpointState, Disk};
+
+use super::storage::{check_name, id_bytes, mounts_of, name_of};
+use crate::capacity::resources::amount;
+use crate::refusal::{Refusal, RefusalKind};
+use crate::state::table::Table;
+use crate::state::tenants::quotas::Usage;
+use crate::state::workloads::sandboxes::sandbox_id;
+use crate::state::{ApplyResult, Changes, State};
+
+/// The records of named disks.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Disks {
+    pub(crate) by_id: Table<DiskId, Disk>,
+    by_name: BTreeMap<String, BTreeMap<String, DiskId>>,
+}
+
+impl Disks {
+    /// Looks up a disk by id.
+    pub fn get(&self, id: DiskId) -> Option<&Disk> {
+        self.by_id.get(&id)
+    }
+
+    /// Looks up a disk by name.
+    pub fn named(&self, project: &str, name: &str) -> Option<&Disk> {
+        self.get(*self.by_name.get(project)?.get(name)?)
+    }
+
+    /// Iterates over the disks, oldest first.
+    pub fn iter(&self) -> impl Iterator<Item = &Disk> {
+        self.by_id.values()
+    }
+
+    /// Looks up a disk by the bytes of its id.
+    pub(crate) fn find(&self, id: &[u8]) -> Option<&Disk> {
+        self.get(DiskId::try_from(id).ok()?)
+    }
+
+    pub(crate) fn of_project(&self, project: &str) -> impl Iterator<Item = &Disk> {
+        let ids = self.by_name.get(project).into_iter().flat_map(BTreeMap::values);
+        ids.filter_map(|id| self.get(*id))
+    }
+
+    /// Inserts a record and indexes it.
+    pub(crate) fn insert(&mut self, disk: Disk) -> Result<(), Refusal> {
+        let id = disk_id(&disk.id)?;
+        self.by_name.entry(disk.project.clone()).or_default().insert(disk.name.clone(), id);
+        self.by_id.insert(id, disk);
+        Ok(())
+    }
+
+    /// Leaves the disks that a removed user has created to the operators.
+    pub(in crate::state) fn disown(&mut self, user: &str) {
+        let created = self.by_id.iter().filter(|(_, disk)| disk.owner == user);
+        for id in created.map(|(id, _)| *id).collect::<Vec<_>>() {
+            if let Some(disk) = self.by_id.get_mut(&id) {
+                disk.owner.clear();
+            }
+        }
+    }
+
+    fn remove(&mut self, id: DiskId) {
+        let Some(disk) = self.by_id.remove(&id) else { return };
+        let Some(names) = self.by_name.get_mut(&disk.project) else { return };
+        names.remove(&disk.name);
+        if names.is_empty() {
+            self.by_name.remove(&disk.project);
+        }
+    }
+
+    fn find_mut(&mut self, id: &[u8]) -> Option<&mut Disk> {
+        self.by_id.get_mut(&DiskId::try_from(id).ok()?)
+    }
+}
+
+impl State {
+    pub(in crate::state) fn create_disk(&mut self, wanted: &Disk) -> Result<ApplyResult, Refusal> {
+        let Disk { name, project, .. } = wanted;
+        check_name("disk", name, DiskId::PREFIX)?;
+        if !(DISK_MIB_MIN..=DISK_MIB_MAX).contains(&wanted.size_mib) {
+            let (least, most) = (amount(DISK_MIB_MIN), amount(DISK_MIB_MAX));
+            return Err(Refusal::invalid(format!("a named disk has a size of {least} to {most}")));
+        }
+        if !self.projects.by_name.contains_key(project) {
+            let refusal = Refusal::not_found(format!("no project `{project}`"));
+            return Err(refusal.with_remedy(Remedy::ListProjects));
+        }
+        if self.disks.named(project, name).is_some() {
+            let message = format!("disk `{name}` exists: remove it or choose another name");
+            return Err(Refusal::new(RefusalKind::AlreadyExists, message));
+        }
+        if self.disks.of_project(project).count() >= DISKS_MAX {
+            let message = format!(
+                "project `{project}` has {DISKS_MAX} disks, which is the limit: remove one"
+            );
+            return Err(Refusal::new(RefusalKind::Exhausted, message));
+        }
+        self.within_quota(project, Usage::disk(wanted.size_mib))?;
+        self.revision += 1;
+        let disk = Disk {
+            id: id_bytes(self.now_ms, self.revision),
+            name: name.clone(),
+            project: project.clone(),
+            owner: wanted.owner.clone(),
+            size_mib: wanted.size_mib,
+            created_ms: self.now_ms,
+            ..Disk::default()
+        };
+        self.disks.insert(disk.clone())?;
+        Ok(ApplyResult::Disk(Box::new(disk)))
+    }
+
+    pub(in crate::state) fn delete_disk(
+        &mut self,
+        id: &[u8],
+        owner: &str,
+        changes: &mut Changes,
+    ) -> Result<ApplyResult, Refusal> {
+        let id = disk_id(id)?;
+        let is_visible =
+            |disk: &&Disk| owner.is_empty() || self.projects.of_user(owner) == disk.project;
+        let disk = self.disks.get(id).filter(is_visible).ok_or_else(|| no_disk(&id.to_string()))?;
+        let name = &disk.name;
+        if !owner.is_empty() && disk.owner != owner {
+            return Err(Refusal::forbidden(format!(
+                "disk `{name}` was created by another user: ask them or an operator to remove it"
+            )));
+        }
+        if let Some(user) = self.mounters(disk).next() {
+            let message =
+                format!("`{}` has disk `{name}` mounted: remove that sandbox first", name_of(user));
+            return Err(Refusal::in_use(message));
+        }
+        // A writer that is being removed no longer has to save the disk.
+        let writer = sandbox_id(&disk.writer_id).ok();
+        self.disks.remove(id);
+        self.revision += 1;
+        if let Some(writer) = writer {
+            self.renew_desired(writer, changes);
+        }
+        self.prune_subject(id.as_bytes(), changes);
+        Ok(ApplyResult::Nothing)
+    }
+
+    /// Returns a disk as the API shows it.
+    pub fn disk_view(&self, disk: &Disk) -> Disk {
+        let clones = self.mounters(disk).filter(|sandbox| sandbox.id != disk.writer_id).count();
+        Disk {
+            writer_name: self.sandbox(&disk.writer_id).map_or("", name_of).to_owned(),
+            clones: u32::try_from(clones).unwrap_or(u32::MAX),
+            ..disk.clone()
+        }
+    }
+
+    /// Iterates over the sandboxes that have a disk or a clone of it, unless they are being deleted.
+    fn mounters(&self, disk: &Disk) -> impl Iterator<Item = &v1::Sandbox> {
+        let all = self.sandboxes.with_storage().filter_map(|(_, record)| record.sandbox.as_ref());
+        all.filter(|sandbox| {
+            !sandbox.is_deleted() && mounts_of(sandbox).iter().any(|mount| mount.disk_id == disk.id)
+        })
+    }
+
+    pub(in crate::state) fn is_writer(&self, sandbox: &[u8], disk: &[u8]) -> bool {
+        self.disks.find(disk).is_some_and(|disk| disk.writer_id == sandbox)
+    }
+
+    /// Returns whether a sandbox is the writer of any disk.
+    pub(crate) fn writes_disks(&self, sandbox: &v1::Sandbox) -> bool {
+        mounts_of(sandbox).iter().any(|mount| self.is_writer(&sandbox.id, &mount.disk_id))
+    }
+
+    /// Refuses a mount for writing if the disk has a writer.
+    pub(in crate::state) fn check_no_writer(&self, mount: &v1::DiskMount) -> Result<(), Refusal> {
+        if mount.clone {
+            return Ok(());
+        }
+        let disk = self.disks.find(&mount.disk_id).ok_or_else(|| no_disk(&mount.name))?;
+        let Some(writer) = self.sandbox(&disk.writer_id) else { return Ok(()) };
+        let next_step = match writer.is_deleted() {
+            true => "wait until its removal has saved the disk",
+            false => "remove that sandbox",
+        };
+        Err(Refusal::in_use(format!(
+            "`{}` is the writer of disk `{}`: {next_step}, or mount a clone",
+            name_of(writer),
+            disk.name
+        ))
+        .with_remedy(Remedy::CloneDisk { disk: disk.name.clone() }))
+    }
+
+    /// Makes a new sandbox the writer of the disks that it does not clone.
+    pub(in crate::state) fn claim_disks(&mut self, sandbox: &v1::Sandbox) {
+        for mount in mounts_of(sandbox).iter().filter(|mount| !mount.clone) {
+            let disk = self.disks.find_mut(&mount.disk_id);
+            if let Some(disk) = disk.filter(|disk| disk.writer_id.is_empty()) {
+                disk.writer_id.clone_from(&sandbox.id);
+            }
+        }
+    }
+
+    pub(in crate::state) fn release_disks(&mut self, sandbox: &v1::Sandbox) {
+        for mount in mounts_of(sandbox) {
+            let disk = self.disks.find_mut(&mount.disk_id);
+            if let Some(disk) = disk.filter(|disk| disk.writer_id == sandbox.id) {
+                disk.writer_id.clear();
+            }
+        }
+    }
+
+    /// Returns whether a sandbox is still the writer of disks that it must give up, because its owner
+    /// has moved to another project.
+    pub(crate) fn must_release_disks(&self, sandbox: &v1::Sandbox) -> bool {
+        let mounts = mounts_of(sandbox).iter();
+        let mut written = mounts.filter(|mount| self.is_writer(&sandbox.id, &mount.disk_id));
+        // A release that has begun is finished even if the owner returns.
+        written.any(|mount| mount.clone || self.has_moved_away(&sandbox.owner, &sandbox.project))
+    }
+
+    /// Turns a writer's mounts into clones, and orders the checkpoint that saves its disks a last time.
+    pub(in crate::state) fn begin_release(
+        &mut self,
+        id: &[u8],
+        changes: &mut Changes,
+    ) -> Result<ApplyResult, Refusal> {
+        let (id, record) = self.sandboxes.owned(id, "")?;
+        if !record.sandbox.as_ref().is_some_and(|sandbox| self.must_release_disks(sandbox)) {
+            return Err(Refusal::precondition(format!("{id} keeps its named disks")));
+        }
+        self.revision += 1;
+        if let Some(sandbox) = self.sandboxes.sandbox_mut(id) {
+            let storage = sandbox.spec.iter_mut().flat_map(|spec| &mut spec.storage);
+            storage.flat_map(|storage| &mut storage.disks).for_each(|mount| mount.clone = true);
+            sandbox.revision = self.revision;
+        }
+        changes.sandboxes.insert(id);
+        self.order(id, CheckpointKind::Automatic, "", changes);
+        Ok(ApplyResult::Nothing)
+    }
+
+    /// Ends a release. A ready checkpoint that has a mount as a clone was ordered after it began.
+    pub(in crate::state) fn release_cloned_disks(&mut self, checkpoint_id: &[u8]) {
+        let Some(checkpoint) = self.checkpoints.find(checkpoint_id) else { return };
+        let mounts = checkpoint.spec.iter().flat_map(v1::SandboxSpec::disk_mounts);
+        for mount in mounts.filter(|mount| mount.clone) {
+            let disk = self.disks.find_mut(&mount.disk_id);
+            if let Some(disk) = disk.filter(|disk| disk.writer_id == checkpoint.sandbox_id) {
+                disk.writer_id.clear();
+            }
+        }
+    }
+
+    /// Returns the content for a new mount: the newest that is not lost, else the newest, so that
+    /// the start fails instead of getting an empty disk.
+    pub(in crate::state) fn content_of_disk(&self, id: &[u8]) -> Option<&Checkpoint> {
+        let newest_first = || self.checkpoints.of_subject(id).rev();
+        newest_first().find(|content| self.survives(content, &[])).or_else(|| newest_first().next())
+    }
+
+    /// Makes the parts of a writer's ready checkpoint the content of its disks.
+    pub(in crate::state) fn save_named_disks(&mut self, id: &[u8], changes: &mut Changes) {
+        let Some(checkpoint) = self.checkpoints.find(id).cloned() else { return };
+        let isolation = checkpoint.spec.as_ref().map_or(0, |spec| spec.isolation);
+        for part in &checkpoint.parts {
+            let disk = self.disks.find_mut(&part.disk_id).filter(|disk| {
+                disk.writer_id == checkpoint.sandbox_id && disk.saved_ms <= checkpoint.captured_ms
+            });
+            let Some(disk) = disk else { continue };
+            disk.saved_ms = checkpoint.captured_ms;
+            disk.stored_bytes = part.stored_bytes;
+            let before = self.checkpoints.find(&disk.checkpoint_id);
+            let is_same = |old: &v1::CheckpointPart| old.manifest == part.manifest;
+            if before.is_some_and(|before| before.parts.iter().all(is_same)) {
+                continue;
+            }
+            self.revision += 1;
+            let content = Checkpoint {
+                id: id_bytes(self.now_ms, self.revision),
+                project: checkpoint.project.clone(),
+                kind: CheckpointKind::Disk.into(),
+                state: CheckpointState::Ready.into(),
+                captured_ms: checkpoint.captured_ms,
+                spec: Some(v1::SandboxSpec { isolation, ..Default::default() }),
+                parts: vec![part.clone()],
+                holders: checkpoint.holders.clone(),
+                in_bucket: checkpoint.in_bucket,
+                ..Checkpoint::default()
+            };
+            let content_id = content.id.clone();
+            disk.checkpoint_id.clone_from(&content_id);
+            self.add_checkpoint(content, changes);
+            self.request_second_copy(&content_id, changes);
+            self.prune_subject(&part.disk_id, changes);
+        }
+    }
+}
+
+fn disk_id(bytes: &[u8]) -> Result<DiskId, Refusal> {
+    DiskId::try_from(bytes).map_err(|error| Refusal::invalid(format!("disk id: {error}")))
+}
+
+pub(crate) fn no_disk(name: &str) -> Refusal {
+    Refusal::not_found(format!("no disk `{name}`")).with_remedy(Remedy::ListDisks)
+}

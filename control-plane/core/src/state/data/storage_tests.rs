@@ -1,0 +1,260 @@
+//! Tests of the rules for checkpoints and named disks. The simulator covers faults and races.
+
+use towline_proto::ids::NodeId;
+use towline_proto::v1::Phase;
+use towline_proto::v1::report_checkpoint_request::Outcome;
+use towline_proto::v1::{CheckpointPart, Command, CommandBatch, SandboxSpec, command};
+
+use super::*;
+use crate::invariants;
+
+const NODES: [[u8; 16]; 2] = [[1; 16], [2; 16]];
+const SANDBOX: [u8; 16] = [100; 16];
+const MIB: u64 = 1 << 20;
+
+/// Two nodes, which do at once whatever they are told.
+struct Cluster(State);
+
+impl Cluster {
+    fn new() -> Self {
+        let mut cluster = Self(State::default());
+        cluster.apply(command::What::InitCluster("test".into())).unwrap();
+        for id in NODES {
+            let node = v1::RegisterNode {
+                name: format!("n{}", id[0]),
+                capacity: Some(v1::Capacity { cpus: 16, memory_mib: 4096, disk_mib: 40_960 }),
+                features: vec![NodeFeature::Checkpoints.into()],
+                ..Default::default()
+            };
+            let register = v1::RegisterNodeCommand { id: id.to_vec(), node: Some(node) };
+            cluster.apply(command::What::RegisterNode(register)).unwrap();
+        }
+        cluster
+    }
+
+    fn apply(&mut self, what: command::What) -> Result<ApplyResult, Refusal> {
+        let commands = vec![Command { idempotency: None, what: Some(what) }];
+        let batch =
+            CommandBatch { version: 24, now_ms: self.0.now_ms + 1, commands, audit: vec![] };
+        let (mut results, _) = self.0.apply(&batch);
+        invariants::check(&self.0).unwrap();
+        results.remove(0)
+    }
+
+    fn storage(&mut self, what: What) -> Result<ApplyResult, Refusal> {
+        self.apply(command::What::Storage(v1::StorageCommand {
+            owner: String::new(),
+            what: Some(what),
+        }))
+    }
+
+    fn create(&mut self, id: [u8; 16], storage: v1::StorageSpec) -> Result<ApplyResult, Refusal> {
+        let source = Some(v1::image_ref::Source::Local(v1::LocalImage::default()));
+        let mut spec = SandboxSpec {
+            image: Some(v1::ImageRef { source }),
+            shape: Some(v1::Shape { cpus: 1, memory_mib: 512, disk_mib: 0, processes_max: 0 }),
+            storage: Some(Box::new(storage)),
+            ..Default::default()
+        };
+        self.0.resolve_storage("default", "ada", &mut spec)?;
+        self.apply(command::What::CreateSandbox(v1::CreateSandboxCommand {
+            id: id.to_vec(),
+            project: "default".into(),
+            owner: "ada".into(),
+            spec: Some(spec),
+            node_id: NODES[0].to_vec(),
+        }))
+    }
+
+    fn sandbox(&self) -> &v1::Sandbox {
+        self.0.sandbox(&SANDBOX).unwrap()
+    }
+
+    fn on_node(&self) -> v1::DesiredSandbox {
+        let record = self.0.sandboxes.get(SandboxId::from_bytes(SANDBOX)).unwrap();
+        self.0.desired_on_node(record).unwrap()
+    }
+
+    fn observe(&mut self, phase: Phase) {
+        let observed = vec![v1::Observed {
+            sandbox_id: SANDBOX.to_vec(),
+            epoch: self.sandbox().epoch,
+            generation: self.sandbox().generation,
+            phase: phase.into(),
+            driver: "process".into(),
+            ..Default::default()
+        }];
+        let report =
+            v1::ReportObservedCommand { node_id: NODES[0].to_vec(), node_epoch: 1, observed };
+        self.apply(command::What::ReportObserved(report)).unwrap();
+    }
+
+    fn report(&mut self, node: &str, id: &[u8], outcome: Outcome) -> Result<ApplyResult, Refusal> {
+        let report =
+            v1::ReportCheckpointRequest { checkpoint_id: id.to_vec(), outcome: Some(outcome) };
+        self.storage(What::Report(v1::ReportCheckpointCommand {
+            node: node.into(),
+            report: Some(report),
+        }))
+    }
+
+    /// Completes the pending checkpoint and all copies. Each part has `content` MiB, and adds one.
+    fn take(&mut self, content: u8) -> Vec<u8> {
+        let order = self.0.checkpoint_duties(NodeId::from_bytes(NODES[0])).take.remove(0);
+        let stored_bytes = u64::from(content) * MIB;
+        let part = |disk_id: &[u8], lineage: &[u8]| CheckpointPart {
+            disk_id: disk_id.to_vec(),
+            lineage: lineage.to_vec(),
+            manifest: vec![content; 32],
+            stored_bytes,
+            added_bytes: if order.parents.is_empty() { stored_bytes } else { MIB },
+        };
+        let named =
+            mounts_of(self.sandbox()).iter().map(|mount| part(&mount.disk_id, &mount.disk_id));
+        let parts = std::iter::once(part(&[], &SANDBOX)).chain(named).collect();
+        let taken = v1::CheckpointTaken { parts, ..Default::default() };
+        self.report("n1", &order.checkpoint_id, Outcome::Taken(taken)).unwrap();
+        let copies = self.0.checkpoint_duties(NodeId::from_bytes(NODES[1])).hold;
+        for copy in copies.iter().filter(|copy| copy.fetch) {
+            self.report("n2", &copy.checkpoint_id, Outcome::Held(true)).unwrap();
+        }
+        order.checkpoint_id
+    }
+
+    fn order(&mut self, kind: CheckpointKind) {
+        let order = v1::OrderCheckpointCommand {
+            sandbox_id: SANDBOX.to_vec(),
+            kind: kind.into(),
+            name: String::new(),
+        };
+        self.storage(What::Order(order)).unwrap();
+    }
+
+    fn checkpoint(&mut self, kind: CheckpointKind, content: u8) -> Vec<u8> {
+        self.order(kind);
+        self.take(content)
+    }
+
+    fn remove(&mut self) {
+        let set = v1::SetDesiredCommand {
+            id: SANDBOX.to_vec(),
+            desired: Desired::Deleted.into(),
+            ..Default::default()
+        };
+        self.apply(command::What::SetDesired(set)).unwrap();
+    }
+}
+
+fn periodic() -> Cluster {
+    let mut cluster = Cluster::new();
+    cluster
+        .create(SANDBOX, v1::StorageSpec { checkpoint_every_s: 30, ..Default::default() })
+        .unwrap();
+    cluster.observe(Phase::Running);
+    cluster
+}
+
+fn mounting(path: &str, clone: bool) -> v1::StorageSpec {
+    let mount =
+        v1::DiskMount { name: "data".into(), path: path.into(), clone, ..Default::default() };
+    v1::StorageSpec { disks: vec![mount], ..Default::default() }
+}
+
+fn with_disk() -> Cluster {
+    let mut cluster = Cluster::new();
+    let disk = v1::Disk {
+        name: "data".into(),
+        project: "default".into(),
+        size_mib: 64,
+        ..Default::default()
+    };
+    cluster.storage(What::CreateDisk(disk)).unwrap();
+    cluster
+}
+
+#[test]
+fn automatic_checkpoints_and_their_charge_stay_bounded_and_go_with_the_sandbox() {
+    let mut cluster = periodic();
+    let manual = cluster.checkpoint(CheckpointKind::Manual, 10);
+    for _ in 0..100 {
+        cluster.checkpoint(CheckpointKind::Automatic, 10);
+    }
+    assert_eq!(cluster.0.checkpoints.len(), 3);
+    assert_eq!(cluster.0.checkpoints.disk_mib("default"), 21);
+    cluster.remove();
+    cluster.observe(Phase::Gone);
+    assert_eq!(cluster.0.checkpoints.disk_mib("default"), 10);
+    cluster.storage(What::DeleteCheckpoint(manual)).unwrap();
+    assert_eq!(cluster.0.checkpoints, crate::state::data::checkpoints::Checkpoints::default());
+}
+
+#[test]
+fn a_recovery_after_a_restore_never_returns_to_the_abandoned_disk() {
+    let mut cluster = periodic();
+    let restore_id = cluster.checkpoint(CheckpointKind::Manual, 1);
+    cluster.checkpoint(CheckpointKind::Manual, 2);
+    let restore = v1::RelocateCommand {
+        id: SANDBOX.to_vec(),
+        expect_epoch: 1,
+        restore_id,
+        ..Default::default()
+    };
+    cluster.storage(What::Relocate(restore)).unwrap();
+    assert_eq!(cluster.on_node().desired(), Desired::Stopped);
+    cluster.observe(Phase::Stopped);
+    let replaced = cluster.take(3);
+    assert_eq!((cluster.on_node().desired(), cluster.sandbox().epoch), (Desired::Running, 2));
+    assert_eq!(
+        cluster.0.checkpoints.find(&replaced).unwrap().kind(),
+        CheckpointKind::BeforeRestore
+    );
+    let newest = cluster.0.newest_off_node(cluster.sandbox()).unwrap();
+    assert_eq!(newest.parts[0].manifest, [1; 32]);
+    assert_eq!(source_ids(cluster.sandbox()), std::slice::from_ref(&newest.id));
+    cluster.storage(What::DeleteCheckpoint(newest.id.clone())).unwrap_err();
+}
+
+#[test]
+fn a_node_cannot_claim_another_lineage_or_another_nodes_order() {
+    let mut cluster = periodic();
+    cluster.order(CheckpointKind::Manual);
+    let id = cluster.0.checkpoints.after(None).next().unwrap().id.clone();
+    let taken = |lineage: [u8; 16]| {
+        let part = CheckpointPart {
+            lineage: lineage.to_vec(),
+            manifest: vec![0; 32],
+            ..Default::default()
+        };
+        Outcome::Taken(v1::CheckpointTaken { parts: vec![part], ..Default::default() })
+    };
+    cluster.report("n1", &id, taken([7; 16])).unwrap_err();
+    cluster.report("n2", &id, taken(SANDBOX)).unwrap_err();
+    cluster.report("n1", &id, taken(SANDBOX)).unwrap();
+}
+
+#[test]
+fn a_writer_is_removed_only_after_its_disk_is_saved() {
+    let mut cluster = with_disk();
+    cluster.create(SANDBOX, mounting("/data", false)).unwrap();
+    cluster.observe(Phase::Running);
+    cluster.remove();
+    assert_eq!(cluster.on_node().desired(), Desired::Stopped);
+    cluster.observe(Phase::Stopped);
+    cluster.create([101; 16], mounting("/data", false)).unwrap_err();
+    assert_eq!(cluster.on_node().desired(), Desired::Stopped);
+    cluster.take(5);
+    assert_eq!(cluster.on_node().desired(), Desired::Deleted);
+    cluster.observe(Phase::Gone);
+    cluster.create([101; 16], mounting("/other", false)).unwrap();
+    let source = &source_ids(cluster.0.sandbox(&[101; 16]).unwrap())[0];
+    assert_eq!(cluster.0.checkpoints.find(source).unwrap().parts[0].manifest, [5; 32]);
+}
+
+#[test]
+fn a_mount_needs_a_plain_path_of_its_own() {
+    let mut cluster = with_disk();
+    for path in ["", "/", "data", "/data/", "/a//b", "/a/../b", "/dev/x", "/run", "/a\nb"] {
+        assert!(cluster.create(SANDBOX, mounting(path, true)).is_err(), "{path:?}");
+    }
+    cluster.create(SANDBOX, mounting("/devices", true)).unwrap();
+}

@@ -1,0 +1,7 @@
+//! Nodes and pools, and the sandboxes that must leave a node.
+
+pub mod draining;
+pub mod labels;
+pub mod nodes;
+pub mod pools;
+pub mod replacing;

@@ -1,0 +1,15 @@
+//! Projects and users, their credentials, and their limits.
+
+pub mod access;
+mod membership;
+pub mod policies;
+pub mod projects;
+pub mod quotas;
+mod removed_users;
+pub mod scoped_tokens;
+pub mod sessions;
+mod sign_ons;
+pub mod tokens;
+mod transfers;
+mod users;
+pub(crate) mod visibility;
