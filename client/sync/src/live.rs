@@ -4,6 +4,8 @@
 //! written are deferred until the folder is idle or the next barrier. Only a barrier wakes a sandbox
 //! that sleeps; edits wait until something else does.
 
+mod retry;
+
 use std::collections::VecDeque;
 use std::fmt;
 use std::future::Future;
@@ -20,10 +22,10 @@ use towline_filesync::guard::Held;
 use towline_filesync::tree::{HintSource, Listing, PARTIAL_FILE_TIMEOUT, Parts, Watching};
 use towline_proto::limits::{GUEST_PROTOCOL, VOLUME_PROTOCOL};
 use towline_proto::v1::{FilesOpen, Volume};
-use towline_sdk::human;
 use towline_sdk::network::ReconnectBackoff;
 use towline_streams::{FrameReader, FrameWriter};
 
+use self::retry::RetryState;
 use super::engine::{Direction, Engine, RoundMode, Trust};
 use super::link::{self, Next, Receiver, Sender, SyncError};
 use super::polling::Moment;
@@ -37,22 +39,12 @@ const ATTEMPTS: u32 = 5;
 /// Initial and maximum backoff before a stream is reopened.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
 
-/// A stream that lasted this long resets the backoff.
-const STABLE_STREAM_AGE: Duration = Duration::from_secs(10);
-
-/// Time for which an unreachable sandbox is retried without a pending request. It equals the time
-/// that a foreground command waits.
-const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(12 * 60 * 60);
-
 /// Time for which a sandbox is retried that responds but whose streams keep failing.
 const FAILING_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// Time for which a sandbox is retried that is reported as not running. Its node may be adopting
 /// it.
 const NOT_RUNNING_TIMEOUT: Duration = Duration::from_secs(2 * 60);
-
-/// Shorter outages are not reported.
-const OUTAGE_REPORT_DELAY: Duration = Duration::from_secs(60);
 
 /// The folder counts as idle after this long without a change.
 const IDLE_DELAY: Duration = Duration::from_secs(1);
@@ -457,63 +449,6 @@ fn fail(
         let error = error.take().unwrap_or_else(|| anyhow::anyhow!("another attempt has failed"));
         let context = format!("could not synchronise `{shown}` with the sandbox{outage}");
         request.answer(Err(error.context(context)));
-    }
-}
-
-/// The retry state of a failing stream.
-struct RetryState {
-    times: u32,
-    /// The time of the sandbox's last response.
-    last_response: Instant,
-    /// The start of the current run of failures from a responding peer, and its timeout.
-    failing: Option<(Instant, Duration)>,
-}
-
-impl Default for RetryState {
-    fn default() -> Self {
-        Self { times: 0, last_response: Instant::now(), failing: None }
-    }
-}
-
-impl RetryState {
-    /// Records that the sandbox responded on a stream that lasted this long.
-    fn answered(&mut self, held: Duration) {
-        match held > STABLE_STREAM_AGE {
-            true => *self = Self::default(),
-            false => self.last_response = Instant::now(),
-        }
-    }
-
-    /// Returns whether to retry without a pending request. `timeout` is the timeout if the peer
-    /// responded.
-    fn should_retry(&mut self, now: Instant, timeout: Option<Duration>) -> bool {
-        // A different kind of failure starts its own timeout.
-        let before = self.failing.filter(|(_, before)| Some(*before) == timeout);
-        self.failing = timeout.map(|timeout| before.unwrap_or((now, timeout)));
-        let (since, max) = self.failing.unwrap_or((self.last_response, UNREACHABLE_TIMEOUT));
-        now.duration_since(since) < max
-    }
-
-    /// Counts a failure and returns the backoff.
-    fn next_backoff(&mut self) -> Duration {
-        let pause = BACKOFF.0.saturating_mul(1 << self.times.min(8)).min(BACKOFF.1);
-        self.times += 1;
-        pause
-    }
-
-    /// Returns the duration of the outage, if it is long enough to report.
-    fn outage(&self) -> Option<String> {
-        let outage = self.last_response.elapsed();
-        (outage >= OUTAGE_REPORT_DELAY).then(|| human::duration(outage))
-    }
-
-    /// Returns the progress message for pending requests.
-    fn text(&self) -> String {
-        let what = match self.outage() {
-            Some(outage) => format!("the sandbox has not been reached for {outage}"),
-            None => "the stream broke".to_owned(),
-        };
-        format!("{what}, trying again ({} of {ATTEMPTS})", self.times.clamp(1, ATTEMPTS))
     }
 }
 

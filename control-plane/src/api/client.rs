@@ -1,5 +1,8 @@
 //! The client API: sandboxes, tickets, images, nodes and access.
 
+#[macro_use]
+mod forwarded;
+
 use std::pin::Pin;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -42,6 +45,8 @@ macro_rules! expect {
 
 #[tonic::async_trait]
 impl ControlPlane for Service {
+    forwarded_calls!();
+
     async fn enroll(&self, request: Request<v1::EnrollRequest>) -> Reply<v1::EnrollResponse> {
         self.admit(request.into_inner()).await.map(Response::new)
     }
@@ -63,23 +68,6 @@ impl ControlPlane for Service {
         self.new_token(caller, ask).await.map(Response::new)
     }
 
-    async fn revoke_token(
-        &self,
-        request: Request<v1::RevokeTokenRequest>,
-    ) -> Reply<v1::RevokeTokenResponse> {
-        let answer =
-            self.call(&request, CoreRequest::RevokeToken(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Done => v1::RevokeTokenResponse {})
-    }
-
-    async fn list_tokens(
-        &self,
-        request: Request<v1::ListTokensRequest>,
-    ) -> Reply<v1::ListTokensResponse> {
-        let answer = self.call(&request, CoreRequest::ListTokens).await?;
-        expect!(answer, Answer::Tokens(tokens) => v1::ListTokensResponse { tokens })
-    }
-
     async fn create_scoped_token(
         &self,
         request: Request<v1::CreateScopedTokenRequest>,
@@ -88,59 +76,6 @@ impl ControlPlane for Service {
         let ask = |id, secret_sha256| CoreRequest::CreateScopedToken { request, id, secret_sha256 };
         let v1::CreateTokenResponse { token, token_id } = self.new_token(caller, ask).await?;
         Ok(Response::new(v1::CreateScopedTokenResponse { token, token_id }))
-    }
-
-    async fn revoke_scoped_token(
-        &self,
-        request: Request<v1::RevokeTokenRequest>,
-    ) -> Reply<v1::RevokeTokenResponse> {
-        let answer =
-            self.call(&request, CoreRequest::RevokeScopedToken(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Done => v1::RevokeTokenResponse {})
-    }
-
-    async fn list_scoped_tokens(
-        &self,
-        request: Request<v1::ListScopedTokensRequest>,
-    ) -> Reply<v1::ListScopedTokensResponse> {
-        let answer = self.read(&request, CoreRequest::ListScopedTokens).await?;
-        expect!(answer, Answer::ScopedTokens(tokens) => v1::ListScopedTokensResponse { tokens })
-    }
-
-    async fn sleep_sandbox(&self, request: Request<v1::SleepSandboxRequest>) -> Reply<v1::Sandbox> {
-        let answer =
-            self.call(&request, CoreRequest::SleepSandbox(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
-    }
-
-    async fn wake_sandbox(&self, request: Request<v1::WakeSandboxRequest>) -> Reply<v1::Sandbox> {
-        let answer =
-            self.call(&request, CoreRequest::WakeSandbox(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
-    }
-
-    async fn stop_for_restart(
-        &self,
-        request: Request<v1::RestartStepRequest>,
-    ) -> Reply<v1::Sandbox> {
-        let answer =
-            self.call(&request, CoreRequest::StopForRestart(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
-    }
-
-    async fn boot_sandbox(&self, request: Request<v1::RestartStepRequest>) -> Reply<v1::Sandbox> {
-        let answer =
-            self.call(&request, CoreRequest::BootSandbox(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
-    }
-
-    async fn set_idle_timeout(
-        &self,
-        request: Request<v1::SetIdleTimeoutRequest>,
-    ) -> Reply<v1::Sandbox> {
-        let answer =
-            self.call(&request, CoreRequest::SetIdleTimeout(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
     }
 
     async fn get_ingress(&self, request: Request<v1::GetIngressRequest>) -> Reply<v1::Ingress> {
@@ -153,15 +88,6 @@ impl ControlPlane for Service {
     ) -> Reply<v1::CreateShareResponse> {
         let peer = self.peer(&request)?;
         self.new_share(&peer, request.into_inner()).await.map(Response::new)
-    }
-
-    async fn delete_share(
-        &self,
-        request: Request<v1::DeleteShareRequest>,
-    ) -> Reply<v1::DeleteShareResponse> {
-        let answer =
-            self.call(&request, CoreRequest::DeleteShare(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Done => v1::DeleteShareResponse {})
     }
 
     async fn get_http_url(
@@ -181,23 +107,6 @@ impl ControlPlane for Service {
         Ok(Response::new(v1::CreateSessionResponse {}))
     }
 
-    async fn delete_session(
-        &self,
-        request: Request<v1::DeleteSessionRequest>,
-    ) -> Reply<v1::DeleteSessionResponse> {
-        let answer =
-            self.call(&request, CoreRequest::DeleteSession(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Done => v1::DeleteSessionResponse {})
-    }
-
-    async fn list_access(
-        &self,
-        request: Request<v1::ListAccessRequest>,
-    ) -> Reply<v1::ListAccessResponse> {
-        let answer = self.call(&request, CoreRequest::ListAccess).await?;
-        expect!(answer, Answer::Access(access) => v1::ListAccessResponse { access })
-    }
-
     async fn revoke_access(
         &self,
         request: Request<v1::RevokeAccessRequest>,
@@ -207,15 +116,6 @@ impl ControlPlane for Service {
         let answer =
             self.call(&request, CoreRequest::RevokeAccess(request.get_ref().clone())).await?;
         expect!(answer, Answer::Done => v1::RevokeAccessResponse {})
-    }
-
-    async fn transfer_ownership(
-        &self,
-        request: Request<v1::TransferOwnershipRequest>,
-    ) -> Reply<v1::TransferOwnershipResponse> {
-        let call = CoreRequest::TransferOwnership(request.get_ref().clone());
-        let answer = self.call(&request, call).await?;
-        expect!(answer, Answer::Sandbox(_) | Answer::RunSet(_) => v1::TransferOwnershipResponse {})
     }
 
     async fn create_sandbox(
@@ -266,14 +166,6 @@ impl ControlPlane for Service {
         expect!(answer, Answer::Several(sandboxes) => v1::CreateGangResponse { sandboxes })
     }
 
-    async fn list_projects(
-        &self,
-        request: Request<v1::ListProjectsRequest>,
-    ) -> Reply<v1::ListProjectsResponse> {
-        let answer = self.read(&request, CoreRequest::ListProjects).await?;
-        expect!(answer, Answer::Projects(projects) => v1::ListProjectsResponse { projects })
-    }
-
     async fn select_project(
         &self,
         request: Request<v1::SelectProjectRequest>,
@@ -281,34 +173,6 @@ impl ControlPlane for Service {
         let select = CoreRequest::SelectProject(request.get_ref().name.clone());
         let answer = self.call(&request, select).await?;
         expect!(answer, Answer::SelectedProject(selected) => selected)
-    }
-
-    async fn get_own_project(
-        &self,
-        request: Request<v1::GetOwnProjectRequest>,
-    ) -> Reply<v1::Project> {
-        let answer = self.read(&request, CoreRequest::GetOwnProject).await?;
-        expect!(answer, Answer::Project(project) => project)
-    }
-
-    async fn list_offers(
-        &self,
-        request: Request<v1::ListOffersRequest>,
-    ) -> Reply<v1::ListOffersResponse> {
-        let answer =
-            self.call(&request, CoreRequest::ListOffers(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Offers(offers) => v1::ListOffersResponse { offers })
-    }
-
-    async fn set_quota(&self, request: Request<v1::SetQuotaRequest>) -> Reply<v1::Project> {
-        let answer = self.call(&request, CoreRequest::SetQuota(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Project(project) => project)
-    }
-
-    async fn get_resource(&self, request: Request<v1::ResourceId>) -> Reply<v1::Resource> {
-        let answer =
-            self.call(&request, CoreRequest::GetResource(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Resource(resource) => *resource)
     }
 
     async fn list_resources(
@@ -328,44 +192,11 @@ impl ControlPlane for Service {
         expect!(answer, Answer::Resource(resource) => *resource)
     }
 
-    async fn delete_resource(
-        &self,
-        request: Request<v1::DeleteResourceRequest>,
-    ) -> Reply<v1::DeleteResourceResponse> {
-        let answer =
-            self.call(&request, CoreRequest::DeleteResource(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Done => v1::DeleteResourceResponse {})
-    }
-
-    async fn get_sandbox(&self, request: Request<v1::GetSandboxRequest>) -> Reply<v1::Sandbox> {
-        let answer =
-            self.read(&request, CoreRequest::GetSandbox(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
-    }
-
-    async fn list_sandboxes(
-        &self,
-        request: Request<v1::ListSandboxesRequest>,
-    ) -> Reply<v1::ListSandboxesResponse> {
-        let answer =
-            self.read(&request, CoreRequest::ListSandboxes(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Sandboxes(page) => page)
-    }
-
     async fn list_usage(
         &self,
         request: Request<v1::ListUsageRequest>,
     ) -> Reply<v1::ListUsageResponse> {
         self.usage_page(self.caller(&request)?, request.into_inner()).await.map(Response::new)
-    }
-
-    async fn review_images(
-        &self,
-        request: Request<v1::ReviewImagesRequest>,
-    ) -> Reply<v1::ReviewImagesResponse> {
-        let answer =
-            self.call(&request, CoreRequest::ReviewImages(request.get_ref().clone())).await?;
-        expect!(answer, Answer::ImageReview(review) => review)
     }
 
     async fn get_cluster_health(
@@ -420,50 +251,6 @@ impl ControlPlane for Service {
         Ok(Response::new(until_revoked(self.core.clone(), peer, with_bookmarks(first, events))))
     }
 
-    async fn set_desired(&self, request: Request<v1::SetDesiredRequest>) -> Reply<v1::Sandbox> {
-        let answer =
-            self.call(&request, CoreRequest::SetDesired(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
-    }
-
-    async fn fork_sandbox(
-        &self,
-        request: Request<v1::ForkSandboxRequest>,
-    ) -> Reply<v1::ForkSandboxResponse> {
-        let answer =
-            self.call(&request, CoreRequest::ForkSandbox(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Several(sandboxes) => v1::ForkSandboxResponse { sandboxes })
-    }
-
-    async fn rename_folder(
-        &self,
-        request: Request<v1::RenameFolderRequest>,
-    ) -> Reply<v1::RenameFolderResponse> {
-        let answer =
-            self.call(&request, CoreRequest::RenameFolder(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Done => v1::RenameFolderResponse {})
-    }
-
-    async fn set_expiry(&self, request: Request<v1::SetExpiryRequest>) -> Reply<v1::Sandbox> {
-        let answer = self.call(&request, CoreRequest::SetExpiry(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
-    }
-
-    async fn set_allowance(&self, request: Request<v1::SetAllowanceRequest>) -> Reply<v1::Sandbox> {
-        let answer =
-            self.call(&request, CoreRequest::SetAllowance(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
-    }
-
-    async fn resize_sandbox(
-        &self,
-        request: Request<v1::ResizeSandboxRequest>,
-    ) -> Reply<v1::Sandbox> {
-        let answer =
-            self.call(&request, CoreRequest::ResizeSandbox(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
-    }
-
     async fn issue_ticket(
         &self,
         request: Request<v1::IssueTicketRequest>,
@@ -511,37 +298,6 @@ impl ControlPlane for Service {
         expect!(self.core.request(caller, call).await?, Answer::RunSet(set) => *set)
     }
 
-    async fn get_run_set(&self, request: Request<v1::GetRunSetRequest>) -> Reply<v1::RunSet> {
-        let answer = self.read(&request, CoreRequest::GetRunSet(request.get_ref().clone())).await?;
-        expect!(answer, Answer::RunSet(set) => *set)
-    }
-
-    async fn list_run_sets(
-        &self,
-        request: Request<v1::ListRunSetsRequest>,
-    ) -> Reply<v1::ListRunSetsResponse> {
-        let answer =
-            self.read(&request, CoreRequest::ListRunSets(request.get_ref().clone())).await?;
-        expect!(answer, Answer::RunSets(page) => page)
-    }
-
-    async fn cancel_run_set(&self, request: Request<v1::CancelRunSetRequest>) -> Reply<v1::RunSet> {
-        let answer =
-            self.call(&request, CoreRequest::CancelRunSet(request.get_ref().clone())).await?;
-        expect!(answer, Answer::RunSet(set) => *set)
-    }
-
-    async fn delete_run_set(&self, request: Request<v1::DeleteRunSetRequest>) -> Reply<v1::RunSet> {
-        let answer =
-            self.call(&request, CoreRequest::DeleteRunSet(request.get_ref().clone())).await?;
-        expect!(answer, Answer::RunSet(set) => *set)
-    }
-
-    async fn put_image(&self, request: Request<v1::PutImageRequest>) -> Reply<v1::Image> {
-        let answer = self.call(&request, CoreRequest::PutImage(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Image(image) => image)
-    }
-
     async fn list_images(
         &self,
         request: Request<v1::ListImagesRequest>,
@@ -553,33 +309,6 @@ impl ControlPlane for Service {
         };
         let answer = self.read(&request, call).await?;
         expect!(answer, Answer::Images(images) => v1::ListImagesResponse { images })
-    }
-
-    async fn delete_image(
-        &self,
-        request: Request<v1::DeleteImageRequest>,
-    ) -> Reply<v1::DeleteImageResponse> {
-        let answer =
-            self.call(&request, CoreRequest::DeleteImage(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Done => v1::DeleteImageResponse {})
-    }
-
-    async fn record_image_upload(
-        &self,
-        request: Request<v1::RecordImageUploadRequest>,
-    ) -> Reply<v1::RecordImageUploadResponse> {
-        let answer =
-            self.call(&request, CoreRequest::RecordImageUpload(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Done => v1::RecordImageUploadResponse {})
-    }
-
-    async fn authorize_image_read(
-        &self,
-        request: Request<v1::AuthorizeImageReadRequest>,
-    ) -> Reply<v1::AuthorizeImageReadResponse> {
-        let answer =
-            self.call(&request, CoreRequest::AuthorizeImageRead(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Done => v1::AuthorizeImageReadResponse {})
     }
 
     async fn list_signing_keys(
@@ -606,42 +335,6 @@ impl ControlPlane for Service {
         self.sign(&caller, request.into_inner()).await.map(Response::new)
     }
 
-    async fn set_attestations(
-        &self,
-        request: Request<v1::SetAttestationsRequest>,
-    ) -> Reply<v1::SetAttestationsResponse> {
-        let set = SupplyChainRequest::SetAttestations(request.get_ref().clone());
-        let answer = self.call(&request, CoreRequest::SupplyChain(set)).await?;
-        expect!(answer, Answer::Done => v1::SetAttestationsResponse {})
-    }
-
-    async fn get_image_trust(
-        &self,
-        request: Request<v1::GetImageTrustRequest>,
-    ) -> Reply<v1::GetImageTrustResponse> {
-        let get = SupplyChainRequest::GetImage(request.get_ref().clone());
-        let answer = self.call(&request, CoreRequest::SupplyChain(get)).await?;
-        expect!(answer, Answer::SupplyChain(SupplyChainAnswer::Image(image)) => *image)
-    }
-
-    async fn list_image_trust(
-        &self,
-        request: Request<v1::ListImageTrustRequest>,
-    ) -> Reply<v1::ListImageTrustResponse> {
-        let list = SupplyChainRequest::ListImages(request.get_ref().clone());
-        let answer = self.call(&request, CoreRequest::SupplyChain(list)).await?;
-        expect!(answer, Answer::SupplyChain(SupplyChainAnswer::Images(page)) => page)
-    }
-
-    async fn get_scan_database(
-        &self,
-        request: Request<v1::GetScanDatabaseRequest>,
-    ) -> Reply<v1::ScanDatabaseStatus> {
-        let get = CoreRequest::SupplyChain(SupplyChainRequest::GetDatabase);
-        let answer = self.call(&request, get).await?;
-        expect!(answer, Answer::SupplyChain(SupplyChainAnswer::Database(status)) => status)
-    }
-
     async fn set_scan_database(
         &self,
         request: Request<v1::SetScanDatabaseRequest>,
@@ -660,165 +353,11 @@ impl ControlPlane for Service {
         expect!(self.core.request(caller, report).await?, Answer::Done => v1::ReportScanResponse {})
     }
 
-    async fn list_nodes(
-        &self,
-        request: Request<v1::ListNodesRequest>,
-    ) -> Reply<v1::ListNodesResponse> {
-        let answer = self.read(&request, CoreRequest::ListNodes).await?;
-        expect!(answer, Answer::Nodes(nodes) => v1::ListNodesResponse { nodes })
-    }
-
-    async fn drain_nodes(
-        &self,
-        request: Request<v1::DrainNodesRequest>,
-    ) -> Reply<v1::DrainNodesResponse> {
-        let answer =
-            self.call(&request, CoreRequest::DrainNodes(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Done => v1::DrainNodesResponse {})
-    }
-
-    async fn explain_placement(
-        &self,
-        request: Request<v1::ExplainPlacementRequest>,
-    ) -> Reply<v1::ExplainPlacementResponse> {
-        let answer =
-            self.call(&request, CoreRequest::ExplainPlacement(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Placement(explanation) => explanation)
-    }
-
-    async fn cordon_node(&self, request: Request<v1::CordonNodeRequest>) -> Reply<v1::Node> {
-        let answer =
-            self.call(&request, CoreRequest::CordonNode(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Node(node) => *node)
-    }
-
-    async fn label_node(&self, request: Request<v1::LabelNodeRequest>) -> Reply<v1::Node> {
-        let answer = self.call(&request, CoreRequest::LabelNode(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Node(node) => *node)
-    }
-
-    async fn remove_node(
-        &self,
-        request: Request<v1::RemoveNodeRequest>,
-    ) -> Reply<v1::RemoveNodeResponse> {
-        let answer =
-            self.call(&request, CoreRequest::RemoveNode(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Done => v1::RemoveNodeResponse {})
-    }
-
-    async fn declare_node_lost(
-        &self,
-        request: Request<v1::DeclareNodeLostRequest>,
-    ) -> Reply<v1::Node> {
-        let answer =
-            self.call(&request, CoreRequest::DeclareNodeLost(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Node(node) => *node)
-    }
-
-    async fn create_checkpoint(
-        &self,
-        request: Request<v1::CreateCheckpointRequest>,
-    ) -> Reply<v1::Checkpoint> {
-        let call = StorageRequest::CreateCheckpoint(request.get_ref().clone());
-        let answer = self.call(&request, CoreRequest::Storage(call)).await?;
-        expect!(answer, Answer::Storage(StorageAnswer::Checkpoint(checkpoint)) => *checkpoint)
-    }
-
-    async fn get_checkpoint(
-        &self,
-        request: Request<v1::GetCheckpointRequest>,
-    ) -> Reply<v1::Checkpoint> {
-        let call = StorageRequest::GetCheckpoint(request.get_ref().clone());
-        let answer = self.call(&request, CoreRequest::Storage(call)).await?;
-        expect!(answer, Answer::Storage(StorageAnswer::Checkpoint(checkpoint)) => *checkpoint)
-    }
-
-    async fn list_checkpoints(
-        &self,
-        request: Request<v1::ListCheckpointsRequest>,
-    ) -> Reply<v1::ListCheckpointsResponse> {
-        let call = StorageRequest::ListCheckpoints(request.get_ref().clone());
-        let answer = self.call(&request, CoreRequest::Storage(call)).await?;
-        expect!(answer, Answer::Storage(StorageAnswer::Checkpoints(page)) => page)
-    }
-
-    async fn delete_checkpoint(
-        &self,
-        request: Request<v1::DeleteCheckpointRequest>,
-    ) -> Reply<v1::DeleteCheckpointResponse> {
-        let call = StorageRequest::DeleteCheckpoint(request.get_ref().clone());
-        let answer = self.call(&request, CoreRequest::Storage(call)).await?;
-        expect!(answer, Answer::Done => v1::DeleteCheckpointResponse {})
-    }
-
-    async fn restore_sandbox(
-        &self,
-        request: Request<v1::RestoreSandboxRequest>,
-    ) -> Reply<v1::Sandbox> {
-        let call = StorageRequest::Restore(request.get_ref().clone());
-        let answer = self.call(&request, CoreRequest::Storage(call)).await?;
-        expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
-    }
-
-    async fn move_sandbox(&self, request: Request<v1::MoveSandboxRequest>) -> Reply<v1::Sandbox> {
-        let call = StorageRequest::Move(request.get_ref().clone());
-        let answer = self.call(&request, CoreRequest::Storage(call)).await?;
-        expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
-    }
-
-    async fn set_transit(&self, request: Request<v1::SetTransitRequest>) -> Reply<v1::Sandbox> {
-        let call = StorageRequest::SetTransit(request.get_ref().clone());
-        let answer = self.call(&request, CoreRequest::Storage(call)).await?;
-        expect!(answer, Answer::Sandbox(sandbox) => *sandbox)
-    }
-
-    async fn create_disk(&self, request: Request<v1::CreateDiskRequest>) -> Reply<v1::Disk> {
-        let call = StorageRequest::CreateDisk(request.get_ref().clone());
-        let answer = self.call(&request, CoreRequest::Storage(call)).await?;
-        expect!(answer, Answer::Storage(StorageAnswer::Disk(disk)) => disk)
-    }
-
-    async fn list_disks(
-        &self,
-        request: Request<v1::ListDisksRequest>,
-    ) -> Reply<v1::ListDisksResponse> {
-        let call = StorageRequest::ListDisks;
-        let answer = self.call(&request, CoreRequest::Storage(call)).await?;
-        expect!(answer, Answer::Storage(StorageAnswer::Disks(disks)) => v1::ListDisksResponse { disks })
-    }
-
-    async fn delete_disk(
-        &self,
-        request: Request<v1::DeleteDiskRequest>,
-    ) -> Reply<v1::DeleteDiskResponse> {
-        let call = StorageRequest::DeleteDisk(request.get_ref().clone());
-        let answer = self.call(&request, CoreRequest::Storage(call)).await?;
-        expect!(answer, Answer::Done => v1::DeleteDiskResponse {})
-    }
-
-    async fn report_checkpoint(
-        &self,
-        request: Request<v1::ReportCheckpointRequest>,
-    ) -> Reply<v1::ReportCheckpointResponse> {
-        let call = StorageRequest::Report(request.get_ref().clone());
-        let answer = self.call(&request, CoreRequest::Storage(call)).await?;
-        expect!(answer, Answer::Done => v1::ReportCheckpointResponse {})
-    }
-
     async fn open_checkpoint(
         &self,
         request: Request<v1::OpenCheckpointRequest>,
     ) -> Reply<v1::OpenCheckpointResponse> {
         self.opened_checkpoint(request).await.map(Response::new)
-    }
-
-    async fn list_bucket_roots(
-        &self,
-        request: Request<v1::ListBucketRootsRequest>,
-    ) -> Reply<v1::ListBucketRootsResponse> {
-        let call = StorageRequest::ListBucketRoots(request.get_ref().clone());
-        let answer = self.call(&request, CoreRequest::Storage(call)).await?;
-        expect!(answer, Answer::Storage(StorageAnswer::BucketRoots(roots)) => roots)
     }
 
     async fn drain_self(&self, request: Request<v1::DrainSelfRequest>) -> Reply<v1::Node> {
@@ -845,41 +384,6 @@ impl ControlPlane for Service {
         request: Request<v1::ListAuditRequest>,
     ) -> Reply<v1::ListAuditResponse> {
         self.audit_page(self.caller(&request)?, request.into_inner()).await.map(Response::new)
-    }
-
-    async fn configure_audit(
-        &self,
-        request: Request<v1::ConfigureAuditRequest>,
-    ) -> Reply<v1::ConfigureAuditResponse> {
-        let answer =
-            self.call(&request, CoreRequest::ConfigureAudit(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Done => v1::ConfigureAuditResponse {})
-    }
-
-    async fn record_audit(
-        &self,
-        request: Request<v1::AuditEvent>,
-    ) -> Reply<v1::RecordAuditResponse> {
-        let answer =
-            self.call(&request, CoreRequest::RecordAudit(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Done => v1::RecordAuditResponse {})
-    }
-
-    async fn list_members(
-        &self,
-        request: Request<v1::ListMembersRequest>,
-    ) -> Reply<v1::ListMembersResponse> {
-        let answer = self.call(&request, CoreRequest::ListMembers).await?;
-        expect!(answer, Answer::Members(members) => v1::ListMembersResponse { members })
-    }
-
-    async fn change_member(
-        &self,
-        request: Request<v1::ChangeMemberRequest>,
-    ) -> Reply<v1::MemberRecord> {
-        let answer =
-            self.call(&request, CoreRequest::ChangeMember(request.get_ref().clone())).await?;
-        expect!(answer, Answer::Member(member) => member)
     }
 
     async fn get_cluster_status(

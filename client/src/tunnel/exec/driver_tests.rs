@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Mutex;
 
 use super::*;
+use crate::tunnel::exec::Verdict;
 use tokio::net::UnixStream;
 use towline_proto::v1::exec_open::How as Wanted;
 use towline_proto::v1::exit_status::How as Ending;
