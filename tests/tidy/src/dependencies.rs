@@ -6,15 +6,15 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
     ("towline-proto", "proto", &[]),
     ("towline-filesync", "lib/filesync", &["towline-system", "towline-proto"]),
     ("towline-policy", "lib/policy", &["towline-settings", "towline-proto"]),
-    ("towline-streams", "proto/streams", &["towline-proto"]),
+    ("towline-streams", "lib/streams", &["towline-proto"]),
     ("towline-telemetry", "lib/telemetry", &[]),
     ("towline-proxy", "lib/proxy", &[]),
     ("towline-settings", "lib/settings", &[]),
     ("towline-system", "lib/system", &[]),
-    ("towline-rpc", "proto/rpc", &["towline-proto", "towline-proxy", "towline-telemetry"]),
+    ("towline-rpc", "lib/rpc", &["towline-proto", "towline-proxy", "towline-telemetry"]),
     (
         "towline-link",
-        "proto/link",
+        "lib/link",
         &[
             "towline-system",
             "towline-proto",
@@ -240,7 +240,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
 
 /// Each top-level folder of the product, and the other folders whose crates it may depend on.
 pub const FOLDERS: &[(&str, &[&str])] = &[
-    ("proto", &["lib"]),
+    ("proto", &[]),
     ("lib", &["proto"]),
     ("sdk", &["lib", "proto"]),
     ("control-plane", &["sdk", "lib", "proto"]),

@@ -22,7 +22,7 @@ pub fn workspace_root() -> PathBuf {
 /// Directory of the generated messages, relative to the root.
 pub const MESSAGES_DIR: &str = "proto/src/generated";
 /// Directory of the generated gRPC services.
-pub const SERVICES_DIR: &str = "proto/rpc/src/generated";
+pub const SERVICES_DIR: &str = "lib/rpc/src/generated";
 
 /// Messages that must not be printed; `proto/src/secret.rs` has their `Debug`.
 const SECRET: [&str; 5] = [

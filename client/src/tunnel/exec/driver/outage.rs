@@ -2,13 +2,13 @@
 
 use crate::error::Failure;
 use crate::tunnel::exec::dialer::{Dialer, ExecStream, Verdict};
-use crate::tunnel::exec::driver::Duration;
 use crate::tunnel::exec::driver::{Session, Stop, next_input, sleep_until};
 use crate::tunnel::exec::outage::{Outage, interrupts};
 use crate::tunnel::exec::signals::Received;
 use crate::tunnel::terminal;
 use bytes::Bytes;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::Instant;
 use towline_proto::limits::DATA_CHUNK_MAX;
 use towline_proto::signal;
