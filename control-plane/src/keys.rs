@@ -6,13 +6,12 @@
 //! ring supersedes the CA and the ticket key.
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use prost::Message as _;
 use ring::aead::{CHACHA20_POLY1305, LessSafeKey, UnboundKey};
 use ring::hmac;
-use ring::rand::{SecureRandom, SystemRandom};
 use serde::{Deserialize, Serialize};
 use towline_control_core::ShareKey;
 use towline_proto::ids::{ClusterId, TokenId};
@@ -23,6 +22,7 @@ use towline_rpc::enroll::JoinToken;
 use towline_rpc::identity::{Identity, LeafKey, Role, hex};
 use towline_rpc::ticket::TicketSigner;
 use towline_rpc::tls::CertStore;
+use towline_system::time::unix_time;
 
 use crate::sealing::Sealer;
 
@@ -208,16 +208,12 @@ pub fn secret_digest(secret: &str) -> Vec<u8> {
 
 /// Returns cryptographically secure random bytes.
 pub fn random<const N: usize>() -> Result<[u8; N]> {
-    let mut bytes = [0; N];
-    match SystemRandom::new().fill(&mut bytes) {
-        Ok(()) => Ok(bytes),
-        Err(_) => bail!("the system's random number generator failed"),
-    }
+    towline_system::random().context("the system's random number generator failed")
 }
 
 /// Returns the system time in Unix milliseconds.
 pub fn unix_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
+    let since = unix_time();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 

@@ -38,7 +38,6 @@ use work::{Lanes, Locks};
 
 pub(crate) use disk::{install, needs_build};
 pub(crate) use fetch::Opened;
-pub(crate) use work::RESERVE_BYTES;
 
 /// Maximum disks that are captured at once in each lane. Each keeps a CPU busy.
 const CAPTURES_MAX: usize = 3;

@@ -20,7 +20,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message as _;
@@ -31,6 +31,7 @@ use towline_proto::v1::{
     AlertEvent, CommandEvent, DroppedEvents, EgressDecision, FeedEntry, FeedSource, McpCall,
     feed_entry::What,
 };
+use towline_system::time::unix_time;
 
 use coalesce::Coalescer;
 use file::FeedFile;
@@ -336,7 +337,7 @@ fn entry(source: FeedSource, what: What) -> FeedEntry {
 }
 
 fn unix_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = unix_time();
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 

@@ -1,10 +1,11 @@
 //! Properties of the host: CPU count, boot id, boot clock and descriptor limit.
 
 use std::io;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use rustix::process::{Resource, getrlimit, setrlimit};
 use rustix::time::{ClockId, clock_gettime};
+use towline_system::time::unix_time;
 
 /// Share of this process's file descriptors that sandbox connections may use, in percent.
 const SOCKETS_PERCENT: u64 = 50;
@@ -37,7 +38,7 @@ pub fn boottime() -> Duration {
 
 /// Returns the current Unix time in nanoseconds, for a guest's clock.
 pub fn unix_ns() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = unix_time();
     u64::try_from(now.as_nanos()).unwrap_or(u64::MAX)
 }
 

@@ -12,7 +12,7 @@ mod traffic;
 mod transit;
 
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use bytes::BytesMut;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
@@ -34,6 +34,7 @@ use towline_rpc::ticket::{
     CheckedTicket, TicketContext, TicketTarget, TicketVerifier, keep_digest,
 };
 use towline_streams::{FrameReader, FrameWriter, splice};
+use towline_system::time::unix_time;
 use towline_telemetry::trace::{self, Span};
 
 use crate::access::Accesses;
@@ -41,15 +42,13 @@ use crate::checkpoint::Checkpoints;
 use crate::feed::{self, Feeds};
 use crate::gates::{Gates, Refused};
 use crate::guest::{Guests, log};
-use crate::image::Images;
 use crate::image::access::ImageAccess;
 use crate::image::attestations::Attestations;
-use crate::image::export;
-use crate::image::import;
 use crate::image::peers::Peers;
 use crate::image::pull::Pulls;
 use crate::image::push::Pushes;
 use crate::image::save::{self, Saves};
+use crate::image::{Images, export, import};
 use crate::store::Store;
 use crate::streams;
 use crate::tunnel::chunks::{Access, Chunks};
@@ -639,7 +638,7 @@ impl Tunnel {
         let authority = authority.ok_or_else(|| {
             refused("this node is not registered with a control plane yet; try again".into())
         })?;
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now = unix_time();
         let context = TicketContext {
             cluster_id: &authority.cluster_id,
             node_id: authority.node,

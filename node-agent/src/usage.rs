@@ -9,13 +9,14 @@ use std::convert::Infallible;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use towline_node_core::Assignment;
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::UsageReport;
+use towline_system::time::unix_time;
 
 use crate::access::meter::Meter;
 use crate::access::procfs::Processes;
@@ -43,7 +44,7 @@ impl Probe {
         let used = processes.used(vm.identity().pid, vm.is_process_sandbox())?;
         Some(Sample {
             at: boottime(),
-            unix: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(),
+            unix: unix_time(),
             cpu: used.cpu,
             memory_bytes: used.memory_bytes,
             disk_bytes: self.disk.metadata().map_or(0, |disk| disk.blocks() * BLOCK_BYTES),

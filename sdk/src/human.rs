@@ -1,6 +1,9 @@
 //! Plain-text formatting of tables, sizes and durations.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
+
+pub use towline_proto::text::shortened;
+use towline_system::time::unix_time;
 
 /// Aligns rows in columns and returns one line per row, starting with the heading row. Cells pass
 /// through [`printable`], so they cannot inject terminal escape sequences.
@@ -27,14 +30,6 @@ fn line(row: &[String], widths: &[usize]) -> String {
 /// Replaces each control character with U+FFFD.
 pub fn printable(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
-}
-
-/// Truncates text to `max` characters, ending it with an ellipsis if it was longer.
-pub fn shortened(text: &str, max: usize) -> String {
-    match text.char_indices().nth(max) {
-        None => text.to_owned(),
-        Some(_) => text.chars().take(max.saturating_sub(1)).chain(['…']).collect(),
-    }
 }
 
 /// Returns a [`printable`] prefix of at most 200 characters, for quoting input in an error.
@@ -103,7 +98,7 @@ pub fn duration(duration: Duration) -> String {
 
 /// Returns the current Unix time in milliseconds, the unit of the API's timestamps.
 pub fn now_ms() -> u64 {
-    let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let elapsed = unix_time();
     u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
 }
 

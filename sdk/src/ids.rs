@@ -1,20 +1,16 @@
 //! Generation and formatting of ids.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
-use ring::rand::{SecureRandom as _, SystemRandom};
 use towline_proto::ids::ExecId;
+use towline_system::time::unix_time;
 
 /// Returns bytes from the kernel's secure random number generator.
 pub fn random<const N: usize>() -> [u8; N] {
-    let mut bytes = [0; N];
-    SystemRandom::new().fill(&mut bytes).expect("the kernel provides random numbers");
-    bytes
+    towline_system::random().expect("the kernel provides random numbers")
 }
 
 /// Returns a new exec id.
 pub fn exec_id() -> ExecId {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = unix_time();
     ExecId::from_parts(u64::try_from(now.as_millis()).unwrap_or(u64::MAX), random())
 }
 

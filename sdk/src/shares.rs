@@ -1,11 +1,12 @@
 //! Shares: access to a sandbox through the cluster's ingress. A preview is the share of one port.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use tonic::{Code, Status};
 use towline_proto::ids::SandboxId;
 use towline_proto::shares::host_label;
 use towline_proto::v1;
+use towline_system::time::unix_time;
 
 use crate::rpc::call;
 use crate::session::new_key;
@@ -28,7 +29,7 @@ pub fn unexpired(sandbox: &v1::Sandbox) -> impl Iterator<Item = &v1::Share> {
 
 /// Returns the time until a share expires by this machine's clock, unless it never does.
 pub fn time_left(share: &v1::Share) -> Option<Duration> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = unix_time();
     (share.expires_ms != 0).then(|| Duration::from_millis(share.expires_ms).saturating_sub(now))
 }
 

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use serde::Serialize;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use towline_sdk::ssh_routes::SshDestination;
 use towline_sdk::{Client, ErrorKind, Reason, login};
+use towline_system::time::Poll;
 
 use super::contexts;
 use super::facts::State;
@@ -109,13 +110,11 @@ async fn remove_node(context: &str, name: &str) -> anyhow::Result<()> {
         routes.store(&stored)?;
     }
     let admin = Client::open(Some(context)).await?.admin();
-    let deadline = Instant::now() + SILENCE_TIMEOUT;
+    let poll = Poll::new(SILENCE_TIMEOUT, SILENCE_INTERVAL);
     while let Err(error) = admin.declare_node_lost(name).await {
         match error.kind() {
             ErrorKind::Refused(Reason::NotFound) => return Ok(()),
-            ErrorKind::Refused(Reason::FailedPrecondition) if Instant::now() < deadline => {
-                sleep(SILENCE_INTERVAL).await;
-            }
+            ErrorKind::Refused(Reason::FailedPrecondition) if poll.pause_with(sleep).await => {}
             _ => return Err(error.into()),
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use futures_util::future::join_all;
 use serde::Serialize;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use towline_link::endpoint::LinkClient;
 use towline_proto::ids::TokenId;
 use towline_proto::v1::{self, NodeState, TokenRole};
@@ -18,6 +18,7 @@ use towline_sdk::admin::TokenOptions;
 use towline_sdk::login::{self, JoinToken};
 use towline_sdk::ssh_routes::{SshDestination, SshRoute, SshRoutes};
 use towline_sdk::{Client, ids};
+use towline_system::time::Poll;
 
 use super::configs::{ServerConfig, endpoint, port_of};
 use super::contexts;
@@ -378,7 +379,7 @@ async fn enroll(
         admin.create_token(&options).await.map_err(|error| step.failed(error, REPEAT))?.token;
     let calls = [call!["use_secret", token], call!["join_node", config.text, config.port()]];
     machine.run(step, &calls, &remedy).await?;
-    let deadline = Instant::now() + READY_TIMEOUT;
+    let poll = Poll::new(READY_TIMEOUT, READY_INTERVAL);
     let is_ready = |node: &v1::Node| {
         node.name == name && node.state() == NodeState::Ready && node.version == VERSION
     };
@@ -387,12 +388,11 @@ async fn enroll(
         if let Some(node) = nodes.into_iter().find(is_ready) {
             break node;
         }
-        if Instant::now() > deadline {
+        if !poll.pause_with(sleep).await {
             let cause =
                 anyhow::anyhow!("node `{name}` is not ready after {} s", READY_TIMEOUT.as_secs());
             return Err(step.failed(cause, &remedy));
         }
-        sleep(READY_INTERVAL).await;
     };
     // This includes the tokens of killed runs. A token that stays valid expires soon.
     for token in admin.list_tokens().await.unwrap_or_default() {

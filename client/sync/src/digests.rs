@@ -11,13 +11,14 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use blake3::{Hash, OUT_LEN};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use parking_lot::Mutex;
 use towline_filesync::chunks::CHUNK_MIN;
 use towline_filesync::{ContentId, Entry, Stamp, TreePath};
+use towline_system::time::unix_time;
 
 /// The file's name in the folder's shared state directory.
 pub(crate) const FILE: &str = "digests.v1";
@@ -51,7 +52,7 @@ pub(crate) struct DigestCache {
 impl DigestCache {
     pub(crate) fn load(directory: &Path) -> Self {
         let bytes = fs::read(directory.join(FILE)).unwrap_or_default();
-        let cutoff = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(AGE_MIN);
+        let cutoff = unix_time().saturating_sub(AGE_MIN);
         Self {
             directory: directory.to_owned(),
             records: Mutex::new(decode(bytes.into()).unwrap_or_default()),

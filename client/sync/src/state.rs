@@ -14,7 +14,7 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use prost::Message as _;
 use rustix::fs::{FlockOperation, flock};
@@ -22,6 +22,7 @@ use rustix::io::Errno;
 use towline_filesync::{Entry, TreePath, entry};
 use towline_proto::v1;
 use towline_system::files::flush_drive;
+use towline_system::time::Poll;
 
 use super::link::SyncError;
 use crate::memory;
@@ -299,7 +300,7 @@ pub(super) fn lock_directory(directory: &Path, waiting: impl FnOnce()) -> Result
 }
 
 fn wait_for_lock(lock: &File, waiting: impl FnOnce()) -> Result<(), SyncError> {
-    let started = Instant::now();
+    let poll = Poll::new(LOCK_TIMEOUT, LOCK_POLL_INTERVAL);
     let mut waiting = Some(waiting);
     loop {
         match flock(lock, FlockOperation::NonBlockingLockExclusive) {
@@ -310,10 +311,9 @@ fn wait_for_lock(lock: &File, waiting: impl FnOnce()) -> Result<(), SyncError> {
         if let Some(waiting) = waiting.take() {
             waiting();
         }
-        if started.elapsed() > LOCK_TIMEOUT {
+        if !poll.pause() {
             return Err(SyncError::Busy(LOCK_TIMEOUT));
         }
-        std::thread::sleep(LOCK_POLL_INTERVAL);
     }
 }
 

@@ -2,11 +2,12 @@
 
 use std::fs::{File, TryLockError};
 use std::os::unix::ffi::OsStrExt as _;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use towline_daemon::runtime_dir::RuntimeDir;
+use towline_system::time::Poll;
 
 use crate::error::{Context as _, Failure, Result};
 use crate::folder::ProjectFolder;
@@ -50,14 +51,11 @@ pub(crate) async fn take_folder(folder: &ProjectFolder, extra: Duration) -> Resu
     let path = RuntimeDir::discover()?.lock().with_file_name(name);
     let file = File::options().create(true).append(true).open(&path);
     let file = file.with_context(|| format!("could not open `{}`", path.display()))?;
-    let began = Instant::now();
-    let timeout = FOLDER_TIMEOUT.saturating_add(extra);
+    let poll = Poll::new(FOLDER_TIMEOUT.saturating_add(extra), Duration::from_millis(10));
     loop {
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => return Ok(file),
-            Err(Errno::WOULDBLOCK) if began.elapsed() < timeout => {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
+            Err(Errno::WOULDBLOCK) if poll.pause_with(tokio::time::sleep).await => {}
             Err(Errno::WOULDBLOCK) => {
                 let text = "timed out waiting for another `tow run` in this folder";
                 return Err(Failure::new(text).hint("`tow ls` shows the state of its sandbox"));

@@ -3,7 +3,7 @@
 use towline_proto::ids::SandboxId;
 
 use crate::random::fingerprint;
-use crate::refusal::Refusal;
+use crate::refusal::{Refusal, excerpt};
 
 const ADJECTIVES: [&str; 32] = [
     "able", "amber", "brave", "brisk", "calm", "clear", "coral", "crisp", "dapper", "eager",
@@ -32,7 +32,7 @@ pub(crate) fn check(name: &str) -> Result<(), Refusal> {
         return Err(Refusal::invalid(format!(
             "invalid sandbox name `{}`: use 1 to {NAME_MAX} letters, digits, `-`, `_` or `.`, \
              starting with a letter or digit",
-            name.chars().take(80).collect::<String>().escape_debug()
+            excerpt(name)
         )));
     }
     if name.starts_with(SandboxId::PREFIX) {

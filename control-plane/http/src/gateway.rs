@@ -10,6 +10,7 @@ use towline_control_core::{Answer, Caller, Request};
 use towline_rpc::identity::{Identity, LeafKey};
 use towline_sdk::session::Session;
 use towline_sdk::{Client, sessions};
+use towline_system::time::Poll;
 
 use crate::backend::{Backend, Credential};
 use crate::error::ApiError;
@@ -76,11 +77,10 @@ impl Gateway {
 
     /// Makes a linearizable read of this member's replica.
     pub(crate) async fn read(&self, caller: Caller, request: Request) -> Result<Answer, ApiError> {
-        let deadline = Instant::now() + READ_TIMEOUT;
+        let poll = Poll::new(READ_TIMEOUT, READ_RETRY_INTERVAL);
         loop {
             match self.backend.read(caller.clone(), request.clone()).await.map_err(ApiError::from) {
-                Err(error) if error.is_temporary() && Instant::now() < deadline => {
-                    tokio::time::sleep(READ_RETRY_INTERVAL).await;
+                Err(error) if error.is_temporary() && poll.pause_with(tokio::time::sleep).await => {
                 }
                 answer => return answer,
             }

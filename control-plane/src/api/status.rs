@@ -73,8 +73,7 @@ pub(crate) fn permission_denied(is_authenticated: bool, message: &str) -> Status
 }
 
 fn truncate(message: &str) -> &str {
-    let end = (0..=MESSAGE_BYTES_MAX).rev().find(|end| message.is_char_boundary(*end));
-    &message[..end.unwrap_or(0)]
+    &message[..message.floor_char_boundary(MESSAGE_BYTES_MAX)]
 }
 
 /// Returns the reason that a status code implies, or `None` for success.

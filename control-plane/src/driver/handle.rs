@@ -231,7 +231,7 @@ impl Handle {
             revocations: watch::channel(Vec::new()).1,
             policies: watch::channel(Policies::default()).1,
             key_ring: watch::channel(v1::KeyRing::default()).1,
-            unrecorded: audit::channel(),
+            unrecorded: super::audit::channel(),
         }
     }
 }

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
+use towline_system::time::Poll;
 
 use crate::digest::{Digest, Hashing};
 use crate::error::{ImageError, free_mib};
@@ -270,13 +271,11 @@ impl Store {
             .mode(0o600)
             .open(&path)
             .map_err(|e| ImageError::io("create", &path, e))?;
-        let deadline = Instant::now() + STORE_LOCK_TIMEOUT;
+        let poll = Poll::new(STORE_LOCK_TIMEOUT, Duration::from_millis(5));
         loop {
             match rustix::fs::flock(&file, how) {
                 Ok(()) => return Ok(file),
-                Err(rustix::io::Errno::WOULDBLOCK) if Instant::now() < deadline => {
-                    std::thread::sleep(Duration::from_millis(5));
-                }
+                Err(rustix::io::Errno::WOULDBLOCK) if poll.pause() => {}
                 Err(error) => return Err(ImageError::io("lock", &path, error.into())),
             }
         }

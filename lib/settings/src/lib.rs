@@ -3,6 +3,7 @@
 //! - [`size`] and [`duration`]: the one grammar of each. A setting adds only its own range.
 //! - [`field`]: both grammars for keys that name their unit, such as `memory_mib`.
 //! - [`from_toml`] and [`UnknownKey`]: advice for a misspelt or misplaced key.
+//! - `variables`: the replacement of `${NAME}` in Dockerfiles, Compose files, env files and templates.
 //! - [`nearest`]: the word that a user probably meant.
 
 pub mod duration;
@@ -10,6 +11,8 @@ pub mod field;
 mod keys;
 mod similar;
 pub mod size;
+#[doc(hidden)] // internal
+pub mod variables;
 
 pub use keys::{UnknownKey, explain, from_toml};
 pub use similar::nearest;

@@ -22,6 +22,22 @@ pub use writers::Writers;
 #[cfg(target_os = "linux")]
 pub use writers::take_read_lease;
 
+/// Returns the next range of a sparse file that has data, at or after `offset`.
+#[cfg(target_os = "linux")]
+#[doc(hidden)] // internal
+pub fn next_data_range(
+    file: &std::fs::File,
+    offset: u64,
+) -> io::Result<Option<std::ops::Range<u64>>> {
+    use rustix::fs::{SeekFrom, seek};
+
+    match seek(file, SeekFrom::Data(offset)) {
+        Ok(start) => Ok(Some(start..seek(file, SeekFrom::Hole(start))?)),
+        Err(Errno::NXIO) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
 /// Returns whether a file system lacks an operation. The last two errors differ on macOS.
 pub fn is_unsupported(error: Errno) -> bool {
     [Errno::NOSYS, Errno::NOTSUP, Errno::OPNOTSUPP].contains(&error)

@@ -4,16 +4,18 @@
 use std::io;
 use std::sync::LazyLock;
 
-/// Returns up to 256 bytes from the kernel's random generator.
+/// Returns bytes from the kernel's random generator.
 pub fn random<const N: usize>() -> io::Result<[u8; N]> {
-    const { assert!(N <= 256) };
     let mut bytes = [0; N];
-    #[cfg(target_os = "linux")]
-    rustix::rand::getrandom(&mut bytes[..], rustix::rand::GetRandomFlags::empty())?;
-    // SAFETY: the buffer has this size.
-    #[cfg(target_os = "macos")]
-    if unsafe { libc::getentropy(bytes.as_mut_ptr().cast(), N) } != 0 {
-        return Err(io::Error::last_os_error());
+    // Neither system returns fewer bytes than it was asked for, up to this many.
+    for part in bytes.chunks_mut(256) {
+        #[cfg(target_os = "linux")]
+        rustix::rand::getrandom(part, rustix::rand::GetRandomFlags::empty())?;
+        // SAFETY: the buffer has this size.
+        #[cfg(target_os = "macos")]
+        if unsafe { libc::getentropy(part.as_mut_ptr().cast(), part.len()) } != 0 {
+            return Err(io::Error::last_os_error());
+        }
     }
     Ok(bytes)
 }

@@ -11,7 +11,11 @@ mod platform;
 pub mod process;
 pub mod routes;
 pub mod socket;
+#[doc(hidden)] // internal
+pub mod space;
 pub mod terminal;
+#[doc(hidden)] // internal
+pub mod time;
 
 pub mod files;
 mod identity;

@@ -6,8 +6,9 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
-use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
+use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
+use towline_system::files::next_data_range;
 
 use crate::BLOCK_BYTES;
 
@@ -39,10 +40,7 @@ impl<'file> DataFinder<'file> {
         let mut at = range.start;
         while at < range.end {
             if !(self.from..self.data.end).contains(&at) {
-                self.data = match seek(self.file, SeekFrom::Data(at)) {
-                    Err(Errno::NXIO) => u64::MAX..u64::MAX,
-                    start => start?..seek(self.file, SeekFrom::Hole(start?))?,
-                };
+                self.data = next_data_range(self.file, at)?.unwrap_or(u64::MAX..u64::MAX);
                 self.from = at;
             }
             blocks.extend(blocks_of(self.data.start.max(at)..self.data.end.min(range.end)));

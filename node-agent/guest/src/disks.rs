@@ -8,9 +8,10 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::mount::MountFlags;
+use towline_system::time::Poll;
 
 use crate::boot::mount;
 use crate::process;
@@ -44,15 +45,14 @@ impl Disks {
             .into_iter()
             .chain((0..layers).map(|index| format!("layer{index}")))
             .collect();
-        let until = Instant::now() + HOTPLUG_TIMEOUT;
+        let poll = Poll::new(HOTPLUG_TIMEOUT, POLL_INTERVAL);
         loop {
             let wanted = needed.iter().cloned().chain(["modules".to_owned()]).collect();
             let bind = |device: &str| fs::write(BIND, device);
             let disks = Self::attach_from(Path::new(DEVICES), wanted, bind)?;
-            if needed.iter().all(|serial| disks.has(serial)) || Instant::now() > until {
+            if needed.iter().all(|serial| disks.has(serial)) || !poll.pause() {
                 return Ok(disks);
             }
-            std::thread::sleep(POLL_INTERVAL);
         }
     }
 

@@ -26,6 +26,7 @@ use towline_proto::v1::{
     ForwardAccepted, ForwardListening, ForwardOpen, StreamErrorCode, User, forward_open::Listener,
 };
 use towline_streams::{FrameReader, FrameWriter};
+use towline_system::random;
 
 use crate::refusal::Refusal;
 use datagrams::Datagrams;
@@ -347,12 +348,4 @@ fn wait(
         forwards.pending.lock().remove(&id);
     });
     Ok(id)
-}
-
-/// Returns cryptographically random bytes.
-fn random<const N: usize>() -> io::Result<[u8; N]> {
-    let mut bytes = [0; N];
-    // getrandom never returns a short read for so few bytes.
-    rustix::rand::getrandom(&mut bytes[..], rustix::rand::GetRandomFlags::empty())?;
-    Ok(bytes)
 }

@@ -8,7 +8,7 @@
 
 mod table;
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -17,6 +17,7 @@ use towline_proto::v1::{
     CommandLogOpen, CommandUpdates, CommandUpdatesOpen, ExecInfo, ExecList, ExitStatus, LogOpen,
     LogPart, StreamErrorCode,
 };
+use towline_system::time::unix_time;
 
 use crate::exec::{ExecKey, ExecTable};
 use crate::refusal::Refusal;
@@ -134,7 +135,7 @@ pub(crate) fn commands(execs: &ExecTable) -> ExecList {
 }
 
 pub(crate) fn unix_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = unix_time();
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 

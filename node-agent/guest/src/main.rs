@@ -5,7 +5,7 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use towline_guest_agent::boot::Kernel;
@@ -16,6 +16,7 @@ use towline_guest_agent::{
 use towline_proto::mux::PORT_NAME;
 use towline_proto::process::PROCESS_NAME;
 use towline_streams::{LinkListener, Marker, MuxDriver, Port};
+use towline_system::time::Poll;
 
 /// Maximum threads for blocking work: root setup, spools and exec planning.
 const BLOCKING_THREADS_MAX: usize = 32;
@@ -82,12 +83,10 @@ fn start() -> std::io::Result<()> {
 
 /// Waits for the link's port, which the VMM names some time after the driver has loaded.
 fn link_port() -> std::io::Result<PathBuf> {
-    let until = Instant::now() + PORT_TIMEOUT;
+    let poll = Poll::new(PORT_TIMEOUT, POLL_INTERVAL);
     loop {
         match Port::find(PORT_NAME) {
-            Err(error) if error.kind() == ErrorKind::NotFound && Instant::now() < until => {
-                std::thread::sleep(POLL_INTERVAL);
-            }
+            Err(error) if error.kind() == ErrorKind::NotFound && poll.pause() => {}
             found => return found,
         }
     }

@@ -4,7 +4,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use towline_proto::frame::{Frame, FrameKind};
@@ -14,6 +14,7 @@ use towline_proto::v1::{
     stream_open::Kind,
 };
 use towline_streams::{FrameReader, FrameWriter};
+use towline_system::time::unix_time;
 
 use crate::copy::{self, Copier};
 use crate::diff::{self, Trees};
@@ -132,7 +133,7 @@ where
         }
         Ok(Kind::Envd(_)) => return envd::serve(&services.envd, reader, writer).await,
         Ok(Kind::Ping(_)) => {
-            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+            let now = unix_time();
             let clock = SetClock { unix_ns: u64::try_from(now.as_nanos()).unwrap_or(u64::MAX) };
             return answer(&mut writer, &Frame::message(FrameKind::Pong, &clock)).await;
         }

@@ -12,7 +12,9 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use towline_system::time::Poll;
 
 pub use devices::DeviceRule;
 
@@ -216,16 +218,15 @@ impl Cgroup {
         let path = path.ok_or_else(|| io::Error::other("freezing requires cgroup v2"))?;
         let wanted = i32::from(frozen).to_string();
         fs::write(path.join("cgroup.freeze"), &wanted)?;
-        let until = Instant::now() + FREEZE_TIMEOUT;
+        let poll = Poll::new(FREEZE_TIMEOUT, POLL_INTERVAL);
         let state = format!("frozen {wanted}");
         while !fs::read_to_string(path.join("cgroup.events"))?.lines().any(|line| line == state) {
-            if Instant::now() >= until {
+            if !poll.pause() {
                 let _ = fs::write(path.join("cgroup.freeze"), "0");
                 let bound = FREEZE_TIMEOUT.as_secs();
                 let what = format!("a process did not freeze within {bound} s");
                 return Err(io::Error::other(what));
             }
-            std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
@@ -257,17 +258,13 @@ impl Cgroup {
     pub fn remove(&self) -> io::Result<()> {
         // Kill through v2 first: v1 cannot kill, and a populated cgroup cannot be removed.
         let _ = self.kill();
-        let until = Instant::now() + EXIT_TIMEOUT;
+        let poll = Poll::new(EXIT_TIMEOUT, POLL_INTERVAL);
         for hierarchy in self.tree.iter() {
             let path = hierarchy.path(self.name.as_str());
             loop {
                 match remove_tree(&path) {
                     // Killed processes are still exiting.
-                    Err(error)
-                        if error.raw_os_error() == Some(libc::EBUSY) && Instant::now() < until =>
-                    {
-                        std::thread::sleep(POLL_INTERVAL);
-                    }
+                    Err(error) if error.raw_os_error() == Some(libc::EBUSY) && poll.pause() => {}
                     result => break result?,
                 }
             }

@@ -13,8 +13,9 @@ use towline_checkpoints::{Lineage, Part};
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::{CheckpointPart, Forgotten, ListBucketRootsRequest};
 use towline_rpc::grpc;
+use towline_system::space::SPARE_BYTES;
 
-use super::work::{RESERVE_BYTES, check_space};
+use super::work::check_space;
 use super::{CheckpointError, Checkpoints};
 use crate::crashes::spawn_blocking;
 use crate::error::chain;
@@ -153,7 +154,7 @@ impl Checkpoints {
             let kept = entry.metadata().and_then(|meta| meta.modified());
             let is_old =
                 kept.is_ok_and(|kept| kept.elapsed().is_ok_and(|age| age > DISPLACED_LIFE));
-            if is_old || check_space(&self.data_dir, RESERVE_BYTES).is_err() {
+            if is_old || check_space(&self.data_dir, SPARE_BYTES).is_err() {
                 tracing::info!(path = %entry.path().display(), "removing a displaced disk");
                 let _ = fs::remove_file(entry.path());
             }

@@ -19,7 +19,7 @@ use towline_proto::v1::{
 use towline_rpc::grpc;
 
 use super::metrics::Flow;
-use super::work::{Phases, check_space, while_space};
+use super::work::{Phases, reserve, while_space};
 use super::{CheckpointError, Checkpoints};
 use crate::crashes::spawn_blocking;
 use crate::error::chain;
@@ -224,7 +224,7 @@ impl Checkpoints {
             let missing = self.missing(part)?;
             let bytes = missing.iter().filter_map(|object| object.size).sum();
             self.node.sandboxes.make_room(bytes).await;
-            check_space(&self.data_dir, bytes)?;
+            let _space = reserve(&self.data_dir, bytes)?;
             progress.add_total(bytes);
             for object in missing {
                 let fetch = self.receive(&connection, source, part.lineage, object, progress);

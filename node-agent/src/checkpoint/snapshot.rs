@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
-use rustix::fs::{SeekFrom, copy_file_range, seek};
-use rustix::io::Errno;
+use rustix::fs::copy_file_range;
 use tokio::time::{sleep, timeout};
 use towline_checkpoints::Progress;
+use towline_system::files::next_data_range;
 
 use crate::crashes::spawn_blocking;
 use crate::guest::Guest;
@@ -142,11 +142,9 @@ fn copy_while(
     progress.add_total(meta.blocks() * 512);
     let mut at = 0;
     loop {
-        at = match seek(from, SeekFrom::Data(at)) {
-            Err(Errno::NXIO) => return Ok(is_valid()),
-            start => start?,
-        };
-        let end = seek(from, SeekFrom::Hole(at))?;
+        let Some(data) = next_data_range(from, at)? else { return Ok(is_valid()) };
+        at = data.start;
+        let end = data.end;
         while at < end {
             if !is_valid() {
                 return Ok(false);

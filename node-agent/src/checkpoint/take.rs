@@ -22,7 +22,7 @@ use towline_proto::v1::{
 
 use super::metrics::Flow;
 use super::snapshot::{Stamp, copy_paused};
-use super::work::{Phases, check_space, while_space};
+use super::work::{Phases, reserve, while_space};
 use super::{CheckpointError, Checkpoints, Opened, needs_build};
 use crate::crashes::spawn_blocking;
 use crate::guest::Guest;
@@ -253,7 +253,7 @@ impl Checkpoints {
     ) -> Result<Option<Arc<File>>, CheckpointError> {
         let bytes = disk.metadata()?.blocks() * 512;
         self.node.sandboxes.make_room(bytes).await;
-        check_space(&self.data_dir, bytes)?;
+        let _space = reserve(&self.data_dir, bytes)?;
         let (copy, phase) = (Arc::new(job.dir.unnamed_file()?), job.phases.begin());
         let work = copy_paused(guest, disk, Arc::clone(&copy), phase.clone());
         let pausing = Arc::clone(&self.pauses).read_owned().await;

@@ -12,11 +12,10 @@ use tokio::sync::{OwnedMutexGuard, Semaphore};
 use tokio::time::sleep;
 use towline_checkpoints::Progress;
 use towline_proto::v1::{CheckpointKind, TransferProgress};
+use towline_system::space::{self, NoSpace, Reservation};
 
 use super::CheckpointError;
 
-/// Disk space left free for running sandboxes, whose disks are sparse.
-pub(crate) const RESERVE_BYTES: u64 = 256 << 20;
 /// Interval between checks of the free space during work whose size is unknown.
 const SPACE_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -116,18 +115,21 @@ impl<K: Ord> Locks<K> {
     }
 }
 
-/// Checks that `bytes` can be written to `folder` without touching the reserve.
-pub(super) fn check_space(folder: &Path, bytes: u64) -> Result<(), CheckpointError> {
-    let stat = rustix::fs::statvfs(folder).map_err(std::io::Error::from)?;
-    let free = stat.f_bavail.saturating_mul(stat.f_frsize);
-    let needed = bytes.saturating_add(RESERVE_BYTES);
-    if needed <= free {
-        return Ok(());
-    }
-    Err(CheckpointError::NoSpace { needed_mib: needed.div_ceil(1 << 20), free_mib: free >> 20 })
+fn no_space(NoSpace { needed_mib, free_mib }: NoSpace) -> CheckpointError {
+    CheckpointError::NoSpace { needed_mib, free_mib }
 }
 
-/// Runs work that writes to `folder`, and drops it as soon as only the reserve is left.
+/// Reserves the space to write `bytes` to `folder`.
+pub(super) fn reserve(folder: &Path, bytes: u64) -> Result<Reservation, CheckpointError> {
+    space::reserve(folder, bytes)?.map_err(no_space)
+}
+
+/// Checks that `bytes` are free in `folder` beside the spare space, whatever has been reserved.
+pub(super) fn check_space(folder: &Path, bytes: u64) -> Result<(), CheckpointError> {
+    space::check(bytes, space::free_bytes(folder)?).map_err(no_space)
+}
+
+/// Runs work that writes to `folder`, and drops it as soon as only the spare space is left.
 pub(super) async fn while_space<T>(
     folder: &Path,
     work: impl Future<Output = Result<T, CheckpointError>>,
@@ -153,7 +155,7 @@ mod tests {
     fn work_that_does_not_fit_is_refused_with_the_amounts() {
         let folder = tempfile::tempdir().unwrap();
         let error = check_space(folder.path(), 1 << 60).unwrap_err();
-        let needed = (1 << 40) + (RESERVE_BYTES >> 20);
+        let needed = (1 << 40) + (space::SPARE_BYTES >> 20);
         assert!(
             matches!(error, CheckpointError::NoSpace { needed_mib, .. } if needed_mib == needed)
         );

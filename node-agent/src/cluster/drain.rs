@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use ring::rand::{SecureRandom as _, SystemRandom};
 use towline_proto::v1::{DrainAction, DrainSelfRequest, Node};
 use towline_rpc::grpc;
 use towline_rpc::identity::Role;
@@ -14,6 +13,7 @@ use towline_rpc::leader::call_leader;
 use towline_rpc::members::Members;
 use towline_rpc::retry::RetryPolicy;
 use towline_rpc::tls::{self, ALPN_H2, Trust};
+use towline_system::random;
 
 use super::membership::Membership;
 use crate::config::Config;
@@ -101,8 +101,7 @@ impl DrainClient {
     }
 
     async fn call(&mut self, action: DrainAction, stop_after: Duration) -> Result<Node> {
-        let mut idempotency_key = vec![0; 16];
-        SystemRandom::new().fill(&mut idempotency_key).context("generating a random key")?;
+        let idempotency_key = random::<16>().context("generating a random key")?.to_vec();
         let (action, stop_after_s) = (action.into(), stop_after.as_secs());
         let request = DrainSelfRequest { idempotency_key, action, stop_after_s };
         let (store, trust) = (&self.membership.store, Trust::Ca(self.membership.ca.clone()));

@@ -8,7 +8,6 @@
 use std::sync::{Arc, Weak};
 
 use prost::Message as _;
-use rustix::rand::{GetRandomFlags, getrandom};
 use tokio::io::{AsyncRead, AsyncWrite};
 use towline_proto::frame::FrameKind;
 use towline_proto::ids::SandboxId;
@@ -23,6 +22,7 @@ use towline_proto::v1::{
 use towline_streams::{
     DetachReason, FrameReader, FrameWriter, MemoryBudget, MuxRecv, MuxSend, Pipe, Priority, Socket,
 };
+use towline_system::random;
 
 use super::{Guest, Guests};
 use crate::egress::SandboxEgress;
@@ -156,8 +156,7 @@ async fn dial(
     if !is_offered || open.protocol() != EgressProtocol::Tcp {
         return Err(refused());
     }
-    let mut stream_id = vec![0; 16];
-    getrandom(&mut stream_id[..], GetRandomFlags::empty()).map_err(|_| refused())?;
+    let stream_id = random::<16>().map_err(|_| refused())?.to_vec();
     let how = Some(tcp_open::How::Connect(TcpConnect { port, ..TcpConnect::default() }));
     let kind = Some(Kind::Tcp(TcpOpen { stream_id, how }));
     let (send, recv) = service.open(Priority::Bulk).await?;

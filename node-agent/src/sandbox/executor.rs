@@ -21,7 +21,7 @@ use std::io;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use prost::Message;
 use tokio::sync::mpsc;
@@ -34,6 +34,7 @@ use towline_proto::v1::{
     stream_open,
 };
 use towline_streams::Priority;
+use towline_system::time::Poll;
 use towline_telemetry::metrics::Outcomes;
 
 use crate::access::Accesses;
@@ -192,10 +193,10 @@ impl EffectExecutor {
     /// Finds the VM that runs in a directory. Retries on errors, since the helper may be
     /// restarting.
     fn find_vm(&self, dir: &Path) -> Result<Option<Vm>, HypervisorError> {
-        let until = Instant::now() + FIND_TIMEOUT;
+        let poll = Poll::new(FIND_TIMEOUT, FIND_RETRY_INTERVAL);
         loop {
             match self.hypervisors.adopt(dir) {
-                Err(_) if Instant::now() < until => std::thread::sleep(FIND_RETRY_INTERVAL),
+                Err(_) if poll.pause() => {}
                 found => return found,
             }
         }

@@ -95,7 +95,7 @@ impl ForkSnapshot {
 
     /// Replaces a sandbox's disk with a copy of the snapshot's, and gives it the source's CA. Blocks.
     pub fn copy_disk_to(&self, to: &SandboxDir) -> Result<(), Failure> {
-        space::check(&self.dir, 0, &self.dir.join(UPPER))?;
+        let _space = space::reserve(&self.dir, 0, &self.dir.join(UPPER))?;
         disks::replace(&self.dir.join(UPPER), &to.upper()).map_err(disk_failure)?;
         // A power cut must not leave the clone with part of its disk.
         let flushed = fs::File::open(to.upper()).and_then(|disk| disk.sync_all());
@@ -307,7 +307,7 @@ impl Source {
         let memory_mib = shape.unwrap_or_default().memory_mib;
         let snapshot_bytes = self.driver.snapshot_bytes(&self.guest.vm, memory_mib);
         space::make_room(&self.dir, snapshot_bytes, &self.dir.upper()).await;
-        space::check(to, snapshot_bytes, &self.dir.upper())?;
+        let _space = space::reserve(to, snapshot_bytes, &self.dir.upper())?;
         fs::write(self.dir.saving_marker(), "").map_err(|error| save_failure(&error))?;
         let frozen = self.guest.freeze(fork).await;
         self.guest.set_saved(true);

@@ -5,7 +5,6 @@ use std::collections::HashSet;
 use std::io;
 
 use prost::Message;
-use rustix::rand::{GetRandomFlags, getrandom};
 use sha2::{Digest, Sha256};
 use towline_filesync::restoration::COPIED;
 use towline_images::ImageConfig;
@@ -25,12 +24,7 @@ const HOSTNAME_MAX: usize = 64;
 
 /// Returns random bytes from the operating system.
 pub fn random<const N: usize>() -> io::Result<[u8; N]> {
-    let mut bytes = [0; N];
-    let mut filled = 0;
-    while filled < N {
-        filled += getrandom(&mut bytes[filled..], GetRandomFlags::empty())?;
-    }
-    Ok(bytes)
+    towline_system::random()
 }
 
 /// Builds the configuration. Fails with `InvalidInput` if it does not fit one frame.

@@ -12,15 +12,14 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use prost::Message;
 use tokio::sync::Semaphore;
 use towline_node_core::Assignment;
+use towline_system::space::{self, Reservation};
 use towline_telemetry::metrics::{Histogram, Outcomes, histogram};
 
-use super::forks::space::RESERVE_BYTES;
 use super::guest_config::random;
 use crate::store::{SandboxDir, UPPER};
 use crate::vm::seal::{Key, Seal};
@@ -125,8 +124,6 @@ pub(crate) enum Unusable {
 pub(crate) struct Hibernations {
     key: PathBuf,
     pub(super) saves: Semaphore,
-    /// The disk space that saves in progress may still take.
-    reserved_bytes: AtomicU64,
     /// The durations of sleeps and of wakes, by outcome.
     pub(crate) sleeps: Outcomes,
     pub(crate) wakes: Outcomes,
@@ -137,7 +134,7 @@ pub(crate) struct Hibernations {
 pub(crate) struct NewImage<'a> {
     all: &'a Hibernations,
     dir: SandboxDir,
-    reserved_bytes: u64,
+    _space: Reservation,
     is_committed: bool,
 }
 
@@ -150,27 +147,22 @@ impl Hibernations {
         Self {
             key: data_dir.join(KEY),
             saves: Semaphore::new(SAVES_MAX),
-            reserved_bytes: AtomicU64::new(0),
             sleeps: Outcomes::new(durations),
             wakes: Outcomes::new(durations),
         }
     }
 
-    /// Begins an image of at most `bytes`, if the disk has room for it beside the other saves.
+    /// Begins an image of at most `bytes`, if the disk has room for it beside the other writes.
     pub(crate) fn begin(&self, dir: &SandboxDir, bytes: u64) -> io::Result<NewImage<'_>> {
         discard(dir);
-        let others = self.reserved_bytes.fetch_add(bytes, Ordering::Relaxed);
-        let image =
-            NewImage { all: self, dir: dir.clone(), reserved_bytes: bytes, is_committed: false };
-        let disk = rustix::fs::statvfs(dir.upper())?;
-        let free = disk.f_bavail.saturating_mul(disk.f_frsize).saturating_sub(others);
-        let needed = bytes.saturating_add(RESERVE_BYTES);
-        if needed > free {
-            let (needed, free) = (needed.div_ceil(1 << 20), free >> 20);
-            let problem =
-                format!("it needs {needed} MiB of the node's disk, and {free} MiB are free");
-            return Err(io::Error::new(io::ErrorKind::StorageFull, problem));
-        }
+        let _space = space::reserve(&dir.upper(), bytes)?.map_err(|amounts| {
+            let problem = format!(
+                "it needs {} MiB of the node's disk, and {} MiB are free",
+                amounts.needed_mib, amounts.free_mib
+            );
+            io::Error::new(io::ErrorKind::StorageFull, problem)
+        })?;
+        let image = NewImage { all: self, dir: dir.clone(), _space, is_committed: false };
         // A missing key is created now, while the VM can still continue after a failure.
         Key::open(&self.key)?;
         fs::DirBuilder::new().mode(0o700).create(dir.file(MEMORY))?;
@@ -231,7 +223,6 @@ impl NewImage<'_> {
 
 impl Drop for NewImage<'_> {
     fn drop(&mut self) {
-        self.all.reserved_bytes.fetch_sub(self.reserved_bytes, Ordering::Relaxed);
         if !self.is_committed {
             discard(&self.dir);
         }
@@ -335,7 +326,6 @@ mod tests {
         }
         let full = all.begin(&dir, 1 << 60).unwrap_err();
         assert_eq!(full.kind(), io::ErrorKind::StorageFull);
-        assert_eq!(all.reserved_bytes.load(Ordering::Relaxed), 0);
         assert!(!dir.file(MEMORY).exists());
     }
 }

@@ -7,12 +7,14 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::fs::{FlockOperation, flock};
 use tempfile::TempDir;
 use tokio::task::{JoinError, spawn_blocking};
 use towline_proto::v1::{DiskFault, DiskRepair, DockerSpec, GuestConfigure, SandboxSpec};
+use towline_system::space::{NoSpace, reserve};
+use towline_system::time::Poll;
 
 use super::forks::space;
 use super::guest_config::{random, unix_ns};
@@ -120,12 +122,11 @@ pub(super) async fn repair_copy(
 /// Creates the temporary directory with the copy, and returns it with the layer of programs.
 fn prepare(disk: &Path) -> Result<(TempDir, PathBuf), RepairError> {
     let parent = disk.parent().unwrap_or(Path::new("."));
-    let (copy_bytes, free) = space::measure(parent, disk)?;
-    let needed = copy_bytes.saturating_add(space::RESERVE_BYTES);
-    if needed > free {
-        let needed_mib = needed.div_ceil(1 << 20);
-        return Err(RepairError::NoSpace { needed_mib, free_mib: free >> 20 });
-    }
+    let reserved = reserve(parent, space::copy_bytes(parent, disk)?)?;
+    let _space = reserved.map_err(|NoSpace { needed_mib, free_mib }| RepairError::NoSpace {
+        needed_mib,
+        free_mib,
+    })?;
     let dir = tempfile::Builder::new().prefix(".new-repair-").tempdir_in(parent)?;
     store::private_dir(&dir.path().join(VM))?;
     let tools = repair_tools::build(dir.path())?;
@@ -137,12 +138,11 @@ fn prepare(disk: &Path) -> Result<(TempDir, PathBuf), RepairError> {
 /// Waits for the lock that a `process` sandbox's mount holds.
 fn wait_until_released(disk: &Path) -> io::Result<()> {
     let file = File::open(disk)?;
-    let until = Instant::now() + RELEASE_TIMEOUT;
+    let poll = Poll::new(RELEASE_TIMEOUT, RELEASE_POLL_INTERVAL);
     while flock(&file, FlockOperation::NonBlockingLockShared).is_err() {
-        if Instant::now() >= until {
+        if !poll.pause() {
             return Err(io::Error::other("it is still in use by an earlier run"));
         }
-        std::thread::sleep(RELEASE_POLL_INTERVAL);
     }
     Ok(())
 }

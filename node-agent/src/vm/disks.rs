@@ -9,11 +9,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use prost::Message as _;
-use rustix::fs::{SeekFrom, ioctl_ficlone, seek};
+use rustix::fs::ioctl_ficlone;
 use tempfile::NamedTempFile;
 use towline_proto::limits::journal_mib;
 use towline_proto::storage::PartRange;
 use towline_proto::v1::{GuestConfigure, GuestDisk, SandboxSpec};
+use towline_system::files::next_data_range;
 
 /// Version of the template; bump it when the file system options change.
 const LAYOUT: &str = "v2";
@@ -258,17 +259,10 @@ fn copy_sparse(from: &Path, to: &File) -> io::Result<()> {
 
 /// Copies all but the holes of a file to `offset` in another.
 fn copy_data(from: &File, to: &File, offset: u64) -> io::Result<()> {
-    let len = from.metadata()?.len();
     let mut at = 0;
-    while at < len {
-        let start = match seek(from, SeekFrom::Data(at)) {
-            Ok(start) => start,
-            Err(rustix::io::Errno::NXIO) => break,
-            Err(error) => return Err(error.into()),
-        };
-        let end = seek(from, SeekFrom::Hole(start))?;
-        copy_range(from, to, start, end, offset)?;
-        at = end;
+    while let Some(data) = next_data_range(from, at)? {
+        copy_range(from, to, data.start, data.end, offset)?;
+        at = data.end;
     }
     Ok(())
 }

@@ -7,7 +7,6 @@
 use std::io;
 use std::time::Duration;
 
-use rustix::rand::{GetRandomFlags, getrandom};
 use tokio::net::UnixStream;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -255,8 +254,7 @@ impl GuestLink {
     }
 
     async fn greet(socket: UnixStream, markers: &[Marker]) -> Result<Self, GuestLinkError> {
-        let mut nonce = [0; 16];
-        getrandom(&mut nonce, GetRandomFlags::empty()).map_err(io::Error::from)?;
+        let nonce = towline_system::random()?;
         let (handle, mut incoming, driver) = MuxDriver::host(socket, markers, nonce);
         let driver = Driver(tokio::spawn(crashes::scope(crashes::current(), async move {
             // Every holder of a session handle receives the error from the session.

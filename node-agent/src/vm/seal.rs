@@ -11,7 +11,6 @@ use std::path::Path;
 
 use prost::Message;
 use ring::hmac;
-use ring::rand::{SecureRandom, SystemRandom};
 
 const KEY_BYTES: usize = 32;
 /// Maximum directory depth. A VMM's snapshot has no subdirectories.
@@ -85,8 +84,7 @@ impl Key {
 
 /// Creates a key file, unless another process creates it first.
 fn make(path: &Path) -> io::Result<()> {
-    let mut key = [0; KEY_BYTES];
-    SystemRandom::new().fill(&mut key).map_err(|_| io::Error::other("no random numbers"))?;
+    let key = towline_system::random::<KEY_BYTES>()?;
     let mut file = tempfile::NamedTempFile::new_in(path.parent().unwrap_or(Path::new(".")))?;
     file.write_all(&key)?;
     file.as_file().sync_all()?;

@@ -71,10 +71,7 @@ pub fn exit_text(exit: &ExitStatus, duration_ms: u64) -> String {
 /// `GET api.example:443/user`.
 pub fn operation(decision: &EgressDecision) -> String {
     let (target, port) = (host(&decision.target), decision.port);
-    let path: String = match decision.path.chars().nth(URL_PATH_MAX) {
-        Some(_) => decision.path.chars().take(URL_PATH_MAX - 1).chain(['…']).collect(),
-        None => decision.path.clone(),
-    };
+    let path = crate::text::shortened(&decision.path, URL_PATH_MAX);
     match (decision.method.as_str(), decision.secret.as_str()) {
         ("", "") => {}
         (method, "") => return format!("{method} {target}:{port}{path}"),

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use towline_proto::ids::{NodeId, SandboxId};
@@ -11,6 +11,7 @@ use towline_proto::purpose::is_recorded_each_time;
 use towline_proto::v1::{IssueTicketRequest, StreamErrorCode};
 use towline_rpc::details::ErrorDetails;
 use towline_rpc::retry::RetryPolicy;
+use towline_system::time::unix_time;
 
 use super::error::TransportError;
 use crate::error::is_left_project;
@@ -57,7 +58,7 @@ pub(super) struct Ticket {
 
 impl Ticket {
     fn remaining_s(&self) -> u64 {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now = unix_time();
         self.expires_unix_s.saturating_sub(now.as_secs())
     }
 }

@@ -33,6 +33,7 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         "towline-control-plane",
         "control-plane",
         &[
+            "towline-system",
             "towline-settings",
             "towline-attest",
             "towline-audit",
@@ -50,9 +51,9 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
     (
         "towline-guest-agent",
         "node-agent/guest",
-        &["towline-proto", "towline-filesync", "towline-streams"],
+        &["towline-system", "towline-proto", "towline-filesync", "towline-streams"],
     ),
-    ("towline-images", "lib/images", &["towline-proto", "towline-proxy"]),
+    ("towline-images", "lib/images", &["towline-system", "towline-proto", "towline-proxy"]),
     ("towline-attest", "lib/attest", &["towline-proto"]),
     ("towline-audit", "lib/audit", &["towline-proto"]),
     ("towline-bucket", "lib/bucket", &["towline-settings", "towline-proxy"]),
@@ -61,12 +62,17 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
         "node-agent/scanner",
         &["towline-images", "towline-node-helper", "towline-proto"],
     ),
-    ("towline-checkpoints", "node-agent/checkpoints", &["towline-bucket", "towline-proto"]),
+    (
+        "towline-checkpoints",
+        "node-agent/checkpoints",
+        &["towline-system", "towline-bucket", "towline-proto"],
+    ),
     ("towline-harden", "client/harden", &["towline-images"]),
     (
         "towline-http",
         "control-plane/http",
         &[
+            "towline-system",
             "towline-settings",
             "towline-console",
             "towline-control-core",
@@ -78,11 +84,12 @@ pub const TABLE: &[(&str, &str, &[&str])] = &[
     ),
     ("towline-console", "control-plane/console", &[]),
     ("towline-intercept", "node-agent/intercept", &[]),
-    ("towline-node-helper", "node-agent/helper", &["towline-settings"]),
+    ("towline-node-helper", "node-agent/helper", &["towline-system", "towline-settings"]),
     (
         "towline-node-agent",
         "node-agent",
         &[
+            "towline-system",
             "towline-settings",
             "towline-attest",
             "towline-checkpoints",

@@ -1,6 +1,6 @@
 //! `tow policy apply`, `ls`, `show` and `rm`.
 
-use std::io::{self, IsTerminal as _, Write as _};
+use std::io::{self};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -16,6 +16,7 @@ use super::changes;
 use crate::env::Env;
 use crate::error::Failure;
 use crate::output::Printer;
+use crate::prompt;
 
 #[derive(Debug, Args)]
 pub(super) struct NameArgs {
@@ -84,18 +85,12 @@ impl FileArgs {
         printer: &Printer,
     ) -> anyhow::Result<()> {
         let changes = changes::between(before, after);
-        let is_terminal = io::stdin().is_terminal() && io::stderr().is_terminal();
-        let asks = is_terminal && !self.yes && !self.is_stdin() && !changes.is_empty();
+        let asks = prompt::can_ask() && !self.yes && !self.is_stdin() && !changes.is_empty();
         if asks || !printer.quiet() {
             changes.iter().for_each(|line| printer.note(line));
         }
         if asks {
-            write!(io::stderr(), "Apply these changes? [y/N] ")?;
-            let mut answer = String::new();
-            io::stdin().read_line(&mut answer)?;
-            if !matches!(answer.trim(), "y" | "Y" | "yes") {
-                return Err(Failure::new("nothing was changed").into());
-            }
+            prompt::confirm("Apply these changes?")?;
         }
         Ok(())
     }

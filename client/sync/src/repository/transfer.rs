@@ -3,13 +3,13 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use towline_filesync::tree::{Outcome, Scan, Stage, read_small};
 use towline_filesync::wire::{self, FilesKind, PAGE_BYTES};
 use towline_filesync::{BLOCK, Entry, Kind, Stamp, TreePath, entry};
 use towline_proto::v1::{self, files_op::What};
+use towline_system::time::unix_time;
 
 use super::find::{Repository, witnesses};
 use super::snapshot::{Edit, File, Role, Snapshot};
@@ -289,7 +289,7 @@ fn put(
     for (number, block) in file.bytes.chunks(BLOCK).enumerate() {
         staged.block((number * BLOCK) as u64, block)?;
     }
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = unix_time();
     let mtime_ns = match file.entry.stamp.mtime_ns {
         0 => i64::try_from(now.as_nanos()).unwrap_or_default(),
         listed => listed,

@@ -4,11 +4,11 @@
 //! and a failure undoes the earlier ones. Replaced versions that git does not have are kept.
 
 use std::io;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use towline_filesync::reconcile::below;
 use towline_filesync::tree::{Outcome, REPLACED, Stage, Staged};
 use towline_filesync::{BLOCK, Entry, Kind, TreePath};
+use towline_system::time::unix_time;
 
 use super::changes::{Mode, Version, status};
 use super::local::Local;
@@ -29,7 +29,7 @@ pub(super) fn write(local: &mut Local, edits: &[Edit]) -> Result<Applied, Review
     let backup = local.withholding(&wanted, |local| {
         let unwritable = || failed("write to", &local.folder);
         let stage = Stage::open(&local.root, None, false).map_err(unwritable())?;
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now = unix_time();
         let now_ns = i64::try_from(now.as_nanos()).unwrap_or_default();
         let mut writer = Writer { local, stage, now_ns };
         let written = writer.write(edits);

@@ -3,12 +3,12 @@
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use towline_proto::v1::{self, CopyDirection};
 use towline_sdk::files::{self, ArchiveWriter, Totals};
 use towline_sdk::user::UserSpec;
 use towline_sdk::{exec, human};
+use towline_system::time::unix_time;
 
 use super::settings::File;
 use crate::error::{Failure, Result};
@@ -87,7 +87,7 @@ impl<'a> Home<'a> {
     /// Writes files, and then `id` to the file `id_file` of the agent's directory.
     pub(super) async fn write(&self, mut all: Vec<File>, id_file: &str, id: &str) -> Result<()> {
         all.push(File { path: self.own.join(id_file), content: id.into(), is_executable: false });
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now = unix_time();
         let pack = move |archive: &mut ArchiveWriter| {
             let mut builder = tar::Builder::new(archive);
             for file in all {

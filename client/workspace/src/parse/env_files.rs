@@ -9,6 +9,7 @@ use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 
 use towline_proto::limits::ARGV_ENV_MAX;
 use towline_proto::text;
+use towline_settings::variables::{self, Dialect};
 
 /// The syntax of an env file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -128,7 +129,7 @@ impl<'a> Parser<'a> {
                     self.rest = &start[whole.len() - quoted.len() + 1..];
                     self.quoted(*quote)?
                 }
-                _ => self.expand(value[..comment(value)].trim_ascii(), false)?,
+                _ => self.expand(value[..comment(value)].trim_ascii(), Dialect::EnvFile)?,
             }),
         };
         let Some(value) = value else { return Ok(None) };
@@ -169,65 +170,30 @@ impl<'a> Parser<'a> {
         if !matches!(self.line().trim_ascii_start(), [] | [b'#', ..]) {
             return Err(Problem::AfterQuote);
         }
-        if quote == b'"' { self.expand(&rest[..end], true) } else { Ok(rest[..end].to_vec()) }
-    }
-
-    /// Replaces references and, in double quotes, escapes.
-    fn expand(&mut self, mut text: &[u8], has_escapes: bool) -> Result<Vec<u8>, Problem> {
-        let mut value = Vec::new();
-        while !text.is_empty() {
-            let (byte, rest) = match text {
-                [b'\\', b'n', rest @ ..] if has_escapes => (b'\n', rest),
-                [b'\\', b'r', rest @ ..] if has_escapes => (b'\r', rest),
-                [b'\\', b't', rest @ ..] if has_escapes => (b'\t', rest),
-                [b'\\', byte @ (b'\\' | b'"'), rest @ ..] if has_escapes => (*byte, rest),
-                [b'\\', b'$', rest @ ..] => (b'$', rest),
-                [b'$', b'{' | b'_' | b'A'..=b'Z' | b'a'..=b'z', ..] => {
-                    let (replacement, len) = self.reference(text)?;
-                    self.room =
-                        self.room.checked_sub(replacement.len()).ok_or(Problem::TooLarge)?;
-                    value.extend(replacement);
-                    text = &text[len..];
-                    continue;
-                }
-                _ => (text[0], &text[1..]),
-            };
-            value.push(byte);
-            text = rest;
-        }
-        Ok(value)
-    }
-
-    /// Returns the value and the length of the reference at the start of `text`.
-    fn reference(&mut self, text: &[u8]) -> Result<(Vec<u8>, usize), Problem> {
-        let has_braces = text[1] == b'{';
-        let rest = &text[1 + usize::from(has_braces)..];
-        let len =
-            rest.iter().take_while(|byte| byte.is_ascii_alphanumeric() || **byte == b'_').count();
-        let (name, rest) = rest.split_at(len);
-        let local = || (self.lookup)(OsStr::from_bytes(name)).map(OsString::into_vec);
-        let found = self.known.get(name).cloned().or_else(local);
-        // Without braces it may be part of a password, which must not be cut short.
-        let (found, unset, len) = if has_braces {
-            let end = rest.iter().position(|byte| *byte == b'}').filter(|_| len > 0);
-            let end = end.ok_or(Problem::Reference)?;
-            let found = match &rest[..end] {
-                [] => found,
-                modifier if modifier.contains(&b'$') => return Err(Problem::Reference),
-                [b'-', default @ ..] => found.or_else(|| Some(default.to_vec())),
-                [b':', b'-', default @ ..] => {
-                    found.filter(|value| !value.is_empty()).or_else(|| Some(default.to_vec()))
-                }
-                _ => return Err(Problem::Reference),
-            };
-            (found, &[][..], len + end + 3)
+        if quote == b'"' {
+            self.expand(&rest[..end], Dialect::QuotedEnvFile)
         } else {
-            (found, &text[..=len], len + 1)
-        };
-        if found.is_none() {
-            self.warning = Some(Problem::Unset);
+            Ok(rest[..end].to_vec())
         }
-        Ok((found.unwrap_or_else(|| unset.to_vec()), len))
+    }
+
+    /// Replaces references and escapes.
+    fn expand(&mut self, text: &[u8], dialect: Dialect) -> Result<Vec<u8>, Problem> {
+        let bytes_max = text.len().saturating_add(self.room);
+        let expanded = variables::expand(text, dialect, bytes_max, &mut |reference| {
+            let local = || (self.lookup)(OsStr::new(reference.name)).map(OsString::into_vec);
+            let found = self.known.get(reference.name.as_bytes()).cloned().or_else(local);
+            if found.is_none() && !reference.has_operator {
+                self.warning = Some(Problem::Unset);
+            }
+            found
+        });
+        let value = expanded.map_err(|problem| match problem {
+            variables::Problem::Syntax | variables::Problem::Required(_) => Problem::Reference,
+            variables::Problem::TooLong => Problem::TooLarge,
+        })?;
+        self.room -= value.len().saturating_sub(text.len());
+        Ok(value)
     }
 }
 

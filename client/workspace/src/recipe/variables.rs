@@ -1,13 +1,11 @@
 //! Substitutes build arguments in a word of a Dockerfile, as Docker's builder does.
 
 use std::collections::BTreeMap;
-use std::iter::Peekable;
-use std::str::Chars;
+
+use towline_settings::variables::{Dialect, expand_str};
 
 /// Maximum length of a word after its variables are replaced, in bytes.
 pub(super) const WORD_MAX: usize = 4096;
-/// Maximum nesting of substitutions and quotes.
-const DEPTH_MAX: usize = 32;
 
 /// The arguments that are set. One whose value could not be expanded is `None`.
 pub(super) type Variables = BTreeMap<String, Option<String>>;
@@ -15,65 +13,13 @@ pub(super) type Variables = BTreeMap<String, Option<String>>;
 /// Removes quotes, and replaces `$NAME`, `${NAME}` and `${NAME-WORD}` with any of the operators `-`,
 /// `+`, `?`, `:-`, `:+` and `:?`. Returns `None` for other substitutions, and beyond the limits.
 pub(super) fn expand(word: &str, variables: &Variables) -> Option<String> {
-    Expander { input: word.chars().peekable(), variables }.expand_until(None, 0)
-}
-
-struct Expander<'a> {
-    input: Peekable<Chars<'a>>,
-    variables: &'a Variables,
-}
-
-impl Expander<'_> {
-    /// Expands the input up to the character `end`, or else all of it.
-    fn expand_until(&mut self, end: Option<char>, depth: usize) -> Option<String> {
-        let is_quoted = end == Some('"');
-        let mut text = String::new();
-        while depth <= DEPTH_MAX && text.len() <= WORD_MAX {
-            let next = self.input.next();
-            if next == end {
-                return Some(text);
-            }
-            match next? {
-                '$' => text += &self.substitution(depth)?,
-                '"' => text += &self.expand_until(Some('"'), depth + 1)?,
-                '\'' if !is_quoted => text.extend(self.input.by_ref().take_while(|c| *c != '\'')),
-                '\\' if !is_quoted => text.extend(self.input.next()),
-                '\\' => text.push(self.input.next_if(|c| "\"$\\".contains(*c)).unwrap_or('\\')),
-                other => text.push(other),
-            }
-        }
-        None
-    }
-
-    /// Expands the text after a `$`.
-    fn substitution(&mut self, depth: usize) -> Option<String> {
-        let is_braced = self.input.next_if_eq(&'{').is_some();
-        let mut name = String::new();
-        while let Some(letter) = self.input.next_if(|c| c.is_alphanumeric() || *c == '_') {
-            name.push(letter);
-        }
-        if name.is_empty() {
-            return (!is_braced).then(|| "$".to_owned());
-        }
-        let value = match self.variables.get(&name) {
-            Some(value) => Some(value.clone()?),
-            None => None,
-        };
-        if !is_braced || self.input.next_if_eq(&'}').is_some() {
-            return Some(value.unwrap_or_default());
-        }
-        let empty_is_unset = self.input.next_if_eq(&':').is_some();
-        let value = value.filter(|value| !(empty_is_unset && value.is_empty()));
-        let operator = self.input.next()?;
-        let word = self.expand_until(Some('}'), depth + 1)?;
-        match operator {
-            '-' => Some(value.unwrap_or(word)),
-            '+' => Some(value.map(|_| word).unwrap_or_default()),
-            // The builder refuses the Dockerfile if there is no value.
-            '?' => Some(value.unwrap_or_default()),
-            _ => None,
-        }
-    }
+    let mut is_known = true;
+    let expanded = expand_str(word, Dialect::Dockerfile, WORD_MAX, &mut |reference| {
+        let value = variables.get(reference.name)?;
+        is_known &= value.is_some();
+        value.clone()
+    });
+    expanded.ok().filter(|_| is_known)
 }
 
 #[cfg(test)]

@@ -1,7 +1,6 @@
 //! E2B's signed URLs, each of which opens one file for reading or for writing.
 
 use std::collections::BTreeMap;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
@@ -11,6 +10,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use ring::digest::{SHA256, digest};
 use towline_control_core::ShareKey;
 use towline_proto::v1;
+use towline_system::time::unix_time;
 
 use super::refusal::Refusal;
 use super::target::Target;
@@ -71,7 +71,7 @@ impl SignedUrl {
         let mut shares = sandbox.shares.iter().filter(|share| share.port == 0);
         let share = shares.find(|share| self.is_by(&key.access_token(target.sandbox, share)));
         let share = share.ok_or(Refusal::Unauthorised)?;
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let now = unix_time().as_secs();
         match self.expiry.is_some_and(|expiry| expiry < now) {
             true => Err(Refusal::SignatureExpired),
             false => Ok(share),

@@ -103,8 +103,7 @@ impl Restarts {
         let mut commands = Vec::new();
         for file in files {
             let Ok(start) = ExecStart::decode(&fs::read(file.path())?[..]) else { continue };
-            let mut key = ExecKey::default();
-            rustix::rand::getrandom(&mut key[..], rustix::rand::GetRandomFlags::empty())?;
+            let key: ExecKey = towline_system::random()?;
             fs::rename(file.path(), self.file(&key))?;
             commands.push((key, start));
         }

@@ -10,7 +10,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use prost::Message as _;
 use rustix::fs::{CWD, FileType, FlockOperation, Mode, OFlags, flock};
@@ -18,6 +18,7 @@ use rustix::io::Errno;
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags};
 use towline_proto::process::ProcessSetup;
 use towline_proto::v1::{DiskFault, GuestConfigure, GuestDisk};
+use towline_system::time::Poll;
 
 use super::{context, ids, loops};
 use crate::disk_check::{self, Condition};
@@ -113,12 +114,11 @@ fn open(path: &Path, writable: bool) -> io::Result<Source> {
         return Ok(Source::Folder(rustix::fs::open(path, flags, Mode::empty())?));
     }
     let file = OpenOptions::new().read(true).write(writable).open(path)?;
-    let until = Instant::now() + LOCK_TIMEOUT;
+    let poll = Poll::new(LOCK_TIMEOUT, LOCK_POLL_INTERVAL);
     while writable && flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
-        if Instant::now() >= until {
+        if !poll.pause() {
             return Err(io::Error::other("the disk is still in use by an earlier run"));
         }
-        std::thread::sleep(LOCK_POLL_INTERVAL);
     }
     Ok(Source::Image(file))
 }

@@ -15,7 +15,8 @@ use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::MountFlags;
 use rustix::process::Pid;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
+use towline_system::time::Poll;
 
 use crate::boot::{Kernel, mount};
 use crate::exec::ExecKey;
@@ -152,19 +153,18 @@ impl Cgroups {
         // Undo the freeze on error or cancellation.
         let mut guard = Thaw { cgroups: self, reason, armed: true };
         fs::write(self.workload().join(FREEZE), "1")?;
-        let until = Instant::now() + FREEZE_TIMEOUT;
+        let poll = Poll::new(FREEZE_TIMEOUT, FREEZE_POLL_INTERVAL);
         loop {
             let events = fs::read_to_string(self.workload().join("cgroup.events"))?;
             if events.lines().any(|line| line == "frozen 1") {
                 guard.armed = false;
                 return Ok(());
             }
-            if Instant::now() >= until {
+            if !poll.pause_with(sleep).await {
                 let bound = FREEZE_TIMEOUT.as_secs();
                 let what = format!("a process did not freeze within {bound} s");
                 return Err(io::Error::other(what));
             }
-            sleep(FREEZE_POLL_INTERVAL).await;
         }
     }
 
@@ -262,16 +262,15 @@ fn signal_members(cgroup: &Path, signal: i32) {
 
 /// Waits until a cgroup has no process or is gone. Returns whether that happened in time.
 async fn is_empty_within(cgroup: &Path, bound: Duration) -> bool {
-    let until = Instant::now() + bound;
+    let poll = Poll::new(bound, POLL_INTERVAL);
     loop {
         let is_empty = match fs::read_to_string(cgroup.join("cgroup.events")) {
             Ok(events) => events.lines().any(|line| line == "populated 0"),
             Err(_) => !cgroup.exists(),
         };
-        if is_empty || Instant::now() >= until {
+        if is_empty || !poll.pause_with(sleep).await {
             return is_empty;
         }
-        sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use towline_node_core::{Assignment, Failure, Input, Run};
 use towline_proto::ids::{ForkId, SandboxId};
+use towline_system::time::Poll;
 use towline_telemetry::trace::Span;
 
 use super::EffectExecutor;
@@ -46,17 +47,16 @@ impl EffectExecutor {
 
     /// Returns the source's guest. Waits if its VM is alive but not yet adopted.
     async fn source_guest(&self, source: SandboxId) -> Option<Arc<Guest>> {
-        let until = Instant::now() + ADOPT_TIMEOUT;
+        let poll = Poll::new(ADOPT_TIMEOUT, SOURCE_POLL_INTERVAL);
         loop {
             let guest = self.guests.get(source);
             let lives = || {
                 let found = self.hypervisors.adopt(&self.store.sandbox(source).vm());
                 found.is_ok_and(|vm| vm.is_some())
             };
-            if guest.is_some() || Instant::now() >= until || !lives() {
+            if guest.is_some() || !lives() || !poll.pause_with(sleep).await {
                 return guest;
             }
-            sleep(SOURCE_POLL_INTERVAL).await;
         }
     }
 

@@ -14,6 +14,7 @@ use towline_node_core::{Assignment, Failure, FoundVm, Input, Record, Run};
 use towline_proto::frame::FrameKind;
 use towline_proto::ids::{ForkId, SandboxId};
 use towline_proto::v1::{Become, GuestCommand, guest_command::Command};
+use towline_system::time::Poll;
 
 use super::start::{Greeting, Setup, StartedBy};
 use super::{EffectExecutor, QUIT_TIMEOUT, kill_and_wait};
@@ -309,10 +310,8 @@ impl EffectExecutor {
     /// variables as it did before the sleep.
     pub(crate) async fn wait_for_services(&self, services: &[SandboxId]) {
         let is_running = |service: &SandboxId| self.gates.enter_running(*service).is_ok();
-        let until = Instant::now() + SERVICES_TIMEOUT;
-        while !services.iter().all(is_running) && Instant::now() < until {
-            sleep(SERVICES_POLL_INTERVAL).await;
-        }
+        let poll = Poll::new(SERVICES_TIMEOUT, SERVICES_POLL_INTERVAL);
+        while !services.iter().all(is_running) && poll.pause_with(sleep).await {}
     }
 }
 

@@ -14,6 +14,7 @@ use hyper_util::rt::TokioIo;
 use serde::{Deserialize, Serialize};
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep, timeout_at};
+use towline_system::time::Poll;
 
 use super::super::{HypervisorError, connect};
 use crate::error::chain;
@@ -68,11 +69,11 @@ impl Api<'_> {
     /// Waits until the VMM listens and returns its version. Cancel this if the process exits.
     pub(super) async fn ping(&self) -> Result<Ping, HypervisorError> {
         const ORDER: &str = "vmm.ping";
-        let until = Instant::now() + CONNECT_TIMEOUT;
+        let poll = Poll::new(CONNECT_TIMEOUT, RETRY_INTERVAL);
         let stream = loop {
             match connect(self.0, API_SOCKET).await {
                 Ok(stream) => break stream,
-                Err(_) if Instant::now() < until => sleep(RETRY_INTERVAL).await,
+                Err(_) if poll.pause_with(sleep).await => {}
                 Err(error) => return Err(self.refused(ORDER, error.to_string())),
             }
         };

@@ -13,7 +13,8 @@ use rustix::fs::FallocateFlags;
 use serde::Serialize;
 use serde_json::Value;
 use tempfile::TempDir;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
+use towline_system::time::Poll;
 
 use super::api::Api;
 use super::config::Disk;
@@ -84,14 +85,13 @@ pub(super) async fn save(vm: &Vm, to: &Path) -> io::Result<()> {
 pub(super) async fn write(vm: &Vm, to: &Path) -> io::Result<()> {
     DirBuilder::new().mode(0o700).create(to)?;
     let destination = Destination { destination_url: url(to).map_err(io::Error::other)? };
-    let until = Instant::now() + RESTORING_TIMEOUT;
+    let poll = Poll::new(RESTORING_TIMEOUT, RESTORING_RETRY_INTERVAL);
     loop {
         match Api(vm.dir()).order("vm.snapshot", Some(&destination), SNAPSHOT_TIMEOUT).await {
             Err(HypervisorError::Refused { problem, .. })
-                if problem.contains(STILL_RESTORING) && Instant::now() < until => {}
+                if problem.contains(STILL_RESTORING) && poll.pause_with(sleep).await => {}
             saved => return saved.map_err(io::Error::other),
         }
-        sleep(RESTORING_RETRY_INTERVAL).await;
     }
 }
 

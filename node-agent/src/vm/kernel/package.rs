@@ -7,7 +7,9 @@ use std::fs;
 use std::io::{Read, Seek};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use towline_system::time::Poll;
 
 use super::KernelError;
 use super::contents::version_key;
@@ -144,16 +146,16 @@ pub(crate) fn run(
     command.stdin(Stdio::null()).stdout(shared()?).stderr(shared()?);
     let mut child =
         command.spawn().map_err(|cause| error(format!("could not be started: {cause}")))?;
-    let start = Instant::now();
+    let poll = Poll::new(bound, POLL_INTERVAL);
     let status = loop {
         match child.try_wait() {
             Ok(Some(status)) => break status,
-            Ok(None) if start.elapsed() > bound => {
+            Ok(None) if !poll.pause() => {
                 let _ = child.kill();
                 let _ = child.wait();
                 return Err(error(format!("timed out after {} s", bound.as_secs())));
             }
-            Ok(None) => std::thread::sleep(POLL_INTERVAL),
+            Ok(None) => {}
             Err(cause) => return Err(error(format!("could not be waited for: {cause}"))),
         }
     };

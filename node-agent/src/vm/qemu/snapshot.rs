@@ -17,9 +17,6 @@ const STATE: &str = "state";
 const MEMORY: &str = "memory";
 const BUFFER_BYTES: usize = 1 << 20;
 
-/// Disk space left free for running sandboxes while both forms of a snapshot exist.
-const RESERVE_BYTES: u64 = 256 << 20;
-
 /// Opens the migration stream of a snapshot, and returns the path of its memory if that is separate.
 pub(super) fn open(saved: &Path) -> io::Result<(File, Option<PathBuf>)> {
     if !saved.is_dir() {
@@ -38,10 +35,7 @@ pub(super) fn drop_zero_pages(saved: &Path) -> io::Result<()> {
 
 /// Replaces a snapshot by a shared one.
 pub(super) fn separate_memory(saved: &Path) -> io::Result<()> {
-    let disk = rustix::fs::statvfs(saved)?;
-    if fs::metadata(saved)?.len() + RESERVE_BYTES > disk.f_bavail.saturating_mul(disk.f_frsize) {
-        return Err(io::ErrorKind::StorageFull.into());
-    }
+    let _space = towline_system::space::reserve(saved, fs::metadata(saved)?.len())??;
     let new = tempfile::tempdir_in(parent(saved))?;
     let create =
         |name| File::options().write(true).create_new(true).mode(0o600).open(new.path().join(name));

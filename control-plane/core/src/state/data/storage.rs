@@ -13,7 +13,7 @@ use super::relocation::is_halted;
 use crate::capacity::features;
 use crate::names;
 use crate::planted::{Planted, is_planted};
-use crate::refusal::Refusal;
+use crate::refusal::{Refusal, excerpt};
 use crate::state::fleet::draining::move_target;
 use crate::state::fleet::nodes::{is_declared_lost, is_ready};
 use crate::state::workloads::sandboxes::{has_run, node_id, sandbox_id};
@@ -295,7 +295,7 @@ pub(in crate::state) fn check_name(what: &str, name: &str, id_prefix: &str) -> R
     Err(Refusal::invalid(format!(
         "invalid {what} name `{}`: use 1 to 63 letters, digits, `-`, `_` or `.`, starting with a \
          letter or digit, and without the prefix of an id, such as `{id_prefix}`",
-        name.chars().take(80).collect::<String>().escape_debug()
+        excerpt(name)
     )))
 }
 

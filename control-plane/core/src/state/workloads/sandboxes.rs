@@ -267,10 +267,7 @@ fn name_key(sandbox: &v1::Sandbox) -> (String, String) {
 }
 
 pub(in crate::state) fn shorten(reason: &mut String) {
-    if reason.len() > REASON_MAX {
-        let end = (0..=REASON_MAX).rev().find(|&at| reason.is_char_boundary(at)).unwrap_or(0);
-        reason.truncate(end);
-    }
+    reason.truncate(reason.floor_char_boundary(REASON_MAX));
 }
 
 pub(in crate::state) fn no_free_name() -> Refusal {

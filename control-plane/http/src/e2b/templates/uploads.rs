@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tokio::fs::File;
 use tokio::io::AsyncWriteExt as _;
 use towline_sdk::{human, ids, sessions};
+use towline_system::space::{self, Reservation};
 
 use crate::e2b::error::{Error, Result};
 use crate::error::ApiError;
@@ -109,6 +110,7 @@ impl Uploads {
         body: axum::body::Body,
     ) -> Result<()> {
         let charge = self.budget.charge(&self.user, length)?;
+        let _space = reserve(length)?;
         let mut file = File::from_std(tempfile::tempfile().map_err(failed)?);
         let mut chunks = body.into_data_stream();
         let mut left = length;
@@ -125,6 +127,18 @@ impl Uploads {
     }
 }
 
+/// Reserves the space for an upload. The temporary directory often shares its file system with the
+/// Raft log, and a member that cannot write its log halts.
+fn reserve(bytes: u64) -> Result<Reservation> {
+    space::reserve(&std::env::temp_dir(), bytes).map_err(failed)?.map_err(|amounts| {
+        let message = format!(
+            "the member's temporary directory has no room for this upload, as {amounts}: ask an \
+             operator to free some, or download large files in a command"
+        );
+        Error::new(StatusCode::INSUFFICIENT_STORAGE, message)
+    })
+}
+
 pub(super) fn check_hash(hash: &str) -> Result<()> {
     if (1..=HASH_MAX).contains(&hash.len()) && hash.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return Ok(());
@@ -139,6 +153,20 @@ fn failed(error: std::io::Error) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn an_upload_is_refused_while_its_file_system_has_no_room() {
+        let dir = std::env::temp_dir();
+        let mut held = Vec::new();
+        while let Ok(more) = space::reserve(&dir, USER_BYTES_MAX / 4).unwrap() {
+            held.push(more);
+        }
+        let uploads = Uploads::new("a".into(), Budget::default());
+        let upload = |length| uploads.receive("0".into(), length, axum::body::Body::empty());
+        assert!(upload(USER_BYTES_MAX).await.is_err() && uploads.get("0").is_none());
+        drop(held);
+        assert!(upload(0).await.is_ok());
+    }
 
     #[test]
     fn the_budget_bounds_each_user_and_the_member() {

@@ -1,7 +1,9 @@
-//! Variables in the arguments of steps. As in a Dockerfile, `$NAME`, `${NAME}`, `${NAME:-WORD}` and
-//! `${NAME:+WORD}` are replaced, and all other text stays as it is.
+//! Variables in the arguments of steps. As in a Dockerfile, `$NAME`, `${NAME}` and forms such as
+//! `${NAME:-WORD}` are replaced, and all other text stays as it is.
 
 use std::collections::BTreeMap;
+
+use towline_settings::variables::{Dialect, Problem, expand_str};
 
 use crate::e2b::error::{Error, Result};
 
@@ -9,7 +11,6 @@ use crate::e2b::error::{Error, Result};
 pub(super) const TEXT_MAX: usize = 60 << 10;
 /// Maximum size of all variables.
 const BYTES_MAX: usize = 512 << 10;
-const DEPTH_MAX: usize = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct Variables {
@@ -47,59 +48,19 @@ impl Variables {
     }
 
     pub(super) fn expand(&self, text: &str) -> Result<String> {
-        let mut expanded = String::new();
-        self.append(text, 0, &mut expanded)?;
-        Ok(expanded)
+        let expanded = expand_str(text, Dialect::Template, TEXT_MAX, &mut |reference| {
+            self.own.get(reference.name).or_else(|| self.inherited.get(reference.name)).cloned()
+        });
+        expanded.map_err(|problem| {
+            Error::invalid(match problem {
+                Problem::Syntax => {
+                    "a `${` has no closing brace, or is nested too deeply".to_owned()
+                }
+                Problem::Required(name) => format!("the variable {name} is required: set it first"),
+                Problem::TooLong => format!("a value exceeds {} KiB", TEXT_MAX >> 10),
+            })
+        })
     }
-
-    /// Appends the expansion of `text`. Inside braces, it stops there, and returns what follows them.
-    fn append<'a>(&self, mut text: &'a str, depth: usize, out: &mut String) -> Result<&'a str> {
-        if depth > DEPTH_MAX {
-            return Err(Error::invalid(format!("variables nest more than {DEPTH_MAX} deep")));
-        }
-        while let Some(next) = text.chars().next() {
-            text = &text[next.len_utf8()..];
-            match next {
-                '}' if depth > 0 => return Ok(text),
-                '$' => text = self.substitute(text, depth, out)?,
-                other => out.push(other),
-            }
-            if out.len() > TEXT_MAX {
-                return Err(Error::invalid(format!("a value exceeds {} KiB", TEXT_MAX >> 10)));
-            }
-        }
-        if depth > 0 { Err(Error::invalid("a `${` has no closing brace")) } else { Ok(text) }
-    }
-
-    /// Appends the value of the reference whose `$` precedes `text`, and returns what follows it.
-    fn substitute<'a>(&self, text: &'a str, depth: usize, out: &mut String) -> Result<&'a str> {
-        let braced = text.strip_prefix('{');
-        let (name, rest) = split_name(braced.unwrap_or(text));
-        let value = self.get(name);
-        let mut word = String::new();
-        let (replacement, rest) = match (name, braced, rest.as_bytes()) {
-            ("", ..) => ("$", text),
-            (_, None, _) => (value, rest),
-            (_, _, [b'}', ..]) => (value, &rest[1..]),
-            (_, _, [b':', operator @ (b'-' | b'+'), ..]) => {
-                let rest = self.append(&rest[2..], depth + 1, &mut word)?;
-                let takes_word = value.is_empty() == (*operator == b'-');
-                (if takes_word { word.as_str() } else { value }, rest)
-            }
-            _ => ("$", text),
-        };
-        out.push_str(replacement);
-        Ok(rest)
-    }
-}
-
-/// Splits text after the variable name with which it starts, which may be empty.
-fn split_name(text: &str) -> (&str, &str) {
-    if text.starts_with(|first: char| first.is_ascii_digit()) {
-        return ("", text);
-    }
-    let end = text.find(|next: char| !next.is_ascii_alphanumeric() && next != '_');
-    text.split_at(end.unwrap_or(text.len()))
 }
 
 #[cfg(test)]
@@ -111,7 +72,7 @@ mod tests {
         let atoms = ["", "x", "é:", "$A", "${A}", "$EMPTY", "${UNSET}", "$A_", "/"];
         let mut texts: Vec<String> = atoms.map(str::to_owned).to_vec();
         for word in atoms.iter().flat_map(|first| atoms.map(|second| format!("{first}{second}"))) {
-            for operator in ["A:-", "A:+", "EMPTY:-", "UNSET:+"] {
+            for operator in ["A:-", "A:+", "EMPTY:-", "UNSET:+", "EMPTY-", "UNSET-", "EMPTY+"] {
                 texts.push(format!("{word}${{{operator}{word}${{A:+{word}}}}}}}"));
             }
         }

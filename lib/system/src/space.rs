@@ -1,0 +1,97 @@
+//! Reservations of disk space, so that concurrent writers do not each count on the same free bytes.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::{fmt, fs, io};
+
+/// Disk space that no reservation takes. Sandboxes and the Raft log write without reserving any.
+pub const SPARE_BYTES: u64 = 256 << 20;
+
+/// The bytes that this process has reserved, by the device of their file system.
+static RESERVED: Mutex<BTreeMap<u64, u64>> = Mutex::new(BTreeMap::new());
+
+fn reserved() -> MutexGuard<'static, BTreeMap<u64, u64>> {
+    RESERVED.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Space for a write. Hold it until the write has ended.
+#[derive(Debug)]
+#[must_use]
+pub struct Reservation {
+    device: u64,
+    bytes: u64,
+}
+
+/// The amounts of a reservation that does not fit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NoSpace {
+    /// The requested space, with [`SPARE_BYTES`].
+    pub needed_mib: u64,
+    /// The space that is neither used nor reserved.
+    pub free_mib: u64,
+}
+
+impl fmt::Display for NoSpace {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "it needs {} MiB where {} MiB are free", self.needed_mib, self.free_mib)
+    }
+}
+
+impl From<NoSpace> for io::Error {
+    fn from(amounts: NoSpace) -> Self {
+        Self::new(io::ErrorKind::StorageFull, amounts.to_string())
+    }
+}
+
+/// Returns the bytes that an unprivileged process can write to the file system of `path`.
+pub fn free_bytes(path: &Path) -> io::Result<u64> {
+    let stat = rustix::fs::statvfs(path)?;
+    Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
+}
+
+/// Checks that `bytes` and [`SPARE_BYTES`] fit into `free_bytes`.
+pub fn check(bytes: u64, free_bytes: u64) -> Result<(), NoSpace> {
+    let needed = bytes.saturating_add(SPARE_BYTES);
+    if needed <= free_bytes {
+        return Ok(());
+    }
+    Err(NoSpace { needed_mib: needed.div_ceil(1 << 20), free_mib: free_bytes >> 20 })
+}
+
+/// Reserves `bytes` on the file system of `path`. What the holder has written so far counts twice, so
+/// a refusal errs on the safe side.
+pub fn reserve(path: &Path, bytes: u64) -> io::Result<Result<Reservation, NoSpace>> {
+    let device = fs::metadata(path)?.dev();
+    // A write that ends between the measurement and the lock would be counted in neither.
+    let mut reserved = reserved();
+    let free = free_bytes(path)?;
+    let others = reserved.entry(device).or_default();
+    Ok(check(bytes, free.saturating_sub(*others)).map(|()| {
+        *others += bytes;
+        Reservation { device, bytes }
+    }))
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        reserved().entry(self.device).and_modify(|bytes| *bytes -= self.bytes);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_writers_cannot_count_on_the_same_bytes() {
+        let dir = tempfile::tempdir().unwrap();
+        let most = (free_bytes(dir.path()).unwrap() - SPARE_BYTES) / 3 * 2;
+        let first = reserve(dir.path(), most).unwrap().unwrap();
+        let refused = reserve(dir.path(), most).unwrap().unwrap_err();
+        assert!(refused.free_mib < refused.needed_mib, "{refused}");
+        drop(first);
+        assert!(reserve(dir.path(), most).unwrap().is_ok());
+    }
+}
