@@ -13,6 +13,7 @@ use std::io;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 
+use towline_filesync::Kind;
 use towline_filesync::names::folds_to;
 use towline_filesync::reconcile::groups::SIDECARS;
 use towline_filesync::tree::Root;
@@ -44,9 +45,9 @@ pub(super) fn copy_path(
     root: &Root,
     path: &TreePath,
     number: u32,
-    is_link: bool,
+    kind: Kind,
 ) -> io::Result<TreePath> {
-    copy_path_within(root, path, number, is_link, NAME_MAX)
+    copy_path_within(root, path, number, kind, NAME_MAX)
 }
 
 /// Returns the path of a database's conflict copy, leaving room for the sidecar suffixes.
@@ -56,33 +57,43 @@ pub(super) fn database_copy_path(
     number: u32,
 ) -> io::Result<TreePath> {
     let longest = SIDECARS.iter().map(|suffix| suffix.len()).max().unwrap_or(0);
-    copy_path_within(root, path, number, false, NAME_MAX - longest)
+    copy_path_within(root, path, number, Kind::File, NAME_MAX - longest)
 }
 
 fn copy_path_within(
     root: &Root,
     path: &TreePath,
     number: u32,
-    is_link: bool,
+    kind: Kind,
     max: usize,
 ) -> io::Result<TreePath> {
-    let suffix = format!(".{number}{}", if is_link { LINK } else { "" });
+    let suffix = format!(".{number}{}", if kind == Kind::Symlink { LINK } else { "" });
     let is_interpreted = guard::guarded(path, |_| false).is_some()
         || path.components().any(|name| folds_to(name, b".git"));
-    let copy = escaped(path, &suffix, is_interpreted, max)?;
+    // Git and other tools act on such a path even below another directory, so it loses its
+    // separators.
+    let layout = if is_interpreted { Layout::Flat } else { Layout::Nested };
+    let copy = escaped(path, &suffix, layout, max)?;
     if copy.parent().is_some_and(|directory| root.collision(&directory).is_some()) {
-        return escaped(path, &suffix, true, max);
+        return escaped(path, &suffix, Layout::Flat, max);
     }
     Ok(copy)
 }
 
+/// Whether a conflict copy keeps the directories of its path, or has them escaped in its name.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Layout {
+    Nested,
+    Flat,
+}
+
 /// Returns the path below [`CONFLICTS`], with a last component of at most `max` bytes.
-fn escaped(path: &TreePath, suffix: &str, is_flat: bool, max: usize) -> io::Result<TreePath> {
+fn escaped(path: &TreePath, suffix: &str, layout: Layout, max: usize) -> io::Result<TreePath> {
     let mut full = format!("{CONFLICTS}/").into_bytes();
     for byte in path.as_bytes() {
         match byte {
             b'%' => full.extend(b"%25"),
-            b'/' if is_flat => full.extend(b"%2F"),
+            b'/' if layout == Layout::Flat => full.extend(b"%2F"),
             byte => full.push(*byte),
         }
     }
@@ -140,19 +151,21 @@ mod tests {
             (".git/refs/heads/main", ".tow/conflicts/.git%2Frefs%2Fheads%2Fmain.3"),
             ("a/.envrc", ".tow/conflicts/a%2F.envrc.3"),
         ] {
-            let saved = copy_path(&root, &TreePath::from_bytes(path.as_bytes()).unwrap(), 3, false)
-                .unwrap();
+            let saved =
+                copy_path(&root, &TreePath::from_bytes(path.as_bytes()).unwrap(), 3, Kind::File)
+                    .unwrap();
             assert_eq!(saved.to_string(), kept);
             let copy = ConflictCopy::at(PathBuf::from(kept)).unwrap();
             assert_eq!((copy.path, copy.number, copy.is_link), (path.into(), 3, false));
         }
-        let link = copy_path(&root, &TreePath::from_bytes(b"a").unwrap(), 1, true).unwrap();
+        let link =
+            copy_path(&root, &TreePath::from_bytes(b"a").unwrap(), 1, Kind::Symlink).unwrap();
         let copy = ConflictCopy::at(PathBuf::from(link.to_string())).unwrap();
         assert_eq!((copy.path, copy.number, copy.is_link), ("a".into(), 1, true));
         let long = TreePath::from_bytes(&[b'n'; 255]).unwrap();
-        assert_eq!(copy_path(&root, &long, 12, false).unwrap().name().len(), 255);
+        assert_eq!(copy_path(&root, &long, 12, Kind::File).unwrap().name().len(), 255);
         let wide = TreePath::from_bytes("\u{e9}".repeat(127).as_bytes()).unwrap();
-        assert_eq!(copy_path(&root, &wide, 1, false).unwrap().name().len(), 254);
+        assert_eq!(copy_path(&root, &wide, 1, Kind::File).unwrap().name().len(), 254);
         assert_eq!(ConflictCopy::at(".tow/conflicts/notes.txt".into()), None);
     }
 }

@@ -475,7 +475,7 @@ impl Engine {
             let mut staged =
                 stage.finish(file, remote.mode & 0o666 | 0o600, remote.stamp.mtime_ns)?;
             for number in 1..=CONFLICT_COPIES_MAX {
-                let copy = conflicts::copy_path(root, path, number, remote.kind == Kind::Symlink)?;
+                let copy = conflicts::copy_path(root, path, number, remote.kind)?;
                 if root.collision(&copy).is_some() {
                     continue;
                 }

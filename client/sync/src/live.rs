@@ -264,7 +264,8 @@ async fn run_session(
     engine.local = Listing::with_hints(opener.hints());
     let is_new = engine.state.head.incarnation.is_empty();
     let looking = prescan(engine, progress.clone());
-    let (mut engine, mut opened) = tokio::join!(looking, open(&opener, false, is_new));
+    let opening = open(&opener, Attempt { was_refused: false, is_new });
+    let (mut engine, mut opened) = tokio::join!(looking, opening);
     if is_new {
         progress(WAITING.to_owned());
     }
@@ -292,7 +293,7 @@ async fn run_session(
                 if std::mem::take(&mut engine.is_initial_upload) {
                     // The guest takes over, however the node's part ended.
                     requests.iter().for_each(|request| (request.progress)(WAITING.to_owned()));
-                    opened = open(&opener, false, true).await;
+                    opened = open(&opener, Attempt { was_refused: false, is_new: true }).await;
                     continue;
                 }
                 let Err(error) = ended.why else { return };
@@ -334,7 +335,8 @@ async fn run_session(
                     retries = RetryState { times, ..RetryState::default() };
                     backoff.reset();
                     began = Instant::now();
-                    opened = open(&opener, true, engine.state.head.incarnation.is_empty()).await;
+                    let is_new = engine.state.head.incarnation.is_empty();
+                    opened = open(&opener, Attempt { was_refused: true, is_new }).await;
                     continue;
                 }
             }
@@ -371,7 +373,8 @@ async fn run_session(
             tokio::time::sleep(pause).await;
         }
         began = Instant::now();
-        opened = open(&opener, was_refused, engine.state.head.incarnation.is_empty()).await;
+        let is_new = engine.state.head.incarnation.is_empty();
+        opened = open(&opener, Attempt { was_refused, is_new }).await;
     }
     if let Ok(Err(error)) = tokio::task::spawn_blocking(move || engine.suspend()).await {
         // Its directory is gone if the sandbox was removed.
@@ -416,11 +419,18 @@ async fn prescan(mut engine: Engine, progress: Progress) -> Engine {
     }
 }
 
-/// Opens a stream. `is_new` is set if no guest has answered yet, so the sandbox may be starting.
+/// The circumstances in which a stream is opened.
+#[derive(Clone, Copy)]
+struct Attempt {
+    /// The last stream was refused, so its ticket must not be used again.
+    was_refused: bool,
+    /// No guest has answered yet, so the sandbox may be starting.
+    is_new: bool,
+}
+
 async fn open<O: Opener>(
     opener: &O,
-    was_refused: bool,
-    is_new: bool,
+    Attempt { was_refused, is_new }: Attempt,
 ) -> Result<Stream<O::Reader, O::Writer>, OpenError> {
     let session_id = session_id().map_err(|error| OpenError { error, retry: false })?;
     let volume = opener.volume().cloned();

@@ -15,16 +15,25 @@ use super::link::{Receiver, Sender, SyncError};
 /// block while the sandbox hashes a large file.
 const REQUESTS_IN_FLIGHT_MAX: usize = 512;
 
+/// What a lookup reports about a file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Detail {
+    /// Its size, mode and times.
+    Metadata,
+    /// Also the digest of its contents, for which the sandbox has to read it.
+    Contents,
+}
+
 /// Looks up the current entries of these paths. Each response is handled on arrival, because later
 /// messages from the sandbox are newer.
 pub(super) fn lookup(
     paths: &[TreePath],
-    contents: bool,
+    detail: Detail,
     out: &Sender,
     incoming: &mut Receiver,
     take: impl FnMut(TreePath, Option<Entry>, &Receiver),
 ) -> Result<(), SyncError> {
-    query(FilesKind::Lookup, paths, contents, out, incoming, take)
+    query(FilesKind::Lookup, paths, detail, out, incoming, take)
 }
 
 /// Returns those of these paths that exist now ([`FilesKind::Lookup`]) or are open for writing
@@ -36,7 +45,7 @@ pub(super) fn find(
     incoming: &mut Receiver,
 ) -> Result<BTreeMap<TreePath, Entry>, SyncError> {
     let mut found = BTreeMap::new();
-    query(kind, paths, false, out, incoming, |path, entry, _| {
+    query(kind, paths, Detail::Metadata, out, incoming, |path, entry, _| {
         found.extend(entry.map(|entry| (path, entry)));
     })?;
     Ok(found)
@@ -45,7 +54,7 @@ pub(super) fn find(
 fn query(
     kind: FilesKind,
     paths: &[TreePath],
-    contents: bool,
+    detail: Detail,
     out: &Sender,
     incoming: &mut Receiver,
     mut take: impl FnMut(TreePath, Option<Entry>, &Receiver),
@@ -53,6 +62,7 @@ fn query(
     if paths.is_empty() {
         return Ok(());
     }
+    let contents = detail == Detail::Contents;
     // The guest hashes contents before it responds, so small requests keep responses flowing.
     let at_once = if contents { 1 } else { REQUEST_PATHS_MAX };
     let (requested, answered) = mpsc::sync_channel(REQUESTS_IN_FLIGHT_MAX);

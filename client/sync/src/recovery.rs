@@ -11,6 +11,7 @@ use super::engine::Engine;
 use super::link::{Receiver, Sender, SyncError};
 use super::lookup::lookup;
 use super::state::Base;
+use crate::lookup::Detail;
 
 /// The candidates for each path's ancestor, the latest first.
 pub(super) type Unverified = BTreeMap<TreePath, Vec<Base>>;
@@ -31,7 +32,7 @@ impl Engine {
         if !paths.is_empty() {
             (self.progress)("checking the sandbox's files after its restart".to_owned());
         }
-        lookup(&paths, true, out, incoming, |path, remote, incoming| {
+        lookup(&paths, Detail::Contents, out, incoming, |path, remote, incoming| {
             let (Some(remote), Some(bases)) = (remote, self.unverified.remove(&path)) else {
                 return;
             };

@@ -11,6 +11,7 @@ use super::engine::Engine;
 use super::link::{Receiver, Sender, SyncError, printable};
 use super::lookup::lookup;
 use super::trees;
+use crate::lookup::Detail;
 
 /// Limits on the bytes and files of pushed content. Anything beyond them is requested later.
 const PUSHED_BYTES_MAX: usize = 4 << 20;
@@ -63,7 +64,7 @@ impl Engine {
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<(), SyncError> {
-        lookup(paths, false, out, incoming, |path, now, incoming| {
+        lookup(paths, Detail::Metadata, out, incoming, |path, now, incoming| {
             let Some(known) = self.state.guest.get(&path) else { return };
             if !now.as_ref().is_some_and(|now| now.is_version(known)) {
                 self.answered(&path, now.as_ref(), incoming);

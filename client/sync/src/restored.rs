@@ -16,6 +16,7 @@ use super::history::Version;
 use super::link::{Receiver, Sender, SyncError};
 use super::lookup::lookup;
 use super::state::Base;
+use crate::lookup::Detail;
 
 /// Returns whether the sandbox's entry is the version that a base records.
 fn is_base(remote: Option<&Entry>, base: &Base) -> bool {
@@ -80,7 +81,7 @@ impl Engine {
         let differing: Vec<TreePath> = differing.map(|(path, _)| path.clone()).collect();
         let mut outdated = BTreeMap::new();
         (self.progress)("checking the sandbox's restored files".to_owned());
-        lookup(&differing, true, out, incoming, |path, remote, incoming| {
+        lookup(&differing, Detail::Contents, out, incoming, |path, remote, incoming| {
             let Some(remote) = remote else { return };
             if Version::of(&path, &remote).is_some_and(|version| synced.contains(&version)) {
                 self.answered(&path, Some(&remote), incoming);

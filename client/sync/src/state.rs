@@ -192,7 +192,7 @@ impl Store {
         }
         let added = record(&changes(state));
         let pays = length - whole + added.len() as u64 <= whole / 2;
-        let is_added = pays && self.append(length, &added, true)?;
+        let is_added = pays && self.append(length, &added, Durability::PowerLoss)?;
         Ok(is_added.then_some(added.len() as u64))
     }
 
@@ -218,12 +218,17 @@ impl Store {
         let noted = v1::SyncState {
             bases: paths
                 .iter()
-                .map(|path| base_to_wire(path, state.bases.get(path), true))
+                .map(|path| v1::SyncBase {
+                    doubtful: true,
+                    ..base_to_wire(path, state.bases.get(path))
+                })
                 .collect(),
             ..head(&state.saved.head)
         };
         let note = record(&noted);
-        if state.saved.whole > 0 && self.append(state.saved.length, &note, false).map_err(failed)? {
+        if state.saved.whole > 0
+            && self.append(state.saved.length, &note, Durability::ProcessCrash).map_err(failed)?
+        {
             state.saved.length += note.len() as u64;
             paths.into_iter().for_each(|path| state.bases.unsaved(path));
         } else {
@@ -239,7 +244,7 @@ impl Store {
     }
 
     /// Appends a record. Returns false if the file is missing or has an unexpected length.
-    fn append(&self, length: u64, record: &[u8], flush: bool) -> io::Result<bool> {
+    fn append(&self, length: u64, record: &[u8], durability: Durability) -> io::Result<bool> {
         let mut file = match File::options().append(true).open(self.file()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
             other => other?,
@@ -248,7 +253,7 @@ impl Store {
             return Ok(false);
         }
         file.write_all(record)?;
-        if flush {
+        if durability == Durability::PowerLoss {
             flush_drive(&file)?;
         }
         Ok(true)
@@ -321,10 +326,10 @@ fn wait_for_lock(lock: &File, waiting: impl FnOnce()) -> Result<(), SyncError> {
 /// others are invalid.
 fn snapshot(state: &State) -> impl Iterator<Item = v1::SyncState> {
     let mut guest = state.guest.iter().map(|(path, entry)| entry.to_wire(path));
-    let mut bases = state
-        .bases
-        .iter()
-        .map(move |(path, base)| base_to_wire(path, Some(base), state.maybe_stale.contains(path)));
+    let mut bases = state.bases.iter().map(move |(path, base)| v1::SyncBase {
+        doubtful: state.maybe_stale.contains(path),
+        ..base_to_wire(path, Some(base))
+    });
     let parts = std::iter::from_fn(move || {
         let part = v1::SyncState {
             version: VERSION,
@@ -347,7 +352,10 @@ fn changes(state: &State) -> v1::SyncState {
     v1::SyncState {
         guest: guest.map(|path| entry::to_wire(path, state.guest.get(path))).collect(),
         bases: bases
-            .map(|path| base_to_wire(path, state.bases.get(path), state.maybe_stale.contains(path)))
+            .map(|path| v1::SyncBase {
+                doubtful: state.maybe_stale.contains(path),
+                ..base_to_wire(path, state.bases.get(path))
+            })
             .collect(),
         ..head(&state.head)
     }
@@ -364,11 +372,18 @@ fn head(head: &Head) -> v1::SyncState {
     }
 }
 
-fn base_to_wire(path: &TreePath, base: Option<&Base>, maybe_stale: bool) -> v1::SyncBase {
+/// The worst failure that an appended record must survive.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Durability {
+    ProcessCrash,
+    PowerLoss,
+}
+
+fn base_to_wire(path: &TreePath, base: Option<&Base>) -> v1::SyncBase {
     v1::SyncBase {
         laptop: Some(entry::to_wire(path, base.map(Base::laptop).as_ref())),
         guest: Some(entry::to_wire(path, base.map(Base::guest).as_ref())),
-        doubtful: maybe_stale,
+        doubtful: false,
     }
 }
 

@@ -14,6 +14,7 @@ use super::engine::{Engine, RoundMode};
 use super::link::{Receiver, Sender, SyncError};
 use super::lookup::lookup;
 use super::trees;
+use crate::lookup::Detail;
 
 /// An existing path that is missing from this many of the sandbox's listings counts as ignored,
 /// even if it keeps changing.
@@ -60,7 +61,7 @@ impl Engine {
                 })
         };
         let paths: Vec<TreePath> = unsettled.iter().filter(is_in_no_list).cloned().collect();
-        lookup(&paths, false, out, incoming, |path, remote, incoming| {
+        lookup(&paths, Detail::Metadata, out, incoming, |path, remote, incoming| {
             let Some(base) = self.state.bases.get(&path) else { return };
             match (self.root.stat(&path), remote) {
                 (Ok(Some(local)), None) if local.is_version(&base.laptop()) => {
@@ -108,7 +109,7 @@ impl Engine {
         };
         self.raced.extend(made.iter().filter(is_new).map(|(path, _)| path.clone()));
         self.made = made;
-        lookup(&missing, false, out, incoming, |path, found, _| {
+        lookup(&missing, Detail::Metadata, out, incoming, |path, found, _| {
             let Some(found) = found else {
                 self.unlisted.remove(&path);
                 return;

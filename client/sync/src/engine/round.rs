@@ -13,6 +13,7 @@ use towline_filesync::{Entry, Kind, TreePath};
 
 use super::{Direction, Engine, RoundMode, content_id, paths_of};
 use crate::link::{Receiver, Sender, SyncError};
+use crate::lookup::Detail;
 use crate::lookup::lookup;
 use crate::state::State;
 use crate::trees::{self, Listings, Trees};
@@ -211,7 +212,7 @@ impl Engine {
     ) -> Result<(), SyncError> {
         let mut unreadable = BTreeSet::new();
         let (mut done, total) = (0, paths.len());
-        lookup(paths, true, out, incoming, |path, found, incoming| {
+        lookup(paths, Detail::Contents, out, incoming, |path, found, incoming| {
             if done % 64 == 0 {
                 (self.progress)(format!("{done} of {total} files compared"));
             }

@@ -14,6 +14,7 @@ use towline_sdk::transport::Transport;
 
 use super::{BASE, Review, ReviewError, base, failed};
 use crate::Progress;
+use crate::lookup::Detail;
 use crate::state::{self, Store};
 
 /// The source of a path's version in the base.
@@ -79,7 +80,7 @@ impl Review {
                 }
             }
             // A file that the fork writes meanwhile is one of its changes.
-            let hashed = remote.find(&unchanged, true)?.into_iter();
+            let hashed = remote.find(&unchanged, Detail::Contents)?.into_iter();
             let hashed = hashed.filter(|(_, entry)| entry.stamp.ctime_ns < forked_ns);
             files.extend(hashed.map(|(path, entry)| (path, agreed(entry))));
             base::write(&this.target, local, files.iter(), &this.file(BASE))

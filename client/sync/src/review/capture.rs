@@ -12,6 +12,7 @@ use super::changes::{Change, Changes, Mode, Skipped, Version, same};
 use super::local::Local;
 use super::remote::Remote;
 use super::{FILE_BYTES_MAX, ReviewError, Selection, TOTAL_BYTES_MAX};
+use crate::lookup::Detail;
 
 /// The paths that differ from the base, each with its entry in the sandbox.
 type Differing = BTreeMap<TreePath, Option<Entry>>;
@@ -74,7 +75,7 @@ fn differing(
     // An unlisted file may only have become ignored.
     let unlisted: Vec<_> =
         base.files.keys().filter(|it| !listed.contains_key(*it)).cloned().collect();
-    listed.extend(remote.find(&unlisted, false)?);
+    listed.extend(remote.find(&unlisted, Detail::Metadata)?);
     let deleted = unlisted.into_iter().filter(|path| !listed.contains_key(path));
     let mut differing: Differing = deleted.map(|path| (path, None)).collect();
     let mut doubtful = Vec::new();
@@ -90,7 +91,7 @@ fn differing(
         }
         differing.insert(path, Some(now));
     }
-    for (path, now) in remote.find(&doubtful, true)? {
+    for (path, now) in remote.find(&doubtful, Detail::Contents)? {
         let then = base.files.get(&path).and_then(|it| it.entry.content());
         if then.is_some() && now.content() == then {
             differing.remove(&path);

@@ -18,17 +18,24 @@ const DIGITS: &[u8; 85] =
 /// The characters that give the number of bytes in a line of binary data.
 const LENGTHS: &[u8; 52] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 
+/// Whether a patch has the data of binary files, or only says that they differ.
+#[derive(Clone, Copy)]
+enum Binaries {
+    Included,
+    Named,
+}
+
 impl Changes {
     /// Returns the exact patch, for `git apply`. It may contain terminal escape sequences.
     pub fn patch(&self) -> Vec<u8> {
-        self.format(true)
+        self.format(Binaries::Included)
     }
 
     /// Returns the patch for reading: without binary data, and with control characters, changes of
     /// text direction and invalid UTF-8 escaped.
     pub fn readable(&self) -> String {
         let mut text = String::new();
-        for chunk in self.format(false).utf8_chunks() {
+        for chunk in self.format(Binaries::Named).utf8_chunks() {
             for character in chunk.valid().chars() {
                 match character {
                     '\n' | '\t' => text.push(character),
@@ -44,17 +51,17 @@ impl Changes {
         text
     }
 
-    fn format(&self, with_binary: bool) -> Vec<u8> {
+    fn format(&self, binaries: Binaries) -> Vec<u8> {
         let mut out = Vec::new();
         for change in &self.files {
             let (path, old, new) =
                 (change.path.as_bytes(), change.old.as_ref(), change.new.as_ref());
             let is_link = |it: &Version| it.mode == Mode::Symlink;
             if old.zip(new).is_some_and(|(old, new)| is_link(old) != is_link(new)) {
-                file(&mut out, path, old, None, with_binary);
-                file(&mut out, path, None, new, with_binary);
+                file(&mut out, path, old, None, binaries);
+                file(&mut out, path, None, new, binaries);
             } else {
-                file(&mut out, path, old, new, with_binary);
+                file(&mut out, path, old, new, binaries);
             }
         }
         out
@@ -75,7 +82,7 @@ fn file(
     path: &[u8],
     old: Option<&Version>,
     new: Option<&Version>,
-    with_binary: bool,
+    binaries: Binaries,
 ) {
     let (from, to) = (quoted(&[b"a/", path].concat()), quoted(&[b"b/", path].concat()));
     line(out, &format!("diff --git {from} {to}"));
@@ -95,9 +102,11 @@ fn file(
     let from = if old.is_some() { &from } else { "/dev/null" };
     let to = if new.is_some() { &to } else { "/dev/null" };
     let Some((old, new)) = texts(old, new) else {
-        return match with_binary {
-            true => binary(out, new.and_then(|it| it.bytes.as_deref()).unwrap_or_default()),
-            false => line(out, &format!("Binary files {from} and {to} differ")),
+        return match binaries {
+            Binaries::Included => {
+                binary(out, new.and_then(|it| it.bytes.as_deref()).unwrap_or_default())
+            }
+            Binaries::Named => line(out, &format!("Binary files {from} and {to} differ")),
         };
     };
     let hunks = text::hunks(old, new);

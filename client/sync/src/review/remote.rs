@@ -13,6 +13,7 @@ use super::changes::{Mode, Skipped, Version};
 use super::{ReviewError, failed};
 use crate::engine::REQUEST_PATHS_MAX;
 use crate::link::{Receiver, Sender, printable};
+use crate::lookup::Detail;
 use crate::lookup::lookup;
 use crate::{Progress, SyncError};
 
@@ -79,16 +80,15 @@ impl Remote {
         Ok((entries, skipped.collect::<Result<_, SyncError>>()?))
     }
 
-    /// Returns those of the paths that are files or symlinks, ignored or not. With `contents`, files
-    /// are hashed.
+    /// Returns those of the paths that are files or symlinks, ignored or not.
     pub(super) fn find(
         &mut self,
         paths: &[TreePath],
-        contents: bool,
+        detail: Detail,
     ) -> Result<BTreeMap<TreePath, Entry>, SyncError> {
         let (mut found, progress) = (BTreeMap::new(), &self.progress);
-        lookup(paths, contents, &self.out, &mut self.incoming, |path, entry, _| {
-            if contents && found.len().is_multiple_of(64) {
+        lookup(paths, detail, &self.out, &mut self.incoming, |path, entry, _| {
+            if detail == Detail::Contents && found.len().is_multiple_of(64) {
                 progress(format!("{} of {} files compared", found.len(), paths.len()));
             }
             found.extend(entry.filter(|it| it.kind != Kind::Directory).map(|it| (path, it)));

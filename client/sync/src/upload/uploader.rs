@@ -239,7 +239,7 @@ impl<'a> Uploader<'a> {
                 Chunked::data(offset, placeholder(&entry, offset)).with_sources(vec![source]),
             )?;
         }
-        self.end_file(true)?;
+        self.end_file(&v1::FilesEnd { whole: true, entry: None })?;
         Ok(Sent::Job(Box::new((job, Some(entry)))))
     }
 
@@ -259,8 +259,8 @@ impl<'a> Uploader<'a> {
         self.frame(Chunked::data(offset, block).with_sources(sources))
     }
 
-    fn end_file(&mut self, whole: bool) -> Result<(), SyncError> {
-        self.frame(wire::frame(FilesKind::OpEnd, &v1::FilesEnd { whole, entry: None }).into())
+    fn end_file(&mut self, end: &v1::FilesEnd) -> Result<(), SyncError> {
+        self.frame(wire::frame(FilesKind::OpEnd, end).into())
     }
 
     fn read_and_send(&mut self, job: Job, mode: u32) -> Result<Sent, SyncError> {
@@ -307,7 +307,7 @@ impl<'a> Uploader<'a> {
         let whole = read.as_ref().is_ok_and(|read| !read.changed && job.takes(&read.entry));
         self.is_torn = !whole;
         if streamed {
-            self.end_file(whole)?;
+            self.end_file(&v1::FilesEnd { whole, entry: None })?;
         }
         if whole && let (Some(digests), Ok(read)) = (digests, &read) {
             digests.add(&job.path, &read.entry, &blocks);

@@ -291,8 +291,12 @@ impl Replica {
     }
 
     pub(crate) fn snapshot_sent(&mut self, to: u64, arrived: bool) {
-        self.sending.remove(&to);
         let status = if arrived { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
+        self.report_snapshot(to, status);
+    }
+
+    fn report_snapshot(&mut self, to: u64, status: SnapshotStatus) {
+        self.sending.remove(&to);
         self.raw.report_snapshot(to, status);
         self.pin_timeout();
     }
@@ -307,7 +311,7 @@ impl Replica {
             .map(|(to, _)| *to)
             .collect();
         for to in lost {
-            self.snapshot_sent(to, false);
+            self.report_snapshot(to, SnapshotStatus::Failure);
         }
     }
 

@@ -16,6 +16,14 @@ use crate::state::catalog::images::{OPERATOR_PREFIX, SHARED, operators_only};
 use crate::state::fleet::pools::to_u32;
 use crate::versions::Feature;
 
+/// Whose images a listing has.
+#[derive(Clone, Copy)]
+pub(crate) enum ImageScope {
+    /// Those that the caller's project can use, including shared ones.
+    OwnProject,
+    AllProjects,
+}
+
 impl ControlPlane {
     pub(crate) fn put_image(
         &mut self,
@@ -116,13 +124,14 @@ impl ControlPlane {
         self.state.images.by_digest(project, &read.digest).map(|_| Answer::Done)
     }
 
-    /// Lists the images that the caller's project can use, or all images, with their sandbox counts
-    /// and holders.
-    pub(crate) fn list_images(&self, caller: &Caller, all_projects: bool) -> Answer {
+    /// Lists images with their sandbox counts and holders.
+    pub(crate) fn list_images(&self, caller: &Caller, scope: ImageScope) -> Answer {
         let state = &self.state;
         let own = state.projects.of_user(&caller.name);
-        let images =
-            if all_projects { state.images.iter().collect() } else { state.images.visible_to(own) };
+        let images = match scope {
+            ImageScope::AllProjects => state.images.iter().collect(),
+            ImageScope::OwnProject => state.images.visible_to(own),
+        };
         let holders = Holders::new(state);
         let view = |image: &v1::Image| {
             let counted = if caller.role == Role::Operator { image.project.as_str() } else { own };

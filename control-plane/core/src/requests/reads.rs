@@ -9,6 +9,7 @@ use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, get_sandbox_request::Which};
 
 use super::image_stores::used_images;
+use super::images::ImageScope;
 use super::membership::left_project;
 use crate::admission::check_spec;
 use crate::caller::{Caller, Role, required_owner};
@@ -61,8 +62,8 @@ impl ControlPlane {
             Request::Storage(request) => self.read_storage(caller, request),
             Request::GetRunSet(request) => self.get_run_set(caller, &request.name),
             Request::ListRunSets(request) => self.list_run_sets(caller, &request.page),
-            Request::ListImages => Ok(self.list_images(caller, false)),
-            Request::ListAllImages => Ok(self.list_images(caller, true)),
+            Request::ListImages => Ok(self.list_images(caller, ImageScope::OwnProject)),
+            Request::ListAllImages => Ok(self.list_images(caller, ImageScope::AllProjects)),
             Request::AuthorizeImageRead(read) => self.authorize_image_read(read),
             Request::ReviewImages(review) => self.review_store(caller, &review.digests),
             Request::SupplyChain(read) => self.read_supply_chain(caller, read),

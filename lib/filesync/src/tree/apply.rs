@@ -19,6 +19,7 @@ use super::displaced::Displaced;
 use super::finder_files::remove_directory;
 use super::git_lock::GitLock;
 use super::read::open_file;
+use super::spelling::Presence;
 use super::{Root, StagedFile, content_of, is_absence, stat_at};
 use crate::entry::{Entry, Kind};
 use crate::path::TreePath;
@@ -301,13 +302,13 @@ impl Stage {
                 if !self.exchange(&parent, path, staged, expected)? {
                     return Ok(Outcome::Changed(self.root.stat(path)?));
                 }
-                self.root.note_change(&parent, path, true);
+                self.root.note_change(&parent, path, Presence::Exists);
             }
             Some(_) => {
                 if !remove_directory(&parent, path.name())? {
                     return Ok(Outcome::NotEmpty);
                 }
-                self.root.note_change(&parent, path, false);
+                self.root.note_change(&parent, path, Presence::Removed);
                 self.place_new(&parent, path, &staged.0)?;
             }
             None => self.place_new(&parent, path, &staged.0)?,
@@ -362,7 +363,7 @@ impl Stage {
         };
         match created {
             Ok(()) => {
-                self.root.note_change(parent, path, true);
+                self.root.note_change(parent, path, Presence::Exists);
                 Ok(())
             }
             Err(Errno::NOENT | Errno::EXIST | Errno::INVAL | Errno::ILSEQ) if is_invalid() => {
@@ -550,7 +551,7 @@ impl Stage {
             if !remove_directory(&parent, path.name())? {
                 return Ok(Outcome::NotEmpty);
             }
-            self.root.note_change(&parent, path, false);
+            self.root.note_change(&parent, path, Presence::Removed);
             return Ok(Outcome::Done(None));
         }
         let _lock = GitLock::take(&parent, path)?;
@@ -560,7 +561,7 @@ impl Stage {
         let name = self.fresh_name();
         sys::renameat(&parent, path.name(), &self.fd, &name)?;
         if self.delete_if_unchanged(&name, path, expected)? {
-            self.root.note_change(&parent, path, false);
+            self.root.note_change(&parent, path, Presence::Removed);
             return Ok(Outcome::Done(None));
         }
         self.put_back(&parent, path.name(), &name)?;

@@ -9,6 +9,7 @@ use rustix::io::Errno;
 use towline_system::files::Purpose;
 
 use super::apply::times;
+use super::spelling::Presence;
 use super::{Root, Stage, Staged, stat_at};
 use crate::entry::Kind;
 use crate::path::TreePath;
@@ -44,7 +45,7 @@ impl Stage {
                 return self.place_new(&parent, path, &staged.0);
             }
             sys::renameat(&self.fd, &staged.0, &parent, path.name())?;
-            self.root.note_change(&parent, path, true);
+            self.root.note_change(&parent, path, Presence::Exists);
             Ok(())
         });
         if put.is_err() {

@@ -21,6 +21,13 @@ use super::{Features, Root};
 use crate::names::fold;
 use crate::path::TreePath;
 
+/// Whether a name exists after a change.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Presence {
+    Exists,
+    Removed,
+}
+
 /// The error for a new path whose name the file system takes for that of another file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
@@ -190,10 +197,11 @@ impl Root {
 
     /// Records that a name was just created, replaced or removed, so that its directory need not be
     /// read again.
-    pub(super) fn note_change(&self, parent: &OwnedFd, path: &TreePath, exists: bool) {
+    pub(super) fn note_change(&self, parent: &OwnedFd, path: &TreePath, presence: Presence) {
         if !self.may_fold() {
             return;
         }
+        let exists = presence == Presence::Exists;
         let mut state = self.spelling.state();
         if let Some(key) = loose(path) {
             state.synced.remove(&key);

@@ -29,7 +29,7 @@ use crate::state::{ApplyResult, Changes, State};
 
 /// Returns whether the node has been told to stop a sandbox that will run again after its move or
 /// restore.
-pub(crate) fn is_halted(record: &SandboxRecord) -> bool {
+pub(crate) fn is_interrupted(record: &SandboxRecord) -> bool {
     record.computing
         && record.sandbox.as_ref().is_some_and(|sandbox| {
             let step = sandbox.relocation().map(Relocation::step);
@@ -229,7 +229,7 @@ impl State {
     /// Tells the source to stop the sandbox, unless it is stopped or stopping anyway.
     fn halt(&mut self, id: SandboxId, changes: &mut Changes) {
         self.enter_step(id, RelocationStep::Stopping, Vec::new(), changes);
-        if self.sandboxes.get(id).is_some_and(is_halted) {
+        if self.sandboxes.get(id).is_some_and(is_interrupted) {
             self.renew_desired(id, changes);
         }
     }
@@ -320,7 +320,7 @@ impl State {
             sandbox.relocation().and_then(|moving| self.checkpoints.find(&moving.restore_id));
         let Some(checkpoint) = wanted.cloned() else { return };
         let Ok(node) = node_id(&sandbox.node_id) else { return };
-        let runs = self.sandboxes.get(id).is_some_and(is_halted);
+        let runs = self.sandboxes.get(id).is_some_and(is_interrupted);
         let reason = format!("restored from checkpoint `{}`", checkpoint.name);
         self.reassign(id, node, sandbox.gpus.clone(), runs.then_some((Cause::Other, reason)));
         let restored = v1::Restoration { replaced: replaced.to_owned(), ..Default::default() };
@@ -381,7 +381,7 @@ impl State {
         else {
             return;
         };
-        if is_halted(record) {
+        if is_interrupted(record) {
             self.update_desired(id, Desired::Running, Cause::Unspecified, "", changes);
         }
         self.end_move(id);

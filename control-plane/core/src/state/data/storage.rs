@@ -9,7 +9,7 @@ use towline_proto::v1::{
 };
 
 use super::checkpoints::{is_final, is_pending, nodes_of, restored_ms};
-use super::relocation::is_halted;
+use super::relocation::is_interrupted;
 use crate::capacity::features;
 use crate::names;
 use crate::planted::{Planted, is_planted};
@@ -214,7 +214,7 @@ impl State {
     pub fn desired_on_node(&self, record: &SandboxRecord) -> Option<v1::DesiredSandbox> {
         let sandbox = record.sandbox.as_ref()?;
         let stop_reason = match sandbox.relocation() {
-            Some(_) if !is_halted(record) => None,
+            Some(_) if !is_interrupted(record) => None,
             Some(moving) if moving.restore_id.is_empty() => Some("it moves to another node"),
             Some(_) => Some("it is restored from a checkpoint"),
             None if move_target(record).is_some() => Some("its node is drained"),

@@ -30,7 +30,7 @@ impl State {
         if let Ok(node) = node_id(&sandbox.node_id) {
             self.nodes.release(node, shape_of(&sandbox).compute());
         }
-        self.sandboxes.set_computing(id, false, Vec::new());
+        self.sandboxes.release_compute(id);
         if let Some(record) = self.sandboxes.by_id.get_mut(&id) {
             let sandbox = record.sandbox.get_or_insert_default();
             write_desired(sandbox, DesiredState::requested(Desired::Stopped));

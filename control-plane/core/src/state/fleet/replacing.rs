@@ -119,7 +119,7 @@ impl State {
             self.update_desired(id, Desired::Stopped, cause, &reason, changes).generation;
         let now_ms = self.now_ms;
         let held = held_by(self.sandboxes.get(id)?);
-        self.sandboxes.set_computing(id, false, Vec::new());
+        self.sandboxes.release_compute(id);
         let record = self.sandboxes.by_id.get_mut(&id)?;
         let freed = held.minus(held_by(record));
         let stored = record.sandbox.get_or_insert_default();

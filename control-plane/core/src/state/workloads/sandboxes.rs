@@ -103,19 +103,23 @@ impl Sandboxes {
         }
     }
 
-    /// Sets whether a sandbox has CPU and memory reserved, and its GPUs. All such changes go
-    /// through this method, which updates the project's usage.
-    pub(in crate::state) fn set_computing(
-        &mut self,
-        id: SandboxId,
-        computing: bool,
-        gpus: Vec<v1::GpuPart>,
-    ) {
+    /// Reserves a sandbox's CPU and memory, and gives it these GPUs.
+    pub(in crate::state) fn reserve_compute(&mut self, id: SandboxId, gpus: Vec<v1::GpuPart>) {
+        self.set_compute(id, Some(gpus));
+    }
+
+    /// Releases a sandbox's CPU, memory and GPUs.
+    pub(in crate::state) fn release_compute(&mut self, id: SandboxId) {
+        self.set_compute(id, None);
+    }
+
+    /// Changes a sandbox's reservation together with its project's usage, so that they agree.
+    fn set_compute(&mut self, id: SandboxId, reserved: Option<Vec<v1::GpuPart>>) {
         let Some(record) = self.by_id.get_mut(&id) else { return };
         let less = Usage::of(record);
-        record.computing = computing;
+        record.computing = reserved.is_some();
         let sandbox = record.sandbox.get_or_insert_default();
-        sandbox.gpus = gpus;
+        sandbox.gpus = reserved.unwrap_or_default();
         let project = sandbox.project.clone();
         let more = Usage::of(record);
         self.count(&project, less, more);

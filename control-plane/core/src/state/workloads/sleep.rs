@@ -19,7 +19,7 @@ use super::services::service_of;
 use crate::capacity::features;
 use crate::refusal::Refusal;
 use crate::state::data::checkpoints::created_ms;
-use crate::state::data::relocation::is_halted;
+use crate::state::data::relocation::is_interrupted;
 use crate::state::data::storage::name_of;
 use crate::state::fleet::nodes::is_silent;
 use crate::state::{ApplyResult, Changes, State};
@@ -130,7 +130,7 @@ impl State {
     ) {
         let Some(record) = self.sandboxes.get(id) else { return };
         let Some(sandbox) = &record.sandbox else { return };
-        let (desired, memory_id) = if options.discard_memory || is_halted(record) {
+        let (desired, memory_id) = if options.discard_memory || is_interrupted(record) {
             (Desired::Stopped, 0)
         } else if sandbox.sleep.is_some() {
             // Only the terms change, and the node must keep the memory that it has saved.
@@ -241,7 +241,7 @@ impl State {
             };
             for id in reserved {
                 let held = self.sandbox(id.as_bytes()).map(shape_of).unwrap_or_default();
-                self.sandboxes.set_computing(id, false, Vec::new());
+                self.sandboxes.release_compute(id);
                 self.nodes.release(node, held.compute());
             }
             if refusal.reason != Reason::NoCapacity || sandbox.node_binding().is_some() {

@@ -22,7 +22,6 @@ fn identity(finding: &ImageFinding) -> (&str, &str) {
 fn event(
     usage: &Usage<'_>,
     (project, digest): (&str, &str),
-    overdue: bool,
     findings: &[ImageFinding],
 ) -> Option<v1::ImageEvent> {
     let uses = usage.iter().find(|(key, _)| **key == (project, digest)).map(|(_, uses)| uses);
@@ -31,7 +30,7 @@ fn event(
         project: project.to_owned(),
         digest: digest.to_owned(),
         name: name.unwrap_or_default().to_owned(),
-        overdue,
+        overdue: false,
         findings: findings.iter().take(EVENT_FINDINGS).cloned().collect(),
         count: u32::try_from(findings.len()).unwrap_or(u32::MAX),
         sandbox_ids: Vec::new(),
@@ -119,7 +118,7 @@ impl State {
             let mut record = tables.draft(project, digest, self.now_ms);
             if scan.error.is_empty() {
                 let (findings, new) = tables.timed(&record, &scan.findings);
-                changes.image_events.extend(event(&usage, (project, digest), false, &new));
+                changes.image_events.extend(event(&usage, (project, digest), &new));
                 record.failure = None;
                 record.scan = Some(v1::ScanRecord {
                     database: database.digest.clone(),
@@ -154,6 +153,7 @@ impl State {
             }
         }
         let usage = self.image_usage(Some(&mark.digest));
-        changes.image_events.extend(event(&usage, (&mark.project, &mark.digest), true, &marked));
+        let found = event(&usage, (&mark.project, &mark.digest), &marked);
+        changes.image_events.extend(found.map(|event| v1::ImageEvent { overdue: true, ..event }));
     }
 }

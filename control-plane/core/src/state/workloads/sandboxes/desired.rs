@@ -141,7 +141,7 @@ impl State {
             self.nodes.release(node, takes);
             return Err(refusal);
         }
-        self.sandboxes.set_computing(id, true, given);
+        self.sandboxes.reserve_compute(id, given);
         Ok(())
     }
 

@@ -3,7 +3,7 @@
 use super::{held_by, node_id, sandbox_id, shape_of, shorten};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::Refusal;
-use crate::state::data::relocation::is_halted;
+use crate::state::data::relocation::is_interrupted;
 use crate::state::fleet::draining::move_target;
 use crate::state::workloads::sleep::trigger_of;
 use crate::state::{ApplyResult, Changes, State};
@@ -77,7 +77,7 @@ impl State {
         let is_up = sandbox.is_acknowledged() && sandbox.guest_runs();
         let leaves = move_target(record).is_some();
         // A sandbox that is stopped for a move or a restore must be able to start here again.
-        let keeps_room = is_halted(record);
+        let keeps_room = is_interrupted(record);
         let computing = record.computing;
         let sandbox = record.sandbox.get_or_insert_default();
         let step = sandbox.relocation().map(v1::Relocation::step);
@@ -91,7 +91,7 @@ impl State {
             self.abandon_relocation(id, "the sandbox stopped meanwhile", changes);
         }
         if ended && !keeps_room && (computing || is_planted(Planted::ReleasedTwice)) {
-            self.sandboxes.set_computing(id, false, Vec::new());
+            self.sandboxes.release_compute(id);
             self.nodes.release(node, freed);
         }
         // The user did not ask for a sleep for idleness, so the deadline that they set still applies.
