@@ -93,7 +93,7 @@ pub enum Verb {
     /// Copy files to and from a running sandbox
     #[command(after_help = examples::CP)]
     Cp(commands::cp::CpArgs),
-    /// Show a sandbox's changes to its image or to the project folder
+    /// Show a sandbox's changes to its image or to the workspace folder
     Diff(commands::diff::DiffArgs),
     /// Merge a fork's or private sandbox's changes into the folder
     #[command(after_help = examples::APPLY)]

@@ -162,7 +162,7 @@ impl Client {
         }
     }
 
-    /// Lists the sandboxes that the caller may see, or only those of one project folder.
+    /// Lists the sandboxes that the caller may see, or only those of one workspace folder.
     pub async fn list_sandboxes(&self, folder: Option<v1::Folder>) -> Result<Vec<v1::Sandbox>> {
         Ok(self.admin().list_sandbox_pages(folder, None).await?.0)
     }

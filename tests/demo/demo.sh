@@ -35,7 +35,7 @@ trap finish EXIT
 say "zlib's source, from Debian"
 tarball=$("$root/tests/setup/debian-source.sh" zlib "$demo/source")
 tar -xf "$tarball" -C "$demo/zlib" --strip-components=1
-# This file marks the project folder and selects its image.
+# This file marks the workspace folder and selects its image.
 echo 'image = "local"' > "$demo/zlib/towline.toml"
 ls "$demo/zlib" | head -n 5
 

@@ -1,4 +1,4 @@
-"""Project folders for the tests of builds, dev containers and `tow docker`."""
+"""Workspace folders for the tests of builds, dev containers and `tow docker`."""
 import functools
 import subprocess
 

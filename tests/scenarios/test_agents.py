@@ -162,7 +162,7 @@ class OwnAgent(Case):
         self.assertIn("there is no agent `local`", error("local"))
         own = self.client.root / "config/towline/agents"
         (own / "linked.toml").symlink_to(self.folder / "agents/local.toml")
-        self.assertIn("is in the project folder", error("linked"))
+        self.assertIn("is in the workspace folder", error("linked"))
         write(own, {"broken.toml": "host = []\n" + TOOL})
         self.assertIn("did you mean `hosts`?", error("broken"))
         self.client.secret("TOOL_KEY", "outside.example")

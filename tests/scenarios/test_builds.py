@@ -117,7 +117,7 @@ class Command(unittest.TestCase):
         project = Project({"huge": "#" * (1 << 20), "bad/Dockerfile": "FROM tiny:1", "bad/.dockerignore": "a\n["})
         (project.path / "link").mkdir()
         (project.path / "link/Dockerfile").symlink_to(outside.path / "Dockerfile")
-        for words, text in [([], "could not read the Dockerfile"), (["link"], "outside the project folder"),
+        for words, text in [([], "could not read the Dockerfile"), (["link"], "outside the workspace folder"),
                             (["-f", "huge"], "larger than the limit"), (["bad"], "line 2"),
                             (["huge"], "not a directory"), (["-t", "No Name"], "invalid image name")]:
             failed = build(project, "app", *words, check=False)
@@ -155,8 +155,8 @@ class Configured(unittest.TestCase):
 
     def test_the_file_cannot_name_other_files(self):
         outside = Project({"Dockerfile": "FROM tiny:1\n"})
-        for table, text in [(f"[build]\ncontext = '{outside.path}'", "outside the project folder"),
-                            (f"[build]\ndockerfile = '../{outside.path.name}/Dockerfile'", "outside the project folder"),
+        for table, text in [(f"[build]\ncontext = '{outside.path}'", "outside the workspace folder"),
+                            (f"[build]\ndockerfile = '../{outside.path.name}/Dockerfile'", "outside the workspace folder"),
                             ("[build]\ndockerfile = '.env'", "ignored, hidden or secret"),
                             ("image = 'tiny:1'\n[build]", "both `image` and `[build]`")]:
             failed = Project({"towline.toml": table, ".env": "KEY=1"}).sh("true", check=False)

@@ -91,11 +91,11 @@ class Settings(Case):
             (Project({FILE: "[" * 100_000}), "nesting depth"),
             (Project({FILE: " " * (1 << 20)}), "larger than the limit"),
             (Project({}), "has no devcontainer.json"),
-            (linked, "outside the project folder"),
+            (linked, "outside the workspace folder"),
             (project_with(image="local"), "invalid image name"),
             (project_with(forwardPorts=["x"]), "forwardPorts: expected"),
             (project_with(dockerComposeFile="a.yml", service="app"), "could not read the Compose file"),
-            (project_with(build={"dockerfile": "Dockerfile", "context": "../.."}), "outside the project folder"),
+            (project_with(build={"dockerfile": "Dockerfile", "context": "../.."}), "outside the workspace folder"),
         ]:
             failed = project.sh("true", "--devcontainer", check=False)
             self.assertEqual(failed.returncode, 2, failed.err)

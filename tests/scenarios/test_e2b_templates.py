@@ -340,5 +340,5 @@ class Builds(unittest.TestCase):
         self.assertEqual(len(api.operator.json("ls")), 1)
         api.restart("member")
         listing = lambda: api.operator.tow("ls", "--names", check=False)
-        wait_for("the lease to end", lambda: (listed := listing()).returncode == 0 and not listed.out, 120)
+        wait_for("the timeout", lambda: (listed := listing()).returncode == 0 and not listed.out, 120)
         self.assertNotIn("orphan:latest", image_names(api.operator))

@@ -189,7 +189,7 @@ class Gateway(Case):
 
 @long_only
 class Lifetimes(Case):
-    def test_an_idle_server_is_removed_and_a_busy_one_keeps_its_lease(self):
+    def test_an_idle_server_is_removed_and_a_busy_one_renews_its_timeout(self):
         gateway = self.gateway("--idle=1s")
         with self.fails("did not answer within 9 s"):
             self.text(gateway, "tiny", "hang", timeout_s=9)
@@ -202,7 +202,7 @@ class Lifetimes(Case):
         self.text(gateway, "tiny", "echo")
         gateway.process.kill()
         self.assertEqual(len(servers()), 1)
-        wait_for("the end of the lease", lambda: not servers())
+        wait_for("the timeout", lambda: not servers())
 
     def test_a_changed_policy_stops_a_server(self):
         policy = user().policy('[mcp]\nallow = ["forge"]')

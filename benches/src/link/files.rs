@@ -1,5 +1,5 @@
-//! First sync of a project folder into a running sandbox, compared with tools that copy it over ssh. Also measures a
-//! sync into a second sandbox, and a sync after one edit.
+//! First sync of a workspace folder into a running sandbox, compared with tools that copy it over
+//! ssh. Also measures a sync into a second sandbox, and a sync after one edit.
 
 use std::fs;
 use std::process::Command;

@@ -94,7 +94,7 @@ impl Known {
     }
 
     /// Returns the rules for the folder or a volume. A volume's patterns are relative to the volume,
-    /// and also to the project folder that contains it or else to its parent.
+    /// and also to the workspace folder that contains it or else to its parent.
     fn for_tree(&self, tree: &Path, is_volume: bool) -> anyhow::Result<Restrictions> {
         let Some(spec) = &self.sandbox.spec else { anyhow::bail!("the sandbox has no spec") };
         if self.rules.hides_any() && is_in_local_image(spec, tree) {

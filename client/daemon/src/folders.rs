@@ -1,4 +1,4 @@
-//! Live sync sessions between project folders and their copies in sandboxes.
+//! Live sync sessions between workspace folders and their copies in sandboxes.
 //!
 //! The first command in a sandbox starts its session, which lasts as long as the sandbox runs or
 //! sleeps. If the daemon is killed, the commands that are still running restart their sessions in

@@ -10,7 +10,7 @@
 //! - `server`: the accept loop, request dispatch and shutdown.
 //! - `clusters`: the cached connector of each cluster.
 //! - `ports` and [`tcp`]: port forwarding.
-//! - `folders`: live sync of project folders.
+//! - `folders`: live sync of workspace folders.
 //! - `host_image`: serving this machine's system as an image to remote nodes.
 
 // The proof that a forwarded connection's future is `Send` nests about as deep as the default allows.

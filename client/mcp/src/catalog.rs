@@ -1,6 +1,6 @@
 //! The catalog of MCP servers and services: the built-in entries and the user's file.
 //!
-//! The file is in the user's configuration directory, never in a project folder, because an entry
+//! The file is in the user's configuration directory, never in a workspace folder, because an entry
 //! can name hosts and secrets.
 
 mod docker;

@@ -50,7 +50,7 @@ const RIGHTS_MAX_AGE: Duration = Duration::from_secs(3);
 const EVENTS_MAX: usize = 64;
 /// Timeout for sending one event.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for sending the last events and removing the servers. Their leases end them otherwise.
+/// Timeout for sending the last events and removing the servers. Their timeouts end them otherwise.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The operations that the gateway needs in addition to those on sandboxes.

@@ -37,7 +37,7 @@ use crate::output::Outputs;
 
 /// Timeout of a temporary sandbox without one. The server renews it, so it stops the sandboxes of a
 /// machine that was turned off.
-const LEASE_S: u64 = 3600;
+const RENEWED_TIMEOUT_S: u64 = 3600;
 const RENEW_INTERVAL: Duration = Duration::from_secs(600);
 /// Maximum number of sync problems in a result.
 const NOT_SYNCED_MAX: usize = 20;
@@ -187,7 +187,7 @@ impl<W: Workspace> Server<W> {
     pub async fn run(&self, calls: Calls) {
         tokio::select! {
             () = calls.answer(async |call| self.call(&call).await.unwrap_or_else(failure)) => {}
-            () = self.renew_leases(), if self.has_leases() => {}
+            () = self.renew_timeouts(), if self.renews_timeouts() => {}
         }
     }
 
@@ -228,11 +228,11 @@ impl<W: Workspace> Server<W> {
         })
     }
 
-    fn has_leases(&self) -> bool {
+    fn renews_timeouts(&self) -> bool {
         !self.rights.keep && self.rights.spec.timeout_s == 0
     }
 
-    async fn renew_leases(&self) {
+    async fn renew_timeouts(&self) {
         loop {
             tokio::time::sleep(RENEW_INTERVAL).await;
             for entry in self.own_entries() {
@@ -245,13 +245,13 @@ impl<W: Workspace> Server<W> {
 
     /// Restarts a sandbox's timeout, unless a person has changed it.
     async fn renew(&self, entry: &Entry) -> Result<(), Error> {
-        let has_own_timeout = |spec: &v1::SandboxSpec| spec.timeout_s == LEASE_S;
+        let has_own_timeout = |spec: &v1::SandboxSpec| spec.timeout_s == RENEWED_TIMEOUT_S;
         if let Some(found) = self.record(entry).await?
             && found.spec.as_ref().is_some_and(has_own_timeout)
             // The timeout keeps running while an idle sandbox sleeps.
             && (found.should_run() || found.wakes_on_use())
         {
-            self.workspace.client().await?.set_ttl(&found, LEASE_S).await?;
+            self.workspace.client().await?.set_ttl(&found, RENEWED_TIMEOUT_S).await?;
         }
         Ok(())
     }

@@ -23,10 +23,11 @@ pub struct ApplyOptions {
     /// Commit the changes to this new branch, and leave the working tree as it is
     #[arg(long, value_name = "BRANCH")]
     pub branch: Option<String>,
-    /// Apply guarded changes at this path, relative to the project folder; `.` for all (repeatable)
+    /// Apply guarded changes at this path, relative to the workspace folder; `.` for all
+    /// (repeatable)
     #[arg(long, value_name = "PATH")]
     pub accept: Vec<PathBuf>,
-    /// Leave out the changes at this path, relative to the project folder (repeatable)
+    /// Leave out the changes at this path, relative to the workspace folder (repeatable)
     #[arg(long, value_name = "PATH")]
     pub exclude: Vec<PathBuf>,
     /// Fail unless the changes still have this digest, which `--stat` shows
@@ -109,7 +110,7 @@ fn tree_path(typed: &Path) -> Result<TreePath, Failure> {
     let names: Vec<_> = components.map(|component| component.as_os_str().as_bytes()).collect();
     TreePath::from_components(&names).map_err(|_| {
         let typed = human::excerpt(&typed.to_string_lossy());
-        Failure::usage(format!("`{typed}` is not a path relative to the project folder"))
+        Failure::usage(format!("`{typed}` is not a path relative to the workspace folder"))
     })
 }
 

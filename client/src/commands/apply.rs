@@ -1,4 +1,4 @@
-//! `tow apply`: merges the changes of a fork or a private sandbox into the project folder.
+//! `tow apply`: merges the changes of a fork or a private sandbox into the workspace folder.
 
 use clap::Args;
 use towline_workspace::cluster::{Cluster, Start};

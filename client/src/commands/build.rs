@@ -83,7 +83,7 @@ pub(super) async fn run(args: BuildArgs, env: &Env) -> Outcome {
     }
     let context = std::path::absolute(&args.directory).context("finding the working directory")?;
     let folder = ProjectFolder::find(&context, user::home().as_deref())
-        .map_err(|error| Failure::usage(error.to_string()).hint("build a project's directory"))?;
+        .map_err(|error| Failure::usage(error.to_string()).hint("build a workspace folder"))?;
     let config = folder.config()?;
     let mut recipe = Recipe::new(context, args.file);
     recipe.target = args.target;

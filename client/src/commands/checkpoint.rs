@@ -23,7 +23,7 @@ pub struct CheckpointArgs {
     /// Name of the checkpoint [default: generated]
     #[arg(long, value_name = "CHECKPOINT")]
     name: Option<String>,
-    /// Do not sync the project folder first
+    /// Do not sync the workspace folder first
     #[arg(long)]
     no_sync: bool,
     /// Print one JSON object per checkpoint

@@ -31,10 +31,10 @@ pub struct CreateArgs {
     /// Queueing flags.
     #[command(flatten)]
     pub wait: WaitArgs,
-    /// Create N sandboxes atomically, named NAME-1, NAME-2 and so on, without a project folder
+    /// Create N sandboxes atomically, named NAME-1, NAME-2 and so on, without a workspace folder
     #[arg(short = 'n', long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
     pub count: u32,
-    /// Create the sandbox without a project folder
+    /// Create the sandbox without a workspace folder
     #[arg(long)]
     pub no_sync: bool,
     /// Return once the sandbox is created, without waiting for it to run
@@ -48,7 +48,9 @@ pub struct CreateArgs {
 pub(super) async fn run(args: CreateArgs, env: &Env) -> Outcome {
     let has_folder = !args.no_sync && args.count == 1;
     if !has_folder && !args.synced.volume.is_empty() {
-        return Err(Failure::usage("`--volume` needs a project folder, which `-n` excludes").into());
+        return Err(
+            Failure::usage("`--volume` needs a workspace folder, which `-n` excludes").into()
+        );
     }
     let mut options = Options::default();
     options.spec = args.spec.options();

@@ -1,5 +1,5 @@
 //! `tow diff`: lists the differences between a sandbox's filesystem and its image, or shows its changes
-//! to the project folder.
+//! to the workspace folder.
 
 use std::fmt::Write as _;
 
@@ -22,7 +22,7 @@ pub struct DiffArgs {
     /// Name or ID of the sandbox
     #[arg(value_name = "NAME")]
     pub name: String,
-    /// Show the changes of a fork or a private sandbox to the project folder, as a patch
+    /// Show the changes of a fork or a private sandbox to the workspace folder, as a patch
     #[arg(long)]
     pub folder: bool,
     /// With --folder, list the changed files instead of the patch
@@ -45,7 +45,7 @@ pub(super) async fn run(args: DiffArgs, env: &Env) -> Outcome {
     if state::is_fork(&found) && !env.printer.quiet() {
         let name = sandbox::name(&found);
         env.printer.note(format!(
-            "this leaves out the project folder; `tow diff {name} --folder` shows the changes to it"
+            "this leaves out the workspace folder; `tow diff {name} --folder` shows the changes to it"
         ));
     }
     let found = Box::pin(sandbox::wake(&cluster, found, &env.printer)).await?;

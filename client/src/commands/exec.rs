@@ -179,7 +179,7 @@ async fn take_name(words: &mut Vec<OsString>, env: &Env) -> anyhow::Result<Strin
 }
 
 /// Connects to the sandbox, and returns its folder for syncing if the working directory is inside
-/// it. Outside a project folder, contacts only the daemon.
+/// it. Outside a workspace folder, contacts only the daemon.
 async fn connect<'a>(
     name: &str,
     no_sync: bool,

@@ -66,7 +66,7 @@ pub enum FanVerb {
         #[arg(short, long)]
         follow: bool,
     },
-    /// Show an attempt's changes to the project folder, as a patch
+    /// Show an attempt's changes to the workspace folder, as a patch
     Diff {
         /// The attempt.
         #[command(flatten)]
@@ -75,7 +75,7 @@ pub enum FanVerb {
         #[arg(long)]
         stat: bool,
     },
-    /// Merge an attempt's changes into the project folder
+    /// Merge an attempt's changes into the workspace folder
     Apply {
         /// The attempt.
         #[command(flatten)]

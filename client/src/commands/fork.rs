@@ -17,13 +17,13 @@ pub struct ForkArgs {
     /// Name or ID of the running sandbox to copy
     #[arg(value_name = "NAME")]
     pub name: String,
-    /// Number of copies, all from the same snapshot
+    /// Number of copies, all from the same instant
     #[arg(short = 'n', long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub count: u32,
     /// Name of the copy; several are named NEW-1, NEW-2 and so on [default: generated]
     #[arg(long = "name", value_name = "NEW")]
     pub new_name: Option<String>,
-    /// Do not sync the project folder before forking
+    /// Do not sync the workspace folder before forking
     #[arg(long)]
     pub no_sync: bool,
     /// Print one JSON object per copy

@@ -30,7 +30,7 @@ struct InitView<'a> {
 
 pub(super) fn run(args: &InitArgs, env: &Env) -> Outcome {
     let folder = ProjectFolder::find(&std::env::current_dir()?, user::home().as_deref())
-        .map_err(|error| Failure::usage(error.to_string()).hint("change to a project's folder"))?;
+        .map_err(|error| Failure::usage(error.to_string()).hint("change to a workspace folder"))?;
     let proposal = Proposal::for_folder(&folder.path, env);
     if args.print {
         env.printer.answer(proposal.text.trim_end())?;

@@ -44,7 +44,7 @@ pub struct SaveArgs {
     /// Squash the whole filesystem into one layer instead of adding a layer to the base image
     #[arg(long)]
     pub squash: bool,
-    /// Include the project folder, after syncing the latest local edits
+    /// Include the workspace folder, after syncing the latest local edits
     #[arg(long)]
     pub with_folder: bool,
     /// Clamp file times to this Unix timestamp [default: the base image's creation time]

@@ -49,7 +49,7 @@ pub enum SyncVerb {
     Conflicts,
     /// Explain the sync state of a path
     Why {
-        /// Path in the project folder
+        /// Path in the workspace folder
         #[arg(value_name = "PATH")]
         path: PathBuf,
     },

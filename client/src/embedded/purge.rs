@@ -17,7 +17,7 @@ use crate::error::Failure;
 use crate::output::Printer;
 use crate::prompt;
 
-/// Stops and deletes the cluster. Project folders, the user's settings and other contexts stay.
+/// Stops and deletes the cluster. Workspace folders, the user's settings and other contexts stay.
 pub(crate) async fn purge(
     layout: &Layout,
     is_confirmed: bool,

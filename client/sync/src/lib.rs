@@ -1,4 +1,4 @@
-//! Syncs the project folder with a sandbox. Edits are transferred continuously, and a barrier
+//! Syncs the workspace folder with a sandbox. Edits are transferred continuously, and a barrier
 //! before and after each command guarantees that both sides agree.
 //!
 //! The daemon runs one session per folder (`live.rs`), whose engine (`engine.rs`) makes all

@@ -111,7 +111,7 @@ pub trait Opener: Send + Sync + 'static {
         None
     }
 
-    /// Returns the volume to sync; `None` for the project folder.
+    /// Returns the volume to sync; `None` for the workspace folder.
     fn volume(&self) -> Option<&Volume> {
         None
     }

@@ -68,8 +68,9 @@ impl DevcontainerOptions {
 
     /// Reads the selected file.
     pub(crate) fn read(&self, folder: Option<&ProjectFolder>) -> Result<Devcontainer> {
-        let folder =
-            &folder.ok_or_else(|| Failure::usage("`--devcontainer` needs a project folder"))?.path;
+        let folder = &folder
+            .ok_or_else(|| Failure::usage("`--devcontainer` needs a workspace folder"))?
+            .path;
         let path = match (&self.file, &candidates(folder)[..]) {
             (Some(path), _) => std::path::absolute(path)?,
             (None, [path]) => inside(folder, path, "the file").map(|_| path.clone())?,

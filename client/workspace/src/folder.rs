@@ -1,7 +1,7 @@
-//! Finds the project folder and reads its `towline.toml`.
+//! Finds the workspace folder and reads its `towline.toml`.
 //!
 //! A folder is identified by its canonical path, device and inode. `/`, the home directory and its
-//! ancestors are never project folders. File sync is in `sync.rs`.
+//! ancestors are never workspace folders. File sync is in `sync.rs`.
 
 mod identity;
 mod places;
@@ -29,7 +29,7 @@ pub const FILE: &str = "towline.toml";
 /// `[env]` are exempt.
 const VALUE_MAX: usize = 1024;
 
-/// A project folder.
+/// A workspace folder.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProjectFolder {
     /// The canonical path.
@@ -173,7 +173,7 @@ pub struct ShapeConfig {
 }
 
 impl ProjectFolder {
-    /// Returns the project folder for a command that runs in `cwd`.
+    /// Returns the workspace folder for a command that runs in `cwd`.
     pub fn find(cwd: &Path, home: Option<&Path>) -> Result<Self> {
         let cwd = fs::canonicalize(cwd).map_err(|error| {
             Failure::new(format!("cannot resolve the working directory `{}`", cwd.display()))
@@ -185,7 +185,7 @@ impl ProjectFolder {
         Self::at(&path)
     }
 
-    /// Returns the project folder of the working directory, if it has a valid one.
+    /// Returns the workspace folder of the working directory, if it has a valid one.
     pub fn current() -> Option<Self> {
         Self::find(&std::env::current_dir().ok()?, crate::user::home().as_deref()).ok()
     }
@@ -334,9 +334,9 @@ fn reject_too_broad(path: &Path, home: Option<&Path>, platform: Platform) -> Res
         }
         _ => return Ok(()),
     };
-    let text = format!("`{}` is {what}: too broad to be a project folder", path.display());
+    let text = format!("`{}` is {what}: too broad to be a workspace folder", path.display());
     Err(Failure::usage(text).hint(
-        "change to a project folder, or use `--no-sync` to run without one (`-w DIR` sets the working directory)",
+        "change to a workspace folder, or use `--no-sync` to run without one (`-w DIR` sets the working directory)",
     ))
 }
 

@@ -1,4 +1,4 @@
-//! A project folder and its sandboxes: the rules that `tow` and the MCP server share.
+//! A workspace folder and its sandboxes: the rules that `tow` and the MCP server share.
 //!
 //! Start with [`workspace`], which finds or creates a folder's sandbox, and [`session`], which runs
 //! a command in it. This crate parses no command line and prints nothing. It reports through the

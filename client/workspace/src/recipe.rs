@@ -1,4 +1,4 @@
-//! The description of an image build, and the inputs that it reads from the project folder.
+//! The description of an image build, and the inputs that it reads from the workspace folder.
 //!
 //! A sandbox can write the Dockerfile and `.dockerignore`, so neither decides which files may leave
 //! this machine: the build context has only the files that sync would upload.
@@ -35,7 +35,7 @@ pub const TEXT_MAX: usize = 256 << 10;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BuildConfig {
-    /// The build context, relative to the project folder.
+    /// The build context, relative to the workspace folder.
     pub context: Option<String>,
     /// The Dockerfile, relative to the context.
     pub dockerfile: Option<String>,
@@ -61,7 +61,7 @@ pub struct Recipe {
     pub(crate) is_explicit_path: bool,
     /// The user asked for ignored and secret files too.
     pub all_files: bool,
-    /// `tow` wrote the context, which is outside the project folder.
+    /// `tow` wrote the context, which is outside the workspace folder.
     pub(crate) is_generated: bool,
 }
 
@@ -289,7 +289,7 @@ pub(crate) fn inside(folder: &Path, path: &Path, what: &str) -> Result<PathBuf, 
         Failure::usage(format!("could not read {what} `{}`", shown(path))).because(error)
     })?;
     real.strip_prefix(folder).map(Path::to_owned).map_err(|_| {
-        Failure::usage(format!("{what} `{}` is outside the project folder", shown(path)))
+        Failure::usage(format!("{what} `{}` is outside the workspace folder", shown(path)))
             .hint(format!("move it into `{}`", shown(folder)))
     })
 }

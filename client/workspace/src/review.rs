@@ -35,7 +35,7 @@ pub struct Interrupted(i32);
 pub(crate) fn of(found: &v1::Sandbox) -> Result<Review> {
     let name = sandbox::name(found);
     let Some(folder) = found.spec.as_ref().and_then(ProjectFolder::of_sandbox) else {
-        let text = format!("sandbox {name} has no project folder on this machine");
+        let text = format!("sandbox {name} has no workspace folder on this machine");
         return Err(Failure::new(text).hint(format!("`tow cp {name}:PATH .` copies files")));
     };
     let review = state::review(&folder, &found.id)?;

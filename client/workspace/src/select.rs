@@ -164,7 +164,7 @@ fn current_folder() -> Result<ProjectFolder> {
     let directory = std::env::current_dir().context("finding the working directory")?;
     ProjectFolder::find(&directory, user::home().as_deref()).map_err(|error| {
         Failure::usage(format!("no sandbox was named, and {error}"))
-            .hint("name one that `tow ls` lists, or change to its project folder")
+            .hint("name one that `tow ls` lists, or change to its workspace folder")
     })
 }
 

@@ -196,7 +196,7 @@ impl SpecOptions {
 
     fn check_private(&self, folder: Option<&ProjectFolder>, config: &FolderConfig) -> Result<()> {
         let text = if self.private && folder.is_none() {
-            "`--private` needs a project folder, which `--no-sync` and `-n` exclude"
+            "`--private` needs a workspace folder, which `--no-sync` and `-n` exclude"
         } else if self.private && self.on_node_loss(config)? == v1::OnNodeLoss::Replace {
             "`--private` needs `--on-node-loss wait`: a replacement would not have the folder"
         } else {

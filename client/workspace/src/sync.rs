@@ -47,7 +47,7 @@ const LOG_AFTER: Duration = Duration::from_secs(10);
 /// The file in a state directory that each sync session locks.
 const STATE_LOCK: &str = "lock";
 
-/// Returns the current project folder if it has ever had a sandbox that syncs. Checks only the
+/// Returns the current workspace folder if it has ever had a sandbox that syncs. Checks only the
 /// file system, so that `tow exec` in other directories makes no RPC.
 pub fn known_folder() -> Option<ProjectFolder> {
     let folder = ProjectFolder::current()?;

@@ -1,4 +1,4 @@
-//! A project folder with the user's options: finds or creates its sandbox.
+//! A workspace folder with the user's options: finds or creates its sandbox.
 
 mod summary;
 
@@ -79,7 +79,7 @@ pub struct Workspace<'a> {
 }
 
 impl<'a> Workspace<'a> {
-    /// Opens the project folder that contains `directory`. Without sync, there need not be one.
+    /// Opens the workspace folder that contains `directory`. Without sync, there need not be one.
     pub fn open(directory: &Path, options: Options, frontend: &'a dyn Frontend) -> Result<Self> {
         let folder = match ProjectFolder::find(directory, user::home().as_deref()) {
             Ok(folder) => Some(folder),
@@ -342,7 +342,7 @@ pub async fn current_or_new(
     if options.spec.name.is_none()
         && let Err(error) = ProjectFolder::find(&directory, user::home().as_deref())
     {
-        let hint = "change to a project folder; or use `tow shell NAME` for an existing sandbox, \
+        let hint = "change to a workspace folder; or use `tow shell NAME` for an existing sandbox, \
                     or `--no-sync --name NAME` for a new one";
         return Err(Failure::usage(error.to_string()).hint(hint));
     }

@@ -1,4 +1,4 @@
-//! Two-way sync of the project folder. Both `tow` and the guest agent use this crate.
+//! Two-way sync of the workspace folder. Both `tow` and the guest agent use this crate.
 //!
 //! Reading order:
 //! - [`path`], [`entry`] and [`content`]: validated paths, metadata and content hashes.

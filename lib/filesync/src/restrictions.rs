@@ -78,7 +78,7 @@ impl Restrictions {
         Self { tree, ..self }
     }
 
-    /// Returns the rules for a sandbox's project folder, in which its named disks are hidden too.
+    /// Returns the rules for a sandbox's workspace folder, in which its named disks are hidden too.
     #[must_use]
     pub fn with_disks_of(self, spec: &SandboxSpec) -> Self {
         let Some(folder) = &spec.folder else { return self };

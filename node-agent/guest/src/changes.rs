@@ -87,14 +87,14 @@ pub(crate) enum ChangeKind {
 pub(crate) struct WalkOptions {
     /// Report the whole tree as added, as if the image were empty.
     pub(crate) whole: bool,
-    /// Include the project folder at its mount point.
+    /// Include the workspace folder at its mount point.
     pub(crate) project: Option<Project>,
     /// Include Python sources that have only a new time, if there is new bytecode beside them. The
     /// bytecode records that time.
     pub(crate) bytecode: bool,
 }
 
-/// The project folder.
+/// The workspace folder.
 #[derive(Debug)]
 pub(crate) struct Project {
     /// The mount point relative to the root, without symlinks.

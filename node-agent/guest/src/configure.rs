@@ -166,7 +166,7 @@ async fn renew_incarnation(configure: &GuestConfigure) -> Result<bool, Refusal> 
     blocking(renew).await.map_err(|error| Refusal::io("cannot record the disk's repair", &error))
 }
 
-/// Mounts the project folder and the volumes, and returns the guest agent's path to the folder.
+/// Mounts the workspace folder and the volumes, and returns the guest agent's path to the folder.
 async fn mount_folder(configure: &GuestConfigure, user: &User) -> Result<PathBuf, Refusal> {
     if configure.folder_from_image {
         let path = configure.folder.clone();
@@ -183,7 +183,7 @@ async fn mount_folder(configure: &GuestConfigure, user: &User) -> Result<PathBuf
     let (owner, path) = (user.clone(), configure.folder.clone());
     let agents = blocking(move || root::bind_folder(&path, &owner))
         .await
-        .map_err(|error| Refusal::io("cannot mount the project folder", &error))?;
+        .map_err(|error| Refusal::io("cannot mount the workspace folder", &error))?;
     let (owner, restored_ms) = (user.clone(), configure.restored_ms);
     blocking(move || crate::volumes::mount_all(&owner, restored_ms))
         .await
@@ -191,7 +191,7 @@ async fn mount_folder(configure: &GuestConfigure, user: &User) -> Result<PathBuf
     Ok(agents)
 }
 
-/// Mounts the named disks that are inside the project folder, or the others.
+/// Mounts the named disks that are inside the workspace folder, or the others.
 async fn mount_named_disks(
     configure: &Arc<GuestConfigure>,
     in_folder: bool,
@@ -232,7 +232,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
-/// Resolves the user who owns the project folder and the home directory.
+/// Resolves the user who owns the workspace folder and the home directory.
 async fn user(settings: &Settings) -> Result<User, Refusal> {
     let settings = settings.clone();
     tokio::task::spawn_blocking(move || settings.resolve_user("", None))

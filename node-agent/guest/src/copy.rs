@@ -27,7 +27,7 @@ const PATH_MAX: usize = 4095;
 pub struct Copier<'a> {
     /// The workload's root.
     pub root: &'a Path,
-    /// The project folder's path in the sandbox; empty without one.
+    /// The workspace folder's path in the sandbox; empty without one.
     pub folder: &'a [u8],
     /// The user whose credentials the copy runs with.
     pub user: User,

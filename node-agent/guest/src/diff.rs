@@ -40,10 +40,10 @@ pub struct Trees {
     pub below: PathBuf,
     /// The workload's root: the merged overlay.
     pub root: PathBuf,
-    /// Directories that the guest agent creates if the image lacks them: the project folder, the
+    /// Directories that the guest agent creates if the image lacks them: the workspace folder, the
     /// user's home and the working directory.
     pub made: Vec<Vec<u8>>,
-    /// The project folder's mount point in the sandbox, and its path for the guest agent.
+    /// The workspace folder's mount point in the sandbox, and its path for the guest agent.
     pub project: Option<(Vec<u8>, PathBuf)>,
 }
 

@@ -219,7 +219,7 @@ pub(crate) async fn flush() {
 }
 
 /// Returns the answer to the node's request, or `None` if the node has left. `folder` is the path
-/// of the project folder.
+/// of the workspace folder.
 pub(crate) async fn answer<R: AsyncRead + Unpin>(
     open: GuestEventsOpen,
     folder: &[u8],

@@ -158,7 +158,7 @@ impl Trees {
 
     fn project(&self) -> Result<Project, Refusal> {
         let none = || {
-            let why = "the sandbox has no project folder (`--no-sync`): save it without \
+            let why = "the sandbox has no workspace folder (`--no-sync`): save it without \
                        `--with-folder`";
             Refusal::invalid(why)
         };
@@ -168,7 +168,7 @@ impl Trees {
         let shown = || format!("/{}", String::from_utf8_lossy(&path));
         if AgentPaths::is_beneath_volatile(&path) {
             let why = format!(
-                "the project folder {} is in a volatile directory, which images exclude; move the \
+                "the workspace folder {} is in a volatile directory, which images exclude; move the \
                  folder elsewhere, or save without `--with-folder`",
                 shown()
             );
@@ -176,7 +176,7 @@ impl Trees {
         }
         if !root::is_symlink_free(&self.root, &path) {
             let why = format!(
-                "the path to the project folder {} has a symlink or a non-directory in the image; \
+                "the path to the workspace folder {} has a symlink or a non-directory in the image; \
                  save without `--with-folder`",
                 shown()
             );

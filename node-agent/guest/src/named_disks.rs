@@ -50,7 +50,7 @@ pub(crate) fn mount_points() -> Vec<PathBuf> {
     fs::read_dir(DISKS).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
 }
 
-/// Mounts the disks that are inside the project folder, or those that are not. The latter must be
+/// Mounts the disks that are inside the workspace folder, or those that are not. The latter must be
 /// mounted before the folder, which one of them may contain. Blocks.
 pub(crate) fn mount(
     configure: &GuestConfigure,

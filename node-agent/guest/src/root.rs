@@ -1,5 +1,5 @@
 //! The workload's root file system: an overlay of the sandbox's ext4 disk on read-only layers, or
-//! on the client's system over FUSE. The project folder is mounted separately.
+//! on the client's system over FUSE. The workspace folder is mounted separately.
 //!
 //! Paths from an image or a client are resolved inside this root, never in the guest agent's own.
 //! Any operation may block on the FUSE file system, so none may run on the main thread.
@@ -33,7 +33,7 @@ const BELOW: &str = "/run/towline/below";
 pub const SPOOL: &str = "/run/towline/upper/spool";
 /// The directory through which Towline passes information to the workload.
 const RUN_TOWLINE: &[u8] = b"/run/towline";
-/// The project folder, on the same disk beside the overlay.
+/// The workspace folder, on the same disk beside the overlay.
 pub const FOLDER: &str = "/run/towline/upper/folder";
 const LAYERS: &str = "/run/towline/layers";
 const LOCAL: &str = "/run/towline/local";
@@ -57,7 +57,7 @@ pub struct RootSpec {
     pub hostname: String,
     /// 16 bytes for /etc/machine-id; empty leaves the image's.
     pub machine_id: Vec<u8>,
-    /// The project folder's mount point; empty for none.
+    /// The workspace folder's mount point; empty for none.
     pub folder: Vec<u8>,
     /// The image's working directory, created if it is missing.
     pub cwd: Vec<u8>,
@@ -74,7 +74,7 @@ pub struct Mounted {
     pub below: PathBuf,
 }
 
-/// Builds and mounts everything but the project folder.
+/// Builds and mounts everything but the workspace folder.
 pub fn mount_root(spec: &RootSpec) -> io::Result<Mounted> {
     let disks = match spec.kernel {
         Kernel::Own => Disks::attach(spec.layers)?,
@@ -364,14 +364,14 @@ pub(crate) fn target_file(etc: &OwnedFd, name: &str) -> io::Result<OwnedFd> {
     Ok(rustix::fs::openat(etc, name, look, Mode::empty())?)
 }
 
-/// Fills the project folder with the image's files at `path`, at the sandbox's first boot.
+/// Fills the workspace folder with the image's files at `path`, at the sandbox's first boot.
 pub(crate) fn seed_folder(path: &[u8]) -> io::Result<()> {
     let source = make_folders(&open_root()?, path, None)?;
     let marker = Path::new(UPPER).join("folder-seeded");
     crate::seed::copy_once(&proc_fd_path(source.as_fd()), Path::new(FOLDER), &marker)
 }
 
-/// Mounts the project folder at `path` and returns the guest agent's path to it.
+/// Mounts the workspace folder at `path` and returns the guest agent's path to it.
 pub fn bind_folder(path: &[u8], owner: &User) -> io::Result<PathBuf> {
     let root = open_root()?;
     let target = make_folders(&root, path, Some(owner))?;

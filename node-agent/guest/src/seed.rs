@@ -1,4 +1,4 @@
-//! Fills a new project folder with the image's files at its mount point.
+//! Fills a new workspace folder with the image's files at its mount point.
 
 use std::fs::{self, Metadata};
 use std::io;

@@ -34,7 +34,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct Services {
     /// The exec table.
     pub execs: Arc<ExecTable>,
-    /// The guest agent's path to the project folder, and its owner.
+    /// The guest agent's path to the workspace folder, and its owner.
     pub folder: Option<(PathBuf, User)>,
     /// The sandbox's user.
     pub user: User,
@@ -81,7 +81,7 @@ impl Services {
     /// Returns the guest agent's path to the tree of a files stream, and the tree's owner.
     async fn tree(&self, open: &FilesOpen) -> Result<(PathBuf, &User), Refusal> {
         let Some((folder, user)) = &self.folder else {
-            let text = "this sandbox was created without a project folder";
+            let text = "this sandbox was created without a workspace folder";
             return Err(Refusal::new(StreamErrorCode::Unsupported, text));
         };
         match &open.volume {

@@ -17,7 +17,7 @@ pub struct Settings {
     pub env: Vec<Vec<u8>>,
     /// The image's working directory.
     pub cwd: Vec<u8>,
-    /// The project folder's path in the sandbox; empty without one.
+    /// The workspace folder's path in the sandbox; empty without one.
     pub folder: Vec<u8>,
     /// The image's entrypoint.
     pub entrypoint: Vec<Vec<u8>>,
@@ -79,7 +79,7 @@ impl Settings {
         }
     }
 
-    /// Returns the default working directory: the project folder, else the image's, else `/`.
+    /// Returns the default working directory: the workspace folder, else the image's, else `/`.
     pub fn default_cwd(&self) -> &[u8] {
         [&self.folder, &self.cwd]
             .into_iter()

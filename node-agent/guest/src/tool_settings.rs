@@ -1,4 +1,4 @@
-//! The user-level settings that package managers need in a sandbox with a project folder.
+//! The user-level settings that package managers need in a sandbox with a workspace folder.
 //!
 //! The folder is a mount of its own, so no file in it can be a hard link to a cache in the home. Left
 //! to themselves, uv and pnpm warn about that, and pnpm moves its store into the folder. Files have

@@ -1,4 +1,4 @@
-//! Volumes: further synced folders, stored beside the project folder on the sandbox's disk.
+//! Volumes: further synced folders, stored beside the workspace folder on the sandbox's disk.
 //!
 //! A volume is created by its first files stream, while the workload runs. It is then mounted twice:
 //! in the guest agent's mount namespace, which a later init inherits, and in the running init's. A

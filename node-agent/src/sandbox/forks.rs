@@ -166,9 +166,7 @@ impl Forks {
         };
         let made = outcome.wait_for(Option::is_some).await;
         made.ok().and_then(|made| made.clone()).unwrap_or_else(|| {
-            Err(permanent(format!(
-                "the node could not take a snapshot of the source: {RETRY_HINT}"
-            )))
+            Err(permanent(format!("the node could not save the source's memory: {RETRY_HINT}")))
         })
     }
 
@@ -177,16 +175,17 @@ impl Forks {
         let dir = self.path(fork);
         let kept =
             fs::read(dir.join(METADATA)).ok().and_then(|bytes| Metadata::decode(&*bytes).ok());
-        let gone =
-            || permanent(format!("the source's snapshot is no longer on this node: {RETRY_HINT}"));
+        let gone = || {
+            permanent(format!("the source's memory image is no longer on this node: {RETRY_HINT}"))
+        };
         let kept = kept.ok_or_else(gone)?;
         let sealed = self.check(fork, &dir, &kept);
         sealed.map_err(|problem| {
-            permanent(format!("the source's snapshot cannot be used, {problem}: {RETRY_HINT}"))
+            permanent(format!("the source's memory image cannot be used, {problem}: {RETRY_HINT}"))
         })?;
         if driver.snapshot_compat_key() != Some(&kept.compat_key) {
             return Err(permanent(format!(
-                "the source's snapshot was taken under another VMM, kernel or processor, or before \
+                "the source's memory image was saved under another VMM, kernel or processor, or before \
                  this host was restarted: {RETRY_HINT}"
             )));
         }
@@ -221,7 +220,7 @@ impl Forks {
         for entry in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
             let fork = entry.file_name().to_str().and_then(|name| name.parse::<ForkId>().ok());
             if fork.is_some_and(|fork| !kept.contains(&fork)) {
-                tracing::debug!(fork = ?entry.file_name(), "removing a fork snapshot");
+                tracing::debug!(fork = ?entry.file_name(), "removing a fork's memory image");
                 let _ = fs::remove_dir_all(entry.path());
             }
         }
@@ -381,7 +380,7 @@ fn disk_failure(error: DiskError) -> Failure {
 
 fn save_failure(error: &io::Error) -> Failure {
     if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
-        let reason = "no space left on the node for the source's snapshot: free some, or remove \
+        let reason = "no space left on the node for the source's memory image: free some, or remove \
                       sandboxes (`tow rm`)";
         return permanent(reason.into());
     }

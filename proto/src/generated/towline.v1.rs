@@ -1036,7 +1036,7 @@ pub struct LocalImage {
     #[prost(string, tag = "3")]
     pub architecture: ::prost::alloc::string::String,
 }
-/// The client's project folder. A sandbox belongs to (user, real path, device and inode).
+/// The client's workspace folder. A sandbox belongs to (user, real path, device and inode).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Folder {
     #[prost(bytes = "vec", tag = "1")]
@@ -1128,7 +1128,7 @@ pub struct SandboxSpec {
     #[prost(bool, tag = "23")]
     pub folder_from_image: bool,
     /// Remove the sandbox with its disk at its timeout, which then also runs while it is stopped. A
-    /// client that keeps setting the timeout holds a lease on the sandbox.
+    /// client that keeps renewing the timeout leaves nothing behind when it dies.
     #[prost(bool, tag = "24")]
     pub remove_on_timeout: bool,
     /// The creator uploads the folder at once. The first start waits for that upload, which the node
@@ -5914,7 +5914,7 @@ pub struct ExecStart {
     /// `NAME=value`, overriding the sandbox's environment.
     #[prost(bytes = "vec", repeated, tag = "2")]
     pub env: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
-    /// Empty: the image's working directory, or the project folder where there is one.
+    /// Empty: the image's working directory, or the workspace folder where there is one.
     #[prost(bytes = "vec", tag = "3")]
     pub cwd: ::prost::alloc::vec::Vec<u8>,
     /// Absent: the sandbox's user.
@@ -6468,7 +6468,7 @@ pub struct ForwardDatagram {
 pub struct CopyOpen {
     #[prost(enumeration = "CopyDirection", tag = "1")]
     pub direction: i32,
-    /// A path in the sandbox. A relative path is resolved in the project folder.
+    /// A path in the sandbox. A relative path is resolved in the workspace folder.
     #[prost(bytes = "vec", tag = "2")]
     pub path: ::prost::alloc::vec::Vec<u8>,
     /// The user to read or write as. Absent: the sandbox's user.
@@ -6573,7 +6573,7 @@ pub struct LayerOpen {
     /// Send the whole file system, not only the changes.
     #[prost(bool, tag = "1")]
     pub whole: bool,
-    /// Include the project folder at its mount point.
+    /// Include the workspace folder at its mount point.
     #[prost(bool, tag = "2")]
     pub with_folder: bool,
 }
@@ -6667,7 +6667,7 @@ pub struct SaveOpen {
     /// Produce one layer with the whole file system instead of adding a layer to the base image.
     #[prost(bool, tag = "6")]
     pub squash: bool,
-    /// Include the project folder at its mount point.
+    /// Include the workspace folder at its mount point.
     #[prost(bool, tag = "7")]
     pub with_folder: bool,
     /// For the image's provenance.
@@ -6995,7 +6995,7 @@ pub struct GuestConfigure {
     pub layers: u32,
     #[prost(bool, tag = "7")]
     pub local_image: bool,
-    /// The project folder's mount point. Empty: none.
+    /// The workspace folder's mount point. Empty: none.
     #[prost(bytes = "vec", tag = "8")]
     pub folder: ::prost::alloc::vec::Vec<u8>,
     #[prost(message, optional, tag = "9")]
@@ -7268,8 +7268,8 @@ pub struct FilesOpen {
     /// For the node: the client can omit data that is in the node's chunk store (files.proto).
     #[prost(bool, tag = "3")]
     pub chunks: bool,
-    /// The tree to sync. Absent: the project folder. A volume needs `protocol` VOLUME_PROTOCOL, so that
-    /// a peer that drops this field refuses the stream instead of serving the project folder.
+    /// The tree to sync. Absent: the workspace folder. A volume needs `protocol` VOLUME_PROTOCOL, so
+    /// that a peer that drops this field refuses the stream instead of serving the workspace folder.
     #[prost(message, optional, tag = "4")]
     pub volume: ::core::option::Option<Volume>,
     /// For the node: the sandbox may still be starting. The node then takes the initial upload

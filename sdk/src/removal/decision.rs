@@ -26,10 +26,10 @@ pub enum Intent {
     RunSet,
 }
 
-/// The relation between a sandbox and a project folder.
+/// The relation between a sandbox and a workspace folder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FolderKind {
-    /// It has no project folder.
+    /// It has no workspace folder.
     None,
     /// It syncs with the folder.
     Synced,
@@ -127,7 +127,7 @@ pub fn describe(losses: &[Loss]) -> String {
 pub struct Facts {
     /// The record of the generation that was examined.
     pub sandbox: Box<v1::Sandbox>,
-    /// Its relation to a project folder.
+    /// Its relation to a workspace folder.
     pub folder: FolderKind,
     /// The work and data that its removal would destroy.
     pub losses: Vec<Loss>,

@@ -30,7 +30,7 @@ pub struct RunSetView {
     pub source: String,
     /// The digest of the image for attempts that are not forks.
     pub image_digest: Option<String>,
-    /// The path of the project folder.
+    /// The path of the workspace folder.
     pub folder: Option<String>,
     /// Whether a check judges each attempt.
     pub has_check: bool,

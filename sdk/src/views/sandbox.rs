@@ -97,7 +97,7 @@ pub struct SandboxView {
     pub docker: bool,
     /// Its checkpoints, named disks and moves; null if it has never had any.
     pub storage: Option<StorageView>,
-    /// The path of the project folder.
+    /// The path of the workspace folder.
     pub folder: Option<String>,
     /// The default user of commands.
     pub user: Option<UserView>,

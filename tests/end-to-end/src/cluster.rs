@@ -208,7 +208,7 @@ impl Cluster {
             .unwrap_or_else(|| base.unwrap_or_else(std::env::temp_dir).join("towline"))
     }
 
-    /// Creates a project folder with a `towline.toml` that selects the local image.
+    /// Creates a workspace folder with a `towline.toml` that selects the local image.
     pub fn folder(&self, name: &str) -> PathBuf {
         let path = self.root().join("work").join(name);
         std::fs::create_dir_all(&path).expect("a folder");
@@ -269,7 +269,7 @@ impl Cluster {
         command
     }
 
-    /// Starts `tow` outside any project folder.
+    /// Starts `tow` outside any workspace folder.
     #[track_caller]
     pub fn tow<A: AsRef<OsStr>>(&self, arguments: impl IntoIterator<Item = A>) -> Running {
         Running::start(&mut self.tow_command(&self.root().join("work"), arguments), None)

@@ -86,7 +86,7 @@ laptop() {
   unset XDG_CONFIG_HOME XDG_DATA_HOME XDG_CACHE_HOME XDG_STATE_HOME TOWLINE_CONTEXT TOWLINE_TOKEN SSH_AUTH_SOCK
   mkdir -p "$HOME/project" "$XDG_RUNTIME_DIR"
   cd "$HOME/project"
-  # The scratch directory is inside this checkout, which would otherwise be the project folder.
+  # The scratch directory is inside this checkout, which would otherwise be the workspace folder.
   [ -e .git ] || git init --quiet
 }
 

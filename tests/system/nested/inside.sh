@@ -120,7 +120,7 @@ part_ready_guests() {
   passes as_user ./end-to-end-tests --exact ready::claimed_ready_guest_is_an_ordinary_sandbox
 }
 
-# Gives the node's user the folders for an embedded cluster, and enters a project folder.
+# Gives the node's user the folders for an embedded cluster, and enters a workspace folder.
 enter_project() {
   export XDG_RUNTIME_DIR="$place/tmp/run" XDG_DATA_HOME="$place/tmp/data" TOWLINE_ACCEL=auto
   export XDG_CONFIG_HOME="$place/tmp/config" XDG_STATE_HOME="$place/tmp/state"

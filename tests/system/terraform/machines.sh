@@ -33,7 +33,7 @@ terraform_workspace "$binaries/terraform-provider-towline"
 machines_network
 busybox_image "$work/image"
 mkdir "$work/project" "$work/secrets"
-# The scratch directory is inside this checkout, which would otherwise be the project folder.
+# The scratch directory is inside this checkout, which would otherwise be the workspace folder.
 git init --quiet "$work/project"
 for role in member node operator; do head -c 32 /dev/urandom | od -An -tx1 | tr -d ' \n' >"$work/secrets/$role"; done
 

@@ -1,7 +1,7 @@
 //! One MCP server in a sandbox of its own, from its first use until it ends.
 //!
 //! The sandbox has a short timeout at which the cluster removes it, and the gateway renews that
-//! timeout as a lease. A gateway that is killed or cut off therefore leaves nothing behind.
+//! timeout. A gateway that is killed or cut off therefore leaves nothing behind.
 
 mod features;
 mod meter;

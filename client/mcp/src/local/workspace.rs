@@ -1,4 +1,4 @@
-//! The project folder, the ports and the local state behind the tools of `tow mcp serve`.
+//! The workspace folder, the ports and the local state behind the tools of `tow mcp serve`.
 
 use std::cell::{Cell, RefCell};
 use std::net::Ipv4Addr;
@@ -36,9 +36,9 @@ const PORTS_MAX: usize = 64;
 pub struct ServerOptions {
     /// The settings of the agent's sandboxes.
     pub spec: SpecOptions,
-    /// A directory in the project folder, instead of the current one.
+    /// A directory in the workspace folder, instead of the current one.
     pub folder: Option<PathBuf>,
-    /// Whether sandboxes get no project folder.
+    /// Whether sandboxes get no workspace folder.
     pub no_sync: bool,
     /// The maximum number of sandboxes that the agent may have at once.
     pub sandboxes_max: u16,
@@ -96,7 +96,9 @@ impl<'a> LocalWorkspace<'a> {
             Ok(folder) => (Some(folder), "it was started with `--no-sync`".to_owned()),
             Err(error) if options.no_sync => (None, format!("{error:#}")),
             Err(error) => {
-                frontend.reporter().warning(format!("sandboxes get no project folder: {error:#}"));
+                frontend
+                    .reporter()
+                    .warning(format!("sandboxes get no workspace folder: {error:#}"));
                 (None, format!("{error:#}"))
             }
         };

@@ -39,7 +39,7 @@ pub(super) enum Error {
     UnknownImage(String),
     #[error("only a person can select the local image, with `tow mcp serve --image local`")]
     LocalImage,
-    #[error("this server has no project folder: {0}")]
+    #[error("this server has no workspace folder: {0}")]
     NoFolder(String),
     #[error("the image {0} exists and was not saved by this server; choose another name")]
     ImageExists(String),

@@ -12,7 +12,7 @@ use towline_sdk::{human, ids, views};
 
 use super::error::{Error, within};
 use super::hold::{Hold, hold_on};
-use super::{LEASE_S, Server, Workspace, discard_checkpoints, results, rights, tools};
+use super::{RENEWED_TIMEOUT_S, Server, Workspace, discard_checkpoints, results, rights, tools};
 
 /// Maximum number of images in a list.
 const IMAGES_MAX: usize = 100;
@@ -49,8 +49,8 @@ impl<W: Workspace> Server<W> {
         let prepare = Box::pin(async {
             let images = self.workspace.client().await?.list_images().await?;
             let mut spec = self.rights_with_image().await?.spec_for(request, &images)?;
-            if self.has_leases() {
-                spec.timeout_s = LEASE_S;
+            if self.renews_timeouts() {
+                spec.timeout_s = RENEWED_TIMEOUT_S;
             }
             let reservation = self.reserve(1).await?;
             self.workspace.provide_image(&mut spec).await?;
@@ -82,8 +82,8 @@ impl<W: Workspace> Server<W> {
         let start = async |copy: &v1::Sandbox| {
             let running = Box::pin(self.workspace.start(copy.clone())).await?;
             let has_timeout = running.spec.as_ref().is_some_and(|spec| spec.timeout_s != 0);
-            if self.has_leases() && !has_timeout {
-                self.workspace.client().await?.set_ttl(&running, LEASE_S).await?;
+            if self.renews_timeouts() && !has_timeout {
+                self.workspace.client().await?.set_ttl(&running, RENEWED_TIMEOUT_S).await?;
             }
             Ok::<_, Error>(view(&running, false))
         };

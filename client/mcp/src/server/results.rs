@@ -19,7 +19,7 @@ pub(super) struct Sandbox {
     pub policy: String,
     pub cpus: u32,
     pub memory_mib: u64,
-    /// The path of the project folder in the sandbox.
+    /// The path of the workspace folder in the sandbox.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub folder: Option<String>,
     /// Whether the user gave this sandbox to you. Its folder may be synced with the user's.
@@ -142,10 +142,10 @@ pub(super) struct Write {
     pub not_synced: Vec<String>,
 }
 
-/// A file that differs from the project folder or the image.
+/// A file that differs from the workspace folder or the image.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct ChangedFile {
-    /// The path, relative to the project folder if the sandbox has one.
+    /// The path, relative to the workspace folder if the sandbox has one.
     pub path: String,
     /// One of added, modified and deleted.
     pub status: &'static str,
@@ -157,12 +157,12 @@ pub(super) struct Diff {
     pub files: Vec<ChangedFile>,
     /// The number of all changed files.
     pub total: u64,
-    /// The unified diff of the project folder.
+    /// The unified diff of the workspace folder.
     pub diff: String,
     /// The resource with the whole diff, if it was truncated.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub diff_uri: Option<String>,
-    /// The command with which the user applies the changes to the project folder.
+    /// The command with which the user applies the changes to the workspace folder.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub to_apply: Option<String>,
 }

@@ -34,10 +34,10 @@ pub struct ServeArgs {
     /// Leave the agent's sandboxes running when the server exits
     #[arg(long)]
     pub keep: bool,
-    /// Project folder that sandboxes get a private copy of [default: the current one]
+    /// Workspace folder that sandboxes get a private copy of [default: the current one]
     #[arg(long, value_name = "DIR")]
     pub folder: Option<PathBuf>,
-    /// Give sandboxes no project folder
+    /// Give sandboxes no workspace folder
     #[arg(long, conflicts_with = "folder")]
     pub no_sync: bool,
     /// The spec of the agent's sandboxes.

@@ -211,7 +211,7 @@ pub fn load(directory: &Path, name: &str, folder: Option<&Path>) -> Result<Agent
             .ancestors()
             .any(|above| above.canonicalize().is_ok_and(|above| above.starts_with(folder)))
     {
-        let text = format!("{shown} is in the project folder, where a sandbox can change it");
+        let text = format!("{shown} is in the workspace folder, where a sandbox can change it");
         return Err(Failure::usage(text).hint("keep an agent's file outside the folder"));
     }
     let definition =

@@ -43,7 +43,7 @@ enum Skip {
     Io(#[from] io::Error),
     #[error(transparent)]
     Withheld(#[from] Withheld),
-    #[error("it leads through a link in a project folder or a git repository")]
+    #[error("it leads through a link in a workspace folder or a git repository")]
     UntrustedLink,
     #[error("it is not a file")]
     NotFile,
@@ -66,7 +66,7 @@ impl Collected {
     }
 }
 
-/// Reads the files that `settings` lists. `folder` is the project folder.
+/// Reads the files that `settings` lists. `folder` is the workspace folder.
 pub(super) fn collect(settings: &Settings, home: &Path, folder: Option<&Path>) -> Collected {
     let home = home.canonicalize().unwrap_or_else(|_| home.to_owned());
     let mut walk = Walk {
@@ -226,7 +226,7 @@ impl Walk<'_> {
     }
 
     fn is_project(&self, directory: &Path) -> bool {
-        // The home directory and those around it are never a project folder.
+        // The home directory and those around it are never a workspace folder.
         directory.ancestors().take_while(|above| !self.home.starts_with(above)).any(|above| {
             Some(above) == self.folder
                 || [".git", crate::folder::FILE].iter().any(|name| above.join(name).exists())

@@ -18,7 +18,7 @@ use crate::error::{Context as _, Failure, Result};
 use crate::input;
 use crate::recipe::{inside, not_uploaded, shown};
 
-/// A project folder under a policy's file rules.
+/// A workspace folder under a policy's file rules.
 pub(super) struct Files {
     pub(super) folder: PathBuf,
     rules: Restrictions,

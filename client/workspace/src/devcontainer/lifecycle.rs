@@ -234,7 +234,7 @@ async fn set_up(
     }
     for (path, source) in &setup.mounts.directories {
         let source = source.as_deref().map(word).unwrap_or_default();
-        // The project folder belongs to the sandbox's user.
+        // The workspace folder belongs to the sandbox's user.
         lines.push(format!("directory {} \"$(stat -c %u:%g {folder})\" {source}", word(path)));
     }
     lines.push(format!("printf %s {} >>/etc/hosts", quote(hosts)));

@@ -1,7 +1,7 @@
 //! Finds the equivalent of a container's mounts. Pure.
 //!
-//! A sandbox has the project folder at its local path. A bind mount of that folder, or of a part of it,
-//! becomes a symbolic link, and a volume becomes a directory on the sandbox's disk.
+//! A sandbox has the workspace folder at its local path. A bind mount of that folder, or of a part
+//! of it, becomes a symbolic link, and a volume becomes a directory on the sandbox's disk.
 
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
@@ -29,11 +29,11 @@ pub(super) struct Workspace {
 /// The changes to a sandbox's file system that stand for its mounts.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Plan {
-    /// Symbolic links, each with the path in the project folder that it points to.
+    /// Symbolic links, each with the path in the workspace folder that it points to.
     pub(super) links: BTreeMap<PathBuf, PathBuf>,
     /// Directories, each with the directory of the image that it starts as, if a link displaces that.
     pub(super) directories: BTreeMap<PathBuf, Option<PathBuf>>,
-    /// The working directory of commands, unless that is the project folder.
+    /// The working directory of commands, unless that is the workspace folder.
     pub(super) workdir: Option<PathBuf>,
 }
 
@@ -134,7 +134,7 @@ impl Plan {
             self.directories.insert(real, displaced);
             return Ok(());
         };
-        // Of a directory around the project folder, the sandbox has only that folder.
+        // Of a directory around the workspace folder, the sandbox has only that folder.
         let (link, source) = match folder.strip_prefix(source) {
             Ok(rest) if source.is_absolute() => (real.join(rest).components().collect(), folder),
             _ => (real, source),
@@ -149,13 +149,13 @@ impl Plan {
         }
         if !source.starts_with(folder) {
             return Err(format!(
-                "`{}` is outside the project folder; `--volume HOST:{}` shares a folder",
+                "`{}` is outside the workspace folder; `--volume HOST:{}` shares a folder",
                 source.display(),
                 target.display()
             ));
         }
         if link.starts_with(folder) || folder.starts_with(&link) {
-            return Err("the path overlaps the project folder".into());
+            return Err("the path overlaps the workspace folder".into());
         }
         self.links.insert(link, source.to_owned());
         Ok(())

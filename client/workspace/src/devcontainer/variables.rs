@@ -22,9 +22,9 @@ const PATH_KEYS: [&str; 3] = ["mounts", "runArgs", "workspaceMount"];
 /// The variables that are known before the sandbox exists.
 #[derive(Clone)]
 pub(super) struct Variables {
-    /// The project folder, which has the same path in the sandbox.
+    /// The workspace folder, which has the same path in the sandbox.
     folder: String,
-    /// `workspaceFolder`, or else the project folder.
+    /// `workspaceFolder`, or else the workspace folder.
     workspace: String,
     /// The local variables that the user allowed.
     pub(super) local: BTreeMap<String, Option<String>>,

@@ -37,7 +37,7 @@ pub async fn of(
     }
     let Some((folder, base)) = of_run_set(set) else {
         let text = format!("this machine has no record of the folder that {name} started with");
-        let hint = "only the user who created a run set from a project folder can review it";
+        let hint = "only the user who created a run set from a workspace folder can review it";
         return Err(Failure::new(text).hint(hint));
     };
     let record = async || {

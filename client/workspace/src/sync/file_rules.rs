@@ -14,7 +14,7 @@ use crate::error::{Failure, Result};
 use crate::folder::ProjectFolder;
 
 /// Returns the rules for `tow cp`. Patterns are relative to the sandbox's folder, its volumes and the
-/// current project folder.
+/// current workspace folder.
 pub async fn for_copy(cluster: &Cluster, found: &v1::Sandbox) -> Result<Restrictions> {
     let policy = found.spec.as_ref().map_or("", |spec| &spec.policy);
     let rules = cluster.file_rules(&found.project, policy).await?;

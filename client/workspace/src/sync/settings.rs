@@ -174,7 +174,7 @@ fn known_record(folder: &Path) -> Result<PathBuf> {
     Ok(state::folder_mark(folder)?.with_extension("volumes"))
 }
 
-/// Returns the volumes that have been used with a project folder.
+/// Returns the volumes that have been used with a workspace folder.
 pub fn known_volumes(folder: &Path) -> Result<Vec<Volume>> {
     volumes::load(&known_record(folder)?)
 }
@@ -197,7 +197,7 @@ fn require_consent(folder: &Path, volume: &Volume) -> Result<()> {
         return Ok(());
     }
     let host = human::printable(&volume.host.to_string_lossy());
-    let text = format!("`{FILE}` asks to sync `{host}`, which is outside the project folder");
+    let text = format!("`{FILE}` asks to sync `{host}`, which is outside the workspace folder");
     let quoted = volume.text().replace('\'', r"'\''");
     let hint = format!("to allow it for this folder, pass `--volume '{quoted}'` to `tow run` once");
     Err(Failure::usage(text).hint(hint))

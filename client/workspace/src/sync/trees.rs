@@ -1,6 +1,6 @@
-//! Splits a request for the project folder into one per synced tree, and merges the results.
+//! Splits a request for the workspace folder into one per synced tree, and merges the results.
 //!
-//! The paths of `accept` and `why` are relative to the project folder, or else absolute. A volume
+//! The paths of `accept` and `why` are relative to the workspace folder, or else absolute. A volume
 //! may be inside the folder, so a path can belong to two trees.
 
 use std::ffi::OsStr;
@@ -16,11 +16,11 @@ use crate::error::Result;
 #[derive(Debug)]
 pub(super) struct Tree {
     pub(super) request: v1::SyncFolder,
-    /// `None` for the project folder.
+    /// `None` for the workspace folder.
     pub(super) volume: Option<Volume>,
 }
 
-/// Returns the requests for the project folder and each of the sandbox's volumes, in that order.
+/// Returns the requests for the workspace folder and each of the sandbox's volumes, in that order.
 pub(super) fn split(request: &v1::SyncFolder) -> Result<Vec<Tree>> {
     let path = |bytes: &[u8]| PathBuf::from(OsStr::from_bytes(bytes));
     let folder = path(&request.folder);
@@ -54,7 +54,7 @@ pub(super) fn split(request: &v1::SyncFolder) -> Result<Vec<Tree>> {
     Ok(trees)
 }
 
-/// Adds a volume's result to the project folder's.
+/// Adds a volume's result to the workspace folder's.
 pub(super) fn merge(all: &mut v1::FolderSynced, volume: &Volume, synced: v1::FolderSynced) {
     let outcome = super::outcome(&synced);
     let total = all.outcome.get_or_insert_default();

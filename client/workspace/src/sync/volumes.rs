@@ -1,4 +1,4 @@
-//! Volumes: further folders that sync with a sandbox, each like the project folder.
+//! Volumes: further folders that sync with a sandbox, each like the workspace folder.
 //!
 //! A sandbox's volumes are recorded in its state directory, so no cluster and no sandbox can name
 //! one.
@@ -115,13 +115,13 @@ impl Volume {
         // A sandbox can create such a link, to a directory that is withheld from it.
         let is_own_link = |path: &Path| path.starts_with(&around.folder) && path.is_symlink();
         if host.starts_with(&around.folder) && typed.ancestors().any(is_own_link) {
-            let failure = invalid("the path is a symbolic link within the project folder");
+            let failure = invalid("the path is a symbolic link within the workspace folder");
             return Err(failure.hint(format!("name its target, `{}`", host.display())));
         }
         Ok(Self { host, guest, read_only, origin })
     }
 
-    /// Rejects a volume that is unsafe, or that overlaps the project folder or one of `others`.
+    /// Rejects a volume that is unsafe, or that overlaps the workspace folder or one of `others`.
     pub(super) fn check(&self, around: &Surroundings, others: &[Self]) -> Result<(), Failure> {
         let invalid = |why: &str| Failure::usage(format!("volume `{}`: {why}", self.text()));
         let host = &self.host;
@@ -136,8 +136,8 @@ impl Volume {
             return Err(failure.hint("name the folder that the command needs"));
         }
         if folder.starts_with(host) {
-            let hint = format!("the project folder is always synced, to `{}`", folder.display());
-            return Err(invalid("it is or contains the project folder").hint(hint));
+            let hint = format!("the workspace folder is always synced, to `{}`", folder.display());
+            return Err(invalid("it is or contains the workspace folder").hint(hint));
         }
         if let Some(own) = around.own.iter().find(|own| overlap(own, host)) {
             return Err(invalid(&format!(
@@ -157,7 +157,7 @@ impl Volume {
         }
         if overlap(guest, folder) {
             let why =
-                format!("it overlaps the project folder, `{}` in the sandbox", folder.display());
+                format!("it overlaps the workspace folder, `{}` in the sandbox", folder.display());
             return Err(invalid(&why).hint("choose a path outside it, such as /data"));
         }
         let clashes = |other: &&Self| {
@@ -316,13 +316,13 @@ mod tests {
             ("../file:/x", "must be a folder"),
             ("link:/x", "symbolic link"),
             ("~:/x", "too broad"),
-            (".:/app", "project folder"),
+            (".:/app", "workspace folder"),
             ("~/.state:/x:ro", "Towline's own"),
             ("~/.ssh:/x", "could run code"),
             (".git/hooks:/x", "could run code"),
             ("../other:/", "system needs"),
             ("../other:/proc/x", "system needs"),
-            (in_folder.as_str(), "overlaps the project folder"),
+            (in_folder.as_str(), "overlaps the workspace folder"),
             ("../other:/data/x", "overlaps the volume"),
             ("../data/sub:/x:ro", "overlaps the volume"),
         ] {

@@ -79,7 +79,7 @@ pub(super) fn wider_folder(
     let Some(repository) = folder.repository_below(directory) else { return };
     let warning = format!(
         "the sandbox gets all of `{}`, and not only the repository `{}`; a `{FILE}` in the \
-         repository, even an empty one, makes it a project folder of its own",
+         repository, even an empty one, makes it a workspace folder of its own",
         folder.path.display(),
         repository.display()
     );

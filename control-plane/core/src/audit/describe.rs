@@ -74,7 +74,7 @@ pub(super) fn of_request(state: &State, caller: &Caller, request: &Request) -> O
             let source = sandbox("sandbox.fork", &it.id, String::new());
             AuditEvent { detail: format!("of {}", source.target), ..source }
         }
-        Request::SetExpiry(it) if renews_lease(state, it) => return read("sandbox"),
+        Request::SetExpiry(it) if renews_timeout(state, it) => return read("sandbox"),
         Request::SetExpiry(it) => sandbox("sandbox.timeout", &it.id, details::duration(it.ttl_s)),
         Request::RenameFolder(_) => change("folder.rename", ""),
         Request::SetAllowance(it) if it.remove => {
@@ -446,8 +446,9 @@ fn hidden_sandbox<'a>(
     record.sandbox.as_ref().filter(|_| !can_see(&user, record))
 }
 
-/// Returns whether a request only keeps a leased sandbox alive, which its client does continually.
-fn renews_lease(state: &State, request: &v1::SetExpiryRequest) -> bool {
+/// Returns whether a request only puts off the removal of a sandbox at its timeout, which its
+/// client does continually.
+fn renews_timeout(state: &State, request: &v1::SetExpiryRequest) -> bool {
     let spec = sandbox_of(state, &request.id).and_then(|sandbox| sandbox.spec.as_ref());
     spec.is_some_and(|spec| spec.remove_on_timeout && spec.timeout_s == request.ttl_s)
 }

@@ -283,21 +283,21 @@ fn timeout_ignores_an_exited_sandbox() {
 }
 
 #[test]
-fn a_lease_removes_a_sandbox_in_any_phase() {
+fn a_timeout_that_is_not_renewed_removes_a_sandbox_in_any_phase() {
     for phase in [Phase::Running, Phase::Failed] {
         let mut world = World::new();
         let plain = world.create("plain", 256).unwrap().spec.unwrap();
-        let (name, timeout_s) = ("leased".into(), 10);
+        let (name, timeout_s) = ("timed".into(), 10);
         let spec = v1::SandboxSpec { name, timeout_s, remove_on_timeout: true, ..plain };
         let create = v1::CreateSandboxRequest { idempotency_key: world.key(), spec: Some(spec) };
-        let leased = world.ask("ada", Request::CreateSandbox(create)).map(sandbox).unwrap();
-        world.report(&leased, phase);
+        let timed = world.ask("ada", Request::CreateSandbox(create)).map(sandbox).unwrap();
+        world.report(&timed, phase);
         world.pass(9_000);
-        world.expire(&leased.id, 10).unwrap();
+        world.expire(&timed.id, 10).unwrap();
         world.pass(9_000);
-        assert_eq!(world.get(&leased.id).unwrap().desired(), Desired::Running);
+        assert_eq!(world.get(&timed.id).unwrap().desired(), Desired::Running);
         world.pass(1_500);
-        assert_eq!(world.get(&leased.id).unwrap().desired(), Desired::Deleted);
+        assert_eq!(world.get(&timed.id).unwrap().desired(), Desired::Deleted);
     }
 }
 

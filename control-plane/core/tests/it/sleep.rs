@@ -174,9 +174,9 @@ fn a_request_pauses_a_sandbox_whose_memory_cannot_be_saved() {
 
 #[test]
 fn a_timeout_runs_on_through_idleness() {
-    for (is_leased, end) in [(false, Desired::Stopped), (true, Desired::Deleted)] {
+    for (removes_on_timeout, end) in [(false, Desired::Stopped), (true, Desired::Deleted)] {
         let mut world = World::with_sleep();
-        let sandbox = world.boot(timed(is_leased, None)).unwrap();
+        let sandbox = world.boot(timed(removes_on_timeout, None)).unwrap();
         for _ in 0..2 {
             world.pass_seconds(2);
             assert_eq!(world.doze(&sandbox).expires_ms, sandbox.expires_ms);

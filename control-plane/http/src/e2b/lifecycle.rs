@@ -22,7 +22,7 @@ pub(super) async fn get(Found(caller, sandbox): Found) -> Json<Detail> {
     Json(Detail::new(&sandbox, &caller.ingress.address))
 }
 
-/// Removes a sandbox, unless it has a project folder, whose changes only `tow` can examine.
+/// Removes a sandbox, unless it has a workspace folder, whose changes only `tow` can examine.
 pub(super) async fn kill(Found(caller, sandbox): Found) -> Result<StatusCode> {
     let has_folder = sandbox.spec.as_ref().is_some_and(|spec| spec.folder.is_some());
     let intent = if has_folder { Intent::Automatic } else { Intent::Requested };

@@ -12,7 +12,7 @@ pub(super) fn run(arguments: &[OsString]) -> io::Result<()> {
     };
     let shell = Path::new(shell);
     let has_terminal = io::stdin().is_terminal();
-    // A person at a terminal stays in the project folder. A home directory may be missing.
+    // A person at a terminal stays in the workspace folder. A home directory may be missing.
     if let Some(home) = std::env::var_os("HOME").filter(|_| !arguments.is_empty() || !has_terminal)
     {
         let _ = std::env::set_current_dir(home);

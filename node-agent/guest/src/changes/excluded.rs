@@ -51,8 +51,8 @@ pub(crate) struct AgentPaths {
 }
 
 impl AgentPaths {
-    /// Creates the set from the fixed mount points and `folders` with their parents: the project
-    /// folder, the user's home and the working directory.
+    /// Creates the set from the fixed mount points and `folders` with their parents: the
+    /// workspace folder, the user's home and the working directory.
     pub(crate) fn new<'a>(folders: impl IntoIterator<Item = &'a [u8]>) -> Self {
         let mut made: BTreeSet<Vec<u8>> = MADE.iter().map(|path| path.to_vec()).collect();
         for folder in folders {

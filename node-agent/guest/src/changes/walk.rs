@@ -82,7 +82,7 @@ enum Visited {
 
 impl Walk<'_> {
     /// Walks one directory. `hides` is set if an ancestor is opaque. `upper` is `None` if the
-    /// directory is walked only to reach the project folder.
+    /// directory is walked only to reach the workspace folder.
     fn folder(
         &mut self,
         upper: Option<&OwnedFd>,
@@ -181,7 +181,7 @@ impl Walk<'_> {
         let before = self.below(below, name)?;
         let found = match entry {
             Lookup::File(found) => found,
-            // Renamed or removed concurrently, or only an ancestor of the project folder.
+            // Renamed or removed concurrently, or only an ancestor of the workspace folder.
             Lookup::Nothing => return self.unchanged(before.as_ref()),
             Lookup::Socket => {
                 self.visitor.excluded(Excluded::Socket);
@@ -254,7 +254,7 @@ impl Walk<'_> {
         if self.depth == PATH_DEPTH_MAX {
             return Err(WalkError::TooDeep { path: self.path.clone(), max: PATH_DEPTH_MAX });
         }
-        // The project folder hides everything under its mount point.
+        // The workspace folder hides everything under its mount point.
         let (folder, hides) = match self.project() {
             Some(folder) => (self.open(folder, b".")?, true),
             None => (upper.map_or(Ok(None), |upper| self.open(upper, name))?, hides),
@@ -307,13 +307,13 @@ impl Walk<'_> {
         result
     }
 
-    /// Returns the project folder if it is included and mounted at the current path.
+    /// Returns the workspace folder if it is included and mounted at the current path.
     fn project(&self) -> Option<&OwnedFd> {
         let project = self.options.project.as_ref()?;
         (project.path == self.path).then_some(&project.folder)
     }
 
-    /// If the project folder is included and lies under the current path, returns the next
+    /// If the workspace folder is included and lies under the current path, returns the next
     /// component towards it and whether that is the last one.
     fn to_project(&self) -> Option<(&[u8], bool)> {
         let path = &self.options.project.as_ref()?.path[..];

@@ -101,7 +101,7 @@ fn rename(places: &Places, request: &Move) -> Result<()> {
     fs::symlink_metadata(&from).map_err(failed)?;
     to.parent().map_or(Ok(()), fs::create_dir_all).map_err(failed)?;
     match fs::rename(&from, &to) {
-        // The project folder is its own mount, and the overlay cannot always rename a directory.
+        // The workspace folder is its own mount, and the overlay cannot always rename a directory.
         Err(error) if error.kind() == ErrorKind::CrossesDevices => {
             let moved = Command::new("mv").arg("-fT").args([&from, &to]).output();
             let moved = moved.map_err(|_| failed(error))?;

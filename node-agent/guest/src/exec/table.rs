@@ -68,7 +68,7 @@ impl ExecTable {
         &self.workload
     }
 
-    /// Returns the project folder's path in the sandbox; empty without one.
+    /// Returns the workspace folder's path in the sandbox; empty without one.
     pub(crate) fn folder(&self) -> &[u8] {
         &self.settings.folder
     }

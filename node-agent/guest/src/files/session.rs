@@ -89,7 +89,7 @@ pub(super) struct Session {
     burst: Burst,
     /// The negotiated protocol version.
     pub(super) version: u32,
-    /// The path of a volume, for the sandbox's feed. Empty for the project folder.
+    /// The path of a volume, for the sandbox's feed. Empty for the workspace folder.
     pub(super) mount: Vec<u8>,
     /// The client only reads, and keeps no state.
     pub(super) is_review: bool,

@@ -81,7 +81,7 @@ async fn round_trip_preserves_mode_and_owner() {
     fs::write(root.path().join("work/tree/file"), &bytes).unwrap();
     let mode = fs::Permissions::from_mode(0o751);
     fs::set_permissions(root.path().join("work/tree/file"), mode).unwrap();
-    // A relative path begins at the project folder.
+    // A relative path begins at the workspace folder.
     let (archive, done) = copy(root.path(), me(), from("tree"), b"").await;
     let done = done.unwrap();
     assert_eq!((done.files, done.bytes), (2, bytes.len() as u64));

@@ -45,7 +45,7 @@ enum SleepError {
     Gpus,
     #[error("only a VM can hibernate")]
     NoVm,
-    #[error("its node's guest kernel does not support snapshots")]
+    #[error("its node's guest kernel does not support memory images")]
     NoSnapshots,
     #[error("its workload could not be frozen: {0}")]
     Freeze(String),

@@ -113,8 +113,8 @@ fn diff_lists_the_same_changes_for_vms_and_processes() {
     assert_eq!(same, text);
 }
 
-/// The project folder, home directory and host names that every sandbox gets are not changes. Files
-/// of the local image are compared through the client.
+/// The workspace folder, home directory and host names that every sandbox gets are not changes.
+/// Files of the local image are compared through the client.
 #[test]
 fn new_local_image_sandbox_has_no_changes() {
     let cluster = or_skip!(Cluster::up());
@@ -132,7 +132,7 @@ fn new_local_image_sandbox_has_no_changes() {
     let has = |path: &str| changes.iter().any(|line| line.contains(path));
     assert!(has("added file /var/tmp/env "), "{changes:?}");
     assert!(home.is_empty() || has("/env "), "{changes:?}");
-    assert!(!has("untouched"), "the project folder is not part of the image: {changes:?}");
+    assert!(!has("untouched"), "the workspace folder is not part of the image: {changes:?}");
 }
 
 fn format_change(object: &Value) -> String {

@@ -133,7 +133,7 @@ fn a_sandbox_differs_from_podman_only_as_documented() {
         .with("GIT_CONFIG_NOSYSTEM", "1");
     let create = "create --no-sync --name box --image app:1 --cpus 1 --memory 256m --policy none";
     cluster.tow(create.split(' ')).finish(BOOT).ok();
-    // The home directory is not a project folder, so `tow run` finds the sandbox by its name.
+    // The home directory is not a workspace folder, so `tow run` finds the sandbox by its name.
     let mut script = cluster.command("sh", &cluster.home());
     script.args(["-c", SCENARIOS, "scenarios", "tow"]).arg(cluster.bin().join("tow"));
     let done = Running::start(&mut script, None).finish(BOOT).ok();

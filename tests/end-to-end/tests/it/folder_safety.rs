@@ -13,7 +13,7 @@ use towline_end_to_end::{Cluster, Finished, Running, or_skip};
 const CONFIG: &str =
     "image = 'base:1'\nshape.cpus = 1\nshape.memory = '128m'\nshape.disk = '256m'\n";
 
-/// A cluster with the busybox image, and a project folder that uses it.
+/// A cluster with the busybox image, and a workspace folder that uses it.
 struct Project {
     cluster: Cluster,
     folder: PathBuf,

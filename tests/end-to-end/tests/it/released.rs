@@ -17,7 +17,7 @@ const ARCHIVES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../system/upgrade")
 const UNPACK: &str = r#"tar -xf "$0"; [ -e /dev/loop$1 ] || mknod /dev/loop$1 b 7 $1
     mkdir work/project && mount -o loop=/dev/loop$1 project.ext4 work/project"#;
 
-/// The mounted project folder; unmounted when dropped.
+/// The mounted workspace folder; unmounted when dropped.
 struct Mounted(PathBuf);
 
 impl Drop for Mounted {
@@ -106,8 +106,8 @@ fn read(cluster: &Cluster, sandbox: &str, path: &str) -> String {
     fs::read_to_string(copy).unwrap()
 }
 
-/// Checks what every archive holds, and then calls `check_more` with the project folder. `name` is
-/// the directory in `/tmp` that the archive was recorded in.
+/// Checks what every archive holds, and then calls `check_more` with the workspace folder. `name`
+/// is the directory in `/tmp` that the archive was recorded in.
 fn opens_whole(
     release: &str,
     name: &str,

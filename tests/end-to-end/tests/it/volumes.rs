@@ -31,7 +31,7 @@ fn volumes_sync_like_the_project_folder() {
         assert!(tow(words).expect(2).err().contains("--volume ../data:/data"), "{words}");
     }
     let refused = tow("run -- true").expect(2).err();
-    assert!(refused.contains("outside the project folder"), "{refused}");
+    assert!(refused.contains("outside the workspace folder"), "{refused}");
 
     let script = "cat /data/a; ls /data/.env; echo made >/data/made; echo x >/data/.envrc";
     let first = sh("run --name box --volume ../data:/data", script).ok();

@@ -14,13 +14,13 @@ use crate::gateway::Settings;
 use crate::gateway::rights::Policy;
 use crate::host::{Host, HostError};
 
-/// Bounds of a lease in seconds. Within them, it lasts as long as the idle timeout.
-const LEASE_MIN_S: u64 = 6;
-const LEASE_MAX_S: u64 = 60;
+/// Bounds of the timeout in seconds. Within them, it lasts as long as the idle timeout.
+const TIMEOUT_MIN_S: u64 = 6;
+const TIMEOUT_MAX_S: u64 = 60;
 const DISK_MIB: u64 = 2048;
 
-fn lease_s(settings: &Settings) -> u64 {
-    settings.idle.as_secs().clamp(LEASE_MIN_S, LEASE_MAX_S)
+fn timeout_s(settings: &Settings) -> u64 {
+    settings.idle.as_secs().clamp(TIMEOUT_MIN_S, TIMEOUT_MAX_S)
 }
 
 /// Returns a random name for a server's sandbox.
@@ -49,7 +49,7 @@ pub(super) async fn start<H: Host>(
         },
         allow: plan.allow.clone(),
         secrets: plan.entry.secrets.clone(),
-        timeout_s: lease_s(settings),
+        timeout_s: timeout_s(settings),
         remove_on_timeout: true,
         ..sandboxes::spec(&plan.entry.image)
     };
@@ -87,15 +87,15 @@ pub(super) fn command(entry: &Entry) -> v1::ExecStart {
     start
 }
 
-/// Renews the lease of the server's sandbox. Never returns.
+/// Renews the timeout of the server's sandbox. Never returns.
 pub(super) async fn renew(host: &impl Host, server: &Server, settings: &Settings) {
-    let lease_s = lease_s(settings);
+    let timeout_s = timeout_s(settings);
     loop {
-        tokio::time::sleep(Duration::from_secs(lease_s) / 3).await;
+        tokio::time::sleep(Duration::from_secs(timeout_s) / 3).await;
         let Some(sandbox) = server.sandbox.borrow().clone() else { continue };
         let Ok(client) = host.client().await else { continue };
-        if let Err(error) = client.set_ttl(&sandbox, lease_s).await {
-            tracing::debug!(%error, "could not renew the lease of a server's sandbox");
+        if let Err(error) = client.set_ttl(&sandbox, timeout_s).await {
+            tracing::debug!(%error, "could not renew the timeout of a server's sandbox");
         }
     }
 }

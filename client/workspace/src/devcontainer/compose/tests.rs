@@ -105,7 +105,7 @@ fn a_file_that_a_sandbox_can_edit_reads_no_secret() {
     let outside = Path::new(env!("CARGO_MANIFEST_DIR")).join("Cargo.toml");
     let compose = format!("services: {{app: {{image: a, env_file: {}}}}}", outside.display());
     let refusal = read(&[("a.yml", &compose)]).0.err().unwrap().to_string();
-    assert!(refusal.contains("outside the project folder"), "{refusal}");
+    assert!(refusal.contains("outside the workspace folder"), "{refusal}");
 }
 
 #[test]

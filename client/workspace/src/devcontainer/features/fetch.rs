@@ -1,4 +1,4 @@
-//! Gets features from registries, URLs and the project folder.
+//! Gets features from registries, URLs and the workspace folder.
 //!
 //! An archive is cached on this machine, and only the builder unpacks it.
 

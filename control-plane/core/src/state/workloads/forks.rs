@@ -47,7 +47,7 @@ impl State {
         self.can_be_forked(&origin)?;
         let names = self.clone_names(&origin.project, &fork.name, &ids)?;
         self.reserve_clones(&origin, ids.len())?;
-        // No client holds a lease on a clone, but in the E2B API every timeout removes its sandbox.
+        // No client renews a clone's timeout, but in the E2B API every timeout removes its sandbox.
         let remove_on_timeout = (origin.spec.as_ref()).is_some_and(|spec| {
             spec.remove_on_timeout && spec.metadata.contains_key(E2B_TOKEN_KEY)
         });

@@ -1,6 +1,6 @@
 //! Runs a build in a sandbox of the caller, and saves that sandbox as an image.
 //!
-//! The sandbox is leased: unless this member keeps extending its timeout, the cluster removes it.
+//! Unless this member keeps renewing the timeout of the sandbox, the cluster removes it.
 
 use std::convert::Infallible;
 use std::io::Cursor;
@@ -26,7 +26,7 @@ use crate::e2b::request::Caller;
 use crate::e2b::spec::apply_defaults;
 use crate::error::ApiError;
 
-const LEASE_S: u64 = 30;
+const TIMEOUT_S: u64 = 30;
 const RENEW_INTERVAL: Duration = Duration::from_secs(5);
 /// Deadline for pulling the base image, and then for the rest of the build.
 const BUILD_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -54,7 +54,7 @@ pub(super) async fn run(caller: &Caller, build: &Build, plan: Plan) -> Result<()
     build.log.begin("base", &format!("Starting a sandbox of {image}"));
     let mut spec = v1::SandboxSpec {
         image: sandboxes::spec(&image).image,
-        timeout_s: LEASE_S,
+        timeout_s: TIMEOUT_S,
         remove_on_timeout: true,
         metadata: [("towline.build".to_owned(), build.id.clone())].into(),
         ..(*build.target.spec).clone()
@@ -63,9 +63,9 @@ pub(super) async fn run(caller: &Caller, build: &Build, plan: Plan) -> Result<()
     let sandbox = client.create_sandbox(spec).await?;
     let built = tokio::select! {
         built = in_time(build_in(client, &sandbox, build, plan)) => built,
-        error = keep_lease(client, &sandbox) => Err(error),
+        error = renew_timeout(client, &sandbox) => Err(error),
     };
-    // The caller may need the sandbox's place in the quota next. If this fails, the lease ends.
+    // The caller may need the sandbox's place in the quota next. If this fails, it times out.
     let removal = async {
         let deleting = client.set_desired(&sandbox, Desired::Deleted).await?;
         client.wait_removed(&deleting, &()).await
@@ -85,10 +85,10 @@ fn failed(message: String) -> Error {
 }
 
 /// Extends the sandbox's timeout until the cluster refuses, as it does once the token has ended.
-async fn keep_lease(client: &Client, sandbox: &v1::Sandbox) -> Error {
+async fn renew_timeout(client: &Client, sandbox: &v1::Sandbox) -> Error {
     loop {
         sleep(RENEW_INTERVAL).await;
-        let renewed = client.set_ttl(sandbox, LEASE_S).await.map_err(ApiError::from);
+        let renewed = client.set_ttl(sandbox, TIMEOUT_S).await.map_err(ApiError::from);
         if let Some(error) = renewed.err().filter(|error| !error.is_temporary()) {
             return failed(format!("the build has lost its sandbox: {error}"));
         }
