@@ -52,7 +52,8 @@ async fn start(
 ) -> anyhow::Result<Duration> {
     let kernel = kernel::ensure(&cache_dir, &|_| {})?;
     let initramfs = initramfs::ensure(&cache_dir, &kernel, guest_agent)?;
-    let (starter, disk_limits) = (Starter::Own, DiskLimits::default());
+    let starter = Starter::Own;
+    let disk_limits = DiskLimits::default();
     let driver: Box<dyn Hypervisor> = match cloud_hypervisor::find_program() {
         Some(program) => {
             let config = CloudHypervisorConfig {

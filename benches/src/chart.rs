@@ -85,7 +85,8 @@ const LINK: &[Group] = &[
 impl Chart {
     /// Returns the SVG for the results in `pages`.
     pub(crate) fn draw(&self, pages: &str) -> anyhow::Result<String> {
-        let (mut body, mut y) = (String::new(), 0);
+        let mut body = String::new();
+        let mut y = 0;
         for Group { title, unit, label, bars } in self.groups {
             let result =
                 page::result(pages, label).with_context(|| format!("no row has `{label}`"))?;
@@ -98,8 +99,10 @@ impl Chart {
             writeln!(body, r#"<text x="12" y="{y}" font-weight="bold">{title}</text>"#)?;
             for (number, ((name, _), (text, value))) in bars.iter().zip(values).enumerate() {
                 y += ROW;
-                let (top, length) = (y - 14, value / longest * LENGTH);
-                let (colour, end) = (if number == 0 { OURS } else { PEERS }, LEFT + length + 6.0);
+                let top = y - 14;
+                let length = value / longest * LENGTH;
+                let colour = if number == 0 { OURS } else { PEERS };
+                let end = LEFT + length + 6.0;
                 writeln!(body, r#"<text x="12" y="{y}">{name}</text>"#)?;
                 writeln!(
                     body,

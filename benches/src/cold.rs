@@ -26,12 +26,14 @@ pub(crate) fn measure(cluster: &Cluster, runs: usize, goals: &Goals) -> anyhow::
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
     import(cluster)?;
     let guest_agent = cluster.bin().join("towline-guest-agent-static");
-    let (mut tow, mut bare) = (Vec::new(), Vec::new());
+    let mut tow = Vec::new();
+    let mut bare = Vec::new();
     for _ in 0..runs {
         bare.push(bare_boot::once(&cluster.cache(), &guest_agent, shape())?);
         tow.push(first_byte(cluster)?);
     }
-    let (tow, bare) = (median(&tow), median(&bare));
+    let tow = median(&tow);
+    let bare = median(&bare);
     let share = ratio(tow, bare);
     Ok(vec![Row {
         label: "cold: `tow run` to the first byte of output, image imported before",
@@ -55,7 +57,8 @@ pub(crate) fn import(cluster: &Cluster) -> anyhow::Result<()> {
 fn first_byte(cluster: &Cluster) -> anyhow::Result<Duration> {
     let folder = cluster.root().join("work");
     let (cpus, memory) = shape();
-    let (cpus, memory) = (cpus.to_string(), format!("{memory}MiB"));
+    let cpus = cpus.to_string();
+    let memory = format!("{memory}MiB");
     let arguments = ["run", "--rm", "--no-sync", "--image", "bench:1", "--cpus", &cpus];
     let mut command = cluster.tow_command(&folder, arguments);
     command.args(["--memory", &memory, "--", "echo", "x"]);

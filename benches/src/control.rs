@@ -80,7 +80,8 @@ fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
 pub(crate) fn measure(bin_dir: &Path, args: &ControlArgs) -> anyhow::Result<Vec<Row>> {
     let runtime = runtime()?;
     let is_selected = |part: &&Part| args.parts.is_empty() || args.parts.contains(part);
-    let (nodes, sandboxes) = (args.control_nodes, args.control_sandboxes);
+    let nodes = args.control_nodes;
+    let sandboxes = args.control_sandboxes;
     let mut rows = Vec::new();
     for part in Part::value_variants().iter().filter(is_selected) {
         rows.extend(report(match part {

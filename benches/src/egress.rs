@@ -45,7 +45,8 @@ pub(crate) fn measure(bin_dir: &Path, runs: usize) -> anyhow::Result<Vec<Row>> {
     let create = ["create", "--no-sync", "--name", NAME, "--isolation", "process"];
     cluster.tow(create.iter().chain(&["--image", "local"])).finish(BOOT).ok();
     let folder = cluster.root().join("work");
-    let (mut ours, mut direct) = (Vec::new(), Vec::new());
+    let mut ours = Vec::new();
+    let mut direct = Vec::new();
     for _ in 0..runs {
         direct.push(run_client(&mut wire.command(Side::Node, "/usr/bin/python3"))?);
         let exec = ["exec", "--no-sync", NAME, "--", "/usr/bin/python3"];
@@ -75,11 +76,13 @@ fn median_of(samples: &[Sample], of: impl Fn(&Sample) -> Duration) -> Duration {
 
 fn throughput(ours: &[Sample], direct: &[Sample]) -> Row {
     let way = |of: fn(&Sample) -> Duration| {
-        let (ours, direct) = (median_of(ours, of), median_of(direct, of));
+        let ours = median_of(ours, of);
+        let direct = median_of(direct, of);
         let rate = |took: Duration| BYTES as f64 / 1e6 / took.as_secs_f64();
         (ratio(direct, ours), format!("{:.0} against {:.0} MB/s", rate(ours), rate(direct)))
     };
-    let (down, up) = (way(|sample| sample.down), way(|sample| sample.up));
+    let down = way(|sample| sample.down);
+    let up = way(|sample| sample.up);
     Row {
         label: "egress through the node, `process` driver, a server in another network namespace",
         goal: "≥ 0.7 × direct TCP down",
@@ -98,7 +101,8 @@ fn throughput(ours: &[Sample], direct: &[Sample]) -> Row {
 
 fn connect(ours: &[Sample], direct: &[Sample]) -> Row {
     let of = |sample: &Sample| sample.connect;
-    let (ours, direct) = (median_of(ours, of), median_of(direct, of));
+    let ours = median_of(ours, of);
+    let direct = median_of(direct, of);
     Row {
         label: "egress: connect, p50",
         goal: "≤ direct + 1 ms",

@@ -25,13 +25,17 @@ pub(crate) fn measure(cluster: &Cluster, runs: usize) -> anyhow::Result<Vec<Row>
         timed(&mut exec())?;
         timed(&mut ssh.command("true"))?;
     }
-    let (mut ours, mut theirs, mut start_only) = (Vec::new(), Vec::new(), Vec::new());
+    let mut ours = Vec::new();
+    let mut theirs = Vec::new();
+    let mut start_only = Vec::new();
     for _ in 0..runs {
         ours.push(timed(&mut exec())?);
         theirs.push(timed(&mut ssh.command("true"))?);
         start_only.push(timed(&mut cluster.tow_command(&folder, ["version"]))?);
     }
-    let (p50, peer, start) = (median(&ours), median(&theirs), median(&start_only));
+    let p50 = median(&ours);
+    let peer = median(&theirs);
+    let start = median(&start_only);
     let share = ratio(p50, peer);
     Ok(vec![Row {
         label: "`tow exec NAME -- true` in a running sandbox, p50",

@@ -25,7 +25,8 @@ struct Cost {
 
 /// Measures forks and boots alternately, on a cluster with warm starts disabled.
 pub(crate) fn measure(cluster: &Cluster, runs: usize, goals: &Goals) -> anyhow::Result<Vec<Row>> {
-    let (mut copied, mut booted) = (Vec::new(), Vec::new());
+    let mut copied = Vec::new();
+    let mut booted = Vec::new();
     start(cluster, "original")?;
     for _ in 0..runs {
         booted.push(measure_four(cluster, "booted", boot)?);
@@ -39,10 +40,12 @@ pub(crate) fn measure(cluster: &Cluster, runs: usize, goals: &Goals) -> anyhow::
         kib.get(kib.len() / 2).copied().unwrap_or(0)
     };
     let share = ratio(time(&copied), time(&booted));
-    let (copies_kib, booted_kib) = (memory(&copied), memory(&booted));
+    let copies_kib = memory(&copied);
+    let booted_kib = memory(&booted);
     anyhow::ensure!(copies_kib > 0 && booted_kib > 0, "the VMMs' memory could not be read");
     let memory_share = copies_kib as f64 / booted_kib.max(1) as f64;
-    let (took, cold) = (ms(time(&copied)), ms(time(&booted)));
+    let took = ms(time(&copied));
+    let cold = ms(time(&booted));
     Ok(vec![
         Row {
             label: "`tow fork -n 4`, until all four answer `tow exec`",

@@ -14,7 +14,8 @@ const TICKS_PER_SECOND: f64 = 100.0;
 /// Samples the processes over 30 idle seconds.
 pub(crate) fn measure(cluster: &Cluster) -> anyhow::Result<Vec<Row>> {
     std::thread::sleep(Duration::from_secs(3));
-    let (before, start) = (ticks(cluster), Instant::now());
+    let before = ticks(cluster);
+    let start = Instant::now();
     std::thread::sleep(WINDOW);
     let used = ticks(cluster).saturating_sub(before) as f64 / TICKS_PER_SECOND;
     let share = 100.0 * used / start.elapsed().as_secs_f64();

@@ -146,7 +146,8 @@ pub(crate) fn measure(args: &LinkArgs) -> anyhow::Result<(Vec<Row>, Vec<Row>)> {
     let ssh = Ssh::between(fleet.laptop.root(), fleet.lan(), LAPTOP, NODE)?;
     let away = Duration::from_secs(60 * args.away);
     let bench = Bench { fleet: &fleet, ssh: &ssh, runs: args.link_runs, away };
-    let (mut first, mut others) = (Vec::new(), Vec::new());
+    let mut first = Vec::new();
+    let mut others = Vec::new();
     for part in Part::value_variants() {
         if args.only.is_empty() || args.only.contains(part) {
             let rows =

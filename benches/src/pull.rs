@@ -47,7 +47,9 @@ pub(crate) fn measure(bin_dir: &Path, runs: usize) -> anyhow::Result<Vec<Row>> {
         cluster.tow(first).finish(BOOT).ok();
         ours.push(start.elapsed());
     }
-    let (ours, pull, peer) = (median(&ours), median(&pulls), median(&baselines));
+    let ours = median(&ours);
+    let pull = median(&pulls);
+    let peer = median(&baselines);
     let share = ratio(ours, peer);
     Ok(vec![Row {
         label: "pull of a 1 GB image from a registry on loopback, and its first run",

@@ -39,14 +39,16 @@ pub(crate) fn measure(bin_dir: &Path, runs: usize) -> anyhow::Result<Vec<Row>> {
 }
 
 fn large_change(cluster: &Cluster, runs: usize) -> anyhow::Result<Vec<Row>> {
-    let (base, changed) = (cluster.root().join("base"), cluster.root().join("changed"));
+    let base = cluster.root().join("base");
+    let changed = cluster.root().join("changed");
     make(&base, &changed)?;
     start(cluster, &base)?;
     let umoci = Umoci::prepare(cluster.root(), &base, &changed)?;
     let buildah = Buildah::prepare(cluster.root(), &base, &changed)?;
     let node_agent = cluster.process(&["towline-node-agent", "--config"]).pid;
     let before_kib = idle::pss_kib(node_agent);
-    let (over, peak_kib) = (AtomicBool::new(false), AtomicU64::new(0));
+    let over = AtomicBool::new(false);
+    let peak_kib = AtomicU64::new(0);
     let [mut ours, mut packed, mut repacked, mut committed] = [const { Vec::new() }; 4];
     let watched = std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -72,7 +74,8 @@ fn large_change(cluster: &Cluster, runs: usize) -> anyhow::Result<Vec<Row>> {
         result
     });
     watched?;
-    let (ours, packed) = (median(&ours), median(&packed));
+    let ours = median(&ours);
+    let packed = median(&packed);
     let share = ratio(ours, packed);
     let grown_mib = peak_kib.load(Ordering::Relaxed).saturating_sub(before_kib) >> 10;
     let mut rows = vec![

@@ -74,7 +74,9 @@ fn starts(
     runs: usize,
 ) -> anyhow::Result<(Duration, Duration, Duration)> {
     let guest_agent = cluster.bin().join("towline-guest-agent-static");
-    let (mut local, mut oci, mut restore) = (Vec::new(), Vec::new(), Vec::new());
+    let mut local = Vec::new();
+    let mut oci = Vec::new();
+    let mut restore = Vec::new();
     for _ in 0..runs {
         local.push(run(cluster, folder, "local"));
         oci.push(run(cluster, folder, OCI));
@@ -89,7 +91,9 @@ fn first_syncs(
     small: &Path,
     large: &Path,
 ) -> anyhow::Result<(Duration, Duration, Duration)> {
-    let (mut smalls, mut larges, mut rsyncs) = (Vec::new(), Vec::new(), Vec::new());
+    let mut smalls = Vec::new();
+    let mut larges = Vec::new();
+    let mut rsyncs = Vec::new();
     for number in 0..LARGE_RUNS {
         // No run waits for the writes of an earlier one.
         rustix::fs::sync();

@@ -78,11 +78,13 @@ pub(crate) fn measure(bin_dir: &Path) -> Result<Vec<Row>> {
         workspace.apply().ok();
         anyhow::Ok(workspace)
     };
-    let (module, baseline) = (applied("module", CONFIG)?, applied("baseline", BASELINE)?);
+    let module = applied("module", CONFIG)?;
+    let baseline = applied("baseline", BASELINE)?;
     let before = served()?;
     module.assert_converged();
     let calls = served()? - before;
-    let (plan, baseline) = (plan_time(&module), plan_time(&baseline));
+    let plan = plan_time(&module);
+    let baseline = plan_time(&baseline);
     Ok(vec![
         Row {
             label: "`tofu plan` of 200 resources without changes",

@@ -26,7 +26,8 @@ pub(crate) fn measure(cluster: &Cluster) -> anyhow::Result<Vec<Row>> {
     let create = ["create", "--no-sync", "--name", NAME, "--image", "local", "--cpus", "2"];
     cluster.tow(create).finish(BOOT).ok();
     let mut command = cluster.tow_command(&folder, ["exec", NAME, "--", "wc", "-c"]);
-    let (over, peak_kib) = (AtomicBool::new(false), AtomicU64::new(0));
+    let over = AtomicBool::new(false);
+    let peak_kib = AtomicU64::new(0);
     let (took, counted) = std::thread::scope(|scope| {
         scope.spawn(|| {
             while !over.load(Ordering::Relaxed) {

@@ -45,7 +45,9 @@ pub(crate) fn measure(
     bring_up(&waiting)?;
     let mut rows = Vec::new();
     for (image, warm_text, ready_text) in IMAGES {
-        let (mut warm, mut ready, mut cold) = (Vec::new(), Vec::new(), Vec::new());
+        let mut warm = Vec::new();
+        let mut ready = Vec::new();
+        let mut cold = Vec::new();
         for _ in 0..runs {
             cold.push(once(booting, image, goals.shape, "cold")?);
             warm.push(once(&restoring, image, goals.shape, "warm")?);

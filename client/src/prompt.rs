@@ -56,7 +56,9 @@ pub(crate) async fn hidden(label: &str, unchanged: &str) -> anyhow::Result<Vec<u
 /// Reads until Enter, and returns `None` for ctrl-c. Text that arrives together with the Enter is
 /// kept, so that a paste of several lines is refused instead of being cut.
 fn read_line(mut terminal: impl Read) -> io::Result<Option<Vec<u8>>> {
-    let (mut line, mut chunk, mut is_done) = (Vec::new(), vec![0; SECRET_VALUE_MAX], false);
+    let mut line = Vec::new();
+    let mut chunk = vec![0; SECRET_VALUE_MAX];
+    let mut is_done = false;
     while !is_done {
         let length = terminal.read(&mut chunk)?;
         is_done = length == 0;

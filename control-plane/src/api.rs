@@ -143,7 +143,8 @@ mod tests {
     async fn caller_revoked_during_a_call_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let keys = Arc::new(Keys::load_or_create(dir.path()).unwrap());
-        let (role, name) = (TokenRole::User.into(), "ada".to_owned());
+        let role = TokenRole::User.into();
+        let name = "ada".to_owned();
         let revocation = v1::Revocation { role, name, revoked_ms: 1_000_000, admitted_ms: 0 };
         let core = Handle::with_revocations(Revoked::new(&[revocation]));
         let rotation = Arc::new(Rotation::load("m1", Arc::clone(&keys)).unwrap());
@@ -161,7 +162,8 @@ mod tests {
             registrations: Arc::default(),
         };
         let identity = Identity::new("cluster_a", LinkRole::Operator, "ada").unwrap();
-        let (identity, not_before) = (Some(identity), Some(UNIX_EPOCH));
+        let identity = Some(identity);
+        let not_before = Some(UNIX_EPOCH);
         let ada = Peer { identity, not_before, ..Peer::default() };
 
         let mut create = Request::new(v1::CreateTokenRequest::default());

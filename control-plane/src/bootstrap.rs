@@ -36,7 +36,8 @@ fn rejoin_steps(config: &Config) -> String {
 
 /// Refuses a start that would found a cluster by accident, or vote without its log.
 pub(crate) fn check_start(config: &Config) -> Result<()> {
-    let (dir, rejoin) = (&config.data_dir, rejoin_steps(config));
+    let dir = &config.data_dir;
+    let rejoin = rejoin_steps(config);
     if keys::is_member(dir) {
         ensure!(
             !has_lost_log(dir),

@@ -261,7 +261,8 @@ fn create(dir: &Path) -> Result<()> {
     let cluster_id = ClusterId::from_parts(unix_ms(), random()?).to_string();
     let authority = CertificateAuthority::create(&cluster_id, SystemTime::now())?;
     write_ring(dir, None)?;
-    let (voters, peers) = (vec![1], Vec::new());
+    let voters = vec![1];
+    let peers = Vec::new();
     let member = MemberFile { cluster_id, member: 1, voters, peers, backup_ms: None };
     write(dir, &authority, TicketSigner::generate()?.pkcs8(), &random::<32>()?, &member)
 }

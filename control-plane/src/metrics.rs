@@ -179,7 +179,8 @@ fn named(figures: &Metrics, durations: &Durations) -> metrics::Metrics {
         named.collect::<Vec<_>>()
     };
     if figures.leads {
-        let (answer, behind) = (members(|it| it.answers.into()), members(|it| it.behind));
+        let answer = members(|it| it.answers.into());
+        let behind = members(|it| it.behind);
         all.gauge_family(
             "member_answers",
             "Whether a member responds to the leader",

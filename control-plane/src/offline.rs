@@ -166,7 +166,8 @@ pub fn dump(config: &Config, mut emit: impl FnMut(&Value) -> Result<()>) -> Resu
 }
 
 fn object(entry: &LogEntry) -> Result<Value> {
-    let (index, term) = (entry.index, entry.term);
+    let index = entry.index;
+    let term = entry.term;
     let mut object = json!({"schema": "towline.log_entry/1", "index": index, "term": term});
     if entry.kind != 0 {
         let change: MembershipChange = prost::Message::decode(entry.data.as_ref())?;

@@ -153,7 +153,8 @@ impl Peers {
                 continue;
             };
             if message.snapshot.is_some() {
-                let (addresses, tls) = (Arc::clone(&peer.addresses), Arc::clone(&self.tls));
+                let addresses = Arc::clone(&peer.addresses);
+                let tls = Arc::clone(&self.tls);
                 peer.snapshots.carry(message, addresses, tls, self.core.clone());
             } else {
                 let _ = peer.queue.try_send(message);

@@ -140,7 +140,8 @@ pub fn recover(config: &Config, others_are_gone: bool) -> Result<Value> {
     let last = recovered.entries.last().map_or(base, |entry| entry.index);
     // Replay uncommitted entries too: the leader may have acknowledged them.
     let state = offline::replay(&recovered, last, |_, _| Ok(()))?;
-    let (sandboxes, nodes) = (state.sandboxes.len(), state.nodes.iter().count());
+    let sandboxes = state.sandboxes.len();
+    let nodes = state.nodes.iter().count();
     let as_of = timestamp(state.now_ms);
     let now_ms = unix_ms().max(state.now_ms);
     let mut report = json!({
@@ -177,7 +178,8 @@ pub fn recover(config: &Config, others_are_gone: bool) -> Result<Value> {
     let uid = rustix::process::getuid().as_raw();
     let detail = format!("from={source} as_of={as_of} uid={uid}");
     state.record_recovery(now_ms, &config.member_name, detail);
-    let (index, term) = (last + 1, recovered.hard_state.term + 1);
+    let index = last + 1;
+    let term = recovered.hard_state.term + 1;
     offline::check(&state, index)?;
     let new = dir.join(NEW_LOG);
     if new.exists() {
@@ -215,7 +217,8 @@ pub(crate) fn finish(dir: &Path) -> Result<()> {
     let recovered_file = dir.join(RECOVERED_FILE);
     let Ok(text) = std::fs::read_to_string(&recovered_file) else { return Ok(()) };
     let member: MemberFile = toml::from_str(&text).context("reading the recovered member file")?;
-    let (log, new) = (dir.join("log"), dir.join(NEW_LOG));
+    let log = dir.join("log");
+    let new = dir.join(NEW_LOG);
     let put = || -> std::io::Result<()> {
         if new.exists() {
             if log.exists() {

@@ -92,7 +92,8 @@ impl Rotation {
             return Ok(());
         }
         let set = Arc::new(KeySet::open(ring, &self.keys)?);
-        let (dir, ring) = (self.keys.dir().to_owned(), set.ring.clone());
+        let dir = self.keys.dir().to_owned();
+        let ring = set.ring.clone();
         tokio::task::spawn_blocking(move || keys::write_ring(&dir, Some(&ring))).await??;
         self.reissue(&set)?;
         self.trust.update(&CaCertificate::from_pem(&set.ca_pem())?);
@@ -137,7 +138,8 @@ impl Rotation {
 
 /// Issues a new certificate and key for this member.
 fn issue(set: &KeySet, identity: &Identity) -> Result<(String, String)> {
-    let (key, authority) = (LeafKey::generate()?, set.authority(Role::Member));
+    let key = LeafKey::generate()?;
+    let authority = set.authority(Role::Member);
     let certificate = authority.issue(&key.csr_pem()?, identity, SystemTime::now(), LEAF_LIFE)?;
     Ok((certificate, key.to_pem()))
 }

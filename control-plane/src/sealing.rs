@@ -30,7 +30,8 @@ impl Sealer {
         spec: &mut SecretSpec,
         idempotency_key: &[u8],
     ) -> Result<(), Unspecified> {
-        let (bound, mut buffer) = (binding(project, name, spec), std::mem::take(&mut spec.value));
+        let bound = binding(project, name, spec);
+        let mut buffer = std::mem::take(&mut spec.value);
         let digest = hmac::sign(&self.nonces, &framed([idempotency_key, &bound, &buffer]));
         let nonce = *digest.as_ref().first_chunk::<NONCE_LEN>().ok_or(Unspecified)?;
         let unique = Nonce::assume_unique_for_key(nonce);
@@ -48,7 +49,8 @@ impl Sealer {
         let mut sealed = std::mem::take(&mut spec.sealed);
         let Some((&mut FORMAT, rest)) = sealed.split_first_mut() else { return Err(Unspecified) };
         let (nonce, buffer) = rest.split_first_chunk_mut::<NONCE_LEN>().ok_or(Unspecified)?;
-        let (nonce, bound) = (Nonce::assume_unique_for_key(*nonce), binding(project, name, spec));
+        let nonce = Nonce::assume_unique_for_key(*nonce);
+        let bound = binding(project, name, spec);
         spec.value = self.cipher.open_in_place(nonce, Aad::from(bound), buffer)?.to_vec();
         Ok(())
     }
@@ -78,7 +80,8 @@ mod tests {
     const ID: (&str, &str) = ("web", "TOKEN");
 
     fn spec() -> SecretSpec {
-        let (hosts, header) = (vec!["api.example".into()], "X-Key: {}".into());
+        let hosts = vec!["api.example".into()];
+        let header = "X-Key: {}".into();
         SecretSpec { hosts, header, value: b"correct horse".to_vec(), sealed: Vec::new() }
     }
 

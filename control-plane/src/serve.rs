@@ -82,7 +82,8 @@ pub async fn start(config: Config) -> Result<Running> {
     if !config.is_unattended() {
         Box::pin(join(&config, &advertise)).await.context("joining the cluster")?;
     } else if !keys::is_member(&config.data_dir) {
-        let (tcp, probes) = (duplicate(&tcp)?, probes.clone());
+        let tcp = duplicate(&tcp)?;
+        let probes = probes.clone();
         Box::pin(unattended::form(&config, &advertise, tcp, probes, &secrets, &health)).await?;
     }
     let keys = Keys::load_or_create(&config.data_dir)?;
@@ -95,7 +96,9 @@ pub async fn start(config: Config) -> Result<Running> {
     let keys = Arc::new(keys);
     let rotation = Rotation::load(&config.member_name, Arc::clone(&keys));
     let rotation = Arc::new(rotation.context("loading the keys and this member's certificate")?);
-    let (store, ca, current) = (&rotation.store, &rotation.trust, rotation.current());
+    let store = &rotation.store;
+    let ca = &rotation.trust;
+    let current = rotation.current();
     handle.set_ticket_keys(current.ring.generation, current.ticket_keys()).await?;
     let tls = server_config(store, ca, ClientAuth::Optional, &[ALPN_H2])?;
     let own = LocalMember {
@@ -240,13 +243,12 @@ fn open_core(config: &Config, keys: &Keys, address: &str) -> Result<(Driver, Han
 
 fn routes(service: &Service, probes: Routes) -> Routes {
     let interceptor = RevocationInterceptor(service.core.clone());
-    let (clients, nodes, members) = (
-        grpc::control_plane_server(service.clone()),
-        grpc::node_uplink_server(service.clone()),
-        grpc::replication_server(service.clone()),
-    );
+    let clients = grpc::control_plane_server(service.clone());
+    let nodes = grpc::node_uplink_server(service.clone());
+    let members = grpc::replication_server(service.clone());
     let clients = WithKeyGeneration(clients, Arc::clone(&service.rotation));
-    let (secrets, statement) = (service.secrets.clone(), service.rotation.statement.subscribe());
+    let secrets = service.secrets.clone();
+    let statement = service.rotation.statement.subscribe();
     probes
         .add_service(WithDetails(BootstrapServer::new(Identifier { secrets, statement })))
         .add_service(WithDetails(InterceptedService::new(clients, interceptor.clone())))

@@ -159,7 +159,8 @@ mod tests {
     const STATE: &[u8] = b"0123456789";
 
     fn source(index: u64) -> Source {
-        let (length, crc32c) = (STATE.len() as u64, crc32c::crc32c(STATE));
+        let length = STATE.len() as u64;
+        let crc32c = crc32c::crc32c(STATE);
         let label = SnapshotLabel { index, term: 1, length, crc32c };
         Source { member: "m1".into(), label }
     }

@@ -73,7 +73,8 @@ fn serve(mut stream: UnixStream, fault: &str, trigger: &str, vm: &mut Vm) {
 
 impl Vm {
     fn handle(&mut self, endpoint: &str, body: &Value) -> String {
-        let (mut status, mut answer) = (200, json!({}));
+        let mut status = 200;
+        let mut answer = json!({});
         match endpoint {
             "vm.pause" => self.paused = true,
             "vm.resume" => self.paused = false,

@@ -243,7 +243,8 @@ impl SandboxEgress {
             let message = "the sandbox has reached its `egress_bytes` limit";
             return Err(Refused::new(StreamErrorCode::Limit, message));
         }
-        let (egress, attempt) = (Arc::clone(self), Attempt { host, port, protocol });
+        let egress = Arc::clone(self);
+        let attempt = Attempt { host, port, protocol };
         let connection = Connection { egress, pass, attempt, target, history: Mutex::default() };
         Ok((Arc::new(connection), self.permit(protocol)?))
     }
@@ -317,7 +318,8 @@ pub fn fuzz(bytes: &[u8]) {
     }
     let Ok(open) = EgressOpen::decode(bytes) else { return };
     let Ok((protocol, Target::Address(address), port)) = parse_open(&open) else { return };
-    let (rules, own) = (OperatorRules::default(), policy::OwnAddresses::default());
+    let rules = OperatorRules::default();
+    let own = policy::OwnAddresses::default();
     let wanted = policy::Destination { name: None, address, port, protocol };
     let decision = policy::decide(Policy::Public, &rules, &own, wanted);
     let special = special::special(address).is_some();

@@ -112,7 +112,8 @@ impl Feed {
     }
 
     fn open_for(folder: &Path, origin: Option<Origin>, shared: Arc<Shared>) -> Arc<Self> {
-        let (mut lanes, mut newest) = (Vec::new(), 0);
+        let mut lanes = Vec::new();
+        let mut newest = 0;
         for lane in Lane::ALL {
             let (file, last) = FeedFile::open(folder, lane);
             newest = newest.max(last);
@@ -301,7 +302,8 @@ impl Feed {
             sink(origin, &entry);
         }
         if let (Some(What::Alert(alert)), Some(origin)) = (&entry.what, &self.origin) {
-            let (sandbox, summary) = (origin.id, events::summary(&entry));
+            let sandbox = origin.id;
+            let summary = events::summary(&entry);
             tracing::warn!(%sandbox, action = alert.action, summary, "alert");
         }
         if lane == Lane::Node {

@@ -208,7 +208,8 @@ mod tests {
 
     #[tokio::test]
     async fn streams_survive_closing_and_end_when_shut() {
-        let (gates, id) = (Gates::default(), SandboxId::from_bytes([1; 16]));
+        let gates = Gates::default();
+        let id = SandboxId::from_bytes([1; 16]);
         assert_eq!(gates.enter(id, 1).unwrap_err().code, StreamErrorCode::NotRunning);
         gates.set(id, Gate::Open { epoch: 2 }, false);
         assert_eq!(gates.enter(id, 1).unwrap_err().code, StreamErrorCode::Ticket);
@@ -229,8 +230,9 @@ mod tests {
     async fn leased_output_stops_when_the_lease_expires() {
         use tokio::io::AsyncWriteExt as _;
 
-        let (gates, free, leased) =
-            (Gates::default(), SandboxId::from_bytes([1; 16]), SandboxId::from_bytes([2; 16]));
+        let gates = Gates::default();
+        let free = SandboxId::from_bytes([1; 16]);
+        let leased = SandboxId::from_bytes([2; 16]);
         gates.set(free, Gate::Open { epoch: 1 }, false);
         gates.set(leased, Gate::Open { epoch: 1 }, true);
         assert!(gates.enter(leased, 1).unwrap_err().message.contains("lost touch"));

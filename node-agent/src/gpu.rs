@@ -124,7 +124,8 @@ impl Gpus {
                 Inventory { gpus, ..Inventory::default() }
             }
             Some(Isolation::Vm | Isolation::Unspecified) => {
-                let (states, before) = (self.helper()?.devices()?, self.inventory.borrow().clone());
+                let states = self.helper()?.devices()?;
+                let before = self.inventory.borrow().clone();
                 let driver = self.driver();
                 vfio::inventory(&self.config, &self.host, &states, &driver, self.vmm, &before.gpus)
             }

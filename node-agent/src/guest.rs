@@ -294,7 +294,9 @@ pub fn supervise(
         if let Some(guests) = table.upgrade() {
             guests.remove(&guest);
         }
-        let (sandbox, run, reason) = (guest.sandbox, guest.run, exit_reason(&exit));
+        let sandbox = guest.sandbox;
+        let run = guest.run;
+        let reason = exit_reason(&exit);
         tracing::info!(%sandbox, run, reason, "vm ended");
         let _ = supervisor.inputs.send(Input::VmExited { sandbox, run, reason }).await;
     }));
@@ -383,7 +385,8 @@ impl GuestSupervisor {
         mut opened: JoinSet<()>,
         mut commands: mpsc::Receiver<GuestCommand>,
     ) -> VmExit {
-        let (mut link, mut short) = (first, 0);
+        let mut link = first;
+        let mut short = 0;
         loop {
             guest.link.send_replace(Some(link.handle.clone()));
             let since = Instant::now();
@@ -442,7 +445,8 @@ impl GuestSupervisor {
     }
 
     async fn lost(&self, reason: String) {
-        let (sandbox, run) = (self.sandbox, self.run);
+        let sandbox = self.sandbox;
+        let run = self.run;
         tracing::warn!(%sandbox, run, reason, "guest lost");
         let reason = format!("the guest agent is unreachable: {reason}");
         let _ = self.inputs.send(Input::GuestLost { sandbox, run, reason }).await;
@@ -491,7 +495,8 @@ impl GuestSupervisor {
 
     /// Forwards the latest notice to the core, at most once per [`NOTICE_INTERVAL`].
     async fn forward_notices(&self) -> Infallible {
-        let (sandbox, run) = (self.sandbox, self.run);
+        let sandbox = self.sandbox;
+        let run = self.run;
         let mut notices = self.served.notices.subscribe();
         loop {
             let some = notices.wait_for(|notice| !notice.is_empty()).await;
@@ -504,7 +509,8 @@ impl GuestSupervisor {
     }
 
     async fn read_events(&self, events: &mut FrameReader<MuxRecv>) {
-        let (sandbox, run) = (self.sandbox, self.run);
+        let sandbox = self.sandbox;
+        let run = self.run;
         loop {
             let event = match events.next().await {
                 Ok(Some(frame)) => {

@@ -169,8 +169,10 @@ impl History {
                     size <= TEXT_MAX
                 };
                 let argv: Vec<_> = all.iter().take_while(fits).map(|it| text(it)).collect();
-                let (truncated, terminal) = (argv.len() < all.len(), start.terminal.is_some());
-                let (id, unix_ms) = (hex::encode(exec_id), now_ms());
+                let truncated = argv.len() < all.len();
+                let terminal = start.terminal.is_some();
+                let id = hex::encode(exec_id);
+                let unix_ms = now_ms();
                 self.add(Entry::Command(Command { id, unix_ms, argv, truncated, terminal }));
             }
             Kind::Copy(copy) if copy.direction() == CopyDirection::ToSandbox => {

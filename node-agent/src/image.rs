@@ -147,7 +147,8 @@ impl Images {
         private_registries: PrivateRegistries,
     ) -> Result<Self, ImageError> {
         let store = Store::open(cache)?;
-        let (cache, root) = (cache.to_owned(), root.to_owned());
+        let cache = cache.to_owned();
+        let root = root.to_owned();
         let users = lock_shared(&cache).map_err(|source| ImageError::Io {
             what: "lock",
             path: cache.clone(),

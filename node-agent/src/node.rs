@@ -287,7 +287,8 @@ fn tunnel(config: &Config, executor: &EffectExecutor) -> Arc<Tunnel> {
 
 /// Removes the orphaned VMs, ready guests and temporary files of earlier node agents.
 async fn clean_up(config: &Config, store: &Store, hypervisors: &Hypervisors) -> anyhow::Result<()> {
-    let (data, cache) = (config.data_dir.clone(), config.cache_dir.clone());
+    let data = config.data_dir.clone();
+    let cache = config.cache_dir.clone();
     for driver in hypervisors.iter() {
         for folder in [data.join("sandboxes"), store.ready()] {
             cleanup::kill_orphans(driver.as_ref(), &folder).await;

@@ -247,7 +247,8 @@ impl SandboxDir {
     /// Takes over a ready guest's disk and VM directory, replacing the sandbox's unused ones. The
     /// disk keeps its old name too, because QEMU reopens it by that name during a save.
     pub fn take(&self, folder: &Path) -> Result<(), StoreError> {
-        let (vm, disk) = (self.vm(), folder.join(UPPER));
+        let vm = self.vm();
+        let disk = folder.join(UPPER);
         let name = folder.file_name().unwrap_or_default();
         // The symlink is relative, so that the data directory can be moved.
         let target = Path::new("../..").join(READY).join(name).join(VM);
@@ -624,7 +625,8 @@ mod tests {
     fn a_claimed_ready_guest_is_removed_with_its_sandbox() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(&fs::canonicalize(dir.path()).unwrap()).unwrap();
-        let (folder, other) = (store.ready().join("a"), store.ready().join("b"));
+        let folder = store.ready().join("a");
+        let other = store.ready().join("b");
         for folder in [&folder, &other] {
             fs::create_dir_all(folder.join(VM)).unwrap();
             fs::write(folder.join(UPPER), "its disk").unwrap();

@@ -111,7 +111,8 @@ impl Tunnel {
     ) -> Arc<Self> {
         let imports = Arc::new(Semaphore::new(IMPORTS_MAX));
         let pulls = Pulls::new(&images, Arc::clone(&imports));
-        let (exports, pushes) = (Semaphore::new(EXPORTS_MAX), Pushes::new(&images));
+        let exports = Semaphore::new(EXPORTS_MAX);
+        let pushes = Pushes::new(&images);
         let saves = Saves::new(images.store().clone());
         let authority = watch::Sender::default();
         Arc::new(Self {
@@ -185,7 +186,8 @@ impl Tunnel {
     /// Serves a client until it disconnects or is revoked. Ticket checks alone would not end
     /// streams that are already open.
     async fn until_revoked(self: Arc<Self>, connection: LinkConnection) {
-        let (revocations, laptop) = (self.revoked.subscribe(), connection.clone());
+        let revocations = self.revoked.subscribe();
+        let laptop = connection.clone();
         tokio::select! {
             biased;
             () = revoked::wait_until_revoked(revocations, laptop.peer()) => {
@@ -203,10 +205,12 @@ impl Tunnel {
         tracing::debug!(?address, ?identity, "client connected");
         let _counted = self.carried.count(connection.clone());
         // The transport limits the number of concurrent streams.
-        let (mut open, stalled) = (JoinSet::new(), Stalled::default());
+        let mut open = JoinSet::new();
+        let stalled = Stalled::default();
         while let Ok(stream) = connection.accept().await {
             while open.try_join_next().is_some() {}
-            let (tunnel, connection) = (Arc::clone(&self), connection.clone());
+            let tunnel = Arc::clone(&self);
+            let connection = connection.clone();
             let stalled = stalled.clone();
             open.spawn(async move { tunnel.stream(&connection, stream, stalled).await });
         }
@@ -351,13 +355,14 @@ impl Tunnel {
             }
             (Some(Kind::LocalImage(open)), TicketTarget::Sandbox(sandbox)) => {
                 // The sandbox needs this stream to start, so its gate is not open yet.
-                let (image_exports, dir) =
-                    (self.images.image_exports(), self.sandboxes.sandbox(sandbox));
+                let image_exports = self.images.image_exports();
+                let dir = self.sandboxes.sandbox(sandbox);
                 return image_exports.serve(sandbox, checked.epoch, open, &dir, stream).await;
             }
             (Some(Kind::ImageImport(import)), TicketTarget::Images) => {
                 let Ok(_permit) = self.imports.acquire().await else { return };
-                let (store, name) = (self.images.store(), import.name.clone());
+                let store = self.images.store();
+                let name = import.name.clone();
                 return import::serve(store, name, &access(), stream).await;
             }
             (Some(Kind::ImagePull(pull)), TicketTarget::Images) => {
@@ -377,11 +382,14 @@ impl Tunnel {
                 return Box::pin(self.pushes.serve(push.clone(), &access(), stream)).await;
             }
             (Some(Kind::Attestations(open)), TicketTarget::Images) => {
-                let (open, access) = (open.clone(), access());
+                let open = open.clone();
+                let access = access();
                 return Box::pin(self.attestations.serve(open, &access, &self.pulls, stream)).await;
             }
             (Some(Kind::Scan(open)), TicketTarget::Images) => {
-                let (images, peers, caller) = (&self.images, &self.peers, &checked.identity);
+                let images = &self.images;
+                let peers = &self.peers;
+                let caller = &checked.identity;
                 return Box::pin(crate::image::scans::serve(
                     images, peers, caller, project, open, stream,
                 ))
@@ -576,7 +584,8 @@ impl Tunnel {
             true => Arc::clone(&guest.access.uses),
             false => Arc::default(),
         };
-        let (mut send, recv) = (uses.count(activity.count(send)), uses.count(activity.count(recv)));
+        let mut send = uses.count(activity.count(send));
+        let recv = uses.count(activity.count(recv));
         drop(guest);
         // The guest exports no spans, so the node records the exec's duration.
         let _step = match open.kind {
@@ -674,7 +683,8 @@ async fn relay(
 ) -> std::io::Result<()> {
     if let Some(chunks) = chunks {
         let from_client = FrameReader::with_buffer(from_client, rest);
-        let (to_client, to_peer) = (FrameWriter::new(to_client), FrameWriter::new(to_peer));
+        let to_client = FrameWriter::new(to_client);
+        let to_peer = FrameWriter::new(to_peer);
         let carry = chunks.carry(from_client, to_client, FrameReader::new(from_peer), to_peer);
         return Box::pin(carry).await;
     }

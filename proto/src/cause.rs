@@ -46,7 +46,8 @@ mod tests {
 
     #[test]
     fn the_text_counts_only_without_a_cause() {
-        let (timeout, preempted) = (Cause::Timeout, Cause::Preempted);
+        let timeout = Cause::Timeout;
+        let preempted = Cause::Preempted;
         assert_eq!(resolve(timeout.into(), "reworded"), Some(timeout));
         assert_eq!(resolve(preempted.into(), "timeout 1h"), Some(preempted));
         assert_eq!(resolve(i32::MAX, "timeout 1h"), Some(Cause::Other));

@@ -222,7 +222,8 @@ mod tests {
 
     #[test]
     fn a_copy_follows_the_log_across_gaps_and_commands() {
-        let (mut log, mut copy) = (CommandLog::new(b"a"), CommandLog::default());
+        let mut log = CommandLog::new(b"a");
+        let mut copy = CommandLog::default();
         let mut update = |log: &CommandLog| {
             copy.apply(&log.after(copy.exec_id(), copy.end()));
             assert_eq!(copy.after(b"", 0), log.after(b"", 0));

@@ -318,7 +318,8 @@ mod tests {
                 bodies.into_iter().map(|(kind, body)| Frame { kind, body: body.into() }).collect();
             let mut wire = BytesMut::new();
             frames.iter().for_each(|frame| frame.encode(&mut wire));
-            let (mut buffer, mut got) = (BytesMut::new(), Vec::new());
+            let mut buffer = BytesMut::new();
+            let mut got = Vec::new();
             for piece in wire.chunks(cut) {
                 buffer.extend_from_slice(piece);
                 while let Some(frame) = decode(&mut buffer).unwrap() {

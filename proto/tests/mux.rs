@@ -44,7 +44,8 @@ fn deliver(from: &mut Mux, to: &mut Mux, cut: usize) {
 }
 
 fn read_all(mux: &mut Mux, id: StreamId) -> (Vec<u8>, Result<Read, HalfError>) {
-    let (mut got, mut buffer) = (Vec::new(), [0; 1000]);
+    let mut got = Vec::new();
+    let mut buffer = [0; 1000];
     loop {
         match mux.read(id, &mut buffer) {
             Ok(Read::Data(len)) => got.extend_from_slice(&buffer[..len]),
@@ -478,7 +479,8 @@ proptest! {
         after in prop::collection::vec(any::<u8>(), 0..300),
         cut in 1..80usize,
     ) {
-        let (marker, nonce) = (Marker::new(SECRET), [7; 16]);
+        let marker = Marker::new(SECRET);
+        let nonce = [7; 16];
         let mut scan = HostScan::new(&[marker, Marker::BOOT], &nonce);
         let mut wire = before;
         wire.extend_from_slice(&answer(&marker, &nonce, terms())[..20]);

@@ -99,7 +99,8 @@ impl Client {
         progress: &impl Progress,
     ) -> Result<v1::Checkpoint> {
         let failure = |kind: ErrorKind, cause: &str| {
-            let (name, sandbox) = (name(checkpoint), sandbox_name(checkpoint));
+            let name = name(checkpoint);
+            let sandbox = sandbox_name(checkpoint);
             let message = format!("checkpoint {name} of sandbox {sandbox} {cause}");
             Error::new(kind, message).with_sandbox(sandbox)
         };
@@ -184,7 +185,8 @@ impl Client {
 impl Admin {
     /// Lists the checkpoints of all projects, or only those of one sandbox, oldest first.
     pub async fn list_checkpoints(&self, sandbox_id: Option<&[u8]>) -> Result<Vec<v1::Checkpoint>> {
-        let (mut checkpoints, mut page) = (Vec::new(), Vec::new());
+        let mut checkpoints = Vec::new();
+        let mut page = Vec::new();
         loop {
             let sandbox_id = sandbox_id.unwrap_or_default().to_vec();
             let request = v1::ListCheckpointsRequest { sandbox_id, limit: 0, page };

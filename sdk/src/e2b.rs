@@ -57,7 +57,8 @@ mod tests {
             format!("tow1.{}.secret.{}", TokenId::from_bytes([7; 16]), "ab".repeat(32));
         let token: ScopedToken = format!("{credential}@a.example:1").parse().unwrap();
         let with_url = |api_url: &str| {
-            let (api_url, domain) = (api_url.to_owned(), "a.example:8443".to_owned());
+            let api_url = api_url.to_owned();
+            let domain = "a.example:8443".to_owned();
             variables(&token, &v1::Ingress { api_url, domain, ..Default::default() })
         };
         let secure = with_url("https://api.a.example:8443");

@@ -79,7 +79,8 @@ pub struct Output {
 
 /// Runs a command without input and collects at most [`OUTPUT_MAX`] bytes of its output.
 pub async fn output(sandbox: &impl Transport, command: v1::ExecStart) -> Result<Output> {
-    let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+    let mut stdout = Vec::new();
+    let mut stderr = Vec::new();
     let mut exec = Exec::new(command, tokio::io::empty(), &mut stdout, &mut stderr);
     exec.output_budget = Some(OUTPUT_MAX);
     let status = exec.run(sandbox).await?;

@@ -197,7 +197,8 @@ pub async fn receive_archive(
     drop(chunks);
     let read = local_result(reading.await);
     // A broken stream makes the reader fail too, so report the stream first.
-    let (is_complete, read) = (is_complete?, read?);
+    let is_complete = is_complete?;
+    let read = read?;
     if !is_complete {
         return Err(truncated());
     }

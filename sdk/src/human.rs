@@ -45,7 +45,8 @@ pub fn mib(mib: u64) -> String {
 /// Formats a size given in bytes, such as `1.5 GiB`.
 pub fn bytes(bytes: u64) -> String {
     const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
-    let (mut unit, mut scaled) = (0, bytes);
+    let mut unit = 0;
+    let mut scaled = bytes;
     let mut tenths = 0;
     while scaled >= 1024 && unit + 1 < UNITS.len() {
         tenths = (scaled % 1024) * 10 / 1024;

@@ -42,7 +42,9 @@ pub async fn read_previous(transport: &impl Transport) -> Result<LogPart> {
 /// Waits for the output that follows `last`. The result may be empty, start after a gap, or belong
 /// to a newer main command.
 pub async fn read_after(transport: &impl Transport, last: &LogPart) -> Result<LogPart> {
-    let (exec_id, offset, ended) = (last.exec_id.clone(), last.end(), last.ended);
+    let exec_id = last.exec_id.clone();
+    let offset = last.end();
+    let ended = last.ended;
     request(transport, LogOpen { exec_id, offset, ended, wait: true, ..LogOpen::default() }).await
 }
 

@@ -61,7 +61,8 @@ impl Client {
 impl Admin {
     /// Lists the run sets of all projects, oldest first.
     pub async fn list_run_sets(&self) -> Result<Vec<v1::RunSet>> {
-        let (mut sets, mut page) = (Vec::new(), Vec::new());
+        let mut sets = Vec::new();
+        let mut page = Vec::new();
         loop {
             let request = v1::ListRunSetsRequest { page };
             let response = call!(self.control_plane(), list_run_sets, request).await?;

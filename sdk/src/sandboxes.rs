@@ -318,7 +318,9 @@ impl Admin {
         folder: Option<v1::Folder>,
         mut minimum_revision: Option<u64>,
     ) -> Result<(Vec<v1::Sandbox>, AsOf)> {
-        let (mut sandboxes, mut page, mut first) = (Vec::new(), Vec::new(), None);
+        let mut sandboxes = Vec::new();
+        let mut page = Vec::new();
+        let mut first = None;
         loop {
             let folder = folder.clone();
             let request = v1::ListSandboxesRequest { limit: 0, page, folder, minimum_revision };

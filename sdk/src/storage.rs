@@ -49,7 +49,8 @@ fn inherit(spec: &mut v1::SandboxSpec, origin: v1::SandboxSpec) {
             *own = inherited;
         }
     }
-    let (shape, inherited) = (spec.shape.get_or_insert_default(), origin.shape.unwrap_or_default());
+    let shape = spec.shape.get_or_insert_default();
+    let inherited = origin.shape.unwrap_or_default();
     fill(&mut shape.cpus, inherited.cpus);
     fill(&mut shape.memory_mib, inherited.memory_mib);
     fill(&mut shape.processes_max, inherited.processes_max);

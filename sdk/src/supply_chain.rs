@@ -53,7 +53,8 @@ async fn list(
     all_projects: bool,
     overdue_only: bool,
 ) -> Result<v1::ListImageTrustResponse> {
-    let (mut images, mut page) = (Vec::new(), String::new());
+    let mut images = Vec::new();
+    let mut page = String::new();
     loop {
         let project = admin.selection.field();
         let request = v1::ListImageTrustRequest { all_projects, overdue_only, page, project };
@@ -98,7 +99,8 @@ impl Admin {
         database: v1::ScanDatabase,
         allow_older: bool,
     ) -> Result<v1::ScanDatabaseStatus> {
-        let (idempotency_key, database) = (new_key(), Some(database));
+        let idempotency_key = new_key();
+        let database = Some(database);
         let request = v1::SetScanDatabaseRequest { idempotency_key, database, allow_older };
         call!(self.control_plane(), set_scan_database, request).await
     }

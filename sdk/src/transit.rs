@@ -227,7 +227,8 @@ impl Transit {
         let departure = leaving(source).cloned().unwrap_or_else(|| self.lock(&copy.id));
         let (client, id, action, transit) = match step {
             Step::Create => {
-                let (from, to) = (&self.from, &self.to);
+                let from = &self.from;
+                let to = &self.to;
                 let created = destination::create(from, to, source, &self.options, progress);
                 let (copy, differences) = Box::pin(created).await?;
                 self.differences = differences;

@@ -15,7 +15,8 @@ impl Client {
 
 impl Admin {
     pub(crate) async fn usage(&self, sandbox: Option<&v1::Sandbox>) -> Result<Vec<v1::UsageRow>> {
-        let (mut rows, mut page) = (Vec::new(), Vec::new());
+        let mut rows = Vec::new();
+        let mut page = Vec::new();
         loop {
             let sandbox_id = sandbox.map(|it| it.id.clone()).unwrap_or_default();
             let request = v1::ListUsageRequest { page, sandbox_id };

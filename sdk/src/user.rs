@@ -60,7 +60,8 @@ impl UserSpec {
     /// Returns the value of `SandboxSpec.user` that the guest agent looks up in the image: a name
     /// whose only group is the invalid id. An older guest agent fails instead of running as root.
     pub fn for_sandbox(&self) -> v1::User {
-        let (name, groups) = (self.0.clone(), vec![INVALID_ID]);
+        let name = self.0.clone();
+        let groups = vec![INVALID_ID];
         v1::User { name, uid: INVALID_ID, gid: INVALID_ID, groups, ..Default::default() }
     }
 

@@ -259,7 +259,8 @@ impl Client {
         }
         let is_silent = sandbox.is_unreachable();
         let timeout = if is_silent { STALL_TIMEOUT } else { TRANSFER_STALL_TIMEOUT };
-        let (mut seen, mut changed_at) = (None, Instant::now());
+        let mut seen = None;
+        let mut changed_at = Instant::now();
         while changed_at.elapsed() < timeout {
             tokio::time::sleep(POLL_INTERVAL).await;
             let awaited = match (sandbox.relocation(), sources.first()) {
@@ -291,7 +292,9 @@ fn has_idled(sandbox: &v1::Sandbox) -> bool {
 }
 
 fn stalled(sandbox: &v1::Sandbox, timeout: Duration) -> Error {
-    let (seconds, name, status) = (timeout.as_secs(), name(sandbox), describe(sandbox));
+    let seconds = timeout.as_secs();
+    let name = name(sandbox);
+    let status = describe(sandbox);
     let problem = match sandbox.storage.as_ref().map_or("", |storage| &storage.problem) {
         "" => String::new(),
         problem => format!(": {}", human::printable(problem)),
@@ -301,7 +304,8 @@ fn stalled(sandbox: &v1::Sandbox, timeout: Duration) -> Error {
 }
 
 fn failed(sandbox: &v1::Sandbox) -> Error {
-    let (name, reason) = (name(sandbox), reason(sandbox));
+    let name = name(sandbox);
+    let reason = reason(sandbox);
     let reason = if reason.is_empty() { "the node gave no reason" } else { &reason };
     let message = format!("sandbox {name} could not be started: {reason}");
     Error::new(ErrorKind::SandboxFailed, message).with_sandbox(name)

@@ -28,8 +28,10 @@ pub(crate) fn measure() -> anyhow::Result<Vec<Row>> {
     let same = [shape(1, 2)];
     let mixed: Vec<v1::Shape> =
         (0..100).map(|kind| shape(1 + kind % 10, 1 + u64::from(kind) / 3)).collect();
-    let (identical, various) = (per_second(NODES, &same)?, per_second(NODES, &mixed)?);
-    let (few, many) = (per_second(100, &mixed)?, per_second(10_000, &mixed)?);
+    let identical = per_second(NODES, &same)?;
+    let various = per_second(NODES, &mixed)?;
+    let few = per_second(100, &mixed)?;
+    let many = per_second(10_000, &mixed)?;
     let gangs = gangs()?;
     let slowest = percentile(&gangs, 0.99);
     Ok(vec![
@@ -70,8 +72,10 @@ fn want(shape: v1::Shape) -> Requirements {
 
 /// Returns the placement rate. The cluster is emptied whenever it fills, which is not timed.
 fn per_second(nodes: usize, shapes: &[v1::Shape]) -> anyhow::Result<f64> {
-    let (state, demand) = (cluster(nodes), Demand::default());
-    let (mut ranking, mut reserved) = (Ranking::default(), BTreeMap::new());
+    let state = cluster(nodes);
+    let demand = Demand::default();
+    let mut ranking = Ranking::default();
+    let mut reserved = BTreeMap::new();
     let mut took = Duration::ZERO;
     let mut placed = 0;
     while placed < DECISIONS {
@@ -126,8 +130,10 @@ pub(super) fn register(number: usize, node: v1::RegisterNode) -> Command {
 
 /// Returns the time taken to place each gang. Consecutive gangs have different shapes.
 fn gangs() -> anyhow::Result<Vec<Duration>> {
-    let (state, demand) = (cluster(NODES), Demand::default());
-    let (mut ranking, mut reserved) = (Ranking::default(), BTreeMap::<_, Resources>::new());
+    let state = cluster(NODES);
+    let demand = Demand::default();
+    let mut ranking = Ranking::default();
+    let mut reserved = BTreeMap::<_, Resources>::new();
     let mut took = Vec::new();
     for number in 0..GANGS {
         let kind = u32::try_from(number % 20)?;

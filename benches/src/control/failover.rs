@@ -51,7 +51,8 @@ pub(crate) fn measure(bin_dir: &Path, runtime: &Runtime) -> anyhow::Result<Vec<R
     fleet.until_caught_up(MEMBERS.len());
     let moved = runtime.block_on(lose_nodes(&fleet, &mut hollow))?;
     let handed = median(&hand_overs);
-    let (moved_p50, moved_p99) = (median(&moved), percentile(&moved, 0.99));
+    let moved_p50 = median(&moved);
+    let moved_p99 = percentile(&moved, 0.99);
     Ok(vec![
         outage_row("leader crash: time until the next acknowledged write", &crashes),
         outage_row("leader stop: time until the next acknowledged write", &stops),
@@ -119,7 +120,8 @@ pub(super) async fn end_leader(
 
 /// Creates a sandbox, trying each member until one succeeds.
 async fn until_write_succeeds(fleet: &Fleet) -> anyhow::Result<()> {
-    let (request, began) = (create(), Instant::now());
+    let request = create();
+    let began = Instant::now();
     for member in MEMBERS.into_iter().cycle() {
         if let Ok(channel) = grpc::connect_unix(&fleet.admin_socket(member)).await {
             let mut client = grpc::control_plane(channel);

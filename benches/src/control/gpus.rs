@@ -108,7 +108,8 @@ pub(crate) fn measure() -> anyhow::Result<Vec<Row>> {
             );
             continue;
         }
-        let (nodes, tasks) = (nodes(&files[0])?, tasks(&files[1])?);
+        let nodes = nodes(&files[0])?;
+        let tasks = tasks(&files[1])?;
         let runs: Vec<Run> = SEEDS.map(|seed| fill(&nodes, 1, &tasks, seed)).collect();
         let mean = |of: fn(&Run) -> f64| runs.iter().map(of).sum::<f64>() / runs.len() as f64;
         let percent = |value: f64| (value, format!("{value:.2} %"));
@@ -147,7 +148,8 @@ fn nodes(path: &Path) -> anyhow::Result<Vec<v1::RegisterNode>> {
         let [name, cpus, memory_mib, count, model] = line.as_slice() else {
             anyhow::bail!("a node row has {} fields", line.len());
         };
-        let (cpus, memory_mib) = (cpus.parse()?, memory_mib.parse()?);
+        let cpus = cpus.parse()?;
+        let memory_mib = memory_mib.parse()?;
         let gpu = |id: usize| v1::Gpu {
             id: id.to_string(),
             model: model.clone(),
@@ -171,7 +173,8 @@ fn tasks(path: &Path) -> anyhow::Result<Vec<Task>> {
         let [_, cpus, memory_mib, count, share, rest @ ..] = line.as_slice() else {
             anyhow::bail!("a task row has {} fields", line.len());
         };
-        let (cpus, memory_mib) = (cpus.parse()?, memory_mib.parse()?);
+        let cpus = cpus.parse()?;
+        let memory_mib = memory_mib.parse()?;
         let count: u32 = count.parse()?;
         let share_milli = if count == 1 { share.parse()? } else { 1000 };
         let models = rest
@@ -211,9 +214,13 @@ fn fill(nodes: &[v1::RegisterNode], times: usize, tasks: &[Task], seed: u64) -> 
         audit: vec![],
     });
     let total = nodes.iter().map(|node| node.gpus.len() as u64 * 1000).sum::<u64>() * times as u64;
-    let (mut ranking, mut demand, mut reserved) =
-        (Ranking::default(), Demand::default(), BTreeMap::<_, Resources>::new());
-    let (mut random, mut requested, mut allocated, mut at_full) = (seed, 0, 0, None);
+    let mut ranking = Ranking::default();
+    let mut demand = Demand::default();
+    let mut reserved = BTreeMap::<_, Resources>::new();
+    let mut random = seed;
+    let mut requested = 0;
+    let mut allocated = 0;
+    let mut at_full = None;
     let mut decisions = 0;
     let began = Instant::now();
     while requested * 10 < total * 13 {

@@ -113,7 +113,9 @@ async fn session(
     let mut beat = interval_at(first.into(), HEARTBEAT_INTERVAL);
     beat.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut beats = 0u64;
-    let (mut pending, mut sequence, mut due) = (Vec::new(), 0, None);
+    let mut pending = Vec::new();
+    let mut sequence = 0;
+    let mut due = None;
     let mut in_flight = false;
     loop {
         let at = due.unwrap_or_else(|| Instant::now() + HEARTBEAT_INTERVAL);

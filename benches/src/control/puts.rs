@@ -45,7 +45,8 @@ pub(crate) fn measure(bin_dir: &Path, runtime: &Runtime) -> anyhow::Result<Vec<R
     let results = runtime.block_on(async {
         let _hollow = add_nodes(&fleet, NODES).await?;
         let (name, _) = leader(&fleet).await?;
-        let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+        let mut ours = Vec::new();
+        let mut theirs = Vec::new();
         for number in 0..CONNECTIONS {
             ours.push(grpc::connect_unix(&fleet.admin_socket(name)).await?);
             theirs.push(etcd.connect(number).await?);
@@ -125,9 +126,12 @@ fn sync_time(folder: &Path) -> anyhow::Result<Duration> {
 }
 
 fn rows(results: &Results, sync: Duration) -> Vec<Row> {
-    let (batched, etcd) = (median_f64(&results.batched), median_f64(&results.etcd));
-    let (ours_us, etcd_us) = (median_f64(&results.cpu_us), median_f64(&results.etcd_cpu_us));
-    let (p50, p99) = (median(&results.alone), percentile(&results.alone, 0.99));
+    let batched = median_f64(&results.batched);
+    let etcd = median_f64(&results.etcd);
+    let ours_us = median_f64(&results.cpu_us);
+    let etcd_us = median_f64(&results.etcd_cpu_us);
+    let p50 = median(&results.alone);
+    let p99 = percentile(&results.alone, 0.99);
     vec![
         Row {
             label: "durable placements through 3 members, 500 a call",

@@ -174,7 +174,8 @@ async fn watch(fleet: &Fleet, leader: &str) -> anyhow::Result<Latencies> {
         let client = grpc::control_plane(channel.clone());
         let answered = Arc::clone(&answered);
         move || {
-            let (mut client, answered) = (client.clone(), Arc::clone(&answered));
+            let mut client = client.clone();
+            let answered = Arc::clone(&answered);
             async move {
                 let made = client.create_sandbox(create()).await?.into_inner();
                 let mut timestamps = answered.lock();

@@ -51,7 +51,8 @@ pub(super) fn measure(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
         &clear,
         GOAL_S,
     );
-    let (mb, sent) = (sources.bytes as f64 / 1e6, clear[0].sent_mb);
+    let mb = sources.bytes as f64 / 1e6;
+    let sent = clear[0].sent_mb;
     first_copy.measured += &format!("; {mb:.1} MB, {sent:.1} on the link");
     if !UNISON.is_installed() {
         first_copy.measured += "; unison is not installed";

@@ -48,7 +48,8 @@ fn copy(from: &Path, to: &Path, folder: &mut Folder, left: &mut usize) -> anyhow
             continue;
         }
         let share = SOURCES_BYTES / SOURCES as u64 * (SOURCES - *left) as u64 + SLACK_BYTES;
-        let (from, to) = (entry.path(), to.join(name));
+        let from = entry.path();
+        let to = to.join(name);
         if entry.file_type()?.is_dir() {
             copy(&from, &to, folder, left)?;
         } else if entry.file_type()?.is_file() && folder.bytes + entry.metadata()?.len() <= share {

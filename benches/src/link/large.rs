@@ -60,7 +60,8 @@ fn at_rest(bench: &Bench<'_>) -> anyhow::Result<Vec<Row>> {
     };
     bench.shape_link(ROUND_TRIPS[0], 0);
     std::thread::sleep(SETTLE);
-    let (sent_before, woken_before) = (bench.sent()?.packets, of_each(switches));
+    let sent_before = bench.sent()?.packets;
+    let woken_before = of_each(switches);
     std::thread::sleep(WINDOW);
     let a_second = |after: u64, before| after.saturating_sub(before) as f64 / WINDOW.as_secs_f64();
     let sent = a_second(bench.sent()?.packets, sent_before);

@@ -88,7 +88,8 @@ fn run_outage(bench: &Bench<'_>, attached: &Attached<'_>, moves: bool) -> anyhow
         true => on_laptop(bench, ARRIVE)?,
         false => bench.shape_link(ROUND_TRIPS[0], 0),
     }
-    let (back, remote) = (Instant::now(), attached.remote.join(&edited));
+    let back = Instant::now();
+    let remote = attached.remote.join(&edited);
     let folder = std::thread::spawn(move || {
         while fs::read_to_string(&remote).ok().as_ref() != Some(&edited) {
             SHORT.checked_sub(back.elapsed())?;
@@ -171,7 +172,8 @@ impl Echo {
 
     /// Returns the time from `back` to the next echo, and the number of bytes lost or duplicated.
     fn end(self, back: Instant) -> (Option<Duration>, usize) {
-        let (mut received, mut after) = (Vec::new(), None);
+        let mut received = Vec::new();
+        let mut after = None;
         while received.len() < self.sent.len() {
             let Ok((at, bytes)) = self.received.recv_timeout(SHORT) else { break };
             after = after.or_else(|| at.checked_duration_since(back));

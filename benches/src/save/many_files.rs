@@ -25,7 +25,8 @@ pub(super) fn measure(cluster: &Cluster, runs: usize) -> anyhow::Result<Row> {
             (0..per_dir).map(move |file| (format!("data/{folder}/{file}"), b"was\n".to_vec()))
         });
         super::image(&layout, files)?;
-        let (layout, image) = (layout.to_str().context("path is not UTF-8")?, format!("{name}:1"));
+        let layout = layout.to_str().context("path is not UTF-8")?;
+        let image = format!("{name}:1");
         cluster.tow(["image", "import", layout, &image]).finish(BOOT).ok();
         cluster.tow(["create", "--no-sync", "--image", &image, "--name", name]).finish(BOOT).ok();
         let change = format!("for i in $(seq 0 {}); do echo is > /data/$i/0; done", CHANGED - 1);

@@ -364,7 +364,8 @@ async fn exchange(stream: UnixStream, request: &Frame) -> anyhow::Result<Option<
         bail!("the daemon's socket is served by uid {uid}");
     }
     let (read, write) = stream.into_split();
-    let (mut reader, mut writer) = (FrameReader::new(read), FrameWriter::new(write));
+    let mut reader = FrameReader::new(read);
+    let mut writer = FrameWriter::new(write);
     if writer.send(request).await.is_err() {
         return Ok(None);
     }

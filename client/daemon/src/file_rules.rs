@@ -48,7 +48,8 @@ impl FileRules {
         if all.len() >= SANDBOXES_MAX {
             all.remove(0);
         }
-        let (clusters, scope) = (Arc::clone(clusters), scope.clone());
+        let clusters = Arc::clone(clusters);
+        let scope = scope.clone();
         let new =
             SandboxRules { clusters, scope, reading: Default::default(), last: Mutex::default() };
         let new = Arc::new(new);
@@ -113,9 +114,11 @@ impl Known {
 impl SandboxRules {
     /// Returns the source of rules for a session of the folder or a volume.
     pub(super) fn source(self: &Arc<Self>, tree: &Path, is_volume: bool) -> RestrictionSource {
-        let (rules, tree) = (Arc::clone(self), tree.to_owned());
+        let rules = Arc::clone(self);
+        let tree = tree.to_owned();
         Arc::new(move || {
-            let (rules, tree) = (Arc::clone(&rules), tree.clone());
+            let rules = Arc::clone(&rules);
+            let tree = tree.clone();
             Box::pin(async move {
                 let known =
                     if is_volume { rules.current().await? } else { rules.of_folder(&tree).await? };

@@ -509,7 +509,8 @@ mod tests {
         let (scope, Target { folder, state }) = unreachable_target(&scratch);
         let begun = state.join("lock");
         let bytes = |path: PathBuf| path.into_os_string().into_vec();
-        let (folder, state) = (bytes(folder), bytes(state));
+        let folder = bytes(folder);
+        let state = bytes(state);
         let wanted = SyncFolder { keep: true, folder, state, ..SyncFolder::default() };
         let folders = Folders::new(Arc::default());
         let keep_alive = folders.keep_alive(Ok(scope), wanted, Duration::from_millis(1));

@@ -109,7 +109,8 @@ impl HostImageExports {
 
     /// Records and starts an export, which lasts as long as the sandbox runs or sleeps.
     pub(super) fn export(&self, scope: Scope, manifest: PathBuf) -> Result<(), TransportError> {
-        let (config, context) = (scope.config.clone(), scope.context.clone());
+        let config = scope.config.clone();
+        let context = scope.context.clone();
         let record = ExportRecord { config, context, sandbox: scope.sandbox.to_string() };
         let record = serde_json::to_vec(&record).map_err(std::io::Error::other);
         let written =
@@ -210,8 +211,9 @@ async fn serve_with_retries(
     server: &Arc<Server>,
     mut requested: watch::Receiver<Instant>,
 ) -> Option<StreamErrorCode> {
-    let (mut backoff, mut last_used, mut refresh) =
-        (ReconnectBackoff::up_to(MAX_BACKOFF), Instant::now(), false);
+    let mut backoff = ReconnectBackoff::up_to(MAX_BACKOFF);
+    let mut last_used = Instant::now();
+    let mut refresh = false;
     loop {
         let began = Instant::now();
         let ended = Box::pin(serve_stream(clusters, scope, server, refresh)).await;
@@ -314,7 +316,8 @@ mod tests {
     #[tokio::test]
     async fn requests_are_served_until_the_node_sends_an_error() {
         let dir = tempfile::tempdir().unwrap();
-        let (cache, root) = (dir.path().join("cache"), dir.path().join("root"));
+        let cache = dir.path().join("cache");
+        let root = dir.path().join("root");
         fs::create_dir(&root).unwrap();
         let built = local::build(&cache, &root, Path::new("/home/u"), &mut |_| {}).unwrap();
         let servers = Servers::default();
@@ -323,11 +326,13 @@ mod tests {
 
         let (near, far) = tokio::io::duplex(1 << 20);
         let (read, write) = tokio::io::split(near);
-        let (mut reader, mut writer) = (FrameReader::new(read), FrameWriter::new(write));
+        let mut reader = FrameReader::new(read);
+        let mut writer = FrameWriter::new(write);
         let (accesses, mut requested) = mpsc::channel(1);
         let serving = serve_blocks(&server, &accesses, &mut reader, &mut writer);
         let (read, write) = tokio::io::split(far);
-        let (mut reader, mut writer) = (FrameReader::new(read), FrameWriter::new(write));
+        let mut reader = FrameReader::new(read);
+        let mut writer = FrameWriter::new(write);
         let node = async {
             let whole = LocalContentWanted::default();
             writer.send_message(FrameKind::LocalContentWanted, &whole).await.unwrap();

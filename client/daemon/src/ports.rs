@@ -68,7 +68,8 @@ impl Mapping {
             _ => return Err(wrong("an invalid address")),
         };
         let port = |number| u16::try_from(number).map_err(|_| wrong("an invalid port"));
-        let (host_port, port) = (port(wire.host_port)?, port(wire.port)?);
+        let host_port = port(wire.host_port)?;
+        let port = port(wire.port)?;
         Ok(Self { host, host_port, port, udp: wire.udp })
     }
 
@@ -78,7 +79,8 @@ impl Mapping {
             Some(IpAddr::V4(ip)) => ip.octets().to_vec(),
             Some(IpAddr::V6(ip)) => ip.octets().to_vec(),
         };
-        let (host_port, port) = (self.host_port.into(), self.port.into());
+        let host_port = self.host_port.into();
+        let port = self.port.into();
         PortMapping { host, host_port, port, udp: self.udp }
     }
 

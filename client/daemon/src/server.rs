@@ -143,7 +143,8 @@ async fn serve(
                 truncate_log();
                 match accepted {
                     Ok(stream) if admit(&stream, connections.len()) => {
-                        let (shared, shutdown) = (Arc::clone(&shared), shutdown.clone());
+                        let shared = Arc::clone(&shared);
+                        let shutdown = shutdown.clone();
                         connections.spawn(connection(stream, shared, shutdown));
                     }
                     Ok(_) => {}
@@ -260,7 +261,8 @@ async fn connection(stream: UnixStream, shared: Arc<Shared>, shutdown: mpsc::Sen
         }
         Request::Publish(publish) => {
             let scope = shared.scope(config, &context, &publish.sandbox_id).await;
-            let (name, leased) = (&publish.sandbox_name, publish.leased);
+            let name = &publish.sandbox_name;
+            let leased = publish.leased;
             self::publish(&shared, &mut stream, scope, name, &publish.ports, leased).await;
         }
         Request::Unpublish(unpublish) => {
@@ -363,7 +365,8 @@ async fn publish(
     leased: bool,
 ) {
     let published = async {
-        let (scope, wanted) = (scope?, mappings(wire)?);
+        let scope = scope?;
+        let wanted = mappings(wire)?;
         let ports = shared.ports.publish(&scope, name, &wanted, leased).await?;
         Ok((scope, wanted, ports))
     };

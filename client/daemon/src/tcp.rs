@@ -371,7 +371,8 @@ mod tests {
             _: bool,
         ) -> Result<Stream<Self::Reader, Self::Writer>, NoStream> {
             if self.0.swap(true, Ordering::Relaxed) {
-                let (message, code) = ("asked again".to_owned(), StreamErrorCode::Internal);
+                let message = "asked again".to_owned();
+                let code = StreamErrorCode::Internal;
                 return Err(NoStream { message, code, retry: false });
             }
             let (near, remote) = duplex(1 << 16);
@@ -382,14 +383,16 @@ mod tests {
                 tokio::time::sleep(TEST_TIMEOUT + TEST_TIMEOUT / 5).await;
             });
             let (read, write) = split(near);
-            let (reader, writer) = (FrameReader::new(read), FrameWriter::new(write));
+            let reader = FrameReader::new(read);
+            let writer = FrameWriter::new(write);
             Ok(Stream { reader, writer, held: None })
         }
     }
 
     #[tokio::test]
     async fn the_resume_timeout_starts_at_the_break() {
-        let (pipe, target) = (Pipe::new(&MemoryBudget::new(1 << 20)), Target::Port(80));
+        let pipe = Pipe::new(&MemoryBudget::new(1 << 20));
+        let target = Target::Port(80);
         let mut session = Session::new(&pipe, [7; 16], &target);
         session.resume_timeout = TEST_TIMEOUT;
         let ended = session.run(&OneShotDialer::default()).await;

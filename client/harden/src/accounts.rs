@@ -63,7 +63,9 @@ pub(crate) fn merge(old: &str, changed: &str, new: &str) -> String {
     let by_name = |text| -> std::collections::BTreeMap<&str, &str> {
         str::lines(text).map(|line| (field(line, 0), line)).collect()
     };
-    let (before, after, in_new) = (by_name(old), by_name(changed), by_name(new));
+    let before = by_name(old);
+    let after = by_name(changed);
+    let in_new = by_name(new);
     let mut lines = Vec::new();
     for line in new.lines() {
         let name = field(line, 0);

@@ -144,7 +144,8 @@ fn check_layer(
 ) -> Result<()> {
     let mut buffer = vec![0; 64 << 10];
     for (path, content) in layer.files() {
-        let (mut scan, mut reader) = (FileScan::new(path.as_os_str().as_bytes()), content.reader());
+        let mut scan = FileScan::new(path.as_os_str().as_bytes());
+        let mut reader = content.reader();
         while let len @ 1.. = reader.read(&mut buffer)? {
             scan.data(&buffer[..len]);
         }

@@ -134,7 +134,8 @@ fn merge(
     let has_command = is_set("Entrypoint") || is_set("Cmd");
     let is_command = |key: &str| matches!(key, "Entrypoint" | "Cmd");
     let env = |of: &Map<String, Value>| of.get("Env").map(list).unwrap_or_default();
-    let (old_env, mut variables) = (env(old), env(&new));
+    let old_env = env(old);
+    let mut variables = env(&new);
     for variable in env(&own).into_iter().filter(|variable| !old_env.contains(variable)) {
         let name =
             |pair: &Value| pair.as_str().and_then(|it| Some(it.split_once('=')?.0.to_owned()));
@@ -182,7 +183,8 @@ mod tests {
 
     #[test]
     fn the_trailing_saves_are_the_images_own() {
-        let (twice, other) = (image(&["os", SAVE, SAVE], "team:1"), image(&["other"], ""));
+        let twice = image(&["os", SAVE, SAVE], "team:1");
+        let other = image(&["other"], "");
         assert_eq!(base_layers(&twice, None, ("debian:13", &other)).unwrap(), 1);
         assert_eq!(base_layers(&twice, None, ("team:2", &other)).unwrap(), 2);
         let rebased = image(&["os", SAVE, REBASE, SAVE], "app:2");

@@ -188,7 +188,8 @@ pub fn harden(
     options.keep.iter().chain(&command).try_for_each(|path| selection.add_whole(path))?;
     selection.add_opaque_metadata()?;
     let all = packages::of(files)?;
-    let (before, kept) = (all.len(), selection.add_metadata(all));
+    let before = all.len();
+    let kept = selection.add_metadata(all);
     let databases = DATABASES.map(|(manager, path)| {
         let own = kept.iter().filter(|(key, _)| key.manager == manager);
         (path, packages::database(own.map(|(_, package)| package)))
@@ -197,7 +198,8 @@ pub fn harden(
         selection.add(Path::new(path));
     }
 
-    let (mut result, mut stripped) = (Files::default(), Vec::new());
+    let mut result = Files::default();
+    let mut stripped = Vec::new();
     for (path, entry) in files.iter().filter(|(path, _)| selection.paths.contains(*path)) {
         let mut entry = entry.clone();
         if privilege(&entry).is_some() {
@@ -279,7 +281,8 @@ mod tests {
         );
         files.insert(Path::new("/usr/bin/tool"), Entry::new(Kind::File("x".into()), 0o4757));
         let used = ["/bin/tool", "/site/used/a.py", "/node_modules/@a/b/lib/index.js"];
-        let (used, settings) = (used.map(PathBuf::from), ImageConfig::default());
+        let used = used.map(PathBuf::from);
+        let settings = ImageConfig::default();
         let hardened = harden(&files, &settings, &used, &Options::default()).unwrap();
         let result = &hardened.files;
         let names: Vec<_> = packages::of(result).unwrap().into_keys().map(|key| key.name).collect();

@@ -128,7 +128,8 @@ impl<'a> System<'a> {
         for (path, _) in files.beneath(Path::new("/etc/ld.so.conf.d")).take(DIRECTORIES_MAX) {
             configured.extend(["\n", &text(files, path)?]);
         }
-        let (programs, libraries) = (variable(b"PATH="), variable(b"LD_LIBRARY_PATH="));
+        let programs = variable(b"PATH=");
+        let libraries = variable(b"LD_LIBRARY_PATH=");
         let lists = [libraries.as_deref().unwrap_or_default(), &configured, LIBRARY_PATH];
         Ok(Self {
             files,

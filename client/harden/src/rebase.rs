@@ -137,8 +137,10 @@ impl Rebased {
         before: &ImageConfig,
         after: &ImageConfig,
     ) -> Result<Vec<Missing>> {
-        let (mut was, mut now) = (System::new(image, before)?, System::new(&self.files, after)?);
-        let (had, has) = (Accounts::of(image)?, Accounts::of(&self.files)?);
+        let mut was = System::new(image, before)?;
+        let mut now = System::new(&self.files, after)?;
+        let had = Accounts::of(image)?;
+        let has = Accounts::of(&self.files)?;
         let mut missing = MissingSet::default();
         if !now.has_user(&after.user) {
             missing.add(needs::Kind::User, &after.user, "the image's user".into());

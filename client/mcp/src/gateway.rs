@@ -189,7 +189,8 @@ impl<H: GatewayHost> Gateway<'_, H> {
         if let Some((_, rights)) = known {
             return Ok(rights);
         }
-        let (client, began) = (self.host.client().await?, Instant::now());
+        let client = self.host.client().await?;
+        let began = Instant::now();
         let rights = Rc::new(Box::pin(Rights::read(&client, &self.settings.caller)).await?);
         self.rights.replace(Some((began, Rc::clone(&rights))));
         Ok(rights)

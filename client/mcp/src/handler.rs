@@ -94,7 +94,8 @@ pub fn new(
     tools: Vec<Tool>,
     outputs: Outputs,
 ) -> (Handler, Calls) {
-    let ((requests, received), closed) = (mpsc::channel(1), CancellationToken::new());
+    let (requests, received) = mpsc::channel(1);
+    let closed = CancellationToken::new();
     let calls = Calls { requests: received, closed: closed.clone() };
     let tools = tools.into();
     (Handler { name, instructions, tools, outputs, requests, relay: None, closed }, calls)
@@ -105,7 +106,8 @@ impl Calls {
     ///
     /// A cancelled call is not dropped, so that it can clean up.
     pub async fn answer(mut self, answer: impl AsyncFn(Call) -> CallToolResult) {
-        let (answer, mut running) = (&answer, FuturesUnordered::new());
+        let answer = &answer;
+        let mut running = FuturesUnordered::new();
         loop {
             let request = tokio::select! {
                 request = self.requests.recv() => request,

@@ -160,7 +160,8 @@ mod tests {
 
     fn entry(flags: &[&str]) -> Entry {
         let args = ["mcp", "serve"].iter().chain(flags).map(ToString::to_string).collect();
-        let (command, env) = (r#"/opt/a "b"\c/tow"#.into(), vec![("A".into(), "1".into())]);
+        let command = r#"/opt/a "b"\c/tow"#.into();
+        let env = vec![("A".into(), "1".into())];
         Entry { name: "towline".into(), command, args, keep_args: flags.is_empty(), env }
     }
 

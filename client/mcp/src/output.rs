@@ -250,7 +250,8 @@ mod tests {
 
     #[test]
     fn long_output_keeps_both_ends_and_is_stored_whole() {
-        let (outputs, text) = (Outputs::default(), format!("first{}last", "é".repeat(20_000)));
+        let outputs = Outputs::default();
+        let text = format!("first{}last", "é".repeat(20_000));
         assert_eq!(outputs.cap(b"short", INLINE_MAX), Capped { text: "short".into(), uri: None });
         let capped = outputs.cap(text.as_bytes(), INLINE_MAX);
         assert!(capped.text.len() <= INLINE_MAX && !capped.text.contains('\u{fffd}'));
@@ -261,7 +262,8 @@ mod tests {
     #[test]
     fn two_streams_share_the_limit_even_if_they_are_not_text() {
         for sizes in [(0, 50_000), (50_000, 10), (8_000, 8_000), (50_000, 50_000)] {
-            let (first, second) = (capture(&vec![0; sizes.0]), capture(&vec![0xff; sizes.1]));
+            let first = capture(&vec![0; sizes.0]);
+            let second = capture(&vec![0xff; sizes.1]);
             let (first, second) = Outputs::default().cap_both(&first, &second);
             let size = serialized_len(&first.text) + serialized_len(&second.text);
             assert!((INLINE_MAX - 24..=INLINE_MAX).contains(&size), "{sizes:?}: {size}");

@@ -257,7 +257,8 @@ impl<W: Workspace> Server<W> {
     }
 
     fn register(&self, sandbox: &v1::Sandbox, is_own: bool) {
-        let (id, name) = (sandbox.id.clone(), name(sandbox));
+        let id = sandbox.id.clone();
+        let name = name(sandbox);
         let mut entries = self.entries.borrow_mut();
         // A name is unique, so its previous sandbox was removed.
         entries.retain(|entry| entry.name != name);

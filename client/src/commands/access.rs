@@ -233,7 +233,8 @@ mod tests {
     #[test]
     fn revoked_access_shows_its_revocation_time() {
         let of = |name: &str, revoked_ms| {
-            let (role, name) = (TokenRole::User.into(), name.to_owned());
+            let role = TokenRole::User.into();
+            let name = name.to_owned();
             v1::Access { role, name, revoked_ms, ..Default::default() }
         };
         let all = [of("ada", 0), of("eve", 5)];

@@ -102,8 +102,8 @@ pub(super) async fn run(verb: AuditVerb, env: &Env) -> Outcome {
         AuditVerb::Status(args) => print_status(&args.operator.connect(env).await?, env).await,
         AuditVerb::Enable(args) => {
             let admin = args.operator.connect(env).await?;
-            let (retention_s, entries_max) =
-                (args.retention.unwrap_or(0), args.entries.unwrap_or(0));
+            let retention_s = args.retention.unwrap_or(0);
+            let entries_max = args.entries.unwrap_or(0);
             admin.configure_audit(v1::AuditSettings { retention_s, entries_max }).await?;
             print_status(&admin, env).await
         }
@@ -137,7 +137,8 @@ async fn print_status(admin: &Admin, env: &Env) -> Outcome {
     if !view.enabled {
         return Err(not_enabled().into());
     }
-    let (days, most) = (view.retention_s / (24 * 3600), view.entries_max);
+    let days = view.retention_s / (24 * 3600);
+    let most = view.entries_max;
     let rows = [
         ["Entries:".to_owned(), range(view.first_sequence, view.last_sequence)],
         ["Retention:".to_owned(), format!("{days}d, at most {most} entries")],

@@ -52,7 +52,8 @@ pub(super) async fn run(args: DiffArgs, env: &Env) -> Outcome {
     sandbox::must_run(&found, "compared")?;
     let guest = Guest::of(env, cluster, &found)?;
     let progress = env.printer.progress("comparing with the image");
-    let (mut totals, printer) = (Totals::default(), &env.printer);
+    let mut totals = Totals::default();
+    let printer = &env.printer;
     let done = diff(&guest, |part| {
         progress.set(format!("comparing with the image: {} files checked", part.looked_at));
         for change in &part.changes {

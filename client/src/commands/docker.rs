@@ -125,7 +125,8 @@ pub(super) async fn run(args: DockerArgs, env: &Env) -> Outcome {
 /// Forwards connections until the future is dropped. A repeated failure is reported once.
 async fn serve(listener: UnixListener, guest: &Guest<'_>, env: &Env) -> Infallible {
     let memory = MemoryBudget::new(BUFFERED_MAX);
-    let (mut connections, mut reported) = (JoinSet::new(), None);
+    let mut connections = JoinSet::new();
+    let mut reported = None;
     loop {
         tokio::select! {
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => {
@@ -133,7 +134,8 @@ async fn serve(listener: UnixListener, guest: &Guest<'_>, env: &Env) -> Infallib
                     tokio::time::sleep(ACCEPT_INTERVAL).await;
                     continue;
                 };
-                let (opener, memory) = (guest.opener(), std::sync::Arc::clone(&memory));
+                let opener = guest.opener();
+                let memory = std::sync::Arc::clone(&memory);
                 connections.spawn(async move {
                     let target = Target::Unix(SOCKET.into());
                     problem(Box::pin(tcp::forward(&opener, ids::random(), &target, socket, &memory)).await)

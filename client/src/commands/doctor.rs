@@ -344,7 +344,8 @@ fn is_static(elf: &[u8]) -> bool {
     }
     let headers = || {
         let offset = usize::try_from(u64_at(32)?).ok()?;
-        let (size, count) = (usize::from(u16_at(54)?), usize::from(u16_at(56)?));
+        let size = usize::from(u16_at(54)?);
+        let count = usize::from(u16_at(56)?);
         (0..count).map(|n| u32_at(offset.checked_add(n * size)?)).collect::<Option<Vec<u32>>>()
     };
     headers().is_some_and(|kinds| !kinds.contains(&INTERPRETER))

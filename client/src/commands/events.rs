@@ -72,7 +72,8 @@ fn kinds() -> impl TypedValueParser<Value = FeedKind> {
 
 pub(super) async fn run(args: EventsArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    let (name, node) = (args.name.as_deref(), args.node.as_deref());
+    let name = args.name.as_deref();
+    let node = args.node.as_deref();
     if args.removed {
         source::print_removed(&cluster, name, node, env).await?;
         return Ok(Exit::OK);

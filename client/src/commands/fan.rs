@@ -171,7 +171,8 @@ impl AttemptArgs {
     /// Returns the set and the attempt, which has a sandbox.
     async fn find(&self, cluster: &Cluster) -> anyhow::Result<(v1::RunSet, v1::Attempt)> {
         let set = find(cluster, &self.set).await?;
-        let (name, number) = (run_sets::name(&set), self.number);
+        let name = run_sets::name(&set);
+        let number = self.number;
         let text = match set.attempts.iter().find(|it| it.number == number).cloned() {
             Some(attempt) if !attempt.sandbox_id.is_empty() => return Ok((set, attempt)),
             Some(attempt) => {

@@ -243,7 +243,8 @@ async fn ls(args: ImageLsArgs, env: &Env) -> Outcome {
     let mut rows = vec![["NAME", "DIGEST", "SIZE", "AGE", "PROJECT"].map(str::to_owned).to_vec()];
     rows.extend(images.iter().map(|image| {
         let age = human::age(image.created_ms);
-        let (name, size) = (human::printable(&image.name), human::bytes(image.bytes));
+        let name = human::printable(&image.name);
+        let size = human::bytes(image.bytes);
         vec![name, short(&image.digest), size, age, names::owner(image)]
     }));
     if cluster.context() == EMBEDDED && !args.all_projects {

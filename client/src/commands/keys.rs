@@ -113,7 +113,8 @@ where
     F: Future<Output = towline_sdk::Result<KeyStatus>>,
 {
     let _progress = env.printer.progress("distributing the keys to members and nodes".to_owned());
-    let (mut generation, mut since) = (0, Instant::now());
+    let mut generation = 0;
+    let mut since = Instant::now();
     loop {
         let status = step().await?;
         if std::mem::replace(&mut generation, status.generation) != generation {

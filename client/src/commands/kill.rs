@@ -86,7 +86,8 @@ async fn kill(
     env: &Env,
 ) -> anyhow::Result<v1::Sandbox> {
     let found = sandbox::find(cluster, name).await?;
-    let (guest, name) = (Guest::of(env, cluster.clone(), &found)?, sandbox::name(&found));
+    let guest = Guest::of(env, cluster.clone(), &found)?;
+    let name = sandbox::name(&found);
     if signal != towline_proto::signal::KILL {
         sandbox::must_run(&found, "signalled")?;
         let sent = processes::signal(&guest, signal).await;

@@ -166,7 +166,8 @@ fn object(sandbox: &v1::Sandbox, as_of: Option<AsOf>) -> serde_json::Value {
 /// Prints all sandboxes and then each change, until interrupted. A broken stream resumes at the
 /// last bookmark.
 async fn watch(cluster: &Cluster, filters: &[Filter], env: &Env) -> Outcome {
-    let (mut seen, mut shown) = (WatchCache::default(), BTreeMap::new());
+    let mut seen = WatchCache::default();
+    let mut shown = BTreeMap::new();
     let mut matching = BTreeSet::new();
     let mut reconnects = 0;
     while reconnects <= MAX_RECONNECTS {

@@ -61,7 +61,8 @@ fn table(offers: &[v1::Offer]) -> Vec<String> {
     let mut rows = vec![heading.map(str::to_owned).to_vec()];
     rows.extend(offers.iter().map(|offer| {
         let largest = offer.largest.map(|it| {
-            let (memory, disk) = (human::mib(it.memory_mib), human::mib(it.disk_mib));
+            let memory = human::mib(it.memory_mib);
+            let disk = human::mib(it.disk_mib);
             format!("{} CPUs, {memory} memory, {disk} disk", it.cpus)
         });
         vec![

@@ -128,7 +128,8 @@ async fn all(cluster: &Cluster, env: &Env) -> Outcome {
     }
     let mut rows = vec![["SANDBOX", "PORT", "AT", "CONNECTIONS"].map(str::to_owned).to_vec()];
     rows.extend(published.iter().map(|port| {
-        let (inside, at) = (ports::sandbox_port(port), port.addresses.join(", "));
+        let inside = ports::sandbox_port(port);
+        let at = port.addresses.join(", ");
         vec![port.sandbox_name.clone(), inside, at, port.connections.to_string()]
     }));
     human::table(&rows).iter().try_for_each(|line| env.printer.answer(line))?;

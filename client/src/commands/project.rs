@@ -200,7 +200,8 @@ async fn add_user(args: &ProjectAddUserArgs, env: &Env) -> anyhow::Result<()> {
 
 async fn list(args: &ProjectLsArgs, env: &Env) -> anyhow::Result<()> {
     let admin = args.operator.connect(env).await?;
-    let (projects, users) = (admin.list::<ProjectSpec>().await?, admin.list::<UserSpec>().await?);
+    let projects = admin.list::<ProjectSpec>().await?;
+    let users = admin.list::<UserSpec>().await?;
     let views: Vec<ProjectView> = projects.iter().map(|project| view(project, &users)).collect();
     match env.printer.json() {
         true => views.iter().try_for_each(|project| env.printer.view(project))?,

@@ -106,7 +106,8 @@ fn table(projects: &[v1::Project]) -> Vec<String> {
         limit.map_or_else(|| used.clone(), |limit| format!("{used} of {}", display(limit)))
     };
     rows.extend(projects.iter().map(|project| {
-        let (used, quota) = (project.used.unwrap_or_default(), project.quota.unwrap_or_default());
+        let used = project.used.unwrap_or_default();
+        let quota = project.quota.unwrap_or_default();
         let number = |number: u64| number.to_string();
         vec![
             project.name.clone(),

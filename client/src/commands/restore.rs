@@ -30,7 +30,8 @@ pub struct RestoreArgs {
 
 pub(super) async fn run(args: RestoreArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::Always).await?;
-    let (word, sandbox_name) = (args.checkpoint.as_deref(), args.sandbox.as_deref());
+    let word = args.checkpoint.as_deref();
+    let sandbox_name = args.sandbox.as_deref();
     let (chosen, found) = Box::pin(checkpoint::select(&cluster, word, sandbox_name)).await?;
     let restored =
         Box::pin(checkpoint::restore(&cluster, &found, &chosen, args.discard, env)).await?;

@@ -36,7 +36,8 @@ pub(super) fn run(args: &SshConfigArgs, env: &Env) -> Outcome {
     }
     let home = env_vars::get(env_vars::HOME).map(PathBuf::from).filter(|home| home.is_absolute());
     let ssh = home.ok_or_else(|| Failure::new("HOME is not an absolute path"))?.join(".ssh");
-    let (theirs, ours) = (ssh.join("config"), ssh.join(FILE_NAME));
+    let theirs = ssh.join("config");
+    let ours = ssh.join(FILE_NAME);
     let failed = |error: anyhow::Error| {
         Failure::new(format!("could not update `{}`", theirs.display()))
             .hint("`tow ssh-config --print` shows the lines to add or remove by hand")

@@ -119,7 +119,8 @@ async fn measure(
 
 async fn sample(cluster: &Cluster, one: &v1::Sandbox, env: &Env) -> anyhow::Result<v1::Stats> {
     sandbox::must_run(one, "measured")?;
-    let (guest, name) = (Guest::of(env, cluster.clone(), one)?, sandbox::name(one));
+    let guest = Guest::of(env, cluster.clone(), one)?;
+    let name = sandbox::name(one);
     let failed = |error| {
         sandbox::explain_unsupported(error, &name).context(format!("could not measure {name}"))
     };

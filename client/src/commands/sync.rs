@@ -227,7 +227,8 @@ fn relative_path(folder: &Path, cwd: &Path, typed: &Path) -> anyhow::Result<OsSt
     }
     let inside = path.strip_prefix(folder).ok().filter(|path| !path.as_os_str().is_empty());
     let outside = || {
-        let (typed, folder) = (typed.display(), folder.display());
+        let typed = typed.display();
+        let folder = folder.display();
         Failure::usage(format!("`{typed}` is not a path in `{folder}`"))
     };
     Ok(inside.ok_or_else(outside)?.as_os_str().to_owned())

@@ -234,7 +234,8 @@ fn lines(why: &Why) -> Vec<String> {
 }
 
 fn state(found: &v1::Sandbox) -> String {
-    let (phase, desired) = (json::phase(found), json::desired(found));
+    let phase = json::phase(found);
+    let desired = json::desired(found);
     let mut text = format!("{} is {}", sandbox::name(found), found.lifecycle().name());
     if found.since_ms != 0 {
         text.push_str(&format!(" for {}", human::age(found.since_ms)));
@@ -302,7 +303,8 @@ fn blocked_lines(unix_ms: u64, decision: &EgressDecision) -> [String; 2] {
     let times =
         if decision.count > 1 { format!(", {} times", decision.count) } else { String::new() };
     let rule = human::printable(&decision.rule);
-    let (what, ago) = (events::what(decision), events::ago(unix_ms));
+    let what = events::what(decision);
+    let ago = events::ago(unix_ms);
     [
         format!("  {what} by rule `{rule}`{times}, last {ago}"),
         format!("    {}", human::printable(&decision.hint)),

@@ -214,7 +214,8 @@ pub(crate) fn configured_kernel(layout: &Layout) -> anyhow::Result<Option<PathBu
 
 /// Like [`configured_kernel`], for Syft and Grype.
 pub(crate) fn configured_scanners(layout: &Layout) -> anyhow::Result<[Option<PathBuf>; 2]> {
-    let (dir, user) = (layout.user_node_config().with_file_name(""), user_node_config(layout)?);
+    let dir = layout.user_node_config().with_file_name("");
+    let user = user_node_config(layout)?;
     Ok([user.syft, user.grype].map(|path| path.map(|path| dir.join(path))))
 }
 

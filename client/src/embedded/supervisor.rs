@@ -94,7 +94,8 @@ pub(crate) async fn supervise_with(
     let node = spec(layout, "node-agent", "towline-node-agent", verbose)?;
     let (stop_node, node_stopping) = watch::channel(false);
     let (stop_member, member_stopping) = watch::channel(false);
-    let (member_exits, node_exits) = (watch::Sender::new(0), watch::Sender::new(0));
+    let member_exits = watch::Sender::new(0);
+    let node_exits = watch::Sender::new(0);
 
     let members = child::keep_running(&member, member_stopping, &member_exits);
     let exits = (&member_exits, &node_exits);

@@ -91,8 +91,8 @@ impl ServerConfig {
             } else {
                 Ipv6Addr::UNSPECIFIED.into()
             };
-            let (listen, advertise) =
-                (SocketAddr::new(any, keys.port), SocketAddr::new(address, keys.port));
+            let listen = SocketAddr::new(any, keys.port);
+            let advertise = SocketAddr::new(address, keys.port);
             let text = format!(
                 "# `tow up --host` keeps your changes to this file. Do not remove the next line.\n\
                  {MARK}{address}\n{settings}{} = \"{listen}\"\n{} = \"{advertise}\"\n",

@@ -89,7 +89,8 @@ async fn forget(
     else {
         return Ok(());
     };
-    let (step, name) = (machine.step("removing the node from its cluster"), node.name());
+    let step = machine.step("removing the node from its cluster");
+    let name = node.name();
     let removed = match of(node.cluster()).first() {
         Some(context) => remove_node(context, name).await,
         None => Err(anyhow::anyhow!("no context leads to it")),

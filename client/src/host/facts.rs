@@ -221,7 +221,8 @@ mod tests {
     #[test]
     fn a_full_disk_stops_only_the_first_installation() {
         let with = |kib| System::parse(&GOOD.replace("30000000", kib));
-        let (fresh, used) = (State::default(), State::parse("towline installed ab").unwrap());
+        let fresh = State::default();
+        let used = State::parse("towline installed ab").unwrap();
         assert_eq!(with("30000000").check_disk(&fresh).unwrap(), None);
         assert!(with("3000000").check_disk(&fresh).unwrap().is_some());
         assert!(with("300").check_disk(&fresh).is_err());

@@ -189,7 +189,8 @@ impl Machine {
         let file = file.map_err(|error| step.failed(error, REPEAT))?;
         let name = upload.path.file_name().unwrap_or_default().display();
         let show = |sent| {
-            let (sent, size) = (human::bytes(sent), human::bytes(upload.size));
+            let sent = human::bytes(sent);
+            let size = human::bytes(upload.size);
             step.progress.set(format!("{}: {name}, {sent} of {size}", step.name));
         };
         let command = format!("dd of={UPLOADS}/{} bs=64K status=none", upload.digest);
@@ -267,7 +268,8 @@ impl Machine {
         let stdin = child.stdin.take();
         let feed = async {
             let Some(mut stdin) = stdin else { return Ok(()) };
-            let (mut buffer, mut total) = (vec![0; 256 << 10], 0);
+            let mut buffer = vec![0; 256 << 10];
+            let mut total = 0;
             loop {
                 let length = input.read(&mut buffer).await?;
                 // A command that stops reading explains that with its status.

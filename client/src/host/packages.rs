@@ -216,8 +216,9 @@ impl Part {
 impl Upload {
     fn read(path: &Path) -> anyhow::Result<Self> {
         let read = || {
-            let (mut file, mut hasher, mut buffer) =
-                (File::open(path)?, Sha256::new(), vec![0; 1 << 20]);
+            let mut file = File::open(path)?;
+            let mut hasher = Sha256::new();
+            let mut buffer = vec![0; 1 << 20];
             while let length @ 1.. = file.read(&mut buffer)? {
                 hasher.update(&buffer[..length]);
             }

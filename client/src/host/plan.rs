@@ -140,8 +140,8 @@ mod tests {
     use super::*;
 
     fn host(name: &str, member: Option<Option<&str>>, node_of: Option<&str>) -> Host {
-        let (member_of, node_of) =
-            (member.flatten().map(str::to_owned), node_of.map(str::to_owned));
+        let member_of = member.flatten().map(str::to_owned);
+        let node_of = node_of.map(str::to_owned);
         Host {
             destination: name.parse().unwrap(),
             has_member: member.is_some(),
@@ -174,8 +174,8 @@ mod tests {
     #[test]
     fn the_machines_decide_before_the_selected_context() {
         let contexts = [known("a", "x", Some("a"), false), known("c", "y", Some("c"), true)];
-        let (member, node) =
-            (host("alias", Some(Some("x")), Some("x")), host("b", None, Some("x")));
+        let member = host("alias", Some(Some("x")), Some("x"));
+        let node = host("b", None, Some("x"));
         let both = [node, member];
         assert_eq!(choose(&both, &contexts, None).unwrap(), plan("a", Some(1)));
         assert_eq!(choose(&both[..1], &contexts, None).unwrap(), plan("a", None));

@@ -75,7 +75,8 @@ pub(crate) async fn up(
     done: impl Fn(&HostView) -> std::io::Result<()>,
 ) -> anyhow::Result<()> {
     let packages = Packages::find(options.packages)?;
-    let (mut machines, mut hosts) = (Vec::new(), Vec::new());
+    let mut machines = Vec::new();
+    let mut hosts = Vec::new();
     for destination in options.hosts {
         let machine = Machine::open(destination, printer).await?;
         let fits = machine.system.check_glibc(packages.glibc);
@@ -200,7 +201,8 @@ async fn log_in(
 ) -> anyhow::Result<()> {
     let secret = hex::encode(ids::random::<32>());
     let token: JoinToken = secret.parse()?;
-    let (members, user) = ([contexts::endpoint(routes)], towline_workspace::user::identity_name());
+    let members = [contexts::endpoint(routes)];
+    let user = towline_workspace::user::identity_name();
     let login = Box::pin(login::login_via(context, &members, &token, &user, Some(routes)));
     let calls = [call!["use_secret", secret], call!["admit_operator"]];
     let logged_in = machine.while_running(step, &calls, login).await?;
@@ -344,7 +346,8 @@ async fn find_member(
     if state.has_member() {
         return Ok(routes.member.target.clone());
     }
-    let (first, advertised) = (&routes.member.destination, &routes.advertised);
+    let first = &routes.member.destination;
+    let advertised = &routes.advertised;
     let port = port_of(&routes.member.target).unwrap_or_default();
     let mut endpoints = state.node_config.as_ref().map(ServerConfig::members).unwrap_or_default();
     endpoints.extend(candidates(first, advertised, port).await.into_iter().rev());
@@ -366,7 +369,8 @@ async fn enroll(
     name: &str,
     config: &ServerConfig,
 ) -> Result<v1::Node, Failure> {
-    let (admin, remedy) = (client.admin(), log_remedy("towline-node-agent"));
+    let admin = client.admin();
+    let remedy = log_remedy("towline-node-agent");
     // A node that is killed while it enrolls uses its token again.
     let options = TokenOptions {
         role: TokenRole::Node,

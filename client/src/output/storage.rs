@@ -34,7 +34,8 @@ pub(crate) fn lines(sandbox: &v1::Sandbox) -> Vec<String> {
         lines.push("if its node is lost, it is restored from a checkpoint on another node".into());
     }
     if let Some(restored) = sandbox.storage.as_ref().and_then(|status| status.restored.as_ref()) {
-        let (ago, checkpoint) = (human::age(restored.restored_ms), &restored.checkpoint);
+        let ago = human::age(restored.restored_ms);
+        let checkpoint = &restored.checkpoint;
         let cause = match restored.lost_node.as_str() {
             "" => String::new(),
             node => format!(", because node `{node}` was lost"),

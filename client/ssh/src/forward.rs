@@ -48,9 +48,12 @@ pub(crate) struct Listen {
 /// Connects inside the sandbox, answers the request, and relays the connection.
 pub(crate) async fn connect(sandbox: &impl Sandbox, channels: &Channels, request: Connect) {
     let Connect { channel, start, reply } = request;
-    let (id, (mut reader, writer)) = (channel.id(), channel.split());
-    let ((stdout, mut chunks), (stderr, mut errors)) = (command::pipe(), command::pipe());
-    let (stdin, controls) = (Box::pin(reader.make_reader()), mpsc::channel(1));
+    let id = channel.id();
+    let (mut reader, writer) = channel.split();
+    let (stdout, mut chunks) = command::pipe();
+    let (stderr, mut errors) = command::pipe();
+    let stdin = Box::pin(reader.make_reader());
+    let controls = mpsc::channel(1);
     let running =
         command::run(sandbox, *start, stdin, (stdout, stderr), controls, channels.closed(id));
     let receiving = async {
@@ -142,7 +145,8 @@ pub(crate) async fn relay_all(
         Ok(channel) => relay(socket, channel, channels).await,
         Err(error) => tracing::debug!(%error, "the client refused a forwarded connection"),
     };
-    let (mut connections, mut stop) = (FuturesUnordered::new(), std::pin::pin!(stop));
+    let mut connections = FuturesUnordered::new();
+    let mut stop = std::pin::pin!(stop);
     loop {
         tokio::select! {
             Some(socket) = listening.connections.recv() => connections.push(carry(socket)),
@@ -155,7 +159,8 @@ pub(crate) async fn relay_all(
 }
 
 async fn relay(mut socket: UnixStream, channel: Channel<Msg>, channels: &Channels) {
-    let (id, (mut reader, writer)) = (channel.id(), channel.split());
+    let id = channel.id();
+    let (mut reader, writer) = channel.split();
     let (mut from_sandbox, mut to_sandbox) = socket.split();
     let inward = async {
         let _ = tokio::io::copy(&mut Box::pin(reader.make_reader()), &mut to_sandbox).await;

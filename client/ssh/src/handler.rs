@@ -296,7 +296,8 @@ impl russh::server::Handler for Handler {
         port: &mut u32,
         _: &mut Session,
     ) -> Result<bool> {
-        let ((bound, listening), (keep, cancelled)) = (oneshot::channel(), oneshot::channel());
+        let (bound, listening) = oneshot::channel();
+        let (keep, cancelled) = oneshot::channel();
         let address = address.to_owned();
         self.queue(Job::Listen(forward::Listen { address, port: *port, bound, cancelled }))?;
         let Ok(bound) = listening.await else { return Ok(false) };

@@ -81,11 +81,13 @@ pub async fn serve(
     config.keys = vec![key.0];
     config.inactivity_timeout = None;
     config.channel_buffer_size = REQUESTS_MAX;
-    let (channels, (queue, mut jobs)) = (Channels::default(), mpsc::unbounded_channel());
+    let channels = Channels::default();
+    let (queue, mut jobs) = mpsc::unbounded_channel();
     let handler = Handler::new(channels.clone(), queue);
     let (handle, connection) =
         russh::server::start_stream(Arc::new(config), stream, handler).await?;
-    let (mut connection, mut stop) = (Box::pin(connection), std::pin::pin!(stop));
+    let mut connection = Box::pin(connection);
+    let mut stop = std::pin::pin!(stop);
     let run = async |job| match job {
         Job::Session(request) => session::run(sandbox, &handle, &channels, *request).await,
         Job::Connect(request) => forward::connect(sandbox, &channels, request).await,

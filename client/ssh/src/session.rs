@@ -90,7 +90,8 @@ pub(crate) async fn run<S: Sandbox>(
     request: Request,
 ) {
     let Request { channel, program, start, forwards_agent, controls } = request;
-    let (id, (mut reader, writer)) = (channel.id(), channel.split());
+    let id = channel.id();
+    let (mut reader, writer) = channel.split();
     let line_end = if start.terminal.is_some() { "\r\n" } else { "\n" };
     let mut start = with_program(start, program, sandbox.shell());
     let work = async {
@@ -154,7 +155,8 @@ async fn relay(
     channels: &Channels,
 ) -> Option<towline_sdk::Result<ExitStatus>> {
     let closed = || channels.closed(writer.id());
-    let ((stdout, from_stdout), (stderr, from_stderr)) = (command::pipe(), command::pipe());
+    let (stdout, from_stdout) = command::pipe();
+    let (stderr, from_stderr) = command::pipe();
     let stdin = Box::pin(reader.make_reader());
     let (ended, (), ()) = tokio::join!(
         command::run(sandbox, start, stdin, (stdout, stderr), controls, closed()),
@@ -171,7 +173,8 @@ async fn report_exit(handle: &Handle, writer: &ChannelWriteHalf<Msg>, status: Ex
             .filter(|name| SIGNALS.contains(name))
         {
             Some(name) => {
-                let (name, none) = (Sig::Custom(name.to_owned()), String::new);
+                let name = Sig::Custom(name.to_owned());
+                let none = String::new;
                 let _ = handle.exit_signal_request(writer.id(), name, false, none(), none()).await;
                 return;
             }

@@ -92,7 +92,8 @@ fn result(scan: &Scan<'_>, finding: &Finding<'_>) -> Value {
         "" => "There is no fix.".to_owned(),
         fixed_in => format!("It is fixed in {fixed_in}."),
     };
-    let (image, severity) = (&scan.image.name, severity_name(found.severity()));
+    let image = &scan.image.name;
+    let severity = severity_name(found.severity());
     let text = format!("{package} {version} in {image} has {id} ({severity}). {fix}");
     let relative = Some(path.trim_start_matches('/')).filter(|path| !path.is_empty());
     let uri = utf8_percent_encode(relative.unwrap_or(image), ESCAPED).to_string();

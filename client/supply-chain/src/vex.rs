@@ -186,7 +186,8 @@ mod tests {
         let document = json!({"timestamp": "2030-01-02T00:00:00Z", "statements": statements});
         let mut vex = Vex::default();
         vex.add(&document.to_string()).unwrap();
-        let (name, digest) = ("team/web:2".into(), "sha256:ab".into());
+        let name = "team/web:2".into();
+        let digest = "sha256:ab".into();
         let found = v1::ScanMatch {
             id: "GHSA-abcd".into(),
             aliases: vec!["CVE-2099-1".into()],

@@ -44,7 +44,9 @@ impl Engine {
         unsettled: &BTreeSet<TreePath>,
         listing: &mut Listing,
     ) -> Result<BTreeSet<TreePath>, SyncError> {
-        let (noted, bases, local) = (&self.withheld, &self.state.bases, listing.scan());
+        let noted = &self.withheld;
+        let bases = &self.state.bases;
+        let local = listing.scan();
         if noted.is_empty() {
             return Ok(BTreeSet::new());
         }
@@ -126,7 +128,8 @@ pub(super) fn rules_behind_removals(
     waiting: &BTreeSet<TreePath>,
 ) -> Vec<TreePath> {
     let waits = |removal: Step| waiting.iter().any(|path| steps.get(path) == Some(&removal));
-    let (local, remote) = (waits(Step::RemoveLaptop), waits(Step::RemoveGuest));
+    let local = waits(Step::RemoveLaptop);
+    let remote = waits(Step::RemoveGuest);
     let is_behind = |step: &Step| match step {
         Step::ToLaptop(_) => local,
         Step::ToGuest(_) => remote,

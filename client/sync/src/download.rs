@@ -620,7 +620,8 @@ mod tests {
     #[test]
     fn children_of_a_failed_directory_fail_with_it() {
         let scratch = tempfile::tempdir().unwrap();
-        let (folder, state) = (scratch.path().to_owned(), scratch.path().join("state"));
+        let folder = scratch.path().to_owned();
+        let state = scratch.path().join("state");
         let store = Store::open(&state, || {}).unwrap();
         let target = crate::Target { folder, state };
         let mut engine = Engine::new(&target, Arc::new(store)).unwrap();

@@ -58,7 +58,8 @@ impl Engine {
         if let Some(why) = self.one_way.why(path, self.way(path)) {
             return Ok(why.to_owned());
         }
-        let (local, remote) = (self.local.scan().entries.get(path), self.state.guest.get(path));
+        let local = self.local.scan().entries.get(path);
+        let remote = self.state.guest.get(path);
         if remote.is_some() && guard::goes_up_only(path) {
             return Ok("merged: staged changes sync, but each side has its own file".to_owned());
         }

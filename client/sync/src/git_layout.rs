@@ -182,7 +182,8 @@ impl Layout {
         let hooks = self.hooks.generated().filter(|_| !self.dependencies.is_unsupported);
         let dependencies =
             self.dependencies.uploaded.iter().chain(hooks).map(|it| it.as_bytes().to_vec());
-        let (dependencies, upload_only) = (dependencies.collect(), self.upload_only);
+        let dependencies = dependencies.collect();
+        let upload_only = self.upload_only;
         let layout = GitLayout { worktrees, dependencies, upload_only };
         if layout == *self.current {
             return Ok(false);

@@ -88,7 +88,8 @@ impl Member {
 impl Engine {
     /// Returns the databases of the groups that these paths may belong to.
     pub(super) fn databases(&self, paths: &BTreeSet<TreePath>, local: &Scan) -> BTreeSet<TreePath> {
-        let (guest, bases) = (&self.state.guest, &self.state.bases);
+        let guest = &self.state.guest;
+        let bases = &self.state.bases;
         let mut databases: BTreeSet<TreePath> = paths.iter().filter_map(database_of).collect();
         if paths.len() > FULL_PASS_THRESHOLD {
             let all = local.entries.keys().chain(local.left.keys());
@@ -160,7 +161,8 @@ impl Engine {
         let mut found = find(FilesKind::Lookup, &paths, out, incoming)?;
         for database in &databases {
             let look = |path: TreePath| {
-                let (remote, is_open) = (found.remove(&path), open.contains(&path));
+                let remote = found.remove(&path);
+                let is_open = open.contains(&path);
                 self.member(path, remote, is_open, local, excluded)
             };
             let mut group: Vec<Member> = members(database).map(look).collect();
@@ -195,7 +197,8 @@ impl Engine {
         excluded: &BTreeSet<TreePath>,
     ) -> Member {
         let laptop = self.root.stat(&path).ok().flatten();
-        let (listed_local, listed_remote) = (local.entries.get(&path), self.state.guest.get(&path));
+        let listed_local = local.entries.get(&path);
+        let listed_remote = self.state.guest.get(&path);
         let differs = |now: &Option<Entry>, listed: Option<&Entry>| {
             listed.is_some_and(|listed| !now.as_ref().is_some_and(|now| now.survived_as(listed)))
         };

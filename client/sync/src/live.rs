@@ -275,7 +275,8 @@ async fn run_session(
         // A later request needs a fresh scan.
         engine.discard_prescan();
     }
-    let (mut retries, mut began) = (RetryState::default(), Instant::now());
+    let mut retries = RetryState::default();
+    let mut began = Instant::now();
     let mut backoff = ReconnectBackoff::up_to(BACKOFF.1);
     loop {
         // Only a refusal invalidates the ticket, which commands and ports also need to reconnect.
@@ -341,8 +342,8 @@ async fn run_session(
                 }
             }
         }
-        let (should_retry, pause) =
-            (retries.should_retry(Instant::now(), timeout), retries.next_backoff());
+        let should_retry = retries.should_retry(Instant::now(), timeout);
+        let pause = retries.next_backoff();
         tracing::debug!(error = format!("{error:#}"), ?pause, "the folder's stream broke");
         if !retry || retries.times > ATTEMPTS && !requests.is_empty() {
             fail(&target, std::mem::take(&mut requests), error, retries.outage());
@@ -463,7 +464,8 @@ fn fail(
 }
 
 async fn begin(target: &Target, progress: &Progress) -> anyhow::Result<Engine> {
-    let (target, progress) = (target.clone(), progress.clone());
+    let target = target.clone();
+    let progress = progress.clone();
     let open = move || -> Result<Engine, SyncError> {
         let waiting = || progress("waiting for another `tow` that syncs this folder".into());
         let store = Store::open(&target.state, waiting)?;
@@ -636,7 +638,8 @@ mod tests {
         FrameWriter::new(to_laptop).send_message(FrameKind::Error, &error).await.unwrap();
         let (_asks, mut request_rx) = mpsc::channel(REQUEST_QUEUE_LEN);
         let work = move |out, incoming| follow(engine, VecDeque::new(), &out, incoming).held;
-        let (reader, writer) = (FrameReader::new(reader), FrameWriter::new(writer));
+        let reader = FrameReader::new(reader);
+        let writer = FrameWriter::new(writer);
         link::with_stream(reader, writer, &mut request_rx, work).await
     }
 
@@ -660,7 +663,8 @@ mod tests {
             incoming.pause(Duration::from_secs(60)).unwrap();
             matches!(incoming.wait(None), Ok(Next::Request(_)))
         };
-        let (reader, writer) = (FrameReader::new(reader), FrameWriter::new(writer));
+        let reader = FrameReader::new(reader);
+        let writer = FrameWriter::new(writer);
         let paused = link::with_stream(reader, writer, &mut request_rx, work);
         let request_rx = tokio::time::timeout(Duration::from_secs(30), paused).await;
         assert!(request_rx.expect("the pause goes on"));

@@ -35,8 +35,10 @@ struct Amount {
 impl TransferProgress {
     /// Starts a transfer of this many files and bytes.
     pub(super) fn new(progress: &Progress, files: usize, bytes: u64) -> Self {
-        let (all, now) = (Amount { files, bytes }, Instant::now());
-        let (done, progress) = (Amount::default(), progress.clone());
+        let all = Amount { files, bytes };
+        let now = Instant::now();
+        let done = Amount::default();
+        let progress = progress.clone();
         let progress_meter =
             Self { progress, all, done, part: 0, waiting: 0, began: now, reported_at: now };
         progress_meter.report();

@@ -240,7 +240,8 @@ impl Report {
             let unlinked = self.unlinked.iter().filter(|(_, other)| *other == side);
             let paths: Vec<&TreePath> = unlinked.map(|(path, _)| path).collect();
             if !paths.is_empty() {
-                let (paths, side_name) = (named(&paths), side_name(side));
+                let paths = named(&paths);
+                let side_name = side_name(side);
                 lines.push(format!(
                     "hard link broken: {paths} (replaced {side_name}; its other names keep the old content)"
                 ));

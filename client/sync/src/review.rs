@@ -169,7 +169,8 @@ impl Review {
         ensure_private_dir(&self.target.state).map_err(failed("create", &self.target.state))?;
         // These files are replaced, never modified, so they can be linked.
         for name in [SAVED, APPLIED, BASE] {
-            let (from, to) = (source.file(name), self.file(name));
+            let from = source.file(name);
+            let to = self.file(name);
             if from.exists() && !to.exists() {
                 let linked = fs::hard_link(&from, &to).or_else(|_| fs::copy(&from, &to).map(drop));
                 linked.map_err(failed("write", &to))?;

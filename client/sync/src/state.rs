@@ -208,7 +208,8 @@ impl Store {
     ) -> Result<(), SyncError> {
         let saved = paths.into_iter().filter(|path| state.bases.is_saved(path));
         let paths: Vec<TreePath> = saved.cloned().collect();
-        let (now, noted) = (&state.head, &mut state.saved.head);
+        let now = &state.head;
+        let noted = &mut state.saved.head;
         if now.committed != noted.committed {
             noted.committed.clone_from(&now.committed);
         } else if paths.is_empty() {

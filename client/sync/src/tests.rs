@@ -275,7 +275,8 @@ async fn huge_sparse_files_transfer_only_their_data() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn many_files_round_trip() {
-    let (pair, files) = (Pair::new(), support::sized(3000, 10_000));
+    let pair = Pair::new();
+    let files = support::sized(3000, 10_000);
     for number in 0..files {
         write(
             &pair.laptop().join(format!("d{}/f{number}", number % 100)),

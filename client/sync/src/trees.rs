@@ -50,7 +50,9 @@ impl Trees {
             if excluded.contains(&path) {
                 continue;
             }
-            let (base, local, remote) = (bases.get(&path), laptop.get(&path), guest.get(&path));
+            let base = bases.get(&path);
+            let local = laptop.get(&path);
+            let remote = guest.get(&path);
             if let Some(base) = base.map(Base::laptop) {
                 let content = base.content().map_or(Content::Base, Content::Known);
                 trees.bases.insert(path.clone(), node(&base, content));

@@ -146,7 +146,8 @@ impl Engine {
         let mut puts = Vec::new();
         let mut groups: BTreeMap<TreePath, Vec<Job>> = BTreeMap::new();
         for (path, step) in steps {
-            let (now, remote) = (local.entries.get(path), self.state.guest.get(path));
+            let now = local.entries.get(path);
+            let remote = self.state.guest.get(path);
             let kind = match (step, now) {
                 (Step::RemoveGuest, _) => JobKind::Remove,
                 (Step::Conflict, _) if !self.is_conflict_saved(path) => continue,

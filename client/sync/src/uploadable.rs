@@ -27,7 +27,8 @@ impl Uploadable {
         let target = Target::new(folder, &[0])?;
         let unread = || SyncError::local("list the folder");
         let root = Root::open_canonical(folder).map_err(unread())?;
-        let (mut listing, mut layout) = (Listing::default(), Layout::new(&target));
+        let mut listing = Listing::default();
+        let mut layout = Layout::new(&target);
         listing.set_restrictions(rules);
         let mut withheld = Withheld::new(target.shared_state());
         let listed = withheld.with_scan(&root, || layout.refresh(&root, &mut listing, &|_| false));

@@ -176,7 +176,8 @@ fn down_without_a_cluster_is_not_an_error() {
 fn oversized_and_junk_files_are_refused_in_a_few_lines() {
     let home = Home::new();
     let folder = home.folder("project");
-    let (project, env_file) = (folder.join("towline.toml"), folder.join("variables"));
+    let project = folder.join("towline.toml");
+    let env_file = folder.join("variables");
     let config = home.folder("XDG_CONFIG_HOME/towline").join("config.toml");
     // If a file is accepted, the unknown context ends the command.
     let run = ["--context", "none", "run", "--env-file", "variables", "--", "true"];

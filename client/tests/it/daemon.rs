@@ -37,7 +37,8 @@ struct Setup {
 async fn setup() -> Setup {
     let cluster = Cluster::new();
     let dir = tempfile::tempdir().unwrap();
-    let (mut control_plane, mut node) = (JoinSet::new(), JoinSet::new());
+    let mut control_plane = JoinSet::new();
+    let mut node = JoinSet::new();
     let endpoint = cluster.control_plane(&mut control_plane).await;
     cluster.node(&mut node);
     let config = cluster.context(dir.path(), &endpoint, DAY);

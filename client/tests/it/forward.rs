@@ -56,7 +56,8 @@ impl Dialer for Links {
             serve(&table, open, FrameReader::new(read), FrameWriter::new(write)).await;
         });
         let (read, write) = tokio::io::split(near);
-        let (reader, writer) = (FrameReader::new(read), FrameWriter::new(write));
+        let reader = FrameReader::new(read);
+        let writer = FrameWriter::new(write);
         Ok(Stream { reader, writer, held: None })
     }
 }
@@ -65,7 +66,8 @@ impl Dialer for Links {
 /// their buffered data.
 async fn relay(a: DuplexStream, b: DuplexStream, cut_after: u64) {
     async fn copy(mut from: ReadHalf<DuplexStream>, mut to: WriteHalf<DuplexStream>, max: u64) {
-        let (mut buffer, mut left) = (vec![0; 4096], max);
+        let mut buffer = vec![0; 4096];
+        let mut left = max;
         while left > 0 {
             let Ok(len) = from.read(&mut buffer).await else { return };
             if len == 0 {
@@ -79,7 +81,8 @@ async fn relay(a: DuplexStream, b: DuplexStream, cut_after: u64) {
             left -= now as u64;
         }
     }
-    let ((a_read, a_write), (b_read, b_write)) = (tokio::io::split(a), tokio::io::split(b));
+    let (a_read, a_write) = tokio::io::split(a);
+    let (b_read, b_write) = tokio::io::split(b);
     tokio::select! {
         () = copy(a_read, b_write, cut_after) => {}
         () = copy(b_read, a_write, cut_after) => {}
@@ -126,7 +129,8 @@ async fn ended(forwarding: tokio::task::JoinHandle<Ended>) -> Ended {
 #[tokio::test]
 async fn data_arrives_intact_over_links_that_break_repeatedly() {
     let (listener, port) = server().await;
-    let (up, down) = (pattern(3_000_000, 1), pattern(2_000_000, 2));
+    let up = pattern(3_000_000, 1);
+    let down = pattern(2_000_000, 2);
     // Some links break before their first response is complete.
     let links = Arc::new(Links::new(|number| match number % 3 {
         0 => 100_000 + number * 7919,
@@ -134,7 +138,8 @@ async fn data_arrives_intact_over_links_that_break_repeatedly() {
         _ => 250_001,
     }));
     let (mut ours, forwarding) = open(&links, port).await;
-    let (wanted, answer) = (up.clone(), down.clone());
+    let wanted = up.clone();
+    let answer = down.clone();
     let serving = tokio::spawn(async move {
         let (stream, _) = listener.accept().await.unwrap();
         let (mut read, mut write) = stream.into_split();
@@ -277,12 +282,14 @@ async fn bytes_after_the_open_do_not_wait_for_its_response() {
                 FrameWriter::new(write).send(&error).await.unwrap();
             });
             let (read, write) = tokio::io::split(near);
-            let (reader, writer) = (FrameReader::new(read), FrameWriter::new(write));
+            let reader = FrameReader::new(read);
+            let writer = FrameWriter::new(write);
             Ok(Stream { reader, writer, held: None })
         }
     }
     let (ours, accepted) = local().await;
-    let (late, memory) = (Late(tokio::sync::Mutex::new(ours)), MemoryBudget::new(1 << 20));
+    let late = Late(tokio::sync::Mutex::new(ours));
+    let memory = MemoryBudget::new(1 << 20);
     let target = Target::Port(80);
     let forwarding = tcp::forward(&late, [1; 16], &target, accepted, &memory);
     let ended = tokio::time::timeout(TIMEOUT, forwarding).await.expect("an answer in time");
@@ -312,7 +319,8 @@ async fn a_hostile_guest_is_disconnected_and_buffering_is_bounded() {
                 std::future::pending::<()>().await;
             });
             let (read, write) = tokio::io::split(near);
-            let (reader, writer) = (FrameReader::new(read), FrameWriter::new(write));
+            let reader = FrameReader::new(read);
+            let writer = FrameWriter::new(write);
             Ok(Stream { reader, writer, held: None })
         }
     }
@@ -332,7 +340,8 @@ async fn a_hostile_guest_is_disconnected_and_buffering_is_bounded() {
     for script in scripts {
         // The application reads nothing, so no data is drained.
         let (_ours, accepted) = local().await;
-        let (hostile, memory) = (Hostile(script.clone()), MemoryBudget::new(1 << 20));
+        let hostile = Hostile(script.clone());
+        let memory = MemoryBudget::new(1 << 20);
         let target = Target::Port(80);
         let forwarding = tcp::forward(&hostile, [1; 16], &target, accepted, &memory);
         let bounded = tokio::time::timeout(Duration::from_secs(3), forwarding).await;

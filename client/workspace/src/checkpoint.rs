@@ -48,7 +48,8 @@ pub async fn select(
         Some(name) => Some(sandbox::find(cluster, name).await?),
         None => cluster.sandbox_by_id(&checkpoint.sandbox_id).await?,
     };
-    let (name, own) = (checkpoints::name(&checkpoint), checkpoints::sandbox_name(&checkpoint));
+    let name = checkpoints::name(&checkpoint);
+    let own = checkpoints::sandbox_name(&checkpoint);
     let text = match found {
         Some(found) if found.id == checkpoint.sandbox_id => return Ok((checkpoint, found)),
         Some(_) => format!("checkpoint {name} belongs to another sandbox, {own}"),

@@ -334,7 +334,8 @@ pub(crate) fn check_env(env: &[Vec<u8>]) -> Result<(), Refusal> {
 
 /// Validates an idle timeout.
 pub(crate) fn check_idle(seconds: u64) -> Result<(), Refusal> {
-    let (least, most) = (IDLE_MIN.as_secs(), IDLE_MAX.as_secs());
+    let least = IDLE_MIN.as_secs();
+    let most = IDLE_MAX.as_secs();
     if seconds == 0 || (least..=most).contains(&seconds) {
         return Ok(());
     }

@@ -51,7 +51,8 @@ pub(crate) struct Auditor {
 
 /// Returns an event that the control plane has caused itself.
 pub(crate) fn system_event(action: &str, target: &str) -> AuditEvent {
-    let (action, target) = (action.to_owned(), target.to_owned());
+    let action = action.to_owned();
+    let target = target.to_owned();
     AuditEvent { role: describe::SYSTEM.to_owned(), action, target, ..AuditEvent::default() }
 }
 
@@ -127,7 +128,8 @@ impl ControlPlane {
         waiters: &[Waiter],
         commands: &[Command],
     ) -> Vec<v1::AuditNote> {
-        let (audits, mut notes) = (self.audits(), Vec::new());
+        let audits = self.audits();
+        let mut notes = Vec::new();
         for ((waiter, command), position) in waiters.iter().zip(commands).zip(0..) {
             let event = match waiter {
                 Waiter::Request(id) => self.auditor.attach(*id),

@@ -494,7 +494,8 @@ impl ControlPlane {
     /// Chooses a node for a sandbox, taking proposed reservations into account.
     pub(crate) fn find_placement(&mut self, want: &Requirements) -> Option<Placement> {
         self.note_changed_nodes();
-        let (nodes, in_flight) = (&self.state.nodes, self.proposals.reserved());
+        let nodes = &self.state.nodes;
+        let in_flight = self.proposals.reserved();
         let view = View { nodes, in_flight, demand: &self.demand };
         let found = self.ranking.find(view, want);
         debug_assert_eq!(found, place(view, want).ok(), "the ranking is outdated");
@@ -557,7 +558,8 @@ impl ControlPlane {
         }
         let mut waiters = Vec::new();
         let mut commands = Vec::new();
-        let (mut bytes, floor) = (0, self.cluster_version());
+        let mut bytes = 0;
+        let floor = self.cluster_version();
         for (waiter, command) in std::mem::take(&mut self.pending) {
             if command::version_of(&command) > floor && !self.is_audit_record(&command) {
                 let version_skew = self.version_skew();

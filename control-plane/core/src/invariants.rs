@@ -234,7 +234,8 @@ fn policies_are_consistent(state: &State) -> Result<(), Violation> {
     if references != state.sandboxes.references {
         return Err(Violation("the index of policies and secrets is outdated".to_owned()));
     }
-    let (documents, secrets) = (&state.policies.documents, &state.policies.secrets);
+    let documents = &state.policies.documents;
+    let secrets = &state.policies.secrets;
     let owners = documents.values().map(|it| &it.project).filter(|it| !it.is_empty());
     let mut owners = owners.chain(secrets.values().map(|it| &it.project));
     if let Some(project) = owners.find(|it| !state.projects.by_name.contains_key(*it)) {

@@ -86,7 +86,8 @@ impl ControlPlane {
             ..Metrics::default()
         };
         let state = self.state();
-        let (nodes, sandboxes) = (state.nodes.by_id.clone(), state.sandboxes.by_id.clone());
+        let nodes = state.nodes.by_id.clone();
+        let sandboxes = state.sandboxes.by_id.clone();
         MetricsSnapshot { metrics, nodes, sandboxes, checkpoints: state.checkpoints.by_id.clone() }
     }
 }
@@ -109,7 +110,8 @@ impl MetricsSnapshot {
             if node.state() == v1::NodeState::Ready {
                 metrics.node_versions.insert(node.version.clone());
             }
-            let (offered, reserved) = (limits_of(node), reserved_of(node));
+            let offered = limits_of(node);
+            let reserved = reserved_of(node);
             metrics.gpus_offered_milli += offered.gpus.total();
             metrics.gpus_reserved_milli += reserved.gpus.total();
             // GPU indexes are per node, so they cannot be summed across nodes.

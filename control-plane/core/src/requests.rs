@@ -148,7 +148,8 @@ impl ControlPlane {
             }
             Request::CordonNode(cordon) => {
                 let key = idempotency_for(&caller, &cordon.idempotency_key, &cordon)?;
-                let (name, cordoned) = (cordon.name, cordon.cordoned);
+                let name = cordon.name;
+                let cordoned = cordon.cordoned;
                 let command = v1::CordonNodeCommand { name, cordoned };
                 self.queue_proposal(id, Some(key), What::CordonNode(command));
                 Ok(())

@@ -109,7 +109,8 @@ impl Gateway {
 
     /// Returns a new client with a certificate and its key.
     pub(crate) fn client_with(&self, certificate: &str, key: &str) -> Result<Client, ApiError> {
-        let (ca, members) = (self.backend.ca().clone(), self.backend.members());
+        let ca = self.backend.ca().clone();
+        let members = self.backend.members();
         let session = Session::in_memory(certificate, key, ca, members);
         Ok(Client::from_session(Arc::new(session.map_err(ApiError::internal)?)))
     }
@@ -128,7 +129,8 @@ impl Gateway {
             let oldest = clients.values().map(|cached| cached.created).min();
             clients.retain(|_, cached| Some(cached.created) != oldest);
         }
-        let (created, key_generation) = (Instant::now(), self.backend.ca().generation());
+        let created = Instant::now();
+        let key_generation = self.backend.ca().generation();
         clients.insert(digest, Cached { client, credential, created, key_generation });
     }
 

@@ -95,7 +95,8 @@ async fn admit(site: &Site, request: Request) -> Result<Request, ApiError> {
 
 /// Turns the plain-text rejections of axum's router and extractors into JSON errors.
 async fn explain(response: Response) -> Response {
-    let (status, kind) = (response.status(), response.headers().get(header::CONTENT_TYPE));
+    let status = response.status();
+    let kind = response.headers().get(header::CONTENT_TYPE);
     if !status.is_client_error() || kind.is_some_and(|it| !it.as_bytes().starts_with(b"text/plain"))
     {
         return response;

@@ -110,7 +110,8 @@ impl SignOn {
         if let Some(error) = query.error {
             return Err(SignOnError::Denied(human::excerpt(&error)));
         }
-        let (config, backend) = (self.provider.config(), &self.gateway.backend);
+        let config = self.provider.config();
+        let backend = &self.gateway.backend;
         let claims = Box::pin(self.provider.claims(&self.callback_url(), flow, query.code)).await?;
         let user = claims::user(config, &claims)?;
         let group = claims::group(config, &claims, &user)?;

@@ -96,7 +96,8 @@ impl Server {
             }
             match self.listener.accept().await {
                 Ok((tcp, _)) => {
-                    let (tls, router) = (self.tls.as_mut().map(Tls::acceptor), router.clone());
+                    let tls = self.tls.as_mut().map(Tls::acceptor);
+                    let router = router.clone();
                     connections.spawn(async move {
                         if let Err(error) = connect(tcp, tls, router).await {
                             tracing::debug!(%error, "HTTP connection failed");

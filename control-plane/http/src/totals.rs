@@ -136,7 +136,8 @@ impl Overview {
             if node.declared_lost {
                 continue;
             }
-            let (mut present, mut reserved) = (0, 0);
+            let mut present = 0;
+            let mut reserved = 0;
             for gpu in node.gpus.iter().filter(|gpu| !gpu.gone) {
                 let model = models.entry(gpu.model.as_str()).or_default();
                 model.devices += 1;

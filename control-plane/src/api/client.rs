@@ -63,7 +63,8 @@ impl ControlPlane for Service {
         &self,
         request: Request<v1::CreateTokenRequest>,
     ) -> Reply<v1::CreateTokenResponse> {
-        let (caller, request) = (self.caller(&request)?, request.into_inner());
+        let caller = self.caller(&request)?;
+        let request = request.into_inner();
         let ask = |id, secret_sha256| CoreRequest::CreateToken { request, id, secret_sha256 };
         self.new_token(caller, ask).await.map(Response::new)
     }
@@ -72,7 +73,8 @@ impl ControlPlane for Service {
         &self,
         request: Request<v1::CreateScopedTokenRequest>,
     ) -> Reply<v1::CreateScopedTokenResponse> {
-        let (caller, request) = (self.caller(&request)?, request.into_inner());
+        let caller = self.caller(&request)?;
+        let request = request.into_inner();
         let ask = |id, secret_sha256| CoreRequest::CreateScopedToken { request, id, secret_sha256 };
         let v1::CreateTokenResponse { token, token_id } = self.new_token(caller, ask).await?;
         Ok(Response::new(v1::CreateScopedTokenResponse { token, token_id }))

@@ -105,7 +105,8 @@ where
     }
 
     fn call(&mut self, request: R) -> Self::Future {
-        let (response, rotation) = (self.0.call(request), Arc::clone(&self.1));
+        let response = self.0.call(request);
+        let rotation = Arc::clone(&self.1);
         Box::pin(async move {
             let mut response = response.await?;
             let generation = rotation.current().ring.generation;

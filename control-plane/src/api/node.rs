@@ -64,7 +64,8 @@ impl NodeUplink for Service {
         let node = register(&peer, &mut reports).await?;
         let permit = self.registrations.0.acquire().await;
         revoked::check(&self.core, &peer)?;
-        let (name, rotation) = (node.name.clone(), Arc::clone(&self.rotation));
+        let name = node.name.clone();
+        let rotation = Arc::clone(&self.rotation);
         let confirmation = Confirmation { name, rotation };
         let sealer = self.keys.sealer().map_err(internal)?;
         let (id, mut directives) = self.core.open_session(node).await?;
@@ -127,7 +128,8 @@ struct SessionGuard {
 impl Drop for SessionGuard {
     fn drop(&mut self) {
         self.reader.abort();
-        let (core, id) = (self.core.clone(), self.id);
+        let core = self.core.clone();
+        let id = self.id;
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move { core.report(Input::CloseSession(id)).await });
         }

@@ -109,7 +109,8 @@ impl Service {
         let Ok(former) = tls::verify_expired(pem, &request.csr_pem, ca) else { return Ok(false) };
         let identity = former.identity;
         let is_same_node = identity.role() == LinkRole::Node && identity.name() == request.name;
-        let (identity, not_before) = (Some(identity), Some(former.not_before));
+        let identity = Some(identity);
+        let not_before = Some(former.not_before);
         // A revoked key may be compromised, so it gets no new certificate.
         revoked::check(&self.core, &Peer { identity, not_before, ..Peer::default() })?;
         Ok(is_same_node)
@@ -136,7 +137,8 @@ impl Service {
         if former.identity.role() == LinkRole::Node {
             self.check_node_can_rejoin(former.identity.name()).await?;
         }
-        let (identity, not_before) = (Some(former.identity), Some(former.not_before));
+        let identity = Some(former.identity);
+        let not_before = Some(former.not_before);
         let peer = Peer { identity, not_before, ..Peer::default() };
         self.renew(&peer, &v1::RenewCertificateRequest { csr_pem: request.csr_pem }).await
     }

@@ -18,7 +18,9 @@ fn generate(sealer: &Sealer, project: &str) -> Result<v1::SigningKey, Status> {
     let failed = |error: towline_attest::KeyError| Status::internal(error.to_string());
     let value = SigningKey::generate().map_err(failed)?;
     let public = SigningKey::from_pkcs8(&value).map_err(failed)?.public_key();
-    let (project, id, public_der) = (project.to_owned(), public.id(), public.to_der());
+    let project = project.to_owned();
+    let id = public.id();
+    let public_der = public.to_der();
     let key = v1::SigningKey { project, id, public_der, ..Default::default() };
     let mut secret = v1::SecretSpec { value, ..Default::default() };
     sealer

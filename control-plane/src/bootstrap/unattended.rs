@@ -131,7 +131,8 @@ async fn ask(peer: &str, secret: &JoinToken) -> (String, Seen) {
 
 /// Returns a listener with a throwaway certificate.
 fn untrusted(listener: TcpListener) -> Result<Listener> {
-    let (now, key) = (SystemTime::now(), LeafKey::generate()?);
+    let now = SystemTime::now();
+    let key = LeafKey::generate()?;
     let authority = CertificateAuthority::create(NO_CLUSTER, now)?;
     let identity = Identity::new(NO_CLUSTER, Role::Member, "empty")?;
     let certificate = authority.issue(&key.csr_pem()?, &identity, now, CA_LIFE)?;

@@ -50,7 +50,8 @@ impl Snapshots {
         if self.busy.load(Ordering::Relaxed) && self.term >= message.term {
             return;
         }
-        let (to, busy) = (message.to, Arc::new(AtomicBool::new(true)));
+        let to = message.to;
+        let busy = Arc::new(AtomicBool::new(true));
         self.term = message.term;
         self.busy = Arc::clone(&busy);
         self.tasks = JoinSet::new(); // Aborts the previous transfer.
@@ -89,8 +90,10 @@ impl Snapshot {
     ) -> Self {
         let record = message.snapshot.get_or_insert_default();
         let state = Bytes::from(std::mem::take(&mut record.state));
-        let (index, term) = (record.index, record.term);
-        let (length, crc32c) = (state.len() as u64, crc32c::crc32c(&state));
+        let index = record.index;
+        let term = record.term;
+        let length = state.len() as u64;
+        let crc32c = crc32c::crc32c(&state);
         let label = SnapshotLabel { index, term, length, crc32c };
         Self { message, state, label, addresses, tls }
     }

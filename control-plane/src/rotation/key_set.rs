@@ -44,7 +44,8 @@ impl KeySet {
     pub(crate) fn open(ring: v1::KeyRing, keys: &Keys) -> Result<Self> {
         let damaged = || anyhow!("the key ring is damaged, or `token.key` is of another cluster");
         let (nonce, sealed) = ring.sealed.split_first_chunk::<NONCE_LEN>().ok_or_else(damaged)?;
-        let (nonce, mut buffer) = (Nonce::assume_unique_for_key(*nonce), sealed.to_vec());
+        let nonce = Nonce::assume_unique_for_key(*nonce);
+        let mut buffer = sealed.to_vec();
         let plain = keys.ring_key()?.open_in_place(nonce, associated(&ring), &mut buffer);
         let plain = v1::RingKeys::decode(&*plain.map_err(|_| damaged())?)?;
         let (old, new) = match plain.keys.as_slice() {
@@ -67,9 +68,11 @@ impl KeySet {
             KeyPhase::Rotated | KeyPhase::Retiring => self.all().map(Signers::export).collect(),
             KeyPhase::Stable => vec![self.new.export()],
         };
-        let (generation, phase) = (self.ring.generation + 1, phase.into());
+        let generation = self.ring.generation + 1;
+        let phase = phase.into();
         let ring = v1::KeyRing { generation, phase, since_ms: unix_ms(), sealed: Vec::new() };
-        let (nonce, mut buffer) = (random()?, v1::RingKeys { keys: kept }.encode_to_vec());
+        let nonce = random()?;
+        let mut buffer = v1::RingKeys { keys: kept }.encode_to_vec();
         let unique = Nonce::assume_unique_for_key(nonce);
         let sealed =
             keys.ring_key()?.seal_in_place_append_tag(unique, associated(&ring), &mut buffer);

@@ -60,7 +60,8 @@ mod tests {
         use KeyPhase::{Retiring, Rotated, Stable, Staged};
         let status = |phase: KeyPhase| KeyStatus { phase: phase.into(), ..Default::default() };
         let request = |retire, force| RotateKeysRequest { retire, force };
-        let (rotate, retire) = (request(false, false), request(true, false));
+        let rotate = request(false, false);
+        let retire = request(true, false);
         let day_ms = LEAF_LIFE.as_secs() * 1000;
         for (from, request, now_ms, expected) in [
             (Stable, rotate, 0, Ok(Some(Staged))),

@@ -77,7 +77,9 @@ async fn nodes_receive_revocations() {
     let server = Server::start().await;
     let mut admin = server.client().await;
     let revoke = |name: &str| {
-        let (idempotency_key, role, name) = (key(), TokenRole::User.into(), name.to_owned());
+        let idempotency_key = key();
+        let role = TokenRole::User.into();
+        let name = name.to_owned();
         v1::RevokeAccessRequest { idempotency_key, role, name, force: true }
     };
     admin.revoke_access(revoke("ada")).await.unwrap();
@@ -93,8 +95,11 @@ async fn removed_node_gets_rejoin_instructions() {
     let authority = CertificateAuthority::load(&server.data().join("ca")).unwrap();
     let ca = authority.certificate();
     let identity = Identity::new(ca.cluster(), Role::Node, "gone").unwrap();
-    let (own, day) = (LeafKey::generate().unwrap(), Duration::from_secs(24 * 3600));
-    let (csr, pem, past) = (own.csr_pem().unwrap(), own.to_pem(), SystemTime::now() - 3 * day);
+    let own = LeafKey::generate().unwrap();
+    let day = Duration::from_secs(24 * 3600);
+    let csr = own.csr_pem().unwrap();
+    let pem = own.to_pem();
+    let past = SystemTime::now() - 3 * day;
     let former = authority.issue(&csr, &identity, past, day).unwrap();
     let refused = enroll::renew_expired(&server.endpoint(), ca, &pem, &former).await.unwrap_err();
     let text = refused.to_string();

@@ -11,7 +11,8 @@ use crate::nodes::Session;
 
 fn put(value: &str) -> v1::PutResourceRequest {
     let kind = v1::ResourceKind::Secret.into();
-    let (hosts, value) = (vec!["api.example".into()], value.into());
+    let hosts = vec!["api.example".into()];
+    let value = value.into();
     let secret = Kind::Secret(v1::SecretSpec { hosts, value, ..Default::default() });
     v1::PutResourceRequest {
         idempotency_key: key(),
@@ -72,7 +73,8 @@ async fn a_value_reaches_only_the_node_and_survives_a_key_rotation_a_restart_and
     assert_eq!(next_value(&mut Session::open(&server).await).await, "horse-two");
 
     // A backup without keys cannot be opened until they are added.
-    let (data, backup) = (server.data(), server.dir.path().join("backup"));
+    let data = server.data();
+    let backup = server.dir.path().join("backup");
     let succeeds = |server: &Server, args: &[&str]| {
         server.command().args(args).output().unwrap().status.success()
     };

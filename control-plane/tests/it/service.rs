@@ -132,7 +132,8 @@ async fn gangs_quotas_and_offers() {
     assert_eq!(list(&mut client).await.len(), 2);
 
     let quota = Some(v1::Amounts { sandboxes: Some(2), ..Default::default() });
-    let (idempotency_key, project) = (create("").idempotency_key, "default".to_owned());
+    let idempotency_key = create("").idempotency_key;
+    let project = "default".to_owned();
     let request = v1::SetQuotaRequest { idempotency_key, project, quota };
     client.set_quota(request).await.unwrap();
     let refused = client.create_sandbox(create("x")).await.unwrap_err();
@@ -260,7 +261,8 @@ async fn revoked_user_is_refused_until_enrolled_again() {
     let all = v1::WatchRequest { after_revision: 0 };
     let mut watched = client.watch(all).await.unwrap().into_inner();
 
-    let (role, name) = (TokenRole::User.into(), "ada".to_owned());
+    let role = TokenRole::User.into();
+    let name = "ada".to_owned();
     let request = v1::RevokeAccessRequest { idempotency_key: key(), role, name, force: false };
     admin.revoke_access(request).await.unwrap();
     let list_all = v1::ListSandboxesRequest::default();
@@ -296,8 +298,10 @@ async fn expired_certificate_is_renewable_for_a_month() {
     let authority = CertificateAuthority::load(&server.data().join("ca")).unwrap();
     let ca = authority.certificate();
     let ada = Identity::new(ca.cluster(), Role::User, "ada").unwrap();
-    let (key_of_ada, day) = (LeafKey::generate().unwrap(), Duration::from_secs(24 * 3600));
-    let (csr, pem) = (key_of_ada.csr_pem().unwrap(), key_of_ada.to_pem());
+    let key_of_ada = LeafKey::generate().unwrap();
+    let day = Duration::from_secs(24 * 3600);
+    let csr = key_of_ada.csr_pem().unwrap();
+    let pem = key_of_ada.to_pem();
     let over_for =
         |days: u32| authority.issue(&csr, &ada, SystemTime::now() - (days + 1) * day, day).unwrap();
     let endpoint = server.endpoint();
@@ -309,7 +313,8 @@ async fn expired_certificate_is_renewable_for_a_month() {
     enroll::renew_expired(&endpoint, ca, &other, &over_for(3)).await.expect_err("another's key");
     let refused = enroll::renew_expired(&endpoint, ca, &pem, &over_for(40)).await.unwrap_err();
     assert!(refused.to_string().contains("join again with a token"), "{refused}");
-    let (role, name) = (TokenRole::User.into(), "ada".to_owned());
+    let role = TokenRole::User.into();
+    let name = "ada".to_owned();
     let revoke = v1::RevokeAccessRequest { idempotency_key: key(), role, name, force: true };
     admin.revoke_access(revoke).await.unwrap();
     enroll::renew_expired(&endpoint, ca, &pem, &over_for(3))
@@ -337,7 +342,8 @@ async fn node_with_expired_certificate_rejoins_by_its_key() {
 
     let ca = CertificateAuthority::load(&server.data().join("ca")).unwrap();
     let identity = Identity::new(ca.certificate().cluster(), Role::Node, "node-1").unwrap();
-    let (own, hour) = (LeafKey::generate().unwrap(), Duration::from_secs(3600));
+    let own = LeafKey::generate().unwrap();
+    let hour = Duration::from_secs(3600);
     let past = SystemTime::now() - 48 * hour;
     let former = ca.issue(&own.csr_pem().unwrap(), &identity, past, hour).unwrap();
     let back = enroll::enroll_with(&server.endpoint(), &token, "node-1", &own, &former).await;

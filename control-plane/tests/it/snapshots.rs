@@ -88,13 +88,15 @@ async fn a_snapshot_arrives_over_connections_that_break() {
     let token_file = second.dir.path().join("token");
     std::fs::write(&token_file, token).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (way, member) = (listener.local_addr().unwrap(), first.endpoint());
+    let way = listener.local_addr().unwrap();
+    let member = first.endpoint();
     let more = format!(
         "join = [{member:?}]\ntoken_file = {token_file:?}\nadvertise = \"{way}\"\n\
          stays_learner = true"
     );
     second.configure("127.0.0.1:0", &more);
-    let (broken, mut ways) = (Arc::new(AtomicUsize::new(0)), JoinSet::new());
+    let broken = Arc::new(AtomicUsize::new(0));
+    let mut ways = JoinSet::new();
     ways.spawn(breaking_proxy(listener, second.data().join("endpoint"), Arc::clone(&broken)));
     second.spawn();
 

@@ -41,7 +41,8 @@ fn addresses(size: usize) -> Vec<String> {
 
 fn configure(index: usize, size: usize) -> Server {
     let server = Server::named(&format!("m{index}"));
-    let (members, metrics) = (addresses(size), address(index, 7421));
+    let members = addresses(size);
+    let metrics = address(index, 7421);
     let mut more = format!("initial_members = {members:?}\nmetrics_listen = {metrics:?}\n");
     for role in ROLES {
         let path = server.dir.path().join(role);
@@ -104,7 +105,8 @@ async fn until_voters(servers: &[Server]) -> Vec<u64> {
 }
 
 async fn enroll(size: usize, word: &str, name: &str) -> Result<Enrolled, EnrollError> {
-    let (members, token) = (addresses(size), secret(word).parse().unwrap());
+    let members = addresses(size);
+    let token = secret(word).parse().unwrap();
     Ok(Box::pin(enroll::enroll_at_leader(&members, &token, name)).await?.1)
 }
 
@@ -158,7 +160,8 @@ async fn members_found_one_cluster_and_keep_it_when_disks_are_lost() {
     let after = enroll(3, "operator", "ada").await.unwrap();
     assert_eq!((after.identity.cluster(), after.ca.generation()), (cluster, 6));
     for (enrolled, is_trusted) in [(&before, false), (&after, true)] {
-        let (store, trust) = (enrolled.store().unwrap(), Trust::Ca(after.ca.clone()));
+        let store = enrolled.store().unwrap();
+        let trust = Trust::Ca(after.ca.clone());
         let tls = client_config(Some(&store), trust, Role::Member, &[ALPN_H2]).unwrap();
         let channel = grpc::connect_lazy(&address(0, 7420), tls).unwrap();
         assert_eq!(enroll::renew(channel, &enrolled.key_pem).await.is_ok(), is_trusted);
@@ -207,7 +210,8 @@ async fn each_secret_grants_its_role_until_it_is_removed() {
     std::fs::write(&node_file, secret("next")).unwrap();
     assert!(is_refused("node").await && !is_refused("next").await);
 
-    let (idempotency_key, role) = (crate::common::key(), v1::TokenRole::Node.into());
+    let idempotency_key = crate::common::key();
+    let role = v1::TokenRole::Node.into();
     let revoke =
         v1::RevokeAccessRequest { idempotency_key, role, name: "somebody".into(), force: true };
     server.client().await.revoke_access(revoke).await.unwrap();

@@ -57,8 +57,9 @@ struct Signature {
 impl Bundle {
     /// Encodes a statement and its signature as a bundle.
     pub fn encode(statement: &[u8], signature: &[u8], key: &PublicKey) -> Vec<u8> {
-        let (payload, sig, hint) =
-            (STANDARD.encode(statement), STANDARD.encode(signature), key.hint());
+        let payload = STANDARD.encode(statement);
+        let sig = STANDARD.encode(signature);
+        let hint = key.hint();
         // Base64 needs no escaping in JSON.
         let material = format!(r#"{{"publicKey":{{"hint":"{hint}"}}}}"#);
         let envelope = format!(

@@ -154,7 +154,8 @@ mod tests {
 
     #[test]
     fn keys_survive_pem_with_any_line_ending_and_indentation() {
-        let (first, second) = (key(), key());
+        let first = key();
+        let second = key();
         let text = format!("# old\n{}{}", first.to_pem(), second.to_pem()).replace('\n', "\r\n  ");
         assert_eq!(PublicKey::from_pem(&text).as_ref(), Ok(&first));
         assert_eq!(PublicKey::all_from_pem(&text), Ok(vec![first, second]));

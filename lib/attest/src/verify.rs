@@ -71,7 +71,8 @@ mod tests {
 
     #[test]
     fn a_bundle_is_valid_only_for_its_image_and_a_current_key() {
-        let ((bytes, key), (_, other)) = (signed(), signed());
+        let (bytes, key) = signed();
+        let (_, other) = signed();
         let bundle = Bundle::parse(&bytes).unwrap();
         assert_eq!(bundle.predicate_type(), predicate::SPDX);
         assert_eq!(bundle.predicate(), json!({ "a": 1 }));

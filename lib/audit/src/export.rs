@@ -156,7 +156,9 @@ fn parse_entry(line: &[u8]) -> Option<AuditEntry> {
         refusal: parsed.refusal.unwrap_or_default(),
         count: parsed.count,
     });
-    let (sequence, time_ms, hash) = (parsed.sequence, parsed.time_ms, from_hex(&parsed.hash)?);
+    let sequence = parsed.sequence;
+    let time_ms = parsed.time_ms;
+    let hash = from_hex(&parsed.hash)?;
     let entry = AuditEntry { sequence, time_ms, event, hash };
     (entry_line(&entry).as_bytes() == line).then_some(entry)
 }

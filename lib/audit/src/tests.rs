@@ -72,7 +72,8 @@ fn every_changed_or_deleted_byte_is_found() {
     let intact = export(&chain("ada"), 3, 5).join("\n").into_bytes();
     verify(&intact).unwrap();
     for at in 0..intact.len() {
-        let (mut changed, mut shorter) = (intact.clone(), intact.clone());
+        let mut changed = intact.clone();
+        let mut shorter = intact.clone();
         changed[at] ^= 1;
         shorter.remove(at);
         assert!(verify(changed).is_err() && verify(shorter).is_err(), "byte {at}");
@@ -84,7 +85,8 @@ fn every_changed_or_deleted_byte_is_found() {
 fn deleted_and_repeated_entries_are_named() {
     let intact = export(&chain("ada"), 0, 5);
     for sequence in 1..=5 {
-        let (mut deleted, mut repeated) = (intact.clone(), intact.clone());
+        let mut deleted = intact.clone();
+        let mut repeated = intact.clone();
         repeated.insert(sequence, deleted.remove(sequence));
         assert_eq!(flaw(&deleted), Flaw::Missing(sequence as u64, sequence as u64));
         assert_eq!(flaw(&repeated), Flaw::Unexpected(sequence as u64));

@@ -101,7 +101,8 @@ impl Verified {
 
     /// Checks that a range which starts no earlier continues this one, or overlaps and agrees with it.
     pub fn check_continued_by(&self, later: &Self) -> Result<(), Flaw> {
-        let (last, next) = (self.checkpoint().last_sequence, later.checkpoint().first_sequence);
+        let last = self.checkpoint().last_sequence;
+        let next = later.checkpoint().first_sequence;
         if next - 1 > last {
             return Err(Flaw::Missing(last + 1, next - 1));
         }

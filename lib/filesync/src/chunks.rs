@@ -184,7 +184,8 @@ impl Offers {
         let Chunked { frame, chunks, .. } =
             oldest.ok_or(WireError::Chunks("reply matches no offer"))?;
         self.bytes -= frame.body.len();
-        let (mut body, mut from) = (Vec::new(), 0);
+        let mut body = Vec::new();
+        let mut from = 0;
         for (chunk, _) in chunks.iter().zip(&answer.have).filter(|(_, has)| **has) {
             body.extend_from_slice(&frame.body[from..chunk.start]);
             from = chunk.end;
@@ -227,7 +228,8 @@ impl Assembler {
     ) -> Result<Frame, WireError> {
         let mut offered = Vec::new();
         for chunk in offer.decode::<v1::ChunksOffer>()?.chunks {
-            let (gap, size) = (chunk.gap as usize, chunk.size as usize);
+            let gap = chunk.gap as usize;
+            let size = chunk.size as usize;
             let digest = Hash::from_slice(&chunk.blake3).ok().filter(|_| size >= CHUNK_MIN);
             let digest = digest.ok_or(WireError::Chunks("chunk is too short or has no digest"))?;
             self.bytes = self.bytes.saturating_add(size);
@@ -285,7 +287,8 @@ fn join(
     if held + rest.len() > FRAME_BODY_MAX {
         return Err(WireError::Chunks("reassembled frame is too long"));
     }
-    let (mut body, mut new) = (Vec::with_capacity(held + rest.len()), Vec::new());
+    let mut body = Vec::with_capacity(held + rest.len());
+    let mut new = Vec::new();
     let mut take = |len| rest.split_off(..len).ok_or(WireError::Chunks("frame is too short"));
     for chunk in offered {
         body.extend_from_slice(take(chunk.gap)?);

@@ -507,7 +507,8 @@ mod tests {
     fn rules(git: bool, gitignore: &str, towignore: &str) -> Rules {
         let mut rules = Rules::new(git, true, b"", Tracked::default());
         let mut worktree = Worktree::new(&GitWorktree::default());
-        let (name, text) = ("git's own excludes".into(), b"*.global\n".into());
+        let name = "git's own excludes".into();
+        let text = b"*.global\n".into();
         worktree.add(&GitIgnoreFile { name, text, prefix: Vec::new() }).unwrap();
         rules.add(None, worktree);
         let files = RuleFiles { git: gitignore.into(), tow: towignore.into() };

@@ -191,8 +191,8 @@ mod tests {
     fn a_barrier_after_a_large_transfer_resets_both_ends() {
         let much = frame(7, (0..1u32 << 17).flat_map(u32::to_le_bytes).collect());
         let barrier = frame(FilesKind::Barrier as u8, vec![1]);
-        let (mut compressor, mut decompressor) =
-            (Compressor::new(WINDOW_LOG).unwrap(), Decompressor::new().unwrap());
+        let mut compressor = Compressor::new(WINDOW_LOG).unwrap();
+        let mut decompressor = Decompressor::new().unwrap();
         // Returns whether a new decompressor can decode the frame after a barrier.
         let mut resets = |times| {
             for frame in std::iter::repeat_n(&much, times).chain([&barrier]) {
@@ -257,7 +257,8 @@ mod tests {
         fn frames_round_trip(
             frames in prop::collection::vec((0u8..90, 0usize..300_000, any::<u8>()), 1..6),
         ) {
-            let (mut compressor, mut decompressor) = (Compressor::new(WINDOW_LOG).unwrap(), Decompressor::new().unwrap());
+            let mut compressor = Compressor::new(WINDOW_LOG).unwrap();
+            let mut decompressor = Decompressor::new().unwrap();
             for (kind, length, step) in frames {
                 let mut byte = 0u8;
                 let body = std::iter::repeat_with(|| { byte = byte.wrapping_add(step); byte });

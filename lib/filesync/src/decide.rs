@@ -189,7 +189,9 @@ mod tests {
 
     #[test]
     fn decision_table() {
-        let (a, b, c) = (file("a"), file("b"), file("c"));
+        let a = file("a");
+        let b = file("b");
+        let c = file("c");
         let directory = Node { what: NodeKind::Directory, mode: 0o755 };
         let executable = Node { mode: 0o755, ..a.clone() };
         type Case<'a> = (&'a str, Option<&'a Node>, Option<&'a Node>, Option<&'a Node>, Decision);

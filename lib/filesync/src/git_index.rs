@@ -231,8 +231,10 @@ impl<'a> IndexFile<'a> {
     fn parse(bytes: &'a [u8], id_size: usize) -> Option<Self> {
         let mut header = bytes.strip_prefix(b"DIRC")?;
         let version = number(&mut header).filter(|version| (2..=4).contains(version))?;
-        let (mut at, mut name) = (12, Vec::new());
-        let (mut entries, mut names_size) = (Vec::new(), 0);
+        let mut at = 12;
+        let mut name = Vec::new();
+        let mut entries = Vec::new();
+        let mut names_size = 0;
         for _ in 0..number(&mut header)? {
             let start = at;
             at += OBJECT + id_size;
@@ -281,7 +283,8 @@ fn number(bytes: &mut &[u8]) -> Option<usize> {
 /// Takes an EWAH bitmap and returns its first `length` bits. Each marker word describes a run of
 /// equal words and the number of literal words that follow.
 fn bitmap(bytes: &mut &[u8], length: usize) -> Option<Vec<bool>> {
-    let (_bit_count, word_count) = (number(bytes)?, number(bytes)?);
+    let _bit_count = number(bytes)?;
+    let word_count = number(bytes)?;
     let words = bytes.split_off(..word_count.checked_mul(8)?)?;
     let _last_marker = number(bytes)?;
     let mut words = words.as_chunks::<8>().0.iter().copied().map(u64::from_be_bytes);

@@ -50,7 +50,8 @@ fn take_entry(rest: &mut &[u8]) -> Option<(TreePath, Entry)> {
         mtime_ns: rest.try_get_i64_le().ok()?,
         ctime_ns: rest.try_get_i64_le().ok()?,
     };
-    let (path, target) = (take_text(rest)?, take_text(rest)?);
+    let path = take_text(rest)?;
+    let target = take_text(rest)?;
     if kind == Kind::Symlink {
         entry.holds = Some(Box::new(EntryData::Target(target.to_vec())));
     }

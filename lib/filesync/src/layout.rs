@@ -17,7 +17,8 @@ const BYTES_MAX: usize = 64 << 20;
 
 /// Returns the working tree of a folder that has its own `.git` directory, or no repository yet.
 pub fn plain_worktree() -> GitWorktree {
-    let (index, exclude) = (b".git/index".to_vec(), b".git/info/exclude".to_vec());
+    let index = b".git/index".to_vec();
+    let exclude = b".git/info/exclude".to_vec();
     GitWorktree { index, exclude, ..GitWorktree::default() }
 }
 

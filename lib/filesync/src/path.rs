@@ -152,7 +152,8 @@ impl Ord for TreePath {
         if self.0.ptr() == other.0.ptr() {
             return Ordering::Equal;
         }
-        let (ours, theirs) = (self.as_bytes(), other.as_bytes());
+        let ours = self.as_bytes();
+        let theirs = other.as_bytes();
         let at = common_prefix_len(ours, theirs);
         let rank = |byte: &u8| if *byte == b'/' { 0 } else { *byte };
         ours.get(at).map(rank).cmp(&theirs.get(at).map(rank))

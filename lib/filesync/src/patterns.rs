@@ -256,7 +256,8 @@ fn bracket_expression(rest: &mut &str) -> Option<String> {
     *rest = &rest[usize::from(is_negated)..];
     let ascii = || (1..=0x7f_u8).map(char::from);
     let mut members = std::collections::BTreeSet::new();
-    let (mut range_start, mut is_first) = (None, true);
+    let mut range_start = None;
+    let mut is_first = true;
     loop {
         let character = next(rest)?;
         let class = rest

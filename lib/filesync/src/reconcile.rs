@@ -320,7 +320,8 @@ fn hold_mass_deletion(
     if removed == 0 || (removed + context.removed) * 2 < MASS_DELETION_FILES {
         return;
     }
-    let (removed, files) = (removed + context.removed, (context.files)() + context.removed);
+    let removed = removed + context.removed;
+    let files = (context.files)() + context.removed;
     if files < MASS_DELETION_FILES || removed * 2 <= files {
         return;
     }

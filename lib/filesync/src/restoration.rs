@@ -119,7 +119,8 @@ mod tests {
 
     #[test]
     fn a_tree_is_current_only_if_its_disk_has_all_that_the_client_knows() {
-        let (tree, repaired) = (vec![1; 16], vec![1; 24]);
+        let tree = vec![1; 16];
+        let repaired = vec![1; 24];
         let restored = |tree: &[u8]| [tree, &RESTORATION.encode()].concat();
         let index = |id, sequence| Some(FilesIndex { id: vec![id; 16], sequence });
         for (now, known_index, expected) in [

@@ -203,7 +203,8 @@ pub(crate) fn described(blobs: Vec<Blob>) -> Vec<(Blob, String)> {
 
 /// Returns the distinct blobs that a manifest or index leads to, including its own.
 pub(crate) fn blobs(store: &Store, root: &Digest) -> Result<Vec<Blob>, ImageError> {
-    let (mut sizes, mut opened) = (BTreeMap::new(), BTreeSet::new());
+    let mut sizes = BTreeMap::new();
+    let mut opened = BTreeSet::new();
     let mut documents = vec![*root];
     while let Some(digest) = documents.pop() {
         if !opened.insert(digest) {

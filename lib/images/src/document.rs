@@ -210,7 +210,8 @@ pub(crate) fn media_type(bytes: &[u8]) -> Result<String, ImageError> {
 pub(crate) fn config(bytes: &[u8]) -> Result<Config, ImageError> {
     let config: ImageConfiguration =
         serde_json::from_slice(bytes).map_err(|e| ImageError::document("config", e))?;
-    let (os, architecture) = (config.os().to_string(), config.architecture().to_string());
+    let os = config.os().to_string();
+    let architecture = config.architecture().to_string();
     if os != "linux" || architecture != AMD64 {
         return Err(ImageError::OtherPlatform { found: format!("{os}/{architecture}") });
     }

@@ -303,7 +303,8 @@ impl<'s> Staged<'s> {
 
     /// Stages the attestations of an image. Returns them, and the digests of all their blobs.
     fn referrers(&mut self, image: &Digest) -> Result<(Vec<Descriptor>, Vec<Digest>), ImageError> {
-        let (mut found, mut digests) = (Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut digests = Vec::new();
         for (digest, listed_type) in std::mem::take(&mut self.artifacts) {
             self.require(digest, "attestation")?;
             let bytes = self.read(&digest, "attestation")?;

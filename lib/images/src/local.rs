@@ -126,7 +126,8 @@ impl Reusable {
     /// [`Server::with_cutoff`], which covers the files that were modified in place.
     pub fn validate(&self, root: &Path, home: &Path) -> Option<i64> {
         let cutoff_ns = coarse_now_ns();
-        let (root, home) = (open_root(root).ok()?, checked_home(home).ok()?);
+        let root = open_root(root).ok()?;
+        let home = checked_home(home).ok()?;
         self.probes.hold(root.as_fd(), &home).then_some(cutoff_ns)
     }
 }

@@ -104,7 +104,8 @@ impl Files {
                 })?;
             }
         }
-        let (outcome, mut files) = (tree.finish(), BTreeMap::new());
+        let outcome = tree.finish();
+        let mut files = BTreeMap::new();
         for (path, meta) in outcome.dirs {
             files.insert(absolute(&path), Entry::of(Kind::Directory, meta));
         }
@@ -172,7 +173,9 @@ impl Files {
             let named = |it: &Component<'_>| !matches!(it, Component::RootDir | Component::CurDir);
             path.components().rev().filter(named).map(|it| it.as_os_str().to_owned()).collect()
         };
-        let (mut at, mut waiting, mut hops) = (PathBuf::from("/"), names(path), 0);
+        let mut at = PathBuf::from("/");
+        let mut waiting = names(path);
+        let mut hops = 0;
         while let Some(name) = waiting.pop() {
             if name == ".." {
                 at.pop();
@@ -231,7 +234,8 @@ mod tests {
 
     #[test]
     fn lookups_follow_symlinks_within_the_tree() {
-        let (files, mut passed) = (sample(), Vec::new());
+        let files = sample();
+        let mut passed = Vec::new();
         let found = files.walk(Path::new("/bin/sh"), |path| passed.push(path.to_owned()));
         assert_eq!(found, Some("/usr/bin/dash".into()));
         assert!(passed.contains(&"/bin".into()) && passed.contains(&"/usr/bin/sh".into()));
@@ -243,7 +247,8 @@ mod tests {
     fn written_layers_reproduce_the_tree() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir_all(dir.path().join("blobs/sha256")).unwrap();
-        let (layout, lower) = (Layout::new(dir.path()), sample());
+        let layout = Layout::new(dir.path());
+        let lower = sample();
         let mut upper = lower.clone();
         upper.remove(Path::new("/usr/bin/sh"));
         upper.insert(Path::new("/bin/new"), Entry::new(Kind::File("new".into()), 0o600));

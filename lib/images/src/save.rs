@@ -335,7 +335,8 @@ impl Save {
         // Validate the documents as an import would.
         let checked = checked_manifest(&manifest)?;
         checked_config(&config)?;
-        let (mut unpacked, mut layer_bytes) = (0, 0);
+        let mut unpacked = 0;
+        let mut layer_bytes = 0;
         if let Some(layer) = layer {
             (unpacked, layer_bytes) = (layer.unpacked, layer.bytes);
             self.store.publish_file(&layer.path, &self.store.blob(&layer.digest))?;
@@ -355,7 +356,9 @@ impl Save {
 fn unchanged(store: &Store, digest: Digest) -> Result<SavedImage, SaveError> {
     let image = store.list()?.into_iter().find(|image| image.digest == digest);
     let image = image.ok_or(SaveError::NoBase { base: digest })?;
-    let (entries, layer_bytes, layer_unpacked_bytes) = (0, 0, 0);
+    let entries = 0;
+    let layer_bytes = 0;
+    let layer_unpacked_bytes = 0;
     let allowed = Vec::new();
     Ok(SavedImage { image, entries, layer_bytes, layer_unpacked_bytes, allowed })
 }

@@ -188,7 +188,9 @@ impl Congestion {
     /// Records the acknowledgement of a packet sent at `sent`. `limited` is true if the sender is
     /// application-limited.
     pub fn on_ack(&mut self, now: Duration, sent: Duration, bytes: u64, limited: bool) {
-        let (now, sent, bytes) = (now.as_secs_f64(), sent.as_secs_f64(), float(bytes));
+        let now = now.as_secs_f64();
+        let sent = sent.as_secs_f64();
+        let bytes = float(bytes);
         self.in_flight = (self.in_flight - bytes).max(0.0);
         self.delivery.arrived(now, sent, bytes);
         let previous_min_rtt = self.delays.min_rtt;
@@ -223,7 +225,9 @@ impl Congestion {
 
     /// Records lost packets, the last of which was sent at `sent`.
     pub fn on_loss(&mut self, now: Duration, sent: Duration, bytes: u64) {
-        let (now, sent, bytes) = (now.as_secs_f64(), sent.as_secs_f64(), float(bytes));
+        let now = now.as_secs_f64();
+        let sent = sent.as_secs_f64();
+        let bytes = float(bytes);
         self.in_flight = (self.in_flight - bytes).max(0.0);
         if self.no_queue() {
             self.random_loss.lost(bytes / self.mtu);
@@ -478,7 +482,8 @@ impl Congestion {
             self.foreign_queue_rounds =
                 if queue > self.own_queue_max() { self.foreign_queue_rounds + 1 } else { 0 };
         }
-        let (rate, fell) = (self.delivery.rate(), self.rate_has_fallen());
+        let rate = self.delivery.rate();
+        let fell = self.rate_has_fallen();
         let on_probation = now - self.alone_at < PROBATION_S;
         if self.foreign_queue_rounds >= 4 || fell && on_probation {
             self.resume_contended(now);

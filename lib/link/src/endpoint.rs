@@ -429,7 +429,8 @@ mod tests {
     /// and the client use Cubic.
     async fn uses_cubic(server: ServerOptions, client: ClientOptions) -> [bool; 2] {
         let ca = authority("cluster_a");
-        let (node, user) = (good(&ca, Role::Node), good(&ca, Role::User));
+        let node = good(&ca, Role::Node);
+        let user = good(&ca, Role::User);
         let address = (Ipv4Addr::LOCALHOST, 0).into();
         let server = LinkServer::bind_with(address, &node, ca.certificate(), server).unwrap();
         let mut client = LinkClient::with_options(&user, ca.certificate(), client).unwrap();
@@ -449,7 +450,8 @@ mod tests {
     async fn each_endpoint_uses_the_controller_in_its_options() {
         let server = |congestion| ServerOptions { relay: None, congestion };
         let client = |congestion| ClientOptions { congestion, ..ClientOptions::default() };
-        let (own, cubic) = (Algorithm::Towline, Algorithm::Cubic);
+        let own = Algorithm::Towline;
+        let cubic = Algorithm::Cubic;
         assert_eq!(uses_cubic(server(cubic), client(own)).await, [true, false]);
         assert_eq!(uses_cubic(server(own), client(cubic)).await, [false, true]);
     }

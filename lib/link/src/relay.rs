@@ -97,7 +97,8 @@ pub(crate) async fn connect(
 ) -> io::Result<TlsStream<TcpStream>> {
     let mut tries = JoinSet::new();
     for (before, relay) in (0u32..).zip(node.relays.iter().cloned()) {
-        let (name, tls) = (node.node.clone(), tls.clone());
+        let name = node.node.clone();
+        let tls = tls.clone();
         tries.spawn(async move {
             sleep(HEAD_START * before).await;
             let result = send_request(&relay, &tls, &name).await;
@@ -125,7 +126,8 @@ pub(crate) async fn stand_by(relay: String, tls: TlsConnector, link: SocketAddr)
 
 /// Maintains one standby connection, replacing it as soon as a client takes it.
 async fn maintain_standby(relay: &str, tls: &TlsConnector, link: SocketAddr, is_lost: &AtomicBool) {
-    let (mut backoff, mut clients) = (RetrySchedule::new(RECONNECT_POLICY), JoinSet::new());
+    let mut backoff = RetrySchedule::new(RECONNECT_POLICY);
+    let mut clients = JoinSet::new();
     loop {
         while clients.try_join_next().is_some() {}
         if clients.len() >= CLIENTS_MAX {

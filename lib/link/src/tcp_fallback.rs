@@ -52,7 +52,8 @@ pub(crate) async fn serve(
     link: SocketAddr,
     mut relay: Option<Relay>,
 ) {
-    let (mut handshakes, mut clients) = (JoinSet::new(), JoinSet::new());
+    let mut handshakes = JoinSet::new();
+    let mut clients = JoinSet::new();
     let mut oldest = VecDeque::new();
     loop {
         tokio::select! {

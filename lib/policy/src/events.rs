@@ -200,7 +200,8 @@ impl EventRule {
 
 /// Returns whether a path, or a directory above it, matches a pattern.
 fn is_under(pattern: &str, path: &[u8]) -> bool {
-    let (pattern, path) = (pattern.trim_end_matches('/'), events::text(path));
+    let pattern = pattern.trim_end_matches('/');
+    let path = events::text(path);
     !path.is_empty() && (glob(pattern, &path) || glob(&format!("{pattern}/*"), &path))
 }
 
@@ -208,7 +209,8 @@ fn is_under(pattern: &str, path: &[u8]) -> bool {
 /// without its directory.
 fn is_command(pattern: &str, argv: &[Vec<u8>]) -> bool {
     let words: Vec<String> = argv.iter().map(|argument| events::text(argument)).collect();
-    let (line, pattern) = (words.join(" ") + " ", format!("{pattern} *"));
+    let line = words.join(" ") + " ";
+    let pattern = format!("{pattern} *");
     let program = words.first().and_then(|word| word.rfind('/')).map_or(0, |slash| slash + 1);
     glob(&pattern, &line) || glob(&pattern, &line[program..])
 }
@@ -289,7 +291,8 @@ mod tests {
     fn fires<const N: usize>(rule: &str, all: [What; N]) -> Vec<bool> {
         let document = format!("[[on_event]]\naction = 'stop'\n{rule}");
         let access = SandboxAccess { policy: "p".into(), document, ..SandboxAccess::default() };
-        let (rules, mut watch) = (Rules::new(&access).unwrap(), EventWatch::default());
+        let rules = Rules::new(&access).unwrap();
+        let mut watch = EventWatch::default();
         let check = |(what, step): (What, u64)| {
             let entry = FeedEntry { what: Some(what), ..FeedEntry::default() };
             !watch.check(&rules, &entry, step * 10_000).is_empty()

@@ -77,7 +77,8 @@ fn escape(bytes: &[u8]) -> Option<u8> {
 /// Decodes a segment. Refuses bad or double encoding, and characters that some servers treat as
 /// separators or terminators.
 fn decode(segment: &str) -> Option<String> {
-    let (mut rest, mut bytes) = (segment.as_bytes(), Vec::with_capacity(segment.len()));
+    let mut rest = segment.as_bytes();
+    let mut bytes = Vec::with_capacity(segment.len());
     while let Some(&first) = rest.first() {
         let (byte, length) = if first == b'%' { (escape(rest)?, 3) } else { (first, 1) };
         bytes.push(byte);
@@ -131,7 +132,8 @@ fn segments_match(pattern: &[String], path: &[String]) -> bool {
     let Some(at) = pattern.iter().position(|segment| segment == "**") else {
         return pattern.len() == path.len() && pairwise(pattern, path);
     };
-    let (head, tail) = (&pattern[..at], &pattern[at + 1..]);
+    let head = &pattern[..at];
+    let tail = &pattern[at + 1..];
     path.len() >= head.len() + tail.len()
         && pairwise(head, path)
         && pairwise(tail, &path[path.len() - tail.len()..])

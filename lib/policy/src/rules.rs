@@ -229,7 +229,8 @@ impl Rules {
         let allowance = allowances.find(|entry| now_ms < entry.until_ms);
         let attempt = Attempt { host, port, traffic, allowance };
         let mut decision = self.in_document(Origin::Policy, &self.policy, attempt);
-        let (mut inspect, mut explicit) = (decision.inspect, decision.explicit);
+        let mut inspect = decision.inspect;
+        let mut explicit = decision.explicit;
         for (origin, ceiling) in self.ceilings.iter().rev() {
             let bound = self.in_document(*origin, ceiling, attempt);
             inspect = inspect.max(bound.inspect);

@@ -26,7 +26,8 @@ struct Requests<'a> {
 ///
 /// The sandbox chose every name and path, so only validated text is copied.
 pub fn suggest<'a>(decisions: impl IntoIterator<Item = &'a EgressDecision>) -> String {
-    let (mut reached, mut denied) = (BTreeSet::new(), BTreeSet::new());
+    let mut reached = BTreeSet::new();
+    let mut denied = BTreeSet::new();
     let mut requests: BTreeMap<Pattern, Requests<'a>> = BTreeMap::new();
     // A denied lookup has no port. It is out of date once the host was reached on any.
     let mut looked_up = BTreeSet::new();

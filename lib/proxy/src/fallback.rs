@@ -64,7 +64,8 @@ pub(crate) async fn race<T>(
     proxied: impl Future<Output = io::Result<T>>,
 ) -> io::Result<T> {
     let deadline = Instant::now() + patience;
-    let (mut direct, mut proxied) = (pin!(direct), pin!(proxied));
+    let mut direct = pin!(direct);
+    let mut proxied = pin!(proxied);
     let direct_result = match timeout(head_start, &mut direct).await {
         Ok(result) => result,
         Err(_) => tokio::select! {

@@ -305,7 +305,8 @@ mod tests {
             let command = text.parse::<SshDestination>().unwrap().batch_command(&["-T"]);
             command.as_std().get_args().map(|word| word.to_str().unwrap().to_owned()).collect()
         };
-        let (first, second) = (arguments("a"), arguments("b"));
+        let first = arguments("a");
+        let second = arguments("b");
         assert_eq!(first[0], "-T");
         assert_eq!(first[first.len() - 2..], ["--", "a"]);
         let path = |words: &[String]| words.iter().find(|word| word.contains("Path=")).cloned();

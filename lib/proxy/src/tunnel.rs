@@ -32,7 +32,8 @@ impl Proxy {
     /// Opens a TCP connection to `host` through the proxy, which resolves it if it is a name.
     pub async fn tunnel(&self, host: &str, port: u16) -> Result<TcpStream, ProxyError> {
         self.check_tunnels()?;
-        let (proxy, target) = (self.to_string(), authority(host, port));
+        let proxy = self.to_string();
+        let target = authority(host, port);
         let failed = |reason: String| ProxyError::Failed {
             proxy: proxy.clone(),
             target: target.escape_debug().to_string(),

@@ -164,7 +164,8 @@ async fn accept_tcp(
         };
         let Some(tcp) = tolerate_accept_error(tcp.map(|(tcp, _)| tcp)).await else { continue };
         while handshakes.try_join_next().is_some() {}
-        let (acceptor, accepted) = (acceptor.clone(), accepted.clone());
+        let acceptor = acceptor.clone();
+        let accepted = accepted.clone();
         let trust = ca.clone().map(|ca| (ca.retirements(), ca));
         handshakes.spawn(async move {
             let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake(tcp, acceptor)).await;
@@ -353,8 +354,10 @@ fn tls_connector(
     router: Router,
 ) -> impl FnMut(http::Uri) -> Connecting + Clone + Send + 'static {
     move |_| {
-        let (address, connector) = (address.clone(), TlsConnector::from(Arc::clone(&tls)));
-        let (route, proxies) = (router.route(&address), proxies());
+        let address = address.clone();
+        let connector = TlsConnector::from(Arc::clone(&tls));
+        let route = router.route(&address);
+        let proxies = proxies();
         Box::pin(async move {
             let direct =
                 |address| connect_without_ssh(address, &connector, hedge_interval, &proxies);

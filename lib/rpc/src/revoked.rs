@@ -102,7 +102,8 @@ mod tests {
     }
 
     fn revoked(role: TokenRole) -> Revoked {
-        let (role, name) = (role.into(), "ada".to_owned());
+        let role = role.into();
+        let name = "ada".to_owned();
         Revoked::new(&[Revocation { role, name, revoked_ms: NOW_S * 1000 + 999, admitted_ms: 0 }])
     }
 
@@ -141,7 +142,8 @@ mod tests {
     #[test]
     fn revocation_applies_only_to_its_role_and_name() {
         let before = at(NOW_S - 3600);
-        let (users, nodes) = (revoked(TokenRole::User), revoked(TokenRole::Node));
+        let users = revoked(TokenRole::User);
+        let nodes = revoked(TokenRole::Node);
         assert!(nodes.refuses(&peer(Role::Node, "ada", before)));
         assert!(!users.refuses(&peer(Role::Node, "ada", before)));
         assert!(!nodes.refuses(&peer(Role::User, "ada", before)));

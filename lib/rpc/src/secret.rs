@@ -129,7 +129,8 @@ mod tests {
     #[test]
     fn a_proof_holds_only_for_its_secret_nonce_and_statement() {
         let statement = MemberStatement { ca_pem: "ours".into(), ..Default::default() };
-        let (nonce, ours) = ([1; NONCE_LEN], secret("a"));
+        let nonce = [1; NONCE_LEN];
+        let ours = secret("a");
         let response = prove(&ours, &nonce, &statement);
         assert_eq!(verify(&ours, &nonce, &response), Some(statement));
         assert_eq!(verify(&secret("b"), &nonce, &response), None);

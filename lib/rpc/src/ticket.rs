@@ -334,8 +334,8 @@ mod tests {
 
     #[test]
     fn another_signers_ticket_is_refused() {
-        let (signer, other) =
-            (TicketSigner::generate().unwrap(), TicketSigner::generate().unwrap());
+        let signer = TicketSigner::generate().unwrap();
+        let other = TicketSigner::generate().unwrap();
         assert_eq!(verify(&signer, &other.sign(&ticket())), Err(TicketError::UnknownKey));
         let mut forged = SignedTicket::decode(other.sign(&ticket()).as_slice()).unwrap();
         forged.key_id = signer.public_key().key_id;

@@ -371,7 +371,8 @@ impl ClientCertVerifier for ClientVerifier {
         _intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let (roots, provider) = (Arc::new(root_store(&self.ca)?), Arc::clone(&self.provider));
+        let roots = Arc::new(root_store(&self.ca)?);
+        let provider = Arc::clone(&self.provider);
         let chain = WebPkiClientVerifier::builder_with_provider(roots, provider).build();
         let chain = chain.map_err(|e| Error::General(e.to_string()))?;
         let verified = chain.verify_client_cert(end_entity, &[], now)?;

@@ -29,7 +29,8 @@ pub struct Loopback {
 impl Loopback {
     /// Connects to `port`, over IPv4 first. Must be called inside a tokio runtime.
     pub fn connect(port: u16) -> io::Result<Self> {
-        let (ip, buffer) = (IpAddr::from(Ipv4Addr::LOCALHOST), Vec::with_capacity(DATAGRAM_MAX));
+        let ip = IpAddr::from(Ipv4Addr::LOCALHOST);
+        let buffer = Vec::with_capacity(DATAGRAM_MAX);
         Ok(Self { ip, port, socket: connect(ip, port)?, unanswered: None, buffer })
     }
 

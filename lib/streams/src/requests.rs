@@ -35,7 +35,8 @@ where
                 let _ = workers.join_next().await;
             }
             while workers.try_join_next().is_some() {}
-            let (reply, replies) = (handler(frame), replies.clone());
+            let reply = handler(frame);
+            let replies = replies.clone();
             workers.spawn(async move {
                 if let Some(frame) = reply.await {
                     let _ = replies.send(frame).await;
@@ -65,7 +66,8 @@ mod tests {
     async fn a_slow_request_does_not_block_others() {
         let (near, far) = tokio::io::duplex(64);
         let (read, write) = tokio::io::split(far);
-        let (mut reader, mut writer) = (FrameReader::new(read), FrameWriter::new(write));
+        let mut reader = FrameReader::new(read);
+        let mut writer = FrameWriter::new(write);
         let answering = tokio::spawn(async move {
             serve_requests(&mut reader, &mut writer, FrameKind::Stdin, 2, |frame| async move {
                 if frame.body.is_empty() {
@@ -76,7 +78,8 @@ mod tests {
             .await
         });
         let (read, write) = tokio::io::split(near);
-        let (mut reader, mut writer) = (FrameReader::new(read), FrameWriter::new(write));
+        let mut reader = FrameReader::new(read);
+        let mut writer = FrameWriter::new(write);
         for body in [&b""[..], b"none", b"one", b"two"] {
             writer.send(&Frame::raw(FrameKind::Stdin, body)).await.unwrap();
         }

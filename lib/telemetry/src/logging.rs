@@ -153,7 +153,8 @@ mod tests {
         let line = written(true);
         assert_eq!(line.lines().count(), 1, "{line}");
         assert!(line.starts_with('{') && line.ends_with("}\n"), "{line}");
-        let (level, sandbox) = (r#""level":"WARN""#, r#""sandbox":"two\nlines""#);
+        let level = r#""level":"WARN""#;
+        let sandbox = r#""sandbox":"two\nlines""#;
         for part in [level, sandbox, r#""message":"it \"failed\"""#] {
             assert!(line.contains(part), "no `{part}` in {line}");
         }

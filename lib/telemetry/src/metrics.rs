@@ -85,7 +85,8 @@ where
     A: Fn() -> F + Clone + Send + Sync + 'static,
     F: Future<Output = Result<Report, String>> + Send + 'static,
 {
-    let (for_metrics, for_health) = (collect.clone(), collect);
+    let for_metrics = collect.clone();
+    let for_health = collect;
     axum::Router::new()
         .route("/metrics", get(move || render_metrics(for_metrics())))
         .route("/healthz", get(move || health(for_health())))

@@ -184,7 +184,9 @@ impl NodeAgent {
 
     /// Returns the node's current metrics.
     pub fn metrics(&self) -> Metrics {
-        let (mut sandboxes, mut unanswered, mut hibernated) = (BTreeMap::new(), 0, 0);
+        let mut sandboxes = BTreeMap::new();
+        let mut unanswered = 0;
+        let mut hibernated = 0;
         for sandbox in self.sandboxes.values() {
             *sandboxes.entry(sandbox.phase()).or_default() += 1;
             unanswered += u64::from(sandbox.is_unresponsive());
@@ -295,7 +297,8 @@ impl NodeAgent {
         if self.is_stale(&assignment) {
             return;
         }
-        let (refusal, has_lease) = (self.refusal(&assignment), self.has_lease(now));
+        let refusal = self.refusal(&assignment);
+        let has_lease = self.has_lease(now);
         let ping_interval = self.ping_interval;
         let is_in_use = assignment.sleep.if_idle && self.has_pending_clone(id);
         let cx = &mut Context { now, counter: &mut self.counter, effects };

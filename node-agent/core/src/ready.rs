@@ -247,7 +247,8 @@ mod tests {
 
     #[test]
     fn pools_recent_kinds_within_free_memory() {
-        let (a, b) = (kind("a", 1000), kind("b", 500));
+        let a = kind("a", 1000);
+        let b = kind("b", 500);
         let mut ready = Ready::new(2);
         ready.started(START, b.clone());
         ready.started(START, a.clone());
@@ -351,8 +352,10 @@ mod tests {
                 state ^= state << 17;
                 state % below
             };
-            let (mut ready, mut now) = (Ready::new(2), NOW);
-            let (mut making, mut ending) = (Vec::new(), Vec::new());
+            let mut ready = Ready::new(2);
+            let mut now = NOW;
+            let mut making = Vec::new();
+            let mut ending = Vec::new();
             for _ in 0..200 {
                 now += Duration::from_secs(random(40));
                 let one = kind(&random(6).to_string(), 100 * (1 + random(3)));

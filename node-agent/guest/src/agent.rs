@@ -138,7 +138,8 @@ async fn serve_control(
     network: &Network,
 ) -> io::Result<()> {
     let (send, receive) = handle.open(Priority::Control)?;
-    let (mut reader, mut writer) = (FrameReader::new(receive), FrameWriter::new(send));
+    let mut reader = FrameReader::new(receive);
+    let mut writer = FrameWriter::new(send);
     let mut stage = agent.stage.subscribe();
     let mut services = ready(&stage.borrow_and_update());
     let hello = Kind::Control(hello(services.is_some(), agent.frozen.load(Relaxed)));

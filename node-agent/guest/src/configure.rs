@@ -93,14 +93,16 @@ pub async fn configure(
     made.push(user.home.clone());
     mount_named_disks(&shared, false, &user, kernel).await?;
     if configure.local_image {
-        let (owner, image) = (user.clone(), mounted.below.clone());
+        let owner = user.clone();
+        let image = mounted.below.clone();
         if let Err(error) = blocking(move || crate::accounts::add(&owner, &image)).await {
             crate::agent::log(&format!("cannot add the user to /etc/passwd: {error}"));
         }
     } else {
         // As in Docker, any user may listen on any port.
         let _ = std::fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0");
-        let (volumes, owner) = (configure.image_volumes.clone(), user.clone());
+        let volumes = configure.image_volumes.clone();
+        let owner = user.clone();
         made.extend_from_slice(&volumes);
         blocking(move || root::make_volumes(&volumes, &owner))
             .await
@@ -180,11 +182,13 @@ async fn mount_folder(configure: &GuestConfigure, user: &User) -> Result<PathBuf
             .await
             .map_err(|error| Refusal::io("cannot adopt the uploaded folder", &error))?;
     }
-    let (owner, path) = (user.clone(), configure.folder.clone());
+    let owner = user.clone();
+    let path = configure.folder.clone();
     let agents = blocking(move || root::bind_folder(&path, &owner))
         .await
         .map_err(|error| Refusal::io("cannot mount the workspace folder", &error))?;
-    let (owner, restored_ms) = (user.clone(), configure.restored_ms);
+    let owner = user.clone();
+    let restored_ms = configure.restored_ms;
     blocking(move || crate::volumes::mount_all(&owner, restored_ms))
         .await
         .map_err(|error| Refusal::io("cannot mount the volumes", &error))?;
@@ -201,7 +205,8 @@ async fn mount_named_disks(
     if configure.disks.is_empty() {
         return Ok(());
     }
-    let (configure, owner) = (Arc::clone(configure), user.clone());
+    let configure = Arc::clone(configure);
+    let owner = user.clone();
     blocking(move || named_disks::mount(&configure, in_folder, &owner, kernel))
         .await
         .map_err(|error| Refusal::io("cannot mount a named disk", &error))
@@ -219,7 +224,8 @@ async fn prepare_containers(
     }
     containers::delegate_cgroups(Path::new(CGROUPS))
         .map_err(|error| Refusal::io("cannot create the cgroups for containers", &error))?;
-    let (certificates, settings) = (configure.ca_certificate.clone(), settings.clone());
+    let certificates = configure.ca_certificate.clone();
+    let settings = settings.clone();
     blocking(move || Ok(containers::prepare(&spec, &certificates, &settings).map(Some)))
         .await
         .map_err(|error| Refusal::io("cannot prepare the sandbox for containers", &error))?

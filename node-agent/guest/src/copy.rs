@@ -237,7 +237,8 @@ impl Job {
 /// Switches only the calling thread to the user. An unprivileged process can only keep its own
 /// user.
 fn become_user(user: &User) -> io::Result<()> {
-    let (uid, gid) = (Uid::from_raw(user.uid), Gid::from_raw(user.gid));
+    let uid = Uid::from_raw(user.uid);
+    let gid = Gid::from_raw(user.gid);
     if !rustix::process::geteuid().is_root() {
         return match rustix::process::geteuid() == uid {
             true => Ok(()),

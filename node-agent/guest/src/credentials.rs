@@ -116,7 +116,8 @@ pub(crate) fn lookup(spec: &str, files: &RootFiles) -> Result<User, Refusal> {
     let read = |path: &str| {
         files.read(path).map_err(|error| Refusal::io(format!("cannot read /{path}"), &error))
     };
-    let (passwd, group) = (read("etc/passwd")?, read("etc/group")?);
+    let passwd = read("etc/passwd")?;
+    let group = read("etc/group")?;
     resolve(spec, &passwd, &group)
 }
 
@@ -207,8 +208,10 @@ fn accounts(passwd: &[u8]) -> impl Iterator<Item = Account<'_>> {
     passwd.split(|&b| b == b'\n').filter_map(|line| {
         let mut fields = line.split(|&b| b == b':');
         let name = fields.next().filter(|name| !name.is_empty())?;
-        let (uid, gid) = (number(fields.nth(1)?)?, number(fields.next()?)?);
-        let (home, shell) = (fields.nth(1)?, fields.next().unwrap_or_default());
+        let uid = number(fields.nth(1)?)?;
+        let gid = number(fields.next()?)?;
+        let home = fields.nth(1)?;
+        let shell = fields.next().unwrap_or_default();
         Some(Account { name, uid, gid, home, shell })
     })
 }

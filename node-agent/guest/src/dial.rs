@@ -191,9 +191,11 @@ mod tests {
                 return;
             }
         }
-        let (dialler, connected) = (Arc::new(Dialler::default()), Arc::new(AtomicUsize::new(0)));
+        let dialler = Arc::new(Dialler::default());
+        let connected = Arc::new(AtomicUsize::new(0));
         let dial = |number: u8| {
-            let (dialler, connected) = (Arc::clone(&dialler), Arc::clone(&connected));
+            let dialler = Arc::clone(&dialler);
+            let connected = Arc::clone(&connected);
             tokio::spawn(async move {
                 let mut stream = dialler.dial(address.port()).await.unwrap();
                 connected.fetch_add(1, Ordering::SeqCst);

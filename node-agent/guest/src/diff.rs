@@ -100,11 +100,13 @@ impl Trees {
     }
 
     fn compare(&self, parts: mpsc::Sender<Frame>) -> Result<DiffDone, Refusal> {
-        let (upper, below) = (self.open(&self.upper)?, self.open(&self.below)?);
+        let upper = self.open(&self.upper)?;
+        let below = self.open(&self.below)?;
         let own = self.agent_paths()?;
         let mut batcher = Batcher::new(parts);
         walk(&upper, &below, &own, &mut batcher).map_err(|error| refusal(&error))?;
-        let (before, now) = (RootFiles::beneath(below), RootFiles::beneath(self.open(&self.root)?));
+        let before = RootFiles::beneath(below);
+        let now = RootFiles::beneath(self.open(&self.root)?);
         let packages = packages_changed(&before, &now)
             .map_err(|error| Refusal::io("cannot read the list of packages", &error))?;
         for packages in packages.chunks(CHANGES_MAX) {

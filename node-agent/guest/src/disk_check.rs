@@ -53,7 +53,8 @@ impl Condition {
     fn of(superblock: &[u8; 1024]) -> Self {
         let word =
             |at: usize| u32::from_le_bytes(std::array::from_fn(|byte| superblock[at + byte]));
-        let (magic, state) = (word(56) & 0xffff, word(56) >> 16);
+        let magic = word(56) & 0xffff;
+        let state = word(56) >> 16;
         let block_shift = word(24);
         if magic != MAGIC || state & STATE_ERRORS != 0 || block_shift > 6 {
             return Self::Damaged;
@@ -65,7 +66,8 @@ impl Condition {
             (false, true) => {}
         }
         let count = |low: usize, high: usize| u64::from(word(high)) << 32 | u64::from(word(low));
-        let (blocks, free_blocks) = (count(4, 336), count(12, 344));
+        let blocks = count(4, 336);
+        let free_blocks = count(12, 344);
         let available = free_blocks.saturating_sub((blocks / 50).min(RESERVED_BLOCKS_MAX));
         let mib = |blocks: u64| blocks >> (10 - block_shift);
         // The journal leaves at least half of the available space to the workload.

@@ -74,7 +74,8 @@ impl Envd {
 
     async fn respond(&self, request: Request) -> Response {
         self.startup.begin();
-        let (method, uri) = (request.method().clone(), request.uri().clone());
+        let method = request.method().clone();
+        let uri = request.uri().clone();
         let route = (method.as_str(), uri.path());
         let rpc = |service| uri.path().strip_prefix(service).filter(|_| method == "POST");
         if let Some(name) = rpc("/process.Process/") {

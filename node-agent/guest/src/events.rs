@@ -125,7 +125,9 @@ impl Command {
         process.truncated = truncate_argv(&mut process.argv);
         let cgroup = cgroup.and_then(|it| rustix::fs::fstat(it).ok()).map_or(0, |it| it.st_ino);
         with_state(|state| state.tracker.commands.insert(cgroup, key.to_vec()));
-        let (exec_id, argv, truncated) = (key.to_vec(), process.argv.clone(), process.truncated);
+        let exec_id = key.to_vec();
+        let argv = process.argv.clone();
+        let truncated = process.truncated;
         let event = CommandEvent { exec_id, argv, truncated, user, ..CommandEvent::default() };
         Self { event, process, cgroup }
     }
@@ -180,7 +182,8 @@ pub(crate) fn refused(exec: &Exec, refusal: &Refusal) {
     };
     let exit =
         ExitStatus { how: Some(How::Code(code)), reason: refusal.message.clone(), usage: None };
-    let (exec_id, argv) = (exec.key.to_vec(), exec.info.argv.clone());
+    let exec_id = exec.key.to_vec();
+    let argv = exec.info.argv.clone();
     let event = exit_of(CommandEvent { exec_id, argv, ..CommandEvent::default() }, exec, exit);
     with_state(|state| state.queue.push(now(), event));
 }

@@ -72,7 +72,8 @@ pub(crate) async fn hold(root: &Path) -> Option<impl Drop + Send + use<>> {
 /// Holds the folder for the guest's shutdown, flushes it, and records that the stop was clean.
 pub async fn close(root: &Path) -> Option<impl Drop + Send + use<>> {
     let held = lock(root).await?;
-    let (root, index) = (root.to_owned(), held.state_at(held.sequence()));
+    let root = root.to_owned();
+    let index = held.state_at(held.sequence());
     // Without the marker, the stop counts as a crash.
     let _ = tokio::task::spawn_blocking(move || clean_stop::mark(&root, &index)).await;
     Some(held)

@@ -142,7 +142,8 @@ impl StreamListener {
         let inside = rustix::fs::openat(&folder.run, &folder.name, flags, Mode::empty())?;
         let own = PathBuf::from(format!("/proc/self/fd/{}", inside.as_fd().as_raw_fd()));
         let listener = UnixListener::bind(own.join(SOCKET))?;
-        let (uid, gid) = (Uid::from_raw(user.uid), Gid::from_raw(user.gid));
+        let uid = Uid::from_raw(user.uid);
+        let gid = Gid::from_raw(user.gid);
         rustix::fs::chownat(&inside, SOCKET, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
         rustix::fs::chmodat(&inside, SOCKET, Mode::from_raw_mode(0o600), AtFlags::empty())?;
         let flags = AtFlags::SYMLINK_NOFOLLOW;

@@ -86,7 +86,8 @@ pub fn start() -> io::Result<(Device, Arc<Requests>)> {
         device: Mutex::default(),
     });
     let (is_mounted, mut waits) = watch::channel(false);
-    let (own, ours) = (fd.try_clone()?, Arc::clone(&requests));
+    let own = fd.try_clone()?;
+    let ours = Arc::clone(&requests);
     tokio::spawn(async move {
         // Reading the device fails until it is mounted.
         if waits.wait_for(|mounted| *mounted).await.is_err() {

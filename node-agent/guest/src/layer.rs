@@ -146,7 +146,8 @@ impl Drop for Frozen<'_> {
 
 impl Trees {
     fn layer(&self, open: &LayerOpen, frames: mpsc::Sender<Frame>) -> Result<LayerDone, Refusal> {
-        let (upper, below) = (self.open(&self.upper)?, self.open(&self.below)?);
+        let upper = self.open(&self.upper)?;
+        let below = self.open(&self.below)?;
         let project = open.with_folder.then(|| self.project()).transpose()?;
         let wanted = WalkOptions { whole: open.whole, project, bytecode: true };
         let own = self.agent_paths()?;

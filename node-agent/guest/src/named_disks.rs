@@ -75,7 +75,8 @@ pub(crate) fn mount(
 
 fn mount_one(number: usize, disk: &GuestDisk, owner: &User, kernel: Kernel) -> io::Result<()> {
     let target = root::make_mount_point(disk.path.as_bytes(), owner)?;
-    let (found, top) = (rustix::fs::fstat(&target)?, rustix::fs::stat(root::ROOT)?);
+    let found = rustix::fs::fstat(&target)?;
+    let top = rustix::fs::stat(root::ROOT)?;
     if (found.st_dev, found.st_ino) == (top.st_dev, top.st_ino) {
         return Err(io::Error::other("it leads to the root directory; choose another path"));
     }

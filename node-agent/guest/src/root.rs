@@ -376,7 +376,8 @@ pub fn bind_folder(path: &[u8], owner: &User) -> io::Result<PathBuf> {
     let root = open_root()?;
     let target = make_folders(&root, path, Some(owner))?;
     let folder = PathBuf::from(FOLDER);
-    let (uid, gid) = (Uid::from_raw(owner.uid), Gid::from_raw(owner.gid));
+    let uid = Uid::from_raw(owner.uid);
+    let gid = Gid::from_raw(owner.gid);
     rustix::fs::chown(&folder, Some(uid), Some(gid))?;
     bind(&folder, &target)?;
     Ok(folder)
@@ -440,7 +441,8 @@ pub(crate) fn make_folders(
                 rustix::fs::mkdirat(&current, name, Mode::from_raw_mode(0o755))?;
                 let owner = owner.filter(|owner| is_within(&made, &owner.home));
                 if let Some(owner) = owner {
-                    let (uid, gid) = (Uid::from_raw(owner.uid), Gid::from_raw(owner.gid));
+                    let uid = Uid::from_raw(owner.uid);
+                    let gid = Gid::from_raw(owner.gid);
                     let flags = AtFlags::SYMLINK_NOFOLLOW;
                     rustix::fs::chownat(&current, name, Some(uid), Some(gid), flags)?;
                 }

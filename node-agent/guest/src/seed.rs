@@ -25,7 +25,8 @@ fn copy_entries(from: &Path, to: &Path) -> io::Result<()> {
     // Listing first keeps one directory open at a time.
     let names: io::Result<Vec<_>> = fs::read_dir(from)?.map(|it| Ok(it?.file_name())).collect();
     for name in names? {
-        let (from, to) = (from.join(&name), to.join(&name));
+        let from = from.join(&name);
+        let to = to.join(&name);
         let metadata = from.symlink_metadata()?;
         if metadata.is_dir() {
             fs::create_dir(&to)?;

@@ -92,7 +92,8 @@ impl Services {
 
     /// Returns the context for a copy as the requested user, by default the sandbox's.
     async fn copier(&self, open: &CopyOpen) -> Result<Copier<'_>, Refusal> {
-        let (settings, spec) = (self.execs.settings(), open.user_spec.clone());
+        let settings = self.execs.settings();
+        let spec = open.user_spec.clone();
         let user = match open.user.clone() {
             None if spec.is_empty() => self.user.clone(),
             // Reads sandbox files, which may block on a remote image.
@@ -113,7 +114,8 @@ where
     R: AsyncRead + Unpin + Send + 'static,
     W: AsyncWrite + Unpin + Send + 'static,
 {
-    let (mut reader, mut writer) = (FrameReader::new(reader), FrameWriter::new(writer));
+    let mut reader = FrameReader::new(reader);
+    let mut writer = FrameWriter::new(writer);
     let refusal = match read_open(&mut reader).await {
         Ok(Kind::Exec(open)) => return exec::serve(&services.execs, open, reader, writer).await,
         Ok(Kind::Files(open)) => match services.tree(&open).await {
@@ -174,7 +176,8 @@ where
             return answer(&mut writer, &Frame::message(FrameKind::GuestEvents, &batch)).await;
         }
         Ok(Kind::Stats(open)) => {
-            let (execs, root) = (Arc::clone(&services.execs), services.root.clone());
+            let execs = Arc::clone(&services.execs);
+            let root = services.root.clone();
             let gpus = match services.gpus.clone().filter(|_| open.gpus) {
                 Some(gpus) => Some((gpus, execs.workload().enter().await.ok())),
                 None => None,
@@ -202,7 +205,8 @@ where
         Ok(Kind::Tcp(open)) => return tcp::serve(&services.tcp, open, reader, writer).await,
         Ok(Kind::Udp(open)) => return udp::serve(&services.udp, open, reader, writer).await,
         Ok(Kind::Forward(open)) => {
-            let (run, user) = (services.root.join("run/towline"), &services.user);
+            let run = services.root.join("run/towline");
+            let user = &services.user;
             return forward::serve(&services.forwards, open, &run, user, reader, writer).await;
         }
         Ok(Kind::Copy(open)) => match services.copier(&open).await {

@@ -63,7 +63,8 @@ pub(crate) fn accept_queue(address: SocketAddr) -> io::Result<Option<AcceptQueue
 /// Returns up to `max` listeners of this network namespace with their inodes. Fails if the kernel
 /// does not support the query.
 pub(crate) fn listeners(max: usize) -> io::Result<Vec<(SocketAddr, u64)>> {
-    let (mut found, mut answer) = (Vec::new(), vec![0; DUMP_LEN]);
+    let mut found = Vec::new();
+    let mut answer = vec![0; DUMP_LEN];
     for any in [IpAddr::from([0u8; 4]), IpAddr::from([0u8; 16])] {
         let socket = send_request(&request(SocketAddr::new(any, 0), NLM_F_REQUEST | NLM_F_DUMP))?;
         let mut more = true;

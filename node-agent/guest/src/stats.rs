@@ -74,7 +74,8 @@ pub(crate) fn scan(clock_us: u64) -> Vec<Found> {
     let found = entries.filter_map(|entry| {
         let pid = entry.file_name().to_str()?.parse().ok()?;
         let read = |name| fs::read(entry.path().join(name)).ok();
-        let (status, stat) = (read("status")?, read("stat")?);
+        let status = read("status")?;
+        let stat = read("stat")?;
         parse(pid, &String::from_utf8_lossy(&status), &String::from_utf8_lossy(&stat), clock_us)
     });
     found.collect()
@@ -99,7 +100,9 @@ fn parse(pid: u32, status: &str, stat: &str, clock_us: u64) -> Option<Found> {
         rss_bytes: number(status, "VmRSS:", 0).unwrap_or(0) << 10,
         ..Process::default()
     };
-    let (parent, uid, threads) = (small("PPid:", 0)?, small("Uid:", 1)?, small("Threads:", 0)?);
+    let parent = small("PPid:", 0)?;
+    let uid = small("Uid:", 1)?;
+    let threads = small("Threads:", 0)?;
     let is_copy = fields.get(9 - 3)?.parse::<i64>().ok()? & i64::from(libc::PF_FORKNOEXEC) != 0;
     Some(Found { pid, parent, uid, threads, name: name.to_owned(), is_copy, process })
 }
@@ -121,7 +124,8 @@ fn list(mut found: Vec<Found>, execs: &ExecTable) -> Vec<Process> {
         let name = credentials::complete(user, &settings.files).map(|user| user.name);
         name.unwrap_or_else(|_| uid.to_string()).chars().take(USER_MAX).collect::<String>()
     };
-    let (mut users, mut size) = (BTreeMap::new(), 0);
+    let mut users = BTreeMap::new();
+    let mut size = 0;
     let processes = found.into_iter().map(|found| Process {
         // An orphan belongs to the init, and a command to the guest agent outside the namespace.
         parent_pid: inner.get(&found.parent).copied().unwrap_or(u32::from(found.parent != 1)),

@@ -68,7 +68,8 @@ impl TcpTable {
 
     /// Like [`Self::new`], with the paths of Unix sockets resolved inside `root`.
     pub fn with_root(forwards: Arc<Forwards>, root: PathBuf) -> Arc<Self> {
-        let (memory, dialler) = (MemoryBudget::new(BUFFERED_MAX), Arc::default());
+        let memory = MemoryBudget::new(BUFFERED_MAX);
+        let dialler = Arc::default();
         Arc::new(Self { entries: Mutex::default(), memory, forwards, dialler, root })
     }
 
@@ -106,7 +107,8 @@ impl TcpTable {
                 lost.pipe.abandon();
             }
         }
-        let (pipe, connected) = (Pipe::new(&self.memory), watch::Sender::new(None));
+        let pipe = Pipe::new(&self.memory);
+        let connected = watch::Sender::new(None);
         let entry = Arc::new(Entry { pipe, connected, streams: Mutex::new(0) });
         entries.insert(key, Arc::clone(&entry));
         Ok((entry, true))
@@ -136,7 +138,8 @@ impl TcpTable {
         entry: &Arc<Entry>,
         socket: impl Future<Output = Result<S, Refusal>> + Send + 'static,
     ) {
-        let (table, entry) = (Arc::clone(self), Arc::clone(entry));
+        let table = Arc::clone(self);
+        let entry = Arc::clone(entry);
         tokio::spawn(async move {
             match socket.await {
                 Ok(socket) => {
@@ -153,7 +156,8 @@ impl TcpTable {
 
     /// Resets a detached connection unless it is resumed in time.
     fn expire(self: &Arc<Self>, key: Key, entry: &Arc<Entry>) {
-        let (table, entry) = (Arc::clone(self), Arc::downgrade(entry));
+        let table = Arc::clone(self);
+        let entry = Arc::downgrade(entry);
         let Some(before) = entry.upgrade().map(|entry| entry.pipe.attached().1) else { return };
         tokio::spawn(async move {
             tokio::time::sleep(DETACHED_TIMEOUT).await;
@@ -279,7 +283,8 @@ fn find_or_create(
             if is_new {
                 let first = entry.pipe.on_first(Bytes::from(connect.first));
                 first.map_err(|error| Refusal::invalid(error.to_string()))?;
-                let (dialler, path) = (Arc::clone(&table.dialler), connect.unix_path);
+                let dialler = Arc::clone(&table.dialler);
+                let path = connect.unix_path;
                 match port.filter(|_| path.is_empty()) {
                     Some(port) => {
                         table.spawn_local(key, &entry, async move { dialler.dial(port).await });
@@ -336,7 +341,8 @@ mod tests {
         let stream = || {
             let (client, guest) = duplex(1 << 16);
             let (reader, writer) = split(guest);
-            let (reader, writer) = (FrameReader::new(reader), FrameWriter::new(writer));
+            let reader = FrameReader::new(reader);
+            let writer = FrameWriter::new(writer);
             let connect = How::Connect(TcpConnect { port: 1, ..Default::default() });
             let open = TcpOpen { stream_id: key.to_vec(), how: Some(connect) };
             let table = Arc::clone(&table);
@@ -369,12 +375,14 @@ mod tests {
         });
         let (client, guest) = duplex(1 << 16);
         let (reader, writer) = split(guest);
-        let (reader, writer) = (FrameReader::new(reader), FrameWriter::new(writer));
+        let reader = FrameReader::new(reader);
+        let writer = FrameWriter::new(writer);
         let connect = How::Connect(TcpConnect { port: 1, ..Default::default() });
         let open = TcpOpen { stream_id: key.to_vec(), how: Some(connect) };
         tokio::spawn(async move { serve(&table, open, reader, writer).await });
         let (read, write) = split(client);
-        let (mut answers, mut client) = (FrameReader::new(read), FrameWriter::new(write));
+        let mut answers = FrameReader::new(read);
+        let mut client = FrameWriter::new(write);
         client.send_data(FrameKind::TcpData, 0, b"early").await.unwrap();
         let (mut server, socket) = UnixStream::pair().unwrap();
         take.send(socket).unwrap();

@@ -109,7 +109,8 @@ mod tests {
     fn flow(flows: Flows, port: u32) -> (Laptop, JoinHandle<()>) {
         let (laptop, guest) = duplex(1 << 20);
         let (read, write) = split(guest);
-        let (reader, writer) = (FrameReader::new(read), FrameWriter::new(write));
+        let reader = FrameReader::new(read);
+        let writer = FrameWriter::new(write);
         let serving =
             tokio::spawn(async move { serve(&flows, UdpOpen { port }, reader, writer).await });
         let (read, write) = split(laptop);

@@ -50,7 +50,8 @@ pub(crate) async fn open(
         let Some(init) = workload.enter().await?.init else {
             return Err(Refusal::new(StreamErrorCode::Unsupported, "this sandbox has no mounts"));
         };
-        let (added, owner) = (volume.clone(), owner.clone());
+        let added = volume.clone();
+        let owner = owner.clone();
         let done = tokio::task::spawn_blocking(move || add(&added, &owner, &init)).await;
         done.map_err(io::Error::other).and_then(|done| done).map_err(|error| {
             let path = String::from_utf8_lossy(&volume.path);
@@ -97,7 +98,8 @@ fn directory(volume: &Volume) -> PathBuf {
 fn add(volume: &Volume, owner: &User, init: &OwnedFd) -> io::Result<()> {
     let directory = directory(volume);
     fs::create_dir_all(directory.join(FOLDER))?;
-    let (uid, gid) = (Uid::from_raw(owner.uid), Gid::from_raw(owner.gid));
+    let uid = Uid::from_raw(owner.uid);
+    let gid = Gid::from_raw(owner.gid);
     rustix::fs::chown(directory.join(FOLDER), Some(uid), Some(gid))?;
     let mut record = fs::File::create(directory.join(RECORD))?;
     record.write_all(&volume.encode_to_vec())?;

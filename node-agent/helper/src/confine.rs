@@ -259,7 +259,8 @@ mod tests {
             return;
         }
         let dir = tempfile::tempdir().unwrap();
-        let (own, other) = (dir.path().join("own"), dir.path().join("other"));
+        let own = dir.path().join("own");
+        let other = dir.path().join("other");
         fs::create_dir(&own).unwrap();
         fs::create_dir(&other).unwrap();
         fs::write(other.join("secret"), "s").unwrap();
@@ -272,7 +273,8 @@ mod tests {
             ..Files::default()
         };
         let limits = Limits { data_bytes: 1 << 30, file_bytes: 1 << 20 };
-        let (own, other) = (own.display(), other.display());
+        let own = own.display();
+        let other = other.display();
         assert!(run(
             &allowed,
             &format!("echo x > {own}/log && cat {other}/layer > /dev/null"),

@@ -45,7 +45,8 @@ impl TryFrom<String> for Address {
             let (rest, function) = text.trim().split_once('.')?;
             let (rest, slot) = rest.rsplit_once(':')?;
             let (domain, bus) = rest.split_once(':').unwrap_or(("0", rest));
-            let (domain, bus) = (hex(domain, u32::MAX)?, hex(bus, 0xff)?);
+            let domain = hex(domain, u32::MAX)?;
+            let bus = hex(bus, 0xff)?;
             Some(format!("{domain:04x}:{bus:02x}:{:02x}.{}", hex(slot, 0x1f)?, hex(function, 7)?))
         };
         let shown = || text.chars().take(64).flat_map(char::escape_debug).collect();

@@ -218,7 +218,9 @@ mod tests {
     proptest! {
         #[test]
         fn user_ids_are_unique_and_bound_vmms_end_with_connection(steps in steps()) {
-            let (mut table, mut now, mut pid) = (table(), 0, 1);
+            let mut table = table();
+            let mut now = 0;
+            let mut pid = 1;
             for step in steps {
                 match step {
                     Action::Spawn(number, bound) => {

@@ -77,7 +77,8 @@ impl Server {
         let lease = fs::read_to_string(state_dir.join(LEASE)).ok();
         let lease = lease.and_then(|text| text.trim().parse().ok());
         let bus = Sysfs::new(&state_dir);
-        let (listed, journal) = (config.devices.clone(), bus.read_journal()?);
+        let listed = config.devices.clone();
+        let journal = bus.read_journal()?;
         let devices =
             Devices::recover(bus, listed, journal.as_deref(), |name| running.contains_key(name))?;
         let table = Table::new(programs, config.uids, running, lease);
@@ -152,7 +153,8 @@ impl Server {
         let mut ready = fds.iter().map(|fd| !fd.revents().is_empty());
         let can_accept = ready.next().unwrap_or(false);
         let mut ready_of = |count: usize| ready.by_ref().take(count).collect::<Vec<bool>>();
-        let (readable, exited) = (ready_of(self.connections.len()), ready_of(self.watched.len()));
+        let readable = ready_of(self.connections.len());
+        let exited = ready_of(self.watched.len());
         let readable = self.connections.keys().zip(readable).filter(|(_, ready)| *ready);
         let exited = self.watched.keys().zip(exited).filter(|(_, ready)| *ready);
         Ok((
@@ -259,7 +261,8 @@ impl Server {
         };
         let bound = spawn.bound.then_some(connection);
         let root_dir = self.state_dir.join("root");
-        let (agent, devices) = (self.config.agent, self.devices.assigned(&spawn.name));
+        let agent = self.config.agent;
+        let devices = self.devices.assigned(&spawn.name);
         let launch = Launch { spawn, files: fds, log, inherited, agent, uid, root_dir, devices };
         let cgroup = self.cgroups.named(launch.spawn.name.clone());
         match start(&launch, &cgroup) {
@@ -289,8 +292,11 @@ impl Server {
             let text = |path: Option<PathBuf>| {
                 path.map(|path| path.to_string_lossy().into_owned()).unwrap_or_default()
             };
-            let (pid, uid, name) = (vmm.pid, vmm.uid, name.clone());
-            let (dir, program) = (text(process::directory(pid)), text(process::program(pid)));
+            let pid = vmm.pid;
+            let uid = vmm.uid;
+            let name = name.clone();
+            let dir = text(process::directory(pid));
+            let program = text(process::program(pid));
             Some(Running { name, pid, start_time, uid, dir, program })
         });
         first_page(running)
@@ -356,7 +362,9 @@ const RUNNING_BYTES: usize = 256;
 
 /// Returns as many entries as fit in one packet under worst-case JSON escaping.
 fn first_page(running: impl Iterator<Item = Running>) -> Answer {
-    let (mut page, mut left, mut more) = (Vec::new(), PAGE_BYTES, false);
+    let mut page = Vec::new();
+    let mut left = PAGE_BYTES;
+    let mut more = false;
     for one in running {
         // An escaped character takes up to six bytes.
         let bytes = RUNNING_BYTES + 6 * one.dir.len();
@@ -391,7 +399,9 @@ fn adopt_running(
     cgroups: &Arc<Tree>,
     (first, count): (u32, u32),
 ) -> (BTreeMap<Name, Vmm>, BTreeMap<Name, Watched>) {
-    let (mut running, mut watched, mut uids) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
+    let mut running = BTreeMap::new();
+    let mut watched = BTreeMap::new();
+    let mut uids = BTreeSet::new();
     for name in cgroups.names() {
         let cgroup = cgroups.named(name.clone());
         let one = cgroup.processes().into_iter().find_map(|pid| {
@@ -474,7 +484,8 @@ mod tests {
             dir: "\u{1}".repeat(usize::try_from(number).unwrap() % 200),
             program: "/usr/bin/vmm".into(),
         };
-        let (mut from, mut pages) = (0, 0);
+        let mut from = 0;
+        let mut pages = 0;
         loop {
             let answer = first_page((from..4096).map(running));
             assert!(serde_json::to_vec(&answer).unwrap().len() <= PACKET_MAX);

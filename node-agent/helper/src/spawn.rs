@@ -109,7 +109,8 @@ fn exec_vmm(
                 },
             )?;
         }
-        let (uid, gid) = (Uid::from_raw(launch.uid), Gid::from_raw(launch.uid));
+        let uid = Uid::from_raw(launch.uid);
+        let gid = Gid::from_raw(launch.uid);
         contents.enter(&launch.root_dir, (uid, gid))?;
         if spawn.background {
             confine::background_self()?;
@@ -154,7 +155,8 @@ fn allowed(spawn: &Spawn) -> Files {
 fn drop_privileges(uid: Uid, gid: Gid) -> io::Result<()> {
     // SAFETY: plain system calls in a single-threaded process.
     unsafe {
-        let (uid, gid) = (uid.as_raw(), gid.as_raw());
+        let uid = uid.as_raw();
+        let gid = gid.as_raw();
         let done = libc::setgroups(0, std::ptr::null()) == 0
             && libc::setresgid(gid, gid, gid) == 0
             && libc::setresuid(uid, uid, uid) == 0;

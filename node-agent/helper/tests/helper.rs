@@ -253,14 +253,16 @@ fn a_vmm_has_its_own_user_cgroup_and_root_and_no_network() {
 #[test]
 fn files_of_other_vms_and_users_are_inaccessible() {
     let Some(node) = Node::start() else { return };
-    let (one, two) = (node.vm("one"), node.vm("two"));
+    let one = node.vm("one");
+    let two = node.vm("two");
     let socket = two.join("api.sock");
     let _listens = UnixListener::bind(&socket).unwrap();
     chown(&socket, Some(AGENT), Some(AGENT)).unwrap();
     let foreign = node.folder.path().join("strangers");
     node.file(&foreign, 0);
     let foreign = foreign.to_str().unwrap().to_owned();
-    let (disk, other) = (two.parent().unwrap().join("disk"), two.display());
+    let disk = two.parent().unwrap().join("disk");
+    let other = two.display();
     let script = format!(
         r##"
         sub see {{ open F, $_[0], $_[1] or print "$_[1]: $!\n"; print <F>; close F }}
@@ -308,7 +310,8 @@ fn files_of_other_vms_and_users_are_inaccessible() {
 #[test]
 fn killed_helper_recovers_vmms_on_restart() {
     let Some(mut node) = Node::start() else { return };
-    let (one, two) = (node.vm("one"), node.vm("two"));
+    let one = node.vm("one");
+    let two = node.vm("two");
     let (first, mut status) = node.spawn(&one, "sleep 1000", |_| {}).unwrap();
     let (second, _) = node.spawn(&two, "$SIG{TERM} = sub { exit 3 }; sleep 1000", |_| {}).unwrap();
     assert_ne!(first.uid, second.uid);
@@ -336,7 +339,8 @@ fn killed_helper_recovers_vmms_on_restart() {
 #[test]
 fn bound_vmm_and_children_die_with_connection() {
     let Some(mut node) = Node::start() else { return };
-    let (one, two) = (node.vm("one"), node.vm("two"));
+    let one = node.vm("one");
+    let two = node.vm("two");
     let (stays, _) = node.spawn(&one, "sleep 1000", |_| {}).unwrap();
     let other = Helper::new(node.client.socket());
     let first = std::mem::replace(&mut node.client, other);

@@ -67,7 +67,8 @@ impl<H: Hooks> Proxy<H> {
     }
 
     fn allows(&self, flight: &Flight) -> bool {
-        let (secrets, target) = (self.hooks.secrets(), &self.upstream.target);
+        let secrets = self.hooks.secrets();
+        let target = &self.upstream.target;
         let is_bound = |name: &String| {
             secrets.all.iter().any(|s| s.name == *name && s.value.is_some() && s.is_for(target))
         };
@@ -81,7 +82,8 @@ impl<H: Hooks> Proxy<H> {
         request: Request<Incoming>,
     ) -> Result<Response<GuestBody>, Failure> {
         let (head, body) = request.into_parts();
-        let (line, http1) = (request::line(&head), head.version < Version::HTTP_2);
+        let line = request::line(&head);
+        let http1 = head.version < Version::HTTP_2;
         let drains = needs_draining(&head);
         let mut body = Some(body);
         let response = match self.forward(head, &mut body).await {
@@ -94,7 +96,8 @@ impl<H: Hooks> Proxy<H> {
             Err(failure) => {
                 let mut response = failure.response(&self.upstream.target, &line);
                 if !matches!(failure, Failure::Denied(_)) {
-                    let (status, message) = (response.status().as_u16(), failure.to_string());
+                    let status = response.status().as_u16();
+                    let message = failure.to_string();
                     self.hooks.report(Event::Failed { request: line, status, message });
                     if http1 {
                         let close = HeaderValue::from_static("close");
@@ -118,7 +121,8 @@ impl<H: Hooks> Proxy<H> {
         mut head: Parts,
         body: &mut Option<Incoming>,
     ) -> Result<Response<GuestBody>, Failure> {
-        let (target, tls) = (&self.upstream.target, self.upstream.roots.is_some());
+        let target = &self.upstream.target;
+        let tls = self.upstream.roots.is_some();
         request::check(&head, &self.raw_head.take(), target, tls)?;
         let flight = self.admit(request::readings(&head)).await?;
         let guest_upgrade = head.extensions.remove::<OnUpgrade>();

@@ -87,7 +87,8 @@ impl<'a> Injector<'a> {
             if self.count > MAX_PLACEHOLDERS {
                 return Err(Failure::Malformed("it has more than 32 placeholders"));
             }
-            let (output, value) = (replaced.get_or_insert_default(), value_of(secret)?);
+            let output = replaced.get_or_insert_default();
+            let value = value_of(secret)?;
             output.extend_from_slice(&text[..at]);
             match in_uri {
                 true => output.extend(Cow::from(percent_encode(value, RESERVED)).bytes()),

@@ -102,7 +102,8 @@ fn client_hello(mut hello: Reader<'_>) -> Option<Opening> {
     hello.vector(2)?;
     hello.vector(1)?;
     let mut extensions = if hello.0.is_empty() { Reader(&[]) } else { hello.vector(2)? };
-    let (mut server_name, mut ech) = (None, false);
+    let mut server_name = None;
+    let mut ech = false;
     while !extensions.0.is_empty() {
         match (extensions.number(2)?, extensions.vector(2)?) {
             // Servers disagree on which of two names counts.
@@ -117,7 +118,8 @@ fn client_hello(mut hello: Reader<'_>) -> Option<Opening> {
 
 fn only_name(mut data: Reader<'_>) -> Option<String> {
     let mut list = data.vector(2)?;
-    let (kind, name) = (list.number(1)?, list.vector(2)?.0);
+    let kind = list.number(1)?;
+    let name = list.vector(2)?.0;
     let name = name.strip_suffix(b".").unwrap_or(name);
     let valid = kind == 0
         && list.0.is_empty()

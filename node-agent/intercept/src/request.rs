@@ -43,7 +43,8 @@ pub(crate) fn readings(head: &Parts) -> Vec<RequestLine> {
 /// Refuses a request that is too large, ambiguous or for another destination. `raw` is the head as
 /// it was received, or empty.
 pub(crate) fn check(head: &Parts, raw: &[u8], target: &Target, tls: bool) -> Result<(), Failure> {
-    let (uri, headers) = (&head.uri, &head.headers);
+    let uri = &head.uri;
+    let headers = &head.headers;
     if head.method == Method::CONNECT {
         return Err(Failure::Connect);
     }

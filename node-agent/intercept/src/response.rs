@@ -26,7 +26,8 @@ pub(crate) async fn convert(
     flight: Arc<Flight>,
 ) -> Result<Response<GuestBody>, Failure> {
     let (head, body) = response.into_parts();
-    let (status, mut headers) = (head.status, head.headers);
+    let status = head.status;
+    let mut headers = head.headers;
     let body = Tracked::new(body, flight);
     if headers.contains_key(TRANSFER_ENCODING) {
         headers.remove(CONTENT_LENGTH);

@@ -141,7 +141,8 @@ where
     let (tasks, _end_tasks) = Tasks::new();
     let run = async move {
         let (stream, http2) = open(Box::new(guest), &target, &transport).await?;
-        let (stream, failure) = (TokioIo::new(stream), Failure::Denied(denial));
+        let stream = TokioIo::new(stream);
+        let failure = Failure::Denied(denial);
         let answered = Arc::new(tokio::sync::Notify::new());
         let notify = answered.clone();
         let service = service_fn(move |request: Request<Incoming>| {

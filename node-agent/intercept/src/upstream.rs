@@ -211,7 +211,8 @@ impl Connection<'_> {
 
 fn to_http1(request: &mut Request<Upload>) {
     *request.version_mut() = Version::HTTP_11;
-    let (empty, length) = (request.body().is_end_stream(), request.body().size_hint().exact());
+    let empty = request.body().is_end_stream();
+    let length = request.body().size_hint().exact();
     let headers = request.headers_mut();
     if !empty && length.is_none() {
         headers.remove(CONTENT_LENGTH);

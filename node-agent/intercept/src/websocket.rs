@@ -56,7 +56,8 @@ pub(crate) async fn mask_frames(
     let mut masker = Masker::new(mask);
     let mut guest = BufWriter::with_capacity(BUFFER, guest);
     while !server.fill_buf().await?.is_empty() {
-        let (first, second) = (server.read_u8().await?, server.read_u8().await?);
+        let first = server.read_u8().await?;
+        let second = server.read_u8().await?;
         let length = match second {
             _ if first & EXTENSION_BITS != 0 => return Err(invalid()),
             0..=MAX_CONTROL => u64::from(second),

@@ -79,7 +79,8 @@ pub(crate) fn sbom(
     let syft = job.find(Program::Syft)?;
     job.cache().sweep_catalogs(store);
     let _claim = claim(job, image)?;
-    let (name, version) = (format!("--source-name={name}"), format!("--source-version={image}"));
+    let name = format!("--source-name={name}");
+    let version = format!("--source-version={image}");
     let cyclonedx = format!("--output=cyclonedx-json@1.6={CYCLONEDX}");
     let spdx = format!("--output=spdx-json@2.3={SPDX}");
     run(job, &syft, (store, image), &[&name, &version, &cyclonedx, &spdx])?;
@@ -97,7 +98,8 @@ pub(crate) fn cached(
     image: &Digest,
 ) -> Result<(Catalog, PathBuf), ScanError> {
     let _claim = claim(job, image)?;
-    let (path, input) = (job.cache().catalog(image, syft), job.inputs().join(CATALOG));
+    let path = job.cache().catalog(image, syft);
+    let input = job.inputs().join(CATALOG);
     let catalog = parse(Program::Syft, &path).or_else(|_| run(job, syft, (store, image), &[]))?;
     // Another job may replace or remove the cache's entry while Grype runs.
     fs::hard_link(&path, &input).map_err(ScanError::io("read the list of packages"))?;

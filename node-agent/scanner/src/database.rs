@@ -64,12 +64,14 @@ pub(crate) fn import(
     let config = Descriptor { media_type: EMPTY_CONFIG.into(), ..writer.add(&mut &b"{}"[..])? };
     let digest = writer.add(&mut manifest(&config, &layer).as_bytes())?.digest;
     writer.finish(digest)?;
-    let (_lock, cached) = (job.cache().lock_databases(), job.cache().database(&digest, &grype));
+    let _lock = job.cache().lock_databases();
+    let cached = job.cache().database(&digest, &grype);
     if !cached.exists() {
         publish(&dir, &cached)?;
     }
     job.cache().sweep_databases(&cached);
-    let (digest, schema) = (digest.to_string(), excerpt(&status.schema, 32));
+    let digest = digest.to_string();
+    let schema = excerpt(&status.schema, 32);
     Ok(v1::ScanDatabase { digest, built_ms, bytes: layer.size, schema, imported_ms: 0 })
 }
 
@@ -82,7 +84,8 @@ pub(crate) fn unpacked(
 ) -> Result<PathBuf, ScanError> {
     let invalid = || ScanError::BadDatabase("its artifact is of another kind".into());
     let digest: Digest = database.digest.parse().map_err(|_| invalid())?;
-    let (_lock, cached) = (job.cache().lock_databases(), job.cache().database(&digest, grype));
+    let _lock = job.cache().lock_databases();
+    let cached = job.cache().database(&digest, grype);
     if !cached.exists() {
         let manifest = artifact::read(store, &digest, DOCUMENT_MAX)?;
         let manifest = serde_json::from_slice::<Manifest>(&manifest).ok();
@@ -108,7 +111,8 @@ fn manifest(config: &Descriptor, layer: &Descriptor) -> String {
 
 /// Copies a database to the job's inputs, under the name by which Grype recognises its format.
 fn receive(job: &Job<'_>, input: impl Read) -> Result<PathBuf, ScanError> {
-    let (failed, mut input) = (ScanError::io("store the database"), input.take(0));
+    let failed = ScanError::io("store the database");
+    let mut input = input.take(0);
     let mut next = || {
         let mut piece = Vec::new();
         input.set_limit(1 << 20);
@@ -120,7 +124,8 @@ fn receive(job: &Job<'_>, input: impl Read) -> Result<PathBuf, ScanError> {
     }
     let name = if piece.starts_with(SQLITE) { "vulnerability.db" } else { "archive" };
     let path = job.inputs().join(name);
-    let (mut file, mut bytes) = (File::create(&path).map_err(&failed)?, 0);
+    let mut file = File::create(&path).map_err(&failed)?;
+    let mut bytes = 0;
     while !piece.is_empty() {
         bytes += piece.len() as u64;
         if bytes > SCAN_DATABASE_MAX {

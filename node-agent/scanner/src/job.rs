@@ -102,9 +102,11 @@ impl<'a> Job<'a> {
     /// Runs a program to its end, and returns the file with its standard output.
     pub(crate) fn run(&self, installed: &Installed, run: &Run<'_>) -> Result<PathBuf, ScanError> {
         let program = installed.program;
-        let (stdout, stderr) = (self.dir.path().join("stdout"), self.dir.path().join("stderr"));
+        let stdout = self.dir.path().join("stdout");
+        let stderr = self.dir.path().join("stderr");
         let create = |path: &Path| File::create(path).map_err(ScanError::io("create a file"));
-        let (inputs, work) = (self.inputs(), self.work());
+        let inputs = self.inputs();
+        let work = self.work();
         let mut command = Command::new(&installed.path);
         command.args(run.args).current_dir(&work).env_clear().envs(VARIABLES.iter().copied());
         command.env("HOME", &work).env("TMPDIR", &work).envs(run.variables.iter().copied());

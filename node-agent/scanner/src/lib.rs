@@ -111,7 +111,8 @@ impl Scanner {
         name: &str,
         on_stage: OnStage<'_>,
     ) -> Result<Sbom, ScanError> {
-        let (store, name) = (store.clone(), name.to_owned());
+        let store = store.clone();
+        let name = name.to_owned();
         self.run(on_stage, move |job| catalog::sbom(job, &store, &image, &name)).await
     }
 
@@ -135,7 +136,8 @@ impl Scanner {
         database: &v1::ScanDatabase,
         on_stage: OnStage<'_>,
     ) -> Result<Report, ScanError> {
-        let (store, database) = (store.clone(), database.clone());
+        let store = store.clone();
+        let database = database.clone();
         self.run(on_stage, move |job| {
             job.cache().sweep_catalogs(&store);
             matches::scan(job, &store, &image, database)
@@ -168,7 +170,8 @@ impl Scanner {
         work: impl FnOnce(&Job<'_>) -> Result<T, ScanError> + Send + 'static,
     ) -> Result<T, ScanError> {
         let guard = CancelGuard(Arc::default());
-        let (shared, cancelled) = (Arc::clone(&self.shared), Arc::clone(&guard.0));
+        let shared = Arc::clone(&self.shared);
+        let cancelled = Arc::clone(&guard.0);
         // A job has only a few stages.
         let (stages, mut reported) = mpsc::unbounded_channel();
         let working = tokio::task::spawn_blocking(move || {

@@ -75,7 +75,8 @@ pub(crate) fn scan(
     image: &Digest,
     database: v1::ScanDatabase,
 ) -> Result<Report, ScanError> {
-    let (syft, grype) = (job.find(Program::Syft)?, job.find(Program::Grype)?);
+    let syft = job.find(Program::Syft)?;
+    let grype = job.find(Program::Grype)?;
     let (catalog, file) = catalog::cached(job, &syft, store, image)?;
     let source = format!("sbom:{}", file.display());
     let args = [source.as_str(), "--output=json"];

@@ -40,8 +40,11 @@ impl Program {
 
     /// Returns instructions to install the program for a node with this cache directory.
     pub fn advice(self, cache_dir: &Path) -> String {
-        let (version, prefix) = (self.version(), cache_dir.join(ENVIRONMENT));
-        let (syft, grype, prefix) = (Self::Syft.version(), Self::Grype.version(), prefix.display());
+        let version = self.version();
+        let prefix = cache_dir.join(ENVIRONMENT);
+        let syft = Self::Syft.version();
+        let grype = Self::Grype.version();
+        let prefix = prefix.display();
         format!(
             "unpack `{self}` from {self}_{version}_linux_amd64.tar.gz \
              (https://github.com/anchore/{self}/releases/tag/v{version}) into `{prefix}/bin`, or run: \
@@ -84,7 +87,8 @@ impl Programs {
         let path = std::env::var_os("PATH").unwrap_or_default();
         let path = std::env::split_paths(&path).filter(|dir| dir.is_absolute());
         let search = [cache_dir.join(ENVIRONMENT).join("bin")].into_iter().chain(path).collect();
-        let (syft, grype) = (settings.syft.clone(), settings.grype.clone());
+        let syft = settings.syft.clone();
+        let grype = settings.grype.clone();
         Self { syft, grype, search, versions: Mutex::default() }
     }
 

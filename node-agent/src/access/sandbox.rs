@@ -154,7 +154,8 @@ impl Access {
 
     /// Reads a sandbox's stored rules and its count of bytes.
     pub(super) fn load(sandbox: SandboxId, dir: SandboxDir) -> Arc<Self> {
-        let (stored, bytes) = (fs::read(dir.access()), fs::read_to_string(dir.egress_bytes()));
+        let stored = fs::read(dir.access());
+        let bytes = fs::read_to_string(dir.egress_bytes());
         let access = Self::new(sandbox, Some(dir));
         access.egress.set_bytes(bytes.ok().and_then(|text| text.parse().ok()).unwrap_or(0));
         match stored.map(|bytes| Record::from_stored(&bytes, boot_id())) {
@@ -294,7 +295,8 @@ impl Access {
         if self.dir.as_ref().is_some_and(SandboxDir::exists)
             && let Err(error) = self.store()
         {
-            let (sandbox, reason) = (self.sandbox, chain(&error));
+            let sandbox = self.sandbox;
+            let reason = chain(&error);
             tracing::error!(%sandbox, reason, "could not store the rules");
         }
     }
@@ -341,7 +343,8 @@ impl Access {
     /// provides the CA.
     pub(crate) async fn start(self: &Arc<Self>, assignment: &Assignment) -> Result<(), Failure> {
         self.check_memory(assignment).await?;
-        let (access, is_fork) = (Arc::clone(self), assignment.pending_fork().is_some());
+        let access = Arc::clone(self);
+        let is_fork = assignment.pending_fork().is_some();
         let work = crashes::spawn_blocking(move || access.start_blocking(is_fork)).await;
         work.unwrap_or_else(|error| Err(transient(&error)))
     }
@@ -372,7 +375,8 @@ impl Access {
         remove(&dir.egress_bytes())?;
         // A fork's processes already trust its source's CA, or none.
         if !is_fork {
-            let (current, path) = (self.current(), dir.authority());
+            let current = self.current();
+            let path = dir.authority();
             if current.rules.is_unrestricted() || current.rules.is_closed() {
                 remove(&path)?;
             } else if Authority::load(&path).is_err() {

@@ -59,8 +59,8 @@ impl Node {
         &self,
         directive: SandboxAccess,
     ) -> Result<Arc<Access>, towline_node_core::Failure> {
-        let (all, assignment) =
-            (Accesses::new(Arc::clone(&self.store)), assignment(&directive.policy));
+        let all = Accesses::new(Arc::clone(&self.store));
+        let assignment = assignment(&directive.policy);
         all.receive(directive).await;
         all.desired(&assignment);
         let access = all.of(id());

@@ -43,13 +43,15 @@ impl Checkpoints {
         self: &Arc<Self>,
         mut roots: watch::Receiver<Option<Vec<CheckpointPart>>>,
     ) -> Infallible {
-        let (mut changed, mut collected) = (Instant::now(), Instant::now());
+        let mut changed = Instant::now();
+        let mut collected = Instant::now();
         loop {
             if roots.has_changed().unwrap_or(false) {
                 changed = Instant::now();
             }
             let is_due = changed.elapsed() < 3 * GRACE || collected.elapsed() > IDLE_INTERVAL;
-            let (all, roots) = (Arc::clone(self), roots.borrow_and_update().clone());
+            let all = Arc::clone(self);
+            let roots = roots.borrow_and_update().clone();
             let tidy = move || {
                 all.forget_captures();
                 all.sweep_displaced();

@@ -91,7 +91,8 @@ impl Checkpoints {
     ) -> Result<(), Failure> {
         let phases = Phases::default();
         let report = |TransferProgress { done_bytes, total_bytes }| {
-            let (done, total) = (done_bytes >> 20, total_bytes >> 20);
+            let done = done_bytes >> 20;
+            let total = total_bytes >> 20;
             on_progress(format!("restoring its disk: {done} of {total} MiB"));
             std::future::ready(())
         };
@@ -114,7 +115,8 @@ impl Checkpoints {
             sources.push(self.open_checkpoint(id).await?);
         }
         let sources: Vec<_> = sources.iter().collect();
-        let (sandbox, spec) = (assignment.sandbox, &assignment.spec);
+        let sandbox = assignment.sandbox;
+        let spec = &assignment.spec;
         let mut guard = self.bring_up_to(sandbox, spec, &sources, phases, || true).await?;
         let disk = guard.take().ok_or(CheckpointError::LostDisk)?;
         let dir = self.node.sandboxes.sandbox(sandbox);
@@ -215,7 +217,8 @@ impl Checkpoints {
         parts: Vec<Option<(Part, Key)>>,
         phases: &Phases,
     ) -> Result<(), CheckpointError> {
-        let (store, phase) = (self.store.clone(), phases.begin());
+        let store = self.store.clone();
+        let phase = phases.begin();
         let progress = phase.clone();
         let verify = move || {
             let results = parts.iter().flatten().map(|(part, _)| store.verify(*part, &progress));
@@ -311,7 +314,8 @@ impl Update {
     ) -> Result<Vec<DiskAttachment>, CheckpointError> {
         let contents = self.store.contents(key, part)?;
         if contents.size != bytes.end - bytes.start {
-            let (found_mib, wanted_mib) = (contents.size >> 20, (bytes.end - bytes.start) >> 20);
+            let found_mib = contents.size >> 20;
+            let wanted_mib = (bytes.end - bytes.start) >> 20;
             return Err(CheckpointError::WrongSize { found_mib, wanted_mib });
         }
         if base != Some(part) {
@@ -381,7 +385,8 @@ mod tests {
                 let update = capture(&store, folder.path(), disk.as_file(), history);
                 versions.push((update, std::fs::read(disk.path()).unwrap(), history));
             }
-            let (mut ready, mut inode) = (None, None);
+            let mut ready = None;
+            let mut inode = None;
             for (update, content, history) in visits.into_iter().map(|visit| &versions[visit]) {
                 let next = update.apply(ready.take(), &Progress::default()).unwrap();
                 prop_assert!(std::fs::read(next.file.path()).unwrap() == *content);

@@ -80,7 +80,8 @@ impl Checkpoints {
     }
 
     async fn work(self: Arc<Self>, job: JobId, duty: Duty) -> DutyInput {
-        let (began, phases) = (Instant::now(), Phases::default());
+        let began = Instant::now();
+        let phases = Phases::default();
         let work = async {
             match &duty {
                 Duty::Take(order) => {

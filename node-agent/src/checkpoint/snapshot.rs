@@ -86,7 +86,8 @@ pub(super) async fn copy_paused(
     let _saving = guest.saving.lock().await;
     let began = Instant::now();
     let is_wanted = {
-        let (guest, progress) = (Arc::clone(&guest), progress.clone());
+        let guest = Arc::clone(&guest);
+        let progress = progress.clone();
         // A paused guest cannot shut down.
         move || {
             let is_stopping = guest.is_stopping.load(Ordering::Relaxed);
@@ -100,8 +101,10 @@ pub(super) async fn copy_paused(
             }
             hold_writes(&guest).await;
             let stamp = Stamp::take(&disk).await?;
-            let (disk, copy) = (Arc::clone(&disk), Arc::clone(&copy));
-            let (is_wanted, progress) = (is_wanted.clone(), progress.clone());
+            let disk = Arc::clone(&disk);
+            let copy = Arc::clone(&copy);
+            let is_wanted = is_wanted.clone();
+            let progress = progress.clone();
             let is_valid = spawn_blocking(move || {
                 copy_while(&disk, &copy, &progress, || is_wanted() && stamp.holds_for(&disk))
             });
@@ -182,11 +185,13 @@ mod tests {
     /// with the offset, and a copy that a burst overtakes has them rise.
     #[tokio::test]
     async fn a_valid_copy_is_the_file_at_one_instant() {
-        let (disk, copy) = (Arc::new(tempfile::tempfile().unwrap()), tempfile::tempfile().unwrap());
+        let disk = Arc::new(tempfile::tempfile().unwrap());
+        let copy = tempfile::tempfile().unwrap();
         disk.set_len(SLOTS * SLOT_BYTES).unwrap();
         let is_done = Arc::new(AtomicBool::new(false));
         let writer = std::thread::spawn({
-            let (disk, is_done) = (Arc::clone(&disk), Arc::clone(&is_done));
+            let disk = Arc::clone(&disk);
+            let is_done = Arc::clone(&is_done);
             move || {
                 for round in (1_u64..).take_while(|_| !is_done.load(Ordering::Relaxed)) {
                     for slot in 0..SLOTS {
@@ -196,7 +201,8 @@ mod tests {
                 }
             }
         });
-        let (mut valid, mut spoiled) = (0, 0);
+        let mut valid = 0;
+        let mut spoiled = 0;
         while valid < 5 || spoiled < 5 {
             let stamp = Stamp::take(&disk).await.unwrap();
             if !copy_while(&disk, &copy, &Progress::default(), || stamp.holds_for(&disk)).unwrap() {

@@ -189,7 +189,8 @@ impl Checkpoints {
 
     /// Returns a clone of the disk, if the file system has reflinks. Only the disk's I/O stalls.
     async fn reflink(&self, job: &Job<'_>, disk: &Arc<File>) -> io::Result<Option<Arc<File>>> {
-        let (dir, disk) = (job.dir.clone(), Arc::clone(disk));
+        let dir = job.dir.clone();
+        let disk = Arc::clone(disk);
         let stalls = self.metrics.stalls.clone();
         let clone = move || {
             if !disks::has_reflinks(&dir.upper().with_file_name("")) {
@@ -231,7 +232,8 @@ impl Checkpoints {
 
     /// Returns the previous capture of an unchanged disk, if the order builds on it and it is intact.
     fn reuse(&self, job: &Job<'_>, previous: &Previous) -> Option<Captured> {
-        let (mut parts, mut _pins) = (Vec::new(), Vec::new());
+        let mut parts = Vec::new();
+        let mut _pins = Vec::new();
         for message in &previous.parts {
             let part = Part::try_from(message).ok()?;
             _pins.push(self.store.pin(part));
@@ -254,7 +256,8 @@ impl Checkpoints {
         let bytes = disk.metadata()?.blocks() * 512;
         self.node.sandboxes.make_room(bytes).await;
         let _space = reserve(&self.data_dir, bytes)?;
-        let (copy, phase) = (Arc::new(job.dir.unnamed_file()?), job.phases.begin());
+        let copy = Arc::new(job.dir.unnamed_file()?);
+        let phase = job.phases.begin();
         let work = copy_paused(guest, disk, Arc::clone(&copy), phase.clone());
         let pausing = Arc::clone(&self.pauses).read_owned().await;
         let stalls = self.metrics.stalls.clone();
@@ -275,8 +278,11 @@ impl Checkpoints {
         file: &Arc<File>,
         attachments: Vec<DiskAttachment>,
     ) -> Result<Captured, CheckpointError> {
-        let (plans, phase) = (job.plan()?, job.phases.begin());
-        let (store, file, progress) = (self.store.clone(), Arc::clone(file), phase.clone());
+        let plans = job.plan()?;
+        let phase = job.phases.begin();
+        let store = self.store.clone();
+        let file = Arc::clone(file);
+        let progress = phase.clone();
         let write = move || {
             let mut captured = Captured::default();
             let mut start = [0; ext4::UNFINISHED.len()];

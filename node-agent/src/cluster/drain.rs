@@ -102,9 +102,11 @@ impl DrainClient {
 
     async fn call(&mut self, action: DrainAction, stop_after: Duration) -> Result<Node> {
         let idempotency_key = random::<16>().context("generating a random key")?.to_vec();
-        let (action, stop_after_s) = (action.into(), stop_after.as_secs());
+        let action = action.into();
+        let stop_after_s = stop_after.as_secs();
         let request = DrainSelfRequest { idempotency_key, action, stop_after_s };
-        let (store, trust) = (&self.membership.store, Trust::Ca(self.membership.ca.clone()));
+        let store = &self.membership.store;
+        let trust = Trust::Ca(self.membership.ca.clone());
         let tls = tls::client_config(Some(store), trust, Role::Member, &[ALPN_H2])?;
         let call = |channel| {
             let request = request.clone();

@@ -25,7 +25,8 @@ const RESPONSE_BYTES_MAX: usize = 4 << 10;
 /// machine resumes, the drain ends.
 pub(crate) async fn watch(source: Option<&SpotNotice>, mut client: DrainClient) -> Infallible {
     let Some(source) = source else { return std::future::pending().await };
-    let (mut is_draining, mut has_failed) = (false, false);
+    let mut is_draining = false;
+    let mut has_failed = false;
     loop {
         match follow(source, &mut client, is_draining).await {
             Ok(has_notice) => (is_draining, has_failed) = (has_notice, false),

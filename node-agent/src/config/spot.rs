@@ -40,7 +40,8 @@ impl SpotNotice {
 
 fn address_of(url: &str) -> Option<String> {
     let uri: Uri = url.parse().ok()?;
-    let (host, authority) = (uri.host()?, uri.authority()?.as_str());
+    let host = uri.host()?;
+    let authority = uri.authority()?.as_str();
     let address = format!("{host}:{}", uri.port_u16().unwrap_or(80));
     let is_plain = uri.scheme_str() == Some("http")
         && !host.is_empty()

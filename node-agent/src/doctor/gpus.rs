@@ -64,7 +64,8 @@ fn unoffered(host: &Host, offered: &[&str]) -> Vec<Check> {
     let is_left =
         |it: &Device| models::vendor(it).is_some() && !offered.contains(&it.address.as_str());
     let note = |device: Device| {
-        let (model, facts) = (models::identify(&device).0, facts(host, &device));
+        let model = models::identify(&device).0;
+        let facts = facts(host, &device);
         let found = format!("{} is {model}{facts}; it is not offered", device.address);
         let functions = device.group.map(|group| host.endpoints(group)).unwrap_or_default();
         let functions: Vec<&str> = functions.iter().map(|it| it.address.as_str()).collect();
@@ -86,7 +87,8 @@ fn facts(host: &Host, device: &Device) -> String {
         0 | 1 => String::new(),
         count => format!(" of {count} functions"),
     };
-    let (memory_mib, functions) = (models::identify(device).1, device.virtual_functions);
+    let memory_mib = models::identify(device).1;
+    let functions = device.virtual_functions;
     let facts = [
         (memory_mib > 0).then(|| format!("{} GiB", memory_mib.div_ceil(1024))),
         device.group.map(|group| format!("IOMMU group {group}{}", others(group))),

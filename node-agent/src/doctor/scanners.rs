@@ -18,7 +18,8 @@ pub async fn scanners(settings: &Settings, cache_dir: &Path) -> Vec<Check> {
         (Program::Syft, "images get no SBOM and cannot be scanned"),
         (Program::Grype, "images cannot be scanned"),
     ] {
-        let (name, advice) = (program.name(), program.advice(cache_dir));
+        let name = program.name();
+        let advice = program.advice(cache_dir);
         checks.push(match scanner.find(program).await {
             Ok(found) => {
                 let text = format!("{} at `{}`", found.version, found.path.display());

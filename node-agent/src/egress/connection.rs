@@ -130,7 +130,8 @@ impl Connection {
 
     /// Connects to the destination, through the node's proxy if it has one.
     pub(super) async fn dial(&self, grant: &Grant) -> Result<TcpStream, Failure> {
-        let (route, port) = (self.route(grant).await?, self.attempt.port);
+        let route = self.route(grant).await?;
+        let port = self.attempt.port;
         let error = match self.egress.node.dialer.tunnel(&route.tunnels, port).await {
             None => return Ok(dial::connect(&route.direct, port).await?),
             Some(Ok(stream)) => return Ok(stream),

@@ -104,7 +104,9 @@ impl Dialer {
             },
         };
         let of_proxy = self.proxy_addresses().await;
-        let (mut allowed, mut first, mut blocked) = (Vec::new(), None, None);
+        let mut allowed = Vec::new();
+        let mut first = None;
+        let mut blocked = None;
         for address in addresses {
             let own = self.own.addresses(address).await.map_err(|error| {
                 let message = format!("could not list the node's own addresses: {error}");

@@ -96,7 +96,8 @@ impl Requests {
     }
 
     fn record(&self, request: &RequestLine, entry: EgressDecision) {
-        let (method, path) = (shortened(&request.method), shortened(&request.path));
+        let method = shortened(&request.method);
+        let path = shortened(&request.path);
         self.connection.egress.feed.egress(EgressDecision { method, path, ..entry });
     }
 
@@ -142,7 +143,8 @@ impl Hooks for Requests {
                 }
             }
         };
-        let ((from, to), meter) = (stream.into_split(), &egress.access.egress);
+        let (from, to) = stream.into_split();
+        let meter = &egress.access.egress;
         let from = Receiving { from: meter.count(from), _permit };
         Ok(tokio::io::join(from, pass.guard(meter.count(to))))
     }

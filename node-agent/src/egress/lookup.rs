@@ -102,7 +102,8 @@ impl SandboxEgress {
         name: &TargetName,
         wanted: u16,
     ) -> Result<Option<LookupAnswer>, Refused> {
-        let (current, target) = (self.access.current(), Target::Name(name.clone()));
+        let current = self.access.current();
+        let target = Target::Name(name.clone());
         if current.rules.is_unrestricted() {
             return Ok(None);
         }

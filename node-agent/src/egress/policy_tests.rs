@@ -147,7 +147,8 @@ fn the_hinted_rule_allows_the_destination() {
 /// Returns every IPv6 encoding of an IPv4 address.
 fn encodings(address: Ipv4Addr) -> Vec<IpAddr> {
     let [a, b, c, d] = address.octets().map(u16::from);
-    let (high, low) = (a << 8 | b, c << 8 | d);
+    let high = a << 8 | b;
+    let low = c << 8 | d;
     let v6 = |s: [u16; 8]| IpAddr::V6(Ipv6Addr::from(s));
     vec![
         IpAddr::V4(address),

@@ -197,8 +197,8 @@ impl EgressProxy {
         is_complete: bool,
     ) -> Route {
         let mut direct: Vec<IpAddr> = allowed.iter().map(|it| it.address).collect();
-        let (is_used, is_required) =
-            (self.used().is_some(), self.rules.mode == ProxyMode::Required);
+        let is_used = self.used().is_some();
+        let is_required = self.rules.mode == ProxyMode::Required;
         let is_exempt = |host: &str| self.proxies.is_exempt(host, port);
         if !(is_used || is_required) || name.is_some_and(|name| is_exempt(name.as_str())) {
             return Route { tunnels: Vec::new(), direct };
@@ -267,7 +267,8 @@ mod tests {
             address: address.parse().unwrap(),
             is_public: !address.starts_with("10."),
         });
-        let (allowed, is_complete) = (allowed.collect::<Vec<_>>(), !addresses.contains("blocked"));
+        let allowed = allowed.collect::<Vec<_>>();
+        let is_complete = !addresses.contains("blocked");
         let route = proxy.route(Some(&name(to)), 443, protocol, &allowed, is_complete);
         let direct: Vec<_> = route.direct.iter().map(IpAddr::to_string).collect();
         format!("{} | {}", route.tunnels.join(" "), direct.join(" ")).trim().to_owned()

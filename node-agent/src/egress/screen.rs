@@ -77,7 +77,8 @@ impl Screen<'_> {
             let hint = "wait until the node reaches the control plane, or upgrade its node agent";
             return Admission::Deny(by_node("the node has no rules for the sandbox", hint.into()));
         }
-        let (port, udp) = (*port, *protocol == EgressProtocol::Udp);
+        let port = *port;
+        let udp = *protocol == EgressProtocol::Udp;
         let decision = self.decide(match protocol {
             EgressProtocol::Unspecified => Request::Lookup { host },
             EgressProtocol::Tcp | EgressProtocol::Udp => Request::Connect { host, port, udp },
@@ -116,7 +117,8 @@ impl Screen<'_> {
         attempt: &Attempt,
         line: &RequestLine,
     ) -> Result<Decision, Denial> {
-        let (host, port) = (&attempt.host, attempt.port);
+        let host = &attempt.host;
+        let port = attempt.port;
         self.allowed(Request::Http { host, port, method: &line.method, path: &line.path })
     }
 

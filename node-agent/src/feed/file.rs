@@ -121,7 +121,8 @@ fn encode(entry: &FeedEntry, lane: Lane) -> Option<Vec<u8>> {
 /// Returns the encoded entries up to the end or the first damaged one. Also returns the length of
 /// the valid prefix.
 pub(super) fn parse(bytes: &[u8]) -> (Vec<&[u8]>, usize) {
-    let (mut bodies, mut at) = (Vec::new(), 0);
+    let mut bodies = Vec::new();
+    let mut at = 0;
     while let Some(body) = next(&bytes[at..]) {
         bodies.push(body);
         at += HEADER_LEN + body.len();

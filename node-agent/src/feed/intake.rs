@@ -30,8 +30,9 @@ impl Feed {
     /// Records a stream to the guest, if it is of interest. `client` is empty for the node's own.
     pub(crate) fn add_stream(self: &Arc<Self>, open: &StreamOpen, client: &str) {
         let port = |action: PortAction, port, udp, socket: &[u8]| {
-            let (action, socket, client) =
-                (action.into(), path(socket.to_vec()), client.to_owned());
+            let action = action.into();
+            let socket = path(socket.to_vec());
+            let client = client.to_owned();
             What::Port(PortEvent { action, port, udp, socket, pid: 0, client, count: 1 })
         };
         let what = match &open.kind {
@@ -92,7 +93,8 @@ impl Feed {
 
     /// Records a guest's events. Any that only the node can know are counted as invalid.
     pub(crate) fn add_from_guest(self: &Arc<Self>, batch: GuestEvents) {
-        let (now_ms, mut invalid) = (unix_ms(), 0);
+        let now_ms = unix_ms();
+        let mut invalid = 0;
         for reported in batch.entries {
             let what = match reported.what {
                 Some(What::Command(start)) if start.exit.is_none() && self.lock().has_envd => {
@@ -141,7 +143,8 @@ pub(super) fn of_guest(what: Option<What>) -> Option<What> {
         |exit: ExitStatus| ExitStatus { how: exit.how, reason: excerpt(&exit.reason), usage: None };
     Some(match what? {
         What::Command(mut it) => {
-            let (exit, duration_ms) = (Some(status(it.exit.take()?)), it.duration_ms);
+            let exit = Some(status(it.exit.take()?));
+            let duration_ms = it.duration_ms;
             What::Command(CommandEvent { exit, duration_ms, ..reported_command(it) })
         }
         What::Process(it) => {
@@ -189,7 +192,8 @@ pub(super) fn of_guest(what: Option<What>) -> Option<What> {
 /// Returns the id, the arguments and the user of a command that a guest reports.
 fn reported_command(command: CommandEvent) -> CommandEvent {
     let (argv, truncated) = arguments(command.argv, command.truncated);
-    let (exec_id, user) = (id(command.exec_id), excerpt(&command.user));
+    let exec_id = id(command.exec_id);
+    let user = excerpt(&command.user);
     CommandEvent { exec_id, argv, truncated, user, ..CommandEvent::default() }
 }
 

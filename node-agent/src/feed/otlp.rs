@@ -115,7 +115,8 @@ impl Receiver {
         let (from, first) = reader.into_parts();
         let from = tokio::io::AsyncReadExt::chain(std::io::Cursor::new(first), from);
         let stream = TokioIo::new(tokio::io::join(from, writer.into_inner()));
-        let (this, is_grpc) = (Arc::clone(self), open.port == GRPC_PORT);
+        let this = Arc::clone(self);
+        let is_grpc = open.port == GRPC_PORT;
         let service =
             service_fn(move |request| Box::pin(Arc::clone(&this).answer(request, is_grpc)));
         let served = if is_grpc {
@@ -158,7 +159,8 @@ impl Receiver {
             is_gzip = body.get(..GRPC_PREFIX).ok_or(Problem::Content)?[0] == 1;
             body = body.slice(GRPC_PREFIX..);
         }
-        let (feed, permit) = (Arc::clone(&self.feed), DECODERS.acquire().await);
+        let feed = Arc::clone(&self.feed);
+        let permit = DECODERS.acquire().await;
         let record = move || {
             let _permit = permit;
             let body = if is_gzip { gunzip(&body) } else { Ok(body) };

@@ -37,7 +37,8 @@ pub(crate) async fn add_mcp_call(feed: &Arc<Feed>, call: McpCall, mut stream: Li
 /// Serves a stream that began with `open`, until the client disconnects.
 pub(crate) async fn serve(feed: Arc<Feed>, mut open: FeedOpen, stream: LinkStream) {
     let LinkStream { mut reader, mut writer } = stream;
-    let (mut newest, follow) = (feed.newest.subscribe(), open.follow);
+    let mut newest = feed.newest.subscribe();
+    let follow = open.follow;
     feed.flush();
     let work = async {
         loop {
@@ -122,7 +123,8 @@ impl Feed {
         let reading = move || {
             // No file is rotated under the lock. The copies in memory make up for a full disk.
             let state = feed.lock();
-            let (files, newest) = (open_files(&feed.folder), *feed.newest.borrow());
+            let files = open_files(&feed.folder);
+            let newest = *feed.newest.borrow();
             let memory = state.entries.iter().chain(&state.recent).cloned().collect();
             drop(state);
             (select(files, memory, &open, newest).0, newest)
@@ -160,7 +162,9 @@ fn select(
     all.sort_by_key(|(sequence, ..)| *sequence);
     all.dedup_by_key(|(sequence, ..)| *sequence);
     let last = all.last().map_or(open.after_sequence, |(sequence, ..)| *sequence);
-    let (mut previous, mut missing, mut first_gap) = (open.after_sequence, 0, None);
+    let mut previous = open.after_sequence;
+    let mut missing = 0;
+    let mut first_gap = None;
     for (at, (sequence, unix_ms, _)) in all.iter().enumerate() {
         if *sequence > previous + 1 && *unix_ms >= open.since_unix_ms {
             missing += sequence - previous - 1;

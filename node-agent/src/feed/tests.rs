@@ -67,7 +67,8 @@ async fn a_guest_reports_starts_once_the_e2b_api_is_used_but_cannot_name_the_cli
     let feed = Feed::open(dir.path());
     let open = StreamOpen { kind: Some(Kind::Envd(EnvdOpen {})), ..StreamOpen::default() };
     feed.add_stream(&open, "alice");
-    let (argv, client) = (vec![b"make".to_vec()], "root".to_owned());
+    let argv = vec![b"make".to_vec()];
+    let client = "root".to_owned();
     from_guest(&feed, [What::Command(CommandEvent { argv, client, ..CommandEvent::default() })]);
     let all = everything(&feed).await;
     let lines: Vec<_> =

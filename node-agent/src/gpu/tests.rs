@@ -74,7 +74,8 @@ fn auto_offers_the_gpus_that_the_helper_allows() {
     symlink("../0000:04:00.0", machine.host().directory(&address(5)).join("physfn")).unwrap();
     machine.add(6, H100, 1, &[]);
     machine.add(7, H100, 7, &[]);
-    let (config, host) = (read("devices = 'auto'").unwrap(), machine.host());
+    let config = read("devices = 'auto'").unwrap();
+    let host = machine.host();
     let found = vfio::inventory(&config, &host, &states(1..=6), &Driver::InImages, None, &[]);
     let wanted = [
         ("H100", 81920, true),
@@ -93,7 +94,8 @@ fn a_gpu_needs_a_driver_disk_of_its_vendor_and_other_devices_need_none() {
     machine.add(1, H100, 1, &[]);
     machine.add(2, "1b36:0010:010802", 2, &[]);
     let config = read("devices = ['01:00.0', { address = '02:00.0', model = 'card' }, '09:00.0']");
-    let (config, host) = (config.unwrap(), machine.host());
+    let config = config.unwrap();
+    let host = machine.host();
     let healthy = |driver: Driver| -> Vec<bool> {
         let found = vfio::inventory(&config, &host, &states(1..=2), &driver, None, &[]);
         assert_eq!(found.gpus[1].model, "CARD");
@@ -164,8 +166,9 @@ fn the_memory_regions_of_a_vms_gpus_are_added_up() {
 fn a_gpu_that_vanishes_stays_listed_and_fails_its_sandbox() {
     let machine = Machine::new();
     machine.add(1, H100, 1, &[]);
-    let (config, host, mut states) =
-        (read("devices = 'auto'").unwrap(), machine.host(), states([1]));
+    let config = read("devices = 'auto'").unwrap();
+    let host = machine.host();
+    let mut states = states([1]);
     let before = vfio::inventory(&config, &host, &states, &Driver::InImages, None, &[]);
     assert!(host.responds(&host.device(&address(1)).unwrap()));
     fs::write(host.directory(&address(1)).join("config"), [0xff; 64]).unwrap();

@@ -56,7 +56,8 @@ pub(crate) fn inventory(
             gpus.map(|address| Listed { id: address.to_string(), ..Listed::default() }).collect()
         }
     };
-    let (mut inventory, mut groups) = (Inventory::default(), BTreeMap::new());
+    let mut inventory = Inventory::default();
+    let mut groups = BTreeMap::new();
     for listed in &selected {
         let id = listed.id.as_str();
         let device = Address::try_from(id.to_owned()).ok().and_then(|it| host.device(&it));
@@ -101,7 +102,9 @@ fn bar_bytes(host: &Host, address: &Address) -> u64 {
     let size = |line: &str| {
         let hex = |word: &str| u64::from_str_radix(word.strip_prefix("0x")?, 16).ok();
         let mut numbers = line.split_whitespace().map(hex);
-        let (first, last, flags) = (numbers.next()??, numbers.next()??, numbers.next()??);
+        let first = numbers.next()??;
+        let last = numbers.next()??;
+        let flags = numbers.next()??;
         last.checked_sub(first)?.checked_add(1).filter(|_| flags & IORESOURCE_MEM != 0)
     };
     let resources = std::fs::read_to_string(host.directory(address).join("resource"));

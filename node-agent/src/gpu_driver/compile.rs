@@ -65,7 +65,8 @@ fn adapt_to_resize(
     const CALL: &str = "pci_resize_resource(pci_dev, NV_GPU_BAR1, requested_size";
     let path = dir.join("nvidia/nv-pci.c");
     let text = |path: &Path| fs::read_to_string(path).unwrap_or_default();
-    let (source, header) = (text(&path), text(&headers.source.join("include/linux/pci.h")));
+    let source = text(&path);
+    let header = text(&headers.source.join("include/linux/pci.h"));
     let old = format!("{CALL});");
     // A driver that supports both forms has both calls.
     if !header.contains("exclude_bars")
@@ -84,7 +85,9 @@ fn follow(mut make: Command, progress: &dyn Fn(&str)) -> io::Result<Option<Strin
     let mut child = make.stdin(Stdio::null()).stdout(writer.try_clone()?).stderr(writer).spawn()?;
     // The command holds the pipe open.
     drop(make);
-    let (mut compiled, mut errors, mut last) = (0, Vec::new(), VecDeque::new());
+    let mut compiled = 0;
+    let mut errors = Vec::new();
+    let mut last = VecDeque::new();
     for line in BufReader::new(output).split(b'\n').map_while(Result::ok) {
         let line = String::from_utf8_lossy(&line).into_owned();
         if line.trim_start().starts_with("CC ") {

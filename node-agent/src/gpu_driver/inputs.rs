@@ -29,7 +29,8 @@ impl Files {
         work: &Path,
         progress: &dyn Fn(&str),
     ) -> Result<Self, BuildError> {
-        let (mut roots, mut archives) = (Vec::new(), Vec::new());
+        let mut roots = Vec::new();
+        let mut archives = Vec::new();
         for input in inputs {
             let input = fs::canonicalize(input).map_err(failed("read", input))?;
             if input.is_dir() {
@@ -64,7 +65,8 @@ impl Files {
 
     /// Lists the files under directories, without following links.
     fn list(mut pending: Vec<PathBuf>) -> Result<Self, BuildError> {
-        let (mut files, mut count) = (Self::default(), 0);
+        let mut files = Self::default();
+        let mut count = 0;
         pending.reverse();
         while let Some(dir) = pending.pop() {
             for path in entries(&dir)? {

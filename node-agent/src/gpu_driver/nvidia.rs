@@ -105,7 +105,8 @@ impl Driver {
         }
         stage.file(&format!("bin/{SMI}"), &read(&self.smi)?)?;
         for (library, path) in &self.parts.libraries {
-            let (file, bytes) = (name(path), read(path)?);
+            let file = name(path);
+            let bytes = read(path)?;
             stage.file(&format!("lib/{file}"), &bytes)?;
             let soname = elf::soname(&bytes).filter(|name| *name != file && !name.contains('/'));
             if let Some(soname) = soname {
@@ -128,7 +129,8 @@ impl Driver {
 impl Parts {
     /// Records a file if it is a part of the driver.
     fn consider(&mut self, path: &Path) -> Result<(), BuildError> {
-        let (file, firmware) = (name(path), firmware_name(path));
+        let file = name(path);
+        let firmware = firmware_name(path);
         if path.ends_with(CORE) {
             let Some(dir) = path.ancestors().nth(2) else { return Ok(()) };
             if contains(&read(path)?, OPEN_MARK)

@@ -103,7 +103,8 @@ pub fn check(path: &Path, kernel_release: &str) -> Result<DriverDisk, DriverDisk
     }
     let disk: DriverDisk = serde_json::from_value(trailer.rest).map_err(|_| not_a_disk())?;
     if disk.kernel_release != kernel_release {
-        let (found, expected) = (disk.kernel_release, kernel_release.to_owned());
+        let found = disk.kernel_release;
+        let expected = kernel_release.to_owned();
         return Err(DriverDiskError::OtherKernel { path: path.to_owned(), found, expected });
     }
     Ok(disk)
@@ -117,7 +118,8 @@ fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
     }
     let file = File::open(path)?;
     let Some(at) = file.metadata()?.len().checked_sub(TRAILER_LEN as u64) else { return Ok(None) };
-    let (mut magic, mut bytes) = ([0; 4], vec![0; TRAILER_LEN]);
+    let mut magic = [0; 4];
+    let mut bytes = vec![0; TRAILER_LEN];
     file.read_exact_at(&mut magic, 0)?;
     file.read_exact_at(&mut bytes, at)?;
     Ok((magic == SQUASHFS_MAGIC).then_some(bytes))

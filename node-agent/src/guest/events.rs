@@ -118,7 +118,8 @@ impl Guest {
         let received = *self.events.received.lock();
         let open = Kind::GuestEvents(GuestEventsOpen { received, wait });
         let Some(frame) = self.request(open).await else { return Fetched::Nothing };
-        let (events, len) = (Arc::clone(&self.events), frame.body.len());
+        let events = Arc::clone(&self.events);
+        let len = frame.body.len();
         match crashes::spawn_blocking(move || events.take(&frame)).await {
             Ok(Some(more)) => Fetched::Batch { len, more },
             Ok(None) | Err(_) => Fetched::Unsupported,
@@ -130,8 +131,10 @@ impl GuestSupervisor {
     /// Checks the sandbox's events against its rules from now on. The returned future pauses or stops
     /// the sandbox as they say.
     pub(super) fn watch_events(&self) -> impl Future<Output = Infallible> + use<> {
-        let (egress, orders) = (&self.served.egress, watch::Sender::new(None));
-        let (access, mut counts) = (Arc::clone(egress.access()), EventWatch::default());
+        let egress = &self.served.egress;
+        let orders = watch::Sender::new(None);
+        let access = Arc::clone(egress.access());
+        let mut counts = EventWatch::default();
         let mut order = orders.subscribe();
         egress.feed().observe_with(Observer(Box::new(move |entry: &FeedEntry| {
             let fired = counts.check(&access.current().rules, entry, now_ms());
@@ -149,7 +152,9 @@ impl GuestSupervisor {
             };
             fired.into_iter().map(alert).collect()
         })));
-        let (sandbox, run, inputs) = (self.sandbox, self.run, self.inputs.clone());
+        let sandbox = self.sandbox;
+        let run = self.run;
+        let inputs = self.inputs.clone();
         async move {
             while order.changed().await.is_ok() {
                 let Some((action, reason)) = order.borrow_and_update().clone() else { continue };

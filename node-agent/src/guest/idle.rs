@@ -89,7 +89,9 @@ impl GuestSupervisor {
     async fn sample_until_restart(&self, guest: &Guest) -> Infallible {
         let timer = *guest.idleness.timer.lock();
         let Some(timer) = timer else { return std::future::pending().await };
-        let (sandbox, run, mut was_idle) = (self.sandbox, self.run, false);
+        let sandbox = self.sandbox;
+        let run = self.run;
+        let mut was_idle = false;
         loop {
             // The guest of a paused sandbox cannot answer.
             let is_idle = self.served.egress.is_running() && guest.idle().await.is_some();

@@ -19,8 +19,10 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 impl GuestSupervisor {
     /// Requests a stop whenever the sandbox is running beyond a limit.
     pub(super) async fn enforce_limits(&self) -> Infallible {
-        let (egress, access) = (&self.served.egress, self.served.egress.access());
-        let (mut timer, mut stored) = (None, 0);
+        let egress = &self.served.egress;
+        let access = self.served.egress.access();
+        let mut timer = None;
+        let mut stored = 0;
         loop {
             let mut changes = access.changes();
             let limits = access.current().rules.limits();
@@ -54,7 +56,8 @@ impl GuestSupervisor {
                 _ => None,
             };
             if let Some(reason) = reason {
-                let (sandbox, run) = (self.sandbox, self.run);
+                let sandbox = self.sandbox;
+                let run = self.run;
                 tracing::info!(%sandbox, run, reason, "stopping the sandbox");
                 let _ = self.inputs.send(Input::StopRequested { sandbox, run, reason }).await;
             }
@@ -64,7 +67,8 @@ impl GuestSupervisor {
 
     /// Takes a sample. A sandbox whose CPU time is unreadable counts as busy.
     async fn is_idle(&self, timer: &mut Option<IdleTimer>, limit: Duration) -> bool {
-        let (pid, is_process) = (self.vm.identity().pid, self.vm.is_process_sandbox());
+        let pid = self.vm.identity().pid;
+        let is_process = self.vm.is_process_sandbox();
         let Ok(Some(used)) = crashes::spawn_blocking(move || procfs::used(pid, is_process)).await
         else {
             *timer = None;

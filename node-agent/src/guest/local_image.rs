@@ -144,7 +144,8 @@ impl LocalImage {
     /// Caches a block before it is read. Errors are ignored here and surface on the actual read.
     async fn prefetch(&self, wanted: LocalContentWanted) {
         let Some(remote) = &self.remote else { return };
-        let (name, cache) = (self.server.block_key(&remote.owner, wanted), remote.cache.clone());
+        let name = self.server.block_key(&remote.owner, wanted);
+        let cache = remote.cache.clone();
         if !spawn_blocking(move || cache.contains_key(&name)).await.unwrap_or_default() {
             let _ = remote.block(&self.server, wanted).await;
         }
@@ -174,7 +175,8 @@ impl RemoteImage {
             return Ok(bytes);
         }
         let content = self.export.fetch(server.manifest().digest(), wanted).await?;
-        let (len, cache) = (server.block_len(wanted), self.cache.clone());
+        let len = server.block_len(wanted);
+        let cache = self.cache.clone();
         let keep = spawn_blocking(move || {
             let bytes = unpack(&content, Some(len)).map_err(BlockError::Content)?;
             if let Err(error) = cache.put_with_key(&name, &bytes) {
@@ -208,11 +210,13 @@ impl RemoteImage {
     }
 
     async fn cache_manifest(&self, digest: Digest) -> Result<PathBuf, ManifestError> {
-        let (path, cache) = (self.cache.path(&digest), self.cache.clone());
+        let path = self.cache.path(&digest);
+        let cache = self.cache.clone();
         if spawn_blocking(move || cache.get(&digest).is_some()).await.unwrap_or_default() {
             return Ok(path);
         }
-        let (bytes, cache) = (self.manifest(digest).await?, self.cache.clone());
+        let bytes = self.manifest(digest).await?;
+        let cache = self.cache.clone();
         let keep = spawn_blocking(move || {
             let manifest = Manifest::parse(bytes)
                 .map_err(|error| ManifestError::Invalid(error.to_string()))?;

@@ -210,7 +210,8 @@ impl HostImageExport {
         server: &Server,
         read: LocalContentWanted,
     ) -> Vec<LocalContentWanted> {
-        let (streams, manifest) = (self.streams.borrow(), server.manifest().digest());
+        let streams = self.streams.borrow();
+        let manifest = server.manifest().digest();
         let stream = streams.open.iter().rfind(|stream| stream.manifest == manifest);
         let Some(stream) = stream else { return Vec::new() };
         let mut ahead = stream.ahead.lock();
@@ -360,7 +361,8 @@ mod tests {
 
     fn machine(content: &[u8]) -> (tempfile::TempDir, Arc<Server>) {
         let dir = tempfile::tempdir().unwrap();
-        let (cache, root) = (dir.path().join("cache"), dir.path().join("root"));
+        let cache = dir.path().join("cache");
+        let root = dir.path().join("root");
         std::fs::create_dir_all(root.join("usr/bin")).unwrap();
         std::fs::write(root.join("usr/bin/tool"), content).unwrap();
         for path in ["usr", "usr/bin", "usr/bin/tool"] {
@@ -376,11 +378,13 @@ mod tests {
     async fn lend(export: &HostImageExport, server: &Server, times: u32, pending: &Cell<u32>) {
         let (near, far) = tokio::io::duplex(BLOCK);
         let (read, write) = tokio::io::split(near);
-        let (mut reader, mut writer) = (FrameReader::new(read), FrameWriter::new(write));
+        let mut reader = FrameReader::new(read);
+        let mut writer = FrameWriter::new(write);
         let manifest = server.manifest().digest();
         let node = export.fetch_over(manifest, 1, &[], &mut reader, &mut writer);
         let (read, write) = tokio::io::split(far);
-        let (mut reader, mut writer) = (FrameReader::new(read), FrameWriter::new(write));
+        let mut reader = FrameReader::new(read);
+        let mut writer = FrameWriter::new(write);
         let daemon = async {
             for request in 0.. {
                 let frame = reader.next().await.unwrap().unwrap();
@@ -401,7 +405,8 @@ mod tests {
     #[tokio::test]
     async fn requests_are_merged_and_repeated_after_a_broken_stream() {
         let (_dir, server) = machine(b"tool");
-        let (exports, id) = (HostImageExports::default(), SandboxId::from_bytes([1; 16]));
+        let exports = HostImageExports::default();
+        let id = SandboxId::from_bytes([1; 16]);
         let export = exports.of(id);
         assert!(Arc::ptr_eq(&export, &exports.of(id)));
         let manifest = server.manifest().digest();

@@ -73,7 +73,8 @@ impl Siblings {
         egress: &Arc<SandboxEgress>,
         spec: &SandboxSpec,
     ) -> Self {
-        let (guests, egress) = (Arc::downgrade(guests), Arc::clone(egress));
+        let guests = Arc::downgrade(guests);
+        let egress = Arc::clone(egress);
         let service = spec.service.as_ref().filter(|service| is_of_compose_file(service));
         let compose_owner = service.and_then(|service| service.owner_id[..].try_into().ok());
         Self { guests, egress, compose_owner, memory: MemoryBudget::new(BUFFERED_MAX) }

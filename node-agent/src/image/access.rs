@@ -31,7 +31,8 @@ impl ImageAccess {
             Role::Operator | Role::Node => None,
             Role::User | Role::Member => Some(caller.name().to_owned()),
         };
-        let (name, operator) = (caller.name().to_owned(), caller.role() == Role::Operator);
+        let name = caller.name().to_owned();
+        let operator = caller.role() == Role::Operator;
         let actor = towline_proto::v1::ImageActor { name, operator, project: project.to_owned() };
         Self { cluster: Arc::clone(cluster), actor, user }
     }

@@ -86,7 +86,8 @@ impl Admission<'_> {
     }
 
     async fn trust(&self) -> Result<v1::GetImageTrustResponse, Failure> {
-        let (image, project) = (&self.assignment.image_digest, &self.assignment.project);
+        let image = &self.assignment.image_digest;
+        let project = &self.assignment.project;
         let request = v1::GetImageTrustRequest {
             image: image.clone(),
             actor: None,

@@ -44,7 +44,8 @@ pub(crate) async fn serve(
         Ok(subject) => subject,
         Err(refused) => return streams::refuse(&mut writer, &refused).await,
     };
-    let (name, is_artifact) = (open.name.clone(), open.artifact);
+    let name = open.name.clone();
+    let is_artifact = open.artifact;
     let (mut archive, mut pieces) = archive_writer();
     let (progress, mut updates) = watch::channel(None);
     let exporting = spawn_blocking(move || {

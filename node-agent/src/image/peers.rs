@@ -298,7 +298,8 @@ async fn from_node(
     let link = LinkClient::new(&membership.store, &membership.ca)?;
     let (_connection, stream) = open_export(&link, wanted, ticket).await?;
     let (pieces, archive) = archive_reader();
-    let (into, progress) = (store.clone(), watch::Sender::new(None));
+    let into = store.clone();
+    let progress = watch::Sender::new(None);
     let mut steps = progress.subscribe();
     let importing = tokio::task::spawn_blocking(move || {
         let mut on_progress = |step: Progress| {

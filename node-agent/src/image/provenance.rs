@@ -39,8 +39,12 @@ pub(crate) fn saved_ms(predicate: &Value) -> u64 {
 
 /// Returns the predicate of an image's provenance.
 pub(crate) fn predicate(origin: &Origin, open: &SaveOpen, saved: &Saved, now: Timestamp) -> Value {
-    let (mut starts, mut commands, mut copies) = (Vec::new(), Vec::new(), Vec::new());
-    let (mut numbers, mut exits, mut hosts) = (BTreeMap::new(), Vec::new(), BTreeSet::new());
+    let mut starts = Vec::new();
+    let mut commands = Vec::new();
+    let mut copies = Vec::new();
+    let mut numbers = BTreeMap::new();
+    let mut exits = Vec::new();
+    let mut hosts = BTreeSet::new();
     let mut created = None;
     for entry in &origin.history {
         match entry {
@@ -223,7 +227,8 @@ mod tests {
     fn every_hole_in_the_history_is_a_gap() {
         let created = Entry::Created { version: 1, unix_ms: 0 };
         let boot = |id: &str| Entry::Started(Start { boot_id: id.into(), ..Start::default() });
-        let (id, argv) = (String::new(), Vec::new());
+        let id = String::new();
+        let argv = Vec::new();
         let shell = Command { id, unix_ms: 0, argv, truncated: false, terminal: true };
         assert!(gaps(&[created.clone(), boot("a"), boot("a")]).is_empty());
         assert_eq!(gaps(&[boot("a")]).len(), 1);

@@ -36,7 +36,8 @@ impl Pulls {
     /// Creates the service. `turns` is shared with imports, because building layer disks uses all
     /// CPUs.
     pub(crate) fn new(images: &Images, turns: Arc<Semaphore>) -> Pulls {
-        let (store, private) = (images.store().clone(), images.private_registries().clone());
+        let store = images.store().clone();
+        let private = images.private_registries().clone();
         let puller = Puller { store, turns, private, pace: RetryPolicy::default() };
         Pulls { puller, slots: Semaphore::new(PULLS_MAX) }
     }

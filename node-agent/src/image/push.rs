@@ -31,7 +31,8 @@ pub(crate) struct Pushes {
 
 impl Pushes {
     pub(crate) fn new(images: &Images) -> Pushes {
-        let (store, private) = (images.store().clone(), images.private_registries().clone());
+        let store = images.store().clone();
+        let private = images.private_registries().clone();
         let pusher = Pusher { store, private, pace: RetryPolicy::default() };
         Pushes { pusher, slots: Semaphore::new(PUSHES_MAX) }
     }

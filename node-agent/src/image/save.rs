@@ -92,7 +92,8 @@ impl Saves {
                 && saved.digest != base.to_string()
             {
                 // The history is read last, so it has every command that the image can reflect.
-                let (sandbox, history) = (running.sandbox.to_string(), running.history().await);
+                let sandbox = running.sandbox.to_string();
+                let history = running.history().await;
                 let rules = running.access.current().directive();
                 let origin = Origin { sandbox, base, base_name, access: rules, history };
                 // An operator attests in a project of their own, whichever the sandbox has.

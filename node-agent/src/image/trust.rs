@@ -57,7 +57,8 @@ impl Peers {
 impl ImageAccess {
     /// Returns an image's records in the caller's project.
     pub(crate) async fn trust(&self, digest: &str) -> Result<v1::GetImageTrustResponse, Refused> {
-        let (image, actor) = (digest.to_owned(), Some(self.actor.clone()));
+        let image = digest.to_owned();
+        let actor = Some(self.actor.clone());
         let request = v1::GetImageTrustRequest { image, actor, project: None };
         self.cluster.image_trust(request).await.map_err(|error| match error {
             // The request is valid, so the control plane does not know the call.
@@ -76,7 +77,8 @@ impl ImageAccess {
         statement: &[u8],
     ) -> Result<v1::SignStatementResponse, Refused> {
         let call = |channel| {
-            let (actor, digest) = (Some(self.actor.clone()), digest.to_owned());
+            let actor = Some(self.actor.clone());
+            let digest = digest.to_owned();
             let mut parts = vec![v1::SignStatementRequest { actor, digest, statement: Vec::new() }];
             for part in statement.chunks(PART_BYTES) {
                 let statement = part.to_vec();

@@ -24,7 +24,9 @@ pub fn prepare(config: &Config) -> anyhow::Result<QemuConfig> {
         .context("getting the guest kernel")?;
     let initramfs = initramfs::ensure(&config.cache_dir, &kernel, &config.guest_agent)
         .context("building the guest's initramfs")?;
-    let (cache_dir, accel, starter) = (config.cache_dir.clone(), config.accel, starter(config));
+    let cache_dir = config.cache_dir.clone();
+    let accel = config.accel;
+    let starter = starter(config);
     let disk_limits = config.disk_limits;
     Ok(QemuConfig { cache_dir, kernel, initramfs, accel, starter, disk_limits })
 }
@@ -48,7 +50,8 @@ pub(super) async fn load(store: &Store, config: &Config) -> anyhow::Result<Hyper
     }
     for driver in &drivers {
         let capabilities = driver.capabilities();
-        let (accel, reason) = (capabilities.accel.as_str(), &capabilities.accel_reason);
+        let accel = capabilities.accel.as_str();
+        let reason = &capabilities.accel_reason;
         tracing::info!(driver = capabilities.driver, accel, reason, "hypervisor ready");
         for missing in &capabilities.missing {
             tracing::warn!(

@@ -161,7 +161,8 @@ fn bind(
     if wants_any && let Some(port) = store.link_port() {
         address.set_port(port);
     }
-    let (own, ca) = (&membership.store, &membership.ca);
+    let own = &membership.store;
+    let ca = &membership.ca;
     let bind = |address| match config.relay {
         RelayChoice::Relay => LinkServer::bind_relay(address, own, ca, revoked.subscribe()),
         RelayChoice::Direct | RelayChoice::Behind(_) => LinkServer::bind(address, own, ca),

@@ -143,7 +143,8 @@ fn named(figures: &Metrics, now: Duration) -> metrics::Metrics {
     all.gauge_family("node_sandboxes", "Sandboxes on the node, by phase", "phase", phases);
     all.gauge("node_silent_guests", "Running guests that do not respond", figures.unanswered);
     all.gauge("node_hibernated_sandboxes", "Sandboxes whose memory is saved", figures.hibernated);
-    let (offered, promised) = (figures.offered, figures.promised);
+    let offered = figures.offered;
+    let promised = figures.promised;
     let free = resources(
         u64::from(offered.cpus).saturating_sub(promised.cpus),
         offered.memory_mib.saturating_sub(promised.memory_mib),

@@ -74,7 +74,8 @@ mod tests {
 
     #[test]
     fn only_stale_temporary_files_are_removed() {
-        let (data, cache) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let data = tempfile::tempdir().unwrap();
+        let cache = tempfile::tempdir().unwrap();
         let vm = data.path().join("sandboxes/sandbox_x/vm");
         fs::create_dir_all(&vm).unwrap();
         fs::create_dir_all(cache.path().join("disks")).unwrap();

@@ -174,7 +174,8 @@ impl Driver {
         if let Err(broken) = checked.and_then(|()| towline_node_core::check(&self.core)) {
             tracing::error!(broken, "an invariant of the node agent does not hold");
         }
-        let (offered, promised) = (self.core.capacity(), self.core.promised());
+        let offered = self.core.capacity();
+        let promised = self.core.promised();
         self.executor.ready.free(offered.memory_mib.saturating_sub(promised.memory_mib));
         for effect in effects {
             tracing::trace!(?effect);
@@ -302,7 +303,8 @@ impl Driver {
     /// does not need.
     fn note(&self, observed: &Observed) {
         let sandbox = SandboxId::try_from(&observed.sandbox_id[..]).ok();
-        let (phase, reason) = (observed.phase(), &observed.reason);
+        let phase = observed.phase();
+        let reason = &observed.reason;
         tracing::info!(?sandbox, phase = phase.as_str_name(), reason, "reported");
         let word = match phase {
             Phase::Running => "running",
@@ -361,7 +363,8 @@ async fn write_records(
 ) {
     let mut jobs = Vec::new();
     while records.recv_many(&mut jobs, BATCH_MAX).await > 0 {
-        let (mut queues, mut barriers) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
+        let mut queues = BTreeMap::<_, Vec<_>>::new();
+        let mut barriers = Vec::new();
         for job in jobs.drain(..) {
             match job {
                 Job::Write(version, record) => {

@@ -159,7 +159,8 @@ impl EffectExecutor {
             }
             Ok(None) => {}
             Err(error) => {
-                let (sandbox, reason) = (record.assignment.sandbox, chain(&error));
+                let sandbox = record.assignment.sandbox;
+                let reason = chain(&error);
                 tracing::warn!(%sandbox, reason, "could not look for the sandbox's vm");
             }
         }
@@ -307,7 +308,8 @@ impl EffectExecutor {
             guest.vm.kill()?;
         }
         self.end_vm(sandbox).await?;
-        let (dir, feeds) = (self.store.sandbox(sandbox), Arc::clone(&self.feeds));
+        let dir = self.store.sandbox(sandbox);
+        let feeds = Arc::clone(&self.feeds);
         let remove = move || {
             feeds.retain(sandbox);
             dir.remove()

@@ -150,7 +150,8 @@ impl Forks {
             match in_progress.get(&fork.id) {
                 Some(outcome) => outcome.clone(),
                 None => {
-                    let (forks, source) = (Arc::clone(self), source?);
+                    let forks = Arc::clone(self);
+                    let source = source?;
                     let (done, outcome) = watch::channel(None);
                     in_progress.insert(fork.id, outcome.clone());
                     // Use a separate task: cancelling a clone must not leave the source paused.
@@ -339,7 +340,8 @@ impl Source {
         let saved = timeout(SAVE_TIMEOUT, self.driver.save(vm, &to.join(SAVED))).await;
         let saved = saved.map_err(bounded("saving its memory"))?;
         saved.map_err(|error| save_failure(&error))?;
-        let (from, to) = (self.dir.clone(), to.to_owned());
+        let from = self.dir.clone();
+        let to = to.to_owned();
         let copied = tokio::task::spawn_blocking(move || {
             disks::replace(&from.upper(), &to.join(UPPER)).map_err(disk_failure)?;
             if from.history().exists() {
@@ -429,7 +431,8 @@ mod tests {
             let kept = Metadata::decode(&*fs::read(dir.join(METADATA)).unwrap()).unwrap();
             (dir, kept)
         };
-        let ((one, kept), (other, others)) = (saved(1), saved(2));
+        let (one, kept) = saved(1);
+        let (other, others) = saved(2);
         forks.check(id(1), &one, &kept).unwrap();
         forks.check(id(2), &one, &kept).unwrap_err();
         forks.check(id(1), &other, &others).unwrap_err();

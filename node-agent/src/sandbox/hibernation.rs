@@ -90,7 +90,8 @@ impl Metadata {
         secret: Vec<u8>,
         spec: &VmSpec,
     ) -> io::Result<Self> {
-        let (epoch, machine_key) = (assignment.epoch, machine_key.to_owned());
+        let epoch = assignment.epoch;
+        let machine_key = machine_key.to_owned();
         let devices = Some(Devices::of(spec)?);
         Ok(Self { memory_id, epoch, machine_key, secret, devices, seal: None })
     }
@@ -277,7 +278,8 @@ mod tests {
 
     fn metadata() -> Metadata {
         let devices = Devices { cpus: 2, memory_mib: 512, console: false, layers: vec![11, 4096] };
-        let (machine_key, secret) = ("machine".to_owned(), vec![7; 32]);
+        let machine_key = "machine".to_owned();
+        let secret = vec![7; 32];
         Metadata { memory_id: 5, epoch: 3, machine_key, secret, devices: Some(devices), seal: None }
     }
 
@@ -296,7 +298,8 @@ mod tests {
     #[tokio::test]
     async fn an_image_is_valid_once_and_only_with_the_disk_and_the_machine_that_it_had() {
         let data = tempfile::tempdir().unwrap();
-        let (store, all) = (Store::open(data.path()).unwrap(), Hibernations::new(data.path()));
+        let store = Store::open(data.path()).unwrap();
+        let all = Hibernations::new(data.path());
         let dir = store.sandbox(SandboxId::from_bytes([1; 16]));
         dir.create().unwrap();
         let check = |epoch, machine| {

@@ -173,7 +173,8 @@ impl ReadyGuests {
         tokio::pin!(stop);
         let mut changed = self.changed.subscribe();
         let (exits, mut exited) = mpsc::channel(EXITS_MAX);
-        let (mut work, mut watchers) = (JoinSet::new(), JoinSet::new());
+        let mut work = JoinSet::new();
+        let mut watchers = JoinSet::new();
         let mut making = BTreeMap::new();
         loop {
             changed.mark_unchanged();
@@ -186,7 +187,8 @@ impl ReadyGuests {
                     ReadyEffect::Make(id, kind) => {
                         let (cancel, cancelled) = oneshot::channel();
                         making.insert(id, cancel);
-                        let (ready, driver) = (Arc::clone(&self), Arc::clone(&driver));
+                        let ready = Arc::clone(&self);
+                        let driver = Arc::clone(&driver);
                         work.spawn(async move { ready.make(driver, id, kind, cancelled).await });
                     }
                     // Dropping the sender cancels the start, whose task cleans up.
@@ -258,7 +260,8 @@ impl ReadyGuests {
         kind: ReadyKind,
         cancelled: oneshot::Receiver<()>,
     ) -> Outcome {
-        let (folder, vm) = (OnceLock::new(), OnceLock::new());
+        let folder = OnceLock::new();
+        let vm = OnceLock::new();
         let made = tokio::select! {
             biased;
             // The sender was dropped to cancel the start.
@@ -296,7 +299,9 @@ impl ReadyGuests {
         let secret = random::<32>()?;
         let folder = new_folder(&self.dir)?;
         let folder = made_folder.get_or_init(|| folder).clone();
-        let (cache, upper, disk_mib) = (self.cache_dir.clone(), folder.join(UPPER), kind.disk_mib);
+        let cache = self.cache_dir.clone();
+        let upper = folder.join(UPPER);
+        let disk_mib = kind.disk_mib;
         let disk = upper.clone();
         tokio::task::spawn_blocking(move || disks::create(&cache, &disk, disk_mib)).await??;
         let spec = VmSpec {

@@ -58,7 +58,8 @@ impl InitialUpload {
             return Self::default();
         }
         let offer = gates.offer_upload(assignment.sandbox, assignment.epoch);
-        let (disk, size_mib) = (disk.to_owned(), disks::own_mib(&assignment.spec));
+        let disk = disk.to_owned();
+        let size_mib = disks::own_mib(&assignment.spec);
         let owner = owner(&assignment.spec, image_user);
         task.spawn(async move {
             let Ok(Ok((from_client, to_client))) = timeout(OPEN_TIMEOUT, offer).await else {
@@ -94,7 +95,8 @@ impl InitialUpload {
             Some(Err(error)) => tracing::warn!(%error, "could not write the initial upload"),
             None => {}
         }
-        let (path, size_mib) = (disk.clone(), disks::own_mib(spec));
+        let path = disk.clone();
+        let size_mib = disks::own_mib(spec);
         let format = move || {
             if !ext4::is_unfinished(&path)? {
                 return Ok(());
@@ -131,7 +133,8 @@ async fn receive(
     from_client: impl AsyncRead + Unpin,
     to_client: impl AsyncWrite + Unpin,
 ) -> io::Result<IndexId> {
-    let (mut reader, mut writer) = (FrameReader::new(from_client), FrameWriter::new(to_client));
+    let mut reader = FrameReader::new(from_client);
+    let mut writer = FrameWriter::new(to_client);
     let end = Instant::now() + UPLOAD_TIMEOUT;
     let deadline = || end.min(Instant::now() + IDLE_TIMEOUT);
     'upload: while !receiver.has_ended()

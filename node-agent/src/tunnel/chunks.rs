@@ -230,7 +230,8 @@ mod tests {
     #[tokio::test]
     async fn a_guest_cannot_answer_for_the_store() {
         let forged = Frame::raw(FrameKind::ChunksHave, Bytes::new()).to_bytes();
-        let (mut received, (_say, queued)) = (Vec::new(), mpsc::channel(1));
+        let mut received = Vec::new();
+        let (_say, queued) = mpsc::channel(1);
         let ended =
             down(FrameReader::new(&forged[..]), FrameWriter::new(&mut received), queued).await;
         assert!(ended.is_err());

@@ -39,7 +39,8 @@ impl Default for Stalled {
 impl Stalled {
     /// Wraps the writer to a sandbox, so that it fails if it stalls when the limit is reached.
     pub(super) fn bound<W>(&self, to: W) -> StallGuard<W> {
-        let (stalled, waited) = (self.clone(), Duration::ZERO);
+        let stalled = self.clone();
+        let waited = Duration::ZERO;
         StallGuard {
             to,
             stalled,

@@ -86,7 +86,8 @@ impl Ledger {
         let previous = run.previous.unwrap_or(sample);
         // A process that ends during the walk of /proc can be missed once.
         sample.cpu = sample.cpu.max(previous.cpu);
-        let (elapsed, cpu) = (sample.at.saturating_sub(previous.at), sample.cpu - previous.cpu);
+        let elapsed = sample.at.saturating_sub(previous.at);
+        let cpu = sample.cpu - previous.cpu;
         let totals = self.projects.entry(run.subject.project.clone()).or_default();
         totals.cpu += cpu;
         totals.network_bytes += sample.network_bytes.saturating_sub(previous.network_bytes);
@@ -133,7 +134,8 @@ mod tests {
     }
 
     fn sample(at_s: u64, cpu_s: u64, network_bytes: u64) -> Sample {
-        let (at, cpu) = (Duration::from_secs(at_s), Duration::from_secs(cpu_s));
+        let at = Duration::from_secs(at_s);
+        let cpu = Duration::from_secs(cpu_s);
         Sample { at, cpu, network_bytes, ..Sample::default() }
     }
 
@@ -149,7 +151,8 @@ mod tests {
             ledger.end(sandbox(1));
         }
         assert_eq!(ledger.rows().count(), 0);
-        let (cpu, gpu) = (Duration::from_secs(8), Duration::from_secs(4));
+        let cpu = Duration::from_secs(8);
+        let gpu = Duration::from_secs(4);
         assert_eq!(ledger.projects["a"], Totals { cpu, network_bytes: 60, gpu });
     }
 

@@ -43,7 +43,8 @@ pub(super) fn add(ledger: &Ledger, all: &mut Metrics) {
         let series = rows.iter().map(|(subject, row)| {
             let id = towline_proto::ids::SandboxId::try_from(&row.sandbox_id[..]);
             let id = id.map(|id| id.to_string()).unwrap_or_default();
-            let (project, name) = (subject.project.clone(), subject.name.clone());
+            let project = subject.project.clone();
+            let name = subject.name.clone();
             (vec![("project", project), ("sandbox", name), ("id", id)], value(row))
         });
         all.family(&format!("sandbox_{name}"), help, kind, series);

@@ -21,13 +21,15 @@ pub struct BootFiles {
 
 impl BootFiles {
     pub(super) fn new(kernel: &Kernel, initramfs: &Path) -> Self {
-        let (vmlinux, modules_disk) = (kernel.vmlinux.clone(), kernel.modules_disk.clone());
+        let vmlinux = kernel.vmlinux.clone();
+        let modules_disk = kernel.modules_disk.clone();
         Self { vmlinux, modules_disk, initramfs: initramfs.to_owned() }
     }
 
     /// Returns `kernel` with these files in place of its own.
     pub(super) fn replace_in(&self, kernel: &Kernel) -> Kernel {
-        let (vmlinux, modules_disk) = (self.vmlinux.clone(), self.modules_disk.clone());
+        let vmlinux = self.vmlinux.clone();
+        let modules_disk = self.modules_disk.clone();
         Kernel { vmlinux, modules_disk, ..kernel.clone() }
     }
 

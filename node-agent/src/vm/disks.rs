@@ -392,7 +392,8 @@ mod tests {
         };
         let mut offset = 0;
         for size_mib in [64, 64, 16, 33] {
-            let (blocks, block_shift) = (word(offset + 1028), word(offset + 1048));
+            let blocks = word(offset + 1028);
+            let block_shift = word(offset + 1048);
             assert_eq!(blocks << (10 + block_shift), size_mib << 20, "at {offset}");
             offset += size_mib << 20;
         }

@@ -156,7 +156,8 @@ pub(super) struct HelperProcess {
 
 impl HelperProcess {
     pub(super) fn new(helper: &Arc<Helper>, running: &Running, status: Option<PipeReader>) -> Self {
-        let (helper, running) = (Arc::clone(helper), running.clone());
+        let helper = Arc::clone(helper);
+        let running = running.clone();
         Self { helper, running, status: tokio::sync::Mutex::new(status) }
     }
 
@@ -523,7 +524,8 @@ impl Drop for Vm {
 
 /// Describes the exit of a VM that ended before it could be watched.
 pub(super) fn early_exit_reason(dir: &Path, vmm: Vmm) -> String {
-    let (status, log) = (String::new(), log_end(&dir.join(LOG_FILE)));
+    let status = String::new();
+    let log = log_end(&dir.join(LOG_FILE));
     VmExit { what: vmm.name(), status, log }.to_string()
 }
 
@@ -674,7 +676,8 @@ mod tests {
     /// place.
     #[tokio::test]
     async fn a_forged_identity_of_another_vm_is_ignored() {
-        let (own, neighbours) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let own = tempfile::tempdir().unwrap();
+        let neighbours = tempfile::tempdir().unwrap();
         let child = Command::new("sleep").arg("1000").current_dir(neighbours.path()).spawn();
         let vm = Vm::started(child.unwrap(), neighbours.path(), Vmm::Qemu).unwrap();
         fs::copy(neighbours.path().join(IDENTITY_FILE), own.path().join(IDENTITY_FILE)).unwrap();

@@ -292,7 +292,8 @@ fn open_files(files: &Files) -> Result<(Vec<Mount>, Vec<OwnedFd>), HypervisorErr
     let mut all = of(&files.own, Access::Own);
     all.extend(of(&files.write, Access::Write));
     all.extend(of(&files.read, Access::Read));
-    let (mut given, mut fds) = (Vec::new(), Vec::new());
+    let mut given = Vec::new();
+    let mut fds = Vec::new();
     for (path, access) in all {
         let mut options = File::options();
         let opened = options.read(true).custom_flags(libc::O_PATH).open(&path);

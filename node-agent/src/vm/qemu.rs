@@ -306,7 +306,8 @@ impl Hypervisor for Qemu {
 
     fn snapshot_bytes(&self, vm: &Vm, memory_mib: u64) -> u64 {
         // Each page has an 8-byte header, and a zero page has nothing else.
-        let (memory, headers) = (memory_mib << 20, memory_mib << 11);
+        let memory = memory_mib << 20;
+        let headers = memory_mib << 11;
         // A clone that maps its memory has pages that it has never touched.
         let pid = vm.identity().pid;
         let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
@@ -406,7 +407,8 @@ impl TemplateSource for Qemu {
 
     fn save_template<'a>(&'a self, vm: &'a Vm, to: &'a Path) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
-            let (file, to) = (save(vm, to).await?, to.to_owned());
+            let file = save(vm, to).await?;
+            let to = to.to_owned();
             let finish = move || {
                 snapshot::drop_zero_pages(&to).or_else(|error| {
                     tracing::warn!(%error, "the template keeps its zero pages");

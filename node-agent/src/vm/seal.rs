@@ -142,7 +142,8 @@ mod tests {
     #[test]
     fn any_modification_breaks_the_seal() {
         let dir = tempfile::tempdir().unwrap();
-        let (key_path, folder) = (dir.path().join("key"), dir.path().join("it"));
+        let key_path = dir.path().join("key");
+        let folder = dir.path().join("it");
         let key = Key::open(&key_path).unwrap();
         assert_eq!(fs::metadata(&key_path).unwrap().mode() & 0o777, 0o600);
         let names = ["saved", "disk"];

@@ -125,7 +125,8 @@ impl CompatKey<'_> {
 
     fn key_with(&self, kernel: Option<&str>, initramfs: Option<&str>) -> String {
         let program = fs::metadata(self.program).map(|meta| (meta.len(), meta.mtime())).ok();
-        let (machine, version) = (self.machine, self.version);
+        let machine = self.machine;
+        let version = self.version;
         key_of(&json!([machine, kernel, initramfs, version, program, processor(), boot_id()]))
     }
 
@@ -349,7 +350,8 @@ fn spec(shape: VmShape, work: &TempDir, place: &str) -> Result<VmSpec, TemplateE
     let dir = work.path().join(place);
     DirBuilder::new().mode(0o700).create(&dir)?;
     let VmShape { cpus, memory_mib } = shape;
-    let (layers, processes_max) = (Vec::new(), 0);
+    let layers = Vec::new();
+    let processes_max = 0;
     Ok(VmSpec { cpus, memory_mib, processes_max, layers, upper: None, dir, console: false })
 }
 

@@ -50,7 +50,8 @@ pub(crate) async fn run(hypervisor: &dyn Hypervisor, mut wanted: mpsc::Receiver<
                 sleep(BUILD_DELAY).await;
                 if let Err(error) = hypervisor.make_template(shape).await {
                     *tried += 1;
-                    let (shape, reason) = (shape.to_string(), chain(&error));
+                    let shape = shape.to_string();
+                    let reason = chain(&error);
                     tracing::warn!(
                         shape,
                         reason,

@@ -18,9 +18,11 @@ pub fn khz() -> Option<u64> {
 
 #[cfg(target_arch = "x86_64")]
 fn measure() -> Option<u64> {
-    let (start, from) = (Instant::now(), read());
+    let start = Instant::now();
+    let from = read();
     std::thread::sleep(MEASURE);
-    let (elapsed, to) = (start.elapsed(), read());
+    let elapsed = start.elapsed();
+    let to = read();
     let khz = u128::from(to.wrapping_sub(from)) * 1_000_000 / elapsed.as_nanos().max(1);
     u64::try_from(khz).ok().filter(|&khz| khz > 100_000)
 }

@@ -17,9 +17,11 @@ use crate::node_support::{TestNode, desired};
 async fn a_ticket_for_lineages_opens_their_objects_and_nothing_else() {
     let Some(mut node) = TestNode::new().await else { return };
     let store = Store::open(&node.data().join("checkpoints")).unwrap();
-    let (file, lineage) = (tempfile::tempfile().unwrap(), Lineage([1; 16]));
+    let file = tempfile::tempfile().unwrap();
+    let lineage = Lineage([1; 16]);
     file.write_all_at(&vec![7; 1 << 20], 0).unwrap();
-    let (range, attachments) = (0..1 << 20, &[]);
+    let range = 0..1 << 20;
+    let attachments = &[];
     let capture =
         Capture { lineage, file: &file, range, parent: None, parent_file: None, attachments };
     let key = Key::try_from(&[2; 32][..]).unwrap();
@@ -37,7 +39,8 @@ async fn a_ticket_for_lineages_opens_their_objects_and_nothing_else() {
         laptop.open(&open).await.reader.next().await.unwrap().unwrap()
     };
     let object = || {
-        let (lineage, digest) = (lineage.0.to_vec(), manifest.0.to_vec());
+        let lineage = lineage.0.to_vec();
+        let digest = manifest.0.to_vec();
         Kind::CheckpointObject(CheckpointObjectOpen { lineage, digest, offset: 5 })
     };
     let of_sandbox = node.ticket(&laptop, 1);

@@ -43,7 +43,8 @@ fn missing_configuration_is_a_note() {
 #[test]
 fn unusable_configuration_fails_its_checks() {
     let dir = tempfile::tempdir().unwrap();
-    let (path, data) = (dir.path().join("node-agent.toml"), dir.path().join("data"));
+    let path = dir.path().join("node-agent.toml");
+    let data = dir.path().join("data");
     let text = format!(
         "name = \"n\"\ncontrol_plane = [\"127.0.0.1:1\"]\ndata_dir = {data:?}\n\
          vmm = \"cloud-hypervisor\"\ncloud_hypervisor = \"/bin/true\"\nguest_agent = \"/nonexistent\"\n\

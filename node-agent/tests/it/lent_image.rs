@@ -27,7 +27,8 @@ fn system(root: &Path) -> Arc<Server> {
         let mode = std::fs::Permissions::from_mode(0o755);
         std::fs::set_permissions(root.join(path), mode).unwrap();
     }
-    let (cache, home) = (root.join("cache"), Path::new("/home/ada"));
+    let cache = root.join("cache");
+    let home = Path::new("/home/ada");
     let built = local::build(&cache, root, home, &mut |_| {}).unwrap();
     Arc::new(local::serve(built.manifest, root).unwrap())
 }

@@ -177,7 +177,8 @@ async fn revocation_closes_open_streams() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_is_reachable_through_its_relay() {
     let Some(mut node) = TestNode::new().await else { return };
-    let (anywhere, revocations) = ("127.0.0.1:0".parse().unwrap(), watch::Sender::default());
+    let anywhere = "127.0.0.1:0".parse().unwrap();
+    let revocations = watch::Sender::default();
     let own = store(&node.ca, Role::Node, "relay");
     let ca = node.ca.certificate();
     let relay = LinkServer::bind_relay(anywhere, &own, ca, revocations.subscribe()).unwrap();
@@ -197,7 +198,8 @@ async fn node_relays_clients_when_configured() {
     node.extra_config = "relay = true\n".into();
     node.start();
     let relay = node.control.registered().await.link_endpoint;
-    let (own, ca) = (store(&node.ca, Role::Node, "n2"), node.ca.certificate());
+    let own = store(&node.ca, Role::Node, "n2");
+    let ca = node.ca.certificate();
     let mut hidden = LinkServer::bind("127.0.0.1:0".parse().unwrap(), &own, ca).unwrap();
     hidden.wait_at(std::slice::from_ref(&relay), &own, ca).unwrap();
     let laptop = LinkClient::new(&store(&node.ca, Role::User, "ada"), ca).unwrap();
@@ -493,7 +495,8 @@ async fn image_export_round_trips_and_checks_access() {
         }
     }
     let push = |ticket: &Ticket, digest: &str, reference: &str| {
-        let (digest, reference) = (digest.to_owned(), reference.to_owned());
+        let digest = digest.to_owned();
+        let reference = reference.to_owned();
         open(ticket, Kind::ImagePush(ImagePushOpen { digest, reference, ..Default::default() }))
     };
     let other = format!("sha256:{}", "1".repeat(64));

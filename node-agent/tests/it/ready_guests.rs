@@ -86,7 +86,8 @@ async fn a_ready_guest_becomes_the_next_sandbox_and_outlives_the_node_agent() {
     assert_ne!(configured[0].entropy, configured[1].entropy);
     assert_ne!(configured[0].resync_marker, configured[1].resync_marker);
     let taken = std::fs::canonicalize(node.vm_of(n)).unwrap();
-    let (taken, disk) = (taken.parent().unwrap(), node.vm_of(n).with_file_name("upper.img"));
+    let taken = taken.parent().unwrap();
+    let disk = node.vm_of(n).with_file_name("upper.img");
     assert!(node.ready_folders().iter().any(|folder| folder == taken));
     let inode = |disk: &Path| std::fs::metadata(disk).unwrap().ino();
     assert_eq!(inode(&disk), inode(&taken.join("upper.img")));
@@ -173,7 +174,8 @@ async fn restart_kills_orphaned_ready_guests_but_not_claimed_ones() {
     node.kill().await;
     let dir = node.data().join("ready/guest-left/vm");
     std::fs::create_dir_all(&dir).unwrap();
-    let (layers, upper) = (Vec::new(), None);
+    let layers = Vec::new();
+    let upper = None;
     let spec =
         VmSpec { cpus: 1, memory_mib: 128, processes_max: 0, layers, upper, dir, console: false };
     // An orphan: no sandbox links to it, and the next node agent did not start it.

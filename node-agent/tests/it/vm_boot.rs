@@ -127,8 +127,8 @@ fn vm_boots_and_transfers_data() {
         println!("echo of 16 bytes on a new stream: p50 {:?}, worst {:?}", times[25], times[49]);
         tokio::join!(echo(&link.handle, 300_000), echo(&link.handle, 1_000_000));
         let mib = short_or_long(8, 64);
-        let (there, back) =
-            (sink(&link.handle, mib << 20).await, source(&link.handle, mib << 20).await);
+        let there = sink(&link.handle, mib << 20).await;
+        let back = source(&link.handle, mib << 20).await;
         let rate = |time: Duration| (mib << 20) as f64 / 1e6 / time.as_secs_f64();
         println!("host to guest {:.0} MB/s, guest to host {:.0} MB/s", rate(there), rate(back));
         let exit = vm.quit(Duration::from_secs(20)).await.unwrap();

@@ -156,7 +156,8 @@ async fn a_snapshot_is_retried_while_the_vm_is_still_restoring() {
 
 #[tokio::test]
 async fn a_snapshot_is_restored_without_its_unused_memory() {
-    let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let other = tempfile::tempdir().unwrap();
     let driver = driver(dir.path(), "no.fault").unwrap();
     let source = Running(driver.boot(&spec(dir.path())).await.unwrap());
     let saved = dir.path().join("saved");

@@ -25,7 +25,8 @@ pub fn summary(entry: &FeedEntry) -> String {
         },
         Some(What::File(event)) => format!("process {} {}", event.pid, file(event)),
         Some(What::Connect(it)) => {
-            let (host, count) = (host(&it.target), times(it.count));
+            let host = host(&it.target);
+            let count = times(it.count);
             format!("process {} connects to {host}:{}{count}", it.pid, it.port)
         }
         Some(What::Port(event)) => port(event),
@@ -70,7 +71,8 @@ pub fn exit_text(exit: &ExitStatus, duration_ms: u64) -> String {
 /// Describes the operation that was decided, such as `connect to mirror.example:443 (10.0.0.1)` or
 /// `GET api.example:443/user`.
 pub fn operation(decision: &EgressDecision) -> String {
-    let (target, port) = (host(&decision.target), decision.port);
+    let target = host(&decision.target);
+    let port = decision.port;
     let path = crate::text::shortened(&decision.path, URL_PATH_MAX);
     match (decision.method.as_str(), decision.secret.as_str()) {
         ("", "") => {}
@@ -89,7 +91,8 @@ pub fn operation(decision: &EgressDecision) -> String {
 }
 
 fn egress(decision: &EgressDecision) -> String {
-    let (what, rule) = (operation(decision), &decision.rule);
+    let what = operation(decision);
+    let rule = &decision.rule;
     if decision.held {
         return format!("held: {what} by rule `{rule}`; {}", decision.hint);
     }
@@ -125,7 +128,8 @@ fn command(event: &CommandEvent) -> String {
 }
 
 fn file(event: &FileEvent) -> String {
-    let (path, count) = (text(&event.path), times(event.count));
+    let path = text(&event.path);
+    let count = times(event.count);
     match event.action() {
         FileAction::Write | FileAction::Unspecified => format!("wrote {path}{count}"),
         FileAction::Delete => format!("deleted {path}{count}"),
@@ -139,7 +143,8 @@ fn port(event: &PortEvent) -> String {
         true => format!("port {}{}", event.port, if event.udp { "/udp" } else { "" }),
         false => text(&event.socket),
     };
-    let (client, count) = (&event.client, times(event.count));
+    let client = &event.client;
+    let count = times(event.count);
     match event.action() {
         PortAction::Listen | PortAction::Unspecified => {
             format!("process {} listens on {port}{count}", event.pid)
@@ -151,7 +156,8 @@ fn port(event: &PortEvent) -> String {
 
 fn sync(event: &SyncEvent) -> String {
     let SyncEvent { upload, copy, path, files, bytes, client } = event;
-    let (direction, path) = (if *upload { "to" } else { "from" }, text(path));
+    let direction = if *upload { "to" } else { "from" };
+    let path = text(path);
     match (copy, files) {
         (true, _) => format!("{client} copies {direction} {path}"),
         (false, 1) => format!("synced 1 change ({bytes} bytes) {direction} {path}"),

@@ -168,7 +168,8 @@ impl Input {
 
     /// Rewinds to `offset`, up to which the command has consumed the input.
     fn resume_at(&mut self, offset: u64) -> Result<(), ProtocolError> {
-        let (wanted, to) = (offset.max(self.begin), self.buffer.end());
+        let wanted = offset.max(self.begin);
+        let to = self.buffer.end();
         let from = to - self.buffer.held() as u64;
         self.buffer.resume_at(wanted).map_err(|_| ProtocolError::Stdin { wanted, from, to })?;
         self.consumed = self.consumed.max(offset);

@@ -101,8 +101,10 @@ proptest! {
         let total: usize = input.iter().sum();
         let mut whole = Vec::from_iter(0..=250u8).repeat(total / 251 + 1);
         whole.truncate(total);
-        let (mut client, mut guest) = (start(), Guest::default());
-        let (mut input, mut read) = (VecDeque::from(input), 0);
+        let mut client = start();
+        let mut guest = Guest::default();
+        let mut input = VecDeque::from(input);
+        let mut read = 0;
         let mut got = BytesMut::new();
         let mut cut = true;
         // Run the random steps, then fault-free steps until the command exits.

@@ -8,7 +8,8 @@ use crate::transport::Transport;
 use crate::{Progress, Result};
 
 fn open(digest: &str, action: Action, remote: Option<v1::ImagePullOpen>) -> Kind {
-    let (digest, action) = (digest.to_owned(), Some(action));
+    let digest = digest.to_owned();
+    let action = Some(action);
     Kind::Attestations(v1::AttestationsOpen { digest, action, remote })
 }
 

@@ -167,7 +167,8 @@ pub async fn run_with_attestations(
     to: &Destination,
     progress: &impl Progress,
 ) -> Result<u64> {
-    let (digest, name) = (digest.to_owned(), name.to_owned());
+    let digest = digest.to_owned();
+    let name = name.to_owned();
     let open = v1::ImageExportOpen { digest, name, attestations: true, artifact: false };
     write(store, open, to, progress).await
 }
@@ -178,7 +179,8 @@ async fn write(
     to: &Destination,
     progress: &impl Progress,
 ) -> Result<u64> {
-    let (to, digest) = (to.clone(), open.digest.clone());
+    let to = to.clone();
+    let digest = open.digest.clone();
     consume(store, open, progress, move |archive| to.write(archive, &digest)).await
 }
 
@@ -191,7 +193,8 @@ pub(super) async fn consume<T: Send + 'static>(
 ) -> Result<T> {
     let opened = store.open_stream(Kind::ImageExport(open)).await?;
     // Keep the writer open: the node cancels the export when it closes.
-    let (mut reader, _writer) = (opened.reader, opened.writer);
+    let mut reader = opened.reader;
+    let _writer = opened.writer;
     let (chunks, mut archive) = archive_reader();
     let writing = spawn_blocking(move || read(&mut archive));
     let ended = loop {

@@ -148,7 +148,8 @@ pub(super) async fn upload(
     progress: &impl Progress,
 ) -> Result<Frame> {
     let opened = store.open_stream(open).await?;
-    let (mut reader, mut writer) = (opened.reader, opened.writer);
+    let mut reader = opened.reader;
+    let mut writer = opened.writer;
     let (queue, mut chunks) = mpsc::channel(QUEUE_CAPACITY);
     let reading = tokio::task::spawn_blocking(move || source.read_into(queue));
     let sending = async {

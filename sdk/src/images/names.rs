@@ -89,7 +89,8 @@ async fn put(
     image: &v1::ImageImported,
     shared: bool,
 ) -> Result<v1::Image> {
-    let (digest, bytes) = (image.digest.clone(), image.bytes);
+    let digest = image.digest.clone();
+    let bytes = image.bytes;
     let image = Some(v1::Image { name: name.to_owned(), digest, bytes, ..Default::default() });
     let request = v1::PutImageRequest { idempotency_key: new_key(), image, shared };
     call!(control_plane, put_image, request).await

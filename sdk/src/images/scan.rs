@@ -27,7 +27,8 @@ pub struct Report {
 /// says whether it is stale.
 pub async fn run(store: &impl Transport, digest: &str, progress: &impl Progress) -> Result<Report> {
     let mut stream = store.open_stream(open(Action::Image(digest.to_owned()))).await?;
-    let (kinds, mut matches) = ([FrameKind::ScanMatches, FrameKind::Scanned], Vec::new());
+    let kinds = [FrameKind::ScanMatches, FrameKind::Scanned];
+    let mut matches = Vec::new();
     loop {
         let frame = result(&mut stream.reader, "scan", &kinds, progress).await?;
         if frame.is(FrameKind::Scanned) {

@@ -80,7 +80,8 @@ impl Sessions {
         }
         let fresh = Session::load_renewed(&context_name, &context).await;
         if let Err(SessionError::NotTakenBack(error)) = &fresh {
-            let (at, error) = (Instant::now(), error.clone());
+            let at = Instant::now();
+            let error = error.clone();
             state.failed = Some(FailedRenewal { at, stamp: stamp.clone(), error });
         }
         let fresh = fresh?;

@@ -73,7 +73,8 @@ pub(super) async fn renew_expired(
 ) -> Result<(String, Vec<String>), SessionError> {
     let ca = CaCertificate::from_pem(&read(name, &context.ca_file)?)
         .map_err(|source| SessionError::Tls { context: name.into(), source: source.into() })?;
-    let (key, expired) = (read(name, &context.key_file)?, read(name, &context.cert_file)?);
+    let key = read(name, &context.key_file)?;
+    let expired = read(name, &context.cert_file)?;
     let others = read(name, &context.members_file()).unwrap_or_default();
     let mut members = vec![context.endpoint.as_str()];
     members.extend(others.lines().filter(|other| *other != context.endpoint));
@@ -84,7 +85,8 @@ pub(super) async fn renew_expired(
         reasons.push(match tokio::time::timeout(timeout, work).await {
             Ok(Ok(renewed)) => return Ok(renewed),
             Ok(Err(EnrollError::Refused(error))) if is_final(&error) => {
-                let (context, endpoint) = (name.into(), context.endpoint.clone());
+                let endpoint = context.endpoint.clone();
+                let context = name.into();
                 let reason = error.to_string();
                 return Err(RenewalError::Refused { context, endpoint, reason }.into());
             }

@@ -98,7 +98,8 @@ pub(super) async fn create(
     if let Some(Source::Oci(name)) = spec.image.as_mut().and_then(|image| image.source.as_mut()) {
         let there = Box::pin(image::provide(from, to, source, name, progress)).await?;
         if there != *name {
-            let (name, there) = (human::printable(name), human::printable(&there));
+            let name = human::printable(name);
+            let there = human::printable(&there);
             differences.push(format!("its image {name} is called {there} there"));
         }
         *name = there;

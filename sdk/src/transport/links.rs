@@ -196,7 +196,8 @@ async fn probe_on_network_change(connection: LinkConnection) {
 
 /// Monitors a link until it closes, and closes it when it is idle or stale.
 async fn monitor(links: std::sync::Weak<Links>, key: Key, link: Link) {
-    let (mut received, mut sent) = (0, 0);
+    let mut received = 0;
+    let mut sent = 0;
     let mut missed = 0;
     let mut last_used = Instant::now();
     let mut last_received = Instant::now();
@@ -226,7 +227,8 @@ async fn monitor(links: std::sync::Weak<Links>, key: Key, link: Link) {
             continue;
         }
         let stats = link.connection.stats();
-        let (received_now, sent_now) = (stats.udp_rx.datagrams, stats.udp_tx.datagrams);
+        let received_now = stats.udp_rx.datagrams;
+        let sent_now = stats.udp_tx.datagrams;
         // Only sending without receiving is suspect. A link that sends nothing is merely idle.
         match (received_now == received, sent_now == sent) {
             (false, _) => (missed, last_received) = (0, Instant::now()),

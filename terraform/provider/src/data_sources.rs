@@ -161,7 +161,8 @@ fn nodes_schema() -> Schema {
 }
 
 async fn nodes(op: &Operation<'_>, config: &Value) -> Result<Value> {
-    let (labels, wanted) = (config.pairs("labels"), config.number("min_ready").unwrap_or(0usize));
+    let labels = config.pairs("labels");
+    let wanted = config.number("min_ready").unwrap_or(0usize);
     let is_selected = |(node, _): &(NodeView, Vec<Value>)| {
         (!config.has("pool") || node.pool == config.text("pool"))
             && labels.iter().all(|label| node.labels.contains(label))
@@ -178,7 +179,8 @@ async fn nodes(op: &Operation<'_>, config: &Value) -> Result<Value> {
         if ready >= wanted {
             break nodes;
         }
-        let (selected, all) = (nodes.len(), all.len());
+        let selected = nodes.len();
+        let all = all.len();
         let status =
             format!("{ready} of {wanted} nodes are ready; {selected} of {all} are selected");
         op.pause(&status).await?;

@@ -22,7 +22,8 @@ pub(crate) struct Diagnostic {
 
 impl Diagnostic {
     pub(crate) fn error(summary: &'static str, detail: impl Into<String>) -> Self {
-        let (severity, detail) = (messages::ERROR, detail.into());
+        let severity = messages::ERROR;
+        let detail = detail.into();
         Self { severity, summary, detail, path: Vec::new(), kind: None, is_transient: false }
     }
 

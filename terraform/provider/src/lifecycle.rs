@@ -79,7 +79,8 @@ impl Lifecycle<'_> {
         if self.resource.claims_name()
             && let Some(existing) = self.resource.read(op, planned).await?
         {
-            let (kind, id) = (self.schema.name, existing.text("id"));
+            let kind = self.schema.name;
+            let id = existing.text("id");
             let message = format!("A {kind} with the id `{id}` exists already.");
             return Err(Error::new(ErrorKind::Refused(Reason::AlreadyExists), message).into());
         }

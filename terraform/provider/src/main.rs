@@ -37,7 +37,8 @@ fn main() -> ExitCode {
 
 fn run() -> anyhow::Result<()> {
     if std::env::args_os().nth(1).is_some_and(|argument| argument == "--version") {
-        let (name, version) = (env!("CARGO_PKG_NAME"), env!("CARGO_PKG_VERSION"));
+        let name = env!("CARGO_PKG_NAME");
+        let version = env!("CARGO_PKG_VERSION");
         return Ok(writeln!(io::stdout(), "{name} {version}")?);
     }
     // Terraform starts the provider several times per command, so one thread keeps that cheap.

@@ -176,7 +176,8 @@ impl<'a> Operation<'a> {
     }
 
     fn ended(&self) -> Diagnostic {
-        let (action, status) = (self.action, self.status.borrow());
+        let action = self.action;
+        let status = self.status.borrow();
         if self.stop.is_cancelled() {
             return Diagnostic::error("Interrupted", format!("The {action} was waiting: {status}"))
                 .hint("Apply again to continue.");
@@ -195,7 +196,8 @@ impl Progress for Operation<'_> {
     }
 
     fn image(&self, progress: &v1::ImageImportProgress) {
-        let (stage, done) = (human::printable(&progress.stage), human::bytes(progress.done));
+        let stage = human::printable(&progress.stage);
+        let done = human::bytes(progress.done);
         self.report(&format!("{stage}: {done}"));
     }
 

@@ -142,7 +142,8 @@ impl Provider {
 
     fn lifecycle(&self, type_name: &str) -> Result<Lifecycle<'_>> {
         let (schema, resource) = find(&self.resources, type_name)?;
-        let (connection, stop) = (self.connection()?, &self.stop);
+        let connection = self.connection()?;
+        let stop = &self.stop;
         Ok(Lifecycle { resource: *resource, schema, connection, stop })
     }
 
@@ -209,7 +210,8 @@ impl Provider {
 
     async fn apply(&self, request: m::ChangeRequest) -> Result<m::ApplyResponse> {
         let lifecycle = self.lifecycle(&request.type_name)?;
-        let (prior, planned) = (decode(request.prior)?, decode(request.next)?);
+        let prior = decode(request.prior)?;
+        let planned = decode(request.next)?;
         let (state, mut diagnostics) =
             lifecycle.apply(&prior, &planned, &decode(request.config)?).await;
         if planned.is_null() {
@@ -239,7 +241,8 @@ impl Provider {
 
     async fn read_data_source(&self, request: m::ConfigRequest) -> Result<Value> {
         let (schema, source) = find(&self.data_sources, &request.type_name)?;
-        let (config, connection) = (decode(request.config)?, self.connection()?);
+        let config = decode(request.config)?;
+        let connection = self.connection()?;
         let timeout = data_sources::timeout(&config).unwrap_or(connection.connect_timeout());
         let op = Operation::new(connection, &self.stop, "read", timeout);
         Ok(schema.refresh(&config, &source.read(&op, &config).await?))

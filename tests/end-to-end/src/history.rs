@@ -104,10 +104,8 @@ mod tests {
 
     #[test]
     fn only_linearizable_histories_pass() {
-        let (w, r) = (
-            |value, begin, end| operation(true, value, begin, end),
-            |value, begin, end| operation(false, value, begin, end),
-        );
+        let w = |value, begin, end| operation(true, value, begin, end);
+        let r = |value, begin, end| operation(false, value, begin, end);
         let good: &[&[Operation]] = &[
             &[r(0, 1, 2), w(1, 3, 4), r(1, 5, 6)],
             // Both orders are possible while the write is in progress.

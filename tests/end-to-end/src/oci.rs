@@ -66,7 +66,9 @@ pub fn layout(folder: &Path, layers: &[Vec<u8>], config: &serde_json::Value) -> 
 /// layout.
 pub fn layout_of_file(folder: &Path, layer: &Path, config: &serde_json::Value) -> String {
     let mut file = std::fs::File::open(layer).expect("a layer");
-    let (mut hash, mut size, mut piece) = (Sha256::new(), 0, vec![0; 1 << 20]);
+    let mut hash = Sha256::new();
+    let mut size = 0;
+    let mut piece = vec![0; 1 << 20];
     loop {
         let len = file.read(&mut piece).expect("a layer can be read");
         if len == 0 {

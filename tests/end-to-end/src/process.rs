@@ -30,7 +30,8 @@ pub fn of(folder: &Path) -> Vec<Process> {
         let name = entry.file_name().to_string_lossy().into_owned();
         let Ok(pid) = name.parse::<i32>() else { continue };
         let read = |file: &str| std::fs::read(entry.path().join(file)).unwrap_or_default();
-        let (command, environment) = (read("cmdline"), read("environ"));
+        let command = read("cmdline");
+        let environment = read("environ");
         let works_in = std::fs::read_link(entry.path().join("cwd")).unwrap_or_default();
         let names_it = |bytes: &[u8]| bytes.windows(folder.len()).any(|part| part == folder);
         let belongs = names_it(&command)
@@ -56,7 +57,8 @@ fn of_helper(folder: &Path) -> Vec<Process> {
     within
         .map(|it| {
             let command = std::fs::read(format!("/proc/{}/cmdline", it.pid)).unwrap_or_default();
-            let (command_line, started) = (text(&command), start_time(it.pid));
+            let command_line = text(&command);
+            let started = start_time(it.pid);
             Process { pid: it.pid, command_line, started, name: Some(it.name) }
         })
         .collect()

@@ -91,7 +91,8 @@ impl Registry {
         let writes = |line: &str| {
             // ADDRESS - - [TIME] "METHOD PATH VERSION" STATUS …
             let mut parts = line.split('"').skip(1);
-            let (request, after) = (parts.next()?, parts.next()?);
+            let request = parts.next()?;
+            let after = parts.next()?;
             let [method, path, _] = request.split(' ').collect::<Vec<_>>().try_into().ok()?;
             let digest = path.split_once("digest=").map(|(_, digest)| digest.replace("%3A", ":"));
             match (method, after.split_whitespace().next()?) {

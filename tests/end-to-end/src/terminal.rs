@@ -61,7 +61,8 @@ impl Terminal {
 
     /// Changes the window's size.
     pub fn resize(&self, columns: u16, rows: u16) {
-        let (columns, rows) = (columns.to_string(), rows.to_string());
+        let columns = columns.to_string();
+        let rows = rows.to_string();
         self.tmux(&["resize-window", "-x", &columns, "-y", &rows]);
     }
 

@@ -36,7 +36,8 @@ impl<'a> Workspace<'a> {
     pub fn new(cluster: &'a Cluster, program: &str, name: &str) -> Result<Self, String> {
         check_prerequisites(cluster.bin(), program)?;
         let dir = cluster.root().join("work").join(name);
-        let (mirror, version) = (dir.join("mirror"), env!("CARGO_PKG_VERSION"));
+        let mirror = dir.join("mirror");
+        let version = env!("CARGO_PKG_VERSION");
         let arch = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
         let package = mirror.join(format!("towline.local/towline/towline/{version}/linux_{arch}"));
         create_dir_all(&package).expect("a mirror");
@@ -113,8 +114,8 @@ impl<'a> Workspace<'a> {
         let plan: Value = serde_json::from_str(&json).expect("a plan");
         let describe = |change: &Value| {
             let actions = change["change"]["actions"].as_array()?.iter().filter_map(Value::as_str);
-            let (address, action) =
-                (change["address"].as_str()?, Vec::from_iter(actions).join("+"));
+            let address = change["address"].as_str()?;
+            let action = Vec::from_iter(actions).join("+");
             (address.starts_with("towline_") && action != "no-op")
                 .then(|| format!("{address} {action}"))
         };

@@ -57,7 +57,8 @@ pub fn policy_decisions(bytes: &[u8]) {
         Request::Http { host, port, method, path },
     ];
     let verdicts = |rules: &Rules| requests.map(|request| rules.decide(request, 0).verdict);
-    let (wide, narrow) = (verdicts(&wide), verdicts(&narrow));
+    let wide = verdicts(&wide);
+    let narrow = verdicts(&narrow);
     assert!(wide.iter().zip(&narrow).all(|(wide, narrow)| wide <= narrow), "a ceiling narrows");
     assert!(narrow.is_sorted(), "a request needs its connection, and a connection its lookup");
 }

@@ -176,7 +176,8 @@ impl Client {
             return Operation { request: Request::SetExpiry(set), mark, unsure: false };
         }
         if self.rng.percent(5) {
-            let (idempotency_key, pattern) = (key, format!("h{}.example", self.operation));
+            let idempotency_key = key;
+            let pattern = format!("h{}.example", self.operation);
             let set =
                 v1::SetAllowanceRequest { idempotency_key, id, pattern, ..Default::default() };
             return Operation { request: Request::SetAllowance(set), mark, unsure: false };
@@ -185,7 +186,8 @@ impl Client {
             return self.generate_fork(key, id);
         }
         if self.rng.percent(10) {
-            let (cpus, memory_mib) = (0, 256 * self.rng.range(1, 6));
+            let cpus = 0;
+            let memory_mib = 256 * self.rng.range(1, 6);
             let resize =
                 v1::ResizeSandboxRequest { idempotency_key: key, id, cpus, memory_mib, gpus: None };
             return Operation { request: Request::ResizeSandbox(resize), mark, unsure: false };
@@ -317,7 +319,8 @@ impl Client {
                     return Err(format!("requested {:?}, got {made:?}", operation.marks()));
                 }
                 for sandbox in copies {
-                    let (id, desired) = (sandbox.id.clone(), sandbox.desired());
+                    let id = sandbox.id.clone();
+                    let desired = sandbox.desired();
                     let known = Known { id, desired, unsure: false };
                     self.acknowledged.insert(mark_of(sandbox), known);
                 }

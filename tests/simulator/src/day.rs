@@ -103,7 +103,9 @@ impl Day {
     }
 
     fn play(&mut self) -> Result<(), String> {
-        let (mut has_pool, mut crash_at, mut restart_at) = (false, HOUR_MS, 0);
+        let mut has_pool = false;
+        let mut crash_at = HOUR_MS;
+        let mut restart_at = 0;
         while self.now < DAY_MS {
             self.now += ROUND_MS;
             // Crashes come while jobs are active, when they matter.

@@ -324,7 +324,8 @@ impl Ledger {
         let Some(id) = id.ok().filter(|_| checkpoint.kind() != CheckpointKind::Disk) else {
             return Ok(());
         };
-        let (name, epoch) = (&checkpoint.name, checkpoint.epoch);
+        let name = &checkpoint.name;
+        let epoch = checkpoint.epoch;
         if sandbox_in(before, id).is_some_and(|sandbox| sandbox.epoch > epoch) {
             return Err(format!(
                 "checkpoint `{name}` of {id} was accepted from the stale epoch {epoch}"

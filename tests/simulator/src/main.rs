@@ -34,7 +34,8 @@ fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let began = Instant::now();
     let next = AtomicU64::new(arguments.seed);
-    let (simulated_ms, failed) = (AtomicU64::new(0), AtomicBool::new(false));
+    let simulated_ms = AtomicU64::new(0);
+    let failed = AtomicBool::new(false);
     let trace = AtomicU64::new(0);
     let until = arguments.until.unwrap_or(u64::MAX);
     let lasts = arguments.lasts.map_or(Duration::MAX, Duration::from_secs);

@@ -14,14 +14,17 @@ pub(crate) fn put_policy(key: Vec<u8>, mark: &str) -> Request {
 
 /// Returns a request that rotates the secret.
 pub(crate) fn put_secret(key: Vec<u8>, mark: &str) -> Request {
-    let (hosts, sealed) = (vec!["api.example".to_owned()], mark.as_bytes().to_vec());
+    let hosts = vec!["api.example".to_owned()];
+    let sealed = mark.as_bytes().to_vec();
     let spec = v1::SecretSpec { hosts, sealed, ..Default::default() };
     put(key, ResourceKind::Secret, SECRET, Kind::Secret(spec))
 }
 
 /// Returns a request that rotates the project's signing key.
 pub(crate) fn rotate_key(idempotency_key: Vec<u8>, mark: &str) -> Request {
-    let (project, id, sealed) = ("default".to_owned(), mark.to_owned(), mark.as_bytes().to_vec());
+    let project = "default".to_owned();
+    let id = mark.to_owned();
+    let sealed = mark.as_bytes().to_vec();
     let key = v1::SigningKey { project, id, sealed, ..Default::default() };
     let request = v1::RotateSigningKeyRequest { idempotency_key, project: None };
     Request::SupplyChain(SupplyChainRequest::RotateKey(request, key))

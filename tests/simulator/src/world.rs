@@ -331,7 +331,8 @@ impl World {
     // Members.
 
     fn start_member(&mut self, member: usize) -> Result<(), String> {
-        let (seed, bug) = (self.setup.seed, self.setup.bug);
+        let seed = self.setup.seed;
+        let bug = self.setup.bug;
         let state = &mut self.members[member];
         // Restart bugs do not apply to a first start.
         let bug = if state.life == 0 { Bug::None } else { bug };
@@ -463,7 +464,8 @@ impl World {
         let at = self.members[member].written_at(self.now + takes);
         let at = self.disk_done_at(member, at, &writing);
         let life = self.members[member].life;
-        let (input, sync) = (writing.input, writing.sync);
+        let input = writing.input;
+        let sync = writing.sync;
         if sync && self.setup.bug == Bug::AckBeforePersist {
             let early = input.clone();
             self.queue.at(self.now, Event::Written { member, life, sync: false, input: early });
@@ -561,7 +563,8 @@ impl World {
             state.missed();
         }
         let Some(request) = state.next() else { return };
-        let (operation, attempt) = (state.operation, state.attempt);
+        let operation = state.operation;
+        let attempt = state.attempt;
         let member = self.rng.index(self.members.len());
         let at = self.now + self.rng.range(1, 20);
         let lost = self.now < self.setup.faults_end() && self.rng.percent(5);

@@ -12,7 +12,8 @@ fn seeds(usual: u64) -> u64 {
 }
 
 fn play(members: usize, count: u64) {
-    let (mut events, mut crashes) = (0, 0);
+    let mut events = 0;
+    let mut crashes = 0;
     for seed in 1..=count {
         match run(Setup::new(seed, members)) {
             Ok(report) => {

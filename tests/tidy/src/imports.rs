@@ -132,7 +132,8 @@ pub type Source = (String, String);
 
 /// Reads all Rust files below a source directory.
 pub fn read_sources(src: &Path) -> io::Result<Vec<Source>> {
-    let (mut sources, mut dirs) = (Vec::new(), vec![src.to_owned()]);
+    let mut sources = Vec::new();
+    let mut dirs = vec![src.to_owned()];
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(dir)? {
             let path = entry?.path();

@@ -9,7 +9,9 @@ pub(crate) struct Token<'a> {
 
 /// Splits source text into tokens, without comments and string or character literals.
 pub(crate) fn tokenize(source: &str) -> Vec<Token<'_>> {
-    let (mut tokens, mut rest, mut line) = (Vec::new(), source, 1);
+    let mut tokens = Vec::new();
+    let mut rest = source;
+    let mut line = 1;
     while let Some(first) = rest.chars().next() {
         let is_word = |c: char| c.is_alphanumeric() || c == '_';
         let (len, is_token) = match ignored_len(rest) {

@@ -49,7 +49,8 @@ impl Profile {
     pub(super) async fn record(self, mut requests: mpsc::Receiver<LocalContentWanted>) {
         let mut blocks = Vec::new();
         while requests.recv_many(&mut blocks, PROFILE_BLOCKS_MAX).await > 0 {
-            let (profile, blocks) = (self.clone(), std::mem::take(&mut blocks));
+            let profile = self.clone();
+            let blocks = std::mem::take(&mut blocks);
             if let Ok(Err(error)) = spawn_blocking(move || profile.add(&blocks)).await {
                 tracing::warn!(%error, file = %self.file.display(), "access profile not saved");
             }

@@ -88,7 +88,8 @@ pub(super) async fn check(
 /// Receives datagrams and dispatches each to its flow. Dropping the future ends all flows.
 pub(super) async fn serve(socket: UdpSocket, forwarder: Forwarder, slots: Arc<Semaphore>) {
     let socket = Arc::new(socket);
-    let (by_peer, tasks) = (BTreeMap::new(), JoinSet::new());
+    let by_peer = BTreeMap::new();
+    let tasks = JoinSet::new();
     let mut flows = Flows { socket: Arc::clone(&socket), forwarder, slots, by_peer, tasks };
     let mut buffer = vec![0; DATAGRAM_MAX];
     loop {

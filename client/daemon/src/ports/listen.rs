@@ -168,7 +168,8 @@ impl Listening {
         let addresses = listeners.iter().filter_map(|l| l.local_addr().ok()).collect();
         let mut accepting = JoinSet::new();
         for listener in listeners {
-            let (forwarder, slots) = (forwarder.clone(), Arc::clone(slots));
+            let forwarder = forwarder.clone();
+            let slots = Arc::clone(slots);
             match listener {
                 Listener::Tcp(listener) => accepting.spawn(accept(listener, forwarder, slots)),
                 Listener::Udp(socket) => {
@@ -227,7 +228,8 @@ mod tests {
             std::net::UdpSocket::bind(tcp.local_addr().unwrap()).is_ok()
         };
         let tcp = std::iter::repeat_with(any).find(is_free).unwrap();
-        let (host, port) = (Ipv4Addr::LOCALHOST.into(), tcp.local_addr().unwrap().port());
+        let host = Ipv4Addr::LOCALHOST.into();
+        let port = tcp.local_addr().unwrap().port();
         let requested = Mapping { host: Some(host), host_port: port, port, udp: true };
         let first = bind(requested, port).unwrap();
         assert_eq!((first.port, first.problem.as_str()), (port, ""));

@@ -48,7 +48,8 @@ impl Watch {
         // Assume that the sandbox is running or about to start.
         let running = Arc::new(AtomicBool::new(true));
         let mut task = JoinSet::new();
-        let (task_scope, task_running) = (scope.clone(), Arc::clone(&running));
+        let task_scope = scope.clone();
+        let task_running = Arc::clone(&running);
         task.spawn(async move { follow(ports, &clusters, task_scope, &task_running).await });
         Self { scope, running, _task: task }
     }
@@ -59,7 +60,8 @@ impl Watch {
 }
 
 async fn follow(ports: Weak<Ports>, clusters: &Clusters, scope: Scope, running: &AtomicBool) {
-    let (mut backoff, mut failures) = (RESTART_BACKOFF, 0);
+    let mut backoff = RESTART_BACKOFF;
+    let mut failures = 0;
     loop {
         if is_down(&scope.context) {
             running.store(false, Ordering::Relaxed);

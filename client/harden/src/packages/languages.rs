@@ -35,7 +35,8 @@ fn python_files(files: &Files, site: &Path, info: &Path) -> Result<Vec<PathBuf>>
             .filter_map(|path| existing(files, &site.join(path.trim_matches('"'))))
             .collect());
     }
-    let (modules, own) = (text(files, info.join("top_level.txt"))?, file_name(info).to_lowercase());
+    let modules = text(files, info.join("top_level.txt"))?;
+    let own = file_name(info).to_lowercase();
     let mut found = Vec::new();
     for module in modules.lines().chain(own.split(['-', '.']).next()).filter(|it| is_module(it)) {
         found.extend(existing(files, &site.join(format!("{module}.py"))));

@@ -25,7 +25,8 @@ fn records(text: &str) -> impl Iterator<Item = &str> {
 pub(super) fn read(files: &Files, packages: &mut Packages) -> Result<()> {
     read_dpkg(files, packages)?;
     for record in records(&text(files, APK)?) {
-        let (mut directory, mut listed) = (PathBuf::from("/"), Vec::new());
+        let mut directory = PathBuf::from("/");
+        let mut listed = Vec::new();
         for line in record.lines() {
             match line.split_once(':') {
                 Some(("F", name)) => directory = Path::new("/").join(name),
@@ -35,7 +36,8 @@ pub(super) fn read(files: &Files, packages: &mut Packages) -> Result<()> {
         }
         let key =
             Key { manager: Manager::Apk, name: field(record, "P").into(), scope: String::new() };
-        let (version, record) = (field(record, "V").into(), Some(record.into()));
+        let version = field(record, "V").into();
+        let record = Some(record.into());
         packages.insert(key, Package { version, record, files: listed, metadata: Vec::new() });
     }
     Ok(())
@@ -57,7 +59,8 @@ fn read_dpkg(files: &Files, packages: &mut Packages) -> Result<()> {
     }
     for database in databases {
         for record in records(&text(files, &database)?) {
-            let (name, architecture) = (field(record, "Package"), field(record, "Architecture"));
+            let name = field(record, "Package");
+            let architecture = field(record, "Architecture");
             let state = field(record, "Status").rsplit(' ').next();
             if name.is_empty() || matches!(state, Some("config-files" | "not-installed")) {
                 continue;

@@ -5,7 +5,8 @@ use std::cmp::Ordering;
 use super::Manager;
 
 pub(super) fn compare(manager: Manager, a: &str, b: &str) -> Ordering {
-    let (a, b) = (as_debian(manager, a), as_debian(manager, b));
+    let a = as_debian(manager, a);
+    let b = as_debian(manager, b);
     let pairs = parts(&a).into_iter().zip(parts(&b));
     pairs.map(|(a, b)| compare_part(a, b)).find(|order| order.is_ne()).unwrap_or(Ordering::Equal)
 }

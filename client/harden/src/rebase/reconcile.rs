@@ -65,7 +65,8 @@ pub(super) fn reconcile(
     files: &mut Files,
     moved: &mut Vec<PathBuf>,
 ) -> Result<Vec<PackageChange>> {
-    let (old, own) = (packages::outermost(trees.old)?, packages::outermost(trees.image)?);
+    let old = packages::outermost(trees.old)?;
+    let own = packages::outermost(trees.image)?;
     let new = packages::outermost(trees.new)?;
     let decisions = decide(trees, &old, &own, &new);
     check_release(trees, &decisions)?;
@@ -164,7 +165,8 @@ fn check_release(trees: Trees<'_>, decisions: &[(&Key, Decision)]) -> Result<()>
     let moved =
         decisions.iter().filter(|(key, it)| key.manager.is_system() && *it == Decision::Moved);
     let names: Vec<&str> = moved.map(|(key, _)| key.name.as_str()).take(5).collect();
-    let (from, onto) = (packages::release(trees.image)?, packages::release(trees.new)?);
+    let from = packages::release(trees.image)?;
+    let onto = packages::release(trees.new)?;
     match names.is_empty() || from == onto {
         true => Ok(()),
         false => Err(Error::OtherRelease { from, onto, packages: names.join(", ") }),

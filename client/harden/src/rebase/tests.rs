@@ -50,7 +50,8 @@ fn a_newer_package_of_the_base_replaces_the_layers() {
 
 #[test]
 fn a_newer_package_of_the_layers_moves_with_all_its_files() {
-    let (old, new) = (base("1"), tree(&base("1.5"), &[("/lib/engine.so", "other")]));
+    let old = base("1");
+    let new = tree(&base("1.5"), &[("/lib/engine.so", "other")]);
     let rebased = rebase(&old, &upgraded(&old), &new).unwrap();
     assert_eq!(text(&rebased.files, STATUS).unwrap(), status(&[("curl", "8"), ("libssl", "2")]));
     assert_eq!(text(&rebased.files, "/lib/engine.so").unwrap(), "engine");
@@ -65,8 +66,8 @@ fn a_deleted_database_does_not_hide_the_new_one() {
 
 #[test]
 fn other_releases_and_rpm_are_refused() {
-    let (old, next) =
-        (base("1"), tree(&base("3"), &[("/etc/os-release", "ID=debian\nVERSION_ID=13")]));
+    let old = base("1");
+    let next = tree(&base("3"), &[("/etc/os-release", "ID=debian\nVERSION_ID=13")]);
     assert!(matches!(rebase(&old, &upgraded(&old), &next), Err(Error::OtherRelease { .. })));
     let image = tree(&old, &[("/var/lib/rpm/rpmdb.sqlite", "x")]);
     assert!(matches!(rebase(&old, &image, &old), Err(Error::Unmergeable(_))));

@@ -68,7 +68,8 @@ impl CatalogFile {
         replace: bool,
     ) -> Result<Vec<(String, Conflict)>, CatalogError> {
         let _lock = self.lock()?;
-        let (own, built_in) = (self.entries()?, built_in());
+        let own = self.entries()?;
+        let built_in = built_in();
         let mut conflicts = Vec::new();
         new.retain(|name, entry| {
             let conflict = match own.get(name) {

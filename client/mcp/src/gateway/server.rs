@@ -242,8 +242,8 @@ impl Server {
         transport: &impl towline_sdk::transport::Transport,
         outputs: &Outputs,
     ) -> Ended {
-        let ((requests, stdin), (stdout, answers)) =
-            (tokio::io::duplex(PIPE_SIZE), tokio::io::duplex(PIPE_SIZE));
+        let (requests, stdin) = tokio::io::duplex(PIPE_SIZE);
+        let (stdout, answers) = tokio::io::duplex(PIPE_SIZE);
         let stderr = Capture::default();
         let process = exec::run(
             transport,

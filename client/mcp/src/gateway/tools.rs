@@ -62,7 +62,8 @@ impl<H: GatewayHost> Gateway<'_, H> {
         work: impl AsyncFnOnce(&Rights, &mut Record) -> Result<T, GatewayError>,
     ) -> Result<T, GatewayError> {
         let began = Instant::now();
-        let (server, tool) = (GATEWAY.to_owned(), tool.to_owned());
+        let server = GATEWAY.to_owned();
+        let tool = tool.to_owned();
         let event = v1::McpCall { server, tool, allowed: true, ..Default::default() };
         let mut record = Record { call: event, server: None };
         let working = async {

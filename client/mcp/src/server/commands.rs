@@ -84,7 +84,8 @@ impl<W: Workspace> Server<W> {
         request: tools::Exec,
         cancelled: &CancellationToken,
     ) -> Result<results::Exec, Error> {
-        let (mut start, limit) = (command(&request)?, duration(request.timeout_s)?);
+        let mut start = command(&request)?;
+        let limit = duration(request.timeout_s)?;
         let running = cancelled.run_until_cancelled(Box::pin(self.running(&request.sandbox)));
         let (entry, found) = running.await.ok_or(Error::Cancelled)??;
         start.env.splice(..0, self.workspace.variables(&found));
@@ -127,7 +128,8 @@ impl<W: Workspace> Server<W> {
         let (entry, found) = self.running(&request.sandbox).await?;
         let transport = self.workspace.connect(&found).await?;
         self.skip_earlier_events(&entry, &transport).await;
-        let (mut finished, seen) = (Finished::default(), CancellationToken::new());
+        let mut finished = Finished::default();
+        let seen = CancellationToken::new();
         let search = |to: &Capture| Search { to: to.clone(), text, end: Vec::new(), seen: &seen };
         let io = (empty(), search(&finished.stdout), search(&finished.stderr));
         let exit = async {
@@ -372,7 +374,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_text_is_found_across_writes() {
-        let (to, seen) = (Capture::default(), CancellationToken::new());
+        let to = Capture::default();
+        let seen = CancellationToken::new();
         let mut search = Search { to, text: Some(b"ready"), end: Vec::new(), seen: &seen };
         for part in ["server is r", "e", "ad"] {
             search.write_all(part.as_bytes()).await.unwrap();

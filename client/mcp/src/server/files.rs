@@ -39,15 +39,19 @@ impl<W: Workspace> Server<W> {
     pub(super) async fn read(&self, request: tools::Read) -> Result<results::Read, Error> {
         let tools::Read { sandbox, path, offset } = request;
         if path.starts_with(URI_PREFIX) {
-            let (text, offset) = (self.outputs.get(&path)?, usize::try_from(offset));
+            let text = self.outputs.get(&path)?;
+            let offset = usize::try_from(offset);
             let (page, next) = output::page(&text, offset.unwrap_or(usize::MAX), INLINE_MAX);
-            let (size, next_offset) = (text.len() as u64, next.map(|next| next as u64));
-            let (content, encoding) = (page.to_owned(), Encoding::Text);
+            let size = text.len() as u64;
+            let next_offset = next.map(|next| next as u64);
+            let content = page.to_owned();
+            let encoding = Encoding::Text;
             return Ok(results::Read { content, encoding, size, next_offset });
         }
         let sandbox = sandbox.ok_or(Error::Invalid("a path needs `sandbox`"))?;
         // One more byte shows whether the file goes on. The size of a file in /proc does not.
-        let (first, count) = (offset.saturating_add(1), INLINE_MAX + 1);
+        let first = offset.saturating_add(1);
+        let count = INLINE_MAX + 1;
         let arguments = [&path[..], &first.to_string(), &count.to_string()];
         let printed = self.script(&sandbox, ("read", READ_SCRIPT), &arguments, &[]).await?.output;
         let mut parts = printed.splitn(2, |&byte| byte == b'\n');
@@ -103,14 +107,16 @@ impl<W: Workspace> Server<W> {
             return Box::pin(self.diff_image(&found)).await;
         }
         let (mut files, diff) = Box::pin(self.workspace.changes(&found)).await?;
-        let (total, diff) = (files.len() as u64, self.outputs.cap(diff.as_bytes(), INLINE_MAX));
+        let total = files.len() as u64;
+        let diff = self.outputs.cap(diff.as_bytes(), INLINE_MAX);
         files.truncate(FILES_MAX);
         let to_apply = (total > 0).then(|| format!("tow apply {}", entry.name));
         Ok(results::Diff { files, total, diff: diff.text, diff_uri: diff.uri, to_apply })
     }
 
     async fn diff_image(&self, found: &v1::Sandbox) -> Result<results::Diff, Error> {
-        let (mut files, mut total) = (Vec::new(), 0);
+        let mut files = Vec::new();
+        let mut total = 0;
         let file = |change: &v1::FileChange| ChangedFile {
             path: human::excerpt(&String::from_utf8_lossy(&change.path)),
             status: match change.kind() {

@@ -126,7 +126,8 @@ impl<W: Workspace> Server<W> {
     }
 
     async fn records(&self) -> Result<Vec<results::Sandbox>, Error> {
-        let (entries, mut all) = (self.entries.borrow().clone(), Vec::new());
+        let entries = self.entries.borrow().clone();
+        let mut all = Vec::new();
         for entry in entries {
             all.extend(self.record(&entry).await?.map(|found| view(&found, !entry.is_own)));
         }

@@ -147,7 +147,8 @@ mod tests {
 
     #[test]
     fn only_a_person_allows_a_pull_or_the_local_image() {
-        let (pulling, other) = (Rights { may_pull: true, ..rights() }, json!({"image": "other:1"}));
+        let pulling = Rights { may_pull: true, ..rights() };
+        let other = json!({"image": "other:1"});
         assert!(decide(&rights(), json!({"image": "base:1"})).is_ok());
         assert!(matches!(decide(&rights(), other.clone()), Err(Error::UnknownImage(_))));
         assert!(decide(&pulling, other).is_ok());

@@ -34,7 +34,8 @@ pub struct TransportError(#[source] towline_sdk::BoxError);
 /// Serves one client until it closes standard input or `stop` is cancelled.
 pub async fn stdio(handler: Handler, stop: CancellationToken) -> Result<(), TransportError> {
     let _close = handler.closed.clone().drop_guard();
-    let ((input, output), (messages, received)) = (stdio_pipes(), mpsc::channel(1));
+    let (input, output) = stdio_pipes();
+    let (messages, received) = mpsc::channel(1);
     let lines = Lines { input: Arc::new(received.into()), output: Arc::new(output.into()) };
     let _reader = AbortOnDropHandle::new(tokio::spawn(read(input, messages, lines.clone())));
     loop {
@@ -68,7 +69,8 @@ impl Transport<RoleServer> for Lines {
         &mut self,
         message: ServerJsonRpcMessage,
     ) -> impl Future<Output = io::Result<()>> + Send + 'static {
-        let (output, line) = (Arc::clone(&self.output), serde_json::to_vec(&message));
+        let output = Arc::clone(&self.output);
+        let line = serde_json::to_vec(&message);
         async move {
             let mut line = line?;
             line.push(b'\n');
@@ -194,7 +196,8 @@ mod tests {
     #[tokio::test]
     async fn bad_lines_are_refused_with_their_id_and_the_next_one_is_read() {
         let huge = "x".repeat(2 * MESSAGE_MAX + 7);
-        let (parse, invalid) = (ErrorCode::PARSE_ERROR, ErrorCode::INVALID_REQUEST);
+        let parse = ErrorCode::PARSE_ERROR;
+        let invalid = ErrorCode::INVALID_REQUEST;
         let cases = [
             ("{".to_owned(), parse, None),
             (r#"{"id":1,"method":"#.to_owned(), parse, Some(1)),

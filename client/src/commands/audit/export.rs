@@ -103,7 +103,8 @@ pub(super) async fn run(args: AuditExportArgs, env: &Env) -> Outcome {
     let file = args.output.as_deref().map(create).transpose()?;
     let admin = args.operator.connect(env).await?;
     let download = Download::start(&admin, args.after.unwrap_or(0)).await?;
-    let (first, last) = (download.checkpoint.first_sequence, download.checkpoint.last_sequence);
+    let first = download.checkpoint.first_sequence;
+    let last = download.checkpoint.last_sequence;
     match args.after {
         Some(after) if after > last => {
             let message = format!("the log has no entry {after}: it ends at {last}");

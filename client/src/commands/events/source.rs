@@ -73,8 +73,8 @@ impl Source {
         if which != RemovedSandboxesOpen::default()
             && let Some(found) = search(cluster, &which, node, env).await?.into_iter().next()
         {
-            let (name, ago) =
-                (human::printable(&found.sandbox.name), events::ago(found.sandbox.removed_ms));
+            let name = human::printable(&found.sandbox.name);
+            let ago = events::ago(found.sandbox.removed_ms);
             env.printer.hint(format!("sandbox {name} was removed {ago}"));
             return Ok(Self::Removed(Box::new(found)));
         }
@@ -113,8 +113,9 @@ pub(super) async fn print_removed(
         vec![["NAME", "PROJECT", "OWNER", "NODE", "REMOVED", "ID"].map(String::from).to_vec()];
     for Removed { sandbox, node } in search(cluster, &which, node, env).await? {
         let RemovedSandbox { name, project, owner, removed_ms, .. } = &sandbox;
-        let (id, node, removed_ms) =
-            (json::id_text::<SandboxId>(&sandbox.id), &node.name, *removed_ms);
+        let id = json::id_text::<SandboxId>(&sandbox.id);
+        let node = &node.name;
+        let removed_ms = *removed_ms;
         let cells = [name, project, owner, node, &events::ago(removed_ms), &id];
         rows.push(cells.map(|cell| human::printable(cell)).to_vec());
         if env.printer.json() {

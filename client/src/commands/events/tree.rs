@@ -99,7 +99,8 @@ pub(super) fn lines(entries: &[FeedEntry]) -> Vec<Line<'_>> {
     // A guest decides the depth, so this must not recurse.
     let mut stack: Vec<(usize, Option<usize>, bool, String)> = Vec::new();
     let mut lines = Vec::new();
-    let (mut parent, mut indent) = (None, String::new());
+    let mut parent = None;
+    let mut indent = String::new();
     loop {
         let mut children = tree.children.remove(&parent).unwrap_or_default();
         children.sort_unstable();
@@ -200,7 +201,8 @@ mod tests {
     use super::*;
 
     fn process(pid: u32, parent_pid: u32, name: &str) -> What {
-        let (exec_id, argv) = (vec![1], vec![name.into()]);
+        let exec_id = vec![1];
+        let argv = vec![name.into()];
         What::Process(ProcessEvent { pid, parent_pid, exec_id, argv, ..Default::default() })
     }
 
@@ -218,7 +220,8 @@ mod tests {
     fn files_and_hosts_go_under_their_processes() {
         let decision = |target: &str, port| {
             let protocol = i32::from(port != 0);
-            let (target, rule) = (target.into(), "r".into());
+            let target = target.into();
+            let rule = "r".into();
             What::Egress(EgressDecision { protocol, target, port, rule, ..Default::default() })
         };
         let entries = feed([

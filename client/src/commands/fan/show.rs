@@ -39,7 +39,8 @@ pub(super) fn verdict(set: &v1::RunSet) -> Exit {
 
 /// Returns the set's record after a short pause.
 pub(super) async fn next(cluster: &Cluster, set: &v1::RunSet) -> anyhow::Result<v1::RunSet> {
-    let (id, began) = (json::id_text::<RunSetId>(&set.id), Instant::now());
+    let id = json::id_text::<RunSetId>(&set.id);
+    let began = Instant::now();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         match cluster.find_run_set(&id).await {
@@ -66,7 +67,9 @@ pub(super) async fn show(
     let quiet = env.without_progress();
     let reading = if is_live { &quiet } else { env };
     let has_base = of_run_set(&set).is_some();
-    let (mut summaries, mut tried, mut errors) = (Summaries::new(), BTreeSet::new(), Vec::new());
+    let mut summaries = Summaries::new();
+    let mut tried = BTreeSet::new();
+    let mut errors = Vec::new();
     let mut progress = None;
     loop {
         if is_live {

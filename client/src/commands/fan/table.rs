@@ -27,8 +27,10 @@ pub(super) struct Summary {
 pub(super) type Summaries = BTreeMap<u32, Summary>;
 
 pub(super) fn add(summaries: &mut Summaries, attempt: u32, changes: &Changes) {
-    let ((lines_added, lines_removed), files) = (changes.lines(), changes.files.len());
-    let (digest, text) = (changes.digest(), summary(changes));
+    let (lines_added, lines_removed) = changes.lines();
+    let files = changes.files.len();
+    let digest = changes.digest();
+    let text = summary(changes);
     summaries.insert(attempt, Summary { attempt, files, lines_added, lines_removed, digest, text });
 }
 
@@ -47,14 +49,16 @@ fn counts(set: &v1::RunSet) -> String {
 /// Describes a set in one line.
 pub(super) fn headline(set: &v1::RunSet) -> String {
     let reason = if set.reason.is_empty() { String::new() } else { format!(" ({})", set.reason) };
-    let (name, state) = (run_sets::name(set), views::run_set_state(set));
+    let name = run_sets::name(set);
+    let state = views::run_set_state(set);
     human::printable(&format!("run set {name} is {state}: {}{reason}", counts(set)))
 }
 
 pub(super) fn sets(sets: &[v1::RunSet]) -> Vec<String> {
     let mut rows = vec![["NAME", "STATUS", "ATTEMPTS", "OWNER", "AGE"].map(String::from).to_vec()];
     rows.extend(sets.iter().map(|set| {
-        let (name, state) = (run_sets::name(set), views::run_set_state(set));
+        let name = run_sets::name(set);
+        let state = views::run_set_state(set);
         vec![name, state, counts(set), set.owner.clone(), human::age(set.created_ms)]
     }));
     human::table(&rows)
@@ -77,7 +81,9 @@ pub(super) fn attempts(set: &v1::RunSet, summaries: &Summaries) -> Vec<String> {
             Some(summary) => summary.text.clone(),
             None => "-".to_owned(),
         };
-        let (number, node, label) = (it.number.to_string(), it.node.clone(), it.label.clone());
+        let number = it.number.to_string();
+        let node = it.node.clone();
+        let label = it.label.clone();
         vec![number, status(it), check(it), time(it), changes, node, label, details(it)]
     }));
     let is_used = |column: &usize| rows[1..].iter().any(|row| !row[*column].is_empty());
@@ -131,7 +137,8 @@ mod tests {
         let attempts = (1..=4).map(|number| v1::Attempt { number, state, ..Default::default() });
         let set = v1::RunSet { attempts: attempts.collect(), ..Default::default() };
         let summaries = [(1, "a"), (2, "b"), (3, "a")].map(|(attempt, digest)| {
-            let (digest, text) = (digest.to_owned(), "1 file".to_owned());
+            let digest = digest.to_owned();
+            let text = "1 file".to_owned();
             (attempt, Summary { attempt, files: 1, lines_added: 1, lines_removed: 0, digest, text })
         });
         let lines = super::attempts(&set, &summaries.into());

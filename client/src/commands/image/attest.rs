@@ -86,7 +86,8 @@ pub(super) async fn run(args: AttestArgs, env: &Env) -> Outcome {
         results: Vec::new(),
     };
     let attested = attach(&cluster, &image.digest, None, &request, env).await?;
-    let (name, digest) = (&image.name[..], &image.digest[..]);
+    let name = &image.name[..];
+    let digest = &image.digest[..];
     env.printer.result(&View { name, digest, attested: (&attested).into() }, digest)?;
     env.printer.hint(summary(&attested));
     Ok(Exit::OK)
@@ -109,7 +110,8 @@ pub(super) async fn provenance(args: ProvenanceArgs, env: &Env) -> Outcome {
 async fn print(name: &str, predicate_type: &str, hint: &str, env: &Env) -> Outcome {
     let (cluster, images) = connect_and_list(env).await?;
     let image = pick(&images, name)?;
-    let (name, what) = (human::printable(name), predicate::name(predicate_type));
+    let name = human::printable(name);
+    let what = predicate::name(predicate_type);
     let show = |_: &v1::ImageImportProgress| {};
     let read = on_node_with_image(&cluster, env, async |guest| {
         Ok(read_attestation(guest, &image.digest, predicate_type, &show).await?)

@@ -63,7 +63,9 @@ pub(super) struct DatabaseView<'a> {
 impl<'a> DatabaseView<'a> {
     pub(super) fn new(database: &'a v1::ScanDatabase, stale: bool) -> Self {
         let v1::ScanDatabase { digest, built_ms, bytes, schema, imported_ms } = database;
-        let (built_ms, imported_ms, bytes) = (*built_ms, *imported_ms, *bytes);
+        let built_ms = *built_ms;
+        let imported_ms = *imported_ms;
+        let bytes = *bytes;
         Self { digest, built_ms, imported_ms, bytes, format: schema, stale }
     }
 }

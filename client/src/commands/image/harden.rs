@@ -120,13 +120,16 @@ async fn work(
         return Ok(Exit::OK);
     }
     if !env.printer.quiet() {
-        let (was, is) = (human::bytes(copy.files.bytes()), human::bytes(hardened.files.bytes()));
-        let ((had, has), user) = (hardened.packages, &hardened.user);
+        let was = human::bytes(copy.files.bytes());
+        let is = human::bytes(hardened.files.bytes());
+        let (had, has) = hardened.packages;
+        let user = &hardened.user;
         env.printer
             .note(format!("kept {is} of {was} and {has} of {had} packages; the user is {user}"));
     }
     for group in findings.chunk_by(|a, b| a.id == b.id) {
-        let (id, path) = (group[0].id, human::excerpt(&group[0].path));
+        let id = group[0].id;
+        let path = human::excerpt(&group[0].path);
         env.printer
             .warning(format!("{id} remains: {path}; `tow image check {}` lists all", args.new));
     }

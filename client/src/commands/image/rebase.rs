@@ -64,8 +64,8 @@ async fn work(
     trial: &mut Trial<'_>,
     env: &Env,
 ) -> Outcome {
-    let (source, base) =
-        (unpacked::find(images, &args.image)?, unpacked::find(images, &args.onto)?);
+    let source = unpacked::find(images, &args.image)?;
+    let base = unpacked::find(images, &args.onto)?;
     let old = match &args.from {
         Some(name) => {
             Some(Box::pin(Unpacked::read(cluster, unpacked::find(images, name)?, env)).await?.image)
@@ -85,7 +85,8 @@ async fn work(
         let own = own;
         let below = Files::of(&own.layers[..count])?;
         let rebased = Trees { old: &below, image: &own.files, new: &new.files }.rebase()?;
-        let (from, onto) = ((&own.image, old.as_ref()), (name.as_str(), &new.image, &new.files));
+        let from = (&own.image, old.as_ref());
+        let onto = (name.as_str(), &new.image, &new.files);
         let image = documents::write_rebased(&new.layout, from, onto, &rebased.files)?;
         let missing = rebased.missing(&own.files, &own.image.settings, &image.settings)?;
         Ok((new, rebased, image, missing))

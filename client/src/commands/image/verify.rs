@@ -174,14 +174,16 @@ fn print(
         key: &'a str,
         result: &'static str,
     }
-    let (digest, all) = (&verified.digest[..], &verified.attestations);
+    let digest = &verified.digest[..];
+    let all = &verified.attestations;
     if env.printer.json() {
         let rows = all.iter().map(|it| Row {
             predicate_type: &it.predicate_type,
             key: &it.key_id,
             result: verdict(it),
         });
-        let (verified, attestations) = (problem.is_none(), rows.collect());
+        let verified = problem.is_none();
+        let attestations = rows.collect();
         return env.printer.view(&View { name, digest, verified, problem, attestations });
     }
     if all.is_empty() {

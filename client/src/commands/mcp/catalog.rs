@@ -191,7 +191,8 @@ fn import(
 }
 
 fn list(file: &CatalogFile, query: &str, env: &Env) -> anyhow::Result<()> {
-    let (mut all, mut own) = (catalog::built_in(), file.entries()?);
+    let mut all = catalog::built_in();
+    let mut own = file.entries()?;
     let built_in: Vec<String> = all.keys().filter(|it| !own.contains_key(*it)).cloned().collect();
     all.append(&mut own);
     let index = (!query.is_empty()).then(|| Index::new(&all));
@@ -202,7 +203,8 @@ fn list(file: &CatalogFile, query: &str, env: &Env) -> anyhow::Result<()> {
     let heading = ["NAME", "KIND", "SOURCE", "HOSTS", "SECRETS", "DESCRIPTION"];
     let mut rows = vec![heading.map(String::from).to_vec()];
     for name in names {
-        let (entry, is_built_in) = (&all[name], built_in.iter().any(|it| it == name));
+        let entry = &all[name];
+        let is_built_in = built_in.iter().any(|it| it == name);
         if env.printer.json() {
             env.printer.view(&view(name, entry, is_built_in))?;
             continue;

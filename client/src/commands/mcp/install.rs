@@ -69,7 +69,8 @@ pub(super) fn run(args: &InstallArgs, check: CheckWords, env: &Env) -> Outcome {
         flags::inherit(&installed, &mut entry);
     }
     let (after, words) = client.edit(&before, &entry).with_context(failed)?;
-    let (name, shown) = (&entry.name, path.display());
+    let name = &entry.name;
+    let shown = path.display();
     let line = printable(&words.join(" "));
     if args.dry_run {
         // The rest of the file may hold the tokens of other servers.

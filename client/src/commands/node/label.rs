@@ -44,7 +44,8 @@ fn change(text: &str) -> Result<Change, String> {
 
 pub(super) async fn run(args: NodeLabelArgs, env: &Env) -> Outcome {
     let admin = args.operator.connect(env).await?;
-    let (mut set, mut removed_keys) = (Vec::new(), Vec::new());
+    let mut set = Vec::new();
+    let mut removed_keys = Vec::new();
     for change in args.labels {
         match change {
             Change::Given(label) => set.push(label),

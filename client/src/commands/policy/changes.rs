@@ -9,7 +9,8 @@ use towline_sdk::human;
 
 /// Returns the removed entries, each after `- `, and then the added ones, each after `+ `.
 pub(super) fn between(before: &str, after: &str) -> Vec<String> {
-    let (before, after) = (entries(before), entries(after));
+    let before = entries(before);
+    let after = entries(after);
     let removed = before.difference(&after).map(|entry| format!("- {entry}"));
     removed.chain(after.difference(&before).map(|entry| format!("+ {entry}"))).collect()
 }

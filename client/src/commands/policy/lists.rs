@@ -28,7 +28,8 @@ pub(super) fn run(args: &ListsArgs, env: &Env) -> anyhow::Result<()> {
     let printer = &env.printer;
     if printer.json() {
         for list in args.list.map_or(HOST_LISTS, std::slice::from_ref) {
-            let (name, description) = (list.name, list.description);
+            let name = list.name;
+            let description = list.description;
             printer.view(&HostListView { name, description, document: list.document() })?;
         }
     } else if let Some(list) = args.list {

@@ -70,7 +70,8 @@ pub(super) async fn create(args: super::TokenCreateArgs, env: &Env) -> Outcome {
         token = token.via(&cluster.session().context().endpoint);
     }
     if env.printer.json() {
-        let (token_id, token) = (token.id().to_vec(), token.to_string());
+        let token_id = token.id().to_vec();
+        let token = token.to_string();
         env.printer.view(&NewTokenView::from(&v1::CreateTokenResponse { token, token_id }))?;
     } else {
         env.printer.answer(token.to_string())?;

@@ -66,7 +66,8 @@ mod tests {
         ];
         for (pieces, pass, detach) in cases {
             let mut keys = DetachKeys::new(vec![0x10, 0x11]);
-            let (mut got, mut left) = (Vec::new(), false);
+            let mut got = Vec::new();
+            let mut left = false;
             for piece in pieces {
                 let typed = keys.on_typed(piece);
                 got.extend(typed.pass);

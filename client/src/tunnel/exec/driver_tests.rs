@@ -203,7 +203,8 @@ async fn cancelling_the_wait_leaves_the_command_running_and_fails() {
     let fake = Fake::new([]);
     let outage = |runs| outage(&fake, runs, io());
     let signal = |signal: rustix::process::Signal| Received::Signal(signal.as_raw());
-    let (term, int) = (rustix::process::Signal::TERM, rustix::process::Signal::INT);
+    let term = rustix::process::Signal::TERM;
+    let int = rustix::process::Signal::INT;
     let keys = |typed: &'static [u8]| Some(Bytes::from_static(typed));
     let ended = outage(true).on_signal_in_outage(signal(term)).unwrap();
     assert!(matches!(ended, Ended::GaveUp(_)) && ended.exit() == Exit(143), "{ended:?}");

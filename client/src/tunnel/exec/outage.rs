@@ -124,7 +124,8 @@ impl Outage {
     pub(super) fn notify(&mut self, now: Instant) -> String {
         self.is_reported = true;
         self.next_notice_at = now + now.duration_since(self.since).max(MIN_NOTICE_INTERVAL);
-        let (elapsed_text, last_error) = (self.elapsed_text(now), &self.last_error);
+        let elapsed_text = self.elapsed_text(now);
+        let last_error = &self.last_error;
         let until = match self.is_interactive {
             true => "press ctrl-c twice to cancel".to_owned(),
             false => format!("for {} at most", human::duration(self.timeout())),
@@ -196,7 +197,8 @@ mod tests {
         assert!(
             !outage.is_reported() && outage.next_notice_at() == begin + INTERACTIVE_NOTICE_DELAY
         );
-        let (mut now, mut notices) = (begin, Vec::new());
+        let mut now = begin;
+        let mut notices = Vec::new();
         while now < begin + MINUTE * 10 {
             now = outage.next_notice_at();
             notices.push(outage.notify(now));

@@ -76,7 +76,8 @@ impl Engine {
             Some(Download { path: path.clone(), place: Destination::ConflictCopy, size })
         });
         let wanted = wanted.collect();
-        let (mut files, mut failure) = (Vec::new(), None);
+        let mut files = Vec::new();
+        let mut failure = None;
         self.fetch_all(wanted, stage, out, incoming, |_, wanted, fetched, _, _| {
             let path = wanted.path.clone();
             match fetched {

@@ -63,7 +63,8 @@ impl Responses<'_> {
             Some(content) => v1::FilesContent { streamed: false, ..content },
             None => self.content()?,
         };
-        let (announced, streamed) = (checked(&first, path)?, first.streamed);
+        let announced = checked(&first, path)?;
+        let streamed = first.streamed;
         if !streamed {
             return self.finish(first, announced, None, engine, stage);
         }

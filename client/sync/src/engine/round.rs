@@ -111,7 +111,8 @@ impl Engine {
             self.one_way.leave(dirty_paths, &steps, &listing.scan().ways);
         }
         for path in paths_of(&steps, Step::Conflict) {
-            let (base, laptop) = (self.state.bases.get(&path), listing.scan().entries.get(&path));
+            let base = self.state.bases.get(&path);
+            let laptop = listing.scan().entries.get(&path);
             let sandbox = self.state.guest.get(&path);
             tracing::info!(%path, ?base, ?laptop, ?sandbox, ?round_mode, "sync conflict");
         }
@@ -211,7 +212,8 @@ impl Engine {
         incoming: &mut Receiver,
     ) -> Result<(), SyncError> {
         let mut unreadable = BTreeSet::new();
-        let (mut done, total) = (0, paths.len());
+        let mut done = 0;
+        let total = paths.len();
         lookup(paths, Detail::Contents, out, incoming, |path, found, incoming| {
             if done % 64 == 0 {
                 (self.progress)(format!("{done} of {total} files compared"));

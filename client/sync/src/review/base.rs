@@ -94,7 +94,8 @@ pub(super) fn write<'a>(
         let file = tempfile::Builder::new().prefix(".new-").tempfile_in(&target.state)?;
         let mut out = BufWriter::new(file.as_file());
         out.write_all(MAGIC)?;
-        let (mut end, mut offsets) = (MAGIC.len() as u64, BTreeMap::new());
+        let mut end = MAGIC.len() as u64;
+        let mut offsets = BTreeMap::new();
         let mut manifest = Manifest { commit: commit.unwrap_or_default(), files: Vec::new() };
         for (path, base) in files {
             let (id, bytes) = content(local, path, base);

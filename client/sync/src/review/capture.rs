@@ -53,7 +53,8 @@ pub(super) fn capture(
     let mut before = base.versions(selected.keys(), local);
     let files = selected.into_iter().filter_map(|(path, entry)| {
         let link = || entry.map(|it| Version::new(Mode::Symlink, it.target().to_vec()));
-        let (old, new) = (before.remove(&path), downloaded.remove(&path).or_else(link));
+        let old = before.remove(&path);
+        let new = downloaded.remove(&path).or_else(link);
         (!same(old.as_ref(), new.as_ref())).then(|| Change::new(path, old, new))
     });
     let mut files: Vec<Change> = files.collect();

@@ -35,7 +35,8 @@ pub(super) struct Local {
 impl Local {
     pub(super) fn scan(target: &Target, rules: Restrictions) -> Result<Self, ReviewError> {
         let root = Root::open(&target.folder).map_err(failed("open", &target.folder))?;
-        let (mut listing, mut layout) = (Listing::default(), Layout::new(target));
+        let mut listing = Listing::default();
+        let mut layout = Layout::new(target);
         listing.set_restrictions(rules);
         layout.refresh(&root, &mut listing, &|_| true).map_err(failed("list", &target.folder))?;
         let withheld = Withheld::new(target.shared_state());

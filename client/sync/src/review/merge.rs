@@ -43,7 +43,8 @@ pub(super) fn plan(
     let current = changes.files.iter().map(|it| (&it.path, (it.old.as_ref(), it.new.as_ref())));
     let mut wanted: BTreeMap<_, _> = undone.collect();
     wanted.extend(current);
-    let (mut edits, mut conflicts) = (Vec::new(), Vec::new());
+    let mut edits = Vec::new();
+    let mut conflicts = Vec::new();
     for (path, (base, theirs)) in wanted {
         if selection.excludes(path) {
             continue;

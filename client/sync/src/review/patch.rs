@@ -54,8 +54,9 @@ impl Changes {
     fn format(&self, binaries: Binaries) -> Vec<u8> {
         let mut out = Vec::new();
         for change in &self.files {
-            let (path, old, new) =
-                (change.path.as_bytes(), change.old.as_ref(), change.new.as_ref());
+            let path = change.path.as_bytes();
+            let old = change.old.as_ref();
+            let new = change.new.as_ref();
             let is_link = |it: &Version| it.mode == Mode::Symlink;
             if old.zip(new).is_some_and(|(old, new)| is_link(old) != is_link(new)) {
                 file(&mut out, path, old, None, binaries);
@@ -84,7 +85,8 @@ fn file(
     new: Option<&Version>,
     binaries: Binaries,
 ) {
-    let (from, to) = (quoted(&[b"a/", path].concat()), quoted(&[b"b/", path].concat()));
+    let from = quoted(&[b"a/", path].concat());
+    let to = quoted(&[b"b/", path].concat());
     line(out, &format!("diff --git {from} {to}"));
     let mut mode = String::new();
     match (old.map(|it| it.mode.octal()), new.map(|it| it.mode.octal())) {

@@ -57,7 +57,8 @@ impl Remote {
     pub(super) fn list(&mut self) -> Result<(BTreeMap<TreePath, Entry>, Vec<Skipped>), SyncError> {
         (self.progress)("scanning the sandbox's files".to_owned());
         self.out.send(FilesKind::Scan, &v1::FilesScan { verify: true, ..Default::default() })?;
-        let (mut entries, mut bytes) = (BTreeMap::new(), 0);
+        let mut entries = BTreeMap::new();
+        let mut bytes = 0;
         let scanned: v1::FilesScanned = loop {
             let frame = self.incoming.next("waiting for the sandbox's list of files")?;
             if !wire::is(&frame, FilesKind::Entries) {
@@ -86,7 +87,8 @@ impl Remote {
         paths: &[TreePath],
         detail: Detail,
     ) -> Result<BTreeMap<TreePath, Entry>, SyncError> {
-        let (mut found, progress) = (BTreeMap::new(), &self.progress);
+        let mut found = BTreeMap::new();
+        let progress = &self.progress;
         lookup(paths, detail, &self.out, &mut self.incoming, |path, entry, _| {
             if detail == Detail::Contents && found.len().is_multiple_of(64) {
                 progress(format!("{} of {} files compared", found.len(), paths.len()));

@@ -68,7 +68,8 @@ impl Repository {
     pub(super) fn read(&self, ids: &[&str]) -> BTreeMap<String, Vec<u8>> {
         let input: String = ids.iter().flat_map(|id| [*id, "\n"]).collect();
         let all = self.run(&["cat-file", "--batch"], input.as_bytes()).unwrap_or_default();
-        let (mut rest, mut found) = (&all[..], BTreeMap::new());
+        let mut rest = &all[..];
+        let mut found = BTreeMap::new();
         while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
             let header = String::from_utf8_lossy(&rest[..end]);
             rest = &rest[end + 1..];
@@ -111,7 +112,8 @@ impl Repository {
         let committer = self.ask(&["var", "GIT_COMMITTER_IDENT"]);
         let person = committer.as_deref().and_then(|it| it.split_inclusive('>').next());
         let person = person.unwrap_or("Towline <>");
-        let (mut script, mut parent) = (Vec::new(), Some(parent).filter(|it| !it.is_empty()));
+        let mut script = Vec::new();
+        let mut parent = Some(parent).filter(|it| !it.is_empty());
         for (message, mut files) in first.into_iter().chain([(message, after)]) {
             script.extend(format!("commit {name}\ncommitter {person} now\n").bytes());
             data(&mut script, message.as_bytes());

@@ -36,7 +36,8 @@ pub(super) fn without_reverts(
         };
         let is_work = !synced.contains(&version);
         if is_work && change.old.is_some() {
-            let (path, reason) = (change.path.clone(), REASON.to_owned());
+            let path = change.path.clone();
+            let reason = REASON.to_owned();
             changes.skipped.push(Skipped { path, reason, is_work });
         }
         is_work && change.old.is_none()

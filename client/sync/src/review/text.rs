@@ -29,7 +29,8 @@ fn lines(text: &[u8]) -> Vec<&[u8]> {
 /// Estimates whether a diff is affordable. Its cost is the length times the edit distance, for which
 /// the pairs of adjacent lines that only one side has stand in.
 fn is_affordable(old: &[u8], new: &[u8]) -> bool {
-    let (old, new) = (lines(old), lines(new));
+    let old = lines(old);
+    let new = lines(new);
     let length = old.len() + new.len();
     if length.saturating_mul(length) <= STEPS_MAX {
         return true;
@@ -48,10 +49,12 @@ pub(super) fn hunks(old: &[u8], new: &[u8]) -> Vec<Hunk> {
         return Vec::new();
     }
     if old.is_empty() || new.is_empty() || !is_affordable(old, new) {
-        let (old, new) = (lines(old), lines(new));
+        let old = lines(old);
+        let new = lines(new);
         let range = |count: usize| format!("{},{count}", count.min(1));
         let header = format!("@@ -{} +{} @@", range(old.len()), range(new.len()));
-        let (removed, added) = (old.into_iter(), new.into_iter());
+        let removed = old.into_iter();
+        let added = new.into_iter();
         let lines = removed
             .map(|it| (b'-', it.to_vec()))
             .chain(added.map(|it| (b'+', it.to_vec())))

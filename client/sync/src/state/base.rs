@@ -72,7 +72,8 @@ impl Packed {
 
     fn entry(&self, side: usize) -> Entry {
         let Self { kind, mode, size, mtime_ns, .. } = *self;
-        let (inode, ctime_ns) = (self.inode[side], self.ctime_ns[side]);
+        let inode = self.inode[side];
+        let ctime_ns = self.ctime_ns[side];
         let stamp = Stamp { inode, size, mtime_ns, ctime_ns };
         Entry { stamp, racy: self.racy[side], ..Entry::new(kind, mode.into()) }
             .with_content(self.content.filter(|_| self.has_content[side]))

@@ -45,7 +45,8 @@ async fn recorded_files_survive_a_power_failure() {
     }
     let pair = Pair::quick();
     let scratch = tempfile::tempdir().unwrap();
-    let (image, after) = (scratch.path().join("image"), scratch.path().join("after"));
+    let image = scratch.path().join("image");
+    let after = scratch.path().join("after");
     let mount = r#"truncate -s 128M "$1"; mkfs.ext4 -q -b 4096 "$1"; mount -o loop,commit=600 "$1" "$2"
         rmdir "$2/lost+found""#;
     run(mount, &[&image, pair.laptop()]);
@@ -72,7 +73,8 @@ async fn a_file_that_is_opened_during_a_large_change_keeps_its_writes() {
     names.iter().for_each(|name| write(&pair.laptop().join(name), "old"));
     pair.push().await;
     names.iter().for_each(|name| write(&pair.guest().join(name), "newer"));
-    let (first, last) = (pair.laptop().join("d/120"), pair.laptop().join("d/219"));
+    let first = pair.laptop().join("d/120");
+    let last = pair.laptop().join("d/219");
     let opener = tokio::task::spawn_blocking(move || {
         while read(&first) == "old" {
             std::thread::sleep(std::time::Duration::from_millis(1));

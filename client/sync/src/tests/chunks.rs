@@ -39,18 +39,20 @@ impl Node {
     }
 
     fn opener(self: &Arc<Self>, pair: &Pair) -> impl Fn(FilesOpen) -> anyhow::Result<Ends> + use<> {
-        let (node, root) = (Arc::clone(self), pair.guest().to_owned());
+        let node = Arc::clone(self);
+        let root = pair.guest().to_owned();
         move |open| {
             let [(laptop, near), (far, ours), (theirs, guest)] = [64 << 10; 3].map(duplex);
             let sandbox = SandboxId::try_from(&open.session_id[..]).unwrap();
             let access = node.chunks.access(sandbox, "shop", "ann").unwrap();
             serve(root.clone(), open, guest);
-            let ((from_laptop, to_laptop), (from_guest, to_guest)) = (framed(ours), framed(theirs));
+            let (from_laptop, to_laptop) = framed(ours);
+            let (from_guest, to_guest) = framed(theirs);
             let carrying = access.carry(from_laptop, to_laptop, from_guest, to_guest);
             let node = Arc::clone(&node);
             tokio::spawn(async move {
-                let ((mut near_read, mut near), (mut far_read, mut far)) =
-                    (split(near), split(far));
+                let (mut near_read, mut near) = split(near);
+                let (mut far_read, mut far) = split(far);
                 let up = async {
                     let mut bytes = vec![0; 64 << 10];
                     while let Ok(len @ 1..) = near_read.read(&mut bytes).await
@@ -100,7 +102,9 @@ fn project(folder: &Path) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_sandbox_a_rename_and_a_change_in_a_long_file_cost_few_bytes() {
-    let (node, first, second) = (Node::new(64), Pair::new(), Pair::new());
+    let node = Node::new(64);
+    let first = Pair::new();
+    let second = Pair::new();
     project(first.laptop());
     project(second.laptop());
     assert!((24 * MIB..25 * MIB).contains(&node.push(&first).await));
@@ -116,7 +120,8 @@ async fn a_second_sandbox_a_rename_and_a_change_in_a_long_file_cost_few_bytes() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_small_edit_makes_no_chunk_offer() {
-    let (node, pair) = (Node::new(64), Pair::new());
+    let node = Node::new(64);
+    let pair = Pair::new();
     fs::write(pair.laptop().join("main.rs"), noise(0, 200 << 10)).unwrap();
     node.push(&pair).await;
     assert!(!node.data.path().join(FOLDER).exists());
@@ -124,7 +129,8 @@ async fn a_small_edit_makes_no_chunk_offer() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn barrier_requests_do_not_block_chunk_replies() {
-    let (node, pair) = (Node::new(64), Pair::new());
+    let node = Node::new(64);
+    let pair = Pair::new();
     fs::write(pair.laptop().join("weights"), noise(0, 40 << 20)).unwrap();
     let live = pair.start_session(node.opener(&pair));
     let mut all = tokio::task::JoinSet::new();
@@ -142,7 +148,9 @@ async fn barrier_requests_do_not_block_chunk_replies() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn trees_converge_despite_broken_links_and_eviction() {
-    let (node, pair, mut random) = (Node::new(4), Pair::quick(), Random::new(1));
+    let node = Node::new(4);
+    let pair = Pair::quick();
+    let mut random = Random::new(1);
     let live = pair.start_session(node.opener(&pair));
     for step in 0..60 {
         node.sent.store(0, Ordering::Relaxed);

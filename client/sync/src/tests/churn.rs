@@ -21,8 +21,8 @@ async fn edits_to_disjoint_files_never_conflict() {
         barrier(&live.handle(), Direction::Up).await;
         let owners = [("here", pair.laptop()), ("there", pair.guest())];
         let work = owners.map(|(name, side)| {
-            let (random, side) =
-                (Random::new(seed * 2 + u64::from(name == "here")), side.to_owned());
+            let random = Random::new(seed * 2 + u64::from(name == "here"));
+            let side = side.to_owned();
             tokio::task::spawn_blocking(move || churn(random, &side.join(name)))
         });
         for work in work {

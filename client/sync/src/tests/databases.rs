@@ -86,7 +86,8 @@ async fn nothing_moves_while_either_side_has_the_database_open() {
         let pair = synced_database().await;
         let sides = [pair.laptop(), pair.guest()];
         insert(sides[changed], "new", true);
-        let (writer, before) = (open(&sides[opened].join("app.db")), tree(sides[1 - changed]));
+        let writer = open(&sides[opened].join("app.db"));
+        let before = tree(sides[1 - changed]);
         let live = pair.start_session(pair.opener());
         let report = barrier(&live.handle(), Direction::Down).await;
         assert!(report.lines()[0].contains("the database is open for writing"), "{report:?}");
@@ -129,7 +130,8 @@ async fn a_cut_stream_leaves_all_of_a_group_or_none() {
         let before = tree(to);
         fs::remove_file(from.join("a.db-journal")).unwrap();
         ["a.db", "a.db-wal"].iter().for_each(|name| noise(&from.join(name), name));
-        let (was_opened, guest) = (AtomicBool::new(false), pair.guest().to_owned());
+        let was_opened = AtomicBool::new(false);
+        let guest = pair.guest().to_owned();
         let cut = pair.attempt(Direction::Down, move |open| {
             anyhow::ensure!(!was_opened.swap(true, Ordering::Relaxed), "no way");
             Ok(cut_after(guest.clone(), open, 450_000, up))

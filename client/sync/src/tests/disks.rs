@@ -93,7 +93,8 @@ async fn a_read_only_folder_uploads_and_reports_failed_downloads() {
         return;
     }
     let pair = Pair::new();
-    let (laptop, guest) = (pair.laptop(), pair.guest());
+    let laptop = pair.laptop();
+    let guest = pair.guest();
     mount(laptop, "size=200m");
     write(&laptop.join("gone"), "first");
     pair.push().await;

@@ -80,7 +80,8 @@ async fn a_constantly_rewritten_file_converges_without_conflict() {
     for (direction, line) in [10, 30_000].into_iter().flat_map(|line| ways.map(|way| (way, line))) {
         let pair = Pair::new();
         let from = if direction == Direction::Up { pair.laptop() } else { pair.guest() };
-        let (log, stop) = (from.join("log"), Arc::new(AtomicBool::new(false)));
+        let log = from.join("log");
+        let stop = Arc::new(AtomicBool::new(false));
         let live = pair.start_session(pair.opener());
         let stopped = stop.clone();
         let writing = std::thread::spawn(move || rewrite_log(&log, line, &stopped));
@@ -100,7 +101,8 @@ async fn a_constantly_rewritten_file_converges_without_conflict() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_file_still_open_at_its_close_event_syncs_later() {
     let pair = Pair::new();
-    let (file, elsewhere) = (pair.guest().join("f"), pair.guest().with_file_name("elsewhere"));
+    let file = pair.guest().join("f");
+    let elsewhere = pair.guest().with_file_name("elsewhere");
     write(&file, "first");
     fs::hard_link(&file, &elsewhere).unwrap();
     let live = pair.start_session(pair.opener());

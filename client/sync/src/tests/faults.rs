@@ -21,7 +21,8 @@ pub(super) fn cut_after(guest: PathBuf, open: FilesOpen, bytes: u64, up: bool) -
         let (near_read, mut near_write) = split(middle_near);
         let (far_read, mut far_write) = split(middle_far);
         let (up_max, down_max) = if up { (bytes, u64::MAX) } else { (u64::MAX, bytes) };
-        let (mut up, mut down) = (near_read.take(up_max), far_read.take(down_max));
+        let mut up = near_read.take(up_max);
+        let mut down = far_read.take(down_max);
         // The first direction to end drops the whole stream.
         tokio::select! {
             _ = tokio::io::copy(&mut up, &mut far_write) => {}
@@ -77,7 +78,8 @@ async fn cut_and_repair(bytes: u64, up: bool, direction: Direction) {
     }
     pair.push().await;
     scenario(&pair);
-    let (opened, guest) = (AtomicU32::new(0), pair.guest().to_owned());
+    let opened = AtomicU32::new(0);
+    let guest = pair.guest().to_owned();
     let cut = move |open: FilesOpen| {
         // The second stream fails to open, so that the barrier ends half done.
         match opened.fetch_add(1, Ordering::Relaxed) {

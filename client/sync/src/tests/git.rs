@@ -51,7 +51,8 @@ fn status(folder: &Path) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_remote_commit_preserves_locally_staged_changes() {
     let Some(pair) = repository().await else { return };
-    let (laptop, guest) = (pair.laptop(), pair.guest());
+    let laptop = pair.laptop();
+    let guest = pair.guest();
     write(&guest.join("a"), "edited there");
     write(&guest.join("new"), "made there");
     fs::remove_file(guest.join("d/b")).unwrap();
@@ -77,7 +78,8 @@ async fn a_remote_commit_preserves_locally_staged_changes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_remote_first_commit_leaves_the_local_status_clean() {
     let Some(pair) = repository().await else { return };
-    let (laptop, guest) = (pair.laptop(), pair.guest());
+    let laptop = pair.laptop();
+    let guest = pair.guest();
     write(&laptop.join("sub/x"), "x");
     git(&laptop.join("sub"), &["init", "--quiet"]);
     pair.push().await;
@@ -90,7 +92,8 @@ async fn a_remote_first_commit_leaves_the_local_status_clean() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_remote_commit_does_not_expose_local_only_files() {
     let Some(pair) = repository().await else { return };
-    let (laptop, guest) = (pair.laptop(), pair.guest());
+    let laptop = pair.laptop();
+    let guest = pair.guest();
     write(&laptop.join(".gitignore"), "/private/\n");
     git(laptop, &["add", ".gitignore"]);
     git(laptop, &["commit", "--quiet", "-m", "rules"]);
@@ -135,7 +138,8 @@ async fn a_remote_commit_does_not_expose_local_only_files() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_local_git_status_unstages_nothing_remotely() {
     let Some(pair) = repository().await else { return };
-    let (laptop, guest) = (pair.laptop(), pair.guest());
+    let laptop = pair.laptop();
+    let guest = pair.guest();
     write(&guest.join("d/new"), "staged there");
     git(guest, &["add", "d/new"]);
     pair.pull().await;
@@ -157,7 +161,8 @@ async fn a_local_git_status_unstages_nothing_remotely() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_worktree_in_the_folder_works_on_both_sides() {
     let Some(pair) = repository().await else { return };
-    let (laptop, guest) = (pair.laptop(), pair.guest());
+    let laptop = pair.laptop();
+    let guest = pair.guest();
     let [local, remote] = [laptop, guest].map(|side| side.join("sub/tree"));
     git(laptop, &["worktree", "add", "--quiet", "-b", "side", "sub/tree"]);
     write(&local.join(".git"), "gitdir: ../../.git/worktrees/tree\n");
@@ -227,7 +232,8 @@ async fn a_worktree_outside_the_folder_stays_at_its_branch() {
 #[tokio::test(flavor = "multi_thread")]
 async fn checking_out_a_smaller_commit_is_no_mass_deletion() {
     let Some(pair) = repository().await else { return };
-    let (laptop, guest) = (pair.laptop(), pair.guest());
+    let laptop = pair.laptop();
+    let guest = pair.guest();
     for number in 0..150 {
         write(&laptop.join(format!("many/{number}")), "precious");
     }
@@ -260,7 +266,8 @@ async fn checking_out_a_smaller_commit_is_no_mass_deletion() {
 #[tokio::test(flavor = "multi_thread")]
 async fn conflict_copies_are_hidden_from_git() {
     let Some(pair) = repository().await else { return };
-    let (laptop, guest) = (pair.laptop(), pair.guest());
+    let laptop = pair.laptop();
+    let guest = pair.guest();
     write(&laptop.join("a"), "mine");
     write(&guest.join("a"), "theirs, and longer");
     let report = pair.push().await;
@@ -272,7 +279,8 @@ async fn conflict_copies_are_hidden_from_git() {
 #[tokio::test(flavor = "multi_thread")]
 async fn packing_loose_objects_is_no_mass_deletion() {
     let Some(pair) = repository().await else { return };
-    let (laptop, guest) = (pair.laptop(), pair.guest());
+    let laptop = pair.laptop();
+    let guest = pair.guest();
     for number in 0..110 {
         write(&laptop.join(format!("f{number}")), &number.to_string());
     }
@@ -302,7 +310,8 @@ async fn a_barrier_waits_for_an_ignore_file_that_is_being_saved() {
     let global = outside.path().to_str().unwrap();
     for name in [".towignore", ".gitignore", ".git/info/exclude", global] {
         let Some(pair) = repository().await else { return };
-        let (local, remote) = (pair.laptop(), pair.guest());
+        let local = pair.laptop();
+        let remote = pair.guest();
         git(local, &["config", "core.excludesFile", global]);
         write(&local.join("private"), "text");
         write(&local.join("shared"), "text");
@@ -321,7 +330,8 @@ async fn a_barrier_waits_for_an_ignore_file_that_is_being_saved() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_file_tracked_on_one_branch_and_ignored_on_another_follows_checkouts() {
     let Some(pair) = repository().await else { return };
-    let (local, remote) = (pair.laptop(), pair.guest());
+    let local = pair.laptop();
+    let remote = pair.guest();
     let branches = [("old", "Makefile", "old"), ("older", "Makefile", "older")];
     for (branch, file, text) in branches.into_iter().chain([("new", ".gitignore", "Makefile\n")]) {
         git(local, &["checkout", "--quiet", "-b", branch, "main"]);
@@ -351,7 +361,8 @@ async fn a_file_tracked_on_one_branch_and_ignored_on_another_follows_checkouts()
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sandbox_that_commits_a_name_and_then_stops_ignoring_it_does_not_get_the_file() {
     let Some(pair) = repository().await else { return };
-    let (laptop, guest) = (pair.laptop(), pair.guest());
+    let laptop = pair.laptop();
+    let guest = pair.guest();
     write(&laptop.join(".gitignore"), "notes\nplanted\n");
     write(&laptop.join("notes"), "mine");
     pair.push().await;
@@ -375,7 +386,8 @@ async fn a_sandbox_that_commits_a_name_and_then_stops_ignoring_it_does_not_get_t
 #[tokio::test(flavor = "multi_thread")]
 async fn git_rm_deletes_an_ignored_file_but_untracking_does_not() {
     let Some(pair) = repository().await else { return };
-    let (local, remote) = (pair.laptop(), pair.guest());
+    let local = pair.laptop();
+    let remote = pair.guest();
     write(&local.join(".gitignore"), "*.made\n");
     for name in ["0.made", "1.made", "2.made", "3.made"] {
         write(&local.join(name), name);
@@ -399,7 +411,8 @@ async fn git_rm_deletes_an_ignored_file_but_untracking_does_not() {
 async fn a_commit_in_one_sandbox_exposes_nothing_to_the_next() {
     for loosens_first in [false, true] {
         let Some(pair) = repository().await else { return };
-        let (laptop, guest) = (pair.laptop(), pair.guest());
+        let laptop = pair.laptop();
+        let guest = pair.guest();
         write(&laptop.join(".gitignore"), "notes\n");
         write(&laptop.join("notes"), "mine");
         pair.push().await;
@@ -421,7 +434,8 @@ async fn a_commit_in_one_sandbox_exposes_nothing_to_the_next() {
 
 /// Returns a repository with a submodule at `vendor/lib`, on both sides.
 async fn with_submodule() -> Option<Pair> {
-    let (pair, library) = (repository().await?, repository().await?);
+    let pair = repository().await?;
+    let library = repository().await?;
     let url = library.laptop().to_str().unwrap();
     git(pair.laptop(), &["submodule", "--quiet", "add", url, "vendor/lib"]);
     git(pair.laptop(), &["commit", "--quiet", "-m", "submodule"]);
@@ -478,7 +492,8 @@ async fn lfs_objects_come_back_with_their_commits() {
 #[tokio::test(flavor = "multi_thread")]
 async fn refreshing_a_local_split_index_unstages_nothing_remotely() {
     let Some(pair) = repository().await else { return };
-    let (laptop, guest) = (pair.laptop(), pair.guest());
+    let laptop = pair.laptop();
+    let guest = pair.guest();
     git(laptop, &["config", "core.splitIndex", "true"]);
     write(&laptop.join("c"), "staged here");
     git(laptop, &["add", "c"]);

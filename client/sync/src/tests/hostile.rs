@@ -100,7 +100,8 @@ fn scripted_guest(
     move |_| {
         let (near, far) = duplex(64 << 10);
         let (mut reader, mut writer) = framed(far);
-        let (entries, answer) = (entries.clone(), answer.clone());
+        let entries = entries.clone();
+        let answer = answer.clone();
         tokio::spawn(async move {
             while let Ok(Some(frame)) = reader.next().await {
                 let frames = match frame.kind {

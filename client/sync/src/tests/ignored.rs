@@ -39,7 +39,8 @@ fn init(top: &Path, gitignore: &str, options: &[&str], scratch: &Path) {
 }
 
 fn configure(top: &Path, scratch: &Path) {
-    let (included, excludes) = (scratch.join("included"), scratch.join("global excludes"));
+    let included = scratch.join("included");
+    let excludes = scratch.join("global excludes");
     write(&excludes, "*.global\n!a.excluded\n");
     write(&included, &format!("[core]\nexcludesFile = \"{}\"\n", excludes.display()));
     git(top, &["config", "include.path", included.to_str().unwrap()]);
@@ -75,7 +76,8 @@ fn check_ignore<'a>(directory: &Path, paths: impl Iterator<Item = &'a String>) -
 /// Returns those of `paths` that git tracks or does not ignore. `tops` are the working trees,
 /// innermost first.
 fn according_to_git(folder: &Path, tops: &[&str], paths: &BTreeSet<String>) -> BTreeSet<String> {
-    let (mut rest, mut synced) = (paths.clone(), BTreeSet::new());
+    let mut rest = paths.clone();
+    let mut synced = BTreeSet::new();
     for top in tops {
         let inside = rest.extract_if(.., |path| path.starts_with(top));
         let inside: Vec<String> = inside.map(|path| path[top.len()..].to_owned()).collect();
@@ -90,7 +92,8 @@ fn according_to_git(folder: &Path, tops: &[&str], paths: &BTreeSet<String>) -> B
 
 /// Checks the laptop's classification by an upload, then the guest's by deleting and creating files there.
 async fn assert_agrees_with_git(pair: &Pair, tops: &[&str], case: &str) {
-    let (laptop, guest) = (pair.laptop(), pair.guest());
+    let laptop = pair.laptop();
+    let guest = pair.guest();
     let in_each_top = |names: &[&str]| -> BTreeSet<String> {
         tops.iter().flat_map(|top| names.iter().map(move |name| format!("{top}{name}"))).collect()
     };
@@ -169,7 +172,8 @@ async fn a_linked_worktree_as_the_folder_agrees_with_git() {
 #[tokio::test(flavor = "multi_thread")]
 async fn submodules_nested_repositories_and_worktrees_agree_with_git() {
     let pair = Pair::quick();
-    let (laptop, scratch) = (pair.laptop(), pair.laptop().parent().unwrap());
+    let laptop = pair.laptop();
+    let scratch = pair.laptop().parent().unwrap();
     let library = scratch.join("library");
     init(laptop, OUTER, &[], scratch);
     init(&library, INNER, &[], scratch);
@@ -256,7 +260,8 @@ async fn pattern_grammar_agrees_with_git() {
 #[tokio::test(flavor = "multi_thread")]
 async fn gitignore_applies_without_a_repository_and_towignore_may_be_utf16() {
     let pair = Pair::quick();
-    let (laptop, guest) = (pair.laptop(), pair.guest());
+    let laptop = pair.laptop();
+    let guest = pair.guest();
     write(&laptop.join(".gitignore"), "*.private\n");
     let utf16 = "\u{feff}secret/\r\n".encode_utf16().flat_map(u16::to_le_bytes);
     fs::write(laptop.join(".towignore"), utf16.collect::<Vec<u8>>()).unwrap();
@@ -309,7 +314,8 @@ async fn an_unusable_ignore_file_stops_the_upload() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unusable_ignore_file_from_the_sandbox_can_be_corrected_here() {
     let pair = Pair::quick();
-    let (laptop, guest) = (pair.laptop(), pair.guest());
+    let laptop = pair.laptop();
+    let guest = pair.guest();
     write(&laptop.join(".gitignore"), "private\n");
     write(&laptop.join("private"), "");
     pair.push().await;
@@ -325,7 +331,8 @@ async fn an_unusable_ignore_file_from_the_sandbox_can_be_corrected_here() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sandbox_cannot_escape_the_rules_by_changing_the_layout() {
     let pair = Pair::quick();
-    let (laptop, guest) = (pair.laptop(), pair.guest());
+    let laptop = pair.laptop();
+    let guest = pair.guest();
     let top = laptop.parent().unwrap();
     write(&top.join(".gitignore"), "*.private\n");
     git(top, &["init", "--quiet"]);
@@ -353,7 +360,8 @@ async fn a_sandbox_cannot_escape_the_rules_by_changing_the_layout() {
 #[tokio::test(flavor = "multi_thread")]
 async fn rules_and_index_above_the_folder_are_followed_during_a_session() {
     let pair = Pair::quick();
-    let (laptop, guest) = (pair.laptop(), pair.guest());
+    let laptop = pair.laptop();
+    let guest = pair.guest();
     let top = laptop.parent().unwrap();
     git(top, &["init", "--quiet"]);
     write(&laptop.join(".towignore"), "/never.out\n");

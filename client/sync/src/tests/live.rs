@@ -206,7 +206,8 @@ async fn a_revert_after_a_daemon_crash_is_preserved() {
 #[tokio::test(flavor = "multi_thread")]
 async fn rules_reverted_by_a_sandbox_after_a_daemon_crash_expose_nothing() {
     let pair = Pair::new();
-    let (local, remote) = (pair.laptop().join("d"), pair.guest().join("d"));
+    let local = pair.laptop().join("d");
+    let remote = pair.guest().join("d");
     write(&pair.laptop().join(".git/HEAD"), "ref: refs/heads/main\n");
     write(&local.join(".gitignore"), "/notes\n");
     write(&local.join("notes"), "mine");
@@ -297,8 +298,11 @@ fn not_running() -> Ends {
 async fn sync_waits_for_a_node_to_adopt_the_sandbox() {
     let pair = Pair::new();
     write(&pair.laptop().join("f"), "first");
-    let (cut, opened) = (Arc::new(Notify::new()), Arc::new(AtomicU32::new(0)));
-    let (guest, cuts, count) = (pair.guest().to_owned(), cut.clone(), opened.clone());
+    let cut = Arc::new(Notify::new());
+    let opened = Arc::new(AtomicU32::new(0));
+    let guest = pair.guest().to_owned();
+    let cuts = cut.clone();
+    let count = opened.clone();
     let live = pair.start_session(move |open| match count.fetch_add(1, Ordering::Relaxed) {
         1 | 2 => Ok(not_running()),
         _ => Ok(until_cut(guest.clone(), open, cuts.clone())),
@@ -318,7 +322,9 @@ async fn sync_waits_for_a_node_to_adopt_the_sandbox() {
 async fn a_passing_local_error_between_barriers_does_not_end_sync() {
     let pair = Pair::quick();
     let away = pair.laptop().with_extension("away");
-    let (opener, from, to) = (pair.opener(), away.clone(), pair.laptop().to_owned());
+    let opener = pair.opener();
+    let from = away.clone();
+    let to = pair.laptop().to_owned();
     // The folder returns when the session tries again.
     let live = pair.start_session(move |open| {
         let _ = fs::rename(&from, &to);
@@ -335,8 +341,11 @@ async fn a_passing_local_error_between_barriers_does_not_end_sync() {
 async fn a_broken_stream_is_reopened_and_misses_nothing() {
     let pair = Pair::new();
     write(&pair.laptop().join("f"), "first");
-    let (cut, opened) = (Arc::new(Notify::new()), Arc::new(AtomicU32::new(0)));
-    let (guest, cuts, count) = (pair.guest().to_owned(), cut.clone(), opened.clone());
+    let cut = Arc::new(Notify::new());
+    let opened = Arc::new(AtomicU32::new(0));
+    let guest = pair.guest().to_owned();
+    let cuts = cut.clone();
+    let count = opened.clone();
     let live = pair.start_session(move |open| {
         count.fetch_add(1, Ordering::Relaxed);
         Ok(until_cut(guest.clone(), open, cuts.clone()))
@@ -380,7 +389,8 @@ async fn concurrent_edits_converge() {
             }
         }
     };
-    let (laptop, guest) = (pair.laptop().to_owned(), pair.guest().to_owned());
+    let laptop = pair.laptop().to_owned();
+    let guest = pair.guest().to_owned();
     tokio::join!(tokio::spawn(work(laptop, 3)), tokio::spawn(work(guest, 5))).0.unwrap();
     let mut report = barrier(&live.handle(), Direction::Down).await;
     for _ in 0..5 {
@@ -462,7 +472,8 @@ async fn local_delete_and_recreate_is_no_conflict() {
 async fn rewriting_an_ignore_file_in_place_uploads_no_ignored_file() {
     for name in [".towignore", ".gitignore"] {
         let pair = Pair::new();
-        let (local, remote) = (pair.laptop(), pair.guest());
+        let local = pair.laptop();
+        let remote = pair.guest();
         write(&local.join(name), "private/\nshared/\n");
         for file in ["private/key", "shared/notes", "marker"] {
             write(&local.join(file), "text");

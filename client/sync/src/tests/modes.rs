@@ -13,7 +13,8 @@ const MODES: [u32; 3] = [0o644, 0o755, 0o600];
 /// One barrier suffices: the side that changed the mode wins, or the client if both did.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_barrier_syncs_modes_and_reverts_none() {
-    let (pair, mut random) = (Pair::quick(), Random::new(1));
+    let pair = Pair::quick();
+    let mut random = Random::new(1);
     let sides = [pair.laptop(), pair.guest()].map(|side| side.join("f"));
     write(&sides[0], "text 0");
     set(&sides[0], MODES[0]);

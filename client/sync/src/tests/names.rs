@@ -45,7 +45,8 @@ async fn a_rename_by_case_arrives_from_either_side() {
     for file_system in [FileSystem::Folding, FileSystem::Exfat] {
         let Some(mount) = Mount::new(file_system) else { return };
         let pair = Pair::on(&mount);
-        let (laptop, guest) = (pair.laptop(), pair.guest());
+        let laptop = pair.laptop();
+        let guest = pair.guest();
         write(&laptop.join("readme"), "text");
         write(&laptop.join("src/main"), "code");
         pair.push().await;
@@ -83,7 +84,8 @@ async fn twins_stay_in_the_sandbox_and_are_reported_until_they_are_renamed() {
     for file_system in [FileSystem::Folding, FileSystem::Ntfs, FileSystem::Exfat] {
         let Some(mount) = Mount::new(file_system) else { return };
         let pair = Pair::on(&mount);
-        let (laptop, guest) = (pair.laptop(), pair.guest());
+        let laptop = pair.laptop();
+        let guest = pair.guest();
         write(&laptop.join("readme"), "mine");
         write(&laptop.join("docs/old"), "mine");
         pair.push().await;
@@ -112,7 +114,8 @@ async fn twins_stay_in_the_sandbox_and_are_reported_until_they_are_renamed() {
 async fn no_spelling_reaches_or_reveals_an_ignored_directory() {
     let Some(mount) = Mount::new(FileSystem::Folding) else { return };
     let pair = Pair::on(&mount);
-    let (laptop, guest) = (pair.laptop(), pair.guest());
+    let laptop = pair.laptop();
+    let guest = pair.guest();
     write(&laptop.join(".gitignore"), "/private/\n");
     write(&laptop.join(".towignore"), "/keys/\n/caf\u{e9}/\n");
     for name in ["private/secret", "Keys/secret", "cafe\u{301}/secret", ".env"] {
@@ -155,8 +158,10 @@ async fn conflict_copies_do_not_collide() {
 async fn names_are_composed_if_git_composes_them() {
     let Some(mount) = Mount::new(FileSystem::Folding) else { return };
     let pair = Pair::on(&mount);
-    let (laptop, guest) = (pair.laptop(), pair.guest());
-    let (composed, decomposed) = ("caf\u{e9}/\u{fc}", "cafe\u{301}/u\u{308}");
+    let laptop = pair.laptop();
+    let guest = pair.guest();
+    let composed = "caf\u{e9}/\u{fc}";
+    let decomposed = "cafe\u{301}/u\u{308}";
     git(laptop, &["init", "-q", "--template="]);
     git(laptop, &["config", "core.precomposeUnicode", "true"]);
     write(&laptop.join(decomposed), "mine");
@@ -176,7 +181,8 @@ async fn names_are_composed_if_git_composes_them() {
 async fn the_sandbox_keeps_the_modes_and_times_that_exfat_cannot_store() {
     let Some(mount) = Mount::new(FileSystem::Exfat) else { return };
     let pair = Pair::on(&mount);
-    let (laptop, guest) = (pair.laptop(), pair.guest());
+    let laptop = pair.laptop();
+    let guest = pair.guest();
     pair.push().await;
     for version in ["first", "later"] {
         write(&guest.join("d/key"), version);
@@ -214,7 +220,8 @@ async fn what_exfat_refuses_is_reported() {
 #[tokio::test(flavor = "multi_thread")]
 async fn files_that_do_not_sync_revive_no_directory() {
     let pair = Pair::new();
-    let (laptop, guest) = (pair.laptop(), pair.guest());
+    let laptop = pair.laptop();
+    let guest = pair.guest();
     write(&laptop.join(".gitignore"), "*.o\n");
     for name in ["finder/sub/.DS_Store", "editor/.a.swp", "built/sub/a.o", "named/._mine"] {
         write(&laptop.join(name), "local");

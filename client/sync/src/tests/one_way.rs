@@ -11,7 +11,8 @@ use crate::{Direction, SyncRequest};
 #[tokio::test(flavor = "multi_thread")]
 async fn upload_only_paths_are_never_downloaded() {
     let pair = Pair::new();
-    let (laptop, guest) = (pair.laptop().join("data"), pair.guest().join("data"));
+    let laptop = pair.laptop().join("data");
+    let guest = pair.guest().join("data");
     write(&pair.laptop().join(".git/HEAD"), "ref: refs/heads/main\n");
     write(&pair.laptop().join(".gitignore"), "/data/\n");
     write(&pair.laptop().join(".towignore"), "up: /data/\n");
@@ -42,7 +43,8 @@ async fn upload_only_paths_are_never_downloaded() {
 #[tokio::test(flavor = "multi_thread")]
 async fn download_only_paths_are_never_uploaded_and_overwrite_nothing() {
     let pair = Pair::new();
-    let (laptop, guest) = (pair.laptop().join("dist"), pair.guest().join("dist"));
+    let laptop = pair.laptop().join("dist");
+    let guest = pair.guest().join("dist");
     write(&pair.laptop().join(".towignore"), "down: /dist/\n");
     write(&laptop.join("old"), "built here");
     pair.push().await;

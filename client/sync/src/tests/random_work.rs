@@ -402,8 +402,11 @@ impl Work {
     /// Runs a barrier whose stream breaks at a random point and cannot be reopened.
     async fn cut(&mut self) {
         self.end_session().await;
-        let (direction, bytes, up) = (self.direction(), self.below(20_000), self.below(2) == 0);
-        let (opened, guest) = (AtomicU32::new(0), self.pair.guest().to_owned());
+        let direction = self.direction();
+        let bytes = self.below(20_000);
+        let up = self.below(2) == 0;
+        let opened = AtomicU32::new(0);
+        let guest = self.pair.guest().to_owned();
         let open = move |open: FilesOpen| match opened.fetch_add(1, Ordering::Relaxed) {
             0 => Ok(cut_after(guest.clone(), open, bytes as u64, up)),
             _ => Err(anyhow::anyhow!("no way")),

@@ -16,11 +16,13 @@ async fn interrupted(command: impl FnOnce(&Path)) -> Pair {
     write(&pair.laptop().join("notes"), "one");
     pair.push().await;
     let link: Arc<Mutex<Option<JoinHandle<()>>>> = Arc::default();
-    let (guest, opened) = (pair.guest().to_owned(), link.clone());
+    let guest = pair.guest().to_owned();
+    let opened = link.clone();
     let live = pair.start_session(move |open| {
         let mut opened = opened.lock().unwrap();
         anyhow::ensure!(opened.is_none(), "the sandbox is stopped");
-        let ((near, mut middle_near), (mut middle_far, far)) = (duplex(1 << 16), duplex(1 << 16));
+        let (near, mut middle_near) = duplex(1 << 16);
+        let (mut middle_far, far) = duplex(1 << 16);
         serve(guest.clone(), open, far);
         *opened = Some(tokio::spawn(async move {
             let _ = copy_bidirectional(&mut middle_near, &mut middle_far).await;

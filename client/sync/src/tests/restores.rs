@@ -155,7 +155,8 @@ async fn a_stream_that_breaks_anywhere_after_a_restore_changes_no_result() {
         work(&pair).await;
         let folder = tree(pair.laptop());
         checkpoint.restore(&mut pair);
-        let (guest, opened) = (pair.guest().to_owned(), AtomicU64::new(0));
+        let guest = pair.guest().to_owned();
+        let opened = AtomicU64::new(0);
         let open = move |open| match opened.fetch_add(1, Ordering::Relaxed) {
             0 => Ok(cut_after(guest.clone(), open, u64::try_from(bytes).unwrap(), false)),
             _ => Err(anyhow::anyhow!("the link is down")),
@@ -186,7 +187,8 @@ struct Disk {
 
 /// Makes a random change, and returns the path that it wrote.
 fn change(root: &Path, random: &mut Random, step: usize) -> PathBuf {
-    let (path, other) = (random.one_of(&PATHS), random.one_of(&PATHS));
+    let path = random.one_of(&PATHS);
+    let other = random.one_of(&PATHS);
     match random.below(6) {
         0 => drop(fs::remove_file(root.join(path))),
         1 => drop(fs::remove_dir_all(root.join(random.one_of(&["d", "d/e", "f"])))),
@@ -197,9 +199,12 @@ fn change(root: &Path, random: &mut Random, step: usize) -> PathBuf {
 }
 
 async fn play(seed: u64) {
-    let (mut random, mut pair) = (Random::new(seed), synced(&PATHS[..4]).await);
+    let mut random = Random::new(seed);
+    let mut pair = synced(&PATHS[..4]).await;
     let mut ever_synced: BTreeSet<_> = files(pair.laptop()).into_iter().collect();
-    let (mut disk, mut syncs, mut is_restored) = (Disk::default(), 0, false);
+    let mut disk = Disk::default();
+    let mut syncs = 0;
+    let mut is_restored = false;
     let mut checkpoints = vec![(Checkpoint::take(&pair), disk.clone())];
     for step in 0..80 {
         match random.below(12) {
@@ -224,7 +229,8 @@ async fn play(seed: u64) {
                 let described = tree(pair.laptop());
                 let report = pair.pull().await;
                 let context = format!("TOWLINE_RESTORE_SEED={seed}, step {step}: {report:?}");
-                let (now, described_now) = (files(pair.laptop()), tree(pair.laptop()));
+                let now = files(pair.laptop());
+                let described_now = tree(pair.laptop());
                 assert_eq!(described_now, tree(pair.guest()), "{context}");
                 let copies = report.conflicts.iter();
                 let copies = copies.map(|(path, copy)| {

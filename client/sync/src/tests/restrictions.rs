@@ -39,7 +39,8 @@ fn path(text: &str) -> TreePath {
 #[tokio::test(flavor = "multi_thread")]
 async fn no_file_in_the_folder_uncovers_a_hidden_path() {
     let pair = Pair::quick();
-    let (laptop, guest) = (pair.laptop(), pair.guest());
+    let laptop = pair.laptop();
+    let guest = pair.guest();
     crate::upload_dependencies(pair.state(), true).unwrap();
     write(&laptop.join(".gitignore"), "node_modules/\n");
     write(&laptop.join(".towignore"), "!data/\nup: up.csv\ndown: dist/\n");
@@ -96,7 +97,8 @@ async fn a_hidden_path_is_reported_while_git_would_upload_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn no_change_to_a_read_only_path_arrives() {
     let pair = Pair::quick();
-    let (laptop, guest) = (pair.laptop(), pair.guest());
+    let laptop = pair.laptop();
+    let guest = pair.guest();
     for name in ["ci/edited", "ci/removed", "ci/mode", "ci/both", "a/ci/replaced", "free"] {
         write(&laptop.join(name), "mine");
     }
@@ -129,7 +131,8 @@ async fn no_change_to_a_read_only_path_arrives() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_change_of_rules_applies_to_a_session_and_deletes_nothing() {
     let pair = Pair::quick();
-    let (laptop, guest) = (pair.laptop(), pair.guest());
+    let laptop = pair.laptop();
+    let guest = pair.guest();
     let names = ["data/a", "ci/b"];
     names.iter().for_each(|name| write(&laptop.join(name), "mine"));
     let policy = Policy::default();

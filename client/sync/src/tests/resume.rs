@@ -45,7 +45,8 @@ async fn arrives_over_streams_that_all_break(up: bool) {
     let pair = Pair::quick();
     let (local, remote) = ends(&pair, up);
     write(&local.join("f"), &long(false));
-    let (streams, guest) = (Arc::new(AtomicU64::new(0)), pair.guest().to_owned());
+    let streams = Arc::new(AtomicU64::new(0));
+    let guest = pair.guest().to_owned();
     let count = streams.clone();
     let direction = if up { Direction::Up } else { Direction::Down };
     let synced = pair.attempt(direction, move |open| {
@@ -72,7 +73,8 @@ async fn arrives_as_it_is_after_a_cut(up: bool) {
     let pair = Pair::quick();
     let (local, remote) = ends(&pair, up);
     write(&local.join("f"), &long(false));
-    let (streams, guest) = (AtomicU64::new(0), pair.guest().to_owned());
+    let streams = AtomicU64::new(0);
+    let guest = pair.guest().to_owned();
     let changed = local.join("f");
     let direction = if up { Direction::Up } else { Direction::Down };
     let synced = pair.attempt(direction, move |open| {
@@ -102,7 +104,8 @@ async fn a_download_restarts_if_the_file_changed() {
 async fn an_obsolete_partial_file_is_dropped_by_the_next_batch() {
     let pair = Pair::quick();
     write(&pair.laptop().join("f"), &long(false));
-    let (streams, guest) = (AtomicU64::new(0), pair.guest().to_owned());
+    let streams = AtomicU64::new(0);
+    let guest = pair.guest().to_owned();
     let synced = pair.attempt(Direction::Up, move |open| {
         if streams.fetch_add(1, Ordering::Relaxed) > 0 {
             anyhow::bail!("no way");
@@ -161,7 +164,8 @@ async fn queued_edits_are_sent_before_a_large_file_is_read() {
     let pair = Pair::quick();
     write(&pair.laptop().join("a"), b"short");
     write(&pair.laptop().join("f"), &vec![0; usize::try_from(SIZE).unwrap()]);
-    let (guest, changes) = (pair.guest().to_owned(), Changes::default());
+    let guest = pair.guest().to_owned();
+    let changes = Changes::default();
     let note = Arc::clone(&changes);
     let synced =
         pair.attempt(Direction::Up, move |open| Ok(noted(guest.clone(), open, Arc::clone(&note))));
@@ -174,8 +178,10 @@ async fn queued_edits_are_sent_before_a_large_file_is_read() {
 async fn queued_edits_are_sent_before_a_large_prefix_is_verified() {
     let pair = Pair::quick();
     write(&pair.laptop().join("f"), &long(false));
-    let (streams, guest) = (AtomicU64::new(0), pair.guest().to_owned());
-    let (edited, changes) = (pair.laptop().join("a"), Changes::default());
+    let streams = AtomicU64::new(0);
+    let guest = pair.guest().to_owned();
+    let edited = pair.laptop().join("a");
+    let changes = Changes::default();
     let note = Arc::clone(&changes);
     let synced = pair.attempt(Direction::Up, move |open| {
         if streams.fetch_add(1, Ordering::Relaxed) == 0 {

@@ -65,11 +65,14 @@ async fn comparisons_are_pipelined_and_miss_no_concurrent_change() {
 /// Proxies both ends. Content requests are held until half have arrived. The first is then
 /// forwarded; the rest wait until it is answered, its file is edited, and the client is notified.
 async fn between(laptop: Ends, guest: Ends, edited: PathBuf) {
-    let ((mut from_laptop, mut to_laptop), (mut from_guest, mut to_guest)) = (laptop, guest);
-    let (found, news) = (Notify::new(), Notify::new());
+    let (mut from_laptop, mut to_laptop) = laptop;
+    let (mut from_guest, mut to_guest) = guest;
+    let found = Notify::new();
+    let news = Notify::new();
     let up = async {
-        let (mut decompressor, mut held, mut lookups) =
-            (Decompressor::new().unwrap(), Vec::new(), 0);
+        let mut decompressor = Decompressor::new().unwrap();
+        let mut held = Vec::new();
+        let mut lookups = 0;
         while let Ok(Some(frame)) = from_laptop.next().await {
             let is_lookup = wire::is(&plain(&mut decompressor, &frame), FilesKind::Lookup);
             lookups += usize::from(is_lookup);

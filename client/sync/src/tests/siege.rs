@@ -106,7 +106,9 @@ fn besiege(default_duration: Duration, file_system: Option<FileSystem>) {
     let asked = number("TOWLINE_SIEGE_S");
     let end = Instant::now() + asked.map_or(default_duration, Duration::from_secs);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
-    let (mut seed, mut made, mut refused) = (0, 0, 0);
+    let mut seed = 0;
+    let mut made = 0;
+    let mut refused = 0;
     loop {
         seed += 1;
         let besieged = VictimFolder::new(Pair::for_seed(seed, mount.as_ref()));
@@ -161,7 +163,8 @@ impl VictimFolder {
             write(&laptop.join(ignored), std::str::from_utf8(SECRET).unwrap());
         }
         symlink("../outside", laptop.join("mine")).unwrap();
-        let (guarded, untouched) = (guarded(laptop), tree(&outside));
+        let guarded = guarded(laptop);
+        let untouched = tree(&outside);
         assert!(guarded.len() >= 6, "{guarded:?}");
         Self { pair, guarded, outside, untouched, has_leaked: Arc::default() }
     }
@@ -170,11 +173,13 @@ impl VictimFolder {
         let direction = if random.below(2) == 0 { Direction::Up } else { Direction::Down };
         let lies = random.below(4) > 0;
         let seed = random.below(usize::MAX) as u64;
-        let (guest, leaked) = (self.pair.guest().to_owned(), self.has_leaked.clone());
+        let guest = self.pair.guest().to_owned();
+        let leaked = self.has_leaked.clone();
         let is_over = Arc::new(AtomicBool::new(false));
         let swapped = [self.pair.laptop(), self.pair.guest()][random.below(2)].to_owned();
         let swapper = (random.below(2) == 0).then(|| {
-            let (over, outside) = (is_over.clone(), self.outside.clone());
+            let over = is_over.clone();
+            let outside = self.outside.clone();
             std::thread::spawn(move || swap(&swapped, &outside, &over))
         });
         let is_first = AtomicBool::new(true);
@@ -232,7 +237,8 @@ impl VictimFolder {
 
 /// Swaps a directory with an escaping symlink, and back.
 fn swap(root: &Path, outside: &Path, over: &AtomicBool) {
-    let (directory, copy) = (root.join("d"), root.join("d-aside"));
+    let directory = root.join("d");
+    let copy = root.join("d-aside");
     while !over.load(Ordering::Relaxed) {
         let _ = fs::rename(&directory, &copy);
         let _ = symlink(outside, &directory);
@@ -358,7 +364,8 @@ impl HostileGuest {
     }
 
     fn scanned(&mut self) -> v1::FilesScanned {
-        let (index, complete) = (self.index(), self.random.below(3) > 0);
+        let index = self.index();
+        let complete = self.random.below(3) > 0;
         v1::FilesScanned { index, complete, ..v1::FilesScanned::default() }
     }
 

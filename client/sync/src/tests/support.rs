@@ -223,7 +223,8 @@ impl Pair {
 
 /// Serves the guest's end of a stream for the tree at `root`.
 pub(super) fn serve(root: PathBuf, open: FilesOpen, far: DuplexStream) {
-    let (uid, gid) = (rustix::process::getuid().as_raw(), rustix::process::getgid().as_raw());
+    let uid = rustix::process::getuid().as_raw();
+    let gid = rustix::process::getgid().as_raw();
     let (reader, writer) = framed(far);
     tokio::spawn(async move {
         towline_guest_agent::files::serve(open, reader, writer, &root, uid, gid).await;

@@ -34,7 +34,8 @@ async fn a_synced_edit_ends_in_moved_to() {
     write(&pair.laptop().join("page"), "first");
     pair.push().await;
     for (from, to) in [(pair.laptop(), pair.guest()), (pair.guest(), pair.laptop())] {
-        let (watch, text) = (watch(to), format!("edited in {}", from.display()));
+        let watch = watch(to);
+        let text = format!("edited in {}", from.display());
         write(&from.join("page"), &text);
         pair.pull().await;
         assert_eq!(read(&to.join("page")), text);

@@ -143,7 +143,8 @@ impl<'a> Uploader<'a> {
         preloaded: impl Iterator<Item = Option<SmallFile>>,
         is_atomic: bool,
     ) -> Result<(), SyncError> {
-        let (mut unreported, mut rest_of_group) = (Vec::new(), 0);
+        let mut unreported = Vec::new();
+        let mut rest_of_group = 0;
         for (index, preloaded) in preloaded.enumerate() {
             let job = jobs[index].clone();
             if rest_of_group == 0 {

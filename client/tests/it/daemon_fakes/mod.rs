@@ -145,7 +145,8 @@ impl Cluster {
         tasks.spawn(async move {
             let mut links = JoinSet::new();
             while let Some(handshake) = server.accept().await {
-                let (world, verifier) = (Arc::clone(&world), Arc::clone(&verifier));
+                let world = Arc::clone(&world);
+                let verifier = Arc::clone(&verifier);
                 links.spawn(async move {
                     let link = handshake.finish().await.unwrap();
                     world.links.fetch_add(1, Ordering::Relaxed);
@@ -166,7 +167,8 @@ impl Cluster {
         *self.world.link_endpoint.lock().unwrap() = front.local_addr().unwrap().to_string();
         let world = Arc::clone(&self.world);
         tasks.spawn(async move {
-            let (mut upstream, mut downstream) = (vec![0; 65536], vec![0; 65536]);
+            let mut upstream = vec![0; 65536];
+            let mut downstream = vec![0; 65536];
             let mut client = None;
             loop {
                 tokio::select! {
@@ -273,7 +275,8 @@ async fn serve_link(link: LinkConnection, world: Arc<World>, verifier: Arc<Ticke
     let mut streams = JoinSet::new();
     let spki = link.peer().spki_sha256.unwrap();
     while let Ok(stream) = link.accept().await {
-        let (world, verifier) = (Arc::clone(&world), Arc::clone(&verifier));
+        let world = Arc::clone(&world);
+        let verifier = Arc::clone(&verifier);
         streams.spawn(async move {
             if serve_stream(stream, &world, &verifier, spki).await.is_err() {
                 world.broken.fetch_add(1, Ordering::Relaxed);
@@ -313,7 +316,8 @@ async fn serve_stream(
             return Ok(());
         }
         Some(stream_open::Kind::Udp(_)) if world.guest_is_old.load(Ordering::Relaxed) => {
-            let (code, message) = (StreamErrorCode::Unsupported, "it is older than the client");
+            let code = StreamErrorCode::Unsupported;
+            let message = "it is older than the client";
             let error = StreamError { code: code.into(), message: message.into() };
             writer.send_message(FrameKind::Error, &error).await?;
             return writer.finish().await;

@@ -14,7 +14,8 @@ pub async fn outlast(guest: &Guest<'_>) -> Result<Option<String>> {
     let before = guest.placement();
     let found = guest.record().await.ok().flatten();
     let Some(found) = found.filter(|found| before.is_interrupted(found)) else { return Ok(None) };
-    let (cluster, reporter) = (guest.cluster().await?, guest.reporter());
+    let cluster = guest.cluster().await?;
+    let reporter = guest.reporter();
     let settled = sandbox::settle(cluster, found, reporter).await?;
     let running = Box::pin(sandbox::wait_running(cluster, &settled, reporter)).await?;
     guest.note_running(&running);

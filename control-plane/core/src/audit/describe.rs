@@ -387,7 +387,8 @@ fn in_project(event: AuditEvent, project: &str) -> AuditEvent {
 
 /// Describes an enrollment as if it succeeds.
 fn enrollment(state: &State, used: &v1::UseTokenCommand) -> AuditEvent {
-    let (actor, target) = (used.name.clone(), used.name.clone());
+    let actor = used.name.clone();
+    let target = used.name.clone();
     let event = match holder(&used.name) {
         Some(_) => by(state, &Caller { role: Role::User, name: actor }),
         None => {

@@ -28,7 +28,9 @@ impl ControlPlane {
             limit => limit.min(PAGE_MAX),
         };
         let reader = Reader::new(&self.state, caller);
-        let (mut left, mut entries, mut last) = (start..end, Vec::new(), 0);
+        let mut left = start..end;
+        let mut entries = Vec::new();
+        let mut last = 0;
         for _ in 0..SCAN_MAX {
             let next = if request.newest_first { left.next_back() } else { left.next() };
             let Some(entry) = next.and_then(|sequence| log.get(sequence)) else { break };

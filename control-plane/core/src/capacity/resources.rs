@@ -24,7 +24,9 @@ pub struct Resources {
 impl Resources {
     /// Returns the resources of a running sandbox of this shape, excluding GPUs.
     pub fn of_shape(shape: &v1::Shape) -> Self {
-        let (cpus, memory_mib, disk_mib) = (shape.cpus.into(), shape.memory_mib, shape.disk_mib);
+        let cpus = shape.cpus.into();
+        let memory_mib = shape.memory_mib;
+        let disk_mib = shape.disk_mib;
         Self { cpus, memory_mib, disk_mib, gpus: Gpus::default() }
     }
 

@@ -37,7 +37,8 @@ impl ControlPlane {
 
     /// Strips from a registration the fields that some member does not support.
     pub(crate) fn without_unsupported(&mut self, reported: v1::RegisterNode) -> v1::RegisterNode {
-        let (version, mut node) = (self.cluster_version(), reported.clone());
+        let version = self.cluster_version();
+        let mut node = reported.clone();
         if version < LABELS {
             node.labels.clear();
         }
@@ -114,7 +115,8 @@ impl ControlPlane {
                 continue;
             };
             if max_version != member.understands.max(DEFAULT_PEER_VERSION) {
-                let (name, understands) = (member.name.clone(), max_version);
+                let name = member.name.clone();
+                let understands = max_version;
                 let set = v1::SetMemberCommand { name, understands, ..Default::default() };
                 self.pending.push((Waiter::Internal, internal(What::SetMember(set))));
             }

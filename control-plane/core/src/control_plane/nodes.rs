@@ -27,7 +27,8 @@ impl ControlPlane {
             effects.push(Effect::EndSession(id, refusal));
             return;
         }
-        let (new_id, node) = (self.new_id(), self.without_unsupported(node));
+        let new_id = self.new_id();
+        let node = self.without_unsupported(node);
         let command = v1::RegisterNodeCommand { id: new_id.to_vec(), node: Some(node) };
         self.pending.push((Waiter::Open(id), internal(What::RegisterNode(command))));
     }
@@ -100,7 +101,8 @@ impl ControlPlane {
             observed.retain(|observed| !observed.is_unresponsive());
         }
         self.strip_report(session.node, &mut observed);
-        let (node_id, node_epoch) = (session.node.to_vec(), session.epoch);
+        let node_id = session.node.to_vec();
+        let node_epoch = session.epoch;
         let command = v1::ReportObservedCommand { node_id, node_epoch, observed };
         let waiter = Waiter::Observed(id, batch.sequence);
         self.pending.push((waiter, internal(What::ReportObserved(command))));
@@ -113,7 +115,8 @@ impl ControlPlane {
         if spec.is_none_or(|spec| check_spec(spec).is_err()) {
             return;
         }
-        let (node_id, node_epoch) = (session.node.to_vec(), session.epoch);
+        let node_id = session.node.to_vec();
+        let node_epoch = session.epoch;
         if let Some(desired) = &sandbox.desired {
             self.restore_owner(desired);
         }

@@ -259,7 +259,8 @@ type Encoded<'a> = (u32, &'a [u8]);
 
 /// Decodes everything except the large tables, and locates their records.
 fn split(mut bytes: &[u8]) -> Result<(StateSnapshot, Vec<Encoded<'_>>), prost::DecodeError> {
-    let (mut small, mut records) = (StateSnapshot::default(), Vec::new());
+    let mut small = StateSnapshot::default();
+    let mut records = Vec::new();
     while !bytes.is_empty() {
         let with_key = bytes;
         let (field, kind) = decode_key(&mut bytes)?;

@@ -403,7 +403,8 @@ impl Replica {
             EntryType::EntryConfChange => return Err(Halt::Command { index: entry.index }),
             EntryType::EntryConfChangeV2 => {
                 self.change_members(&entry)?;
-                let (index, term) = (entry.index, entry.term);
+                let index = entry.index;
+                let term = entry.term;
                 round.committed.push(Committed { index, term, data: Bytes::new() });
             }
         }

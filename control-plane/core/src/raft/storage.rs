@@ -159,7 +159,8 @@ impl Storage for LogStorage {
         let count = usize::try_from(high - low).unwrap_or(usize::MAX);
         // Raft requests all remaining entries for a lagging member each time, so stop cloning at
         // the size limit.
-        let (max_size, mut bytes) = (max_size.into(), 0);
+        let max_size = max_size.into();
+        let mut bytes = 0;
         let may_fit = |entry: &&Entry| {
             let before = bytes;
             bytes += entry.data.len() as u64;

@@ -68,7 +68,8 @@ impl ControlPlane {
 
     /// Refuses revocations that are likely mistakes: the caller's own name, or an unknown one.
     fn check_revoked(&self, caller: &Caller, revoke: &RevokeAccessRequest) -> Result<(), Refusal> {
-        let (is_node, name) = (revoke.role() == TokenRole::Node, &revoke.name);
+        let is_node = revoke.role() == TokenRole::Node;
+        let name = &revoke.name;
         if !is_node && *name == caller.name {
             return Err(Refusal::precondition(
                 "this would revoke your own access: ask another operator, use a member's admin \

@@ -68,7 +68,8 @@ impl ControlPlane {
         if self.cluster_version() < Feature::SupplyChain.versions().command {
             return Err(self.version_skew());
         }
-        let (sandboxes, key) = (&self.state.sandboxes, key_of(id));
+        let sandboxes = &self.state.sandboxes;
+        let key = key_of(id);
         let records = sandboxes.references.under(&key).filter_map(|id| sandboxes.get(id));
         let mut running = records.filter(|it| it.computing).filter_map(|it| it.sandbox.as_ref());
         running.try_for_each(|sandbox| self.check_node_of(sandbox, &needed))

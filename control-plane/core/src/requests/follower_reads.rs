@@ -116,7 +116,8 @@ impl ControlPlane {
 
     /// Serves the reads that are ready, and requests a read index for new ones.
     pub(crate) fn serve_follower_reads(&mut self, effects: &mut Vec<Effect>) {
-        let (revision, applied) = (self.state.revision, self.applied);
+        let revision = self.state.revision;
+        let applied = self.applied;
         let is_known = |read: &mut FollowerRead| match read.consistency {
             ReadConsistency::Revision(least) => least <= revision,
             ReadConsistency::Index(index) => index <= applied,

@@ -82,7 +82,8 @@ impl ControlPlane {
         if !has_predecessor || self.state.dedup.stored_response(key).is_some() {
             return;
         }
-        let (name, wanted) = (name.to_owned(), MemberRole::Removed.into());
+        let name = name.to_owned();
+        let wanted = MemberRole::Removed.into();
         // Real caller names contain no spaces, so this one cannot collide.
         let idempotency = Some(Idempotency { caller: format!("replace {name}"), ..key.clone() });
         let what = What::SetMember(v1::SetMemberCommand { name, wanted, ..Default::default() });

@@ -18,7 +18,8 @@ impl ControlPlane {
         if self.changing > self.applied {
             return;
         }
-        let (members, group) = (&self.state.members, self.replica.group());
+        let members = &self.state.members;
+        let group = self.replica.group();
         match next_step(members, &group, &self.replica.progress(), self.config.member) {
             // If Raft rejects the change, the next tick proposes it again.
             Some(Action::Change(change)) => {
@@ -70,7 +71,8 @@ impl ControlPlane {
                     join.member
                 )));
             };
-            let (name, address) = (known.name.clone(), join.address.clone());
+            let name = known.name.clone();
+            let address = join.address.clone();
             let set = v1::SetMemberCommand { name, address, ..Default::default() };
             self.queue_proposal(id, None, What::SetMember(set));
             return Ok(());
@@ -143,7 +145,8 @@ impl ControlPlane {
     /// Lists the members as this member sees them. The sole member of a cluster that never grew has
     /// no record in the state, so one is synthesized.
     pub fn members(&self) -> Vec<v1::Member> {
-        let (group, progress) = (self.replica.group(), self.replica.progress());
+        let group = self.replica.group();
+        let progress = self.replica.progress();
         let own = MemberRecord {
             id: self.config.member,
             name: self.config.name.clone(),

@@ -218,7 +218,8 @@ fn list(
     let mut wanted = state.sandboxes.after(from).filter(|(_, record)| {
         is_visible(state, caller, record) && in_folder(record, request.folder.as_ref())
     });
-    let (mut page, mut bytes) = (Vec::new(), 0);
+    let mut page = Vec::new();
+    let mut bytes = 0;
     for (id, record) in wanted.by_ref().take(page_limit(request.limit)) {
         bytes += prost::Message::encoded_len(record);
         page.push((id, record));

@@ -148,7 +148,9 @@ impl ControlPlane {
         sandbox: &v1::Sandbox,
         wanted: v1::SandboxSettings,
     ) -> Result<(), Refusal> {
-        let (id, desired, owner) = (sandbox.id.clone(), wanted.desired, required_owner(caller));
+        let id = sandbox.id.clone();
+        let desired = wanted.desired;
+        let owner = required_owner(caller);
         let shape = sandbox.spec.as_ref().and_then(|spec| spec.shape).unwrap_or_default();
         if wanted.memory_mib != shape.memory_mib {
             self.check_memory_of(&id, &owner, wanted.memory_mib)?;
@@ -186,7 +188,8 @@ impl ControlPlane {
         id: Option<ResourceId>,
         expect_version: Option<u64>,
     ) -> Result<v1::ChangeResourceCommand, Refusal> {
-        let (id, by_operator) = (id.unwrap_or_default(), caller.role == Role::Operator);
+        let id = id.unwrap_or_default();
+        let by_operator = caller.role == Role::Operator;
         check_id(&id)?;
         let id = self.with_project(caller, id);
         let may_change = by_operator || id.project == self.state.projects.of_user(&caller.name);
@@ -200,7 +203,8 @@ impl ControlPlane {
             ResourceKind::Policy => check_own_policy(&id.name)?,
             _ => {}
         }
-        let (id, caller) = (Some(id), caller.name.clone());
+        let id = Some(id);
+        let caller = caller.name.clone();
         Ok(v1::ChangeResourceCommand { id, spec: None, expect_version, caller, by_operator })
     }
 }

@@ -134,7 +134,8 @@ impl ControlPlane {
         };
         let records = self.state.run_sets.by_id.range((from, Bound::Unbounded));
         let sets = records.filter_map(|(_, record)| record.run_set.as_ref());
-        let (mut response, mut bytes) = (v1::ListRunSetsResponse::default(), 0);
+        let mut response = v1::ListRunSetsResponse::default();
+        let mut bytes = 0;
         for set in sets.filter(|set| can_see(caller, set)) {
             if bytes >= PAGE_BYTES_MAX {
                 response.next_page.clone_from(&set.id);
@@ -164,7 +165,8 @@ fn check_spec(spec: &v1::RunSetSpec) -> Result<(), Refusal> {
             excerpt(name)
         )));
     }
-    let (count, size) = (spec.items.len(), spec.encoded_len());
+    let count = spec.items.len();
+    let size = spec.encoded_len();
     if !(1..=ATTEMPTS_MAX).contains(&count) {
         let message = format!("a run set has 1 to {ATTEMPTS_MAX} attempts, not {count}");
         return Err(Refusal::invalid(message));

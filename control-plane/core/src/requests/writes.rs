@@ -95,12 +95,14 @@ impl ControlPlane {
         resize: &v1::ResizeSandboxRequest,
     ) -> Result<(), Refusal> {
         let key = idempotency_for(caller, &resize.idempotency_key, resize)?;
-        let (cpus, memory_mib) = (resize.cpus, resize.memory_mib);
+        let cpus = resize.cpus;
+        let memory_mib = resize.memory_mib;
         if cpus == 0 && memory_mib == 0 && resize.gpus.is_none() {
             return Err(Refusal::invalid("no size specified: set CPUs, memory or GPUs"));
         }
         check_shape(&v1::Shape { cpus, memory_mib, ..Default::default() })?;
-        let (owner, mut gpus) = (required_owner(caller), resize.gpus.clone());
+        let owner = required_owner(caller);
+        let mut gpus = resize.gpus.clone();
         check_new_gpus(gpus.as_mut())?;
         if self.state.dedup.stored_response(&key).is_none() {
             self.check_memory_of(&resize.id, &owner, memory_mib)?;

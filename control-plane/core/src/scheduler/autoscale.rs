@@ -129,7 +129,8 @@ impl Autoscaler {
             (waiting.last_ms, waiting.is_repeated) = (now_ms, true);
             return;
         }
-        let (mut all, mut own) = (wants.len(), wants.len());
+        let mut all = wants.len();
+        let mut own = wants.len();
         for ((caller, _), waiting) in &self.waiting {
             all += waiting.wants.len();
             own += if *caller == key.0 { waiting.wants.len() } else { 0 };
@@ -221,7 +222,8 @@ impl ControlPlane {
         let Some(spec) = self.state.pools.spec(name) else { return refusal };
         let template = pool_size::template(self.state.pool_nodes(name).map(|(_, node)| node));
         let status = self.state.pool_status(name);
-        let (ready, desired) = (status.ready_nodes, status.desired_size);
+        let ready = status.ready_nodes;
+        let desired = status.desired_size;
         let fits =
             |node: &v1::Node| takes_on(self.view(), node, Resources::default(), want).is_some();
         let prospects = match spec.max_size {
@@ -269,8 +271,8 @@ impl ControlPlane {
         self.autoscaler.waiting.retain(|_, it| now_ms < it.last_ms + WAITING_TIMEOUT_MS);
         self.update_timers();
         let wants = self.waiting_sandboxes();
-        let (mut leaving, mut before) =
-            (BTreeSet::new(), std::mem::take(&mut self.autoscaler.scans));
+        let mut leaving = BTreeSet::new();
+        let mut before = std::mem::take(&mut self.autoscaler.scans);
         for (record, spec) in scaled {
             let waiting: Vec<&Requirements> =
                 wants.iter().filter(|want| want.pool == record.name).collect();
@@ -286,7 +288,8 @@ impl ControlPlane {
             let release: Vec<Vec<u8>> =
                 plan.release.iter().chain(&plan.abandon).map(|id| id.to_vec()).collect();
             if desired_size != record.desired_size || !release.is_empty() {
-                let (name, expect_version) = (record.name.clone(), version_of(&Kind::Pool(spec)));
+                let name = record.name.clone();
+                let expect_version = version_of(&Kind::Pool(spec));
                 self.propose_scaling(What::ScalePool(v1::ScalePoolCommand {
                     name,
                     expect_version,
@@ -307,7 +310,9 @@ impl ControlPlane {
 
     /// Starts and stops the timers of nodes and image copies.
     fn update_timers(&mut self) {
-        let (now_ms, state, scaler) = (self.now.mono_ms, &self.state, &mut self.autoscaler);
+        let now_ms = self.now.mono_ms;
+        let state = &self.state;
+        let scaler = &mut self.autoscaler;
         let since = |timers: &BTreeMap<NodeId, u64>, id: NodeId| {
             (id, timers.get(&id).copied().unwrap_or(now_ms))
         };
@@ -377,7 +382,9 @@ impl ControlPlane {
         waiting: &[&Requirements],
         leaving: &mut BTreeSet<NodeId>,
     ) -> Plan {
-        let (now_ms, time_ms, scaler) = (self.now.mono_ms, self.time_ms(), &self.autoscaler);
+        let now_ms = self.now.mono_ms;
+        let time_ms = self.time_ms();
+        let scaler = &self.autoscaler;
         let nodes = self.state.pool_nodes(name).map(|(id, node)| {
             let silent = self.state.nodes.get(id).filter(|record| is_silent(record));
             PoolNode {

@@ -88,7 +88,8 @@ impl ControlPlane {
                     if !creation.is_gang {
                         return Err(refusal);
                     }
-                    let (fit, all) = (sandboxes.len(), creation.specs.len());
+                    let fit = sandboxes.len();
+                    let all = creation.specs.len();
                     let message = format!("only {fit} of {all} fit together: {}", refusal.message);
                     return Err(Refusal { message, ..refusal });
                 }
@@ -167,7 +168,8 @@ impl ControlPlane {
         {
             spec.name = names::long_from_id(id);
         }
-        let (id, spec) = (id.to_vec(), Some(spec));
+        let id = id.to_vec();
+        let spec = Some(spec);
         Ok(v1::CreateSandboxCommand { id, project, owner, spec, node_id })
     }
 

@@ -68,7 +68,8 @@ pub struct Demand {
 impl Default for Demand {
     /// Assumes, before any request, sandboxes of the default size with one GPU.
     fn default() -> Self {
-        let (cpus, memory_mib) = (DEFAULT_CPUS.into(), DEFAULT_MEMORY_MIB);
+        let cpus = DEFAULT_CPUS.into();
+        let memory_mib = DEFAULT_MEMORY_MIB;
         let expected = Class { cpus, memory_mib, count: 1, milli: WHOLE.into() };
         Self {
             seen: BTreeMap::from([((expected, Vec::new()), 1)]),
@@ -100,7 +101,8 @@ impl Demand {
 
     fn record(&mut self, nodes: &Nodes, shape: &v1::Shape, gpus: &GpuRequest, count: u64) {
         let milli = if gpus.share_milli == 0 { WHOLE.into() } else { gpus.share_milli.into() };
-        let (cpus, memory_mib) = (shape.cpus.into(), shape.memory_mib);
+        let cpus = shape.cpus.into();
+        let memory_mib = shape.memory_mib;
         let class = Class { cpus, memory_mib, count: count.max(1), milli };
         *self.seen.entry((class, gpus.models.clone())).or_default() += 1;
         self.total += 1;
@@ -268,7 +270,8 @@ mod tests {
         assert_eq!(placed(&demand, &want(&[])).node.as_bytes(), &[0; 16]);
         // More requests name the ample model, but fewer for each of its GPUs.
         for models in [&["scarce"][..], &["ample"], &["ample"], &[]].repeat(8) {
-            let (want, found) = (want(models), placed(&demand, &want(models)));
+            let want = want(models);
+            let found = placed(&demand, &want);
             demand.note_placement(&nodes, want.gpus.as_ref().unwrap(), &found);
         }
         assert_eq!(placed(&demand, &want(&[])).node.as_bytes(), &[1; 16]);
@@ -291,8 +294,10 @@ mod tests {
             nodes.insert(record).unwrap();
         }
         let all: u64 = 10 * 2000 + 30 * 8000;
-        let (mut demand, mut random) = (Demand::default(), 7u64);
-        let (mut asked, mut given) = (0, 0);
+        let mut demand = Demand::default();
+        let mut random = 7u64;
+        let mut asked = 0;
+        let mut given = 0;
         while asked * 10 < all * 13 {
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             let at = usize::try_from(random >> 33).unwrap() % tasks.len();
@@ -330,7 +335,8 @@ mod tests {
         ];
         let mut more = 0;
         for mix in mixes {
-            let (learned, not) = (given(mix, true), given(mix, false));
+            let learned = given(mix, true);
+            let not = given(mix, false);
             assert!(learned >= not, "{learned} against {not}: {mix:?}");
             more += learned - not;
         }

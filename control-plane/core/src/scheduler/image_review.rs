@@ -61,7 +61,8 @@ struct Deadlines {
 }
 
 fn deadlines(state: &State, usage: &Usage<'_>, now_ms: u64) -> Deadlines {
-    let (mut found, mut clocks) = (Deadlines::default(), Clocks::new(state));
+    let mut found = Deadlines::default();
+    let mut clocks = Clocks::new(state);
     let database = state.supply_chain.database.as_ref();
     found.counts.database_age_s = database.map(|it| now_ms.saturating_sub(it.built_ms) / 1000);
     for (&(project, digest), uses) in usage {
@@ -90,7 +91,8 @@ fn deadlines(state: &State, usage: &Usage<'_>, now_ms: u64) -> Deadlines {
             })
             .collect();
         if !findings.is_empty() {
-            let (project, digest) = (project.to_owned(), digest.to_owned());
+            let project = project.to_owned();
+            let digest = digest.to_owned();
             found.marks.push(v1::MarkOverdueCommand { project, digest, findings });
         }
     }
@@ -121,7 +123,8 @@ impl ControlPlane {
             self.image_review.counts = None;
             return;
         }
-        let (state, now_ms) = (&self.state, self.time_ms());
+        let state = &self.state;
+        let now_ms = self.time_ms();
         let usage = state.image_usage(None);
         let Deadlines { counts, marks, upcoming_ms } = deadlines(state, &usage, now_ms);
         let mut commands: Vec<_> =

@@ -85,7 +85,8 @@ impl Liveness {
     }
 
     fn scan(&mut self, state: &State, mono_ms: u64) -> Vec<SetNodeStateCommand> {
-        let (mut transitions, mut longest_ms) = (Vec::new(), 0);
+        let mut transitions = Vec::new();
+        let mut longest_ms = 0;
         self.silent.clear();
         self.proposed.retain(|id, _| state.nodes.get(*id).is_some());
         for (id, record) in state.nodes.iter() {
@@ -129,7 +130,9 @@ impl Liveness {
     pub(crate) fn lost(&self, state: &State, mono_ms: u64) -> Vec<NodeId> {
         let is_fenced = |record: &NodeRecord| record.node.as_ref().is_some_and(|it| !it.embedded);
         let fenced = state.nodes.iter().filter(|(_, record)| is_fenced(record));
-        let (mut count, mut missing, mut silent) = (0, 0, Vec::new());
+        let mut count = 0;
+        let mut missing = 0;
+        let mut silent = Vec::new();
         for (id, record) in fenced {
             // A node that was declared lost or released is no evidence of a partition.
             let counts = usize::from(!is_declared_lost(record) && !is_released(record));

@@ -139,7 +139,8 @@ fn pool_accepts_only_sandboxes_that_request_it() {
 
 #[test]
 fn requested_labels_filter_nodes() {
-    let (mut near, mut far) = (node(1, 8, 64, false), node(2, 8, 8, false));
+    let mut near = node(1, 8, 64, false);
+    let mut far = node(2, 8, 8, false);
     near.node.as_mut().unwrap().labels = vec!["disk=nvme".into(), "zone=a".into()];
     far.node.as_mut().unwrap().labels = vec!["zone=b".into()];
     let labelled = |labels: &[&str]| Requirements {

@@ -57,7 +57,8 @@ pub(super) fn plan(
     waiting: &[&Requirements],
     mut may_release: impl FnMut(NodeId) -> bool,
 ) -> Plan {
-    let (min, max) = (spec.min_size, spec.max_size.unwrap_or(u32::MAX));
+    let min = spec.min_size;
+    let max = spec.max_size.unwrap_or(u32::MAX);
     let serving: Vec<&PoolNode<'_>> = nodes.iter().filter(|it| it.serves()).collect();
     let template = template(nodes.iter().map(|it| it.node));
     let Packing { receives, new_nodes, unfit } = pack(view, &serving, template.as_ref(), waiting);

@@ -68,7 +68,8 @@ impl ControlPlane {
         // Do not preempt for a sandbox that would exceed its project's quota.
         self.state.within_quota(project, Usage::new(1, room.1))?;
         for sandbox in stopped {
-            let (id, expect_epoch) = (sandbox.id, sandbox.epoch);
+            let id = sandbox.id;
+            let expect_epoch = sandbox.epoch;
             let preempt = v1::PreemptSandboxCommand { id, expect_epoch };
             self.pending.push((Waiter::Internal, internal(What::PreemptSandbox(preempt))));
         }
@@ -105,7 +106,8 @@ impl ControlPlane {
             });
             let mut others: Vec<_> = others.collect();
             others.sort_by_key(|(left, it)| Reverse((*left, it.created_ms)));
-            let (mut freed, mut stopped) = (Resources::default(), Vec::new());
+            let mut freed = Resources::default();
+            let mut stopped = Vec::new();
             for (_, sandbox) in others.into_iter().take(VICTIMS_MAX) {
                 freed = freed.plus(shape_of(sandbox).compute());
                 stopped.push(sandbox);

@@ -94,7 +94,8 @@ impl Ranking {
         if self.kinds.len() >= KINDS_MAX {
             self.evict();
         }
-        let (want, ranked) = (want.clone(), BinaryHeap::new());
+        let want = want.clone();
+        let ranked = BinaryHeap::new();
         self.kinds.push(Kind { want, seen: None, queries: 0, demand: 0, ranked });
         self.kinds.len() - 1
     }
@@ -109,7 +110,8 @@ impl Ranking {
 impl Kind {
     /// Scores the nodes that changed since the last query, or all of them if the costs changed.
     fn update(&mut self, view: View<'_>, candidates: &Candidates) {
-        let (demand, need) = (view.demand.version(), Room::needed_by(&self.want));
+        let demand = view.demand.version();
+        let need = Room::needed_by(&self.want);
         let score = |it: Candidate| Some(Reverse((try_node(view, it.node, &self.want)?.0, it)));
         let seen = self.seen.filter(|_| self.demand == demand);
         match seen.and_then(|seen| candidates.changed_since(seen, need)) {

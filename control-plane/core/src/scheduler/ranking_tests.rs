@@ -73,7 +73,8 @@ fn node(number: u8, size: u8) -> NodeRecord {
 }
 
 fn want(gib: u8, cpus: u8, pool: bool) -> Requirements {
-    let (memory_mib, cpus) = (u64::from(gib) << 10, u32::from(cpus));
+    let memory_mib = u64::from(gib) << 10;
+    let cpus = u32::from(cpus);
     Requirements {
         shape: v1::Shape { cpus, memory_mib, ..Default::default() },
         isolation: Isolation::Vm,
@@ -139,7 +140,8 @@ fn evicted_classes_and_changes_cause_a_rescan() {
     for number in 1..5 {
         nodes.insert(node(number, 32)).unwrap();
     }
-    let (in_flight, demand) = (BTreeMap::new(), Demand::default());
+    let in_flight = BTreeMap::new();
+    let demand = Demand::default();
     let mut ranking = Ranking::default();
     let mut query = |nodes: &mut Nodes, mib: u64| {
         nodes.take_changed().into_iter().for_each(|id| ranking.note(id));

@@ -66,7 +66,8 @@ impl ControlPlane {
                     (placed.node, (placed.node, placed.takes))
                 }
             };
-        let (id_bytes, node_id) = (id.to_vec(), to.to_vec());
+        let id_bytes = id.to_vec();
+        let node_id = to.to_vec();
         let command = v1::ReplaceSandboxCommand { id: id_bytes, expect_epoch, node_id };
         let command = internal(What::ReplaceSandbox(command));
         self.propose_replacement(Replacement { sandbox: id, from, room }, command);

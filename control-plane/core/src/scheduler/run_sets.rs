@@ -88,7 +88,8 @@ impl Step {
         let changes =
             |it: &&v1::Sandbox| !it.is_deleted() && (it.desired() != desired || job.is_some());
         if let Some(sandbox) = seen.map(|seen| seen.sandbox).filter(changes) {
-            let (id, expect_generation) = (sandbox.id.clone(), sandbox.generation);
+            let id = sandbox.id.clone();
+            let expect_generation = sandbox.generation;
             let steer = v1::SteerSandbox { id, expect_generation, desired: desired.into(), job };
             self.command.action = Some(Action::Steer(steer));
         }
@@ -212,7 +213,8 @@ impl ControlPlane {
     fn assign(&mut self, set: &RunSet, attempt: &Attempt, state: AttemptState) -> Option<Step> {
         let spec = set.spec.as_ref()?;
         let item = spec.items.get(usize::try_from(attempt.number).ok()?.checked_sub(1)?)?;
-        let (id, now_ms) = (self.new_id().to_vec(), self.time_ms());
+        let id = self.new_id().to_vec();
+        let now_ms = self.time_ms();
         let mut changed = attempts::moved(attempt, state, now_ms);
         let offline = state == AttemptState::Restarting;
         if offline {
@@ -237,7 +239,8 @@ impl ControlPlane {
         if set.base_id.is_empty() {
             return None;
         }
-        let (base, has_image) = (see(&self.state, &set.base_id), !image_of(set).is_empty());
+        let base = see(&self.state, &set.base_id);
+        let has_image = !image_of(set).is_empty();
         // Any request for the base changes its generation, and may change its memory.
         let is_usable = base.is_some_and(|Seen { sandbox, state }| {
             let is_late = now_ms.saturating_sub(sandbox.since_ms) > START_TIMEOUT_MS;

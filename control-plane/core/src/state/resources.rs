@@ -93,10 +93,8 @@ impl State {
             }
             ResourceKind::Node => {
                 let node = self.nodes.get(self.nodes.id_of(name)?)?.node.clone()?;
-                let (labels, cordoned) = (
-                    node.operator_labels.clone(),
-                    node.cordoned && !node.released && !drains_itself(&node),
-                );
+                let labels = node.operator_labels.clone();
+                let cordoned = node.cordoned && !node.released && !drains_itself(&node);
                 (Kind::Node(v1::NodeSpec { labels, cordoned }), Status::Node(node))
             }
             ResourceKind::Token => {
@@ -234,7 +232,8 @@ impl State {
         wanted: v1::SandboxSettings,
         changes: &mut Changes,
     ) -> Result<(), Refusal> {
-        let (before, owner) = (settings_of(sandbox), required_owner(caller));
+        let before = settings_of(sandbox);
+        let owner = required_owner(caller);
         let v1::SandboxSettings { desired, cpus, memory_mib, timeout_s } = wanted;
         if (cpus, memory_mib) != (before.cpus, before.memory_mib) {
             if desired != before.desired {
@@ -262,7 +261,8 @@ impl State {
 }
 
 fn set_desired(caller: &Caller, sandbox: &v1::Sandbox, desired: Desired) -> v1::SetDesiredCommand {
-    let (id, owner) = (sandbox.id.clone(), required_owner(caller));
+    let id = sandbox.id.clone();
+    let owner = required_owner(caller);
     v1::SetDesiredCommand { id, desired: desired.into(), expect_generation: 0, owner }
 }
 

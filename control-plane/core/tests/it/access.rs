@@ -15,7 +15,8 @@ impl World {
         name: &str,
         force: bool,
     ) -> Result<(), Refusal> {
-        let (idempotency_key, role) = (self.key(), role.into());
+        let idempotency_key = self.key();
+        let role = role.into();
         let request = v1::RevokeAccessRequest { idempotency_key, role, name: name.into(), force };
         self.ask("root", Request::RevokeAccess(request)).map(drop)
     }

@@ -39,7 +39,8 @@ fn lines(world: &mut World, caller: &str) -> Vec<String> {
 }
 
 fn ticket(sandbox: &v1::Sandbox) -> Request {
-    let (sandbox_id, purpose) = (sandbox.id.clone(), "exec".to_owned());
+    let sandbox_id = sandbox.id.clone();
+    let purpose = "exec".to_owned();
     Request::IssueTicket(v1::IssueTicketRequest { sandbox_id, purpose, ..Default::default() })
 }
 
@@ -91,10 +92,12 @@ fn change_is_recorded_once_and_a_refusal_only_for_operators() {
 fn each_fork_has_an_entry_and_a_reconnect_during_deletion_has_none() {
     let mut world = audited();
     let source = world.create("a", 256).unwrap();
-    let (phase, driver) = (v1::Phase::Running.into(), "vm".into());
+    let phase = v1::Phase::Running.into();
+    let driver = "vm".into();
     let observed = vec![v1::Observed { phase, driver, ..source.observed.clone().unwrap() }];
     world.input(Input::Observed(SESSION, v1::ObservedBatch { sequence: 1, observed }));
-    let (idempotency_key, id) = (world.key(), source.id.clone());
+    let idempotency_key = world.key();
+    let id = source.id.clone();
     let fork = v1::ForkSandboxRequest { idempotency_key, id, count: 2, name: "b".into() };
     world.ask("root", Request::ForkSandbox(fork)).unwrap();
     world.set(&source.id, Desired::Deleted).unwrap();

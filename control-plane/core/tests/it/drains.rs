@@ -8,7 +8,8 @@ use towline_proto::v1::{self, Desired, Phase};
 use crate::common::{World, assert_remedy};
 
 fn drain(world: &mut World) {
-    let (idempotency_key, names) = (world.key(), vec!["n".to_owned()]);
+    let idempotency_key = world.key();
+    let names = vec!["n".to_owned()];
     let request = v1::DrainNodesRequest { idempotency_key, names, ..Default::default() };
     world.ask("root", Request::DrainNodes(request)).unwrap();
 }

@@ -92,7 +92,8 @@ impl Group {
 
     /// Sends a write to a member. Returns `None` if it does not respond immediately.
     fn write(&mut self, member: usize) -> Option<Result<Answer, Refusal>> {
-        let (name, digest) = (format!("image-{}", self.asked), format!("sha256:{:064}", 1));
+        let name = format!("image-{}", self.asked);
+        let digest = format!("sha256:{:064}", 1);
         let request = Request::PutImage(v1::PutImageRequest {
             idempotency_key: format!("key-{:012}", self.asked).into_bytes(),
             image: Some(v1::Image { name, digest, ..Default::default() }),

@@ -53,7 +53,9 @@ impl Tenants {
         number: u32,
         shared: bool,
     ) -> Result<(), Refusal> {
-        let (name, digest, project) = (name.into(), digest(number), "red".into());
+        let name = name.into();
+        let digest = digest(number);
+        let project = "red".into();
         let image = Some(v1::Image { name, digest, bytes: 1, project, ..Default::default() });
         let put = v1::PutImageRequest { idempotency_key: self.0.key(), image, shared };
         self.0.ask(user, Request::PutImage(put)).map(drop)
@@ -71,7 +73,8 @@ impl Tenants {
         name: &str,
         project: Option<&str>,
     ) -> Result<(), Refusal> {
-        let (name, project) = (name.into(), project.map(str::to_owned));
+        let name = name.into();
+        let project = project.map(str::to_owned);
         let delete = v1::DeleteImageRequest { idempotency_key: self.0.key(), name, project };
         self.0.ask(user, Request::DeleteImage(delete)).map(drop)
     }
@@ -242,7 +245,8 @@ fn only_names_of_projects_need_the_new_formats() {
 #[test]
 fn beside_an_older_member_operators_write_shared_names_and_users_none() {
     let mut it = Tenants::new();
-    let (address, idempotency_key) = ("127.0.0.1:2".into(), it.0.key());
+    let address = "127.0.0.1:2".into();
+    let idempotency_key = it.0.key();
     let request = v1::JoinRequest { address, idempotency_key, ..Default::default() };
     // This member never advertises a version.
     it.0.ask_as(Role::Member, "m2", Request::AddMember { name: "m2".into(), request }).unwrap();

@@ -93,7 +93,8 @@ fn invalid_label_changes_are_refused() {
     world.label(&["k1-", "one=more"]).unwrap();
 
     let mut ask = |who: &str, name: &str| {
-        let (idempotency_key, name) = (world.key(), name.to_owned());
+        let idempotency_key = world.key();
+        let name = name.to_owned();
         let labels = vec!["a=b".to_owned()];
         let request = v1::LabelNodeRequest { idempotency_key, name, labels, ..Default::default() };
         world.ask(who, Request::LabelNode(request)).unwrap_err().kind
@@ -115,7 +116,8 @@ fn operator_labels_need_a_newer_format() {
     assert_eq!(layout(&world), 11);
 
     let caller = Caller { role: Role::Member, name: "m2".into() };
-    let (address, idempotency_key) = ("127.0.0.1:2".to_owned(), world.key());
+    let address = "127.0.0.1:2".to_owned();
+    let idempotency_key = world.key();
     let request =
         v1::JoinRequest { address, idempotency_key, stays_learner: true, ..Default::default() };
     let join = Request::AddMember { name: "m2".into(), request };

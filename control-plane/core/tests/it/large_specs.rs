@@ -28,7 +28,8 @@ fn oversized_lists_are_split_into_pages() {
     let mut created: Vec<_> = (0..7).map(|_| create_large(&mut world).id).collect();
     created.sort();
     assert!(world.directives().iter().all(|it| it.encoded_len() < GRPC_DEFAULT_MAX));
-    let (mut listed, mut page) = (Vec::new(), Vec::new());
+    let mut listed = Vec::new();
+    let mut page = Vec::new();
     loop {
         let request = v1::ListSandboxesRequest { page, ..Default::default() };
         let Ok(Answer::Sandboxes(answer)) = world.ask("root", Request::ListSandboxes(request))

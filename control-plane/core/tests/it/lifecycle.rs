@@ -7,7 +7,8 @@ use towline_proto::v1::{self, DrainAction, MemberRole};
 use crate::common::World;
 
 fn drain(world: &mut World, action: DrainAction) {
-    let (idempotency_key, action) = (world.key(), action.into());
+    let idempotency_key = world.key();
+    let action = action.into();
     let request = v1::DrainSelfRequest { idempotency_key, action, stop_after_s: 10 };
     world.ask_as(Role::Node, "n", Request::DrainSelf(request)).unwrap();
 }
@@ -61,7 +62,8 @@ fn a_node_cannot_undo_an_operators_cordon() {
 }
 
 fn join(world: &mut World, name: &str, key: &[u8], replaces: bool) -> Result<u64, Refusal> {
-    let (address, idempotency_key) = ("127.0.0.1:2".to_owned(), key.to_vec());
+    let address = "127.0.0.1:2".to_owned();
+    let idempotency_key = key.to_vec();
     let request = v1::JoinRequest { address, idempotency_key, replaces, ..Default::default() };
     let answer =
         world.ask_as(Role::Member, name, Request::AddMember { name: name.into(), request });

@@ -13,7 +13,8 @@ impl World {
             idempotency_key: self.key(),
             ..Default::default()
         };
-        let (id, name) = (RequestId(self.key), name.to_owned());
+        let id = RequestId(self.key);
+        let name = name.to_owned();
         let caller = Caller { role: Role::Member, name: name.clone() };
         self.input(Input::Request(id, caller, Request::AddMember { name, request }));
         let answer = self.seen.iter().find_map(|effect| match effect {

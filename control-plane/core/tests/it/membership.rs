@@ -170,7 +170,8 @@ fn a_creation_that_races_with_the_removal_leaves_nothing_to_inherit() {
 fn a_user_who_went_with_their_project_and_the_project_leave_no_history_behind() {
     let mut world = World::with_team();
     let news = |target: &str| {
-        let (role, project) = ("system".into(), "web".into());
+        let role = "system".into();
+        let project = "web".into();
         Request::RecordAudit(v1::AuditEvent {
             role,
             project,

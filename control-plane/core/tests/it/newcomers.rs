@@ -34,7 +34,8 @@ fn unnamed_token_refuses_an_existing_name() {
 #[test]
 fn retry_and_returning_node_can_reuse_their_name() {
     let mut world = World::new();
-    let (team, machines) = (world.token(TokenRole::User, ""), world.token(TokenRole::Node, ""));
+    let team = world.token(TokenRole::User, "");
+    let machines = world.token(TokenRole::Node, "");
     world.enroll(team, "eve").unwrap();
     let key = world.key();
     world.enroll_with(team, "ada", &key, false).unwrap();

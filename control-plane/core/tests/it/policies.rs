@@ -19,7 +19,8 @@ fn policy(document: &str) -> Kind {
 }
 
 fn secret(sealed: &[u8]) -> Kind {
-    let (hosts, sealed) = (vec!["api.example".into()], sealed.to_vec());
+    let hosts = vec!["api.example".into()];
+    let sealed = sealed.to_vec();
     Kind::Secret(v1::SecretSpec { hosts, sealed, ..Default::default() })
 }
 
@@ -97,7 +98,8 @@ impl World {
         };
         let batch = v1::ObservedBatch { sequence: 1, observed: vec![observed] };
         self.input(Input::Observed(SESSION, batch));
-        let (idempotency_key, id) = (self.key(), of.id.clone());
+        let idempotency_key = self.key();
+        let id = of.id.clone();
         let fork = v1::ForkSandboxRequest { idempotency_key, id, count: 1, name: String::new() };
         match self.ask("ada", Request::ForkSandbox(fork))? {
             Answer::Several(mut clones) => Ok(clones.remove(0)),

@@ -18,7 +18,8 @@ fn id_of(sandbox: &v1::Sandbox) -> SandboxId {
 }
 
 fn creation(world: &mut World, by: &str, of: &v1::Sandbox, port: u32, ttl_s: u64) -> Request {
-    let (idempotency_key, sandbox_id) = (world.key(), of.id.clone());
+    let idempotency_key = world.key();
+    let sandbox_id = of.id.clone();
     let request =
         v1::CreateShareRequest { idempotency_key, sandbox_id, port, public: false, ttl_s };
     let role = if by == "root" { Role::Operator } else { Role::User };
@@ -85,8 +86,8 @@ fn a_token_opens_exactly_what_its_share_covers() {
         ..Default::default()
     });
     for share in &shares {
-        let (token, access) =
-            (key.port_token(id_of(&own), share), key.access_token(id_of(&own), share));
+        let token = key.port_token(id_of(&own), share);
+        let access = key.access_token(id_of(&own), share);
         for port in [80, 81, 82] {
             let expected = Some(share).filter(|share| [0, u32::from(port)].contains(&share.port));
             assert_eq!(key.share_for_port(&own, port, Some(&token), true), expected);

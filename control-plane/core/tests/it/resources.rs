@@ -38,7 +38,8 @@ impl World {
         spec: Kind,
         expect_version: Option<u64>,
     ) -> Request {
-        let (id, spec) = (Some(id.clone()), Some(v1::ResourceSpec { kind: Some(spec) }));
+        let id = Some(id.clone());
+        let spec = Some(v1::ResourceSpec { kind: Some(spec) });
         Request::PutResource(v1::PutResourceRequest {
             idempotency_key: self.key(),
             id,
@@ -117,7 +118,8 @@ fn of_two_conflicting_writes_one_wins_and_a_retry_repeats_its_answer() {
 #[test]
 fn released_commands_change_the_version() {
     let mut world = World::new();
-    let (quota, node) = (id(ResourceKind::Quota, "default"), id(ResourceKind::Node, "n"));
+    let quota = id(ResourceKind::Quota, "default");
+    let node = id(ResourceKind::Node, "n");
     assert_eq!(reason(world.read("root", &quota)), Reason::NotFound);
     let cpus = |cpus| v1::Amounts { cpus: Some(cpus), ..Default::default() };
     let before = world.write("root", &quota, Kind::Quota(cpus(4)), ABSENT).unwrap().version;
@@ -155,7 +157,8 @@ fn released_commands_change_the_version() {
 fn implicit_projects_and_users_appear_and_are_deleted_only_when_empty() {
     let mut world = World::new();
     world.join_project("my team", TokenRole::User, "ada");
-    let (team, ada) = (id(ResourceKind::Project, "my team"), id(ResourceKind::User, "ada"));
+    let team = id(ResourceKind::Project, "my team");
+    let ada = id(ResourceKind::User, "ada");
     let read = world.read("root", &ada).unwrap();
     assert_eq!(read.spec.unwrap().kind, Some(user("my team", TokenRole::Unspecified)));
     assert_eq!(read.status, Some(Status::User(v1::UserStatus { role: TokenRole::User.into() })));
@@ -191,7 +194,8 @@ fn an_assigned_role_overrides_the_certificate() {
     let mut world = World::new();
     world.join_project("", TokenRole::Operator, "bob");
     world.join_project("", TokenRole::User, "ada");
-    let (ada, bob) = (id(ResourceKind::User, "ada"), id(ResourceKind::User, "bob"));
+    let ada = id(ResourceKind::User, "ada");
+    let bob = id(ResourceKind::User, "bob");
     world.write("root", &ada, user("default", TokenRole::Operator), None).unwrap();
     world.write("ada", &bob, user("default", TokenRole::User), None).unwrap();
     assert_eq!(reason(world.ask_as(Role::Operator, "bob", Request::ListTokens)), Reason::Forbidden);

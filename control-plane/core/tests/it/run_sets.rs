@@ -23,7 +23,8 @@ fn with_image(spec: RunSetSpec) -> RunSetSpec {
 }
 
 fn set_quota(cluster: &mut Cluster, quota: v1::Amounts) {
-    let (idempotency_key, project) = (cluster.world.key(), "default".into());
+    let idempotency_key = cluster.world.key();
+    let project = "default".into();
     let set = v1::SetQuotaRequest { idempotency_key, project, quota: Some(quota) };
     cluster.world.ask("root", Request::SetQuota(set)).unwrap();
 }
@@ -147,7 +148,8 @@ fn a_check_waits_for_room() {
 fn infrastructure_failures_are_retried_twice() {
     let mut cluster = Cluster::new(&[8]);
     cluster.fan(with_check(cluster.spec(2)));
-    let (first, second) = (cluster.attempt(1), cluster.attempt(2));
+    let first = cluster.attempt(1);
+    let second = cluster.attempt(2);
     cluster.crash(1);
     assert_ne!(cluster.attempt(1).sandbox_id, first.sandbox_id);
     cluster.crash(1);
@@ -195,7 +197,8 @@ fn an_attempt_on_a_silent_node_is_retried_only_once_the_node_is_declared_lost() 
 fn a_user_can_stop_or_remove_the_sandboxes() {
     let mut cluster = Cluster::new(&[8]);
     cluster.fan(RunSetSpec { parallel: 2, ..cluster.spec(5) });
-    let (first, second) = (cluster.attempt(1), cluster.attempt(2));
+    let first = cluster.attempt(1);
+    let second = cluster.attempt(2);
     cluster.world.set(&cluster.source.id, Desired::Deleted).unwrap();
     cluster.world.set(&first.sandbox_id, Desired::Stopped).unwrap();
     cluster.world.set(&second.sandbox_id, Desired::Deleted).unwrap();

@@ -100,7 +100,8 @@ fn resize_beyond_node_capacity_is_refused() {
     let resized = world.resize(&created.id, 1, 0).unwrap();
     assert_eq!(resized.desired(), Desired::Stopped);
     assert_eq!(world.reserved().memory_mib, 0);
-    let (idempotency_key, id) = (world.key(), created.id.clone());
+    let idempotency_key = world.key();
+    let id = created.id.clone();
     let request =
         v1::ResizeSandboxRequest { idempotency_key, id, cpus: 2, memory_mib: 0, gpus: None };
     let other = world.ask("eve", Request::ResizeSandbox(request)).unwrap_err();
@@ -287,7 +288,8 @@ fn a_timeout_that_is_not_renewed_removes_a_sandbox_in_any_phase() {
     for phase in [Phase::Running, Phase::Failed] {
         let mut world = World::new();
         let plain = world.create("plain", 256).unwrap().spec.unwrap();
-        let (name, timeout_s) = ("timed".into(), 10);
+        let name = "timed".into();
+        let timeout_s = 10;
         let spec = v1::SandboxSpec { name, timeout_s, remove_on_timeout: true, ..plain };
         let create = v1::CreateSandboxRequest { idempotency_key: world.key(), spec: Some(spec) };
         let timed = world.ask("ada", Request::CreateSandbox(create)).map(sandbox).unwrap();
@@ -594,8 +596,10 @@ fn recovered_control_plane_adopts_lost_sandboxes() {
         _ => None,
     });
     assert_eq!(forgotten.map_or(0, |times| times.len()), 1);
-    let (of_old, of_ended) = (desired_of(&world, &old.id), desired_of(&world, &ended.id));
-    let (of_old, of_ended) = (of_old.unwrap(), of_ended.unwrap());
+    let of_old = desired_of(&world, &old.id);
+    let of_ended = desired_of(&world, &ended.id);
+    let of_old = of_old.unwrap();
+    let of_ended = of_ended.unwrap();
     assert!(of_old.generation > old.generation + 1000, "newer than any lost generation");
     assert_eq!((of_old.desired(), of_ended.desired()), (Desired::Running, Desired::Stopped));
 

@@ -24,7 +24,8 @@ pub(crate) fn issue(
     scope: TokenScope,
     ttl_s: u64,
 ) -> Result<String, Refusal> {
-    let (idempotency_key, scope) = (world.key(), Some(scope));
+    let idempotency_key = world.key();
+    let scope = Some(scope);
     let id = TokenId::from_parts(world.key, [1; 10]);
     let request =
         v1::CreateScopedTokenRequest { idempotency_key, scope, ttl_s, ..Default::default() };
@@ -68,7 +69,8 @@ fn assert_ended(world: &mut World, holder: &str) {
 #[test]
 fn holder_touches_only_its_sandboxes_with_its_verbs() {
     let mut world = World::new();
-    let (given, other) = (create(&mut world, "ada").unwrap(), create(&mut world, "ada").unwrap());
+    let given = create(&mut world, "ada").unwrap();
+    let other = create(&mut world, "ada").unwrap();
     let scope = TokenScope { sandbox_ids: vec![given.id.clone()], ..scope(&ALL[..3], 1) };
     assert!(issue(&mut world, "bob", scope.clone(), 0).is_err(), "the sandbox is not his");
     let holder = issue(&mut world, "ada", scope, 0).unwrap();
@@ -77,7 +79,9 @@ fn holder_touches_only_its_sandboxes_with_its_verbs() {
     assert_eq!((listed(&mut world, &holder), listed(&mut world, "ada")), (Ok(2), Ok(3)));
     for (id, refused) in [(own.id, None), (given.id, None), (other.id, Some(Reason::NotFound))] {
         let mut set = |desired: Desired| {
-            let (idempotency_key, id, desired) = (world.key(), id.clone(), desired.into());
+            let idempotency_key = world.key();
+            let id = id.clone();
+            let desired = desired.into();
             let set = v1::SetDesiredRequest { idempotency_key, id, desired, expect_generation: 0 };
             world.ask(&holder, Request::SetDesired(set)).err().map(|it| it.reason)
         };
@@ -100,7 +104,8 @@ fn holder_widens_nothing_even_for_an_operator() {
     let request = creation(&mut world, v1::SandboxSpec { allow, ..Default::default() });
     let own = world.ask(&holder, request).map(sandbox).unwrap();
     assert_eq!(own.spec.unwrap().policy, "dev");
-    let (id, pattern) = (own.id, "b.example".to_owned());
+    let id = own.id;
+    let pattern = "b.example".to_owned();
     let policy = v1::ResourceId { kind: v1::ResourceKind::Policy.into(), ..Default::default() };
     for request in [
         creation(&mut world, v1::SandboxSpec { policy: "public".into(), ..Default::default() }),
@@ -174,7 +179,8 @@ fn token_ends_with_its_lifetime_its_parent_and_its_user() {
             world.ask("ada", request).unwrap();
         },
         |world, _| {
-            let (idempotency_key, role) = (world.key(), TokenRole::User.into());
+            let idempotency_key = world.key();
+            let role = TokenRole::User.into();
             let revoke =
                 v1::RevokeAccessRequest { idempotency_key, role, name: "ada".into(), force: true };
             world.ask("root", Request::RevokeAccess(revoke)).unwrap();

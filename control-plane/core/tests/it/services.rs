@@ -14,7 +14,8 @@ impl World {
         owner: &v1::Sandbox,
         name: &str,
     ) -> Result<v1::Sandbox, Refusal> {
-        let (owner_id, name) = (owner.id.clone(), name.to_owned());
+        let owner_id = owner.id.clone();
+        let name = name.to_owned();
         let service = v1::ServiceSpec { owner_id, name, ports: vec![80], ..Default::default() };
         let like_owner = owner.spec.clone().unwrap();
         let spec = v1::SandboxSpec { name: String::new(), service: Some(service), ..like_owner };

@@ -45,7 +45,8 @@ impl World {
     }
 
     fn quota(&mut self, quota: Amounts) -> Result<v1::Project, Refusal> {
-        let (idempotency_key, project) = (self.key(), "default".to_owned());
+        let idempotency_key = self.key();
+        let project = "default".to_owned();
         let request = v1::SetQuotaRequest { idempotency_key, project, quota: Some(quota) };
         self.ask("root", Request::SetQuota(request)).map(|answer| match answer {
             Answer::Project(project) => project,
@@ -87,7 +88,8 @@ impl World {
         id: &[u8],
         gpus: Option<v1::GpuRequest>,
     ) -> Result<v1::Sandbox, Refusal> {
-        let (idempotency_key, id) = (self.key(), id.to_vec());
+        let idempotency_key = self.key();
+        let id = id.to_vec();
         let request = v1::ResizeSandboxRequest { idempotency_key, id, gpus, ..Default::default() };
         self.ask("ada", Request::ResizeSandbox(request)).map(sandbox)
     }
@@ -115,10 +117,8 @@ fn gpu_is_exclusive_while_its_sandbox_runs() {
     world.with_gpus(&["a", "b"]);
     let one = world.create_spec(spec(500, whole(1))).unwrap();
     assert_eq!(ids(&one), ["a"]);
-    let (first, second) = (
-        world.create_spec(spec(500, half())).unwrap(),
-        world.create_spec(spec(500, half())).unwrap(),
-    );
+    let first = world.create_spec(spec(500, half())).unwrap();
+    let second = world.create_spec(spec(500, half())).unwrap();
     assert_eq!((ids(&first), ids(&second)), (vec!["b"], vec!["b"]));
     assert_eq!(world.milli(), [1000, 1000]);
     let full = world.create_spec(spec(500, half())).unwrap_err();
@@ -201,7 +201,8 @@ fn gang_creation_is_atomic() {
     let mut world = World::new();
     let created = world.gang(vec![spec(1900, None); 4]).unwrap();
     assert_eq!((created.len(), world.reserved().memory_mib), (4, 7600));
-    let (revision, before) = (world.core.state().revision, world.core.state().clone());
+    let revision = world.core.state().revision;
+    let before = world.core.state().clone();
     let refused = world.gang(vec![spec(350, None); 2]).unwrap_err();
     assert!(refused.message.starts_with("only 1 of 2 fit together: no node has"), "{refused}");
     assert_eq!(world.core.state().revision, revision);
@@ -246,7 +247,8 @@ fn a_project_has_no_more_than_its_quota() {
     world.set(&one.id, Desired::Running).unwrap();
     let restored = snapshot::decode(1, &snapshot::encode(world.core.state())).unwrap();
     assert_eq!(&restored, world.core.state());
-    let (idempotency_key, project) = (world.key(), "default".to_owned());
+    let idempotency_key = world.key();
+    let project = "default".to_owned();
     let request = v1::SetQuotaRequest { idempotency_key, project, quota: None };
     let denied = world.ask("ada", Request::SetQuota(request)).unwrap_err();
     assert_eq!(denied.kind, RefusalKind::Denied);
@@ -288,7 +290,8 @@ impl World {
         let secret_sha256 = vec![1; 32];
         let created = Request::CreateToken { request, id, secret_sha256: secret_sha256.clone() };
         self.ask("root", created).unwrap();
-        let (id, name) = (id.to_vec(), name.to_owned());
+        let id = id.to_vec();
+        let name = name.to_owned();
         let used = v1::UseTokenCommand { id, secret_sha256, name };
         let key_sha256 = self.key();
         self.ask("x", Request::UseToken { used, key_sha256, is_back: false }).unwrap();
@@ -363,13 +366,16 @@ fn retry_takes_over_a_waiting_creation() {
     let mut world = World::new();
     let low = world.create_spec(low(6000)).unwrap();
     world.report(&low, Phase::Running);
-    let (key, caller) = (world.key(), Caller { role: Role::User, name: "ada".into() });
+    let key = world.key();
+    let caller = Caller { role: Role::User, name: "ada".into() };
     let ask = |world: &mut World, id: RequestId| {
-        let (idempotency_key, spec) = (key.clone(), Some(spec(4000, None)));
+        let idempotency_key = key.clone();
+        let spec = Some(spec(4000, None));
         let request = v1::CreateSandboxRequest { idempotency_key, spec };
         world.input(Input::Request(id, caller.clone(), Request::CreateSandbox(request)));
     };
-    let (first, second) = (RequestId(1001), RequestId(1002));
+    let first = RequestId(1001);
+    let second = RequestId(1002);
     ask(&mut world, first);
     ask(&mut world, second);
     assert_eq!(world.answer(first).unwrap().unwrap_err().kind, RefusalKind::Unknown);
@@ -385,7 +391,8 @@ fn abandoned_creation_is_dropped() {
     let mut world = World::new();
     let caller = Caller { role: Role::User, name: "ada".into() };
     let ask = |world: &mut World, key: &[u8], id: u64| {
-        let (idempotency_key, spec) = (key.to_vec(), Some(spec(4000, None)));
+        let idempotency_key = key.to_vec();
+        let spec = Some(spec(4000, None));
         let request = v1::CreateSandboxRequest { idempotency_key, spec };
         let request = Request::CreateSandbox(request);
         world.input(Input::Request(RequestId(id), caller.clone(), request));
@@ -417,9 +424,11 @@ fn waiting_for_preemption_times_out() {
     let mut world = World::new();
     let low = world.create_spec(low(6000)).unwrap();
     world.report(&low, Phase::Running);
-    let (key, caller) = (world.key(), Caller { role: Role::User, name: "ada".into() });
+    let key = world.key();
+    let caller = Caller { role: Role::User, name: "ada".into() };
     let ask = |world: &mut World, id: u64| {
-        let (idempotency_key, spec) = (key.clone(), Some(spec(4000, None)));
+        let idempotency_key = key.clone();
+        let spec = Some(spec(4000, None));
         let request = v1::CreateSandboxRequest { idempotency_key, spec };
         let request = Request::CreateSandbox(request);
         world.input(Input::Request(RequestId(id), caller.clone(), request));
@@ -459,7 +468,8 @@ fn offers_count_sandboxes_that_fit() {
 fn labels_wait_until_every_member_knows_them() {
     let mut world = World::new();
     let caller = Caller { role: Role::Member, name: "m2".into() };
-    let (address, idempotency_key) = ("127.0.0.1:2".to_owned(), world.key());
+    let address = "127.0.0.1:2".to_owned();
+    let idempotency_key = world.key();
     let request =
         v1::JoinRequest { address, idempotency_key, stays_learner: true, ..Default::default() };
     let join = Request::AddMember { name: "m2".into(), request };

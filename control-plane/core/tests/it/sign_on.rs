@@ -70,7 +70,8 @@ fn unused_codes_are_limited_until_they_expire() {
 fn revoked_user_cannot_sign_on_until_readmitted() {
     let mut world = World::new();
     sign_on(&mut world, ada()).unwrap();
-    let (idempotency_key, role) = (world.key(), TokenRole::User.into());
+    let idempotency_key = world.key();
+    let role = TokenRole::User.into();
     let revoke =
         v1::RevokeAccessRequest { idempotency_key, role, name: "ada".into(), force: false };
     world.ask("root", Request::RevokeAccess(revoke)).unwrap();

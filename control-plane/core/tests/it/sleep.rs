@@ -150,7 +150,8 @@ fn only_a_start_runs_a_sandbox_that_its_owner_has_stopped() {
 
 #[test]
 fn a_request_pauses_a_sandbox_whose_memory_cannot_be_saved() {
-    let (new, old): (&[_], &[_]) = (&[NodeFeature::Sleep], &[]);
+    let new: &[_] = &[NodeFeature::Sleep];
+    let old: &[_] = &[];
     for (can_fork, features, has_gpu, options, expected) in [
         (true, new, false, KEEP, (Desired::Stopped, true)),
         (false, new, false, KEEP, (Desired::Paused, false)),
@@ -258,7 +259,8 @@ fn a_resize_or_a_preemption_ends_the_memory_but_not_the_sleep() {
     assert_eq!((resized.wakes_on_use(), resized.expires_ms), (true, sandbox.expires_ms));
     assert_eq!(ordered(&world, &sandbox), (Desired::Stopped, 0, false));
 
-    let (priority, gpus) = (v1::Priority::Low.into(), Some(v1::GpuRequest::default()));
+    let priority = v1::Priority::Low.into();
+    let gpus = Some(v1::GpuRequest::default());
     let low =
         world.boot(v1::SandboxSpec { priority, gpus: gpus.clone(), ..timed(true, None) }).unwrap();
     world.sleep_as("ada", &low, KEEP).unwrap();

@@ -94,7 +94,8 @@ fn pass(leader: &mut Member, learner: &mut Member) -> Vec<v1::RaftMessage> {
 
 #[test]
 fn log_is_retained_during_a_snapshot_transfer() {
-    let (mut leader, mut learner) = (Member::new(1), Member::new(2));
+    let mut leader = Member::new(1);
+    let mut learner = Member::new(2);
     leader.tick();
     (0..50).for_each(|_| leader.write());
     assert!(leader.compacted > 0, "the log has been compacted");

@@ -23,7 +23,8 @@ fn actor(name: &str) -> v1::ImageActor {
 }
 
 fn finding(id: &str, severity: Severity) -> v1::ImageFinding {
-    let (id, package) = (id.into(), "libexample".into());
+    let id = id.into();
+    let package = "libexample".into();
     v1::ImageFinding { id, severity: severity.into(), package, ..Default::default() }
 }
 
@@ -50,14 +51,18 @@ impl Tenants {
     }
 
     fn rotate(&mut self, caller: &str, project: &str, id: &str) -> Result<Answer, Refusal> {
-        let (project, id, sealed) = (project.into(), id.into(), b"sealed".to_vec());
+        let project = project.into();
+        let id = id.into();
+        let sealed = b"sealed".to_vec();
         let request = v1::RotateSigningKeyRequest { idempotency_key: self.0.key(), project: None };
         let key = v1::SigningKey { project, id, sealed, ..Default::default() };
         self.send(caller, Ask::RotateKey(request, key))
     }
 
     fn attest(&mut self, user: &str, image: u32, index: u32, expect: &str) -> Result<(), Refusal> {
-        let (actor, attestations, expect) = (Some(actor(user)), digest(index), expect.into());
+        let actor = Some(actor(user));
+        let attestations = digest(index);
+        let expect = expect.into();
         let set = v1::SetAttestationsRequest { actor, digest: digest(image), attestations, expect };
         self.send("n", Ask::SetAttestations(set)).map(drop)
     }
@@ -81,7 +86,8 @@ impl Tenants {
     fn set_database(&mut self, number: u32, built_ms: u64) -> Result<(), Refusal> {
         let database =
             Some(v1::ScanDatabase { digest: digest(number), built_ms, ..Default::default() });
-        let (idempotency_key, allow_older) = (self.0.key(), false);
+        let idempotency_key = self.0.key();
+        let allow_older = false;
         let set = v1::SetScanDatabaseRequest { idempotency_key, database, allow_older };
         self.send("root", Ask::SetDatabase(set)).map(drop)
     }
@@ -92,7 +98,8 @@ impl Tenants {
         findings: Vec<v1::ImageFinding>,
         error: &str,
     ) -> Result<(), Refusal> {
-        let (database, error) = (digest(database), error.into());
+        let database = digest(database);
+        let error = error.into();
         let report = v1::ReportScanRequest { digest: digest(image), database, findings, error };
         self.send("n", Ask::ReportScan(report)).map(drop)
     }
@@ -266,7 +273,8 @@ fn sandbox_under_image_rules_is_not_placed_on_an_older_node() {
     let policy = Kind::Policy(v1::PolicySpec { document: "[images]\nrequire = ['sbom']".into() });
     world.write("ada", &id(ResourceKind::Policy, "prod"), policy, None).unwrap();
     let source = Some(v1::image_ref::Source::Local(v1::LocalImage::default()));
-    let (image, policy) = (Some(v1::ImageRef { source }), "prod".into());
+    let image = Some(v1::ImageRef { source });
+    let policy = "prod".into();
     let spec = Some(v1::SandboxSpec { image, policy, ..Default::default() });
     let create = v1::CreateSandboxRequest { idempotency_key: world.key(), spec };
     let refusal = world.ask("ada", Request::CreateSandbox(create)).map(sandbox).unwrap_err();

@@ -39,7 +39,8 @@ impl Drop for Unclaimed {
         if self.is_kept {
             return;
         }
-        let (client, sandbox) = (self.client.clone(), std::mem::take(&mut self.sandbox));
+        let client = self.client.clone();
+        let sandbox = std::mem::take(&mut self.sandbox);
         tokio::spawn(async move {
             if let Err(error) = Box::pin(client.delete_sandbox(&sandbox, Intent::Forced)).await {
                 tracing::debug!(%error, "an unclaimed sandbox stays until its timeout");

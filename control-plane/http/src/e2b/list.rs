@@ -109,7 +109,8 @@ fn parse_time(text: &str) -> Option<SystemTime> {
     let (local, offset) = text.split_at(text.rfind(['+', '-'])?);
     let local = humantime::parse_rfc3339(&format!("{local}Z")).ok()?;
     let (hours, minutes) = offset[1..].split_once(':')?;
-    let (hours, minutes) = (hours.parse::<u8>().ok()?, minutes.parse::<u8>().ok()?);
+    let hours = hours.parse::<u8>().ok()?;
+    let minutes = minutes.parse::<u8>().ok()?;
     let shift = Duration::from_secs(u64::from(hours) * 3600 + u64::from(minutes) * 60);
     if offset.starts_with('+') { local.checked_sub(shift) } else { local.checked_add(shift) }
 }

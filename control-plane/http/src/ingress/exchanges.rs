@@ -140,7 +140,8 @@ mod tests {
 
     #[test]
     fn a_sandbox_or_an_owner_leaves_room_for_others() {
-        let (exchanges, connections) = (Exchanges::default(), Connections::new(1));
+        let exchanges = Exchanges::default();
+        let connections = Connections::new(1);
         let admitted = connections.admit().unwrap();
         let mut held = Vec::new();
         let mut fill = |number: u64, owner: &str| loop {
@@ -161,7 +162,8 @@ mod tests {
 
     #[test]
     fn silence_and_ended_shares_close_only_their_connections() {
-        let (exchanges, connections) = (Exchanges::default(), Connections::new(3));
+        let exchanges = Exchanges::default();
+        let connections = Connections::new(3);
         let share = |id: u8| v1::Share { id: vec![id], ..Default::default() };
         let [silent, active, revoked] = [1, 1, 2].map(|id| {
             let admitted = connections.admit().unwrap();

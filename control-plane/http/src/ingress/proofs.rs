@@ -147,7 +147,8 @@ fn take_link(uri: &mut Uri) -> Option<String> {
 
 /// Removes the ingress's cookies, and returns the values of those that `origin` can have.
 fn take_cookies(headers: &mut HeaderMap, origin: Option<&str>) -> Vec<String> {
-    let (mut tokens, mut others) = (Vec::new(), Vec::new());
+    let mut tokens = Vec::new();
+    let mut others = Vec::new();
     let lines = headers.get_all(header::COOKIE).iter();
     for pair in lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';')) {
         let mut halves = pair.trim_ascii().splitn(2, |byte| *byte == b'=');

@@ -106,7 +106,8 @@ fn exchange_link(
     proofs: &Proofs,
     grant: &Grant,
 ) -> Option<Response> {
-    let (token, origin) = (proofs.link.as_ref()?, target.origin.as_ref()?);
+    let token = proofs.link.as_ref()?;
+    let origin = target.origin.as_ref()?;
     if parts.method != Method::GET || !wants_page(&parts.headers) {
         return None;
     }

@@ -141,7 +141,8 @@ async fn answer(
     let stream = InspectWriter::new(stream, move |_: &[u8]| written.note_traffic());
     let service = hyper::service::service_fn(move |request| {
         connection.note_request();
-        let (site, connection) = (site.clone(), Arc::clone(&connection));
+        let site = site.clone();
+        let connection = Arc::clone(&connection);
         Box::pin(async move {
             Ok::<_, Infallible>(dispatch(&site.ingress, site.api, &connection, request).await)
         })

@@ -49,7 +49,9 @@ impl Flow {
     fn parse(value: &str) -> Option<Self> {
         let mut parts = value.split('.');
         let mut secret = || parts.next().filter(|it| it.len() == SECRET_LENGTH).map(str::to_owned);
-        let (state, nonce, verifier) = (secret()?, secret()?, secret()?);
+        let state = secret()?;
+        let nonce = secret()?;
+        let verifier = secret()?;
         Some(Self { state, nonce, verifier, is_for_tow: parts.next()?.parse().ok()? })
     }
 }

@@ -100,7 +100,8 @@ impl OidcProvider {
         flow: &Flow,
     ) -> Result<Url, ProviderError> {
         let client = self.client(callback).await?;
-        let (state, nonce) = (CsrfToken::new(flow.state.clone()), Nonce::new(flow.nonce.clone()));
+        let state = CsrfToken::new(flow.state.clone());
+        let nonce = Nonce::new(flow.nonce.clone());
         let verifier = PkceCodeVerifier::new(flow.verifier.clone());
         let (url, ..) = client
             .authorize_url(CoreAuthenticationFlow::AuthorizationCode, || state, || nonce)

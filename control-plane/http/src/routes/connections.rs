@@ -70,7 +70,9 @@ fn permits(rules: &Rules, decision: &EgressDecision) -> bool {
     let (Ok(host), Ok(port)) = (Host::parse(&decision.target), u16::try_from(decision.port)) else {
         return false;
     };
-    let (host, method, path) = (&host, decision.method.as_str(), decision.path.as_str());
+    let host = &host;
+    let method = decision.method.as_str();
+    let path = decision.path.as_str();
     let request = match decision.protocol() {
         EgressProtocol::Unspecified => Request::Lookup { host },
         _ if !method.is_empty() => Request::Http { host, port, method, path },
@@ -220,7 +222,8 @@ fn asking(inventory: &Inventory, all: bool) -> (Vec<v1::Sandbox>, usize) {
     let mut known = HashMap::new();
     let mut found = Vec::new();
     for (record, sandbox) in inventory.sandboxes() {
-        let (project, name) = (sandbox.project.as_str(), policy(sandbox));
+        let project = sandbox.project.as_str();
+        let name = policy(sandbox);
         let asks = |text: &&str| Document::parse(text).is_ok_and(|document| document.asks());
         let any_asks = || inventory.documents(project, name).iter().any(asks);
         if (all || sandbox.owner == inventory.user.name)
@@ -275,7 +278,8 @@ mod tests {
         };
         let targets = ["new.example", "denied.example", "open.example", "*.example", "*", "<b>"];
         let blocked = targets.map(|target| {
-            let (protocol, target) = (EgressProtocol::Tcp.into(), target.into());
+            let protocol = EgressProtocol::Tcp.into();
+            let target = target.into();
             (0, EgressDecision { protocol, target, port: 443, ..Default::default() })
         });
         let offered = explain(access, &blocked).into_iter().filter_map(|it| it.pattern);

@@ -56,7 +56,8 @@ async fn watch_changes(user: User) -> Result<Response, ApiError> {
 }
 
 async fn send_changes(user: User, first: u64, events: Sender<Event>) -> Result<(), ApiError> {
-    let (mut revision, mut sent) = (first, None);
+    let mut revision = first;
+    let mut sent = None;
     loop {
         if sent.replace(revision) != Some(revision) {
             let event = with_json(Event::default().event("changed"), &Change { revision });
@@ -111,7 +112,8 @@ async fn list_events(
     Found(user, sandbox): Found,
     Query(query): Query<EventQuery>,
 ) -> Reply<List<EventView>> {
-    let (filter, transport) = (query.filter()?, user.client.connect(&sandbox).await?);
+    let filter = query.filter()?;
+    let transport = user.client.connect(&sandbox).await?;
     let entries = Box::pin(feed::read_filtered(&transport, &filter)).await?;
     Ok(Json(entries.iter().map(EventView::from).collect()))
 }

@@ -93,7 +93,8 @@ impl NodeQuery {
 #[utoipa::path(get, path = "/nodes", tag = "Cluster", params(NodeQuery),
     responses((status = 200, description = "The matching nodes.", body = doc::Nodes)))]
 async fn list_nodes(user: User, Query(query): Query<NodeQuery>) -> Reply<Page<NodeItem>> {
-    let (search, limit) = (Search::parse(query.q.as_deref())?, page::limit(query.limit)?);
+    let search = Search::parse(query.q.as_deref())?;
+    let limit = page::limit(query.limit)?;
     let page = user.scan(move |inventory| {
         let mut nodes: Vec<&v1::Node> =
             inventory.nodes().filter(|node| query.selects(node, &search)).collect();
@@ -159,7 +160,8 @@ async fn drain_node(
     request: Option<Json<DrainRequest>>,
 ) -> Reply<NodeItem> {
     let Json(DrainRequest { at_once, stop_after_s }) = request.unwrap_or_default();
-    let (names, at_once) = (vec![path.name.clone()], at_once.unwrap_or(1));
+    let names = vec![path.name.clone()];
+    let at_once = at_once.unwrap_or(1);
     let options = DrainOptions { names, pool: None, at_once, stop_after_s };
     user.client.admin().drain_nodes(options).await?;
     get_node(user, Path(path)).await

@@ -40,7 +40,8 @@ struct RunSetQuery {
 #[utoipa::path(get, path = "/run-sets", tag = "Run sets", params(RunSetQuery),
     responses((status = 200, description = "The matching run sets.", body = doc::RunSets)))]
 async fn list_run_sets(user: User, Query(query): Query<RunSetQuery>) -> Reply<Page<RunSetView>> {
-    let (search, limit) = (Search::parse(query.q.as_deref())?, page::limit(query.limit)?);
+    let search = Search::parse(query.q.as_deref())?;
+    let limit = page::limit(query.limit)?;
     let after = page::cursor::<RunSetId>(query.after.as_deref())?.map(|id| id.to_vec());
     let mut sets = user.client.list_run_sets().await?;
     sets.retain(|set| {

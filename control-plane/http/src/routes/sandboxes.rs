@@ -57,7 +57,8 @@ pub(crate) struct SandboxItem {
 impl SandboxItem {
     fn new(sandbox: &v1::Sandbox, inventory: &Inventory) -> Self {
         let node_name = inventory.node(&sandbox.node_id).map(|node| node.name.clone());
-        let (node_name, run_set) = (node_name.unwrap_or_default(), sandbox.run_set.clone());
+        let node_name = node_name.unwrap_or_default();
+        let run_set = sandbox.run_set.clone();
         Self { sandbox: sandbox.into(), node_name, run_set }
     }
 
@@ -153,7 +154,8 @@ fn has_word(sandbox: &v1::Sandbox, word: &str) -> bool {
 #[utoipa::path(get, path = "/sandboxes", tag = "Sandboxes", params(SandboxQuery),
     responses((status = 200, description = "The matching sandboxes.", body = doc::Sandboxes)))]
 async fn list_sandboxes(user: User, Query(query): Query<SandboxQuery>) -> Reply<Page<SandboxItem>> {
-    let (search, limit) = (Search::parse(query.q.as_deref())?, page::limit(query.limit)?);
+    let search = Search::parse(query.q.as_deref())?;
+    let limit = page::limit(query.limit)?;
     let phase = query.phase.as_deref().map(parse_phase).transpose()?;
     let state = query.state.as_deref().map(Filter::state).transpose();
     let state = state.map_err(|error| ApiError::invalid(format!("`state`: {error}")))?;
@@ -471,7 +473,8 @@ async fn fork_sandbox(
     request: Option<Json<ForkRequest>>,
 ) -> Reply<List<SandboxItem>> {
     let Json(ForkRequest { count, name }) = request.unwrap_or_default();
-    let (count, name) = (count.unwrap_or(1), name.unwrap_or_default());
+    let count = count.unwrap_or(1);
+    let name = name.unwrap_or_default();
     Box::pin(user.client.ensure_awake(&sandbox, &())).await?;
     let clones = user.client.fork_sandbox(&sandbox, count, name).await?;
     let inventory = user.inventory().await?;

@@ -42,7 +42,8 @@ impl Server {
     }
 
     pub(crate) fn configure(&self, listen: &str, more: &str) {
-        let (data, name) = (self.data(), &self.name);
+        let data = self.data();
+        let name = &self.name;
         let config = format!(
             "data_dir = \"{}\"\nlisten = \"{listen}\"\nmember_name = \"{name}\"\n{more}\n",
             data.display()

@@ -60,7 +60,8 @@ fn chunks_cover_only_file_content() {
 #[test]
 fn node_and_client_enforce_the_same_offer_limits() {
     for len in [0, BLOCK] {
-        let (mut laptop, mut node) = (Offers::new().unwrap(), Assembler::default());
+        let mut laptop = Offers::new().unwrap();
+        let mut node = Assembler::default();
         let mut answer = |offer| node.answer(&offer, &mut Memory::default());
         let next = || Chunked::data(0, &vec![1; len]);
         while laptop.has_room_for(&next()) {
@@ -72,7 +73,8 @@ fn node_and_client_enforce_the_same_offer_limits() {
 
 #[test]
 fn mismatched_chunks_are_rejected_and_not_stored() {
-    let (kept, sent) = (vec![1; BLOCK], [2; 301]);
+    let kept = vec![1; BLOCK];
+    let sent = [2; 301];
     let mut store = Memory::default();
     store.put(&[(blake3::hash(&kept), &kept)]);
     let cases = [
@@ -97,8 +99,10 @@ proptest! {
             1..20,
         ),
     ) {
-        let (mut laptop, mut node) = (Offers::new().unwrap(), Assembler::default());
-        let (mut store, mut under_way) = (Memory::default(), VecDeque::new());
+        let mut laptop = Offers::new().unwrap();
+        let mut node = Assembler::default();
+        let mut store = Memory::default();
+        let mut under_way = VecDeque::new();
         for (contents, stay, forgets) in steps.into_iter().chain([(Vec::new(), 0, false)]) {
             let next = page(&contents);
             let whole = next.frame.clone();

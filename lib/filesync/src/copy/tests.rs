@@ -23,7 +23,8 @@ fn copy(from: &Path, source: &str, to: &Path, place: &str) -> Result<Totals, Str
 }
 
 fn source_and_destination() -> (tempfile::TempDir, tempfile::TempDir) {
-    let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let from = tempfile::tempdir().unwrap();
+    let to = tempfile::tempdir().unwrap();
     fs::create_dir_all(from.path().join("d/e")).unwrap();
     fs::write(from.path().join("d/e/f"), "deep").unwrap();
     fs::write(from.path().join("file"), "text").unwrap();
@@ -34,7 +35,8 @@ fn source_and_destination() -> (tempfile::TempDir, tempfile::TempDir) {
 #[test]
 fn restricted_paths_are_skipped_and_cannot_be_named() {
     let (from, to) = source_and_destination();
-    let (from, to) = (from.path().canonicalize().unwrap(), to.path().canonicalize().unwrap());
+    let from = from.path().canonicalize().unwrap();
+    let to = to.path().canonicalize().unwrap();
     symlink("d/e", from.join("alias")).unwrap();
     let rules = Restrictions::new(&["/d/e/".into()], &["/d/link".into()]).unwrap();
     let rules = rules.relative_to(vec![from.clone(), to.clone()]);
@@ -59,7 +61,8 @@ fn restricted_paths_are_skipped_and_cannot_be_named() {
 #[test]
 fn the_four_cases_of_docker_cp() {
     let (from, to) = source_and_destination();
-    let (from, to) = (from.path(), to.path());
+    let from = from.path();
+    let to = to.path();
     // A file to a new name, over an existing file, and into a directory.
     copy(from, "file", to, "new").unwrap();
     assert_eq!(fs::read(to.join("new")).unwrap(), b"text");
@@ -89,7 +92,8 @@ fn the_four_cases_of_docker_cp() {
 #[test]
 fn modes_times_links_and_long_names_are_kept() {
     let (from, to) = source_and_destination();
-    let (from, to) = (from.path(), to.path());
+    let from = from.path();
+    let to = to.path();
     let long = "n".repeat(200);
     let deep = format!("d/{long}/{long}");
     fs::create_dir(from.join(format!("d/{long}"))).unwrap();
@@ -141,7 +145,8 @@ fn raw_archive(kind: tar::EntryType, name: &[u8], link: &[u8], body: &[u8]) -> V
 #[test]
 fn escaping_and_unrequested_entries_are_rejected() {
     use tar::EntryType as T;
-    let (outside, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let outside = tempfile::tempdir().unwrap();
+    let to = tempfile::tempdir().unwrap();
     symlink(outside.path(), to.path().join("out")).unwrap();
     let cases: [(T, &[u8], &[u8], &str); 10] = [
         (T::Regular, b"/etc/x", b"", "absolute"),

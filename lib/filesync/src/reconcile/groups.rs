@@ -148,7 +148,8 @@ mod tests {
 
     #[test]
     fn verdicts() {
-        let (up, down) = (Step::ToGuest(0o644), Step::ToLaptop(0o644));
+        let up = Step::ToGuest(0o644);
+        let down = Step::ToLaptop(0o644);
         let one_way = |way| Step::Held(Held::OneWay(way));
         let cases = [
             (vec![Step::Adopt, Step::Held(Held::Tool)], None),

@@ -18,7 +18,9 @@ pub fn zip_trees<'a, A, B, C>(
     b: &'a BTreeMap<TreePath, B>,
     c: &'a BTreeMap<TreePath, C>,
 ) -> impl Iterator<Item = Row<'a, A, B, C>> {
-    let (mut a, mut b, mut c) = (a.iter().peekable(), b.iter().peekable(), c.iter().peekable());
+    let mut a = a.iter().peekable();
+    let mut b = b.iter().peekable();
+    let mut c = c.iter().peekable();
     std::iter::from_fn(move || {
         let next = [a.peek().map(|i| i.0), b.peek().map(|i| i.0), c.peek().map(|i| i.0)];
         let path = next.into_iter().flatten().min()?;

@@ -238,17 +238,21 @@ proptest! {
     ) {
         let mut base = Model::new();
         first.iter().for_each(|edit| apply_edit(&mut base, edit));
-        let (mut laptop, mut guest) = (base.clone(), base.clone());
+        let mut laptop = base.clone();
+        let mut guest = base.clone();
         on_laptop.iter().for_each(|edit| apply_edit(&mut laptop, edit));
         on_guest.iter().for_each(|edit| apply_edit(&mut guest, edit));
 
-        let (base_nodes, ours, theirs) = (nodes(&base), nodes(&laptop), nodes(&guest));
+        let base_nodes = nodes(&base);
+        let ours = nodes(&laptop);
+        let theirs = nodes(&guest);
         let steps = plan(&base_nodes, &ours, &theirs);
         prop_assert_eq!(&steps, &plan_in_part(&base_nodes, &ours, &theirs), "the part is enough");
         let synced = carry_out(&laptop, &guest, &steps);
 
         prop_assert_eq!(&synced.laptop, &synced.guest, "both sides agree");
-        let (was, kept) = (files(&base), files(&synced.laptop));
+        let was = files(&base);
+        let kept = files(&synced.laptop);
         for edit in files(&laptop).difference(&was) {
             prop_assert!(kept.contains(edit), "the laptop's {edit:?} stays in place");
         }
@@ -273,7 +277,8 @@ proptest! {
         first.iter().for_each(|edit| apply_edit(&mut base, edit));
         let mut edited = base.clone();
         edits.iter().for_each(|edit| apply_edit(&mut edited, edit));
-        let (base, edited) = (nodes(&base), nodes(&edited));
+        let base = nodes(&base);
+        let edited = nodes(&edited);
         let mut touched = base.clone();
         for node in touched.values_mut() {
             if let NodeKind::File { content, .. } = &mut node.what {
@@ -305,7 +310,8 @@ fn one(path_text: &str, base: Option<Node>, laptop: Option<Node>, guest: Option<
 
 #[test]
 fn guarded_paths_are_uploaded_but_never_downloaded() {
-    let (a, b) = (node(Some(1)), node(Some(2)));
+    let a = node(Some(1));
+    let b = node(Some(2));
     let hook = ".git/hooks/pre-commit";
     assert_eq!(one(hook, None, None, Some(a.clone())), Step::Held(Held::Git));
     assert_eq!(one(hook, Some(a.clone()), Some(a.clone()), None), Step::Held(Held::Git));
@@ -339,7 +345,8 @@ fn a_shared_linked_worktree_syncs_its_head() {
     };
     let local = tree(&[("HEAD", 1), ("commondir", 1), ("gitdir", 1), ("index", 1)]);
     let remote = tree(&[("HEAD", 2), ("commondir", 2), ("gitdir", 2), ("index", 2)]);
-    let (guarded, up_only) = (Step::Held(Held::Git), Step::Held(Held::UpOnly));
+    let guarded = Step::Held(Held::Git);
+    let up_only = Step::Held(Held::UpOnly);
     let steps: Vec<Step> = plan(&local, &local, &remote).into_values().collect();
     assert_eq!(steps, [Step::ToLaptop(0o644), guarded, up_only, up_only]);
     let context = PlanContext {
@@ -367,7 +374,8 @@ fn a_shared_linked_worktree_syncs_its_head() {
 
 #[test]
 fn only_accepted_paths_are_downloaded() {
-    let (hook, other) = (path(".git/hooks/pre-commit"), path(".envrc"));
+    let hook = path(".git/hooks/pre-commit");
+    let other = path(".envrc");
     let guest: Nodes = [&hook, &other].map(|path| (path.clone(), node(Some(1)))).into();
     let accepted = |path: &TreePath| *path == hook;
     let context = PlanContext {
@@ -406,7 +414,8 @@ fn config_is_guarded_when_the_folder_is_a_bare_repository() {
     for file in ["config", "objects/1"] {
         apply_edit(&mut guest, &Edit::Write(path(file), 3));
     }
-    let (laptop, guest) = (nodes(&laptop), nodes(&guest));
+    let laptop = nodes(&laptop);
+    let guest = nodes(&guest);
     for steps in [plan(&laptop, &laptop, &guest), plan_in_part(&laptop, &laptop, &guest)] {
         assert_eq!(steps[&path("config")], Step::Held(Held::Git));
         assert_eq!(steps[&path("objects/1")], Step::ToLaptop(0o644));
@@ -422,7 +431,8 @@ fn objects_that_complete_a_bare_repository_are_guarded() {
     for file in ["r/objects/1", "other/objects/1"] {
         apply_edit(&mut guest, &Edit::Write(path(file), 3));
     }
-    let (laptop, guest) = (nodes(&laptop), nodes(&guest));
+    let laptop = nodes(&laptop);
+    let guest = nodes(&guest);
     for steps in [plan(&laptop, &laptop, &guest), plan_in_part(&laptop, &laptop, &guest)] {
         assert_eq!(steps[&path("r/objects")], Step::Held(Held::Git));
         assert_eq!(steps[&path("r/objects/1")], Step::Held(Held::Git));

@@ -385,7 +385,8 @@ impl Listing {
     ) -> io::Result<()> {
         root.forget_directories();
         let git_files = self.git_files(root);
-        let (mut scan, mut rules) = (Scan::default(), self.load_rules(root, options)?);
+        let mut scan = Scan::default();
+        let mut rules = self.load_rules(root, options)?;
         let watched = watch.as_mut();
         Walk { root, rules: &mut rules, keep, scan: &mut scan, watch: watched }.walk_all()?;
         // Rebuild the map: incremental insertion leaves B-tree nodes half empty.

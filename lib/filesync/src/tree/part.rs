@@ -121,7 +121,8 @@ impl Parts {
     /// Encodes the partial files for the peer.
     pub fn to_wire(&self) -> Vec<v1::FilesPart> {
         let to_wire = |Retained { path, stamp, part, .. }: &Retained| {
-            let (stamp, bytes) = (*stamp, part.bytes());
+            let stamp = *stamp;
+            let bytes = part.bytes();
             let content = Some(part.hasher.clone().finish(bytes));
             let file = Entry { stamp, ..Entry::new(Kind::File, 0) }.with_content(content);
             v1::FilesPart { file: Some(file.to_wire(path)), bytes }

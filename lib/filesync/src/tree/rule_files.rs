@@ -24,7 +24,8 @@ pub(super) fn rules(
 ) -> io::Result<Rules> {
     let dot_git = TreePath::from_bytes(b".git").map_err(io::Error::other)?;
     let mut rules = Rules::empty(options.git || root.exists(&dot_git)?, options.secrets_stay);
-    let (name, text) = ("git's own excludes".to_owned(), options.excludes.to_vec());
+    let name = "git's own excludes".to_owned();
+    let text = options.excludes.to_vec();
     let excludes = GitIgnoreFile { name, text, prefix: Vec::new() };
     let plain = [GitWorktree { ignore_files: vec![excludes], ..plain_worktree() }];
     for described in layout.map_or(&plain[..], |layout| &layout.worktrees[..]) {

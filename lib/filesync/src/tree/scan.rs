@@ -168,7 +168,8 @@ pub fn scan(
     options: ScanOptions<'_>,
     keep: &dyn Fn(&TreePath) -> bool,
 ) -> io::Result<Scan> {
-    let (mut scan, mut rules) = (Scan::default(), rules(root, options, None)?);
+    let mut scan = Scan::default();
+    let mut rules = rules(root, options, None)?;
     Walk { root, rules: &mut rules, keep, scan: &mut scan, watch: None }.walk_all()?;
     Ok(scan)
 }

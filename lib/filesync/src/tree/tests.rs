@@ -191,7 +191,8 @@ fn paths_never_resolve_through_symlinks() {
 #[test]
 fn swapping_a_parent_for_a_symlink_never_escapes() {
     let mut scratch = Scratch::new();
-    let (real, link) = (scratch.at("d"), scratch.at("l"));
+    let real = scratch.at("d");
+    let link = scratch.at("l");
     fs::create_dir(&real).unwrap();
     symlink(scratch.outside(), &link).unwrap();
     let stop = std::sync::atomic::AtomicBool::new(false);

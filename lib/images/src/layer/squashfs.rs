@@ -91,7 +91,8 @@ fn set_root_time(path: &Path, time: u32) -> io::Result<()> {
     let word = |at: usize| {
         head[at..at + 8].iter().rev().fold(0, |word, byte| (word << 8) | u64::from(*byte))
     };
-    let (root, table) = (word(ROOT_INODE), word(INODE_TABLE));
+    let root = word(ROOT_INODE);
+    let table = word(INODE_TABLE);
     let block = table.checked_add(root >> 16).ok_or_else(bad)?;
     let mut length = [0; 2];
     disk.read_exact_at(&mut length, block)?;
@@ -115,7 +116,8 @@ fn feed(
     write: impl FnOnce(&mut dyn Write) -> Result<(), WriteError>,
 ) -> FeedResult {
     let stdin = child.stdin.take();
-    let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
+    let stdout = child.stdout.take();
+    let stderr = child.stderr.take();
     std::thread::scope(|scope| {
         let out = scope.spawn(move || stdout.map(capture).unwrap_or_default());
         let err = scope.spawn(move || stderr.map(capture).unwrap_or_default());

@@ -174,8 +174,10 @@ mod tests {
     fn projects_are_isolated_and_corrupt_content_is_a_miss() {
         let dir = tempfile::tempdir().unwrap();
         let cache = Arc::new(BlockCache::new(dir.path().join("a/b"), 1 << 30));
-        let (ours, theirs) = (cache.for_project("ours"), cache.for_project("theirs"));
-        let (key, other) = (Digest::of(b"name"), Digest::of(b"other name"));
+        let ours = cache.for_project("ours");
+        let theirs = cache.for_project("theirs");
+        let key = Digest::of(b"name");
+        let other = Digest::of(b"other name");
         ours.put_with_key(&key, b"content").unwrap();
         ours.put_with_key(&other, b"content").unwrap();
         assert_eq!(ours.get_by_key(&key).unwrap(), b"content");

@@ -58,7 +58,8 @@ impl Files {
         let Ok(stat) = rustix::fs::statat(&self.root, path, AtFlags::SYMLINK_NOFOLLOW) else {
             return Some(entry);
         };
-        let (then, now) = (entry.identity, identity(&stat));
+        let then = entry.identity;
+        let now = identity(&stat);
         if now.inode != then.inode || now.ctime_ns <= then.ctime_ns || now.ctime_ns >= cutoff_ns {
             return Some(entry);
         }

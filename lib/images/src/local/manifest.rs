@@ -191,7 +191,8 @@ impl Manifest {
 
     /// Finds a child by name.
     pub fn child(&self, dir: &Entry, name: &[u8]) -> Option<u32> {
-        let (mut low, mut high) = (dir.first_child, dir.first_child + dir.children);
+        let mut low = dir.first_child;
+        let mut high = dir.first_child + dir.children;
         while low < high {
             let middle = low + (high - low) / 2;
             let entry = self.entry(middle)?;
@@ -243,7 +244,9 @@ impl Manifest {
         };
         let word = |at: usize| le_u32(&raw[at..at + 4]);
         let long = |at: usize| le_u64(&raw[at..at + 8]);
-        let (a, b, c) = (word(44), word(48), word(52));
+        let a = word(44);
+        let b = word(48);
+        let c = word(52);
         let name_len = raw[56];
         let target_len = u16::from_le_bytes([raw[57], raw[58]]);
         let dir = kind == Kind::Folder;

@@ -24,7 +24,8 @@ pub struct Prefetcher {
 impl Prefetcher {
     /// Creates a prefetcher from a client's profile, which is untrusted.
     pub fn new(profile: &[LocalContentWanted]) -> Self {
-        let (mut blocks, mut positions) = (Vec::new(), BTreeMap::new());
+        let mut blocks = Vec::new();
+        let mut positions = BTreeMap::new();
         // Entry 0 denotes the manifest.
         for wanted in profile.iter().take(PROFILE_BLOCKS_MAX).filter(|wanted| wanted.entry != 0) {
             positions.entry((wanted.entry, wanted.block)).or_insert_with(|| {
@@ -46,7 +47,8 @@ impl Prefetcher {
             return Vec::new();
         };
         self.blocks[position].1 = true;
-        let (mut next, mut bytes) = (Vec::new(), 0);
+        let mut next = Vec::new();
+        let mut bytes = 0;
         for (wanted, is_requested) in self.blocks[position + 1..].iter_mut().take(BLOCKS_MAX) {
             let len = len(*wanted);
             bytes += len;

@@ -36,7 +36,8 @@ impl Server {
     }
 
     fn read_block(&self, wanted: LocalContentWanted) -> Result<Vec<u8>, ReadError> {
-        let (from, len) = (start(wanted.block), self.block_len(wanted));
+        let from = start(wanted.block);
+        let len = self.block_len(wanted);
         if wanted.entry == 0 {
             let from = usize::try_from(from).unwrap_or(usize::MAX);
             let rest = self.manifest().bytes().get(from..).unwrap_or_default();
@@ -85,7 +86,8 @@ impl Server {
 impl ReadRange {
     /// Returns the blocks that cover the range, in order.
     pub fn blocks(&self) -> impl Iterator<Item = LocalContentWanted> {
-        let (entry, last) = (self.index, self.offset + (self.len as u64).saturating_sub(1));
+        let entry = self.index;
+        let last = self.offset + (self.len as u64).saturating_sub(1);
         let number = |at: u64| at / BLOCK as u64;
         (number(self.offset)..=number(last)).map(move |block| LocalContentWanted { entry, block })
     }

@@ -196,7 +196,8 @@ impl Walk<'_> {
         let more = Condvar::new();
         let mut all: Vec<(usize, Vec<WalkEntry>)> = std::thread::scope(|scope| {
             let (working, ended) = mpsc::channel::<()>();
-            let (queue, more) = (&queue, &more);
+            let queue = &queue;
+            let more = &more;
             let threads: Vec<_> = (0..THREADS)
                 .map(|_| {
                     let working = working.clone();

@@ -62,7 +62,8 @@ pub(crate) async fn fetch(
         download(session, blob, what, layer_progress, &mut sink).await?;
         (file, found) = sink.close().await?;
     }
-    let (store, what) = (store.clone(), what.to_owned());
+    let store = store.clone();
+    let what = what.to_owned();
     blocking(move || {
         let partial = store.partial(&blob.digest);
         if found != blob.digest {
@@ -92,9 +93,11 @@ async fn claim(
     what: &str,
     layer_progress: &LayerProgress,
 ) -> Result<Option<File>, PullError> {
-    let (mut seen, mut since) = (0, Instant::now());
+    let mut seen = 0;
+    let mut since = Instant::now();
     loop {
-        let (of, name) = (store.clone(), what.to_owned());
+        let of = store.clone();
+        let name = what.to_owned();
         match blocking(move || try_claim(&of, blob, &name)).await? {
             Claim::Stored => return Ok(None),
             Claim::Locked(file) => return Ok(Some(file)),
@@ -217,7 +220,8 @@ async fn attempt(
         }
     }
     let host = session.host();
-    let (mut window, mut window_got) = (Instant::now(), 0);
+    let mut window = Instant::now();
+    let mut window_got = 0;
     let cut =
         |got| PullError::Cut { host: host.clone(), what: what.to_owned(), got, size: blob.size };
     loop {

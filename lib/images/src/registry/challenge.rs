@@ -46,7 +46,8 @@ fn known(challenge: &ChallengeRef<'_>) -> Option<Challenge> {
     if !challenge.scheme.eq_ignore_ascii_case("bearer") {
         return None;
     }
-    let (service, scope) = (parameter("service"), parameter("scope"));
+    let service = parameter("service");
+    let scope = parameter("scope");
     Some(Challenge::Bearer { realm: parameter("realm")?, service, scope })
 }
 

@@ -74,7 +74,9 @@ impl Content {
         let prefix = Hashing::new(io::sink());
         let verifier = Mutex::new(Verifier { prefix, bytes: 0, fault: None });
         let reader = Arc::new(BlobReader { file, blob, verifier });
-        let (what, store, bytes_sent) = (what.to_owned(), store.clone(), Arc::default());
+        let what = what.to_owned();
+        let store = store.clone();
+        let bytes_sent = Arc::default();
         Ok(Content { blob, what, store, reader, bytes_sent })
     }
 
@@ -102,7 +104,8 @@ impl Content {
         }
         match (error, self.bytes_sent.load(Ordering::Relaxed)) {
             (PullError::Unreachable { host, .. }, sent) if sent > 0 => {
-                let (what, size) = (self.what.clone(), self.blob.size);
+                let what = self.what.clone();
+                let size = self.blob.size;
                 PullError::Cut { host, what, got: from + sent, size }
             }
             (error, _) => error,

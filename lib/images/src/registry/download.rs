@@ -127,7 +127,8 @@ async fn get(text: &str, allows_plain: bool) -> Result<Response, PullError> {
             }
             None if status.is_success() => return Ok(response),
             None => {
-                let (what, said) = ("the file".to_owned(), String::new());
+                let what = "the file".to_owned();
+                let said = String::new();
                 return Err(PullError::Status { host, status: status.as_u16(), what, said });
             }
         }

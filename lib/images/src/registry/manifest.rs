@@ -150,8 +150,8 @@ mod tests {
         let platform = |os: &str, architecture: &str, more: &str| {
             format!(r#","platform":{{"os":"{os}","architecture":"{architecture}"{more}}}"#)
         };
-        let (arm, v3) =
-            (platform("linux", "s390x", ""), platform("linux", ours, r#","variant":"v3""#));
+        let arm = platform("linux", "s390x", "");
+        let v3 = platform("linux", ours, r#","variant":"v3""#);
         let plain = platform("linux", ours, "");
         let unknown = platform("unknown", "unknown", "");
         let all =

@@ -63,7 +63,8 @@ impl TransferProgress {
         }
         let active = self.layers.iter().enumerate().filter(|(_, layer)| layer.is_active());
         for (number, layer) in active {
-            let (transferred, note) = (layer.transferred.load(Ordering::Relaxed), layer.note());
+            let transferred = layer.transferred.load(Ordering::Relaxed);
+            let note = layer.note();
             let percent = transferred * 100 / layer.size.max(1);
             let note = if note.is_empty() { format!("{percent} %") } else { note };
             stage.push_str(&format!(", layer {}: {note}", number + 1));

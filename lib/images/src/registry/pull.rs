@@ -206,7 +206,8 @@ impl Puller {
             turns: Arc::clone(&self.turns),
             runtime: Handle::current(),
         };
-        let (store, manifest) = (self.store.clone(), resolved.manifest.clone());
+        let store = self.store.clone();
+        let manifest = resolved.manifest.clone();
         let shown = Arc::clone(transfer);
         let building = spawn_blocking(move || {
             let mut pending = pending;
@@ -227,8 +228,8 @@ impl Puller {
         let count = resolved.manifest.layers.len();
         let mut fetches: Vec<BoxFuture<'_, Result<(), PullError>>> = Vec::with_capacity(count);
         for (number, layer) in resolved.manifest.layers.iter().enumerate() {
-            let (downloaded, what) =
-                (downloaded.clone(), format!("layer {} of {count}", number + 1));
+            let downloaded = downloaded.clone();
+            let what = format!("layer {} of {count}", number + 1);
             fetches.push(Box::pin(async move {
                 blob::fetch(session, &self.store, *layer, &what, transfer.layer(number)).await?;
                 // The send fails only if the builder has already exited.

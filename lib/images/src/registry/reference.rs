@@ -68,7 +68,8 @@ impl Reference {
             }
             None => (asked, None),
         };
-        let (host, repository) = (host.to_ascii_lowercase(), parsed.repository().to_owned());
+        let host = host.to_ascii_lowercase();
+        let repository = parsed.repository().to_owned();
         Ok(Reference { registry, host, port, repository, version })
     }
 }

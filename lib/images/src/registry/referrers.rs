@@ -68,7 +68,8 @@ impl Download<'_> {
             let unreported = TransferProgress::new([part.size]);
             blob::fetch(self.session, self.store, part.blob(), WHAT, unreported.layer(0)).await?;
         }
-        let (store, path) = (self.store.clone(), self.store.blob(&referrer.digest));
+        let store = self.store.clone();
+        let path = self.store.blob(&referrer.digest);
         let stored = spawn_blocking(move || store.publish(&path, |file| file.write_all(&manifest)));
         stored.await.map_err(|_| PullError::Interrupted)??;
         self.found.push(referrer);
@@ -132,7 +133,8 @@ pub(super) async fn push(
             continue;
         }
         let bytes = artifact::read(store, &referrer.digest, limits::DOCUMENT_MAX)?;
-        let (manifest, mounts) = (Document::parse(&bytes)?, Mounts::new(Vec::new()));
+        let manifest = Document::parse(&bytes)?;
+        let mounts = Mounts::new(Vec::new());
         let blobs: Vec<_> = manifest.blobs().map(Descriptor::blob).collect();
         for part in blobs {
             let unreported = TransferProgress::for_push([part.size]);
@@ -255,7 +257,8 @@ mod tests {
     #[test]
     fn the_fallback_index_keeps_foreign_entries() {
         let foreign = json!({ "digest": "sha512:00", "urls": ["https://other.example"] });
-        let (old, new) = (referrer("1", "sbom", "a"), referrer("2", "sbom", "a"));
+        let old = referrer("1", "sbom", "a");
+        let new = referrer("2", "sbom", "a");
         let existing = json!({ "manifests": [foreign, old] }).to_string();
         let index = merged(Some(existing.as_bytes()), &[&new]).unwrap();
         let parsed: Value = serde_json::from_slice(&index).unwrap();

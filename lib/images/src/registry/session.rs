@@ -102,7 +102,8 @@ impl Session {
         options: Options<'_>,
     ) -> Result<Session, PullError> {
         let Options { credentials, insecure, private, retry, scopes } = options;
-        let (host, port) = (&reference.host, reference.port);
+        let host = &reference.host;
+        let port = reference.port;
         let transport = Transport::to(reference, insecure, private, &retry).await?;
         let local = host
             .parse()
@@ -213,7 +214,8 @@ impl Session {
         if get.from > 0 {
             headers.push((RANGE, format!("bytes={}-", get.from)));
         }
-        let (method, body) = (Method::GET, Body::Empty);
+        let method = Method::GET;
+        let body = Body::Empty;
         self.send_request(&RegistryRequest { method, url, headers, body, what: get.what }).await
     }
 
@@ -388,10 +390,12 @@ impl Session {
         let ours: Vec<&str> = self.scopes.iter().map(String::as_str).collect();
         let requested = requested.into_iter().flat_map(|requested| requested.split(' '));
         let further: Vec<&str> = requested.filter(|scope| !ours.contains(scope)).collect();
-        let (all, required) = ([&ours[..], &further].concat(), &ours[..1]);
+        let all = [&ours[..], &further].concat();
+        let required = &ours[..1];
         let mut attempts = vec![all, [required, &further].concat(), required.to_vec()];
         attempts.dedup();
-        let (credentials, plain) = (self.credentials.as_ref(), self.is_plain());
+        let credentials = self.credentials.as_ref();
+        let plain = self.is_plain();
         let mut said = String::new();
         for scopes in &attempts {
             let wanted = TokenRequest { realm, service, scopes, credentials, plain };
@@ -411,8 +415,9 @@ impl Session {
     /// Converts an unsuccessful response into an error. Messages are quoted only from the
     /// registry's own origin.
     async fn error_for(&self, response: Response, what: &str) -> PullError {
-        let (host, what, status) =
-            (display_host(response.url()), what.to_owned(), response.status());
+        let host = display_host(response.url());
+        let what = what.to_owned();
+        let status = response.status();
         let ours = same_origin(response.url(), &self.base);
         let retry_after = retry_after(response.headers());
         let said = match ours {

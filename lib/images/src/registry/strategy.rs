@@ -42,7 +42,8 @@ pub(crate) struct Strategy {
 impl Strategy {
     /// Creates the strategy for a blob of `size` bytes. With `chunk_size`, it is never sent whole.
     pub(crate) fn new(size: u64, chunk_size: Option<NonZeroU64>) -> Self {
-        let (whole_refused, chunk_size) = (chunk_size.is_some(), chunk_size.map(NonZeroU64::get));
+        let whole_refused = chunk_size.is_some();
+        let chunk_size = chunk_size.map(NonZeroU64::get);
         Self { size, chunk_size, whole_refused, chunks_refused: false, interruptions: 0 }
     }
 
@@ -126,7 +127,8 @@ mod tests {
 
     #[test]
     fn chunks_are_tried_once_after_repeated_interruptions() {
-        let (whole, chunk) = (Piece::Whole, Piece::Chunk(64 * MIB));
+        let whole = Piece::Whole;
+        let chunk = Piece::Chunk(64 * MIB);
         let expected = [(whole, false), (chunk, false), (whole, true), (whole, false)];
         assert_eq!(after([504, 504, 405, 504]), expected);
     }

@@ -115,7 +115,8 @@ async fn error_for(
     retry: &RetryPolicy,
     credentials: Option<&Credentials>,
 ) -> TokenError {
-    let (host, status) = (display_host(response.url()), response.status());
+    let host = display_host(response.url());
+    let status = response.status();
     let retry_after = retry_after(response.headers());
     let body = read(response, ERROR_BODY_MAX, retry.read, "error response").await;
     let body = body.unwrap_or_default();

@@ -54,7 +54,8 @@ impl Transport {
         private: &PrivateRegistries,
         retry: &RetryPolicy,
     ) -> Result<Transport, PullError> {
-        let (host, port) = (reference.host.as_str(), reference.port.unwrap_or(443));
+        let host = reference.host.as_str();
+        let port = reference.port.unwrap_or(443);
         let proxies = Proxies::from_env();
         let most = class_of(host, port, &proxies, insecure).await?;
         if most > Class::Public && !private.allows(host, port) {
@@ -113,7 +114,8 @@ impl Transport {
         length: u64,
         retry: &RetryPolicy,
     ) -> Result<Response, PullError> {
-        let (host, url) = (display_host(request.url()), request.url().clone());
+        let host = display_host(request.url());
+        let url = request.url().clone();
         self.check(&url).await?;
         let mut sending = std::pin::pin!(self.uploads.execute(request));
         let mut before = 0;
@@ -271,7 +273,8 @@ struct Resolver {
 
 impl Resolve for Resolver {
     fn resolve(&self, name: Name) -> Resolving {
-        let (most, is_proxy) = (self.most, self.proxies.is_proxy_host(name.as_str()));
+        let most = self.most;
+        let is_proxy = self.proxies.is_proxy_host(name.as_str());
         Box::pin(async move {
             let mut found = resolve(name.as_str(), RESOLVE_TIMEOUT).await?;
             if !is_proxy {

@@ -79,10 +79,13 @@ pub(crate) async fn upload(
         layer_progress.finish();
         return Ok(Outcome::Existed);
     }
-    let (of, name) = (store.clone(), what.to_owned());
+    let of = store.clone();
+    let name = what.to_owned();
     let content = spawn_blocking(move || Content::open(&of, blob, &name));
     let content = content.await.map_err(|_| PullError::Interrupted)??;
-    let (mut failed, mut before, mut restarted) = (0, 0, false);
+    let mut failed = 0;
+    let mut before = 0;
+    let mut restarted = false;
     loop {
         let error = match upload.step(&content, mounts).await {
             Ok(None) => continue,

@@ -114,8 +114,11 @@ impl Layout {
     /// Decompresses layers into one temporary file, within the limits of an image.
     pub fn unpack(&self, layers: &[Digest]) -> Result<Vec<Layer>, ImageError> {
         let spool = Arc::new(tempfile::tempfile_in(&self.dir).map_err(|e| self.write_error(e))?);
-        let (mut budget, mut offset, mut header_bytes) = (Budget::default(), 0, 0);
-        let (mut unpacked, mut buffer) = (Vec::new(), vec![0; ZEROS.len()]);
+        let mut budget = Budget::default();
+        let mut offset = 0;
+        let mut header_bytes = 0;
+        let mut unpacked = Vec::new();
+        let mut buffer = vec![0; ZEROS.len()];
         for (index, digest) in layers.iter().enumerate() {
             let damaged = |error: &dyn std::error::Error| ImageError::BadArchive {
                 archive: format!("layer {}", index + 1),
@@ -129,7 +132,8 @@ impl Layout {
                 let xattrs = header.xattrs.iter().map(|(name, value)| name.len() + value.len());
                 header_bytes += header.path.len() + header.link.len() + xattrs.sum::<usize>();
                 if budget.entries == 0 || header_bytes > HEADER_BYTES_MAX {
-                    let (entries, mib) = (limits::ENTRIES_MAX, HEADER_BYTES_MAX >> 20);
+                    let entries = limits::ENTRIES_MAX;
+                    let mib = HEADER_BYTES_MAX >> 20;
                     let limit = format!("{entries} entries and {mib} MiB of names");
                     return Err(ImageError::Limit { what: "the image's layers".into(), limit });
                 }
@@ -257,7 +261,8 @@ fn relative(path: &Path) -> Vec<u8> {
 }
 
 fn header(path: &Path, entry: &Entry) -> Header {
-    let (mut link, mut device) = (Vec::new(), (0, 0));
+    let mut link = Vec::new();
+    let mut device = (0, 0);
     let kind = match &entry.kind {
         Kind::Directory => Type::Directory,
         Kind::File(_) => Type::Regular,
@@ -276,6 +281,7 @@ fn header(path: &Path, entry: &Entry) -> Header {
         }
     };
     let Entry { mode, uid, gid, mtime, .. } = *entry;
-    let (size, xattrs) = (entry.content().map_or(0, Content::size), entry.xattrs.clone());
+    let size = entry.content().map_or(0, Content::size);
+    let xattrs = entry.xattrs.clone();
     Header { kind, path: relative(path), link, mode, uid, gid, mtime, size, device, xattrs }
 }

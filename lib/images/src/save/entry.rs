@@ -127,7 +127,8 @@ fn header(entry: &LayerEntry) -> Result<Header, &'static str> {
     if entry.content.len() as u64 > entry.size || entry.size > limits::IMAGE_BYTES_MAX {
         return Err("content exceeds the declared size, or the size is too large");
     }
-    let (is_link, target) = (kind == Type::Symlink, &entry.target);
+    let is_link = kind == Type::Symlink;
+    let target = &entry.target;
     if is_link == target.is_empty() || target.len() > limits::PATH_MAX || target.contains(&0) {
         return Err("invalid symlink target");
     }

@@ -105,7 +105,8 @@ impl Writer {
 
     /// Checks the layer against the import limits and the free disk space.
     fn check_limits(&mut self, path: &[u8]) -> Result<(), SaveError> {
-        let (unpacked, packed) = (self.tar.output().bytes(), self.tar.output().inner().written());
+        let unpacked = self.tar.output().bytes();
+        let packed = self.tar.output().inner().written();
         if unpacked > limits::IMAGE_BYTES_MAX {
             let gib = limits::IMAGE_BYTES_MAX >> 30;
             return Err(SaveError::Limit(format!("more than {gib} GiB of changed files")));

@@ -180,7 +180,8 @@ mod tests {
 
     #[test]
     fn every_known_file_is_recognised_without_evidence() {
-        let (published, other) = (Published::known(), key(b"other"));
+        let published = Published::known();
+        let other = key(b"other");
         assert!(KNOWN.lines().count() > 100 && !published.contains(&[other; 2]));
         assert!(KNOWN.lines().all(|line| published.contains(&[leading_hex(line).unwrap(), other])));
     }

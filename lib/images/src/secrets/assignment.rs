@@ -63,7 +63,8 @@ struct Assigned<'w> {
 
 /// Returns the rule that matches an assignment whose name has a keyword at `word`, and its value.
 pub(super) fn check_at(near: &[u8], word: Range<usize>, kind: Kind) -> Option<(Rule, &[u8])> {
-    let (before, name) = (&near[..word.start], &near[word.clone()]);
+    let before = &near[..word.start];
+    let name = &near[word.clone()];
     let settings = match kind {
         Kind::Lock => return None,
         Kind::Settings(_) => true,

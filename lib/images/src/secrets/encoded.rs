@@ -29,7 +29,8 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 
 /// Whether a byte can be part of an encoded value.
 static IS_ENCODED: [bool; 256] = {
-    let (mut table, mut byte) = ([false; 256], 0_u8);
+    let mut table = [false; 256];
+    let mut byte = 0_u8;
     while byte < 128 {
         table[byte as usize] =
             byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/' | b'-' | b'_' | b'%');
@@ -127,7 +128,8 @@ fn decode(run: &[u8], levels: u8) -> Option<(Vec<u8>, u8)> {
     } else if head.iter().all(u8::is_ascii_hexdigit) && is_text(&hex(head)) {
         hex(run)
     } else if head.starts_with(b"H4sI") && levels > GZIP_LEVELS {
-        let (packed, mut text) = (base64(run)?, Vec::new());
+        let packed = base64(run)?;
+        let mut text = Vec::new();
         let limit = packed.len() as u64 * GZIP_RATIO_MAX;
         // The part before damage or truncation is still scanned.
         let _ = flate2::read::GzDecoder::new(&packed[..]).take(limit).read_to_end(&mut text);

@@ -25,10 +25,12 @@ pub fn redact_arguments(arguments: &mut [Vec<u8>]) {
         secrets.push(start..start + value.len() + more);
     }
     secrets.sort_by_key(|secret| secret.start);
-    let (mut secrets, mut offset) = (secrets.into_iter().peekable(), 0);
+    let mut secrets = secrets.into_iter().peekable();
+    let mut offset = 0;
     for argument in arguments {
         let end = offset + argument.len();
-        let (mut clean, mut at) = (Vec::new(), offset);
+        let mut clean = Vec::new();
+        let mut at = offset;
         while let Some(secret) = secrets.next_if(|secret| secret.start <= end) {
             if secret.start >= at && secret.start < end {
                 clean.extend([&line[at..secret.start], MARK].concat());

@@ -133,7 +133,8 @@ impl FileScan {
 
     /// Searches the buffer up to `end`.
     fn search(&mut self, end: usize) {
-        let (mut counted, mut lines) = (0, self.lines_before);
+        let mut counted = 0;
+        let mut lines = self.lines_before;
         for (at, rule) in engine::search(&self.buffer, self.searched..end, self.kind) {
             if self.is_full() {
                 break;

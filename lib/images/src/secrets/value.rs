@@ -226,7 +226,8 @@ struct Mix {
 impl Mix {
     fn of(value: &[u8]) -> Self {
         let count = |is: fn(&u8) -> bool| value.iter().filter(|b| is(b)).count();
-        let (lower, upper) = (count(u8::is_ascii_lowercase), count(u8::is_ascii_uppercase));
+        let lower = count(u8::is_ascii_lowercase);
+        let upper = count(u8::is_ascii_uppercase);
         let digit = count(u8::is_ascii_digit);
         Self { lower, upper, digit, other: value.len() - lower - upper - digit }
     }

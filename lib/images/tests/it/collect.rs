@@ -54,7 +54,8 @@ fn unreferenced_files_are_removed_and_counted() {
     let cache = tempfile::tempdir().unwrap();
     let store = Store::open(cache.path()).unwrap();
     let add = |layout: Layout| import(&store, &layout.archive()[..], &mut |_| {}).unwrap().digest;
-    let (kept, unwanted) = (add(image(&[1; 50_000])), add(image(b"other")));
+    let kept = add(image(&[1; 50_000]));
+    let unwanted = add(image(b"other"));
 
     // Everything is within the grace period, so nothing is removed.
     assert_eq!(collect(&store, &keep(&[]), HOUR).unwrap(), Collected::default());
@@ -84,7 +85,8 @@ fn unreadable_image_aborts_collection() {
     let cache = tempfile::tempdir().unwrap();
     let store = Store::open(cache.path()).unwrap();
     let add = |layout: Layout| import(&store, &layout.archive()[..], &mut |_| {}).unwrap().digest;
-    let (broken, other) = (add(image(b"a")), add(image(b"b")));
+    let broken = add(image(b"a"));
+    let other = add(image(b"b"));
     let manifest = cache.path().join("images/blobs/sha256").join(broken.hex());
     std::fs::write(&manifest, b"{}").unwrap();
     let error = collect(&store, &keep(&[broken]), Duration::ZERO).unwrap_err();
@@ -113,7 +115,8 @@ fn collection_does_not_overlap_an_import() {
     let digest = import(&store, &layout.archive()[..], &mut |_| {}).unwrap().digest;
     // Import again and stall midway. The import relies on blobs that no retained image references.
     let (go, held) = mpsc::channel();
-    let (again, archive) = (store.clone(), layout.archive());
+    let again = store.clone();
+    let archive = layout.archive();
     let importing = std::thread::spawn(move || {
         import(&again, Held(held, std::io::Cursor::new(archive)), &mut |_| {}).unwrap()
     });

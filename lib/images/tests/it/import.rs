@@ -214,7 +214,9 @@ fn concurrent_archive_and_directory_imports_agree() {
     }
     std::thread::scope(|scope| {
         for n in 0..4 {
-            let (layout, cache, folder) = (&layout, cache.path(), folder.path());
+            let layout = &layout;
+            let cache = cache.path();
+            let folder = folder.path();
             scope.spawn(move || {
                 let store = Store::open(cache).unwrap();
                 let image = match n % 2 {

@@ -41,7 +41,8 @@ impl Mount {
         }
         let server = Arc::new(server);
         for _ in 0..2 {
-            let (device, server) = (device.try_clone().unwrap(), Arc::clone(&server));
+            let device = device.try_clone().unwrap();
+            let server = Arc::clone(&server);
             // The thread exits on unmount, when reading the device fails.
             std::thread::spawn(move || serve(device, &server));
         }

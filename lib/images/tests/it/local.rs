@@ -147,7 +147,8 @@ impl Machine {
 
 /// Builds an image for reuse, once the machine's timestamps are old enough for that.
 fn reusable(machine: &Machine) -> local::Reusable {
-    let (cache, root) = (machine.cache.path(), machine.folder.path());
+    let cache = machine.cache.path();
+    let root = machine.folder.path();
     let build = |_| local::Reusable::build(cache, root, HOME.as_ref(), &mut |_| {}).unwrap();
     (0..100_000).map(build).find(|it| it.validate(root, HOME.as_ref()).is_some()).unwrap()
 }
@@ -527,7 +528,8 @@ fn a_library_written_in_place_is_an_error_and_never_a_mix() {
         let tick = |path: &Path| {
             use std::os::unix::fs::MetadataExt;
             fs::write(&probe, b"").unwrap();
-            let (probe, seen) = (fs::metadata(&probe).unwrap(), fs::metadata(path).unwrap());
+            let probe = fs::metadata(&probe).unwrap();
+            let seen = fs::metadata(path).unwrap();
             (probe.ctime(), probe.ctime_nsec()) > (seen.ctime(), seen.ctime_nsec())
         };
         while !tick(&path) {}
@@ -557,7 +559,8 @@ fn a_library_written_in_place_is_an_error_and_never_a_mix() {
 fn file_replaced_by_a_symlink_or_fifo_is_stale() {
     let machine = Machine::with_secrets();
     let guest = machine.serve();
-    let (gcc, lib) = (guest.find("usr/bin/gcc").unwrap(), guest.find("usr/lib/libc.so").unwrap());
+    let gcc = guest.find("usr/bin/gcc").unwrap();
+    let lib = guest.find("usr/lib/libc.so").unwrap();
     fs::remove_file(machine.path("usr/bin/gcc")).unwrap();
     symlink(machine.path("etc/shadow"), machine.path("usr/bin/gcc")).unwrap();
     fs::rename(machine.path("usr/lib"), machine.path("usr/lib.old")).unwrap();
@@ -607,7 +610,8 @@ fn the_same_machine_gives_the_same_image_and_node_ids_outlive_a_server() {
         let home = Path::new("/home/u");
         local::build(machine.cache.path(), machine.folder.path(), home, &mut |_| {}).unwrap()
     };
-    let (one, two) = (build(), build());
+    let one = build();
+    let two = build();
     assert_eq!((one.id, &one.path), (two.id, &two.path));
     let opened = local::open(&one.path).unwrap();
     assert_eq!(opened.digest(), one.id);
@@ -658,7 +662,8 @@ fn an_image_is_not_reused_once_its_entries_would_differ() {
 #[test]
 fn a_reused_image_has_the_files_as_they_were_when_it_was_validated() {
     let machine = Machine::new();
-    let (image, root) = (reusable(&machine), machine.folder.path());
+    let image = reusable(&machine);
+    let root = machine.folder.path();
     machine.write("usr/bin/gcc", b"overwritten in place");
     let private = machine.path("usr/include/linux/id_map.h");
     fs::set_permissions(&private, fs::Permissions::from_mode(0o600)).unwrap();

@@ -195,7 +195,8 @@ async fn push_round_trips_and_uploads_each_blob_once() {
 
     let cache = tempfile::tempdir().unwrap();
     let store = Store::open(cache.path()).unwrap();
-    let (turns, pace) = (Arc::new(Semaphore::new(1)), RetryPolicy::default());
+    let turns = Arc::new(Semaphore::new(1));
+    let pace = RetryPolicy::default();
     let puller = Puller { store, turns, private: PrivateRegistries::Any, pace };
     let request = PullRequest { reference: name, credentials: None, insecure: false };
     let pulled = puller.pull(request, &watch::Sender::new(None)).await.unwrap();
@@ -224,7 +225,8 @@ async fn push_uploads_only_the_new_layer_and_config() {
 async fn interrupted_transfer_resumes() {
     needs_mksquashfs!();
     let storage = Storage::default();
-    let (answers, times) = (storage.clone(), counter());
+    let answers = storage.clone();
+    let times = counter();
     let cut_at = 1 << 20;
     let fake = Fake::start_cutting(
         move |seen| answers.answer(seen),
@@ -267,7 +269,8 @@ async fn any_request_may_fail_once() {
     for nth in 0..count {
         for kind in ["refused", "lost before", "lost after"] {
             let storage = Storage::default();
-            let (answers, times) = (storage.clone(), counter());
+            let answers = storage.clone();
+            let times = counter();
             let fake = Fake::start(move |seen| match (times() == nth, kind) {
                 (true, "refused") => Reply::new(500, ""),
                 (true, "lost before") => Reply::default(),
@@ -326,7 +329,8 @@ async fn discarded_upload_restarts() {
     let node = Node::chunked();
     for status in [404, 416] {
         let storage = Storage::default();
-        let (answers, times) = (storage.clone(), counter());
+        let answers = storage.clone();
+        let times = counter();
         let fake = Fake::start(move |seen| {
             if seen.method == "PATCH" && times() == 0 {
                 answers.discard_uploads();
@@ -355,7 +359,8 @@ async fn discarded_upload_restarts() {
 async fn rate_limits_are_retried_up_to_the_maximum_backoff() {
     needs_mksquashfs!();
     let storage = Storage::default();
-    let (answers, times) = (storage.clone(), counter());
+    let answers = storage.clone();
+    let times = counter();
     let fake = Fake::start(move |seen| match times() % 3 {
         0 => Reply::new(429, "").with("retry-after", "0"),
         _ => answers.answer(seen),
@@ -452,7 +457,8 @@ async fn expired_token_is_renewed_with_push_scope() {
     })
     .await;
     let storage = Storage::default();
-    let (answers, realm) = (storage.clone(), tokens.address.clone());
+    let answers = storage.clone();
+    let realm = tokens.address.clone();
     let fake = Fake::start(move |seen| {
         // Each successive kind of request requires a new token.
         let wanted = match (&seen.method[..], seen.path.contains("/manifests/")) {
@@ -494,7 +500,8 @@ async fn token_request_falls_back_to_the_required_scope() {
     })
     .await;
     let storage = Storage::default();
-    let (answers, realm) = (storage.clone(), tokens.address.clone());
+    let answers = storage.clone();
+    let realm = tokens.address.clone();
     let fake = Fake::start(move |seen| match seen.header("authorization") {
         Some("Bearer t") if !seen.path.contains("from=") => answers.answer(seen),
         _ => Reply::new(401, "")
@@ -549,7 +556,8 @@ async fn upload_to_another_origin_omits_credentials() {
         reply
     })
     .await;
-    let (answers, elsewhere) = (storage.clone(), store.address.clone());
+    let answers = storage.clone();
+    let elsewhere = store.address.clone();
     let fake = Fake::start(move |seen| {
         if seen.header("authorization").is_none() {
             return Reply::new(401, "").with("www-authenticate", "Basic realm=\"r\"");

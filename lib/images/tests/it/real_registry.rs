@@ -218,7 +218,8 @@ async fn cutting_proxy(to: String, most: u64, times: usize) -> (String, JoinSet<
     serving.spawn(async move {
         let mut connections = JoinSet::new();
         while let Ok((client, _)) = listener.accept().await {
-            let (to, left) = (to.clone(), Arc::clone(&left));
+            let to = to.clone();
+            let left = Arc::clone(&left);
             connections.spawn(async move {
                 let server = tokio::net::TcpStream::connect(to).await.unwrap();
                 let (mut from_client, mut to_client) = client.into_split();

@@ -118,7 +118,8 @@ fn counter() -> impl Fn() -> usize {
 async fn an_image_is_pulled_once_and_shared() {
     needs_mksquashfs!();
     let image = Image::new(&layout());
-    let (answers, digest) = (image.clone(), image.manifest.clone());
+    let answers = image.clone();
+    let digest = image.manifest.clone();
     let fake = Fake::start(move |seen| answers.answer(seen)).await;
     let node = Node::new();
     let name = format!("{}/x", fake.address);
@@ -142,7 +143,8 @@ async fn interrupted_transfer_resumes() {
     needs_mksquashfs!();
     let image = Image::new(&layout());
     let (largest, size) = image.largest();
-    let (cut_at, times) = (size / 3, counter());
+    let cut_at = size / 3;
+    let times = counter();
     let path = format!("/v2/x/blobs/{largest}");
     let of = path.clone();
     let fake = Fake::start(move |seen| {
@@ -312,7 +314,8 @@ async fn token_is_sent_only_to_the_registry() {
         _ => Reply::new(401, ""),
     })
     .await;
-    let (elsewhere, realm) = (store.address.clone(), tokens.address.clone());
+    let elsewhere = store.address.clone();
+    let realm = tokens.address.clone();
     let fake = Fake::start(move |seen| {
         if seen.header("authorization") != Some("Bearer t0ken") {
             let challenge = format!(

@@ -108,7 +108,8 @@ impl Node {
 }
 
 fn entry(path: &str, kind: FileType) -> LayerEntry {
-    let (mode, modified_s) = (0o640, YEAR_2001 + 5);
+    let mode = 0o640;
+    let modified_s = YEAR_2001 + 5;
     LayerEntry { path: path.into(), r#type: kind.into(), mode, modified_s, ..Default::default() }
 }
 
@@ -181,9 +182,11 @@ fn layer_has_every_change_in_standard_tar_format() {
             let mut content = Vec::new();
             entry.read_to_end(&mut content).unwrap();
             let header = entry.header();
-            let (mode, mtime) = (header.mode().unwrap(), header.mtime().unwrap());
+            let mode = header.mode().unwrap();
+            let mtime = header.mtime().unwrap();
             let kind = header.entry_type().as_byte() as char;
-            let (link, pax) = (link.unwrap_or_default(), pax.join(","));
+            let link = link.unwrap_or_default();
+            let pax = pax.join(",");
             let line = format!("{kind} {path} {mode:o} {mtime} {} {link} {pax}", content.len());
             read.push(line.trim_end().to_owned());
         }
@@ -211,7 +214,8 @@ fn digest_depends_only_on_the_saved_state() {
     if !has_tools() {
         return;
     }
-    let (node, other) = (Node::new(), Node::new());
+    let node = Node::new();
+    let other = Node::new();
     let digest = node.save(&changes()).image.digest;
     assert_eq!(other.save(&changes()).image.digest, digest);
     let all: [fn(&mut LayerEntry); 5] = [
@@ -328,7 +332,8 @@ fn invalid_guest_input_produces_no_image() {
         return;
     }
     let node = Node::new();
-    let (images, blobs) = (node.count("images"), node.count("blobs/sha256"));
+    let images = node.count("images");
+    let blobs = node.count("blobs/sha256");
     let large = LayerEntry { size: 100_000, ..entry("large", FileType::Regular) };
     type Say<'a> = &'a dyn Fn(&mut Save) -> Result<(), SaveError>;
     let cases: [Say<'_>; 7] = [

@@ -28,7 +28,8 @@ fn stores() -> Option<(tempfile::TempDir, Store, Store)> {
     }
     let cache = tempfile::tempdir().unwrap();
     let store = Store::open(cache.path()).unwrap();
-    let (alice, bob) = (store.for_tenant("alice"), store.for_tenant("bob"));
+    let alice = store.for_tenant("alice");
+    let bob = store.for_tenant("bob");
     import_files(&alice, &private_image().files().0).unwrap();
     Some((cache, alice, bob))
 }
@@ -39,7 +40,8 @@ fn import_files(store: &Store, files: &Files) -> Result<Imported, ImageError> {
 
 async fn pull(store: &Store, image: Image, version: &str) -> Result<Imported, PullError> {
     let fake = Fake::start(move |seen| image.answer(seen)).await;
-    let (store, turns) = (store.clone(), Arc::new(Semaphore::new(1)));
+    let store = store.clone();
+    let turns = Arc::new(Semaphore::new(1));
     let pace = RetryPolicy { tries: 1, ..RetryPolicy::default() };
     let puller = Puller { store, turns, private: PrivateRegistries::Any, pace };
     let reference = format!("{}/x{version}", fake.address);
@@ -61,7 +63,8 @@ fn incomplete_images() -> Vec<Image> {
 
 /// A complete image whose config claims the private layer's diff id for a layer with other content.
 fn image_with_wrong_diff_id() -> Image {
-    let (private, other) = (layer(b"private"), layer(b"unknown"));
+    let private = layer(b"private");
+    let other = layer(b"unknown");
     let (files, old_manifest) = private_image().files();
     let replace = |bytes: &[u8], from: Digest, to: Digest| {
         String::from_utf8_lossy(bytes).replace(&from.hex(), &to.hex()).into_bytes()

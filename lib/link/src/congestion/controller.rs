@@ -52,7 +52,8 @@ impl Controller for PathController {
 
     /// Handles loss, or ECN marks if `lost` is zero.
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, persistent: bool, lost: u64) {
-        let (now, sent) = (self.time(now), self.time(sent));
+        let now = self.time(now);
+        let sent = self.time(sent);
         match lost {
             _ if persistent => self.congestion.on_persistent_congestion(),
             0 => self.congestion.on_ecn(now, sent),

@@ -104,7 +104,8 @@ impl LinkClient {
             config.transport_config(Arc::new(transport));
             config
         };
-        let (loopback, remote) = (config(true), config(false));
+        let loopback = config(true);
+        let remote = config(false);
         let relay = relay::client_config(store, ca)?;
         let endpoint = endpoint((Ipv6Addr::UNSPECIFIED, 0).into(), None)
             .or_else(|_| endpoint((Ipv4Addr::UNSPECIFIED, 0).into(), None))?;

@@ -76,7 +76,8 @@ impl Relay {
         }
         let peer = Peer::from_chain(stream.get_ref().1.peer_certificates(), address);
         let Ok(peer) = peer else { return };
-        let (nodes, revocations) = (Arc::clone(&self.nodes), self.revoked.clone());
+        let nodes = Arc::clone(&self.nodes);
+        let revocations = self.revoked.clone();
         self.connections.spawn(async move {
             tokio::select! {
                 biased;
@@ -155,7 +156,8 @@ impl Nodes {
         };
         reply(&mut client, OK).await?;
         tracing::debug!(node = wanted, "relaying a client");
-        let ((from_client, to_client), (from_node, to_node)) = (split(client), split(node));
+        let (from_client, to_client) = split(client);
+        let (from_node, to_node) = split(node);
         tokio::select! {
             ended = copy(from_client, to_node) => ended,
             ended = copy(from_node, to_client) => ended,

@@ -179,8 +179,10 @@ async fn drop_first_attempt(node: &Node, tasks: &mut JoinSet<()>) -> String {
     let far = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     far.connect(&node.endpoint).await.unwrap();
     tasks.spawn(async move {
-        let (mut lost, mut client) = (None, None);
-        let (mut up, mut down) = (vec![0; 1 << 16], vec![0; 1 << 16]);
+        let mut lost = None;
+        let mut client = None;
+        let mut up = vec![0; 1 << 16];
+        let mut down = vec![0; 1 << 16];
         loop {
             tokio::select! {
                 Ok((length, from)) = proxy.recv_from(&mut up) => {

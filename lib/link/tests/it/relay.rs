@@ -32,8 +32,10 @@ struct Relay {
 
 impl Relay {
     fn start(ca: &CertificateAuthority, address: &str) -> Result<Self, LinkError> {
-        let (store, revoked) = (named(ca, Role::Node, "relay"), watch::Sender::default());
-        let (address, revocations) = (address.parse().unwrap(), revoked.subscribe());
+        let store = named(ca, Role::Node, "relay");
+        let revoked = watch::Sender::default();
+        let address = address.parse().unwrap();
+        let revocations = revoked.subscribe();
         let server = LinkServer::bind_relay(address, &store, ca.certificate(), revocations)?;
         Ok(Self { server, revoked })
     }
@@ -97,13 +99,15 @@ async fn assert_echoes(link: &LinkConnection) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_clients_reach_a_relayed_node_concurrently() {
-    let (ca, mut tasks) = (authority("cluster_a"), JoinSet::new());
+    let ca = authority("cluster_a");
+    let mut tasks = JoinSet::new();
     let relay = Relay::start(&ca, "127.0.0.1:0").unwrap();
     let endpoint = node(&ca, &[relay.address()], &mut tasks);
     let client = Arc::new(client(&ca));
     let mut links = JoinSet::new();
     for _ in 0..12 {
-        let (client, endpoint) = (Arc::clone(&client), endpoint.clone());
+        let client = Arc::clone(&client);
+        let endpoint = endpoint.clone();
         links.spawn(async move {
             let link = connect(&client, &endpoint).await;
             assert_eq!(link.peer().identity.as_ref().unwrap().name(), "n1");
@@ -117,7 +121,8 @@ async fn many_clients_reach_a_relayed_node_concurrently() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_relay_forwards_only_authorised_clients_to_the_named_node() {
-    let (ca, mut tasks) = (authority("cluster_a"), JoinSet::new());
+    let ca = authority("cluster_a");
+    let mut tasks = JoinSet::new();
     let relay = Relay::start(&ca, "127.0.0.1:0").unwrap();
     let endpoint = node(&ca, &[relay.address()], &mut tasks);
     let ada = client(&ca);
@@ -155,7 +160,8 @@ fn revocation(name: &str) -> Revocation {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_relay_cannot_impersonate_a_node() {
-    let (ca, mut tasks) = (authority("cluster_a"), JoinSet::new());
+    let ca = authority("cluster_a");
+    let mut tasks = JoinSet::new();
     let store = named(&ca, Role::Node, "mallory");
     let anywhere = "127.0.0.1:0".parse().unwrap();
     let server = LinkServer::bind(anywhere, &store, ca.certificate()).unwrap();
@@ -187,7 +193,8 @@ async fn a_relay_cannot_impersonate_a_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn links_recover_after_relays_fail_and_restart() {
-    let (ca, mut tasks) = (authority("cluster_a"), JoinSet::new());
+    let ca = authority("cluster_a");
+    let mut tasks = JoinSet::new();
     // No other test binds this address, so the ports stay free.
     let first = Relay::start(&ca, "127.0.0.77:0").unwrap();
     let second = Relay::start(&ca, "127.0.0.77:0").unwrap();

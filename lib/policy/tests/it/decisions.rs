@@ -66,7 +66,8 @@ fn an_address_does_not_evade_the_rules_for_names() {
     let ceiling = section("deny = ['hr.corp.example']");
     let public = SandboxAccess { cluster_ceiling: ceiling, ..SandboxAccess::default() };
     let listed = SandboxAccess { allowances: vec![allowance("192.0.2.1", 0)], ..public.clone() };
-    let (public, listed) = (Rules::new(&public).unwrap(), Rules::new(&listed).unwrap());
+    let public = Rules::new(&public).unwrap();
+    let listed = Rules::new(&listed).unwrap();
     assert_eq!(connect(&public, "a.example", 80).rule, "policy public");
     assert_eq!(connect(&public, "192.0.2.1", 80).verdict, Deny);
     assert_eq!(connect(&listed, "192.0.2.1", 80).verdict, Allow);

@@ -28,7 +28,9 @@ fn deadline_follows_severity_and_exceptions() {
     let text = "[images]\nignore = ['B']\nignore_unfixed = true\ndeadlines.high = '2h'";
     let clock = Document::parse(text).unwrap().images.clock;
     let due = |id: &str, severity: Severity, fixed_in: &str| {
-        let (id, severity, fixed_in) = (id.into(), severity.into(), fixed_in.into());
+        let id = id.into();
+        let severity = severity.into();
+        let fixed_in = fixed_in.into();
         clock.due_ms(&ImageFinding {
             id,
             severity,

@@ -109,7 +109,8 @@ mod tests {
         let mut client = TracedChannel(TracedService(service));
         let span = Span::with_remote_parent("laptop", "");
         let response = span.instrument(async { client.call(Request::new(())).await }).await;
-        let (caller, response) = (span.traceparent(), response.unwrap().into_body());
+        let caller = span.traceparent();
+        let response = response.unwrap().into_body();
         assert_eq!(&caller[3..35], &response[3..35], "one trace");
         assert_ne!(&caller[36..52], &response[36..52], "a separate span");
     }

@@ -271,7 +271,8 @@ fn the_authority_survives_a_restart_and_keeps_its_key_private() {
 #[test]
 fn an_expired_certificate_is_accepted_with_proof_of_its_key() {
     let ca = authority("cluster_a");
-    let (key, other) = (LeafKey::generate().unwrap(), LeafKey::generate().unwrap());
+    let key = LeafKey::generate().unwrap();
+    let other = LeafKey::generate().unwrap();
     let identity = Identity::new("cluster_a", Role::Node, "n").unwrap();
     let past = SystemTime::now() - 10 * HOUR;
     let pem = ca.issue(&key.csr_pem().unwrap(), &identity, past, HOUR).unwrap();
@@ -284,7 +285,8 @@ fn an_expired_certificate_is_accepted_with_proof_of_its_key() {
 #[test]
 fn backdating_does_not_advance_renewal() {
     let ca = authority("cluster_a");
-    let (day, now) = (24 * HOUR, SystemTime::now());
+    let day = 24 * HOUR;
+    let now = SystemTime::now();
     let store = leaf(&ca, "cluster_a", Role::Node, now - 10 * day, 11 * day);
     assert!(!store.wants_renewal(now + 11 * HOUR));
     assert!(store.wants_renewal(now + 13 * HOUR));

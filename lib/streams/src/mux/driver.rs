@@ -236,7 +236,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Pipe<S> {
         cx: &mut Context<'_>,
         mut take: impl FnMut(Option<Bytes>) -> io::Result<()>,
     ) -> io::Result<bool> {
-        let (mut end, mut received) = (false, false);
+        let mut end = false;
+        let mut received = false;
         for _ in 0..READS_PER_ROUND {
             if self.input.capacity() - self.input.len() < READ_SPACE_MIN {
                 if !self.input.is_empty() {

@@ -60,7 +60,8 @@ impl Backlog {
     /// Removes the oldest records that fill a request, at most `most`, and returns their number.
     fn take_request(&self, most: usize) -> usize {
         let mut state = self.state();
-        let (mut records, mut bytes) = (0, 0);
+        let mut records = 0;
+        let mut bytes = 0;
         while records < most && bytes < REQUEST_BYTES {
             bytes += state.sizes.pop_front().unwrap_or(0);
             records += 1;
@@ -111,7 +112,8 @@ mod tests {
 
     #[test]
     fn large_records_are_sent_in_small_requests_and_dropped_beyond_the_limit() {
-        let (backlog, mut emitted) = (Backlog::default(), 0);
+        let backlog = Backlog::default();
+        let mut emitted = 0;
         for _ in 0..70 {
             backlog.admit(REQUEST_BYTES / 2, || emitted += 1);
         }

@@ -84,7 +84,8 @@ impl EventExporter {
         if settings.is(SWITCH_VARIABLE, "off") {
             return None;
         }
-        let (backlog, retry) = (Arc::<Backlog>::default(), RetryPolicy::recommended());
+        let backlog = Arc::<Backlog>::default();
+        let retry = RetryPolicy::recommended();
         // `logging::init` has already warned about invalid settings.
         let exporter = Exporter::start_for_events(service, &retry, &settings, &backlog).ok()?;
         let logs = exporter.and_then(|exporter| {

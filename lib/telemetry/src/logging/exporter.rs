@@ -51,8 +51,8 @@ impl Exporter {
         retry: &RetryPolicy,
         settings: &Settings<impl Fn(&str) -> Option<String>>,
     ) -> Built<Option<Self>> {
-        let (traces, logs) =
-            (settings.collector(Signal::Traces)?, settings.collector(Signal::Logs)?);
+        let traces = settings.collector(Signal::Traces)?;
+        let logs = settings.collector(Signal::Logs)?;
         Self::build(service, retry, settings, [traces, logs], None)
     }
 
@@ -209,7 +209,8 @@ mod tests {
     /// Accepts one HTTP request, and returns its head and body.
     fn receive(listener: &TcpListener) -> (String, Vec<u8>) {
         let (mut stream, _) = listener.accept().unwrap();
-        let (mut head, mut byte) = (String::new(), [0]);
+        let mut head = String::new();
+        let mut byte = [0];
         while !head.ends_with("\r\n\r\n") {
             stream.read_exact(&mut byte).unwrap();
             head.push(char::from(byte[0]));

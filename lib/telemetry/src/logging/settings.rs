@@ -77,7 +77,8 @@ impl<F: Fn(&str) -> Option<String>> Settings<F> {
             }
             Some("http/protobuf") if is_own => Collector::Http(endpoint),
             Some("http/protobuf") => {
-                let (base, path) = (endpoint.trim_end_matches('/'), name.to_ascii_lowercase());
+                let base = endpoint.trim_end_matches('/');
+                let path = name.to_ascii_lowercase();
                 Collector::Http(format!("{base}/v1/{path}"))
             }
             Some(other) => return Err(UnsupportedProtocol(other.to_owned())),

@@ -39,7 +39,8 @@ pub(super) async fn collect(bucket: &Bucket, roots: &[Part], until_ms: u64) -> R
 
 #[tokio::test]
 async fn an_increment_costs_a_few_requests_and_replaces_what_the_bucket_has_lost() {
-    let (mock, node) = (Mock::start(), Node::new());
+    let mock = Mock::start();
+    let node = Node::new();
     let bucket = open(&mock, &node, "node");
     let (disk, mut part) = node.sample();
     for block in 40..80 {
@@ -83,7 +84,9 @@ async fn each_fault_has_a_clear_error_and_loses_nothing() {
         (["GET", "prefix"], Fault::Endless(200), "length limit exceeded"),
     ];
     let cases = faults.map(|(texts, fault, expected)| async move {
-        let (mock, node, other) = (Mock::start(), Node::new(), Node::new());
+        let mock = Mock::start();
+        let node = Node::new();
+        let other = Node::new();
         let healthy = open(&mock, &node, "node");
         let mut config = node.bucket_config(&mock.url, "node", "secret");
         if matches!(fault, Fault::Silence) {
@@ -116,7 +119,8 @@ async fn each_fault_has_a_clear_error_and_loses_nothing() {
 
 #[tokio::test]
 async fn a_brief_failure_is_retried_and_a_corrupt_local_pack_is_replaced_not_uploaded() {
-    let (mock, node) = (Mock::start(), Node::new());
+    let mock = Mock::start();
+    let node = Node::new();
     let bucket = open(&mock, &node, "node");
     let (disk, part) = node.sample();
     mock.state.lock().fault = Some((["PUT", "packs"], Fault::Status(503, "SlowDown"), 2));
@@ -132,7 +136,8 @@ async fn a_brief_failure_is_retried_and_a_corrupt_local_pack_is_replaced_not_upl
 
 #[tokio::test]
 async fn collection_keeps_roots_recent_uploads_forgotten_objects_and_what_is_not_its_own() {
-    let (mock, node) = (Mock::start(), Node::new());
+    let mock = Mock::start();
+    let node = Node::new();
     let bucket = open(&mock, &node, "node");
     let config = node.bucket_config(&mock.url, "node", "secret");
     let neighbour = Bucket::open(&config, "cluster2").unwrap();
@@ -175,7 +180,8 @@ async fn collection_keeps_roots_recent_uploads_forgotten_objects_and_what_is_not
 
 #[tokio::test]
 async fn a_failed_collection_blocks_uploads_only_until_its_lock_expires() {
-    let (mock, node) = (Mock::start(), Node::new());
+    let mock = Mock::start();
+    let node = Node::new();
     let bucket = open(&mock, &node, "node");
     let part = node.sample().1;
     upload(&bucket, &node, part).await.unwrap();
@@ -232,7 +238,8 @@ async fn orders_with_a_loss(hides_locks_from: Option<&'static str>) -> Vec<Strin
             mock.age(HOURS);
             mock.state.lock().hides_locks_from = hides_locks_from;
             mock.state.lock().allowed = [("up".into(), 0), ("gc".into(), 0)].into();
-            let (uploader, collector) = (open(&mock, node, "up"), open(&mock, node, "gc"));
+            let uploader = open(&mock, node, "up");
+            let collector = open(&mock, node, "gc");
             let store = node.store.clone();
             let uploading =
                 tokio::spawn(

@@ -25,7 +25,8 @@ impl Sandbox {
         if self.stage != Stage::Running {
             return;
         }
-        let (sandbox, run) = (self.id(), self.run);
+        let sandbox = self.id();
+        let run = self.run;
         if let Some(service) = &self.record.assignment.spec.service
             && self.commands.service_run != run
         {
@@ -47,7 +48,8 @@ impl Sandbox {
             // The write has failed.
             Some(version) if version > self.version_on_disk => self.interrupt_job(),
             starts_at => {
-                let (job, is_started) = (Box::new(job.clone()), starts_at.is_none());
+                let job = Box::new(job.clone());
+                let is_started = starts_at.is_none();
                 (self.commands.starts_at, self.commands.job_run) = (None, run);
                 cx.effects.push(Effect::RunJob { sandbox, run, job, is_started });
             }

@@ -148,7 +148,8 @@ impl Sandbox {
 
     /// Hibernates a VM that is neither paused nor starting, unless it is known to be in use.
     pub(super) fn fall_asleep(&mut self, cx: &mut Context<'_>) {
-        let (image, if_idle) = (self.assigned_image(), self.record.assignment.sleep.if_idle);
+        let image = self.assigned_image();
+        let if_idle = self.record.assignment.sleep.if_idle;
         if if_idle && !self.sleep.is_idle {
             self.sleep.is_refused = true;
             return self.enter_desired_state(cx);
@@ -160,7 +161,8 @@ impl Sandbox {
         self.sleep.is_idle = false;
         self.sleep.memory = Memory::Saving(image);
         self.stage = Stage::Stopping { cause: Cause::Wanted, deadline: cx.now + HIBERNATE_TIMEOUT };
-        let (sandbox, run) = (self.id(), self.run);
+        let sandbox = self.id();
+        let run = self.run;
         cx.effects.push(Effect::HibernateVm { sandbox, run, memory_id: image.id, if_idle });
     }
 

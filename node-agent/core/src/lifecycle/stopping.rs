@@ -30,7 +30,8 @@ impl Sandbox {
     pub(super) fn shut_down(&mut self, cause: Cause, reason: String, cx: &mut Context<'_>) {
         self.note.clear();
         self.stage = Stage::Stopping { cause, deadline: cx.now + STOP_TIMEOUT };
-        let (sandbox, run) = (self.id(), self.run);
+        let sandbox = self.id();
+        let run = self.run;
         cx.effects.push(Effect::Gate { sandbox, gate: Gate::Closing { reason } });
         cx.effects.push(Effect::StopVm { sandbox, run, grace: STOP_GRACE });
     }

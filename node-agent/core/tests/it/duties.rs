@@ -102,7 +102,8 @@ proptest! {
     fn each_duty_has_at_most_one_job_and_is_never_abandoned(
         steps in prop::collection::vec((0..4_u8, any::<[u8; 4]>()), 1..60),
     ) {
-        let (mut duties, mut now) = (Duties::default(), at(0));
+        let mut duties = Duties::default();
+        let mut now = at(0);
         let mut listed = CheckpointDuties::default();
         // The checkpoint of each job in progress, and whether it is being reported.
         let mut busy = BTreeMap::<JobId, (Vec<u8>, bool)>::new();

@@ -174,7 +174,8 @@ fn memory_that_cannot_be_saved_is_reported_at_the_sleep_and_at_the_wake() {
     cluster.become_idle();
     let saving = cluster.world.find(|effect| matches!(effect, Effect::HibernateVm { .. }));
     cluster.world.answer(saving, false);
-    let (status, reason) = (cluster.settled(), "its memory was not saved: no space");
+    let status = cluster.settled();
+    let reason = "its memory was not saved: no space";
     assert_eq!(
         (status.phase(), status.hibernated, &status.reason[..]),
         (Phase::Stopped, false, reason)

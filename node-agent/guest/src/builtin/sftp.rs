@@ -88,7 +88,8 @@ fn failure(message: &str) -> Failed {
 }
 
 fn ok(id: u32) -> Status {
-    let (error_message, language_tag) = ("Success".to_owned(), "en".to_owned());
+    let error_message = "Success".to_owned();
+    let language_tag = "en".to_owned();
     Status { id, status_code: StatusCode::Ok, error_message, language_tag }
 }
 
@@ -154,7 +155,8 @@ impl Handler for Server {
         flags: OpenFlags,
         attrs: FileAttributes,
     ) -> Reply<Handle> {
-        let (path, mut options) = (exact(&path)?, OpenOptions::from(flags));
+        let path = exact(&path)?;
+        let mut options = OpenOptions::from(flags);
         // The standard library refuses to truncate a file that it opens for appending.
         if flags.contains(OpenFlags::APPEND | OpenFlags::TRUNCATE) {
             options.truncate(false).custom_flags(libc::O_TRUNC);

@@ -66,7 +66,8 @@ pub(super) fn lookup(folder: &OwnedFd, name: &[u8]) -> io::Result<Lookup> {
         FileType::Fifo => Kind::Fifo,
         FileType::Socket | FileType::Unknown => return Ok(Lookup::Socket),
     };
-    let (mut size, mut device) = (0, 0);
+    let mut size = 0;
+    let mut device = 0;
     match kind {
         Kind::Regular | Kind::Symlink => size = u64::try_from(stat.st_size).unwrap_or(0),
         Kind::Character | Kind::Block => device = stat.st_rdev,
@@ -74,8 +75,10 @@ pub(super) fn lookup(folder: &OwnedFd, name: &[u8]) -> io::Result<Lookup> {
     }
     // A symlink's mode is meaningless.
     let mode = if kind == Kind::Symlink { 0o777 } else { stat.st_mode & 0o7777 };
-    let (uid, gid) = (stat.st_uid, stat.st_gid);
-    let (links, modified_s) = (stat.st_nlink, stat.st_mtime);
+    let uid = stat.st_uid;
+    let gid = stat.st_gid;
+    let links = stat.st_nlink;
+    let modified_s = stat.st_mtime;
     let meta = Meta { kind, mode, uid, gid, size, device, links, modified_s };
     let node = FileId { device: stat.st_dev, inode: stat.st_ino };
     Ok(Lookup::File(OpenFile { fd, substitute: None, meta, node }))
@@ -130,7 +133,8 @@ impl OpenFile {
         below: &Self,
         progress: &mut dyn FnMut() -> Result<(), E>,
     ) -> Result<Differences, E> {
-        let (now, before) = (&self.meta, &below.meta);
+        let now = &self.meta;
+        let before = &below.meta;
         if now.kind != before.kind {
             return Ok(Differences { kind: true, ..Differences::default() });
         }
@@ -163,8 +167,10 @@ impl OpenFile {
         }
         // Limit both reads to the original size, in case a file keeps growing.
         let open = |file: &Self| io::Result::Ok(file.content()?.take(size));
-        let (mut one, mut other) = (open(self)?, open(below)?);
-        let (mut now, mut before) = (Vec::new(), Vec::new());
+        let mut one = open(self)?;
+        let mut other = open(below)?;
+        let mut now = Vec::new();
+        let mut before = Vec::new();
         loop {
             let len = read_chunk(&mut one, &mut now)?;
             read_chunk(&mut other, &mut before)?;

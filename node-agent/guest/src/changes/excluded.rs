@@ -118,7 +118,12 @@ mod tests {
     fn agent_paths_include_their_parents() {
         let own = AgentPaths::new([&b"/home/ann//work"[..], b"/"]);
         let meta = |kind, mode| {
-            let (uid, gid, size, device, links, modified_s) = (7, 7, 0, 0, 1, 0);
+            let uid = 7;
+            let gid = 7;
+            let size = 0;
+            let device = 0;
+            let links = 1;
+            let modified_s = 0;
             Meta { kind, mode, uid, gid, size, device, links, modified_s }
         };
         let folder = meta(Kind::Directory, 0o755);

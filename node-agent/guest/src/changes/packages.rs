@@ -60,7 +60,8 @@ pub(crate) fn packages_changed(
 ) -> io::Result<Vec<PackageChange>> {
     let mut changed = Vec::new();
     for manager in &MANAGERS {
-        let (before, now) = (manager.packages(before)?, manager.packages(now)?);
+        let before = manager.packages(before)?;
+        let now = manager.packages(now)?;
         changed.extend(differences(manager.name, before, now));
     }
     Ok(changed)
@@ -99,7 +100,9 @@ impl Manager {
     /// Parses paragraphs of `Field: value` lines separated by empty lines.
     fn parse(&self, list: &[u8]) -> Packages {
         let mut packages = Packages::new();
-        let (mut name, mut version, mut architecture) = (None, None, None);
+        let mut name = None;
+        let mut version = None;
+        let mut architecture = None;
         let mut installed = self.status.is_none();
         for line in list.split(|&byte| byte == b'\n').chain([&b""[..]]) {
             if line.is_empty() {
@@ -114,7 +117,8 @@ impl Manager {
                 continue;
             }
             let Some(colon) = line.iter().position(|&byte| byte == b':') else { continue };
-            let (field, value) = (&line[..colon], line[colon + 1..].trim_ascii());
+            let field = &line[..colon];
+            let value = line[colon + 1..].trim_ascii();
             let value_text = || {
                 let text = String::from_utf8_lossy(value).into_owned();
                 (text.len() <= TEXT_MAX && !text.is_empty()).then_some(text)

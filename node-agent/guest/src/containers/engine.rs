@@ -86,7 +86,8 @@ impl Engine {
     pub(crate) async fn ready(&self) -> Result<(), Refusal> {
         let mut state = self.state.subscribe();
         if timeout(READY_TIMEOUT, state.wait_for(|it| *it != State::Starting)).await.is_err() {
-            let (name, seconds) = (self.program.name(), READY_TIMEOUT.as_secs());
+            let name = self.program.name();
+            let seconds = READY_TIMEOUT.as_secs();
             self.state.send_replace(State::Down(format!("{name} did not answer in {seconds} s")));
         }
         let now = state.borrow().clone();
@@ -154,7 +155,8 @@ impl Engine {
 
     /// Runs the daemon once, until it exits.
     async fn run(&self, execs: &ExecTable) -> Result<How, Refusal> {
-        let (program, settings) = (self.program, execs.settings());
+        let program = self.program;
+        let settings = execs.settings();
         let socket_folder = Arc::clone(&self.socket_folder);
         let arguments = blocking(move || {
             disk::check_space();
@@ -228,7 +230,8 @@ impl Engine {
         if !status.ends_with(b" 200") {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        let (folder, (uid, gid)) = (Arc::clone(&self.socket_folder), self.owner);
+        let folder = Arc::clone(&self.socket_folder);
+        let (uid, gid) = self.owner;
         let flags = AtFlags::SYMLINK_NOFOLLOW;
         blocking(move || Ok(rustix::fs::chownat(folder, SOCKET_NAME, Some(uid), Some(gid), flags)?))
             .await

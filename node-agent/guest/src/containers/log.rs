@@ -80,7 +80,8 @@ impl Log {
 
     /// Returns the state, with the output that is still in the pipe.
     fn current(&self) -> MutexGuard<'_, Kept> {
-        let (mut kept, mut buffer) = (self.lock(), vec![0; 64 << 10]);
+        let mut kept = self.lock();
+        let mut buffer = vec![0; 64 << 10];
         if let Ok(len) = self.reader.try_read(&mut buffer) {
             kept.append(&buffer[..len]);
         }

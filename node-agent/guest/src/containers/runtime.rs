@@ -74,7 +74,8 @@ fn add_trust(arguments: &[OsString]) -> io::Result<()> {
     let id = arguments.last().and_then(|id| Path::new(id).file_name()).unwrap_or_default();
     let link = Path::new(BUNDLES).join(id);
     if let Some(bundle) = option(arguments, "--bundle") {
-        let (bundle, mut spec) = (bundle.canonicalize()?, read(&bundle.join("config.json"))?);
+        let bundle = bundle.canonicalize()?;
+        let mut spec = read(&bundle.join("config.json"))?;
         let mut process = spec["process"].take();
         let mount = trust_process(&bundle, &spec, &mut process)?;
         spec["process"] = process;
@@ -107,7 +108,8 @@ fn remember(link: &Path, bundle: &Path) {
 /// Writes the container's roots and the CA into its bundle, and points a process's variables at
 /// them. Returns the mount that the container needs.
 fn trust_process(bundle: &Path, spec: &Value, process: &mut Value) -> io::Result<Value> {
-    let (source, destination) = (bundle.join("towline-trust"), destination(spec));
+    let source = bundle.join("towline-trust");
+    let destination = destination(spec);
     fs::create_dir_all(&source)?;
     fs::set_permissions(&source, fs::Permissions::from_mode(0o755))?;
     let store = File::open(&source)?;
@@ -179,8 +181,8 @@ mod tests {
 
     #[test]
     fn the_files_are_in_dev_unless_it_is_the_sandboxs() {
-        let (own, shared) =
-            (json!({"destination": "/dev", "type": "tmpfs"}), json!({"destination": "/dev"}));
+        let own = json!({"destination": "/dev", "type": "tmpfs"});
+        let shared = json!({"destination": "/dev"});
         assert_eq!(destination(&json!({"mounts": [own]})), TRUST_IN_DEV);
         assert_eq!(destination(&json!({"mounts": [own, shared]})), trust::FOLDER);
     }

@@ -180,7 +180,8 @@ where
 
 /// Frames messages, fills silences with keepalives, and appends the end message.
 fn enveloped(messages: Pieces, keepalive: &'static str, options: &Options) -> Pieces {
-    let (deadline, interval) = (options.deadline, options.keepalive);
+    let deadline = options.deadline;
+    let interval = options.keepalive;
     let next = move |messages: Option<Pieces>| async move {
         let mut messages = messages?;
         let next = tokio::select! {

@@ -102,7 +102,8 @@ mod tests {
     use super::*;
 
     fn decode(bytes: &[u8], step: usize, max: usize) -> (Vec<(u8, Vec<u8>)>, Result<bool>) {
-        let (mut decoder, mut all) = (Decoder::new(max), Vec::new());
+        let mut decoder = Decoder::new(max);
+        let mut all = Vec::new();
         for piece in bytes.chunks(step) {
             decoder.push(piece);
             loop {

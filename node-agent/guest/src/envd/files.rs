@@ -204,7 +204,8 @@ fn too_many_watchers() -> Error {
 
 /// Returns the path and the user in a query.
 fn query(uri: &Uri) -> Result<(Option<String>, String)> {
-    let (mut path, mut user) = (None, None);
+    let mut path = None;
+    let mut user = None;
     for pair in uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         let slot = match name {
@@ -235,7 +236,8 @@ fn range(headers: &HeaderMap) -> Result<Option<(Option<u64>, Option<u64>)>> {
 /// Returns whether a client asks for gzip in particular. Most merely list it among their defaults,
 /// and compression would slow their downloads.
 fn wants_gzip(headers: &HeaderMap) -> Result<bool> {
-    let (mut accepted, mut refuses_identity) = (Vec::new(), false);
+    let mut accepted = Vec::new();
+    let mut refuses_identity = false;
     for item in header(headers, "accept-encoding")?.unwrap_or_default().split(',') {
         let item = item.replace(' ', "").to_ascii_lowercase();
         let (name, weight) = item.split_once(";q=").unwrap_or((&item, "1"));
@@ -274,7 +276,8 @@ fn upload(path: Option<String>, headers: &HeaderMap) -> Result<Upload> {
 }
 
 fn metadata(headers: &HeaderMap) -> Result<Metadata> {
-    let (mut metadata, mut size) = (Metadata::new(), 0);
+    let mut metadata = Metadata::new();
+    let mut size = 0;
     for name in headers.keys() {
         let Some(key) = name.as_str().strip_prefix("x-metadata-") else { continue };
         let value = header(headers, name.as_str())?.unwrap_or_default();

@@ -234,7 +234,8 @@ impl Processes {
         match name {
             "Start" => {
                 let start = call.request().await?;
-                let (user, deadline) = (&call.options.user, call.options.deadline);
+                let user = &call.options.user;
+                let deadline = call.options.deadline;
                 return Ok(events(self.start(start, user, deadline).await?));
             }
             "Connect" => {
@@ -273,7 +274,8 @@ impl Processes {
     ) -> Result<Follower> {
         let reserved = reserve(start.cost()?)?;
         let request = start.to_exec(&self.execs, user).await?;
-        let (processes, (sender, receiver)) = (Arc::clone(self), oneshot::channel());
+        let processes = Arc::clone(self);
+        let (sender, receiver) = oneshot::channel();
         // A separate task, so that a process is listed and timed even if its client leaves.
         tokio::spawn(async move {
             let _reserved = reserved;
@@ -299,7 +301,8 @@ impl Processes {
 
     fn add(&self, exec: &Arc<Exec>, start: Start) {
         let pid = exec.lock().ns_pid;
-        let (exec, listed) = (Arc::downgrade(exec), start.listed(pid));
+        let exec = Arc::downgrade(exec);
+        let listed = start.listed(pid);
         let mut started = self.started.lock();
         started.retain(|process| process.exec.strong_count() > 0);
         started.push(Process { exec, pid, tag: start.tag, listed, writing: Arc::default() });
@@ -314,7 +317,8 @@ impl Processes {
         };
         let candidates = started.iter().filter(matches).filter(|it| or_ended || it.is_running());
         let found = candidates.max_by_key(|process| process.is_running()).and_then(|process| {
-            let (pid, writing) = (process.pid, Arc::clone(&process.writing));
+            let pid = process.pid;
+            let writing = Arc::clone(&process.writing);
             Some(Selected { exec: process.exec.upgrade()?, pid, writing })
         });
         found.ok_or_else(|| match selector {

@@ -96,7 +96,8 @@ fn rename(places: &Places, request: &Move) -> Result<()> {
     if request.source.is_empty() || request.destination.is_empty() {
         return Err(Error::invalid("the source or the destination is empty"));
     }
-    let (from, to) = (places.resolve(&request.source)?, places.resolve(&request.destination)?);
+    let from = places.resolve(&request.source)?;
+    let to = places.resolve(&request.destination)?;
     let failed = |error| cannot(&format!("move `{}` to", from.display()), &to, &error);
     fs::symlink_metadata(&from).map_err(failed)?;
     to.parent().map_or(Ok(()), fs::create_dir_all).map_err(failed)?;

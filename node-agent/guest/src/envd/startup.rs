@@ -49,8 +49,8 @@ impl Startup {
             let Some(command) = self.command(START_VARIABLE) else {
                 return watch::channel(Some(Ok(None))).1;
             };
-            let (processes, (sender, receiver)) =
-                (Arc::clone(&self.processes), watch::channel(None));
+            let processes = Arc::clone(&self.processes);
+            let (sender, receiver) = watch::channel(None);
             tokio::spawn(async move {
                 let started = processes.start(command, "", None).await;
                 let explain = |error| failed(format!("cannot run the start command: {error}"));

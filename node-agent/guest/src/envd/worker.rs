@@ -63,7 +63,9 @@ impl Worker {
         near.set_nonblocking(true).map_err(failed)?;
         let socket = UnixStream::from_std(near).map_err(failed)?;
         let exit = if execs.workload().becomes_users() {
-            let (builtin, cwd, user) = (ENVD_FILES.into(), b"/".to_vec(), Some(user));
+            let builtin = ENVD_FILES.into();
+            let cwd = b"/".to_vec();
+            let user = Some(user);
             let start = ExecStart { builtin, cwd, user, ..ExecStart::default() };
             Some(spawn(execs, start, far.into(), GRACE_TIMEOUT, Some(permit)))
         } else {
@@ -145,7 +147,8 @@ pub(super) fn spawn(
     grace: Duration,
     permit: Option<OwnedSemaphorePermit>,
 ) -> Exit {
-    let (execs, (mut sender, receiver)) = (Arc::clone(execs), oneshot::channel());
+    let execs = Arc::clone(execs);
+    let (mut sender, receiver) = oneshot::channel();
     // A separate task, so that the process is always reaped.
     tokio::spawn(async move {
         let _permit = permit;
@@ -173,7 +176,8 @@ pub(super) fn spawn(
 
 /// Looks up a user, by default the sandbox's, and the directories for that user's paths.
 pub(super) async fn account(execs: &ExecTable, name: &str) -> Result<(User, Places)> {
-    let (settings, name) = (execs.settings(), name.to_owned());
+    let settings = execs.settings();
+    let name = name.to_owned();
     let workdir = match settings.default_cwd() {
         b"/" => "~".to_owned(),
         path => String::from_utf8_lossy(path).into_owned(),

@@ -42,8 +42,10 @@ impl Sensors {
         let context = |what: &str, error: io::Error| io::Error::other(format!("{what}: {error}"));
         let bytes = std::fs::read(BTF_PATH).map_err(|error| context(BTF_PATH, error))?;
         let btf = Btf::parse(&bytes).ok_or_else(|| io::Error::other("its BTF is malformed"))?;
-        let (ring, lost) = (Ring::new(RING_BYTES)?, system::counter()?);
-        let (types, mut links) = (system::function_types()?, Vec::new());
+        let ring = Ring::new(RING_BYTES)?;
+        let lost = system::counter()?;
+        let types = system::function_types()?;
+        let mut links = Vec::new();
         for (hook, name, write) in PROGRAMS {
             let attach = || {
                 // One program can interrupt another, so each has its own space for a record.

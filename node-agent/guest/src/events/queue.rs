@@ -136,7 +136,9 @@ mod tests {
         let mut queue = Queue::default();
         (0..50_000).for_each(|_| queue.push(Duration::ZERO, What::File(FileEvent::default())));
         queue.push(Duration::ZERO, What::Process(ProcessEvent::default()));
-        let (mut open, mut files, mut processes) = (GuestEventsOpen::default(), 0, 0);
+        let mut open = GuestEventsOpen::default();
+        let mut files = 0;
+        let mut processes = 0;
         loop {
             let batch = queue.batch(Duration::ZERO, open, b"").0;
             assert_eq!(

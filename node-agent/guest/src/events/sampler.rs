@@ -84,6 +84,9 @@ fn describe(process: &stats::Found) -> Option<ProcessEvent> {
         return None;
     }
     let truncated = truncate_argv(&mut argv);
-    let (pid, uid, executable, cwd) = (process.process.pid, process.uid, link("exe"), link("cwd"));
+    let pid = process.process.pid;
+    let uid = process.uid;
+    let executable = link("exe");
+    let cwd = link("cwd");
     Some(ProcessEvent { pid, argv, truncated, executable, cwd, uid, ..ProcessEvent::default() })
 }

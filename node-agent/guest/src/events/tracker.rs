@@ -55,7 +55,8 @@ struct Parts {
 
 impl Tracker {
     pub(super) fn take(&mut self, record: &Record<'_>, queue: &mut Queue) {
-        let (time, pid) = (Duration::from_nanos(record.time_ns), self.owner(record.pid));
+        let time = Duration::from_nanos(record.time_ns);
+        let pid = self.owner(record.pid);
         let number = u32::try_from(record.value).unwrap_or_default();
         let change = |action: FileAction, old_path| FileEvent {
             action: action.into(),
@@ -120,7 +121,8 @@ impl Tracker {
         if let Some(known) =
             self.processes.get(&parent).filter(|_| self.processes.len() < TRACKED_MAX)
         {
-            let (exec_id, parent) = (known.exec_id.clone(), self.owner(parent));
+            let exec_id = known.exec_id.clone();
+            let parent = self.owner(parent);
             self.processes.insert(child, Process { exec_id, parent, since, has_executed: false });
         }
     }
@@ -131,7 +133,8 @@ impl Tracker {
             (event.exec_id, event.parent_pid) = (known.exec_id, known.parent);
         }
         if self.processes.len() < TRACKED_MAX {
-            let (exec_id, parent) = (event.exec_id.clone(), event.parent_pid);
+            let exec_id = event.exec_id.clone();
+            let parent = event.parent_pid;
             self.processes
                 .insert(event.pid, Process { exec_id, parent, since, has_executed: true });
         }
@@ -226,7 +229,8 @@ mod tests {
 
     #[test]
     fn a_subshell_acts_for_its_shell_and_a_failed_change_is_no_event() {
-        let (mut tracker, mut queue) = (Tracker::default(), Queue::default());
+        let mut tracker = Tracker::default();
+        let mut queue = Queue::default();
         let records: [(Kind, u32, u64, u64, &[u8]); 12] = [
             (Kind::Arguments, 2, 1, 7, b"sh\0-c\0\0"),
             (Kind::Exec, 2, 1, 0, b"sh\0bin\0"),

@@ -322,7 +322,8 @@ impl Attachment {
     /// Returns the next output chunk that fits in the flow control window.
     fn chunk(&self, state: &mut State, which: OutputKind) -> Option<Chunk> {
         let progress = self.progress();
-        let (sent, acked) = (progress.sent[which as usize], progress.acked[which as usize]);
+        let sent = progress.sent[which as usize];
+        let acked = progress.acked[which as usize];
         let window = (UNACKED_MAX as u64).saturating_sub(sent - acked);
         let max = usize::try_from(window).unwrap_or(usize::MAX).min(DATA_CHUNK_MAX);
         if max == 0 {

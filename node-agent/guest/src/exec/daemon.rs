@@ -33,7 +33,8 @@ impl Daemon {
         output: BorrowedFd<'_>,
     ) -> Result<Self, Refusal> {
         let failed = |error: io::Error| Refusal::io("cannot create a process", &error);
-        let (workload, settings) = (table.workload(), table.settings());
+        let workload = table.workload();
+        let settings = table.settings();
         let become_user = workload.becomes_users();
         let plan = blocking(move || Ok(plan(&start, &settings, become_user)));
         let plan = plan.await.map_err(failed)??;

@@ -66,7 +66,8 @@ impl Restarts {
         if self.is_stopping.load(Relaxed) {
             return;
         }
-        let (file, directory) = (self.file(key), self.directory.clone());
+        let file = self.file(key);
+        let directory = self.directory.clone();
         let remove = move || fs::remove_file(file).and_then(|()| File::open(directory)?.sync_all());
         let _ = blocking(remove).await;
     }
@@ -126,7 +127,8 @@ impl ExecTable {
             Vec::new()
         });
         for (key, start) in commands {
-            let (table, launched) = (Arc::clone(self), self.launch(key, start));
+            let table = Arc::clone(self);
+            let launched = self.launch(key, start);
             tokio::spawn(async move {
                 let Err(refusal) = async { launched?.until_started().await }.await else { return };
                 let status = ExitStatus {

@@ -78,7 +78,8 @@ pub(crate) async fn start(
     let cgroup = workload.exec_cgroup(&exec.key)?;
     let (report, child_report) = pipe_with(PipeFlags::CLOEXEC)
         .map_err(|error| Refusal::io("cannot create a pipe for the command", &error.into()))?;
-    let (description, job_control) = (describe(&plan), plan.job_control);
+    let description = describe(&plan);
+    let job_control = plan.job_control;
     let into = cgroup.as_ref().map(ExecCgroup::open).transpose()?;
     let command = announce(exec, &plan, into.as_ref());
     let child = Child::new(plan, stdio, child_report, entry.init.clone(), into);
@@ -200,7 +201,8 @@ fn run(
     if let Some(stderr) = stderr {
         tokio::spawn(pump_output(Arc::clone(exec), OutputKind::Stderr, stderr, logs.clone()));
     }
-    let (table, exec) = (Arc::clone(table), Arc::clone(exec));
+    let table = Arc::clone(table);
+    let exec = Arc::clone(exec);
     tokio::spawn(async move {
         let engine = table.workload().engine();
         let ending = end::wait_for_exit(&exec, pid, exit, cgroup.as_ref(), engine).await;
@@ -225,7 +227,8 @@ pub(super) async fn child_result(
     let bytes = read_report(report)
         .await
         .map_err(|error| Refusal::io("cannot read the command's start report", &error))?;
-    let (mut pid, mut failure) = (None, None);
+    let mut pid = None;
+    let mut failure = None;
     for chunk in bytes.chunks_exact(REPORT_LEN) {
         let number = i32::from_le_bytes([chunk[1], chunk[2], chunk[3], chunk[4]]);
         match Stage::from_number(chunk[0]) {

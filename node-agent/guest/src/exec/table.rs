@@ -129,7 +129,8 @@ impl ExecTable {
         let (exec, is_new) = self.insert(key, &request, is_followed)?;
         if is_new {
             // A separate task, so that a client's disconnect cannot cancel the start halfway.
-            let (table, exec) = (Arc::clone(self), Arc::clone(&exec));
+            let table = Arc::clone(self);
+            let exec = Arc::clone(&exec);
             tokio::spawn(async move {
                 if let Err(refusal) = table.record_and_start(&exec, request).await {
                     table.remove(&exec.key);
@@ -149,7 +150,9 @@ impl ExecTable {
         if !restart::is_wanted(&request) {
             return start(self, exec, request).await;
         }
-        let (restarts, key, recorded) = (self.restarts.clone(), exec.key, request.clone());
+        let restarts = self.restarts.clone();
+        let key = exec.key;
+        let recorded = request.clone();
         blocking(move || restarts.add(&key, &recorded))
             .await
             .map_err(|error| Refusal::io("cannot record the command for restarts", &error))?;

@@ -23,7 +23,8 @@ pub(crate) fn adopt(folder: &Path, id: [u8; 16], owner: &User) -> io::Result<()>
     if (written.uid(), written.gid()) != (owner.uid, owner.gid) {
         // The node does not resolve the names of users. Changing the owner changes every stamp, so
         // the index keeps its own id, and the client verifies the files as it does after a crash.
-        let (uid, gid) = (Some(owner.uid), Some(owner.gid));
+        let uid = Some(owner.uid);
+        let gid = Some(owner.gid);
         return entries.keys().try_for_each(|path| lchown(folder.join(path.as_path()), uid, gid));
     }
     let listing = Listing::adopt(&Root::open_with(folder, Calls::Linux)?, entries)?;

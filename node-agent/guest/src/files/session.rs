@@ -98,8 +98,13 @@ pub(super) struct Session {
 impl Session {
     pub(super) fn new(root: &Path, uid: u32, gid: u32, tree_lock: TreeLock) -> io::Result<Self> {
         let root = Root::open_with(root, Calls::Linux)?;
-        let (git, excludes, live) = (false, Vec::new(), false);
-        let (reported, hello_sequence, reported_locked, flushed) = (0, 0, false, false);
+        let git = false;
+        let excludes = Vec::new();
+        let live = false;
+        let reported = 0;
+        let hello_sequence = 0;
+        let reported_locked = false;
+        let flushed = false;
         Ok(Self {
             root,
             uid,
@@ -227,7 +232,8 @@ impl Session {
         self.rescan(Some(&*wire))?;
         let verification = request.verify.then(|| self.verify(wire)).transpose()?;
         let index = self.tree_lock.index()?;
-        let (reported, hello_sequence) = (index.state_at(self.reported), self.hello_sequence);
+        let reported = index.state_at(self.reported);
+        let hello_sequence = self.hello_sequence;
         // Omit the client's own changes if it has received their results on this stream.
         let is_reported =
             |known: &v1::FilesIndex| known.id == reported.id && known.sequence >= hello_sequence;
@@ -480,7 +486,8 @@ impl Session {
 
     fn get(&mut self, wire: &Wire, frame: &Frame) -> Result<(), Fault> {
         let request: v1::FilesGet = wire::expect(frame, FilesKind::Get, "GET")?;
-        let (paths, parts) = (wire::paths(request.paths)?, wire::received_prefixes(request.parts)?);
+        let paths = wire::paths(request.paths)?;
+        let parts = wire::received_prefixes(request.parts)?;
         let alone = paths.len() <= FLUSH_EACH_MAX;
         if !alone && !self.flushed && !self.live {
             // Content that the client receives must survive a guest crash, or its loss would look

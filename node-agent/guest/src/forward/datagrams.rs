@@ -45,7 +45,8 @@ impl Datagrams {
 
     async fn relay_out(&self, writer: &mut FrameWriter<impl AsyncWrite + Unpin>) -> io::Result<()> {
         let second = self.second.as_ref().unwrap_or(&self.first);
-        let (mut one, mut other) = (vec![0; DATAGRAM_MAX], vec![0; DATAGRAM_MAX]);
+        let mut one = vec![0; DATAGRAM_MAX];
+        let mut other = vec![0; DATAGRAM_MAX];
         loop {
             let ((len, peer), buffer) = tokio::select! {
                 received = self.first.recv_from(&mut one) => (received?, &one),

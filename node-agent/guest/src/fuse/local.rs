@@ -97,7 +97,8 @@ pub(super) fn error(unique: u64, errno: Errno) -> Vec<u8> {
 
 /// Returns the request id of a reply, if the reply is well formed.
 pub(super) fn unique_of_answer(answer: &[u8]) -> Option<u64> {
-    let (len, error) = (u32_at(answer, 0)?, u32_at(answer, 4)?.cast_signed());
+    let len = u32_at(answer, 0)?;
+    let error = u32_at(answer, 4)?.cast_signed();
     let whole = usize::try_from(len).is_ok_and(|len| len == answer.len());
     let sane = (-4095..=0).contains(&error) && answer.len() >= OUT_HEADER;
     (whole && sane).then(|| u64_at(answer, 8))?

@@ -62,7 +62,8 @@ mod tests {
 
     #[test]
     fn each_gpu_is_a_device_and_the_driver_is_common() {
-        let (libraries, programs) = (["libcuda.so.1".into(), "\"".into()], ["nvidia-smi".into()]);
+        let libraries = ["libcuda.so.1".into(), "\"".into()];
+        let programs = ["nvidia-smi".into()];
         let spec = super::spec(&["nvidia-uvm", "nvidia3", "nvidiactl"], &libraries, &programs);
         let spec: Value = serde_json::from_str(&spec).unwrap();
         assert_eq!(spec["kind"], "nvidia.com/gpu");

@@ -70,7 +70,8 @@ pub(super) fn given(paths: &[String]) -> io::Result<BTreeMap<String, u64>> {
 
 /// Adds a node to the workload's /dev, unless it is a standard one.
 pub(super) fn expose(dev: &Path, name: &str, number: u64, kernel: Kernel) -> io::Result<()> {
-    let (source, target) = (Path::new("/dev").join(name), dev.join(name));
+    let source = Path::new("/dev").join(name);
+    let target = dev.join(name);
     if target.exists() {
         return Ok(());
     }

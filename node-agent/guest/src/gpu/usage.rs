@@ -91,7 +91,8 @@ fn parse(output: &str) -> Vec<Row> {
 /// Reads amdgpu's figures, if the node is one of its render nodes.
 fn of_amd(number: u64) -> Option<Row> {
     const RENDER_MINOR_MIN: u32 = 128;
-    let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
+    let major = rustix::fs::major(number);
+    let minor = rustix::fs::minor(number);
     let row = ["gpu_busy_percent", "mem_info_vram_used", "mem_info_vram_total"].map(|name| {
         let path = format!("/sys/dev/char/{major}:{minor}/device/{name}");
         fs::read_to_string(path).ok()?.trim().parse().ok()

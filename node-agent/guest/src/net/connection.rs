@@ -259,7 +259,8 @@ impl RxToken for Incoming<'_> {
 
 impl TxToken for Packet<'_> {
     fn consume<R, F: FnOnce(&mut [u8]) -> R>(self, len: usize, f: F) -> R {
-        let (mut f, mut result) = (Some(f), None);
+        let mut f = Some(f);
+        let mut result = None;
         self.0.packet(len, &mut |bytes| result = f.take().map(|f| f(bytes)));
         result.expect("`Outgoing::packet` calls `fill` once")
     }

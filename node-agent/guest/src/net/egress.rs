@@ -97,7 +97,8 @@ async fn request_on(
     priority: Priority,
 ) -> io::Result<(Frame, Stream)> {
     let (send, receive) = session.open(priority)?;
-    let (mut reader, mut writer) = (FrameReader::new(receive), FrameWriter::new(send));
+    let mut reader = FrameReader::new(receive);
+    let mut writer = FrameWriter::new(send);
     writer.send_message(FrameKind::Open, open).await?;
     let frame = reader.next().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
     Ok((frame, (reader, writer)))

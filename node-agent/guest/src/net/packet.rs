@@ -83,7 +83,8 @@ pub(super) fn read(bytes: &[u8]) -> Content<'_> {
 
 fn read_v4(bytes: &[u8]) -> Option<Content<'_>> {
     let packet = Ipv4Packet::new_checked(bytes).ok()?;
-    let (source, target) = (packet.src_addr(), packet.dst_addr());
+    let source = packet.src_addr();
+    let target = packet.dst_addr();
     if !is_host(source.into()) || !is_host(target.into()) {
         return None;
     }
@@ -95,7 +96,8 @@ fn read_v4(bytes: &[u8]) -> Option<Content<'_>> {
 
 fn read_v6(bytes: &[u8]) -> Option<Content<'_>> {
     let packet = Ipv6Packet::new_checked(bytes).ok()?;
-    let (source, target) = (packet.src_addr(), packet.dst_addr());
+    let source = packet.src_addr();
+    let target = packet.dst_addr();
     if !is_host(source.into()) || !is_host(target.into()) {
         return None;
     }
@@ -173,7 +175,8 @@ pub(super) fn reset(key: &FlowKey, segment: &Segment) -> Option<Vec<u8>> {
         timestamp: None,
         payload: &[],
     };
-    let (from, to) = (IpAddress::from(key.target), IpAddress::from(key.source));
+    let from = IpAddress::from(key.target);
+    let to = IpAddress::from(key.source);
     Some(ip_packet(from, to, IpProtocol::Tcp, repr.buffer_len(), |payload| {
         let mut packet = TcpPacket::new_unchecked(payload);
         repr.emit(&mut packet, &from, &to, &ChecksumCapabilities::default());
@@ -182,7 +185,8 @@ pub(super) fn reset(key: &FlowKey, segment: &Segment) -> Option<Vec<u8>> {
 
 /// Builds a datagram to the workload. Returns `None` if it does not fit in one packet.
 pub(super) fn datagram(key: &FlowKey, data: &[u8]) -> Option<Vec<u8>> {
-    let (from, to) = (IpAddress::from(key.target), IpAddress::from(key.source));
+    let from = IpAddress::from(key.target);
+    let to = IpAddress::from(key.source);
     let header = if key.source.is_ipv4() { 20 } else { 40 };
     if header + UDP_HEADER + data.len() > PACKET_MAX {
         return None;
@@ -206,7 +210,8 @@ pub(super) fn unreachable(original: &[u8], why: Unreachable) -> Option<Vec<u8>> 
     match original.first()? >> 4 {
         4 => {
             let packet = Ipv4Packet::new_checked(original).ok()?;
-            let (from, to) = (packet.dst_addr(), packet.src_addr());
+            let from = packet.dst_addr();
+            let to = packet.src_addr();
             let quote = &original[..original.len().min(QUOTE_V4)];
             let code = match why {
                 Unreachable::Host => Icmpv4DstUnreachable::HostUnreachable,
@@ -224,7 +229,8 @@ pub(super) fn unreachable(original: &[u8], why: Unreachable) -> Option<Vec<u8>> 
         }
         6 => {
             let packet = Ipv6Packet::new_checked(original).ok()?;
-            let (from, to) = (packet.dst_addr(), packet.src_addr());
+            let from = packet.dst_addr();
+            let to = packet.src_addr();
             let quote = &original[..original.len().min(QUOTE_V6)];
             let code = match why {
                 Unreachable::Host => Icmpv6DstUnreachable::AddrUnreachable,

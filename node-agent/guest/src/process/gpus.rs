@@ -24,7 +24,8 @@ pub(super) fn add(root: &Path, setup: &ProcessSetup) -> io::Result<()> {
     if setup.driver_files.is_empty() {
         return Ok(());
     }
-    let (driver, flags) = (root.join(&DRIVER[1..]), MountFlags::NOSUID | MountFlags::NODEV);
+    let driver = root.join(&DRIVER[1..]);
+    let flags = MountFlags::NOSUID | MountFlags::NODEV;
     mount("tmpfs", &driver, "tmpfs", flags, "mode=755,size=1m")?;
     for file in &setup.driver_files {
         let target = driver.join(&file.name);

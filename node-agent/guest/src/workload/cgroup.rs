@@ -191,7 +191,8 @@ impl Cgroups {
         self.sweep();
         let path = self.workload().join(name);
         fs::create_dir(&path)?;
-        let (limit, memory) = (self.limits.memory, self.memory);
+        let limit = self.limits.memory;
+        let memory = self.memory;
         let mut cgroup = ExecCgroup { path, limit, memory, before: 0 };
         if memory == OomSource::PerExec {
             fs::write(cgroup.path.join("memory.oom.group"), "1")?;

@@ -15,7 +15,8 @@ use towline_streams::{FrameReader, FrameWriter};
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn me() -> User {
-    let (uid, gid) = (rustix::process::getuid().as_raw(), rustix::process::getgid().as_raw());
+    let uid = rustix::process::getuid().as_raw();
+    let gid = rustix::process::getgid().as_raw();
     User { uid, gid, ..User::default() }
 }
 
@@ -44,7 +45,8 @@ async fn copy(
     };
     let laptop = async {
         let (read, write) = tokio::io::split(near);
-        let (mut reader, mut writer) = (FrameReader::new(read), FrameWriter::new(write));
+        let mut reader = FrameReader::new(read);
+        let mut writer = FrameWriter::new(write);
         let sending = async {
             for piece in send.chunks(50_000).chain([&b""[..]]) {
                 let frame = Frame::raw(FrameKind::CopyData, piece.to_vec());
@@ -99,7 +101,8 @@ async fn round_trip_preserves_mode_and_owner() {
 
 #[tokio::test]
 async fn paths_cannot_escape_the_root() {
-    let (root, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let root = tempfile::tempdir().unwrap();
+    let outside = tempfile::tempdir().unwrap();
     fs::write(outside.path().join("secret"), "secret").unwrap();
     fs::create_dir(root.path().join("work")).unwrap();
     symlink(outside.path(), root.path().join("work/out")).unwrap();

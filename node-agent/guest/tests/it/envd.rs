@@ -96,7 +96,8 @@ impl Server {
     }
 
     async fn call(&self, method: &str, message: Value) -> Value {
-        let (route, json) = (format!("POST /{method}"), ("content-type", "application/json"));
+        let route = format!("POST /{method}");
+        let json = ("content-type", "application/json");
         let (_, body) = self.fetch(&route, &[json], message.to_string().as_bytes()).await;
         serde_json::from_slice(&body).unwrap()
     }
@@ -247,8 +248,8 @@ async fn files_are_stored_listed_moved_and_removed() {
     assert!(get(&[]).await == (200, content.clone().into()));
     assert_eq!(get(&[("range", "bytes=1-3")]).await, (206, vec![1, 2, 3].into()));
 
-    let (gzip, encoded) =
-        (get(&[("accept-encoding", "gzip")]).await.1, ("content-encoding", "gzip"));
+    let gzip = get(&[("accept-encoding", "gzip")]).await.1;
+    let encoded = ("content-encoding", "gzip");
     assert!(gzip.len() < content.len());
     assert_eq!(server.fetch("POST /files?path=z", &[OCTETS, encoded], &gzip).await.0, 200);
     assert_eq!(server.fetch("POST /files?path=z", &[OCTETS, encoded], &gzip[..900]).await.0, 400);

@@ -236,7 +236,8 @@ async fn concurrent_execs_complete_under_memory_pressure() {
     let input = Arc::new(Random(0x5eed).bytes(1 << 20));
     let mut all = tokio::task::JoinSet::new();
     for key in 1..=128 {
-        let (host, input) = (Arc::clone(&host), Arc::clone(&input));
+        let host = Arc::clone(&host);
+        let input = Arc::clone(&input);
         all.spawn(async move {
             let mut client = Client::new(key, input.to_vec());
             let opened = host.open(start(key, sh("cat")));

@@ -34,7 +34,8 @@ pub struct DeviceRule {
 
 /// Denies the processes of the cgroup at `path` all devices but these.
 pub(super) fn allow_only(path: &Path, rules: &[DeviceRule]) -> io::Result<()> {
-    let (program, cgroup) = (program(rules), File::open(path)?);
+    let program = program(rules);
+    let cgroup = File::open(path)?;
     let load = [
         BPF_PROG_TYPE_CGROUP_DEVICE | (program.len() as u64) << 32,
         program.as_ptr() as u64,

@@ -193,7 +193,8 @@ fn a_card_that_fails_its_reset_is_kept_from_the_host_and_from_sandboxes() {
 
 #[test]
 fn unsuitable_devices_are_not_touched() {
-    let (gpu, other) = (address(GPU), address("0000:01:00.2"));
+    let gpu = address(GPU);
+    let other = address("0000:01:00.2");
     let refusal = |change: &dyn Fn(&mut Machine)| {
         let fake = Fake::new();
         change(&mut fake.0.borrow_mut());

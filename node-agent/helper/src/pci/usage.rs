@@ -37,7 +37,8 @@ impl Host {
         if below.iter().any(|it| flags(it).is_some_and(|flags| flags & IFF_UP != 0)) {
             return Some("is a network interface that is up".to_owned());
         }
-        let (mut disks, mut characters) = (Vec::new(), Vec::new());
+        let mut disks = Vec::new();
+        let mut characters = Vec::new();
         for path in &below {
             let Some(number) = read(&path.join("dev")).and_then(|it| number(&it)) else { continue };
             if entries(&path.join("holders")).next().is_some() {
@@ -58,7 +59,8 @@ impl Host {
     fn mount_of(&self, disks: &[u64]) -> Option<String> {
         read(&self.path("proc/self/mountinfo"))?.lines().find_map(|line| {
             let mut fields = line.split(' ');
-            let (disk, mount_point) = (number(fields.nth(2)?)?, fields.nth(1)?);
+            let disk = number(fields.nth(2)?)?;
+            let mount_point = fields.nth(1)?;
             disks.contains(&disk).then(|| format!("is mounted at {mount_point}"))
         })
     }
@@ -94,7 +96,8 @@ fn number(text: &str) -> Option<u64> {
 
 /// Returns the directories below a device's, without following links.
 fn descendants(directory: &Path) -> Vec<PathBuf> {
-    let (mut all, mut level) = (Vec::new(), vec![directory.to_owned()]);
+    let mut all = Vec::new();
+    let mut level = vec![directory.to_owned()];
     for _ in 0..DEPTH_MAX {
         let children = level.iter().flat_map(|parent| entries(parent));
         let children = children.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));

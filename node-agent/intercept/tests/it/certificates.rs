@@ -13,7 +13,8 @@ use crate::support::*;
 #[tokio::test]
 async fn a_loaded_authority_issues_certificates_for_strict_clients() {
     let folder = tempfile::tempdir().unwrap();
-    let (path, created) = (folder.path().join("ca.pem"), Authority::create().unwrap());
+    let path = folder.path().join("ca.pem");
+    let created = Authority::create().unwrap();
     created.save(&path).unwrap();
     assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
     let authority = std::sync::Arc::new(Authority::load(&path).unwrap());
@@ -48,7 +49,8 @@ async fn a_loaded_authority_issues_certificates_for_strict_clients() {
 
 #[test]
 fn the_guest_gets_the_ca_before_the_roots_of_the_node() {
-    let (own, other) = (Authority::create().unwrap(), Authority::create().unwrap());
+    let own = Authority::create().unwrap();
+    let other = Authority::create().unwrap();
     let roots = Roots::new([other.certificate().to_vec().into(), vec![1, 2, 3].into()]);
     assert_eq!(own.guest_trust(&roots), [own.certificate(), other.certificate()].concat());
 }
@@ -70,7 +72,8 @@ async fn the_server_name_must_be_the_dialled_name() {
 
 #[tokio::test]
 async fn a_server_with_a_bad_certificate_gets_no_request() {
-    let (untrusted, misnamed) = (World::new(H1), World::with_server(H1, Some("other.example")));
+    let untrusted = World::new(H1);
+    let misnamed = World::with_server(H1, Some("other.example"));
     *untrusted.roots.lock().unwrap() = Roots::new([]);
     for world in [untrusted, misnamed] {
         let (mut client, _) = world.client(H1).await;

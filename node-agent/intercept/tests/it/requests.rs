@@ -211,7 +211,8 @@ async fn a_denied_upload_is_read_to_its_end() {
         let (mut client, _) = world.client(protocol).await;
         let (upload, body) = feed();
         let pending = client.send("PUT", "/admin", &[], body).await;
-        let (bulk, done) = (Bytes::from(vec![0; 4 << 20]), Bytes::from(vec![0; 1]));
+        let bulk = Bytes::from(vec![0; 4 << 20]);
+        let done = Bytes::from(vec![0; 1]);
         upload.send(Frame::data(bulk)).unwrap();
         upload.send(Frame::data(done.clone())).unwrap();
         drop(upload);

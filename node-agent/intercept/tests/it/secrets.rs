@@ -19,8 +19,8 @@ async fn headers_and_the_query_get_the_value_but_not_the_path_or_the_body() {
         let (upload, body) = feed();
         upload.send(data(PLACEHOLDER)).unwrap();
         drop(upload);
-        let (path, twice) =
-            (format!("/{PLACEHOLDER}?k={PLACEHOLDER}&b"), [PLACEHOLDER; 2].join(","));
+        let path = format!("/{PLACEHOLDER}?k={PLACEHOLDER}&b");
+        let twice = [PLACEHOLDER; 2].join(",");
         let headers = [("authorization", &*basic(PLACEHOLDER)), ("x-keys", &*twice)];
         let _pending = client.send("POST", &path, &headers, body).await;
         let (head, body) = world.call().await.request.into_parts();
@@ -55,7 +55,8 @@ async fn a_placeholder_is_inert_and_reported_anywhere_else() {
     for (host, port, tls) in [("other.example", 443, true), (HOST, 8443, true), (HOST, 443, false)]
     {
         let world = World::with_server(H1, tls.then_some(HOST));
-        let (hosts, header) = (vec![(host.into(), Some(port))], "X-Key: {}".into());
+        let hosts = vec![(host.into(), Some(port))];
+        let header = "X-Key: {}".into();
         world.set_secrets(vec![Secret { hosts, header, ..secret(Some(VALUE)) }]);
         let (mut client, _) = world.client(H1).await;
         let _pending = client.get("/", &[("authorization", &basic(PLACEHOLDER))]).await;

@@ -176,7 +176,8 @@ impl World {
     }
 
     pub(crate) fn transport(&self) -> Transport {
-        let (authority, roots) = (self.authority.clone(), self.roots.lock().unwrap().clone());
+        let authority = self.authority.clone();
+        let roots = self.roots.lock().unwrap().clone();
         if self.server.is_some() { Transport::Tls { authority, roots } } else { Transport::Plain }
     }
 

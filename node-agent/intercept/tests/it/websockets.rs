@@ -57,8 +57,10 @@ async fn messages_pass_masked_until_the_rules_change() {
     ];
     server.write_all(&frames.concat()).await.unwrap();
     assert_eq!(next(&mut guest).await, (0x81, format!("{MASKED} sk-Real")));
-    let (start, ping) = (next(&mut guest).await, next(&mut guest).await);
-    let (middle, end) = (next(&mut guest).await, next(&mut guest).await);
+    let start = next(&mut guest).await;
+    let ping = next(&mut guest).await;
+    let middle = next(&mut guest).await;
+    let end = next(&mut guest).await;
     assert_eq!(ping, (0x89, MASKED.into()));
     assert_eq!([start.0, middle.0, end.0], [0x01, 0x00, 0x80]);
     assert!([start.1, middle.1, end.1].concat() == long + MASKED);

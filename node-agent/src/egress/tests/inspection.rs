@@ -44,7 +44,8 @@ impl Server {
         let received = Arc::clone(&server.received);
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (acceptor, received) = (acceptor.clone(), Arc::clone(&received));
+                let acceptor = acceptor.clone();
+                let received = Arc::clone(&received);
                 tokio::spawn(async move {
                     match is_tls {
                         true => Self::answer(acceptor.accept(stream).await?, &received).await,
@@ -138,7 +139,8 @@ fn status(response: &str) -> &str {
 #[tokio::test]
 async fn every_plain_request_must_name_the_dialled_host() {
     let server = Server::start(false).await;
-    let (port, access) = (server.port, policy("allow = ['*.example']"));
+    let port = server.port;
+    let access = policy("allow = ['*.example']");
     let fixture = server.sandbox(with_secret(access, "api.example"));
     let mut stream = fixture.connect(to_name("other.example", port)).await;
     let host = format!("other.example:{port}");
@@ -152,11 +154,13 @@ async fn every_plain_request_must_name_the_dialled_host() {
 #[tokio::test]
 async fn a_denial_names_the_rule_and_the_command() {
     let server = Server::start(true).await;
-    let (port, fixture) = (server.port, server.sandbox(policy("")));
+    let port = server.port;
+    let fixture = server.sandbox(policy(""));
     let mut stream = fixture.connect(to_name("api.example", port)).await;
     let head = request(&mut stream, "GET /", &format!("api.example:{port}")).await;
     assert_eq!(status(&head), "403");
-    let (body, entry) = (rest(&mut stream).await, fixture.decisions().remove(0));
+    let body = rest(&mut stream).await;
+    let entry = fixture.decisions().remove(0);
     assert_eq!(entry.hint, format!("tow policy allow {} api.example:{port}", id()));
     assert!(body.contains(&entry.hint) && body.contains(&entry.rule), "{body}");
 
@@ -186,7 +190,8 @@ async fn tls_is_terminated_only_for_a_secrets_hosts() {
 async fn http_rules_and_the_nodes_rules_apply_to_each_request() {
     let server = Server::start(true).await;
     let keys = "http = [{ host = 'api.example', methods = ['GET'], path = '/repos/**' }]";
-    let (port, fixture) = (server.port, server.sandbox(policy(keys)));
+    let port = server.port;
+    let fixture = server.sandbox(policy(keys));
     let ca = fixture.egress.access.ca_certificate();
     // The operator's rules open only the server's port of 127.0.0.1.
     let (_unused, closed) = listener("127.0.0.1:0").await;

@@ -122,7 +122,8 @@ async fn the_server_name_must_be_the_dialled_one() {
     let port = echo_server(b"").await;
     let keys = format!("allow = ['a.example', 'b.example', 'db.example:{port}', '127.0.0.1']");
     let (fixture, _) = sandbox(policy(&keys), port);
-    let (named, none) = (hello("a.example"), hello("127.0.0.1"));
+    let named = hello("a.example");
+    let none = hello("127.0.0.1");
     assert!(fixture.echoes(to_name("a.example", port), &named).await);
     assert!(!fixture.echoes(to_name("b.example", port), &named).await);
     assert!(!fixture.echoes(to_name("db.example", port), &named).await);

@@ -86,7 +86,8 @@ fn read_json(signal: Signal, request: &Value, mut add: impl FnMut(AgentEvent)) {
             let time = |key: &str| json_scalar(&item[key]).parse::<u64>().unwrap_or(0);
             let nanos = time("endTimeUnixNano").saturating_sub(time("startTimeUnixNano"));
             let nanos = Some(nanos).filter(|_| signal == Signal::Traces);
-            let (name, body) = (json_scalar(&item[name]), json_text(&item["body"]));
+            let name = json_scalar(&item[name]);
+            let body = json_text(&item["body"]);
             add(event(&service, &name, &body, json_pairs(item), nanos));
         }
     }

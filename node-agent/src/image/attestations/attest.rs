@@ -63,7 +63,8 @@ impl Attest<'_> {
         }
         let mut omitted = Vec::new();
         if request.sbom {
-            let (scanner, store) = (self.images.scanner(), self.images.store());
+            let scanner = self.images.scanner();
+            let store = self.images.store();
             match scanner.sbom(store, self.image, &request.name, self.on_stage).await {
                 Ok(sbom) => predicates
                     .extend([(predicate::CYCLONEDX, sbom.cyclonedx), (predicate::SPDX, sbom.spdx)]),
@@ -149,7 +150,8 @@ impl Attest<'_> {
     async fn retired(&self, recorded: &Recorded) -> Result<Vec<(String, Vec<u8>)>, Refused> {
         let store = self.images.store();
         let listed = recorded.referrers(self.access, store, self.image).await?;
-        let (image, keys) = (self.image.to_string(), trusted(&recorded.keys));
+        let image = self.image.to_string();
+        let keys = trusted(&recorded.keys);
         blocking(store, move |store| {
             let bundles: Vec<Bundle> = read(store, &listed)?.iter().flat_map(parse).collect();
             let verdicts: Vec<_> =
@@ -174,7 +176,8 @@ impl Attest<'_> {
         (predicate_type, statement): (String, Vec<u8>),
     ) -> Result<(New, Project), Refused> {
         if statement.len() > STATEMENT_MAX {
-            let (name, mib) = (predicate::name(&predicate_type), STATEMENT_MAX >> 20);
+            let name = predicate::name(&predicate_type);
+            let mib = STATEMENT_MAX >> 20;
             let why = format!("the {name} exceeds the limit of {mib} MiB");
             return Err(Refused::new(StreamErrorCode::Limit, why));
         }
@@ -200,7 +203,8 @@ impl Attest<'_> {
             ids.iter().map(|id| (new.predicate_type.clone(), id.clone())).collect()
         };
         let superseded = signed.iter().flat_map(of_type).collect();
-        let (store, image) = (self.images.store(), self.image);
+        let store = self.images.store();
+        let image = self.image;
         let stored = blocking(store, move |store| {
             let mut writer = Writer::new(store)?;
             let mut added = Vec::new();

@@ -46,7 +46,8 @@ impl Schedule {
 
 /// Keeps a copy of the database, and scans the assigned images.
 pub(crate) async fn rescan_forever(images: &Images, peers: &Peers) -> Infallible {
-    let (mut updates, mut schedule) = (peers.duties(), Schedule::default());
+    let mut updates = peers.duties();
+    let mut schedule = Schedule::default();
     let mut last_problem = String::new();
     loop {
         let v1::ImageDuties { database, scan, .. } = updates.borrow_and_update().clone();
@@ -102,7 +103,9 @@ mod tests {
 
     #[test]
     fn a_delayed_image_blocks_no_other_and_a_new_database_ends_the_delay() {
-        let (first, second, now) = (Digest::of(b"1"), Digest::of(b"2"), Instant::now());
+        let first = Digest::of(b"1");
+        let second = Digest::of(b"2");
+        let now = Instant::now();
         let mut schedule = Schedule::default();
         let wanted = || [first, second].into_iter();
         assert_eq!(schedule.next("a", wanted(), now), Some(first));

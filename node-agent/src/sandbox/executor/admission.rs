@@ -25,7 +25,8 @@ impl EffectExecutor {
             let _ =
                 self.inputs.try_send(Input::PrepareProgress { sandbox, run, text: text.into() });
         };
-        let (images, peers) = (&self.images, &*self.neighbours);
+        let images = &self.images;
+        let peers = &*self.neighbours;
         Box::pin(Admission { images, peers, assignment, documents, on_progress }.check()).await
     }
 }

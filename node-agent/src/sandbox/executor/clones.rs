@@ -35,7 +35,8 @@ impl EffectExecutor {
         driver: &Arc<dyn Hypervisor>,
     ) -> Result<Option<ForkSnapshot>, Failure> {
         let Some(fork) = assignment.pending_fork() else { return Ok(None) };
-        let (sandbox, text) = (assignment.sandbox, format!("saving {}", fork.source));
+        let sandbox = assignment.sandbox;
+        let text = format!("saving {}", fork.source);
         let _ = self.inputs.try_send(Input::PrepareProgress { sandbox, run, text });
         let guest = self.source_guest(fork.source).await;
         let source = Source::find(guest, Arc::clone(driver), &self.store, fork);
@@ -71,7 +72,8 @@ impl EffectExecutor {
     ) -> Result<(), Failure> {
         let _part = Span::child_of_current("guest");
         let handshake = async {
-            let (vm, secret) = (&supervisor.vm, supervisor.secret);
+            let vm = &supervisor.vm;
+            let secret = supervisor.secret;
             let link = GuestLink::connect_copy(vm, secret, snapshot.secret, HELLO_TIMEOUT).await;
             let mut link = link.map_err(|error| transient(&error))?;
             // A workload that ran before the identity change would share the source's secrets.

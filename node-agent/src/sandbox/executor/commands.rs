@@ -37,7 +37,9 @@ impl EffectExecutor {
         F: Future<Output = Option<Input>> + Send + 'static,
     {
         let Some(guest) = self.guests.get(sandbox).filter(|guest| guest.run == run) else { return };
-        let (vm, inputs, work) = (Arc::clone(&guest.vm), self.inputs.clone(), work(guest));
+        let vm = Arc::clone(&guest.vm);
+        let inputs = self.inputs.clone();
+        let work = work(guest);
         tokio::spawn(crashes::scope(Some(sandbox), async move {
             tokio::select! {
                 Some(input) = work => drop(inputs.send(input).await),

@@ -27,7 +27,8 @@ const SAMPLE_TIMEOUT: Duration = Duration::from_secs(30);
 impl EffectExecutor {
     /// Takes the sandbox's GPUs from the host.
     pub(super) async fn assign_gpus(&self, assignment: &Assignment) -> Result<Assigned, Failure> {
-        let (gpus, parts) = (Arc::clone(&self.gpus), assignment.gpus.clone());
+        let gpus = Arc::clone(&self.gpus);
+        let parts = assignment.gpus.clone();
         let dir = self.store.sandbox(assignment.sandbox).vm();
         let work = crashes::spawn_blocking(move || {
             let dir = dir.canonicalize().map_err(|error| transient(&error))?;
@@ -85,7 +86,8 @@ impl Watcher {
                 reason = timer.sample(boottime(), usage.as_ref());
             }
             if let Some(reason) = reason {
-                let (sandbox, run) = (guest.sandbox, guest.run);
+                let sandbox = guest.sandbox;
+                let run = guest.run;
                 let _ = self.inputs.send(Input::StopRequested { sandbox, run, reason }).await;
             }
         }

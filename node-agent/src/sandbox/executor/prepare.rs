@@ -106,7 +106,8 @@ impl EffectExecutor {
         snapshot: Option<ForkSnapshot>,
         step: &Arc<Span>,
     ) -> Result<String, Failure> {
-        let (executor, step) = (Arc::clone(self), Arc::clone(step));
+        let executor = Arc::clone(self);
+        let step = Arc::clone(step);
         let work = crashes::spawn_blocking(move || {
             let sandbox = assignment.sandbox;
             let dir = executor.store.sandbox(sandbox);

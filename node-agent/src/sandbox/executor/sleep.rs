@@ -96,7 +96,8 @@ impl EffectExecutor {
     ) {
         // Without a guest, the VM's exit is about to be reported.
         let Some(guest) = self.guests.get(sandbox) else { return };
-        let (_hibernating, began) = (guest.hibernating.lock().await, Instant::now());
+        let _hibernating = guest.hibernating.lock().await;
+        let began = Instant::now();
         let result = Box::pin(self.try_to_hibernate(&guest, memory_id, if_idle)).await;
         if let Err(error) = &result {
             tracing::info!(%sandbox, run, reason = chain(error), "vm not hibernated");
@@ -121,7 +122,8 @@ impl EffectExecutor {
         memory_id: u64,
         if_idle: bool,
     ) -> Result<(), SleepError> {
-        let (sandbox, run) = (guest.sandbox, guest.run);
+        let sandbox = guest.sandbox;
+        let run = guest.run;
         let turn = async { (guest.saving.lock().await, self.hibernations.saves.acquire().await) };
         let _turn = tokio::select! {
             biased;
@@ -230,7 +232,8 @@ impl EffectExecutor {
         run: Run,
         assignment: &Assignment,
     ) -> Result<Option<StartedBy>, Failure> {
-        let (sandbox, driver) = (assignment.sandbox, self.driver(assignment)?.as_ref());
+        let sandbox = assignment.sandbox;
+        let driver = self.driver(assignment)?.as_ref();
         let dir = self.store.sandbox(sandbox);
         let problem = match self.hibernations.find(&dir, assignment.epoch, Some(driver)) {
             Some(Ok(image)) if image.memory_id == assignment.sleep.memory_id => {
@@ -332,7 +335,8 @@ async fn quiesce(guest: &Guest) -> Result<(), SleepError> {
 }
 
 async fn save(guest: &Guest, plan: &Plan<'_>) -> Result<(), SleepError> {
-    let (vm, saved) = (&guest.vm, plan.image.saved());
+    let vm = &guest.vm;
+    let saved = plan.image.saved();
     let paused = timeout(PAUSE_TIMEOUT, vm.pause()).await;
     paused.map_err(|_| SleepError::TimedOut("pausing its VM"))??;
     let written = timeout(SAVE_TIMEOUT, plan.driver.save(vm, &saved)).await;

@@ -234,7 +234,8 @@ impl EffectExecutor {
             match adopt_guest(vm, WARM_HELLO_TIMEOUT).await {
                 Ok(()) => return Ok(StartedBy::Template),
                 Err(error) => {
-                    let (sandbox, reason) = (assignment.sandbox, error.unless_disk()?);
+                    let sandbox = assignment.sandbox;
+                    let reason = error.unless_disk()?;
                     tracing::warn!(%sandbox, reason, "restored guest failed, booting instead");
                     not_warm = true;
                 }
@@ -256,7 +257,8 @@ impl EffectExecutor {
 
     /// Adds a start to the sandbox's history.
     fn record_start(&self, assignment: &Assignment, driver: &dyn Hypervisor, first: bool) {
-        let (capabilities, fork) = (driver.capabilities(), assignment.pending_fork());
+        let capabilities = driver.capabilities();
+        let fork = assignment.pending_fork();
         let start = crate::history::Start {
             sandbox: assignment.sandbox.to_string(),
             forked_from: fork.map(|fork| fork.source.to_string()),
@@ -299,7 +301,8 @@ impl EffectExecutor {
         ready: ReadyGuest,
         upload: &mut InitialUpload,
     ) -> Result<(), Failure> {
-        let (dir, secret) = (self.store.sandbox(assignment.sandbox), ready.secret);
+        let dir = self.store.sandbox(assignment.sandbox);
+        let secret = ready.secret;
         // Persist the secret first: after a restart the node agent needs it to adopt the VM.
         self.persist_state(assignment, secret).await?;
         let taken = dir.take(&ready.folder);
@@ -362,7 +365,8 @@ impl EffectExecutor {
         };
         let supervisor = self.supervisor(run, assignment, &vm, secret, image.as_ref());
         self.guests.usage.adopted(assignment.sandbox);
-        let (guest, mut upload) = (Greeting::Within(ADOPT_TIMEOUT), InitialUpload::default());
+        let guest = Greeting::Within(ADOPT_TIMEOUT);
+        let mut upload = InitialUpload::default();
         let setup = Setup { image: image.as_ref(), upload: &mut upload, require_journal: true };
         let adopted = self.adopt_guest(supervisor, assignment, guest, setup).await;
         adopted.map_err(|error| error.failure)?;
@@ -417,7 +421,8 @@ impl EffectExecutor {
         assignment: &Assignment,
         starting: Option<[u8; 32]>,
     ) -> Result<(Image, VmSpec), Failure> {
-        let (executor, assignment) = (Arc::clone(self), assignment.clone());
+        let executor = Arc::clone(self);
+        let assignment = assignment.clone();
         let work = crashes::spawn_blocking(move || {
             let dir = executor.store.sandbox(assignment.sandbox);
             let image = executor.images.prepare(&assignment, &dir, &mut |_| {})?;
@@ -448,7 +453,8 @@ impl EffectExecutor {
         assignment: &Assignment,
         secret: [u8; 32],
     ) -> Result<(), Failure> {
-        let (dir, state) = (self.store.sandbox(assignment.sandbox), state(assignment, secret));
+        let dir = self.store.sandbox(assignment.sandbox);
+        let state = state(assignment, secret);
         let kept = tokio::task::spawn_blocking(move || dir.set_state(&state)).await;
         let kept = kept.map_err(|error| {
             permanent(format!("could not persist the sandbox's state: {error}"))

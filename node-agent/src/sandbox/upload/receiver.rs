@@ -219,7 +219,8 @@ impl Receiver {
             return Err(Stop::HandOver("too many files, or too large a file"));
         }
         self.check_room()?;
-        let (name, with) = (path.name(), self.attributes(&entry));
+        let name = path.name();
+        let with = self.attributes(&entry);
         let inode = match (entry.kind, payload) {
             (Kind::Directory, Payload::Inline(_)) => self.all.add_directory(parent, name, with),
             (Kind::Symlink, Payload::Inline(_)) => {
@@ -269,7 +270,8 @@ impl Receiver {
             self.all.discard(content)?;
             return Ok(result(v1::FilesOutcome::Changed, entry::nothing(&path)));
         }
-        let (with, size) = (self.attributes(&entry), entry.stamp.size);
+        let with = self.attributes(&entry);
+        let size = entry.stamp.size;
         let inode = self.all.add_file(parent, path.name(), with, (content, size))?.into();
         let stamp = Stamp { inode, size, mtime_ns: with.mtime_ns, ctime_ns: self.now_ns };
         Ok(self.record(&path, entry, stamp))

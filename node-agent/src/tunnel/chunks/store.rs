@@ -117,8 +117,8 @@ impl Segments {
             records.extend(name.iter().chain(&offset.to_le_bytes()));
             locations.push((*name, Location { segment, offset }));
         }
-        let (bytes, chunks) =
-            (before.bytes + data.len() as u64, before.chunks + names.len() as u64);
+        let bytes = before.bytes + data.len() as u64;
+        let chunks = before.chunks + names.len() as u64;
         let after = Segment { bytes, chunks };
         // Account for the bytes before writing: a failed write may be partial.
         index.segments.insert(segment, after);
@@ -189,7 +189,8 @@ impl Scope {
     fn secrets(&self, digest: &Hash) -> Option<(Name, LessSafeKey)> {
         let mut both =
             blake3::Hasher::new_keyed(&self.key).update(digest.as_bytes()).finalize_xof();
-        let (mut name, mut key) = ([0; NAME_LEN], [0; 32]);
+        let mut name = [0; NAME_LEN];
+        let mut key = [0; 32];
         both.fill(&mut key);
         both.fill(&mut name);
         Some((name, LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &key).ok()?)))
@@ -225,7 +226,8 @@ impl ChunkStore for Reader<'_> {
 
     fn put(&mut self, chunks: &[(Hash, &[u8])]) {
         let size = chunks.iter().map(|(_, bytes)| bytes.len() + AES_256_GCM.tag_len()).sum();
-        let (mut names, mut data) = (Vec::new(), Vec::with_capacity(size));
+        let mut names = Vec::new();
+        let mut data = Vec::with_capacity(size);
         for (digest, bytes) in chunks {
             let Some((name, key)) = self.scope.secrets(digest) else { return };
             let at = data.len();
@@ -271,7 +273,8 @@ mod tests {
 
     #[test]
     fn chunks_survive_a_restart_and_stay_private_to_their_scope() {
-        let (folder, secret) = (tempfile::tempdir().unwrap(), b"the recipe of the sauce");
+        let folder = tempfile::tempdir().unwrap();
+        let secret = b"the recipe of the sauce";
         put(&scope(folder.path(), MIB), secret);
         let again = scope(folder.path(), MIB);
         assert!(has(&again, secret));

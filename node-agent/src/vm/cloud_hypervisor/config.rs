@@ -107,9 +107,11 @@ struct TokenBucket {
 impl RateLimitGroup {
     fn of(limits: DiskLimits) -> Option<Self> {
         let bucket = |size| TokenBucket { size, refill_time: 1000 };
-        let (bandwidth, ops) = (limits.bytes_s(), limits.iops.map(u64::from));
+        let bandwidth = limits.bytes_s();
+        let ops = limits.iops.map(u64::from);
         bandwidth.or(ops)?;
-        let (bandwidth, ops) = (bandwidth.map(bucket), ops.map(bucket));
+        let bandwidth = bandwidth.map(bucket);
+        let ops = ops.map(bucket);
         Some(Self { id: DISKS_GROUP, rate_limiter_config: RateLimiter { bandwidth, ops } })
     }
 }
@@ -140,8 +142,12 @@ impl Disk {
 
     #[cfg(test)]
     pub(super) fn new(id: &str, path: &str) -> Self {
-        let (id, path, image_type) = (id.to_owned(), path.to_owned(), "Raw");
-        let (pci_device_id, readonly, rate_limit_group) = (0, false, None);
+        let id = id.to_owned();
+        let path = path.to_owned();
+        let image_type = "Raw";
+        let pci_device_id = 0;
+        let readonly = false;
+        let rate_limit_group = None;
         let serial = id.clone();
         Self { serial, id, pci_device_id, path, readonly, image_type, rate_limit_group }
     }
@@ -169,7 +175,8 @@ struct Vsock {
 
 /// Builds the configuration for a spec whose paths are absolute.
 pub(super) fn of(vmm: &CloudHypervisor, spec: &VmSpec) -> Result<VmConfig, HypervisorError> {
-    let (off, null) = (Console { mode: "Off", file: None }, Console { mode: "Null", file: None });
+    let off = Console { mode: "Off", file: None };
+    let null = Console { mode: "Null", file: None };
     let serial = match spec.console {
         true => Console { mode: "File", file: Some("console.log") },
         false => null,

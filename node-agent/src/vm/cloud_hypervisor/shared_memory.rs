@@ -92,9 +92,11 @@ mod tests {
 
     #[test]
     fn only_the_clones_of_a_shared_snapshot_map_its_file() {
-        let (saved, vm) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let saved = tempfile::tempdir().unwrap();
+        let vm = tempfile::tempdir().unwrap();
         let file = saved.path().canonicalize().unwrap().join("memory-ranges");
-        let (config, state) = (json!({"disks": [], "memory": {"size": 5 * GIB}}), state(&memory()));
+        let config = json!({"disks": [], "memory": {"size": 5 * GIB}});
+        let state = state(&memory());
         fs::write(saved.path().join("config.json"), config.to_string()).unwrap();
         fs::write(saved.path().join("state.json"), state.to_string()).unwrap();
         let clone = || {

@@ -177,8 +177,10 @@ fn punch_holes(path: &Path) -> io::Result<()> {
         }
     };
     let len = file.metadata()?.len();
-    let (mut piece, zeros) = (vec![0; PIECE], vec![0_u8; PIECE]);
-    let (mut at, mut zeros_from) = (0, 0);
+    let mut piece = vec![0; PIECE];
+    let zeros = vec![0_u8; PIECE];
+    let mut at = 0;
+    let mut zeros_from = 0;
     while at < len {
         let part = usize::try_from(len - at).unwrap_or(PIECE).min(PIECE);
         file.read_exact_at(&mut piece[..part], at)?;

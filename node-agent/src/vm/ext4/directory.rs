@@ -34,7 +34,9 @@ pub(super) fn encode(inode: u32, directory: &Directory, seed: &[u8; 16]) -> (Vec
     hashed.sort_unstable_by_key(|(hash, _)| *hash);
 
     let mut bytes = block(dots);
-    let (mut level, mut rest, mut last_hash) = (Vec::new(), &hashed[..], None);
+    let mut level = Vec::new();
+    let mut rest = &hashed[..];
+    let mut last_hash = None;
     while let Some(&(first_hash, _)) = rest.first() {
         let mut used = 0;
         let fits = |(_, (name, ..)): &&(u32, Record<'_>)| {
@@ -66,7 +68,8 @@ pub(super) fn encode(inode: u32, directory: &Directory, seed: &[u8; 16]) -> (Vec
 
 /// Encodes records that fit into a block. The last one extends to its end.
 fn block<'a>(records: impl IntoIterator<Item = Record<'a>>) -> Vec<u8> {
-    let (mut bytes, mut last) = (Vec::with_capacity(BLOCK), 0);
+    let mut bytes = Vec::with_capacity(BLOCK);
+    let mut last = 0;
     for (name, inode, kind) in records {
         last = bytes.len();
         bytes.put_u32_le(inode);
@@ -111,7 +114,8 @@ fn hash(name: &[u8], seed: &[u8; 16]) -> u32 {
         for (word, bytes) in key.iter_mut().zip(rest.chunks(4)) {
             *word = bytes.iter().fold(padding, |word, byte| word << 8 | u32::from(*byte));
         }
-        let ([mut left, mut right], mut sum) = (state, 0_u32);
+        let [mut left, mut right] = state;
+        let mut sum = 0_u32;
         let mix = |half: u32, sum: u32, key: &[u32]| {
             (half << 4).wrapping_add(key[0])
                 ^ half.wrapping_add(sum)

@@ -74,7 +74,8 @@ impl Geometry {
 pub(super) fn write(all: &FileSystem) -> io::Result<()> {
     let geometry = all.geometry;
     let mut inodes = all.inodes.chunks(geometry.group_inodes as usize);
-    let (mut descriptors, mut free_inodes) = (Vec::new(), 0);
+    let mut descriptors = Vec::new();
+    let mut free_inodes = 0;
     for group in 0..geometry.groups {
         let mut descriptor = [0; DESCRIPTOR];
         put(&mut descriptor, 0, geometry.block_bitmap(group).to_le_bytes());
@@ -102,7 +103,8 @@ pub(super) fn write(all: &FileSystem) -> io::Result<()> {
 /// Returns the number of free blocks of a group, and its flags.
 fn write_block_bitmap(all: &FileSystem, group: u32) -> io::Result<(usize, u16)> {
     let within = |end: u32| end.saturating_sub(group * GROUP_BLOCKS).min(GROUP_BLOCKS) as usize;
-    let (used, size) = (within(all.blocks.next), within(all.geometry.blocks));
+    let used = within(all.blocks.next);
+    let size = within(all.geometry.blocks);
     // The last group always needs a bitmap, which marks the end of the disk.
     if used == 0 && group + 1 < all.geometry.groups {
         return Ok((size, BLOCKS_UNINITIALISED));

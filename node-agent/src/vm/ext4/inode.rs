@@ -121,7 +121,8 @@ impl Inode {
         self.blocks = extents.iter().map(|extent| u32::from(extent.len)).sum();
         // An entry is three words. In a leaf they end with the block, and above it with zero.
         let leaf = |it: &Extent| [it.logical, it.len.into(), it.physical];
-        let (mut level, mut depth): (Vec<[u32; 3]>, u16) = (extents.iter().map(leaf).collect(), 0);
+        let mut level: Vec<[u32; 3]> = extents.iter().map(leaf).collect();
+        let mut depth: u16 = 0;
         while level.len() > capacity(INLINE) {
             let mut above = Vec::new();
             for entries in level.chunks(capacity(BLOCK)) {
@@ -159,7 +160,8 @@ impl Inode {
         for (time, at, extra_at) in
             [(now_ns, 8, 140), (now_ns, 12, 132), (mtime_ns, 16, 136), (now_ns, 144, 148)]
         {
-            let (seconds, nanoseconds) = (time.div_euclid(SECOND_NS), time.rem_euclid(SECOND_NS));
+            let seconds = time.div_euclid(SECOND_NS);
+            let nanoseconds = time.rem_euclid(SECOND_NS);
             // The 32-bit seconds are signed, and two more bits count their overflows.
             let extra = nanoseconds << 2 | (seconds + (1 << 31)) >> 32 & 3;
             slot[at..][..4].copy_from_slice(&seconds.to_le_bytes()[..4]);

@@ -64,7 +64,8 @@ fn files_holes_and_symlinks_are_read_back() {
     all.write(&mut dropped, 0, &[1; 9000]).unwrap();
     all.discard(dropped).unwrap();
     // More extents than two levels of the tree can hold.
-    let (mut sparse, mut expected) = (Content::default(), vec![0; 1500 * 2 * BLOCK + 5]);
+    let mut sparse = Content::default();
+    let mut expected = vec![0; 1500 * 2 * BLOCK + 5];
     for offset in (BLOCK..expected.len()).step_by(2 * BLOCK) {
         expected[offset..][..8].copy_from_slice(&offset.to_le_bytes());
         all.write(&mut sparse, offset as u64, &expected[offset..][..BLOCK]).unwrap();

@@ -109,7 +109,8 @@ impl Writer<'_> {
         progress(&format!("unpacking the guest kernel from {origin}"));
         let work = work_dir(self.work())?;
         let contents = source.unpack(&work.path().join("unpacked"))?;
-        let (done, staged) = (work.path().join("done"), work.path().join("staged"));
+        let done = work.path().join("done");
+        let staged = work.path().join("staged");
         write_boot_files(&contents, &done)?;
         write_synced(&done.join(ORIGIN), origin.as_bytes())?;
         contents.stage_modules(selection, &staged)?;
@@ -128,7 +129,8 @@ impl Writer<'_> {
 
     /// Makes `current` name this kernel, and returns it.
     pub(super) fn set_current(&self, kernel: Kernel) -> Result<Kernel, KernelError> {
-        let (new, current) = (self.work().join(CURRENT), self.cache.0.join(CURRENT));
+        let new = self.work().join(CURRENT);
+        let current = self.cache.0.join(CURRENT);
         write_synced(&new, format!("{}{LAYOUT}", kernel.digest).as_bytes())?;
         fs::rename(new, &current).map_err(failed("write", &current))?;
         Ok(kernel)

@@ -88,7 +88,8 @@ impl Source {
 impl From<Contents> for Source {
     fn from(contents: Contents) -> Self {
         let files = digest(&contents.vmlinux) + contents.modules.listing().as_str();
-        let (path, digest) = (contents.path.clone(), digest(files.as_bytes()));
+        let path = contents.path.clone();
+        let digest = digest(files.as_bytes());
         Self { path, digest, contents: Some(contents), parts: Parts::default() }
     }
 }

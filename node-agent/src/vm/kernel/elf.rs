@@ -47,7 +47,9 @@ pub(super) fn has_pvh_entry(elf: &[u8]) -> bool {
 
 fn find_pvh_note(mut notes: &[u8]) -> Option<()> {
     loop {
-        let (name, value, kind) = (read(notes, 0, 4)?, read(notes, 4, 4)?, read(notes, 8, 4)?);
+        let name = read(notes, 0, 4)?;
+        let value = read(notes, 4, 4)?;
+        let kind = read(notes, 8, 4)?;
         if kind == XEN_ELFNOTE_PHYS32_ENTRY && notes.get(12..12 + name)? == b"Xen\0" {
             return Some(());
         }

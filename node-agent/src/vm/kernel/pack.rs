@@ -87,7 +87,8 @@ pub(super) fn source_notice(packages: &[(String, String)]) -> Option<(Vec<&str>,
     let mut names = Vec::new();
     let mut binaries = Vec::new();
     for (control, digest) in packages {
-        let (name, version) = (field(control, "Package")?, field(control, "Version")?);
+        let name = field(control, "Package")?;
+        let version = field(control, "Version")?;
         names.push(name);
         binaries.push(format!("Binary package: {name} {version}\nSHA-256:        {digest}"));
     }
@@ -116,7 +117,8 @@ fn append(builder: &mut tar::Builder<impl Write>, root: &Path, dir: &Path) -> io
     let mut entries = fs::read_dir(root.join(dir))?.collect::<io::Result<Vec<_>>>()?;
     entries.sort_by_key(fs::DirEntry::file_name);
     for entry in entries {
-        let (name, meta) = (dir.join(entry.file_name()), entry.metadata()?);
+        let name = dir.join(entry.file_name());
+        let meta = entry.metadata()?;
         if meta.is_dir() {
             append(builder, root, &name)?;
             continue;

@@ -34,10 +34,12 @@ fn vmlinux(release: &str, note: u8) -> Vec<u8> {
 
 /// Returns an ELF file with only a .modinfo section.
 fn module(depends: &str) -> Vec<u8> {
-    let (info, names) = (format!("license=GPL\0depends={depends}\0"), b"\0.modinfo\0.shstrtab\0");
+    let info = format!("license=GPL\0depends={depends}\0");
+    let names = b"\0.modinfo\0.shstrtab\0";
     let mut elf = b"\x7fELF\x02\x01".to_vec();
     elf.resize(64, 0);
-    let (info_at, names_at) = (64, 64 + info.len());
+    let info_at = 64;
+    let names_at = 64 + info.len();
     let table = names_at + names.len();
     put(&mut elf, 0x28, &(table as u64).to_le_bytes());
     put(&mut elf, 0x3a, &[64, 0, 3, 0, 2, 0]);
@@ -112,7 +114,8 @@ fn install(root: &Path, release: &str) -> PathBuf {
 
 /// Returns the sources of a Fedora host whose root directory and cache are in `dir`.
 fn finder(dir: &Path, pinned: Option<&Path>) -> Finder {
-    let (root, distribution) = (dir.join("host"), Distribution::Fedora);
+    let root = dir.join("host");
+    let distribution = Distribution::Fedora;
     let host = Host { root, distribution, has_debian_apt: false, download: None };
     Finder { cache: Cache::new(&dir.join("cache")), pinned: pinned.map(Path::to_owned), host }
 }
@@ -154,7 +157,8 @@ fn a_damaged_elf_file_is_an_error_not_a_panic() {
 #[test]
 fn a_kernel_that_guests_cannot_boot_is_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let (root, tree) = (dir.path(), install(dir.path(), "6.1.0"));
+    let root = dir.path();
+    let tree = install(dir.path(), "6.1.0");
     let defect = || Contents::in_root(root).unwrap_err();
     fs::remove_file(tree.join("kernel/drivers/block/virtio_blk.ko")).unwrap();
     assert!(matches!(defect(), Defect::MissingModule(name) if name == "virtio_blk"));
@@ -178,7 +182,8 @@ fn a_kernel_that_guests_cannot_boot_is_refused() {
 #[test]
 fn the_hosts_kernel_is_kept_until_an_update_and_a_pin_overrides_it() {
     let dir = tempfile::tempdir().unwrap();
-    let (dir, quiet) = (dir.path(), &|_: &str| {});
+    let dir = dir.path();
+    let quiet = &|_: &str| {};
     let unpinned = finder(dir, None);
     // A failed attempt leaves a lock file, which is no kernel.
     for error in [unpinned.ensure(quiet).unwrap_err(), unpinned.status().unwrap_err()] {

@@ -43,7 +43,8 @@ pub(super) fn spawn(
 ) -> io::Result<Spawned> {
     let (failure, failure_writer) = pipe_with(PipeFlags::CLOEXEC)?;
     let high = |fd: BorrowedFd<'_>| fcntl_dupfd_cloexec(fd, HIGH);
-    let (failure_writer, program) = (high(failure_writer.as_fd())?, high(program)?);
+    let failure_writer = high(failure_writer.as_fd())?;
+    let program = high(program)?;
     let given = [stdio.null, stdio.null, stdio.log, stdio.setup, stdio.link, stdio.gate];
     let given = given.map(high).into_iter().collect::<Result<Vec<OwnedFd>, _>>()?;
     let argv = [argv[0].as_ptr(), argv[1].as_ptr(), ptr::null()];
@@ -59,7 +60,8 @@ pub(super) fn spawn(
         // SAFETY: as above.
         unsafe {
             if arrange(&given) {
-                let (argv, env) = (argv.as_ptr(), env.as_ptr());
+                let argv = argv.as_ptr();
+                let env = env.as_ptr();
                 let empty = c"".as_ptr();
                 let flags = libc::AT_EMPTY_PATH;
                 libc::syscall(libc::SYS_execveat, program.as_raw_fd(), empty, argv, env, flags);

@@ -64,7 +64,8 @@ pub(super) fn arguments(
     let pcie = if matches!(start, Start::WithGpus(_)) { ",pcie=on" } else { "" };
     let mut machine = format!("microvm,pit=off,pic=off,rtc=on,isa-serial={serial}{pcie}");
     if let Start::Restore(_, Some(memory)) = start {
-        let (file, size_mib) = (utf8(memory)?.replace(',', ",,"), spec.memory_mib);
+        let file = utf8(memory)?.replace(',', ",,");
+        let size_mib = spec.memory_mib;
         let access = if qemu.maps_read_only() { ",readonly=on,rom=off" } else { "" };
         let backend =
             format!("id={MEMORY_BLOCK},size={size_mib}M,mem-path={file},share=off{access}");

@@ -39,8 +39,10 @@ pub(super) fn separate_memory(saved: &Path) -> io::Result<()> {
     let new = tempfile::tempdir_in(parent(saved))?;
     let create =
         |name| File::options().write(true).create_new(true).mode(0o600).open(new.path().join(name));
-    let (state, memory) = (create(STATE)?, create(MEMORY)?);
-    let (mut pages, mut position) = (writer(&memory), 0);
+    let state = create(STATE)?;
+    let memory = create(MEMORY)?;
+    let mut pages = writer(&memory);
+    let mut position = 0;
     let size = stream::filter(reader(saved)?, writer(&state), SHARED_BYTES_MAX, |offset, page| {
         if offset != position {
             pages.seek(SeekFrom::Start(offset))?;

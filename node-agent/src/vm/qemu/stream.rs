@@ -88,7 +88,8 @@ impl<R: BufRead, W: Write> Filter<R, W> {
         expect(record & FLAGS == TOTAL_SIZE, "list of RAM blocks")?;
         let mut left = record & !FLAGS;
         while left > 0 {
-            let (name, size) = (self.copy_name()?, u64::from_be_bytes(self.copy()?));
+            let name = self.copy_name()?;
+            let size = u64::from_be_bytes(self.copy()?);
             expect(size <= left, "size of a RAM block")?;
             left -= size;
             if name == MEMORY_BLOCK.as_bytes() {
@@ -103,7 +104,8 @@ impl<R: BufRead, W: Write> Filter<R, W> {
         let mut buffer = [0; PAGE];
         loop {
             let record = u64::from_be_bytes(self.read()?);
-            let (offset, kind) = (record & !FLAGS, record & FLAGS & !SAME_BLOCK);
+            let offset = record & !FLAGS;
+            let kind = record & FLAGS & !SAME_BLOCK;
             if kind == END_OF_SECTION {
                 return self.to.write_all(&record.to_be_bytes());
             }
@@ -201,10 +203,12 @@ mod tests {
 
     #[test]
     fn pages_of_memory_are_dropped_and_the_rest_stays() {
-        let (main, rom) = (Some(MEMORY_BLOCK), record(0, Some("rom"), 0));
+        let main = Some(MEMORY_BLOCK);
+        let rom = record(0, Some("rom"), 0);
         let from =
             stream(&[record(0, main, 0), record(1, None, 1), record(3, None, 3), rom.clone()]);
-        let (mut to, mut seen) = (Vec::new(), Vec::new());
+        let mut to = Vec::new();
+        let mut seen = Vec::new();
         let keep = |offset, page: &[u8]| {
             seen.push((offset, page[0]));
             Ok(page[0] == 3)
@@ -216,7 +220,8 @@ mod tests {
 
     #[test]
     fn the_switchover_command_of_qemu_10_stays() {
-        let (command, mut to) = (b"\x08\0\x0b\0\0", Vec::new());
+        let command = b"\x08\0\x0b\0\0";
+        let mut to = Vec::new();
         let from = stream_with(command, &[record(0, Some(MEMORY_BLOCK), 1)]);
         filter(&from[..], &mut to, MEMORY, |_, _| Ok(false)).unwrap();
         assert_eq!(to, stream_with(command, &[]));

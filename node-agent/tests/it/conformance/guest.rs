@@ -87,7 +87,8 @@ impl std::ops::Deref for VmGuard {
 impl VmGuard {
     /// Forgets the handle and adopts the VM from its directory, as a restarted node agent does.
     pub(crate) fn adopted(self, driver: &dyn Hypervisor) -> Self {
-        let (dir, identity) = (self.dir().to_owned(), self.identity().clone());
+        let dir = self.dir().to_owned();
+        let identity = self.identity().clone();
         std::mem::forget(self);
         let vm = driver.adopt(&dir).unwrap().expect("a running VM is found");
         assert_eq!(vm.identity(), &identity);
@@ -306,7 +307,8 @@ pub(crate) async fn wait_for_exit(
     reader: &mut FrameReader<MuxRecv>,
     writer: &mut FrameWriter<MuxSend>,
 ) -> Outcome {
-    let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+    let mut stdout = Vec::new();
+    let mut stderr = Vec::new();
     loop {
         let frame = frame(reader).await;
         if frame.is(FrameKind::Stdout) || frame.is(FrameKind::Stderr) {
@@ -325,7 +327,8 @@ pub(crate) async fn wait_for_exit(
                 exit_status::How::Signal(signal) => 128 + signal,
             };
             let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
-            let (stdout, stderr) = (text(stdout), text(stderr));
+            let stdout = text(stdout);
+            let stderr = text(stderr);
             return Outcome { code, stdout, stderr, reason: status.reason, refused: None };
         } else if frame.is(FrameKind::Error) {
             return Outcome { refused: Some(frame.decode().unwrap()), ..Outcome::default() };
@@ -391,7 +394,9 @@ pub(crate) fn config() -> Option<QemuConfig> {
         Err(error) => panic!("{error:?}"),
     };
     let initramfs = initramfs::ensure(&cache, &kernel, &guest_agent()).unwrap();
-    let (accel, starter, disk_limits) = (AccelChoice::Auto, starter(), DiskLimits::default());
+    let accel = AccelChoice::Auto;
+    let starter = starter();
+    let disk_limits = DiskLimits::default();
     Some(QemuConfig { cache_dir: cache, kernel, initramfs, accel, starter, disk_limits })
 }
 

@@ -43,7 +43,8 @@ impl Guest {
             let ids = status.lines().find_map(|line| line.strip_prefix("Uid:")).unwrap();
             ids.split_whitespace().next().unwrap().to_owned()
         };
-        let (own, vmms) = (user(Path::new("/proc/self")), user(&proc));
+        let own = user(Path::new("/proc/self"));
+        let vmms = user(&proc);
         eprintln!("the VMM is user {vmms}, the node agent is {own}");
         assert!(!self.has_own_user() || own != vmms, "the VMM shares the node agent's user");
         let limits = fs::read_to_string(proc.join("limits")).unwrap();

@@ -151,10 +151,12 @@ async fn serve_fuse(
 ) -> JoinHandle<()> {
     let opened = tokio::time::timeout(BOOT_TIMEOUT, link.incoming.next()).await;
     let (send, recv) = opened.expect("a stream in time").expect("the Fuse stream");
-    let (mut reader, mut writer) = (FrameReader::new(recv), FrameWriter::new(send));
+    let mut reader = FrameReader::new(recv);
+    let mut writer = FrameWriter::new(send);
     let open: StreamOpen = message(&mut reader, FrameKind::Open).await;
     assert!(matches!(open.kind, Some(Kind::Fuse(_))), "{open:?}");
-    let (server, counter) = (Arc::clone(server), Arc::clone(counter));
+    let server = Arc::clone(server);
+    let counter = Arc::clone(counter);
     tokio::spawn(async move {
         while let Ok(Some(frame)) = reader.next().await {
             assert!(frame.is(FrameKind::FuseRequest));

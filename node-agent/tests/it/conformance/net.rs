@@ -151,7 +151,8 @@ fn serve(guest: &mut Guest) -> EgressLog {
 }
 
 async fn serve_stream(log: EgressLog, send: MuxSend, receive: MuxRecv) {
-    let (mut reader, mut writer) = (FrameReader::new(receive), FrameWriter::new(send));
+    let mut reader = FrameReader::new(receive);
+    let mut writer = FrameWriter::new(send);
     let open: StreamOpen = reader.next().await.unwrap().unwrap().decode().unwrap();
     match open.kind.unwrap() {
         Kind::Lookup(open) => {
@@ -191,11 +192,13 @@ async fn serve_egress(
         }
         return;
     }
-    let (mut receive, mut send) = (reader.into_parts().0, writer.into_inner());
+    let mut receive = reader.into_parts().0;
+    let mut send = writer.into_inner();
     match open.port {
         7 => drop(tokio::io::copy(&mut receive, &mut send).await),
         9 => {
-            let (mut digest, mut buffer) = (Sha256::new(), vec![0; 64 << 10]);
+            let mut digest = Sha256::new();
+            let mut buffer = vec![0; 64 << 10];
             loop {
                 let len = receive.read(&mut buffer).await.unwrap();
                 if len == 0 {

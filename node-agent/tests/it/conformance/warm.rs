@@ -133,8 +133,8 @@ pub(crate) fn check_restore<D: Hypervisor>(new_driver: DriverFactory<'_, D>) {
         configure(&mut cold, 3).await;
 
         compare(&dump_state(&two).await, &dump_state(&cold).await);
-        let (of_one, of_two) =
-            (script(&one, RANDOM_VALUES).await, script(&two, RANDOM_VALUES).await);
+        let of_one = script(&one, RANDOM_VALUES).await;
+        let of_two = script(&two, RANDOM_VALUES).await;
         assert!(of_one.lines().count() >= 7, "{of_one}");
         for (one, two) in of_one.lines().zip(of_two.lines()) {
             assert_ne!(one, two, "two guests generated the same value");
@@ -157,13 +157,15 @@ fn compare(warm: &str, booted: &str) {
         let line = text.lines().find_map(|line| line.strip_prefix(RESERVE));
         line.expect("the reserve").trim().parse().unwrap()
     };
-    let (one, other) = (reserve(warm), reserve(booted));
+    let one = reserve(warm);
+    let other = reserve(booted);
     assert!(one.abs_diff(other) <= RESERVE_SLACK, "{RESERVE}{one} and {other}");
     let lines = |text: &str| {
         let same = text.lines().filter(|line| !line.starts_with(RESERVE));
         same.map(str::to_owned).collect::<BTreeSet<_>>()
     };
-    let (warm, booted) = (lines(warm), lines(booted));
+    let warm = lines(warm);
+    let booted = lines(booted);
     let only_warm: Vec<_> = warm.difference(&booted).collect();
     let only_booted: Vec<_> = booted.difference(&warm).collect();
     let none: Vec<&String> = Vec::new();

@@ -195,7 +195,8 @@ impl NodeUplink for Service {
         request: Request<Streaming<NodeReport>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
         let (down, stream) = mpsc::channel(64);
-        let (shared, reports) = (Arc::clone(&self.0), request.into_inner());
+        let shared = Arc::clone(&self.0);
+        let reports = request.into_inner();
         tokio::spawn(async move {
             let _ = session(shared, reports, down).await;
         });
@@ -219,7 +220,8 @@ async fn session(shared: Arc<Shared>, mut up: Streaming<NodeReport>, down: Down)
     };
     send(&down, Directive::Registered(registered)).await?;
     shared.registered.send_replace(Some(register));
-    let (mut desired, mut cuts) = (shared.desired.subscribe(), shared.cuts.subscribe());
+    let mut desired = shared.desired.subscribe();
+    let mut cuts = shared.cuts.subscribe();
     let mut revoked = shared.revoked.subscribe();
     send_desired(&down, &mut desired).await?;
     send(&down, Directive::Bookmark(Bookmark { revision: 1 })).await?;

@@ -123,7 +123,8 @@ impl FakeHypervisor {
     ) -> (FrameReader<MuxRecv>, FrameWriter<MuxSend>) {
         let handle = self.guests.lock().unwrap()[vm].lock().unwrap().handle.clone().unwrap();
         let (send, recv) = handle.open(Priority::Interactive).unwrap();
-        let (reader, mut writer) = (FrameReader::new(recv), FrameWriter::new(send));
+        let reader = FrameReader::new(recv);
+        let mut writer = FrameWriter::new(send);
         let open = StreamOpen { kind: Some(kind), ..StreamOpen::default() };
         writer.send_message(FrameKind::Open, &open).await.unwrap();
         (reader, writer)
@@ -383,7 +384,8 @@ async fn serve_session(session: GuestSession, guest: &Arc<Mutex<Guest>>) {
         GuestHello { protocol: GUEST_PROTOCOL, configured, frozen, ..GuestHello::default() };
     let open = StreamOpen { kind: Some(Kind::Control(hello)), ..StreamOpen::default() };
     let Ok((send, recv)) = handle.open(Priority::Control) else { return };
-    let (mut reader, mut writer) = (FrameReader::new(recv), FrameWriter::new(send));
+    let mut reader = FrameReader::new(recv);
+    let mut writer = FrameWriter::new(send);
     if writer.send(&Frame::message(FrameKind::Open, &open)).await.is_err() {
         return;
     }
@@ -425,7 +427,8 @@ async fn control(frame: &Frame, writer: &mut FrameWriter<MuxSend>, guest: &Arc<M
 
 /// Answers a ping, and checks that the node stripped the ticket.
 async fn pong(send: MuxSend, recv: MuxRecv) {
-    let (mut reader, mut writer) = (FrameReader::new(recv), FrameWriter::new(send));
+    let mut reader = FrameReader::new(recv);
+    let mut writer = FrameWriter::new(send);
     let Ok(Some(frame)) = reader.next().await else { return };
     let open: StreamOpen = frame.decode().unwrap();
     assert!(open.ticket.is_empty(), "the guest sees no ticket");

@@ -121,8 +121,10 @@ impl TestNode {
         std::fs::write(identity.join("node.pem"), certificate).unwrap();
         std::fs::write(identity.join("node.key"), key).unwrap();
         let control = ControlPlane::start(&ca).await;
-        let (hypervisor, names) = (Arc::new(FakeHypervisor::new()), Arc::default());
-        let (embedded, extra_config) = (true, String::new());
+        let hypervisor = Arc::new(FakeHypervisor::new());
+        let names = Arc::default();
+        let embedded = true;
+        let extra_config = String::new();
         Some(Self {
             dir,
             ca,

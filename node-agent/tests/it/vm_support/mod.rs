@@ -84,7 +84,9 @@ pub(crate) fn config() -> Option<QemuConfig> {
         Err(error) => panic!("{error:?}"),
     };
     let initramfs = initramfs::ensure(&cache_dir, &kernel, &echo_guest()).unwrap();
-    let (accel, starter, disk_limits) = (AccelChoice::Auto, Starter::Own, DiskLimits::default());
+    let accel = AccelChoice::Auto;
+    let starter = Starter::Own;
+    let disk_limits = DiskLimits::default();
     Some(QemuConfig { cache_dir, kernel, initramfs, accel, starter, disk_limits })
 }
 

@@ -60,7 +60,9 @@ pub(super) fn check(archive: impl Read, digest: &str, folder: Option<&Path>) -> 
     let wanted =
         digest.strip_prefix("sha256:").ok_or_else(|| invalid("the digest is not SHA-256"))?;
     let mut sizes = BTreeMap::new();
-    let (mut manifest, mut index, mut layout) = (None, None, false);
+    let mut manifest = None;
+    let mut index = None;
+    let mut layout = false;
     let mut archive = tar::Archive::new(archive);
     for entry in archive.entries().map_err(read_error)? {
         let mut entry = entry.map_err(read_error)?;

@@ -142,7 +142,8 @@ fn check(config: &Value) -> Option<Diagnostic> {
     if config.text("path") == "-" {
         return Some(Diagnostic::invalid("path", "A provider cannot read standard input."));
     }
-    let (user, password) = ("registry_username", "registry_password_wo");
+    let user = "registry_username";
+    let password = "registry_password_wo";
     let lacks = |(given, other): &(&str, &str)| config.has(given) && config.get(other).is_null();
     let (given, other) = [(user, password), (password, user)].into_iter().find(lacks)?;
     Some(Diagnostic::invalid(given, format!("`{given}` needs `{other}`.")))
@@ -187,7 +188,8 @@ async fn transfer(
         password: config.text("registry_password_wo").into(),
         ..Default::default()
     });
-    let (reference, insecure) = (config.text("source").into(), config.flag("insecure"));
+    let reference = config.text("source").into();
+    let insecure = config.flag("insecure");
     images::pull(&store, v1::ImagePullOpen { reference, credentials, insecure }, op).await
 }
 

@@ -148,7 +148,8 @@ fn env(record: &Record) -> &[Vec<u8>] {
 }
 
 fn check_imported_env(record: &Record, config: &Value) -> Result<()> {
-    let (mut actual, mut configured) = (env(record).to_vec(), spec(config).env);
+    let mut actual = env(record).to_vec();
+    let mut configured = spec(config).env;
     actual.sort();
     configured.sort();
     if actual == configured {

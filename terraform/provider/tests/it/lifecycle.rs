@@ -49,9 +49,11 @@ fn apply(workspace: &Workspace<'_>, plan: &[String], secrets: &[&str]) {
     assert_eq!(workspace.plan(), plan);
     let applied = workspace.run(&["apply", "plan"]).ok();
     workspace.assert_converged();
-    let (output, log) = (applied.out() + &applied.err(), workspace.read("trace.log"));
+    let output = applied.out() + &applied.err();
+    let log = workspace.read("trace.log");
     assert!(log.contains("[TRACE]") && log.contains("ApplyResourceChange"));
-    let (state, plan) = (workspace.read("terraform.tfstate"), workspace.read("plan.json"));
+    let state = workspace.read("terraform.tfstate");
+    let plan = workspace.read("plan.json");
     let ephemeral = workspace.read("joined");
     assert!(ephemeral.starts_with("tow1."));
     for secret in secrets.iter().chain([&ephemeral.as_str()]) {
@@ -188,7 +190,8 @@ fn change_everything(site: &Site, workspace: &Workspace<'_>) {
     site.delete::<TokenSpec>(&token_id(workspace));
     let images = workspace.instances("towline_image");
     let digest = |index: usize| images[index]["digest"].as_str().unwrap().to_owned();
-    let (local, pulled) = (ResourceName::in_project("", "base:1"), pulled_image());
+    let local = ResourceName::in_project("", "base:1");
+    let pulled = pulled_image();
     // Keep both digests known to the cluster while the names are swapped.
     let spare = ResourceName::in_project("", "spare:1");
     let spec = ImageSpec { digest: digest(0), bytes: 0 };

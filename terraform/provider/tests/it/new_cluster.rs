@@ -53,12 +53,14 @@ pub(crate) struct Member(Child);
 impl Member {
     pub(crate) fn start(cluster: &Cluster, data: &str) -> Self {
         let root = cluster.root();
-        let (member, operator) = (root.join("member.secret"), root.join("operator.secret"));
+        let member = root.join("member.secret");
+        let operator = root.join("operator.secret");
         for (path, secret) in [(&member, "m".repeat(32).as_str()), (&operator, SECRET)] {
             std::fs::write(path, secret).unwrap();
             std::fs::set_permissions(path, Permissions::from_mode(0o600)).unwrap();
         }
-        let (data, address) = (root.join("data").join(data), "127.0.0.1:7420");
+        let data = root.join("data").join(data);
+        let address = "127.0.0.1:7420";
         let config = format!(
             "data_dir = {data:?}\nlisten = {address:?}\nadvertise = {address:?}\n\
              member_name = \"m1\"\ninitial_members = [{address:?}]\n\

@@ -91,7 +91,8 @@ fn disks_survive(program: &'static str) {
     let token = site.fleet.laptop.root().join("login.token");
     let create = ["token", "create", "--role", "operator", "--name", "terraform"];
     std::fs::write(&token, site.fleet.laptop.tow(create).finish(SHORT).ok().out()).unwrap();
-    let (endpoint, token) = (site.fleet.endpoint("m1"), token.to_str().unwrap());
+    let endpoint = site.fleet.endpoint("m1");
+    let token = token.to_str().unwrap();
     let login = ["login", &endpoint, "--name=terraform", "--user=terraform", "--token-file", token];
     site.fleet.laptop.tow(login).finish(SHORT).ok();
 

@@ -39,7 +39,8 @@ fn main() -> ExitCode {
     );
     std::fs::write(&tow, script).expect("a script");
     std::fs::set_permissions(&tow, std::fs::Permissions::from_mode(0o755)).expect("a script");
-    let (tow, lan) = (tow.display(), fleet.lan());
+    let tow = tow.display();
+    let lan = fleet.lan();
     println!("\nThe cluster is running. Use this tow, logged in as an operator:\n");
     println!("  {tow} member ls\n  {tow} node ls");
     println!("  {tow} run --new --no-sync --image debian:12 -- uname -a\n");

@@ -24,7 +24,8 @@ impl Fleet {
             more.push_str(&format!("{role}_secret_file = {file:?}\n"));
         }
         for (name, more) in nodes {
-            let (dir, secret) = (fleet.dir(name), fleet.secret_file("node"));
+            let dir = fleet.dir(name);
+            let secret = fleet.secret_file("node");
             let cache = dir.with_extension("cache");
             share_all_but_images(&fleet.laptop.cache(), &cache);
             let text = format!(

@@ -34,7 +34,8 @@ fn virtualenvs_and_own_programs_follow_each_command() {
         skipped!("no Python: make test installs it");
     }
     let cluster = or_skip!(Cluster::up_without_vms());
-    let (home, folder) = (cluster.home(), cluster.folder("project"));
+    let home = cluster.home();
+    let folder = cluster.folder("project");
     script(&home.join("bin/own"), "own");
     script(&home.join("bin/unread"), "old");
     script(&home.join("tools/linked"), "linked");

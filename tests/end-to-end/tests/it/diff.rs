@@ -144,7 +144,8 @@ fn format_change(object: &Value) -> String {
     let text = |key: &str| object[key].as_str().unwrap().to_owned();
     let differs: Vec<_> =
         object["differs"].as_array().unwrap().iter().map(|d| d.as_str().unwrap()).collect();
-    let (before, now) = (&object["size_before"], &object["size"]);
+    let before = &object["size_before"];
+    let now = &object["size"];
     let line =
         [text("change"), text("type"), text("path"), format!("{before} {now}"), differs.join(",")];
     line.join(" ").trim_end().to_owned()

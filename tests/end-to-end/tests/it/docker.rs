@@ -138,13 +138,16 @@ fn a_sandbox_differs_from_podman_only_as_documented() {
     script.args(["-c", SCENARIOS, "scenarios", "tow"]).arg(cluster.bin().join("tow"));
     let done = Running::start(&mut script, None).finish(BOOT).ok();
     let output = done.out();
-    let (ours, podmans) = (results(&output), results(RECORDING));
+    let ours = results(&output);
+    let podmans = results(RECORDING);
 
     let mut unused: BTreeSet<&str> = DIFFERENCES.iter().flat_map(|row| row.1).copied().collect();
     let documented = unused.clone();
     let mut undocumented = Vec::new();
     for key in ours.keys().chain(podmans.keys()).collect::<BTreeSet<_>>() {
-        let ((scenario, probe), ours, podmans) = (key, ours.get(key), podmans.get(key));
+        let (scenario, probe) = key;
+        let ours = ours.get(key);
+        let podmans = podmans.get(key);
         if ours != podmans {
             unused.remove(probe);
             if !documented.contains(probe) {

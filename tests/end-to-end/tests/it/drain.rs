@@ -45,7 +45,8 @@ fn drain_respects_its_limit_across_leader_changes() {
     std::thread::scope(|scope| {
         let over = StopOnDrop(&over);
         let seen = scope.spawn(|| {
-            let (mut samples, mut most) = (0, 0);
+            let mut samples = 0;
+            let mut most = 0;
             while !over.0.load(Ordering::Relaxed) {
                 let done = laptop.tow(["ls", "--json"]).finish(BOOT);
                 let all = done.out();

@@ -122,7 +122,8 @@ fn an_installed_archive_boots_and_its_sandboxes_survive_an_update() {
         skipped!("{NO_PACKAGES}")
     };
     let prefix = tempfile::tempdir().unwrap();
-    let (bin, lib) = (prefix.path().join("bin"), prefix.path().join("lib/towline"));
+    let bin = prefix.path().join("bin");
+    let lib = prefix.path().join("lib/towline");
     fs::create_dir(&bin).unwrap();
     fs::create_dir_all(&lib).unwrap();
     for name in ["tow", "towline-control-plane", "towline-node-agent", "towline-guest-agent-static"]
@@ -132,7 +133,8 @@ fn an_installed_archive_boots_and_its_sandboxes_survive_an_update() {
     let cluster = cluster(&bin);
     let archive = lib.join("towline-kernel.tar.zst");
     output(node_agent(&cluster).args(["kernel", "pack", "--from"]).arg(&old).arg(&archive));
-    let (old_release, new_release) = (release_of(&old), release_of(&new));
+    let old_release = release_of(&old);
+    let new_release = release_of(&new);
     boot(&cluster, &old_release);
 
     let config = cluster.root().join("data/towline/node-agent.toml");

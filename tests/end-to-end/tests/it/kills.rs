@@ -27,8 +27,9 @@ fn kill_of_the_control_plane_loses_nothing_acknowledged() {
     let acknowledged = Arc::new(Mutex::new(Acknowledged::new()));
     let loads: Vec<_> = (0..2)
         .map(|worker| {
-            let (cluster, over, acknowledged) =
-                (Arc::clone(&cluster), Arc::clone(&over), Arc::clone(&acknowledged));
+            let cluster = Arc::clone(&cluster);
+            let over = Arc::clone(&over);
+            let acknowledged = Arc::clone(&acknowledged);
             std::thread::spawn(move || load(&cluster, worker, &over, &acknowledged))
         })
         .collect();

@@ -59,7 +59,8 @@ fn exec_and_sync_reconnect_without_the_control_plane() {
     // `make soak` uses the default of 30 seconds.
     let timeout = std::env::var("TOWLINE_LINK_TIMEOUT").unwrap_or("4".into());
     let fleet = or_skip!(fleet_with("base:1", &[], &[("TOWLINE_LINK_TIMEOUT", &timeout)]));
-    let (laptop, folder) = (&fleet.laptop, fleet.laptop.folder("project"));
+    let laptop = &fleet.laptop;
+    let folder = fleet.laptop.folder("project");
     let run = ["run", "--isolation", "process", "--image", "base:1", "--name", "it"];
     laptop
         .tow_in(&folder, run.iter().chain(&SHAPE).chain(&["--", "sh", "-c", ":"]))
@@ -83,7 +84,8 @@ fn exec_and_sync_reconnect_without_the_control_plane() {
 fn chunks_are_uploaded_once_per_user() {
     const SIZE: u64 = 8 << 20;
     let fleet = or_skip!(fleet("base:1", &[]));
-    let (laptop, folder) = (&fleet.laptop, fleet.laptop.folder("project"));
+    let laptop = &fleet.laptop;
+    let folder = fleet.laptop.folder("project");
     let make = format!("head -c {SIZE} /dev/urandom > data && sha256sum data > sum");
     assert!(laptop.command("sh", &folder).args(["-c", &make]).status().unwrap().success());
     let sent = || fleet.lan().sent("laptop").unwrap().bytes;
@@ -299,7 +301,8 @@ fn repository_stays_consistent_with_work_on_both_sides() {
     let mut clone = Command::new("git");
     clone.args(["clone", "--quiet", "--no-hardlinks"]).arg(&source).arg(&folder);
     assert!(clone.status().unwrap().success());
-    let (commits, rng) = (Vec::new(), Rng::default());
+    let commits = Vec::new();
+    let rng = Rng::default();
     eprintln!("{rng:?}");
     let mut work = Repository { laptop, folder, commits, rng };
     work.local(

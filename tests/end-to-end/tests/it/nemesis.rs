@@ -162,7 +162,8 @@ impl Run<'_> {
 
     /// Writes and reads a register at random until the run ends.
     fn use_register(&self, register: usize) {
-        let (name, history) = (REGISTERS[register], &self.histories[register]);
+        let name = REGISTERS[register];
+        let history = &self.histories[register];
         let mut rng = Rng::default();
         while !self.is_over() {
             let write = rng.below(2) == 0;
@@ -228,7 +229,8 @@ impl Run<'_> {
                 println!("{number} commands completed in {attempts} attempts");
                 return;
             }
-            let (script, expected) = (format!("echo {number}"), format!("{number}"));
+            let script = format!("echo {number}");
+            let expected = format!("{number}");
             let command = ["--name", "works", "--", "sh", "-c", &script];
             let done = wait_for("a command to be done", BOOT, || {
                 attempts += 1;
@@ -243,7 +245,8 @@ impl Run<'_> {
 
     /// Injects and logs one fault after another. Each round covers every kind, in random order.
     fn fail_for(&self, lasts: Duration) {
-        let (fleet, lan) = (self.fleet, self.fleet.lan());
+        let fleet = self.fleet;
+        let lan = self.fleet.lan();
         let mut rng = Rng::default();
         let mut round = Vec::new();
         while self.began.elapsed() < lasts {
@@ -369,7 +372,8 @@ impl Run<'_> {
 
     /// Starts heartbeats for the placement with `epoch`, and waits for the first one.
     fn start_heartbeat(&self, epoch: u64) {
-        let (attempts, recorder) = (epoch.to_string(), self.fleet.lan().address("laptop"));
+        let attempts = epoch.to_string();
+        let recorder = self.fleet.lan().address("laptop");
         wait_for("the heartbeat command to start", BOOT, || {
             let start_heartbeat = ["sh", "-c", HEARTBEAT, REPLACEABLE, &attempts, recorder];
             let exec = ["exec", "--no-sync", "-d", REPLACEABLE, "--"];

@@ -208,7 +208,8 @@ fn listening_ports_are_published_automatically_unless_disabled() {
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
         server.finish(BOOT)
     };
-    let (wanted, unwanted) = (free(), free());
+    let wanted = free();
+    let unwanted = free();
     let server = serve(&[], wanted);
     let quiet = serve(&["--no-auto-publish"], unwanted);
     wait_for("the port to appear", BOOT, || hello(wanted).filter(|body| body == b"hello"));
@@ -265,7 +266,8 @@ fn reverse_tcp_forward_lasts_as_long_as_its_command() {
     let here = service.local_addr().unwrap().port();
     std::thread::spawn(move || {
         for stream in service.incoming() {
-            let (mut stream, mut output) = (stream.unwrap(), String::new());
+            let mut stream = stream.unwrap();
+            let mut output = String::new();
             std::thread::spawn(move || {
                 // A connection that only probes the service sends nothing.
                 stream.read_to_string(&mut output).unwrap();
@@ -277,7 +279,8 @@ fn reverse_tcp_forward_lasts_as_long_as_its_command() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         listener.local_addr().unwrap().port()
     };
-    let (port, none) = (format!("{here}:15432"), format!("{closed_port}:15433"));
+    let port = format!("{here}:15432");
+    let none = format!("{closed_port}:15433");
     let ask = ["--", "python3", "-c", CLIENT, "15432", "15433", "15434"];
     let run = ["run", "--reverse", &port, "--reverse", &none];
     let done = cluster.tow_in(&folder, run.iter().chain(&ask)).finish(BOOT).ok();

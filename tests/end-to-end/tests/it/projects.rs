@@ -92,7 +92,8 @@ fn until_hook_got(log: &Path, desired_size: u32, remove: &[&str]) {
 #[test]
 fn a_pool_shrinks_to_zero_and_grows_for_a_waiting_command() {
     let (fleet, busybox) = or_skip!(fleet(&[]));
-    let (laptop, log) = (&fleet.laptop, fleet.laptop.root().join("hook.log"));
+    let laptop = &fleet.laptop;
+    let log = fleet.laptop.root().join("hook.log");
     fleet.extend_config("m1", &format!("autoscale_hook = [\"/usr/bin/tee\", \"-a\", {log:?}]\n"));
     fleet.kill("m1");
     fleet.start_member("m1");

@@ -54,7 +54,8 @@ fn serve_web(lan: &Lan, host: &str) {
 
 /// Starts tinyproxy on `proxy`, the only host that can resolve the test's names.
 fn start_proxy(lan: &Lan, dir: &Path) -> Server {
-    let (own, web) = (lan.address("proxy"), lan.address("web"));
+    let own = lan.address("proxy");
+    let web = lan.address("web");
     let hosts = format!(
         "{web} packages.example registry.example\n{INTRANET} wiki.example wiki.internal\n\
          {own} alias.example\n"
@@ -121,7 +122,8 @@ fn everything_works_where_only_the_proxy_has_routes() {
     let dir = laptop.root().to_owned();
     let _servers = (start_proxy(&lan, &dir), start_registry(&lan, &dir));
     ["web", "proxy"].into_iter().for_each(|host| serve_web(&lan, host));
-    let (proxy, web) = (lan.address("proxy").to_owned(), lan.address("web").to_owned());
+    let proxy = lan.address("proxy").to_owned();
+    let web = lan.address("web").to_owned();
     laptop.set("HTTPS_PROXY", &format!("alice:{PASSWORD}@{proxy}:3128"));
     let fleet = Fleet::on_given_lan(lan, laptop, &["m1"], &["n1"]);
     let laptop = &fleet.laptop;

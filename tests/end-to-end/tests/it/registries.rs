@@ -195,7 +195,8 @@ fn image_is_pushed_and_exported() {
 
     let export = |to: &str| cluster.tow(["image", "export", "app:1", to]).finish(SHORT);
     let at = |name: &str| cluster.root().join(name);
-    let (archive, folder) = (at("out.tar"), at("out"));
+    let archive = at("out.tar");
+    let folder = at("out");
     assert_eq!(export(archive.to_str().unwrap()).ok().out(), digest);
     assert_eq!(export(folder.to_str().unwrap()).ok().out(), digest);
     assert!(export("-").ok().stdout == fs::read(&archive).unwrap(), "the same bytes");

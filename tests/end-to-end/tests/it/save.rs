@@ -234,7 +234,8 @@ fn project_folder_is_saved_on_request() {
         let save = ["save", "--json", "--timestamp", "1700000000", "it", image];
         cluster.json([&save[..], folder].concat())[0].clone()
     };
-    let (without, with) = (save("without:1", &[]), save("with:1", &["--with-folder"]));
+    let without = save("without:1", &[]);
+    let with = save("with:1", &["--with-folder"]);
     assert_eq!(without["changes"], 0, "{without}");
     assert_eq!(with["one_instant"], true, "{with}");
     assert_eq!(save("with:2", &["--with-folder"])["digest"], with["digest"]);
@@ -265,8 +266,8 @@ fn project_folder_is_saved_on_request() {
 
 /// Asserts that two listings have the same lines, and prints the difference.
 fn assert_same_tree(one: &str, other: &str) {
-    let (left, right): (BTreeSet<_>, BTreeSet<_>) =
-        (one.lines().collect(), other.lines().collect());
+    let left: BTreeSet<_> = one.lines().collect();
+    let right: BTreeSet<_> = other.lines().collect();
     assert!(left.len() > 300, "{one}");
     let differ: Vec<_> = left.symmetric_difference(&right).collect();
     assert!(differ.is_empty(), "{differ:#?}");
@@ -345,7 +346,8 @@ fn check_with_other_tools(layout: &Path, scratch: &Path, seen: &str) {
         })
     };
     fs::create_dir(scratch).unwrap();
-    let (oci, copy) = (format!("oci:{}", layout.display()), scratch.join("copy"));
+    let oci = format!("oci:{}", layout.display());
+    let copy = scratch.join("copy");
     match run("skopeo", &["copy", "--quiet", &oci, &format!("oci:{}:copy", copy.display())]) {
         Ok(_) => {
             // skopeo compresses all layers of the copy, but the config and the layer contents are

@@ -48,7 +48,8 @@ fn saved_debian_unpacks_to_the_sandboxs_tree() {
     let cluster = or_skip!(Cluster::prepare()).allowing("process").with_own_images();
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
     let base = untar(&archive, &cluster.root().join("untarred"));
-    let (layout, path) = (cluster.root().join("base"), "PATH=/usr/sbin:/usr/bin:/sbin:/bin");
+    let layout = cluster.root().join("base");
+    let path = "PATH=/usr/sbin:/usr/bin:/sbin:/bin";
     oci::layout(&layout, &[fs::read(archive).unwrap()], &json!({ "Env": [path] }));
     cluster
         .tow(["image", "import", layout.to_str().unwrap(), "debian:1"])
@@ -194,7 +195,8 @@ fn assert_same_tree(one: &Tree, other: &Tree) {
 fn unpack(layout: &Path, scratch: &Path) -> Tree {
     has_all_directories(layout);
     let image = format!("{}:copy", scratch.join("copy").display());
-    let (from, to) = (format!("oci:{}", layout.display()), format!("oci:{image}"));
+    let from = format!("oci:{}", layout.display());
+    let to = format!("oci:{image}");
     run("skopeo", &["copy", "--quiet", "--insecure-policy", &from, &to]);
     // The config holds the digests of the uncompressed layers.
     let config = |of: &str| run("skopeo", &["inspect", "--config", "--raw", of]);

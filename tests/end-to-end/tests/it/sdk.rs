@@ -54,7 +54,8 @@ async fn commands_files_and_typed_errors() {
     let failed = exec::output(&transport, exec::command(["sh", "-c", "exit 7"])).await.unwrap();
     assert_eq!(failed.status, ExitStatus::Code(7));
 
-    let (original, copy) = (cluster.root().join("original"), cluster.root().join("copy"));
+    let original = cluster.root().join("original");
+    let copy = cluster.root().join("copy");
     std::fs::write(&original, "größe\n").unwrap();
     files::upload(&transport, &original, Path::new("/note"), None, &()).await.unwrap();
     files::download(&transport, Path::new("/note"), &copy, None, &()).await.unwrap();

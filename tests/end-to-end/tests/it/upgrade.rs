@@ -43,7 +43,8 @@ fn a_cluster_is_upgraded_and_back_under_load() {
     std::fs::rename(&folder, &renamed).unwrap();
     let follow = || laptop.tow_in(&renamed, ["inspect", "."]).finish(SHORT);
 
-    let (over, count) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let over = AtomicBool::new(false);
+    let count = AtomicUsize::new(0);
     let made = std::thread::scope(|scope| {
         let over = StopOnDrop(&over);
         let load = scope.spawn(|| {

@@ -92,7 +92,8 @@ fn spec(rng: &mut Rng, name: String, source_id: Vec<u8>) -> v1::RunSetSpec {
             format!("COMMAND_EXIT={}", u8::from(rng.percent(20))),
             format!("CHECK_EXIT={}", u8::from(rng.percent(40))),
         ];
-        let (argv, env) = (vec![b"command".to_vec()], env.map(String::into_bytes).to_vec());
+        let argv = vec![b"command".to_vec()];
+        let env = env.map(String::into_bytes).to_vec();
         v1::RunSetItem { label: String::new(), argv, env }
     };
     let mut items: Vec<_> = (0..5).map(&mut item).collect();

@@ -61,7 +61,8 @@ impl Day {
         let Some(pool) = self.leader_core().and_then(|core| core.scaled_pools().pop()) else {
             return Ok(());
         };
-        let (desired, remove) = (pool.status.desired_size, pool.status.removable_nodes);
+        let desired = pool.status.desired_size;
+        let remove = pool.status.removable_nodes;
         self.check_decision(desired, &remove)?;
         // The hook acts on a decision up to a minute after it was read.
         if self.cloud.run.is_none() {
@@ -71,7 +72,8 @@ impl Day {
     }
 
     fn check_decision(&mut self, desired: u32, remove: &[String]) -> Result<(), String> {
-        let (now, cloud) = (self.now, &mut self.cloud);
+        let now = self.now;
+        let cloud = &mut self.cloud;
         let alive = cloud.alive().map(|number| &cloud.machines[number]);
         let (released, kept): (Vec<&Machine>, Vec<&Machine>) =
             alive.partition(|it| remove.contains(&it.node.name));

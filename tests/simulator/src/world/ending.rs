@@ -20,7 +20,8 @@ fn could_leave(state: &State, with_disks: impl Fn(SandboxId) -> bool) -> Option<
         .nodes
         .iter()
         .filter(|(_, record)| record.node.as_ref().is_some_and(|node| node.drain.is_some()));
-    let (in_flight, demand) = (BTreeMap::new(), Demand::default());
+    let in_flight = BTreeMap::new();
+    let demand = Demand::default();
     let view = View { nodes: &state.nodes, in_flight: &in_flight, demand: &demand };
     let mut candidate = drained.flat_map(|(node, _)| state.sandboxes.on_node(node));
     candidate.find(|id| {

@@ -46,7 +46,8 @@ impl World {
             self.check_start(job, &new)?;
             self.jobs.insert(job.id.clone(), new);
         }
-        let (life, id) = (self.nodes[node].life, job.id.clone());
+        let life = self.nodes[node].life;
+        let id = job.id.clone();
         match self.jobs.get(&id) {
             Some(started) => {
                 let at = started.exits_at.max(self.now + 1);
@@ -91,7 +92,8 @@ impl World {
         let job = self.jobs.get(&id).filter(|job| self.has_vm(job));
         let Some(job) = job.filter(|_| self.nodes[node].life == life) else { return Ok(()) };
         let exit = Some(v1::ExitStatus { how: Some(How::Code(job.code)), ..Default::default() });
-        let (sandbox, status) = (job.sandbox, v1::JobStatus { id, exit, interrupted: false });
+        let sandbox = job.sandbox;
+        let status = v1::JobStatus { id, exit, interrupted: false };
         self.node_input(node, NodeInput::JobEnded { sandbox, run, status })
     }
 

@@ -77,7 +77,8 @@ impl World {
     pub(super) fn directed(&mut self, session: u64) -> Result<(), String> {
         let Some(open) = self.sessions.get_mut(&session) else { return Ok(()) };
         let directives = open.down.pop_front().unwrap_or_default();
-        let (node, life) = (open.node, open.node_life);
+        let node = open.node;
+        let life = open.node_life;
         if self.nodes[node].life != life || self.nodes[node].session != Some(session) {
             return Ok(());
         }
@@ -132,7 +133,8 @@ impl World {
     /// Closes an idle session on the node's side. The member notices once the node is reachable.
     pub(super) fn hang_up(&mut self, node: usize, session: u64) -> Result<(), String> {
         self.nodes[node].session = None;
-        let (life, reached) = (self.nodes[node].life, self.nodes[node].cut_until);
+        let life = self.nodes[node].life;
+        let reached = self.nodes[node].cut_until;
         self.queue.at(reached.max(self.now + 10), Event::Cut { session });
         self.queue.at(self.now + self.rng.range(20, 400), Event::Connect { node, life });
         self.node_input(node, NodeInput::Disconnected { session })

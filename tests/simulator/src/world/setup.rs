@@ -132,7 +132,8 @@ impl Setup {
     pub fn all(seed: u64) -> [Self; 8] {
         let [one, three, five] = [1, 3, 5].map(|members| Self::new(seed, members));
         let [few, more] = [3, 5].map(|members| Self::ailing(seed, members));
-        let (changing, losing) = (Self::changing(seed), Self::losing(seed));
+        let changing = Self::changing(seed);
+        let losing = Self::losing(seed);
         [one, three, five, changing, losing, few, more, Self::reading(seed)]
     }
 

@@ -106,7 +106,8 @@ impl World {
 
     /// Takes a starting sandbox's image, and checks it if it is the one to resume.
     fn resume(&mut self, node: usize, assignment: &Assignment) -> Result<(), String> {
-        let (state, sandbox) = (&mut self.nodes[node], assignment.sandbox);
+        let state = &mut self.nodes[node];
+        let sandbox = assignment.sandbox;
         let image = state.images.remove(&sandbox);
         let Some(image) = image.filter(|image| image.id == assignment.sleep.memory_id) else {
             return Ok(());

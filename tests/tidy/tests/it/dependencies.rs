@@ -97,7 +97,8 @@ fn reachable_from<'a>(metadata: &'a Value, root: &str) -> BTreeSet<&'a str> {
         edges.insert(node["id"].as_str().expect("an id"), to);
     }
     let start = names.iter().find(|(_, name)| **name == root).expect("the crate exists").0;
-    let (mut seen, mut queue) = (BTreeSet::new(), vec![*start]);
+    let mut seen = BTreeSet::new();
+    let mut queue = vec![*start];
     while let Some(id) = queue.pop() {
         if seen.insert(id) {
             queue.extend(&edges[id]);

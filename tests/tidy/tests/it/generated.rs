@@ -8,7 +8,8 @@ use towline_tidy::{MESSAGES_DIR, SERVICES_DIR, generate, workspace_root};
 fn generated_code_is_current() {
     let root = workspace_root();
     let scratch = Path::new(env!("CARGO_TARGET_TMPDIR")).join("generated");
-    let (messages, services) = (scratch.join("messages"), scratch.join("services"));
+    let messages = scratch.join("messages");
+    let services = scratch.join("services");
     generate(&root, &messages, &services).expect("the schema compiles");
     for (fresh, committed) in [(messages, MESSAGES_DIR), (services, SERVICES_DIR)] {
         let file = "towline.v1.rs";

@@ -69,7 +69,8 @@ async fn minimal_policy(client: &Client, ranges: &[String]) -> towline_sdk::Resu
          [egress]\ndeny = {ranges:?}\n"
     );
     let name = format!("mcp-servers-{}", &blake3::hash(document.as_bytes()).to_hex()[..12]);
-    let (admin, spec) = (client.admin(), v1::PolicySpec { document });
+    let admin = client.admin();
+    let spec = v1::PolicySpec { document };
     if admin.get::<v1::PolicySpec>(&name).await?.is_none_or(|found| found.spec != spec) {
         admin.put(&name, spec, Expect::Any).await?;
     }

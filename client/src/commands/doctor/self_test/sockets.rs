@@ -60,7 +60,8 @@ pub(super) fn tcp(_: &Path) -> anyhow::Result<String> {
 /// Sends data over a link on loopback, with the certificates of a cluster that exists only here.
 pub(super) fn quic(_: &Path) -> anyhow::Result<String> {
     let authority = CertificateAuthority::create("test", SystemTime::now())?;
-    let (node, user) = (issue(&authority, Role::Node)?, issue(&authority, Role::User)?);
+    let node = issue(&authority, Role::Node)?;
+    let user = issue(&authority, Role::User)?;
     Handle::current().block_on(Box::pin(async {
         let address = (Ipv4Addr::LOCALHOST, 0).into();
         let server = LinkServer::bind(address, &node, authority.certificate())?;

@@ -71,7 +71,8 @@ pub(super) fn view<'a>(scan: &Scan<'a>) -> ScanView<'a> {
 }
 
 fn finding_view<'a>(finding: &Finding<'a>) -> FindingView<'a> {
-    let (found, recorded) = (finding.found, finding.recorded);
+    let found = finding.found;
+    let recorded = finding.recorded;
     let vex =
         |it: &'a Statement| VexView { status: it.status(), justification: it.justification() };
     FindingView {
@@ -136,7 +137,8 @@ fn summary(scan: &Scan<'_>) -> String {
         0 => String::new(),
         count => format!(", {count} suppressed by VEX"),
     };
-    let (name, packages) = (human::printable(&scan.image.name), scan.scanned.packages);
+    let name = human::printable(&scan.image.name);
+    let packages = scan.scanned.packages;
     let plural = if packages == 1 { "" } else { "s" };
     let age = human::age(scan.database.built_ms);
     format!("{name}: {result}{suppressed}; {packages} package{plural}, database built {age} ago")

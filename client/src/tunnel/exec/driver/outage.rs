@@ -28,7 +28,8 @@ impl<D: Dialer> Session<'_, D> {
     pub(super) async fn dial(&mut self) -> Result<ExecStream, Stop> {
         let dialer = self.dialer;
         let dialing = tokio::time::timeout(OPEN_TIMEOUT, dialer.dial(self.client.open()));
-        let (began, check_sandbox) = (Instant::now(), self.was_unanswered);
+        let began = Instant::now();
+        let check_sandbox = self.was_unanswered;
         let dialing = async {
             tokio::select! {
                 dialled = dialing => Ok(dialled),
@@ -59,7 +60,8 @@ impl<D: Dialer> Session<'_, D> {
         refused: bool,
     ) -> anyhow::Result<Option<Ended>> {
         tracing::debug!(%cause, "link lost");
-        let (now, runs) = (Instant::now(), self.client.started());
+        let now = Instant::now();
+        let runs = self.client.started();
         let new = || Outage::new(now, runs, terminal::is_interactive());
         let outage = self.outage.get_or_insert_with(new);
         // Start the delay now: the check below is slow without a network, which may be back by

@@ -382,7 +382,8 @@ async fn a_restore_moves_no_local_ref_or_index_and_loses_no_unsynced_commit() {
             let number = game.random.below(checkpoints.len());
             game.history.push(format!("restore {number}"));
             checkpoints[number].restore(&mut game.pair);
-            let (before, restored) = (sh(game.pair.laptop(), LOCAL), tips(game.pair.guest()));
+            let before = sh(game.pair.laptop(), LOCAL);
+            let restored = tips(game.pair.guest());
             let report = game.pair.pull().await;
             assert!(report.failed.is_empty() && report.unsettled.is_empty(), "{report:?}");
             assert_same(&game.pair);

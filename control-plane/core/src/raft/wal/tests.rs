@@ -98,7 +98,8 @@ fn truncation_at_any_byte_loses_only_the_tail() {
         let before = log_of(keep);
         let after = log_of(keep + 1);
         let name = segment_name(1);
-        let (old, new) = (&before.files[&name], &after.files[&name]);
+        let old = &before.files[&name];
+        let new = &after.files[&name];
         let start = (0..new.len()).find(|at| old[*at] != new[*at]).unwrap();
         let end = (0..new.len()).rfind(|at| new[*at] != 0).unwrap() + 1;
         for cut in start..=end {
@@ -129,7 +130,8 @@ fn a_changed_byte_below_an_acknowledged_record_is_refused() {
     let (_, whole) = open(&disk).unwrap();
     // No later record proves that the newest was acknowledged, so corruption in it counts as a torn
     // tail.
-    let (before, after) = (&log_of(19).files[&name], &disk.files[&name]);
+    let before = &log_of(19).files[&name];
+    let after = &disk.files[&name];
     let newest = (0..after.len()).find(|at| before[*at] != after[*at]).unwrap();
     for at in 0..newest {
         let mut disk = disk.clone();
@@ -156,7 +158,8 @@ fn a_write_torn_in_its_middle_is_a_torn_tail() {
         wal.append(&record(index)).unwrap();
     }
     let mut disk = wal.disk_mut().clone();
-    let (name, old) = (segment_name(1), &before.files[&segment_name(1)]);
+    let name = segment_name(1);
+    let old = &before.files[&segment_name(1)];
     let file = disk.files.get_mut(&name).unwrap();
     let start = (0..file.len()).find(|at| old[*at] != file[*at]).unwrap();
     file[start..start + 40].fill(0);

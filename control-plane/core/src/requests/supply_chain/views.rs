@@ -48,7 +48,8 @@ impl ControlPlane {
         caller: &Caller,
         get: &v1::GetImageTrustRequest,
     ) -> Result<v1::GetImageTrustResponse, Refusal> {
-        let (state, now_ms) = (&self.state, self.time_ms());
+        let state = &self.state;
+        let now_ms = self.time_ms();
         let (caller, project) = match get.actor.as_ref().filter(|_| caller.role == Role::Node) {
             Some(actor) => self.acting(actor)?,
             None => (caller.clone(), self.chosen_project(caller, get.project.as_deref())?),
@@ -86,7 +87,8 @@ impl ControlPlane {
         caller: &Caller,
         list: &v1::ListImageTrustRequest,
     ) -> Result<v1::ListImageTrustResponse, Refusal> {
-        let (state, now_ms) = (&self.state, self.time_ms());
+        let state = &self.state;
+        let now_ms = self.time_ms();
         let own = state.selected_project(caller, &list.project)?;
         let database = state.supply_chain.database.clone();
         let mut response = v1::ListImageTrustResponse { database, now_ms, ..Default::default() };
@@ -118,7 +120,8 @@ impl ControlPlane {
     }
 
     pub(super) fn database_status(&self, caller: &Caller) -> v1::ScanDatabaseStatus {
-        let (database, now_ms) = (self.state.supply_chain.database.clone(), self.time_ms());
+        let database = self.state.supply_chain.database.clone();
+        let now_ms = self.time_ms();
         let own = self.state.projects.of_user(&caller.name);
         let mut clocks = Clocks::new(&self.state);
         let clock = clocks.of(if caller.role == Role::Node { SHARED } else { own });

@@ -59,7 +59,8 @@ pub(super) fn verdict(
     match why {
         Rejection::Shortage(Shortage::Gpus) => {
             let request = want.gpus.clone().unwrap_or_default();
-            let (requested, free) = (gpus::describe(&request), whole_free(node, pending, &request));
+            let requested = gpus::describe(&request);
+            let free = whole_free(node, pending, &request);
             let reason = format!("has {free} matching whole GPUs free; {requested} requested");
             let hint = "stop or remove sandboxes on that node, or request fewer GPUs".to_owned();
             ((1, 1000), reason, hint)

@@ -221,7 +221,8 @@ fn retry_check(attempt: &Attempt, cause: &str, rules: &Rules) -> Next {
     if attempt.retries >= RETRIES_MAX {
         return stop(ended(attempt, AttemptState::Error, cause, rules));
     }
-    let (reason, retries) = (cause.to_owned(), attempt.retries + 1);
+    let reason = cause.to_owned();
+    let retries = attempt.retries + 1;
     stop(Attempt { reason, retries, ..moved(attempt, AttemptState::Stopping, rules.now_ms) })
 }
 
@@ -245,7 +246,8 @@ pub(super) fn ended(
     reason: &str,
     rules: &Rules,
 ) -> Attempt {
-    let (reason, finished_ms) = (reason.to_owned(), rules.now_ms);
+    let reason = reason.to_owned();
+    let finished_ms = rules.now_ms;
     Attempt { reason, finished_ms, ..moved(attempt, state, rules.now_ms) }
 }
 

@@ -85,7 +85,8 @@ impl ControlPlane {
         self.autoscaler.note_placement(room.0);
         let node = self.state.nodes.get(room.0).and_then(|record| record.node.as_ref());
         let node = node.map(|node| node.name.clone()).unwrap_or_default();
-        let (forked, now_ms) = (matches!(action, Action::Fork(_)), self.time_ms());
+        let forked = matches!(action, Action::Fork(_));
+        let now_ms = self.time_ms();
         let mut step = Step::of(set).with_attempts(attempts.iter().map(|attempt| Attempt {
             sandbox_id: self.new_id().to_vec(),
             node: node.clone(),
@@ -99,7 +100,8 @@ impl ControlPlane {
     /// Counts the forks of `source` that fit, up to `most`.
     pub(crate) fn fork_room(&self, source: &v1::Sandbox, most: usize) -> Result<ForkRoom, Refusal> {
         self.state.can_be_forked(source)?;
-        let (node, each) = (node_id(&source.node_id)?, shape_of(source));
+        let node = node_id(&source.node_id)?;
+        let each = shape_of(source);
         let want = self.job_requirements(&source.project, &template_of(source));
         let mut room = ForkRoom { node, count: 0, takes: Resources::default(), limit: None };
         while room.count < most {

@@ -88,7 +88,8 @@ impl State {
         let Disk { name, project, .. } = wanted;
         check_name("disk", name, DiskId::PREFIX)?;
         if !(DISK_MIB_MIN..=DISK_MIB_MAX).contains(&wanted.size_mib) {
-            let (least, most) = (amount(DISK_MIB_MIN), amount(DISK_MIB_MAX));
+            let least = amount(DISK_MIB_MIN);
+            let most = amount(DISK_MIB_MAX);
             return Err(Refusal::invalid(format!("a named disk has a size of {least} to {most}")));
         }
         if !self.projects.by_name.contains_key(project) {

@@ -100,7 +100,8 @@ impl State {
             0 => 0,
             seconds => self.now_ms.saturating_add(seconds.saturating_mul(1000)),
         };
-        let (number, at_once) = (self.revision, drain.at_once);
+        let number = self.revision;
+        let at_once = drain.at_once;
         for id in chosen {
             if let Some(node) = self.nodes.get_mut(id) {
                 let is_nodes_own = !node.cordoned || drains_itself(node);
@@ -136,8 +137,8 @@ impl State {
         let Some(node) = node.filter(|node| node.drain.is_some() && !node.declared_lost) else {
             return Ok(());
         };
-        let (name, node) =
-            (sandbox.spec.as_ref().map_or("", |spec| spec.name.as_str()), &node.name);
+        let name = sandbox.spec.as_ref().map_or("", |spec| spec.name.as_str());
+        let node = &node.name;
         Err(Refusal::precondition(format!(
             "cannot start `{name}`: its disk is on node `{node}`, which is drained. Wait until it has \
              moved or an operator uncordons the node, or create a new sandbox"

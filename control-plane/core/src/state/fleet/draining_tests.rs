@@ -34,7 +34,8 @@ impl Cluster {
                 on_node_loss: OnNodeLoss::Replace.into(),
                 ..Default::default()
             };
-            let (id, node_id) = (vec![100 + n; 16], OLD.to_vec());
+            let id = vec![100 + n; 16];
+            let node_id = OLD.to_vec();
             let create =
                 CreateSandboxCommand { id, node_id, spec: Some(spec), ..Default::default() };
             cluster.apply(What::CreateSandbox(create)).unwrap();
@@ -62,7 +63,8 @@ impl Cluster {
     }
 
     fn leave(&mut self, n: u8, to: &[u8]) -> Result<Changes, Refusal> {
-        let (id, node_id) = (vec![100 + n; 16], to.to_vec());
+        let id = vec![100 + n; 16];
+        let node_id = to.to_vec();
         self.apply_at(60_000, What::LeaveNode(LeaveNodeCommand { id, expect_epoch: 1, node_id }))
     }
 
@@ -74,9 +76,11 @@ impl Cluster {
         generation: u64,
         phase: Phase,
     ) -> Changes {
-        let (sandbox_id, phase) = (vec![100 + n; 16], phase.into());
+        let sandbox_id = vec![100 + n; 16];
+        let phase = phase.into();
         let observed = Observed { sandbox_id, epoch, generation, phase, ..Default::default() };
-        let (node_id, observed) = (node.to_vec(), vec![observed]);
+        let node_id = node.to_vec();
+        let observed = vec![observed];
         let report = ReportObservedCommand { node_id, node_epoch: 1, observed };
         self.apply(What::ReportObserved(report)).unwrap()
     }
@@ -119,7 +123,8 @@ fn stop_cancels_a_move_and_releases_its_reservation() {
     let mut cluster = Cluster::new(1);
     cluster.drain(1, 0);
     cluster.leave(0, &NEW).unwrap();
-    let (id, desired) = (vec![100; 16], Desired::Stopped.into());
+    let id = vec![100; 16];
+    let desired = Desired::Stopped.into();
     cluster
         .apply(What::SetDesired(SetDesiredCommand { id, desired, ..Default::default() }))
         .unwrap();

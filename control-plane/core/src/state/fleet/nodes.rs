@@ -217,7 +217,8 @@ impl State {
             architecture: reported.architecture.clone(),
             disk_pressure: known.disk_pressure,
         };
-        let (boot_id, since_ms) = (reported.boot_id.clone(), self.now_ms);
+        let boot_id = reported.boot_id.clone();
+        let since_ms = self.now_ms;
         let mut record =
             NodeRecord { node: Some(node), boot_id, since_ms, ..NodeRecord::default() };
         set_ceiling(&mut record, ceiling);

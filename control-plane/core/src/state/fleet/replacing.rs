@@ -32,7 +32,8 @@ impl State {
         replace: &v1::ReplaceSandboxCommand,
         changes: &mut Changes,
     ) -> Result<ApplyResult, Refusal> {
-        let (id, to) = (sandbox_id(&replace.id)?, node_id(&replace.node_id)?);
+        let id = sandbox_id(&replace.id)?;
+        let to = node_id(&replace.node_id)?;
         let record = self.sandboxes.get(id).ok_or_else(|| no_sandbox(id))?;
         let sandbox = record.sandbox.clone().unwrap_or_default();
         let from = node_id(&sandbox.node_id)?;

@@ -78,7 +78,8 @@ impl State {
         revoke: &v1::RevokeIdentityCommand,
         changes: &mut Changes,
     ) -> Result<ApplyResult, Refusal> {
-        let (role, name) = (canonical_role(revoke.role()), revoke.name.clone());
+        let role = canonical_role(revoke.role());
+        let name = revoke.name.clone();
         let before = self.revoked.by_name.get(&(role, name.clone())).map(|known| known.revoked_ms);
         if before.is_none() && self.revoked.by_name.len() >= REVOKED_MAX {
             self.revoked.evict_expired(self.now_ms)?;
@@ -120,7 +121,8 @@ impl State {
             ..Access::default()
         });
         let nodes = self.nodes.iter().filter_map(|(id, record)| {
-            let (role, name) = (TokenRole::Node.into(), record.node.as_ref()?.name.clone());
+            let role = TokenRole::Node.into();
+            let name = record.node.as_ref()?.name.clone();
             Some(Access { role, name, since_ms: id.unix_ms(), ..Access::default() })
         });
         let all = people.chain(nodes).map(|access| ((access.role, access.name.clone()), access));
@@ -128,7 +130,8 @@ impl State {
         let is_removed =
             |known: &&Revocation| known.role() == TokenRole::User && self.is_removed(&known.name);
         for known in self.revoked.iter().filter(|known| !is_removed(known)) {
-            let (role, name) = (known.role, known.name.clone());
+            let role = known.role;
+            let name = known.name.clone();
             let access = all.entry((role, name.clone())).or_insert_with(|| Access {
                 role,
                 name,

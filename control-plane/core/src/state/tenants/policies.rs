@@ -123,7 +123,8 @@ fn text(record: &PolicyRecord) -> &str {
 impl State {
     /// Returns the spec and status of a policy or a ceiling.
     pub(in crate::state) fn policy(&self, id: &ResourceId) -> Option<(Kind, Status)> {
-        let (key, is_ceiling) = (key_of(id), id.kind() == ResourceKind::Ceiling);
+        let key = key_of(id);
+        let is_ceiling = id.kind() == ResourceKind::Ceiling;
         let (document, updated_ms) = match self.policies.documents.get(&key) {
             Some(record) => (text(record), record.updated_ms),
             None if self.projects.by_name.contains_key(&key.0) => (built_in(&key.1)?, 0),
@@ -214,7 +215,8 @@ impl State {
         self.projects.check_exists(&project)?;
         let others = self.policies.secrets_of(&project).filter(|it| it.name != name);
         check_room(others.count(), PER_PROJECT_MAX, "secrets in a project")?;
-        let (spec, updated_ms) = (Some(spec.clone()), self.now_ms);
+        let spec = Some(spec.clone());
+        let updated_ms = self.now_ms;
         self.policies.secrets.insert(key_of(id), SecretRecord { project, name, spec, updated_ms });
         changes.secrets.insert(key_of(id));
         Ok(())

@@ -146,7 +146,8 @@ impl State {
         let record = self.projects.by_name.get_mut(name).ok_or_else(|| {
             Refusal::not_found(format!("no project `{name}`")).with_remedy(Remedy::ListProjects)
         })?;
-        let (requested, before) = (set.quota.unwrap_or_default(), record.quota.unwrap_or_default());
+        let requested = set.quota.unwrap_or_default();
+        let before = record.quota.unwrap_or_default();
         let bound = |requested: Option<u64>, before: Option<u64>| match requested {
             None => before,
             Some(limit) => Some(limit).filter(|limit| *limit != UNBOUNDED),

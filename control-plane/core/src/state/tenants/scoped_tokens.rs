@@ -273,7 +273,8 @@ impl State {
         &mut self,
         record: &ScopedTokenRecord,
     ) -> Result<ApplyResult, Refusal> {
-        let (tokens, token) = (&self.scoped_tokens, record.token.clone().unwrap_or_default());
+        let tokens = &self.scoped_tokens;
+        let token = record.token.clone().unwrap_or_default();
         if self.is_orphaned(&token) || tokens.record(token_id(&token.id)?).is_some() {
             return Err(Refusal::precondition("the user's access has changed: try again"));
         }

@@ -17,7 +17,8 @@ impl State {
         changes: &mut Changes,
     ) -> Result<ApplyResult, Refusal> {
         let revision = self.revision;
-        let (mut created, mut gang_changes) = (Vec::new(), Changes::default());
+        let mut created = Vec::new();
+        let mut gang_changes = Changes::default();
         for create in &gang.sandboxes {
             match self.create_sandbox(create, &mut gang_changes) {
                 Ok(ApplyResult::Sandbox(sandbox)) => created.push(*sandbox),

@@ -88,7 +88,8 @@ impl State {
             }
             _ => mismatch.hint(node),
         };
-        let (name, reason) = (&node.name, mismatch.reason(node, request));
+        let name = &node.name;
+        let reason = mismatch.reason(node, request);
         Some(format!("node `{name}`, which holds the sandbox's disk, {reason}: {hint}"))
     }
 
@@ -100,13 +101,15 @@ impl State {
     ) -> Result<(), Refusal> {
         let node = self.nodes.get(node_id(&sandbox.node_id)?).and_then(|it| it.node.as_ref());
         let Some(node) = node else { return Ok(()) };
-        let (limits, want) = (limits_of(node), Resources::of_shape(shape).compute());
+        let limits = limits_of(node);
+        let want = Resources::of_shape(shape).compute();
         fits(limits, Resources::default(), want).map_err(|short| {
             let text = |of: Resources| match short {
                 Shortage::Cpus => format!("{} CPUs", of.cpus),
                 _ => format!("{} of memory", amount(of.memory_mib)),
             };
-            let (has, wanted) = (text(limits), text(want));
+            let has = text(limits);
+            let wanted = text(want);
             Refusal::new(
                 RefusalKind::Exhausted,
                 format!(

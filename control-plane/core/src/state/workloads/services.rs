@@ -44,7 +44,8 @@ impl State {
     /// Adds a new sandbox to its owner's list, if it is a service.
     pub(in crate::state) fn link_service(&mut self, sandbox: &v1::Sandbox, changes: &mut Changes) {
         let Some(service) = service_of(sandbox) else { return };
-        let (name, env) = (service.name.clone(), service.owner_env.clone());
+        let name = service.name.clone();
+        let env = service.owner_env.clone();
         let link = v1::ServiceRef { sandbox_id: sandbox.id.clone(), name, env };
         self.change_services(&service.owner_id, changes, |all| all.push(link));
     }

@@ -192,7 +192,8 @@ impl State {
             ))
             .with_remedy(Remedy::CheckStatus));
         }
-        let (id, desired) = (sandbox.id.clone(), Desired::Running.into());
+        let id = sandbox.id.clone();
+        let desired = Desired::Running.into();
         self.set_desired(&v1::SetDesiredCommand { id, desired, ..Default::default() }, changes)?;
         changes.continued.extend(sandbox_id(&sandbox.id));
         Ok(())
@@ -224,7 +225,8 @@ impl State {
         sandbox: &v1::Sandbox,
         services: &[v1::Sandbox],
     ) -> Result<(), Refusal> {
-        let (node, name) = (node_id(&sandbox.node_id)?, name_of(sandbox));
+        let node = node_id(&sandbox.node_id)?;
+        let name = name_of(sandbox);
         let mut reserved = Vec::new();
         for sleeper in std::iter::once(sandbox).chain(services) {
             let id = sandbox_id(&sleeper.id)?;

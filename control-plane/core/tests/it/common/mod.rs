@@ -39,7 +39,8 @@ pub(crate) fn config() -> Config {
 impl World {
     pub(crate) fn new() -> Self {
         let core = ControlPlane::new(config(), Recovered::default()).unwrap();
-        let (hard, log) = (v1::HardState::default(), Vec::new());
+        let hard = v1::HardState::default();
+        let log = Vec::new();
         let mut world = Self { core, now: 0, key: 0, sequence: 0, log, hard, seen: Vec::new() };
         world.input(Input::Tick);
         world.register(8192);
@@ -147,7 +148,8 @@ impl World {
         key: &[u8],
         is_back: bool,
     ) -> Result<(), Refusal> {
-        let (id, secret_sha256) = (token.to_vec(), SECRET.to_vec());
+        let id = token.to_vec();
+        let secret_sha256 = SECRET.to_vec();
         let used = v1::UseTokenCommand { id, secret_sha256, name: name.into() };
         let key_sha256 = key.to_vec();
         self.ask("", Request::UseToken { used, key_sha256, is_back }).map(drop)
@@ -205,7 +207,8 @@ impl World {
         cpus: u32,
         memory_mib: u64,
     ) -> Result<v1::Sandbox, Refusal> {
-        let (idempotency_key, id) = (self.key(), id.to_vec());
+        let idempotency_key = self.key();
+        let id = id.to_vec();
         let request =
             v1::ResizeSandboxRequest { idempotency_key, id, cpus, memory_mib, gpus: None };
         self.ask("ada", Request::ResizeSandbox(request)).map(sandbox)

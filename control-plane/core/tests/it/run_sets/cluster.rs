@@ -26,7 +26,8 @@ pub(super) struct Cluster {
 impl Cluster {
     /// Returns a cluster with a running source on its first node.
     pub(super) fn new(slots: &[u64]) -> Self {
-        let (world, source) = (World::new(), v1::Sandbox::default());
+        let world = World::new();
+        let source = v1::Sandbox::default();
         let mut cluster = Self {
             world,
             source,
@@ -83,7 +84,8 @@ impl Cluster {
     /// Returns the spec of a set named `fan`, without a check or an image.
     pub(super) fn spec(&self, count: usize) -> v1::RunSetSpec {
         let item = v1::RunSetItem { argv: vec![b"work".to_vec()], ..Default::default() };
-        let (name, source_id) = ("fan".into(), self.source.id.clone());
+        let name = "fan".into();
+        let source_id = self.source.id.clone();
         v1::RunSetSpec { name, source_id, items: vec![item; count], ..Default::default() }
     }
 
@@ -207,7 +209,8 @@ impl Cluster {
 
     /// Replaces the member with one that has only its log.
     pub(super) fn restart(&mut self) {
-        let (hard_state, entries) = (self.world.hard, self.world.log.clone());
+        let hard_state = self.world.hard;
+        let entries = self.world.log.clone();
         let recovered = Recovered { snapshot: None, hard_state, entries };
         let config = towline_control_core::Config { seed: [3, 4], ..config() };
         self.world.core = ControlPlane::new(config, recovered).unwrap();

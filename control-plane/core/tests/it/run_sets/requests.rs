@@ -7,12 +7,14 @@ use towline_proto::v1::{self, NodeFeature, RunSetSpec, RunSetState, SandboxSpec}
 use super::cluster::Cluster;
 
 fn cancel(cluster: &mut Cluster) -> Request {
-    let (idempotency_key, id) = (cluster.world.key(), cluster.set().id);
+    let idempotency_key = cluster.world.key();
+    let id = cluster.set().id;
     Request::CancelRunSet(v1::CancelRunSetRequest { idempotency_key, id })
 }
 
 fn delete(cluster: &mut Cluster) -> Request {
-    let (idempotency_key, id) = (cluster.world.key(), cluster.set().id);
+    let idempotency_key = cluster.world.key();
+    let id = cluster.set().id;
     Request::DeleteRunSet(v1::DeleteRunSetRequest { idempotency_key, id })
 }
 
@@ -39,7 +41,8 @@ fn cancelling_keeps_only_finished_attempts_and_deleting_keeps_nothing() {
 #[test]
 fn a_repeated_creation_returns_the_same_set() {
     let mut cluster = Cluster::new(&[3]);
-    let (idempotency_key, spec) = (cluster.world.key(), Some(cluster.spec(1)));
+    let idempotency_key = cluster.world.key();
+    let spec = Some(cluster.spec(1));
     let create = Request::CreateRunSet(v1::CreateRunSetRequest { idempotency_key, spec });
     let first = cluster.ask("ada", create.clone()).unwrap();
     cluster.pass(1000);

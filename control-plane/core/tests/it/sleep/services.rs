@@ -13,7 +13,8 @@ fn with_services() -> (World, [v1::Sandbox; 3]) {
     let mut world = World::with_sleep();
     let owner = world.boot(idle_spec()).unwrap();
     let [first, second] = [("db", 1), ("cache", 2)].map(|(name, port)| {
-        let (owner_id, name) = (owner.id.clone(), name.to_owned());
+        let owner_id = owner.id.clone();
+        let name = name.to_owned();
         let service = v1::ServiceSpec { owner_id, name, ports: vec![port], ..Default::default() };
         world.boot(v1::SandboxSpec { service: Some(service), ..idle_spec() }).unwrap()
     });

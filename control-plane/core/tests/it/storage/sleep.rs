@@ -122,7 +122,8 @@ fn a_sleeping_sandbox_needs_one_checkpoint_and_is_recovered_from_it_asleep() {
             world.doze(&sandbox);
         }
         world.work(10_000);
-        let (asleep, checkpoints) = (world.current(&sandbox), listed(&mut world, "ada"));
+        let asleep = world.current(&sandbox);
+        let checkpoints = listed(&mut world, "ada");
         world.work(15_000);
         assert_eq!(listed(&mut world, "ada"), checkpoints);
         assert_eq!(metrics(&world).protected[0].age_s, 0);

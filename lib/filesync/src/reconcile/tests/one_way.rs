@@ -74,7 +74,8 @@ fn barriers_restore_deletions_and_accepting_overwrites() {
         texts.iter().map(|(name, text)| (path(name), Some(*text))).collect()
     };
     let base = tree(&[("a", 1), ("b", 1)]);
-    let (laptop, guest) = (tree(&[("a", 1)]), tree(&[("b", 1)]));
+    let laptop = tree(&[("a", 1)]);
+    let guest = tree(&[("b", 1)]);
     for (way, at, step) in [
         (SyncDirection::Up, "a", Step::ToGuest(0o644)),
         (SyncDirection::Down, "b", Step::ToLaptop(0o644)),
@@ -106,7 +107,8 @@ proptest! {
     ) {
         let mut base = Model::new();
         first.iter().for_each(|edit| apply_edit(&mut base, edit));
-        let (mut laptop, mut guest) = (base.clone(), base.clone());
+        let mut laptop = base.clone();
+        let mut guest = base.clone();
         on_laptop.iter().for_each(|edit| apply_edit(&mut laptop, edit));
         on_guest.iter().for_each(|edit| apply_edit(&mut guest, edit));
 
@@ -114,7 +116,8 @@ proptest! {
         let synced = carry_out(&laptop, &guest, &steps);
         prop_assert_eq!(part(&synced.laptop, "a"), part(&laptop, "a"), "{:?}", &steps);
         prop_assert_eq!(part(&synced.guest, "b"), part(&guest, "b"), "{:?}", &steps);
-        let (was, kept) = (files(&base), files(&synced.laptop));
+        let was = files(&base);
+        let kept = files(&synced.laptop);
         for edit in files(&laptop).difference(&was) {
             prop_assert!(kept.contains(edit), "the laptop's {edit:?} stays in place");
         }

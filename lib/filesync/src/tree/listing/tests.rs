@@ -313,7 +313,8 @@ fn refresh_rescans_only_the_edited_file() {
 
 #[test]
 fn an_edit_is_seen_through_every_hard_link() {
-    let (scratch, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let scratch = tempfile::tempdir().unwrap();
+    let elsewhere = tempfile::tempdir().unwrap();
     let at = |name: &str| scratch.path().join(name);
     fs::create_dir(at("d")).unwrap();
     fs::write(at("d/f"), "old").unwrap();

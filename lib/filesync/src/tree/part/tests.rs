@@ -115,7 +115,8 @@ fn partial_files_are_bounded_and_resume_once_per_version() {
     let mut take = |parts: &mut Parts, name: &str, stamp, from| {
         parts.take(&path(name), stamp, from, &mut next).unwrap().is_some()
     };
-    let (stamp, length) = (Stamp::default(), BLOCK as u64);
+    let stamp = Stamp::default();
+    let length = BLOCK as u64;
     keep(&mut parts, "a", RESUMABLE_BYTES_MIN);
     assert!(take(&mut parts, "a", stamp, length) && !take(&mut parts, "a", stamp, length));
     for (stamp, from) in [(Stamp { size: 1, ..stamp }, length), (stamp, 0)] {

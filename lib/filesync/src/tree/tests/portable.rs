@@ -13,7 +13,8 @@ fn race_with_writers(
     files: &[(bool, Option<bool>)],
 ) -> Result<(), TestCaseError> {
     (0..files.len()).for_each(|at| fs::write(scratch.at(&at.to_string()), "old").unwrap());
-    let (mut open, mut changed) = (Vec::new(), Vec::new());
+    let mut open = Vec::new();
+    let mut changed = Vec::new();
     for (at, (is_removed, writes_early)) in files.iter().enumerate() {
         let name = at.to_string();
         let expected = scratch.stat(&name);
@@ -136,7 +137,8 @@ mod differential {
 
     /// Returns whether the change was made, and what is at the path afterwards.
     fn apply(scratch: &mut Scratch, at: &str, change: &Change) -> String {
-        let (expected, target) = (scratch.stat(at), path(at));
+        let expected = scratch.stat(at);
+        let target = path(at);
         let done = |()| Outcome::Done(None);
         let outcome = match (change, expected.as_ref()) {
             (Change::File(text), expected) => scratch.put(at, text, expected),

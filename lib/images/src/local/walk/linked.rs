@@ -50,7 +50,8 @@ impl Plan {
 
     /// Returns whether a path is in a directory that is already allowed.
     fn covers(&self, path: &[u8]) -> bool {
-        let (mut plan, mut is_walked) = (self, false);
+        let mut plan = self;
+        let mut is_walked = false;
         for name in path.split(|byte| *byte == b'/') {
             let Some(child) = plan.children.get(name) else { break };
             is_walked = child.walk || (is_walked && child.synthetic.is_none());
@@ -93,7 +94,8 @@ mod tests {
     #[test]
     fn linked_programs_are_served_and_other_targets_are_not() {
         let scratch = tempfile::tempdir().unwrap();
-        let (root, home) = (scratch.path().join("root"), scratch.path().join("root/home/u"));
+        let root = scratch.path().join("root");
+        let home = scratch.path().join("root/home/u");
         let cases = [
             ("bin/own", 0o755, false, true),
             ("tools/single", 0o755, true, true),

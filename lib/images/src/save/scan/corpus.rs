@@ -39,7 +39,8 @@ fn measure(set: &str) {
     let variable = |name| std::env::var_os(name).map(PathBuf::from);
     let cache = variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")));
     let corpus = cache.unwrap().join("towline-scan-corpus");
-    let (mut faults, mut known) = (Vec::new(), BTreeSet::new());
+    let mut faults = Vec::new();
+    let mut known = BTreeSet::new();
     for (installer, inside, marker) in INSTALLERS {
         let root = corpus.join(format!("{set}.{installer}"));
         let read = |path: &[u8]| fs::read(root.join(std::ffi::OsStr::from_bytes(path))).unwrap();
@@ -70,7 +71,8 @@ fn measure(set: &str) {
         let ordinary = paths.iter().filter(is_packaged).step_by(101).cycle();
         let excused = suspects.iter().filter(is_packaged).cycle();
         let hosts = planted().into_iter().zip(excused).chain(planted().into_iter().zip(ordinary));
-        let (mut plants, mut found) = (0, 0);
+        let mut plants = 0;
+        let mut found = 0;
         for (secret, host) in hosts {
             let folder = &host[..host.iter().rposition(|byte| *byte == b'/').unwrap()];
             let beside = [folder, b"/", secret.path.trim_start_matches('/').as_bytes()].concat();
@@ -129,7 +131,8 @@ fn is_package(path: &[u8], marker: &str) -> bool {
 /// Collects the paths of regular files, relative to `root`.
 fn walk(root: &Path, folder: &Path, paths: &mut Vec<Vec<u8>>) {
     for entry in fs::read_dir(folder).unwrap().map(Result::unwrap) {
-        let (path, kind) = (entry.path(), entry.file_type().unwrap());
+        let path = entry.path();
+        let kind = entry.file_type().unwrap();
         if kind.is_dir() {
             walk(root, &path, paths);
         } else if kind.is_file() {

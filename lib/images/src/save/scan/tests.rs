@@ -23,7 +23,8 @@ pub(super) struct Sandbox {
 
 impl Sandbox {
     pub(super) fn file(&mut self, path: &[u8], content: &[u8]) {
-        let (r#type, size) = (FileType::Regular.into(), content.len() as u64);
+        let r#type = FileType::Regular.into();
+        let size = content.len() as u64;
         let entry = LayerEntry { path: path.into(), r#type, size, ..LayerEntry::default() };
         self.files.add(path, &Order::default().header(&entry).unwrap());
         self.scan.file(&[b"/", path].concat());
@@ -76,7 +77,8 @@ fn tarball(content: &[u8]) -> Vec<u8> {
 
 /// Returns the refusals among a file, an altered copy and a neighbour, with evidence around them.
 fn refused_with(evidence: &[(&str, Vec<u8>)]) -> Vec<String> {
-    let (shipped, planted) = (secret(1), secret(2));
+    let shipped = secret(1);
+    let planted = secret(2);
     let appended = [&shipped[..], &planted].concat();
     let files = [("p/shipped", &shipped[..]), ("p/appended", &appended), ("p/new", &planted)];
     let evidence: Vec<_> = evidence.iter().map(|(path, content)| (*path, &content[..])).collect();

@@ -11,7 +11,8 @@ use super::scan;
 use crate::secrets::FileScan;
 
 fn key() -> String {
-    let (body, kind) = (Random::new(3).armor(25), "RSA PRIVATE KEY");
+    let body = Random::new(3).armor(25);
+    let kind = "RSA PRIVATE KEY";
     format!("-----BEGIN {kind}-----\n{body}\n-----END {kind}-----\n")
 }
 

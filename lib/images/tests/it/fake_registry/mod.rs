@@ -106,13 +106,16 @@ impl Fake {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let seen = Arc::new(Mutex::new(Vec::new()));
-        let (log, answer): (_, Arc<Answer>) = (Arc::clone(&seen), Arc::new(answer));
+        let log = Arc::clone(&seen);
+        let answer: Arc<Answer> = Arc::new(answer);
         let cut: Arc<Cut> = Arc::new(cut);
         let mut serving = JoinSet::new();
         serving.spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((stream, _)) = listener.accept().await {
-                let (log, answer, tls) = (Arc::clone(&log), Arc::clone(&answer), tls.clone());
+                let log = Arc::clone(&log);
+                let answer = Arc::clone(&answer);
+                let tls = tls.clone();
                 let cut = Arc::clone(&cut);
                 connections.spawn(async move {
                     match tls {
@@ -185,7 +188,8 @@ async fn read(stream: &mut (impl AsyncRead + Unpin), cut: &Cut) -> Option<Receiv
     let head = String::from_utf8(head).ok()?;
     let mut lines = head.lines();
     let mut first = lines.next()?.split(' ');
-    let (method, path) = (first.next()?.to_owned(), first.next()?.to_owned());
+    let method = first.next()?.to_owned();
+    let path = first.next()?.to_owned();
     let headers: Vec<_> = lines
         .filter_map(|line| line.split_once(": "))
         .map(|(name, value)| (name.to_ascii_lowercase(), value.to_owned()))

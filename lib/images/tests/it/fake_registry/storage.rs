@@ -111,7 +111,8 @@ impl State {
     ) -> Option<Reply> {
         let got = self.uploads.get_mut(id)?;
         let status_reply = |got: &[u8], status| {
-            let (len, last) = (got.len(), got.len().saturating_sub(1));
+            let len = got.len();
+            let last = got.len().saturating_sub(1);
             Reply::new(status, "")
                 .with("range", format!("0-{last}"))
                 .with("location", format!("/v2/{repository}/blobs/uploads/{id}?s={len}"))

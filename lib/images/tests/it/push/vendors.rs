@@ -59,7 +59,8 @@ async fn interrupted_uploads_try_chunks_and_return_to_one_request() {
     let node = node();
     for (vendor, whole) in [(Vendor::Ghcr, 3), (Vendor::ArtifactRegistry, 3), (Vendor::Ecr, 2)] {
         let storage = Storage::default();
-        let (answers, times) = (storage.clone(), counter());
+        let answers = storage.clone();
+        let times = counter();
         let fake = Fake::start_cutting(
             move |seen| if seen.cut { Reply::default() } else { vendor.answer(&answers, seen) },
             move |seen| (seen.method == "PUT" && times() < 2).then_some(MIB),

@@ -14,7 +14,8 @@ const PULL: &str = "TOWLINE_TEST_PULL";
 #[expect(clippy::print_stdout, reason = "the parent reads the result")]
 async fn run_as_child() -> bool {
     let Ok(words) = std::env::var(PULL) else { return false };
-    let (insecure, reference) = (words.starts_with("--"), words.replace("--insecure ", ""));
+    let insecure = words.starts_with("--");
+    let reference = words.replace("--insecure ", "");
     let request = PullRequest { reference, credentials: None, insecure };
     let pulled = Node::new().puller.pull(request, &watch::Sender::new(None)).await;
     println!("result: {}", pulled.map_or_else(|error| chain(&error), |_| "pulled".into()));
@@ -99,7 +100,8 @@ async fn http_proxy() {
     })
     .await;
     let at = proxy.address.replace("127.0.0.1", "localhost");
-    let (good, wrong) = (format!("alice:s3cret@{at}"), format!("http://alice:s3cret2@{at}"));
+    let good = format!("alice:s3cret@{at}");
+    let wrong = format!("http://alice:s3cret2@{at}");
     for (url, words, expected) in [
         (good.as_str(), "--insecure registry.example/x", "pulled"),
         (good.as_str(), "registry.example/x", "refused CONNECT to registry.example:443 (HTTP 403)"),
@@ -127,7 +129,8 @@ async fn socks_proxy() {
     let image = Image::new(&layout());
     let fake = Fake::start(move |seen| image.answer(seen)).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (url, to) = (format!("socks5h://{}", listener.local_addr().unwrap()), fake.address.clone());
+    let url = format!("socks5h://{}", listener.local_addr().unwrap());
+    let to = fake.address.clone();
     tokio::spawn(async move {
         while let Ok((mut client, _)) = listener.accept().await {
             let mut server = TcpStream::connect(&to).await.unwrap();

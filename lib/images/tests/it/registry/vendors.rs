@@ -5,7 +5,8 @@ use super::*;
 /// Starts a registry that requires the token `t0ken` from `realm`, and whose challenges name
 /// `scope`.
 async fn registry(realm: &Fake, scope: &'static str) -> Fake {
-    let (image, realm) = (Image::new(&layout()), realm.address.clone());
+    let image = Image::new(&layout());
+    let realm = realm.address.clone();
     Fake::start(move |seen| match seen.header("authorization") {
         Some("Bearer t0ken") => image.answer(seen),
         _ => Reply::new(401, "").with(
@@ -33,7 +34,8 @@ async fn a_redirect_to_another_registry_is_answered_anonymously() {
         Some(_) => Reply::new(307, "").with("location", format!("http://{moved}{}", seen.path)),
     })
     .await;
-    let (node, name) = (Node::new(), format!("{}/x", gateway.address));
+    let node = Node::new();
+    let name = format!("{}/x", gateway.address);
     let error = node.pull_as(&name, alice("s3cret")).await.unwrap_err();
     assert!(error.to_string().contains(&format!("name at {}", target.address)), "{error}");
     assert!(node.has(&node.pull_as(&name, alice("s3cret")).await.unwrap()));
@@ -74,7 +76,8 @@ async fn a_denial_quotes_the_token_service_and_names_each_cause() {
 async fn a_token_service_may_limit_redirect_and_lack_oauth() {
     needs_mksquashfs!();
     let elsewhere = Fake::start(|_| token()).await;
-    let (times, other) = (counter(), elsewhere.address.clone());
+    let times = counter();
+    let other = elsewhere.address.clone();
     let tokens = Fake::start(move |seen| match (times(), &seen.method[..], &seen.path[..]) {
         (0, ..) => Reply::new(429, "").with("retry-after", "0"),
         (_, "POST", _) => Reply::new(404, ""),

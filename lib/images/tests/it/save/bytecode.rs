@@ -32,7 +32,8 @@ fn saved(node: &Node, entries: &[LayerEntry], times: Times) -> BTreeMap<String, 
     let image = node.save_as(entries, |request| request.times = times);
     let layer = node.layer(&image);
     let read = |entry: std::io::Result<tar::Entry<'_, &[u8]>>| {
-        let (mut entry, mut content) = (entry.unwrap(), Vec::new());
+        let mut entry = entry.unwrap();
+        let mut content = Vec::new();
         entry.read_to_end(&mut content).unwrap();
         (String::from_utf8_lossy(&entry.path_bytes()).trim_end_matches('/').to_owned(), content)
     };
@@ -211,7 +212,8 @@ fn python_accepts_the_same_bytecode_after_a_reproducible_save() {
     let pythons = std::env::var("TOWLINE_TEST_PYTHONS").unwrap_or("/usr/bin/python3".into());
     for python in pythons.split_whitespace() {
         let digests = [NOW, NOW + 77].map(|now| {
-            let (sandbox, image) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+            let sandbox = tempfile::tempdir().unwrap();
+            let image = tempfile::tempdir().unwrap();
             run(python, sandbox.path(), &["-c", WORK, &now.to_string()]);
             let before = accepted(python, sandbox.path());
             let has = |name: &str| before.iter().any(|module| module == name);

@@ -213,7 +213,9 @@ impl Sender {
         self.in_flight -= PACKET;
         self.arrived += PACKET;
         self.smoothed += (now - sent - self.smoothed) / 8.0;
-        let (at, sent_at, in_flight) = (self.time(now), self.time(sent), self.in_flight);
+        let at = self.time(now);
+        let sent_at = self.time(sent);
+        let in_flight = self.in_flight;
         match &mut self.control {
             Control::Ours(congestion) => {
                 congestion.on_ack(at, sent_at, MTU.into(), false);
@@ -233,7 +235,8 @@ impl Sender {
 
     fn lost(&mut self, now: f64, sent: f64) {
         self.in_flight -= PACKET;
-        let (at, sent_at) = (self.time(now), self.time(sent));
+        let at = self.time(now);
+        let sent_at = self.time(sent);
         match &mut self.control {
             Control::Ours(congestion) => congestion.on_loss(at, sent_at, MTU.into()),
             Control::Cubic(cubic) => cubic.lost(now, sent),

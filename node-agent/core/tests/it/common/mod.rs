@@ -213,7 +213,8 @@ impl World {
                 self.paused.remove(&sandbox);
                 if succeed && self.core.run(sandbox) == Some(run) {
                     self.alive.insert(sandbox);
-                    let (driver, isolation) = ("qemu".into(), "vm".into());
+                    let driver = "qemu".into();
+                    let isolation = "vm".into();
                     let image = self.images.remove(&sandbox);
                     let is_resumed = image == Some((assignment.epoch, assignment.sleep.memory_id));
                     let start = if is_resumed { "resumed" } else { "cold" }.into();

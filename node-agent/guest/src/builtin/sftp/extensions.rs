@@ -29,7 +29,8 @@ pub(super) fn serve(server: &Server, id: u32, request: &str, mut data: Bytes) ->
     match request {
         POSIX_RENAME | HARDLINK => {
             let paths: HardlinkExtension = from_bytes(&mut data).map_err(malformed)?;
-            let (old, new) = (exact(&paths.oldpath)?, exact(&paths.newpath)?);
+            let old = exact(&paths.oldpath)?;
+            let new = exact(&paths.newpath)?;
             match request {
                 HARDLINK => fs::hard_link(old, new)?,
                 _ => fs::rename(old, new)?,

@@ -75,7 +75,9 @@ struct SyscallInfo {
 }
 
 fn ptrace(request: impl Into<c_long>, pid: i32, data: i32) -> io::Result<()> {
-    let (request, pid, data) = (request.into(), c_long::from(pid), c_long::from(data));
+    let request = request.into();
+    let pid = c_long::from(pid);
+    let data = c_long::from(data);
     // SAFETY: callers make only requests that take no pointer.
     match unsafe { libc::syscall(libc::SYS_ptrace, request, pid, 0_usize, data) } {
         -1 => Err(io::Error::last_os_error()),
@@ -117,7 +119,8 @@ pub(super) fn run(
                 (false, _) => continue,
             }
         }
-        let (signal, event) = (libc::WSTOPSIG(status), status >> 16);
+        let signal = libc::WSTOPSIG(status);
+        let event = status >> 16;
         // Each new tracee starts with a SIGSTOP, which must not be delivered.
         let is_new = signal == libc::SIGSTOP && known.insert(pid);
         if is_new && pid == child {
@@ -178,7 +181,8 @@ fn report_call(
     report: &mut impl FnMut(i32, &Path, bool) -> io::Result<()>,
 ) -> io::Result<()> {
     let mut info = SyscallInfo::default();
-    let (request, size) = (PTRACE_GET_SYSCALL_INFO, size_of::<SyscallInfo>());
+    let request = PTRACE_GET_SYSCALL_INFO;
+    let size = size_of::<SyscallInfo>();
     // SAFETY: the kernel writes at most `size` bytes, and any bytes are a valid `SyscallInfo`.
     if unsafe { libc::syscall(libc::SYS_ptrace, request, c_long::from(pid), size, &raw mut info) }
         < 0

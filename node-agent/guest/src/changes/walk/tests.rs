@@ -112,7 +112,8 @@ fn make_opaque(path: &Path) -> bool {
 #[test]
 fn each_change_is_visited_once_in_byte_order() {
     let dir = tempfile::tempdir().unwrap();
-    let (upper, below) = (dir.path().join("upper"), dir.path().join("below"));
+    let upper = dir.path().join("upper");
+    let below = dir.path().join("below");
     for path in ["a", "gone/deep", "replaced", "home", "tmp", "etc"] {
         fs::create_dir_all(below.join(path)).unwrap();
     }
@@ -166,7 +167,8 @@ fn each_change_is_visited_once_in_byte_order() {
 #[test]
 fn xattrs_are_compared_except_overlayfs_ones() {
     let dir = tempfile::tempdir().unwrap();
-    let (upper, below) = (dir.path().join("upper"), dir.path().join("below"));
+    let upper = dir.path().join("upper");
+    let below = dir.path().join("below");
     for tree in [&upper, &below] {
         fs::create_dir(tree).unwrap();
         fs::write(tree.join("a"), "").unwrap();
@@ -189,7 +191,8 @@ fn xattrs_are_compared_except_overlayfs_ones() {
 #[test]
 fn changed_hard_links_are_reported() {
     let dir = tempfile::tempdir().unwrap();
-    let (upper, below) = (dir.path().join("upper"), dir.path().join("below"));
+    let upper = dir.path().join("upper");
+    let below = dir.path().join("below");
     for tree in [&upper, &below] {
         fs::create_dir_all(tree.join("d")).unwrap();
         for (name, other) in [("a", "d/a"), ("e", "d/e"), ("k", "tmp/k")] {
@@ -212,7 +215,8 @@ fn changed_hard_links_are_reported() {
 #[test]
 fn whole_tree_merges_upper_and_image() {
     let dir = tempfile::tempdir().unwrap();
-    let (upper, below) = (dir.path().join("upper"), dir.path().join("below"));
+    let upper = dir.path().join("upper");
+    let below = dir.path().join("below");
     for path in ["a", "etc", "gone", "home", "kept/deep", "proc", "run/lock", "tmp"] {
         fs::create_dir_all(below.join(path)).unwrap();
     }
@@ -256,7 +260,8 @@ fn whole_tree_merges_upper_and_image() {
 #[test]
 fn reinstalled_python_source_accompanies_its_bytecode() {
     let dir = tempfile::tempdir().unwrap();
-    let (upper, below) = (dir.path().join("upper"), dir.path().join("below"));
+    let upper = dir.path().join("upper");
+    let below = dir.path().join("below");
     for (root, time) in [(&upper, std::time::SystemTime::now()), (&below, std::time::UNIX_EPOCH)] {
         fs::create_dir_all(root.join("p/__pycache__")).unwrap();
         for path in ["alone.py", "p/data", "p/m.py"] {
@@ -283,7 +288,8 @@ fn project_folder_is_reported_at_its_mount_point() {
     }
     fs::write(upper.join("home/ann-2/new"), "").unwrap();
     let options = || {
-        let (path, folder) = (b"home/ann/work".to_vec(), open(&folder));
+        let path = b"home/ann/work".to_vec();
+        let folder = open(&folder);
         WalkOptions { project: Some(super::super::Project { path, folder }), ..Default::default() }
     };
     let inside = ["A home/ann/work", "A home/ann/work/kept", "A home/ann/work/src"];
@@ -312,7 +318,8 @@ fn writeln_skipped(why: &str) {
 #[test]
 fn a_tree_that_is_too_deep_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
-    let (upper, below) = (dir.path().join("upper"), dir.path().join("below"));
+    let upper = dir.path().join("upper");
+    let below = dir.path().join("below");
     fs::create_dir(&below).unwrap();
     fs::create_dir_all(upper.join("d/".repeat(PATH_DEPTH_MAX + 2))).unwrap();
     let mut recorder = Recorder::default();
@@ -412,7 +419,8 @@ proptest! {
     ) {
         let dir = tempfile::tempdir().unwrap();
         let opaque = opaque && make_opaque(dir.path());
-        let (upper, below) = (dir.path().join("upper"), dir.path().join("below"));
+        let upper = dir.path().join("upper");
+        let below = dir.path().join("below");
         for tree in [&upper, &below] {
             fs::create_dir(tree).unwrap();
         }

@@ -21,7 +21,8 @@ pub(super) fn send(places: &Places, request: &Download, mut socket: Socket<'_>) 
     let flags = libc::O_NONBLOCK | libc::O_NOCTTY;
     let mut file = File::options().read(true).custom_flags(flags).open(&path).map_err(failed)?;
     let size = regular(&path, &file.metadata().map_err(failed)?)?;
-    let (mut head, mut first) = (Head::default(), Vec::new());
+    let mut head = Head::default();
+    let mut first = Vec::new();
     if let Some(range) = request.range {
         let outside = || {
             let message = format!("the range is outside the file's {size} bytes");

@@ -129,7 +129,8 @@ pub(super) fn metadata(path: &Path) -> Metadata {
     if !rustix::fs::listxattr_query(path).is_ok_and(|len| len > 0) {
         return metadata;
     }
-    let (mut names, mut value) = (vec![0; ATTRIBUTES_MAX], vec![0; ATTRIBUTES_MAX]);
+    let mut names = vec![0; ATTRIBUTES_MAX];
+    let mut value = vec![0; ATTRIBUTES_MAX];
     let len = rustix::fs::listxattr(path, &mut names[..]).unwrap_or(0);
     let mut size = 0;
     for name in names[..len].split(|byte| *byte == 0).filter_map(|name| str::from_utf8(name).ok()) {

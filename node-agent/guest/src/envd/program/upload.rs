@@ -44,7 +44,8 @@ pub(super) fn receive(places: &Places, upload: &Upload, input: impl Read) -> Res
         let path = places.resolve(upload.path.as_deref().unwrap_or_default())?;
         return Ok(json!([store(&path, &mut input, &upload.metadata)?]));
     };
-    let (mut stored, mut paths) = (Vec::new(), BTreeSet::new());
+    let mut stored = Vec::new();
+    let mut paths = BTreeSet::new();
     read_form(&mut input, boundary, &mut |name, content| {
         let name = upload.path.as_deref().or(name);
         let name =
@@ -94,7 +95,8 @@ struct Feeder<'a> {
 
 impl Feeder<'_> {
     fn run<T>(&mut self, step: impl Future<Output = multer::Result<T>>) -> io::Result<T> {
-        let (mut step, mut fed) = (pin!(step), 0);
+        let mut step = pin!(step);
+        let mut fed = 0;
         loop {
             if let Poll::Ready(result) = step.as_mut().poll(&mut Context::from_waker(Waker::noop()))
             {
@@ -214,7 +216,8 @@ mod tests {
     }
 
     fn read(form: &[u8], step: usize) -> (Files, Result<()>) {
-        let (mut pieces, mut files) = (form.chunks(step), Files::new());
+        let mut pieces = form.chunks(step);
+        let mut files = Files::new();
         let mut input = Joined::new(|| Ok(pieces.next().map(Vec::from)));
         let result = read_form(&mut input, "BB", &mut |name, content| {
             let mut bytes = Vec::new();

@@ -140,8 +140,8 @@ impl Watcher {
     /// Handles one buffer of events. Returns false if there were none.
     fn read(&mut self) -> Result<bool> {
         let mut buffer = vec![MaybeUninit::uninit(); CHUNK];
-        let (mut reader, mut events) =
-            (inotify::Reader::new(&self.inotify, &mut buffer), Vec::new());
+        let mut reader = inotify::Reader::new(&self.inotify, &mut buffer);
+        let mut events = Vec::new();
         while events.is_empty() || !reader.is_buffer_empty() {
             let event = match reader.next() {
                 Ok(event) => event,

@@ -150,7 +150,8 @@ pub(super) const ONE_FUNCTION: u32 = 3;
 /// Returns the type information of `static int f(void)`.
 pub(super) fn one_function() -> Vec<u8> {
     let header = [MAGIC | (1 << 16), 24, 0, 40, 40, 7];
-    let (int, prototype) = ([1, 1 << 24, 4, 32], [0, 13 << 24, 1]);
+    let int = [1, 1 << 24, 4, 32];
+    let prototype = [0, 13 << 24, 1];
     let words = [&header[..], &int, &prototype, &[5, FUNCTION << 24, 2]].concat();
     words.iter().flat_map(|word| word.to_le_bytes()).chain(*b"\0int\0f\0").collect()
 }

@@ -57,7 +57,8 @@ pub(super) struct Builder<'a> {
 
 impl<'a> Builder<'a> {
     pub(super) fn new(btf: &'a Btf<'a>, maps: [BorrowedFd<'a>; 3], arguments: i16) -> Self {
-        let (mut code, [ring, lost, scratch]) = (Assembler::default(), maps);
+        let mut code = Assembler::default();
+        let [ring, lost, scratch] = maps;
         code.set(ARGUMENTS, R1);
         code.set(VARIABLES, FRAME);
         Self { end: code.label(), code, step: None, btf, ring, lost, scratch, arguments }

@@ -94,7 +94,9 @@ fn exec(it: &mut Builder<'_>) -> io::Result<()> {
     it.code.load(R2, VARIABLES, A.0);
     it.code.op(Op::Subtract, R1, R2);
     it.code.store(Bits64, RECORD, VALUE, R1);
-    let (next, is_short, done) = (it.code.label(), it.code.label(), it.code.label());
+    let next = it.code.label();
+    let is_short = it.code.label();
+    let done = it.code.label();
     it.code.store(Bits64, VARIABLES, COUNT.0, 0);
     it.code.place(next);
     it.code.load(R3, VARIABLES, A.0);

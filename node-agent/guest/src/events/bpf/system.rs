@@ -78,7 +78,8 @@ pub(super) fn counter() -> io::Result<OwnedFd> {
 
 /// Reads a map that [`counter`] created.
 pub(super) fn read_counter(counter: BorrowedFd<'_>) -> io::Result<u64> {
-    let (key, mut value) = (0_u32, 0_u64);
+    let key = 0_u32;
+    let mut value = 0_u64;
     let addresses = [(8, &raw const key as usize), (16, &raw mut value as usize)];
     let attributes = Attributes::new(&[(0, counter.as_raw_fd().cast_unsigned())], &addresses);
     // SAFETY: the key and the value have the map's sizes.
@@ -150,7 +151,8 @@ pub(super) struct Ring {
 impl Ring {
     /// Creates a ring. Its size must be a power of two.
     pub(super) fn new(bytes: u32) -> io::Result<Self> {
-        let (map, size) = (map(RING_BUFFER, 0, 0, bytes)?, bytes as usize);
+        let map = map(RING_BUFFER, 0, 0, bytes)?;
+        let size = bytes as usize;
         let share = |len: usize, access: i32, offset: usize| {
             let offset = libc::off_t::try_from(offset).map_err(io::Error::other)?;
             // SAFETY: the kernel chooses an unused address.
@@ -171,7 +173,8 @@ impl Ring {
 
     /// Passes the records that are complete at the time of the call to `take`.
     pub(super) fn drain(&mut self, mut take: impl FnMut(&[u8])) {
-        let (mut at, end) = (self.consumed.load(Acquire), self.produced.load(Acquire));
+        let mut at = self.consumed.load(Acquire);
+        let end = self.produced.load(Acquire);
         while at < end {
             let address = self.data + (at & (self.size - 1));
             // SAFETY: an aligned header lies at each position that the kernel has produced.

@@ -92,7 +92,8 @@ pub(crate) fn checksum(state: u64, bytes: &[u8]) -> u64 {
 }
 
 async fn serve(notes: Arc<Notes>, send: MuxSend, receive: MuxRecv) {
-    let (mut reader, mut writer) = (FrameReader::new(receive), FrameWriter::new(send));
+    let mut reader = FrameReader::new(receive);
+    let mut writer = FrameWriter::new(send);
     let Ok(Some(frame)) = reader.next().await else { return };
     assert!(frame.is(FrameKind::Open), "{frame:?}");
     match frame.decode::<StreamOpen>().unwrap().kind.unwrap() {
@@ -197,7 +198,9 @@ async fn count(receive: &mut MuxRecv, send: &mut MuxSend) -> std::io::Result<()>
 }
 
 async fn drain(receive: &mut MuxRecv) -> std::io::Result<(usize, u64)> {
-    let (mut buffer, mut len, mut sum) = (vec![0; 64 << 10], 0, 0);
+    let mut buffer = vec![0; 64 << 10];
+    let mut len = 0;
+    let mut sum = 0;
     loop {
         let read = receive.read(&mut buffer).await?;
         if read == 0 {

@@ -93,7 +93,8 @@ impl Workload {
             timestamp: None,
             payload,
         };
-        let (from, to) = (IpAddress::from(OWN), IpAddress::from(target));
+        let from = IpAddress::from(OWN);
+        let to = IpAddress::from(target);
         let packet = ip(from, to, IpProtocol::Tcp, repr.buffer_len(), |bytes| {
             let mut packet = TcpPacket::new_unchecked(bytes);
             repr.emit(&mut packet, &from, &to, &ChecksumCapabilities::default());
@@ -103,7 +104,8 @@ impl Workload {
 
     fn udp(&self, target: Ipv4Addr, port: u16, data: &[u8]) {
         let repr = UdpRepr { src_port: 40_000, dst_port: port };
-        let (from, to) = (IpAddress::from(OWN), IpAddress::from(target));
+        let from = IpAddress::from(OWN);
+        let to = IpAddress::from(target);
         let packet = ip(from, to, IpProtocol::Udp, 8 + data.len(), |bytes| {
             let mut packet = UdpPacket::new_unchecked(bytes);
             let capabilities = ChecksumCapabilities::default();
@@ -132,7 +134,8 @@ fn ip(
 fn segment(packet: &[u8]) -> TcpRepr<'_> {
     let ip = Ipv4Packet::new_checked(packet).unwrap();
     assert!(ip.verify_checksum());
-    let (from, to) = (IpAddress::from(ip.src_addr()), IpAddress::from(ip.dst_addr()));
+    let from = IpAddress::from(ip.src_addr());
+    let to = IpAddress::from(ip.dst_addr());
     let packet = TcpPacket::new_checked(&packet[20..]).unwrap();
     TcpRepr::parse(&packet, &from, &to, &ChecksumCapabilities::default()).unwrap()
 }
@@ -186,7 +189,8 @@ async fn connection_waits_for_session_and_carries_data() {
     let ours = answer.seq_number.0.wrapping_add(1);
     workload.tcp(ECHO, TcpControl::None, 101, Some(ours), &[]);
     workload.tcp(ECHO, TcpControl::Psh, 101, Some(ours), b"hello");
-    let (mut got, mut acknowledged) = (Vec::new(), 0);
+    let mut got = Vec::new();
+    let mut acknowledged = 0;
     while got.len() < 5 || acknowledged < 106 {
         let packet = workload.next().await;
         let answer = segment(&packet);
@@ -231,7 +235,8 @@ async fn datagrams_pass_and_are_refused() {
 async fn other_packets_are_prohibited_or_dropped() {
     let mut workload = Workload::new();
     let _session = workload.session().await;
-    let (from, to) = (IpAddress::from(OWN), IpAddress::from(TARGET));
+    let from = IpAddress::from(OWN);
+    let to = IpAddress::from(TARGET);
     let ping = ip(from, to, IpProtocol::Icmp, 8, |bytes| bytes[0] = 8);
     let sctp = ip(from, to, IpProtocol::from(132), 8, |_| {});
     for packet in [ping, sctp] {

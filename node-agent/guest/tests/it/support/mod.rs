@@ -164,7 +164,9 @@ impl Client {
         self.acked = wanted;
         // Earlier ACKs may have been lost with their stream.
         self.send_ack(&mut writer).await;
-        let (mut sent, mut passed, mut eof_sent) = (wanted, 0, false);
+        let mut sent = wanted;
+        let mut passed = 0;
+        let mut eof_sent = false;
         loop {
             if passed >= cut {
                 return None;

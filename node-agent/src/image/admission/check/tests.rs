@@ -37,7 +37,8 @@ fn attested(kind: &str, subject: &str) -> (Facts, PublicKey) {
 }
 
 fn listed(key: &PublicKey, project: &str, retired_ms: u64) -> Vec<v1::SigningKey> {
-    let (project, public_der) = (project.to_owned(), key.to_der());
+    let project = project.to_owned();
+    let public_der = key.to_der();
     vec![v1::SigningKey { project, public_der, retired_ms, ..Default::default() }]
 }
 
@@ -86,7 +87,8 @@ fn scanned(database_days: u64, finding_days: Option<u64>) -> Facts {
         first_seen_ms: NOW_MS - days * DAY_MS,
         ..Default::default()
     });
-    let (mut facts, built_ms) = (facts(), NOW_MS - database_days * DAY_MS);
+    let mut facts = facts();
+    let built_ms = NOW_MS - database_days * DAY_MS;
     facts.trust.database = Some(v1::ScanDatabase { built_ms, ..Default::default() });
     facts.trust.image.get_or_insert_default().scan = Some(v1::ScanRecord {
         database_built_ms: built_ms,

@@ -367,7 +367,8 @@ pub(super) fn state(sandbox: &v1::Sandbox) -> &'static str {
 
 pub(super) fn observe(Object { version, status, .. }: &Object<v1::SandboxSettings>) -> Value {
     let spec = status.spec.clone().unwrap_or_default();
-    let (shape, gpus) = (spec.shape.unwrap_or_default(), spec.gpus.clone().unwrap_or_default());
+    let shape = spec.shape.unwrap_or_default();
+    let gpus = spec.gpus.clone().unwrap_or_default();
     let digest = status.observed.as_ref().map_or("", |observed| &observed.image_digest);
     let entries = spec.metadata.iter().map(|(key, value)| (key.clone(), value.as_str().into()));
     let mut observed = object! {

@@ -61,7 +61,8 @@ impl SupplyChain {
                 }
             }
         }
-        let (mut all, mut new) = (Vec::new(), Vec::new());
+        let mut all = Vec::new();
+        let mut new = Vec::new();
         for finding in reported {
             let before = known.get(&identity(finding));
             let inherited = first_seen.get(&identity(finding)).copied();

@@ -74,7 +74,8 @@ impl State {
         let mut expected: BTreeSet<&str> = sets.map(image_of).collect();
         expected.extend(self.images.uploads().map(|upload| upload.digest.as_str()));
         let is_needed = |record: &v1::ImageTrustRecord| {
-            let (project, digest) = (record.project.as_str(), record.digest.as_str());
+            let project = record.project.as_str();
+            let digest = record.digest.as_str();
             now_ms < record.updated_ms.saturating_add(GRACE_MS)
                 || expected.contains(digest)
                 || usage.contains_key(&(project, digest))

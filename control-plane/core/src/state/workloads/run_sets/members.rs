@@ -117,8 +117,8 @@ impl State {
                 forked_from: Some(forked_from),
                 gpus: Vec::new(),
             };
-            let (image_digest, allowances) =
-                (record.image_digest.clone(), unexpired(&origin, self.now_ms));
+            let image_digest = record.image_digest.clone();
+            let allowances = unexpired(&origin, self.now_ms);
             self.insert_member(set, Member { new, suffix, image_digest, allowances }, changes)?;
         }
         Ok(())
@@ -131,7 +131,8 @@ impl State {
         node: &[u8],
         attempt: &v1::Attempt,
     ) -> Result<Member, Refusal> {
-        let (id, node) = (self.unused_id(&attempt.sandbox_id)?, node_id(node)?);
+        let id = self.unused_id(&attempt.sandbox_id)?;
+        let node = node_id(node)?;
         let template = record.template.as_ref().ok_or_else(|| Refusal::invalid("missing spec"))?;
         let spec = copy_spec(template, image_of(set));
         self.policies.check_exist(&set.project, &spec)?;
@@ -144,7 +145,8 @@ impl State {
             self.nodes.release(node, takes);
             return Err(refusal);
         }
-        let (project, owner) = (set.project.clone(), set.owner.clone());
+        let project = set.project.clone();
+        let owner = set.owner.clone();
         let node_id = node.to_vec();
         Ok(Member {
             new: NewSandbox { id, project, owner, spec, node_id, forked_from: None, gpus },
@@ -188,7 +190,8 @@ impl State {
         if !is_unchanged(self) {
             return Err(Refusal::new(RefusalKind::Raced, format!("{id} has changed")));
         }
-        let (bytes, desired) = (steer.id.clone(), steer.desired);
+        let bytes = steer.id.clone();
+        let desired = steer.desired;
         self.set_desired(
             &v1::SetDesiredCommand { id: bytes, desired, ..Default::default() },
             changes,
