@@ -174,6 +174,18 @@ class SeveralNodes(Commands):
         user.tow("restore", "large", "--discard")
         user.tow("checkpoint", "rm", "large")
 
+    def test_a_restart_that_exceeds_the_quota_stops_nothing(self):
+        project = unique()
+        user = fleet().user(project)
+        sandbox = self.on("n1", user)
+        before = sandbox.inspect()
+        fleet().operator.tow("quota", "set", project, "--memory=1m")
+        self.assertIn("quota", user.tow("restart", sandbox.name, check=False).err)
+        self.assertEqual(sandbox.inspect(), before)
+        fleet().operator.tow("quota", "set", project, "--memory=64g")
+        user.tow("restart", sandbox.name)
+        self.assertEqual(sandbox.inspect()["lifecycle"], "running")
+
     def test_a_move_changes_the_pool_and_restarts_the_command(self):
         self.folder({"notes": "one\n"}, client=fleet().user(unique()))
         self.sh("echo started >>/starts; sleep 1000", "-d", "--restart", "--name", self.name, *self.client.flags())

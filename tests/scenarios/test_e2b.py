@@ -198,6 +198,19 @@ class Lifecycle(Test):
             box.kill()
         """)
 
+    def test_a_refused_reboot_changes_nothing(self):
+        api, job = cluster(), unique()
+        path = self.create(api, {"metadata": {"job": job}})
+        self.addCleanup(api.rest, "DELETE", path)
+        sandbox = Sandbox(api, *names(api, f"--filter=metadata=job={job}"))
+        self.assertEqual(api.rest("POST", f"{path}/pause")[0], 204)
+        before = sandbox.inspect()
+        status, refusal = api.rest("POST", f"{path}/connect", {"timeout": 1, "memory": False, "memoryMB": 900_000})
+        self.assertGreaterEqual(status, 400, refusal)
+        self.assertIn("memory", refusal["message"])
+        self.assertEqual(sandbox.inspect(), before)
+        self.assertEqual(api.rest("POST", f"{path}/connect", {"timeout": 100})[0], 201)
+
     def test_a_failed_or_abandoned_creation_leaves_nothing(self):
         api, job = cluster(), unique()
         left = lambda: names(api, f"--filter=metadata=job={job}")

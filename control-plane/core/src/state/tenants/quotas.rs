@@ -101,9 +101,19 @@ impl State {
 
     /// Refuses `more` if it would take the project over its quota.
     pub(crate) fn within_quota(&self, project: &str, more: Usage) -> Result<(), Refusal> {
+        self.within_quota_after(project, Usage::default(), more)
+    }
+
+    /// Like [`Self::within_quota`], for a project that first gives up `released`.
+    pub(in crate::state) fn within_quota_after(
+        &self,
+        project: &str,
+        released: Usage,
+        more: Usage,
+    ) -> Result<(), Refusal> {
         let record = self.projects.by_name.get(project);
         let Some(quota) = record.and_then(|record| record.quota.as_ref()) else { return Ok(()) };
-        let used = self.used_by(project);
+        let used = self.used_by(project).minus(released);
         let over = each(quota).into_iter().zip(used.0).zip(more.0).zip(KINDS);
         for (((limit, used), more), (display, what)) in over {
             let Some(limit) = limit.filter(|limit| more > 0 && used.saturating_add(more) > *limit)

@@ -47,7 +47,8 @@ impl State {
                 node.name
             ))
         })?;
-        self.within_quota(&sandbox.project, Usage::new(0, takes).minus(Usage::new(0, own)))
+        // A project can be above a quota that was lowered, so even the same size may not fit.
+        self.within_quota_after(&sandbox.project, Usage::new(0, own), Usage::new(0, takes))
     }
 
     /// Starts a sandbox that does not run, with a new size and without its saved memory.
