@@ -59,7 +59,7 @@ impl Part {
 }
 
 async fn within_timeout<T>(source: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    let result = tokio::time::timeout(SOURCE_TIMEOUT, Box::pin(source)).await;
+    let result = tokio::time::timeout(SOURCE_TIMEOUT, source).await;
     result.map_err(|_| anyhow!("no answer within {} s", SOURCE_TIMEOUT.as_secs()))?
 }
 

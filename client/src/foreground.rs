@@ -88,10 +88,10 @@ async fn start_once(
 ) -> (Result<Ended, Failure>, CommandState) {
     loop {
         let client = ExecClient::new(exec_id.to_vec(), ExecMode::Start(start.clone()));
-        let (ended, state) = Box::pin(exec::follow(guest, client, io.clone())).await;
+        let (ended, state) = exec::follow(guest, client, io.clone()).await;
         let ended = ended.map_err(to_failure);
         let is_suspect = ended.as_ref().map_or(true, Ended::may_be_from_stop);
-        match Box::pin(sequel(guest, ended, is_suspect)).await {
+        match sequel(guest, ended, is_suspect).await {
             Sequel::Ended(ended) => return (ended, state),
             Sequel::Interrupted(_) if state == CommandState::NeverBegan => {}
             Sequel::Interrupted(cause) => return (Err(interrupted(&cause)), CommandState::Over),

@@ -70,7 +70,7 @@ pub(crate) async fn print(args: LogsArgs, env: &Env) -> Outcome {
         }
         return Ok(Exit::OK);
     }
-    let shown = Box::pin(show(&args, &guest, env)).await;
+    let shown = show(&args, &guest, env).await;
     if args.blocked || env.printer.hints() {
         match read_feed().await {
             Ok(entries) => {
@@ -90,7 +90,7 @@ async fn show(args: &LogsArgs, guest: &Guest<'_>, env: &Env) -> anyhow::Result<(
     let chosen = match args.exec {
         Some(id) => Some(id),
         // The next request reports a problem, or waits for a lost connection.
-        None => Box::pin(commands::default_for_log(guest)).await.unwrap_or_default(),
+        None => commands::default_for_log(guest).await.unwrap_or_default(),
     };
     let live = match chosen {
         Some(id) => logs::read_command_live(guest, id, 0).await,
@@ -246,7 +246,7 @@ async fn attach(
     };
     let client =
         ExecClient::new(chosen.map(ExecId::to_vec).unwrap_or_default(), ExecMode::Attach(resume));
-    let Err(error) = Box::pin(exec::run(guest, client, io)).await else { return Ok(()) };
+    let Err(error) = exec::run(guest, client, io).await else { return Ok(()) };
     let has_stopped = |found: v1::Sandbox| found.is_down() && !found.is_lost();
     if follow && guest.record().await.ok().flatten().is_some_and(has_stopped) {
         env.printer.note(error.to_string());

@@ -36,7 +36,7 @@ impl OperatorArgs {
             (Some(socket), Some(project)) => {
                 Ok(Admin::connect_unix(socket).await?.in_project(project).await?)
             }
-            (None, Some(_)) => Ok(Box::pin(project_admin(env, Start::UnlessDown)).await?),
+            (None, Some(_)) => Ok(project_admin(env, Start::UnlessDown).await?),
             (None, None) => {
                 let cluster = Cluster::open(env, Start::UnlessDown).await?;
                 Ok(operator_admin(&cluster, env).await?)

@@ -82,7 +82,7 @@ pub(crate) async fn serve_ingress(
 ) -> Result<()> {
     let key = service.keys.share_key();
     tokio::select! {
-        () = Box::pin(server.serve(Arc::new(Member { service, address }), key)) => Ok(()),
+        () = server.serve(Arc::new(Member { service, address }), key) => Ok(()),
         () = stop => Ok(()),
     }
 }
@@ -132,7 +132,7 @@ impl Backend for Member {
 
     fn sign_on(&self, request: SignOnRequest) -> BoxFuture<'_, Result<SignOnResponse, Status>> {
         Box::pin(async move {
-            let mut admitted = Box::pin(self.service.sign_on_at_leader(request)).await?;
+            let mut admitted = self.service.sign_on_at_leader(request).await?;
             // A cluster that has only ever had one member does not record its address.
             if admitted.members.is_empty() {
                 admitted.members = self.members();

@@ -171,7 +171,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
     });
     // An empty member can wait for its peers indefinitely.
     let mut running = tokio::select! {
-        running = Box::pin(start(config)) => running?,
+        running = start(config) => running?,
         () = &mut stop => return Ok(()),
     };
     tokio::select! {

@@ -80,11 +80,11 @@ pub async fn start(config: Config) -> Result<Running> {
     let health = Arc::new(Health::default());
     let probes = serve_health(&config, &health, &mut tasks, &stopped).await?;
     if !config.is_unattended() {
-        Box::pin(join(&config, &advertise)).await.context("joining the cluster")?;
+        join(&config, &advertise).await.context("joining the cluster")?;
     } else if !keys::is_member(&config.data_dir) {
         let tcp = duplicate(&tcp)?;
         let probes = probes.clone();
-        Box::pin(unattended::form(&config, &advertise, tcp, probes, &secrets, &health)).await?;
+        unattended::form(&config, &advertise, tcp, probes, &secrets, &health).await?;
     }
     let keys = Keys::load_or_create(&config.data_dir)?;
     ensure!(

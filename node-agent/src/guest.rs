@@ -286,9 +286,9 @@ pub fn supervise(
             never = supervisor.forward_notices() => match never {},
             never = supervisor.copy_log(&guest) => match never {},
             never = supervisor.enforce_limits() => match never {},
-            never = Box::pin(guest.collect_events()) => match never {},
-            never = Box::pin(rules) => match never {},
-            never = Box::pin(supervisor.report_idleness(&guest)) => match never {},
+            never = guest.collect_events() => match never {},
+            never = rules => match never {},
+            never = supervisor.report_idleness(&guest) => match never {},
         };
         drop(guest.hibernating.lock().await);
         if let Some(guests) = table.upgrade() {
@@ -615,12 +615,12 @@ async fn serve_opened(served: Arc<GuestServices>, send: MuxSend, recv: MuxRecv) 
             None => Refused::new(StreamErrorCode::Unsupported, "this sandbox has no local image"),
         },
         Ok(Some(Kind::Egress(open))) if otlp::is_target(&open) => {
-            return Box::pin(served.telemetry.serve(&open, reader, writer)).await;
+            return served.telemetry.serve(&open, reader, writer).await;
         }
         Ok(Some(Kind::Egress(open))) => {
             return match served.siblings.target(&open) {
                 Some(service) => {
-                    Box::pin(served.siblings.connect(&service, &open, reader, writer)).await;
+                    served.siblings.connect(&service, &open, reader, writer).await;
                 }
                 None => served.egress.serve(open, reader, writer).await,
             };

@@ -185,13 +185,13 @@ pub async fn run(
         result = driver.run(waiting, stop) => result,
         result = serve_metrics(&config, source) => result,
         result = join.run() => result.context("joining the cluster"),
-        never = Box::pin(collector.run()) => match never {},
+        never = collector.run() => match never {},
         never = executor.guests.follow_clock() => match never {},
         never = templates => match never {},
         never = Arc::clone(&executor.guests.usage).monitor() => match never {},
         never = Arc::clone(&executor.gpus).monitor() => match never {},
         never = Arc::clone(&executor.feeds.removed).sweep() => match never {},
-        never = Box::pin(Arc::clone(&executor.checkpoints).run()) => match never {},
+        never = Arc::clone(&executor.checkpoints).run() => match never {},
     };
     if timeout(RESUME_SHUTDOWN_TIMEOUT, executor.checkpoints.until_resumed()).await.is_err() {
         tracing::warn!("a vm is still paused for a checkpoint; the next node agent will resume it");
@@ -303,7 +303,7 @@ async fn clean_up(config: &Config, store: &Store, hypervisors: &Hypervisors) -> 
 /// Serves metrics if `metrics_listen` is set; otherwise never completes.
 async fn serve_metrics(config: &Config, source: MetricsSource) -> anyhow::Result<()> {
     match config.metrics_listen {
-        Some(address) => Box::pin(metrics::serve(address, source)).await,
+        Some(address) => metrics::serve(address, source).await,
         None => std::future::pending().await,
     }
 }

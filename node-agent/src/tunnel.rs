@@ -250,7 +250,7 @@ impl Tunnel {
         let refusal = match (&open.kind, checked.target) {
             // Only a ticket's lineages permit this stream, and its purpose then permits no other.
             (Some(Kind::CheckpointObject(object)), _) => match self.checkpoints.get() {
-                Some(all) => return Box::pin(all.serve(object, &open.ticket, stream)).await,
+                Some(all) => return all.serve(object, &open.ticket, stream).await,
                 None => Refused::new(StreamErrorCode::Unsupported, "this node has no checkpoints"),
             },
             (kind, _)
@@ -323,7 +323,7 @@ impl Tunnel {
             },
             (Some(Kind::Feed(open)), TicketTarget::Sandbox(sandbox)) => {
                 if let Some(guest) = self.guests.get(sandbox).filter(|_| !open.kinds.is_empty()) {
-                    Box::pin(guest.catch_up_on_events()).await;
+                    guest.catch_up_on_events().await;
                 }
                 // Serve the feed in any phase: it explains why a sandbox is not running.
                 match self.feeds.existing(sandbox) {
@@ -347,8 +347,7 @@ impl Tunnel {
                 let _awake = self.guests.get(sandbox).map(|guest| guest.access.keep_awake());
                 match self.source(sandbox, checked.epoch).await {
                     Ok(source) => {
-                        return Box::pin(self.saves.serve(save.clone(), source, &access(), stream))
-                            .await;
+                        return self.saves.serve(save.clone(), source, &access(), stream).await;
                     }
                     Err(refused) => refused,
                 }
@@ -366,7 +365,7 @@ impl Tunnel {
                 return import::serve(store, name, &access(), stream).await;
             }
             (Some(Kind::ImagePull(pull)), TicketTarget::Images) => {
-                return Box::pin(self.pulls.serve(pull.clone(), &access(), stream)).await;
+                return self.pulls.serve(pull.clone(), &access(), stream).await;
             }
             (Some(Kind::ImageExport(open)), TicketTarget::Images) => {
                 if let Err(refused) = access().authorize_read(&open.digest).await {
@@ -379,21 +378,19 @@ impl Tunnel {
                 if let Err(refused) = access().authorize_read(&push.digest).await {
                     return streams::refuse(&mut stream.writer, &refused).await;
                 }
-                return Box::pin(self.pushes.serve(push.clone(), &access(), stream)).await;
+                return self.pushes.serve(push.clone(), &access(), stream).await;
             }
             (Some(Kind::Attestations(open)), TicketTarget::Images) => {
                 let open = open.clone();
                 let access = access();
-                return Box::pin(self.attestations.serve(open, &access, &self.pulls, stream)).await;
+                return self.attestations.serve(open, &access, &self.pulls, stream).await;
             }
             (Some(Kind::Scan(open)), TicketTarget::Images) => {
                 let images = &self.images;
                 let peers = &self.peers;
                 let caller = &checked.identity;
-                return Box::pin(crate::image::scans::serve(
-                    images, peers, caller, project, open, stream,
-                ))
-                .await;
+                return crate::image::scans::serve(images, peers, caller, project, open, stream)
+                    .await;
             }
             (Some(Kind::ImageCollect(open)), TicketTarget::Images) => {
                 match self.collect(&checked.keep_sha256, open.keep.clone()).await {
@@ -452,20 +449,20 @@ impl Tunnel {
             }
             (Some(Kind::RemovedSandboxes(open)), TicketTarget::Images) => {
                 let removed = &self.feeds.removed;
-                return Box::pin(removed.serve_list(open.clone(), &checked, stream)).await;
+                return removed.serve_list(open.clone(), &checked, stream).await;
             }
             (Some(Kind::RemovedFeed(open)), TicketTarget::Images) => {
                 let removed = &self.feeds.removed;
-                return Box::pin(removed.serve_feed(open.clone(), &checked, stream)).await;
+                return removed.serve_feed(open.clone(), &checked, stream).await;
             }
             (Some(Kind::RemovedSandboxes(_) | Kind::RemovedFeed(_)), TicketTarget::Sandbox(_)) => {
                 Refused::new(StreamErrorCode::Ticket, "this needs a ticket for the node")
             }
             (Some(Kind::DiskExport(open)), TicketTarget::Sandbox(sandbox)) => {
-                return Box::pin(self.export_disk(sandbox, open, stream)).await;
+                return self.export_disk(sandbox, open, stream).await;
             }
             (Some(Kind::DiskImport(open)), TicketTarget::Sandbox(sandbox)) => {
-                return Box::pin(self.import_disk(sandbox, open, stream)).await;
+                return self.import_disk(sandbox, open, stream).await;
             }
             (Some(Kind::DiskExport(_) | Kind::DiskImport(_)), TicketTarget::Images) => {
                 Refused::new(StreamErrorCode::Ticket, "this needs a ticket for a sandbox")
@@ -686,7 +683,7 @@ async fn relay(
         let to_client = FrameWriter::new(to_client);
         let to_peer = FrameWriter::new(to_peer);
         let carry = chunks.carry(from_client, to_client, FrameReader::new(from_peer), to_peer);
-        return Box::pin(carry).await;
+        return carry.await;
     }
     to_peer.write_all(&rest).await?;
     to_peer.flush().await?;

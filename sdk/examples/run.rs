@@ -17,7 +17,7 @@ async fn main() -> Result<ExitCode, BoxError> {
         client.wait_running(&sandbox, &()).await?;
         exec::output(&client.connect(&sandbox).await?, exec::command(args)).await
     };
-    let output = Box::pin(output).await;
+    let output = output.await;
     // Remove the sandbox even if the command could not be run.
     client.remove_sandbox(&sandbox, &()).await?;
 

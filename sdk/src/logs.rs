@@ -139,7 +139,7 @@ impl Follower {
         }
         let mut retries = 0;
         let part = loop {
-            match Box::pin(self.read(transport)).await {
+            match self.read(transport).await {
                 Err(error) if error.is_retryable() && retries < RETRIES_MAX => retries += 1,
                 part => break part?,
             }

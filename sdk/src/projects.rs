@@ -119,7 +119,7 @@ impl Admin {
                 && !node.features.contains(&NodeFeature::ProjectSelection.into())
         };
         if !project.is_empty()
-            && let Some(node) = Box::pin(self.list_nodes()).await?.iter().find(is_outdated)
+            && let Some(node) = self.list_nodes().await?.iter().find(is_outdated)
         {
             let message = format!(
                 "the node agent on `{}` cannot handle images for a selected project: upgrade it",

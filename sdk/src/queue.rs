@@ -65,7 +65,7 @@ where
     let began = Instant::now();
     let mut is_queued = false;
     loop {
-        let error = match Box::pin(attempt()).await {
+        let error = match attempt().await {
             Ok(created) => return Ok(created),
             Err(error) => error,
         };

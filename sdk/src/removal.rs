@@ -73,7 +73,7 @@ impl Client {
         sandbox: &v1::Sandbox,
         progress: &impl Progress,
     ) -> Result<Option<u64>> {
-        let (deleting, losses) = Box::pin(self.delete_sandbox(sandbox, Intent::Requested)).await?;
+        let (deleting, losses) = self.delete_sandbox(sandbox, Intent::Requested).await?;
         losses.iter().for_each(|loss| progress.discarded(loss));
         self.wait_removed(&deleting, progress).await
     }
@@ -97,7 +97,7 @@ pub async fn working_trees(
     let argv = [program_name(REPOSITORIES).into_bytes(), directory.as_os_str().as_bytes().to_vec()];
     let builtin = REPOSITORIES.to_owned();
     let command = v1::ExecStart { builtin, cwd: b"/".to_vec(), ..exec::command(argv) };
-    let output = match Box::pin(exec::output(sandbox, command)).await {
+    let output = match exec::output(sandbox, command).await {
         Err(error) if is_unknown_program(&error) => return Ok(None),
         output => output?,
     };

@@ -79,11 +79,13 @@ impl ControlPlane {
                     let response = call(rpc);
                     async move { response.await.inspect_err(record) }
                 };
+                // The box keeps the retry loop out of the future of every method of the client.
                 let result = Box::pin(session.call(attempt)).await;
                 let details = last.into_inner();
                 result.map_err(|error| Error::from_rpc(&session.context().endpoint, error, details))
             }
             Self::AdminSocket { path, rpc } => {
+                // Unboxed, tonic's future is deep enough to exceed a caller's recursion limit.
                 Box::pin(call(rpc)).await.map(Response::into_inner).map_err(|status| {
                     let details = ErrorDetails::from_status(&status);
                     Error::from_rpc(&path, status.into(), details).with_admin_socket()

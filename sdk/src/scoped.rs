@@ -86,7 +86,7 @@ impl ScopedToken {
         if has_context()? {
             return Ok(name);
         }
-        let enrolled = Box::pin(enroll_at_leader(&self.members, &self.credential, &name)).await;
+        let enrolled = enroll_at_leader(&self.members, &self.credential, &name).await;
         let (endpoint, enrolled) =
             enrolled.map_err(|error| login::convert(error, &self.members.join(", ")))?;
         let dir = config::login_dir(&name)?;
@@ -109,7 +109,7 @@ pub async fn log_in_from_env(wanted: Option<&str>) -> Result<()> {
     if wanted.is_none_or(str::is_empty)
         && let Some(token) = ScopedToken::from_env()?
     {
-        Box::pin(token.log_in()).await?;
+        token.log_in().await?;
     }
     Ok(())
 }

@@ -256,7 +256,7 @@ impl Session {
         let announced = answer.metadata().get(grpc::KEY_GENERATION_HEADER);
         let announced: Option<u64> = announced.and_then(|it| it.to_str().ok()?.parse().ok());
         if let Some(generation) = announced.filter(|it| *it > self.ca.generation()) {
-            Box::pin(self.follow_rotation(generation)).await;
+            self.follow_rotation(generation).await;
         }
         Ok(answer.into_inner())
     }

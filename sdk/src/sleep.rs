@@ -107,10 +107,10 @@ impl Client {
         }
         if sandbox.relocation().is_some() {
             // A move that fails leaves the sandbox where it was, and the wake reports anything else.
-            let _ = Box::pin(self.wait_relocated(sandbox, progress)).await;
+            let _ = self.wait_relocated(sandbox, progress).await;
         }
         let waking = Box::new(self.wake_sandbox(sandbox).await?);
-        Box::pin(self.wait_running(&waking, progress)).await
+        self.wait_running(&waking, progress).await
     }
 
     /// Waits, without waking it, for as long as a sandbox sleeps and `holds` is true of its record.
@@ -119,7 +119,7 @@ impl Client {
         let mut was_asleep = false;
         let mut backoff = WATCH_BACKOFF;
         loop {
-            match timeout(WATCH_TIMEOUT, Box::pin(self.session().watch(id_selector(id)))).await {
+            match timeout(WATCH_TIMEOUT, self.session().watch(id_selector(id))).await {
                 Ok(Ok(mut changes)) => {
                     while let Some(Ok(now)) = changes.next().await {
                         if now.sleep.is_none() || now.is_deleted() || !holds(&now) {

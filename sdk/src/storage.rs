@@ -102,7 +102,7 @@ impl Client {
             return Ok(());
         }
         for sandbox in created {
-            Box::pin(self.set_desired(sandbox, Desired::Deleted)).await?;
+            self.set_desired(sandbox, Desired::Deleted).await?;
         }
         Err(Error::new(ErrorKind::Refused(Reason::FailedPrecondition), NO_STORAGE))
     }

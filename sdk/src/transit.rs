@@ -144,7 +144,7 @@ impl Transit {
             };
             before(step, &records).await?;
             let began = Instant::now();
-            match Box::pin(self.take(step, &records, progress)).await {
+            match self.take(step, &records, progress).await {
                 Ok(Some(copy_id)) => memory.done = Some((step, copy_id)),
                 Ok(None) => {}
                 Err(error) => {
@@ -230,14 +230,14 @@ impl Transit {
                 let from = &self.from;
                 let to = &self.to;
                 let created = destination::create(from, to, source, &self.options, progress);
-                let (copy, differences) = Box::pin(created).await?;
+                let (copy, differences) = created.await?;
                 self.differences = differences;
                 return Ok(Some(copy.id));
             }
             Step::Copy | Step::CopyRest => {
                 let transfer = disk::Transfer { from: &self.from, source, to: &self.to, copy };
                 let is_last = step == Step::CopyRest;
-                let is_sent = Box::pin(transfer.run(is_last, progress)).await?;
+                let is_sent = transfer.run(is_last, progress).await?;
                 if is_sent || is_last || !self.is_source_usable().await? {
                     return Ok(Some(copy.id.clone()));
                 }

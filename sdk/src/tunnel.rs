@@ -61,7 +61,7 @@ impl Client {
         let connect = v1::TcpConnect { port: port.into(), ..Default::default() };
         let how = Some(How::Connect(connect));
         let kind = Kind::Tcp(v1::TcpOpen { stream_id: ids::random::<16>().to_vec(), how });
-        let accepted = Box::pin(self.open_stream(sandbox, kind, FrameKind::TcpConnected)).await?;
+        let accepted = self.open_stream(sandbox, kind, FrameKind::TcpConnected).await?;
         let pipe = Pipe::new(&self.tunnel_memory);
         let attachment = pipe.attach(0).map_err(|error| Error::protocol(error.to_string()))?;
         let (ours, io) = tokio::io::duplex(BUFFER_LEN);
@@ -75,7 +75,7 @@ impl Client {
     /// Connects to the guest agent's server for the E2B API, which speaks HTTP/1.1.
     pub async fn open_envd(&self, sandbox: SandboxId) -> Result<Tunnel> {
         let kind = Kind::Envd(v1::EnvdOpen {});
-        let accepted = Box::pin(self.open_stream(sandbox, kind, FrameKind::EgressOpened)).await?;
+        let accepted = self.open_stream(sandbox, kind, FrameKind::EgressOpened).await?;
         let (receive, rest, send) = accepted.stream.into_io();
         let io = Box::pin(tokio::io::join(Cursor::new(rest).chain(receive), send));
         Ok(Tunnel { io, is_broken: Arc::default(), _held: Box::new(accepted.link) })
@@ -94,15 +94,14 @@ impl Client {
         let mut refresh = false;
         let mut woke = None;
         loop {
-            let error = match Box::pin(attempt(connector, sandbox, &open, refresh, answer)).await {
+            let error = match attempt(connector, sandbox, &open, refresh, answer).await {
                 Ok(accepted) => return Ok(accepted),
                 Err(error) => error,
             };
             refresh = true;
             let delay = match error.kind() {
                 ErrorKind::Stream(StreamErrorCode::NotRunning) => {
-                    let is_awake =
-                        wakes.next().is_some() && Box::pin(connector.wake(sandbox)).await?;
+                    let is_awake = wakes.next().is_some() && connector.wake(sandbox).await?;
                     woke = Some(Instant::now());
                     is_awake.then_some(Duration::ZERO)
                 }

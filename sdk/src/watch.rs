@@ -139,7 +139,7 @@ impl Client {
     ) -> Result<v1::Sandbox> {
         let placed = self.wait(sandbox, progress, |now, _| has_succeeded(sandbox, now)).await?;
         match placed.should_run() {
-            true => Box::pin(self.wait_running(&placed, progress)).await,
+            true => self.wait_running(&placed, progress).await,
             false => Ok(placed),
         }
     }
@@ -200,7 +200,7 @@ impl Client {
         let mut restarts = 0;
         loop {
             let revision = last.revision;
-            match Box::pin(self.watch_once(&mut last, progress, &check)).await? {
+            match self.watch_once(&mut last, progress, &check).await? {
                 WatchEnd::Done(now) => return Ok(*now),
                 // A long move may outlast any number of leaders.
                 WatchEnd::Interrupted(_) if last.revision > revision => restarts = 0,

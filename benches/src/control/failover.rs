@@ -103,7 +103,7 @@ pub(super) async fn end_leader(
         let began = Instant::now();
         let call =
             |mut client: RpcClient| async move { client.create_sandbox(request.clone()).await };
-        Box::pin(session.call(call)).await.map(|_| began.elapsed())
+        session.call(call).await.map(|_| began.elapsed())
     };
     write().await?;
     let (name, _) = leader(fleet).await?;

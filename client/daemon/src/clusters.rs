@@ -56,7 +56,7 @@ impl Clusters {
     /// Waits for as long as a sandbox sleeps, and returns whether it did.
     pub(super) async fn outlast_sleep(&self, config: &Path, context: &str, id: SandboxId) -> bool {
         let Ok(session) = self.sessions.get(config, context).await else { return false };
-        Box::pin(Client::from_session(session).outlast_sleep(id.as_bytes(), |_| true)).await
+        Client::from_session(session).outlast_sleep(id.as_bytes(), |_| true).await
     }
 
     /// Returns the number of connections to nodes, over all clusters.

@@ -174,7 +174,7 @@ impl SandboxRules {
             return Ok(last.clone());
         }
         let sandbox = last.as_ref().map(|last| Arc::clone(&last.sandbox));
-        let read = timeout(READ_TIMEOUT, Box::pin(self.read(sandbox))).await.unwrap_or_else(|_| {
+        let read = timeout(READ_TIMEOUT, self.read(sandbox)).await.unwrap_or_else(|_| {
             Err(TransportError::transient("could not read the sandbox's policy in time"))
         });
         let now = match (read, last) {

@@ -398,7 +398,7 @@ impl Opener for SandboxOpener {
         let open = StreamOpen { kind: Some(Kind::Files(open)), ..Default::default() };
         let cluster = self.clusters.get(&self.scope.config, &self.scope.context).await;
         let cluster = cluster.map_err(none)?;
-        if refresh && Box::pin(is_relocating(&cluster, self.scope.sandbox)).await {
+        if refresh && is_relocating(&cluster, self.scope.sandbox).await {
             // A session outlasts a sandbox that it cannot reach, but not one that stays stopped.
             return Err(none(TransportError::transient("the sandbox is being moved or restored")));
         }
@@ -416,7 +416,7 @@ impl Opener for SandboxOpener {
         if !record(&cluster, *sandbox).await.is_some_and(|found| found.wakes_on_use()) {
             return Ok(false);
         }
-        Ok(Box::pin(cluster.wake(*sandbox)).await?)
+        Ok(cluster.wake(*sandbox).await?)
     }
 
     async fn outlast_sleep(&self) -> bool {

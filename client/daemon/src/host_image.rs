@@ -216,7 +216,7 @@ async fn serve_with_retries(
     let mut refresh = false;
     loop {
         let began = Instant::now();
-        let ended = Box::pin(serve_stream(clusters, scope, server, refresh)).await;
+        let ended = serve_stream(clusters, scope, server, refresh).await;
         if ended.is_ok() {
             last_used = Instant::now();
         }

@@ -280,7 +280,7 @@ async fn connection(stream: UnixStream, shared: Arc<Shared>, shutdown: mpsc::Sen
         Request::Sync(sync) => {
             let mut scope = shared.scope(config, &context, &sync.sandbox_id).await;
             if version != VERSION {
-                scope = Box::pin(shared.folders.refuse_fork(scope)).await;
+                scope = shared.folders.refuse_fork(scope).await;
             }
             let leased = sync.keep.then(|| (scope.clone(), sync.clone()));
             let span = Span::with_remote_parent("daemon sync", &traceparent);

@@ -126,7 +126,7 @@ pub fn run<H: GatewayHost>(host: &H, settings: Settings) -> (Handler, impl Futur
     let work = async move {
         let answering = async {
             tokio::join!(
-                calls.answer(async |call| Box::pin(gateway.answer(call)).await),
+                calls.answer(async |call| gateway.answer(call).await),
                 gateway.answer_queries(queries, &transport_closed),
             );
             gateway.closed.cancel();
@@ -135,9 +135,9 @@ pub fn run<H: GatewayHost>(host: &H, settings: Settings) -> (Handler, impl Futur
         let background =
             async { tokio::join!(gateway.supervise(new_servers), gateway.record(new_events)) };
         tokio::select! {
-            () = Box::pin(answering) => {}
-            _ = Box::pin(background) => {}
-            () = Box::pin(gateway.enforce()) => {}
+            () = answering => {}
+            _ = background => {}
+            () = gateway.enforce() => {}
         }
     };
     (handler, work)
@@ -191,7 +191,7 @@ impl<H: GatewayHost> Gateway<'_, H> {
         }
         let client = self.host.client().await?;
         let began = Instant::now();
-        let rights = Rc::new(Box::pin(Rights::read(&client, &self.settings.caller)).await?);
+        let rights = Rc::new(Rights::read(&client, &self.settings.caller).await?);
         self.rights.replace(Some((began, Rc::clone(&rights))));
         Ok(rights)
     }
@@ -274,7 +274,7 @@ impl<H: GatewayHost> Gateway<'_, H> {
                 feed::add_mcp_call(&self.host.connect(&sandbox).await?, call).await?;
                 Ok::<(), HostError>(())
             };
-            match timeout(EVENT_TIMEOUT, Box::pin(sending)).await {
+            match timeout(EVENT_TIMEOUT, sending).await {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => tracing::debug!(%error, "could not record an MCP call"),
                 Err(_) => tracing::debug!("timed out recording an MCP call"),

@@ -200,14 +200,14 @@ impl<W: Workspace> Server<W> {
         let cancelled = &call.cancelled;
         Ok(match call.name.as_str() {
             // These tools clean up after a cancellation, or must not stop halfway.
-            tools::CREATE => success(&Box::pin(self.create(call.parse()?, cancelled)).await?),
-            tools::FORK => success(&Box::pin(self.fork(call.parse()?, cancelled)).await?),
-            tools::EXEC => success(&Box::pin(self.exec(call.parse()?, cancelled)).await?),
-            tools::WRITE => success(&Box::pin(self.write(call.parse()?)).await?),
-            tools::STOP => success(&Box::pin(self.stop(call.parse()?)).await?),
-            tools::DIFF => success(&Box::pin(self.diff(call.parse()?)).await?),
-            tools::CHECKPOINT => success(&Box::pin(self.checkpoint(call.parse()?)).await?),
-            tools::RESTORE => success(&Box::pin(self.restore(call.parse()?)).await?),
+            tools::CREATE => success(&self.create(call.parse()?, cancelled).await?),
+            tools::FORK => success(&self.fork(call.parse()?, cancelled).await?),
+            tools::EXEC => success(&self.exec(call.parse()?, cancelled).await?),
+            tools::WRITE => success(&self.write(call.parse()?).await?),
+            tools::STOP => success(&self.stop(call.parse()?).await?),
+            tools::DIFF => success(&self.diff(call.parse()?).await?),
+            tools::CHECKPOINT => success(&self.checkpoint(call.parse()?).await?),
+            tools::RESTORE => success(&self.restore(call.parse()?).await?),
             _ => {
                 let result = cancelled.run_until_cancelled(Box::pin(self.call_abortable(call)));
                 result.await.ok_or(Error::Cancelled)??
@@ -218,12 +218,12 @@ impl<W: Workspace> Server<W> {
     async fn call_abortable(&self, call: &Call) -> Result<CallToolResult, Error> {
         Ok(match call.name.as_str() {
             tools::LIST => success(&self.list(call.parse()?).await?),
-            tools::WAIT => success(&Box::pin(self.wait(call.parse()?)).await?),
-            tools::COMMANDS => success(&Box::pin(self.commands(call.parse()?)).await?),
-            tools::READ => success(&Box::pin(self.read(call.parse()?)).await?),
-            tools::PORT => success(&Box::pin(self.port(call.parse()?)).await?),
-            tools::SAVE => success(&Box::pin(self.save(call.parse()?)).await?),
-            tools::CHECKPOINTS => success(&Box::pin(self.checkpoints(call.parse()?)).await?),
+            tools::WAIT => success(&self.wait(call.parse()?).await?),
+            tools::COMMANDS => success(&self.commands(call.parse()?).await?),
+            tools::READ => success(&self.read(call.parse()?).await?),
+            tools::PORT => success(&self.port(call.parse()?).await?),
+            tools::SAVE => success(&self.save(call.parse()?).await?),
+            tools::CHECKPOINTS => success(&self.checkpoints(call.parse()?).await?),
             other => failure(format!("there is no tool `{other}`")),
         })
     }
@@ -236,7 +236,7 @@ impl<W: Workspace> Server<W> {
         loop {
             tokio::time::sleep(RENEW_INTERVAL).await;
             for entry in self.own_entries() {
-                if let Err(error) = Box::pin(self.renew(&entry)).await {
+                if let Err(error) = self.renew(&entry).await {
                     tracing::info!(%error, sandbox = entry.name, "could not renew the timeout");
                 }
             }
@@ -319,7 +319,7 @@ impl<W: Workspace> Server<W> {
     /// Like [`Self::usable`], and starts the sandbox.
     async fn running(&self, text: &str) -> Result<(Entry, v1::Sandbox), Error> {
         let (entry, found) = self.usable(text).await?;
-        let found = Box::pin(self.workspace.start(found)).await?;
+        let found = self.workspace.start(found).await?;
         self.update(&entry.id, |entry| entry.may_start = entry.is_own);
         Ok((entry, found))
     }

@@ -154,7 +154,7 @@ impl RunArgs {
             return Err(failure.hint("`tow run --entrypoint \"\" -- CMD…`").into());
         }
         refuse_detached(&self.forward, self.detach)?;
-        if start.argv.is_empty() && Box::pin(workspace.uses_local_image()).await {
+        if start.argv.is_empty() && workspace.uses_local_image().await {
             let failure = Failure::usage("the local image has no default command");
             return Err(failure.hint("`tow run -- CMD…`, or `tow shell`").into());
         }

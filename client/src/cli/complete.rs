@@ -76,8 +76,7 @@ fn candidates(kind: Kind) -> Vec<CompletionCandidate> {
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
         return Vec::new();
     };
-    let listed =
-        runtime.block_on(async { tokio::time::timeout(TIMEOUT, Box::pin(names(kind))).await });
+    let listed = runtime.block_on(async { tokio::time::timeout(TIMEOUT, names(kind)).await });
     runtime.shutdown_background();
     let mut names = listed.ok().and_then(Result::ok).unwrap_or_default();
     if matches!(kind, Kind::Policy) {

@@ -105,7 +105,7 @@ pub(super) async fn run(verb: AccessVerb, env: &Env) -> Outcome {
         AccessVerb::Revoke(args) => revoke(args, env).await,
         AccessVerb::SetRole(args) => set_role(&args, env).await,
         AccessVerb::Rm(args) => remove(&args, env).await,
-        AccessVerb::Transfer(args) => Box::pin(transfer(&args, env)).await,
+        AccessVerb::Transfer(args) => transfer(&args, env).await,
     }
 }
 

@@ -95,15 +95,13 @@ pub(super) async fn run(args: AgentArgs, env: &Env) -> Outcome {
     let folder = if flags.no_sync { folder.ok() } else { Some(folder?) };
     let cluster = Cluster::open(env, Start::Always).await?;
     let mut options = flags.options();
-    let launch =
-        Box::pin(plan(&cluster, agent, wanted, folder.as_ref(), &mut options, env)).await?;
+    let launch = plan(&cluster, agent, wanted, folder.as_ref(), &mut options, env).await?;
     flags.check_docker_syntax(&env.printer)?;
     let workspace = Workspace::new(folder, options, env)?.with_agent(launch);
     let command = flags.command(&workspace, &working_directory).await?;
-    let found = Box::pin(workspace.find_or_create(&cluster)).await?;
+    let found = workspace.find_or_create(&cluster).await?;
     let terminal = Terminal::new(&flags, env);
-    let finished =
-        Box::pin(session::run(&workspace, &cluster, &found, &command, &terminal)).await?;
+    let finished = session::run(&workspace, &cluster, &found, &command, &terminal).await?;
     if let Some(failure) = failure(&finished.ended).filter(|_| runs_agent) {
         let advice = if args.trace { "" } else { "; `--trace` shows the commands that start it" };
         env.printer.warning(format!("{name} {failure}{advice}"));

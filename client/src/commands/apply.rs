@@ -26,6 +26,6 @@ pub(super) async fn run(args: ApplyArgs, env: &Env) -> Outcome {
     args.options.selection()?;
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let found = select::for_review(&cluster, &args.name).await?;
-    let changes = Box::pin(review::changes(&cluster, &found, env)).await?;
+    let changes = review::changes(&cluster, &found, env).await?;
     args.options.apply(&cluster, &found, changes, env).await
 }

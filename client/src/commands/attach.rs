@@ -59,7 +59,7 @@ fn keys(text: &str) -> Result<DetachKeys, String> {
 
 pub(super) async fn run(args: AttachArgs, env: &Env) -> Outcome {
     let guest = connect(args.name.as_deref(), env).await?;
-    Box::pin(guest.wake()).await?;
+    guest.wake().await?;
     let exec_id = match args.exec {
         Some(id) => id.to_vec(),
         None => choose(&guest).await?,
@@ -76,7 +76,7 @@ pub(super) async fn run(args: AttachArgs, env: &Env) -> Outcome {
     };
     let again = guest.again(&exec_id);
     // Fetch the record early: the control plane may be unreachable when the command exits.
-    let known = tokio::time::timeout(LOOKUP_TIMEOUT, Box::pin(guest.record())).await;
+    let known = tokio::time::timeout(LOOKUP_TIMEOUT, guest.record()).await;
     let known = known.ok().and_then(Result::ok).flatten();
     known.iter().for_each(|found| guest.note_running(found));
     let follow = Box::pin(follow(&guest, exec_id, resume, io));
@@ -100,10 +100,10 @@ async fn follow(
     loop {
         let resume = v1::ExecResume { newest_main: exec_id.is_empty(), ..resume };
         let client = ExecClient::new(exec_id.clone(), ExecMode::Attach(resume));
-        let ended = Box::pin(exec::run(guest, client, io.clone())).await.map_err(to_failure);
+        let ended = exec::run(guest, client, io.clone()).await.map_err(to_failure);
         // A server that is asked to stop may exit with any status.
         let is_suspect = matches!(ended, Err(_) | Ok(Ended::Exited(_)));
-        let cause = match Box::pin(sequel(guest, ended, is_suspect)).await {
+        let cause = match sequel(guest, ended, is_suspect).await {
             Sequel::Ended(ended) => return Ok(ended?),
             Sequel::Interrupted(cause) => cause,
         };

@@ -50,7 +50,7 @@ enum CheckpointVerb {
 pub(super) async fn run(args: CheckpointArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     match &args.verb {
-        None => Box::pin(take(&cluster, &args, env)).await?,
+        None => take(&cluster, &args, env).await?,
         Some(CheckpointVerb::Ls { sandbox }) => list(&cluster, sandbox.as_deref(), env).await?,
         Some(CheckpointVerb::Rm { names }) => remove(&cluster, names, env).await?,
     }
@@ -66,7 +66,7 @@ async fn take(cluster: &Cluster, args: &CheckpointArgs, env: &Env) -> anyhow::Re
     }
     let found = sandbox::find(cluster, word).await?;
     if !args.no_sync {
-        Box::pin(checkpoint::flush(cluster, &found, env))
+        checkpoint::flush(cluster, &found, env)
             .await
             .context("could not sync the folder before the checkpoint (`--no-sync` skips that)")?;
     }

@@ -98,7 +98,7 @@ pub(super) async fn run(args: CpArgs, env: &Env) -> Outcome {
     };
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let found = sandbox::find(&cluster, &name).await?;
-    let found = Box::pin(sandbox::wake(&cluster, found, &env.printer)).await?;
+    let found = sandbox::wake(&cluster, found, &env.printer).await?;
     sandbox::must_run(&found, "copied from and to")?;
     let rules = file_rules::for_copy(&cluster, &found).await?;
     let skipped = match rules.is_empty() {

@@ -66,13 +66,13 @@ pub(super) async fn run(args: CreateArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::Always).await?;
     let readiness = if args.no_wait { Readiness::Created } else { Readiness::Running };
     if args.count > 1 {
-        let created = Box::pin(workspace.create_gang(&cluster, args.count)).await?;
+        let created = workspace.create_gang(&cluster, args.count).await?;
         return sandbox_list::print_when_ready(&cluster, &created, readiness, env).await;
     }
-    let created = Box::pin(workspace.create(&cluster)).await?;
+    let created = workspace.create(&cluster).await?;
     let terminal = Terminal::for_hooks(env);
     let (created, published) =
-        Box::pin(session::start(&workspace, &cluster, created, readiness, &terminal)).await?;
+        session::start(&workspace, &cluster, created, readiness, &terminal).await?;
     env.printer.result(&json::sandbox_with_ports(&created, &published), sandbox::name(&created))?;
     Ok(Exit::OK)
 }

@@ -37,7 +37,7 @@ pub(super) async fn run(args: DiffArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     if args.folder {
         let found = select::for_review(&cluster, &args.name).await?;
-        let changes = Box::pin(review::changes(&cluster, &found, env)).await?;
+        let changes = review::changes(&cluster, &found, env).await?;
         crate::changes::print(&found, &changes, args.stat, &env.printer)?;
         return Ok(Exit::OK);
     }
@@ -48,7 +48,7 @@ pub(super) async fn run(args: DiffArgs, env: &Env) -> Outcome {
             "this leaves out the workspace folder; `tow diff {name} --folder` shows the changes to it"
         ));
     }
-    let found = Box::pin(sandbox::wake(&cluster, found, &env.printer)).await?;
+    let found = sandbox::wake(&cluster, found, &env.printer).await?;
     sandbox::must_run(&found, "compared")?;
     let guest = Guest::of(env, cluster, &found)?;
     let progress = env.printer.progress("comparing with the image");

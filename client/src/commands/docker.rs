@@ -74,7 +74,7 @@ pub(super) async fn run(args: DockerArgs, env: &Env) -> Outcome {
             options.spec = args.spec.options();
             options.spec.docker = true;
             options.no_sync = args.no_sync;
-            Box::pin(current_or_new(options, env)).await?
+            current_or_new(options, env).await?
         }
         Some(_) if args.spec != SpecArgs::default() => {
             let text = "flags that describe a new sandbox cannot be combined with NAME";
@@ -91,7 +91,7 @@ pub(super) async fn run(args: DockerArgs, env: &Env) -> Outcome {
     };
     let found = sandbox::ensure_running(&cluster, found, &env.printer).await?;
     let guest = Guest::of(env, cluster, &found)?;
-    Box::pin(docker::wait(&guest, &found, env)).await?;
+    docker::wait(&guest, &found, env).await?;
     let folder = found.spec.as_ref().and_then(ProjectFolder::of_sandbox).filter(|_| !args.no_sync);
     let synced = folder.as_ref().map(|folder| (&found, folder));
     let _lease = hooks::sync_before(&guest, synced, env).await?;
@@ -115,11 +115,10 @@ pub(super) async fn run(args: DockerArgs, env: &Env) -> Outcome {
         }
     });
     let appear = !args.appear.no_auto_publish;
-    let how =
-        Box::pin(ports::with_auto_publish(appear, &guest, env, BTreeSet::new(), serving)).await?;
+    let how = ports::with_auto_publish(appear, &guest, env, BTreeSet::new(), serving).await?;
     drop((endpoint, signals));
     let ended = Ended::Exited(v1::ExitStatus { how: Some(how), ..Default::default() });
-    Ok(Box::pin(hooks::sync_after(&guest, synced, ended, env)).await?.exit())
+    Ok(hooks::sync_after(&guest, synced, ended, env).await?.exit())
 }
 
 /// Forwards connections until the future is dropped. A repeated failure is reported once.
@@ -138,7 +137,7 @@ async fn serve(listener: UnixListener, guest: &Guest<'_>, env: &Env) -> Infallib
                 let memory = std::sync::Arc::clone(&memory);
                 connections.spawn(async move {
                     let target = Target::Unix(SOCKET.into());
-                    problem(Box::pin(tcp::forward(&opener, ids::random(), &target, socket, &memory)).await)
+                    problem(tcp::forward(&opener, ids::random(), &target, socket, &memory).await)
                 });
             }
             Some(Ok(problem)) = connections.join_next() => {

@@ -32,10 +32,10 @@ pub(super) async fn run(args: DownArgs, env: &Env) -> Outcome {
             let data = if view.purged { "deleted" } else { "kept for the next `tow up --host`" };
             env.printer.result(view, format!("{} is down, and its data is {data}", view.host))
         });
-        return Box::pin(down).await.map(|()| Exit::OK);
+        return down.await.map(|()| Exit::OK);
     }
     if args.purge {
-        Box::pin(embedded::purge(&Layout::new()?, args.yes, &env.printer)).await?;
+        embedded::purge(&Layout::new()?, args.yes, &env.printer).await?;
         env.printer.answer("the embedded cluster is down, and its data is deleted")?;
         return Ok(Exit::OK);
     }

@@ -70,18 +70,18 @@ pub struct ExecArgs {
 
 pub(super) async fn run(mut args: ExecArgs, env: &Env) -> Outcome {
     if args.name == UNNAMED {
-        args.name = Box::pin(take_name(&mut args.command, env)).await?;
-        return Box::pin(execute(args, env)).await;
+        args.name = take_name(&mut args.command, env).await?;
+        return execute(args, env).await;
     }
     let name = args.name.clone();
     // With `--project`, the hint says how to list that project's sandboxes.
     let is_plain = env.project().is_none();
-    let error = match Box::pin(execute(args, env)).await {
+    let error = match execute(args, env).await {
         Ok(exit) => return Ok(exit),
         Err(error) => to_failure(error),
     };
     // In `tow exec ls -l`, the command's first word is taken for the sandbox.
-    if !is_plain || !Box::pin(is_unknown(&name, &error, env)).await {
+    if !is_plain || !is_unknown(&name, &error, env).await {
         return Err(error.into());
     }
     let name = human::excerpt(&name);
@@ -127,14 +127,14 @@ async fn execute(args: ExecArgs, env: &Env) -> Outcome {
     args.user.iter().for_each(|user| user.apply(&mut start));
     check(&start)?;
     let io = if args.detach { tty::detached() } else { args.tty.io(start.terminal.is_some()) };
-    let (guest, synced) = Box::pin(connect(&args.name, args.no_sync, &mut start, env)).await?;
+    let (guest, synced) = connect(&args.name, args.no_sync, &mut start, env).await?;
     let synced = synced.as_ref().map(|both| (&both.0, &both.1));
     let exec_id = ids::exec_id();
     let argv = start.argv.clone();
     let _lease = hooks::sync_before(&guest, synced, env).await?;
     if !forwards.is_empty() {
         // Opening a listener wakes nothing.
-        Box::pin(guest.wake()).await?;
+        guest.wake().await?;
     }
     let forwarding = forwards.start(&guest, &mut start, &env.printer).await?;
     let follow = Box::pin(guest.announcing_wake(start_and_follow(&guest, exec_id, start, io)));
@@ -144,7 +144,7 @@ async fn execute(args: ExecArgs, env: &Env) -> Outcome {
     let appear = !args.detach && !args.appear.no_auto_publish && env.printer.hints();
     let given = forwards.ports_here();
     let follow = ports::with_auto_publish(appear, &guest, env, given, follow);
-    let (ended, blocked) = Box::pin(blocked::during(&guest, &env.printer, follow)).await;
+    let (ended, blocked) = blocked::during(&guest, &env.printer, follow).await;
     if args.detach && ended.is_ok() {
         env.printer.answer(exec_id.to_string())?;
         return Ok(Exit::OK);
@@ -154,7 +154,7 @@ async fn execute(args: ExecArgs, env: &Env) -> Outcome {
         failed => failed,
     };
     let ended = match synced {
-        Some((found, _)) => Box::pin(missing::explain(&guest, found, &argv, ended, env)).await?,
+        Some((found, _)) => missing::explain(&guest, found, &argv, ended, env).await?,
         None => ended.map_err(|error| missing::explain_shell_line(error, &argv))?,
     };
     match synced {
@@ -194,9 +194,9 @@ async fn connect<'a>(
     };
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let found = sandbox::find(&cluster, name).await?;
-    let found = Box::pin(sandbox::settle_and_wait(&cluster, found, &env.printer)).await?;
-    let found = Box::pin(sandbox::wake(&cluster, found, &env.printer)).await?;
-    let found = Box::pin(system_update::follow(&cluster, found, &start.argv, env)).await?;
+    let found = sandbox::settle_and_wait(&cluster, found, &env.printer).await?;
+    let found = sandbox::wake(&cluster, found, &env.printer).await?;
+    let found = system_update::follow(&cluster, found, &start.argv, env).await?;
     let guest = Guest::of(env, cluster, &found)?;
     if found.spec.as_ref().and_then(ProjectFolder::of_sandbox).as_ref() != Some(&folder) {
         return Ok((guest, None));

@@ -110,14 +110,14 @@ pub struct AttemptArgs {
 }
 
 pub(super) async fn run(args: FanArgs, env: &Env) -> Outcome {
-    let Some(verb) = args.verb else { return Box::pin(create::run(args.create, env)).await };
+    let Some(verb) = args.verb else { return create::run(args.create, env).await };
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     match verb {
         FanVerb::Ls => list(&cluster, env).await,
         FanVerb::Show { set, follow, no_stream } => {
             let is_live = !no_stream && !args.json && std::io::stdout().is_terminal();
             let set = find(&cluster, &set).await?;
-            let set = Box::pin(show::show(&cluster, set, follow || is_live, env)).await?;
+            let set = show::show(&cluster, set, follow || is_live, env).await?;
             Ok(if follow { show::verdict(&set) } else { Exit::OK })
         }
         FanVerb::Logs { attempt, follow } => {
@@ -138,18 +138,18 @@ pub(super) async fn run(args: FanArgs, env: &Env) -> Outcome {
                 json: args.json,
                 name,
             };
-            Box::pin(logs::print(args, env)).await
+            logs::print(args, env).await
         }
         FanVerb::Diff { attempt, stat } => {
             let (set, attempt) = attempt.find(&cluster).await?;
-            let (found, changes) = Box::pin(changes::of(&cluster, &set, &attempt, env)).await?;
+            let (found, changes) = changes::of(&cluster, &set, &attempt, env).await?;
             crate::changes::print(&found, &changes, stat, &env.printer)?;
             Ok(Exit::OK)
         }
         FanVerb::Apply { attempt, options } => {
             options.selection()?;
             let (set, attempt) = attempt.find(&cluster).await?;
-            let (found, changes) = Box::pin(changes::of(&cluster, &set, &attempt, env)).await?;
+            let (found, changes) = changes::of(&cluster, &set, &attempt, env).await?;
             if attempt.state() != v1::AttemptState::Passed {
                 env.printer.warning(format!("attempt {} did not pass", attempt.number));
             }

@@ -34,17 +34,16 @@ pub struct ForkArgs {
 pub(super) async fn run(args: ForkArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let found = sandbox::find(&cluster, &args.name).await?;
-    let found = Box::pin(sandbox::wake(&cluster, found, &env.printer)).await?;
-    let found = Box::pin(system_update::follow(&cluster, found, &[], env)).await?;
+    let found = sandbox::wake(&cluster, found, &env.printer).await?;
+    let found = system_update::follow(&cluster, found, &[], env).await?;
     let source = if args.no_sync {
         Source::unsynced(&cluster, &found, env)?
     } else {
-        Box::pin(Source::synced(&cluster, &found, env))
+        Source::synced(&cluster, &found, env)
             .await
             .context("could not sync the folder before the fork (`--no-sync` skips the sync)")?
     };
-    let copies =
-        Box::pin(source.fork(args.count, args.new_name.unwrap_or_default(), |_| {})).await?;
+    let copies = source.fork(args.count, args.new_name.unwrap_or_default(), |_| {}).await?;
     if source.has_folder() {
         env.printer.hint(format!("a fork's folder is a private copy: {}", review::advice("FORK")));
     }

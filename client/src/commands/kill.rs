@@ -44,8 +44,8 @@ pub(super) async fn run(args: KillArgs, env: &Env) -> Outcome {
     let mut exit = Exit::OK;
     for name in &args.names {
         let killed = match args.exec {
-            Some(id) => Box::pin(kill_command(&cluster, name, id, args.signal, env)).await,
-            None => Box::pin(kill(&cluster, name, args.signal, env))
+            Some(id) => kill_command(&cluster, name, id, args.signal, env).await,
+            None => kill(&cluster, name, args.signal, env)
                 .await
                 .map(|now| (sandbox::name(&now), json::sandbox(&now))),
         };

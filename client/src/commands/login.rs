@@ -45,7 +45,7 @@ pub(super) async fn run(args: LoginArgs, env: &Env) -> Outcome {
     login::check_context_name(&name)
         .map_err(|error| Failure::usage(error.to_string()).hint("choose a name with --name"))?;
     let user = match &args.sso {
-        Some(url) => Box::pin(sign_on(url, &name, &args, env)).await?,
+        Some(url) => sign_on(url, &name, &args, env).await?,
         None => {
             let token = read_token(&args, env)?;
             let user = args.user.unwrap_or_else(user::identity_name);

@@ -38,10 +38,10 @@ pub enum McpVerb {
 
 pub(super) async fn run(args: McpArgs, check: CheckWords, env: &Env) -> Outcome {
     match args.verb {
-        McpVerb::Serve(args) => Box::pin(serve::run(*args, env)).await,
-        McpVerb::Gateway(args) => Box::pin(gateway::run(*args, env)).await,
+        McpVerb::Serve(args) => serve::run(*args, env).await,
+        McpVerb::Gateway(args) => gateway::run(*args, env).await,
         McpVerb::Catalog(args) => catalog::run(args, env),
-        McpVerb::Reap => Box::pin(reaper::run(env)).await,
+        McpVerb::Reap => reaper::run(env).await,
         McpVerb::Install(args) => install::run(&args, check, env),
     }
 }

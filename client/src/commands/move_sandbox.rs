@@ -48,16 +48,16 @@ pub struct MoveArgs {
 
 pub(super) async fn run(args: MoveArgs, env: &Env) -> Outcome {
     if let Some(to) = args.to.as_deref().filter(|_| !args.force) {
-        return Box::pin(between_clusters(&args, to, env)).await;
+        return between_clusters(&args, to, env).await;
     }
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let found = sandbox::find(&cluster, &args.name).await?;
     match transit::unfinished(&found).filter(|_| args.cancel) {
         Some(_) if args.force => {
-            let outcome = Box::pin(transit::abandon(cluster, &found, env)).await?;
-            return Box::pin(report(outcome, env)).await;
+            let outcome = transit::abandon(cluster, &found, env).await?;
+            return report(outcome, env).await;
         }
-        Some(to) => return Box::pin(between_clusters(&args, &to, env)).await,
+        Some(to) => return between_clusters(&args, &to, env).await,
         None => {}
     }
     let name = sandbox::name(&found);
@@ -73,12 +73,12 @@ pub(super) async fn run(args: MoveArgs, env: &Env) -> Outcome {
         let started = cluster.move_sandbox(&found, options).await?;
         let node = human::printable(started.relocation().map_or("", |it| &it.node_name));
         env.printer.hint(format!("the move outlasts Ctrl-C; `tow move {name} --cancel` ends it"));
-        now = Box::pin(sandbox::wait_relocated(&cluster, &started, &env.printer)).await?;
+        now = sandbox::wait_relocated(&cluster, &started, &env.printer).await?;
         line = format!("moved {name} to node {node}");
     }
     env.printer.result(&json::sandbox(&now), line)?;
     if now.should_run() {
-        Box::pin(session::resume(&cluster, &now, env, &Terminal::for_hooks(env))).await?;
+        session::resume(&cluster, &now, env, &Terminal::for_hooks(env)).await?;
     }
     Ok(Exit::OK)
 }
@@ -89,11 +89,11 @@ async fn between_clusters(args: &MoveArgs, to: &str, env: &Env) -> Outcome {
     options.gpus.clone_from(&args.gpus);
     options.exports_system = args.image.is_some();
     let goal = if args.cancel { Goal::Cancel } else { Goal::Move };
-    let outcome = Box::pin(transit::run(&args.name, to, goal, options, env)).await?;
+    let outcome = transit::run(&args.name, to, goal, options, env).await?;
     if args.cancel && outcome.has_moved {
         env.printer.warning("the move could no longer be cancelled, and was finished instead");
     }
-    Box::pin(report(outcome, env)).await
+    report(outcome, env).await
 }
 
 async fn report(outcome: transit::Outcome, env: &Env) -> Outcome {
@@ -112,7 +112,7 @@ async fn report(outcome: transit::Outcome, env: &Env) -> Outcome {
         ));
     }
     if now.should_run() {
-        Box::pin(session::resume(&cluster, &now, env, &Terminal::for_hooks(env))).await?;
+        session::resume(&cluster, &now, env, &Terminal::for_hooks(env)).await?;
     }
     Ok(Exit::OK)
 }

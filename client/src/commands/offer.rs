@@ -32,7 +32,7 @@ pub(super) async fn run(args: OfferArgs, env: &Env) -> Outcome {
     let options = args.spec.options();
     let mut spec = options.to_spec(folder.as_ref(), &config)?;
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    Box::pin(options.apply_origin(&cluster, &config, &mut spec)).await?;
+    options.apply_origin(&cluster, &config, &mut spec).await?;
     default::complete(&cluster, &mut spec).await?;
     let mut offers = cluster.list_offers(spec.clone()).await?;
     if let Some(pool) = &args.spec.pool {

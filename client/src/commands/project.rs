@@ -128,13 +128,13 @@ pub(super) async fn run(verb: ProjectVerb, env: &Env) -> Outcome {
             put(&admin, &args.name, spec, Expect::Absent).await?;
             env.printer.hint(format!("`tow project add-user {} USER` adds a user", args.name));
         }
-        ProjectVerb::Set(args) => Box::pin(set(args, env)).await?,
+        ProjectVerb::Set(args) => set(args, env).await?,
         ProjectVerb::Ls(args) => list(&args, env).await?,
         ProjectVerb::Rm(args) => {
             let admin = args.operator.connect(env).await?;
             admin.delete::<ProjectSpec>(&args.name, Expect::Any).await?;
         }
-        ProjectVerb::AddUser(args) => Box::pin(add_user(&args, env)).await?,
+        ProjectVerb::AddUser(args) => add_user(&args, env).await?,
     }
     Ok(Exit::OK)
 }

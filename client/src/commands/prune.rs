@@ -95,7 +95,7 @@ pub(super) async fn run(args: PruneArgs, env: &Env) -> Outcome {
     }
     let mut freed = 0;
     for found in std::mem::take(&mut plan.sandboxes) {
-        if let Some(bytes) = Box::pin(remove_sandbox(&cluster, &found, env)).await? {
+        if let Some(bytes) = remove_sandbox(&cluster, &found, env).await? {
             freed += bytes;
             plan.sandboxes.push(found);
         }

@@ -26,7 +26,7 @@ pub(super) async fn run(args: RestartArgs, env: &Env) -> Outcome {
         let found = sandbox::find(&cluster, name).await?;
         let stopped = sandbox::stop_for_restart(&cluster, &found, &env.printer).await?;
         let running = sandbox::ensure_running(&cluster, stopped, &env.printer).await?;
-        Box::pin(session::resume(&cluster, &running, env, &Terminal::for_hooks(env))).await?;
+        session::resume(&cluster, &running, env, &Terminal::for_hooks(env)).await?;
         env.printer.result(&json::sandbox(&running), sandbox::name(&running))?;
     }
     Ok(Exit::OK)

@@ -32,9 +32,8 @@ pub(super) async fn run(args: RestoreArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::Always).await?;
     let word = args.checkpoint.as_deref();
     let sandbox_name = args.sandbox.as_deref();
-    let (chosen, found) = Box::pin(checkpoint::select(&cluster, word, sandbox_name)).await?;
-    let restored =
-        Box::pin(checkpoint::restore(&cluster, &found, &chosen, args.discard, env)).await?;
+    let (chosen, found) = checkpoint::select(&cluster, word, sandbox_name).await?;
+    let restored = checkpoint::restore(&cluster, &found, &chosen, args.discard, env).await?;
     let line = format!(
         "restored {} from checkpoint {}, taken {} ago",
         sandbox::name(&restored),
@@ -46,7 +45,7 @@ pub(super) async fn run(args: RestoreArgs, env: &Env) -> Outcome {
         notes(&restored).iter().for_each(|note| env.printer.note(note));
     }
     if restored.should_run() {
-        Box::pin(session::resume(&cluster, &restored, env, &Terminal::for_hooks(env))).await?;
+        session::resume(&cluster, &restored, env, &Terminal::for_hooks(env)).await?;
     }
     Ok(Exit::OK)
 }

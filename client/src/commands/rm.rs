@@ -52,7 +52,7 @@ pub(super) async fn run(args: RmArgs, env: &Env) -> Outcome {
     }
     for (found, facts) in all.iter().zip(examined) {
         let name = sandbox::name(found);
-        let freed = match Box::pin(removal::remove(&cluster, facts, intent, env)).await? {
+        let freed = match removal::remove(&cluster, facts, intent, env).await? {
             removal::Outcome::Removed(freed) => freed,
             removal::Outcome::Kept(refusal) => return Err(refusal.failure().into()),
             removal::Outcome::Changed => {

@@ -16,9 +16,8 @@ pub(super) async fn run(args: RunArgs, env: &Env) -> Outcome {
     let workspace = Workspace::open(&directory, args.options(), env)?;
     let command = args.command(&workspace, &directory).await?;
     let cluster = Cluster::open(env, Start::Always).await?;
-    let found = Box::pin(workspace.find_or_create(&cluster)).await?;
+    let found = workspace.find_or_create(&cluster).await?;
     let terminal = Terminal::new(&args, env);
-    let finished =
-        Box::pin(session::run(&workspace, &cluster, &found, &command, &terminal)).await?;
+    let finished = session::run(&workspace, &cluster, &found, &command, &terminal).await?;
     foreground::report(&cluster, &found, &finished, args.detach, &terminal).await
 }

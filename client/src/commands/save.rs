@@ -122,7 +122,7 @@ pub(super) async fn run(mut args: SaveArgs, env: &Env) -> Outcome {
     let found = sandbox::find(&cluster, &args.name).await?;
     args.name = sandbox::name(&found);
     check_savable(&found)?;
-    let found = Box::pin(sandbox::wake(&cluster, found, &env.printer)).await?;
+    let found = sandbox::wake(&cluster, found, &env.printer).await?;
     sandbox::must_run(&found, "saved")?;
     let guest = Guest::of(env, cluster, &found)?;
     let folder = found.spec.as_ref().and_then(ProjectFolder::of_sandbox);

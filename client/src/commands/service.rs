@@ -83,7 +83,7 @@ pub(super) async fn run(args: ServiceArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let owner = named_or_current(&cluster, args.sandbox.as_deref()).await?;
     match args.verb {
-        ServiceVerb::Add(args) => Box::pin(add(&cluster, owner, *args, env)).await?,
+        ServiceVerb::Add(args) => add(&cluster, owner, *args, env).await?,
         ServiceVerb::Ls => list(&cluster, &owner, env).await?,
         ServiceVerb::Rm { name } => {
             let found = owner.services.iter().find(|it| it.name == name);
@@ -125,7 +125,7 @@ async fn add(
     if owner.services.iter().any(|it| it.name == name) {
         env.printer.hint(format!("the service {name} exists already; `--name` adds another one"));
     }
-    let url = Box::pin(service::add(cluster, &owner, &name, &config, env)).await?;
+    let url = service::add(cluster, &owner, &name, &config, env).await?;
     let owner = cluster.sandbox_by_id(&owner.id).await?.unwrap_or(owner);
     let added = owner.services.iter().find(|it| it.name == name);
     if let Some(added) = added.filter(|_| env.printer.json()) {

@@ -70,12 +70,12 @@ fn parse_selector(text: &str) -> Result<Selector, String> {
 pub(super) async fn run(args: ShareArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     match &args.verb {
-        None => Box::pin(create(&cluster, &args, env)).await?,
+        None => create(&cluster, &args, env).await?,
         Some(ShareVerb::Ls { sandbox }) => {
-            Box::pin(list(&cluster, sandbox.as_deref(), env)).await?;
+            list(&cluster, sandbox.as_deref(), env).await?;
         }
         Some(ShareVerb::Rm { previews, sandbox }) => {
-            Box::pin(remove(&cluster, previews, sandbox.as_deref(), env)).await?;
+            remove(&cluster, previews, sandbox.as_deref(), env).await?;
         }
     }
     Ok(Exit::OK)

@@ -66,7 +66,7 @@ pub(super) async fn run(args: ShellArgs, env: &Env) -> Outcome {
             options.spec = args.spec.options();
             options.devcontainer = args.devcontainer.options();
             options.no_sync = args.no_sync;
-            Box::pin(current_or_new(options, env)).await?
+            current_or_new(options, env).await?
         }
         Some(_) if args.spec != SpecArgs::default() || args.devcontainer.devcontainer.is_some() => {
             let text = "flags that describe a new sandbox cannot be combined with NAME";
@@ -95,16 +95,16 @@ pub(super) async fn run(args: ShellArgs, env: &Env) -> Outcome {
     {
         apply_config(&guest, &found, folder, &mut start, env).await?;
     }
-    let found = Box::pin(system_update::follow(&cluster, found, &[], env)).await?;
+    let found = system_update::follow(&cluster, found, &[], env).await?;
     let found = sandbox::ensure_running(&cluster, found, &env.printer).await?;
     guest.note_running(&found);
     let folder = folder.filter(|_| !args.no_sync);
     let synced = folder.as_ref().map(|folder| (&found, folder));
     let _lease = hooks::sync_before(&guest, synced, env).await?;
-    let lifecycle = Box::pin(Lifecycle::lock(&guest, &found, &env.printer)).await?;
+    let lifecycle = Lifecycle::lock(&guest, &found, &env.printer).await?;
     let wanted = devcontainer::with_ports(&found, &[])?;
     let _ports = ports::lease(guest.daemon(), &found, &wanted, env).await?;
-    Box::pin(lifecycle.run(&guest, &found, Occasion::Attach, &Terminal::for_hooks(env))).await?;
+    lifecycle.run(&guest, &found, Occasion::Attach, &Terminal::for_hooks(env)).await?;
     devcontainer::add_env(&found, &mut start)?;
     let forwarding = forwards.start(&guest, &mut start, &env.printer).await?;
     let exec_id = ids::exec_id();

@@ -30,10 +30,10 @@ pub(super) async fn run(args: SleepArgs, env: &Env) -> Outcome {
     for name in &args.names {
         let found = sandbox::find(&cluster, name).await?;
         // The changes stay on its disk, and reach the folder after the wake.
-        if let Err(error) = Box::pin(checkpoint::flush(&cluster, &found, env)).await {
+        if let Err(error) = checkpoint::flush(&cluster, &found, env).await {
             env.printer.warning(format!("the sync before the sleep failed: {error:#}"));
         }
-        let now = Box::pin(sandbox::put_to_sleep(&cluster, &found, options, &env.printer)).await?;
+        let now = sandbox::put_to_sleep(&cluster, &found, options, &env.printer).await?;
         env.printer.result(&json::sandbox(&now), sandbox::name(&now))?;
         if let Some(note) = surprise(&now, &args) {
             env.printer.note(format!("sandbox {} {note}", sandbox::name(&now)));

@@ -45,7 +45,7 @@ pub(super) async fn run(args: SshProxyArgs, env: &Env) -> Outcome {
     let name = args.host.strip_suffix(HOST_SUFFIX).unwrap_or(&args.host);
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let found = sandbox::find(&cluster, name).await?;
-    let found = Box::pin(sandbox::wake(&cluster, found, &env.printer)).await?;
+    let found = sandbox::wake(&cluster, found, &env.printer).await?;
     sandbox::must_run(&found, "reached with SSH")?;
     let target = Target {
         guest: Guest::of(env, cluster, &found)?,
@@ -64,7 +64,7 @@ pub(super) async fn run(args: SshProxyArgs, env: &Env) -> Outcome {
     let stop = async {
         signals.next().await;
     };
-    Box::pin(towline_ssh::serve(stream, ssh_key::host_key()?, &target, stop)).await?;
+    towline_ssh::serve(stream, ssh_key::host_key()?, &target, stop).await?;
     Ok(Exit::OK)
 }
 
@@ -109,7 +109,7 @@ impl towline_ssh::Sandbox for Target<'_> {
             }
         }
         // Taking the lock resolves `remoteEnv`.
-        drop(Box::pin(Lifecycle::lock(&self.guest, &self.found, &self.env.printer)).await?);
+        drop(Lifecycle::lock(&self.guest, &self.found, &self.env.printer).await?);
         devcontainer::add_env(&self.found, start)?;
         Ok(command::check(start)?)
     }
@@ -118,7 +118,7 @@ impl towline_ssh::Sandbox for Target<'_> {
         let Some(folder) = &self.folder else { return Ok(()) };
         // ssh writes the command's last output to the same terminal meanwhile.
         let silent = self.env.without_progress();
-        let synced = Box::pin(sync::after(&self.guest, &self.found, folder, &silent)).await;
+        let synced = sync::after(&self.guest, &self.found, folder, &silent).await;
         synced.map(drop).context("not all of the command's changes were synced; `tow sync` retries")
     }
 
@@ -128,7 +128,7 @@ impl towline_ssh::Sandbox for Target<'_> {
     }
 
     async fn explain(&self, error: anyhow::Error) -> String {
-        let error = match Box::pin(self.guest.why_gone()).await {
+        let error = match self.guest.why_gone().await {
             Some(reason) => reason,
             None => match to_failure(error).into_inner() {
                 Ok(error) => sandbox::explain_unsupported(error, &self.guest.name()),

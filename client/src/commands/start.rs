@@ -25,7 +25,7 @@ pub(super) async fn run(args: StartArgs, env: &Env) -> Outcome {
     for name in &args.names {
         let found = sandbox::find(&cluster, name).await?;
         let running = sandbox::ensure_running(&cluster, found, &env.printer).await?;
-        Box::pin(session::resume(&cluster, &running, env, &Terminal::for_hooks(env))).await?;
+        session::resume(&cluster, &running, env, &Terminal::for_hooks(env)).await?;
         env.printer.result(&json::sandbox(&running), sandbox::name(&running))?;
     }
     Ok(Exit::OK)

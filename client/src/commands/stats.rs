@@ -69,11 +69,11 @@ struct Round {
 pub(super) async fn run(args: StatsArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let repeats = !args.no_stream && !args.json && std::io::stdout().is_terminal();
-    let mut round = Box::pin(measure(&cluster, &args.names, &Round::default(), env)).await?;
+    let mut round = measure(&cluster, &args.names, &Round::default(), env).await?;
     loop {
         if repeats || !round.usage.is_empty() {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
-            round = Box::pin(measure(&cluster, &args.names, &round, env)).await?;
+            round = measure(&cluster, &args.names, &round, env).await?;
         }
         if args.json {
             round.usage.iter().try_for_each(|usage| env.printer.view(usage))?;

@@ -53,7 +53,7 @@ struct Asleep {
 impl Asleep {
     /// Counts them. A failed listing is no problem of the cluster's health, and counts none.
     async fn count(listing: impl Future<Output = towline_sdk::Result<Vec<v1::Sandbox>>>) -> Self {
-        let listed = tokio::time::timeout(LIST_TIMEOUT, Box::pin(listing)).await;
+        let listed = tokio::time::timeout(LIST_TIMEOUT, listing).await;
         let all = listed.ok().and_then(Result::ok).unwrap_or_default();
         Self {
             sandboxes: all.iter().filter(|one| sleep::is_asleep(one)).count(),

@@ -129,7 +129,7 @@ pub(super) async fn run(args: SyncArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let mut found = select::running_for_sync(&cluster, &folder, args.sandbox.as_deref()).await?;
     if wakes {
-        found = Box::pin(sandbox::wake(&cluster, found, &env.printer)).await?;
+        found = sandbox::wake(&cluster, found, &env.printer).await?;
     }
     let is_asleep = !wakes && found.sleep.is_some();
     let guest = Guest::of(env, cluster, &found)?;

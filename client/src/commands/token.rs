@@ -103,11 +103,9 @@ impl TokenVerb {
 
 pub(super) async fn run(verb: TokenVerb, env: &Env) -> Outcome {
     match verb {
-        TokenVerb::Create(args) if args.scope.is_given() => {
-            Box::pin(scoped::create(args, env)).await
-        }
+        TokenVerb::Create(args) if args.scope.is_given() => scoped::create(args, env).await,
         TokenVerb::Create(args) => create(args, env).await,
-        TokenVerb::Ls(args) if args.scoped => Box::pin(scoped::list(&args.operator, env)).await,
+        TokenVerb::Ls(args) if args.scoped => scoped::list(&args.operator, env).await,
         TokenVerb::Ls(args) => list(&args, env).await,
         TokenVerb::Revoke(args) => revoke(args, env).await,
     }
@@ -195,6 +193,6 @@ async fn revoke(args: TokenRevokeArgs, env: &Env) -> Outcome {
     let id = id.split('.').next().unwrap_or_default();
     let id: TokenId =
         id.parse().map_err(|_| Failure::usage("expected a token or its ID (`token_…`)"))?;
-    Box::pin(scoped::revoke(id, &args.operator, env)).await?;
+    scoped::revoke(id, &args.operator, env).await?;
     Ok(Exit::OK)
 }

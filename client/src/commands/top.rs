@@ -57,7 +57,7 @@ pub(super) async fn run(args: TopArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let found = named_or_current(&cluster, args.name.as_deref()).await?;
     if args.commands {
-        return Box::pin(list_commands(&Guest::of(env, cluster, &found)?, &found, env)).await;
+        return list_commands(&Guest::of(env, cluster, &found)?, &found, env).await;
     }
     sandbox::must_run(&found, "measured")?;
     let guest = Guest::of(env, cluster, &found)?;

@@ -37,7 +37,7 @@ pub struct UpArgs {
 
 pub(super) async fn run(args: UpArgs, env: &Env) -> Outcome {
     if !args.host.is_empty() {
-        return Box::pin(on_hosts(&args, env)).await;
+        return on_hosts(&args, env).await;
     }
     let layout = Layout::new()?;
     if args.supervise {
@@ -94,8 +94,7 @@ async fn foreground(layout: &Layout, env: &Env) -> Outcome {
         stopped = Some(embedded::wind_down(layout, &env.printer).await);
     };
     let verbose = env.printer.verbose();
-    let ran =
-        Box::pin(embedded::supervise_with(layout, &reporter, verbose, ready, interrupted)).await?;
+    let ran = embedded::supervise_with(layout, &reporter, verbose, ready, interrupted).await?;
     drop(progress.take());
     if let Some(stopped) = stopped {
         env.printer.answer(Stopped::Now(stopped?).text())?;

@@ -17,7 +17,7 @@ macro_rules! forward {
 macro_rules! forward_async {
     ($module:ident: $($name:ident($($argument:ident: $type:ty),*) -> $output:ty;)+) => {
         $(pub async fn $name($($argument: $type),*) -> anyhow::Result<$output> {
-            let done = Box::pin(towline_workspace::$module::$name($($argument),*)).await;
+            let done = towline_workspace::$module::$name($($argument),*).await;
             done.map_err(super::types::to_anyhow)
         })+
     };
@@ -34,7 +34,7 @@ macro_rules! forward_barrier {
             $($argument: $type)?
         ) -> anyhow::Result<$output> {
             let folder = folder.to_library();
-            let done = Box::pin($module::$name(guest, found, &folder, env, $($argument)?)).await;
+            let done = $module::$name(guest, found, &folder, env, $($argument)?).await;
             done.map_err(crate::compat::workspace::types::to_anyhow)
         }
     };

@@ -24,7 +24,7 @@ pub(crate) async fn purge(
     printer: &Printer,
 ) -> anyhow::Result<()> {
     if layout.member().exists() {
-        match Box::pin(sandboxes(layout, printer)).await {
+        match sandboxes(layout, printer).await {
             Ok(all) => all.iter().for_each(|found| printer.warning(describe_loss(found))),
             Err(error) => printer.warning(format!("the sandboxes cannot be listed: {error:#}")),
         }

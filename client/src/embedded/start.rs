@@ -55,7 +55,7 @@ pub async fn start_detached(layout: &Layout, printer: &Printer) -> anyhow::Resul
     let progress = printer.progress("starting the embedded cluster");
     match follow(lines, &progress).await {
         Ok(Startup::Ready) => {
-            if let Err(error) = Box::pin(super::ports::update()).await {
+            if let Err(error) = super::ports::update().await {
                 tracing::debug!(%error, "the published ports return with a delay");
             }
             Ok(())

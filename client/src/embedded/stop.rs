@@ -77,7 +77,7 @@ pub(crate) async fn wind_down(layout: &Layout, printer: &Printer) -> anyhow::Res
         0
     });
     std::fs::write(layout.down_mark(), b"").context("marking the cluster as down")?;
-    if let Err(error) = Box::pin(super::ports::update()).await {
+    if let Err(error) = super::ports::update().await {
         printer.warning(format!("published ports may still be in use: {error:#}"));
     }
     Ok(stopped)

@@ -110,7 +110,7 @@ pub(crate) async fn supervise_with(
         };
         let done = tokio::select! {
             done = &mut node => done,
-            () = Box::pin(ending) => {
+            () = ending => {
                 let _ = stop_node.send(true);
                 // A second signal skips the node agent's graceful shutdown.
                 tokio::select! { done = node => done, _ = signals.any() => Ok(()) }

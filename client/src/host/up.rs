@@ -420,10 +420,10 @@ async fn find_route(
     let links = LinkClient::new(client.session().store(), client.session().ca())?;
     let candidates = candidates(&machine.destination, &node.link_endpoint, port).await;
     let is_node_at =
-        async |candidate: &str| Box::pin(links.connect(candidate, Some(&node.name))).await.is_ok();
+        async |candidate: &str| links.connect(candidate, Some(&node.name)).await.is_ok();
     let route = route(machine, port, first_working(candidates, is_node_at).await);
     if route.direct.is_none() {
-        Box::pin(links.connect_via(&route, Some(&node.name))).await?;
+        links.connect_via(&route, Some(&node.name)).await?;
     }
     links.close().await;
     Ok(route)

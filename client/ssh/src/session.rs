@@ -121,7 +121,7 @@ pub(crate) async fn run<S: Sandbox>(
         let Some(status) = ended.transpose()? else { return Ok(None) };
         Ok::<_, S::Error>(Some((status, sandbox.after().await.err())))
     };
-    let (status, error) = match Box::pin(work).await {
+    let (status, error) = match work.await {
         Ok(None) => return channels.close(id),
         Ok(Some((status, None))) => (status, None),
         // A failed sync never hides the command's own failure.

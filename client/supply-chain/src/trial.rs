@@ -112,7 +112,7 @@ impl<'a> Trial<'a> {
         let name = format!("{CANDIDATE}:{:016x}", u64::from_le_bytes(ids::random()));
         let candidate = self.cluster.tag_image(&name, imported).await?;
         self.candidate = Some(candidate.clone());
-        let access = Box::pin(self.cluster.policy_access("", self.test.policy())).await?;
+        let access = self.cluster.policy_access("", self.test.policy()).await?;
         let documents = Rules::new(&access).map_err(Failure::other)?.image_rules();
         let mut required = documents.iter().flat_map(|(_, rules)| &rules.require);
         // Admission applies to the test too. Any user of the project may sign its images anyway.
@@ -120,14 +120,7 @@ impl<'a> Trial<'a> {
             .any(|requirement| matches!(requirement, Requirement::Signature | Requirement::Sbom))
         {
             let request = v1::AttestImage { name, sbom: true, ..Default::default() };
-            Box::pin(attest::attach(
-                self.cluster,
-                &candidate.digest,
-                None,
-                &request,
-                self.frontend,
-            ))
-            .await?;
+            attest::attach(self.cluster, &candidate.digest, None, &request, self.frontend).await?;
         }
         Ok(candidate)
     }
@@ -149,7 +142,7 @@ impl<'a> Trial<'a> {
         let rules = cluster.file_rules("", &spec.policy).await?;
         let created =
             self.sandbox.insert(sandbox::create(cluster, spec, frontend.reporter()).await?);
-        let running = Box::pin(sandbox::wait_running(cluster, created, frontend.reporter())).await;
+        let running = sandbox::wait_running(cluster, created, frontend.reporter()).await;
         let guest = Guest::of(
             frontend,
             cluster.clone(),
@@ -166,10 +159,10 @@ impl<'a> Trial<'a> {
                 rules,
                 &progress,
             );
-            Box::pin(copy).await.context("could not copy the test's files")?;
+            copy.await.context("could not copy the test's files")?;
         }
         let commands = Commands { guest: &guest, test, settings, is_traced, frontend };
-        let run = Box::pin(commands.run(&image.digest)).await?;
+        let run = commands.run(&image.digest).await?;
         if let Some(done) = &self.sandbox {
             cluster.remove_sandbox(done, &()).await?;
         }
@@ -189,8 +182,7 @@ impl<'a> Trial<'a> {
         let results = vec![v1::ClientResult { kind: kind.into(), json: result.to_string() }];
         let request =
             v1::AttestImage { name: name.into(), sbom: true, results, ..Default::default() };
-        let attested =
-            Box::pin(attest::attach(cluster, &candidate.digest, None, &request, frontend)).await;
+        let attested = attest::attach(cluster, &candidate.digest, None, &request, frontend).await;
         if let Err(error) = &attested {
             frontend.reporter().warning(format!("{name} has no attestations: {error:#}"));
         }
@@ -224,7 +216,7 @@ impl<'a> Trial<'a> {
                 warn(format!("tow rm {}", sandboxes::name(sandbox)), &error);
             }
         };
-        if let Err(error) = tokio::time::timeout(CLEANUP_TIMEOUT, Box::pin(cleanup)).await {
+        if let Err(error) = tokio::time::timeout(CLEANUP_TIMEOUT, cleanup).await {
             warn("tow prune".into(), &error);
         }
     }

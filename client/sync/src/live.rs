@@ -327,7 +327,7 @@ async fn run_session(
             engine.parts = Parts::default();
         }
         if may_sleep && (retries.times <= ATTEMPTS || requests.is_empty()) {
-            match Box::pin(sleep_through(&target, &opener, &mut requests, &mut request_rx)).await {
+            match sleep_through(&target, &opener, &mut requests, &mut request_rx).await {
                 None => break,
                 Some(false) => {}
                 Some(true) => {

@@ -88,7 +88,7 @@ pub(crate) async fn check(
         return Err(refusal(&sandbox::name(found), &refused));
     }
     if run_flags.is_none_or(|flags| flags.idle.is_none()) {
-        Box::pin(update_idle(guest, found, &applied, now)).await?;
+        update_idle(guest, found, &applied, now).await?;
     }
     let unpublished = update_ports(guest.daemon(), found, &applied, now).await?;
     let lacks_ports = run_flags.is_none() && unpublished > 0;

@@ -102,7 +102,7 @@ impl<'a> Build<'a> {
                 listed.join(", ")
             ));
         }
-        Box::pin(builder::build(cluster, self, name, wait, frontend)).await
+        builder::build(cluster, self, name, wait, frontend).await
     }
 }
 

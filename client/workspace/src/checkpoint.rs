@@ -25,7 +25,7 @@ pub async fn flush(cluster: &Cluster, found: &v1::Sandbox, frontend: &dyn Fronte
     let folder = found.spec.as_ref().and_then(ProjectFolder::of_sandbox);
     let Some(folder) = folder.filter(|_| is_running && has_synced) else { return Ok(()) };
     let guest = Guest::of(frontend, cluster.clone(), found)?;
-    Box::pin(sync::verified_barrier(&guest, found, &folder, frontend)).await.map(drop)
+    sync::verified_barrier(&guest, found, &folder, frontend).await.map(drop)
 }
 
 /// Returns a checkpoint to restore, and its sandbox. `word` names a checkpoint, or else a sandbox. A
@@ -83,14 +83,14 @@ pub async fn restore(
     frontend: &dyn Frontend,
 ) -> Result<v1::Sandbox> {
     let reporter = frontend.reporter();
-    let flushed = tokio::time::timeout(SYNC_TIMEOUT, Box::pin(flush(cluster, found, frontend)));
+    let flushed = tokio::time::timeout(SYNC_TIMEOUT, flush(cluster, found, frontend));
     if let Err(error) = flushed.await.context("it did not finish in time").flatten() {
         reporter.warning(format!("the sync before the restore failed: {error:#}"));
     }
     let started = cluster.restore_sandbox(checkpoint, discard).await?;
-    let restored = Box::pin(sandbox::wait_relocated(cluster, &started, reporter)).await?;
+    let restored = sandbox::wait_relocated(cluster, &started, reporter).await?;
     // The sandbox has been restored, and its next command tries again.
-    if let Err(error) = Box::pin(flush(cluster, &restored, frontend)).await {
+    if let Err(error) = flush(cluster, &restored, frontend).await {
         reporter.warning(format!("the sync after the restore failed: {error:#}"));
     }
     Ok(restored)

@@ -49,7 +49,7 @@ impl Cluster {
         let client = Client::open(Some(&name)).await?;
         let Some(project) = frontend.project() else { return Ok(Self { client }) };
         let user = client.user();
-        match Box::pin(client.in_project(project)).await {
+        match client.in_project(project).await {
             Err(error)
                 if name == EMBEDDED && error.kind() == ErrorKind::Refused(Reason::Forbidden) =>
             {

@@ -27,7 +27,7 @@ pub async fn apply_config(
     frontend: &dyn Frontend,
 ) -> Result<()> {
     let config = folder.config()?;
-    Box::pin(applied_config::check(guest, found, folder, &config, None, frontend)).await?;
+    applied_config::check(guest, found, folder, &config, None, frontend).await?;
     SyncOptions::default().resolve(folder, &config)?.apply(found)?;
     // Flags come later in the list and take precedence.
     start.env.splice(..0, [spec::host::for_command(found), config.variables()].concat());

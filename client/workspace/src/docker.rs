@@ -28,7 +28,7 @@ pub async fn wait(guest: &Guest<'_>, found: &v1::Sandbox, frontend: &dyn Fronten
     let deadline = Instant::now() + READY_TIMEOUT;
     let mut reported = None;
     let why = loop {
-        let Ok(answer) = timeout_at(deadline, Box::pin(ping(guest))).await else {
+        let Ok(answer) = timeout_at(deadline, ping(guest)).await else {
             break format!("it did not answer within {}", human::duration(READY_TIMEOUT));
         };
         let Some(ended) = answer? else { return Ok(()) };

@@ -103,7 +103,7 @@ impl Environment {
         wait: Wait,
         frontend: &dyn Frontend,
     ) -> Result<()> {
-        *spec = Box::pin(self.provide(cluster, spec, wait, frontend)).await?.spec;
+        *spec = self.provide(cluster, spec, wait, frontend).await?.spec;
         Ok(())
     }
 
@@ -137,7 +137,7 @@ impl Environment {
         drop(Consent::check(folder, &self.config, &self.flags, frontend.reporter())?);
         let builds = Builds { cluster, folder, template, wait, frontend };
         if let Some(file) = &self.devcontainer {
-            let (spec, record) = Box::pin(file.resolve(builds, &self.flags, &self.config)).await?;
+            let (spec, record) = file.resolve(builds, &self.flags, &self.config).await?;
             return Ok(Provided { spec, record: Some(record), default: None });
         }
         if let Some(recipe) = &self.recipe {
@@ -175,7 +175,7 @@ impl Environment {
         let spec = found.spec.clone().unwrap_or_default();
         let builds = Builds { cluster, folder, template: &spec, wait: Wait::default(), frontend };
         let recipe = match &self.devcontainer {
-            Some(file) => Box::pin(file.update(found, builds)).await?,
+            Some(file) => file.update(found, builds).await?,
             None if devcontainer::made(found) => None,
             None => self.recipe.clone(),
         };

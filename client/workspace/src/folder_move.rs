@@ -43,7 +43,7 @@ pub async fn follow_current(client: &Client) {
 
 async fn follow(client: &Client, folder: &ProjectFolder) -> Result<()> {
     match folder.moved_from().remove(client.context()) {
-        Some(from) => Box::pin(rename(client, from, folder)).await,
+        Some(from) => rename(client, from, folder).await,
         None => Ok(()),
     }
 }

@@ -44,8 +44,7 @@ impl<'a> Source<'a> {
             return Self::unsynced(cluster, sandbox, frontend);
         };
         let guest = Guest::of(frontend, cluster.clone(), sandbox)?;
-        let inheritance =
-            Box::pin(Inheritance::after_sync(&guest, sandbox, &folder, frontend)).await?;
+        let inheritance = Inheritance::after_sync(&guest, sandbox, &folder, frontend).await?;
         Ok(Self { cluster, sandbox, folder: Some(folder), inheritance, frontend })
     }
 

@@ -358,19 +358,19 @@ async fn carry(
     };
     let ended = match service {
         Service::SshAgent => match agent().await.or_else(|error| refused(&error)) {
-            Ok(agent) => Box::pin(tcp::forward(opener, id, &target, agent, memory)).await,
+            Ok(agent) => tcp::forward(opener, id, &target, agent, memory).await,
             Err(_) => return,
         },
         Service::Gateway(_, connections) => {
             let Ok((ours, theirs)) = UnixStream::pair() else { return };
             // If the gateway has stopped, `theirs` is closed and the peer sees EOF.
             let _ = connections.send(theirs).await;
-            Box::pin(tcp::forward(opener, id, &target, ours, memory)).await
+            tcp::forward(opener, id, &target, ours, memory).await
         }
         Service::Port(port) => match self::service(port.local).await {
-            Ok(stream) => Box::pin(tcp::forward(opener, id, &target, stream, memory)).await,
+            Ok(stream) => tcp::forward(opener, id, &target, stream, memory).await,
             Err(error) => match refused(&error) {
-                Ok(ended) => Box::pin(tcp::forward(opener, id, &target, ended, memory)).await,
+                Ok(ended) => tcp::forward(opener, id, &target, ended, memory).await,
                 Err(_) => return,
             },
         },

@@ -285,14 +285,14 @@ impl<'a> Guest<'a> {
     /// Waits, without waking it, for as long as the sandbox sleeps with its memory.
     pub async fn outlast_suspension(&self) {
         if let (Ok(cluster), Ok(Some(found))) = (self.cluster().await, self.record().await) {
-            Box::pin(cluster.outlast_sleep(&found.id, is_suspended)).await;
+            cluster.outlast_sleep(&found.id, is_suspended).await;
         }
     }
 
     /// Wakes the sandbox if it is known to sleep. Any other problem is left to the next stream.
     pub async fn wake(&self) -> Result<()> {
         if let Ok(Some(found)) = self.record_within(VERDICT_TIMEOUT).await {
-            Box::pin(sandbox::wake(self.cluster().await?, found, self.reporter())).await?;
+            sandbox::wake(self.cluster().await?, found, self.reporter()).await?;
         }
         Ok(())
     }
@@ -309,7 +309,7 @@ impl<'a> Guest<'a> {
         };
         tokio::select! {
             done = command => done,
-            never = Box::pin(announce), if self.reporter().shows_hints() => never,
+            never = announce, if self.reporter().shows_hints() => never,
         }
     }
 
@@ -345,15 +345,15 @@ impl Opener {
 
     /// Waits for as long as the sandbox sleeps, without waking it.
     pub(crate) async fn outlast_sleep(&self) {
-        let Ok(client) = Box::pin(Client::open(Some(&self.context))).await else { return };
+        let Ok(client) = Client::open(Some(&self.context)).await else { return };
         let id = match &self.sandbox.sandbox_id[..] {
-            [] => match Box::pin(client.find_sandbox(&self.sandbox.sandbox_name)).await {
+            [] => match client.find_sandbox(&self.sandbox.sandbox_name).await {
                 Ok(Some(found)) => found.id,
                 _ => return,
             },
             id => id.to_vec(),
         };
-        Box::pin(client.outlast_sleep(&id, |_| true)).await;
+        client.outlast_sleep(&id, |_| true).await;
     }
 }
 
@@ -369,7 +369,7 @@ async fn open(
 impl Transport for Guest<'_> {
     async fn open_stream(&self, kind: Kind) -> towline_sdk::Result<OpenedStream> {
         if let Some(project) = self.frontend.project().filter(|_| needs_project(&kind)) {
-            return Box::pin(self.open_in_project(project, kind)).await;
+            return self.open_in_project(project, kind).await;
         }
         Ok(self.open(kind).await?)
     }

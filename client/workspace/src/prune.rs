@@ -78,7 +78,7 @@ pub async fn remove_sandbox(
     if current.generation != listed.generation || !is_prunable(&current) {
         return Ok(Some(Outcome::Changed));
     }
-    let facts = Box::pin(removal::examine(cluster, current, frontend)).await?;
+    let facts = removal::examine(cluster, current, frontend).await?;
     removal::remove_examined(cluster, &facts, Intent::Prune, frontend).await.map(Some)
 }
 

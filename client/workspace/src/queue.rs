@@ -54,7 +54,7 @@ impl Wait {
         if self.timeout().is_zero() {
             return sandbox::create(cluster, spec, frontend.reporter()).await;
         }
-        let mut created = Box::pin(self.queue(cluster, &spec, 1, frontend)).await?;
+        let mut created = self.queue(cluster, &spec, 1, frontend).await?;
         created.pop().ok_or_else(|| Failure::new("the control plane returned no sandbox"))
     }
 
@@ -73,7 +73,7 @@ impl Wait {
             }
             Ok(created)
         } else {
-            Box::pin(self.queue(cluster, &spec, count, frontend)).await
+            self.queue(cluster, &spec, count, frontend).await
         }
     }
 

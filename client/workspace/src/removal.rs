@@ -113,12 +113,12 @@ pub async fn remove_examined(
         Decision::Remove(removal) => removal,
         Decision::Keep(losses) => return Ok(Outcome::Kept(Refusal::new(facts, losses))),
     };
-    let deleting = match Box::pin(cluster.request_removal(&removal)).await {
+    let deleting = match cluster.request_removal(&removal).await {
         Err(error) if error.kind() == ErrorKind::SandboxChanged => return Ok(Outcome::Changed),
         deleting => deleting?,
     };
     warn(facts, frontend);
-    let freed = Box::pin(sandbox::wait_gone(cluster, &deleting, frontend.reporter())).await?;
+    let freed = sandbox::wait_gone(cluster, &deleting, frontend.reporter()).await?;
     state::forget(&deleting.id)?;
     Ok(Outcome::Removed(freed))
 }
@@ -180,9 +180,9 @@ pub async fn dispose(cluster: &Cluster, id: &str, frontend: &dyn Frontend) -> Re
         return Ok(true);
     };
     let name = sandbox::name(&found);
-    let facts = Box::pin(examine(cluster, found, frontend)).await?;
+    let facts = examine(cluster, found, frontend).await?;
     let is_unknown = facts.losses.iter().any(|loss| matches!(loss, Loss::Unknown(_)));
-    let message = match Box::pin(remove(cluster, facts, Intent::Automatic, frontend)).await? {
+    let message = match remove(cluster, facts, Intent::Automatic, frontend).await? {
         Outcome::Removed(_) => return Ok(true),
         Outcome::Kept(refusal) => refusal.warning(),
         Outcome::Changed => changed(&name),

@@ -71,12 +71,12 @@ pub async fn changes(
     found: &v1::Sandbox,
     frontend: &dyn Frontend,
 ) -> Result<Changes> {
-    Box::pin(check_base(cluster, found)).await?;
+    check_base(cluster, found).await?;
     let name = sandbox::name(found);
     let rules = rules(cluster, found).await?;
     let read = async |running: &v1::Sandbox| {
         let provide = tokio::time::timeout(READ_TIMEOUT, base::provide(cluster, running, frontend));
-        Box::pin(provide).await.context("the sandbox did not finish listing its files")??;
+        provide.await.context("the sandbox did not finish listing its files")??;
         let review = of(running)?;
         let guest = Guest::of(frontend, cluster.clone(), running)?;
         let shown =
@@ -85,11 +85,10 @@ pub async fn changes(
         let progress = Arc::new(move |doing: String| shown.set(format!("{prefix}: {doing}")));
         let read =
             tokio::time::timeout(READ_TIMEOUT, review.changes(&guest, rules.clone(), progress));
-        let read =
-            Box::pin(read).await.context("the sandbox did not finish listing its changes")?;
+        let read = read.await.context("the sandbox did not finish listing its changes")?;
         read.map_err(|error| explain(error, &name))
     };
-    let changes = Box::pin(while_running(cluster, &mut found.clone(), frontend, read)).await;
+    let changes = while_running(cluster, &mut found.clone(), frontend, read).await;
     changes.with_context(|| format!("could not read the changes of sandbox {name}"))
 }
 
@@ -105,8 +104,7 @@ pub(crate) async fn while_running<T>(
 ) -> Result<T> {
     if found.sleep.is_some() {
         // A stop afterwards would discard its memory, so it stays awake.
-        *found =
-            Box::pin(sandbox::ensure_running(cluster, found.clone(), frontend.reporter())).await?;
+        *found = sandbox::ensure_running(cluster, found.clone(), frontend.reporter()).await?;
         return work(found).await;
     }
     if found.has_requested(Action::Pause) {
@@ -122,7 +120,7 @@ pub(crate) async fn while_running<T>(
         sandbox::wait_stopped(cluster, found, frontend.reporter()).await?;
     }
     let mut signals = Termination::listen().context("installing signal handlers")?;
-    let starting = Box::pin(cluster.set_desired_if_unchanged(found, Desired::Running)).await?;
+    let starting = cluster.set_desired_if_unchanged(found, Desired::Running).await?;
     let mut is_used = false;
     let run = async {
         let running = sandbox::wait_running(cluster, &starting, frontend.reporter()).await?;
@@ -137,7 +135,7 @@ pub(crate) async fn while_running<T>(
         return done;
     }
     let stop = async {
-        match Box::pin(cluster.set_desired_if_unchanged(&starting, Desired::Stopped)).await {
+        match cluster.set_desired_if_unchanged(&starting, Desired::Stopped).await {
             Err(error) if error.kind() == ErrorKind::SandboxChanged => return Ok(()),
             stopping => *found = stopping?,
         }

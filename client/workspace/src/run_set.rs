@@ -38,7 +38,7 @@ pub async fn create(
     let guest = Guest::of(frontend, cluster.clone(), &source)?;
     let state_id = review::base::run_set_state_id(&spec);
     if let Some(folder) = source.spec.as_ref().and_then(ProjectFolder::of_sandbox) {
-        let synced = Box::pin(Inheritance::after_sync(&guest, &source, &folder, frontend)).await?;
+        let synced = Inheritance::after_sync(&guest, &source, &folder, frontend).await?;
         let _progress = frontend.reporter().progress("recording the folder's state");
         state::forget(&state_id)?;
         synced.write_state(&state_id)?;
@@ -48,7 +48,7 @@ pub async fn create(
         let toolchains = spec::host::for_command(&source);
         spec.items.iter_mut().for_each(|item| item.env = [&toolchains[..], &item.env].concat());
     }
-    match Box::pin(image_for_copies(cluster, &guest, &source, allowed_secrets, frontend)).await {
+    match image_for_copies(cluster, &guest, &source, allowed_secrets, frontend).await {
         Ok(digest) => spec.image_digest = digest,
         Err(error) => return state::forget(&state_id).and(Err(error)),
     }

@@ -64,7 +64,7 @@ pub struct NoSuchSandbox(String);
 /// there is none.
 pub async fn find(cluster: &Cluster, id_or_name: &str) -> Result<v1::Sandbox> {
     if id_or_name == select::CURRENT {
-        return Box::pin(select::own_current(cluster)).await;
+        return select::own_current(cluster).await;
     }
     folder_move::follow_current(cluster).await;
     cluster.find_own_sandbox(id_or_name).await?.ok_or_else(|| {
@@ -117,19 +117,19 @@ pub async fn wake(
     reporter: &dyn Reporter,
 ) -> Result<v1::Sandbox> {
     if sandbox.wakes_on_use() {
-        sandbox = Box::pin(settle(cluster, sandbox, reporter)).await?;
+        sandbox = settle(cluster, sandbox, reporter).await?;
     }
     if sandbox.wakes_on_use() && !sandbox.is_deleted() {
-        Box::pin(prepare_boot(cluster, &sandbox, reporter)).await?;
-        let waking = Box::pin(cluster.wake_sandbox(&sandbox)).await;
+        prepare_boot(cluster, &sandbox, reporter).await?;
+        let waking = cluster.wake_sandbox(&sandbox).await;
         let asleep = || format!("sandbox {} is asleep and could not be woken", name(&sandbox));
         let waking = Box::new(waking.map_err(|error| Failure::from(error).context(asleep()))?);
-        let running = Box::pin(wait_running(cluster, &waking, reporter)).await?;
+        let running = wait_running(cluster, &waking, reporter).await?;
         sleep::report_lost_memory(Some(&sandbox), &running, reporter);
         return Ok(running);
     }
     if towline_sdk::sleep::is_starting(&sandbox) && !sandbox.guest_runs() {
-        sandbox = Box::pin(wait_running(cluster, &sandbox, reporter)).await?;
+        sandbox = wait_running(cluster, &sandbox, reporter).await?;
     }
     sleep::report_lost_memory(None, &sandbox, reporter);
     Ok(sandbox)
@@ -156,7 +156,7 @@ pub async fn ensure_running(
     let sandbox = settle(cluster, sandbox, reporter).await?;
     let sandbox = match sandbox.lifecycle() {
         Lifecycle::Lost => return Err(lost(&sandbox).into()),
-        _ if sandbox.wakes_on_use() => return Box::pin(wake(cluster, sandbox, reporter)).await,
+        _ if sandbox.wakes_on_use() => return wake(cluster, sandbox, reporter).await,
         _ if sandbox.has_requested(Action::Pause) => {
             reporter.hint(format!("sandbox {} is paused; resuming it", name(&sandbox)));
             cluster.set_desired(&sandbox, Desired::Running).await?
@@ -227,13 +227,11 @@ pub async fn settle(
     reporter: &dyn Reporter,
 ) -> Result<v1::Sandbox> {
     while sandbox.relocation().is_some() {
-        sandbox = match Box::pin(wait_relocated(cluster, &sandbox, reporter)).await {
+        sandbox = match wait_relocated(cluster, &sandbox, reporter).await {
             Err(error) if error.sdk_kind() == Some(towline_sdk::ErrorKind::RelocationFailed) => {
                 let now = cluster.sandbox_by_id(&sandbox.id).await?;
                 match now.filter(|now| !now.is_deleted()) {
-                    Some(now) if now.should_run() => {
-                        Box::pin(wait_running(cluster, &now, reporter)).await?
-                    }
+                    Some(now) if now.should_run() => wait_running(cluster, &now, reporter).await?,
                     Some(now) => now,
                     None => return Err(error),
                 }
@@ -252,7 +250,7 @@ pub async fn settle_and_wait(
 ) -> Result<v1::Sandbox> {
     let sandbox = settle(cluster, sandbox, reporter).await?;
     if crate::placement::is_switching_disks(&sandbox) {
-        return Box::pin(wait_running(cluster, &sandbox, reporter)).await;
+        return wait_running(cluster, &sandbox, reporter).await;
     }
     Ok(sandbox)
 }
@@ -278,7 +276,7 @@ pub(crate) async fn request_start(
     stopped: &v1::Sandbox,
     reporter: &dyn Reporter,
 ) -> Result<v1::Sandbox> {
-    Box::pin(prepare_boot(cluster, stopped, reporter)).await?;
+    prepare_boot(cluster, stopped, reporter).await?;
     Ok(cluster.set_desired(stopped, Desired::Running).await?)
 }
 
@@ -339,7 +337,7 @@ pub async fn resume(
     reporter: &dyn Reporter,
 ) -> Result<v1::Sandbox> {
     if sandbox.sleep.is_some() {
-        return Box::pin(ensure_running(cluster, sandbox, reporter)).await;
+        return ensure_running(cluster, sandbox, reporter).await;
     }
     if !sandbox.desired().is_up() {
         let name = name(&sandbox);

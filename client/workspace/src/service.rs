@@ -57,7 +57,7 @@ pub async fn ensure_all(
     }
     for (name, config) in wanted {
         if owner.services.iter().all(|service| service.name != *name) {
-            Box::pin(add(cluster, owner, name, config, frontend)).await?;
+            add(cluster, owner, name, config, frontend).await?;
         }
     }
     Ok(())
@@ -82,22 +82,20 @@ pub async fn add(
 ) -> Result<String> {
     let password = blake3::hash(&ids::random::<32>()).to_hex();
     let spec = config.to_spec(name, owner, &password[..32])?;
-    if let Some(url) = Box::pin(existing(cluster, owner, name, frontend)).await? {
+    if let Some(url) = existing(cluster, owner, name, frontend).await? {
         return Ok(url);
     }
     pull::ensure(cluster, &spec, frontend).await?;
     let created = match cluster.create_sandbox(spec.clone()).await {
         // Another command may have added it in the meantime.
         Err(error) if error.kind() == ErrorKind::Refused(Reason::AlreadyExists) => {
-            return Box::pin(existing(cluster, owner, name, frontend))
-                .await?
-                .ok_or_else(|| error.into());
+            return existing(cluster, owner, name, frontend).await?.ok_or_else(|| error.into());
         }
         created => created?,
     };
     if let Err(error) = until_ready(cluster, created.clone(), frontend).await {
         // If this fails too, the service still ends with its owner.
-        let _ = Box::pin(cluster.delete_sandbox(&created, Intent::Forced)).await;
+        let _ = cluster.delete_sandbox(&created, Intent::Forced).await;
         return Err(error);
     }
     Ok(url(&spec.service.unwrap_or_default().owner_env).to_owned())

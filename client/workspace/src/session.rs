@@ -67,10 +67,10 @@ pub async fn run(
     let session = Session { workspace, cluster, command, frontend };
     // This may ask a question, which ctrl-c must be able to end.
     let found = system_update::follow(cluster, found.clone(), &command.start.argv, frontend);
-    let found = &Box::new(Box::pin(found).await?);
+    let found = &Box::new(found.await?);
     let mut signals = Termination::listen().context("installing signal handlers")?;
     let mut findings = Findings::default();
-    let finished = Box::pin(session.run(found, relay, &mut signals, &mut findings)).await;
+    let finished = session.run(found, relay, &mut signals, &mut findings).await;
     if workspace.options.remove {
         let received = match finished {
             Ok(Finished { ended: Ended::Signalled(signal), .. }) => Some(signal),
@@ -135,10 +135,10 @@ impl Session<'_> {
             |signal| Finished { ended: Ended::Signalled(signal), published: Vec::new() };
         let preparing = async {
             let ended = tokio::select! {
-                prepared = Box::pin(self.prepare(&guest, found)) => return prepared,
-                ended = Box::pin(sandbox::until_found_ended(self.cluster, found)) => ended,
+                prepared = self.prepare(&guest, found) => return prepared,
+                ended = sandbox::until_found_ended(self.cluster, found) => ended,
             };
-            Box::pin(self.prepare(&guest, &ended)).await
+            self.prepare(&guest, &ended).await
         };
         let prepared = match signals.or(Box::pin(preparing)).await {
             Ok(prepared) => prepared?,
@@ -146,7 +146,7 @@ impl Session<'_> {
         };
         let Prepared { running, lifecycle, published, sync_lease, port_lease } = prepared;
         let _leases = (sync_lease, port_lease);
-        Box::pin(lifecycle.run(&guest, &running, Occasion::Start, relay)).await?;
+        lifecycle.run(&guest, &running, Occasion::Start, relay).await?;
         let (start, forwarding) = match signals.or(Box::pin(self.complete(&guest, &running))).await
         {
             Ok(completed) => completed?,
@@ -165,7 +165,7 @@ impl Session<'_> {
         let follow =
             ports::with_auto_publish(command.auto_publish, &guest, frontend, reserved, follow);
         let follow = relay.serve_during(&guest, &running, Box::pin(follow));
-        let (followed, blocked) = Box::pin(blocked::during(&guest, reporter, follow)).await;
+        let (followed, blocked) = blocked::during(&guest, reporter, follow).await;
         let (ended, state) = followed?;
 
         // The command is abandoned if a signal terminated this process or its output was closed.
@@ -193,7 +193,7 @@ impl Session<'_> {
             ended => ended,
         };
         let argv = &command.start.argv;
-        let ended = Box::pin(missing::explain(&guest, &running, argv, ended, frontend)).await;
+        let ended = missing::explain(&guest, &running, argv, ended, frontend).await;
         if let Ok(ended) = &ended {
             report_failure_cause(&guest, &running, ended, frontend).await;
         }
@@ -208,15 +208,14 @@ impl Session<'_> {
         let starting = Box::pin(async {
             let running = sandbox::ensure_running(cluster, found.clone(), reporter).await?;
             guest.note_running(&running);
-            Box::pin(service::ensure_all(cluster, &running, &workspace.config.services, frontend))
-                .await?;
+            service::ensure_all(cluster, &running, &workspace.config.services, frontend).await?;
             Ok(running)
         });
         let synced = workspace.synced_folder().map(|folder| (found, folder));
         let (running, sync_lease) =
             hooks::start_and_sync(starting, guest, synced, frontend).await?;
 
-        let lifecycle = Box::pin(Lifecycle::lock(guest, &running, reporter)).await?;
+        let lifecycle = Lifecycle::lock(guest, &running, reporter).await?;
         let wanted = devcontainer::with_ports(&running, &workspace.ports)?;
         let mut published = Vec::new();
         let mut port_lease = None;
@@ -241,7 +240,7 @@ impl Session<'_> {
         let Self { workspace, cluster, command, frontend } = *self;
         let mut start = command.start.clone();
         if start.restart {
-            Box::pin(check_restart(cluster, running)).await?;
+            check_restart(cluster, running).await?;
         }
         let other = start.argv.first().and_then(|name| spec::host::other_program(running, name));
         if other.is_some() {
@@ -252,7 +251,7 @@ impl Session<'_> {
         start.no_entrypoint |= !start.argv.is_empty() && state::has_general_image(running);
         devcontainer::add_env(running, &mut start)?;
         if let Some(agent) = &workspace.agent {
-            Box::pin(agent.prepare(cluster, running, guest, &mut start, frontend)).await?;
+            agent.prepare(cluster, running, guest, &mut start, frontend).await?;
         }
         let forwarding = command.forwards.start(guest, &mut start, frontend.reporter()).await?;
         Ok((start, forwarding))

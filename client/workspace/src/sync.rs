@@ -130,7 +130,7 @@ pub async fn before(
         if state::awaits_upload(found) {
             set_mark(&folder.path)?;
             let once = fork::merge(guest, found, folder, frontend, v1::SyncFolder::default());
-            messages::before(found, &Box::pin(once).await?, frontend.reporter());
+            messages::before(found, &once.await?, frontend.reporter());
         }
         return Ok(Leased::default());
     }
@@ -155,7 +155,7 @@ pub async fn before_command(
 ) -> Result<Leased> {
     // A sandbox that never had the folder is too small for it, and has nothing to delete.
     let has_folder = !state::is_fork(found) && has_synced(&state::directory(&found.id)?);
-    match Box::pin(before(guest, found, folder, frontend)).await {
+    match before(guest, found, folder, frontend).await {
         Err(error) if has_folder && is_disk_full(&error) => {
             tracing::debug!(error = format!("{error:#}"), "the barrier before a command failed");
             let problem = format!(
@@ -361,7 +361,7 @@ async fn send(
     let mut all = v1::FolderSynced::default();
     let mut failure = None;
     for trees::Tree { request, volume } in trees::split(&request)? {
-        let synced = Box::pin(send_tree(retry_for, guest, request, frontend)).await;
+        let synced = send_tree(retry_for, guest, request, frontend).await;
         let Some(volume) = volume else {
             all = synced?;
             all.outcome = Some(outcome(&all));
@@ -436,7 +436,7 @@ async fn send_tree(
                 attempt += 1;
             }
             Err(OpenError::Refused(failure))
-                if failure.retry && Box::pin(guest.is_switching_disks()).await =>
+                if failure.retry && guest.is_switching_disks().await =>
             {
                 on_progress("waiting for the sandbox's move or restore".to_owned());
                 tokio::time::sleep(RETRY_DELAY).await;
@@ -444,7 +444,7 @@ async fn send_tree(
             }
             Err(OpenError::Refused(failure)) if failure.retry && begin.elapsed() < retry_for => {
                 on_progress(format!("{failure}, trying again"));
-                if let Some(error) = Box::pin(guest.why_gone()).await {
+                if let Some(error) = guest.why_gone().await {
                     return Err(error);
                 }
                 tokio::time::sleep(RETRY_DELAY).await;

@@ -59,7 +59,7 @@ pub async fn follow(
     if !keeps_its_guest || cause(cluster, &found, argv).is_none() {
         return Ok(found);
     }
-    Box::pin(restart(cluster, found, argv, frontend)).await
+    restart(cluster, found, argv, frontend).await
 }
 
 /// Returns the reason why a sandbox needs a restart.

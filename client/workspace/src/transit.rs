@@ -53,9 +53,9 @@ pub async fn run(
     let found = match sandbox::find(&from, name).await {
         Ok(found) => found,
         // The move may have removed it.
-        Err(error) => return Box::pin(run_without_source(from, to, name, error, frontend)).await,
+        Err(error) => return run_without_source(from, to, name, error, frontend).await,
     };
-    Box::pin(finish_arrival(&from, &found, frontend)).await?;
+    finish_arrival(&from, &found, frontend).await?;
     let mover = Mover::new(from, to, &found.id, &found, frontend)?;
     if let Some(other) = unfinished(&found).filter(|other| other != mover.to.context())
         && transit::leaving(&found).is_none()
@@ -65,7 +65,7 @@ pub async fn run(
         let text = format!("sandbox {name} has an unfinished move to {}", human::printable(&other));
         return Err(Failure::new(text).hint(format!("`{command} --cancel` aborts it")));
     }
-    Box::pin(mover.run(goal, options)).await
+    mover.run(goal, options).await
 }
 
 /// Makes a sandbox usable again without asking the destination of its move.
@@ -93,11 +93,11 @@ async fn run_without_source(
     else {
         return Err(missing);
     };
-    match Box::pin(finish_arrival(&to, copy, frontend)).await? {
+    match finish_arrival(&to, copy, frontend).await? {
         Some(outcome) => Ok(outcome),
         None if transit::is_arriving(copy) => {
             let mover = Mover::new(from, to, id, copy, frontend)?;
-            Box::pin(mover.run(Goal::Move, TransitOptions::default())).await
+            mover.run(Goal::Move, TransitOptions::default()).await
         }
         None => Ok(Outcome { cluster: to, sandbox: copy.clone(), has_moved: true }),
     }
@@ -139,7 +139,7 @@ async fn restart(
         Journal::remove(&found.id)?;
     }
     let start = async { sandbox::wait_running(cluster, &starting?, frontend.reporter()).await };
-    Box::pin(start).await.map_err(|error| {
+    start.await.map_err(|error| {
         let name = sandbox::name(&found);
         let context = cluster.context();
         let text =
@@ -181,16 +181,16 @@ impl<'a> Mover<'a> {
         let status = Status::new(self.frontend);
         let before = async |step, records: &Records| {
             status.begin(step, &self.name);
-            Box::pin(self.before(step, records, exports_system)).await
+            self.before(step, records, exports_system).await
         };
-        let result = Box::pin(transit.run(goal, &status, before)).await;
+        let result = transit.run(goal, &status, before).await;
         let last_step = status.step.get();
         drop(status);
         for difference in transit.differences() {
             self.frontend.reporter().warning(format!("sandbox {}: {difference}", self.name));
         }
         match result {
-            Ok(transit::Outcome::Moved(copy)) => Box::pin(self.moved(copy)).await,
+            Ok(transit::Outcome::Moved(copy)) => self.moved(copy).await,
             Ok(transit::Outcome::Stayed(source)) => {
                 let journal = self.journal();
                 let sandbox = restart(&self.from, source, journal.as_ref(), self.frontend).await?;
@@ -255,11 +255,11 @@ impl<'a> Mover<'a> {
                 journal.store(&source.id)
             }
             (Step::Leave, _) => {
-                Box::pin(self.flush(source)).await;
+                self.flush(source).await;
                 journal.was_running |= source.should_run() || source.wakes_on_use();
                 journal.store(&source.id)
             }
-            (Step::Arrive, Some(copy)) => Box::pin(self.hand_over(source, copy, journal)).await,
+            (Step::Arrive, Some(copy)) => self.hand_over(source, copy, journal).await,
             (Step::Void, Some(copy)) if transit::leaving(source).is_none() => {
                 // The source was never stopped, or its user has had it back since.
                 Journal { was_running: false, ..journal }.store(&source.id)?;

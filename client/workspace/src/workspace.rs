@@ -197,21 +197,21 @@ impl<'a> Workspace<'a> {
             None => None,
         };
         if let Some(found) = self.find(cluster).await? {
-            Box::pin(self.reuse(cluster, &found)).await?;
+            self.reuse(cluster, &found).await?;
             return Ok(found);
         }
         let provided = match provided {
             Some(provided) => provided,
             None => self.provide(cluster).await?,
         };
-        Box::pin(self.create_with(cluster, provided, self.consent()?)).await
+        self.create_with(cluster, provided, self.consent()?).await
     }
 
     /// Creates a sandbox, even if the folder has one.
     pub async fn create(&self, cluster: &Cluster) -> Result<v1::Sandbox> {
         let consent = self.consent()?;
         let provided = self.provide(cluster).await?;
-        Box::pin(self.create_with(cluster, provided, consent)).await
+        self.create_with(cluster, provided, consent).await
     }
 
     /// Creates `count` sandboxes atomically.
@@ -236,7 +236,7 @@ impl<'a> Workspace<'a> {
         let frontend = self.frontend;
         let wanted = &self.options.spec;
         let spec = found.spec.clone().unwrap_or_default();
-        let other_origin = Box::pin(wanted.contradicts_origin(cluster, &spec)).await?;
+        let other_origin = wanted.contradicts_origin(cluster, &spec).await?;
         if let Some(difference) = other_origin.or_else(|| wanted.contradicts(&spec)) {
             let name = sandbox::name(found);
             let text = format!("this folder's sandbox {name} has {difference}");
@@ -268,7 +268,7 @@ impl<'a> Workspace<'a> {
     /// Builds or pulls the image of a new sandbox.
     async fn provide(&self, cluster: &Cluster) -> Result<Provided> {
         let wait = self.options.wait;
-        Box::pin(self.environment.provide(cluster, &self.spec, wait, self.frontend)).await
+        self.environment.provide(cluster, &self.spec, wait, self.frontend).await
     }
 
     async fn with_git_identity(&self, spec: v1::SandboxSpec) -> v1::SandboxSpec {
@@ -305,7 +305,7 @@ impl<'a> Workspace<'a> {
         if let Some(folder) = self.synced_folder() {
             sync::set_mark(&folder.path)?;
         }
-        Box::pin(self.summarise(cluster, &created)).await;
+        self.summarise(cluster, &created).await;
         access::review(cluster, &created, self.frontend.reporter()).await;
         Ok(created)
     }
@@ -348,6 +348,6 @@ pub async fn current_or_new(
     }
     let workspace = Workspace::open(&directory, options, frontend)?;
     let cluster = Cluster::open(frontend, Start::Always).await?;
-    let found = Box::pin(workspace.find_or_create(&cluster)).await?;
+    let found = workspace.find_or_create(&cluster).await?;
     Ok((cluster, found))
 }

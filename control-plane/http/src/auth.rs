@@ -42,7 +42,7 @@ impl FromRequestParts<Arc<Gateway>> for User {
         parts: &mut Parts,
         gateway: &Arc<Gateway>,
     ) -> Result<Self, ApiError> {
-        Box::pin(authenticate(gateway, bearer_token(parts)?)).await
+        authenticate(gateway, bearer_token(parts)?).await
     }
 }
 
@@ -62,7 +62,7 @@ impl FromRequestParts<Arc<Gateway>> for LastKnownUser {
             true => Some(last_known_session(gateway, sessions::digest(token)).await?),
             false => None,
         };
-        Box::pin(user_of(gateway, token, session)).await.map(Self)
+        user_of(gateway, token, session).await.map(Self)
     }
 }
 
@@ -98,7 +98,7 @@ async fn user_of(
         None => {
             let (client, credential) = match &session {
                 Some(session) => connect(gateway, session)?,
-                None => Box::pin(enroll(gateway, token)).await?,
+                None => enroll(gateway, token).await?,
             };
             gateway.cache(digest, client.clone(), credential.clone());
             (client, credential)

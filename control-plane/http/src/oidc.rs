@@ -77,7 +77,7 @@ pub(crate) fn router(provider: OidcProvider, gateway: Arc<Gateway>) -> Router {
 
 async fn start(State(sign_on): State<Arc<SignOn>>, Query(query): Query<StartQuery>) -> Response {
     let flow = Flow::new(query.client.as_deref() == Some("tow"));
-    match Box::pin(sign_on.provider.authorize_url(&sign_on.callback_url(), &flow)).await {
+    match sign_on.provider.authorize_url(&sign_on.callback_url(), &flow).await {
         Ok(url) => {
             let cookie = [(header::SET_COOKIE, flow.cookie(sign_on.gateway.url()))];
             (cookie, Redirect::to(url.as_str())).into_response()
@@ -94,7 +94,7 @@ async fn callback(
     let Some(flow) = Flow::resume(&headers, &query.state) else {
         return sign_on.failed(&SignOnError::NoFlow, false);
     };
-    let response = match Box::pin(sign_on.complete(&flow, query)).await {
+    let response = match sign_on.complete(&flow, query).await {
         Ok(response) => response,
         Err(error) => sign_on.failed(&error, flow.is_for_tow),
     };
@@ -112,7 +112,7 @@ impl SignOn {
         }
         let config = self.provider.config();
         let backend = &self.gateway.backend;
-        let claims = Box::pin(self.provider.claims(&self.callback_url(), flow, query.code)).await?;
+        let claims = self.provider.claims(&self.callback_url(), flow, query.code).await?;
         let user = claims::user(config, &claims)?;
         let group = claims::group(config, &claims, &user)?;
         let request = v1::SignOnRequest {
@@ -137,7 +137,7 @@ impl SignOn {
         }
         let identity =
             Identity::new(backend.ca().cluster(), role, &user).map_err(|error| refused(&error))?;
-        let link = Box::pin(self.gateway.link_for(identity)).await;
+        let link = self.gateway.link_for(identity).await;
         Ok(Redirect::to(&link.map_err(|error| refused(&error))?).into_response())
     }
 

@@ -129,10 +129,10 @@ async fn connect(tcp: TcpStream, tls: Option<TlsAcceptor>, router: Router) -> io
     socket2::SockRef::from(&tcp).set_tcp_user_timeout(Some(SEND_TIMEOUT))?;
     match tls {
         Some(tls) => {
-            let stream = tokio::time::timeout(HEAD_TIMEOUT, Box::pin(tls.accept(tcp))).await??;
-            Box::pin(answer(stream, router)).await
+            let stream = tokio::time::timeout(HEAD_TIMEOUT, tls.accept(tcp)).await??;
+            answer(stream, router).await
         }
-        None => Box::pin(answer(tcp, router)).await,
+        None => answer(tcp, router).await,
     }
 }
 

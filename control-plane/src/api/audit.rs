@@ -62,7 +62,7 @@ impl Service {
                 let event = event.clone();
                 async move { grpc::control_plane(channel).record_audit(event).await }
             };
-            if let Err(status) = Box::pin(self.at_leader(local, remote)).await {
+            if let Err(status) = self.at_leader(local, remote).await {
                 warn!(action = event.action, reason = status.message(), "an event was not audited");
             }
         }
@@ -113,7 +113,7 @@ impl Service {
             let request = request.clone();
             async move { grpc::control_plane(channel).sign_on(request).await }
         };
-        Box::pin(self.at_leader(local, remote)).await
+        self.at_leader(local, remote).await
     }
 
     /// Admits a user whom a member has authenticated. Only the leader serves this.

@@ -71,7 +71,7 @@ pub(crate) fn start(
     };
     tasks.spawn(async move {
         tokio::select! {
-            never = Box::pin(schedule.run()) => match never {},
+            never = schedule.run() => match never {},
             () = stop => Ok(()),
         }
     });

@@ -94,7 +94,7 @@ async fn decide(
             }
             Step::Join(members) => {
                 set_period(Vec::new());
-                let joined = Box::pin(join_with_secret(config, address, &members, &secret)).await;
+                let joined = join_with_secret(config, address, &members, &secret).await;
                 let Err(error) = joined else { return Ok(()) };
                 set_period(random::<16>()?.to_vec());
                 format!(
@@ -121,7 +121,7 @@ async fn ask(peer: &str, secret: &JoinToken) -> (String, Seen) {
             (true, false) => Seen::Empty { period, name, initial_members },
         })
     };
-    let seen = match tokio::time::timeout(ASK_TIMEOUT, Box::pin(ask)).await {
+    let seen = match tokio::time::timeout(ASK_TIMEOUT, ask).await {
         Ok(Ok(seen)) => seen,
         Ok(Err(error)) => Seen::Unknown(error.root_cause().to_string()),
         Err(_) => Seen::Unknown("no response".to_owned()),

@@ -62,7 +62,7 @@ async fn eventually<T>(what: &str, mut probe: impl AsyncFnMut() -> Option<T>) ->
             }
         }
     };
-    let done = tokio::time::timeout(TEST_TIMEOUT, Box::pin(wait)).await;
+    let done = tokio::time::timeout(TEST_TIMEOUT, wait).await;
     done.unwrap_or_else(|_| panic!("timed out waiting for {what}"))
 }
 
@@ -107,7 +107,7 @@ async fn until_voters(servers: &[Server]) -> Vec<u64> {
 async fn enroll(size: usize, word: &str, name: &str) -> Result<Enrolled, EnrollError> {
     let members = addresses(size);
     let token = secret(word).parse().unwrap();
-    Ok(Box::pin(enroll::enroll_at_leader(&members, &token, name)).await?.1)
+    Ok(enroll::enroll_at_leader(&members, &token, name).await?.1)
 }
 
 async fn is_refused(word: &str) -> bool {

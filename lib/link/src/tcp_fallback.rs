@@ -145,7 +145,7 @@ pub(crate) async fn connect_by_any_route(
     let direct = connect(node, tls);
     let Some(proxy) = Fallback::to(node, &Proxies::from_env()) else { return direct.await };
     let proxied = |stream| handshake(stream, tls);
-    Box::pin(proxy.race(DIRECT_HEAD_START, DIRECT_TIMEOUT, direct, proxied)).await
+    proxy.race(DIRECT_HEAD_START, DIRECT_TIMEOUT, direct, proxied).await
 }
 
 /// Starts TLS on a connection that leads to a node's TCP port.

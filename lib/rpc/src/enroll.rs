@@ -165,7 +165,7 @@ async fn enroll_via(
     former_pem: &str,
     router: &Router,
 ) -> Result<Enrolled, EnrollError> {
-    let pin = Box::pin(pin_for(endpoint, token, router)).await?;
+    let pin = pin_for(endpoint, token, router).await?;
     let tls = tls::client_config(None, Trust::Pin(pin), Role::Member, &[ALPN_H2])?;
     let channel = grpc::connect_via(endpoint, tls, router).await?;
     let request = EnrollRequest {

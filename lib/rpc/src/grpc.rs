@@ -385,9 +385,7 @@ async fn connect_without_ssh(
         handshake(tcp).await
     };
     match Fallback::to(address, proxies) {
-        Some(proxy) => {
-            Box::pin(proxy.race(DIRECT_HEAD_START, DIRECT_TIMEOUT, direct, handshake)).await
-        }
+        Some(proxy) => proxy.race(DIRECT_HEAD_START, DIRECT_TIMEOUT, direct, handshake).await,
         None => direct.await,
     }
 }

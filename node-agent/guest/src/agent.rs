@@ -262,7 +262,7 @@ fn begin_configure(agent: &Arc<Agent>, message: GuestConfigure) {
     // A separate task, so that configuration survives the loss of the session.
     tokio::spawn(async move {
         let outcome = match open_local_image(&agent, &message) {
-            Ok(device) => Box::pin(configure(&message, device, agent.kernel)).await,
+            Ok(device) => configure(&message, device, agent.kernel).await,
             Err(error) => Err(Refusal::io("cannot open /dev/fuse", &error)),
         };
         agent.stage.send_replace(match outcome {

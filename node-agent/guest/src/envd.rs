@@ -79,18 +79,18 @@ impl Envd {
         let route = (method.as_str(), uri.path());
         let rpc = |service| uri.path().strip_prefix(service).filter(|_| method == "POST");
         if let Some(name) = rpc("/process.Process/") {
-            return Box::pin(self.processes.call(name, request)).await;
+            return self.processes.call(name, request).await;
         }
         if let Some(name) = rpc("/filesystem.Filesystem/") {
-            return Box::pin(self.files.call(name, request)).await;
+            return self.files.call(name, request).await;
         }
         let no_content = || connect::empty(StatusCode::NO_CONTENT);
         let response = match route {
             ("GET", "/health") => Ok(no_content()),
             ("GET", "/envs") => Ok(connect::json(StatusCode::OK, &serde_json::json!(self.envs()))),
-            ("GET" | "HEAD", "/files") => Box::pin(self.files.download(request)).await,
-            ("POST", "/files") => Box::pin(self.files.upload(request)).await,
-            ("POST", "/init") => Box::pin(self.init(request)).await.map(|()| no_content()),
+            ("GET" | "HEAD", "/files") => self.files.download(request).await,
+            ("POST", "/files") => self.files.upload(request).await,
+            ("POST", "/init") => self.init(request).await.map(|()| no_content()),
             (method, path) => Err(Error::unsupported(format!("`{method} {path}`"))),
         };
         response.unwrap_or_else(|error| connect::json(error.status(), &error.to_rest()))

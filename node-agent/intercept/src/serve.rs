@@ -93,7 +93,7 @@ where
     tokio::select! {
         biased;
         () = revoked => Err(ServeError::Revoked),
-        result = Box::pin(run(stream, http2, proxy.clone(), tasks)) => result,
+        result = run(stream, http2, proxy.clone(), tasks) => result,
     }
 }
 
@@ -170,7 +170,7 @@ where
         }
         Ok(())
     };
-    timeout(REFUSAL_TIMEOUT, Box::pin(run)).await.map_err(|_| ServeError::Timeout)?
+    timeout(REFUSAL_TIMEOUT, run).await.map_err(|_| ServeError::Timeout)?
 }
 
 /// Returns the stream that carries HTTP, and whether that is HTTP/2.
@@ -192,7 +192,7 @@ async fn open(
         let http2 = stream.get_ref().1.alpn_protocol() == Some(tls::HTTP2);
         Ok::<(Box<dyn Stream>, bool), ServeError>((Box::new(stream), http2))
     };
-    timeout(HANDSHAKE_TIMEOUT, Box::pin(open)).await.map_err(|_| ServeError::Timeout)?
+    timeout(HANDSHAKE_TIMEOUT, open).await.map_err(|_| ServeError::Timeout)?
 }
 
 fn http1_server() -> http1::Builder {

@@ -72,7 +72,7 @@ impl Upstream {
             if let Some(sender) = shared.as_ref().filter(|s| !s.is_closed() && !websocket) {
                 return Ok((Sender::Http2(sender.clone()), true));
             }
-            let sender = Box::pin(self.connect(hooks, websocket)).await?;
+            let sender = self.connect(hooks, websocket).await?;
             if let Sender::Http2(sender) = &sender {
                 *shared = Some(sender.clone());
             }

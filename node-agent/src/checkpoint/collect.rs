@@ -118,7 +118,7 @@ impl Checkpoints {
             let held = self.duties.borrow().clone().unwrap_or_default().hold;
             for copy in held.iter().filter(|copy| !copy.fetch) {
                 if !blocking(|| copy.parts.iter().all(is_complete))
-                    && let Err(error) = Box::pin(self.open_local(&copy.checkpoint_id)).await
+                    && let Err(error) = self.open_local(&copy.checkpoint_id).await
                 {
                     tracing::error!(reason = chain(&error), "a copy of a checkpoint is incomplete");
                 }

@@ -97,7 +97,7 @@ impl Checkpoints {
             std::future::ready(())
         };
         let result = tokio::select! {
-            result = Box::pin(self.build(assignment, &phases)) => result,
+            result = self.build(assignment, &phases) => result,
             never = phases.follow(PROGRESS_INTERVAL, report) => match never {},
         };
         result.map_err(|error| Failure {
@@ -160,7 +160,7 @@ impl Checkpoints {
             for choice in &chosen {
                 parts.push(match *choice {
                     Some((source, part)) => {
-                        Box::pin(self.fetch(source, std::slice::from_ref(part), phases)).await?;
+                        self.fetch(source, std::slice::from_ref(part), phases).await?;
                         Some((Part::try_from(part)?, source.key(part)?))
                     }
                     None => None,

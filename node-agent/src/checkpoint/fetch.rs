@@ -74,7 +74,7 @@ impl Checkpoints {
     /// Opens a checkpoint that is among the node's duties, and fetches what is missing.
     pub(crate) async fn open_local(&self, id: &[u8]) -> Result<Opened, CheckpointError> {
         let opened = self.open_checkpoint(id).await?;
-        Box::pin(self.fetch(&opened, &opened.checkpoint.parts, &Phases::default())).await?;
+        self.fetch(&opened, &opened.checkpoint.parts, &Phases::default()).await?;
         Ok(opened)
     }
 
@@ -114,10 +114,10 @@ impl Checkpoints {
         // The layout of another sandbox's disk is not known before that sandbox is assigned.
         let sandbox = SandboxId::try_from(&copy.ready_for[..]).ok();
         let Some(sandbox) = sandbox.filter(|_| copy.ready_for == checkpoint.sandbox_id) else {
-            return Box::pin(self.fetch(&opened, &checkpoint.parts, phases)).await;
+            return self.fetch(&opened, &checkpoint.parts, phases).await;
         };
         let image = tokio::spawn(Arc::clone(self).provide_image(checkpoint.image_digest.clone()));
-        Box::pin(self.make_ready(sandbox, &opened, phases)).await?;
+        self.make_ready(sandbox, &opened, phases).await?;
         // Any other copy protects its sandbox even before the image is here.
         if checkpoint.kind() == CheckpointKind::Move {
             image.await?.map_err(CheckpointError::Image)?;
@@ -130,7 +130,7 @@ impl Checkpoints {
         // A local image has no digest.
         let Ok(digest) = digest.parse() else { return Ok(()) };
         let images = self.node.images.store().clone();
-        let fetched = Box::pin(self.node.peers.fetch(&images, digest, |_| {})).await;
+        let fetched = self.node.peers.fetch(&images, digest, |_| {}).await;
         fetched.map_err(|failure| failure.reason)?;
         let prepare = move || towline_images::prepare(&images, &digest, &mut |_| {}).map(drop);
         let prepared = spawn_blocking(prepare).await.map_err(|error| chain(&error))?;
@@ -172,7 +172,7 @@ impl Checkpoints {
             }
             let mut tried = Vec::new();
             for source in &sources {
-                match Box::pin(self.fetch_from_peer(source, part, progress)).await? {
+                match self.fetch_from_peer(source, part, progress).await? {
                     Ok(()) => return Ok(()),
                     Err(error) => {
                         tried.push(format!("node {}: {}", source.node_name, chain(&error)));
@@ -202,7 +202,7 @@ impl Checkpoints {
     /// Downloads a part, and returns whether the node has a bucket.
     async fn download(&self, part: Part, progress: &Progress) -> Result<bool, Error> {
         let Some(bucket) = self.bucket().await? else { return Ok(false) };
-        let received = Box::pin(bucket.download(&self.store, part, progress)).await?;
+        let received = bucket.download(&self.store, part, progress).await?;
         self.metrics.count(Flow::Downloaded, received);
         Ok(true)
     }
@@ -214,7 +214,7 @@ impl Checkpoints {
         part: Part,
         progress: &Progress,
     ) -> Result<Result<(), PeerError>, CheckpointError> {
-        let (link, connection) = match Box::pin(self.connect(source)).await {
+        let (link, connection) = match self.connect(source).await {
             Ok(connected) => connected,
             Err(error) => return Ok(Err(error)),
         };
@@ -228,7 +228,7 @@ impl Checkpoints {
             progress.add_total(bytes);
             for object in missing {
                 let fetch = self.receive(&connection, source, part.lineage, object, progress);
-                match Box::pin(fetch).await {
+                match fetch.await {
                     broken @ Err(PeerError::Silent(_) | PeerError::Stream(_)) => return Ok(broken),
                     // A node that lacks one object may still have the others.
                     fetched => result = result.and(fetched),

@@ -33,9 +33,9 @@ impl Checkpoints {
         let (roots, latest_roots) = watch::channel(None);
         tokio::select! {
             never = self.work_off(roots) => never,
-            never = Box::pin(self.collect_node(latest_roots)) => never,
-            never = Box::pin(self.collect_bucket()) => never,
-            never = Box::pin(self.mend_copies()) => never,
+            never = self.collect_node(latest_roots) => never,
+            never = self.collect_bucket() => never,
+            never = self.mend_copies() => never,
         }
     }
 
@@ -89,7 +89,7 @@ impl Checkpoints {
                     crashes::scope(sandbox, Box::pin(self.take(order, &phases))).await
                 }
                 Duty::Fetch(copy) | Duty::Ready(copy) => {
-                    Box::pin(self.hold(copy, &phases)).await.map(|()| Outcome::Held(true))
+                    self.hold(copy, &phases).await.map(|()| Outcome::Held(true))
                 }
             }
         };
@@ -158,8 +158,7 @@ impl Checkpoints {
     where
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
-        let answer =
-            timeout(CALL_TIMEOUT, Box::pin(self.node.peers.call_control_plane(call))).await;
+        let answer = timeout(CALL_TIMEOUT, self.node.peers.call_control_plane(call)).await;
         let silence = || RpcError::Unreachable("the control plane did not answer in time".into());
         answer.unwrap_or_else(|_| Err(silence()))
     }

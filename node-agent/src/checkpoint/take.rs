@@ -114,7 +114,7 @@ impl Checkpoints {
         drop(capturing);
         let mut taken = CheckpointTaken { parts: captured.parts.clone(), ..Default::default() };
         if order.to_bucket {
-            match Box::pin(self.upload(&taken.parts, &phases.begin())).await {
+            match self.upload(&taken.parts, &phases.begin()).await {
                 Ok(in_bucket) => taken.in_bucket = in_bucket,
                 Err(error) => taken.bucket_problem = error.to_string(),
             }

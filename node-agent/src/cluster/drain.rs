@@ -45,7 +45,7 @@ pub async fn drain(config: &Config, stop_after: Duration, timeout: Duration) -> 
             }
         }
     };
-    if let Ok(result) = tokio::time::timeout(timeout, Box::pin(work)).await {
+    if let Ok(result) = tokio::time::timeout(timeout, work).await {
         return result;
     }
     let seconds = timeout.as_secs();
@@ -64,7 +64,7 @@ pub async fn drain(config: &Config, stop_after: Duration, timeout: Duration) -> 
 
 /// Ends a drain that this node started. An operator's drain or cordon stays.
 pub async fn resume(config: &Config) -> Result<()> {
-    match Box::pin(DrainClient::load(config)?.cancel()).await?.cordoned {
+    match DrainClient::load(config)?.cancel().await?.cordoned {
         true => bail!("an operator has cordoned this node: `tow node uncordon` ends that"),
         false => Ok(()),
     }
@@ -112,6 +112,6 @@ impl DrainClient {
             let request = request.clone();
             async move { grpc::control_plane(channel).drain_self(request).await }
         };
-        Ok(Box::pin(call_leader(&mut self.members, &tls, RetryPolicy::default(), call)).await?)
+        Ok(call_leader(&mut self.members, &tls, RetryPolicy::default(), call).await?)
     }
 }

@@ -139,7 +139,7 @@ impl Connection {
             Ok(handling) => {
                 let unused = upstream.0.take_if(|_| passed == 0);
                 drop(upstream);
-                Box::pin(self.proxy(client.into_stream(), handling, grant, unused)).await;
+                self.proxy(client.into_stream(), handling, grant, unused).await;
             }
             Err(denial) => {
                 drop(upstream);
@@ -223,7 +223,7 @@ impl Connection {
             Opening::Tls { .. } => Handling::Https,
             Opening::NeedMore | Opening::Other | Opening::Malformed => return,
         };
-        Box::pin(self.refuse(client.into_stream(), handling, denial)).await;
+        self.refuse(client.into_stream(), handling, denial).await;
     }
 }
 

@@ -121,10 +121,9 @@ impl Receiver {
             service_fn(move |request| Box::pin(Arc::clone(&this).answer(request, is_grpc)));
         let served = if is_grpc {
             let mut server = http2::Builder::new(TokioExecutor::new());
-            Box::pin(server.max_concurrent_streams(REQUESTS_MAX).serve_connection(stream, service))
-                .await
+            server.max_concurrent_streams(REQUESTS_MAX).serve_connection(stream, service).await
         } else {
-            Box::pin(http1::Builder::new().half_close(true).serve_connection(stream, service)).await
+            http1::Builder::new().half_close(true).serve_connection(stream, service).await
         };
         if let Err(error) = served {
             tracing::debug!(%error, "telemetry connection broke");

@@ -36,7 +36,7 @@ impl Guest {
                 _ = self.vm.wait_exit() => true,
             }
         };
-        let has_synced = timeout(FLUSH_TIMEOUT, Box::pin(sync)).await == Ok(true);
+        let has_synced = timeout(FLUSH_TIMEOUT, sync).await == Ok(true);
         if !has_synced {
             tracing::warn!(sandbox = %self.sandbox, "guest did not sync its disk");
         }

@@ -50,7 +50,7 @@ impl ImageAccess {
             let request = request.clone();
             async move { if_known(grpc::control_plane(channel).authorize_image_read(request).await) }
         };
-        Box::pin(self.cluster.call_control_plane(call)).await.map(drop).map_err(refused)
+        self.cluster.call_control_plane(call).await.map(drop).map_err(refused)
     }
 
     /// Reports to the control plane that the caller has supplied the image's content. That record takes
@@ -68,7 +68,7 @@ impl ImageAccess {
             let request = request.clone();
             async move { if_known(grpc::control_plane(channel).record_image_upload(request).await) }
         };
-        match Box::pin(self.cluster.call_control_plane(call)).await {
+        match self.cluster.call_control_plane(call).await {
             Ok(true) => return Ok(()),
             Err(RpcError::Refused { reason }) if !operator => {
                 return Err(Refused::new(StreamErrorCode::Limit, reason));

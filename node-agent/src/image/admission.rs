@@ -42,7 +42,7 @@ impl Admission<'_> {
             let digest = self.assignment.image_digest.parse::<Digest>();
             let digest = digest.map_err(|error| permanent(chain(&error)))?;
             facts.name = Some(name.clone());
-            Box::pin(self.gather(digest, &mut facts)).await?;
+            self.gather(digest, &mut facts).await?;
         }
         let documents = self.documents;
         let decide = move || check::refusal(&documents, &facts);
@@ -126,6 +126,6 @@ impl Admission<'_> {
         };
         let scan =
             scans::scan_and_report(self.images, self.peers, digest, database, self.on_progress);
-        Ok(Box::pin(scan).await.err().map(|refused| refused.message))
+        Ok(scan.await.err().map(|refused| refused.message))
     }
 }

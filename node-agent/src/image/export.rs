@@ -40,7 +40,7 @@ pub(crate) async fn serve(
     stream: LinkStream,
 ) {
     let LinkStream { mut reader, mut writer } = stream;
-    let (digest, referrers) = match Box::pin(subject(&store, open, access)).await {
+    let (digest, referrers) = match subject(&store, open, access).await {
         Ok(subject) => subject,
         Err(refused) => return streams::refuse(&mut writer, &refused).await,
     };

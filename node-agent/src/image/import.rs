@@ -77,7 +77,7 @@ pub(crate) async fn serve(store: &Store, name: String, access: &ImageAccess, str
         Ok(Ok((imported, referrers))) => {
             let Imported { digest, bytes, layers } = imported;
             tracing::info!(name, %digest, bytes, layers, "image imported");
-            Box::pin(answer(stream, (&imported, Ok(referrers)), store, access)).await;
+            answer(stream, (&imported, Ok(referrers)), store, access).await;
         }
         Ok(Err(error)) => {
             let reason = chain(&error);

@@ -116,7 +116,7 @@ impl Peers {
         digest: Digest,
         near: Digest,
     ) -> Result<(), Failure> {
-        Box::pin(self.fetch_any(store, Wanted { digest, is_artifact: true, near }, |_| {})).await
+        self.fetch_any(store, Wanted { digest, is_artifact: true, near }, |_| {}).await
     }
 
     async fn fetch_any(

@@ -73,7 +73,7 @@ impl Pulls {
             progress.send_replace(Some(waiting));
             let _permit = self.slots.acquire().await;
             let puller = Puller { store: access.store(store), ..self.puller.clone() };
-            Box::pin(puller.pull_with_referrers(request, &progress)).await
+            puller.pull_with_referrers(request, &progress).await
         };
         // Reporting ends when the pull drops the progress sender, so no frame is cut short.
         let work = async { tokio::join!(pull, report(&mut updates, &mut writer)) };
@@ -90,7 +90,7 @@ impl Pulls {
             Ok((imported, referrers)) => {
                 tracing::info!(reference, digest = %imported.digest, "image pulled");
                 let pulled = (&imported, referrers.map_err(|error| chain(&error)));
-                Box::pin(import::answer(stream, pulled, store, access)).await;
+                import::answer(stream, pulled, store, access).await;
             }
             Err(error) => {
                 let mut stream = stream;

@@ -51,7 +51,7 @@ impl Pushes {
             Err(refused) => return streams::refuse(&mut writer, &refused).await,
         };
         let listing = attestations::list(access, &self.pusher.store, request.digest);
-        let referrers = match Box::pin(listing).await {
+        let referrers = match listing.await {
             Ok(referrers) => referrers,
             Err(refused) => return streams::refuse(&mut writer, &refused).await,
         };

@@ -151,10 +151,10 @@ pub(crate) async fn scan_and_report(
     database: &v1::ScanDatabase,
     on_stage: OnStage<'_>,
 ) -> Result<Report, Refused> {
-    Box::pin(prepare(images, peers, database)).await?;
-    let fetched = Box::pin(peers.fetch(&images.store, image, |stage| on_stage(&stage))).await;
+    prepare(images, peers, database).await?;
+    let fetched = peers.fetch(&images.store, image, |stage| on_stage(&stage)).await;
     fetched.map_err(|failure| Refused::new(StreamErrorCode::Unreachable, failure.reason))?;
-    Box::pin(attempt(images, peers, image, database, on_stage)).await.scanned
+    attempt(images, peers, image, database, on_stage).await.scanned
 }
 
 /// Checks that this node has both programs, and fetches the database if it is missing.
@@ -191,7 +191,7 @@ async fn attempt(
         findings: scanned.iter().flat_map(|report| &report.matches).map(finding).collect(),
         error: scanned.as_ref().err().map(|refused| refused.message.clone()).unwrap_or_default(),
     };
-    let reported = Box::pin(peers.report_scan(request)).await;
+    let reported = peers.report_scan(request).await;
     // The control plane repeats its request for a scan that it has not recorded.
     if let Err(error) = &reported {
         tracing::info!(%image, %error, "could not report a scan");

@@ -36,7 +36,7 @@ impl Peers {
             let report = report.clone();
             async move { grpc::control_plane(channel).report_scan(report).await }
         };
-        Box::pin(self.call_control_plane(call)).await.map(drop)
+        self.call_control_plane(call).await.map(drop)
     }
 
     /// Returns an image's records and the keys to verify its attestations with.
@@ -50,7 +50,7 @@ impl Peers {
                 grpc::control_plane(channel).get_image_trust(request).await.map_err(if_too_old)
             }
         };
-        Box::pin(self.call_control_plane(call)).await
+        self.call_control_plane(call).await
     }
 }
 
@@ -91,7 +91,7 @@ impl ImageAccess {
                     .map_err(if_too_old)
             }
         };
-        Box::pin(self.cluster.call_control_plane(call)).await.map_err(refused)
+        self.cluster.call_control_plane(call).await.map_err(refused)
     }
 
     /// Replaces an image's attestation index. Returns `false` if the index is no longer `expect`.
@@ -113,7 +113,7 @@ impl ImageAccess {
                 grpc::control_plane(channel).set_attestations(request).await.map_err(if_too_old)
             }
         };
-        match Box::pin(self.cluster.call_control_plane(call)).await {
+        match self.cluster.call_control_plane(call).await {
             Ok(_) => Ok(true),
             Err(error @ RpcError::Refused { .. }) => {
                 let current = self.trust(digest).await?.image.unwrap_or_default().attestations;

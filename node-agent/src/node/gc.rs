@@ -113,7 +113,7 @@ impl Collector {
             if demands.is_empty() && !self.is_due() {
                 continue;
             }
-            if let Err(error) = Box::pin(self.pass(demands)).await {
+            if let Err(error) = self.pass(demands).await {
                 tracing::error!(%error, "garbage collection failed");
             }
             self.last_pass = Some(Instant::now());

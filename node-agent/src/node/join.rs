@@ -85,14 +85,14 @@ impl Join<'_> {
             usage: executor.guests.usage.reports(),
         };
         tokio::select! {
-            () = Box::pin(uplink.run(outgoing)) => {}
+            () = uplink.run(outgoing) => {}
             () = Arc::clone(tunnel).serve(Arc::clone(&server)) => {}
             () = renewal => {}
             () = report_gpus => {}
-            never = Box::pin(rescan_forever(&executor.images, &executor.neighbours)) => match never {},
-            never = Box::pin(spot::watch(config.spot_notice.as_ref(), drain)) => match never {},
-            () = Box::pin(attestations::replicate(&executor.neighbours, executor.images.store())) => {}
-            () = Box::pin(replicate_images(executor)) => {}
+            never = rescan_forever(&executor.images, &executor.neighbours) => match never {},
+            never = spot::watch(config.spot_notice.as_ref(), drain) => match never {},
+            () = attestations::replicate(&executor.neighbours, executor.images.store()) => {}
+            () = replicate_images(executor) => {}
         }
         Ok(())
     }

@@ -32,7 +32,7 @@ impl Tunnel {
     ) {
         let access = match (ticket.target, self.access.get()) {
             (TicketTarget::Sandbox(id), Some(all)) if !ticket.owner.is_empty() => all.of(id),
-            _ => return Box::pin(self.dispatch(ticket, open, stream, stalled)).await,
+            _ => return self.dispatch(ticket, open, stream, stalled).await,
         };
         let owner = ticket.owner.clone();
         let purpose = purpose::of(open.kind.as_ref());
@@ -46,7 +46,7 @@ impl Tunnel {
         tokio::select! {
             biased;
             () = access.until(has_ended) => tracing::info!(owner, "stream ended with its owner's access"),
-            () = Box::pin(self.dispatch(ticket, open, stream, stalled)) => {}
+            () = self.dispatch(ticket, open, stream, stalled) => {}
         }
     }
 }

@@ -146,7 +146,7 @@ impl Tunnel {
     ) {
         let serve = async {
             let checkpoints = self.checkpoints.get().ok_or_else(|| internal("it is starting"))?;
-            let export = Box::pin(export::Export::open(checkpoints, sandbox, open)).await?;
+            let export = export::Export::open(checkpoints, sandbox, open).await?;
             self.transfers.run(&mut stream, move |peer| export.send(peer)).await
         };
         let result = serve.await;

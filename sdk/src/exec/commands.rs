@@ -83,7 +83,7 @@ pub async fn find(
     sandbox: &v1::Sandbox,
     id: ExecId,
 ) -> Result<Command> {
-    let all = Box::pin(list(transport, sandbox)).await?;
+    let all = list(transport, sandbox).await?;
     all.into_iter().find(|command| command.id == id).ok_or_else(|| {
         let message = format!("sandbox {} has no command {id}", sandboxes::name(sandbox));
         Error::new(ErrorKind::Stream(UnknownExec), message)
@@ -107,9 +107,9 @@ pub async fn signal_and_find(
     id: ExecId,
     number: i32,
 ) -> Result<Command> {
-    let before = Box::pin(find(transport, sandbox, id)).await?;
+    let before = find(transport, sandbox, id).await?;
     signal(transport, id, number).await?;
-    match Box::pin(find(transport, sandbox, id)).await {
+    match find(transport, sandbox, id).await {
         Ok(after) => Ok(after),
         // A command without a log is not listed after its exit, and a temporary sandbox ends with it.
         Err(error) if error.kind() == ErrorKind::Stream(UnknownExec) || number == KILL => {

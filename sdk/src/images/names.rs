@@ -38,7 +38,7 @@ impl Client {
         };
         let name = ResourceName::in_project(project, name);
         let spec = v1::ImageSpec { digest: image.digest.clone(), bytes: image.bytes };
-        Ok(Box::pin(self.admin().put(name, spec, Expect::Any)).await?.status)
+        Ok(self.admin().put(name, spec, Expect::Any).await?.status)
     }
 
     /// Deletes exactly this name, never one that it shadows. Sandboxes keep their image.

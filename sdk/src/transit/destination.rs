@@ -96,7 +96,7 @@ pub(super) async fn create(
     plan.check_nodes(from, source, options).await?;
     let Plan { mut spec, mut differences, .. } = plan;
     if let Some(Source::Oci(name)) = spec.image.as_mut().and_then(|image| image.source.as_mut()) {
-        let there = Box::pin(image::provide(from, to, source, name, progress)).await?;
+        let there = image::provide(from, to, source, name, progress).await?;
         if there != *name {
             let name = human::printable(name);
             let there = human::printable(&there);

@@ -77,12 +77,12 @@ impl Transfer<'_> {
         if is_installed(&position) {
             return Ok(false);
         }
-        let base_id = Box::pin(self.resume(position, progress)).await?;
+        let base_id = self.resume(position, progress).await?;
         delete_checkpoints(self.from, &self.source.id, &base_id).await?;
         let checkpoint = take_checkpoint(self.from, self.source, progress).await?;
-        match Box::pin(self.round(&checkpoint, &base_id, progress)).await {
+        match self.round(&checkpoint, &base_id, progress).await {
             Err(error) if is_missing(&error) && !base_id.is_empty() => {
-                Box::pin(self.round(&checkpoint, &[], progress)).await?;
+                self.round(&checkpoint, &[], progress).await?;
             }
             sent => sent?,
         }

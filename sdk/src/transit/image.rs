@@ -47,7 +47,7 @@ pub(super) async fn provide(
         digest.trim_start_matches("sha256:").chars().take(SHORT_DIGEST_LEN).collect();
     let is_free = named.is_none() && name != digest;
     let name = if is_free { name.to_owned() } else { format!("moved:{short}") };
-    let imported = Box::pin(copy(from, to, sandbox, (&name, &digest), progress)).await?;
+    let imported = copy(from, to, sandbox, (&name, &digest), progress).await?;
     if imported.digest != digest {
         return Err(Error::protocol("the source sent another image than the sandbox's"));
     }

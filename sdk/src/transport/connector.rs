@@ -123,9 +123,7 @@ impl Connector {
     /// that were already read from `client`.
     pub async fn forward(&self, pending: PendingStream, client: &mut UnixStream, early: BytesMut) {
         let PendingStream { target, open, dialled } = pending;
-        if let Err(failure) =
-            Box::pin(forward_stream(self, client, target, &open, dialled, early)).await
-        {
+        if let Err(failure) = forward_stream(self, client, target, &open, dialled, early).await {
             tracing::debug!(error = %failure, ?target, "stream broke");
             // After a transient failure the client only sees the stream end, and reopens it.
             if !failure.retry {
@@ -185,7 +183,7 @@ async fn forward_stream(
         let response = first_frame(client, &mut dialled, &mut early, &mut finished).await;
         let is_woken = match target {
             Target::Sandbox(sandbox) if wakes < WAKES_MAX && is_use(open.kind.as_ref()) => {
-                Box::pin(wake_after(connector, sandbox, &response)).await?
+                wake_after(connector, sandbox, &response).await?
             }
             _ => false,
         };
@@ -343,7 +341,7 @@ async fn dial(
             Err(error) => tracing::debug!(%error, ?target, "cached connection is unusable"),
         }
     }
-    let (lease, ticket) = Box::pin(connect(connector, target, purpose, cached)).await?;
+    let (lease, ticket) = connect(connector, target, purpose, cached).await?;
     send_open(lease, &ticket, open).await
 }
 

@@ -22,7 +22,7 @@ pub(super) async fn record(session: &Session, sandbox: SandboxId) -> Option<Box<
     let found = session.call_within(INTERACTIVE_RETRIES, |mut client| async move {
         client.get_sandbox(id_selector(sandbox.as_bytes())).await
     });
-    Box::pin(found).await.ok().map(Box::new)
+    found.await.ok().map(Box::new)
 }
 
 /// Returns whether a sandbox accepts streams only after a wake, or after one that is under way.
@@ -42,13 +42,13 @@ pub(super) async fn wake(
     let client = Client::from_session(Arc::clone(session));
     let waking = async {
         if found.wakes_on_use() {
-            Box::pin(client.ensure_awake(found, &())).await.map(drop)
+            client.ensure_awake(found, &()).await.map(drop)
         } else {
-            Box::pin(client.wait_running(found, &())).await.map(drop)
+            client.wait_running(found, &()).await.map(drop)
         }
     };
     let name = name(found);
-    let error = match timeout(WAKE_TIMEOUT, Box::pin(waking)).await {
+    let error = match timeout(WAKE_TIMEOUT, waking).await {
         Ok(Ok(())) => return Ok(true),
         Ok(Err(error)) => error,
         Err(_) => {

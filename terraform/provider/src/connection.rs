@@ -191,7 +191,7 @@ impl Connection {
     /// Returns the cluster, after one attempt to log in if that is still needed.
     pub(crate) async fn cluster(&self) -> Result<Rc<Cluster>> {
         let attempt = || async {
-            match Box::pin(self.open()).await {
+            match self.open().await {
                 Err(error) if error.is_transient => Err(error),
                 settled => Ok(settled.map(Rc::new)),
             }

@@ -62,8 +62,7 @@ pub(crate) async fn login(config: &Value) -> Result<(Client, Login)> {
         return Ok(with_login(client));
     }
     let members: Vec<String> = endpoint.split(',').map(|it| it.trim().to_owned()).collect();
-    let (leader, enrolled) = match Box::pin(enroll::enroll_at_leader(&members, &token, user)).await
-    {
+    let (leader, enrolled) = match enroll::enroll_at_leader(&members, &token, user).await {
         Ok(enrolled) => enrolled,
         // The cluster may have come back since the first try, and the token may be used up.
         Err(error) => {
@@ -121,7 +120,7 @@ async fn lock(dir: &Path) -> io::Result<File> {
 async fn resume(dir: &Path) -> Option<Client> {
     let json = small_file::read_config(&dir.join(CONTEXT_FILE)).ok()?;
     let context: Context = serde_json::from_str(&json).ok()?;
-    let session = Box::pin(Session::open(CONTEXT, &context)).await.ok()?;
+    let session = Session::open(CONTEXT, &context).await.ok()?;
     for _ in 0..PROBES {
         let probe = |mut rpc: RpcClient| async move {
             rpc.get_cluster_status(v1::GetClusterStatusRequest {}).await

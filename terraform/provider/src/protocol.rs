@@ -33,7 +33,7 @@ pub(crate) async fn serve(provider: &Provider) -> anyhow::Result<()> {
 
     let (queue, mut calls) = mpsc::channel(QUEUE_CAPACITY);
     let answer = |call: Call| async move {
-        let _ = call.reply.send(Box::pin(provider.call(&call.method, call.request)).await);
+        let _ = call.reply.send(provider.call(&call.method, call.request).await);
     };
     let answering = stream::poll_fn(|cx| calls.poll_recv(cx)).for_each_concurrent(None, answer);
     let orphaned = async {

@@ -95,7 +95,7 @@ impl Removals {
         self.plan.borrow_mut().decide(key.clone(), Fate::Removed);
         if of.connection.checks_removals() {
             let op = of.begin("read", prior);
-            let dependents = Box::pin(self.inventory.dependents(&op, &key, prior, cause)).await?;
+            let dependents = self.inventory.dependents(&op, &key, prior, cause).await?;
             self.plan.borrow_mut().remove(key, prior.text("name"), cause, dependents);
         }
         self.settle().await

@@ -71,7 +71,7 @@ pub(super) async fn check(
     let probe = async {
         let open = Kind::Udp(UdpOpen { port: port.into() });
         // Use a new ticket: a cached one may predate the sandbox's last start.
-        let mut stream = Box::pin(dial::stream(clusters, scope, open, true)).await.ok()?;
+        let mut stream = dial::stream(clusters, scope, open, true).await.ok()?;
         let frame = stream.reader.next().await.ok()??;
         frame.decode::<StreamError>().ok().filter(|_| frame.is(FrameKind::Error))
     };
@@ -197,7 +197,7 @@ impl Flow {
     async fn forward_on_stream(&self, first: Bytes, refresh: bool) -> Result<(), FlowError> {
         let open = Kind::Udp(UdpOpen { port: self.forwarder.port.into() });
         let stream = dial::stream(&self.forwarder.clusters, &self.forwarder.scope, open, refresh);
-        let stream = Box::pin(stream).await?;
+        let stream = stream.await?;
         let Stream { mut reader, mut writer, held: _held } = stream;
         let opened = Notify::new();
         tokio::select! {

@@ -32,7 +32,7 @@ impl Forwarder {
         let id = ids::random();
         let _count = self.count();
         let target = Target::Port(self.port);
-        match Box::pin(tcp::forward(self, id, &target, stream, &self.memory)).await {
+        match tcp::forward(self, id, &target, stream, &self.memory).await {
             Ended::Closed => {}
             Ended::Refused(error) => {
                 tracing::debug!(port = self.port, reason = error.message, "connection refused");
@@ -46,7 +46,7 @@ impl Forwarder {
     /// Wakes the sandbox if it sleeps. Returns whether it may accept a stream now.
     pub(super) async fn wake_sandbox(&self) -> Result<bool, TransportError> {
         let cluster = self.clusters.get(&self.scope.config, &self.scope.context).await?;
-        Box::pin(cluster.wake(self.scope.sandbox)).await
+        cluster.wake(self.scope.sandbox).await
     }
 
     /// Increments the port's connection count until the guard is dropped.
@@ -76,7 +76,7 @@ impl Dialer for Forwarder {
         refresh: bool,
     ) -> Result<Stream<LinkRecv, LinkSend>, NoStream> {
         let stream = stream(&self.clusters, &self.scope, Kind::Tcp(open), refresh);
-        Box::pin(stream).await.map_err(no_stream)
+        stream.await.map_err(no_stream)
     }
 
     async fn wake(&self) -> Result<bool, NoStream> {

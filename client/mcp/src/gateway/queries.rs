@@ -35,9 +35,9 @@ impl<H: GatewayHost> Gateway<'_, H> {
 
     async fn answer_query(&self, query: Query) {
         match query {
-            Query::Resources(reply) => Box::pin(self.answer_list(reply)).await,
-            Query::Templates(reply) => Box::pin(self.answer_list(reply)).await,
-            Query::Prompts(reply) => Box::pin(self.answer_list(reply)).await,
+            Query::Resources(reply) => self.answer_list(reply).await,
+            Query::Templates(reply) => self.answer_list(reply).await,
+            Query::Prompts(reply) => self.answer_list(reply).await,
             Query::Read(uri, mut reply) => {
                 let read = async |rights: &Rights, record: &mut Record| {
                     self.read(&uri, rights, record).await
@@ -114,10 +114,10 @@ impl<H: GatewayHost> Gateway<'_, H> {
     ) -> Result<ReadResourceResult, GatewayError> {
         let (name, uri) = match uri.strip_prefix(QUALIFIED).and_then(|rest| rest.split_once('/')) {
             Some((name, uri)) => (name.to_owned(), uri),
-            None => (Box::pin(self.claimant(uri, rights)).await?, uri),
+            None => (self.claimant(uri, rights).await?, uri),
         };
         let server = self.server_for(&name, Feature::Resources, rights, record)?;
-        let mut result = Box::pin(server.read(uri)).await?;
+        let mut result = server.read(uri).await?;
         // A client's cache must not outlast the caller's rights.
         (result.ttl_ms, result.cache_scope) = (None, None);
         self.claim(&name, result.contents.iter().filter_map(results::contents_uri));
@@ -133,7 +133,7 @@ impl<H: GatewayHost> Gateway<'_, H> {
     ) -> Result<GetPromptResult, GatewayError> {
         let (name, prompt) = address.split_once('/').ok_or(GatewayError::PromptName)?;
         let server = self.server_for(name, Feature::Prompts, rights, record)?;
-        let result = Box::pin(server.prompt(prompt, arguments)).await?;
+        let result = server.prompt(prompt, arguments).await?;
         let blocks = result.messages.iter().map(|message| &message.content);
         self.claim(name, blocks.filter_map(results::block_uri));
         Ok(result)

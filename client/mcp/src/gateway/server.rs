@@ -199,7 +199,7 @@ impl Server {
                 State::Ready(peer) => Some(peer.clone()),
                 State::Starting | State::Ended(_) => None,
             });
-            match timeout(limit, Box::pin(request(peer.await))).await {
+            match timeout(limit, request(peer.await)).await {
                 // `run` is about to learn the reason.
                 Ok(Err(ServiceError::TransportClosed | ServiceError::TransportSend(_))) => {}
                 Ok(answer) => return answer,
@@ -220,7 +220,7 @@ impl Server {
         let serving = async {
             let starting = Box::pin(sandbox::start(host, &name, self, settings));
             match timeout(START_TIMEOUT, starting).await {
-                Ok(Ok(transport)) => Box::pin(self.serve(&transport, outputs)).await,
+                Ok(Ok(transport)) => self.serve(&transport, outputs).await,
                 Ok(Err(error)) => Ended::Start(error),
                 Err(_) => Ended::StartTimeout,
             }
@@ -228,10 +228,10 @@ impl Server {
         tokio::select! {
             reason = serving => self.stop(reason),
             () = self.idle(settings.idle) => self.stop(Ended::Released),
-            () = Box::pin(sandbox::renew(host, self, settings)) => {}
+            () = sandbox::renew(host, self, settings) => {}
             _ = self.ended() => {}
         }
-        if let Err(error) = Box::pin(sandbox::remove(host, &name)).await {
+        if let Err(error) = sandbox::remove(host, &name).await {
             tracing::debug!(%error, name, "could not remove a server's sandbox before its timeout");
         }
     }
@@ -256,7 +256,7 @@ impl Server {
             let pipes = AsyncRwTransport::new_client(answers, requests);
             let listener = features::Listener(self.changes.clone());
             let connecting = rmcp::serve_client(listener, pipes.with_max_line_length(MESSAGE_MAX));
-            let reason = match timeout(HANDSHAKE_TIMEOUT, Box::pin(connecting)).await {
+            let reason = match timeout(HANDSHAKE_TIMEOUT, connecting).await {
                 Ok(Ok(session)) => {
                     // A server could fill the cache with answers of the maximum size.
                     session.peer().set_response_cache_config(ClientCacheConfig::disabled()).await;
@@ -272,12 +272,12 @@ impl Server {
             reason
         };
         tokio::select! {
-            exited = Box::pin(process) => match exited {
+            exited = process => match exited {
                 Ok(status) => Ended::Exited(status, outputs.cap_capture(&stderr, STDERR_MAX).text),
                 Err(_) if self.printed.get() > OUTPUT_MAX => Ended::Flooded,
                 Err(error) => Ended::Lost(error),
             },
-            reason = Box::pin(session) => reason,
+            reason = session => reason,
         }
     }
 

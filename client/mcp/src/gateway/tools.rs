@@ -72,7 +72,7 @@ impl<H: GatewayHost> Gateway<'_, H> {
             work(&rights, &mut record).await
         };
         let result = tokio::select! {
-            result = Box::pin(working) => result,
+            result = working => result,
             () = cancelled => Err(GatewayError::Cancelled),
         };
         let Record { call: mut event, server } = record;
@@ -111,7 +111,7 @@ impl<H: GatewayHost> Gateway<'_, H> {
     ) -> Result<CallToolResult, GatewayError> {
         match call.name.as_str() {
             "find" => self.find(&call.parse()?, rights),
-            "describe" => Box::pin(self.describe(call.parse()?, rights, record)).await,
+            "describe" => self.describe(call.parse()?, rights, record).await,
             "release" => self.release(call.parse()?, rights, record).await,
             _ => self.exec(call.parse()?, rights, record).await,
         }
@@ -227,16 +227,16 @@ impl<H: GatewayHost> Gateway<'_, H> {
                 return Err(GatewayError::NoTool(name, tool));
             }
             let owner = rights.sandbox.as_ref().ok_or(GatewayError::NoOwner)?;
-            let url = Box::pin(self.host.add_service(owner, &name, &entry)).await?;
+            let url = self.host.add_service(owner, &name, &entry).await?;
             return Ok(success(&Started { url, sandbox: towline_sdk::sandboxes::name(owner) }));
         }
         let server = record.server.insert(self.server(&name, plan)?);
-        let result = Box::pin(server.call(&tool, arguments.unwrap_or_default(), limit)).await?;
+        let result = server.call(&tool, arguments.unwrap_or_default(), limit).await?;
         self.claim(&name, result.content.iter().filter_map(results::block_uri));
         let mut result = results::bounded(result, &self.outputs);
         if result.is_error == Some(true) {
             record.call.error = "the tool reported an error".into();
-            let blocked = timeout(FEED_TIMEOUT, Box::pin(self.blocked(server))).await;
+            let blocked = timeout(FEED_TIMEOUT, self.blocked(server)).await;
             result.content.extend(blocked.ok().flatten().map(ContentBlock::text));
         }
         Ok(result)
@@ -259,7 +259,7 @@ impl<H: GatewayHost> Gateway<'_, H> {
         let released = match (&entry.service, &rights.sandbox) {
             (Some(_), Some(owner)) => {
                 self.admit(&name, Some(SERVICE_TOOL), rights, record)?;
-                Box::pin(self.host.remove_service(owner, &name)).await?
+                self.host.remove_service(owner, &name).await?
             }
             _ => false,
         };

@@ -43,11 +43,11 @@ impl<'a> Host for Hosting<'a> {
     }
 
     async fn create(&self, spec: v1::SandboxSpec) -> Result<v1::Sandbox, HostError> {
-        Box::pin(self.host.create(spec)).await
+        self.host.create(spec).await
     }
 
     async fn start(&self, sandbox: v1::Sandbox) -> Result<v1::Sandbox, HostError> {
-        Box::pin(self.host.start(sandbox)).await
+        self.host.start(sandbox).await
     }
 }
 
@@ -68,9 +68,9 @@ impl GatewayHost for Hosting<'_> {
         };
         let adding = async {
             let cluster = self.host.cluster().await?;
-            Box::pin(service::add(&cluster, owner, name, &config, self.frontend)).await
+            service::add(&cluster, owner, name, &config, self.frontend).await
         };
-        Box::pin(adding).await.map_err(host_error)
+        adding.await.map_err(host_error)
     }
 
     async fn remove_service(&self, owner: &v1::Sandbox, name: &str) -> Result<bool, HostError> {
@@ -82,7 +82,7 @@ impl GatewayHost for Hosting<'_> {
             }
             service::remove(&cluster, owner, name, self.frontend).await.map(|()| true)
         };
-        Box::pin(removing).await.map_err(host_error)
+        removing.await.map_err(host_error)
     }
 
     fn on_call(&self, call: &v1::McpCall) {

@@ -29,7 +29,7 @@ impl<'a> LocalHost<'a> {
     pub(crate) async fn cluster(&self) -> Result<Cluster> {
         if self.cluster.initialized() {
             // Restarts a supervisor that died, and reports a later `tow down` at once.
-            Box::pin(cluster::ensure(self.frontend, Start::UnlessDown)).await?;
+            cluster::ensure(self.frontend, Start::UnlessDown).await?;
         }
         let open = || Box::pin(Cluster::open(self.frontend, Start::Always));
         self.cluster.get_or_try_init(open).await.cloned()
@@ -65,7 +65,7 @@ impl<'a> Host for LocalHost<'a> {
     async fn start(&self, sandbox: v1::Sandbox) -> Result<v1::Sandbox, HostError> {
         let cluster = self.cluster().await.map_err(host_error)?;
         let start = sandbox::ensure_running(&cluster, sandbox, self.frontend.reporter());
-        Box::pin(start).await.map_err(host_error)
+        start.await.map_err(host_error)
     }
 }
 

@@ -226,10 +226,7 @@ impl Workspace for LocalWorkspace<'_> {
                 return default::pull(&cluster, spec, &chosen, Wait::default(), env).await;
             }
             match spec.image == self.image {
-                true => {
-                    Box::pin(self.environment.provide_image(&cluster, spec, Wait::default(), env))
-                        .await
-                }
+                true => self.environment.provide_image(&cluster, spec, Wait::default(), env).await,
                 false => pull::ensure(&cluster, spec, env).await,
             }
         })
@@ -248,7 +245,7 @@ impl Workspace for LocalWorkspace<'_> {
             project.settings.apply(sandbox)?;
             sync::before(&guest, sandbox, &project.folder, env).await?;
             let cluster = self.host.cluster().await?;
-            Box::pin(service::ensure_all(&cluster, sandbox, &project.config.services, env)).await
+            service::ensure_all(&cluster, sandbox, &project.config.services, env).await
         })
         .await
     }
@@ -277,9 +274,7 @@ impl Workspace for LocalWorkspace<'_> {
         let guest = self.connect(sandbox).await?;
         let lease = explained(sync::before_command(&guest, sandbox, folder, self.frontend)).await?;
         let output = work.await;
-        let not_synced = match Box::pin(sync::final_barrier(&guest, sandbox, folder, self.frontend))
-            .await
-        {
+        let not_synced = match sync::final_barrier(&guest, sandbox, folder, self.frontend).await {
             Ok(Some(synced)) => problems(synced),
             // A private folder is never synced back.
             Ok(None) if state::is_fork(sandbox) => Vec::new(),
@@ -377,7 +372,7 @@ impl Workspace for LocalWorkspace<'_> {
         chosen: &v1::Checkpoint,
     ) -> Result<v1::Sandbox, HostError> {
         if self.project_of(sandbox).is_none() {
-            return Box::pin(restore_unsynced(self, chosen)).await;
+            return restore_unsynced(self, chosen).await;
         }
         explained(async {
             let cluster = self.host.cluster().await?;

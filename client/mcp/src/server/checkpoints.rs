@@ -29,7 +29,7 @@ pub async fn discard_checkpoints(client: &Client, sandbox_id: &[u8]) {
         }
         Ok::<_, towline_sdk::Error>(())
     };
-    if let Err(error) = Box::pin(discard).await {
+    if let Err(error) = discard.await {
         tracing::info!(%error, "could not delete the checkpoints of a removed sandbox");
     }
 }
@@ -41,7 +41,7 @@ pub(crate) async fn restore_unsynced(
 ) -> Result<v1::Sandbox, HostError> {
     let client = host.client().await?;
     let restoring = client.restore_sandbox(checkpoint, false).await?;
-    Ok(Box::pin(client.wait_relocated(&restoring, &())).await?)
+    Ok(client.wait_relocated(&restoring, &()).await?)
 }
 
 impl<W: Workspace> Server<W> {
@@ -63,7 +63,7 @@ impl<W: Workspace> Server<W> {
         let (entry, found) = self.usable(&request.sandbox).await?;
         let client = self.workspace.client().await?;
         let name = format!("{PREFIX}{:08x}", u32::from_be_bytes(ids::random()));
-        let taken = Box::pin(client.create_checkpoint(&found, &name, &())).await?;
+        let taken = client.create_checkpoint(&found, &name, &()).await?;
         self.update(&entry.id, |entry| entry.checkpoints.push(taken.id.clone()));
         let mut earlier = self.restorable(&entry).await?;
         earlier.retain(|other| other.name.starts_with(PREFIX) && other.id != taken.id);
@@ -90,7 +90,7 @@ impl<W: Workspace> Server<W> {
         let checkpoint = all.iter().find(|checkpoint| checkpoint.name == request.checkpoint);
         let unknown = || Error::UnknownCheckpoint(human::excerpt(&request.checkpoint));
         let checkpoint = checkpoint.ok_or_else(unknown)?;
-        let restored = Box::pin(self.workspace.restore(&found, checkpoint)).await?;
+        let restored = self.workspace.restore(&found, checkpoint).await?;
         let restoration = restored.storage.and_then(|storage| storage.restored);
         let undo = restoration.map(|done| done.replaced).filter(|name| !name.is_empty());
         if let Some(name) = &undo

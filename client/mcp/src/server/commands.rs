@@ -105,7 +105,7 @@ impl<W: Workspace> Server<W> {
             let stdin = request.stdin.as_deref().unwrap_or_default().as_bytes();
             Ok((run(&transport, start, stdin, stop).await?, None))
         });
-        let synced = Box::pin(self.workspace.synced_with_report(&found, work)).await?;
+        let synced = self.workspace.synced_with_report(&found, work).await?;
         let (finished, exec_id) = synced.output?;
         if cancelled.is_cancelled() {
             return Err(Error::Cancelled);
@@ -134,7 +134,7 @@ impl<W: Workspace> Server<W> {
         let io = (empty(), search(&finished.stdout), search(&finished.stderr));
         let exit = async {
             let Some(exec_id) = exec_id else { return pending().await };
-            Box::pin(follow(&transport, &found, exec_id, io)).await
+            follow(&transport, &found, exec_id, io).await
         };
         let work = Box::pin(async {
             Ok::<_, Error>(tokio::select! {
@@ -145,7 +145,7 @@ impl<W: Workspace> Server<W> {
                 listens = listening(&transport, request.port) => (listens?, None),
             })
         });
-        let synced = Box::pin(self.workspace.synced_with_report(&found, work)).await?;
+        let synced = self.workspace.synced_with_report(&found, work).await?;
         let (event, status) = synced.output?;
         finished.status = status;
         let event = if seen.is_cancelled() { Awaited::Text } else { event };
@@ -160,7 +160,7 @@ impl<W: Workspace> Server<W> {
     ) -> Result<results::Commands, Error> {
         let (_, found) = self.find(&request.sandbox).await?;
         let transport = self.workspace.connect(&found).await?;
-        let mut all = Box::pin(commands::list(&transport, &found)).await?;
+        let mut all = commands::list(&transport, &found).await?;
         all.sort_by_key(|command| matches!(command.state, State::Running | State::Suspended));
         let mut listed = all.split_off(all.len().saturating_sub(LISTED_MAX));
         listed.sort_by_key(|command| command.info.started_unix_ms);
@@ -171,7 +171,7 @@ impl<W: Workspace> Server<W> {
     pub(super) async fn kill(&self, found: &v1::Sandbox, exec_id: &str) -> Result<(), Error> {
         let exec_id = parse_id(exec_id)?;
         let transport = self.workspace.connect(found).await?;
-        match Box::pin(commands::signal(&transport, exec_id, towline_proto::signal::KILL)).await {
+        match commands::signal(&transport, exec_id, towline_proto::signal::KILL).await {
             Err(error) if error.kind() == ErrorKind::Stream(v1::StreamErrorCode::Unsupported) => {}
             killed => return Ok(killed?),
         }
@@ -213,7 +213,7 @@ impl<W: Workspace> Server<W> {
 
     async fn new_events(&self, id: &[u8], transport: &impl Transport) -> Vec<v1::FeedEntry> {
         let after = self.entries.borrow().iter().find(|it| it.id == id).and_then(|it| it.reported);
-        let read = timeout(FEED_TIMEOUT, Box::pin(feed::read(transport, after.unwrap_or(0))));
+        let read = timeout(FEED_TIMEOUT, feed::read(transport, after.unwrap_or(0)));
         let Ok(Ok(events)) = read.await else { return Vec::new() };
         let last = events.last().map_or(0, |event| event.sequence);
         self.update(id, |entry| entry.reported = entry.reported.max(Some(last)));
@@ -299,9 +299,9 @@ async fn follow<'a>(
 ) -> Result<Option<v1::ExitStatus>, Error> {
     // The spool of a background command has more than its log. Attaching to any other command would
     // take it from its client.
-    let has_spool = match Box::pin(commands::find(transport, found, exec_id)).await {
+    let has_spool = match commands::find(transport, found, exec_id).await {
         Ok(command) if command.info.detached => {
-            let end = Box::pin(logs::read_command(transport, exec_id, u64::MAX)).await;
+            let end = logs::read_command(transport, exec_id, u64::MAX).await;
             end.ok().is_none_or(|end| end.attachable)
         }
         Ok(_) => false,
@@ -320,7 +320,7 @@ async fn follow<'a>(
             let _ = to.write_all(&record.data).await;
         }
     }
-    Ok(Box::pin(commands::find(transport, found, exec_id)).await?.info.exited)
+    Ok(commands::find(transport, found, exec_id).await?.info.exited)
 }
 
 /// Waits until a process listens on a port. Without a port, never returns.

@@ -91,7 +91,7 @@ impl<W: Workspace> Server<W> {
         let transport = self.workspace.connect(&found).await?;
         let start = exec::command(["/bin/sh", "-c", script, "sh"].iter().chain(arguments).copied());
         let work = Box::pin(run(&transport, start, stdin, tokio::time::sleep(FILE_TIMEOUT)));
-        let synced = Box::pin(self.workspace.synced_with_report(&found, work)).await?;
+        let synced = self.workspace.synced_with_report(&found, work).await?;
         let finished = synced.output?;
         let cause = match finished.exit_code() {
             Some(0) => return Ok(Synced::new(finished.stdout.bytes(), synced.not_synced)),
@@ -104,9 +104,9 @@ impl<W: Workspace> Server<W> {
     pub(super) async fn diff(&self, request: tools::Diff) -> Result<results::Diff, Error> {
         let (entry, found) = self.running(&request.sandbox).await?;
         if found.spec.as_ref().is_none_or(|spec| spec.folder.is_none()) {
-            return Box::pin(self.diff_image(&found)).await;
+            return self.diff_image(&found).await;
         }
-        let (mut files, diff) = Box::pin(self.workspace.changes(&found)).await?;
+        let (mut files, diff) = self.workspace.changes(&found).await?;
         let total = files.len() as u64;
         let diff = self.outputs.cap(diff.as_bytes(), INLINE_MAX);
         files.truncate(FILES_MAX);

@@ -59,7 +59,7 @@ impl<W: Workspace> Server<W> {
         let (spec, reservation) =
             cancelled.run_until_cancelled(prepare).await.ok_or(Error::Cancelled)??;
         // Only the response names the sandbox, so this request is never abandoned.
-        let created = [Box::pin(self.workspace.create(spec)).await?];
+        let created = [self.workspace.create(spec).await?];
         let start = Box::pin(async {
             let running = self.workspace.start(created[0].clone()).await?;
             self.workspace.populate(&running).await?;
@@ -78,9 +78,9 @@ impl<W: Workspace> Server<W> {
         let (_, source) = self.running(&request.sandbox).await?;
         let reservation = self.reserve(count as usize).await?;
         let name = request.name.unwrap_or_default();
-        let copies = Box::pin(self.workspace.fork(&source, count, name)).await?;
+        let copies = self.workspace.fork(&source, count, name).await?;
         let start = async |copy: &v1::Sandbox| {
-            let running = Box::pin(self.workspace.start(copy.clone())).await?;
+            let running = self.workspace.start(copy.clone()).await?;
             let has_timeout = running.spec.as_ref().is_some_and(|spec| spec.timeout_s != 0);
             if self.renews_timeouts() && !has_timeout {
                 self.workspace.client().await?.set_ttl(&running, RENEWED_TIMEOUT_S).await?;
@@ -117,7 +117,7 @@ impl<W: Workspace> Server<W> {
         let started = cancelled.run_until_cancelled(start).await.unwrap_or(Err(Error::Cancelled));
         let keep_or_remove = async |sandbox: &v1::Sandbox| {
             // One that cannot be removed now is removed when the server exits.
-            if started.is_ok() || Box::pin(self.workspace.remove(sandbox)).await.is_err() {
+            if started.is_ok() || self.workspace.remove(sandbox).await.is_err() {
                 self.register(sandbox, true);
             }
         };
@@ -189,7 +189,7 @@ impl<W: Workspace> Server<W> {
             (true, Some(_)) => return Err(Error::Invalid("give `remove` or `exec_id`, not both")),
             (true, None) if !entry.is_own => return Err(Error::NotOwn(entry.name)),
             (true, None) => {
-                let losses = Box::pin(self.workspace.examine_and_remove(&found)).await?;
+                let losses = self.workspace.examine_and_remove(&found).await?;
                 discarded.extend(losses.iter().take(DISCARDED_MAX).map(ToString::to_string));
                 self.forget(&found.id);
                 discard_checkpoints(&self.workspace.client().await?, &found.id).await;
@@ -200,7 +200,7 @@ impl<W: Workspace> Server<W> {
                 return Err(Error::Paused(entry.name));
             }
             (false, Some(exec_id)) => {
-                Box::pin(self.kill(&found, &exec_id)).await?;
+                self.kill(&found, &exec_id).await?;
                 "running"
             }
             (false, None) => {
@@ -209,7 +209,7 @@ impl<W: Workspace> Server<W> {
                 let stopping = client.set_desired(&found, Desired::Stopped).await?;
                 self.update(&found.id, |entry| entry.may_start |= was_up);
                 if !stopping.is_down() {
-                    Box::pin(client.wait_stopped(&stopping, &())).await?;
+                    client.wait_stopped(&stopping, &()).await?;
                 }
                 "stopped"
             }

@@ -106,7 +106,7 @@ pub async fn http(
             return (StatusCode::UNAUTHORIZED, challenge, text).into_response();
         }
         limit_sessions(&sessions).await;
-        Box::pin(service.handle(request)).await.into_response()
+        service.handle(request).await.into_response()
     };
     let router = Router::new().route(PATH, axum::routing::any(respond));
     let serving =

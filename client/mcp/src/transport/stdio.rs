@@ -39,7 +39,7 @@ pub async fn stdio(handler: Handler, stop: CancellationToken) -> Result<(), Tran
     let lines = Lines { input: Arc::new(received.into()), output: Arc::new(output.into()) };
     let _reader = AbortOnDropHandle::new(tokio::spawn(read(input, messages, lines.clone())));
     loop {
-        match Box::pin(handler.clone().serve_with_ct(lines.clone(), stop.child_token())).await {
+        match handler.clone().serve_with_ct(lines.clone(), stop.child_token()).await {
             Ok(session) => {
                 return session.waiting().await.map(drop).map_err(|it| TransportError(it.into()));
             }

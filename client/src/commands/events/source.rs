@@ -161,7 +161,7 @@ async fn search(
                 listed => anyhow::Ok(listed?),
             }
         };
-        let list = Box::pin(list).await.unwrap_or_else(|error| {
+        let list = list.await.unwrap_or_else(|error| {
             let node = human::printable(&node.name);
             env.printer
                 .warning(format!("node {node} was not searched for removed sandboxes: {error}"));

@@ -86,16 +86,15 @@ pub(super) async fn run(args: NewRunSetArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let source = sandbox::find(&cluster, args.source.as_deref().unwrap_or_default()).await?;
     let name = args.name.as_deref();
-    let set =
-        Box::pin(run_set::create(&cluster, source, spec, name, &args.allow_secret, env)).await?;
+    let set = run_set::create(&cluster, source, spec, name, &args.allow_secret, env).await?;
     let name = &run_sets::name(&set);
     if !args.detach {
         env.printer
             .hint(format!("run set {name} continues without this command: `tow fan show {name}`"));
-        return Ok(show::verdict(&Box::pin(show::show(&cluster, set, true, env)).await?));
+        return Ok(show::verdict(&show::show(&cluster, set, true, env).await?));
     }
     run_set::wait_for_snapshot(&cluster, &set, env).await?;
-    Box::pin(second_copy::wait_for_run_set(&cluster, &set, env)).await;
+    second_copy::wait_for_run_set(&cluster, &set, env).await;
     env.printer.result(&RunSetView::from(&set), name)?;
     env.printer.hint(format!("`tow fan show {name}` shows its attempts"));
     Ok(Exit::OK)

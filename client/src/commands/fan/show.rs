@@ -89,7 +89,7 @@ pub(super) async fn show(
         if let Some(attempt) = set.attempts.iter().find(is_unread).filter(|_| may_read) {
             drop(progress.take());
             tried.insert((attempt.number, is_final));
-            match Box::pin(changes::of(cluster, &set, attempt, reading)).await {
+            match changes::of(cluster, &set, attempt, reading).await {
                 Ok((_, changes)) => table::add(&mut summaries, attempt.number, &changes),
                 Err(error) if error.find::<Interrupted>().is_some() => return Err(error.into()),
                 Err(error) if is_final || !follow => errors.push(error),

@@ -69,11 +69,11 @@ async fn work(
     trial: &mut Trial<'_>,
     env: &Env,
 ) -> Outcome {
-    let copy = Box::pin(Unpacked::read(cluster, source, env)).await?;
+    let copy = Unpacked::read(cluster, source, env).await?;
     let options =
         Options { keep: args.keep.clone(), chown: args.chown.clone(), user: args.user.clone() };
     options.check(&copy.files, &copy.image.settings).map_err(unpacked::printable)?;
-    let mut before = Box::pin(trial.test(source, &copy.image.settings, true)).await?;
+    let mut before = trial.test(source, &copy.image.settings, true).await?;
     if let Some(why) = &before.failure {
         let text = format!("the test fails on the original image: {why}; nothing was tagged");
         return Err(Failure::new(text).into());
@@ -87,8 +87,8 @@ async fn work(
         Ok((copy, hardened, image, findings))
     })
     .await?;
-    let candidate = Box::pin(trial.upload(&copy, &args.new)).await?;
-    let after = Box::pin(trial.test(&candidate, &image.settings, false)).await?;
+    let candidate = trial.upload(&copy, &args.new).await?;
+    let after = trial.test(&candidate, &image.settings, false).await?;
     if let Some(why) = &after.failure {
         let text = format!("the test fails on the hardened image: {why}; nothing was tagged");
         let hint = format!(
@@ -111,7 +111,7 @@ async fn work(
         "tests": [before, after],
     });
     let accepted = trial.accept(&candidate, &args.new, v1::ClientResultKind::Hardening, &result);
-    let (named, is_attested) = Box::pin(accepted).await?;
+    let (named, is_attested) = accepted.await?;
     if env.printer.json() {
         result["schema"] = json!("towline.hardened/1");
         result["image"] = crate::output::json::image_record(&named);

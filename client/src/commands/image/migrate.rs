@@ -92,10 +92,10 @@ async fn work(
     let folder = ProjectFolder::find(&recipe.context, user::home().as_deref())
         .map_err(|error| Failure::usage(error.to_string()).hint("name a project's Dockerfile"))?;
     let template = args.testing.to_test().spec(&base.digest)?;
-    let build = Box::pin(Build::read(cluster, &folder, &recipe, &template, env)).await?;
-    let new = Box::pin(Unpacked::read(cluster, base, env)).await?;
+    let build = Build::read(cluster, &folder, &recipe, &template, env).await?;
+    let new = Unpacked::read(cluster, base, env).await?;
     let old = match unpacked::find(images, &migration.from) {
-        Ok(old) => Some(Box::pin(Unpacked::read(cluster, old, env)).await?),
+        Ok(old) => Some(Unpacked::read(cluster, old, env).await?),
         Err(_) => None,
     };
     let missing = || {
@@ -121,7 +121,7 @@ async fn work(
     }
     let is_complete = missing.is_empty() || args.allow_missing;
     let run = match is_complete && !args.testing.to_test().commands.is_empty() {
-        true => Some(Box::pin(build_and_test(&build, cluster, trial, env)).await),
+        true => Some(build_and_test(&build, cluster, trial, env).await),
         false => None,
     };
     let failure = match &run {
@@ -175,13 +175,13 @@ async fn build_and_test(
     trial: &mut Trial<'_>,
     env: &Env,
 ) -> anyhow::Result<Run> {
-    let built = Box::pin(build.run(cluster, "migration", Wait::default(), env)).await?;
+    let built = build.run(cluster, "migration", Wait::default(), env).await?;
     let candidate = trial.nominate(&built).await?;
     let settings = match trial.needs_settings() {
-        true => Box::pin(Unpacked::read(cluster, &candidate, env)).await?.image.settings,
+        true => Unpacked::read(cluster, &candidate, env).await?.image.settings,
         false => towline_images::ImageConfig::default(),
     };
-    Ok(Box::pin(trial.test(&candidate, &settings, false)).await?)
+    Ok(trial.test(&candidate, &settings, false).await?)
 }
 
 /// Returns a unified diff for `patch -p1` in the working directory, or nothing if the texts are equal.

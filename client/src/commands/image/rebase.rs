@@ -68,12 +68,12 @@ async fn work(
     let base = unpacked::find(images, &args.onto)?;
     let old = match &args.from {
         Some(name) => {
-            Some(Box::pin(Unpacked::read(cluster, unpacked::find(images, name)?, env)).await?.image)
+            Some(Unpacked::read(cluster, unpacked::find(images, name)?, env).await?.image)
         }
         None => None,
     };
-    let own = Box::pin(Unpacked::read(cluster, source, env)).await?;
-    let new = Box::pin(Unpacked::read(cluster, base, env)).await?;
+    let own = Unpacked::read(cluster, source, env).await?;
+    let new = Unpacked::read(cluster, base, env).await?;
     let name = base.name.clone();
     let count = documents::base_layers(&own.image, old.as_ref(), (&name, &new.image));
     let count = count.map_err(unpacked::printable)?.min(own.layers.len());
@@ -112,8 +112,8 @@ async fn work(
             .hint("choose another base, or let the test decide with --allow-missing")
             .into());
     }
-    let candidate = Box::pin(trial.upload(&new, &args.new)).await?;
-    let run = Box::pin(trial.test(&candidate, &image.settings, false)).await?;
+    let candidate = trial.upload(&new, &args.new).await?;
+    let run = trial.test(&candidate, &image.settings, false).await?;
     result["tests"] = json!([run]);
     if let Some(why) = run.failure {
         report(result, None, env)?;
@@ -123,7 +123,7 @@ async fn work(
         .into());
     }
     let accepted = trial.accept(&candidate, &args.new, v1::ClientResultKind::Rebase, &result);
-    let accepted = Box::pin(accepted).await?;
+    let accepted = accepted.await?;
     report(result, Some(accepted), env)?;
     Ok(Exit::OK)
 }

@@ -66,6 +66,6 @@ pub(super) async fn run(args: GatewayArgs, env: &Env) -> Outcome {
     settings.catalog.entries()?;
     let host = Hosting::new(env, !env.printer.quiet());
     let (handler, work) = gateway::run(&host, settings);
-    Box::pin(mcp::serve(&args.listen, handler, work, env)).await?;
+    mcp::serve(&args.listen, handler, work, env).await?;
     Ok(Exit::OK)
 }

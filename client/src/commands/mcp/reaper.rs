@@ -55,8 +55,7 @@ pub(super) async fn run(env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let ids = tokio::task::spawn_blocking(|| io::read_to_string(io::stdin())).await??;
     let reap = async |id: &str| {
-        let disposed =
-            tokio::time::timeout(DISPOSE_TIMEOUT, Box::pin(removal::dispose(&cluster, id, env)));
+        let disposed = tokio::time::timeout(DISPOSE_TIMEOUT, removal::dispose(&cluster, id, env));
         let disposed = disposed.await.unwrap_or_else(|elapsed| Err(elapsed.into()));
         if let Ok(id) = id.parse::<SandboxId>() {
             towline_mcp::server::discard_checkpoints(&cluster, &id.to_vec()).await;

@@ -67,7 +67,7 @@ pub(super) async fn run(args: ServeArgs, env: &Env) -> Outcome {
             env.printer.warning(format!("sandboxes will outlive this server: {error:#}"));
         }
     };
-    let (workspace, rights) = Box::pin(LocalWorkspace::open(options, &on_created, env)).await?;
+    let (workspace, rights) = LocalWorkspace::open(options, &on_created, env).await?;
     let mut given = Vec::new();
     for name in &args.sandbox {
         given.push(workspace.find(name).await?);

@@ -20,7 +20,7 @@ pub(super) async fn run(args: &SpecArgs, env: &Env) -> Outcome {
     let options = args.options();
     let mut spec = options.to_spec(folder.as_ref(), &config)?;
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
-    Box::pin(options.apply_origin(&cluster, &config, &mut spec)).await?;
+    options.apply_origin(&cluster, &config, &mut spec).await?;
     default::complete(&cluster, &mut spec).await?;
     let placement = cluster.explain_placement(spec).await?;
     match env.printer.json() {

@@ -238,7 +238,7 @@ impl Inheritance {
         env: &Env,
     ) -> Result<Self> {
         let folder = folder.to_library();
-        let read = Box::pin(fork::Inheritance::after_sync(guest, source, &folder, env)).await;
+        let read = fork::Inheritance::after_sync(guest, source, &folder, env).await;
         read.map(Self).map_err(to_anyhow)
     }
 

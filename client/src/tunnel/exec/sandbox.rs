@@ -34,12 +34,12 @@ impl Dialer for Guest<'_> {
     }
 
     async fn outlast_sleep(&self) {
-        Box::pin(self.outlast_suspension()).await;
+        self.outlast_suspension().await;
     }
 
     async fn probe(&self) -> bool {
         // Every version of the guest agent supports this request, and it has no side effects.
-        Box::pin(towline_sdk::ports::listening(self)).await.is_ok()
+        towline_sdk::ports::listening(self).await.is_ok()
     }
 
     fn notice(&self, text: &str) {

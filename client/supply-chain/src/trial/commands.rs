@@ -98,13 +98,12 @@ impl Commands<'_> {
         let limit = Duration::from_secs(
             Some(self.test.timeout_s).filter(|seconds| *seconds > 0).unwrap_or(1 << 30),
         );
-        let ended =
-            tokio::time::timeout(limit, Box::pin(self.serve_and_test(&mut run.commands))).await;
+        let ended = tokio::time::timeout(limit, self.serve_and_test(&mut run.commands)).await;
         let late =
             || format!("it did not finish within {} (--timeout)", human::timeout(limit.as_secs()));
         run.failure = ended.unwrap_or_else(|_| Ok(Some(late())))?;
         if self.is_traced && run.failure.is_none() {
-            let log = Box::pin(exec::output(self.guest, builtin(TRACE_LOG, []))).await?;
+            let log = exec::output(self.guest, builtin(TRACE_LOG, [])).await?;
             if !(log.status.success()) {
                 return Err(Failure::new("the test deleted its trace in /dev/shm"));
             }
@@ -127,7 +126,7 @@ impl Commands<'_> {
             code = &mut server => {
                 return Ok(Some(format!("the image's command exited with {} before it listened on port {port}", code?)));
             }
-            ready = Box::pin(self.wait_for_port(port)) => ready?,
+            ready = self.wait_for_port(port) => ready?,
         }
         let mut test = Box::pin(self.test(ended));
         tokio::select! {
@@ -157,8 +156,7 @@ impl Commands<'_> {
 
     async fn test(&self, ended: &mut Vec<Ended>) -> Result<Option<String>> {
         for Words(words) in &self.test.commands {
-            let exit_code =
-                Box::pin(self.execute(words.iter().cloned().map(Into::into).collect())).await?;
+            let exit_code = self.execute(words.iter().cloned().map(Into::into).collect()).await?;
             let is_public = secrets::scan_text("--test", &words.join(" ")).is_empty();
             ended.push(Ended {
                 argv: if is_public { words.clone() } else { Vec::new() },
@@ -180,8 +178,7 @@ impl Commands<'_> {
         let is_quiet = self.frontend.reporter().is_quiet();
         let mut out = Log::new(self.frontend.reporter());
         let mut err = Log::new(self.frontend.reporter());
-        let code = match Box::pin(exec::run(self.guest, command, empty(), &mut out, &mut err)).await
-        {
+        let code = match exec::run(self.guest, command, empty(), &mut out, &mut err).await {
             Ok(ExitStatus::Code(code)) => code,
             Ok(ExitStatus::Signal(signal)) => Exit::of_signal(signal).0.into(),
             Err(cause) => self.exit_code_of(cause)?.into(),

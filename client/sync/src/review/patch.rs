@@ -106,7 +106,7 @@ fn file(
     let Some((old, new)) = texts(old, new) else {
         return match binaries {
             Binaries::Included => {
-                binary(out, new.and_then(|it| it.bytes.as_deref()).unwrap_or_default())
+                binary(out, new.and_then(|it| it.bytes.as_deref()).unwrap_or_default());
             }
             Binaries::Named => line(out, &format!("Binary files {from} and {to} differ")),
         };

@@ -100,7 +100,7 @@ impl<'a> Home<'a> {
             builder.finish()?;
             Ok(Totals::default())
         };
-        Box::pin(files::send_archive(self.guest, self.unpack_in(&self.path), pack, &())).await?;
+        files::send_archive(self.guest, self.unpack_in(&self.path), pack, &()).await?;
         Ok(())
     }
 }
@@ -118,7 +118,7 @@ async fn run(
     command.env = env.to_vec();
     command.cwd = b"/".to_vec();
     user.iter().for_each(|user| user.apply(&mut command));
-    let output = Box::pin(exec::output(guest, command)).await?;
+    let output = exec::output(guest, command).await?;
     let ended = match output.status {
         exec::ExitStatus::Code(0) => return Ok(output.stdout),
         exec::ExitStatus::Code(code) => format!("exited with code {code}"),

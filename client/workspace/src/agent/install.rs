@@ -65,8 +65,7 @@ impl Installer {
         }
         let cached = env_vars::cache_dir()?.join(format!("agents/{agent}-{id}.tar"));
         if self.is_update || !cached.exists() {
-            let built =
-                Box::pin(self.build(agent, install, cluster, spec, &cached, frontend)).await;
+            let built = self.build(agent, install, cluster, spec, &cached, frontend).await;
             self.clean_up(cluster, frontend).await;
             built.map_err(|error| {
                 Failure::new(format!("could not install {agent}")).because(error).hint(format!(
@@ -76,7 +75,7 @@ impl Installer {
                 ))
             })?;
         }
-        Box::pin(upload(&cached, home, frontend)).await.map_err(|error| {
+        upload(&cached, home, frontend).await.map_err(|error| {
             Failure::new(format!("could not copy `{}` to the sandbox", cached.display()))
                 .hint(format!("`tow agent {agent} --update` replaces a damaged file"))
                 .because(error)
@@ -136,7 +135,7 @@ impl Installer {
             file.sync_all()?;
             Ok(Totals::default())
         };
-        Box::pin(files::receive_archive(&guest, open, store, &progress)).await?;
+        files::receive_archive(&guest, open, store, &progress).await?;
         partial.persist(cached).with_context(failed)?;
         Ok(())
     }
@@ -145,7 +144,7 @@ impl Installer {
     pub(crate) async fn clean_up(&self, cluster: &Cluster, frontend: &dyn Frontend) {
         let Some(temporary) = self.temporary.borrow().clone() else { return };
         let remove = removal::discard(cluster, &temporary, frontend);
-        if !matches!(tokio::time::timeout(REMOVE_TIMEOUT, Box::pin(remove)).await, Ok(Ok(_))) {
+        if !matches!(tokio::time::timeout(REMOVE_TIMEOUT, remove).await, Ok(Ok(_))) {
             let name = sandbox::name(&temporary);
             frontend
                 .reporter()

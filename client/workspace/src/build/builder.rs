@@ -58,8 +58,7 @@ pub(super) async fn build(
     let spec = spec(cluster, build)?;
     let _lock = lock::take(&spec.name, "another build in this folder", frontend.reporter()).await?;
     let is_vm = spec.docker.is_some();
-    let (found, is_new) =
-        Box::pin(find_or_create(cluster, spec, &build.images, wait, frontend)).await?;
+    let (found, is_new) = find_or_create(cluster, spec, &build.images, wait, frontend).await?;
     let mut is_usable = !is_new;
     let work = Box::pin(async {
         let starting = cluster.set_desired(&found, Desired::Running).await?;
@@ -75,9 +74,9 @@ pub(super) async fn build(
         builder.step(&["prepare"], build.inputs.dockerfile.as_bytes(), sink()).await?;
         is_usable = true;
         if is_vm {
-            Box::pin(docker::wait(&builder.guest, &running, frontend)).await?;
+            docker::wait(&builder.guest, &running, frontend).await?;
         }
-        Box::pin(builder.build(build, name)).await
+        builder.build(build, name).await
     });
     let built = Termination::listen().context("installing signal handlers")?.or(work).await;
     let stopped = async {
@@ -87,7 +86,7 @@ pub(super) async fn build(
         let stopping = cluster.set_desired(&found, Desired::Stopped).await?;
         sandbox::wait_stopped(cluster, &stopping, frontend.reporter()).await
     };
-    if let Err(error) = Box::pin(stopped).await {
+    if let Err(error) = stopped.await {
         frontend
             .reporter()
             .warning(format!("could not stop the builder {}: {error:#}", sandbox::name(&found)));
@@ -187,11 +186,9 @@ async fn reuse(
 
 impl Builder<'_> {
     async fn build(&self, build: &Build<'_>, name: &str) -> Result<v1::ImageImported> {
-        Box::pin(self.upload(build)).await?;
+        self.upload(build).await?;
         for (name, image) in build.bases() {
-            Box::pin(self.load(&name, image))
-                .await
-                .with_context(|| format!("loading the image {name}"))?;
+            self.load(&name, image).await.with_context(|| format!("loading the image {name}"))?;
         }
         let recipe = build.recipe;
         let args = recipe.args.iter().map(|(name, value)| format!("--build-arg={name}={value}"));
@@ -202,7 +199,7 @@ impl Builder<'_> {
         let words: Vec<&str> =
             ["build"].into_iter().chain(flags.iter().map(String::as_str)).collect();
         self.step(&words, empty(), sink()).await?;
-        Box::pin(self.save(name)).await
+        self.save(name).await
     }
 
     async fn upload(&self, build: &Build<'_>) -> Result<()> {
@@ -225,7 +222,7 @@ impl Builder<'_> {
     async fn load(&self, name: &str, image: &v1::Image) -> Result<()> {
         let key = blake3::hash(name.as_bytes()).to_hex();
         let has = self.command(&["has", key.as_str(), &image.digest])?;
-        if Box::pin(exec::output(&self.guest, has)).await?.status.success() {
+        if exec::output(&self.guest, has).await?.status.success() {
             return Ok(());
         }
         let cache = env_vars::cache_dir()?;
@@ -284,7 +281,7 @@ impl Builder<'_> {
     ) -> Result<()> {
         let mut log = Log::new(self.frontend.reporter());
         let running = exec::run(&self.guest, self.command(words)?, stdin, stdout, &mut log);
-        if Box::pin(running).await?.success() {
+        if running.await?.success() {
             return Ok(());
         }
         let failure = Failure::new("the build failed; no image was changed");

@@ -17,9 +17,9 @@ pub async fn outlast(guest: &Guest<'_>) -> Result<Option<String>> {
     let cluster = guest.cluster().await?;
     let reporter = guest.reporter();
     let settled = sandbox::settle(cluster, found, reporter).await?;
-    let running = Box::pin(sandbox::wait_running(cluster, &settled, reporter)).await?;
+    let running = sandbox::wait_running(cluster, &settled, reporter).await?;
     guest.note_running(&running);
-    if let Err(error) = Box::pin(sync_again(guest, &running)).await {
+    if let Err(error) = sync_again(guest, &running).await {
         let error = human::printable(&format!("{error:#}"));
         reporter.warning(format!("the folder was not synced: {error}; `tow sync` retries"));
     }

@@ -20,7 +20,7 @@ pub async fn report(guest: &Guest<'_>, ended: &Ended, frontend: &dyn Frontend) {
     if !ended.may_be_from_stop() {
         return;
     }
-    let lookup = tokio::time::timeout(LOOKUP_TIMEOUT, Box::pin(guest.record())).await;
+    let lookup = tokio::time::timeout(LOOKUP_TIMEOUT, guest.record()).await;
     let name = guest.name();
     let cause = match lookup {
         Ok(Ok(Some(record))) => cause(&record),

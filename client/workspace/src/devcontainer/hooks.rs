@@ -51,7 +51,7 @@ impl Notes {
             "for note in {STARTED} {KEPT}/* {VOLATILE}*/*; do [ -e $note ] && echo $note; done
             read -r pid <{VOLATILE}/pid && kill -0 $pid && echo busy"
         );
-        let output = Box::pin(exec::output(guest, shell(&script, []))).await?;
+        let output = exec::output(guest, shell(&script, [])).await?;
         Ok(Self(String::from_utf8_lossy(&output.stdout).into_owned()))
     }
 
@@ -141,7 +141,7 @@ pub(super) async fn run(
     let log = log(*first);
     let mut start = shell(RUNNER, [&*log, &seconds, &script]);
     record.apply(found, &mut start);
-    let exit = Box::pin(relay.run_hook(guest, start)).await?.exit();
+    let exit = relay.run_hook(guest, start).await?.exit();
     if exit == Exit::OK {
         return Ok(());
     }

@@ -52,7 +52,7 @@ pub(super) async fn image_config(name: &str, builds: Builds<'_>) -> Result<Confi
     let bytes = on_node_with_image(builds.cluster, builds.frontend, async |store| {
         Ok(towline_sdk::images::config::read(store, &image.digest).await?)
     });
-    let mut document: Value = serde_json::from_slice(&Box::pin(bytes).await?)?;
+    let mut document: Value = serde_json::from_slice(&bytes.await?)?;
     Ok(serde_json::from_value::<Option<Config>>(document["config"].take())?.unwrap_or_default())
 }
 

@@ -97,7 +97,7 @@ impl Lifecycle {
         // A fork has its parent's notes and processes, but not its services or host names.
         let note = format!("{VOLATILE}-root/{id}");
         let is_set_up = notes.has(&note);
-        let hosts = Box::pin(services::provide(guest, found, &setup.services, is_set_up)).await?;
+        let hosts = services::provide(guest, found, &setup.services, is_set_up).await?;
         if !is_set_up {
             let has_workdir = set_up(guest, found, setup, &hosts, &note).await?;
             start_entrypoint(guest, setup, &notes).await?;
@@ -171,8 +171,8 @@ pub(crate) async fn resume(
     if due(&record, &notes, Occasion::Start).iter().any(|stage| stage.runs_once()) {
         return Ok(());
     }
-    let lifecycle = Box::pin(Lifecycle::lock(guest, found, guest.reporter())).await?;
-    Box::pin(lifecycle.run(guest, found, Occasion::Start, relay)).await
+    let lifecycle = Lifecycle::lock(guest, found, guest.reporter()).await?;
+    lifecycle.run(guest, found, Occasion::Start, relay).await
 }
 
 /// Waits until a stage that an earlier command left in the background has ended. A signal ends the
@@ -245,7 +245,7 @@ async fn set_up(
     let script = lines.join("\n");
     let mut command = shell(&script, []);
     as_user("0", &mut command)?;
-    let output = Box::pin(exec::output(guest, command)).await?;
+    let output = exec::output(guest, command).await?;
     for line in String::from_utf8_lossy(&output.stdout).lines().take(WARNINGS_MAX) {
         guest.reporter().warning(format!("devcontainer.json: {}", human::excerpt(line)));
     }
@@ -260,7 +260,7 @@ async fn start_entrypoint(guest: &Guest<'_>, setup: &Setup, notes: &Notes) -> Re
     let script = format!(r#"/bin/sh -c "$1" </dev/null >{KEPT}/entrypoint.log 2>&1 &"#);
     let mut command = shell(&script, [&*setup.entrypoint]);
     as_user(&setup.entrypoint_user, &mut command)?;
-    Box::pin(exec::output(guest, command)).await?;
+    exec::output(guest, command).await?;
     Ok(())
 }
 

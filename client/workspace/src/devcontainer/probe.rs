@@ -32,7 +32,7 @@ pub(super) fn remote_env(record: &Record, environ: &str) -> Result<Vec<String>> 
 
 /// Resolves the record's variables. The lifecycle commands may have changed the user's profile.
 pub(super) async fn update(guest: &Guest<'_>, record: &mut Record) -> Result<()> {
-    let plain = Box::pin(exec::output(guest, shell("cat /proc/self/environ", []))).await?.stdout;
+    let plain = exec::output(guest, shell("cat /proc/self/environ", [])).await?.stdout;
     let plain = String::from_utf8_lossy(&plain);
     record.env = Some(remote_env(record, &plain)?);
     let flags = match record.probe() {
@@ -47,7 +47,7 @@ pub(super) async fn update(guest: &Guest<'_>, record: &mut Record) -> Result<()>
     }
     let print = format!("echo {MARK}; cat /proc/self/environ; echo {MARK}");
     let probe = exec::output(guest, shell(r#"exec "${SHELL:-/bin/sh}" "$@""#, [flags, &print]));
-    let Ok(output) = tokio::time::timeout(SHELL_TIMEOUT, Box::pin(probe)).await else {
+    let Ok(output) = tokio::time::timeout(SHELL_TIMEOUT, probe).await else {
         guest.reporter().warning(format!(
             "devcontainer.json: the user's shell did not start within {} s, so commands lack the \
              variables of its profile; `\"userEnvProbe\": \"none\"` skips it",

@@ -74,8 +74,7 @@ impl Devcontainer {
         let mut spec = builds.template.clone();
         let mut layers =
             vec![inputs.compose.as_ref().map(|all| all.main.layer.clone()).unwrap_or_default()];
-        let image =
-            Box::pin(self.provide_main(&mut inputs, &mut layers, &mut spec, flags, builds)).await?;
+        let image = self.provide_main(&mut inputs, &mut layers, &mut spec, flags, builds).await?;
         layers.push(self.layer.clone());
 
         let forwarded: Vec<_> =
@@ -94,7 +93,7 @@ impl Devcontainer {
             layers[0].lost.extend(project.lost.iter().cloned());
             let providing =
                 project.provide_others(&forwarded, &mut layers[0], &inputs.files, builds);
-            services = Box::pin(providing).await?;
+            services = providing.await?;
         }
 
         let mut lost: Vec<String> = layers.iter().flat_map(|layer| layer.lost.clone()).collect();
@@ -148,7 +147,7 @@ impl Devcontainer {
                 &mut layers[0].lost,
                 builds.frontend,
             );
-            features = Box::pin(fetching).await?;
+            features = fetching.await?;
         }
         let mut name = provide_image(&inputs.image, &[1], builds).await?;
         let config = image_config(&name, builds).await?;

@@ -90,13 +90,13 @@ impl Service {
         let reporter = owner.reporter();
         let running = sandbox::ensure_running(cluster, found, reporter).await?;
         let guest = Guest::of(owner.frontend(), cluster.clone(), &running)?;
-        let mut outcome = Box::pin(self.wait(cluster, &guest, &running.id)).await?;
+        let mut outcome = self.wait(cluster, &guest, &running.id).await?;
         // Existing services start all at once with their owner, so this one may have preceded one that
         // it depends on. That one is ready by now.
         if matches!(outcome, Outcome::Failed) && !is_new {
             let stopped = sandbox::stop(cluster, &running, reporter).await?;
             sandbox::ensure_running(cluster, stopped, reporter).await?;
-            outcome = Box::pin(self.wait(cluster, &guest, &running.id)).await?;
+            outcome = self.wait(cluster, &guest, &running.id).await?;
         }
         let problem = match outcome {
             Outcome::Ready(listening) => return Ok(listening),
@@ -126,7 +126,7 @@ impl Service {
                 Some(_) => return Ok(Outcome::Failed),
                 None => {}
             }
-            match timeout_at(deadline, Box::pin(self.probe(guest))).await {
+            match timeout_at(deadline, self.probe(guest)).await {
                 Ok(Some(listening)) => return Ok(Outcome::Ready(listening)),
                 Ok(None) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
                 _ => return Ok(Outcome::TimedOut(timeout)),
@@ -145,8 +145,8 @@ impl Service {
             return None;
         }
         let check = exec::command(self.check.iter().map(String::as_str));
-        let is_healthy = self.check.is_empty()
-            || Box::pin(exec::output(guest, check)).await.ok()?.status.success();
+        let is_healthy =
+            self.check.is_empty() || exec::output(guest, check).await.ok()?.status.success();
         is_healthy.then_some(open)
     }
 
@@ -163,7 +163,7 @@ impl Service {
         let words = [builtin::program_name(builtin::RELAY), services::host(&self.name)];
         let mut command = exec::command(words.into_iter().chain(pairs));
         command.builtin = builtin::RELAY.into();
-        let output = Box::pin(exec::output(owner, command)).await;
+        let output = exec::output(owner, command).await;
         let output =
             output.with_context(|| format!("could not connect the service {}", self.name))?;
         // A fork has its parent's relays, which lead to the fork's own services.
@@ -194,9 +194,9 @@ pub(super) async fn provide(
         }
         let cluster = guest.cluster().await?;
         let spec = wanted.to_spec(owner, all);
-        let found = Box::pin(service::find_or_create(cluster, owner, spec, guest.frontend())).await;
+        let found = service::find_or_create(cluster, owner, spec, guest.frontend()).await;
         let found = found.with_context(|| format!("could not add the service {}", wanted.name))?;
-        let listening = Box::pin(wanted.start(guest, found, is_new)).await?;
+        let listening = wanted.start(guest, found, is_new).await?;
         if !is_set_up {
             hosts += &wanted.connect(guest, &listening, owner.forked_from.is_some()).await?;
         }

@@ -64,7 +64,7 @@ async fn accept(
             let memory = Arc::clone(memory);
             tokio::spawn(async move {
                 let target = Target::Announced(announced.connection_id);
-                Box::pin(tcp::forward(&opener, ids::random(), &target, ours, &memory)).await;
+                tcp::forward(&opener, ids::random(), &target, ours, &memory).await;
                 drop(slot);
             });
         }

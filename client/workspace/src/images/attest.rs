@@ -35,10 +35,10 @@ pub async fn attach(
             None => on_node_with_image(cluster, frontend, attest).await,
         }
     };
-    let attested = match Box::pin(send(request)).await {
+    let attested = match send(request).await {
         Err(error) if request.provenance && is_missing_on_node(&error) => {
             let request = v1::AttestImage { provenance: false, ..request.clone() };
-            let mut attested = Box::pin(send(&request)).await?;
+            let mut attested = send(&request).await?;
             let why = match node {
                 Some(_) => "the sandbox has not changed its image",
                 None => "no ready node has saved this image from one of the project's sandboxes",

@@ -71,10 +71,9 @@ pub async fn wait_for_run_set(cluster: &Cluster, set: &v1::RunSet, frontend: &dy
             sleep(PROBE_INTERVAL).await;
         }
     };
-    let copied =
-        timeout(RUN_SET_TIMEOUT, Box::pin(poll(cluster, &image, &source.node_id, frontend)));
+    let copied = timeout(RUN_SET_TIMEOUT, poll(cluster, &image, &source.node_id, frontend));
     let outcome = tokio::select! {
-        () = Box::pin(ended) => return,
+        () = ended => return,
         outcome = copied => outcome,
     };
     if !matches!(outcome, Ok(Ok(SecondCopy::Confirmed))) {

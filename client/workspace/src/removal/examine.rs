@@ -60,19 +60,19 @@ pub async fn examine(
     let read = async |running: &v1::Sandbox| {
         let guest = Guest::of(frontend, cluster.clone(), running)?;
         let response = tokio::time::timeout(RESPONSE_TIMEOUT, processes::commands(&guest));
-        Box::pin(response).await.context("it does not answer")??;
+        response.await.context("it does not answer")??;
         if is_synced {
-            Box::pin(of_synced_folder(&guest, running, &folder, frontend)).await
+            of_synced_folder(&guest, running, &folder, frontend).await
         } else {
-            Box::pin(of_private_copy(cluster, running, frontend)).await
+            of_private_copy(cluster, running, frontend).await
         }
     };
     let losses = async {
         if !is_synced {
             // Without a base, starting the sandbox would be of no use.
-            Box::pin(review::check_base(cluster, &facts.sandbox)).await?;
+            review::check_base(cluster, &facts.sandbox).await?;
         }
-        Box::pin(review::while_running(cluster, &mut facts.sandbox, frontend, read)).await
+        review::while_running(cluster, &mut facts.sandbox, frontend, read).await
     };
     match losses.await {
         Ok(losses) => facts.losses.extend(losses),
@@ -144,7 +144,7 @@ pub(crate) async fn of_repositories(
     };
     let mut losses = Vec::new();
     for (target, in_sandbox) in trees {
-        match Box::pin(git_work(guest, target, &in_sandbox, None)).await {
+        match git_work(guest, target, &in_sandbox, None).await {
             Ok(found) => losses.extend(found.unwrap_or_default()),
             Err(error) => losses.push(unknown(&error)),
         }
@@ -172,7 +172,7 @@ pub(crate) async fn of_private_copy(
     running: &v1::Sandbox,
     frontend: &dyn Frontend,
 ) -> Result<Vec<Loss>> {
-    let changes = Box::pin(review::changes(cluster, running, frontend)).await?;
+    let changes = review::changes(cluster, running, frontend).await?;
     let review = review::of(running)?;
     let mut losses = of_changes(&review, &changes);
     let has_only_commits = changes.is_empty() && losses.is_empty() && review.is_unsaved(&changes);
@@ -182,7 +182,7 @@ pub(crate) async fn of_private_copy(
     let guest = Guest::of(frontend, cluster.clone(), running)?;
     let target = review.target().clone();
     let folder = target.folder.clone();
-    match Box::pin(git_work(&guest, target, &folder, Some(changes))).await {
+    match git_work(&guest, target, &folder, Some(changes)).await {
         Ok(Some(found)) => losses.extend(found),
         Ok(None) if has_only_commits => losses.push(Loss::Commits(folder.display().to_string())),
         Ok(None) => {}

@@ -102,7 +102,7 @@ pub(super) async fn provide(
             let synced = inheritance.take_sync_state();
             inheritance.pass_to(running)?;
             let guest = Guest::of(frontend, cluster.clone(), running)?;
-            let adopted = Box::pin(review.adopt(&guest, synced, forked_ms, Arc::new(|_| {}))).await;
+            let adopted = review.adopt(&guest, synced, forked_ms, Arc::new(|_| {})).await;
             adopted.map_err(|error| explain(error, &sandbox::name(running)))?;
         }
     }

@@ -52,7 +52,7 @@ pub async fn of(
     if let Some(changes) = cached(&found) {
         return Ok((found, changes));
     }
-    let changes = Box::pin(review::changes(cluster, &found, frontend)).await?;
+    let changes = review::changes(cluster, &found, frontend).await?;
     let found = record().await?;
     if found.has_requested(Action::Stop) {
         changes.store(&cache)?;
@@ -79,7 +79,7 @@ pub async fn discard(cluster: &Cluster, found: v1::Sandbox) -> Result<Facts> {
     if facts.sandbox.has_requested(Action::Stop)
         && let Decision::Remove(removal) = decide(&facts, Intent::RunSet)
     {
-        match Box::pin(cluster.request_removal(&removal)).await {
+        match cluster.request_removal(&removal).await {
             Err(error) if error.kind() == ErrorKind::SandboxChanged => {
                 facts.losses.push(Loss::Unknown("it was started in the meantime".to_owned()));
             }

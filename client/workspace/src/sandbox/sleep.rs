@@ -58,7 +58,7 @@ pub(crate) async fn set_idle(
         return Ok(());
     }
     let name = name(found);
-    match Box::pin(cluster.set_idle_timeout(found, idle_s)).await {
+    match cluster.set_idle_timeout(found, idle_s).await {
         Ok(_) if idle_s == 0 => reporter.hint(format!("sandbox {name} no longer falls asleep")),
         Ok(_) => {
             let idle = human::timeout(idle_s);

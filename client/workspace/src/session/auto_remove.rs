@@ -56,7 +56,7 @@ impl Findings {
         running: &v1::Sandbox,
         frontend: &dyn Frontend,
     ) -> Self {
-        match Box::pin(removal::of_private_copy(cluster, running, frontend)).await {
+        match removal::of_private_copy(cluster, running, frontend).await {
             Ok(losses) => Self { losses, ..Self::default() },
             Err(error) => Loss::Unknown(format!("{error:#}")).into(),
         }
@@ -107,7 +107,7 @@ impl Findings {
         };
         let retry = format!("`tow rm {name}` removes it");
         let problem = tokio::select! {
-            removed = Box::pin(remove) => match removed {
+            removed = remove => match removed {
                 Ok(Some(Outcome::Removed(_))) => return,
                 Ok(None) => format!("kept sandbox {name}, which was moved or restored during the command; {retry}"),
                 Ok(Some(Outcome::Kept(refusal))) => refusal.warning(),

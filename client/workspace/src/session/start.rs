@@ -39,14 +39,14 @@ pub async fn start(
         Readiness::Created => local_image::export(cluster, from_ref(&created), reporter).await?,
         Readiness::Running => created = sandbox::wait_running(cluster, &created, reporter).await?,
     }
-    Box::pin(service::ensure_all(cluster, &created, &workspace.config.services, frontend)).await?;
+    service::ensure_all(cluster, &created, &workspace.config.services, frontend).await?;
     let guest = Guest::of(frontend, cluster.clone(), &created)?;
     if let Some(folder) = workspace.synced_folder().filter(|_| readiness == Readiness::Running) {
-        let _lease = Box::pin(sync::before(&guest, &created, folder, frontend)).await?;
+        let _lease = sync::before(&guest, &created, folder, frontend).await?;
         if devcontainer::made(&created) {
-            let lifecycle = Box::pin(Lifecycle::lock(&guest, &created, reporter)).await?;
-            Box::pin(lifecycle.run(&guest, &created, Occasion::Start, relay)).await?;
-            Box::pin(sync::after(&guest, &created, folder, frontend)).await?;
+            let lifecycle = Lifecycle::lock(&guest, &created, reporter).await?;
+            lifecycle.run(&guest, &created, Occasion::Start, relay).await?;
+            sync::after(&guest, &created, folder, frontend).await?;
         }
     }
     let wanted = devcontainer::with_ports(&created, &workspace.ports)?;
@@ -61,11 +61,11 @@ pub async fn resume(
     frontend: &dyn Frontend,
     relay: &impl Relay,
 ) -> Result<()> {
-    Box::pin(service::ensure_all(cluster, running, &Default::default(), frontend)).await?;
+    service::ensure_all(cluster, running, &Default::default(), frontend).await?;
     if devcontainer::made(running) {
         let guest = Guest::of(frontend, cluster.clone(), running)?;
         // The sandbox has started, and its next command tries again.
-        if let Err(error) = Box::pin(devcontainer::resume(&guest, running, relay)).await {
+        if let Err(error) = devcontainer::resume(&guest, running, relay).await {
             frontend.reporter().warning(format!("{error:#}"));
         }
     }

@@ -23,7 +23,7 @@ pub async fn sync_before(
 ) -> Result<Option<Leased>> {
     match synced {
         Some((found, folder)) => {
-            Box::pin(sync::before_command(guest, found, folder, frontend)).await.map(Some)
+            sync::before_command(guest, found, folder, frontend).await.map(Some)
         }
         None => Ok(None),
     }
@@ -51,7 +51,7 @@ pub(crate) async fn start_and_sync(
     let (running, early) = tokio::try_join!(starting, early)?;
     let leased = match early {
         Some(leased) => leased,
-        None => Box::pin(sync::before(guest, &running, folder, frontend)).await?,
+        None => sync::before(guest, &running, folder, frontend).await?,
     };
     Ok((running, Some(leased)))
 }

@@ -42,7 +42,7 @@ impl Drop for Unclaimed {
         let client = self.client.clone();
         let sandbox = std::mem::take(&mut self.sandbox);
         tokio::spawn(async move {
-            if let Err(error) = Box::pin(client.delete_sandbox(&sandbox, Intent::Forced)).await {
+            if let Err(error) = client.delete_sandbox(&sandbox, Intent::Forced).await {
                 tracing::debug!(%error, "an unclaimed sandbox stays until its timeout");
             }
         });
@@ -65,9 +65,9 @@ pub(super) async fn create(
     let network = request.network.take().unwrap_or_default();
     let is_public = network.is_public(&caller.ingress.address)?;
     let egress = network.egress(request.allow_internet_access)?;
-    let scope = Box::pin(caller.scope()).await?;
+    let scope = caller.scope().await?;
     let mut spec = Box::new(request.spec(&scope.secrets)?);
-    (spec.policy, spec.allow) = Box::pin(egress.within(&scope, caller.client())).await?;
+    (spec.policy, spec.allow) = egress.within(&scope, caller.client()).await?;
     spec.metadata.insert(E2B_TOKEN_KEY.to_owned(), caller.client().user());
     let timeout = Timeout::new(request.timeout);
     spec.timeout_s = timeout.while_starting();
@@ -76,14 +76,14 @@ pub(super) async fn create(
     let key = given_key.map_or_else(|| ids::random::<16>().to_vec(), |key| key.as_ref().to_vec());
     let creator = caller.clone();
     let mut created = finish(async move {
-        let sandbox = Box::pin(place(&creator, &request.template, &spec, &key)).await?;
+        let sandbox = place(&creator, &request.template, &spec, &key).await?;
         let mut created = Unclaimed::new(creator.client(), sandbox);
         // A client that has given a key gets the same sandbox when it comes back.
         created.is_kept = given_key.is_some();
         Ok(created)
     })
     .await?;
-    let opened = Box::pin(open(&caller, &created.sandbox, is_public, timeout)).await;
+    let opened = open(&caller, &created.sandbox, is_public, timeout).await;
     created.is_kept = opened.is_ok();
     Ok((StatusCode::CREATED, Json(opened?)))
 }
@@ -94,7 +94,7 @@ async fn open(
     is_public: bool,
     timeout: Timeout,
 ) -> Result<Connection> {
-    let connection = Box::pin(start::open(caller, sandbox, is_public)).await?;
+    let connection = start::open(caller, sandbox, is_public).await?;
     timeout.restart(caller, sandbox).await?;
     Ok(connection)
 }
@@ -109,12 +109,12 @@ async fn place(
     let name = e2b::without_default_tag(template);
     if name.parse::<CheckpointId>().is_err() {
         let from_image = v1::SandboxSpec { image: sandboxes::spec(name).image, ..spec.clone() };
-        match Box::pin(submit(caller, from_image, key)).await {
+        match submit(caller, from_image, key).await {
             Err(error) if lacks_image(&error) => {}
             created => return Ok(created?),
         }
     }
-    let from = Box::pin(caller.client().find_checkpoint(name)).await?.ok_or_else(|| {
+    let from = caller.client().find_checkpoint(name).await?.ok_or_else(|| {
         let name = human::excerpt(name);
         Error::missing(format!(
             "there is no template `{name}`, which is the name of an image of the project or of a \
@@ -123,7 +123,7 @@ async fn place(
     })?;
     let mut spec = spec.clone();
     StorageOptions { from: Some(from), ..Default::default() }.apply(&mut spec)?;
-    Ok(Box::pin(submit(caller, spec, key)).await?)
+    Ok(submit(caller, spec, key).await?)
 }
 
 fn lacks_image(error: &towline_sdk::Error) -> bool {
@@ -172,7 +172,7 @@ pub(super) async fn fork(
     let client = caller.client().clone();
     let clones: Vec<Unclaimed> = finish(async move {
         let count = request.count.unwrap_or(1);
-        let clones = Box::pin(client.fork_sandbox(&origin, count, String::new())).await?;
+        let clones = client.fork_sandbox(&origin, count, String::new()).await?;
         Ok(clones.into_iter().map(|clone| Unclaimed::new(&client, clone)).collect())
     })
     .await?;
@@ -180,7 +180,7 @@ pub(super) async fn fork(
     let opened = join_all(clones.iter().map(|clone| async move {
         // A clone starts with its origin's timeout.
         caller.client().set_ttl(&clone.sandbox, timeout.while_starting()).await?;
-        Box::pin(open(caller, &clone.sandbox, is_public, timeout)).await
+        open(caller, &clone.sandbox, is_public, timeout).await
     }))
     .await;
     let results = clones.into_iter().zip(opened).map(|(mut clone, opened)| {

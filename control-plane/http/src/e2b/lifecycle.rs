@@ -26,7 +26,7 @@ pub(super) async fn get(Found(caller, sandbox): Found) -> Json<Detail> {
 pub(super) async fn kill(Found(caller, sandbox): Found) -> Result<StatusCode> {
     let has_folder = sandbox.spec.as_ref().is_some_and(|spec| spec.folder.is_some());
     let intent = if has_folder { Intent::Automatic } else { Intent::Requested };
-    let (deleting, _) = match Box::pin(caller.client().delete_sandbox(&sandbox, intent)).await {
+    let (deleting, _) = match caller.client().delete_sandbox(&sandbox, intent).await {
         Err(error) if error.kind() == ErrorKind::WouldLoseWork => {
             let name = sandboxes::name(&sandbox);
             let message = format!(
@@ -82,20 +82,20 @@ pub(super) async fn pause(
     if is_paused {
         return Err(Error::new(StatusCode::CONFLICT, "the sandbox is already paused"));
     }
-    Box::pin(sleep(&caller, &sandbox, &request)).await.map_err(Error::without_conflict)?;
+    sleep(&caller, &sandbox, &request).await.map_err(Error::without_conflict)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn sleep(caller: &Caller, sandbox: &v1::Sandbox, request: &PauseRequest) -> Result<()> {
     let client = caller.client();
     if request.require_healthy_guest == Some(true) && sandbox.sleep.is_none() {
-        Box::pin(processes::stats(&client.connect(sandbox).await?, false)).await?;
+        processes::stats(&client.connect(sandbox).await?, false).await?;
     }
     let discard_memory = request.memory == Some(false);
     let resumes = view::auto_pause(sandbox).is_some_and(|options| !options.until_started);
     let options = v1::SleepOptions { until_started: discard_memory || !resumes, discard_memory };
     let falling_asleep = Box::new(client.sleep_sandbox(sandbox, options).await?);
-    Box::pin(client.wait_asleep(&falling_asleep, &())).await?;
+    client.wait_asleep(&falling_asleep, &()).await?;
     Ok(())
 }
 
@@ -151,7 +151,7 @@ pub(super) async fn connect(
         }
     }
     let is_public = view::is_public(&sandbox, &caller.ingress.address);
-    let connection = Box::pin(start::open(&caller, &sandbox, is_public)).await?;
+    let connection = start::open(&caller, &sandbox, is_public).await?;
     if is_paused && extends {
         timeout.restart(&caller, &sandbox).await?;
     }

@@ -51,9 +51,9 @@ pub(super) async fn get(
         return Ok(Json(Vec::new()));
     }
     let transport = caller.client().connect(&sandbox).await?;
-    let before = Box::pin(processes::stats(&transport, false)).await?;
+    let before = processes::stats(&transport, false).await?;
     tokio::time::sleep(SAMPLE_INTERVAL).await;
-    let after = Box::pin(processes::stats(&transport, false)).await?;
+    let after = processes::stats(&transport, false).await?;
     let shape = sandbox.spec.as_ref().and_then(|spec| spec.shape).unwrap_or_default();
     let used_us = after.cpu_us.saturating_sub(before.cpu_us) as f64;
     let elapsed_us = after.clock_us.saturating_sub(before.clock_us).max(1) as f64;

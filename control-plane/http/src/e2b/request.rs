@@ -36,7 +36,7 @@ impl FromRequestParts<Arc<Ingress>> for Caller {
             let message = "the API key is not one of Towline: get one with `tow e2b env`";
             Error::new(StatusCode::UNAUTHORIZED, message)
         })?;
-        let user = Box::pin(auth::authenticate(&ingress.gateway, &token)).await;
+        let user = auth::authenticate(&ingress.gateway, &token).await;
         let user = user.map_err(|error| match error.reason {
             Reason::NotLoggedIn | Reason::Forbidden => Error::new(
                 StatusCode::UNAUTHORIZED,

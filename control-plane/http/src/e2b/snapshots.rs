@@ -48,8 +48,8 @@ pub(super) async fn create(
         ));
     }
     let name = e2b::without_default_tag(request.name.as_deref().unwrap_or_default());
-    let pending = Box::pin(caller.client().request_checkpoint(&sandbox, name)).await?;
-    let ready = Box::pin(caller.client().wait_checkpoint(&pending, &())).await?;
+    let pending = caller.client().request_checkpoint(&sandbox, name).await?;
+    let ready = caller.client().wait_checkpoint(&pending, &()).await?;
     Ok((StatusCode::CREATED, Json(ready.into())))
 }
 
@@ -86,11 +86,11 @@ pub(super) async fn list(caller: Caller, Query(query): Query<SnapshotQuery>) -> 
 pub(super) async fn delete(caller: Caller, Path(template): Path<String>) -> Result<StatusCode> {
     let client = caller.client();
     let name = e2b::without_default_tag(&template);
-    let checkpoint = Box::pin(client.find_checkpoint(name)).await?;
+    let checkpoint = client.find_checkpoint(name).await?;
     match checkpoint.filter(|checkpoint| checkpoint.kind() == CheckpointKind::Manual) {
         Some(checkpoint) => client.delete_checkpoint(&checkpoint).await?,
         None if name.parse::<CheckpointId>().is_err()
-            && Box::pin(templates::delete(&caller, &template)).await? => {}
+            && templates::delete(&caller, &template).await? => {}
         None => {
             let name = human::excerpt(name);
             return Err(Error::missing(format!("there is no snapshot or template `{name}`")));

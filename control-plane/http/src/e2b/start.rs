@@ -73,7 +73,7 @@ pub(super) async fn open(
         Box::pin(client.wait_running(sandbox, &())),
         Box::pin(client.create_share(sandbox, 0, is_public, None)),
     )?;
-    let initialised = tokio::time::timeout(START_TIMEOUT, Box::pin(init(caller, sandbox))).await;
+    let initialised = tokio::time::timeout(START_TIMEOUT, init(caller, sandbox)).await;
     initialised.map_err(|_| {
         let message = format!(
             "the template's start command was not ready after {}: check it and its ready command",

@@ -135,6 +135,7 @@ async fn start_build(
     let plan = Plan::new(request, &uploads);
     let plan = plan.inspect_err(|error| builds.finish(&build, Some(error)))?;
     tokio::spawn(async move {
+        // The future of a whole build is too large for the stack.
         let built = Box::pin(builder::run(&caller, &build, plan)).await;
         drop(slot);
         builds.finish(&build, built.as_ref().err());

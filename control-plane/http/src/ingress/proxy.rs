@@ -46,7 +46,7 @@ pub(super) async fn serve(
     }
     // Anything that is sent to the guest wakes it, or keeps it awake.
     if target.is_envd() && parts.uri.path() == "/health" {
-        return Box::pin(health(ingress, target)).await;
+        return health(ingress, target).await;
     }
     if body.size_hint().lower() > BODY_MAX {
         return Err(Refusal::TooLarge);
@@ -139,7 +139,7 @@ async fn send(
             Err(mut error) => error.take_message().or(copy).ok_or(Refusal::BadAnswer)?,
         };
     }
-    let mut upstream = Box::pin(connect(ingress, target, share)).await?;
+    let mut upstream = connect(ingress, target, share).await?;
     let response = upstream.sender.send_request(request).await.map_err(bad_answer)?;
     Ok((response, upstream))
 }

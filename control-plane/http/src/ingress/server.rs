@@ -122,10 +122,10 @@ async fn connect(
     socket2::SockRef::from(&tcp).set_tcp_user_timeout(Some(SEND_TIMEOUT))?;
     match tls {
         Some(tls) => {
-            let stream = tokio::time::timeout(HEAD_TIMEOUT, Box::pin(tls.accept(tcp))).await??;
-            Box::pin(answer(stream, admitted, site)).await
+            let stream = tokio::time::timeout(HEAD_TIMEOUT, tls.accept(tcp)).await??;
+            answer(stream, admitted, site).await
         }
-        None => Box::pin(answer(tcp, admitted, site)).await,
+        None => answer(tcp, admitted, site).await,
     }
 }
 

@@ -160,7 +160,7 @@ impl OidcProvider {
 
     async fn client(&self, callback: &str) -> Result<Client, ProviderError> {
         const DISCOVER: &str = "reach the identity provider";
-        let metadata = tokio::time::timeout(FETCH_TIMEOUT, Box::pin(self.metadata(DISCOVER))).await;
+        let metadata = tokio::time::timeout(FETCH_TIMEOUT, self.metadata(DISCOVER)).await;
         let metadata = metadata.map_err(failed(DISCOVER))??;
         let methods = metadata.token_endpoint_auth_methods_supported();
         let auth_type =

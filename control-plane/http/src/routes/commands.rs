@@ -69,7 +69,7 @@ fn explain(error: towline_sdk::Error) -> ApiError {
     responses((status = 200, description = "The commands.", body = doc::Commands)))]
 async fn list_commands(Found(user, sandbox): Found) -> Reply<List<CommandView>> {
     let transport = user.client.connect(&sandbox).await?;
-    let all = Box::pin(commands::list(&transport, &sandbox)).await.map_err(explain)?;
+    let all = commands::list(&transport, &sandbox).await.map_err(explain)?;
     Ok(Json(all.iter().map(CommandView::from).collect()))
 }
 
@@ -89,7 +89,7 @@ async fn view(
     sandbox: &v1::Sandbox,
     id: ExecId,
 ) -> Result<CommandView, ApiError> {
-    let command = Box::pin(commands::find(transport, sandbox, id)).await.map_err(explain)?;
+    let command = commands::find(transport, sandbox, id).await.map_err(explain)?;
     Ok(CommandView::from(&command))
 }
 
@@ -146,7 +146,7 @@ async fn read_log(
 ) -> Reply<Log> {
     let transport = user.client.connect(&sandbox).await?;
     let reading = logs::read_command(&transport, path.id()?, query.after.unwrap_or(0));
-    let part = Box::pin(reading).await.map_err(explain)?;
+    let part = reading.await.map_err(explain)?;
     let output = part.records.iter().map(LogOutput::from).collect();
     Ok(Json(Log { offset: part.offset, output, next: part.end(), ended: part.ended }))
 }
@@ -169,12 +169,12 @@ async fn follow_log(
     let after = resumed.or(query.after).unwrap_or(0);
     let transport = user.client.connect(&sandbox).await?;
     // A missing log has to show in the status, before the stream begins.
-    Box::pin(logs::read_command(&transport, id, u64::MAX)).await.map_err(explain)?;
+    logs::read_command(&transport, id, u64::MAX).await.map_err(explain)?;
     let sandbox_id = id_text::<SandboxId>(&sandbox.id);
     streams::serve(user.clone(), |events| async move {
         tokio::select! {
-            ended = Box::pin(send_log(&transport, &sandbox, id, after, &events)) => ended,
-            error = Box::pin(until_refused(|| find(&user, &sandbox_id))) => Err(error),
+            ended = send_log(&transport, &sandbox, id, after, &events) => ended,
+            error = until_refused(|| find(&user, &sandbox_id)) => Err(error),
         }
     })
     .await
@@ -189,7 +189,7 @@ async fn send_log(
     events: &Sender<Event>,
 ) -> Result<(), ApiError> {
     let mut follower = Follower::new(id, after);
-    while let Some(part) = Box::pin(follower.next(transport)).await.map_err(explain)? {
+    while let Some(part) = follower.next(transport).await.map_err(explain)? {
         let mut offset = part.offset;
         for record in &part.records {
             offset = offset.saturating_add(record.data.len() as u64);
@@ -226,8 +226,8 @@ async fn kill_command(
             ApiError::invalid("`signal` must be the name or number of a signal, such as TERM")
         })?,
     };
-    let sandbox = Box::new(Box::pin(user.client.ensure_awake(&sandbox, &())).await?);
+    let sandbox = Box::new(user.client.ensure_awake(&sandbox, &()).await?);
     let transport = user.client.connect(&sandbox).await?;
-    let command = Box::pin(commands::signal_and_find(&transport, &sandbox, id, signal)).await;
+    let command = commands::signal_and_find(&transport, &sandbox, id, signal).await;
     Ok(Json(CommandView::from(&command.map_err(explain)?)))
 }

@@ -101,7 +101,7 @@ fn held(entries: &[FeedEntry]) -> Vec<Connection> {
 }
 
 async fn decisions(client: &Client, sandbox: &v1::Sandbox) -> towline_sdk::Result<Vec<FeedEntry>> {
-    Box::pin(feed::read(&client.connect(sandbox).await?, 0)).await
+    feed::read(&client.connect(sandbox).await?, 0).await
 }
 
 fn policy(sandbox: &v1::Sandbox) -> &str {

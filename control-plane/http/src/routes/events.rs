@@ -114,7 +114,7 @@ async fn list_events(
 ) -> Reply<List<EventView>> {
     let filter = query.filter()?;
     let transport = user.client.connect(&sandbox).await?;
-    let entries = Box::pin(feed::read_filtered(&transport, &filter)).await?;
+    let entries = feed::read_filtered(&transport, &filter).await?;
     Ok(Json(entries.iter().map(EventView::from).collect()))
 }
 
@@ -139,12 +139,12 @@ async fn follow_events(
     let transport = user.client.connect(&sandbox).await?;
     // Following retries all failures, so a refusal has to show in a read first.
     let probe = Filter { after: u64::MAX, last: 1, ..Filter::default() };
-    Box::pin(feed::read_filtered(&transport, &probe)).await?;
+    feed::read_filtered(&transport, &probe).await?;
     let id = id_text::<SandboxId>(&sandbox.id);
     streams::serve(user.clone(), |events| async move {
         tokio::select! {
-            ended = Box::pin(send_entries(&transport, filter, &events)) => ended,
-            error = Box::pin(until_refused(|| find(&user, &id))) => Err(error),
+            ended = send_entries(&transport, filter, &events) => ended,
+            error = until_refused(|| find(&user, &id)) => Err(error),
         }
     })
     .await

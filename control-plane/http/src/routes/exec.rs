@@ -98,12 +98,12 @@ async fn exec_command(
     }
     let slot = user.take_slot().await?;
     // The timeout does not include the wake.
-    let sandbox = Box::new(Box::pin(user.client.ensure_awake(&sandbox, &())).await?);
+    let sandbox = Box::new(user.client.ensure_awake(&sandbox, &()).await?);
     let transport = user.client.connect(&sandbox).await?;
     // The task enforces the timeout even if the client disconnects.
     let running = tokio::spawn(async move {
         let _slot = slot;
-        Box::pin(run(transport, request.argv, Duration::from_secs(timeout_s))).await
+        run(transport, request.argv, Duration::from_secs(timeout_s)).await
     });
     running.await.map_err(ApiError::internal)?.map(Json)
 }

@@ -85,7 +85,7 @@ pub(crate) struct Stats {
 async fn get_sandbox_stats(Found(user, sandbox): Found) -> Reply<Stats> {
     let transport = user.client.connect(&sandbox).await?;
     let parts = v1::StatsOpen { processes: false, gpus: !sandbox.gpus.is_empty() };
-    let stats = Box::pin(processes::measure(&transport, parts)).await?;
+    let stats = processes::measure(&transport, parts).await?;
     Ok(Json(Stats {
         clock_us: stats.clock_us,
         cpu_us: stats.cpu_us,

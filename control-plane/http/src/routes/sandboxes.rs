@@ -364,7 +364,7 @@ async fn delete_sandbox(
     Query(query): Query<DeleteQuery>,
 ) -> Reply<DeletedSandbox> {
     let intent = if query.force == Some(true) { Intent::Forced } else { Intent::Requested };
-    let (deleting, losses) = match Box::pin(user.client.delete_sandbox(&sandbox, intent)).await {
+    let (deleting, losses) = match user.client.delete_sandbox(&sandbox, intent).await {
         Err(error) if error.kind() == ErrorKind::WouldLoseWork => {
             return Err(ApiError::new(
                 Reason::FailedPrecondition,
@@ -475,7 +475,7 @@ async fn fork_sandbox(
     let Json(ForkRequest { count, name }) = request.unwrap_or_default();
     let count = count.unwrap_or(1);
     let name = name.unwrap_or_default();
-    Box::pin(user.client.ensure_awake(&sandbox, &())).await?;
+    user.client.ensure_awake(&sandbox, &()).await?;
     let clones = user.client.fork_sandbox(&sandbox, count, name).await?;
     let inventory = user.inventory().await?;
     Ok(Json(clones.iter().map(|clone| SandboxItem::new(clone, &inventory)).collect()))

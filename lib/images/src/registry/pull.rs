@@ -88,7 +88,7 @@ impl Puller {
         let (session, reference, _gc_guard) = self.open(request, progress).await?;
         let imported = self.image(&session, &reference, progress).await?;
         set_stage(progress, "looking for attestations".into());
-        let referrers = Box::pin(referrers::pull(&session, &self.store, &imported.digest)).await;
+        let referrers = referrers::pull(&session, &self.store, &imported.digest).await;
         Ok((imported, referrers))
     }
 

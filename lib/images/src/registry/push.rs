@@ -164,7 +164,7 @@ impl Pusher {
         if !referrers.is_empty() {
             set_stage("uploading attestations".into());
             push.manifest(&image, &digest.to_string(), &to).await?;
-            let sent = Box::pin(referrers::push(&session, &self.store, &digest, referrers)).await;
+            let sent = referrers::push(&session, &self.store, &digest, referrers).await;
             sent.map_err(|error| PushError::Attestations(Box::new(PushError::of(&to, error))))?;
         }
         set_stage("uploading the manifest".into());

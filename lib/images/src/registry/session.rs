@@ -253,7 +253,7 @@ impl Session {
             let can_redirect = matches!(spec.method, Method::GET | Method::HEAD);
             let response = match (same_origin(&url, &self.base), can_redirect) {
                 (true, _) => self.send(spec, url.clone(), authorization).await?,
-                (false, true) => Box::pin(self.send_anonymously(spec, &url)).await?,
+                (false, true) => self.send_anonymously(spec, &url).await?,
                 (false, false) => self.send(spec, url.clone(), None).await?,
             };
             match (response.status().as_u16(), response.headers().get(LOCATION)) {

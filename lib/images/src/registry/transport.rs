@@ -157,7 +157,7 @@ impl Transport {
             {
                 // reqwest hides the proxy's response, so ask the proxy again.
                 let (name, port) = destination(url);
-                match Box::pin(proxy.tunnel(name, port)).await {
+                match proxy.tunnel(name, port).await {
                     Ok(_) => Err(failed(&host, error)),
                     Err(cause) => Err(unreachable(&host, cause)),
                 }

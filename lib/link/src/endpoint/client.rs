@@ -121,11 +121,11 @@ impl LinkClient {
         name: Option<&str>,
     ) -> Result<LinkConnection, LinkError> {
         if let Some(node) = Relayed::read(node) {
-            let link = Box::pin(self.connect_relayed(&node)).await?;
+            let link = self.connect_relayed(&node).await?;
             return check_name(link, name);
         }
         let link = match Fallback::to(node, &Proxies::from_env()) {
-            Some(proxy) => Box::pin(self.connect_with_proxy(node, &proxy)).await?,
+            Some(proxy) => self.connect_with_proxy(node, &proxy).await?,
             None => self.connect_to_any_address(node).await?,
         };
         check_name(link, name)
@@ -167,7 +167,7 @@ impl LinkClient {
     ) -> Result<LinkConnection, LinkError> {
         let direct = async { self.connect_to_any_address(node).await.map_err(io::Error::other) };
         let proxied = |stream| self.connect_through(stream, "the proxy");
-        let link = Box::pin(proxy.race(DIRECT_HEAD_START, DIRECT_TIMEOUT, direct, proxied)).await;
+        let link = proxy.race(DIRECT_HEAD_START, DIRECT_TIMEOUT, direct, proxied).await;
         link.map_err(|e| connection_error(node, &e))
     }
 

@@ -33,7 +33,7 @@ impl Bucket {
         for lineage in self.client().await?.lineages().await? {
             let asked = Instant::now();
             let Some(roots) = roots(lineage).await else { continue };
-            let outcome = Box::pin(self.collect_lineage(lineage, &roots, asked)).await;
+            let outcome = self.collect_lineage(lineage, &roots, asked).await;
             freed = freed.and_then(|freed| Ok(freed + outcome?));
         }
         freed

@@ -131,7 +131,7 @@ impl Engine {
         while !*self.stopping.borrow() {
             let began = Instant::now();
             let name = self.program.name();
-            let cause = match Box::pin(self.run(execs)).await {
+            let cause = match self.run(execs).await {
                 Ok(How::Signal(signal)) => format!("{name} was killed by signal {signal}"),
                 Ok(How::Code(0)) => format!("{name} exited"),
                 Ok(How::Code(code)) => {

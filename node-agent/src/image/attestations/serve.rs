@@ -55,14 +55,14 @@ impl Attestations {
             match (open.action, open.remote) {
                 (Some(Action::Verify(request)), Some(remote)) => {
                     let keys = verify::given(&request.keys)?;
-                    let (image, signed) = Box::pin(pulls.inspect(remote, &progress)).await?;
+                    let (image, signed) = pulls.inspect(remote, &progress).await?;
                     let judge = move |_: &_| Ok(verify::all(image, &signed, &keys));
                     let verified = blocking(self.images.store(), judge).await?;
                     Ok(vec![Frame::message(FrameKind::Verified, &verified)])
                 }
                 (Some(action), None) => {
                     let image = digest(&open.digest)?;
-                    Box::pin(self.stored(image, action, access, &progress)).await
+                    self.stored(image, action, access, &progress).await
                 }
                 _ => {
                     let why = "this node agent does not know the request; is it older than `tow`?";
@@ -113,7 +113,7 @@ impl Attestations {
                 let on_stage = |stage: &str| set_stage(progress, stage);
                 let images = &self.images;
                 let attest = Attest { images, access, image, on_stage: &on_stage };
-                let attested = Box::pin(attest.run(request, recorded)).await?;
+                let attested = attest.run(request, recorded).await?;
                 tracing::info!(%image, user = access.actor.name, key = attested.key_id, "image attested");
                 Ok(vec![Frame::message(FrameKind::Attested, &attested)])
             }

@@ -56,9 +56,9 @@ pub(crate) async fn rescan_forever(images: &Images, peers: &Peers) -> Infallible
             let wanted = scan.iter().filter_map(|digest| digest.parse::<Digest>().ok());
             let stored = wanted.filter(|image| images.store.has_image(image));
             let next = schedule.next(&database.digest, stored, Instant::now());
-            match (Box::pin(prepare(images, peers, database)).await, next) {
+            match (prepare(images, peers, database).await, next) {
                 (Ok(()), Some(image)) => {
-                    let delay = Box::pin(rescan(images, peers, image, database)).await;
+                    let delay = rescan(images, peers, image, database).await;
                     schedule.not_before.insert(image, Instant::now() + delay);
                     continue;
                 }

@@ -27,6 +27,6 @@ impl EffectExecutor {
         };
         let images = &self.images;
         let peers = &*self.neighbours;
-        Box::pin(Admission { images, peers, assignment, documents, on_progress }.check()).await
+        Admission { images, peers, assignment, documents, on_progress }.check().await
     }
 }

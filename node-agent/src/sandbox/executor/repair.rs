@@ -62,7 +62,7 @@ impl EffectExecutor {
         assignment: &Assignment,
     ) -> Result<StartedBy, Failure> {
         let sandbox = assignment.sandbox;
-        let fault = match Box::pin(self.start_vm(run, assignment, true)).await {
+        let fault = match self.start_vm(run, assignment, true).await {
             Ok(by) => return Ok(by),
             Err(error) if error.disk_fault == DiskFault::Unspecified => return Err(error.failure),
             Err(error) => error.disk_fault,
@@ -71,7 +71,7 @@ impl EffectExecutor {
         let text = "checking its disk".to_owned();
         self.notify(Input::GuestNotice { sandbox, run, text }).await;
         let repaired = tokio::select! {
-            repaired = Box::pin(self.repair(driver.as_ref(), assignment)) => repaired,
+            repaired = self.repair(driver.as_ref(), assignment) => repaired,
             never = self.postpone_deadline(sandbox, run) => match never {},
         };
         self.notify(Input::DiskRepairing { sandbox, run }).await;
@@ -88,7 +88,7 @@ impl EffectExecutor {
             // A disk without known damage is as usable as it was before.
             Err(error) => self.note(sandbox, &format!("no journal was added: {}", chain(&error))),
         }
-        Box::pin(self.start_vm(run, assignment, false)).await.map_err(|error| {
+        self.start_vm(run, assignment, false).await.map_err(|error| {
             let is_damaged = error.disk_fault == DiskFault::Damaged;
             if is_damaged { permanent(error.failure.reason) } else { error.failure }
         })

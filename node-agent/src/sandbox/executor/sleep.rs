@@ -98,7 +98,7 @@ impl EffectExecutor {
         let Some(guest) = self.guests.get(sandbox) else { return };
         let _hibernating = guest.hibernating.lock().await;
         let began = Instant::now();
-        let result = Box::pin(self.try_to_hibernate(&guest, memory_id, if_idle)).await;
+        let result = self.try_to_hibernate(&guest, memory_id, if_idle).await;
         if let Err(error) = &result {
             tracing::info!(%sandbox, run, reason = chain(error), "vm not hibernated");
         }
@@ -237,7 +237,7 @@ impl EffectExecutor {
         let dir = self.store.sandbox(sandbox);
         let problem = match self.hibernations.find(&dir, assignment.epoch, Some(driver)) {
             Some(Ok(image)) if image.memory_id == assignment.sleep.memory_id => {
-                match Box::pin(self.resume_image(run, assignment, driver, &image)).await? {
+                match self.resume_image(run, assignment, driver, &image).await? {
                     Ok(()) => {
                         self.feeds.of(sandbox).note("woke up: its processes continue");
                         return Ok(Some(StartedBy::Memory));

@@ -170,6 +170,7 @@ impl TestNode {
             let store = Arc::new(Store::open(&config.data_dir).unwrap());
             let never = std::future::pending();
             let run = towline_node_agent::run(config, store, drivers, outside, &root, never);
+            // The future of a whole node is too large for the stack.
             let ended = Box::pin(run).await;
             panic!("the node agent ended: {ended:?}");
         });

@@ -106,14 +106,12 @@ impl Resource for Sandbox {
             record.version = version;
         }
         if !storage::restores(prior, planned) {
-            return Box::pin(reconfigure(op, record, prior, planned)).await;
+            return reconfigure(op, record, prior, planned).await;
         }
         record = unpause(op, record).await?;
         storage::restore(op, &record.status, planned.text("restore_to")).await?;
-        let result = Box::pin(async {
-            Box::pin(reconfigure(op, reread(op, record).await?, prior, planned)).await
-        })
-        .await;
+        let result =
+            async { reconfigure(op, reread(op, record).await?, prior, planned).await }.await;
         // The next apply must not repeat the restore if a later step has failed.
         let mut progress = op.progress.borrow_mut();
         progress.get_or_insert_with(Value::empty_map).set("restore_to", planned.text("restore_to"));

@@ -68,9 +68,8 @@ impl Site {
         std::fs::write(root.join("operator.token"), &token).unwrap();
         let runtime = Runtime::new().unwrap();
         let config = root.join("config/towline/config.toml");
-        let admin = runtime.block_on(async {
-            Box::pin(Client::from_config(&config, Some("ops"))).await.unwrap().admin()
-        });
+        let admin = runtime
+            .block_on(async { Client::from_config(&config, Some("ops")).await.unwrap().admin() });
         Self { fleet, token, program, admin, runtime }
     }
 

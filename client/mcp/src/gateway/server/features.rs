@@ -120,7 +120,7 @@ impl Server {
             _ => return Vec::new(),
         };
         self.printed.set(0);
-        match timeout(LIST_TIMEOUT, Box::pin(T::list(&peer))).await {
+        match timeout(LIST_TIMEOUT, T::list(&peer)).await {
             Ok(Ok(items)) => return items.into_iter().take(ITEMS_MAX).collect(),
             Ok(Err(error)) => tracing::debug!(%error, server = self.name, "a list failed"),
             Err(_) => tracing::debug!(server = self.name, "a list timed out"),

@@ -55,9 +55,9 @@ pub(super) async fn start<H: Host>(
     };
     // The gateway removes an idle server, whatever the project's default is.
     towline_sdk::sleep::set_idle(&mut spec, 0);
-    let created = Box::pin(host.create(spec)).await?;
+    let created = host.create(spec).await?;
     server.sandbox.replace(Some(created.clone()));
-    let running = Box::pin(host.start(created)).await?;
+    let running = host.start(created).await?;
     host.connect(&running).await
 }
 
@@ -105,7 +105,7 @@ pub(super) async fn renew(host: &impl Host, server: &Server, settings: &Settings
 pub(super) async fn remove(host: &impl Host, name: &str) -> Result<(), HostError> {
     let client = host.client().await?;
     if let Some(sandbox) = client.find_sandbox(name).await? {
-        Box::pin(client.delete_sandbox(&sandbox, Intent::Forced)).await?;
+        client.delete_sandbox(&sandbox, Intent::Forced).await?;
     }
     Ok(())
 }

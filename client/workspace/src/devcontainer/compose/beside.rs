@@ -32,7 +32,7 @@ impl Project {
             let name = services::name_of_label(&other.name.replace('.', "-")).ok_or_else(|| {
                 Failure::usage(format!("the Compose service `{shown}`: {}", services::InvalidName))
             })?;
-            let image = Box::pin(provide(other, files, builds, &mut main.lost)).await?;
+            let image = provide(other, files, builds, &mut main.lost).await?;
             let config = image_config(&image, builds).await?;
             let exposed = config.exposed_ports().iter().flatten();
             let exposed = exposed.filter_map(|port| port.trim_end_matches("/tcp").parse().ok());

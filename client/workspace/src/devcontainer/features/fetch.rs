@@ -48,7 +48,7 @@ pub(crate) async fn fetch_all(
         }
         let context = format!("the feature `{}`", human::excerpt(&request.id));
         let digest = locked[&request.id]["integrity"].as_str();
-        let fetched = Box::pin(fetch(&request, digest, files, frontend)).await;
+        let fetched = fetch(&request, digest, files, frontend).await;
         let (archive, text) = fetched.with_context(|| format!("could not get {context}"))?;
         let feature = Feature::parse(request, archive, &text, directory, lost)
             .map_err(|error| Failure::usage(format!("{context}: {DESCRIPTION}: {error}")))?;
@@ -95,7 +95,7 @@ async fn fetch(
     if !modified.is_some_and(|time| is_pinned || is_recent(time)) {
         let name = human::excerpt(&request.id);
         let _progress = frontend.reporter().progress(format!("fetching {name}"));
-        match Box::pin(download(request, &source, digest, frontend)).await {
+        match download(request, &source, digest, frontend).await {
             Ok(archive) => config::write_private(&path, &archive)?,
             Err(error) if modified.is_some() => {
                 frontend

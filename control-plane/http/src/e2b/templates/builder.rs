@@ -70,12 +70,12 @@ pub(super) async fn run(caller: &Caller, build: &Build, plan: Plan) -> Result<()
         let deleting = client.set_desired(&sandbox, Desired::Deleted).await?;
         client.wait_removed(&deleting, &()).await
     };
-    let _ = timeout(REMOVE_TIMEOUT, Box::pin(removal)).await;
+    let _ = timeout(REMOVE_TIMEOUT, removal).await;
     built
 }
 
 fn in_time<T>(work: impl Future<Output = Result<T>>) -> impl Future<Output = Result<T>> {
-    let limited = timeout(BUILD_TIMEOUT, Box::pin(work));
+    let limited = timeout(BUILD_TIMEOUT, work);
     let late = |_| failed(format!("the build took over {}", human::duration(BUILD_TIMEOUT)));
     async move { limited.await.map_err(late)? }
 }
@@ -121,10 +121,10 @@ async fn build_in(client: &Client, sandbox: &v1::Sandbox, build: &Build, plan: P
     let log = &build.log;
     let running = client.wait_running(sandbox, &()).await?;
     let mut builder = Builder::new(client.connect(&running).await?, log);
-    Box::pin(builder.prepare(&plan.base)).await?;
+    builder.prepare(&plan.base).await?;
     for (index, (line, step)) in plan.steps.into_iter().enumerate() {
         log.begin(&(index + 1).to_string(), &line);
-        Box::pin(builder.apply(step)).await?;
+        builder.apply(step).await?;
     }
     let has_commands = plan.start.is_some() || plan.ready.is_some();
     if let Some(start) = plan.start {
@@ -136,11 +136,11 @@ async fn build_in(client: &Client, sandbox: &v1::Sandbox, build: &Build, plan: P
         builder.variables.set(READY, ready)?;
     }
     log.begin("finalize", "Saving the image");
-    let saved = Box::pin(builder.save()).await?;
+    let saved = builder.save().await?;
     // The trial follows the save, so that the image has none of its traces.
     if has_commands {
         log.begin("finalize", "Trying the start and ready commands");
-        Box::pin(builder.try_start()).await?;
+        builder.try_start().await?;
     }
     let target = &build.target;
     names::put(client, &target.template, &target.tags, &saved.digest, saved.bytes).await?;
@@ -262,7 +262,7 @@ impl<'a> Builder<'a> {
         stdout: impl AsyncWrite + Unpin,
     ) -> Result<()> {
         let running = exec::run(&self.sandbox, command, stdin, stdout, self.log.writer());
-        let how = match Box::pin(running).await {
+        let how = match running.await {
             Ok(ExitStatus::Code(0)) => return Ok(()),
             Ok(ExitStatus::Code(code)) => format!("failed with exit code {code}"),
             Ok(ExitStatus::Signal(signal)) => format!("was killed by signal {signal}"),
