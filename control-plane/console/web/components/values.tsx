@@ -8,7 +8,10 @@ const TONES: [Tone, string[]][] = [
   ["good", ["ready", "running", "passed", "healthy", "allowed", "reachable"]],
   ["info", ["placed", "preparing", "booting", "starting", "restarting", "checking", "draining"]],
   ["info", ["moving", "restoring", "leaving", "arriving", "resuming", "pending"]],
-  ["warn", ["cordoned", "drained", "pausing", "paused", "unknown", "held", "timed_out", "cancelling"]],
+  [
+    "warn",
+    ["cordoned", "drained", "pausing", "paused", "unknown", "held", "timed_out", "cancelling"],
+  ],
   ["bad", ["suspect", "lost", "failed", "error", "unhealthy", "unreachable"]],
 ];
 
