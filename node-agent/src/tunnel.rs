@@ -5,6 +5,7 @@
 //! involve the guest are served by the node: pings, feeds, stored logs, image transfers, and the
 //! chunk store's part of a folder sync.
 
+mod answers;
 pub mod chunks;
 mod owners;
 mod stalled;
@@ -37,6 +38,7 @@ use towline_streams::{FrameReader, FrameWriter, splice};
 use towline_system::time::unix_time;
 use towline_telemetry::trace::{self, Span};
 
+use self::answers::{answer_from_disk, relay};
 use crate::access::Accesses;
 use crate::checkpoint::Checkpoints;
 use crate::feed::{self, Feeds};
@@ -653,41 +655,6 @@ impl Tunnel {
         };
         authority.verifier.verify(ticket, &context).map_err(|error| refused(error.to_string()))
     }
-}
-
-/// Answers a stream with the one frame that a blocking function reads.
-async fn answer_from_disk(
-    mut stream: LinkStream,
-    read: impl FnOnce() -> Result<Frame, Refused> + Send + 'static,
-) {
-    match crate::crashes::spawn_blocking(read).await {
-        Ok(Ok(frame)) => {
-            if stream.writer.send(&frame).await.is_ok() {
-                let _ = stream.writer.finish().await;
-            }
-        }
-        Ok(Err(refused)) => streams::refuse(&mut stream.writer, &refused).await,
-        Err(_) => {}
-    }
-}
-
-/// Relays a client's stream, of which `rest` was already read, through the chunk store if there is
-/// one.
-async fn relay(
-    (from_client, rest, to_client): (impl AsyncRead + Unpin, BytesMut, impl AsyncWrite + Unpin),
-    (from_peer, mut to_peer): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
-    chunks: Option<Access>,
-) -> std::io::Result<()> {
-    if let Some(chunks) = chunks {
-        let from_client = FrameReader::with_buffer(from_client, rest);
-        let to_client = FrameWriter::new(to_client);
-        let to_peer = FrameWriter::new(to_peer);
-        let carry = chunks.carry(from_client, to_client, FrameReader::new(from_peer), to_peer);
-        return carry.await;
-    }
-    to_peer.write_all(&rest).await?;
-    to_peer.flush().await?;
-    splice(from_client, to_client, from_peer, to_peer).await.map(|_| ())
 }
 
 /// Begins a span in the stream's trace and makes it the parent for the next hop. Untraced streams

@@ -13,7 +13,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::StreamExt as _;
 use quinn::crypto::rustls::QuicServerConfig;
 use quinn::{
     ConnectionError, Endpoint, EndpointConfig, Incoming, MtuDiscoveryConfig, ServerConfig,

@@ -4,6 +4,8 @@
 //! stream failure ends the session immediately, and completed ops remain valid. A live session
 //! continues after the first barrier and pushes changes unprompted (`push_changes`).
 
+mod page;
+
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -24,6 +26,7 @@ use towline_proto::frame::Frame;
 use towline_proto::limits::GUEST_PROTOCOL;
 use towline_proto::v1::{self, StreamErrorCode};
 
+use self::page::{Page, SendPage};
 use super::burst::{self, Burst};
 use super::index::Index;
 use super::lock::TreeLock;
@@ -634,56 +637,6 @@ fn announce(
         ..v1::FilesContent::default()
     };
     wire.send(FilesKind::Contents, &v1::FilesContents { contents: vec![head] })
-}
-
-/// A page of entries, sent when it is full.
-#[derive(Default)]
-struct Page {
-    entries: v1::FilesEntries,
-    bytes: usize,
-}
-
-type SendPage<'a> = &'a dyn Fn(v1::FilesEntries) -> Result<(), Fault>;
-
-impl Page {
-    fn changed(&mut self, entry: v1::Entry, send_page: SendPage<'_>) -> Result<(), Fault> {
-        self.bytes += entry.encoded_len();
-        self.entries.changed.push(entry);
-        self.send_full(send_page)
-    }
-
-    fn unlisted(&mut self, path: v1::FilesPath, send_page: SendPage<'_>) -> Result<(), Fault> {
-        self.bytes += path.encoded_len();
-        self.entries.unlisted.push(path);
-        self.send_full(send_page)
-    }
-
-    fn content(&mut self, content: v1::FilesContent, send_page: SendPage<'_>) -> Result<(), Fault> {
-        // Push only complete, inline content. The client requests the rest.
-        let whole = content.outcome() == v1::FilesOutcome::Done
-            && content.entry.as_ref().is_some_and(|entry| entry.size <= BLOCK as u64);
-        if !whole {
-            return Ok(());
-        }
-        self.bytes += content.encoded_len();
-        self.entries.contents.push(content);
-        self.send_full(send_page)
-    }
-
-    fn send_full(&mut self, send_page: SendPage<'_>) -> Result<(), Fault> {
-        let items = self.entries.changed.len() + self.entries.unlisted.len();
-        if self.bytes < PAGE_BYTES && items < PAGE_ENTRIES_MAX {
-            Ok(())
-        } else {
-            self.send(send_page)
-        }
-    }
-
-    fn send(&mut self, send_page: SendPage<'_>) -> Result<(), Fault> {
-        self.bytes = 0;
-        let entries = std::mem::take(&mut self.entries);
-        if entries == v1::FilesEntries::default() { Ok(()) } else { send_page(entries) }
-    }
 }
 
 #[cfg(test)]

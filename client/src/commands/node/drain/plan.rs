@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::Serialize;
-use towline_proto::lifecycle::{Action, Obstacle};
+use towline_proto::lifecycle::{Action, Obstacle, Target};
 use towline_proto::storage::NodeBinding;
 use towline_proto::v1::{self, NodeFeature, OnNodeLoss};
 use towline_sdk::human;
@@ -78,6 +78,9 @@ fn obstacle(
     let is_replaced = spec.on_node_loss() == OnNodeLoss::Replace && found.should_run();
     let is_temporary = (spec.remove_on_exit || spec.remove_on_timeout) && !spec.needs_lease();
     let has_feature = node.features().any(|feature| feature == NodeFeature::Checkpoints);
+    // A sandbox that is still starting may be paused as soon as it runs.
+    let holds_memory = found.permits(Action::Move) == Err(Obstacle::HoldsMemory)
+        || Target::of(found) == Some(Target::Paused);
     Some(match found.node_binding() {
         _ if found.relocation().is_some() => return None,
         Some(NodeBinding::LocalImage) => "it uses the local image",
@@ -85,9 +88,7 @@ fn obstacle(
         Some(NodeBinding::HasServices) => "it has services",
         Some(NodeBinding::RunSet) => "it belongs to a run set",
         _ if found.transit().is_some() => "it is moving between clusters",
-        _ if found.permits(Action::Move) == Err(Obstacle::HoldsMemory) => {
-            Obstacle::HoldsMemory.cause()
-        }
+        _ if holds_memory => Obstacle::HoldsMemory.cause(),
         _ if is_running && is_temporary => "it is temporary, and a move would end its command",
         _ if !others.iter().any(is_open) => "its pool has no other open node",
         _ if is_replaced && !has_feature => return None,
