@@ -6,6 +6,7 @@
 //! `<data_dir>/checkpoints`. All other state is in memory, so a restart only costs time.
 
 mod collect;
+mod commands;
 mod disk;
 mod fetch;
 mod jobs;
@@ -53,7 +54,7 @@ pub(crate) enum CheckpointError {
     ControlPlane(#[from] RpcError),
     #[error("the control plane gave this node no key for the checkpoint")]
     NoKey,
-    #[error("checkpoint {name} has no intact copy within reach ({tried})")]
+    #[error("{name} has no intact copy within reach ({tried})")]
     Unavailable { name: String, tried: String },
     #[error("the checkpoint has {found_mib} MiB for a disk of {wanted_mib} MiB")]
     WrongSize { found_mib: u64, wanted_mib: u64 },

@@ -13,6 +13,7 @@ mod limits;
 pub mod local_image;
 pub(crate) mod log;
 pub(crate) mod remote_image;
+pub(crate) mod restarting;
 pub(crate) mod siblings;
 
 use std::collections::BTreeMap;
@@ -92,6 +93,8 @@ pub struct Guest {
     /// Whether the guest has been told to shut down.
     pub(crate) is_stopping: AtomicBool,
     is_saved: watch::Sender<bool>,
+    /// Whether its restarting commands have changed since a checkpoint was last requested for that.
+    has_new_commands: AtomicBool,
     link: watch::Sender<Option<MuxHandle>>,
     commands: mpsc::Sender<GuestCommand>,
     frozen: watch::Sender<Option<Frozen>>,
@@ -264,6 +267,7 @@ pub fn supervise(
         idleness: idle::Idleness::default(),
         is_stopping: AtomicBool::default(),
         is_saved: watch::Sender::default(),
+        has_new_commands: AtomicBool::default(),
         link: watch::Sender::new(Some(link.handle.clone())),
         commands,
         frozen: supervisor.frozen.clone(),
@@ -393,7 +397,7 @@ impl GuestSupervisor {
             tokio::select! {
                 biased;
                 exit = self.vm.wait_exit() => return exit,
-                () = self.serve(&mut link, &mut opened, &mut commands) => {}
+                () = self.serve(guest, &mut link, &mut opened, &mut commands) => {}
             }
             opened.shutdown().await;
             guest.link.send_replace(None);
@@ -455,11 +459,12 @@ impl GuestSupervisor {
     /// Serves one session until it ends.
     async fn serve(
         &self,
+        guest: &Guest,
         link: &mut GuestLink,
         opened: &mut JoinSet<()>,
         commands: &mut mpsc::Receiver<GuestCommand>,
     ) {
-        let events = self.read_events(&mut link.control.events);
+        let events = self.read_events(guest, &mut link.control.events);
         let orders = async {
             while let Some(command) = commands.recv().await {
                 let sent = link.control.commands.send_message(FrameKind::Command, &command).await;
@@ -508,13 +513,14 @@ impl GuestSupervisor {
         }
     }
 
-    async fn read_events(&self, events: &mut FrameReader<MuxRecv>) {
+    async fn read_events(&self, guest: &Guest, events: &mut FrameReader<MuxRecv>) {
         let sandbox = self.sandbox;
         let run = self.run;
         loop {
             let event = match events.next().await {
                 Ok(Some(frame)) => {
                     commands::note_exit(&self.served.egress.access().history, &frame);
+                    guest.note_restarting(&self.log, &frame).await;
                     parse_event(&frame)
                 }
                 Ok(None) | Err(_) => return,
@@ -595,7 +601,9 @@ pub fn parse_event(frame: &Frame) -> Result<ControlEvent, FrameError> {
         Some(guest_event::Event::OutOfMemory(out)) => ControlEvent::Notice(sanitize(&out.message)),
         Some(guest_event::Event::Frozen(frozen)) => ControlEvent::Frozen(frozen),
         Some(guest_event::Event::Became(became)) => ControlEvent::Became(became),
-        Some(guest_event::Event::ExecEnded(_)) | None => ControlEvent::Nothing,
+        Some(guest_event::Event::ExecEnded(_) | guest_event::Event::Restarting(_)) | None => {
+            ControlEvent::Nothing
+        }
     })
 }
 

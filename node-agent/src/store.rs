@@ -13,6 +13,7 @@
 //! - `history`: its commands and hosts since its creation (see `history.rs`).
 //! - `log.commands`: the newest output and the exit statuses of its commands (see `guest/log.rs`).
 //! - `log`: the output of its newest main command.
+//! - `restarting.v1`: the commands that start again at each boot (see `guest/restarting.rs`).
 //! - `log.previous`: that output before its latest job.
 //! - `local.manifest`: the manifest of its local image, if it has one.
 //! - `local.cutoff.v1`: if that was reused, the time of its validation, in decimal Unix nanoseconds.

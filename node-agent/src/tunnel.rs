@@ -15,8 +15,7 @@ mod transit;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bytes::BytesMut;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -34,7 +33,6 @@ use towline_rpc::revoked::{self, Revoked};
 use towline_rpc::ticket::{
     CheckedTicket, TicketContext, TicketTarget, TicketVerifier, keep_digest,
 };
-use towline_streams::{FrameReader, FrameWriter, splice};
 use towline_system::time::unix_time;
 use towline_telemetry::trace::{self, Span};
 

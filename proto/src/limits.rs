@@ -58,6 +58,10 @@ pub const LOG_MAX: usize = 1 << 20;
 pub const COMMANDS_KEPT_MAX: usize = 100;
 /// Size of all logs of a sandbox. They are in the guest agent's memory.
 pub const LOGS_TOTAL_MAX: usize = 8 << 20;
+/// The most output of a sandbox's commands that follows it to another node.
+pub const LOGS_MOVED_MAX: usize = 4 << 20;
+/// The most bytes of restarting commands, with their variables, that outlast a restore.
+pub const RESTARTING_BYTES_MAX: usize = 256 << 10;
 /// Size to which the log of an ended command is shortened, to make room for newer output.
 pub const LOG_TAIL: usize = 16 << 10;
 /// Time after which a guest agent answers a client that waits for more of the log.

@@ -27,6 +27,12 @@ pub fn format_mount(mount: &v1::DiskMount) -> String {
     human::printable(&format!("{}:{}{suffix}", mount.name, mount.path))
 }
 
+/// Returns the names of the disks of which a sandbox is the writer.
+pub fn written_by(sandbox: &v1::Sandbox) -> Vec<&str> {
+    let mounts = sandbox.spec.iter().flat_map(v1::SandboxSpec::disk_mounts);
+    mounts.filter(|mount| !mount.clone).map(|mount| mount.name.as_str()).collect()
+}
+
 impl Client {
     /// Creates an empty disk in the caller's project. An operator may name another one.
     pub async fn create_disk(

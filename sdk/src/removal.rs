@@ -18,7 +18,7 @@ use towline_proto::v1::{self, Desired, StreamErrorCode};
 pub use decision::{Decision, Facts, FolderKind, Intent, Loss, Removal, decide, describe};
 
 use crate::transport::Transport;
-use crate::{Client, Error, ErrorKind, Progress, Result, exec, human, sandboxes};
+use crate::{Client, Error, ErrorKind, Progress, Result, disks, exec, human, sandboxes};
 
 /// Maximum number of examinations of a sandbox that keeps changing before it can be removed.
 pub const ATTEMPTS_MAX: u32 = 3;
@@ -49,6 +49,9 @@ impl Client {
                 let why = "only `tow` on the machine with its folder can do that";
                 facts.losses.push(Loss::Unknown(why.to_owned()));
             }
+            if intent != Intent::Forced {
+                facts.losses.extend(self.replaced_data(&facts.sandbox, |_| false).await?);
+            }
             let removal = match decide(&facts, intent) {
                 Decision::Remove(removal) => removal,
                 Decision::Keep(losses) => return Err(refusal(sandbox, &losses)),
@@ -62,6 +65,29 @@ impl Client {
                 deleting => return Ok((deleting?, facts.losses)),
             }
         }
+    }
+
+    /// Returns the checkpoints of replaced disks that would go with a sandbox, and have the content
+    /// of a named disk that it writes. `has_work` adds those that the caller knows to have work.
+    pub async fn replaced_data(
+        &self,
+        sandbox: &v1::Sandbox,
+        has_work: impl Fn(&v1::Checkpoint) -> bool,
+    ) -> Result<Vec<Loss>> {
+        if sandbox.storage.as_ref().is_none_or(|storage| storage.restored.is_none()) {
+            return Ok(Vec::new());
+        }
+        let writes_disks = !disks::written_by(sandbox).is_empty();
+        let mut all = match self.list_checkpoints(Some(&sandbox.id)).await {
+            // A scoped token may remove a sandbox without the right to list its checkpoints.
+            Err(error) if !error.is_retryable() => Vec::new(),
+            listed => listed?,
+        };
+        all.retain(|checkpoint| {
+            checkpoint.kind() == v1::CheckpointKind::BeforeRestore
+                && (writes_disks || has_work(checkpoint))
+        });
+        Ok(all.into_iter().map(|checkpoint| Loss::Replaced(checkpoint.name)).collect())
     }
 
     /// Deletes a sandbox with its disk and waits until it is gone. Returns the freed bytes, if known.

@@ -23,8 +23,8 @@ impl StorageOptions {
     /// Adds the options to a spec that is otherwise complete.
     ///
     /// With [`Self::from`], the checkpoint's sandbox supplies what the spec leaves unset: CPUs, memory,
-    /// GPUs, isolation, user, policy, pool, node labels and priority. Secrets and further destinations
-    /// are never inherited. The control plane adds the image and the disks.
+    /// GPUs, isolation, user, policy, pool, node labels and priority. A private folder stays private.
+    /// Secrets and further destinations are never inherited. The control plane adds the image and the disks.
     pub fn apply(&self, spec: &mut v1::SandboxSpec) -> Result<()> {
         if self.checkpoint_every_s == Some(0) && spec.on_node_loss() == OnNodeLoss::Restore {
             let message = "a sandbox that is restored after the loss of its node needs checkpoints: \
@@ -60,6 +60,8 @@ fn inherit(spec: &mut v1::SandboxSpec, origin: v1::SandboxSpec) {
     if spec.priority() == Priority::Unspecified {
         spec.priority = origin.priority;
     }
+    // Nobody has reviewed the files of a private sandbox, so they must not sync.
+    spec.private_folder |= origin.private_folder && spec.folder.is_some();
     fill(&mut spec.user, origin.user);
     fill(&mut spec.policy, origin.policy);
     fill(&mut spec.pool, origin.pool);

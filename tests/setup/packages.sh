@@ -36,6 +36,7 @@ done
 # The network test runs the system's pip in a sandbox, and pip installs the cross linker.
 case "${1:-}" in test | dist) [ -d /usr/lib/python3/dist-packages/pip ] || missing="$missing python3-pip" ;; esac
 [ "${1:-}" != test ] || [ -d /usr/lib/python3/dist-packages/pytest ] || missing="$missing python3-pytest"
+[ "${1:-}" != test ] || [ -d /usr/lib/python3/dist-packages/hypothesis ] || missing="$missing python3-hypothesis"
 # The tests' file system that ignores case is written in Python.
 [ "${1:-}" != test ] || [ -e /usr/lib/python3/dist-packages/fusepy.py ] || missing="$missing python3-fusepy"
 # The differential tests create virtualenvs with pip in them, and build git's test helper.

@@ -2,10 +2,12 @@
 //!
 //! Outside the sandbox's folder it contacts only the daemon, unless an error occurs.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
 
 use clap::Args;
+use towline_proto::lifecycle::Lifecycle;
 use towline_proto::v1;
 use towline_sdk::user::UserSpec;
 use towline_sdk::{ErrorKind, human, ids};
@@ -14,6 +16,7 @@ use towline_workspace::command::{apply_config, check, missing, report_failure_ca
 use towline_workspace::folder::{self, ProjectFolder};
 use towline_workspace::frontend::Frontend as _;
 use towline_workspace::guest::Guest;
+use towline_workspace::service;
 use towline_workspace::sync::{self, hooks};
 use towline_workspace::{
     blocked, devcontainer, ports, preferences, sandbox, select, spec, system_update,
@@ -194,9 +197,16 @@ async fn connect<'a>(
     };
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let found = sandbox::find(&cluster, name).await?;
+    let was_running = found.lifecycle() == Lifecycle::Running;
     let found = sandbox::settle_and_wait(&cluster, found, &env.printer).await?;
     let found = sandbox::wake(&cluster, found, &env.printer).await?;
     let found = system_update::follow(&cluster, found, &start.argv, env).await?;
+    if !was_running && found.lifecycle() == Lifecycle::Running {
+        // The command may be the user's attempt to repair a service.
+        if let Err(error) = service::ensure_all(&cluster, &found, &BTreeMap::new(), env).await {
+            env.printer.warning(format!("{error:#}"));
+        }
+    }
     let guest = Guest::of(env, cluster, &found)?;
     if found.spec.as_ref().and_then(ProjectFolder::of_sandbox).as_ref() != Some(&folder) {
         return Ok((guest, None));

@@ -56,7 +56,7 @@ fn notes(restored: &v1::Sandbox) -> Vec<String> {
     let restoration = restored.storage.as_ref().and_then(|storage| storage.restored.as_ref());
     if let Some(restoration) = restoration.filter(|it| !it.replaced.is_empty()) {
         let replaced = human::printable(&restoration.replaced);
-        notes.push(format!("`tow restore {replaced}` undoes this"));
+        notes.push(format!("`tow restore {replaced}` undoes this, until the sandbox is removed"));
     }
     if !restored.should_run() && !restored.wakes_on_use() {
         notes.push(format!("`tow start {}` starts it", sandbox::name(restored)));

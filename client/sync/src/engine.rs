@@ -39,6 +39,7 @@ use super::polling::{Moment, Polling};
 use super::recovery::Unverified;
 use super::report::Report;
 use super::repository::Repositories;
+use super::restored::RestoredDisk;
 use super::state::{Base, State, Store};
 use super::withheld::Withheld;
 use super::{Progress, RestrictionSource, Target};
@@ -316,7 +317,9 @@ impl Engine {
             // As for a different tree, secrets are no longer exempt for having been synced.
             self.local.clear();
             self.is_scanned = false;
-            self.follow_restore(descent, ready.incarnation, out, incoming)?;
+            let disk =
+                RestoredDisk { ctime_ns: ready.restored_ctime_ns, is_whole: ready.restored_whole };
+            self.follow_restore(descent, disk, ready.incarnation, out, incoming)?;
         }
         Ok(())
     }

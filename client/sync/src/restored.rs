@@ -3,7 +3,9 @@
 //! If the disk has everything that this side knows, the sync continues as after a crash. Otherwise the
 //! folder wins. A version that the folder has had becomes the base of its path, so the folder's present
 //! state replaces it like any local change. Any other version has no base: it is downloaded if its path
-//! is free, and is a conflict if not. Either way, a path that the sandbox lacks is no deletion.
+//! is free, and is a conflict if not. A file that was written after the restore counts as such a
+//! version, whatever its content. A path that the sandbox lacks is a deletion only if the disk has
+//! everything that this side knows, and was stopped cleanly.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,6 +20,21 @@ use super::lookup::lookup;
 use super::state::Base;
 use crate::lookup::Detail;
 
+/// What a sandbox reports about the checkpoint that its disk came from.
+#[derive(Clone, Copy)]
+pub(super) struct RestoredDisk {
+    /// The time of the restore, as a change time in the sandbox. 0: unknown.
+    pub(super) ctime_ns: i64,
+    /// The checkpoint was taken after a clean stop, so no file is missing by accident.
+    pub(super) is_whole: bool,
+}
+
+impl RestoredDisk {
+    fn is_written_since(self, remote: &Entry) -> bool {
+        self.ctime_ns != 0 && remote.stamp.ctime_ns > self.ctime_ns
+    }
+}
+
 /// Returns whether the sandbox's entry is the version that a base records.
 fn is_base(remote: Option<&Entry>, base: &Base) -> bool {
     remote.is_some_and(|remote| remote.is_version(&base.guest()))
@@ -29,18 +46,19 @@ impl Engine {
     pub(super) fn follow_restore(
         &mut self,
         descent: Descent,
+        disk: RestoredDisk,
         incarnation: Vec<u8>,
         out: &Sender,
         incoming: &mut Receiver,
     ) -> Result<(), SyncError> {
         let known = self.state.head.index.take();
         let followed = self.scan_guest(out, incoming).and_then(|()| match descent {
-            Descent::Older => self.rebase(out, incoming),
+            Descent::Older => self.rebase(disk, out, incoming),
             _ => {
                 // A killed daemon can leave them newer than the state. They are inferred again.
                 self.repositories.ancestors.remove_all();
                 self.unverified.extend(self.state.take_unsaved_bases());
-                self.drop_bases_unless(|remote, _| remote.is_some());
+                self.drop_bases_unless(|remote, _| disk.is_whole || remote.is_some());
                 Ok(())
             }
         });
@@ -71,7 +89,12 @@ impl Engine {
     }
 
     /// Replaces the bases with those that an older tree has.
-    fn rebase(&mut self, out: &Sender, incoming: &mut Receiver) -> Result<(), SyncError> {
+    fn rebase(
+        &mut self,
+        disk: RestoredDisk,
+        out: &Sender,
+        incoming: &mut Receiver,
+    ) -> Result<(), SyncError> {
         let mut synced = self.history.read();
         let bases = self.state.bases.iter();
         synced.extend(bases.filter_map(|(path, base)| Version::of(path, &base.laptop())));
@@ -82,7 +105,11 @@ impl Engine {
         let mut outdated = BTreeMap::new();
         (self.progress)("checking the sandbox's restored files".to_owned());
         lookup(&differing, Detail::Contents, out, incoming, |path, remote, incoming| {
-            let Some(remote) = remote else { return };
+            // Git rewrites its own files when it only reads, and a repository has its own rules.
+            let is_old = |remote: &Entry| {
+                !disk.is_written_since(remote) || guard::git_directory(&path).is_some()
+            };
+            let Some(remote) = remote.filter(is_old) else { return };
             if Version::of(&path, &remote).is_some_and(|version| synced.contains(&version)) {
                 self.answered(&path, Some(&remote), incoming);
                 outdated.insert(path, remote);

@@ -24,6 +24,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use towline_filesync::TreePath;
+use towline_filesync::restoration::is_restored;
 use towline_filesync::restrictions::Restrictions;
 use towline_proto::limits::GUEST_PROTOCOL;
 use towline_proto::v1::{FilesOpen, stream_open::Kind};
@@ -46,6 +47,8 @@ pub const TOTAL_BYTES_MAX: u64 = 512 << 20;
 /// The files of a review, in the sandbox's state directory.
 const BASE: &str = "review-base";
 const APPLIED: &str = "review-applied";
+/// The incarnation of the sandbox's tree that `APPLIED` was last compared with.
+const APPLIED_TREE: &str = "review-applied-tree";
 const SAVED: &str = "review-saved";
 
 /// The reason that a review failed.
@@ -168,7 +171,7 @@ impl Review {
     pub fn inherit(&self, source: &Self) -> Result<(), ReviewError> {
         ensure_private_dir(&self.target.state).map_err(failed("create", &self.target.state))?;
         // These files are replaced, never modified, so they can be linked.
-        for name in [SAVED, APPLIED, BASE] {
+        for name in [SAVED, APPLIED, APPLIED_TREE, BASE] {
             let from = source.file(name);
             let to = self.file(name);
             if from.exists() && !to.exists() {
@@ -187,12 +190,38 @@ impl Review {
         progress: Progress,
     ) -> Result<Changes, ReviewError> {
         let base = Base::open(&self.file(BASE))?;
-        let target = self.target.clone();
+        let this = self.clone();
         let capture = move |local: &mut Local, remote: &mut Remote| {
             let changes = capture::capture(&base, local, remote)?;
-            Ok(restored::without_reverts(changes, &target, &remote.incarnation))
+            let changes = restored::without_outdated(changes, &this.target, &remote.incarnation);
+            let applied = this.applied_from(&remote.incarnation, &changes)?;
+            Ok(merge::with_reverts(changes, &applied))
         };
         self.with_remote(sandbox, rules, progress, capture).await
+    }
+
+    /// Returns the changes that were applied earlier.
+    fn applied(&self) -> Result<Changes, ReviewError> {
+        Ok(Changes::load(&self.file(APPLIED))?.unwrap_or_default())
+    }
+
+    /// Like [`Self::applied`], but first forgets the changes that a restore has taken from the
+    /// sandbox. They stay in the folder, because a restore never reverts that.
+    fn applied_from(&self, incarnation: &[u8], current: &Changes) -> Result<Changes, ReviewError> {
+        let mut applied = self.applied()?;
+        let marker = self.file(APPLIED_TREE);
+        if is_restored(incarnation) && !fs::read(&marker).is_ok_and(|known| known == incarnation) {
+            let listed = merge::listed_paths(current);
+            applied.files.retain(|change| listed.contains(&change.path));
+            applied.store(&self.file(APPLIED))?;
+            write_private(&marker, incarnation).map_err(failed("write", &marker))?;
+        }
+        Ok(applied)
+    }
+
+    /// Returns the part of the changes that differs from the base.
+    fn own_part(&self, changes: &Changes) -> Changes {
+        merge::without_reverts(changes.clone(), &self.applied().unwrap_or_default())
     }
 
     /// Runs `work` on a blocking thread, with the folder and a running sandbox's copy of it.
@@ -226,12 +255,12 @@ impl Review {
         let this = self.clone();
         blocking(move || {
             let mut local = Local::scan(&this.target, rules)?;
-            let earlier = Changes::load(&this.file(APPLIED))?.unwrap_or_default();
+            let earlier = this.applied()?;
             let edits = merge::plan(&changes, &earlier, &selection, |path| local.read(path))?;
             let wanted: Vec<_> = edits.iter().map(|it| (&it.path, it.new.as_ref())).collect();
             local.check(&wanted, &selection)?;
             let applied = write::write(&mut local, &edits)?;
-            let digest = changes.digest();
+            let digest = this.own_part(&changes).digest();
             merge::applied_after(changes, earlier, &selection).store(&this.file(APPLIED))?;
             this.mark_saved(&digest)?;
             Ok(applied)
@@ -254,6 +283,8 @@ impl Review {
             let local = Local::scan(&this.target, rules)?;
             let repository =
                 Repository::of(&this.target.folder).ok_or(ReviewError::NoRepository)?;
+            // The commit's parent is the base, which has no applied changes to take back.
+            let changes = this.own_part(&changes);
             let files: Vec<_> =
                 changes.files.iter().filter(|it| !selection.excludes(&it.path)).collect();
             let wanted: Vec<_> = files.iter().map(|it| (&it.path, it.new.as_ref())).collect();
@@ -266,6 +297,7 @@ impl Review {
 
     /// Returns whether removing the sandbox would lose changes that were never applied.
     pub fn is_unsaved(&self, changes: &Changes) -> bool {
+        let changes = &self.own_part(changes);
         let has_work = !changes.is_empty() || changes.skipped.iter().any(|it| it.is_work);
         has_work && !self.is_saved(changes)
     }

@@ -117,6 +117,13 @@ impl Environment {
     ) -> Result<Provided> {
         let mut spec = template.clone();
         if let Some(origin) = self.flags.apply_origin(cluster, &self.config, &mut spec).await? {
+            if spec.private_folder && !template.private_folder {
+                let name = towline_sdk::checkpoints::name(&origin);
+                frontend.reporter().note(format!(
+                    "checkpoint {name} is of a private sandbox, so this one is private too: \
+                     `tow apply` brings its changes to the folder"
+                ));
+            }
             let origin = v1::Sandbox { id: origin.sandbox_id, ..Default::default() };
             let default = state::has_general_image(&origin).then_some(DefaultImage::General);
             return Ok(Provided { spec, record: None, default });

@@ -5,8 +5,8 @@ mod examine;
 
 use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, Desired};
-use towline_sdk::ErrorKind;
 use towline_sdk::removal::{ATTEMPTS_MAX, Decision, FolderKind, decide, describe};
+use towline_sdk::{ErrorKind, human};
 
 use crate::cluster::Cluster;
 use crate::error::{Failure, Result};
@@ -16,7 +16,9 @@ use crate::{hints, review, sandbox, state};
 pub use towline_sdk::removal::{Facts, Intent, Loss};
 
 pub use examine::{examine, known};
-pub(crate) use examine::{of_barrier, of_changes, of_private_copy, of_repositories};
+pub(crate) use examine::{
+    examine_folder, of_barrier, of_changes, of_private_copy, of_repositories,
+};
 
 /// The result of an attempt to remove a sandbox.
 #[derive(Debug)]
@@ -93,6 +95,13 @@ fn remedy(loss: &Loss, name: &str) -> Option<String> {
         Loss::LeftProject => "an operator can start it so that you can sync it".to_owned(),
         Loss::InTransit => hints::advice(&Remedy::FinishTransit { sandbox: name.to_owned() }),
         Loss::Restorable => format!("`tow restore --sandbox {name}` restores it on another node"),
+        Loss::Unavailable(_) => format!("try again when `tow start {name}` succeeds"),
+        Loss::Replaced(checkpoint) => {
+            let checkpoint = human::printable(checkpoint);
+            format!(
+                "`tow restore {checkpoint}` goes back to it, `tow checkpoint rm {checkpoint}` discards it"
+            )
+        }
         Loss::Unapplied(_) => review::advice(name),
         Loss::Oversized(_) | Loss::Uncommitted(_) | Loss::Commits(_) | Loss::Unknown(_) => {
             format!("`tow shell {name}` opens a shell in it, `tow cp {name}:PATH .` copies files")
@@ -181,7 +190,8 @@ pub async fn dispose(cluster: &Cluster, id: &str, frontend: &dyn Frontend) -> Re
     };
     let name = sandbox::name(&found);
     let facts = examine(cluster, found, frontend).await?;
-    let is_unknown = facts.losses.iter().any(|loss| matches!(loss, Loss::Unknown(_)));
+    let is_unknown =
+        facts.losses.iter().any(|loss| matches!(loss, Loss::Unknown(_) | Loss::Unavailable(_)));
     let message = match remove(cluster, facts, Intent::Automatic, frontend).await? {
         Outcome::Removed(_) => return Ok(true),
         Outcome::Kept(refusal) => refusal.warning(),

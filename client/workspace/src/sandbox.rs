@@ -378,7 +378,11 @@ pub async fn checkpoint(
     reporter: &dyn Reporter,
 ) -> Result<v1::Checkpoint> {
     let status = Status::new(format!("{}: taking a checkpoint", name(sandbox)), reporter);
-    Ok(status.during(cluster.create_checkpoint(sandbox, checkpoint_name, &status)).await?)
+    let taken = status.during(cluster.create_checkpoint(sandbox, checkpoint_name, &status)).await?;
+    if crate::state::is_fork(sandbox) {
+        crate::state::mark_private_checkpoint(&taken)?;
+    }
+    Ok(taken)
 }
 
 /// Waits until a sandbox is paused.

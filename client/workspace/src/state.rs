@@ -135,6 +135,42 @@ pub(crate) fn write(path: &Path, bytes: &[u8]) -> Result<()> {
     write_private(path, bytes).with_context(|| format!("could not write `{}`", path.display()))
 }
 
+/// Returns the path of the empty file which says that the folder has all work of a checkpoint.
+fn synced_marker(checkpoint: &v1::Checkpoint) -> Result<PathBuf> {
+    Ok(directory(&checkpoint.sandbox_id)?.join(format!("synced-{}", hex_id(checkpoint))))
+}
+
+/// Returns the path of the empty file which says that a checkpoint is of a private copy. It outlives
+/// the sandbox, as the checkpoint does.
+fn private_marker(checkpoint: &v1::Checkpoint) -> Result<PathBuf> {
+    let name = format!("{}.private-checkpoint", hex_id(checkpoint));
+    Ok(towline_sdk::env_vars::state_dir()?.join("folders").join(name))
+}
+
+fn hex_id(checkpoint: &v1::Checkpoint) -> String {
+    blake3::hash(&checkpoint.id).to_hex()[..32].to_owned()
+}
+
+/// Records that a sandbox was synced completely just before this checkpoint.
+pub(crate) fn mark_synced_checkpoint(checkpoint: &v1::Checkpoint) -> Result<()> {
+    write(&synced_marker(checkpoint)?, b"")
+}
+
+/// Whether [`mark_synced_checkpoint`] was called for a checkpoint.
+pub(crate) fn is_synced_checkpoint(checkpoint: &v1::Checkpoint) -> bool {
+    synced_marker(checkpoint).is_ok_and(|marker| marker.exists())
+}
+
+/// Records that a checkpoint is of a fork, which its spec does not say.
+pub(crate) fn mark_private_checkpoint(checkpoint: &v1::Checkpoint) -> Result<()> {
+    write(&private_marker(checkpoint)?, b"")
+}
+
+/// Whether [`mark_private_checkpoint`] was called for a checkpoint.
+pub(crate) fn is_private_checkpoint(checkpoint: &v1::Checkpoint) -> bool {
+    private_marker(checkpoint).is_ok_and(|marker| marker.exists())
+}
+
 /// Returns a sandbox's state directory, which may not exist yet.
 pub(crate) fn directory(id: &[u8]) -> Result<PathBuf> {
     towline_sync::state_directory(id).map_err(Failure::other)

@@ -83,6 +83,9 @@ pub(crate) enum Feature {
     RenamedFolders,
     /// A boot with a new size in one command, and writers that give up their named disks.
     Restarts,
+    /// Sandboxes from the checkpoint of another folder, and charges for what only checkpoints keep
+    /// of a named disk.
+    CheckpointContents,
 }
 
 /// One row of the version table.
@@ -96,7 +99,7 @@ pub(crate) struct Versions {
 
 impl Feature {
     /// The newest feature of this build.
-    pub(crate) const LATEST: Self = Self::Restarts;
+    pub(crate) const LATEST: Self = Self::CheckpointContents;
 
     /// The version table. Released rows never change.
     pub(crate) const fn versions(self) -> Versions {
@@ -128,6 +131,7 @@ impl Feature {
             Self::Sleep => (25, 24),
             Self::Fleet => (26, 25),
             Self::RenamedFolders | Self::Restarts => (27, 25),
+            Self::CheckpointContents => (27, 26),
         };
         Versions { command, snapshot }
     }

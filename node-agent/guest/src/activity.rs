@@ -6,6 +6,7 @@ use towline_proto::v1::Activity;
 
 use crate::exec::{ExecKey, ExecTable};
 use crate::listening;
+use crate::workload::Cgroups;
 
 /// A command that has not exited.
 #[derive(Debug, Clone, Copy)]
@@ -23,8 +24,33 @@ pub(crate) fn measure(execs: &ExecTable) -> Activity {
     });
     let cgroup_of = |pid| fs::read_to_string(format!("/proc/{pid}/cgroup")).ok();
     let listeners: Vec<_> = listening::processes().into_iter().filter_map(cgroup_of).collect();
-    let cpu_us = cpu_us(execs).unwrap_or(0);
-    Activity { cpu_us, ..count(&commands.collect::<Vec<_>>(), &listeners) }
+    let mut activity = count(&commands.collect::<Vec<_>>(), &listeners);
+    let left = execs.workload().cgroups().map(Cgroups::left_behind).unwrap_or_default();
+    if !left.is_empty() {
+        let local: Vec<_> = listening::unix_processes().into_iter().filter_map(cgroup_of).collect();
+        add_left_behind(&mut activity, &left, &listeners, &local);
+    }
+    Activity { cpu_us: cpu_us(execs).unwrap_or(0), ..activity }
+}
+
+/// Adds the cgroups in which exited commands have left processes, as `nohup … &` does. Those with a
+/// listener on a Unix socket, such as tmux or ssh-agent, wait for clients as a server does.
+fn add_left_behind(
+    activity: &mut Activity,
+    left: &[String],
+    on_ports: &[String],
+    on_unix_sockets: &[String],
+) {
+    for name in left {
+        let is_among =
+            |listeners: &[String]| listeners.iter().any(|cgroups| cgroups.contains(name));
+        match (is_among(on_ports), is_among(on_unix_sockets)) {
+            // Such a server has been counted already.
+            (true, _) => {}
+            (false, true) => activity.servers_without_restart += 1,
+            (false, false) => activity.commands += 1,
+        }
+    }
 }
 
 /// Classifies the commands. `listeners` has the cgroups of each listening process. One that belongs to

@@ -76,7 +76,11 @@ pub async fn configure(
     let files = RootFiles::beneath(mounted.descriptor);
     let mut made = vec![spec.folder.clone(), spec.cwd.clone()];
     made.extend(configure.disks.iter().map(|disk| disk.path.clone().into_bytes()));
-    let is_new_copy = renew_incarnation(configure).await? && configure.restored_ms & COPIED != 0;
+    let foreign = configure.foreign_checkpoint.clone();
+    blocking(move || crate::foreign_folder::discard(&foreign)).await.map_err(|error| {
+        Refusal::io("cannot remove the files of the checkpoint's folder", &error)
+    })?;
+    let is_restored = renew_incarnation(configure).await?;
     match blocking(disk_repair::mount_lost_files).await {
         Ok(has_files) => made.extend(has_files.then(|| disk_repair::LOST_AND_FOUND.into())),
         Err(error) => crate::agent::log(&format!("cannot mount /lost+found: {error}")),
@@ -138,11 +142,18 @@ pub async fn configure(
         Engine::start(engine, &user, &execs)
             .map_err(|error| Refusal::io("cannot start the container engine", &error))?;
     }
-    if is_new_copy {
+    if is_restored && configure.restored_ms & COPIED != 0 {
         // They are the commands of the sandbox whose checkpoint this is.
         execs.restarts().remove_all();
+    } else if is_restored && let Some(current) = configure.restarting.clone() {
+        // The records on the disk are as old as the checkpoint.
+        let restarts = execs.restarts().clone();
+        if let Err(error) = blocking(move || restarts.replace_all(&current.commands)).await {
+            crate::agent::log(&format!("cannot record the commands to restart: {error}"));
+        }
     }
     execs.restart_commands().await;
+    tokio::spawn(Arc::clone(&execs).report_restarting());
     let mut services = Services::new(execs, folder, user, root::ROOT.into());
     services.gpus = gpus;
     services.trees = Some(Trees {

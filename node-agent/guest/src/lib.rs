@@ -29,6 +29,7 @@ mod etc;
 pub mod events;
 pub mod exec;
 pub mod files;
+mod foreign_folder;
 mod fork;
 pub mod forward;
 pub mod fuse;

@@ -66,6 +66,20 @@ pub(crate) fn processes() -> BTreeSet<u32> {
     pids.filter(|pid| *pid != std::process::id()).collect()
 }
 
+/// Returns the ids of the processes that listen on a Unix socket. Blocks.
+pub(crate) fn unix_processes() -> BTreeSet<u32> {
+    /// The flag `__SO_ACCEPTCON`, as the table shows it.
+    const LISTENS: &str = "00010000";
+    let table = fs::read(Path::new(PROC).join("net/unix")).unwrap_or_default();
+    let owners = owners(Path::new(PROC));
+    let owner = |line: &str| {
+        let columns: Vec<&str> = line.split_whitespace().collect();
+        let [_, _, _, LISTENS, _, _, inode, ..] = columns[..] else { return None };
+        Some(owners.get(&inode.parse().ok()?)?.0)
+    };
+    String::from_utf8_lossy(&table).lines().filter_map(owner).collect()
+}
+
 /// Lists listeners in port order, except those of one process. `proc` is the procfs mount point.
 fn list(proc: &Path, except: Option<u32>) -> PortList {
     let found = sockets(proc);

@@ -11,6 +11,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{XattrFlags, getxattr, setxattr};
 use rustix::mount::{MountFlags, mount_bind, mount_remount};
 use towline_proto::v1::{DockerSpec, GuestConfigure, GuestDisk, User};
 
@@ -21,6 +22,9 @@ use crate::{containers, root};
 
 /// The parent of the guest agent's mount points.
 const DISKS: &str = "/run/towline/disks";
+/// The attribute of a disk's root with the id of its latest user, in little-endian order. The root's
+/// owner does not tell, because the user may have given the root to a service's account.
+const USER_ATTRIBUTE: &str = "user.towline.uid";
 
 /// Returns a disk's bytes within the sandbox's disk.
 pub(crate) fn range(disk: &GuestDisk) -> Range<u64> {
@@ -99,14 +103,27 @@ fn mount_one(number: usize, disk: &GuestDisk, owner: &User, kernel: Kernel) -> i
     root::bind(&mounted, &target)
 }
 
-/// Gives the user the files of the disk's previous user, who owns its root. The root changes last, so
-/// the next boot completes an interrupted change. Nothing else may use the disk meanwhile.
+/// Gives the user the files of the disk's previous user, if that was another one. The user is
+/// recorded last, so the next boot completes an interrupted change.
 fn hand_over(disk: &Path, owner: &User) -> io::Result<()> {
-    let previous = fs::metadata(disk)?.uid();
-    let give = |path: &Path| lchown(path, Some(owner.uid), Some(owner.gid));
-    if previous == owner.uid {
-        return Ok(());
+    let mut recorded = [0; 4];
+    let is_recorded = getxattr(disk, USER_ATTRIBUTE, &mut recorded) == Ok(recorded.len());
+    // A disk that is new, or that only an older guest agent has mounted, belongs to its last user.
+    let previous =
+        if is_recorded { u32::from_le_bytes(recorded) } else { fs::metadata(disk)?.uid() };
+    if previous != owner.uid {
+        give_files(disk, previous, owner)?;
     }
+    if !is_recorded || previous != owner.uid {
+        // A full disk must still be mounted.
+        let _ = setxattr(disk, USER_ATTRIBUTE, &owner.uid.to_le_bytes(), XattrFlags::empty());
+    }
+    Ok(())
+}
+
+/// Changes the owner of one user's files, and of the root last. Nothing else may use the disk.
+fn give_files(disk: &Path, previous: u32, owner: &User) -> io::Result<()> {
+    let give = |path: &Path| lchown(path, Some(owner.uid), Some(owner.gid));
     let mut directories = vec![disk.to_owned()];
     while let Some(directory) = directories.pop() {
         // A file that is immutable or nested too deeply keeps its owner.
@@ -118,7 +135,7 @@ fn hand_over(disk: &Path, owner: &User) -> io::Result<()> {
             directories.extend(metadata.is_dir().then(|| entry.path()));
         }
     }
-    give(disk)
+    if fs::metadata(disk)?.uid() == previous { give(disk) } else { Ok(()) }
 }
 
 /// Records the condition of each disk.

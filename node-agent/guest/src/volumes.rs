@@ -23,7 +23,7 @@ use crate::workload::Workload;
 use crate::{files, root};
 
 /// The parent of each volume's directory, which holds [`FOLDER`] and [`RECORD`].
-const VOLUMES: &str = "/run/towline/upper/volumes";
+pub(crate) const VOLUMES: &str = "/run/towline/upper/volumes";
 const FOLDER: &str = "folder";
 /// The encoded [`Volume`].
 const RECORD: &str = "volume.v1";

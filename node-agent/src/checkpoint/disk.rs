@@ -121,7 +121,11 @@ impl Checkpoints {
         let disk = guard.take().ok_or(CheckpointError::LostDisk)?;
         let dir = self.node.sandboxes.sandbox(sandbox);
         // Nothing is awaited from here on, so a cancelled start cannot replace the disk of the next.
-        blocking(|| install(&dir, disk.file.path(), &disk.attachments, assignment.epoch))?;
+        blocking(|| {
+            dir.create()?;
+            super::commands::adopt(&dir, sandbox, &disk.attachments);
+            install(&dir, disk.file.path(), &disk.attachments, assignment.epoch)
+        })?;
         Ok(())
     }
 

@@ -187,7 +187,10 @@ impl Checkpoints {
             if self.missing(part)? == before {
                 let none = "it is damaged or missing on this node, and no other has it";
                 let tried = if tried.is_empty() { none.to_owned() } else { tried.join("; ") };
-                let name = opened.checkpoint.name.clone();
+                let name = match opened.checkpoint.name.as_str() {
+                    "" => "the content of a named disk".to_owned(),
+                    name => format!("checkpoint {name}"),
+                };
                 return Err(CheckpointError::Unavailable { name, tried });
             }
             // The tickets may have expired, and the holders changed.

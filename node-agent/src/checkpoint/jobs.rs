@@ -36,6 +36,7 @@ impl Checkpoints {
             never = self.collect_node(latest_roots) => never,
             never = self.collect_bucket() => never,
             never = self.mend_copies() => never,
+            never = self.protect_commands() => never,
         }
     }
 
@@ -142,7 +143,7 @@ impl Checkpoints {
         DutyInput::Reported { job, is_answered }
     }
 
-    async fn report(&self, request: ReportCheckpointRequest) -> Result<(), RpcError> {
+    pub(super) async fn report(&self, request: ReportCheckpointRequest) -> Result<(), RpcError> {
         let call = |channel| {
             let request = request.clone();
             async move { grpc::control_plane(channel).report_checkpoint(request).await }

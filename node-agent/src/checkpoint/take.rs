@@ -348,7 +348,11 @@ impl Job<'_> {
     fn attachments(&self) -> Result<Vec<DiskAttachment>, CheckpointError> {
         let (attachments, record) = blocking(|| (self.dir.attachments(), self.dir.record()));
         match record.is_some_and(|record| record.assignment.epoch == self.order.epoch) {
-            true => Ok(attachments?),
+            true => {
+                let mut attachments = attachments?;
+                blocking(|| super::commands::attach(&self.dir, self.sandbox, &mut attachments));
+                Ok(attachments)
+            }
             false => Err(CheckpointError::OtherPlacement),
         }
     }

@@ -19,8 +19,9 @@ use towline_proto::v1::{CommandUpdate, CommandUpdates, CommandUpdatesOpen, LogOp
 use super::Guest;
 use crate::crashes;
 use file::LogFile;
+pub(super) use file::replace;
 use store::LogStore;
-pub(crate) use store::{commands, read_command};
+pub(crate) use store::{commands, export, import, read_command};
 
 /// Minimum interval between requests. An answer also costs a microsecond per byte.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(100);

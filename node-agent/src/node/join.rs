@@ -141,6 +141,7 @@ fn registration(
             NodeFeature::Checkpoints,
             NodeFeature::Sleep,
             NodeFeature::ProjectSelection,
+            NodeFeature::ForeignCheckpoints,
         ]
         .map(Into::into)
         .to_vec(),

@@ -66,6 +66,11 @@ pub fn guest_configure(
         docker: disks::docker_mib(spec).map(|disk_mib| DockerSpec { disk_mib }),
         folder_from_image: spec.folder_from_image,
         restored_ms: restored_ms(assignment),
+        foreign_checkpoint: spec
+            .storage
+            .as_ref()
+            .map(|storage| storage.foreign_checkpoint.clone())
+            .unwrap_or_default(),
         disks: disks::guest_disks(spec),
         ..GuestConfigure::default()
     };

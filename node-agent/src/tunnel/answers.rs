@@ -1,46 +1,13 @@
 //! The ways in which an admitted stream is served without a guest, or passed on.
 
-use crate::access::Accesses;
-use crate::checkpoint::Checkpoints;
-use crate::feed::{self, Feeds};
-use crate::gates::{Gates, Refused};
-use crate::guest::{Guests, log};
-use crate::image::access::ImageAccess;
-use crate::image::attestations::Attestations;
-use crate::image::peers::Peers;
-use crate::image::pull::Pulls;
-use crate::image::push::Pushes;
-use crate::image::save::{self, Saves};
-use crate::image::{Images, export, import};
-use crate::store::Store;
+use crate::gates::Refused;
 use crate::streams;
-use crate::tunnel::chunks::{Access, Chunks};
+use crate::tunnel::chunks::Access;
 use bytes::BytesMut;
-use stalled::Stalled;
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
-use tokio::sync::{Semaphore, watch};
-use tokio::task::JoinSet;
-use tokio::time::timeout;
-use towline_images::Collected;
-use towline_link::endpoint::{CLOSE_REFUSED, LinkConnection, LinkServer};
-use towline_link::stream::{LinkStream, Priority};
-use towline_proto::frame::{Frame, FrameKind};
-use towline_proto::ids::{NodeId, SandboxId};
-use towline_proto::sleep;
-use towline_proto::v1::image_ref::Source;
-use towline_proto::v1::stream_open::Kind;
-use towline_proto::v1::{ImagesCollected, LayerOpen, NodeRegistered, StreamErrorCode, StreamOpen};
-use towline_rpc::identity::Role;
-use towline_rpc::revoked::{self, Revoked};
-use towline_rpc::ticket::{
-    CheckedTicket, TicketContext, TicketTarget, TicketVerifier, keep_digest,
-};
+use towline_link::stream::LinkStream;
+use towline_proto::frame::Frame;
 use towline_streams::{FrameReader, FrameWriter, splice};
-use towline_system::time::unix_time;
-use towline_telemetry::trace::{self, Span};
-use traffic::Traffic;
 
 /// Answers a stream with the one frame that a blocking function reads.
 pub(super) async fn answer_from_disk(

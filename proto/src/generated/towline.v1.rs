@@ -702,7 +702,8 @@ pub struct ActivityOpen {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Activity {
     /// The number of running commands, other than servers. A server is a detached command with a
-    /// process that listens on a port.
+    /// process that listens on a port. A command that has exited counts while it has processes left,
+    /// unless one of them listens on a socket.
     #[prost(uint32, tag = "1")]
     pub commands: u32,
     /// The number of servers that would not start again at the next boot.
@@ -796,6 +797,10 @@ pub struct StorageSpec {
     /// created stopped, with `TRANSIT_STATE_ARRIVING`.
     #[prost(bytes = "vec", tag = "4")]
     pub arriving_move_id: ::prost::alloc::vec::Vec<u8>,
+    /// The control plane sets this to `from_checkpoint` if that is of another workspace folder. A disk
+    /// that has not been emptied for this id yet starts without its folder and its volumes.
+    #[prost(bytes = "vec", tag = "5")]
+    pub foreign_checkpoint: ::prost::alloc::vec::Vec<u8>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DiskMount {
@@ -1875,6 +1880,8 @@ pub enum NodeFeature {
     EventRules = 80,
     /// `StreamOpen.project`.
     ProjectSelection = 6,
+    /// `StorageSpec.foreign_checkpoint`.
+    ForeignCheckpoints = 7,
 }
 impl NodeFeature {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1892,6 +1899,7 @@ impl NodeFeature {
             Self::ImageAdmission => "NODE_FEATURE_IMAGE_ADMISSION",
             Self::EventRules => "NODE_FEATURE_EVENT_RULES",
             Self::ProjectSelection => "NODE_FEATURE_PROJECT_SELECTION",
+            Self::ForeignCheckpoints => "NODE_FEATURE_FOREIGN_CHECKPOINTS",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1906,6 +1914,7 @@ impl NodeFeature {
             "NODE_FEATURE_IMAGE_ADMISSION" => Some(Self::ImageAdmission),
             "NODE_FEATURE_EVENT_RULES" => Some(Self::EventRules),
             "NODE_FEATURE_PROJECT_SELECTION" => Some(Self::ProjectSelection),
+            "NODE_FEATURE_FOREIGN_CHECKPOINTS" => Some(Self::ForeignCheckpoints),
             _ => None,
         }
     }
@@ -1965,6 +1974,9 @@ pub struct Checkpoint {
     /// Responses only: the transfer in progress, as last reported to the leader.
     #[prost(message, optional, tag = "20")]
     pub progress: ::core::option::Option<TransferProgress>,
+    /// The part of `charged_bytes` for content that the named disks of its writer no longer have.
+    #[prost(uint64, tag = "21")]
+    pub replaced_disk_bytes: u64,
 }
 /// One range of a sandbox's disk file: a named disk, or everything before the named disks.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2202,7 +2214,7 @@ pub struct CheckpointCopy {
 pub struct ReportCheckpointRequest {
     #[prost(bytes = "vec", tag = "1")]
     pub checkpoint_id: ::prost::alloc::vec::Vec<u8>,
-    #[prost(oneof = "report_checkpoint_request::Outcome", tags = "2, 3, 4, 5, 6")]
+    #[prost(oneof = "report_checkpoint_request::Outcome", tags = "2, 3, 4, 5, 6, 7")]
     pub outcome: ::core::option::Option<report_checkpoint_request::Outcome>,
 }
 /// Nested message and enum types in `ReportCheckpointRequest`.
@@ -2223,6 +2235,10 @@ pub mod report_checkpoint_request {
         /// The leader keeps this in memory only.
         #[prost(message, tag = "6")]
         Progress(super::TransferProgress),
+        /// Without `checkpoint_id`: the id of a sandbox whose restarting commands have changed. The
+        /// leader orders its next automatic checkpoint now.
+        #[prost(bytes, tag = "7")]
+        OutdatedSandbox(::prost::alloc::vec::Vec<u8>),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2372,6 +2388,10 @@ pub struct StorageCommand {
     /// The required owner of the sandbox, checkpoint or disk. Empty: an operator or the control plane.
     #[prost(string, tag = "1")]
     pub owner: ::prost::alloc::string::String,
+    /// From version 27 on. Checkpoints are charged for the content that a report or a deletion takes
+    /// from a named disk.
+    #[prost(bool, tag = "14")]
+    pub charges_disks: bool,
     #[prost(
         oneof = "storage_command::What",
         tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13"
@@ -7055,6 +7075,12 @@ pub struct GuestConfigure {
     /// The named disks, which follow the Docker disk.
     #[prost(message, repeated, tag = "41")]
     pub disks: ::prost::alloc::vec::Vec<GuestDisk>,
+    /// As in `StorageSpec`.
+    #[prost(bytes = "vec", tag = "42")]
+    pub foreign_checkpoint: ::prost::alloc::vec::Vec<u8>,
+    /// What the guest last reported. After a restore, it replaces the records on the disk.
+    #[prost(message, optional, tag = "43")]
+    pub restarting: ::core::option::Option<RestartingCommands>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GuestDisk {
@@ -7107,14 +7133,14 @@ pub struct DiskRepair {
     pub journal_added: bool,
 }
 /// Guest to node, on the control stream.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GuestEvent {
-    #[prost(oneof = "guest_event::Event", tags = "1, 2, 3, 4")]
+    #[prost(oneof = "guest_event::Event", tags = "1, 2, 3, 4, 5")]
     pub event: ::core::option::Option<guest_event::Event>,
 }
 /// Nested message and enum types in `GuestEvent`.
 pub mod guest_event {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Event {
         #[prost(message, tag = "1")]
         ExecEnded(super::ExecEnded),
@@ -7126,7 +7152,19 @@ pub mod guest_event {
         /// The reply to `become`.
         #[prost(message, tag = "4")]
         Became(super::Became),
+        /// Sent at each boot and after each change.
+        #[prost(message, tag = "5")]
+        Restarting(super::RestartingCommands),
     }
+}
+/// The commands that start again at each boot, oldest first.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RestartingCommands {
+    #[prost(message, repeated, tag = "1")]
+    pub commands: ::prost::alloc::vec::Vec<ExecStart>,
+    /// They are too large to list.
+    #[prost(bool, tag = "2")]
+    pub unknown: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Frozen {
@@ -8182,6 +8220,13 @@ pub struct FilesReady {
     /// The owner of the files that the sender creates. Absent: unknown.
     #[prost(message, optional, tag = "10")]
     pub owner: ::core::option::Option<FilesOwner>,
+    /// For a tree whose disk came from a checkpoint: the time of its first boot since then, as a change
+    /// time of its own file system. 0: unknown.
+    #[prost(int64, tag = "11")]
+    pub restored_ctime_ns: i64,
+    /// That checkpoint was taken after a clean stop, so it has lost no write.
+    #[prost(bool, tag = "12")]
+    pub restored_whole: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FilesOwner {

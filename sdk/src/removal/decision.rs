@@ -75,6 +75,11 @@ pub enum Loss {
     InTransit,
     /// The checkpoints from which a sandbox of a lost node can be restored.
     Restorable,
+    /// Whatever cannot be examined for now, with a cause that can pass, such as a full quota.
+    Unavailable(String),
+    /// The checkpoint with this name, which has work or a named disk's content that a restore has
+    /// replaced.
+    Replaced(String),
 }
 
 /// Formats a noun phrase that completes "the sandbox has".
@@ -107,6 +112,10 @@ impl fmt::Display for Loss {
             Self::ServiceData(name) => format!("the service {name} and its data"),
             Self::Relocating => "a move or a restore in progress".to_owned(),
             Self::InTransit => "an unfinished move between clusters".to_owned(),
+            Self::Unavailable(cause) => format!("files that cannot be checked right now ({cause})"),
+            Self::Replaced(name) => {
+                format!("data that only its checkpoint {name} has kept since a restore")
+            }
             Self::Restorable => "checkpoints from which it can still be restored".to_owned(),
         };
         f.write_str(&human::printable(&text))
@@ -240,6 +249,8 @@ fn prevents(loss: &Loss, folder: FolderKind, intent: Intent) -> bool {
         _ if *loss == Loss::InTransit => true,
         // An operator's change must not make a removal lose what it would otherwise have synced.
         _ if *loss == Loss::LeftProject => true,
+        // The removal deletes that checkpoint, and the user has not named it.
+        _ if matches!(loss, Loss::Replaced(_)) => true,
         (Intent::Automatic, _) | (_, FolderKind::Private) | (Intent::Prune, FolderKind::Fork) => {
             true
         }
@@ -247,6 +258,7 @@ fn prevents(loss: &Loss, folder: FolderKind, intent: Intent) -> bool {
         (Intent::Prune, _) => !matches!(loss, Loss::Held(_) | Loss::Conflicts | Loss::Unknown(_)),
         // Most forks are made to be discarded.
         (Intent::Requested, FolderKind::Fork) => false,
-        (Intent::Requested, _) => is_git_work,
+        // These exist nowhere else, or a later attempt could have synced them.
+        (Intent::Requested, _) => is_git_work || matches!(loss, Loss::Unavailable(_)),
     }
 }

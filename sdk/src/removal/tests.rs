@@ -68,6 +68,20 @@ fn every_combination_of_facts_follows_the_rules() {
 }
 
 #[test]
+fn only_force_discards_what_could_be_saved_later() {
+    for folder in FOLDERS {
+        for loss in [Loss::Unavailable("quota".into()), Loss::Replaced("web-7".into())] {
+            let is_discarded = folder == FolderKind::Fork && matches!(loss, Loss::Unavailable(_));
+            let facts = Facts { sandbox: Box::default(), folder, losses: vec![loss] };
+            assert_eq!(
+                INTENTS.map(|intent| keeps(&facts, intent)),
+                [false, false, !is_discarded, true, true]
+            );
+        }
+    }
+}
+
+#[test]
 fn a_sandbox_that_a_former_member_cannot_start_needs_force() {
     for folder in FOLDERS {
         let facts = Facts { sandbox: Box::default(), folder, losses: vec![Loss::LeftProject] };

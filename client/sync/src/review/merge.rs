@@ -1,9 +1,9 @@
 //! Plans the three-way merge of changes into the folder. Pure: the caller reads the local files.
 //!
-//! Changes are always relative to the base. If some were applied earlier and are still in the folder,
+//! Only the listed changes are merged. They are relative to the base. If some were applied earlier and are still in the folder,
 //! the version applied then is the common ancestor, so that a sandbox's work can be applied repeatedly.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use towline_filesync::{Entry, TreePath};
 
@@ -36,16 +36,12 @@ pub(super) fn plan(
     mut read: impl FnMut(&TreePath) -> Result<Option<LocalFile>, ReviewError>,
 ) -> Result<Vec<Edit>, ReviewError> {
     let applied: BTreeMap<_, _> = earlier.files.iter().map(|it| (&it.path, it)).collect();
-    // A path that is no longer among the changes is back at its base, unless it was skipped.
-    let is_skipped = |path: &TreePath| changes.skipped.iter().any(|it| it.path == *path);
-    let undone = earlier.files.iter().filter(|it| !is_skipped(&it.path));
-    let undone = undone.map(|it| (&it.path, (it.old.as_ref(), it.old.as_ref())));
-    let current = changes.files.iter().map(|it| (&it.path, (it.old.as_ref(), it.new.as_ref())));
-    let mut wanted: BTreeMap<_, _> = undone.collect();
-    wanted.extend(current);
     let mut edits = Vec::new();
     let mut conflicts = Vec::new();
-    for (path, (base, theirs)) in wanted {
+    for change in &changes.files {
+        let path = &change.path;
+        let base = change.old.as_ref();
+        let theirs = change.new.as_ref();
         if selection.excludes(path) {
             continue;
         }
@@ -102,12 +98,49 @@ fn merge(
     Ok(Some(Version::new(mode, merged)))
 }
 
-/// Returns the record of applied changes after `changes` were applied.
+/// Returns the changes that are in the folder after `changes` have been applied.
 pub(super) fn applied_after(changes: Changes, earlier: Changes, selection: &Selection) -> Changes {
-    let is_left = |change: &Change| {
-        selection.excludes(&change.path) || changes.skipped.iter().any(|it| it.path == change.path)
-    };
-    let mut files: Vec<Change> = earlier.files.into_iter().filter(is_left).collect();
-    files.extend(changes.files.into_iter().filter(|it| !selection.excludes(&it.path)));
+    let is_applied = |change: &Change| !selection.excludes(&change.path);
+    let paths: BTreeSet<&TreePath> = changes
+        .files
+        .iter()
+        .filter(|change| is_applied(change))
+        .map(|change| &change.path)
+        .collect();
+    let mut files = earlier.files.clone();
+    files.retain(|change| !paths.contains(&change.path));
+    files.extend(without_reverts(changes, &earlier).files.into_iter().filter(is_applied));
     Changes { files, skipped: Vec::new() }
+}
+
+/// Adds a change for each path that was applied earlier, and is back at its base in the sandbox. An
+/// apply takes such a path back, so the review must show it.
+pub(super) fn with_reverts(mut changes: Changes, earlier: &Changes) -> Changes {
+    let listed = listed_paths(&changes);
+    let reverted = earlier.files.iter().filter(|applied| !listed.contains(&applied.path));
+    let reverts: Vec<Change> = reverted
+        .map(|applied| Change {
+            guarded: applied.guarded.clone(),
+            ..Change::new(applied.path.clone(), applied.new.clone(), applied.old.clone())
+        })
+        .collect();
+    changes.files.extend(reverts);
+    changes.files.sort_by(|one, other| one.path.cmp(&other.path));
+    changes
+}
+
+/// Undoes [`with_reverts`], which leaves the differences from the base.
+pub(super) fn without_reverts(mut changes: Changes, earlier: &Changes) -> Changes {
+    let bases: BTreeMap<_, _> =
+        earlier.files.iter().map(|applied| (&applied.path, applied.old.as_ref())).collect();
+    changes.files.retain(|change| {
+        !bases.get(&change.path).is_some_and(|base| same(*base, change.new.as_ref()))
+    });
+    changes
+}
+
+/// Returns the paths that are changed or skipped.
+pub(super) fn listed_paths(changes: &Changes) -> BTreeSet<&TreePath> {
+    let skipped = changes.skipped.iter().map(|skipped| &skipped.path);
+    changes.files.iter().map(|change| &change.path).chain(skipped).collect()
 }

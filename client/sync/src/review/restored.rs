@@ -12,7 +12,7 @@ const REASON: &str =
 
 /// Leaves only the new files of such a copy as changes. Its edits are skipped, and what is only
 /// outdated or missing is no change.
-pub(super) fn without_reverts(
+pub(super) fn without_outdated(
     mut changes: Changes,
     target: &Target,
     incarnation: &[u8],

@@ -351,6 +351,8 @@ impl HostileGuest {
             dependencies: false,
             initial: self.byte() < 32,
             owner: None,
+            restored_ctime_ns: 0,
+            restored_whole: false,
             live: self.random.below(2) == 0,
             parts: (0..self.random.below(3)).map(|_| self.part()).collect(),
         }

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use towline_proto::lifecycle::Lifecycle;
 use towline_proto::v1::{self};
 use towline_sdk::removal::{Facts, FolderKind, Loss, working_trees};
-use towline_sdk::{human, processes};
+use towline_sdk::{ErrorKind, Reason, human, processes};
 use towline_sync::Target;
 use towline_sync::review::{Changes, Review};
 
@@ -40,7 +41,10 @@ pub fn known(found: v1::Sandbox) -> (Facts, Option<ProjectFolder>) {
         (None, _) => "its folder was moved or deleted, or is on another machine",
         (_, None) if is_synced => "another user or machine syncs its folder",
         (_, Some(state)) if is_synced && !sync::has_synced(&state) => return (facts, None),
-        _ if found.is_unreachable() => "its node does not answer",
+        _ if found.is_unreachable() => {
+            facts.losses.push(Loss::Unavailable("its node does not answer".to_owned()));
+            return (facts, None);
+        }
         (folder, _) => return (facts, folder),
     };
     facts.losses.push(Loss::Unknown(cause.to_owned()));
@@ -48,8 +52,23 @@ pub fn known(found: v1::Sandbox) -> (Facts, Option<ProjectFolder>) {
 }
 
 /// Examines a sandbox. One that syncs gets a final sync. A stopped one is started for that, and stopped
-/// again. Fails only if a signal interrupts it.
+/// again. Fails only if a signal interrupts it, or the control plane does not respond.
 pub async fn examine(
+    cluster: &Cluster,
+    found: v1::Sandbox,
+    frontend: &dyn Frontend,
+) -> Result<Facts> {
+    let mut facts = examine_folder(cluster, found, frontend).await?;
+    // A restore of a private copy is meant to discard its changes.
+    let is_synced = facts.folder == FolderKind::Synced;
+    let has_work = |replaced: &v1::Checkpoint| is_synced && !state::is_synced_checkpoint(replaced);
+    let replaced = cluster.replaced_data(&facts.sandbox, has_work).await?;
+    facts.losses.extend(replaced);
+    Ok(facts)
+}
+
+/// Like [`examine`], without the sandbox's checkpoints.
+pub(crate) async fn examine_folder(
     cluster: &Cluster,
     found: v1::Sandbox,
     frontend: &dyn Frontend,
@@ -60,7 +79,10 @@ pub async fn examine(
     let read = async |running: &v1::Sandbox| {
         let guest = Guest::of(frontend, cluster.clone(), running)?;
         let response = tokio::time::timeout(RESPONSE_TIMEOUT, processes::commands(&guest));
-        response.await.context("it does not answer")??;
+        let Ok(response) = response.await else {
+            return Ok(vec![Loss::Unavailable("it does not answer".to_owned())]);
+        };
+        response?;
         if is_synced {
             of_synced_folder(&guest, running, &folder, frontend).await
         } else {
@@ -77,6 +99,11 @@ pub async fn examine(
     match losses.await {
         Ok(losses) => facts.losses.extend(losses),
         Err(error) if error.find::<Interrupted>().is_some() => return Err(error),
+        Err(_)
+            if matches!(facts.sandbox.lifecycle(), Lifecycle::Pausing | Lifecycle::Paused(_)) =>
+        {
+            facts.losses.push(Loss::Unavailable("it is paused".to_owned()));
+        }
         Err(error) => facts.losses.push(unknown(&error)),
     }
     Ok(facts)
@@ -86,7 +113,12 @@ fn unknown(error: &Failure) -> Loss {
     if error.find().is_some_and(towline_sdk::Error::is_left_project) {
         return Loss::LeftProject;
     }
-    Loss::Unknown(human::excerpt(&format!("{error:#}")))
+    let cause = human::excerpt(&format!("{error:#}"));
+    let can_pass = |error: &towline_sdk::Error| {
+        matches!(error.kind(), ErrorKind::Refused(Reason::NoCapacity | Reason::OverQuota))
+            || error.is_retryable()
+    };
+    if error.find().is_some_and(can_pass) { Loss::Unavailable(cause) } else { Loss::Unknown(cause) }
 }
 
 async fn of_synced_folder(

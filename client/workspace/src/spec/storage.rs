@@ -100,6 +100,11 @@ impl SpecOptions {
         let gpus = (self.gpus.is_some() || config.gpus.is_some()).then(|| spec.gpus.clone());
         StorageOptions { from: Some(checkpoint.clone()), ..Default::default() }.apply(spec)?;
         spec.gpus = gpus.unwrap_or(spec.gpus.take());
+        // A fork is private too, although its spec does not say so.
+        let source = client.sandbox_by_id(&checkpoint.sandbox_id).await.ok().flatten();
+        let is_of_fork = source.as_ref().is_some_and(state::is_fork)
+            || state::is_private_checkpoint(&checkpoint);
+        spec.private_folder |= is_of_fork && spec.folder.is_some();
         Ok(Some(checkpoint))
     }
 

@@ -11,6 +11,10 @@ pub(crate) fn needed_features(spec: &v1::SandboxSpec) -> Vec<NodeFeature> {
         (spec.service.is_some(), NodeFeature::Services),
         (spec.folder_from_image, NodeFeature::Jobs),
         (spec.storage.is_some(), NodeFeature::Checkpoints),
+        (
+            spec.storage.as_ref().is_some_and(|storage| !storage.foreign_checkpoint.is_empty()),
+            NodeFeature::ForeignCheckpoints,
+        ),
     ];
     needs.into_iter().filter_map(|(is_needed, feature)| is_needed.then_some(feature)).collect()
 }
@@ -28,6 +32,7 @@ pub(crate) fn name(feature: NodeFeature) -> &'static str {
         NodeFeature::Services => "services",
         NodeFeature::Jobs => "run sets",
         NodeFeature::Checkpoints => "checkpoints and named disks",
+        NodeFeature::ForeignCheckpoints => "the checkpoint of another folder",
         NodeFeature::Sleep => "sleep",
         NodeFeature::ProjectSelection => "images of a selected project",
         NodeFeature::ImageAdmission => "the `[images]` section of a policy or ceiling",

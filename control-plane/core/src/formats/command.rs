@@ -39,6 +39,8 @@ pub(crate) const SLEEP: u32 = Feature::Sleep.versions().command;
 pub(crate) const FLEET: u32 = Feature::Fleet.versions().command;
 /// The first version in which a writer can give up its named disks.
 pub(crate) const RESTARTS: u32 = Feature::Restarts.versions().command;
+/// The version that added `StorageCommand.charges_disks`.
+pub(crate) const CHECKPOINT_CONTENTS: u32 = Feature::CheckpointContents.versions().command;
 
 /// Maximum number of commands in one log entry.
 pub const BATCH_COMMANDS_MAX: usize = 1000;

@@ -16,11 +16,12 @@ use super::writes::check_name;
 use crate::admission::{check_new_gpus, check_pool};
 use crate::caller::{Caller, Role, idempotency_for, required_owner};
 use crate::control_plane::{ControlPlane, Read};
-use crate::formats::command::CHECKPOINTS;
+use crate::formats::command::{CHECKPOINT_CONTENTS, CHECKPOINTS};
 use crate::input::storage::StorageRequest;
 use crate::input::{Answer, Effect, Request, RequestId};
 use crate::refusal::Refusal;
 use crate::state::data::checkpoints::checkpoint_id;
+use crate::state::data::storage::interval_s;
 
 /// Length of a lineage.
 const ID_BYTES: usize = 16;
@@ -38,7 +39,9 @@ impl ControlPlane {
         effects: &mut Vec<Effect>,
     ) -> Result<(), Refusal> {
         let owner = required_owner(&caller);
-        let command = |change| Ok(StorageCommand { owner: owner.clone(), what: Some(change) });
+        let command = |change| {
+            Ok(StorageCommand { owner: owner.clone(), what: Some(change), charges_disks: false })
+        };
         match &request {
             StorageRequest::CreateCheckpoint(create) => {
                 self.write_storage(id, &caller, (&create.idempotency_key, create), |_| {
@@ -76,8 +79,12 @@ impl ControlPlane {
                 })
             }
             StorageRequest::DeleteDisk(delete) => {
-                self.write_storage(id, &caller, (&delete.idempotency_key, delete), |_| {
-                    command(Change::DeleteDisk(delete.id.clone()))
+                self.write_storage(id, &caller, (&delete.idempotency_key, delete), |core| {
+                    let charges_disks = core.charges_disk(&delete.id);
+                    Ok(StorageCommand {
+                        charges_disks,
+                        ..command(Change::DeleteDisk(delete.id.clone()))?
+                    })
                 })
             }
             StorageRequest::Report(report) => self.report_checkpoint(id, caller, report, effects),
@@ -142,19 +149,59 @@ impl ControlPlane {
         report: &v1::ReportCheckpointRequest,
         effects: &mut Vec<Effect>,
     ) -> Result<(), Refusal> {
+        if let Some(Outcome::OutdatedSandbox(sandbox_id)) = &report.outcome {
+            return self.order_early(id, &node, sandbox_id);
+        }
         let checkpoint = checkpoint_id(&report.checkpoint_id)?;
         if let Some(Outcome::Progress(progress)) = report.outcome {
             self.transfers.record(&self.state, &node.name, checkpoint, progress);
             effects.push(Effect::Answer(id, Ok(Answer::Done)));
             return Ok(());
         }
-        let report = Some(checked_report(report.clone())?);
+        let report = checked_report(report.clone())?;
+        let charges_disks = matches!(&report.outcome, Some(Outcome::Taken(taken)) if taken.parts.iter().any(|part| self.charges_disk(&part.disk_id)));
+        let report = Some(report);
         if self.cluster_version() < CHECKPOINTS {
             // A member that is joining has no version yet. The node must not discard its work.
             return Err(Refusal::unavailable(self.version_skew().message));
         }
         let change = Change::Report(v1::ReportCheckpointCommand { node: node.name, report });
-        let command = StorageCommand { owner: String::new(), what: Some(change) };
+        let command = StorageCommand { owner: String::new(), what: Some(change), charges_disks };
+        self.queue_proposal(id, None, What::Storage(command));
+        Ok(())
+    }
+
+    /// Returns whether a change of a named disk is to be charged to checkpoints. That needs a newer
+    /// command, so it is left out where it would change nothing.
+    fn charges_disk(&self, disk_id: &[u8]) -> bool {
+        self.cluster_version() >= CHECKPOINT_CONTENTS && self.state.is_kept_by_checkpoint(disk_id)
+    }
+
+    /// Orders the next automatic checkpoint of one of a node's own sandboxes before it is due.
+    fn order_early(
+        &mut self,
+        id: RequestId,
+        node: &Caller,
+        sandbox_id: &[u8],
+    ) -> Result<(), Refusal> {
+        let node_id = self.state.nodes.id_of(&node.name).map(|node| node.to_vec());
+        let is_eligible = |sandbox: &v1::Sandbox| {
+            node_id.as_ref() == Some(&sandbox.node_id)
+                && interval_s(sandbox) != 0
+                && sandbox.is_live()
+        };
+        if !self.state.sandbox(sandbox_id).is_some_and(is_eligible) {
+            return Err(Refusal::not_found(
+                "the node runs no such sandbox with automatic checkpoints",
+            ));
+        }
+        let order = v1::OrderCheckpointCommand {
+            sandbox_id: sandbox_id.to_vec(),
+            kind: CheckpointKind::Automatic.into(),
+            name: String::new(),
+        };
+        let command =
+            StorageCommand { what: Some(Change::Order(order)), ..StorageCommand::default() };
         self.queue_proposal(id, None, What::Storage(command));
         Ok(())
     }
@@ -196,7 +243,12 @@ fn checked_report(
             shorten(&mut taken.bucket_problem);
         }
         Some(Outcome::Failed(problem)) => shorten(problem),
-        Some(Outcome::NoDisk(_) | Outcome::Held(_) | Outcome::Progress(_)) => {}
+        Some(
+            Outcome::NoDisk(_)
+            | Outcome::Held(_)
+            | Outcome::Progress(_)
+            | Outcome::OutdatedSandbox(_),
+        ) => {}
     }
     Ok(report)
 }

@@ -25,7 +25,11 @@ impl ControlPlane {
         owner: &str,
     ) -> Result<StorageCommand, Refusal> {
         let record = self.record_for_storage(&request.id, owner)?;
-        let command = |what| StorageCommand { owner: owner.to_owned(), what: Some(what) };
+        let command = |what| StorageCommand {
+            owner: owner.to_owned(),
+            what: Some(what),
+            charges_disks: false,
+        };
         let id = request.id.clone();
         if request.cancel {
             return Ok(command(What::Cancel(v1::CancelRelocationCommand {
@@ -100,7 +104,7 @@ impl ControlPlane {
                 ..Default::default()
             })
         };
-        Ok(StorageCommand { owner: owner.to_owned(), what: Some(what) })
+        Ok(StorageCommand { owner: owner.to_owned(), what: Some(what), charges_disks: false })
     }
 
     fn record_for_storage(&self, id: &[u8], owner: &str) -> Result<SandboxRecord, Refusal> {

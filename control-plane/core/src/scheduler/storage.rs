@@ -65,7 +65,8 @@ impl StorageScan {
 
 /// Wraps a decision of the leader as a command.
 pub(crate) fn storage_command(what: What) -> v1::Command {
-    let command = v1::StorageCommand { owner: String::new(), what: Some(what) };
+    let command =
+        v1::StorageCommand { owner: String::new(), what: Some(what), charges_disks: false };
     internal(v1::command::What::Storage(command))
 }
 

@@ -5,8 +5,10 @@ use towline_proto::v1::{self, storage_command::What};
 
 use super::{Feature, newest, of_gpu_request, of_spec};
 
-pub(super) fn of_command(v1::StorageCommand { owner: _, what }: &v1::StorageCommand) -> Feature {
-    Feature::Checkpoints.max(match what {
+pub(super) fn of_command(command: &v1::StorageCommand) -> Feature {
+    let v1::StorageCommand { owner: _, what, charges_disks } = command;
+    let own = Feature::Checkpoints.max(Feature::CheckpointContents.when(*charges_disks));
+    own.max(match what {
         None
         | Some(
             What::Order(v1::OrderCheckpointCommand { sandbox_id: _, kind: _, name: _ })
@@ -53,9 +55,13 @@ fn of_report(report: &v1::ReportCheckpointRequest) -> Feature {
             newest(parts.iter().map(of_part))
         }
         None
-        | Some(Outcome::NoDisk(_) | Outcome::Held(_) | Outcome::Failed(_) | Outcome::Progress(_)) => {
-            Feature::Checkpoints
-        }
+        | Some(
+            Outcome::NoDisk(_)
+            | Outcome::Held(_)
+            | Outcome::Failed(_)
+            | Outcome::Progress(_)
+            | Outcome::OutdatedSandbox(_),
+        ) => Feature::Checkpoints,
     }
 }
 
@@ -87,8 +93,10 @@ pub(super) fn of_checkpoint(checkpoint: &v1::Checkpoint) -> Feature {
         problem: _,
         stopped_generation: _,
         progress: _,
+        replaced_disk_bytes,
     } = checkpoint;
-    Feature::Checkpoints.max(newest(spec.iter().map(of_spec).chain(parts.iter().map(of_part))))
+    let own = Feature::Checkpoints.max(Feature::CheckpointContents.when(*replaced_disk_bytes != 0));
+    own.max(newest(spec.iter().map(of_spec).chain(parts.iter().map(of_part))))
 }
 
 fn of_part(part: &v1::CheckpointPart) -> Feature {
@@ -116,13 +124,19 @@ pub(super) fn of_disk(disk: &v1::Disk) -> Feature {
 }
 
 pub(super) fn of_storage_spec(spec: &v1::StorageSpec) -> Feature {
-    let v1::StorageSpec { checkpoint_every_s: _, from_checkpoint: _, disks, arriving_move_id: _ } =
-        spec;
+    let v1::StorageSpec {
+        checkpoint_every_s: _,
+        from_checkpoint: _,
+        disks,
+        arriving_move_id: _,
+        foreign_checkpoint,
+    } = spec;
     let of_mount =
         |v1::DiskMount { name: _, path: _, clone: _, disk_id: _, size_mib: _ }: &v1::DiskMount| {
             Feature::Checkpoints
         };
-    Feature::Checkpoints.max(newest(disks.iter().map(of_mount)))
+    let own = Feature::CheckpointContents.when(!foreign_checkpoint.is_empty());
+    Feature::Checkpoints.max(own).max(newest(disks.iter().map(of_mount)))
 }
 
 pub(super) fn of_status(status: &v1::StorageStatus) -> Feature {

@@ -9,6 +9,9 @@ use std::os::fd::OwnedFd;
 use rustix::fs::{self as sys, AtFlags, Mode, OFlags};
 use rustix::io::Errno;
 
+use super::Root;
+use crate::classes::is_git_lock;
+use crate::entry::{Entry, Kind};
 use crate::guard;
 use crate::path::TreePath;
 
@@ -34,6 +37,19 @@ impl GitLock {
             Err(Errno::NAMETOOLONG) => Ok(None),
             Err(error) => Err(error.into()),
         }
+    }
+}
+
+impl Root {
+    /// Removes one of git's lock files if its change time is before `before_ns`. Returns whether it did.
+    #[doc(hidden)] // internal
+    pub fn remove_git_lock(&self, path: &TreePath, before_ns: i64) -> io::Result<bool> {
+        let is_stale = |lock: Entry| lock.kind == Kind::File && lock.stamp.ctime_ns < before_ns;
+        if !is_git_lock(path) || !self.stat(path)?.is_some_and(is_stale) {
+            return Ok(false);
+        }
+        sys::unlinkat(self.parent(path)?, path.name(), AtFlags::empty())?;
+        Ok(true)
     }
 }
 

@@ -129,7 +129,13 @@ impl Scan {
 
     /// Returns whether a git command holds a lock.
     pub fn git_locked(&self) -> bool {
-        self.left_as(|left| *left == Exclusion::GitLock).next().is_some()
+        self.git_locks().next().is_some()
+    }
+
+    /// Returns the lock files of git commands.
+    #[doc(hidden)] // internal
+    pub fn git_locks(&self) -> impl Iterator<Item = &TreePath> {
+        self.left_as(|left| *left == Exclusion::GitLock)
     }
 
     fn left_as(&self, is: impl Fn(&Exclusion) -> bool) -> impl Iterator<Item = &TreePath> {

@@ -10,8 +10,10 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use prost::Message as _;
+use tokio::sync::Notify;
+use towline_proto::limits::RESTARTING_BYTES_MAX;
 use towline_proto::v1::guest_event::Event;
-use towline_proto::v1::{ExecEnded, ExecStart, ExitStatus, exit_status::How};
+use towline_proto::v1::{ExecEnded, ExecStart, ExitStatus, RestartingCommands, exit_status::How};
 
 use super::{ExecKey, ExecTable};
 use crate::configure::blocking;
@@ -31,11 +33,16 @@ pub(crate) struct Restarts {
     directory: PathBuf,
     /// The guest shuts down, so no command exits by itself any more.
     is_stopping: Arc<AtomicBool>,
+    has_changed: Arc<Notify>,
 }
 
 impl Restarts {
     pub(super) fn beside(spool: &Path) -> Self {
-        Self { directory: spool.with_file_name(RECORDS), is_stopping: Arc::default() }
+        Self {
+            directory: spool.with_file_name(RECORDS),
+            is_stopping: Arc::default(),
+            has_changed: Arc::default(),
+        }
     }
 
     fn file(&self, key: &ExecKey) -> PathBuf {
@@ -58,6 +65,7 @@ impl Restarts {
         file.write_all(&start.encode_to_vec())?;
         file.sync_all()?;
         fs::rename(new, self.file(key))?;
+        self.has_changed.notify_one();
         File::open(&self.directory)?.sync_all()
     }
 
@@ -69,7 +77,9 @@ impl Restarts {
         let file = self.file(key);
         let directory = self.directory.clone();
         let remove = move || fs::remove_file(file).and_then(|()| File::open(directory)?.sync_all());
-        let _ = blocking(remove).await;
+        if blocking(remove).await.is_ok() {
+            self.has_changed.notify_one();
+        }
     }
 
     /// Removes the record of a command that has exited.
@@ -92,23 +102,49 @@ impl Restarts {
     /// Removes all records.
     pub(crate) fn remove_all(&self) {
         let _ = fs::remove_dir_all(&self.directory);
+        self.has_changed.notify_one();
+    }
+
+    /// Replaces all records. Blocks.
+    pub(crate) fn replace_all(&self, commands: &[ExecStart]) -> io::Result<()> {
+        self.remove_all();
+        commands.iter().try_for_each(|start| self.add(&towline_system::random()?, start))
+    }
+
+    /// Returns the records with their files, oldest first. Blocks.
+    fn list(&self) -> io::Result<Vec<(PathBuf, ExecStart)>> {
+        let mut files: Vec<_> =
+            fs::read_dir(&self.directory).into_iter().flatten().flatten().collect();
+        files.retain(|file| file.path().extension().is_none());
+        files.sort_by_cached_key(|file| file.metadata().and_then(|found| found.modified()).ok());
+        let mut records = Vec::new();
+        for file in files {
+            let start = ExecStart::decode(&fs::read(file.path())?[..]);
+            records.extend(start.map(|start| (file.path(), start)));
+        }
+        Ok(records)
     }
 
     /// Returns the recorded commands, oldest first. Each gets a new id, because its output starts
     /// again, and a client must not resume it at its old offsets. Blocks.
     fn renew(&self) -> io::Result<Vec<(ExecKey, ExecStart)>> {
-        let mut files: Vec<_> =
-            fs::read_dir(&self.directory).into_iter().flatten().flatten().collect();
-        files.retain(|file| file.path().extension().is_none());
-        files.sort_by_cached_key(|file| file.metadata().and_then(|found| found.modified()).ok());
         let mut commands = Vec::new();
-        for file in files {
-            let Ok(start) = ExecStart::decode(&fs::read(file.path())?[..]) else { continue };
+        for (file, start) in self.list()? {
             let key: ExecKey = towline_system::random()?;
-            fs::rename(file.path(), self.file(&key))?;
+            fs::rename(file, self.file(&key))?;
             commands.push((key, start));
         }
         Ok(commands)
+    }
+
+    /// Returns the recorded commands for the node, which keeps them across a restore. Blocks.
+    fn report(&self) -> RestartingCommands {
+        let listed = self.list().ok().map(|records| RestartingCommands {
+            commands: records.into_iter().map(|(_, start)| start).collect(),
+            unknown: false,
+        });
+        let listed = listed.filter(|listed| listed.encoded_len() <= RESTARTING_BYTES_MAX);
+        listed.unwrap_or(RestartingCommands { commands: Vec::new(), unknown: true })
     }
 }
 
@@ -139,6 +175,17 @@ impl ExecTable {
                 let ended = ExecEnded { exec_id: key.to_vec(), main: true, status: Some(status) };
                 table.push_event(Event::ExecEnded(ended));
             });
+        }
+    }
+
+    /// Tells the node the recorded commands, now and after each change.
+    pub(crate) async fn report_restarting(self: Arc<Self>) {
+        loop {
+            let restarts = self.restarts().clone();
+            if let Ok(report) = blocking(move || Ok(restarts.report())).await {
+                self.push_event(Event::Restarting(report));
+            }
+            self.restarts().has_changed.notified().await;
         }
     }
 }

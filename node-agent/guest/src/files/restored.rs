@@ -1,14 +1,15 @@
-//! Gives a tree a new incarnation when its disk has come from a checkpoint, with two files beside it
+//! Gives a tree a new incarnation when its disk has come from a checkpoint, with files beside it
 //! (`towline_filesync::restoration`).
 //!
 //! A file that cannot be written, as on a full disk, only makes the client more careful.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use towline_filesync::restoration::{Reported, Restoration};
+use towline_system::time::unix_time;
 
 use super::{clean_stop, index};
 
@@ -16,11 +17,18 @@ use super::{clean_stop, index};
 const REPORTED: &str = "reported.v1";
 /// The latest restoration. It keeps the incarnation through moves and forks.
 const RESTORATION: &str = "restoration.v1";
+/// An empty file that exists if the checkpoint of that restoration was taken after a clean stop.
+const WHOLE: &str = "restoration-whole.v1";
 
 /// A tree's records.
 #[derive(Debug)]
 pub(super) struct Records {
     pub(super) restoration: Option<Restoration>,
+    /// The change time of the restoration's file, or 0. A later one means a write since the restore.
+    pub(super) restored_ctime_ns: i64,
+    pub(super) is_restored_whole: bool,
+    /// The time of the boot, before which no process that is still alive has written anything.
+    pub(super) booted_ns: Option<i64>,
     reported: Reported,
     reported_file: PathBuf,
 }
@@ -29,6 +37,10 @@ impl Records {
     pub(super) fn load(root: &Path) -> Self {
         let read = |name| fs::read(root.with_file_name(name)).unwrap_or_default();
         Self {
+            restored_ctime_ns: fs::metadata(root.with_file_name(RESTORATION))
+                .map_or(0, |file| ctime_ns(&file)),
+            is_restored_whole: root.with_file_name(WHOLE).exists(),
+            booted_ns: None,
             restoration: Restoration::decode(&read(RESTORATION)),
             reported: Reported::decode(&read(REPORTED)).unwrap_or_default(),
             reported_file: root.with_file_name(REPORTED),
@@ -50,20 +62,30 @@ impl Records {
 pub fn open_tree(root: &Path, restored_ms: u64) -> bool {
     let _ = File::create_new(root.with_file_name(REPORTED));
     let Records { restoration, reported, .. } = Records::load(root);
-    if restored_ms == 0 || restoration.is_some_and(|last| last.restored_ms == restored_ms) {
-        return false;
-    }
-    // The index of that stop has been continued since, with other changes.
-    clean_stop::take(root);
-    let restoration = Restoration { restored_ms, reported };
-    if let Err(error) = save(root, &restoration) {
+    let is_new = restored_ms != 0 && restoration.is_none_or(|last| last.restored_ms != restored_ms);
+    let restoration =
+        if is_new { Some(Restoration { restored_ms, reported }) } else { restoration };
+    if let Some(restoration) = restoration.filter(|_| is_new)
+        && let Err(error) = save(root, &restoration)
+    {
         crate::agent::log(&format!("cannot record the disk's restoration: {error}"));
     }
-    index::of(root).blocking_lock().records.restoration = Some(restoration);
-    true
+    let booted_ns = i64::try_from(unix_time().as_nanos()).ok();
+    index::of(root).blocking_lock().records =
+        Records { restoration, booted_ns, ..Records::load(root) };
+    is_new
+}
+
+pub(super) fn ctime_ns(file: &fs::Metadata) -> i64 {
+    file.ctime().saturating_mul(1_000_000_000).saturating_add(file.ctime_nsec())
 }
 
 fn save(root: &Path, restoration: &Restoration) -> io::Result<()> {
+    let _ = fs::remove_file(root.with_file_name(WHOLE));
+    // The index of that stop has been continued since, with other changes, so it is of no more use.
+    if clean_stop::take(root).is_some() {
+        File::create(root.with_file_name(WHOLE))?;
+    }
     let mut file = File::create(root.with_file_name(RESTORATION))?;
     file.write_all(&restoration.encode())?;
     file.sync_all()

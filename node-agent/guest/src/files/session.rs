@@ -5,6 +5,7 @@
 //! continues after the first barrier and pushes changes unprompted (`push_changes`).
 
 mod page;
+mod stale_locks;
 
 use std::io;
 use std::path::Path;
@@ -26,7 +27,7 @@ use towline_proto::frame::Frame;
 use towline_proto::limits::GUEST_PROTOCOL;
 use towline_proto::v1::{self, StreamErrorCode};
 
-use self::page::{Page, SendPage};
+use self::page::Page;
 use super::burst::{self, Burst};
 use super::index::Index;
 use super::lock::TreeLock;
@@ -213,6 +214,8 @@ impl Session {
             dependencies: true,
             initial: false,
             owner: Some(v1::FilesOwner { uid: self.uid, gid: self.gid }),
+            restored_ctime_ns: index.records.restored_ctime_ns,
+            restored_whole: index.records.is_restored_whole,
         };
         wire.send(FilesKind::Ready, &ready)?;
         if hello.packed {
@@ -413,6 +416,9 @@ impl Session {
             let before = index.state_at(index.sequence());
             let looked = index.refresh(&self.root, options, self.layout.clone(), thorough);
             looked.map_err(|error| Refusal::io("listing the sandbox's folder", &error))?;
+            if stale_locks::remove(&self.root, index.scan(), index.records.booted_ns) {
+                continue;
+            }
             // A scan is not atomic: it can see a checkout's new `HEAD` but miss its files. The client
             // would then leave those that it still ignores out of git's index.
             if !index.since(Some(&before)).into_iter().flatten().any(guard::waits_for_git) {

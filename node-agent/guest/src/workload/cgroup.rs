@@ -211,6 +211,17 @@ impl Cgroups {
         }
     }
 
+    /// Returns the names of the cgroups of ended execs that still have processes.
+    pub(crate) fn left_behind(&self) -> Vec<String> {
+        let is_left = |path: &PathBuf| {
+            fs::read(path.join(ENDED_MARK)).is_ok_and(|value| value == b"0\n")
+                && fs::read_to_string(path.join("cgroup.events"))
+                    .is_ok_and(|events| events.contains("populated 1"))
+        };
+        let left = self.exec_paths().into_iter().filter(is_left);
+        left.filter_map(|path| Some(path.file_name()?.to_str()?.to_owned())).collect()
+    }
+
     fn exec_paths(&self) -> Vec<PathBuf> {
         let Ok(entries) = fs::read_dir(self.workload()) else { return Vec::new() };
         entries.flatten().map(|entry| entry.path()).filter(|path| path.is_dir()).collect()

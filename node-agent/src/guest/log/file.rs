@@ -35,7 +35,7 @@ pub(super) fn load(path: &Path) -> CommandLog {
 }
 
 /// Replaces a file in one step. A symbolic link is replaced, not followed.
-pub(super) fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
+pub(in crate::guest) fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let new = path.with_extension("new");
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(0o600);

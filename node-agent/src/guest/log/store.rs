@@ -11,9 +11,9 @@ use std::os::unix::fs::{DirBuilderExt as _, symlink};
 use std::path::{Path, PathBuf};
 
 use prost::Message as _;
-use towline_proto::command_log::{Share, next_to_shorten};
+use towline_proto::command_log::{CommandLog, Share, next_to_shorten};
 use towline_proto::ids::ExecId;
-use towline_proto::limits::{COMMANDS_KEPT_MAX, LOGS_TOTAL_MAX};
+use towline_proto::limits::{COMMANDS_KEPT_MAX, LOGS_MOVED_MAX, LOGS_TOTAL_MAX};
 use towline_proto::v1::{CommandUpdate, CommandUpdates, ExecInfo, ExecList, LogPart};
 
 use super::file::{self, LogFile, SLACK};
@@ -59,6 +59,37 @@ pub(crate) fn read_command(newest: &Path, exec_id: &[u8], offset: u64) -> Option
     Some(logs.find(|log| log.exec_id() == exec_id)?.after(exec_id, offset))
 }
 
+/// Returns the stored commands with their newest output, for [`import`] on another node.
+pub(crate) fn export(newest: &Path) -> Vec<CommandUpdate> {
+    let store = LogStore::read(newest.to_owned());
+    let mut logs: Vec<_> = store.entries.iter().map(|entry| file::load(&entry.file.path)).collect();
+    let share = |(entry, log): (&Entry, &CommandLog)| Share {
+        size: log.size(),
+        is_past: entry.is_past(store.linked),
+    };
+    let mut shares: Vec<Share> = store.entries.iter().zip(&logs).map(share).collect();
+    while let Some((index, size)) = next_to_shorten(shares.iter().copied(), LOGS_MOVED_MAX) {
+        logs[index].shorten(size);
+        shares[index].size = size;
+    }
+    let update = |(entry, log): (&Entry, &CommandLog)| CommandUpdate {
+        info: Some(entry.info.clone()),
+        part: Some(LogPart { exec_id: entry.info.exec_id.clone(), ..log.after(b"", 0) }),
+        newest: store.linked == Some(entry.id),
+    };
+    store.entries.iter().zip(&logs).map(update).collect()
+}
+
+/// Stores the result of [`export`], unless this node has logs of the sandbox, which are newer.
+pub(crate) fn import(newest: &Path, updates: Vec<CommandUpdate>) {
+    let mut store = LogStore::open(newest.to_owned());
+    if store.entries.is_empty() {
+        store.apply(CommandUpdates { updates, ..CommandUpdates::default() });
+        // No guest keeps these commands, so this marks those that were running as ended.
+        store.apply(CommandUpdates::default());
+    }
+}
+
 fn directory(newest: &Path) -> PathBuf {
     newest.with_file_name(DIRECTORY)
 }
@@ -73,22 +104,28 @@ fn read_index(newest: &Path) -> Vec<ExecInfo> {
 }
 
 impl LogStore {
-    /// Reads the index, and removes the files that a crash has left outside it.
-    pub(super) fn open(newest: PathBuf) -> Self {
+    fn read(newest: PathBuf) -> Self {
         let entry = |info: ExecInfo| {
             let id = ExecId::try_from(&info.exec_id[..]).ok()?;
             Some(Entry { id, info, file: LogFile::new(log_path(&newest, id)) })
         };
         let entries: Vec<Entry> = read_index(&newest).into_iter().filter_map(entry).collect();
-        for found in fs::read_dir(directory(&newest)).into_iter().flatten().flatten() {
-            let path = found.path();
-            if !path.ends_with(INDEX) && !entries.iter().any(|entry| entry.file.path == path) {
-                let _ = fs::remove_file(path);
-            }
-        }
         let target = fs::read_link(&newest).ok();
         let linked = target.and_then(|target| target.file_name()?.to_str()?.parse().ok());
         Self { newest, linked, entries }
+    }
+
+    /// Reads the index, and removes the files that a crash has left outside it.
+    pub(super) fn open(newest: PathBuf) -> Self {
+        let store = Self::read(newest);
+        for found in fs::read_dir(directory(&store.newest)).into_iter().flatten().flatten() {
+            let path = found.path();
+            if !path.ends_with(INDEX) && !store.entries.iter().any(|entry| entry.file.path == path)
+            {
+                let _ = fs::remove_file(path);
+            }
+        }
+        store
     }
 
     /// Stores an answer of the guest.

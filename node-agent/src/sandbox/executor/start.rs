@@ -21,6 +21,7 @@ use super::repair::StartError;
 use super::{EffectExecutor, kill_and_wait};
 use crate::crashes;
 use crate::error::{chain, permanent, transient};
+use crate::guest::restarting;
 use crate::guest::siblings::Siblings;
 use crate::guest::{GuestServices, GuestSupervisor, supervise};
 use crate::host::boot_id;
@@ -526,9 +527,11 @@ impl EffectExecutor {
         let repair_notice = dir.repair_notice();
         configure.disk_was_repaired = repair_notice.is_some();
         configure.require_journal = require_journal;
+        restarting::add_to(&mut configure, &dir.log());
         let is_slow = configure.gpus.is_some()
             || configure.folder_from_image
             || !configure.disks.is_empty()
+            || !configure.foreign_checkpoint.is_empty()
             || !configure.folder_index.is_empty();
         let bound = if is_slow { GPU_START_TIMEOUT } else { CONFIGURE_TIMEOUT };
         let opened = supervisor.configure(link, &configure, bound).await?;

@@ -196,7 +196,7 @@ impl Receiver {
             window_log: WINDOW_LOG,
             dependencies: true,
             initial: true,
-            owner: None,
+            ..v1::FilesReady::default()
         };
         Ok(wire::frame(FilesKind::Ready, &ready))
     }

@@ -3,6 +3,7 @@
 //! A record only names content, so several records may share it. A sandbox that starts from a
 //! checkpoint gets a record of its own, and nothing has to keep the original from being deleted.
 
+mod charges;
 pub(crate) mod copies;
 mod duties;
 mod orders;

@@ -30,7 +30,7 @@ impl State {
         match &command.what {
             Some(What::Order(order)) => self.order_checkpoint(order, owner, changes),
             Some(What::DeleteCheckpoint(id)) => self.delete_checkpoint(id, owner, changes),
-            Some(What::Report(report)) => self.report_checkpoint(report, changes),
+            Some(What::Report(report)) => self.report_checkpoint(report, command, changes),
             Some(What::Copy(copy)) => self.copy_checkpoint(copy, changes),
             Some(What::Prune(prune)) => {
                 self.prune_checkpoints(&prune.ids, changes);
@@ -40,7 +40,14 @@ impl State {
             Some(What::Cancel(cancel)) => self.cancel_relocation(cancel, owner, changes),
             Some(What::Recover(recover)) => self.recover_sandbox(recover, owner, changes),
             Some(What::CreateDisk(disk)) => self.create_disk(disk),
-            Some(What::DeleteDisk(id)) => self.delete_disk(id, owner, changes),
+            Some(What::DeleteDisk(id)) => {
+                let replaced = self.replaced_by_deletion(id).filter(|_| command.charges_disks);
+                let deleted = self.delete_disk(id, owner, changes)?;
+                if let Some(replaced) = replaced {
+                    self.charge_replaced(&replaced, None, changes);
+                }
+                Ok(deleted)
+            }
             Some(What::ReleaseDisks(id)) => self.begin_release(id, changes),
             Some(What::Transit(request)) => self.set_transit(request, owner, changes),
             None => Err(Refusal::invalid("the command is empty")),

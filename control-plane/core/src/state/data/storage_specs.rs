@@ -35,8 +35,12 @@ impl State {
         let Some(mut storage) = spec.storage.take() else { return Ok(()) };
         check_mounts(&storage.disks)?;
         let requested = std::mem::take(&mut storage.disks);
+        storage.foreign_checkpoint.clear();
         if let Some(origin) = self.origin(project, owner, &storage)? {
             storage.disks = continue_from(origin, spec)?;
+            if spec.folder.as_ref().is_some_and(|folder| !self.is_of_folder(origin, folder)) {
+                storage.foreign_checkpoint.clone_from(&origin.id);
+            }
         }
         for mount in requested {
             let is_same = |old: &DiskMount| old.name == mount.name && old.path == mount.path;
@@ -124,6 +128,14 @@ impl State {
         }
         self.check_usable(checkpoint)?;
         Ok(Some(checkpoint))
+    }
+
+    /// Returns whether a checkpoint has a copy of this folder. Its sandbox may have followed the
+    /// folder to another path since.
+    fn is_of_folder(&self, checkpoint: &Checkpoint, folder: &v1::Folder) -> bool {
+        let current =
+            self.sandbox(&checkpoint.sandbox_id).and_then(|sandbox| sandbox.spec.as_ref());
+        checkpoint.spec.iter().chain(current).any(|spec| spec.folder.as_ref() == Some(folder))
     }
 
     /// Refuses a checkpoint that no disk can be built from.

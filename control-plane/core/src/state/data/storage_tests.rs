@@ -45,6 +45,7 @@ impl Cluster {
         self.apply(command::What::Storage(v1::StorageCommand {
             owner: String::new(),
             what: Some(what),
+            charges_disks: false,
         }))
     }
 

@@ -1,30 +1,10 @@
 //! Collects the entries of a listing into frames of a bounded size.
 
 use super::Fault;
-use crate::files::burst::{self, Burst};
-use crate::files::index::Index;
-use crate::files::lock::TreeLock;
-use crate::files::ops::Ops;
-use crate::files::wire::{Input, Wire};
-use crate::refusal::Refusal;
 use prost::Message as _;
-use std::io;
-use std::path::Path;
-use std::sync::Arc;
-use std::sync::mpsc::{RecvTimeoutError, channel};
-use std::time::{Duration, Instant};
-use towline_filesync::compression::WINDOW_LOG;
-use towline_filesync::layout::{self, GitLayout};
-use towline_filesync::restoration::Restoration;
-use towline_filesync::tree::{
-    Calls, FileReader, LISTED_MAX, LostMetadata, Part, Parts, Root, Scan, ScanOptions, Stage,
-    content_of, digest,
-};
-use towline_filesync::wire::{self, FilesKind, PAGE_BYTES, PAGE_ENTRIES_MAX, ReceivedPrefix};
-use towline_filesync::{BLOCK, Entry, Kind, Stamp, TreePath, entry, guard};
-use towline_proto::frame::Frame;
-use towline_proto::limits::GUEST_PROTOCOL;
-use towline_proto::v1::{self, StreamErrorCode};
+use towline_filesync::wire::{PAGE_BYTES, PAGE_ENTRIES_MAX};
+use towline_filesync::BLOCK;
+use towline_proto::v1::{self};
 
 /// A page of entries, sent when it is full.
 #[derive(Default)]

@@ -11,12 +11,16 @@ use towline_proto::v1::{self, Checkpoint, CheckpointKind, CheckpointState, NodeR
 use super::{is_being_copied, no_checkpoint, stored_bytes, subject_of};
 use crate::refusal::Refusal;
 use crate::state::data::storage::{interval_s, keeps_checkpoints, source_ids};
+use crate::state::fleet::nodes::is_declared_lost;
 use crate::state::fleet::nodes::{is_ready, is_silent, limits_of, reserved_of};
 use crate::state::{ApplyResult, Changes, State};
 
 const COPIES: usize = 2;
 /// Time after which the copies of an unresponsive node are replaced.
 const SILENCE_MAX_MS: u64 = 60 * 1000;
+
+/// Maximum number of disks and checkpoints that one refusal names.
+const NAMED_MAX: usize = 8;
 
 impl State {
     pub(in crate::state) fn copy_checkpoint(
@@ -177,6 +181,41 @@ impl State {
                 && !self.peers(checkpoint).is_empty()
         };
         self.checkpoints.on_node(id).filter(needs_rescue).count()
+    }
+
+    /// Refuses to forget a node that has the only copy of a named disk or of a user's checkpoint,
+    /// unless an operator has declared it lost.
+    pub(crate) fn check_keeps_no_last_copy(&self, name: &str) -> Result<(), Refusal> {
+        let Some(id) = self.nodes.id_of(name) else { return Ok(()) };
+        // The state machine names the sandboxes of a node that still has some.
+        if self.nodes.get(id).is_some_and(is_declared_lost)
+            || self.sandboxes.on_node(id).next().is_some()
+        {
+            return Ok(());
+        }
+        let is_last = |checkpoint: &&Checkpoint| {
+            checkpoint.holders.contains(&id.to_vec())
+                && self.is_worth_copying(checkpoint)
+                && !self.survives(checkpoint, id.as_bytes())
+        };
+        let describe = |checkpoint: &Checkpoint| match self.disks.find(subject_of(checkpoint)) {
+            Some(disk) => format!("disk `{}/{}`", disk.project, disk.name),
+            None => format!("checkpoint `{}/{}`", checkpoint.project, checkpoint.name),
+        };
+        let mut all: Vec<String> =
+            self.checkpoints.on_node(id).filter(is_last).map(describe).collect();
+        if all.is_empty() {
+            return Ok(());
+        }
+        if all.len() > NAMED_MAX {
+            let more = all.split_off(NAMED_MAX).len();
+            all.push(format!("{more} more"));
+        }
+        Err(Refusal::precondition(format!(
+            "node `{name}` has the only copy of {}: run it beside another node until that has a \
+             copy, or declare it lost to discard them",
+            all.join(", ")
+        )))
     }
 
     /// Returns whether removing a node's machine could lose a checkpoint. Of several empty nodes

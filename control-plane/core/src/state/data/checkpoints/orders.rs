@@ -197,6 +197,7 @@ impl State {
     pub(in crate::state) fn report_checkpoint(
         &mut self,
         command: &v1::ReportCheckpointCommand,
+        storage: &v1::StorageCommand,
         changes: &mut Changes,
     ) -> Result<ApplyResult, Refusal> {
         let report = command.report.clone().unwrap_or_default();
@@ -208,7 +209,13 @@ impl State {
         let takes = is_pending(&checkpoint) && checkpoint.node_id == node;
         let fetches = checkpoint.fetchers.contains(&node);
         match report.outcome {
-            Some(Outcome::Taken(taken)) if takes => self.taken(&checkpoint, taken, changes)?,
+            Some(Outcome::Taken(taken)) if takes => {
+                let replaced = self.replaced_by(&checkpoint.sandbox_id, &taken.parts);
+                self.taken(&checkpoint, taken, changes)?;
+                for replaced in replaced.iter().filter(|_| storage.charges_disks) {
+                    self.charge_replaced(replaced, Some(&checkpoint.id), changes);
+                }
+            }
             Some(Outcome::NoDisk(_)) if takes => self.taken_without_disk(&checkpoint, changes)?,
             Some(Outcome::Failed(why)) if takes => {
                 let problem = bounded(format!("node `{name}` could not take a checkpoint: {why}"));

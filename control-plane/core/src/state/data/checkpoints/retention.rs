@@ -58,11 +58,13 @@ impl State {
         self.revision += 1;
         changes.duties.extend(nodes_of(&dropped));
         changes.storage.extend(sandbox_id(&dropped.sandbox_id));
+        self.pass_on_replaced(&dropped, changes);
+        let inherited = dropped.charged_bytes.saturating_sub(dropped.replaced_disk_bytes);
         let is_next = |other: &&Checkpoint| other.id > dropped.id && is_complete(other);
         let next = self.checkpoints.of_subject(subject_of(&dropped)).find(is_next);
         let Some(next) = next.map(|next| next.id.clone()) else { return };
         self.edit_checkpoint(&next, changes, |next| {
-            let both = next.charged_bytes.saturating_add(dropped.charged_bytes);
+            let both = next.charged_bytes.saturating_add(inherited);
             next.charged_bytes = both.min(stored_bytes(next));
         });
     }
