@@ -8,6 +8,7 @@ import functools
 import json
 import os
 import signal
+import time
 from pathlib import Path
 
 import harness
@@ -68,6 +69,9 @@ class Folder:
         # Paths whose loss a command has named, or that a restored disk may bring back.
         self.unchecked: set[str] = set()
 
+    def __repr__(self) -> str:
+        return f"folder_{self.path.name[-3:]}"
+
     def git(self, words: str) -> str:
         return run("sh", "-c", f"{GIT} {words}", cwd=self.path, env=self.user.env).out
 
@@ -117,6 +121,9 @@ class Box:
     # Whether something exists only in this sandbox or its checkpoints, so that `tow rm` must fail.
     needs_force: bool = False
 
+    def __repr__(self) -> str:
+        return f"box_{self.name[-3:]}"
+
 
 @dataclasses.dataclass
 class Checkpoint:
@@ -126,6 +133,9 @@ class Checkpoint:
     then: Box
     disk: str
     is_restorable: bool = True
+
+    def __repr__(self) -> str:
+        return f"checkpoint_{self.name[-3:]}_of_{self.box}"
 
 
 class World:
@@ -176,9 +186,9 @@ class World:
             self.tow(box, "start", box.name)
         return self.tow(box, "exec", "--no-sync", "-w", str(box.folder.path), box.name, "--", "sh", "-ec", script).out
 
-    def jobs(self, box: Box) -> list[str]:
+    def jobs(self, box: Box) -> list[dict]:
         commands = map(json.loads, self.tow(box, "top", "--commands", box.name, "--json").out.splitlines())
-        return [command["argv"][1] for command in commands if command["argv"][0] == "sleep" and command["state"] == "running"]
+        return [command for command in commands if command["argv"][0] == "sleep" and command["state"] == "running"]
 
     def check(self) -> None:
         for folder in self.folders:
@@ -282,8 +292,7 @@ class World:
         """Starts a restarting command, or ends it."""
         self.inside(box, "true")
         if box.job:
-            commands = map(json.loads, self.tow(box, "top", "--commands", box.name, "--json").out.splitlines())
-            job = next(command for command in commands if command["argv"][0] == "sleep" and command["state"] == "running")
+            [job] = wait_for(f"the job {box.job}", lambda: self.jobs(box), 5)
             self.tow(box, "kill", "--exec", job["exec_id"], box.name)
             box.job = ""
         else:
@@ -314,7 +323,7 @@ class World:
         expected = box.state + (f"\n999\n999\n{self.disk}" if box.writes_disk else "") + ("\nup" if box.has_service else "")
         found = self.inside(box, script)
         assert found == expected.rstrip("\n"), f"{box.name} has {found!r}, not {expected!r}"
-        wait_for(f"{box.name} to run the jobs [{box.job}]", lambda: self.jobs(box) == box.job.split(), 5)
+        wait_for(f"{box.name} to run the jobs [{box.job}]", lambda: [job["argv"][1] for job in self.jobs(box)] == box.job.split(), 5)
         for exec_id, word in box.logs.items():
             assert self.tow(box, "logs", "--exec", exec_id, box.name).out == word
 
@@ -426,13 +435,16 @@ class World:
         self.tow(box, "move", box.name, "--node=spare")
         self.fleet.operator.tow("node", "cordon", "spare")
         self.use(box)
-        before = self.record(box)["storage"]["checkpoint_ms"]
         self.toggle_job(box)
-        wait_for("a checkpoint with the job", lambda: (self.record(box)["storage"]["protected_ms"] or 0) > before, 20)
+        # The manual promises a checkpoint within seconds. An earlier one may still be under way.
+        time.sleep(6)
+        storage = lambda: self.record(box)["storage"]
+        wait_for("its copy", lambda: (now := storage())["protected_ms"] == now["checkpoint_ms"])
         self.fleet.power_off("spare")
         wait_for("the recovery", lambda: self.fleet.node_of(self.record(box)) != "spare")
         self.fleet.start("spare")
         wait_for("the node", lambda: self.fleet.nodes()["spare"]["state"] == "ready")
+        self.use(box)
 
     def finish(self) -> None:
         """Checks every sandbox once more, and removes everything. Nothing may stay charged."""

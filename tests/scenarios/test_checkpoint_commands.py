@@ -217,6 +217,18 @@ class SeveralNodes(Commands):
         user.tow("start", stopped.name)
         self.assertEqual(stopped.sh("stat -c%s /noise"), "50000000")
 
+    def test_a_node_with_the_last_copy_of_a_disk_is_not_removed(self):
+        alone = Fleet("last-copy", 7660)
+        alone.operator.tow("disk", "create", "data", "--size=32m")
+        sandbox = alone.operator.create("--disk-mount=data:/data")
+        sandbox.sh("echo rows >/data/rows")
+        sandbox.remove()
+        alone.servers["node"].terminate()
+        remove = lambda: alone.operator.tow("node", "rm", "n1", check=False)
+        self.assertIn("only copy of disk `default/data`", remove().err)
+        wait_for("the loss", lambda: not alone.operator.tow("node", "lost", "n1", check=False).returncode)
+        self.assertEqual(remove().returncode, 0)
+
     def test_a_lost_sandbox_is_restored_on_request_and_never_pruned(self):
         user, operator = fleet().user(unique()), fleet().operator
         fleet().add_node("doomed")

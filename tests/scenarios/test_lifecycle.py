@@ -1,166 +1,125 @@
 """Generated histories of sandboxes, and the shortest ones that once broke a rule.
 
-TOWLINE_SEED chooses other histories, and TOWLINE_HISTORIES their number. A failure prints its steps.
+TOWLINE_SEED chooses other histories, and TOWLINE_HISTORIES their number. A failure prints its steps,
+and TOWLINE_SHRINK=1 first reduces them to those that matter.
 """
 import os
 import unittest
 
 import harness
 from harness import long_only
-from hypothesis import HealthCheck, Phase, seed, settings
-from hypothesis import strategies as choose
-from hypothesis.stateful import (
-    RuleBasedStateMachine,
-    initialize,
-    invariant,
-    precondition,
-    rule,
-    run_state_machine_as_test,
-)
+from hypothesis import HealthCheck, Phase, assume, given, seed, settings, strategies
 from lifecycle_world import PLAIN_ACTIONS, World, permitted
 
 ACTIONS = [*PLAIN_ACTIONS, "fork", "idle", "settings", "service"]
-# The other actions of the lifecycle's table, with their rules.
-RULES = {"use": "use", "checkpoint": "checkpoint", "restore": "restore", "move": "move", "move --to": "travel", "rm": "remove"}
+# The other actions of the lifecycle's table, with their steps.
+STEP_OF = {"use": "use", "checkpoint": "checkpoint", "restore": "restore", "move": "move", "move --to": "travel", "rm": "remove"}
+# The steps, with their weights. A history shrinks towards the first one.
+WEIGHTS = {
+    "nothing": 1, "create": 2, "create_from": 2, "write": 7, "edit_locally": 2, "commit_inside": 1, "install": 2,
+    "toggle_job": 2, "log": 1, "kill_daemon": 2, "use": 3, "sync": 3, "act": 6, "checkpoint": 3, "restore": 5,
+    "move": 2, "travel": 1, "remove": 1, "prune": 1, "drain": 1, "lose_node": 1,
+}
+SLOW_STEPS = ["drain", "lose_node"]
 BOXES_MAX = 4
-
-NUMBER = choose.integers(0, 3)
-FOLDER = choose.integers(0, 2)
-FLAG = choose.booleans()
 # Few contents, so that they repeat. `None` deletes the file.
-CONTENT = choose.sampled_from(["one", "two", None])
+CONTENTS = ["one", "two", None]
 
-has_box = precondition(lambda self: self.world.boxes)
-has_checkpoint = precondition(lambda self: self.world.checkpoints)
-has_room = precondition(lambda self: len(self.world.boxes) < BOXES_MAX)
+NAMES = [name for name, weight in WEIGHTS.items() if harness.LONG or name not in SLOW_STEPS for _ in range(weight)]
+# A step is a name and a number, from which all of its arguments are taken.
+STEP = strategies.tuples(strategies.sampled_from(NAMES), strategies.integers(0, 255))
 
 
-class History(RuleBasedStateMachine):
-    def __init__(self):
-        super().__init__()
-        self.world = World()
-        self.has_failed = False
+def arguments(world, name, number):
+    """Returns the arguments of a step, or `None` if the world has no subject for it."""
+    def pick(options):
+        nonlocal number
+        number, index = divmod(number, len(options))
+        return options[index]
 
-    def box(self, number):
-        return self.world.boxes[number % len(self.world.boxes)]
+    flag = lambda: pick([False, True, False])
+    has_room = len(world.boxes) < BOXES_MAX
+    match name:
+        case "create" if has_room:
+            return pick(world.folders), flag(), flag(), flag()
+        case "create_from" if has_room and world.checkpoints:
+            return pick(world.checkpoints), pick(world.folders)
+        case "restore" if world.checkpoints:
+            return pick(world.checkpoints), pick([None, None, None, world.folders[1]])
+        case "edit_locally":
+            return pick(world.folders), pick([0, 1]), pick(CONTENTS)
+        case "drain":
+            return (pick(["n1", "n2"]),)
+        case _ if not world.boxes or name in ("nothing", "create", "create_from", "restore"):
+            return None
+        case "write":
+            return pick(world.boxes), pick(["out", "out", "/volume", "dist"]), pick([0, 1]), pick(CONTENTS)
+        case "act":
+            return pick(world.boxes), pick([*ACTIONS, "sleep", "stop", "sleep", "stop"])
+        case "checkpoint":
+            return pick(world.boxes), flag()
+        case "kill_daemon" | "prune":
+            return (pick(world.boxes).folder,)
+    return (pick(world.boxes),)
 
-    def taken(self, number):
-        return self.world.checkpoints[-1 - number % len(self.world.checkpoints)]
 
-    def step(self, name, *arguments):
-        self.has_failed = True
-        harness.counts["steps"] += 1
-        getattr(self.world, name)(*arguments)
-        self.world.check()
-        self.has_failed = False
-
-    @initialize(private=FLAG, protected=FLAG, disk=FLAG)
-    def begin(self, private, protected, disk):
-        self.create(0, private, protected, disk)
-        self.checkpoint(0, locked=False)
-
-    @has_room
-    @rule(folder=FOLDER, private=FLAG, protected=FLAG, disk=FLAG)
-    def create(self, folder, private, protected, disk):
-        self.step("create", self.world.folders[folder], private, protected, disk)
-
-    @has_room
-    @has_checkpoint
-    @rule(checkpoint=NUMBER, folder=FOLDER)
-    def create_from(self, checkpoint, folder):
-        self.step("create_from", self.taken(checkpoint), self.world.folders[folder])
-
-    @has_box
-    @rule(box=NUMBER, directory=choose.sampled_from(["out", "/volume", "dist"]), file=choose.integers(0, 1), content=CONTENT, away=FLAG)
-    def write(self, box, directory, file, content, away):
-        if away:
-            self.step("kill_daemon", self.box(box).folder)
-        self.step("write", self.box(box), directory, file, content)
-
-    @rule(folder=FOLDER, file=choose.integers(0, 1), content=CONTENT)
-    def edit_locally(self, folder, file, content):
-        self.step("edit_locally", self.world.folders[folder], file, content)
-
-    @has_box
-    @rule(box=NUMBER, name=choose.sampled_from(["install", "toggle_job", "log", "commit_inside"]))
-    def work(self, box, name):
-        self.step(name, self.box(box))
-
-    @has_box
-    @rule(box=NUMBER, action=choose.sampled_from(ACTIONS))
-    def act(self, box, action):
-        self.step("act", self.box(box), action)
-
-    @has_box
-    @rule(box=NUMBER, action=choose.sampled_from(["sleep", "stop"]))
-    def rest(self, box, action):
-        self.step("act", self.box(box), action)
-
-    @has_box
-    @rule(box=NUMBER)
-    def use(self, box):
-        self.step("use", self.box(box))
-
-    @has_box
-    @rule(box=NUMBER)
-    def sync(self, box):
-        self.step("sync", self.box(box))
-
-    @has_box
-    @rule(box=NUMBER, locked=FLAG)
-    def checkpoint(self, box, locked):
-        self.step("checkpoint", self.box(box), locked)
-
-    @has_checkpoint
-    @rule(checkpoint=NUMBER, folder=choose.sampled_from([None, None, None, 1]))
-    def restore(self, checkpoint, folder):
-        self.step("restore", self.taken(checkpoint), folder and self.world.folders[folder])
-
-    @has_box
-    @rule(box=NUMBER)
-    def move(self, box):
-        self.step("move", self.box(box))
-
-    @has_box
-    @rule(box=NUMBER)
-    def travel(self, box):
-        self.step("travel", self.box(box))
-
-    @has_box
-    @rule(box=NUMBER, prune=FLAG)
-    def remove(self, box, prune):
-        self.step("prune", self.box(box).folder) if prune else self.step("remove", self.box(box))
-
-    @has_box
-    @precondition(lambda self: harness.LONG)
-    @rule(box=NUMBER, name=choose.sampled_from(["n1", "n2", "n1", "n2", None]))
-    def disturb(self, box, name):
-        self.step("drain", name) if name else self.step("lose_node", self.box(box))
-
-    @invariant()
-    def holds(self):
-        self.world.check()
-
-    def teardown(self):
-        try:
-            if not self.has_failed:
-                self.world.finish()
-        finally:
-            self.world.close()
+def play(first, history):
+    """Plays the steps on a first sandbox that has a checkpoint."""
+    world = World()
+    steps = []
+    try:
+        for name, number in [("create", 3 * first), ("checkpoint", 0), *history]:
+            if (chosen := arguments(world, name, number)) is not None:
+                steps.append(f"world.{name}{chosen}")
+                harness.counts["steps"] += 1
+                getattr(world, name)(*chosen)
+                world.check()
+        steps.append("world.finish()")
+        world.finish()
+    except AssertionError as error:
+        raise AssertionError("\n".join([*steps, str(error)])) from error
+    finally:
+        world.close()
 
 
 class Generated(unittest.TestCase):
     def test_every_action_of_the_lifecycle_is_generated(self):
-        self.assertEqual({*ACTIONS, *RULES}, set(permitted()["running"]))
-        self.assertTrue(all(hasattr(History, name) for name in RULES.values()))
+        self.assertEqual({*ACTIONS, *STEP_OF}, set(permitted()["running"]))
+        self.assertLessEqual(set(STEP_OF.values()), set(WEIGHTS))
 
     def test_histories_follow_the_rules(self):
-        histories = int(os.environ.get("TOWLINE_HISTORIES", "8" if harness.LONG else "2"))
+        length = 30 if harness.LONG else 15
+        histories = int(os.environ.get("TOWLINE_HISTORIES", "6" if harness.LONG else "1"))
         # Shrinking repeats a history many times, which only a developer waits for.
-        phases = [Phase.generate] + [Phase.shrink] * (os.environ.get("TOWLINE_SHRINK") == "1")
-        limits = settings(max_examples=histories, stateful_step_count=25 if harness.LONG else 10, phases=phases,
-                          deadline=None, database=None, suppress_health_check=list(HealthCheck), report_multiple_bugs=False)
-        run_state_machine_as_test(seed(int(os.environ.get("TOWLINE_SEED", "1")))(History), settings=limits)
+        shrinks = os.environ.get("TOWLINE_SHRINK") == "1"
+        phases = [Phase.generate] + [Phase.shrink] * shrinks
+        played = []
+        failures = {}
+
+        def play_once(key):
+            first, *history = key
+            # Hypothesis begins with histories that are almost empty, and then repeats each with a small change.
+            is_new = all(len(set(history) - earlier) > length / 2 for earlier in [set(), *played])
+            assume(is_new or failures)
+            played.append(set(history))
+            try:
+                play(first, history)
+            except AssertionError as error:
+                failures[key] = str(error)
+
+        @seed(int(os.environ.get("TOWLINE_SEED", "1")))
+        @settings(max_examples=histories, phases=phases, deadline=None, database=None, report_multiple_bugs=False,
+                  suppress_health_check=list(HealthCheck))
+        @given(strategies.integers(0, 26), strategies.lists(STEP, min_size=length, max_size=length))
+        def follows_the_rules(first, history):
+            # A failure that depends on timing must be reported even if it would not happen again.
+            key = (first, *history)
+            if key not in failures:
+                play_once(key)
+            if key in failures:
+                raise AssertionError(failures[key])
+
+        follows_the_rules()
 
 
 @long_only
@@ -273,6 +232,11 @@ class Known(unittest.TestCase):
 
     def test_a_recovery_knows_a_job_that_was_just_started(self):
         self.world.lose_node(self.world.create(self.folder, protected=True))
+
+    def test_a_drain_ends_although_a_protected_sandbox_is_paused(self):
+        box = self.world.create(self.folder, protected=True)
+        self.world.act(box, "pause")
+        self.world.drain(self.world.fleet.node_of(self.world.record(box)))
 
     def test_a_wake_waits_for_the_services(self):
         box = self.world.create(self.folder)

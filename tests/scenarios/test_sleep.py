@@ -85,6 +85,12 @@ class Idle(Case):
         self.assertIsNone(self.box.inspect()["idle_s"])
 
     @long_only
+    def test_a_process_that_was_left_in_the_background_finishes_first(self):
+        self.start(f"nohup sh -c 'sleep {5 * IDLE_S}; echo done >/result' >/dev/null 2>&1 &", f"--idle={IDLE_S}s")
+        self.box.until_asleep()
+        self.assertEqual(self.box.sh("cat /result"), "done")
+
+    @long_only
     def test_the_flag_and_the_key_and_the_projects_default_apply_in_this_order(self):
         self.client.tow("project", "set", "default", "--default-idle=1h")
         self.addCleanup(self.client.tow, "project", "set", "default", "--default-idle=off")

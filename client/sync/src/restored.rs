@@ -57,8 +57,10 @@ impl Engine {
             _ => {
                 // A killed daemon can leave them newer than the state. They are inferred again.
                 self.repositories.ancestors.remove_all();
-                self.unverified.extend(self.state.take_unsaved_bases());
-                self.drop_bases_unless(|remote, _| disk.is_whole || remote.is_some());
+                if !disk.is_whole {
+                    self.unverified.extend(self.state.take_unsaved_bases());
+                    self.drop_bases_unless(|remote, _| remote.is_some());
+                }
                 Ok(())
             }
         });

@@ -63,7 +63,14 @@ fn changes_can_be_applied_repeatedly() {
     assert_eq!(merged(&second, &first, Some("1\n")), Ok(Some("2\n".to_owned())));
     assert_eq!(merged(&first, &first, Some("0\n")), Ok(Some("1\n".to_owned())), "discarded here");
     assert_eq!(merged(&first, &first, Some("3\n")), Ok(Some("3\n".to_owned())), "edited here");
-    assert_eq!(merged(&Changes::default(), &first, Some("1\n")), Ok(Some("0\n".to_owned())));
+    assert_eq!(
+        merged(&Changes::default(), &first, Some("1\n")),
+        Ok(Some("1\n".to_owned())),
+        "not listed"
+    );
+    let reverted = super::merge::with_reverts(Changes::default(), &first);
+    assert_eq!(merged(&reverted, &first, Some("1\n")), Ok(Some("0\n".to_owned())));
+    assert!(super::merge::applied_after(reverted, first.clone(), &Selection::default()).is_empty());
     assert_eq!(merged(&second, &first, Some("3\n")), Err(()));
 }
 

@@ -5,6 +5,7 @@
 //! state.
 
 use towline_proto::ids::{NodeId, SandboxId};
+use towline_proto::lifecycle::{Action, Obstacle};
 use towline_proto::v1::{self, Drain, command::What};
 
 use crate::capacity::requirements::Requirements;
@@ -109,6 +110,10 @@ impl ControlPlane {
         let Some(record) = self.state.sandboxes.get(id) else { return false };
         let Some(sandbox) = &record.sandbox else { return false };
         let expect_epoch = sandbox.epoch;
+        // A sandbox that is to outlive its node keeps running until another has room. A paused one
+        // could not move even then.
+        let waits_for_room = sandbox.spec.as_ref().is_some_and(v1::SandboxSpec::needs_lease)
+            && sandbox.permits(Action::Move) != Err(Obstacle::HoldsMemory);
         let room = match may_be_replaced(record) {
             true if may_restart => {
                 let near = self.near(&record.image_digest);
@@ -117,11 +122,7 @@ impl ControlPlane {
                 let Some(placed) = self.find_placement(&want) else { return false };
                 Some((placed.node, placed.takes))
             }
-            false
-                if may_stop && !sandbox.spec.as_ref().is_some_and(v1::SandboxSpec::needs_lease) =>
-            {
-                None
-            }
+            false if may_stop && !waits_for_room => None,
             _ => return false,
         };
         let node_id = room.map(|(node, _)| node.to_vec()).unwrap_or_default();

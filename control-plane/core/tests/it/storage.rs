@@ -4,6 +4,7 @@
 
 mod access;
 mod cluster;
+mod contents;
 mod lifecycle;
 mod sleep;
 

@@ -68,7 +68,10 @@ impl World {
                 drivers: vec![driver],
                 keeps_leases: true,
                 enforces_policies: true,
-                features: vec![v1::NodeFeature::Checkpoints.into()],
+                features: vec![
+                    v1::NodeFeature::Checkpoints.into(),
+                    v1::NodeFeature::ForeignCheckpoints.into(),
+                ],
                 ..Default::default()
             };
             self.input(Input::OpenSession(session, node));

@@ -2,8 +2,8 @@
 
 use super::Fault;
 use prost::Message as _;
-use towline_filesync::wire::{PAGE_BYTES, PAGE_ENTRIES_MAX};
 use towline_filesync::BLOCK;
+use towline_filesync::wire::{PAGE_BYTES, PAGE_ENTRIES_MAX};
 use towline_proto::v1::{self};
 
 /// A page of entries, sent when it is full.
