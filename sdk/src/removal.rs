@@ -49,9 +49,8 @@ impl Client {
                 let why = "only `tow` on the machine with its folder can do that";
                 facts.losses.push(Loss::Unknown(why.to_owned()));
             }
-            if intent != Intent::Forced {
-                facts.losses.extend(self.replaced_data(&facts.sandbox, |_| false).await?);
-            }
+            // As with a folder that cannot be examined, the caller is told and not stopped.
+            let replaced = self.replaced_data(&facts.sandbox, |_| false).await.unwrap_or_default();
             let removal = match decide(&facts, intent) {
                 Decision::Remove(removal) => removal,
                 Decision::Keep(losses) => return Err(refusal(sandbox, &losses)),
@@ -62,7 +61,7 @@ impl Client {
                 {
                     attempt += 1;
                 }
-                deleting => return Ok((deleting?, facts.losses)),
+                deleting => return Ok((deleting?, [facts.losses, replaced].concat())),
             }
         }
     }

@@ -97,7 +97,7 @@ fn sandbox_is_unknown_while_its_guest_agent_hangs() {
     let shown = until("unknown");
     assert!(shown["reason"].as_str().unwrap().contains("guest"), "{shown}");
     let all = cluster.tow(["ls"]).finish(SHORT).ok().out();
-    assert!(all.contains("unknown"), "{all}");
+    assert!(all.contains("unreachable"), "{all}");
     guest_agent.signal(Signal::CONT);
     until("running");
     assert!(guest_agent.alive(), "the guest agent was not restarted");

@@ -1,6 +1,6 @@
 import { useCursor, useLive } from "../../api/cache";
 import { api } from "../../api/client";
-import type { SandboxItem, Storage } from "../../api/types";
+import type { Storage } from "../../api/types";
 import { Card } from "../../components/Page";
 import { Loaded, Notice } from "../../components/states";
 import { Pager, Table } from "../../components/Table";
