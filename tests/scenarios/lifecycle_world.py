@@ -177,7 +177,9 @@ class World:
         done = self.tow(box, *words, check=False)
         if done.returncode:
             assert may_fail or not permitted()[before][action], f"{words} failed for a {before} sandbox: {done.err}"
-            assert self.lifecycle(box) == before, f"{words} was refused, but changed the sandbox: {done.err}"
+            # A removal wakes a sandbox to look for work, and a stop would then discard its memory.
+            after = "running" if (action, before) == ("rm", "asleep") else before
+            assert self.lifecycle(box) == after, f"{words} was refused, but changed the sandbox: {done.err}"
         return None if done.returncode else done
 
     def inside(self, box: Box, script: str) -> str:
@@ -308,10 +310,12 @@ class World:
         wait_for("its log", lambda: word in self.tow(box, "logs", "--exec", exec_id, box.name, check=False).out)
         box.logs = {exec_id: word}
 
-    def kill_daemon(self, folder: Folder) -> None:
-        for pid, command in harness.processes(folder.user.root).items():
-            if command.endswith("/tow daemon "):
-                os.kill(pid, signal.SIGKILL)
+    def stop_daemon(self, folder: Folder) -> None:
+        """Ends the live sync, as closing the laptop does."""
+        daemons = lambda: [pid for pid, command in harness.processes(folder.user.root).items() if command.endswith("/tow daemon ")]
+        for pid in daemons():
+            os.kill(pid, signal.SIGTERM)
+        wait_for("the daemon to stop", lambda: not daemons())
 
     # Steps that look at a sandbox.
 
@@ -461,4 +465,4 @@ class World:
     def close(self) -> None:
         for folder in self.folders:
             folder.user.remove_all()
-            self.kill_daemon(folder)
+            self.stop_daemon(folder)

@@ -17,7 +17,7 @@ STEP_OF = {"use": "use", "checkpoint": "checkpoint", "restore": "restore", "move
 # The steps, with their weights. A history shrinks towards the first one.
 WEIGHTS = {
     "nothing": 1, "create": 2, "create_from": 2, "write": 7, "edit_locally": 2, "commit_inside": 1, "install": 2,
-    "toggle_job": 2, "log": 1, "kill_daemon": 2, "use": 3, "sync": 3, "act": 6, "checkpoint": 3, "restore": 5,
+    "toggle_job": 2, "log": 1, "stop_daemon": 2, "use": 3, "sync": 3, "act": 6, "checkpoint": 3, "restore": 5,
     "move": 2, "travel": 1, "remove": 1, "prune": 1, "drain": 1, "lose_node": 1,
 }
 SLOW_STEPS = ["drain", "lose_node"]
@@ -58,7 +58,7 @@ def arguments(world, name, number):
             return pick(world.boxes), pick([*ACTIONS, "sleep", "stop", "sleep", "stop"])
         case "checkpoint":
             return pick(world.boxes), flag()
-        case "kill_daemon" | "prune":
+        case "stop_daemon" | "prune":
             return (pick(world.boxes).folder,)
     return (pick(world.boxes),)
 
@@ -133,7 +133,7 @@ class Known(unittest.TestCase):
         self.world.finish()
 
     def write_while_away(self, box, content, file=0):
-        self.world.kill_daemon(box.folder)
+        self.world.stop_daemon(box.folder)
         self.world.write(box, "out", file, content)
 
     def test_an_apply_changes_only_what_the_review_lists(self):
@@ -154,7 +154,7 @@ class Known(unittest.TestCase):
         self.world.toggle_job(box)
         for file, action in enumerate(["stop", "sleep", "pause"]):
             self.write_while_away(box, "one", file)
-            self.world.kill_daemon(self.folder)
+            self.world.stop_daemon(self.folder)
             self.world.act(box, action)
             self.world.restore(start)
 

@@ -86,7 +86,8 @@ class Idle(Case):
 
     @long_only
     def test_a_process_that_was_left_in_the_background_finishes_first(self):
-        self.start(f"nohup sh -c 'sleep {5 * IDLE_S}; echo done >/result' >/dev/null 2>&1 &", f"--idle={IDLE_S}s")
+        self.start("true", f"--idle={IDLE_S}s")
+        self.box.sh(f"sh -c 'sleep {5 * IDLE_S}; echo done >/result' >/dev/null 2>&1 &")
         self.box.until_asleep()
         self.assertEqual(self.box.sh("cat /result"), "done")
 
