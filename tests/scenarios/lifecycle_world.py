@@ -265,6 +265,9 @@ class World:
             # A one-way path holds a file back that an earlier sandbox has written.
             number, content = len(box.folder.allowed), content or "built"
         path = f"{directory}/{box.name}-{number}"
+        if content is None and not self.inside(box, f"ls {path} 2>/dev/null || true"):
+            # A restored sandbox lacks the files that are newer than its checkpoint, until it syncs.
+            return
         self.inside(box, f"rm -f {path}" if content is None else f"mkdir -p {directory}; printf {content} >{path}")
         if not box.is_private:
             box.unsynced[path] = content
