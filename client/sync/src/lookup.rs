@@ -15,7 +15,7 @@ use super::link::{Receiver, Sender, SyncError};
 /// block while the sandbox hashes a large file.
 const REQUESTS_IN_FLIGHT_MAX: usize = 512;
 
-/// What a lookup reports about a file.
+/// The level of detail in which a lookup reports a file.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Detail {
     /// Its size, mode and times.

@@ -20,7 +20,7 @@ use super::lookup::lookup;
 use super::state::Base;
 use crate::lookup::Detail;
 
-/// What a sandbox reports about the checkpoint that its disk came from.
+/// A sandbox's report on the checkpoint that its disk came from.
 #[derive(Clone, Copy)]
 pub(super) struct RestoredDisk {
     /// The time of the restore, as a change time in the sandbox. 0: unknown.

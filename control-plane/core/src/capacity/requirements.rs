@@ -1,4 +1,4 @@
-//! What a sandbox needs from a node.
+//! A sandbox's requirements for its node.
 
 use towline_proto::ids::NodeId;
 use towline_proto::limits;

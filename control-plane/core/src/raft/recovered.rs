@@ -1,4 +1,4 @@
-//! What a member reads from its disk when it starts.
+//! The state that a member reads from its disk when it starts.
 
 use towline_proto::v1;
 

@@ -18,7 +18,7 @@ pub(super) struct Subject<'a> {
     pub(super) effect: Effect,
 }
 
-/// What a request does with the resources and rights of the sandbox's project.
+/// A request's use of the resources and rights of the sandbox's project.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Effect {
     /// It runs the sandbox, extends its life or its rights, or derives something from it.

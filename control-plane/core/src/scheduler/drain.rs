@@ -27,7 +27,7 @@ const SCAN_INTERVAL_TICKS: u64 = 3;
 /// Maximum number of evictions per node in one scan.
 const EVICTIONS_MAX: usize = 100;
 
-/// What a drain may do to a sandbox that does not move with its disk.
+/// The permitted ways to evict a sandbox that does not move with its disk.
 #[derive(Debug, Clone, Copy)]
 struct Eviction {
     /// Start a reschedulable sandbox from its image on another node.

@@ -1,4 +1,4 @@
-//! What the control plane wants of one sandbox, and its conversion from and to the wire.
+//! The desired state of one sandbox, and its conversion from and to the wire.
 
 use towline_proto::ids::{ForkId, IdError, SandboxId};
 use towline_proto::v1::{

@@ -1,4 +1,4 @@
-//! What a command's session does while it has no stream to its sandbox.
+//! The behaviour of a command's session while it has no stream to its sandbox.
 
 use crate::error::Failure;
 use crate::tunnel::exec::dialer::{Dialer, ExecStream, Verdict};

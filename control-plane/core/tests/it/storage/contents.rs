@@ -1,4 +1,4 @@
-//! What checkpoints keep of folders, named disks and commands.
+//! The folders, named disks and commands that checkpoints keep.
 
 use towline_control_core::raft::snapshot;
 use towline_control_core::{RefusalKind, Request};

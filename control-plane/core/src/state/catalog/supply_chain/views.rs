@@ -1,4 +1,4 @@
-//! What a project sees of an image: its findings, their deadlines and its uses.
+//! A project's view of an image: its findings, their deadlines and its uses.
 
 use crate::state::State;
 use crate::state::catalog::images::SHARED;
