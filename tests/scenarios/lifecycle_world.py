@@ -9,19 +9,19 @@ import json
 import os
 import signal
 import time
-from pathlib import Path
 
 import harness
 import images
 from clusters import Client, Fleet
 from harness import run, wait_for
-from network import unique
+from lifecycle_model import GIT, Box, Checkpoint, Folder
+from network import BUNDLE, network, unique
 
 HOME, AWAY = "home", "away"
-SHAPE = ["--isolation=process", "--cpus=1", "--memory=256m", "--policy=none"]
+SHAPE = ["--image=git:1", "--cpus=1", "--memory=256m", "--disk=256m"]
 SERVE = "sleep 1; mkdir -p /www; echo up >/www/index.html; exec httpd -f -p 8080 -h /www"
-GIT = "git -c user.name=Tester -c user.email=tester@example.invalid"
-OWN_FILES = (".git", ".tow", ".towignore", "towline.toml")
+USE_SECRET = 'curl -sS -H "Authorization: Bearer $KEY" https://api.forge.example/private'
+PACKAGE_FILES = ["node_modules/first/version", "node_modules/second/version"]
 # The verbs of `tow` for the actions of the lifecycle's table that change nothing in the model.
 PLAIN_ACTIONS = {
     "start": ["start"], "pause": ["pause"], "sleep": ["sleep", "--discard-memory"], "stop": ["stop"],
@@ -45,97 +45,10 @@ def fleets() -> dict[str, Fleet]:
     started[HOME].add_node("n2")
     started[HOME].add_node("spare")
     started[HOME].operator.tow("node", "cordon", "spare")
-    image = images.build("world", programs=["/usr/bin/git"])
+    image = images.build("world", programs=["/usr/bin/git", "/usr/bin/curl"], files={BUNDLE: network().ca.read_bytes()})
     for fleet in started.values():
         fleet.operator.tow("image", "import", "--shared", image, "git:1")
     return started
-
-
-class Folder:
-    """A git repository and its volume, on the machine of a user."""
-
-    def __init__(self, user: Client) -> None:
-        self.user = user
-        self.path = user.root / "work" / unique()
-        self.volume = self.path.with_suffix(".volume")
-        self.path.mkdir()
-        self.volume.mkdir()
-        (self.path / "towline.toml").touch()
-        (self.path / ".towignore").write_text("down: /dist/\n")
-        self.git("init -q -b main")
-        self.commit()
-        # The contents that each path may have now. `None` is a missing file.
-        self.allowed: dict[str, set[str | None]] = {}
-        # Paths whose loss a command has named, or that a restored disk may bring back.
-        self.unchecked: set[str] = set()
-
-    def __repr__(self) -> str:
-        return f"folder_{self.path.name[-3:]}"
-
-    def git(self, words: str) -> str:
-        return run("sh", "-c", f"{GIT} {words}", cwd=self.path, env=self.user.env).out
-
-    def commit(self) -> None:
-        # Sync holds git's lock for a moment when it updates the index.
-        commit = f"{GIT} add -A && {GIT} commit -q --allow-empty -m step"
-        wait_for("a commit", lambda: not run("sh", "-c", commit, cwd=self.path, env=self.user.env, check=False).returncode)
-
-    def contents(self) -> dict[str, str]:
-        """Returns the files by their paths in a sandbox, and the branches other than `main`."""
-        found = {f"branch {name}": "" for name in self.git("branch '--format=%(refname:short)'").split() if name != "main"}
-        for top, prefix in [(self.path, ""), (self.volume, "/volume/")]:
-            for directory, directories, names in os.walk(top):
-                directories[:] = [name for name in directories if not name.startswith(OWN_FILES)]
-                for path in [Path(directory, name) for name in names if not name.startswith(OWN_FILES)]:
-                    try:
-                        found[prefix + str(path.relative_to(top))] = path.read_text()
-                    except FileNotFoundError:
-                        continue
-        return found
-
-    def check(self) -> None:
-        found = self.contents()
-        for path in {*found, *self.allowed} - self.unchecked:
-            allowed = self.allowed.get(path, {None})
-            assert found.get(path) in allowed, f"{path} is {found.get(path)!r} in the folder, not one of {allowed}"
-
-
-@dataclasses.dataclass
-class Box:
-    """The model of a sandbox."""
-
-    folder: Folder
-    is_private: bool
-    name: str = dataclasses.field(default_factory=unique)
-    is_protected: bool = False
-    has_service: bool = False
-    writes_disk: bool = False
-    # The content of /state, which stands for installed tools.
-    state: str = ""
-    # The argument of its restarting command, or "" if it has none.
-    job: str = ""
-    # The exec ids of finished commands, with their output.
-    logs: dict[str, str] = dataclasses.field(default_factory=dict)
-    # Its changes that have not been seen in the folder yet.
-    unsynced: dict[str, str | None] = dataclasses.field(default_factory=dict)
-    # Whether something exists only in this sandbox or its checkpoints, so that `tow rm` must fail.
-    needs_force: bool = False
-
-    def __repr__(self) -> str:
-        return f"box_{self.name[-3:]}"
-
-
-@dataclasses.dataclass
-class Checkpoint:
-    name: str
-    # The sandbox, and a copy of its model at that time.
-    box: Box
-    then: Box
-    disk: str
-    is_restorable: bool = True
-
-    def __repr__(self) -> str:
-        return f"checkpoint_{self.name[-3:]}_of_{self.box}"
 
 
 class World:
@@ -157,6 +70,7 @@ class World:
         for context, fleet in fleets().items():
             token = fleet.token("--project", self.project)
             user.tow("login", fleet.endpoint, "--name", context, "--user", user.root.name, input=token)
+            user.secret("KEY", "api.forge.example", flags=["--context", context])
         user.tow("context", "use", HOME)
         return user
 
@@ -210,13 +124,16 @@ class World:
 
     # Steps that create and remove sandboxes.
 
-    def create(self, folder: Folder, private: bool = False, protected: bool = False, disk: bool = False) -> Box:
-        box = Box(folder, private, is_protected=protected)
-        box.writes_disk = disk and not any(other.writes_disk for other in self.boxes)
-        flags = ["--private"] if private else [f"--volume={folder.volume}:/volume"]
+    def create(self, folder: Folder, private: bool = False, protected: bool = False, disk: bool = False,
+               vm: bool = False) -> Box:
+        box = Box(folder, private, is_vm=vm, is_protected=protected, has_secret=True)
+        # A process sandbox cannot use a disk that a microVM has written.
+        box.writes_disk = disk and not vm and not any(other.writes_disk for other in self.boxes)
+        flags = ["--secret=KEY", f"--isolation={'vm' if vm else 'process'}"]
+        flags += ["--private"] if private else [f"--volume={folder.volume}:/volume"]
         flags += ["--on-node-loss=restore", "--checkpoint-every=1h"] if protected else []
         flags += ["--disk-mount=data:/data"] if box.writes_disk else []
-        self.tow(box, "run", "--name", box.name, "--image=git:1", "--disk=256m", *SHAPE, *flags, "--", "true")
+        self.tow(box, "run", "--name", box.name, *SHAPE, *flags, "--", "true")
         self.boxes.append(box)
         if box.writes_disk:
             self.inside(box, "chown 999 /data; touch /data/rows; chown 999 /data/rows")
@@ -224,7 +141,8 @@ class World:
 
     def create_from(self, checkpoint: Checkpoint, folder: Folder) -> Box | None:
         origin = checkpoint.then
-        box = Box(folder, origin.is_private, state=origin.state, needs_force=origin.is_private)
+        box = Box(folder, origin.is_private, is_vm=origin.is_vm, state=origin.state, packages=origin.packages,
+                  needs_force=origin.is_private)
         flags = [] if origin.is_private else [f"--volume={folder.volume}:/volume"]
         is_own = folder.user is origin.folder.user
         done = self.tow(box, "run", "--name", box.name, "--from", checkpoint.name, *flags, "--", "true", check=is_own)
@@ -235,6 +153,17 @@ class World:
             folder.unchecked |= set(origin.unsynced)
         self.boxes.append(box)
         return box
+
+    def fork(self, box: Box) -> Box | None:
+        """Only a microVM has memory to fork."""
+        name = unique()
+        done = self.request(box, "fork", "fork", box.name, "--name", name, "--json", may_fail=not box.is_vm or box.has_service)
+        if not done:
+            return None
+        fork = dataclasses.replace(box, name=json.loads(done.out)["name"], is_private=True, is_protected=False,
+                                   port=0, logs={}, unsynced={}, needs_force=False)
+        self.boxes.append(fork)
+        return fork
 
     def remove(self, box: Box) -> None:
         is_paused = self.lifecycle(box) == "paused"
@@ -265,13 +194,12 @@ class World:
             # A one-way path holds a file back that an earlier sandbox has written.
             number, content = len(box.folder.allowed), content or "built"
         path = f"{directory}/{box.name}-{number}"
-        if content is None and not self.inside(box, f"ls {path} 2>/dev/null || true"):
-            # A restored sandbox lacks the files that are newer than its checkpoint, until it syncs.
-            return
+        if content is None and box.lacks_sync and not box.is_private:
+            self.sync(box)
         self.inside(box, f"rm -f {path}" if content is None else f"mkdir -p {directory}; printf {content} >{path}")
         if not box.is_private:
             box.unsynced[path] = content
-            box.folder.allowed.setdefault(path, {None}).add(content)
+            box.folder.allow(path, content)
 
     def commit_inside(self, box: Box) -> None:
         branch = unique()
@@ -283,8 +211,31 @@ class World:
     def edit_locally(self, folder: Folder, number: int, content: str | None) -> None:
         file = folder.path / f"local-{number}"
         file.unlink(missing_ok=True) if content is None else file.write_text(content)
+        folder.allow(file.name, content)
         folder.allowed[file.name] = {content}
         folder.commit()
+
+    def install_locally(self, folder: Folder) -> None:
+        folder.packages = unique()
+        for path in PACKAGE_FILES:
+            (folder.path / path).parent.mkdir(parents=True, exist_ok=True)
+            (folder.path / path).write_text(folder.packages)
+            folder.allowed[path] = {folder.packages}
+
+    def install_packages(self, box: Box) -> None:
+        if not box.is_private:
+            self.sync(box)
+            version = unique()
+            script = f"for file in {' '.join(PACKAGE_FILES)}; do mkdir -p ${{file%/*}}; printf {version} >$file; done"
+            self.tow(box, "exec", box.name, "--", "sh", "-ec", script)
+            box.packages |= {version}
+
+    def publish(self, box: Box) -> None:
+        if not box.port:
+            self.inside(box, "true")
+            harness.counts["ports"] += 1
+            box.port = 20_000 + harness.counts["ports"]
+            self.tow(box, "ports", box.name, "--publish", f"{box.port}:8000")
 
     def install(self, box: Box) -> None:
         box.state = unique()
@@ -313,12 +264,19 @@ class World:
         wait_for("its log", lambda: word in self.tow(box, "logs", "--exec", exec_id, box.name, check=False).out)
         box.logs = {exec_id: word}
 
-    def stop_daemon(self, folder: Folder) -> None:
+    def stop_daemon(self, folder: Folder, by: signal.Signals = signal.SIGTERM) -> None:
         """Ends the live sync, as closing the laptop does."""
         daemons = lambda: [pid for pid, command in harness.processes(folder.user.root).items() if command.endswith("/tow daemon ")]
         for pid in daemons():
-            os.kill(pid, signal.SIGTERM)
+            os.kill(pid, by)
         wait_for("the daemon to stop", lambda: not daemons())
+
+    def kill_daemon(self, folder: Folder) -> None:
+        """Ends it as a power failure does."""
+        self.stop_daemon(folder, signal.SIGKILL)
+        for other in [other for other in self.folders if other.user is folder.user]:
+            other.doubtful |= set(other.allowed)
+            other.unchecked |= {path for path, allowed in other.allowed.items() if len(allowed) > 1 or None in allowed}
 
     # Steps that look at a sandbox.
 
@@ -327,21 +285,32 @@ class World:
         script = "cat /state 2>/dev/null || true"
         script += "; echo; stat -c %u /data /data/rows; cat /data/rows" if box.writes_disk else ""
         script += "; echo; wget -qO- web.service.internal:8080" if box.has_service else ""
-        expected = box.state + (f"\n999\n999\n{self.disk}" if box.writes_disk else "") + ("\nup" if box.has_service else "")
+        script = f"{USE_SECRET}; {script}" if box.has_secret else script
+        expected = ("hello" if box.has_secret else "") + box.state
+        expected += (f"\n999\n999\n{self.disk}" if box.writes_disk else "") + ("\nup" if box.has_service else "")
         found = self.inside(box, script)
         assert found == expected.rstrip("\n"), f"{box.name} has {found!r}, not {expected!r}"
         wait_for(f"{box.name} to run the jobs [{box.job}]", lambda: [job["argv"][1] for job in self.jobs(box)] == box.job.split(), 5)
         for exec_id, word in box.logs.items():
             assert self.tow(box, "logs", "--exec", exec_id, box.name).out == word
+        if box.port:
+            self.inside(box, f"mkdir -p /site; printf {box.name} >/site/index.html; httpd -p 8000 -h /site")
+            served = run(*box.folder.user.prefix, "curl", "-sS", "-m", "30", f"http://127.0.0.1:{box.port}/").out
+            self.inside(box, "killall httpd")
+            assert served == box.name, f"the port of {box.name} leads to {served!r}"
 
     def sync(self, box: Box) -> None:
         """Syncs a sandbox, or applies the changes of a private one."""
         if box.is_private:
             return self.apply(box)
         self.inside(box, "true")
-        script = "git rev-parse HEAD; grep '' /dev/null local-* 2>/dev/null || true"
-        head, *files = self.tow(box, "exec", box.name, "--", "sh", "-c", script).out.split()
+        packages = "; ".join(f"cat {path} || printf none; echo" for path in PACKAGE_FILES)
+        script = f"{packages}; git rev-parse HEAD; grep '' /dev/null local-* || true"
+        first, second, head, *files = self.tow(box, "exec", box.name, "--", "sh", "-c", script).out.split()
         self.arrived(box)
+        box.lacks_sync = False
+        versions = {box.folder.packages or "none", *box.packages}
+        assert first == second and first in versions, f"{box.name} has the packages {first} and {second}, not {versions}"
         local = [f"{path}:{content}" for path, content in sorted(box.folder.contents().items()) if path.startswith("local-")]
         assert (head, files) == (box.folder.git("rev-parse HEAD"), local), f"{box.name} has {head} and {files}"
         return None
@@ -366,17 +335,29 @@ class World:
     def act(self, box: Box, action: str) -> None:
         if action in PLAIN_ACTIONS:
             self.request(box, action, *PLAIN_ACTIONS[action], box.name)
-        elif action == "fork":
-            # Only a microVM has memory to fork.
-            assert not self.request(box, action, "fork", box.name, "--no-sync", may_fail=True)
         elif action == "idle":
-            self.inside(box, "true")
-            self.request(box, action, "run", "--name", box.name, "--idle=1h", "--", "true")
+            self.idle(box)
         elif action == "settings":
             self.request(box, action, "ttl", box.name, "1h")
         elif action == "service" and not box.has_service and not box.is_protected:
             service = ["base:1", "--name=web", "--port=8080", "--memory=128m", "--disk=256m", "--", "sh", "-c", SERVE]
             box.has_service = bool(self.request(box, action, "service", "add", "--sandbox", box.name, *service))
+
+    def idle(self, box: Box) -> None:
+        """Leaves a sandbox alone. It falls asleep, unless its job runs."""
+        self.inside(box, "true")
+        self.request(box, "idle", "run", "--name", box.name, "--idle=2s", "--", "true")
+        if box.job:
+            time.sleep(4)
+            assert self.lifecycle(box) == "running", "idleness has ended a job"
+        else:
+            wait_for("the sleep", lambda: self.lifecycle(box) == "asleep")
+        self.request(box, "idle", "run", "--name", box.name, "--idle=off", "--", "true")
+
+    def restart_agent(self, box: Box) -> None:
+        """Kills the agent of the first node, and uses a sandbox at once."""
+        self.fleet.restart("node")
+        self.use(box)
 
     def checkpoint(self, box: Box, locked: bool = False) -> Checkpoint:
         """Takes a checkpoint. With `locked`, a git command seems to be running in it."""
@@ -403,6 +384,8 @@ class World:
         before = self.lifecycle(box)
         said = self.request(box, "restore", "restore", checkpoint.name).err
         box.state = checkpoint.then.state
+        # A restored sandbox gets each file that it lacks, even if it has deleted that file since.
+        box.lacks_sync = before != "running"
         if box.writes_disk:
             assert "disk data" in said, f"the restore has not named the disk: {said}"
             self.disk, box.needs_force = checkpoint.disk, True

@@ -13,8 +13,9 @@ import urllib.request
 
 import harness
 from clusters import Embedded, Fleet, Sandbox
+from container_images import archive
 from harness import long_only, processes, wait_for
-from network import ECHO, INSIDE, unique
+from network import ECHO, INSIDE, network, unique
 from test_node_loss import check_file_system
 from test_services import WEB
 
@@ -40,7 +41,7 @@ class Sleeper(Sandbox):
         client = client or fleet().operator
         super().__init__(client, client.create(*flags, **({"isolation": "vm"} | shape)).name)
         test.addCleanup(self.remove)
-        self.folder = next(client.root.rglob(f"sandboxes/{self.inspect()['id']}"))
+        self.folder = next(fleet().root.rglob(f"sandboxes/{self.inspect()['id']}"))
 
     def vmms(self):
         return list(processes((self.folder / "vm").resolve()))
@@ -157,6 +158,60 @@ class Hibernation(unittest.TestCase):
         (folder / "file").write_text("after")
         self.assertEqual(laptop.tow(*fetch).out, "after")
         self.assertEqual(box.sh("perl -e 'print 6 * 7'"), "42")
+
+
+@long_only
+class Combinations(unittest.TestCase):
+    def sleep_and_wake(self, box):
+        boot = box.boot_id()
+        box.sleep()
+        self.assertTrue(box.inspect()["sleep"]["memory_kept"])
+        self.assertEqual(box.boot_id(), boot)
+
+    def test_a_container_continues_with_its_port_and_its_network(self):
+        client = fleet().operator
+        client.tow("image", "import", archive("docker"), "docker:1")
+        box = Sleeper(self, "--docker", image="docker:1", cpus=2, memory="1g")
+        box.exec("docker", "load", "--quiet", input=archive("busybox").read_bytes())
+        box.sh("docker run -d --name web -p 8000:80 busybox sh -c 'echo served >index.html; exec httpd -f'")
+        state = "docker inspect -f '{{.State.Pid}} {{.State.StartedAt}}' web"
+        before = box.sh(state)
+        self.sleep_and_wake(box)
+        self.assertEqual(box.sh(state), before)
+        self.assertEqual(box.sh("wget -qO- http://127.0.0.1:8000/"), "served")
+        fetch = "wget -qO- http://www.corp.example/"
+        self.assertEqual(box.sh(f"docker exec web {fetch}; docker run --rm busybox {fetch}"), "hellohello")
+
+    def test_a_process_uses_its_secret_after_a_rotation_and_a_new_node_agent(self):
+        client = fleet().operator
+        client.secret("KEY", "api.forge.example")
+        box = Sleeper(self, "--secret=KEY")
+        request = 'curl -sS -H "Authorization: Bearer $KEY" https://api.forge.example/private'
+        box.background(f"mkfifo /answer /ask; while read line </ask; do {request} >/answer 2>&1; done")
+        ask = lambda: box.sh("until [ -p /ask ]; do sleep 0.1; done; echo >/ask; cat /answer")
+        self.assertEqual(ask(), "hello")
+        box.sleep()
+        self.assertEqual(harness.run("grep", "-rlaF", network().token, box.folder, check=False).out, "")
+        network().new_token()
+        client.secret("KEY", "api.forge.example")
+        fleet().restart("node")
+        self.assertEqual(ask(), "hello")
+
+    def test_a_remote_node_gets_the_local_image_from_a_new_daemon(self):
+        client = fleet().user(unique())
+        box = Sleeper(self, client=client, image="local")
+        box.background(f"exec {harness.PYTHON} -m http.server -d /etc 8000")
+        fetch = "until curl -s http://127.0.0.1:8000/debian_version; do sleep 1; done"
+        version = box.sh(fetch)
+        self.sleep_and_wake(box)
+        self.assertEqual(box.sh("perl -e 'print 6 * 7'"), "42")
+        box.sleep()
+        for pid, command in processes(client.root).items():
+            if command.endswith("/tow daemon "):
+                os.kill(pid, signal.SIGKILL)
+        # No earlier command has read this program.
+        self.assertEqual(box.sh("factor 15"), "15: 3 5")
+        self.assertEqual(box.sh(fetch), version)
 
 
 @long_only

@@ -11,16 +11,19 @@ from harness import long_only
 from hypothesis import HealthCheck, Phase, assume, given, seed, settings, strategies
 from lifecycle_world import PLAIN_ACTIONS, World, permitted
 
-ACTIONS = [*PLAIN_ACTIONS, "fork", "idle", "settings", "service"]
+ACTIONS = [*PLAIN_ACTIONS, "idle", "settings", "service"]
 # The other actions of the lifecycle's table, with their steps.
-STEP_OF = {"use": "use", "checkpoint": "checkpoint", "restore": "restore", "move": "move", "move --to": "travel", "rm": "remove"}
+STEP_OF = {"use": "use", "fork": "fork", "checkpoint": "checkpoint", "restore": "restore", "move": "move", "move --to": "travel", "rm": "remove"}
 # The steps, with their weights. A history shrinks towards the first one.
 WEIGHTS = {
     "nothing": 1, "create": 2, "create_from": 2, "write": 7, "edit_locally": 2, "commit_inside": 1, "install": 2,
     "toggle_job": 2, "log": 1, "stop_daemon": 2, "use": 3, "sync": 3, "act": 6, "checkpoint": 3, "restore": 5,
-    "move": 2, "travel": 1, "remove": 1, "prune": 1, "drain": 1, "lose_node": 1,
+    "move": 2, "travel": 1, "remove": 1, "prune": 1, "drain": 1, "lose_node": 1, "fork": 1, "publish": 1,
+    "install_locally": 1, "install_packages": 1, "kill_daemon": 1, "restart_agent": 1,
 }
 SLOW_STEPS = ["drain", "lose_node"]
+# In the long form, one history in this many begins with a microVM, which can fork and hibernate.
+HISTORIES_PER_VM = 8
 BOXES_MAX = 4
 # Few contents, so that they repeat. `None` deletes the file.
 CONTENTS = ["one", "two", None]
@@ -48,9 +51,13 @@ def arguments(world, name, number):
             return pick(world.checkpoints), pick([None, None, None, world.folders[1]])
         case "edit_locally":
             return pick(world.folders), pick([0, 1]), pick(CONTENTS)
+        case "install_locally":
+            return (pick(world.folders),)
         case "drain":
             return (pick(["n1", "n2"]),)
         case _ if not world.boxes or name in ("nothing", "create", "create_from", "restore"):
+            return None
+        case "fork" if not has_room:
             return None
         case "write":
             return pick(world.boxes), pick(["out", "out", "/volume", "dist"]), pick([0, 1]), pick(CONTENTS)
@@ -58,7 +65,7 @@ def arguments(world, name, number):
             return pick(world.boxes), pick([*ACTIONS, "sleep", "stop", "sleep", "stop"])
         case "checkpoint":
             return pick(world.boxes), flag()
-        case "stop_daemon" | "prune":
+        case "stop_daemon" | "kill_daemon" | "prune":
             return (pick(world.boxes).folder,)
     return (pick(world.boxes),)
 
@@ -68,7 +75,11 @@ def play(first, history):
     world = World()
     steps = []
     try:
-        for name, number in [("create", 3 * first), ("checkpoint", 0), *history]:
+        first, kind = divmod(first, HISTORIES_PER_VM)
+        chosen = (*arguments(world, "create", 3 * first), harness.LONG and kind == HISTORIES_PER_VM - 1)
+        steps.append(f"world.create{chosen}")
+        world.create(*chosen)
+        for name, number in [("checkpoint", 0), *history]:
             if (chosen := arguments(world, name, number)) is not None:
                 steps.append(f"world.{name}{chosen}")
                 harness.counts["steps"] += 1
@@ -110,7 +121,7 @@ class Generated(unittest.TestCase):
         @seed(int(os.environ.get("TOWLINE_SEED", "1")))
         @settings(max_examples=histories, phases=phases, deadline=None, database=None, report_multiple_bugs=False,
                   suppress_health_check=list(HealthCheck))
-        @given(strategies.integers(0, 26), strategies.lists(STEP, min_size=length, max_size=length))
+        @given(strategies.integers(0, 27 * HISTORIES_PER_VM - 1), strategies.lists(STEP, min_size=length, max_size=length))
         def follows_the_rules(first, history):
             # A failure that depends on timing must be reported even if it would not happen again.
             key = (first, *history)
@@ -199,6 +210,24 @@ class Known(unittest.TestCase):
         self.world.check()
         self.world.apply(copy)
         self.assertEqual(self.folder.contents(), {f"out/{box.name}-0": "one"})
+
+    def test_a_fork_of_a_microvm_is_private_and_both_survive_a_drain_asleep(self):
+        box = self.world.create(self.folder, vm=True)
+        self.world.install(box)
+        self.world.toggle_job(box)
+        self.world.publish(box)
+        fork = self.world.fork(box)
+        self.world.write(fork, "out", 0, "one")
+        self.write_while_away(box, "two")
+        for sleeper in box, fork:
+            self.world.act(sleeper, "sleep")
+        node = self.world.fleet.node_of(self.world.record(box))
+        self.world.drain(node)
+        for sleeper in box, fork:
+            self.assertEqual(self.world.lifecycle(sleeper), "asleep")
+            self.assertNotEqual(self.world.fleet.node_of(self.world.record(sleeper)), node)
+        self.world.apply(fork)
+        self.assertEqual(self.folder.contents()[f"out/{fork.name}-0"], "one")
 
     def test_a_named_disk_keeps_its_owners_and_its_last_content(self):
         box = self.world.create(self.folder, disk=True)

@@ -173,6 +173,27 @@ part_idle() {
   tow rm --quiet --force idle
 }
 
+# Memory that a card writes to cannot be saved. The sandbox either keeps the card, or boots with it again.
+part_sleep() {
+  tow create --quiet $shape --name sleeper --gpus 1
+  boot=$(tow exec --no-sync -u root sleeper -- sh -ec 'echo kept > /file; cat /proc/sys/kernel/random/boot_id')
+  tow sleep sleeper
+  expect paused "$(field sleeper phase)"
+  reads_card sleeper
+  expect "$boot" "$(tow exec --no-sync sleeper -- cat /proc/sys/kernel/random/boot_id)"
+  tow sleep --discard-memory sleeper
+  nothing_leaked
+  tow create --quiet $shape --name other --gpus 1 --no-wait
+  refused GPU tow exec --no-sync sleeper -- true
+  expect asleep "$(field sleeper lifecycle)"
+  tow rm --quiet --force other
+  nothing_leaked
+  reads_card sleeper
+  expect kept "$(tow exec --no-sync sleeper -- cat /file)"
+  tow rm --quiet --force sleeper
+  nothing_leaked
+}
+
 part_two_cards() {
   umount /mnt
   await is_offered $spare

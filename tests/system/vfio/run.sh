@@ -12,7 +12,7 @@ bin=$(cd "$1" && pwd)
 shift
 parts="$*"
 if [ -z "$parts" ]; then
-  parts="doctor checksum holding kills_in_bind kills_in_boot kills_in_release resize idle two_cards"
+  parts="doctor checksum holding kills_in_bind kills_in_boot kills_in_release resize idle sleep two_cards"
   parts="$parts unsuitable failed_reset other_kernel nvidia"
   if [ -n "${TOWLINE_CLOUD_HYPERVISOR:-}" ]; then
     parts="$parts cloud-hypervisor checksum holding kills_in_boot two_cards nvidia"
