@@ -12,6 +12,7 @@ mod load;
 mod puts;
 mod scale;
 mod stalls;
+mod storage;
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -98,8 +99,18 @@ pub(crate) fn measure(bin_dir: &Path, args: &ControlArgs) -> anyhow::Result<Vec<
 
 /// Starts `nodes` hollow nodes and waits until sandboxes can be placed on all of them.
 async fn add_nodes(fleet: &Fleet, nodes: usize) -> anyhow::Result<Hollow> {
-    let hollow = Hollow::start(&MEMBERS.map(|member| fleet.admin_socket(member)), nodes).await?;
     let (_, mut client) = leader(fleet).await?;
+    let request = v1::CreateTokenRequest {
+        idempotency_key: key(),
+        role: v1::TokenRole::Node.into(),
+        uses_max: u32::try_from(nodes)?,
+        ..Default::default()
+    };
+    let token = client.create_token(request).await?.into_inner().token.parse()?;
+    let endpoints = MEMBERS.map(|member| fleet.endpoint(member)).to_vec();
+    let enrollment = Some(storage::Enrollment { endpoints, token });
+    let sockets = MEMBERS.map(|member| fleet.admin_socket(member));
+    let hollow = Hollow::start(&sockets, nodes, enrollment).await?;
     put_image(&mut client).await?;
     until_registered(&mut client, nodes).await?;
     Ok(hollow)
@@ -202,12 +213,36 @@ fn create() -> v1::CreateSandboxRequest {
     v1::CreateSandboxRequest { idempotency_key: key(), spec: Some(spec) }
 }
 
+/// Creates `count` sandboxes with periodic checkpoints.
+async fn add_protected_sandboxes(
+    client: &mut ControlPlaneClient<Channel>,
+    count: usize,
+) -> anyhow::Result<()> {
+    let protected = |_| {
+        let storage =
+            v1::StorageSpec { checkpoint_every_s: storage::INTERVAL_S, ..Default::default() };
+        let mut request = create();
+        request.spec.get_or_insert_default().storage = Some(Box::new(storage));
+        request
+    };
+    for created in (0..count).step_by(BATCH) {
+        create_all(client, (created..count.min(created + BATCH)).map(protected).collect()).await?;
+    }
+    Ok(())
+}
+
 /// Creates `count` sandboxes in one call.
 async fn create_many(
     client: &mut ControlPlaneClient<Channel>,
     count: usize,
 ) -> anyhow::Result<Vec<v1::Sandbox>> {
-    let requests = (0..count).map(|_| create()).collect();
+    create_all(client, (0..count).map(|_| create()).collect()).await
+}
+
+async fn create_all(
+    client: &mut ControlPlaneClient<Channel>,
+    requests: Vec<v1::CreateSandboxRequest>,
+) -> anyhow::Result<Vec<v1::Sandbox>> {
     let answer = client.create_sandboxes(v1::CreateSandboxesRequest { requests }).await?;
     let outcomes = answer.into_inner().outcomes.into_iter().map(|outcome| match outcome.outcome {
         Some(v1::create_outcome::Outcome::Sandbox(made)) => Ok(made),

@@ -4,6 +4,7 @@
 mod alert;
 pub(crate) mod monitor;
 pub(crate) mod problems;
+mod recovery;
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

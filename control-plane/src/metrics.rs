@@ -133,6 +133,8 @@ fn storage_figures(all: &mut metrics::Metrics, storage: &StorageMetrics) {
     all.gauge("checkpoints_overdue", help, storage.overdue);
     let help = "Sandboxes that are moving or being restored";
     all.gauge("sandboxes_relocating", help, storage.relocating);
+    let help = "Things that the latest recovery of the control plane has not adopted";
+    all.gauge("recovery_problems", help, storage.recovery_problems);
 
     let mut per_sandbox = |name, help, value: fn(&ProtectedSandbox) -> u64| {
         let series = storage.protected.iter().map(|sandbox| {

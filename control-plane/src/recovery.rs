@@ -157,7 +157,7 @@ pub fn recover(config: &Config, others_are_gone: bool) -> Result<Value> {
         let message = format!(
             "nothing was changed. `{}` would continue alone with this member's state: {sandboxes} \
              sandboxes and {nodes} nodes, as of {as_of}. Changes acknowledged later are lost, \
-             except that sandboxes created later are adopted from their nodes. If another member \
+             except for the sandboxes, checkpoints, named disks and images that nodes have. If another member \
              ever ran again, there would be two clusters: delete their data_dir first, then repeat \
              this with --others-are-gone\n\n{}",
             config.member_name,
@@ -238,7 +238,8 @@ pub fn summary(done: &Value) -> String {
     let text = |name: &str| done[name].as_str().unwrap_or_default().to_owned();
     format!(
         "member {} is now the only member, with {} sandboxes and {} nodes as of {}. Start it, then add \
-         others (`tow member add`). The previous log is in `{}`\n\n{}",
+         others (`tow member add`). It adopts what the nodes have, and `tow status` then lists what it could \
+         not. The previous log is in `{}`\n\n{}",
         done["member"],
         done["sandboxes"],
         done["nodes"],

@@ -3,14 +3,16 @@
 //! The control plane lists this node's duties, and `jobs` works them off beside the sandboxes'
 //! lifecycle. `take` captures a disk with the help of `snapshot`, `fetch` and `serve` copy objects
 //! between nodes, `disk` builds disk files, and `collect` frees space. The objects are in
-//! `<data_dir>/checkpoints`. All other state is in memory, so a restart only costs time.
+//! `<data_dir>/checkpoints`, and `catalog` keeps their records for a control plane that loses its own.
 
+mod catalog;
 mod collect;
 mod commands;
 mod disk;
 mod fetch;
 mod jobs;
 mod metrics;
+mod overflow;
 mod serve;
 mod snapshot;
 mod take;
@@ -59,8 +61,8 @@ pub(crate) enum CheckpointError {
     #[error("the checkpoint has {found_mib} MiB for a disk of {wanted_mib} MiB")]
     WrongSize { found_mib: u64, wanted_mib: u64 },
     #[error(
-        "the node needs {needed_mib} MiB of free space and has {free_mib} MiB: free some, or \
-         remove sandboxes or checkpoints"
+        "the node needs {needed_mib} MiB of free space and has {free_mib} MiB: free some, \
+         remove sandboxes or checkpoints, or stop the sandbox and move it"
     )]
     NoSpace { needed_mib: u64, free_mib: u64 },
     #[error("the node is short of disk space, and takes no new copies")]
@@ -74,6 +76,15 @@ pub(crate) enum CheckpointError {
          with reflinks, such as XFS"
     )]
     Unsteady,
+    #[error("the sandbox did not write its caches to its disk: try again, or restart it")]
+    Unflushed,
+    #[error("the node has no displaced disk of this sandbox")]
+    NoDisplacedDisk,
+    #[error(
+        "the node's disk is full, and the sandbox's {needed_mib} MiB do not fit into its {free_mib} \
+         MiB of free memory either: free some of either"
+    )]
+    NoMemory { needed_mib: u64, free_mib: u64 },
     #[error("the node cannot provide the sandbox's image: {0}")]
     Image(String),
     #[error(transparent)]
@@ -117,6 +128,7 @@ pub struct Checkpoints {
     previous: Mutex<BTreeMap<SandboxId, Arc<take::Previous>>>,
     ready: Mutex<BTreeMap<SandboxId, Arc<disk::Slot>>>,
     metrics: metrics::Meters,
+    overflow: overflow::Overflow,
 }
 
 impl Checkpoints {
@@ -139,6 +151,7 @@ impl Checkpoints {
             previous: Mutex::default(),
             ready: Mutex::default(),
             metrics: metrics::Meters::default(),
+            overflow: overflow::Overflow::open(&config.data_dir),
         }))
     }
 

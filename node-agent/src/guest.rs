@@ -188,10 +188,16 @@ pub struct Guests {
     guests: Mutex<BTreeMap<SandboxId, Arc<Guest>>>,
     /// The supervisor tasks, aborted when the table is dropped.
     supervisors: Mutex<JoinSet<()>>,
+    /// Notified when a guest is added.
+    pub(crate) added: tokio::sync::Notify,
     pub(crate) usage: Arc<Usage>,
 }
 
 impl Guests {
+    pub(crate) fn all(&self) -> Vec<Arc<Guest>> {
+        self.guests.lock().values().cloned().collect()
+    }
+
     /// Returns the guest of a sandbox.
     pub fn get(&self, sandbox: SandboxId) -> Option<Arc<Guest>> {
         self.guests.lock().get(&sandbox).cloned()
@@ -200,6 +206,7 @@ impl Guests {
     fn put(&self, guest: Arc<Guest>) {
         let mut guests = self.guests.lock();
         guests.insert(guest.sandbox, guest);
+        self.added.notify_one();
     }
 
     fn remove(&self, guest: &Arc<Guest>) {

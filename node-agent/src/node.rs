@@ -187,6 +187,7 @@ pub async fn run(
         result = join.run() => result.context("joining the cluster"),
         never = collector.run() => match never {},
         never = executor.guests.follow_clock() => match never {},
+        never = Arc::clone(&executor).watch_disk(config.data_dir.clone()) => match never {},
         never = templates => match never {},
         never = Arc::clone(&executor.guests.usage).monitor() => match never {},
         never = Arc::clone(&executor.gpus).monitor() => match never {},

@@ -524,7 +524,7 @@ pub fn private_dir(path: &Path) -> Result<(), StoreError> {
 }
 
 /// Writes a file atomically and durably.
-fn write(dir: &Path, name: &str, bytes: &[u8]) -> Result<(), StoreError> {
+pub(crate) fn write(dir: &Path, name: &str, bytes: &[u8]) -> Result<(), StoreError> {
     let path = dir.join(name);
     let keep = || -> io::Result<()> {
         let mut file = tempfile::Builder::new().prefix(".new-").tempfile_in(dir)?;

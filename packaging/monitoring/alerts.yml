@@ -71,6 +71,15 @@ groups:
           runbook_url: >-
             {{ with query "towline_runbooks_info" }}{{ sortByLabel "url" . | first | label "url" }}{{ else -}}
             file:///usr/share/towline/monitoring/runbooks.md{{ end }}#towlinebackupoverdue
+      - alert: TowlineRecoveryIncomplete
+        expr: max(towline_recovery_problems) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A recovery of the control plane has left {{ $value }} problems.
+          runbook_url: >-
+            {{ with query "towline_runbooks_info" }}{{ sortByLabel "url" . | first | label "url" }}{{ else -}}
+            file:///usr/share/towline/monitoring/runbooks.md{{ end }}#towlinerecoveryincomplete
       - alert: TowlineMixedVersions
         expr: max(last_over_time(towline_versions[2m])) > 1
         for: 1d

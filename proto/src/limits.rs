@@ -139,6 +139,8 @@ pub const CHECKPOINTS_MAX: usize = 1000;
 pub const DISKS_MAX: usize = 256;
 /// Named disks of one sandbox.
 pub const DISK_MOUNTS_MAX: usize = 8;
+/// Maximum number of checkpoints, and of image names, in one batch of a node's inventory.
+pub const INVENTORY_BATCH_MAX: usize = 100;
 /// Size of the smallest named disk.
 pub const DISK_MIB_MIN: u64 = 16;
 /// Size of the largest named disk.

@@ -16,6 +16,15 @@ impl Sandbox {
     pub fn wakes_on_use(&self) -> bool {
         self.sleep.as_ref().is_some_and(|sleep| !sleep.until_started)
     }
+
+    /// Returns whether the sandbox is asleep and could not be forked once awake either. Such a fork is
+    /// refused without waking the sandbox.
+    #[doc(hidden)] // internal
+    pub fn sleeps_and_cannot_fork(&self) -> bool {
+        let is_process = self.observed.as_ref().is_some_and(|status| status.driver == "process");
+        let is_service = self.spec.as_ref().is_some_and(|spec| spec.service.is_some());
+        self.wakes_on_use() && (is_process || is_service || !self.gpus.is_empty())
+    }
 }
 
 /// Returns whether a stream is a use of its sandbox: it wakes the sandbox, and keeps it from being

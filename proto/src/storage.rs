@@ -92,3 +92,47 @@ impl Sandbox {
         self.storage.as_ref()?.transit.as_ref()
     }
 }
+
+impl crate::v1::NodeInventory {
+    /// Splits a catalog into the reports of an inventory. Without a catalog, the node's copies are
+    /// unknown.
+    pub fn batches(
+        catalog: Option<crate::v1::NodeCatalog>,
+        from_bucket: bool,
+        size: usize,
+    ) -> Vec<Self> {
+        let held = catalog.as_ref().filter(|_| !from_bucket).map(|catalog| {
+            let ids = catalog.copies.iter().map(|copy| copy.checkpoint_id.clone()).collect();
+            crate::v1::HeldCheckpoints { ids }
+        });
+        let crate::v1::NodeCatalog { copies, images } = catalog.unwrap_or_default();
+        let empty = Self { from_bucket, ..Self::default() };
+        let copies =
+            copies.chunks(size).map(|copies| Self { copies: copies.to_vec(), ..empty.clone() });
+        let images =
+            images.chunks(size).map(|images| Self { images: images.to_vec(), ..empty.clone() });
+        let mut batches: Vec<Self> = copies.chain(images).collect();
+        let last = batches.pop().unwrap_or(empty);
+        batches.push(Self { is_last: true, held, ..last });
+        batches
+    }
+}
+
+/// Names the first of these objects, such as "disk `team/data`, image `tools:1`, 3 more".
+pub fn describe_last_copies(copies: &[crate::v1::LastCopy]) -> String {
+    use crate::v1::LastCopyKind;
+
+    const NAMED_MAX: usize = 8;
+    let describe = |copy: &crate::v1::LastCopy| {
+        let kind = match copy.kind() {
+            LastCopyKind::Disk => "disk",
+            LastCopyKind::Image => "image",
+            LastCopyKind::Checkpoint | LastCopyKind::Unspecified => "checkpoint",
+        };
+        let slash = if copy.project.is_empty() { "" } else { "/" };
+        format!("{kind} `{}{slash}{}`", copy.project, copy.name)
+    };
+    let mut names: Vec<String> = copies.iter().take(NAMED_MAX).map(describe).collect();
+    names.extend((copies.len() > NAMED_MAX).then(|| format!("{} more", copies.len() - NAMED_MAX)));
+    names.join(", ")
+}

@@ -88,8 +88,33 @@ impl Client {
             idempotency_key: new_key(),
             sandbox_id: sandbox.id.clone(),
             name: name.to_owned(),
+            displaced_node: String::new(),
         };
         call_storage!(self.control_plane(), create_checkpoint, request).await
+    }
+
+    /// Like [`Self::request_checkpoint`], for the disk that `node` has set aside when the sandbox
+    /// continued elsewhere.
+    pub async fn request_displaced_checkpoint(
+        &self,
+        sandbox: &v1::Sandbox,
+        node: &str,
+        name: &str,
+    ) -> Result<v1::Checkpoint> {
+        let request = v1::CreateCheckpointRequest {
+            idempotency_key: new_key(),
+            sandbox_id: sandbox.id.clone(),
+            name: name.to_owned(),
+            displaced_node: node.to_owned(),
+        };
+        let pending: v1::Checkpoint =
+            call_storage!(self.control_plane(), create_checkpoint, request).await?;
+        if pending.displaced {
+            return Ok(pending);
+        }
+        let message = "the control plane is too old to capture a displaced disk, and takes a \
+                       checkpoint of the present one: upgrade it";
+        Err(Error::new(ErrorKind::Refused(Reason::FailedPrecondition), message))
     }
 
     /// Waits until a checkpoint is ready on its node. Its copy off the node may follow later.

@@ -28,6 +28,7 @@ impl Client {
             id: sandbox.id.clone(),
             desired: Desired::Stopped.into(),
             expect_generation: 0,
+            knows_sleep: true,
         };
         self.call(move |mut rpc| {
             let request = request.clone();

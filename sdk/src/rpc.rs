@@ -36,7 +36,8 @@ pub(crate) use call_storage;
 
 /// The error for a control plane that predates checkpoints.
 pub(crate) const NO_STORAGE: &str = "this cluster's version has no checkpoints, moves or named \
-                                     disks: ask an operator to upgrade its control plane";
+                                     disks: upgrade its control plane, which for the embedded \
+                                     cluster takes only `tow down`";
 
 pub(crate) fn explain_unimplemented(status: Status) -> Status {
     match status.code() {

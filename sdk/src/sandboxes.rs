@@ -306,6 +306,7 @@ impl Client {
             id: sandbox.id.clone(),
             desired: desired.into(),
             expect_generation,
+            knows_sleep: true,
         };
         call!(self.control_plane(), set_desired, request).await
     }

@@ -36,7 +36,8 @@ macro_rules! call_sleep {
 fn explain_unimplemented(status: Status) -> Status {
     match status.code() {
         Code::Unimplemented => Status::failed_precondition(
-            "this cluster's version has no sleep: ask an operator to upgrade its control plane",
+            "this cluster's version has no sleep: upgrade its control plane, which for the embedded \
+             cluster takes only `tow down`",
         ),
         _ => status,
     }

@@ -35,7 +35,7 @@ pub use health::{
 pub use keys::KeysView;
 pub use node::{
     AutoscalingView, CapacityView, DrainView, DriverView, GpuView, NodeView, PoolView, is_drained,
-    node_state,
+    node_state, stranded_copies,
 };
 pub use policy::{AllowanceView, CeilingView, PolicyView, SecretView};
 pub use run_set::{AttemptView, RunSetView, attempt_state, run_set_state};

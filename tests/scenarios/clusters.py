@@ -3,7 +3,9 @@ import contextlib
 import functools
 import json
 import os
+import shutil
 import subprocess
+import time
 from pathlib import Path
 
 import harness
@@ -131,7 +133,8 @@ class Fleet:
 
     def add_node(self, name, keys=""):
         """Starts a further node in a PID namespace of its own, so that `power_off` ends all of it."""
-        port = int(self.endpoint.rpartition(":")[2]) + 10 + len(self.servers)
+        port = int(self.endpoint.rpartition(":")[2]) + 10 + [*self.servers, name].index(name)
+        shutil.rmtree(self.root / f"{name}-cache", ignore_errors=True)
         (self.root / f"{name}.token").write_text(self.token("--role=node", f"--name={name}"))
         (self.root / f"{name}.toml").write_text(
             f'name = "{name}"\ndata_dir = "{self.root / name}"\ncontrol_plane = ["{self.endpoint}"]\n'
@@ -140,6 +143,50 @@ class Fleet:
             f'accel = "tcg"\n{CAPACITY}{keys}')
         self.start(name)
         wait_for(f"node {name}", lambda: self.nodes().get(name, {}).get("state") == "ready", 180)
+
+    def add_small_node(self, name, mib):
+        """Starts a further node whose data directory is a file system of that size."""
+        disk = self.root / name
+        disk.mkdir()
+        run("mkfs.ext4", "-q", "-m0", "-b4096", f"{disk}.img", f"{mib}M")
+        run("mount", "-o", "loop", f"{disk}.img", disk)
+        os.unlink(f"{disk}.img")
+        harness.cleanup.callback(run, "umount", "--lazy", disk)
+        self.add_node(name)
+
+    @contextlib.contextmanager
+    def full_disk(self, name):
+        """Lets another program take all space of a node of `add_small_node`, the last of it slowly."""
+        disk = self.root / name
+        try:
+            for left in 8 << 20, 0:
+                run("fallocate", "-l", max(1, shutil.disk_usage(disk).free - left), disk / f"other-{left}", check=False)
+                time.sleep(1)
+            yield
+        finally:
+            for path in disk.glob("other-*"):
+                path.unlink()
+        wait_for("the end of the pressure", lambda: not self.nodes()[name].get("disk_pressure"))
+
+    def back_up(self):
+        """Takes a backup by hand, and returns its directory."""
+        backup = self.root / unique()
+        run(*self.server("member"), "backup", backup)
+        return backup
+
+    def restore(self, backup):
+        """Loses the member, continues from a backup, and waits until all nodes have reported."""
+        self.power_off("member")
+        shutil.rmtree(self.root / "member")
+        run("cp", "-a", backup, self.root / "member")
+        run(*self.server("member"), "recover", "--others-are-gone")
+        self.start("member")
+        wait_for("the member", lambda: not self.operator.tow("node", "ls", check=False).returncode)
+        wait_for("the adoption", lambda: not any("was recovered" in text for text in self.recovery_problems()), 90)
+
+    def recovery_problems(self):
+        problems = self.operator.json("status")[0]["health"]["problems"]
+        return [problem["summary"] for problem in problems if problem["alert"] == "TowlineRecoveryIncomplete"]
 
     def power_off(self, name):
         """Kills a node of `add_node` with its sandboxes."""

@@ -7,8 +7,10 @@ import dataclasses
 import functools
 import json
 import os
+import shutil
 import signal
 import time
+from pathlib import Path
 
 import harness
 import images
@@ -40,10 +42,10 @@ def permitted() -> dict[str, dict[str, bool]]:
 
 @functools.cache
 def fleets() -> dict[str, Fleet]:
-    """Starts a cluster with two nodes and a cordoned spare, and another with one node."""
+    """Starts a cluster with two nodes and a small, cordoned spare, and another with one node."""
     started = {HOME: Fleet("world-home", 7700), AWAY: Fleet("world-away", 7740)}
     started[HOME].add_node("n2")
-    started[HOME].add_node("spare")
+    started[HOME].add_small_node("spare", 2048)
     started[HOME].operator.tow("node", "cordon", "spare")
     image = images.build("world", programs=["/usr/bin/git", "/usr/bin/curl"], files={BUNDLE: network().ca.read_bytes()})
     for fleet in started.values():
@@ -64,6 +66,7 @@ class World:
         self.users[0].tow("disk", "create", "data", "--size=32m")
         # The content of /data/rows on the named disk.
         self.disk = ""
+        self.backups = [self.fleet.back_up()]
 
     def new_user(self) -> Client:
         user = Client(unique(), self.fleet.operator.prefix)
@@ -411,20 +414,24 @@ class World:
         is_bound = box.has_service or box.writes_disk or any(
             checkpoint.then.writes_disk for checkpoint in self.checkpoints if checkpoint.box.folder.user is box.folder.user)
         if self.request(box, "move --to", "move", box.name, "--to", AWAY, may_fail=is_bound or box.needs_force):
+            assert not box.needs_force or box.is_private, "a move has deleted the checkpoint with the only copy of some work"
             self.tow(box, "--context", AWAY, "move", box.name, "--to", HOME)
             box.logs = {}
             for checkpoint in self.checkpoints:
                 checkpoint.is_restorable &= checkpoint.box is not box
+
+    def move_to_spare(self, box: Box) -> None:
+        self.fleet.operator.tow("node", "uncordon", "spare")
+        self.tow(box, "move", box.name, "--node=spare")
+        self.fleet.operator.tow("node", "cordon", "spare")
+        self.use(box)
 
     def lose_node(self, box: Box) -> None:
         """Starts or ends the job of a protected sandbox, and cuts the power of its node."""
         if not box.is_protected:
             return
         self.sync(box)
-        self.fleet.operator.tow("node", "uncordon", "spare")
-        self.tow(box, "move", box.name, "--node=spare")
-        self.fleet.operator.tow("node", "cordon", "spare")
-        self.use(box)
+        self.move_to_spare(box)
         self.toggle_job(box)
         # The manual promises a checkpoint within seconds. An earlier one may still be under way.
         time.sleep(6)
@@ -435,6 +442,58 @@ class World:
         self.fleet.start("spare")
         wait_for("the node", lambda: self.fleet.nodes()["spare"]["state"] == "ready")
         self.use(box)
+
+    # Steps of an operator's bad day.
+
+    def fill_disk(self, box: Box, leaves: bool = False) -> None:
+        """Fills the disk of a sandbox's node. The sandbox says so, and then waits for room or leaves."""
+        if box.has_service:
+            return
+        self.inside(box, "true")
+        self.move_to_spare(box)
+        self.install(box)
+        with self.fleet.full_disk("spare"):
+            wait_for("the pause", lambda: "disk is full" in self.tow(box, "why", box.name, check=False).out)
+            if leaves:
+                self.tow(box, "move", box.name, "--node=n1")
+        wait_for("the sandbox to run", lambda: self.lifecycle(box) == "running")
+        self.use(box)
+        self.install(box)
+        if not leaves:
+            self.tow(box, "move", box.name, "--node=n1")
+
+    def replace_node(self) -> None:
+        """Drains and removes the second node, and lets an empty machine join under its name."""
+        operator = self.fleet.operator
+        operator.tow("node", "drain", "n2", "--stop-after=2s")
+        if any(self.fleet.node_of(self.record(box)) == "n2" for box in self.boxes):
+            operator.tow("node", "uncordon", "n2")
+            return
+        self.fleet.power_off("n2")
+        wait_for("the silence", lambda: self.fleet.nodes()["n2"]["state"] != "ready")
+        operator.tow("node", "rm", "n2")
+        shutil.rmtree(self.fleet.root / "n2")
+        self.fleet.add_node("n2")
+
+    def back_up(self) -> None:
+        self.backups.append(self.fleet.back_up())
+
+    def restore_backup(self, backup: Path) -> None:
+        """Takes the control plane back. Everything that exists must be adopted as it is."""
+        # A node cannot tell a stop from a sleep without memory.
+        states = lambda: [self.lifecycle(box).replace("asleep", "stopped") for box in self.boxes]
+        before = states()
+        self.fleet.restore(backup)
+        # Requests that could contradict a later offer are refused for a few seconds more.
+        time.sleep(6)
+        for user in self.users:
+            own = {box.name for box in self.boxes if box.folder.user is user}
+            own |= {f"{name}.web" for name in own}
+            for revived in set(user.tow("ls", "--names").out.split()) - own:
+                user.tow("rm", "--force", revived, check=False)
+        assert states() == before, f"the sandboxes were {before}, and are {states()}"
+        for box in self.boxes:
+            box.has_secret &= any(secret == "KEY" for secret in self.record(box).get("secrets") or [])
 
     def finish(self) -> None:
         """Checks every sandbox once more, and removes everything. Nothing may stay charged."""

@@ -4,7 +4,7 @@ import unittest
 
 from buckets import start_bucket
 from clusters import Fleet
-from harness import long_only, wait_for
+from harness import long_only, run, wait_for
 from network import unique
 
 
@@ -93,4 +93,19 @@ class Bucket(unittest.TestCase):
 
         self.proxy.fault = None
         wait_for("a start", lambda: self.client.tow("start", self.box.name, check=False).returncode == 0)
+        self.assertEqual(self.files(), files)
+
+    def test_a_restored_backup_adopts_a_checkpoint_that_only_the_bucket_has(self):
+        backup = self.fleet.back_up()
+        files = self.write()
+        checkpoint = self.checkpoint()
+        self.assertTrue(checkpoint["in_bucket"])
+        node = self.fleet.node_of(self.box.inspect())
+        self.fleet.power_off(node)
+        for name in ["checkpoints", "catalog.v1"]:
+            run("rm", "-r", self.fleet.root / node / name)
+        self.fleet.start(node)
+        self.fleet.restore(backup)
+        wait_for("the restore", lambda: not self.client.tow("restore", checkpoint["name"], check=False).returncode)
+        wait_for("a start", lambda: not self.client.tow("start", self.box.name, check=False).returncode)
         self.assertEqual(self.files(), files)

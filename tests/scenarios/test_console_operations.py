@@ -135,6 +135,16 @@ class Pages(SiteTest):
         window.visit("/nodes?version=0.0.1")
         expect(window.page.get_by_role("main")).to_contain_text("No nodes match")
 
+    def test_disks_and_users_are_listed(self):
+        user = site().user("dana", "datasets")
+        user.tow("disk", "create", "corpus", "--size=32m")
+        self.addCleanup(user.tow, "disk", "rm", "corpus")
+        window = self.console(site().operator, "/disks")
+        expect(window.row("Named disks", "corpus")).to_contain_text("datasets")
+        window.visit("/users?q=dana")
+        expect(window.row("Users", "dana")).to_contain_text("datasets")
+        self.assertEqual(Api.of(user).status("GET", "users"), 403)
+
     def test_an_operator_reads_a_projects_quota_policies_and_secrets_without_a_mouse(self):
         user = site().user("quinn", "quotas")
         site().operator.tow("quota", "set", "quotas", "--cpus=4")

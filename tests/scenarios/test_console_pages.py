@@ -234,6 +234,7 @@ class Tour(PagesTest):
             ("Sandboxes", "train-ranker.*1 CPU · 8 GiB · 1 GPU"),
             ("Run sets", "2 passed, 1 failed", "fix-flaky-test", "#2Failed"),
             ("Images", "ranker:2.4.*1 critical1 high1 low", "ranker:2.4", "TEST-2030-0001libexample1.01.1"),
+            ("Named disks", "No named disks"),
             ("Projects", "search.*GiB"),
             ("Members", "1 of 1.*3 nodes.*m1ReachableLeader"),
             ("Nodes", "build-1.*build-2", "gpu-1", "GPU reserved50%.*train-ranker"),
@@ -243,6 +244,7 @@ class Tour(PagesTest):
             ("Disk space", r"build-1.*GiB"),
             ("Policies", "public.*built in"),
             ("Secrets", "No secrets"),
+            ("Users", "Operator"),
             ("Audit log", "sandbox.createbrisk-otter"),
         ]:
             name = section.lower().replace(" ", "-")

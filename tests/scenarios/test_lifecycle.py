@@ -20,8 +20,9 @@ WEIGHTS = {
     "toggle_job": 2, "log": 1, "stop_daemon": 2, "use": 3, "sync": 3, "act": 6, "checkpoint": 3, "restore": 5,
     "move": 2, "travel": 1, "remove": 1, "prune": 1, "drain": 1, "lose_node": 1, "fork": 1, "publish": 1,
     "install_locally": 1, "install_packages": 1, "kill_daemon": 1, "restart_agent": 1,
+    "back_up": 1, "restore_backup": 2, "replace_node": 1, "fill_disk": 1,
 }
-SLOW_STEPS = ["drain", "lose_node"]
+SLOW_STEPS = ["drain", "lose_node", "restore_backup", "replace_node", "fill_disk"]
 # In the long form, one history in this many begins with a microVM, which can fork and hibernate.
 HISTORIES_PER_VM = 8
 BOXES_MAX = 4
@@ -53,6 +54,10 @@ def arguments(world, name, number):
             return pick(world.folders), pick([0, 1]), pick(CONTENTS)
         case "install_locally":
             return (pick(world.folders),)
+        case "back_up" | "replace_node":
+            return ()
+        case "restore_backup":
+            return (pick(world.backups),)
         case "drain":
             return (pick(["n1", "n2"]),)
         case _ if not world.boxes or name in ("nothing", "create", "create_from", "restore"):
@@ -63,7 +68,7 @@ def arguments(world, name, number):
             return pick(world.boxes), pick(["out", "out", "/volume", "dist"]), pick([0, 1]), pick(CONTENTS)
         case "act":
             return pick(world.boxes), pick([*ACTIONS, "sleep", "stop", "sleep", "stop"])
-        case "checkpoint":
+        case "checkpoint" | "fill_disk":
             return pick(world.boxes), flag()
         case "stop_daemon" | "kill_daemon" | "prune":
             return (pick(world.boxes).folder,)
@@ -210,6 +215,60 @@ class Known(unittest.TestCase):
         self.world.check()
         self.world.apply(copy)
         self.assertEqual(self.folder.contents(), {f"out/{box.name}-0": "one"})
+
+    def test_a_move_to_another_cluster_keeps_the_work_that_a_restore_has_replaced(self):
+        box = self.world.create(self.folder)
+        checkpoint = self.world.checkpoint(box)
+        self.write_while_away(box, "two")
+        self.world.act(box, "pause")
+        self.world.restore(checkpoint)
+        self.world.travel(box)
+        self.world.remove(box)
+
+    def test_a_restored_backup_adopts_what_has_happened_since(self):
+        removed = self.world.create(self.other_folder, disk=True)
+        moved = self.world.create(self.folder, protected=True)
+        self.world.back_up()
+        self.world.remove(removed)
+        writer = self.world.create(self.other_folder, disk=True)
+        for box in moved, writer:
+            self.world.install(box)
+            checkpoint = self.world.checkpoint(box)
+            self.world.install(box)
+            self.world.restore(checkpoint)
+            self.world.move(box)
+        for backup in reversed(self.world.backups):
+            self.world.restore_backup(backup)
+            self.world.use(moved)
+            self.world.use(writer)
+        self.world.restore(checkpoint)
+
+    def test_a_service_that_was_adopted_while_stopped_starts_with_its_owner(self):
+        box = self.world.create(self.folder)
+        self.world.act(box, "service")
+        self.world.act(box, "stop")
+        self.world.restore_backup(self.world.backups[0])
+        self.world.use(box)
+
+    def test_a_replaced_node_takes_no_checkpoint_and_no_disk_with_it(self):
+        box = self.world.create(self.folder, disk=True)
+        self.world.tow(box, "move", box.name, "--node=n2", check=False)
+        self.world.install(box)
+        checkpoint = self.world.checkpoint(box)
+        self.world.replace_node()
+        self.world.restore(checkpoint)
+
+    def test_a_sandbox_outlasts_a_full_disk_or_leaves_it(self):
+        for is_vm in False, True:
+            box = self.world.create(self.folder, vm=is_vm)
+            self.world.fill_disk(box)
+            self.world.fill_disk(box, leaves=True)
+
+    def test_a_fork_that_is_refused_wakes_nothing(self):
+        box = self.world.create(self.folder)
+        self.world.act(box, "sleep")
+        self.assertIsNone(self.world.fork(box))
+        self.assertEqual(self.world.lifecycle(box), "asleep")
 
     def test_a_fork_of_a_microvm_is_private_and_both_survive_a_drain_asleep(self):
         box = self.world.create(self.folder, vm=True)

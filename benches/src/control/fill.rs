@@ -14,7 +14,7 @@ use super::{ControlArgs, add_sandboxes, put_image, until_registered};
 pub(crate) fn fill(socket: &Path, args: &ControlArgs) -> anyhow::Result<()> {
     let runtime = super::runtime()?;
     let _nodes = runtime.block_on(async {
-        let nodes = Hollow::start(&[socket.to_owned()], args.control_nodes).await?;
+        let nodes = Hollow::start(&[socket.to_owned()], args.control_nodes, None).await?;
         let mut client = grpc::control_plane(grpc::connect_unix(socket).await?);
         put_image(&mut client).await?;
         until_registered(&mut client, args.control_nodes).await?;

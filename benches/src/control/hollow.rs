@@ -1,6 +1,7 @@
 //! Hollow nodes, as in Kubemark: they hold the same sessions as real nodes but run nothing, and
 //! immediately report each sandbox in its desired state.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 use std::sync::LazyLock;
@@ -17,6 +18,8 @@ use towline_proto::limits::HEARTBEAT_INTERVAL;
 use towline_proto::v1::{self, Desired, Phase, node_directive::Directive, node_report::Report};
 use towline_rpc::grpc;
 use towline_rpc::retry::{RetryPolicy, RetrySchedule};
+
+use super::storage::{self, Enrollment};
 
 /// Number of nodes that share a connection to each member. They send their heartbeats together,
 /// because a system call for each would take half of the machine.
@@ -44,12 +47,21 @@ pub(crate) struct Hollow {
 static RUNTIME: LazyLock<io::Result<Runtime>> = LazyLock::new(super::runtime);
 
 impl Hollow {
-    /// Starts `count` nodes, which find the leader among `sockets`.
-    pub(crate) async fn start(sockets: &[PathBuf], count: usize) -> anyhow::Result<Self> {
-        RUNTIME.as_ref()?.spawn(Self::connect(sockets.to_vec(), count)).await?
+    /// Starts `count` nodes, which find the leader among `sockets`. With an `enrollment`, some of
+    /// them keep checkpoints.
+    pub(crate) async fn start(
+        sockets: &[PathBuf],
+        count: usize,
+        enrollment: Option<Enrollment>,
+    ) -> anyhow::Result<Self> {
+        RUNTIME.as_ref()?.spawn(Self::connect(sockets.to_vec(), count, enrollment)).await?
     }
 
-    async fn connect(sockets: Vec<PathBuf>, count: usize) -> anyhow::Result<Self> {
+    async fn connect(
+        sockets: Vec<PathBuf>,
+        count: usize,
+        enrollment: Option<Enrollment>,
+    ) -> anyhow::Result<Self> {
         let mut nodes = Vec::new();
         let mut channels = Vec::new();
         let began = Instant::now();
@@ -62,7 +74,12 @@ impl Hollow {
             }
             let offset = Duration::from_millis((number / NODES_PER_CONNECTION * 10 % 1000) as u64);
             let mut node = JoinSet::new();
-            node.spawn(run_node(format!("hollow-{number}"), channels.clone(), began + offset));
+            let name = format!("hollow-{number}");
+            let own = match enrollment.as_ref().filter(|_| number % storage::ONE_IN == 0) {
+                Some(enrollment) => enrollment.channels(&name).await?,
+                None => Vec::new(),
+            };
+            node.spawn(run_node(name, channels.clone(), own, began + offset));
             nodes.push(node);
         }
         Ok(Self { nodes })
@@ -74,16 +91,17 @@ impl Hollow {
     }
 }
 
-/// Runs one node, whose heartbeats are due whole intervals after `phase`.
-async fn run_node(name: String, members: Vec<Channel>, phase: Instant) {
+/// Runs one node, whose heartbeats are due whole intervals after `phase`. `own` has its channels for
+/// reports of checkpoints, if it keeps any.
+async fn run_node(name: String, members: Vec<Channel>, own: Vec<Channel>, phase: Instant) {
     let mut backoff = RetrySchedule::new(RECONNECT);
-    for member in members.iter().cycle() {
-        drop(session(&name, member.clone(), phase, &mut backoff).await);
+    for (index, member) in members.iter().enumerate().cycle() {
+        drop(session(&name, member.clone(), own.get(index), phase, &mut backoff).await);
         tokio::time::sleep(backoff.next(Duration::ZERO).unwrap_or(RECONNECT.longest)).await;
     }
 }
 
-fn register(name: &str) -> v1::RegisterNode {
+fn register(name: &str, keeps_checkpoints: bool) -> v1::RegisterNode {
     let isolation = v1::Isolation::Vm.into();
     let driver = v1::Driver { name: "hollow".to_owned(), isolation, ..Default::default() };
     v1::RegisterNode {
@@ -94,6 +112,10 @@ fn register(name: &str) -> v1::RegisterNode {
         drivers: vec![driver],
         machine_cpus: CAPACITY.cpus,
         keeps_leases: true,
+        features: keeps_checkpoints
+            .then_some(v1::NodeFeature::Checkpoints.into())
+            .into_iter()
+            .collect(),
         ..Default::default()
     }
 }
@@ -101,12 +123,13 @@ fn register(name: &str) -> v1::RegisterNode {
 async fn session(
     name: &str,
     member: Channel,
+    own: Option<&Channel>,
     phase: Instant,
     backoff: &mut RetrySchedule,
 ) -> anyhow::Result<()> {
     let (up, outgoing) = mpsc::channel(16);
     let wrap = |report: Report| v1::NodeReport { report: Some(report) };
-    up.send(wrap(Report::Register(register(name)))).await?;
+    up.send(wrap(Report::Register(register(name, own.is_some())))).await?;
     let mut uplink = grpc::node_uplink(member);
     let mut down = uplink.session(ReceiverStream::new(outgoing)).await?.into_inner();
     let first = phase + Duration::from_secs(phase.elapsed().as_secs() + 1);
@@ -114,6 +137,7 @@ async fn session(
     beat.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut beats = 0u64;
     let mut pending = Vec::new();
+    let mut reported = BTreeSet::new();
     let mut sequence = 0;
     let mut due = None;
     let mut in_flight = false;
@@ -124,6 +148,11 @@ async fn session(
                 Some(Directive::Desired(desired)) => {
                     pending.push(observe(desired));
                     due = due.or_else(|| Some(Instant::now() + BATCH_DELAY));
+                }
+                Some(Directive::CheckpointDuties(duties)) => {
+                    if let Some(own) = own {
+                        storage::report(own, duties, &mut reported);
+                    }
                 }
                 Some(Directive::Registered(_)) => *backoff = RetrySchedule::new(RECONNECT),
                 Some(Directive::ObservedAck(_)) => in_flight = false,

@@ -19,7 +19,8 @@ use super::stalls::{
     Steps, bare_syncs, enable_metrics, is_snapshotting, snapshots, until_no_snapshot,
 };
 use super::{
-    MEMBERS, SLOW_TIMEOUT, add_nodes, add_sandboxes, create, leader, members, restart, revision,
+    MEMBERS, SLOW_TIMEOUT, add_nodes, add_protected_sandboxes, add_sandboxes, create, leader,
+    members, restart, revision,
 };
 use crate::Row;
 use crate::stats::{median, ms, percentile};
@@ -59,7 +60,9 @@ async fn measure_fleet(fleet: &Fleet, nodes: usize, sandboxes: usize) -> anyhow:
     let _hollow = add_nodes(fleet, nodes).await?;
     let (name, mut client) = leader(fleet).await?;
     let began = Instant::now();
-    add_sandboxes(&mut client, sandboxes).await?;
+    let protected = sandboxes / super::storage::ONE_IN;
+    add_protected_sandboxes(&mut client, protected).await?;
+    add_sandboxes(&mut client, sandboxes - protected).await?;
     let filled = began.elapsed();
     until_no_snapshot(fleet).await?;
 

@@ -26,6 +26,9 @@ pub struct CheckpointArgs {
     /// Do not sync the workspace folder first
     #[arg(long)]
     no_sync: bool,
+    /// Capture the disk that this node has set aside when the sandbox continued elsewhere
+    #[arg(long, value_name = "NODE")]
+    displaced: Option<String>,
     /// Print one JSON object per checkpoint
     #[arg(long, global = true)]
     pub json: bool,
@@ -65,13 +68,18 @@ async fn take(cluster: &Cluster, args: &CheckpointArgs, env: &Env) -> anyhow::Re
         return Err(Failure::new(format!("there is no sandbox `{word}`")).hint(hint).into());
     }
     let found = sandbox::find(cluster, word).await?;
-    if !args.no_sync {
+    if !args.no_sync && args.displaced.is_none() {
         checkpoint::flush(cluster, &found, env)
             .await
             .context("could not sync the folder before the checkpoint (`--no-sync` skips that)")?;
     }
     let name = args.name.as_deref().unwrap_or_default();
-    let ready = sandbox::checkpoint(cluster, &found, name, &env.printer).await?;
+    let ready = match &args.displaced {
+        Some(node) => {
+            sandbox::checkpoint_displaced(cluster, &found, node, name, &env.printer).await?
+        }
+        None => sandbox::checkpoint(cluster, &found, name, &env.printer).await?,
+    };
     let name = checkpoints::name(&ready);
     env.printer.result(&CheckpointView::from(&ready), &name)?;
     env.printer.hint(format!(

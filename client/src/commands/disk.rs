@@ -77,7 +77,11 @@ async fn list(env: &Env) -> anyhow::Result<()> {
             },
             human::mib(disk.size_mib),
             human::bytes(disk.stored_bytes),
-            disk.saved_ms.map_or("never".into(), |time| format!("{} ago", human::age(time))),
+            match disk.saved_ms {
+                _ if disk.lost => "lost".into(),
+                Some(time) => format!("{} ago", human::age(time)),
+                None => "never".into(),
+            },
             disk.writer.unwrap_or_else(|| "-".into()),
             disk.clones.to_string(),
         ]

@@ -509,6 +509,14 @@ async fn cluster(layout: &Layout) -> Check {
         Err(error) => return Check::missing(NAME, error.to_string(), ""),
     }
     match embedded::health(layout).await {
+        Ok(health) if health.nodes.iter().any(|node| node.version != env!("CARGO_PKG_VERSION")) => {
+            let found = "the embedded cluster still runs another version than this client's";
+            Check::note(
+                NAME,
+                found,
+                "`tow down` stops it and its sandboxes, and the next command starts this version",
+            )
+        }
         Ok(health) if health.is_ready() => {
             let drivers: Vec<_> = health.nodes.iter().map(drivers).collect();
             Check::ok(NAME, format!("embedded, ready; sandboxes run in: {}", drivers.join("; ")))

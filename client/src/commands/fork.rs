@@ -34,8 +34,12 @@ pub struct ForkArgs {
 pub(super) async fn run(args: ForkArgs, env: &Env) -> Outcome {
     let cluster = Cluster::open(env, Start::UnlessDown).await?;
     let found = sandbox::find(&cluster, &args.name).await?;
-    let found = sandbox::wake(&cluster, found, &env.printer).await?;
-    let found = system_update::follow(&cluster, found, &[], env).await?;
+    let found = if found.sleeps_and_cannot_fork() {
+        found
+    } else {
+        let awake = sandbox::wake(&cluster, found, &env.printer).await?;
+        system_update::follow(&cluster, awake, &[], env).await?
+    };
     let source = if args.no_sync {
         Source::unsynced(&cluster, &found, env)?
     } else {

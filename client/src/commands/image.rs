@@ -244,7 +244,7 @@ async fn ls(args: ImageLsArgs, env: &Env) -> Outcome {
     rows.extend(images.iter().map(|image| {
         let age = human::age(image.created_ms);
         let name = human::printable(&image.name);
-        let size = human::bytes(image.bytes);
+        let size = if image.lost { "lost".to_owned() } else { human::bytes(image.bytes) };
         vec![name, short(&image.digest), size, age, names::owner(image)]
     }));
     if cluster.context() == EMBEDDED && !args.all_projects {

@@ -1,6 +1,7 @@
 //! `tow move`: moves a sandbox with its disks to another node or cluster.
 
 use clap::{ArgGroup, Args};
+use towline_proto::lifecycle::{Lifecycle, PausedBy};
 use towline_proto::v1;
 use towline_sdk::relocation::MoveOptions;
 use towline_sdk::transit::{Goal, TransitOptions};
@@ -70,10 +71,27 @@ pub(super) async fn run(args: MoveArgs, env: &Env) -> Outcome {
         line = format!("{name} stays on its node");
     } else {
         let options = MoveOptions { node: args.node, pool: args.pool, gpus: args.gpus };
+        // A node with a full disk has paused it. It cannot be resumed there, and a move ends its
+        // processes anyway.
+        let is_paused_by_node = found.lifecycle() == Lifecycle::Paused(PausedBy::Node)
+            && found.node_binding().is_none()
+            && cluster
+                .list_nodes()
+                .await?
+                .iter()
+                .any(|node| node.id == found.node_id && node.disk_pressure);
+        let found = if is_paused_by_node {
+            sandbox::stop(&cluster, &found, &env.printer).await?
+        } else {
+            found
+        };
         let started = cluster.move_sandbox(&found, options).await?;
         let node = human::printable(started.relocation().map_or("", |it| &it.node_name));
         env.printer.hint(format!("the move outlasts Ctrl-C; `tow move {name} --cancel` ends it"));
         now = sandbox::wait_relocated(&cluster, &started, &env.printer).await?;
+        if is_paused_by_node {
+            now = sandbox::ensure_running(&cluster, now, &env.printer).await?;
+        }
         line = format!("moved {name} to node {node}");
     }
     env.printer.result(&json::sandbox(&now), line)?;

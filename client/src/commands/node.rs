@@ -98,6 +98,12 @@ async fn cordon(args: NodeNameArgs, env: &Env, cordoned: bool) -> Outcome {
 async fn declare_lost(args: NodeNameArgs, env: &Env) -> Outcome {
     let admin = args.operator.connect(env).await?;
     admin.declare_node_lost(&args.name).await?;
+    let nodes = admin.list_nodes().await?;
+    let lost = nodes.iter().find(|node| node.name == args.name).map(|node| &node.last_copies);
+    if let Some(lost) = lost.filter(|lost| !lost.is_empty()) {
+        let objects = human::printable(&towline_proto::storage::describe_last_copies(lost));
+        env.printer.warning(format!("lost with the node, unless it returns: {objects}"));
+    }
     Ok(Exit::OK)
 }
 

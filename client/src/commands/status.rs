@@ -178,9 +178,13 @@ fn text(status: &Status) -> Vec<String> {
         None => format!("cluster: {context}"),
     });
     if let Some(cluster) = &status.cluster {
+        let leader = match cluster.leader_name.as_str() {
+            "" => format!("with Raft id {}", cluster.leader),
+            name => human::printable(name),
+        };
         lines.push(format!(
             "control plane: {} member(s), leader {}, version {}",
-            cluster.members, cluster.leader, cluster.version
+            cluster.members, leader, cluster.version
         ));
     }
     for node in &status.nodes {

@@ -94,6 +94,7 @@ async fn stop_sandboxes(layout: &Layout) -> anyhow::Result<usize> {
                 id: sandbox.id.clone(),
                 desired: v1::Desired::Stopped.into(),
                 expect_generation: 0,
+                knows_sleep: true,
             };
             admin.set_desired(request).await.map_err(RpcError::from)?;
         }

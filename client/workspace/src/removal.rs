@@ -81,6 +81,16 @@ impl Refusal {
     }
 }
 
+/// Refuses a move to another cluster that would delete a checkpoint with the only copy of some work.
+pub(crate) async fn check_move_loses_nothing(cluster: &Cluster, found: &v1::Sandbox) -> Result<()> {
+    let (facts, _) = known(found.clone());
+    let losses = examine::replaced_work(cluster, &facts).await?;
+    let name = sandbox::name(found);
+    let Some(hint) = losses.first().and_then(|loss| remedy(loss, &name)) else { return Ok(()) };
+    let text = format!("sandbox {name} has {}, which a move would delete", describe(&losses));
+    Err(Failure::new(text).hint(hint))
+}
+
 /// Returns the commands that prevent a loss.
 fn remedy(loss: &Loss, name: &str) -> Option<String> {
     let sync = format!("tow sync --sandbox {name}");

@@ -379,6 +379,24 @@ pub async fn checkpoint(
 ) -> Result<v1::Checkpoint> {
     let status = Status::new(format!("{}: taking a checkpoint", name(sandbox)), reporter);
     let taken = status.during(cluster.create_checkpoint(sandbox, checkpoint_name, &status)).await?;
+    inherit_privacy(sandbox, taken)
+}
+
+/// Like [`checkpoint`], for the disk that `node` has set aside when the sandbox continued elsewhere.
+pub async fn checkpoint_displaced(
+    cluster: &Cluster,
+    sandbox: &v1::Sandbox,
+    node: &str,
+    checkpoint_name: &str,
+    reporter: &dyn Reporter,
+) -> Result<v1::Checkpoint> {
+    let pending = cluster.request_displaced_checkpoint(sandbox, node, checkpoint_name).await?;
+    let status = Status::new(format!("{}: capturing the displaced disk", name(sandbox)), reporter);
+    let taken = status.during(cluster.wait_checkpoint(&pending, &status)).await?;
+    inherit_privacy(sandbox, taken)
+}
+
+fn inherit_privacy(sandbox: &v1::Sandbox, taken: v1::Checkpoint) -> Result<v1::Checkpoint> {
     if crate::state::is_fork(sandbox) {
         crate::state::mark_private_checkpoint(&taken)?;
     }

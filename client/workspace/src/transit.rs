@@ -19,7 +19,7 @@ use crate::error::{Failure, Result};
 use crate::folder::ProjectFolder;
 use crate::frontend::{Frontend, Progress};
 use crate::guest::Guest;
-use crate::{checkpoint, local_image, lock, ports, sandbox, state, sync};
+use crate::{checkpoint, local_image, lock, ports, removal, sandbox, state, sync};
 use journal::Journal;
 
 /// The end of a move: the one usable sandbox, and its cluster.
@@ -251,6 +251,7 @@ impl<'a> Mover<'a> {
         match (step, &records.copy) {
             (Step::Create | Step::Copy, _) => {
                 transit::check_movable(&self.from, source)?;
+                removal::check_move_loses_nothing(&self.from, source).await?;
                 self.check_local_image(source, journal.exports_system)?;
                 journal.store(&source.id)
             }

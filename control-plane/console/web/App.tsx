@@ -9,6 +9,7 @@ import { hasNoLeader } from "./components/Problems";
 import { Empty, Loaded } from "./components/states";
 import { Approvals } from "./pages/Approvals";
 import { Audit } from "./pages/Audit";
+import { Disks } from "./pages/Disks";
 import { DiskSpace } from "./pages/DiskSpace";
 import { Gpus } from "./pages/Gpus";
 import { Image } from "./pages/Image";
@@ -27,6 +28,7 @@ import { RunSets } from "./pages/RunSets";
 import { Sandbox } from "./pages/Sandbox";
 import { Sandboxes } from "./pages/Sandboxes";
 import { Secrets } from "./pages/Secrets";
+import { Users } from "./pages/Users";
 import { useStored } from "./stored";
 
 export function App({ loginError }: { loginError: string | null }) {
@@ -85,6 +87,8 @@ function Routes() {
       <Route path="/images/findings" component={Image} />
       <Route path="/members" component={Members} />
       <Route path="/disk-space" component={DiskSpace} />
+      <Route path="/disks" component={Disks} />
+      <Route path="/users" component={Users} />
       <Route path="/projects" component={Projects} />
       <Route path="/policies" component={Policies} />
       <Route path="/secrets" component={Secrets} />

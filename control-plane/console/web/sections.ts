@@ -2,6 +2,7 @@ import {
   Box,
   Boxes,
   Cpu,
+  Database,
   FolderKanban,
   GitFork,
   HardDrive,
@@ -14,6 +15,7 @@ import {
   Server,
   Shield,
   ShieldQuestion,
+  Users,
 } from "lucide-react";
 
 interface Section {
@@ -33,6 +35,7 @@ export const SECTIONS: { group: string; pages: Section[] }[] = [
       { path: "/sandboxes", name: "Sandboxes", key: "s", Icon: Box },
       { path: "/run-sets", name: "Run sets", key: "r", Icon: GitFork },
       { path: "/images", name: "Images", key: "i", Icon: Layers },
+      { path: "/disks", name: "Named disks", key: "k", Icon: Database },
       { path: "/projects", name: "Projects", key: "q", Icon: FolderKanban },
     ],
   },
@@ -52,6 +55,7 @@ export const SECTIONS: { group: string; pages: Section[] }[] = [
       { path: "/approvals", name: "Approvals", key: "a", Icon: ShieldQuestion },
       { path: "/policies", name: "Policies", key: "y", Icon: Shield },
       { path: "/secrets", name: "Secrets", key: "e", Icon: KeyRound },
+      { path: "/users", name: "Users", key: "u", Icon: Users, isForOperators: true },
       { path: "/audit", name: "Audit log", key: "l", Icon: ScrollText },
     ],
   },

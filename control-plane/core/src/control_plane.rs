@@ -7,6 +7,7 @@
 mod apply;
 mod negotiation;
 mod nodes;
+mod reads;
 mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,6 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::v1::{self, Command, command::What};
 
+pub(crate) use self::reads::{READ_RETRY_TICKS, Read};
+use self::reads::{ReadRound, Reads, first_context, refuse_read};
 use crate::audit::Auditor;
 use crate::caller::Caller;
 use crate::capacity::requirements::Requirements;
@@ -21,14 +24,14 @@ use crate::formats::command::{
     self, BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, COMMAND_BYTES_MAX, Halt, internal,
 };
 use crate::formats::snapshot;
-use crate::input::{Effect, Input, Now, Request, RequestId, SessionId, WatchId};
+use crate::input::{Effect, Input, Now, Request, RequestId};
 use crate::metrics::storage::Operations;
 use crate::planted::{Planted, is_planted};
 use crate::proposals::{Proposals, Waiter};
 use crate::raft::clocks::Clocks;
 use crate::raft::recovered::Recovered;
 use crate::raft::replica::{InitialState, Replica};
-use crate::random::{IdSource, mix};
+use crate::random::IdSource;
 use crate::refusal::{Refusal, RefusalKind};
 use crate::requests::document_features::DocumentFeatures;
 use crate::requests::follower_reads::FollowerReads;
@@ -38,6 +41,7 @@ use crate::scheduler::autoscale::Autoscaler;
 use crate::scheduler::fragmentation::Demand;
 use crate::scheduler::image_placement::ImagePlacement;
 use crate::scheduler::image_review::ImageReview;
+use crate::scheduler::last_copies::SavedImages;
 use crate::scheduler::liveness::Liveness;
 use crate::scheduler::placement::{Placement, View, place};
 use crate::scheduler::preempt::PendingPreemption;
@@ -48,9 +52,6 @@ use crate::watch::node_sessions::Sessions;
 use crate::watch::sandbox::Watches;
 use crate::watch::watch_cache::WatchCache;
 
-/// Ticks after which a read that Raft dropped is retried, and after which it fails.
-pub(crate) const READ_RETRY_TICKS: u64 = 3;
-const READ_TIMEOUT_TICKS: u64 = 50;
 /// Minimum ticks between entries that only advance replicated time.
 const ADVANCE_TICKS: u64 = 600;
 /// Ticks after which a proposal to advance time is repeated if a due timeout has not fired.
@@ -100,6 +101,9 @@ pub struct ControlPlane {
     image_review_stale: bool,
     pub(crate) image_placement: ImagePlacement,
     pub(crate) sightings: Sightings,
+    pub(crate) saved_images: SavedImages,
+    /// The time at which this member first led during the hold of a recovery.
+    pub(crate) hold_began_ms: Option<u64>,
     pub(crate) image_review: ImageReview,
     /// Nodes whose registration was stripped for an older member, with the version at that time.
     pub(crate) stripped: BTreeMap<String, u32>,
@@ -149,36 +153,6 @@ pub struct ControlPlane {
     /// Whether the revocation list has changed since it was last published.
     pub(crate) revocations_changed: bool,
     halted: bool,
-}
-
-/// Reads that wait for confirmation that this member is still the leader.
-#[derive(Debug, Default)]
-pub(crate) struct Reads {
-    pub(crate) fresh: Vec<Read>,
-    /// Recent heartbeats. Leadership is confirmed for all of them at once, by the next tick.
-    beats: Vec<(SessionId, v1::Heartbeat)>,
-    asked: Vec<ReadRound>,
-    /// The context of the latest read-index request, which identifies its response.
-    pub(crate) context: u64,
-}
-
-#[derive(Debug)]
-struct ReadRound {
-    context: u64,
-    asked_at: u64,
-    first_asked_at: u64,
-    /// The read index, once Raft has confirmed it.
-    index: Option<u64>,
-    reads: Vec<Read>,
-}
-
-#[derive(Debug)]
-pub(crate) enum Read {
-    Request(RequestId, Caller, Box<Request>),
-    Watch(WatchId, Caller, v1::GetSandboxRequest),
-    WatchAll(WatchId, Caller, u64),
-    /// Heartbeats. A lease is granted only by a member that was the leader when it was requested.
-    Beats(Vec<(SessionId, v1::Heartbeat)>),
 }
 
 impl ControlPlane {
@@ -231,6 +205,8 @@ impl ControlPlane {
             image_review_stale: true,
             image_placement: ImagePlacement::default(),
             sightings: Sightings::default(),
+            saved_images: SavedImages::default(),
+            hold_began_ms: None,
             image_review: ImageReview::default(),
             stripped: BTreeMap::new(),
             memory_limits: BTreeMap::new(),
@@ -369,6 +345,7 @@ impl ControlPlane {
             Input::Heartbeat(id, beat) => self.heartbeat(id, beat, effects),
             Input::Observed(id, batch) => self.observed(id, batch, effects),
             Input::Forgotten(id, sandbox) => self.adopt(id, *sandbox),
+            Input::OffersEnded(id) => self.offers_ended(id),
             Input::CloseSession(id) => self.sessions.close(id),
             Input::Watch(id, caller, which) => match self.redirect_to_leader() {
                 None => self.reads.fresh.push(Read::Watch(id, caller, which)),
@@ -417,9 +394,12 @@ impl ControlPlane {
         }
         self.confirm_heartbeats();
         effects.extend(self.sessions.tick(&self.state));
-        self.scan_storage();
-        self.replace_lost();
-        self.drain();
+        self.advance_recovery();
+        if !self.state.is_holding() {
+            self.scan_storage();
+            self.replace_lost();
+            self.drain();
+        }
         self.retry_preemptions(effects);
         self.run_sets_tick();
         self.record_peer_versions();
@@ -429,7 +409,9 @@ impl ControlPlane {
         {
             self.review_images(effects);
         }
-        self.autoscale();
+        if !self.state.is_holding() {
+            self.autoscale();
+        }
         self.reconcile_members();
         self.expire();
         if self.ticks - self.advanced_at >= ADVANCE_TICKS && self.has_expired_records() {
@@ -468,26 +450,6 @@ impl ControlPlane {
         if !asked {
             self.expiring = Some((at, self.ticks));
             self.pending.push((Waiter::Internal, internal(What::AdvanceTime(true))));
-        }
-    }
-
-    /// Retries unconfirmed reads. raft-rs silently drops them, for example before the first commit
-    /// of a term.
-    fn retry_reads(&mut self, effects: &mut Vec<Effect>) {
-        for mut round in std::mem::take(&mut self.reads.asked) {
-            let waits = round.index.is_none();
-            if waits && self.ticks - round.first_asked_at > READ_TIMEOUT_TICKS {
-                let why = Refusal::unavailable("a majority of members is unreachable: try again");
-                effects.extend(round.reads.into_iter().filter_map(|read| refuse_read(read, &why)));
-                continue;
-            }
-            if waits && self.ticks - round.asked_at >= READ_RETRY_TICKS {
-                self.reads.context += 1;
-                round.context = self.reads.context;
-                round.asked_at = self.ticks;
-                self.replica.read_index(round.context);
-            }
-            self.reads.asked.push(round);
         }
     }
 
@@ -670,24 +632,5 @@ impl ControlPlane {
         self.run_sets = run_sets::Controller::default();
         self.init_proposed = false;
         self.ready = false;
-    }
-}
-
-/// Returns a pseudorandom first read-index context for this run of the member. The leader merges
-/// equal contexts from different members, and responses to an earlier run must not match.
-fn first_context(config: &Config) -> u64 {
-    let [high, low] = config.seed;
-    // Leave the upper half of the range for increments.
-    mix(config.member ^ mix(high ^ mix(low))) >> 1
-}
-
-fn refuse_read(read: Read, why: &Refusal) -> Option<Effect> {
-    match read {
-        Read::Request(id, ..) => Some(Effect::Answer(id, Err(why.clone()))),
-        Read::Watch(id, ..) | Read::WatchAll(id, ..) => {
-            Some(Effect::WatchEnd(id, Some(why.clone())))
-        }
-        // The node sends another heartbeat within a second.
-        Read::Beats(_) => None,
     }
 }

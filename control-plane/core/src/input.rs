@@ -375,6 +375,8 @@ pub enum Input {
     Observed(SessionId, v1::ObservedBatch),
     /// A node offers a sandbox whose record may have been lost in a recovery.
     Forgotten(SessionId, Box<v1::ForgottenSandbox>),
+    /// A node has offered all sandboxes that the control plane may have lost.
+    OffersEnded(SessionId),
     /// A node's session has ended.
     CloseSession(SessionId),
     /// Starts a watch on one sandbox.

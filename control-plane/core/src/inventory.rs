@@ -6,6 +6,7 @@ use towline_proto::ids::{NodeId, SandboxId};
 use towline_proto::v1;
 
 use crate::caller::{Caller, Role, can_see};
+use crate::state::cluster::recovery::RecoveryProblem;
 use crate::state::fleet::nodes::is_silent;
 use crate::state::table::Table;
 use crate::state::tenants::policies::{Policies, layers};
@@ -26,6 +27,7 @@ pub struct Inventory {
     nodes: Table<NodeId, v1::NodeRecord>,
     sandboxes: Table<SandboxId, v1::SandboxRecord>,
     policies: Policies,
+    recovery_problems: Vec<RecoveryProblem>,
 }
 
 impl Inventory {
@@ -40,12 +42,18 @@ impl Inventory {
             nodes: state.nodes.by_id.clone(),
             sandboxes: state.sandboxes.by_id.clone(),
             policies: state.policies.clone(),
+            recovery_problems: state.recovery_problems(state.now_ms),
         }
     }
 
     /// Returns whether the caller is an operator.
     pub fn is_operator(&self) -> bool {
         self.user.role == Role::Operator
+    }
+
+    /// Returns what the latest recovery has left to do, if the caller is an operator.
+    pub fn recovery_problems(&self) -> &[RecoveryProblem] {
+        if self.is_operator() { &self.recovery_problems } else { &[] }
     }
 
     /// Iterates over the nodes.

@@ -68,6 +68,12 @@ pub enum Planted {
     MemoryKept,
     /// Sandboxes are placed on nodes that are short of disk space.
     PressureIgnored,
+    /// A recovered control plane prefers its own placement of a sandbox to a later one.
+    OfferedEpochIgnored,
+    /// A recovered control plane keeps its own content of a named disk.
+    NewerContentIgnored,
+    /// A node is removed although it has the only copy of something.
+    LastCopyIgnored,
 }
 
 #[cfg(feature = "planted-bugs")]

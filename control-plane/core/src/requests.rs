@@ -167,7 +167,7 @@ impl ControlPlane {
             Request::RemoveNode(remove) => {
                 let key = idempotency_for(&caller, &remove.idempotency_key, &remove)?;
                 if self.state.dedup.stored_response(&key).is_none() {
-                    self.state.check_keeps_no_last_copy(&remove.name)?;
+                    self.check_keeps_no_last_copy(&remove.name)?;
                 }
                 self.queue_proposal(id, Some(key), What::RemoveNode(remove.name));
                 Ok(())

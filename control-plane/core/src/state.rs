@@ -78,6 +78,8 @@ pub struct State {
     pub key_ring: Option<v1::KeyRing>,
     /// Data-loss windows: periods whose log entries may have been lost in a recovery.
     pub forgotten: Vec<v1::Forgotten>,
+    /// The progress of the latest recovery.
+    pub recovery: Option<v1::Recovery>,
 }
 
 /// The result of applying one command.
@@ -150,6 +152,10 @@ pub struct Changes {
     pub removed: Vec<v1::Sandbox>,
     /// Deletion records for the nodes that sandboxes have moved away from.
     pub left: Vec<v1::Sandbox>,
+    /// Like `left`, for placements whose disks the nodes set aside.
+    pub displaced: Vec<v1::Sandbox>,
+    /// Nodes whose inventory has been applied.
+    pub inventoried: BTreeSet<NodeId>,
     /// Fenced nodes, whose reports are ignored until they register again.
     pub fenced: BTreeSet<NodeId>,
     /// New and newly overdue findings.

@@ -86,6 +86,8 @@ pub(crate) enum Feature {
     /// Sandboxes from the checkpoint of another folder, and charges for what only checkpoints keep
     /// of a named disk.
     CheckpointContents,
+    /// Recoveries that adopt placements, checkpoints, disks and images, and displaced disks.
+    Adoption,
 }
 
 /// One row of the version table.
@@ -99,7 +101,7 @@ pub(crate) struct Versions {
 
 impl Feature {
     /// The newest feature of this build.
-    pub(crate) const LATEST: Self = Self::CheckpointContents;
+    pub(crate) const LATEST: Self = Self::Adoption;
 
     /// The version table. Released rows never change.
     pub(crate) const fn versions(self) -> Versions {
@@ -131,7 +133,7 @@ impl Feature {
             Self::Sleep => (25, 24),
             Self::Fleet => (26, 25),
             Self::RenamedFolders | Self::Restarts => (27, 25),
-            Self::CheckpointContents => (27, 26),
+            Self::CheckpointContents | Self::Adoption => (27, 26),
         };
         Versions { command, snapshot }
     }
@@ -294,6 +296,8 @@ fn of_observed(observed: &v1::Observed) -> Feature {
         job,
         usage,
         hibernated,
+        // Only the leader reads it, and nodes report it again in each session.
+        guest_outdated: _,
     } = observed;
     if *usage != 0 || *hibernated {
         return Feature::Sleep;
@@ -334,8 +338,16 @@ fn of_scoped_token(record: &v1::ScopedTokenRecord) -> Feature {
 }
 
 fn of_image(image: &v1::Image) -> Feature {
-    let v1::Image { name: _, digest: _, bytes: _, created_ms: _, sandboxes: _, project, holders } =
-        image;
+    let v1::Image {
+        name: _,
+        digest: _,
+        bytes: _,
+        created_ms: _,
+        sandboxes: _,
+        project,
+        holders,
+        lost: _,
+    } = image;
     Feature::ProjectImages.when(!project.is_empty() || !holders.is_empty())
 }
 

@@ -111,6 +111,7 @@ schemas! { define_responses:
     Shares = List<views::ShareView>,
     Stats = reports::Stats,
     Usage = reports::Usage,
+    Users = Page<views::AccessView>,
 }
 
 /// Returns all routes of the API, including that of the document.

@@ -355,6 +355,13 @@ impl ControlPlane for Service {
         expect!(self.core.request(caller, report).await?, Answer::Done => v1::ReportScanResponse {})
     }
 
+    async fn list_bucket_roots(
+        &self,
+        request: Request<v1::ListBucketRootsRequest>,
+    ) -> Reply<v1::ListBucketRootsResponse> {
+        self.bucket_roots(request).await.map(Response::new)
+    }
+
     async fn open_checkpoint(
         &self,
         request: Request<v1::OpenCheckpointRequest>,

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::{Stream, StreamExt};
 use tokio::sync::Semaphore;
+use tokio::sync::SemaphorePermit;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use towline_control_core::scheduler::gpus::GPUS_MAX;
@@ -38,12 +39,26 @@ const REGISTRATIONS_MAX: usize = 64;
 /// Time after which a registration lets the next begin. Slow commits must not keep nodes in the
 /// queue until their leases expire.
 const REGISTRATION_TURN: Duration = Duration::from_millis(50);
+/// Longest wait in the queue. A node gives up after 10 seconds, and its registration would then only
+/// end the session of its next attempt.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(8);
 /// Time without reports after which a session is closed, even if its connection is still open.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(NODE_LEASE.as_secs() * 3);
 
 /// The queue of the nodes that wait to register.
 #[derive(Debug)]
 pub(crate) struct Registrations(Semaphore);
+
+impl Registrations {
+    /// Waits for a node's turn, but no longer than that node waits for its answer.
+    async fn turn(&self) -> Result<SemaphorePermit<'_>, Status> {
+        let permit = tokio::time::timeout(QUEUE_TIMEOUT, self.0.acquire()).await;
+        permit
+            .ok()
+            .and_then(Result::ok)
+            .ok_or_else(|| Status::unavailable("too many nodes are registering at once: try again"))
+    }
+}
 
 impl Default for Registrations {
     fn default() -> Self {
@@ -62,7 +77,7 @@ impl NodeUplink for Service {
         let peer = peer(&request)?;
         let mut reports = request.into_inner();
         let node = register(&peer, &mut reports).await?;
-        let permit = self.registrations.0.acquire().await;
+        let permit = self.registrations.turn().await?;
         revoked::check(&self.core, &peer)?;
         let name = node.name.clone();
         let rotation = Arc::clone(&self.rotation);
@@ -234,6 +249,7 @@ async fn read_reports(
             }
             Some(Report::Observed(batch)) => Input::Observed(id, batch),
             Some(Report::Forgotten(sandbox)) => Input::Forgotten(id, Box::new(sandbox)),
+            Some(Report::OffersEnded(_)) => Input::OffersEnded(id),
             Some(Report::Usage(report)) => {
                 reporters.usage.report(usage::by_sandbox(report));
                 continue;
@@ -247,5 +263,27 @@ async fn read_reports(
         if core.report(input).await.is_err() {
             return;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_registration_waits_for_its_turn_until_a_deadline() {
+        let queue = Registrations::default();
+        let mut turns = Vec::new();
+        for _ in 0..REGISTRATIONS_MAX {
+            turns.push(queue.turn().await.unwrap());
+        }
+        let began = tokio::time::Instant::now();
+        assert_eq!(queue.turn().await.unwrap_err().code(), tonic::Code::Unavailable);
+        assert_eq!(began.elapsed(), QUEUE_TIMEOUT);
+        let release = async {
+            tokio::time::sleep(QUEUE_TIMEOUT / 2).await;
+            turns.pop();
+        };
+        assert!(tokio::join!(queue.turn(), release).0.is_ok());
     }
 }

@@ -11,7 +11,25 @@ use super::{Service, caller};
 /// nothing but its lineages, even on a node that does not know that field.
 const PURPOSE: &str = "checkpoint";
 
+/// The name from which the key of the bucket's records derives. No lineage has this length.
+const RECORDS_LINEAGE: &[u8] = b"records";
+
 impl Service {
+    pub(super) async fn bucket_roots(
+        &self,
+        request: Request<v1::ListBucketRootsRequest>,
+    ) -> Result<v1::ListBucketRootsResponse, Status> {
+        let call = CoreRequest::Storage(StorageRequest::ListBucketRoots(request.get_ref().clone()));
+        let answer = self.core.request(caller(&self.peer(&request)?)?, call).await?;
+        let Answer::Storage(StorageAnswer::BucketRoots(mut roots)) = answer else {
+            return Err(unexpected(&answer));
+        };
+        if roots.inventory_since_ms != 0 {
+            roots.records_key = self.keys.lineage_key(RECORDS_LINEAGE);
+        }
+        Ok(roots)
+    }
+
     pub(super) async fn opened_checkpoint(
         &self,
         request: Request<v1::OpenCheckpointRequest>,
@@ -44,6 +62,7 @@ impl Service {
             sources: sources.into_iter().map(source).collect::<Result<_, Status>>()?,
             keys: keyed.into_iter().map(key).collect(),
             checkpoint: Some(*checkpoint),
+            records_key: self.keys.lineage_key(RECORDS_LINEAGE),
         })
     }
 }

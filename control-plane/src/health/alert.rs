@@ -10,6 +10,7 @@ pub(super) enum Alert {
     MemberDown,
     NodesUnreachable,
     NodesLost,
+    RecoveryIncomplete,
     NodeDiskPressure,
     CertificateExpiring,
     NodeCertificateExpiring,
@@ -42,6 +43,7 @@ impl Alert {
                 "Start its node agent, or run `tow node lost` if it is gone for good."
             }
             Self::NodesLost => "Restore or remove its sandboxes, and then run `tow node rm`.",
+            Self::RecoveryIncomplete => "Follow the runbook for what a recovery has left.",
             Self::NodeDiskPressure => "Run `tow df --largest` to see what uses the space.",
             Self::CertificateExpiring => "Renew or replace the certificate.",
             Self::NodeCertificateExpiring => "Look for the failed renewal in the node agent's log.",

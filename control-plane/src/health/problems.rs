@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use towline_control_core::Resources;
+use towline_control_core::state::recovery::RecoveryProblem;
 use towline_proto::limits::LEAF_LIFE;
 use towline_proto::v1;
 
@@ -31,6 +32,7 @@ pub(crate) struct Facts {
     pub(crate) for_operator: bool,
     pub(crate) members: Vec<v1::MemberStatus>,
     pub(crate) member_versions: BTreeSet<String>,
+    pub(crate) recovery: Vec<RecoveryProblem>,
 }
 
 /// Returns the health of a cluster, given each node with its latest report.
@@ -55,6 +57,7 @@ pub(crate) fn assess<'a>(
         reserved = reserved.plus(Resources::from(&node.reserved.unwrap_or_default()));
     }
     found.check_capacity(offered, reserved);
+    facts.recovery.iter().for_each(|problem| found.add_recovery_problem(problem));
     if facts.for_operator {
         found.check_member_reports(&facts);
         let of_members = facts.member_versions.iter().map(String::as_str);
@@ -111,6 +114,17 @@ impl Findings {
             }
         };
         listed.push(problem);
+    }
+
+    fn add_recovery_problem(&mut self, problem: &RecoveryProblem) {
+        let (text, next_step) = super::recovery::describe(problem);
+        let alert = Alert::RecoveryIncomplete;
+        let omitted = self.health.omitted_problems;
+        self.add(alert, Subject::Cluster, &text);
+        let added = self.problems.get_mut(&alert).and_then(|listed| listed.last_mut());
+        if let Some(added) = added.filter(|_| self.health.omitted_problems == omitted) {
+            added.next_step = next_step;
+        }
     }
 
     fn check_quorum(&mut self, members: &[v1::MemberStatus]) {

@@ -97,6 +97,8 @@ impl Connector {
             .with_bucket_name("unused")
             .with_region(&self.config.region)
             .with_allow_http(true)
+            // A bucket with Object Lock refuses an upload without a checksum header.
+            .with_checksum_algorithm(object_store::aws::Checksum::SHA256)
             .with_http_connector(self.transport.clone())
             .with_retry(retry)
             .build();

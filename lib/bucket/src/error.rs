@@ -85,6 +85,7 @@ pub(crate) fn explain(error: object_store::Error) -> Error {
             _ if FULL_CODES.contains(&code) => Error::NoSpace,
             401 | 403 => Error::Forbidden { detail },
             408 | 504 => Error::TimedOut,
+            429 => Error::Other { detail: format!("it limits the rate of requests: {detail}") },
             300..500 => Error::Rejected { detail },
             _ => Error::Other { detail: format!("it answered {detail}") },
         };

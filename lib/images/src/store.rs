@@ -41,6 +41,9 @@ pub struct Progress {
     pub total: u64,
 }
 
+/// The `created_by` of a layer that was saved from a sandbox.
+pub(crate) const SAVED_BY: &str = "tow save";
+
 /// Progress callback. It must return quickly.
 pub type OnProgress<'p> = &'p mut dyn FnMut(Progress);
 
@@ -128,6 +131,20 @@ impl Store {
             .collect();
         images.sort_by_key(|image| image.digest);
         Ok(images)
+    }
+
+    /// Returns the stored images whose last layer was saved from a sandbox. No registry need have them.
+    #[doc(hidden)] // internal
+    pub fn saved(&self) -> Vec<Digest> {
+        let read = |digest: &Digest| -> Option<serde_json::Value> {
+            serde_json::from_slice(&fs::read(self.blobs_dir().join(digest.hex())).ok()?).ok()
+        };
+        let is_saved = |digest: &Digest| {
+            let config = read(&read(digest)?["config"]["digest"].as_str()?.parse().ok()?)?;
+            Some(config["history"].as_array()?.last()?["created_by"] == SAVED_BY)
+        };
+        let digests = self.list().unwrap_or_default().into_iter().map(|image| image.digest);
+        digests.filter(|digest| is_saved(digest) == Some(true)).collect()
     }
 
     /// Returns whether an image is in the store.

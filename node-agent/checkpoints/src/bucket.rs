@@ -8,6 +8,7 @@
 
 mod client;
 mod collect;
+mod records;
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -29,8 +30,9 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(5 * 60);
 const GRACE: Duration = Duration::from_secs(60 * 60);
 /// The age at which the lock of a collection that has crashed is ignored.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5 * 60);
-/// The shortest interval at which a blocked upload tries again. It grows with the wait.
-const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The shortest interval at which a blocked upload tries again. It grows with the wait. Some services
+/// permit one write to a key in a second.
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(1100);
 /// The number of packs in memory, for all transfers together.
 const TRANSFERS_MAX: usize = 3;
 

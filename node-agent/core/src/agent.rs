@@ -4,8 +4,8 @@
 //! The state machine of a single sandbox is in `lifecycle`. Assignments are level-triggered: the
 //! newest by (epoch, generation) wins, and an older or equal one is ignored. After a session's
 //! first bookmark, any sandbox that the session did not list is destroyed. The exception is a
-//! sandbox created in a data-loss window of the control plane: it is retained and offered to the
-//! control plane for adoption. The first input must be `Recovered`.
+//! sandbox whose placement a recovered control plane may have lost: it is retained and offered for
+//! adoption. The first input must be `Recovered`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -40,10 +40,14 @@ pub struct NodeAgent {
     listed: Option<BTreeSet<SandboxId>>,
     /// Time ranges in which the control plane may have lost sandbox creations.
     forgotten: Vec<Forgotten>,
-    /// Unlisted sandboxes created in a data-loss window, retained until the control plane decides.
+    /// Sandboxes whose placement the control plane may have lost, retained until it decides.
     orphans: BTreeSet<SandboxId>,
     /// Orphans that have not been offered to the control plane yet.
     unoffered: BTreeSet<SandboxId>,
+    /// Whether the session has yet to be told that all orphans were offered.
+    owes_end_of_offers: bool,
+    /// Whether the disk of the sandboxes is full, so that none may run.
+    is_disk_full: bool,
     /// The last set sent in `KeepForks`; `None` until the first bookmark.
     forks: Option<BTreeSet<ForkId>>,
     reports: Reports,
@@ -67,6 +71,8 @@ impl NodeAgent {
             forgotten: Vec::new(),
             orphans: BTreeSet::new(),
             unoffered: BTreeSet::new(),
+            owes_end_of_offers: false,
+            is_disk_full: false,
             forks: None,
             reports: Reports::default(),
             counter: 0,
@@ -113,6 +119,10 @@ impl NodeAgent {
             effects.extend(offer);
             waits
         });
+        if self.owes_end_of_offers && self.listed.is_none() && self.unoffered.is_empty() {
+            self.owes_end_of_offers = false;
+            effects.push(Effect::EndOffers { session });
+        }
     }
 
     /// Returns the time at which the next `Tick` is due.
@@ -127,10 +137,12 @@ impl NodeAgent {
         self.sandboxes.get(&sandbox).is_some_and(Sandbox::needs_lease)
     }
 
-    /// Returns whether the control plane has stopped listing the sandbox without deleting it here,
-    /// as it does for one that was placed elsewhere while this node was away.
+    /// Returns whether the control plane has given up this placement without its owner deleting it,
+    /// as it does for a sandbox that was placed elsewhere while this node was away.
     pub fn is_unlisted(&self, sandbox: SandboxId) -> bool {
-        self.sandboxes.get(&sandbox).is_some_and(|it| it.unwanted && !it.is_deleted())
+        self.sandboxes.get(&sandbox).is_some_and(|it| {
+            (it.unwanted && !it.is_deleted()) || it.record.assignment.storage.displaced
+        })
     }
 
     /// Returns whether the sandbox's current assignment is a sleep that was meant to save its memory.
@@ -210,8 +222,17 @@ impl NodeAgent {
             }
             Input::Tick => self.tick(now, effects),
             Input::CapacityChanged(capacity) => self.capacity = capacity,
+            Input::DiskFull(is_full) => {
+                self.is_disk_full = is_full;
+                for (id, sandbox) in &mut self.sandboxes {
+                    sandbox
+                        .starve(is_full, &mut Context { now, counter: &mut self.counter, effects });
+                    self.reports.changed(*id);
+                }
+            }
             Input::Registered { session, node, forgotten } => {
                 self.node = Some(node);
+                self.owes_end_of_offers = forgotten.iter().any(|window| window.generation != 0);
                 self.forgotten = forgotten;
                 self.orphans.clear();
                 self.unoffered.clear();
@@ -292,6 +313,15 @@ impl NodeAgent {
             listed.insert(id);
         }
         self.leftovers.remove(&id);
+        let is_ahead = |sandbox: &Sandbox| {
+            sandbox.record.assignment.epoch > assignment.epoch
+                && may_be_forgotten(&self.forgotten, sandbox)
+        };
+        if self.sandboxes.get(&id).is_some_and(is_ahead) {
+            self.orphans.insert(id);
+            self.unoffered.insert(id);
+            return;
+        }
         self.orphans.remove(&id);
         self.unoffered.remove(&id);
         if self.is_stale(&assignment) {
@@ -317,6 +347,7 @@ impl NodeAgent {
             sandbox
         });
         sandbox.unwanted = false;
+        sandbox.is_starved = self.is_disk_full;
         if is_in_use {
             sandbox.set_idle(false);
         }
@@ -342,7 +373,12 @@ impl NodeAgent {
         }
         // A repeated deletion is harmless: it is reported as gone again.
         let removal = assignment.desired == Desired::Deleted;
-        let gone = self.tombstones.get(&assignment.sandbox);
+        // A recovery may bring back the record of an earlier epoch, which needs an answer.
+        let is_revived = |(_, generation): &&(u64, u64)| {
+            let mut leaps = self.forgotten.iter().map(|window| window.generation);
+            leaps.any(|leap| *generation < leap && leap <= assignment.generation)
+        };
+        let gone = self.tombstones.get(&assignment.sandbox).filter(|gone| !is_revived(gone));
         gone.is_some_and(|gone| version < *gone || version == *gone && !removal)
     }
 
@@ -365,7 +401,7 @@ impl NodeAgent {
             if listed.contains(id) {
                 continue;
             }
-            if in_data_loss_window(&self.forgotten, *id) && !sandbox.is_deleted() {
+            if may_be_forgotten(&self.forgotten, sandbox) {
                 self.orphans.insert(*id);
                 self.unoffered.insert(*id);
                 continue;
@@ -442,8 +478,14 @@ impl NodeAgent {
     }
 }
 
-fn in_data_loss_window(forgotten: &[Forgotten], id: SandboxId) -> bool {
-    forgotten.iter().any(|time| (time.from_ms..=time.until_ms).contains(&id.unix_ms()))
+/// Returns whether a recovery may have lost a sandbox's placement, and none has confirmed it since.
+fn may_be_forgotten(forgotten: &[Forgotten], sandbox: &Sandbox) -> bool {
+    let created_ms = sandbox.id().unix_ms();
+    let is_affected = |window: &Forgotten| match window.generation {
+        0 => (window.from_ms..=window.until_ms).contains(&created_ms),
+        first => sandbox.record.assignment.generation < first && created_ms <= window.until_ms,
+    };
+    !sandbox.is_deleted() && forgotten.iter().any(is_affected)
 }
 
 /// Reconciles one sandbox with the VM found after a restart.
@@ -497,6 +539,7 @@ fn target(input: &Input) -> Option<(SandboxId, Option<Run>)> {
         | Input::VmStarted { sandbox, run, .. }
         | Input::VmFailed { sandbox, run, .. }
         | Input::VmSaving { sandbox, run }
+        | Input::GuestOutdated { sandbox, run }
         | Input::DiskRepairing { sandbox, run }
         | Input::VmPaused { sandbox, run }
         | Input::PauseFailed { sandbox, run, .. }
@@ -518,6 +561,7 @@ fn target(input: &Input) -> Option<(SandboxId, Option<Run>)> {
         Input::Recovered(_)
         | Input::Tick
         | Input::CapacityChanged(_)
+        | Input::DiskFull(_)
         | Input::Registered { .. }
         | Input::Disconnected { .. }
         | Input::Desired { .. }
@@ -540,6 +584,7 @@ fn dispatch(sandbox: &mut Sandbox, input: Input, cx: &mut Context<'_>) {
             sandbox.vm_started(driver, isolation, start, cx);
         }
         Input::VmSaving { .. } => sandbox.vm_saving(cx),
+        Input::GuestOutdated { .. } => sandbox.outdated_run = Some(sandbox.run),
         Input::DiskRepairing { .. } => sandbox.disk_repairing(cx),
         Input::VmPaused { .. } => sandbox.vm_paused(cx),
         Input::PauseFailed { reason, .. } => sandbox.pause_failed(&reason, cx),
@@ -563,6 +608,7 @@ fn dispatch(sandbox: &mut Sandbox, input: Input, cx: &mut Context<'_>) {
         Input::Recovered(_)
         | Input::Tick
         | Input::CapacityChanged(_)
+        | Input::DiskFull(_)
         | Input::Registered { .. }
         | Input::Disconnected { .. }
         | Input::Desired { .. }

@@ -82,6 +82,7 @@ pub enum DutyInput {
 
 /// An action for the driver of [`Duties`].
 #[derive(Debug, Clone, PartialEq)]
+#[expect(clippy::large_enum_variant, reason = "effects are few, and are consumed at once")]
 pub enum DutyEffect {
     /// Do a duty. Result: `Finished`.
     Start {

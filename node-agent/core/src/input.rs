@@ -108,6 +108,15 @@ pub enum Input {
     Tick,
     /// The node's capacity was determined or has changed.
     CapacityChanged(Capacity),
+    /// The file system of the sandboxes' disks has become full, or has room again.
+    DiskFull(bool),
+    /// The guest agent of this run can neither flush its disk nor hibernate.
+    GuestOutdated {
+        /// The sandbox.
+        sandbox: SandboxId,
+        /// The run.
+        run: Run,
+    },
 
     /// The control plane registered this node: a session begins.
     Registered {
@@ -563,6 +572,11 @@ pub enum Effect {
         sequence: u64,
         /// The complete status of each changed sandbox.
         observed: Vec<Observed>,
+    },
+    /// Tell the control plane that this session has no further offer.
+    EndOffers {
+        /// The session.
+        session: Session,
     },
     /// Offer the control plane a sandbox whose record it has lost. It adopts or deletes the
     /// sandbox.

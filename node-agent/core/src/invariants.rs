@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::Observed;
+use towline_proto::v1::Phase;
 
 use crate::agent::NodeAgent;
 use crate::input::{Effect, Found, Gate, Input, Run, Session};
@@ -175,8 +176,12 @@ impl InvariantChecker {
                 rule(!paused, *sandbox, "streams admitted to a paused VM")
             }
             Effect::KeepForks { .. } | Effect::DropMemory { .. } | Effect::Renew { .. } => Ok(()),
-            Effect::Offer { session, .. } if self.session == Some(*session) => Ok(()),
-            Effect::Offer { session, .. } => {
+            Effect::Offer { session, .. } | Effect::EndOffers { session }
+                if self.session == Some(*session) =>
+            {
+                Ok(())
+            }
+            Effect::Offer { session, .. } | Effect::EndOffers { session } => {
                 Err(format!("sandbox offered on closed session {session}"))
             }
             Effect::Gate { gate: Gate::Closing { .. } | Gate::Shut { .. }, .. } => Ok(()),
@@ -217,7 +222,9 @@ impl InvariantChecker {
                 )?;
                 let newer =
                     (status.epoch, status.generation) >= (reported.epoch, reported.generation);
-                rule(newer, id, "status reported for an older assignment")?;
+                let is_revived =
+                    reported.phase() == Phase::Gone && status.generation > reported.generation;
+                rule(newer || is_revived, id, "status reported for an older assignment")?;
             }
             seen.reported = Some((session, status.clone()));
         }

@@ -177,6 +177,10 @@ pub(crate) struct Sandbox {
     pub(crate) unwanted: bool,
     /// Whether the sandbox needs a lease that the node lacks. Overrides a desired state of running.
     pub(crate) fenced: bool,
+    /// Whether the node's disk is full. Like `fenced`, it overrides a desired state of running.
+    pub(crate) is_starved: bool,
+    /// The run whose guest agent is outdated.
+    pub(crate) outdated_run: Option<Run>,
     /// Whether the sandbox was placed on this node again while its old data is being removed.
     replaced: bool,
     /// Liveness of the guest.
@@ -205,6 +209,8 @@ impl Sandbox {
             stage: Stage::Resting,
             unwanted: false,
             fenced: false,
+            is_starved: false,
+            outdated_run: None,
             replaced: false,
             pings: Pings::new(ping_interval),
             commands: Commands::default(),
@@ -367,6 +373,7 @@ impl Sandbox {
             job: self.record.job.clone(),
             hibernated: self.is_hibernated(),
             usage: self.usage().into(),
+            guest_outdated: self.outdated_run == Some(self.run) && self.holds_memory(),
         })
     }
 

@@ -11,8 +11,11 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use towline_checkpoints::{Lineage, Part};
 use towline_proto::ids::SandboxId;
-use towline_proto::v1::{CheckpointPart, Forgotten, ListBucketRootsRequest};
+use towline_proto::v1::{
+    CheckpointPart, Forgotten, ListBucketRootsRequest, ListBucketRootsResponse,
+};
 use towline_rpc::grpc;
+use towline_rpc::status::RpcError;
 use towline_system::space::SPARE_BYTES;
 
 use super::work::check_space;
@@ -55,6 +58,7 @@ impl Checkpoints {
             let tidy = move || {
                 all.forget_captures();
                 all.sweep_displaced();
+                all.sweep_overflow();
                 if is_due { all.collect_once(roots) } else { Ok(()) }
             };
             if let Ok(Err(error)) = spawn_blocking(tidy).await {
@@ -88,23 +92,30 @@ impl Checkpoints {
         }
     }
 
-    /// Deletes the objects in the bucket that no checkpoint needs, regularly.
+    /// Deletes the objects in the bucket that no checkpoint needs, if that is this node's duty.
     pub(super) async fn collect_bucket(&self) -> Infallible {
-        let roots = async |lineage: Lineage| {
-            let call = |channel| {
-                let request = ListBucketRootsRequest { lineages: vec![lineage.0.to_vec()] };
-                async move { grpc::control_plane(channel).list_bucket_roots(request).await }
-            };
-            self.call(call).await.ok()
-        };
+        let roots = async |lineage: Lineage| self.bucket_roots(vec![lineage.0.to_vec()]).await.ok();
         loop {
             sleep(BUCKET_INTERVAL).await;
             if let Ok(Some(bucket)) = self.bucket().await
+                && self.bucket_roots(Vec::new()).await.is_ok_and(|duty| !duty.is_other_nodes_duty)
                 && let Err(error) = bucket.collect(&roots).await
             {
                 tracing::warn!(%error, "bucket not collected");
             }
         }
+    }
+
+    /// Asks for the parts that the bucket must keep in these lineages, and for this node's duty.
+    pub(super) async fn bucket_roots(
+        &self,
+        lineages: Vec<Vec<u8>>,
+    ) -> Result<ListBucketRootsResponse, RpcError> {
+        let call = |channel| {
+            let request = ListBucketRootsRequest { lineages: lineages.clone() };
+            async move { grpc::control_plane(channel).list_bucket_roots(request).await }
+        };
+        self.call(call).await
     }
 
     /// Fetches what the node's copies have lost, such as objects that were found to be damaged.
@@ -132,6 +143,7 @@ impl Checkpoints {
         let Some(record) = self.node.sandboxes.sandbox(sandbox).record() else { return false };
         let spec = &record.assignment.spec;
         record.assignment.epoch > 1
+            || self.registered.borrow().iter().any(|known| !known.forgotten.is_empty())
             || spec.checkpoint_every_s() > 0
             || !spec.disk_mounts().is_empty()
             || self.store.has_lineage(Lineage(*sandbox.as_bytes()))
@@ -148,6 +160,15 @@ impl Checkpoints {
         fs::rename(dir.upper(), &path)?;
         tracing::warn!(%sandbox, path = %path.display(), "keeping a displaced disk for a day");
         Ok(())
+    }
+
+    /// Opens the displaced disk of a sandbox that was set aside last. Blocks.
+    pub(super) fn open_displaced(&self, sandbox: SandboxId) -> Result<File, CheckpointError> {
+        let prefix = format!("{sandbox}-");
+        let entries = fs::read_dir(self.data_dir.join(DISPLACED)).into_iter().flatten().flatten();
+        let own = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(&prefix));
+        let newest = own.max_by_key(|entry| entry.metadata().and_then(|meta| meta.modified()).ok());
+        Ok(File::open(newest.ok_or(CheckpointError::NoDisplacedDisk)?.path())?)
     }
 
     /// Deletes displaced disks after their time, or as soon as running sandboxes need the space.
@@ -180,7 +201,8 @@ mod tests {
     fn objects_from_before_the_latest_data_loss_stay_for_a_week() {
         let at = |ms| UNIX_EPOCH + Duration::from_millis(ms);
         let windows = [(5000, 9000), (1000, 2000)];
-        let windows = windows.map(|(from_ms, until_ms)| Forgotten { from_ms, until_ms });
+        let windows =
+            windows.map(|(from_ms, until_ms)| Forgotten { from_ms, until_ms, generation: 0 });
         assert_eq!(keep_before(&[], at(0)), None);
         assert_eq!(keep_before(&windows, at(8000)), Some(at(9000)));
         assert_eq!(keep_before(&windows, at(8999) + FORGOTTEN_LIFE), Some(at(9000)));

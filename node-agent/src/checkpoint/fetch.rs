@@ -37,6 +37,8 @@ const QUOTE_MAX: usize = 160;
 pub(crate) struct Opened {
     pub(crate) checkpoint: Checkpoint,
     keys: Vec<LineageKey>,
+    /// The key of the records in the bucket. An older control plane has none.
+    pub(super) records_key: Option<Key>,
     sources: Vec<CheckpointSource>,
     _pins: Vec<Pin>,
 }
@@ -87,7 +89,8 @@ impl Checkpoints {
         let checkpoint = answer.checkpoint.unwrap_or_default();
         let pins = checkpoint.parts.iter().map(|part| Ok(self.store.pin(Part::try_from(part)?)));
         let _pins = pins.collect::<Result<_, Error>>()?;
-        Ok(Opened { checkpoint, keys: answer.keys, sources: answer.sources, _pins })
+        let records_key = Key::try_from(answer.records_key.as_slice()).ok();
+        Ok(Opened { checkpoint, records_key, keys: answer.keys, sources: answer.sources, _pins })
     }
 
     /// Executes `Duty::Fetch` and `Duty::Ready`.

@@ -35,6 +35,9 @@ impl Checkpoints {
             never = self.work_off(roots) => never,
             never = self.collect_node(latest_roots) => never,
             never = self.collect_bucket() => never,
+            never = self.keep_catalog() => never,
+            never = self.report_inventories() => never,
+            never = self.report_saved_images() => never,
             never = self.mend_copies() => never,
             never = self.protect_commands() => never,
         }

@@ -35,7 +35,12 @@ impl Checkpoints {
         let ticket =
             SignedTicket::decode(ticket).and_then(|signed| Ticket::decode(&*signed.ticket));
         let lineages = ticket.unwrap_or_default().lineages;
-        match blocking(|| open_object(&self.store, open, &lineages)) {
+        let find = || {
+            let in_memory = self.overflow.stores().into_iter();
+            let mut found = in_memory.filter_map(|store| open_object(&store, open, &lineages).ok());
+            found.next().map_or_else(|| open_object(&self.store, open, &lineages), Ok)
+        };
+        match blocking(find) {
             Ok(file) => {
                 if let Err(error) = self.send(&file, open.offset, &mut stream).await {
                     tracing::debug!(%error, "object of a checkpoint not sent");

@@ -12,17 +12,18 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{FlockOperation, flock, ioctl_ficlone};
 use tokio::time::sleep;
-use towline_checkpoints::{Capture, Digest, Key, Lineage, Part, Pin, Progress};
+use towline_checkpoints::{Capture, Digest, Key, Lineage, Part, Pin, Progress, Store};
 use towline_node_core::Record;
 use towline_proto::ids::SandboxId;
 use towline_proto::v1::report_checkpoint_request::Outcome;
 use towline_proto::v1::{
-    CheckpointOrder, CheckpointPart, CheckpointTaken, Desired, DiskAttachment, SandboxSpec,
+    Checkpoint, CheckpointKind, CheckpointOrder, CheckpointPart, CheckpointState, CheckpointTaken,
+    Desired, DiskAttachment, SandboxSpec,
 };
 
 use super::metrics::Flow;
 use super::snapshot::{Stamp, copy_paused};
-use super::work::{Phases, reserve, while_space};
+use super::work::{Phases, check_space, reserve, while_space};
 use super::{CheckpointError, Checkpoints, Opened, needs_build};
 use crate::crashes::spawn_blocking;
 use crate::guest::Guest;
@@ -61,6 +62,10 @@ struct Job<'a> {
     opened: Opened,
     previous: Option<Arc<Previous>>,
     phases: &'a Phases,
+    /// The store to write to.
+    store: Store,
+    /// Whether that store is in memory, because the node's disk is full.
+    is_in_memory: bool,
 }
 
 /// A disk in the store. It has no parts if it had no file system yet.
@@ -93,33 +98,73 @@ impl Checkpoints {
         let sandbox = sandbox.map_err(|_| CheckpointError::OtherPlacement)?;
         let capturing = self.capturing.lock(sandbox).await;
         let dir = self.node.sandboxes.sandbox(sandbox);
-        let record = self.await_sandbox(sandbox, &dir, order).await?;
-        if !has_disk(&dir, &record)? {
-            return Ok(Outcome::NoDisk(true));
-        }
+        let spec = match order.displaced {
+            true => None,
+            false => match self.await_sandbox(sandbox, &dir, order).await? {
+                record if has_disk(&dir, &record)? => Some(record.assignment.spec),
+                _ => return Ok(Outcome::NoDisk(true)),
+            },
+        };
         let opened = self.open_checkpoint(&order.checkpoint_id).await?;
-        if let Some(guest) = self.node.guests.get(sandbox) {
-            guest.flush().await;
+        let kind = opened.checkpoint.kind();
+        if let Some(guest) = self.node.guests.get(sandbox).filter(|_| !order.displaced) {
+            // What a hung guest has synced itself protects it better than no automatic checkpoint.
+            if !guest.flush().await && kind == CheckpointKind::Manual {
+                return Err(CheckpointError::Unflushed);
+            }
         }
-        let previous = self.previous.lock().get(&sandbox).cloned();
-        let spec = record.assignment.spec;
-        let job = Job { order, sandbox, dir, spec, opened, previous, phases };
-        let permit = self.captures.of(job.opened.checkpoint.kind()).acquire().await;
-        let captured = while_space(&self.data_dir, Box::pin(self.capture(&job))).await?;
+        let mut job = Job {
+            order,
+            sandbox,
+            dir,
+            spec: spec.or_else(|| opened.checkpoint.spec.clone()).unwrap_or_default(),
+            opened,
+            previous: self.previous.lock().get(&sandbox).cloned().filter(|_| !order.displaced),
+            phases,
+            store: self.store.clone(),
+            is_in_memory: false,
+        };
+        let permit = self.captures.of(kind).acquire().await;
+        let mut result = while_space(&self.data_dir, Box::pin(self.capture(&job))).await;
+        let is_full = |error: &_| {
+            matches!(error, CheckpointError::NoSpace { .. })
+                || check_space(&self.data_dir, 0).is_err()
+        };
+        if kind == CheckpointKind::Move && result.as_ref().is_err_and(is_full) {
+            result = self.capture_in_memory(&mut job).await.transpose().unwrap_or(result);
+        }
+        let captured = result?;
         drop(permit);
         if captured.parts.is_empty() {
             return Ok(Outcome::NoDisk(true));
         }
-        self.remember(job, &captured);
+        let record = job.opened.records_key.clone().map(|key| (key, job.opened.checkpoint.clone()));
+        if !job.is_in_memory && !order.displaced {
+            self.remember(job, &captured);
+        }
         drop(capturing);
         let mut taken = CheckpointTaken { parts: captured.parts.clone(), ..Default::default() };
         if order.to_bucket {
-            match self.upload(&taken.parts, &phases.begin()).await {
+            match self.upload(&taken.parts, record, &phases.begin()).await {
                 Ok(in_bucket) => taken.in_bucket = in_bucket,
                 Err(error) => taken.bucket_problem = error.to_string(),
             }
         }
         Ok(Outcome::Taken(taken))
+    }
+
+    /// Captures a disk without writing to the node's. Returns `None` if the sandbox writes meanwhile.
+    async fn capture_in_memory(
+        &self,
+        job: &mut Job<'_>,
+    ) -> Result<Option<Captured>, CheckpointError> {
+        let disk = Arc::new(File::open(job.dir.upper())?);
+        let bytes = disk.metadata()?.blocks() * 512;
+        job.store =
+            blocking(|| self.overflow.create(&job.order.checkpoint_id, job.sandbox, bytes))?;
+        job.is_in_memory = true;
+        job.previous = None;
+        self.read_in_place(job, &disk).await
     }
 
     /// Waits for the record of the order's epoch, and until the sandbox has a guest or no VM.
@@ -161,6 +206,10 @@ impl Checkpoints {
     }
 
     async fn capture(&self, job: &Job<'_>) -> Result<Captured, CheckpointError> {
+        if job.order.displaced {
+            let disk = Arc::new(blocking(|| self.open_displaced(job.sandbox))?);
+            return self.write(job, &disk, Vec::new()).await;
+        }
         let until = Instant::now() + ATTEMPTS_TIMEOUT;
         let mut pauses = 0;
         while pauses < PAUSES_MAX && Instant::now() < until {
@@ -280,7 +329,7 @@ impl Checkpoints {
     ) -> Result<Captured, CheckpointError> {
         let plans = job.plan()?;
         let phase = job.phases.begin();
-        let store = self.store.clone();
+        let store = job.store.clone();
         let file = Arc::clone(file);
         let progress = phase.clone();
         let write = move || {
@@ -327,16 +376,31 @@ impl Checkpoints {
         spawn_blocking(move || drop(older));
     }
 
-    /// Uploads the parts, and returns whether the node has a bucket.
+    /// Uploads the parts and the record, and returns whether the node has a bucket.
     async fn upload(
         &self,
         parts: &[CheckpointPart],
+        record: Option<(Key, Checkpoint)>,
         progress: &Progress,
     ) -> Result<bool, towline_checkpoints::Error> {
         let Some(bucket) = self.bucket().await? else { return Ok(false) };
         for part in parts {
             let sent = bucket.upload(&self.store, Part::try_from(part)?, progress).await?;
             self.metrics.count(Flow::Uploaded, sent);
+        }
+        let Some((key, mut record)) = record else { return Ok(true) };
+        record.set_state(CheckpointState::Ready);
+        record.parts = parts.to_vec();
+        record.in_bucket = true;
+        record.charged_bytes = parts.first().map_or(0, |own| own.added_bytes);
+        // The content of a named disk outlives the lineage of its writer.
+        let mounts = record.spec.iter().flat_map(SandboxSpec::disk_mounts);
+        let written: Vec<_> = mounts.filter(|mount| !mount.clone && !record.displaced).collect();
+        let is_own = |part: &&CheckpointPart| {
+            part.disk_id.is_empty() || written.iter().any(|mount| mount.disk_id == part.disk_id)
+        };
+        for part in parts.iter().filter(is_own) {
+            bucket.put_record(&key, Part::try_from(part)?, &record).await?;
         }
         Ok(true)
     }
@@ -358,7 +422,8 @@ impl Job<'_> {
     }
 
     fn parent(&self, lineage: Lineage) -> Option<Digest> {
-        let mut parents = self.order.parents.iter().filter_map(|part| Part::try_from(part).ok());
+        let parents = self.order.parents.iter().filter(|_| !self.is_in_memory);
+        let mut parents = parents.filter_map(|part| Part::try_from(part).ok());
         parents.find(|part| part.lineage == lineage).map(|part| part.manifest)
     }
 

@@ -5,6 +5,7 @@
 //! sides resend their full state. A session whose heartbeats go unanswered for half a lease counts
 //! as failed, whatever the TCP state. That leaves time to find the leader before the lease expires.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -45,6 +46,8 @@ const SEND_QUEUE_CAPACITY: usize = 16;
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time without a heartbeat response after which the session is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(NODE_LEASE.as_secs() / 2);
+/// Maximum number of different reasons that are logged while the node cannot connect.
+const REASONS_LOGGED_MAX: usize = 32;
 /// Longest interval between health reports.
 const HEALTH_INTERVAL: Duration = Duration::from_secs(60);
 /// Backoff between sessions. It has no effective deadline: a node waits for its control plane
@@ -77,6 +80,8 @@ pub struct Uplink {
     pub inputs: mpsc::Sender<Input>,
     /// Publishes the images that this node must replicate.
     pub held_images: watch::Sender<Vec<String>>,
+    /// Publishes the names of those images.
+    pub image_names: watch::Sender<Option<Vec<towline_proto::v1::ImageName>>>,
     /// Publishes the images that this node must scan, and the attestations that it must replicate.
     pub image_duties: watch::Sender<towline_proto::v1::ImageDuties>,
     /// Publishes the checkpoints that this node must take and keep.
@@ -149,6 +154,8 @@ impl Uplink {
     pub async fn run(mut self, mut reports: mpsc::Receiver<Outgoing>) {
         let mut backoff = RetrySchedule::new(RECONNECT_POLICY);
         let mut session = 0;
+        // Each reason is logged once for each member, until the node has had a session.
+        let mut logged = BTreeSet::new();
         loop {
             session += 1;
             self.publish_expiry();
@@ -172,6 +179,11 @@ impl Uplink {
                     return;
                 }
                 backoff = RetrySchedule::new(RECONNECT_POLICY);
+                logged.clear();
+            } else if logged.len() < REASONS_LOGGED_MAX
+                && logged.insert((endpoint.clone(), reason.clone()))
+            {
+                tracing::warn!(endpoint, reason, "could not connect to the control plane");
             } else {
                 tracing::debug!(endpoint, reason, "no session with the control plane");
             }
@@ -346,6 +358,7 @@ impl Uplink {
             }
             Some(Directive::HeldImages(held)) => {
                 self.held_images.send_replace(held.digests);
+                self.image_names.send_replace(Some(held.names));
                 Ok(())
             }
             Some(Directive::ImageDuties(duties)) => {

@@ -64,6 +64,7 @@ impl ImageAccess {
         let user = self.actor.name.clone();
         let operator = self.user.is_none();
         let request = RecordImageUploadRequest { user, digest: digest.to_owned(), bytes, operator };
+        self.cluster.stored.send_replace(());
         let call = |channel| {
             let request = request.clone();
             async move { if_known(grpc::control_plane(channel).record_image_upload(request).await) }

@@ -51,6 +51,10 @@ pub struct Peers {
     pub(crate) duties: watch::Sender<towline_proto::v1::ImageDuties>,
     /// The images that this node must replicate.
     pub(crate) held: watch::Sender<Vec<String>>,
+    /// Their names, once the control plane has sent any.
+    pub(crate) names: watch::Sender<Option<Vec<towline_proto::v1::ImageName>>>,
+    /// Changes when the node may have stored another image.
+    pub(crate) stored: watch::Sender<()>,
     /// The registration of the node's session, while it has one.
     pub(crate) session: watch::Sender<Option<towline_proto::v1::NodeRegistered>>,
     /// One lock per image being fetched, alive while any task wants that image.
@@ -190,6 +194,7 @@ impl Peers {
                     missing += 1;
                     failed.insert(digest);
                 }
+                self.stored.send_replace(());
                 if updates.has_changed().unwrap_or(false) {
                     break;
                 }

@@ -73,6 +73,7 @@ impl Join<'_> {
             register: register.subscribe(),
             inputs: executor.inputs.clone(),
             held_images: executor.neighbours.held.clone(),
+            image_names: executor.neighbours.names.clone(),
             session: executor.neighbours.session.clone(),
             health,
             image_duties: executor.neighbours.duties.clone(),
@@ -142,9 +143,12 @@ fn registration(
             NodeFeature::Sleep,
             NodeFeature::ProjectSelection,
             NodeFeature::ForeignCheckpoints,
+            NodeFeature::Inventory,
         ]
+        .into_iter()
+        .chain(config.checkpoint_bucket.as_ref().map(|_| NodeFeature::Bucket))
         .map(Into::into)
-        .to_vec(),
+        .collect(),
         gpus: executor.gpus.inventory().borrow().gpus.clone(),
     })
 }

@@ -279,13 +279,11 @@ impl Driver {
                 }
                 self.send_report(session, Report::Observed(ObservedBatch { sequence, observed }));
             }
+            Effect::EndOffers { session } => self.send_report(session, Report::OffersEnded(true)),
             Effect::Offer { session, sandbox } => {
                 let id = sandbox.observed.as_ref().map_or(&[][..], |observed| &observed.sandbox_id);
                 let sandbox_id = SandboxId::try_from(id).ok();
-                tracing::warn!(
-                    ?sandbox_id,
-                    "reporting a sandbox that the control plane has forgotten"
-                );
+                tracing::info!(?sandbox_id, "offering a sandbox to a recovered control plane");
                 self.send_report(session, Report::Forgotten(*sandbox));
             }
         }

@@ -7,6 +7,7 @@
 mod admission;
 mod clones;
 mod commands;
+mod full_disk;
 mod gpus;
 mod pause;
 mod prepare;
@@ -229,6 +230,10 @@ impl EffectExecutor {
             Ok(()) => Input::ProbeAnswered { sandbox, run },
             Err(error) => Input::ProbeFailed { sandbox, run, reason: error.to_string() },
         };
+        let has_answered = matches!(input, Input::ProbeAnswered { .. });
+        if let Some(guest) = self.guests.get(sandbox) {
+            self.check_for_failed_writes(&guest, has_answered).await;
+        }
         self.notify(input).await;
     }
 

@@ -360,6 +360,15 @@ impl Vm {
         cgroup.lock().as_ref().map_or(Ok(()), Cgroup::start_freezing)
     }
 
+    pub(crate) fn is_qemu(&self) -> bool {
+        matches!(self.kind, Kind::Vmm(Vmm::Qemu))
+    }
+
+    /// Returns whether the host's kernel has made a process sandbox's disk read-only. Blocks.
+    pub(crate) fn has_read_only_disk(&self) -> bool {
+        self.is_process_sandbox() && process::has_read_only_disk(self.identity.pid)
+    }
+
     /// Has the host's kernel write what it caches for a process sandbox to that sandbox's disk.
     pub(crate) async fn flush_mounts(&self) {
         if self.is_process_sandbox() {

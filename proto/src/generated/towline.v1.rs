@@ -917,6 +917,9 @@ pub struct DesiredStorage {
     /// `TRANSIT_STATE_ARRIVING`: the node accepts the disk from the owner's client.
     #[prost(bool, tag = "3")]
     pub arriving: bool,
+    /// With a deletion: another placement has superseded this one, and the node sets the disk aside.
+    #[prost(bool, tag = "4")]
+    pub displaced: bool,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -1301,6 +1304,9 @@ pub struct Observed {
     /// start. If a sleeping sandbox lacks it, `reason` says why.
     #[prost(bool, tag = "34")]
     pub hibernated: bool,
+    /// The guest agent was started by a release that could neither flush its disk nor hibernate.
+    #[prost(bool, tag = "35")]
+    pub guest_outdated: bool,
 }
 /// The control plane's record of a sandbox.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1506,6 +1512,24 @@ pub struct Node {
     /// The node last reported that it is short of disk space. No new sandboxes are scheduled on it.
     #[prost(bool, tag = "25")]
     pub disk_pressure: bool,
+    /// Responses to operators only, for a node that is drained or does not respond: the first of the
+    /// objects that would be lost with it.
+    #[prost(message, repeated, tag = "26")]
+    pub last_copies: ::prost::alloc::vec::Vec<LastCopy>,
+}
+/// An object whose only copy is on one node.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LastCopy {
+    #[prost(enumeration = "LastCopyKind", tag = "1")]
+    pub kind: i32,
+    /// Empty for a shared image.
+    #[prost(string, tag = "2")]
+    pub project: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    /// Another node can take a copy.
+    #[prost(bool, tag = "4")]
+    pub can_move: bool,
 }
 /// A GPU, or a static partition of one (MIG) with its own model name.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1862,6 +1886,38 @@ impl NodeState {
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
+pub enum LastCopyKind {
+    Unspecified = 0,
+    Disk = 1,
+    Checkpoint = 2,
+    Image = 3,
+}
+impl LastCopyKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "LAST_COPY_KIND_UNSPECIFIED",
+            Self::Disk => "LAST_COPY_KIND_DISK",
+            Self::Checkpoint => "LAST_COPY_KIND_CHECKPOINT",
+            Self::Image => "LAST_COPY_KIND_IMAGE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "LAST_COPY_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "LAST_COPY_KIND_DISK" => Some(Self::Disk),
+            "LAST_COPY_KIND_CHECKPOINT" => Some(Self::Checkpoint),
+            "LAST_COPY_KIND_IMAGE" => Some(Self::Image),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
 pub enum NodeFeature {
     Unspecified = 0,
     /// `SandboxSpec.docker`.
@@ -1882,6 +1938,10 @@ pub enum NodeFeature {
     ProjectSelection = 6,
     /// `StorageSpec.foreign_checkpoint`.
     ForeignCheckpoints = 7,
+    /// `Forgotten.generation`, `NodeInventory`, `SavedImages` and `CheckpointOrder.displaced`.
+    Inventory = 8,
+    /// The node has a bucket, and can collect it for the cluster.
+    Bucket = 9,
 }
 impl NodeFeature {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1900,6 +1960,8 @@ impl NodeFeature {
             Self::EventRules => "NODE_FEATURE_EVENT_RULES",
             Self::ProjectSelection => "NODE_FEATURE_PROJECT_SELECTION",
             Self::ForeignCheckpoints => "NODE_FEATURE_FOREIGN_CHECKPOINTS",
+            Self::Inventory => "NODE_FEATURE_INVENTORY",
+            Self::Bucket => "NODE_FEATURE_BUCKET",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1915,6 +1977,8 @@ impl NodeFeature {
             "NODE_FEATURE_EVENT_RULES" => Some(Self::EventRules),
             "NODE_FEATURE_PROJECT_SELECTION" => Some(Self::ProjectSelection),
             "NODE_FEATURE_FOREIGN_CHECKPOINTS" => Some(Self::ForeignCheckpoints),
+            "NODE_FEATURE_INVENTORY" => Some(Self::Inventory),
+            "NODE_FEATURE_BUCKET" => Some(Self::Bucket),
             _ => None,
         }
     }
@@ -1977,6 +2041,9 @@ pub struct Checkpoint {
     /// The part of `charged_bytes` for content that the named disks of its writer no longer have.
     #[prost(uint64, tag = "21")]
     pub replaced_disk_bytes: u64,
+    /// It has a displaced disk of the sandbox, which the present disk does not descend from.
+    #[prost(bool, tag = "22")]
+    pub displaced: bool,
 }
 /// One range of a sandbox's disk file: a named disk, or everything before the named disks.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2035,6 +2102,9 @@ pub struct Disk {
     pub writer_name: ::prost::alloc::string::String,
     #[prost(uint32, tag = "12")]
     pub clones: u32,
+    /// Responses only: no copy of its newest content is left.
+    #[prost(bool, tag = "13")]
+    pub lost: bool,
 }
 /// Returns a pending checkpoint. `GetCheckpoint` shows when it is ready.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2046,6 +2116,9 @@ pub struct CreateCheckpointRequest {
     /// Empty: generated.
     #[prost(string, tag = "3")]
     pub name: ::prost::alloc::string::String,
+    /// The name of a node. The checkpoint is of the sandbox's displaced disk on that node.
+    #[prost(string, tag = "4")]
+    pub displaced_node: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetCheckpointRequest {
@@ -2195,6 +2268,9 @@ pub struct CheckpointOrder {
     /// Parts that this node holds, for the new ones to share objects with. At most one per lineage.
     #[prost(message, repeated, tag = "6")]
     pub parents: ::prost::alloc::vec::Vec<CheckpointPart>,
+    /// Capture the sandbox's newest displaced disk, whatever its epoch.
+    #[prost(bool, tag = "7")]
+    pub displaced: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CheckpointCopy {
@@ -2209,12 +2285,21 @@ pub struct CheckpointCopy {
     /// ready, and updates the previous one. With `fetch`, it does so before it answers.
     #[prost(bytes = "vec", tag = "4")]
     pub ready_for: ::prost::alloc::vec::Vec<u8>,
+    /// The record, and that of the named disk whose content it is. The node stores them, and offers them
+    /// to a control plane that has lost them. `holders` has at most this node.
+    #[prost(message, optional, tag = "5")]
+    pub record: ::core::option::Option<Checkpoint>,
+    #[prost(message, optional, tag = "6")]
+    pub disk: ::core::option::Option<Disk>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReportCheckpointRequest {
     #[prost(bytes = "vec", tag = "1")]
     pub checkpoint_id: ::prost::alloc::vec::Vec<u8>,
-    #[prost(oneof = "report_checkpoint_request::Outcome", tags = "2, 3, 4, 5, 6, 7")]
+    #[prost(
+        oneof = "report_checkpoint_request::Outcome",
+        tags = "2, 3, 4, 5, 6, 7, 8, 9"
+    )]
     pub outcome: ::core::option::Option<report_checkpoint_request::Outcome>,
 }
 /// Nested message and enum types in `ReportCheckpointRequest`.
@@ -2239,7 +2324,62 @@ pub mod report_checkpoint_request {
         /// leader orders its next automatic checkpoint now.
         #[prost(bytes, tag = "7")]
         OutdatedSandbox(::prost::alloc::vec::Vec<u8>),
+        /// Without `checkpoint_id`. See `NodeRegistered.wants_inventory`.
+        #[prost(message, tag = "8")]
+        Inventory(super::NodeInventory),
+        /// Without `checkpoint_id`. The leader keeps this in memory only.
+        #[prost(message, tag = "9")]
+        SavedImages(super::SavedImages),
     }
+}
+/// One batch of what a node has stored, or has found in the bucket.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeInventory {
+    #[prost(message, repeated, tag = "1")]
+    pub copies: ::prost::alloc::vec::Vec<CheckpointCopy>,
+    #[prost(message, repeated, tag = "2")]
+    pub images: ::prost::alloc::vec::Vec<ImageName>,
+    #[prost(bool, tag = "3")]
+    pub from_bucket: bool,
+    #[prost(bool, tag = "4")]
+    pub is_last: bool,
+    /// With `is_last`. Absent: the node has no catalog, and its copies are unknown.
+    #[prost(message, optional, tag = "5")]
+    pub held: ::core::option::Option<HeldCheckpoints>,
+}
+/// The ids of all checkpoints that a node holds or fetches.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HeldCheckpoints {
+    #[prost(bytes = "vec", repeated, tag = "1")]
+    pub ids: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+}
+/// The stored fields of an `Image`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ImageName {
+    #[prost(string, tag = "1")]
+    pub project: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub digest: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "4")]
+    pub bytes: u64,
+    #[prost(uint64, tag = "5")]
+    pub created_ms: u64,
+}
+/// The digests of the images in a node's store that were saved from a sandbox.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SavedImages {
+    #[prost(string, repeated, tag = "1")]
+    pub digests: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// A node's file `catalog.v1`: the latest records that it got from the control plane.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeCatalog {
+    #[prost(message, repeated, tag = "1")]
+    pub copies: ::prost::alloc::vec::Vec<CheckpointCopy>,
+    #[prost(message, repeated, tag = "2")]
+    pub images: ::prost::alloc::vec::Vec<ImageName>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CheckpointTaken {
@@ -2270,6 +2410,9 @@ pub struct OpenCheckpointResponse {
     /// The other holders, those that respond first.
     #[prost(message, repeated, tag = "3")]
     pub sources: ::prost::alloc::vec::Vec<CheckpointSource>,
+    /// The key of the records that nodes write to the bucket.
+    #[prost(bytes = "vec", tag = "4")]
+    pub records_key: ::prost::alloc::vec::Vec<u8>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 #[prost(skip_debug)]
@@ -2303,6 +2446,15 @@ pub struct ListBucketRootsResponse {
     /// checkpoints that the control plane has forgotten.
     #[prost(uint64, tag = "2")]
     pub forgotten_until_ms: u64,
+    /// Another node collects the bucket.
+    #[prost(bool, tag = "3")]
+    pub is_other_nodes_duty: bool,
+    /// If not 0, the control plane waits for an inventory of the bucket's records since this time.
+    #[prost(uint64, tag = "4")]
+    pub inventory_since_ms: u64,
+    /// With `inventory_since_ms`, as in `OpenCheckpointResponse`.
+    #[prost(bytes = "vec", tag = "5")]
+    pub records_key: ::prost::alloc::vec::Vec<u8>,
 }
 /// Node to node: one object of the checkpoint store. Answered by EXPORT_DATA frames.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2392,9 +2544,12 @@ pub struct StorageCommand {
     /// from a named disk.
     #[prost(bool, tag = "14")]
     pub charges_disks: bool,
+    /// From version 27 on. A report chooses no node for a first copy, and the leader does that later.
+    #[prost(bool, tag = "17")]
+    pub defers_copy: bool,
     #[prost(
         oneof = "storage_command::What",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 15, 16"
     )]
     pub what: ::core::option::Option<storage_command::What>,
 }
@@ -2432,6 +2587,11 @@ pub mod storage_command {
         /// mounts of them become clones.
         #[prost(bytes, tag = "13")]
         ReleaseDisks(::prost::alloc::vec::Vec<u8>),
+        /// From version 27 on.
+        #[prost(message, tag = "15")]
+        Adopt(super::AdoptInventoryCommand),
+        #[prost(message, tag = "16")]
+        AdvanceRecovery(super::AdvanceRecoveryCommand),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2443,6 +2603,35 @@ pub struct OrderCheckpointCommand {
     pub kind: i32,
     #[prost(string, tag = "3")]
     pub name: ::prost::alloc::string::String,
+    /// From version 27 on. As in `CreateCheckpointRequest`.
+    #[prost(string, tag = "4")]
+    pub displaced_node: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AdoptInventoryCommand {
+    /// The name in the reporting node's certificate.
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub inventory: ::core::option::Option<NodeInventory>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AdvanceRecoveryCommand {
+    #[prost(oneof = "advance_recovery_command::Step", tags = "1, 2, 3")]
+    pub step: ::core::option::Option<advance_recovery_command::Step>,
+}
+/// Nested message and enum types in `AdvanceRecoveryCommand`.
+pub mod advance_recovery_command {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Step {
+        /// The id of a node that has offered all of its sandboxes.
+        #[prost(bytes, tag = "1")]
+        OffersEnded(::prost::alloc::vec::Vec<u8>),
+        #[prost(bool, tag = "2")]
+        EndHold(bool),
+        #[prost(bool, tag = "3")]
+        Complete(bool),
+    }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReportCheckpointCommand {
@@ -2522,6 +2711,48 @@ pub struct StorageSnapshot {
     pub checkpoints: ::prost::alloc::vec::Vec<Checkpoint>,
     #[prost(message, repeated, tag = "2")]
     pub disks: ::prost::alloc::vec::Vec<Disk>,
+}
+/// The progress of the latest recovery of the control plane.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Recovery {
+    /// As in `Forgotten`. A sandbox that still has this generation is withheld from its node.
+    #[prost(uint64, tag = "1")]
+    pub generation: u64,
+    /// The time of the recovery.
+    #[prost(uint64, tag = "2")]
+    pub since_ms: u64,
+    /// No sandbox is rescheduled and no named disk is mounted, because nodes may still offer newer ones.
+    #[prost(bool, tag = "3")]
+    pub is_holding: bool,
+    /// Until this is set, no checkpoint from before the recovery is deleted as obsolete.
+    #[prost(bool, tag = "4")]
+    pub is_complete: bool,
+    #[prost(bool, tag = "5")]
+    pub has_read_bucket: bool,
+    /// The ids of the nodes that have yet to offer their sandboxes, and their inventories.
+    #[prost(bytes = "vec", repeated, tag = "6")]
+    pub awaited_offers: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    #[prost(bytes = "vec", repeated, tag = "7")]
+    pub awaited_inventories: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    #[prost(message, repeated, tag = "8")]
+    pub notes: ::prost::alloc::vec::Vec<RecoveryNote>,
+    /// The ids of the sandboxes that were offered, but stay withheld until the end of the hold.
+    #[prost(bytes = "vec", repeated, tag = "9")]
+    pub offered: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+}
+/// Something that a recovery could not adopt as it was.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecoveryNote {
+    #[prost(enumeration = "RecoveryNoteKind", tag = "1")]
+    pub kind: i32,
+    /// The id of the sandbox, or of the checkpoint for `KEPT_CHECKPOINT`.
+    #[prost(bytes = "vec", tag = "2")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    /// With `DISPLACED`: the name of the node that has the disk.
+    #[prost(string, tag = "3")]
+    pub node: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "4")]
+    pub since_ms: u64,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -2645,6 +2876,49 @@ impl TransitAction {
             "TRANSIT_ACTION_STAY" => Some(Self::Stay),
             "TRANSIT_ACTION_FINISH" => Some(Self::Finish),
             "TRANSIT_ACTION_PREPARE" => Some(Self::Prepare),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum RecoveryNoteKind {
+    Unspecified = 0,
+    /// No node has offered the sandbox.
+    Missing = 1,
+    /// A node ran another placement of the sandbox.
+    Displaced = 2,
+    /// The sandbox was adopted without its secrets.
+    WithoutSecrets = 3,
+    /// The sandbox has a clone of a named disk that it wrote before.
+    NoLongerWriter = 4,
+    /// An automatic checkpoint became a manual one, because no node has offered its sandbox.
+    KeptCheckpoint = 5,
+}
+impl RecoveryNoteKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "RECOVERY_NOTE_KIND_UNSPECIFIED",
+            Self::Missing => "RECOVERY_NOTE_KIND_MISSING",
+            Self::Displaced => "RECOVERY_NOTE_KIND_DISPLACED",
+            Self::WithoutSecrets => "RECOVERY_NOTE_KIND_WITHOUT_SECRETS",
+            Self::NoLongerWriter => "RECOVERY_NOTE_KIND_NO_LONGER_WRITER",
+            Self::KeptCheckpoint => "RECOVERY_NOTE_KIND_KEPT_CHECKPOINT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "RECOVERY_NOTE_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "RECOVERY_NOTE_KIND_MISSING" => Some(Self::Missing),
+            "RECOVERY_NOTE_KIND_DISPLACED" => Some(Self::Displaced),
+            "RECOVERY_NOTE_KIND_WITHOUT_SECRETS" => Some(Self::WithoutSecrets),
+            "RECOVERY_NOTE_KIND_NO_LONGER_WRITER" => Some(Self::NoLongerWriter),
+            "RECOVERY_NOTE_KIND_KEPT_CHECKPOINT" => Some(Self::KeptCheckpoint),
             _ => None,
         }
     }
@@ -4295,6 +4569,9 @@ pub struct SetDesiredRequest {
     /// Precondition on the record's generation. 0: none.
     #[prost(uint64, tag = "4")]
     pub expect_generation: u64,
+    /// The client tells a sleeping sandbox from a stopped one.
+    #[prost(bool, tag = "5")]
+    pub knows_sleep: bool,
 }
 /// The size for a sandbox's next boot. Zero keeps the present value.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4460,6 +4737,9 @@ pub struct Image {
     /// Ids of the nodes that are assigned to keep a copy; only in lists.
     #[prost(bytes = "vec", repeated, tag = "7")]
     pub holders: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// Responses only: it was saved from a sandbox, and the nodes that had it are gone.
+    #[prost(bool, tag = "8")]
+    pub lost: bool,
 }
 /// Names an image in the caller's project. A user may name only a digest that the project can already use or
 /// has uploaded within the last hour. When an operator updates a shared name, it stays shared.
@@ -4607,6 +4887,10 @@ pub struct DrainNodesRequest {
     /// Seconds until unmovable sandboxes are stopped. 0: never.
     #[prost(uint64, tag = "5")]
     pub stop_after_s: u64,
+    /// The client knows that a drain moves running sandboxes with their disks, which ends their commands.
+    /// Without this, a drain that would do so is refused.
+    #[prost(bool, tag = "6")]
+    pub moves_disks: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DrainNodesResponse {}
@@ -4948,6 +5232,9 @@ pub struct ClusterStatus {
     pub applied_index: u64,
     #[prost(uint32, tag = "8")]
     pub members: u32,
+    /// The name of the member whose Raft id is `leader`.
+    #[prost(string, tag = "9")]
+    pub leader_name: ::prost::alloc::string::String,
 }
 /// The replicated record of a member.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -8654,7 +8941,7 @@ impl FilesOutcome {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeReport {
-    #[prost(oneof = "node_report::Report", tags = "1, 2, 3, 4, 5, 95")]
+    #[prost(oneof = "node_report::Report", tags = "1, 2, 3, 4, 5, 6, 95")]
     pub report: ::core::option::Option<node_report::Report>,
 }
 /// Nested message and enum types in `NodeReport`.
@@ -8671,6 +8958,9 @@ pub mod node_report {
         Forgotten(super::ForgottenSandbox),
         #[prost(message, tag = "5")]
         Health(super::NodeHealth),
+        /// The node has sent all of its `forgotten` reports in this session.
+        #[prost(bool, tag = "6")]
+        OffersEnded(bool),
         #[prost(message, tag = "95")]
         Usage(super::UsageReport),
     }
@@ -8732,8 +9022,7 @@ pub struct ObservedBatch {
     #[prost(message, repeated, tag = "2")]
     pub observed: ::prost::alloc::vec::Vec<Observed>,
 }
-/// A sandbox that is on the node but not in the desired set, and was created during a data loss
-/// window.
+/// A sandbox whose placement the control plane may have lost. See `Forgotten`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ForgottenSandbox {
     #[prost(message, optional, tag = "1")]
@@ -8793,10 +9082,13 @@ pub struct Revoked {
 }
 /// Manifest digests of the images that this node must store for the cluster, replacing the previous
 /// list. The node fetches missing ones from other nodes.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct HeldImages {
     #[prost(string, repeated, tag = "1")]
     pub digests: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Their names, which the node offers to a control plane that has lost them.
+    #[prost(message, repeated, tag = "2")]
+    pub names: ::prost::alloc::vec::Vec<ImageName>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeRegistered {
@@ -8812,22 +9104,28 @@ pub struct NodeRegistered {
     /// `host:port` of the control plane's members, for failover.
     #[prost(string, repeated, tag = "5")]
     pub members: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Data loss windows. A sandbox created in one and missing from the desired set is reported as
-    /// `forgotten` instead of being destroyed.
     #[prost(message, repeated, tag = "6")]
     pub forgotten: ::prost::alloc::vec::Vec<Forgotten>,
     /// `KeyRing.generation`. A node that has an older one renews its certificate.
     #[prost(uint64, tag = "7")]
     pub key_generation: u64,
+    /// The node gets no checkpoint duties and no held images until it has reported its inventory.
+    #[prost(bool, tag = "8")]
+    pub wants_inventory: bool,
 }
 /// A data loss window, in Unix milliseconds. Writes acknowledged in it may be lost, because the
 /// control plane was recovered from a backup or from a single member.
+/// A node reports a sandbox that was created in it as `forgotten`, instead of destroying it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Forgotten {
     #[prost(uint64, tag = "1")]
     pub from_ms: u64,
     #[prost(uint64, tag = "2")]
     pub until_ms: u64,
+    /// The lowest generation and epoch that the recovered control plane assigns. If it is not 0, a node
+    /// reports every sandbox with a lower generation that is not listed, or is listed at a lower epoch.
+    #[prost(uint64, tag = "3")]
+    pub generation: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TicketKey {
@@ -9090,6 +9388,8 @@ pub struct StateSnapshot {
     pub removed_users: ::prost::alloc::vec::Vec<RemovedUser>,
     #[prost(message, optional, tag = "110")]
     pub storage: ::core::option::Option<StorageSnapshot>,
+    #[prost(message, optional, tag = "111")]
+    pub recovery: ::core::option::Option<Recovery>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RunSetRecord {

@@ -51,6 +51,7 @@ impl Admin {
     /// Starts draining nodes. Poll [`Self::list_nodes`] for progress.
     pub async fn drain_nodes(&self, options: DrainOptions) -> Result<()> {
         let request = v1::DrainNodesRequest {
+            moves_disks: true,
             idempotency_key: new_key(),
             names: options.names,
             pool: options.pool.unwrap_or_default(),

@@ -294,6 +294,22 @@ pub fn node_state(node: &v1::Node) -> String {
     enum_name(node.state().as_str_name(), "NODE_STATE_")
 }
 
+/// Returns why a drain cannot finish, if its node has the only copy of something that cannot leave.
+#[doc(hidden)] // internal
+pub fn stranded_copies(node: &v1::Node) -> Option<String> {
+    let stranded: Vec<_> = node.last_copies.iter().filter(|copy| !copy.can_move).cloned().collect();
+    // Whatever else still leaves the node may take them along.
+    let is_all = node.drain.is_some_and(|drain| drain.unfinished as usize == stranded.len());
+    (is_all && !stranded.is_empty() && !node.declared_lost).then(|| {
+        let objects =
+            crate::human::printable(&towline_proto::storage::describe_last_copies(&stranded));
+        format!(
+            "node `{}` has the only copy of {objects}, and no other node can get one",
+            crate::human::printable(&node.name)
+        )
+    })
+}
+
 /// Returns whether a draining node runs no sandboxes, and keeps only the stopped ones that cannot move.
 pub fn is_drained(node: &v1::Node) -> bool {
     let reserved = node.reserved.unwrap_or_default();

@@ -320,6 +320,8 @@ pub struct ImageView {
     pub shared: bool,
     /// The architecture. A cluster accepts only images for `amd64`.
     pub architecture: String,
+    /// Whether the only nodes that had this saved image are lost or removed.
+    pub lost: bool,
 }
 
 impl From<&v1::Image> for ImageView {
@@ -333,6 +335,7 @@ impl From<&v1::Image> for ImageView {
             project: non_empty(&image.project),
             shared: image.project.is_empty(),
             architecture: towline_proto::architecture::AMD64.into(),
+            lost: image.lost,
         }
     }
 }

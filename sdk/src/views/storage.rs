@@ -112,6 +112,8 @@ pub struct DiskView {
     pub writer_id: Option<String>,
     /// Number of sandboxes that have a clone.
     pub clones: u32,
+    /// Whether no copy of its newest content is left.
+    pub lost: bool,
 }
 
 impl From<&v1::Disk> for DiskView {
@@ -129,6 +131,7 @@ impl From<&v1::Disk> for DiskView {
             writer: non_empty(&disk.writer_name),
             writer_id: non_empty(&id_text::<SandboxId>(&disk.writer_id)),
             clones: disk.clones,
+            lost: disk.lost,
         }
     }
 }

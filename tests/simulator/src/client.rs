@@ -203,6 +203,7 @@ impl Client {
             id,
             desired: desired.into(),
             expect_generation: 0,
+            knows_sleep: true,
         });
         Operation { request, mark, unsure: false }
     }

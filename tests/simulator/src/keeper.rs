@@ -9,6 +9,7 @@ use towline_proto::v1::{self, CheckpointState, Desired, OnNodeLoss, TransitActio
 use crate::client::IMAGE;
 use crate::ledger::{Ledger, arrival_of, sandbox_in, sandboxes};
 use crate::rng::Rng;
+use crate::world::Setup;
 
 pub(crate) const KEEPER: &str = "keeper";
 /// Few enough that each sandbox is used many times.
@@ -20,6 +21,8 @@ pub(crate) struct Keeper {
     rng: Rng,
     requests: u64,
     uses_sleep: bool,
+    /// One simulated cluster plays both ends of a move, and a rollback would take back both.
+    moves_between_clusters: bool,
 }
 
 /// The next step of a move between clusters.
@@ -31,8 +34,13 @@ pub(crate) struct TransitStep {
 }
 
 impl Keeper {
-    pub(crate) fn new(seed: u64, uses_sleep: bool) -> Self {
-        Self { rng: Rng::new(seed ^ 0x6b65_6570), requests: 0, uses_sleep }
+    pub(crate) fn new(setup: &Setup) -> Self {
+        Self {
+            rng: Rng::new(setup.seed ^ 0x6b65_6570),
+            requests: 0,
+            uses_sleep: setup.sleep,
+            moves_between_clusters: !setup.rollbacks,
+        }
     }
 
     /// Returns 16 bytes that no other request has.
@@ -113,7 +121,7 @@ impl Keeper {
                 let id = self.choose(state.disks.iter())?.id.clone();
                 StorageRequest::DeleteDisk(v1::DeleteDiskRequest { idempotency_key, id })
             }
-            53..59 => {
+            53..59 if self.moves_between_clusters => {
                 let mut spec = sandbox.spec.clone().filter(|spec| spec.disk_mounts().is_empty())?;
                 spec.name.clear();
                 spec.env = vec![format!("SOURCE={sandbox_id}").into_bytes()];
@@ -143,6 +151,7 @@ impl Keeper {
                     id,
                     desired: desired.into(),
                     expect_generation: if is_exact { sandbox.generation } else { 0 },
+                    knows_sleep: true,
                 };
                 return Some(Request::SetDesired(set));
             }
@@ -155,6 +164,7 @@ impl Keeper {
             idempotency_key: self.key(),
             sandbox_id: sandbox.id.clone(),
             name: format!("manual-{}", self.requests),
+            displaced_node: String::new(),
         }))
     }
 

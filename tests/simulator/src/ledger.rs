@@ -54,6 +54,8 @@ enum Origin {
 #[derive(Debug)]
 struct Placement {
     origin: Origin,
+    /// The epoch that it follows. A recovery skips many.
+    previous: u64,
     /// The content after the latest write.
     written: Option<Content>,
 }
@@ -198,9 +200,31 @@ impl Ledger {
 
     /// Returns whether a move has ended this epoch.
     pub(crate) fn has_moved(&self, id: SandboxId, epoch: u64) -> bool {
+        let mut later = self.placements.range((id, epoch + 1)..=(id, u64::MAX));
+        later.any(|(_, next)| next.previous == epoch && matches!(next.origin, Origin::Moved))
+    }
+
+    pub(crate) fn epoch_before(&self, id: SandboxId, epoch: u64) -> Option<u64> {
+        self.placements.get(&(id, epoch)).map(|placement| placement.previous)
+    }
+
+    /// Continues with a recovered state, and returns the index of its log. `known` has the newest
+    /// epoch of each sandbox that has reached a node. Later placements never happened.
+    pub(crate) fn roll_back(&mut self, state: State, known: &BTreeMap<SandboxId, u64>) -> u64 {
         self.placements
-            .get(&(id, epoch + 1))
-            .is_some_and(|next| matches!(next.origin, Origin::Moved))
+            .retain(|(id, epoch), _| known.get(id).is_some_and(|newest| epoch <= newest));
+        for disk in
+            state.disks.iter().filter(|disk| self.state.disks.iter().all(|it| it.id != disk.id))
+        {
+            self.disks.insert(disk.id.clone(), Bounds::ANY);
+        }
+        let now_ms = self.state.now_ms;
+        self.state = state;
+        // Records are dated by this time, which must not go back.
+        self.state.now_ms = now_ms;
+        // The lost members may have applied a few entries more.
+        self.index += 1000;
+        self.index
     }
 
     pub(crate) fn has_written(&self, id: SandboxId, epoch: u64) -> bool {
@@ -258,9 +282,9 @@ impl Ledger {
         match (&placement.written, &placement.origin) {
             (Some(content), _) => exactly(content),
             (None, Origin::Given(_, expected)) => expected.clone(),
-            (None, Origin::Moved) => self.expected(id, epoch - 1),
+            (None, Origin::Moved) => self.expected(id, placement.previous),
             (None, Origin::Recovered(time_ms)) => {
-                self.as_of(self.expected(id, epoch - 1), *time_ms)
+                self.as_of(self.expected(id, placement.previous), *time_ms)
             }
             (None, Origin::Arriving) => Expected::new(),
         }
@@ -291,26 +315,46 @@ impl Ledger {
             }
         }
         let shared = self.disks.clone();
-        for (id, gone) in sandboxes(&before).filter(|(id, _)| sandbox_in(state, *id).is_none()) {
-            self.release_disks(id, gone);
+        // A writer that is being removed gives up its disks with its last checkpoint.
+        let writes = |state: &State, id: SandboxId| {
+            state.disks.iter().any(|disk| disk.writer_id == id.as_bytes())
+        };
+        for (id, writer) in
+            sandboxes(&before).filter(|(id, _)| writes(&before, *id) && !writes(state, *id))
+        {
+            if sandbox_in(state, id).is_none_or(v1::Sandbox::is_deleted) {
+                self.release_disks(id, writer);
+            }
         }
+        let is_recovering = before.recovery.iter().any(|recovery| !recovery.is_complete);
         for (id, sandbox) in sandboxes(state) {
+            let previous = sandbox_in(&before, id).map_or(0, |old| old.epoch);
+            let is_first_since_recovery =
+                state.recovery.iter().any(|it| it.generation == sandbox.epoch);
             let origin = match sandbox_in(&before, id) {
+                // It has been adopted.
+                _ if self.placements.contains_key(&(id, sandbox.epoch)) => None,
+                None if is_recovering => None,
                 None => Some(self.origin_of_new(sandbox, &before, &shared)),
-                Some(old) if old.epoch + 1 == sandbox.epoch => {
+                Some(old)
+                    if old.epoch + 1 == sandbox.epoch
+                        || old.epoch < sandbox.epoch && is_first_since_recovery =>
+                {
                     self.origin_of_next(old, sandbox, &before, state)
                 }
                 Some(_) => None,
             };
-            if let Some(old) = before.sandboxes.get(id) {
+            if let Some(old) = before.sandboxes.get(id).filter(|_| !is_recovering) {
                 check_keeps_running(id, old, sandbox)?;
             }
             if let Some(origin) = origin {
-                self.placements.insert((id, sandbox.epoch), Placement { origin, written: None });
+                self.placements
+                    .insert((id, sandbox.epoch), Placement { origin, previous, written: None });
             }
             self.follow_arrival(id, sandbox, state)?;
         }
         self.state = state.clone();
+        self.state.now_ms = state.now_ms.max(before.now_ms);
         Ok(())
     }
 
@@ -438,7 +482,8 @@ impl Ledger {
         }
         if self.arrived.insert(move_id.clone()) {
             let origin = Origin::Given("received", self.expected(source_id, source.epoch));
-            self.placements.insert((id, sandbox.epoch), Placement { origin, written: None });
+            self.placements
+                .insert((id, sandbox.epoch), Placement { origin, previous: 0, written: None });
         }
         Ok(())
     }

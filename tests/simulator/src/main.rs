@@ -65,6 +65,7 @@ fn main() -> ExitCode {
                 Setup::storing(seed),
                 Setup::sleeping(seed),
                 Setup::filling(seed),
+                Setup::rolling_back(seed),
             ]) {
                 let report = run(setup).inspect_err(|_| failed.store(true, Ordering::Relaxed))?;
                 simulated_ms.fetch_add(report.time_ms, Ordering::Relaxed);

@@ -1,8 +1,9 @@
 //! A simulated member: its core, its log, and a disk that survives crashes.
 
+use towline_control_core::raft::snapshot;
 use towline_control_core::raft::wal::{Wal, stream_snapshot};
-use towline_control_core::{Config, ControlPlane, Effect, Input, Now};
-use towline_proto::v1::{ConfState, MemberRecord, WalRecord};
+use towline_control_core::{Config, ControlPlane, Effect, Input, Now, State};
+use towline_proto::v1::{ConfState, HardState, MemberRecord, SnapshotRecord, WalRecord};
 
 use crate::disk::SimDisk;
 use crate::world::Bug;
@@ -34,6 +35,10 @@ pub(crate) struct Member {
     /// The member list that the core last published to the driver.
     pub(crate) published_members: Vec<MemberRecord>,
     pub(crate) machine: Machine,
+    /// Whether it was lost for good.
+    pub(crate) is_lost: bool,
+    /// Whether it began as the only member of a recovered control plane.
+    is_recovered: bool,
 }
 
 /// Faults of a member's machine, which persist across restarts.
@@ -70,13 +75,29 @@ impl Member {
             paused_until: 0,
             published_members: Vec::new(),
             machine: Machine::default(),
+            is_lost: false,
+            is_recovered: false,
         }
+    }
+
+    /// Returns the member that continues alone with a recovered state.
+    pub(crate) fn recovered(id: u64, state: &State, index: u64, term: u64) -> Result<Self, String> {
+        let member = Self { is_recovered: true, ..Self::new(id) };
+        let group = ConfState { voters: vec![id], ..Default::default() };
+        let state = snapshot::encode(state);
+        let snapshot = SnapshotRecord { index, term, conf_state: Some(group), state };
+        let hard_state = Some(HardState { term, vote: 0, commit: index });
+        let opened = Wal::open_sized(member.disk.clone(), id, SEGMENT_BYTES);
+        let record = WalRecord { hard_state, ..Default::default() };
+        let installed = opened.and_then(|(mut wal, _)| wal.install(&snapshot, record));
+        installed.map(|()| member).map_err(|error| error.to_string())
     }
 
     /// Starts the member. `members` is the group's initial size.
     pub(crate) fn start(&mut self, seed: u64, members: u64, bug: Bug) -> Result<(), String> {
         let voters = match bug {
             Bug::QuorumOfOne => vec![self.id],
+            _ if self.is_recovered => vec![self.id],
             _ => (1..=members).collect::<Vec<u64>>(),
         };
         let opened = Wal::open_sized(self.disk.clone(), self.id, SEGMENT_BYTES);

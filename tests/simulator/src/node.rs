@@ -91,6 +91,9 @@ pub(crate) struct Node {
     pub(crate) fork_disks: BTreeMap<ForkId, Content>,
     /// The manifests in the checkpoint store.
     pub(crate) store: BTreeSet<Vec<u8>>,
+    /// Whether the node agent reports an inventory, and the records that it has stored for that.
+    has_inventory: bool,
+    pub(crate) catalog: Option<v1::NodeCatalog>,
     /// Whether the node agent supports sleep. Otherwise the following stay empty.
     has_sleep: bool,
     pub(crate) idle_timers: BTreeMap<SandboxId, Run>,
@@ -128,6 +131,8 @@ impl Node {
             disks: BTreeMap::new(),
             fork_disks: BTreeMap::new(),
             store: BTreeSet::new(),
+            has_inventory: setup.rollbacks,
+            catalog: None,
             has_sleep: setup.sleep,
             idle_timers: BTreeMap::new(),
             images: BTreeMap::new(),
@@ -197,6 +202,7 @@ impl Node {
         self.forks.clear();
         self.disks.clear();
         self.store.clear();
+        self.catalog = None;
         self.images.clear();
     }
 
@@ -234,6 +240,9 @@ impl Node {
         let mut features = vec![v1::NodeFeature::Jobs.into()];
         if self.has_checkpoints {
             features.push(v1::NodeFeature::Checkpoints.into());
+        }
+        if self.has_inventory {
+            features.push(v1::NodeFeature::Inventory.into());
         }
         if self.has_sleep {
             features.push(v1::NodeFeature::Sleep.into());
@@ -350,7 +359,10 @@ impl Node {
                 self.started.remove(&sandbox);
                 Some(Input::Destroyed { sandbox, freed_bytes: 1 })
             }
-            Effect::Gate { .. } | Effect::Report { .. } | Effect::Offer { .. } => None,
+            Effect::Gate { .. }
+            | Effect::Report { .. }
+            | Effect::Offer { .. }
+            | Effect::EndOffers { .. } => None,
         }
     }
 

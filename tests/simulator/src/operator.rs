@@ -1,7 +1,7 @@
 //! A simulated operator. It adds and removes members, or drains and uncordons nodes, one change at
 //! a time during the workload. Each request is retried with its idempotency key.
 
-use towline_control_core::{Answer, Caller, Refusal, RefusalKind, Request, Role};
+use towline_control_core::{Answer, Caller, Refusal, RefusalKind, Request, Role, State};
 use towline_proto::v1::{self, MemberChange};
 
 use crate::node::node_name;
@@ -39,6 +39,13 @@ impl Operator {
             current: None,
             changes: 0,
         }
+    }
+
+    /// Forgets the drains that a restored backup does not have, and takes over those that it has.
+    pub(crate) fn follow_rollback(&mut self, state: &State) {
+        let nodes = state.nodes.iter().filter_map(|(_, record)| record.node.as_ref());
+        self.drained = nodes.filter(|node| node.cordoned).map(|node| node.name.clone()).collect();
+        self.current = None;
     }
 
     pub(crate) fn is_done(&self) -> bool {
@@ -100,6 +107,7 @@ impl Operator {
         Request::DrainNodes(v1::DrainNodesRequest {
             idempotency_key,
             names,
+            moves_disks: true,
             pool,
             at_once,
             stop_after_s,

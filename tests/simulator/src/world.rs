@@ -8,6 +8,7 @@ mod jobs;
 mod machines;
 mod nodes;
 mod pressure;
+mod rollbacks;
 mod setup;
 mod sleep;
 mod storage;
@@ -97,6 +98,7 @@ struct World {
     ledger: Ledger,
     work: duties::Work,
     sleep: sleep::SleepHistory,
+    rollbacks: rollbacks::Rollbacks,
     /// A node whose machine was destroyed, until an empty one takes its name.
     awaits_verdict: Option<usize>,
 }
@@ -168,10 +170,11 @@ impl World {
             placed: BTreeMap::new(),
             access: BTreeMap::new(),
             jobs: BTreeMap::new(),
-            keeper: Keeper::new(setup.seed, setup.sleep),
+            keeper: Keeper::new(&setup),
             ledger: Ledger::default(),
             work: duties::Work::default(),
             sleep: sleep::SleepHistory::default(),
+            rollbacks: rollbacks::Rollbacks::default(),
             awaits_verdict: None,
         }
     }
@@ -207,6 +210,7 @@ impl World {
             attempts: self.attempts(),
             disks: self.ledger.checked.clone(),
             sleeps: self.sleep.outcomes.clone(),
+            rollbacks: self.rollbacks.counts.clone(),
         }
     }
 
@@ -312,6 +316,7 @@ impl World {
             }
             Event::Nemesis => self.nemesis(),
             Event::MachineFault => self.inject_machine_fault(),
+            Event::StartMember(member) if self.members[member].is_lost => {}
             Event::StartMember(member) => self.start_member(member)?,
             Event::StartNode(node) => {
                 let life = self.nodes[node].life;
@@ -370,6 +375,7 @@ impl World {
         }
         if self.setup.storage {
             self.ledger.follow(index, core.state())?;
+            self.rollbacks.follow(&self.ledger.state)?;
             // Checkpoints make the log long and the state large, and a divergence persists.
             if !index.is_multiple_of(COMPARED_INDEXES) {
                 return Ok(());

@@ -284,6 +284,24 @@ fn planted_bugs_of_checkpoints_are_caught() {
 }
 
 #[test]
+fn a_restored_backup_and_a_replaced_node_destroy_nothing() {
+    let play = |seed| run(Setup::rolling_back(seed)).unwrap_or_else(|it| panic!("rollbacks: {it}"));
+    let reports = (1..=seeds(8)).map(play);
+    let counts = reports.flat_map(|report| report.rollbacks).filter(|(_, count)| *count > 0);
+    let seen: BTreeSet<&str> = counts.map(|(what, _)| what).collect();
+    assert_eq!(seen, ["checkpoints", "placements", "removed nodes", "rollbacks"].into());
+}
+
+#[test]
+fn planted_bugs_of_recoveries_and_removals_are_caught() {
+    caught(&[
+        (Bug::Core(OfferedEpochIgnored), Setup::rolling_back, 1, &["adopted"]),
+        (Bug::Core(NewerContentIgnored), Setup::rolling_back, 1, &["was not adopted"]),
+        (Bug::Core(LastCopyIgnored), Setup::rolling_back, 1, &["with the last copy"]),
+    ]);
+}
+
+#[test]
 fn planted_bugs_of_sleep_are_caught() {
     caught(&[
         (Bug::Core(StopKeepsSleep), Setup::sleeping, 1, &["after its owner stopped it"]),
@@ -315,6 +333,7 @@ fn replay() {
         Setup::storing(seed),
         Setup::sleeping(seed),
         Setup::filling(seed),
+        Setup::rolling_back(seed),
     ]) {
         match run(setup) {
             Ok(report) => println!("{setup:?}: {report:?}"),

@@ -75,7 +75,10 @@ impl<W: Workspace> Server<W> {
     ) -> Result<results::Fork, Error> {
         let count = request.count.unwrap_or(1);
         within("count", count.into(), FORKS_MAX)?;
-        let (_, source) = self.running(&request.sandbox).await?;
+        let (_, mut source) = self.usable(&request.sandbox).await?;
+        if !source.sleeps_and_cannot_fork() {
+            (_, source) = self.running(&request.sandbox).await?;
+        }
         let reservation = self.reserve(count as usize).await?;
         let name = request.name.unwrap_or_default();
         let copies = self.workspace.fork(&source, count, name).await?;

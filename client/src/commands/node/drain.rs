@@ -20,6 +20,7 @@ use crate::error::{Exit, Failure, Outcome};
 use crate::operator::OperatorArgs;
 use crate::output::json as output;
 use plan::{Plan, Staying};
+use towline_sdk::views::stranded_copies;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -161,6 +162,12 @@ async fn until_drained(
                 );
             }
             progress = env.printer.progress("draining");
+        }
+        let is_quiet = moving.is_empty() && waited_for == 0;
+        if let Some(text) = left.iter().find_map(stranded_copies).filter(|_| is_quiet) {
+            let hint = "the drain continues once another node has room; to give them up, remove \
+                        them, or stop the node agent and run `tow node lost`";
+            return Err(Failure::new(text).hint(hint).into());
         }
         drained.extend(left.into_iter().filter(output::is_drained).map(|node| node.id));
         if nodes.iter().all(|node| drained.contains(&node.id)) {

@@ -59,12 +59,17 @@ pub async fn examine(
     frontend: &dyn Frontend,
 ) -> Result<Facts> {
     let mut facts = examine_folder(cluster, found, frontend).await?;
+    let replaced = replaced_work(cluster, &facts).await?;
+    facts.losses.extend(replaced);
+    Ok(facts)
+}
+
+/// Returns the work that only the checkpoints of a sandbox's replaced disks have.
+pub(super) async fn replaced_work(cluster: &Cluster, facts: &Facts) -> Result<Vec<Loss>> {
     // A restore of a private copy is meant to discard its changes.
     let is_synced = facts.folder == FolderKind::Synced;
     let has_work = |replaced: &v1::Checkpoint| is_synced && !state::is_synced_checkpoint(replaced);
-    let replaced = cluster.replaced_data(&facts.sandbox, has_work).await?;
-    facts.losses.extend(replaced);
-    Ok(facts)
+    Ok(cluster.replaced_data(&facts.sandbox, has_work).await?)
 }
 
 /// Like [`examine`], without the sandbox's checkpoints.

@@ -58,6 +58,20 @@ const sum = ({ uses }: NodeHealth, key: "bytes" | "reclaimable_bytes") =>
 
 const bySize = ({ uses }: NodeHealth) => uses.toSorted((one, other) => other.bytes - one.bytes);
 
+/** Returns the part of the used space that Towline's own files do not explain. */
+function otherFiles({ file_systems, uses }: NodeHealth) {
+  const used = file_systems.reduce(
+    (total, space) => total + space.total_bytes - space.available_bytes,
+    0,
+  );
+  const own = uses.reduce((total, use) => total + use.bytes, 0);
+  return {
+    kind: "files of other programs",
+    bytes: uses.length > 0 ? used - own : 0,
+    reclaimable_bytes: 0,
+  };
+}
+
 function largestUse(health: NodeHealth) {
   const [largest] = bySize(health);
   return largest && `${label(largest.kind)}, ${bytes(largest.bytes)}`;
@@ -102,7 +116,7 @@ export function NodeSpace({ name }: { name: string }) {
             </div>
             <Table
               name="Uses of disk space"
-              rows={bySize(health).filter((use) => use.bytes > 0)}
+              rows={[...bySize(health), otherFiles(health)].filter((use) => use.bytes > 0)}
               rowKey={(use) => use.kind}
               empty={null}
               columns={[

@@ -1,3 +1,4 @@
+import type { ReactNode } from "react";
 import { Link } from "wouter";
 
 import type { Sample } from "../api/history";
@@ -12,7 +13,7 @@ import { Proportions, Status } from "../components/values";
 import { count, percent, share } from "../format";
 import { paths } from "../paths";
 import { type Resource, resourcesOf } from "../resources";
-import { TotalSpace } from "./DiskSpace";
+import { DiskPressure, TotalSpace } from "./DiskSpace";
 import { Quorum, Versions } from "./Members";
 import { NODE_STATUSES } from "./Nodes";
 import { Outage } from "./Outage";
@@ -57,6 +58,8 @@ export function Overview() {
 
 function Summary({ data, samples }: { data: Data; samples: Sample<Data>[] }) {
   const resources = resourcesOf(data.capacity);
+  const problems = useHealth().data?.problems ?? [];
+  const full = problems.filter(({ alert }) => alert === "TowlineNodeDiskPressure").length;
   return (
     <>
       <div className="columns">
@@ -71,7 +74,13 @@ function Summary({ data, samples }: { data: Data; samples: Sample<Data>[] }) {
           total={data.nodes.total}
           counts={NODE_STATUSES.map((status) => [status, data.nodes[status]])}
           path={(status) => paths.nodes({ status })}
-        />
+        >
+          {full > 0 && (
+            <Link href="/nodes">
+              <DiskPressure /> <strong>{count(full)}</strong>
+            </Link>
+          )}
+        </Census>
       </div>
       <Capacity capacity={data.capacity} reserved={data.reserved} />
       <div className="columns">
@@ -101,9 +110,10 @@ interface CensusProps {
   total: number;
   counts: [string, number][];
   path: (status: string) => string;
+  children?: ReactNode;
 }
 
-function Census({ title, total, counts, path }: CensusProps) {
+function Census({ title, total, counts, path, children }: CensusProps) {
   return (
     <section className="card tile" aria-label={title}>
       <h2>{title}</h2>
@@ -118,6 +128,7 @@ function Census({ title, total, counts, path }: CensusProps) {
               </Link>
             ),
         )}
+        {children}
       </div>
     </section>
   );

@@ -34,6 +34,8 @@ pub(crate) fn name(feature: NodeFeature) -> &'static str {
         NodeFeature::Checkpoints => "checkpoints and named disks",
         NodeFeature::ForeignCheckpoints => "the checkpoint of another folder",
         NodeFeature::Sleep => "sleep",
+        NodeFeature::Inventory => "displaced disks",
+        NodeFeature::Bucket => "a bucket",
         NodeFeature::ProjectSelection => "images of a selected project",
         NodeFeature::ImageAdmission => "the `[images]` section of a policy or ceiling",
         NodeFeature::EventRules => "a policy's rules on events",

@@ -130,6 +130,9 @@ impl ControlPlane {
             effects.extend(self.watches.end_all(&why));
             effects.extend(self.watch_cache.end_all(&why));
         }
+        for node in &changes.inventoried {
+            self.inventory_received(*node, effects);
+        }
         effects.extend(self.sessions.notify_access(&self.state, &changes));
         effects.extend(self.sessions.notify(&self.state, &changes));
         self.notify_image_events(&changes, effects);

@@ -1,5 +1,6 @@
 //! Handles the messages of nodes: registration, heartbeats and observed state.
 
+use towline_proto::ids::NodeId;
 use towline_proto::v1::{self, command::What, node_directive::Directive};
 
 use super::{ControlPlane, Read};
@@ -106,6 +107,12 @@ impl ControlPlane {
         let command = v1::ReportObservedCommand { node_id, node_epoch, observed };
         let waiter = Waiter::Observed(id, batch.sequence);
         self.pending.push((waiter, internal(What::ReportObserved(command))));
+    }
+
+    /// Sends a node the lists that would have replaced its catalog.
+    pub(crate) fn inventory_received(&mut self, node: NodeId, effects: &mut Vec<Effect>) {
+        effects.extend(self.sessions.inventory_received(&self.state, node));
+        self.image_placement.note_session(node);
     }
 
     /// Proposes to adopt a sandbox whose record may have been lost in a recovery.

@@ -28,6 +28,8 @@ pub struct StorageMetrics {
     pub relocating: u64,
     /// The number of sandboxes whose copy off the node is much older than their interval.
     pub overdue: u64,
+    /// The number of things that the latest recovery has left to an operator.
+    pub recovery_problems: u64,
     /// The sandboxes with an interval, most overdue first. Only the leader reports them.
     pub protected: Vec<ProtectedSandbox>,
     /// The operations that have ended while this member was the leader, and whether they succeeded.
@@ -72,6 +74,7 @@ impl ControlPlane {
             metrics.relocating += u64::from(sandbox.relocation().is_some());
             metrics.protected.extend(protection(&self.state, sandbox, self.time_ms()));
         }
+        metrics.recovery_problems = self.state.recovery_problems(self.time_ms()).len() as u64;
         let protected = &mut metrics.protected;
         metrics.overdue = protected.iter().filter(|sandbox| sandbox.overdue_s() > 0).count() as u64;
         protected.sort_by_key(|sandbox| Reverse(sandbox.overdue_s()));

@@ -139,7 +139,8 @@ impl ControlPlane {
             let projects = projects.filter(|(project, _)| counted == SHARED || *project == counted);
             let sandboxes = to_u32(projects.map(|(_, ids)| ids.len()).sum());
             let holders = holders.of(&image.digest).iter().map(|node| node.to_vec()).collect();
-            v1::Image { sandboxes, holders, ..image.clone() }
+            let lost = self.is_image_lost(&image.digest);
+            v1::Image { sandboxes, holders, lost, ..image.clone() }
         };
         Answer::Images(images.into_iter().map(view).collect())
     }

@@ -9,6 +9,7 @@ use crate::caller::{Caller, idempotency_for, required_owner};
 use crate::control_plane::ControlPlane;
 use crate::input::{Request, RequestId};
 use crate::refusal::Refusal;
+use crate::state::data::storage::name_of;
 use crate::state::workloads::expiry::is_spared_by_sleep;
 use crate::state::workloads::sandboxes::{check_logged, refusal, tolerated_obstacle};
 
@@ -53,9 +54,53 @@ impl ControlPlane {
         // A retried request gets its stored response, even if a drain has started since.
         if self.state.dedup.stored_response(&key).is_none() {
             self.check_start(&command)?;
+            self.check_is_no_blind_prune(set, &command.owner)?;
         }
         self.queue_proposal(id, Some(key), self.without_countdown(command));
         Ok(())
+    }
+
+    /// Refuses the deletion that `tow prune` of a release without sleep sends for a sleeping sandbox,
+    /// which it takes for a stopped one. That release's sandboxes sleep by their project's default.
+    fn check_is_no_blind_prune(
+        &self,
+        set: &v1::SetDesiredRequest,
+        owner: &str,
+    ) -> Result<(), Refusal> {
+        let is_deletion = set.desired().action() == Some(Action::Delete);
+        if set.knows_sleep || set.expect_generation != 0 || !is_deletion {
+            return Ok(());
+        }
+        let sleeps_by_default = |sandbox: &&v1::Sandbox| {
+            let project = self.state.projects.by_name.get(&sandbox.project);
+            let idle_s = sandbox.spec.as_ref().map(v1::SandboxSpec::idle_s);
+            sandbox.sleep.iter().any(|sleep| sleep.trigger() == v1::SleepTrigger::Idle)
+                && idle_s == project.map(|project| project.default_idle_s)
+        };
+        let record = self.state.sandboxes.owned(&set.id, owner).ok();
+        match record.and_then(|(_, record)| record.sandbox.as_ref()).filter(sleeps_by_default) {
+            Some(sandbox) => Err(Refusal::precondition(format!(
+                "`{}` is asleep, which an older client may take for stopped: start it and remove it \
+                 then, or upgrade the client",
+                name_of(sandbox)
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Refuses what needs a flush of the disk, if the sandbox's guest agent is too old for that.
+    pub(super) fn check_guest_is_current(&self, id: &[u8], owner: &str) -> Result<(), Refusal> {
+        let record = self.state.sandboxes.owned(id, owner).ok();
+        let is_outdated = |sandbox: &&v1::Sandbox| {
+            sandbox.has_guest() && sandbox.observed.iter().any(|observed| observed.guest_outdated)
+        };
+        match record.and_then(|(_, record)| record.sandbox.as_ref()).filter(is_outdated) {
+            Some(sandbox) => Err(Refusal::precondition(format!(
+                "`{}` has run since a release that had neither checkpoints nor sleep: restart it first",
+                name_of(sandbox)
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// Turns the stop of a sleeping sandbox into a sleep without memory, if the end of its sleep would

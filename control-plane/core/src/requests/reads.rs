@@ -71,6 +71,9 @@ impl ControlPlane {
                 let nodes = self.state.nodes.iter().filter_map(|(_, record)| record.node.clone());
                 let mut nodes: Vec<v1::Node> = nodes.collect();
                 nodes.iter_mut().for_each(|node| self.count_unfinished(node));
+                if caller.role != Role::Operator {
+                    nodes.iter_mut().for_each(|node| node.last_copies.clear());
+                }
                 Ok(Answer::Nodes(nodes))
             }
             Request::GetNode(name) => {
@@ -181,10 +184,12 @@ impl ControlPlane {
     }
 
     pub(crate) fn status(&self) -> v1::ClusterStatus {
+        let leader = self.state.members.get(self.replica.leader());
         v1::ClusterStatus {
             cluster_id: self.state.cluster_id.clone(),
             version: String::new(),
             leader: self.replica.leader(),
+            leader_name: leader.map(|member| member.name.clone()).unwrap_or_default(),
             member: self.replica.member(),
             term: self.replica.term(),
             commit_index: self.replica.commit_index(),

@@ -31,7 +31,11 @@ impl ControlPlane {
         request: v1::SleepSandboxRequest,
     ) -> Result<(), Refusal> {
         let key = idempotency_for(caller, &request.idempotency_key, &request)?;
-        let action = Action::Sleep(request.options.unwrap_or_default());
+        let options = request.options.unwrap_or_default();
+        if !options.discard_memory {
+            self.check_guest_is_current(&request.id, &required_owner(caller))?;
+        }
+        let action = Action::Sleep(options);
         self.queue_sleep(id, caller, key, request.id, action);
         Ok(())
     }

@@ -3,6 +3,7 @@
 //! This module validates a request and builds its command. The state machine checks owners, names,
 //! limits and states.
 
+mod inventories;
 mod reads;
 
 use prost::Message;
@@ -21,6 +22,7 @@ use crate::input::storage::StorageRequest;
 use crate::input::{Answer, Effect, Request, RequestId};
 use crate::refusal::Refusal;
 use crate::state::data::checkpoints::checkpoint_id;
+use crate::state::data::checkpoints::copies::PEERS_EXAMINED_MAX;
 use crate::state::data::storage::interval_s;
 
 /// Length of a lineage.
@@ -40,15 +42,22 @@ impl ControlPlane {
     ) -> Result<(), Refusal> {
         let owner = required_owner(&caller);
         let command = |change| {
-            Ok(StorageCommand { owner: owner.clone(), what: Some(change), charges_disks: false })
+            Ok(StorageCommand { owner: owner.clone(), what: Some(change), ..Default::default() })
         };
         match &request {
             StorageRequest::CreateCheckpoint(create) => {
-                self.write_storage(id, &caller, (&create.idempotency_key, create), |_| {
+                self.write_storage(id, &caller, (&create.idempotency_key, create), |core| {
+                    core.state.check_not_holding()?;
+                    if create.displaced_node.is_empty() {
+                        core.check_guest_is_current(&create.sandbox_id, &owner)?;
+                    } else {
+                        check_name("a node", &create.displaced_node)?;
+                    }
                     command(Change::Order(v1::OrderCheckpointCommand {
                         sandbox_id: create.sandbox_id.clone(),
                         kind: CheckpointKind::Manual.into(),
                         name: create.name.clone(),
+                        displaced_node: create.displaced_node.clone(),
                     }))
                 })
             }
@@ -149,8 +158,15 @@ impl ControlPlane {
         report: &v1::ReportCheckpointRequest,
         effects: &mut Vec<Effect>,
     ) -> Result<(), Refusal> {
-        if let Some(Outcome::OutdatedSandbox(sandbox_id)) = &report.outcome {
-            return self.order_early(id, &node, sandbox_id);
+        match &report.outcome {
+            Some(Outcome::OutdatedSandbox(sandbox)) => return self.order_early(id, &node, sandbox),
+            Some(Outcome::Inventory(inventory)) => {
+                return self.report_inventory(id, &node.name, inventory, effects);
+            }
+            Some(Outcome::SavedImages(saved)) => {
+                return self.report_saved_images(id, &node.name, saved, effects);
+            }
+            _ => {}
         }
         let checkpoint = checkpoint_id(&report.checkpoint_id)?;
         if let Some(Outcome::Progress(progress)) = report.outcome {
@@ -166,7 +182,10 @@ impl ControlPlane {
             return Err(Refusal::unavailable(self.version_skew().message));
         }
         let change = Change::Report(v1::ReportCheckpointCommand { node: node.name, report });
-        let command = StorageCommand { owner: String::new(), what: Some(change), charges_disks };
+        let defers_copy = self.state.nodes.by_id.len() > PEERS_EXAMINED_MAX
+            && self.cluster_version() >= CHECKPOINT_CONTENTS;
+        let command =
+            StorageCommand { owner: String::new(), what: Some(change), charges_disks, defers_copy };
         self.queue_proposal(id, None, What::Storage(command));
         Ok(())
     }
@@ -198,7 +217,7 @@ impl ControlPlane {
         let order = v1::OrderCheckpointCommand {
             sandbox_id: sandbox_id.to_vec(),
             kind: CheckpointKind::Automatic.into(),
-            name: String::new(),
+            ..Default::default()
         };
         let command =
             StorageCommand { what: Some(Change::Order(order)), ..StorageCommand::default() };
@@ -225,11 +244,6 @@ fn checked_report(
     mut report: v1::ReportCheckpointRequest,
 ) -> Result<v1::ReportCheckpointRequest, Refusal> {
     let shorten = |text: &mut String| text.truncate(text.floor_char_boundary(PROBLEM_MAX));
-    let is_well_formed = |part: &v1::CheckpointPart| {
-        matches!(part.disk_id.len(), 0 | ID_BYTES)
-            && part.lineage.len() == ID_BYTES
-            && part.manifest.len() == DIGEST_BYTES
-    };
     match &mut report.outcome {
         None => return Err(Refusal::invalid("the report has no outcome")),
         Some(Outcome::Taken(taken)) => {
@@ -247,8 +261,16 @@ fn checked_report(
             Outcome::NoDisk(_)
             | Outcome::Held(_)
             | Outcome::Progress(_)
-            | Outcome::OutdatedSandbox(_),
+            | Outcome::OutdatedSandbox(_)
+            | Outcome::Inventory(_)
+            | Outcome::SavedImages(_),
         ) => {}
     }
     Ok(report)
+}
+
+fn is_well_formed(part: &v1::CheckpointPart) -> bool {
+    matches!(part.disk_id.len(), 0 | ID_BYTES)
+        && part.lineage.len() == ID_BYTES
+        && part.manifest.len() == DIGEST_BYTES
 }

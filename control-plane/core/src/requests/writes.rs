@@ -129,6 +129,9 @@ impl ControlPlane {
             )));
         }
         check_timeout(drain.stop_after_s)?;
+        if !drain.moves_disks && self.state.dedup.stored_response(&key).is_none() {
+            self.check_moves_no_disk(&drain)?;
+        }
         let command = v1::DrainNodesCommand {
             names: drain.names,
             pool: drain.pool,

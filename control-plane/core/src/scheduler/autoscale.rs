@@ -312,15 +312,16 @@ impl ControlPlane {
     fn update_timers(&mut self) {
         let now_ms = self.now.mono_ms;
         let state = &self.state;
-        let scaler = &mut self.autoscaler;
         let since = |timers: &BTreeMap<NodeId, u64>, id: NodeId| {
             (id, timers.get(&id).copied().unwrap_or(now_ms))
         };
         let empty = state.nodes.iter().filter(|(id, record)| {
             record.node.as_ref().is_some_and(|node| state.is_empty_node(*id, node))
+                && self.last_copies(*id, |other| state.outlasts(other, *id)).is_empty()
                 && !self.proposals.reserved().contains_key(id)
         });
         let empty: Vec<(NodeId, &v1::NodeRecord)> = empty.collect();
+        let scaler = &mut self.autoscaler;
         scaler.idle_since = empty.iter().map(|(id, _)| since(&scaler.idle_since, *id)).collect();
         let gone = empty.iter().filter(|(_, record)| is_released(record) && is_silent(record));
         scaler.gone_since = gone.map(|(id, _)| since(&scaler.gone_since, *id)).collect();

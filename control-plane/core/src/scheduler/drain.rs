@@ -14,12 +14,15 @@ use crate::control_plane::ControlPlane;
 use crate::formats::command::{CHECKPOINTS, DRAINS, internal};
 use crate::planted::{Planted, is_planted};
 use crate::proposals::Waiter;
+use crate::refusal::Refusal;
 use crate::scheduler::moves::Room;
 use crate::scheduler::storage::storage_command;
 use crate::state::data::checkpoints::{is_being_copied, is_pending};
 use crate::state::data::relocation::{check_movable, check_portable};
+use crate::state::data::storage::name_of;
 use crate::state::fleet::draining::drain_of;
 use crate::state::fleet::nodes::is_ready;
+use crate::state::fleet::pools::to_u32;
 use crate::state::fleet::replacing::may_be_replaced;
 
 /// Ticks between scans.
@@ -66,6 +69,7 @@ impl ControlPlane {
         if self.evicting.contains_key(&id)
             || record.r#move.is_some()
             || sandbox.relocation().is_some()
+            || self.state.is_withheld(sandbox)
         {
             return false;
         }
@@ -160,13 +164,40 @@ impl ControlPlane {
             && self.state.check_storage_node(&sandbox.node_id).is_ok()
     }
 
-    /// Sets `Drain.unfinished` in a node that is about to be returned. Nothing leaves a silent node.
+    /// Sets `Drain.unfinished` and the last copies in a node that is about to be returned. Nothing
+    /// leaves a silent node.
     pub(crate) fn count_unfinished(&self, node: &mut v1::Node) {
-        if node.state() == v1::NodeState::Ready
-            && let (Some(drain), Ok(id)) = (&mut node.drain, NodeId::try_from(node.id.as_slice()))
-        {
-            drain.unfinished = self.unfinished_on(id);
+        let is_ready = node.state() == v1::NodeState::Ready;
+        let id = NodeId::try_from(node.id.as_slice()).ok();
+        let Some(id) = id.filter(|_| !is_ready || node.drain.is_some()) else { return };
+        node.last_copies = self.lost_with(id);
+        if let Some(drain) = &mut node.drain {
+            let stranded = node.last_copies.iter().filter(|copy| !copy.can_move).count();
+            let leaving = if is_ready { self.unfinished_on(id) } else { 0 };
+            drain.unfinished = leaving + if node.declared_lost { 0 } else { to_u32(stranded) };
         }
+    }
+
+    /// Refuses a drain that would end the commands of sandboxes, for a client that may not know that.
+    pub(crate) fn check_moves_no_disk(&self, drain: &v1::DrainNodesRequest) -> Result<(), Refusal> {
+        let is_chosen = |node: &v1::Node| match drain.pool.as_str() {
+            "" => drain.names.contains(&node.name),
+            pool => node.pool == pool,
+        };
+        let nodes = self.state.nodes.iter().filter(|(_, record)| record.node.iter().any(is_chosen));
+        let ids = nodes.flat_map(|(id, _)| self.state.sandboxes.on_node(id));
+        let mut records = ids.filter_map(|id| self.state.sandboxes.get(id));
+        let is_interrupted = |record: &&v1::SandboxRecord| {
+            record.computing && !may_be_replaced(record) && self.is_moved_by_drain(record)
+        };
+        let Some(sandbox) = records.find(is_interrupted).and_then(|it| it.sandbox.as_ref()) else {
+            return Ok(());
+        };
+        Err(Refusal::precondition(format!(
+            "a drain would move `{}` with its disk and end its commands, where an older client may \
+             expect it to wait: upgrade the client, or stop the node's sandboxes first",
+            name_of(sandbox)
+        )))
     }
 
     /// Counts the sandboxes and checkpoints for which a node that is about to shut down should still wait.
@@ -181,7 +212,7 @@ impl ControlPlane {
         let records =
             self.state.sandboxes.on_node(node).filter_map(|id| self.state.sandboxes.get(id));
         let sandboxes = records.filter(is_unfinished).count();
-        u32::try_from(sandboxes + self.state.copies_to_rescue(node)).unwrap_or(u32::MAX)
+        to_u32(sandboxes + self.lost_with(node).iter().filter(|copy| copy.can_move).count())
     }
 
     /// Releases the soft state of an eviction whose proposal was applied or failed.

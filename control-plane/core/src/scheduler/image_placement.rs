@@ -96,6 +96,8 @@ impl<'state> Holders<'state> {
 pub(crate) struct ImagePlacement {
     pub(super) by_digest: BTreeMap<String, Vec<NodeId>>,
     by_node: BTreeMap<NodeId, BTreeSet<String>>,
+    /// The number of each image's names and the time of the newest, which show a change of them.
+    named: BTreeMap<String, (usize, u64)>,
     /// The last digest that the sweep in progress has examined.
     cursor: Option<String>,
     /// Whether a sweep has finished. Until then the lists are partial, and none is sent.
@@ -128,6 +130,13 @@ impl ImagePlacement {
         let holders = Holders::new(state);
         for digest in batch {
             let nodes = if needed.contains(&*digest) { holders.of(&digest) } else { Vec::new() };
+            let names = state.images.names_of(&digest);
+            let named = names
+                .fold((0, 0), |(count, newest), name| (count + 1, name.created_ms.max(newest)));
+            if self.named.remove(&digest).is_some_and(|before| before != named) {
+                self.outdated.extend(&nodes);
+            }
+            self.named.extend((!nodes.is_empty()).then(|| (digest.clone(), named)));
             self.assign(digest, nodes);
         }
         self.is_complete |= self.cursor.is_none();
@@ -173,12 +182,25 @@ impl ControlPlane {
         for _ in 0..PER_TICK_MAX {
             let Some(node) = placement.outdated.pop_first() else { break };
             let Some(session) = self.sessions.by_node().get(&node) else { continue };
-            let images = v1::HeldImages { digests: placement.held_by(node).cloned().collect() };
+            if !self.sessions.has_inventory(node) {
+                continue;
+            }
+            let names =
+                placement.held_by(node).flat_map(|digest| self.state.images.names_of(digest));
+            let images = v1::HeldImages {
+                digests: placement.held_by(node).cloned().collect(),
+                names: names.map(name_of).collect(),
+            };
             effects
                 .push(Effect::Directives(*session, vec![directive(Directive::HeldImages(images))]));
         }
         has_finished
     }
+}
+
+fn name_of(image: &v1::Image) -> v1::ImageName {
+    let v1::Image { project, name, digest, bytes, created_ms, .. } = image.clone();
+    v1::ImageName { project, name, digest, bytes, created_ms }
 }
 
 #[cfg(test)]
@@ -250,7 +272,8 @@ mod tests {
                 let after = swept(&mut placement, &state);
                 prop_assert_eq!(&after, &expected.collect());
                 let changed = after.symmetric_difference(&before).map(|(_, node)| *node).collect();
-                prop_assert_eq!(std::mem::take(&mut placement.outdated), changed);
+                // A change of names also makes a list outdated.
+                prop_assert!(std::mem::take(&mut placement.outdated).is_superset(&changed));
                 before = after;
             }
         }

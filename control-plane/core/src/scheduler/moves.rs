@@ -28,7 +28,7 @@ impl ControlPlane {
         let command = |what| StorageCommand {
             owner: owner.to_owned(),
             what: Some(what),
-            charges_disks: false,
+            ..Default::default()
         };
         let id = request.id.clone();
         if request.cancel {
@@ -104,13 +104,14 @@ impl ControlPlane {
                 ..Default::default()
             })
         };
-        Ok(StorageCommand { owner: owner.to_owned(), what: Some(what), charges_disks: false })
+        Ok(StorageCommand { owner: owner.to_owned(), what: Some(what), ..Default::default() })
     }
 
     fn record_for_storage(&self, id: &[u8], owner: &str) -> Result<SandboxRecord, Refusal> {
         if self.cluster_version() < CHECKPOINTS {
             return Err(self.version_skew());
         }
+        self.state.check_not_holding()?;
         Ok(self.state.sandboxes.owned(id, owner)?.1.clone())
     }
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use towline_proto::ids::CheckpointId;
+use towline_proto::ids::{CheckpointId, SandboxId};
 use towline_proto::v1::report_checkpoint_request::Outcome;
 use towline_proto::v1::storage_command::What;
 use towline_proto::v1::{self, Checkpoint, CheckpointKind, CheckpointState, RelocationStep};
@@ -23,8 +23,8 @@ use crate::state::workloads::sleep::is_of_paused_sleep;
 
 /// Ticks between scans.
 const SCAN_INTERVAL_TICKS: u64 = 5;
-/// Checkpoints that one scan examines. The next scan continues after them.
-const CHECKPOINTS_PER_SCAN: usize = 2000;
+/// Sandboxes and checkpoints that one tick examines. The next tick continues after them.
+const PER_TICK_MAX: usize = 256;
 /// Time that a node has to stop a sandbox for a move or a restore.
 const STOP_TIMEOUT_MS: u64 = 5 * 60 * 1000;
 /// Delay before a failed checkpoint of a stopped sandbox is ordered again.
@@ -35,7 +35,8 @@ const BACKOFF_MS: std::ops::RangeInclusive<u64> = 1000..=60 * 1000;
 /// The leader's soft state.
 #[derive(Debug, Default)]
 pub(crate) struct StorageScan {
-    /// The last checkpoint that was examined.
+    /// The last sandbox and the last checkpoint that the scan in progress has examined.
+    sandbox_cursor: Option<SandboxId>,
     cursor: Option<CheckpointId>,
     /// The attempts for each checkpoint that needs a copy, and each sandbox that a drain moves.
     attempts: BTreeMap<Vec<u8>, Attempts>,
@@ -65,14 +66,13 @@ impl StorageScan {
 
 /// Wraps a decision of the leader as a command.
 pub(crate) fn storage_command(what: What) -> v1::Command {
-    let command =
-        v1::StorageCommand { owner: String::new(), what: Some(what), charges_disks: false };
+    let command = v1::StorageCommand { what: Some(what), ..Default::default() };
     internal(v1::command::What::Storage(command))
 }
 
 impl ControlPlane {
     pub(crate) fn scan_storage(&mut self) {
-        if !self.ticks.is_multiple_of(SCAN_INTERVAL_TICKS) || self.cluster_version() < CHECKPOINTS {
+        if self.cluster_version() < CHECKPOINTS {
             return;
         }
         let now_ms = self.time_ms();
@@ -80,9 +80,16 @@ impl ControlPlane {
         let can_release = self.cluster_version() >= RESTARTS;
         let state = &self.state;
         let scan = &mut self.storage_scan;
-        scan.attempts.retain(|_, attempts| mono_ms < attempts.next_ms + BACKOFF_MS.end());
-        let sandboxes = state.sandboxes.with_storage();
-        let sandboxes = sandboxes.filter_map(|(_, record)| record.sandbox.as_ref());
+        let begins = self.ticks.is_multiple_of(SCAN_INTERVAL_TICKS);
+        if begins {
+            scan.attempts.retain(|_, attempts| mono_ms < attempts.next_ms + BACKOFF_MS.end());
+        }
+        let count = |is_in_progress: bool| if begins || is_in_progress { PER_TICK_MAX } else { 0 };
+        let ids = state.sandboxes.with_storage_after(scan.sandbox_cursor);
+        let ids: Vec<_> = ids.take(count(scan.sandbox_cursor.is_some())).collect();
+        scan.sandbox_cursor = ids.get(PER_TICK_MAX - 1).copied();
+        let sandboxes = ids.iter().filter_map(|id| state.sandbox(id.as_bytes()));
+        let sandboxes = sandboxes.filter(|sandbox| !state.is_withheld(sandbox));
         let mut steps: Vec<What> = sandboxes
             .filter_map(|sandbox| {
                 stalled(state, sandbox, now_ms)
@@ -91,9 +98,8 @@ impl ControlPlane {
             })
             .collect();
         let batch: Vec<_> =
-            state.checkpoints.after(scan.cursor).take(CHECKPOINTS_PER_SCAN).collect();
-        scan.cursor =
-            batch.get(CHECKPOINTS_PER_SCAN - 1).and_then(|last| checkpoint_id(&last.id).ok());
+            state.checkpoints.after(scan.cursor).take(count(scan.cursor.is_some())).collect();
+        scan.cursor = batch.get(PER_TICK_MAX - 1).and_then(|last| checkpoint_id(&last.id).ok());
         let (obsolete, kept): (Vec<_>, Vec<_>) =
             batch.into_iter().partition(|checkpoint| state.is_obsolete(checkpoint));
         steps.extend(
@@ -179,7 +185,7 @@ fn due(state: &State, sandbox: &v1::Sandbox, now_ms: u64) -> Option<What> {
         What::Order(v1::OrderCheckpointCommand {
             sandbox_id: sandbox.id.clone(),
             kind: CheckpointKind::Automatic.into(),
-            name: String::new(),
+            ..Default::default()
         })
     })
 }

@@ -39,8 +39,10 @@ pub(crate) fn of_snapshot(snapshot: &v1::StateSnapshot) -> Feature {
         run_sets,
         removed_users,
         storage,
+        recovery,
     } = snapshot;
     newest([
+        newest(recovery.iter().map(super::storage::of_recovery)),
         newest(storage.iter().map(super::storage::of_snapshot)),
         newest(removed_users.iter().map(of_removed_user)),
         newest(scoped_tokens.iter().map(of_scoped_token)),
@@ -58,7 +60,9 @@ pub(crate) fn of_snapshot(snapshot: &v1::StateSnapshot) -> Feature {
         newest(users.iter().map(|v1::MembershipRecord { user: _, project: _ }| Feature::Base)),
         newest(members.iter().map(of_member)),
         newest(key_ring.iter().map(of_key_ring)),
-        newest(forgotten.iter().map(|v1::Forgotten { from_ms: _, until_ms: _ }| Feature::Recovery)),
+        newest(forgotten.iter().map(|v1::Forgotten { from_ms: _, until_ms: _, generation }| {
+            Feature::Recovery.max(Feature::Adoption.when(*generation != 0))
+        })),
         newest(revoked.iter().map(of_revocation)),
         newest(audit.iter().map(super::audit::of_record)),
         newest(sign_ons.iter().map(super::audit::of_sign_on_record)),
@@ -195,6 +199,7 @@ fn of_node(node: &v1::Node) -> Feature {
         architecture,
         // See `SetNodeStateCommand` in `of_command`.
         disk_pressure: _,
+        last_copies: _,
     } = node;
     newest([
         Feature::Laptops.when(!architecture.is_empty()),

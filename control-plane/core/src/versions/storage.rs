@@ -6,13 +6,13 @@ use towline_proto::v1::{self, storage_command::What};
 use super::{Feature, newest, of_gpu_request, of_spec};
 
 pub(super) fn of_command(command: &v1::StorageCommand) -> Feature {
-    let v1::StorageCommand { owner: _, what, charges_disks } = command;
-    let own = Feature::Checkpoints.max(Feature::CheckpointContents.when(*charges_disks));
+    let v1::StorageCommand { owner: _, what, charges_disks, defers_copy } = command;
+    let own =
+        Feature::Checkpoints.max(Feature::CheckpointContents.when(*charges_disks || *defers_copy));
     own.max(match what {
         None
         | Some(
-            What::Order(v1::OrderCheckpointCommand { sandbox_id: _, kind: _, name: _ })
-            | What::DeleteCheckpoint(_)
+            What::DeleteCheckpoint(_)
             | What::Copy(v1::CopyCheckpointCommand { checkpoint_id: _, add: _, remove: _ })
             | What::Cancel(v1::CancelRelocationCommand { id: _, expect_since_ms: _, problem: _ })
             | What::Recover(v1::RecoverSandboxCommand {
@@ -37,6 +37,17 @@ pub(super) fn of_command(command: &v1::StorageCommand) -> Feature {
             restore_id: _,
             discard: _,
         })) => newest(gpus.iter().map(of_gpu_request)),
+        Some(What::Order(v1::OrderCheckpointCommand {
+            sandbox_id: _,
+            kind: _,
+            name: _,
+            displaced_node,
+        })) => Feature::Adoption.when(!displaced_node.is_empty()),
+        Some(What::Adopt(v1::AdoptInventoryCommand { node: _, inventory })) => {
+            let copies = inventory.iter().flat_map(|inventory| &inventory.copies);
+            Feature::Adoption.max(newest(copies.flat_map(|copy| &copy.record).map(of_checkpoint)))
+        }
+        Some(What::AdvanceRecovery(v1::AdvanceRecoveryCommand { step: _ })) => Feature::Adoption,
         Some(What::ReleaseDisks(_)) => Feature::Restarts,
         Some(What::CreateDisk(disk)) => of_disk(disk),
         Some(What::Transit(v1::SetTransitRequest {
@@ -60,7 +71,9 @@ fn of_report(report: &v1::ReportCheckpointRequest) -> Feature {
             | Outcome::Held(_)
             | Outcome::Failed(_)
             | Outcome::Progress(_)
-            | Outcome::OutdatedSandbox(_),
+            | Outcome::OutdatedSandbox(_)
+            | Outcome::Inventory(_)
+            | Outcome::SavedImages(_),
         ) => Feature::Checkpoints,
     }
 }
@@ -94,9 +107,11 @@ pub(super) fn of_checkpoint(checkpoint: &v1::Checkpoint) -> Feature {
         stopped_generation: _,
         progress: _,
         replaced_disk_bytes,
+        displaced,
     } = checkpoint;
     let own = Feature::Checkpoints.max(Feature::CheckpointContents.when(*replaced_disk_bytes != 0));
-    own.max(newest(spec.iter().map(of_spec).chain(parts.iter().map(of_part))))
+    own.max(Feature::Adoption.when(*displaced))
+        .max(newest(spec.iter().map(of_spec).chain(parts.iter().map(of_part))))
 }
 
 fn of_part(part: &v1::CheckpointPart) -> Feature {
@@ -119,6 +134,7 @@ pub(super) fn of_disk(disk: &v1::Disk) -> Feature {
         stored_bytes: _,
         writer_name: _,
         clones: _,
+        lost: _,
     } = disk;
     Feature::Checkpoints
 }
@@ -177,6 +193,22 @@ fn of_transit(transit: &v1::Transit) -> Feature {
 }
 
 pub(super) fn of_desired_storage(storage: &v1::DesiredStorage) -> Feature {
-    let v1::DesiredStorage { source_ids: _, restored_ms: _, arriving: _ } = storage;
+    let v1::DesiredStorage { source_ids: _, restored_ms: _, arriving: _, displaced: _ } = storage;
     Feature::Checkpoints
+}
+
+pub(super) fn of_recovery(recovery: &v1::Recovery) -> Feature {
+    let v1::Recovery {
+        generation: _,
+        since_ms: _,
+        is_holding: _,
+        is_complete: _,
+        has_read_bucket: _,
+        awaited_offers: _,
+        awaited_inventories: _,
+        offered: _,
+        notes,
+    } = recovery;
+    let of_note = |v1::RecoveryNote { kind: _, id: _, node: _, since_ms: _ }: &_| Feature::Adoption;
+    Feature::Adoption.max(newest(notes.iter().map(of_note)))
 }

@@ -28,6 +28,8 @@ pub(crate) struct Sessions {
     /// The checkpoint duties last sent to each node, in its current session.
     duties: BTreeMap<NodeId, v1::CheckpointDuties>,
     outdated: BTreeMap<SessionId, Outdated>,
+    /// The nodes that have yet to report their inventory in their current session.
+    without_inventory: BTreeSet<NodeId>,
 }
 
 impl Sessions {
@@ -54,6 +56,9 @@ impl Sessions {
             ));
         }
         self.by_id.insert(id, session);
+        let wants_inventory = state.node_has(session.node.as_bytes(), v1::NodeFeature::Inventory);
+        self.without_inventory.remove(&session.node);
+        self.without_inventory.extend(wants_inventory.then_some(session.node));
         let registered = v1::NodeRegistered {
             node_id: session.node.to_vec(),
             epoch: session.epoch,
@@ -63,6 +68,7 @@ impl Sessions {
             key_generation: 0,
             members: state.members.present().map(|member| member.address.clone()).collect(),
             forgotten: state.forgotten.clone(),
+            wants_inventory,
         };
         let mut directives = vec![directive(Directive::Registered(registered))];
         if state.revoked.iter().next().is_some()
@@ -77,6 +83,17 @@ impl Sessions {
         directives.push(bookmark(state));
         effects.push(Effect::Directives(id, directives));
         effects
+    }
+
+    pub(crate) fn has_inventory(&self, node: NodeId) -> bool {
+        !self.without_inventory.contains(&node)
+    }
+
+    /// Sends a node its first duties.
+    pub(crate) fn inventory_received(&mut self, state: &State, node: NodeId) -> Option<Effect> {
+        self.without_inventory.remove(&node);
+        let session = *self.by_node.get(&node)?;
+        Some(Effect::Directives(session, vec![self.changed_duties(state, node)?]))
     }
 
     pub(crate) fn close(&mut self, id: SessionId) {
@@ -131,10 +148,13 @@ impl Sessions {
             let Some((node, session)) = self.session_of(state, *id) else { continue };
             by_session.entry(session).or_default().extend(assignment(state, node, *id));
         }
-        for sandbox in &changes.left {
+        let left = changes.left.iter().map(|sandbox| (sandbox, None));
+        let displaced = v1::DesiredStorage { displaced: true, ..Default::default() };
+        let displaced = changes.displaced.iter().map(|sandbox| (sandbox, Some(displaced.clone())));
+        for (sandbox, storage) in left.chain(displaced) {
             let node = NodeId::try_from(sandbox.node_id.as_slice()).ok();
             let Some(session) = node.and_then(|node| self.by_node.get(&node)) else { continue };
-            by_session.entry(*session).or_default().push(removal(sandbox));
+            by_session.entry(*session).or_default().push(removal(sandbox, storage));
         }
         for node in &changes.duties {
             if let Some(session) = self.by_node.get(node).copied()
@@ -154,7 +174,12 @@ impl Sessions {
 
     /// Returns a node's checkpoint duties, unless it has them already or does not support them.
     fn changed_duties(&mut self, state: &State, node: NodeId) -> Option<v1::NodeDirective> {
-        state.nodes.get(node)?.node.as_ref().filter(|record| keeps_checkpoints(record))?;
+        state
+            .nodes
+            .get(node)?
+            .node
+            .as_ref()
+            .filter(|record| keeps_checkpoints(record) && self.has_inventory(node))?;
         let duties = state.checkpoint_duties(node);
         let is_new = self.duties.insert(node, duties.clone()).as_ref() != Some(&duties);
         is_new.then(|| directive(Directive::CheckpointDuties(duties)))
@@ -202,7 +227,7 @@ fn bookmark(state: &State) -> v1::NodeDirective {
 }
 
 /// Returns the directive that deletes a sandbox from the node it has moved away from.
-fn removal(sandbox: &v1::Sandbox) -> v1::NodeDirective {
+fn removal(sandbox: &v1::Sandbox, storage: Option<v1::DesiredStorage>) -> v1::NodeDirective {
     directive(Directive::Desired(v1::DesiredSandbox {
         sandbox_id: sandbox.id.clone(),
         epoch: sandbox.epoch,
@@ -211,6 +236,7 @@ fn removal(sandbox: &v1::Sandbox) -> v1::NodeDirective {
         spec: sandbox.spec.clone(),
         revision: sandbox.revision,
         ran: true,
+        storage,
         ..Default::default()
     }))
 }
@@ -226,6 +252,8 @@ fn assignment(
 }
 
 fn desired(state: &State, id: SandboxId) -> Option<v1::NodeDirective> {
-    let desired = state.desired_on_node(state.sandboxes.get(id)?)?;
+    let is_listed =
+        |record: &&v1::SandboxRecord| !record.sandbox.iter().any(|it| state.is_withheld(it));
+    let desired = state.desired_on_node(state.sandboxes.get(id).filter(is_listed)?)?;
     Some(directive(Directive::Desired(desired)))
 }

@@ -10,7 +10,8 @@ use crate::common::{World, assert_remedy};
 fn drain(world: &mut World) {
     let idempotency_key = world.key();
     let names = vec!["n".to_owned()];
-    let request = v1::DrainNodesRequest { idempotency_key, names, ..Default::default() };
+    let request =
+        v1::DrainNodesRequest { idempotency_key, names, moves_disks: true, ..Default::default() };
     world.ask("root", Request::DrainNodes(request)).unwrap();
 }
 
@@ -26,6 +27,7 @@ fn start(world: &mut World, sandbox: &v1::Sandbox) -> Request {
         id: sandbox.id.clone(),
         desired: Desired::Running.into(),
         expect_generation: 0,
+        knows_sleep: true,
     })
 }
 

@@ -140,6 +140,7 @@ fn released_commands_change_the_version() {
     let drain = v1::DrainNodesRequest {
         idempotency_key: world.key(),
         names: vec!["n".into()],
+        moves_disks: true,
         ..Default::default()
     };
     world.ask("root", Request::DrainNodes(drain)).unwrap();

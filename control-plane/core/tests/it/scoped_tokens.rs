@@ -82,7 +82,13 @@ fn holder_touches_only_its_sandboxes_with_its_verbs() {
             let idempotency_key = world.key();
             let id = id.clone();
             let desired = desired.into();
-            let set = v1::SetDesiredRequest { idempotency_key, id, desired, expect_generation: 0 };
+            let set = v1::SetDesiredRequest {
+                idempotency_key,
+                id,
+                desired,
+                expect_generation: 0,
+                knows_sleep: true,
+            };
             world.ask(&holder, Request::SetDesired(set)).err().map(|it| it.reason)
         };
         assert_eq!(set(Desired::Stopped), refused);

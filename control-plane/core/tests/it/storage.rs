@@ -6,6 +6,7 @@ mod access;
 mod cluster;
 mod contents;
 mod lifecycle;
+mod operations;
 mod sleep;
 
 use prost::Message as _;
@@ -243,7 +244,12 @@ fn the_audit_log_has_requests_and_decisions_but_no_routine() {
     }
     let home = world.get(&sandbox.id).unwrap().node_id;
     let names = vec![world.node_name(&home).to_owned()];
-    let drain = v1::DrainNodesRequest { idempotency_key: world.key(), names, ..Default::default() };
+    let drain = v1::DrainNodesRequest {
+        idempotency_key: world.key(),
+        names,
+        moves_disks: true,
+        ..Default::default()
+    };
     world.ask("root", Request::DrainNodes(drain)).unwrap();
     world.work(6000);
     lose_node_of(&mut world, &sandbox, 15_000);
@@ -406,7 +412,12 @@ fn the_feature_waits_for_all_members() {
         assert!(refusal.message.contains("member `m2`"), "{refusal}");
     }
     let names = vec![world.node_name(&sandbox.node_id).to_owned()];
-    let drain = v1::DrainNodesRequest { idempotency_key: world.key(), names, ..Default::default() };
+    let drain = v1::DrainNodesRequest {
+        idempotency_key: world.key(),
+        names,
+        moves_disks: true,
+        ..Default::default()
+    };
     world.ask("root", Request::DrainNodes(drain)).unwrap();
     world.work(3000);
     assert!(!has_duties(&world) && version(&world) < 23);

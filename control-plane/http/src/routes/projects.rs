@@ -1,4 +1,4 @@
-//! Projects with their quotas, policies and the names of their secrets.
+//! Projects with their quotas, users, policies and the names of their secrets.
 
 use axum::Json;
 use axum::extract::{Path, Query};
@@ -6,7 +6,7 @@ use serde::Deserialize;
 use towline_proto::v1;
 use towline_sdk::Admin;
 use towline_sdk::admin::{CLUSTER_CEILING, CeilingSpec};
-use towline_sdk::views::{CeilingView, PolicyView, ProjectView, SecretView};
+use towline_sdk::views::{AccessView, CeilingView, PolicyView, ProjectView, SecretView};
 use utoipa::IntoParams;
 use utoipa_axum::routes;
 
@@ -20,6 +20,7 @@ use crate::search::{Search, contains};
 pub(super) fn router() -> Routes {
     Routes::new()
         .routes(routes!(list_projects))
+        .routes(routes!(list_users))
         .routes(routes!(list_policies))
         .routes(routes!(list_ceilings))
         .routes(routes!(list_secrets))
@@ -31,6 +32,16 @@ pub(super) fn router() -> Routes {
 async fn list_projects(user: User, Query(query): Query<ListQuery>) -> Reply<Page<ProjectView>> {
     let projects = user.client.list_projects().await?;
     by_name(&query, &projects, |project| &project.name)
+}
+
+/// Lists users and operators, including revoked ones. It is for operators.
+#[utoipa::path(get, path = "/users", tag = "Cluster", params(ListQuery),
+    responses((status = 200, description = "The matching users.", body = doc::Users)))]
+async fn list_users(user: User, Query(query): Query<ListQuery>) -> Reply<Page<AccessView>> {
+    let mut people = user.client.admin().list_access().await?;
+    people.retain(|access| !matches!(access.role(), v1::TokenRole::Node | v1::TokenRole::Member));
+    people.sort_by(|one, other| one.name.cmp(&other.name));
+    by_name(&query, &people, |person| &person.name)
 }
 
 #[derive(Deserialize, IntoParams)]

@@ -170,9 +170,6 @@ macro_rules! forwarded_calls {
             report_checkpoint(ReportCheckpointRequest) -> ReportCheckpointResponse:
                 call(|request| CoreRequest::Storage(StorageRequest::Report(request))),
                 Answer::Done => v1::ReportCheckpointResponse {};
-            list_bucket_roots(ListBucketRootsRequest) -> ListBucketRootsResponse:
-                call(|request| CoreRequest::Storage(StorageRequest::ListBucketRoots(request))),
-                Answer::Storage(StorageAnswer::BucketRoots(roots)) => roots;
             configure_audit(ConfigureAuditRequest) -> ConfigureAuditResponse:
                 call(CoreRequest::ConfigureAudit), Answer::Done => v1::ConfigureAuditResponse {};
             record_audit(AuditEvent) -> RecordAuditResponse:

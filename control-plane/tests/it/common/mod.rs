@@ -158,6 +158,7 @@ pub(crate) fn set(id: &[u8], desired: Desired) -> v1::SetDesiredRequest {
         id: id.to_vec(),
         desired: desired.into(),
         expect_generation: 0,
+        knows_sleep: true,
     }
 }
 

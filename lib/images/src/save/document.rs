@@ -128,7 +128,7 @@ impl Documents {
             self.config.remove(key);
         }
         self.config.insert("created".into(), json!(created));
-        let mut event = json!({ "created": created, "created_by": "tow save" });
+        let mut event = json!({ "created": created, "created_by": crate::store::SAVED_BY });
         if !message.is_empty() {
             event["comment"] = json!(message);
         }

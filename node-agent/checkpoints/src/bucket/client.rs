@@ -13,6 +13,8 @@ pub(super) enum Name {
     Lock(Digest),
     Manifest(Digest),
     Pack(Digest),
+    /// The record of a checkpoint. See `records`.
+    Record(Digest),
 }
 
 impl Name {
@@ -24,11 +26,12 @@ impl Name {
         }
     }
 
-    fn path(self, lineage: Lineage) -> String {
+    pub(super) fn path(self, lineage: Lineage) -> String {
         match self {
             Name::Lock(digest) => format!("{lineage}/locks/{digest}"),
             Name::Manifest(digest) => format!("{lineage}/manifests/{digest}"),
             Name::Pack(digest) => format!("{lineage}/packs/{digest}"),
+            Name::Record(digest) => format!("{lineage}/records/{digest}"),
         }
     }
 
@@ -37,6 +40,7 @@ impl Name {
             ("locks", hex) => Digest::parse(hex).map(Name::Lock),
             ("manifests", hex) => Digest::parse(hex).map(Name::Manifest),
             ("packs", hex) => Digest::parse(hex).map(Name::Pack),
+            ("records", hex) => Digest::parse(hex).map(Name::Record),
             _ => None,
         }
     }

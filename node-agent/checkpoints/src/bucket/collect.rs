@@ -7,6 +7,7 @@ use towline_proto::v1::ListBucketRootsResponse;
 
 use super::Bucket;
 use super::client::{Client, Entry, Name};
+use super::records::describes;
 use crate::error::{Error, Place, Result};
 use crate::format::ClearPart;
 use crate::key::new_salt;
@@ -19,7 +20,8 @@ const FORGOTTEN_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 const DELETES_PER_REQUEST: usize = 1000;
 
 impl Bucket {
-    /// Deletes unneeded objects, and returns their size. Any node may call this at any time.
+    /// Deletes unneeded objects, and returns their size. Any node may call this at any time, but
+    /// one is enough for a cluster.
     ///
     /// `roots` reads a lineage's committed parts linearizably, or returns `None` to skip it. A
     /// lineage that cannot be examined is left alone, and the first such error is returned after the
@@ -139,10 +141,13 @@ impl Survey<'_> {
                 self.needed.extend(packs.iter().map(|pack| pack.digest));
             }
         }
-        entries.retain(|entry| {
-            let (Name::Lock(digest) | Name::Manifest(digest) | Name::Pack(digest)) = entry.name;
-            !is_kept(entry) && !self.needed.contains(&digest)
-        });
+        let is_needed = |name: Name| match name {
+            Name::Record(name) => self.roots.iter().any(|root| describes(name, root.manifest)),
+            Name::Lock(digest) | Name::Manifest(digest) | Name::Pack(digest) => {
+                self.needed.contains(&digest)
+            }
+        };
+        entries.retain(|entry| !is_kept(entry) && !is_needed(entry.name));
         Ok(entries)
     }
 }

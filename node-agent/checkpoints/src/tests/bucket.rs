@@ -33,7 +33,11 @@ pub(super) async fn collect(bucket: &Bucket, roots: &[Part], until_ms: u64) -> R
         manifest: part.manifest.0.into(),
         ..CheckpointPart::default()
     });
-    let roots = ListBucketRootsResponse { parts: parts.collect(), forgotten_until_ms: until_ms };
+    let roots = ListBucketRootsResponse {
+        parts: parts.collect(),
+        forgotten_until_ms: until_ms,
+        ..Default::default()
+    };
     bucket.collect(|_| std::future::ready(Some(roots.clone()))).await
 }
 
@@ -59,6 +63,51 @@ async fn an_increment_costs_a_few_requests_and_replaces_what_the_bucket_has_lost
     assert!(matches!(outcome, Err(Error::Missing { place: Place::Bucket, .. })), "{outcome:?}");
     upload(&bucket, &node, written.part).await.unwrap();
     assert_same(&recover(&bucket, written.part).await.unwrap(), &disk);
+}
+
+#[tokio::test]
+async fn object_lock_and_a_limit_on_writes_to_a_key_do_not_stop_an_upload_that_waits_for_a_lock() {
+    let mock = Mock::start();
+    let node = Node::new();
+    let bucket = open(&mock, &node, "node");
+    let (disk, first) = node.sample();
+    mock.state.lock().is_strict = true;
+    upload(&bucket, &node, first).await.unwrap();
+    let manifest = mock.state.lock().objects.keys().next().unwrap().clone();
+    let lock = manifest.replace("manifests", "locks");
+    mock.state.lock().objects.insert(lock.clone(), (b"collecting".to_vec(), SystemTime::now()));
+
+    let second = node.change(&disk, first, 2);
+    let unlock = async {
+        tokio::time::sleep(Duration::from_millis(1500)).await;
+        mock.state.lock().objects.remove(&lock);
+    };
+    tokio::join!(upload(&bucket, &node, second), unlock).0.unwrap();
+    assert_same(&recover(&bucket, second).await.unwrap(), &disk);
+}
+
+/// The manual states this figure. The mock's pages are shorter than a real bucket's.
+#[tokio::test]
+async fn a_sandbox_with_a_checkpoint_every_30_seconds_costs_about_1400_requests_an_hour() {
+    let mock = Mock::start();
+    let node = Node::new();
+    let bucket = open(&mock, &node, "node");
+    let (disk, mut part) = node.sample();
+    for checkpoint in 1..=260 {
+        if checkpoint == 141 {
+            mock.state.lock().log.clear();
+        }
+        part = node.change(&disk, part, checkpoint);
+        upload(&bucket, &node, part).await.unwrap();
+        bucket.put_record(&key(), part, &Default::default()).await.unwrap();
+        mock.age(Duration::from_secs(30));
+        if checkpoint % 20 == 0 {
+            collect(&bucket, &[part], 0).await.unwrap();
+        }
+    }
+    let log = mock.state.lock().log.clone();
+    let requests = log.iter().filter(|request| !request.contains("continuation-token")).count();
+    assert!((1300..=1450).contains(&requests), "{requests}");
 }
 
 #[tokio::test]

@@ -33,6 +33,8 @@ pub(super) struct State {
     pub allowed: HashMap<String, usize>,
     /// A user whose listings lack the locks.
     pub hides_locks_from: Option<&'static str>,
+    /// Whether it has Object Lock, and permits one write to a key in a second.
+    pub is_strict: bool,
     /// The users who have a request that is not allowed yet.
     pub waiting: Vec<String>,
 }
@@ -90,7 +92,15 @@ impl Mock {
             Some(*fault)
         });
         state.log.push(entry);
+        let name = words[1].strip_prefix("/bucket/").unwrap_or_default();
+        let is_write = state.is_strict && words[0] == "PUT";
+        let is_recent =
+            |(_, written): &(_, SystemTime)| written.elapsed().is_ok_and(|age| age.as_secs() == 0);
         let (status, mut body) = match fault {
+            _ if is_write && !head.contains("x-amz-checksum-") => (400, error("InvalidRequest")),
+            _ if is_write && state.objects.get(name).is_some_and(is_recent) => {
+                (429, error("TooManyRequests"))
+            }
             Some(Fault::Status(status, code)) => (status, error(code)),
             Some(Fault::Silence | Fault::Endless(_)) => (0, Vec::new()),
             _ => state.answer(user, words[0], words[1], body),

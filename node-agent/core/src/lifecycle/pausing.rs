@@ -1,8 +1,8 @@
 //! Pausing and resuming: Running ─▶ Pausing ─▶ Paused ─▶ Resuming ─▶ the desired state at that
 //! time.
 //!
-//! A sandbox is paused on request, by a rule on its events, or because it needs a lease and the node
-//! has none.
+//! A sandbox is paused on request, by a rule on its events, because it needs a lease and the node has
+//! none, or because the node's disk is full.
 
 use towline_proto::v1::Desired;
 
@@ -12,6 +12,8 @@ use crate::input::{Effect, Gate};
 
 /// The reason reported for a fenced sandbox.
 const FENCED_REASON: &str = "its node lost contact with the control plane; it resumes on reconnect";
+/// The reason reported for a sandbox that could not write.
+const STARVED_REASON: &str = "its node's disk is full; it resumes when there is room";
 
 impl Sandbox {
     /// Returns whether the sandbox is replaceable on another node, and so runs only under a lease.
@@ -27,7 +29,9 @@ impl Sandbox {
     /// Returns the effective desired state: a fenced or held sandbox is paused instead of running.
     pub(super) fn wanted(&self) -> Desired {
         match self.desired() {
-            Desired::Running if self.fenced || self.record.held.is_some() => Desired::Paused,
+            Desired::Running if self.fenced || self.is_starved || self.record.held.is_some() => {
+                Desired::Paused
+            }
             desired => desired,
         }
     }
@@ -53,8 +57,18 @@ impl Sandbox {
     /// Fences the sandbox before the lease expires, or unfences it after renewal.
     pub(crate) fn fence(&mut self, fenced: bool, cx: &mut Context<'_>) {
         self.fenced = fenced;
+        self.follow_wanted(cx);
+    }
+
+    /// Pauses the sandbox while the node's disk is full, so that none of its writes fails.
+    pub(crate) fn starve(&mut self, is_starved: bool, cx: &mut Context<'_>) {
+        self.is_starved = is_starved;
+        self.follow_wanted(cx);
+    }
+
+    fn follow_wanted(&mut self, cx: &mut Context<'_>) {
         match self.stage {
-            Stage::Running if fenced => self.pause(cx),
+            Stage::Running if self.fenced || self.is_starved => self.pause(cx),
             Stage::Pausing { .. } | Stage::Paused if self.wanted() == Desired::Running => {
                 self.resume(cx);
             }
@@ -103,13 +117,14 @@ impl Sandbox {
     fn gate_paused(&self, cx: &mut Context<'_>) {
         let reason = match self.fenced {
             true => FENCED_REASON.to_owned(),
+            false if self.is_starved => STARVED_REASON.to_owned(),
             false => "it is paused; resume it with `tow resume`".to_owned(),
         };
         cx.effects.push(Effect::Gate { sandbox: self.id(), gate: Gate::Closing { reason } });
     }
 
     pub(super) fn resume(&mut self, cx: &mut Context<'_>) {
-        if self.note == FENCED_REASON {
+        if self.note == FENCED_REASON || self.note == STARVED_REASON {
             self.note.clear();
         }
         self.stage = Stage::Resuming { deadline: cx.now + RESUME_TIMEOUT };
@@ -125,6 +140,8 @@ impl Sandbox {
         self.gate_paused(cx);
         if self.fenced {
             FENCED_REASON.clone_into(&mut self.note);
+        } else if self.is_starved {
+            STARVED_REASON.clone_into(&mut self.note);
         }
         if let Some(reason) = &self.record.held {
             self.note.clone_from(reason);

@@ -45,6 +45,9 @@ pub(super) const CONFIGURE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for reconnecting to a busy guest after a restart. It is shorter than the core's.
 pub(super) const ADOPT_TIMEOUT: Duration = Duration::from_secs(240);
 
+/// The releases whose guest agents can neither flush their disks nor hibernate.
+const OUTDATED_AGENTS: [&str; 2] = ["0.1.", "0.2."];
+
 /// The state of a guest's hello.
 pub(super) enum Greeting {
     /// It is expected within this time.
@@ -488,6 +491,10 @@ impl EffectExecutor {
             );
             let mut opened = JoinSet::new();
             if link.hello.configured {
+                if OUTDATED_AGENTS.iter().any(|it| link.hello.agent_version.starts_with(it)) {
+                    let sandbox = supervisor.sandbox;
+                    self.notify(Input::GuestOutdated { sandbox, run: supervisor.run }).await;
+                }
                 // The guest may have been paused for a long time, so set its clock.
                 let clock = guest_command::Command::SetClock(SetClock { unix_ns: unix_ns() });
                 let thaw = guest_command::Command::Thaw(Thaw {});

@@ -23,6 +23,16 @@ pub(in crate::vm) fn flush_mounts(pid: i32) -> io::Result<()> {
     Ok(())
 }
 
+/// Returns whether one of the disks that the process has mounted has become read-only.
+pub(in crate::vm) fn has_read_only_disk(pid: i32) -> bool {
+    let mounts = fs::read(format!("/proc/{pid}/mountinfo")).unwrap_or_default();
+    let is_read_only = |line: &str| {
+        let (_, options) = line.split_once(" - ext4 /dev/loop")?.1.split_once(' ')?;
+        Some(options.split(',').any(|option| matches!(option, "ro" | "emergency_ro")))
+    };
+    String::from_utf8_lossy(&mounts).lines().filter_map(is_read_only).any(|is_so| is_so)
+}
+
 /// Returns the numbers of the loop devices with ext4. A sandbox cannot mount that type itself.
 fn loop_devices(mountinfo: &str) -> BTreeSet<u32> {
     let number = |line: &str| {

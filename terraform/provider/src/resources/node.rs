@@ -3,7 +3,7 @@
 use tonic::async_trait;
 use towline_proto::ids::NodeId;
 use towline_sdk::admin::{DrainOptions, Expect, Object, ResourceName};
-use towline_sdk::views::{is_drained, node_state};
+use towline_sdk::views::{is_drained, node_state, stranded_copies};
 use towline_sdk::{Reason, ids, sandboxes, v1};
 
 use super::{Resource, delete, expectation, get, identified, import_by, put};
@@ -183,6 +183,13 @@ async fn retire(op: &Operation<'_>, prior: &Value) -> Result<()> {
             return Err(Diagnostic::error("Drain cancelled", detail));
         }
         held.retain(|sandbox| !sandbox.is_down() || sandbox.relocation().is_some());
+        if let Some(problem) = stranded_copies(&node).filter(|_| held.is_empty()) {
+            let detail = format!(
+                "The drain cannot finish: {problem}. Add a node, remove them, or declare the node \
+                 lost once its node agent has stopped."
+            );
+            return Err(Diagnostic::error("Node has the only copy of data", detail));
+        }
         op.pause(&drain_status(&node, &held)).await?;
     };
     put(op, &key, v1::NodeSpec { labels: Vec::new(), cordoned: true }, Expect::Any).await?;

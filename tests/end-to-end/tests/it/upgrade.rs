@@ -217,3 +217,60 @@ fn work(laptop: &Cluster, sandbox: &str, step: &str) {
     );
     git("git fsck");
 }
+
+#[test]
+fn an_old_client_ends_no_command_and_prunes_no_sleeper_by_surprise() {
+    let Some(old) = std::env::var_os("TOWLINE_OLD_BIN_DIR").map(PathBuf::from) else {
+        skipped!("TOWLINE_OLD_BIN_DIR names no older binaries: make test-upgrade builds them");
+    };
+    let fleet = or_skip!(Fleet::on_lan(&["m1"], &NODES));
+    let laptop = &fleet.laptop;
+    or_skip!(Busybox::find()).import(laptop);
+    fleet.log_in("ops", "operator");
+    let old_tow = |line: &str| {
+        let mut command = laptop.command(old.join("tow"), laptop.root());
+        Running::start(command.args(line.split(' ')), None).finish(BOOT)
+    };
+    create(laptop, "busy", &[]).unwrap();
+    laptop.tow(["exec", "--no-sync", "-d", "busy", "--", "sleep", "99999"]).finish(BOOT).ok();
+    let refusal = old_tow("node drain n1 n2 --stop-after 1h");
+    assert!(refusal.code != 0 && refusal.err().contains("upgrade"), "{}", refusal.err());
+    assert!(laptop.tow(["top", "busy"]).finish(BOOT).ok().out().contains("99999"));
+
+    laptop.tow(["project", "set", "default", "--default-idle", "2s"]).finish(SHORT).ok();
+    create(laptop, "sleeper", &[]).unwrap();
+    wait_for("the sleep", BOOT, || {
+        (laptop.inspect("sleeper")["lifecycle"] == "asleep").then_some(())
+    });
+    old_tow("prune --force");
+    assert_eq!(laptop.inspect("sleeper")["lifecycle"], "asleep");
+}
+
+#[test]
+fn a_microvm_of_the_release_has_a_whole_checkpoint_or_none() {
+    let Some(old) = std::env::var_os("TOWLINE_OLD_BIN_DIR").map(PathBuf::from) else {
+        skipped!("TOWLINE_OLD_BIN_DIR names no older binaries: make test-upgrade builds them");
+    };
+    let fleet = or_skip!(Fleet::on_lan_with_build(Some(&old), &["m1"], &["n1"]));
+    or_skip!(Busybox::find()).import(&fleet.laptop);
+    let tow = |line: &str| fleet.laptop.tow(line.split(' ')).finish(BOOT);
+    tow("create --no-sync --name old --image base:1 --cpus 1 --memory 256m --disk 256m").ok();
+    for name in ["m1", "n1"] {
+        fleet.kill(name);
+        fleet.upgrade(name, None);
+    }
+    fleet.start_member("m1");
+    fleet.start_node_agent("n1");
+    wait_for("the sandbox", BOOT, || {
+        (tow("exec old -- cp /bin/sh /unflushed").code == 0).then_some(())
+    });
+
+    let taken = tow("checkpoint old --name safe");
+    if taken.code != 0 {
+        assert!(taken.err().contains("restart"), "{}", taken.err());
+        tow("restart old").ok();
+        tow("checkpoint old --name safe").ok();
+    }
+    tow("restore safe --discard").ok();
+    tow("exec old -- cmp /bin/sh /unflushed").ok();
+}

@@ -39,6 +39,7 @@ impl RunSets {
                 desired: [Desired::Stopped, Desired::Running, Desired::Deleted][rng.index(3)]
                     .into(),
                 expect_generation: 0,
+                knows_sleep: true,
             }),
             _ => Request::GetRunSet(v1::GetRunSetRequest { name: name.clone() }),
         }

@@ -120,6 +120,7 @@ impl Day {
             id: id.to_vec(),
             desired: desired.into(),
             expect_generation: 0,
+            knows_sleep: true,
         };
         Ok(matches!(self.call(Role::User, Request::SetDesired(request))?, Some(Ok(_))))
     }

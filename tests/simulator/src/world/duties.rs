@@ -41,6 +41,8 @@ enum Purpose {
     Report(JobId),
     /// Opens a checkpoint for the job with this number.
     Open(u64),
+    /// Reports the first of these batches, in this session.
+    Inventory(u64, Vec<v1::NodeInventory>),
 }
 
 #[derive(Debug)]
@@ -55,7 +57,7 @@ struct Job {
 
 #[derive(Debug)]
 pub(super) enum Task {
-    Duty(JobId, Duty),
+    Duty(JobId, Box<Duty>),
     Build(Run, Box<Assignment>),
 }
 
@@ -75,7 +77,7 @@ impl World {
             match effect {
                 DutyEffect::Start { job, duty } => {
                     let id = duty.checkpoint_id().to_vec();
-                    self.start_job(node, Task::Duty(job, duty), vec![id]);
+                    self.start_job(node, Task::Duty(job, Box::new(duty)), vec![id]);
                 }
                 DutyEffect::Cancel { job } => {
                     self.cancel_jobs(node, |task| matches!(task, Task::Duty(id, _) if *id == job));
@@ -130,6 +132,22 @@ impl World {
         self.queue.at(self.now + CALL_TIMEOUT_MS, Event::Called { node, id, answer });
     }
 
+    /// Reports the next batch of an inventory, while its session lasts.
+    pub(super) fn report_inventory(
+        &mut self,
+        node: usize,
+        session: u64,
+        batches: Vec<v1::NodeInventory>,
+    ) {
+        let Some(first) = batches.first().filter(|_| self.nodes[node].session == Some(session))
+        else {
+            return;
+        };
+        let outcome = Some(Outcome::Inventory(first.clone()));
+        let request = v1::ReportCheckpointRequest { checkpoint_id: Vec::new(), outcome };
+        self.call(node, Purpose::Inventory(session, batches), StorageRequest::Report(request));
+    }
+
     /// Sends a member's response to the node that waits for it, if one does.
     pub(super) fn respond(&mut self, id: u64, answer: Result<Answer, Refusal>) {
         let Some(&Call { node, .. }) = self.work.calls.get(&id) else { return };
@@ -153,6 +171,10 @@ impl World {
             Err(_) => return Err(format!("a node was refused: {answer:?}")),
         };
         match (purpose, answer) {
+            (Purpose::Inventory(session, mut batches), answer) => {
+                batches.drain(..usize::from(answer.is_ok()));
+                self.report_inventory(node, session, batches);
+            }
             (Purpose::Report(job), _) => {
                 self.duty_input(node, DutyInput::Reported { job, is_answered });
             }
@@ -190,13 +212,13 @@ impl World {
         if self.is_unlucky() {
             return self.fail_job(job, "the store is full");
         }
-        let is_order = matches!(job.task, Task::Duty(_, Duty::Take(_)));
+        let is_order = matches!(&job.task, Task::Duty(_, duty) if matches!(**duty, Duty::Take(_)));
         if !is_order && !job.opened.iter().all(|opened| self.fetch(node, opened)) {
             return self.fail_job(job, "no copy can be reached");
         }
         match job.task {
             Task::Duty(id, duty) => {
-                let outcome = match duty {
+                let outcome = match *duty {
                     Duty::Take(order) => self.take(node, &order, &job.opened[0])?,
                     Duty::Fetch(_) | Duty::Ready(_) => Outcome::Held(true),
                 };

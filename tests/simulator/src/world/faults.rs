@@ -21,7 +21,7 @@ impl World {
         self.queue.at(next, Event::Nemesis);
         let member = self.rng.index(self.members.len());
         self.hasten_failover(member);
-        if self.setup.storage && self.rng.percent(3) {
+        if self.setup.storage && !self.setup.rollbacks && self.rng.percent(3) {
             return self.destroy_machine();
         }
         if self.setup.losses && self.rng.percent(40) {
@@ -113,7 +113,7 @@ impl World {
         }
     }
 
-    fn sessions_where(&self, wanted: impl Fn(&Session) -> bool) -> Vec<u64> {
+    pub(super) fn sessions_where(&self, wanted: impl Fn(&Session) -> bool) -> Vec<u64> {
         self.sessions.iter().filter(|(_, s)| wanted(s)).map(|(id, _)| *id).collect()
     }
 }

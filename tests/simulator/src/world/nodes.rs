@@ -10,6 +10,9 @@ use towline_proto::v1::{self, node_directive::Directive};
 use super::{Session, World, wrong};
 use crate::event::Event;
 
+/// Small enough that most inventories have several batches.
+const INVENTORY_BATCH: usize = 4;
+
 impl World {
     pub(super) fn connect(&mut self, node: usize, life: u64) {
         let state = &self.nodes[node];
@@ -84,11 +87,18 @@ impl World {
         }
         for directive in directives {
             let input = match directive.directive {
-                Some(Directive::Registered(registered)) => NodeInput::Registered {
-                    session,
-                    node: registered.node_id.as_slice().try_into().map_err(wrong)?,
-                    forgotten: registered.forgotten,
-                },
+                Some(Directive::Registered(registered)) => {
+                    if registered.wants_inventory {
+                        let catalog = self.nodes[node].catalog.clone();
+                        let batches = v1::NodeInventory::batches(catalog, false, INVENTORY_BATCH);
+                        self.report_inventory(node, session, batches);
+                    }
+                    NodeInput::Registered {
+                        session,
+                        node: registered.node_id.as_slice().try_into().map_err(wrong)?,
+                        forgotten: registered.forgotten,
+                    }
+                }
                 Some(Directive::Desired(desired)) => {
                     let placement = (desired.sandbox_id.clone(), desired.epoch);
                     if *self.placed.entry(placement).or_insert(node) != node {
@@ -119,6 +129,8 @@ impl World {
                     NodeInput::Lease { session, until: Duration::from_millis(until) }
                 }
                 Some(Directive::CheckpointDuties(duties)) => {
+                    let copies = duties.hold.clone();
+                    self.nodes[node].catalog = Some(v1::NodeCatalog { copies, images: Vec::new() });
                     self.duty_input(node, DutyInput::Listed(duties));
                     continue;
                 }
@@ -167,6 +179,8 @@ impl World {
                 self.send_to_member(session, Input::Observed(SessionId(session), batch));
             } else if let NodeEffect::Offer { session, sandbox } = effect {
                 self.send_to_member(session, Input::Forgotten(SessionId(session), sandbox));
+            } else if let NodeEffect::EndOffers { session } = effect {
+                self.send_to_member(session, Input::OffersEnded(SessionId(session)));
             } else if let NodeEffect::RunJob { sandbox, run, job, is_started } = effect {
                 self.run_job(node, sandbox, run, &job, is_started)?;
             } else if let Some(effect) = self.disk_effect(node, effect)?

@@ -53,6 +53,9 @@ pub struct Setup {
     pub sleep: bool,
     /// Whether nodes run short of disk space.
     pub full_disks: bool,
+    /// Whether all members are lost and restored from backups, and nodes are replaced. It needs
+    /// `storage`. Its client only names the image.
+    pub rollbacks: bool,
     /// The number of nodes.
     pub nodes: usize,
     /// The number of clients.
@@ -79,6 +82,7 @@ impl Setup {
             storage: false,
             sleep: false,
             full_disks: false,
+            rollbacks: false,
             nodes: 2,
             clients: 3,
             operations: 25,
@@ -128,6 +132,11 @@ impl Setup {
         Self { full_disks: true, ..base }
     }
 
+    /// Returns a setup like [`Self::storing`], in which the control plane goes back in time.
+    pub fn rolling_back(seed: u64) -> Self {
+        Self { rollbacks: true, operations: 1, ..Self::storing(seed) }
+    }
+
     /// Returns every setup without run sets and storage.
     pub fn all(seed: u64) -> [Self; 8] {
         let [one, three, five] = [1, 3, 5].map(|members| Self::new(seed, members));
@@ -142,14 +151,14 @@ impl Setup {
         match (self.faults, self.is_long()) {
             (false, _) => 0,
             (true, false) => FAULTS_MS,
-            (true, true) if self.storage => STORAGE_FAULTS_MS,
+            (true, true) if self.storage && !self.rollbacks => STORAGE_FAULTS_MS,
             (true, true) => LONG_FAULTS_MS,
         }
     }
 
     /// Returns whether the nodes have a bucket. Otherwise they copy checkpoints to each other.
     pub(super) fn has_bucket(&self) -> bool {
-        self.seed.is_multiple_of(3)
+        self.seed.is_multiple_of(3) && !self.rollbacks
     }
 
     /// Returns whether faults are long, so that clients spread their operations too.
@@ -185,6 +194,8 @@ pub struct Report {
     pub disks: BTreeMap<&'static str, u64>,
     /// The number of hibernations and wakes, by their outcome.
     pub sleeps: BTreeMap<&'static str, u64>,
+    /// The number of rollbacks, of the objects that they had to adopt, and of replaced nodes.
+    pub rollbacks: BTreeMap<&'static str, u64>,
 }
 
 /// A violation, with the information needed to replay it.

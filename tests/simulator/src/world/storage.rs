@@ -73,7 +73,7 @@ impl World {
         assignment: &Assignment,
     ) -> Result<(), String> {
         let sandbox = assignment.sandbox;
-        if self.ledger.destroyed.is_none() {
+        if self.ledger.destroyed.is_none() && !self.rollbacks.revived.contains(&sandbox) {
             return Err(format!("{sandbox} has lost its disk"));
         }
         let failure = Failure { reason: "its disk is gone".to_owned(), transient: false };
@@ -132,11 +132,12 @@ impl World {
 
     /// Checks that a node removes a disk only if nobody needs it, or if the target of its move has it.
     fn check_removal(&self, id: SandboxId, disk: &Disk) -> Result<(), String> {
+        self.rollbacks.check_removal(id, disk.epoch)?;
         let sandbox = sandbox_in(&self.ledger.state, id);
         let Some(sandbox) = sandbox.filter(|sandbox| sandbox.desired() != Desired::Deleted) else {
             return Ok(());
         };
-        let is_awaited = sandbox.epoch == disk.epoch + 1
+        let is_awaited = self.ledger.epoch_before(id, sandbox.epoch) == Some(disk.epoch)
             && self.ledger.has_moved(id, disk.epoch)
             && !self.ledger.has_written(id, sandbox.epoch)
             && self.ledger.destroyed.as_ref() != Some(&sandbox.node_id);
@@ -161,9 +162,12 @@ impl World {
         if self.setup.sleep {
             self.check_stops()?;
         }
+        if self.setup.rollbacks {
+            self.threaten_data()?;
+        }
         let has_faults = self.now < self.setup.faults_end();
         let mut requests = Vec::new();
-        if has_faults {
+        if has_faults && !self.rollbacks.is_owing() {
             requests.extend(self.keeper.generate(&self.ledger.state));
         }
         for step in self.keeper.transit_steps(&self.ledger, has_faults) {
@@ -184,7 +188,7 @@ impl World {
     }
 
     /// Sends a request, sometimes twice and sometimes late.
-    fn tell_leader(&mut self, caller: Caller, request: &Request) {
+    pub(super) fn tell_leader(&mut self, caller: Caller, request: &Request) {
         let leads =
             |member: &usize| self.members[*member].core.as_ref().is_some_and(ControlPlane::leads);
         let leaders: Vec<usize> = (0..self.members.len()).filter(leads).collect();
@@ -258,6 +262,9 @@ impl World {
         if self.awaits_verdict.is_some() || self.nodes.iter().any(|node| node.agent.is_none()) {
             return Some("a node is down".to_owned());
         }
+        if self.rollbacks.is_owing() {
+            return Some(format!("the recovery has not ended: {:?}", state.recovery));
+        }
         for (id, sandbox) in sandboxes(state) {
             if sandbox.relocation().is_some() || sandbox.transit().is_some() {
                 return Some(format!("{id} has not ended its move: {:?}", sandbox.storage));
@@ -290,7 +297,7 @@ impl World {
         Some(format!("{} is not protected: {old:?}", record?.0))
     }
 
-    fn has_copy(&self, checkpoint: &v1::Checkpoint) -> bool {
+    pub(super) fn has_copy(&self, checkpoint: &v1::Checkpoint) -> bool {
         let mut stores = self.nodes.iter().map(|node| &node.store).chain([&self.work.bucket]);
         !checkpoint.parts.is_empty()
             && stores
@@ -300,6 +307,9 @@ impl World {
     /// Returns whether the destroyed machine had a sandbox's disk, or the only copy of its source.
     pub(super) fn is_beyond_help(&self, id: SandboxId) -> bool {
         let state = &self.ledger.state;
+        if self.rollbacks.revived.contains(&id) {
+            return true;
+        }
         let Some(sandbox) = sandbox_in(state, id).filter(|_| self.ledger.destroyed.is_some())
         else {
             return false;
@@ -315,7 +325,11 @@ impl World {
     pub(super) fn check_storage(&self) -> Result<(), String> {
         let state = &self.ledger.state;
         for checkpoint in state.checkpoints.after(None) {
+            let is_given_up = self.rollbacks.revived_checkpoints.contains(&checkpoint.id)
+                || self.setup.rollbacks && checkpoint.holders.is_empty()
+                || self.rollbacks.revived.iter().any(|id| checkpoint.sandbox_id == id.as_bytes());
             if checkpoint.parts.is_empty()
+                || is_given_up
                 || self.ledger.destroyed.is_some() && !self.has_copy(checkpoint)
             {
                 continue;
@@ -330,7 +344,8 @@ impl World {
                 return Err(format!("a copy of a checkpoint is missing: {checkpoint:?}"));
             }
         }
-        for (id, sandbox) in sandboxes(state) {
+        for (id, sandbox) in sandboxes(state).filter(|(id, _)| !self.rollbacks.revived.contains(id))
+        {
             if let Some(content) = self.next_content(id, sandbox)? {
                 self.ledger.check(id, sandbox.epoch, &content)?;
             }

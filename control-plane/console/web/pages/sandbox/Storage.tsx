@@ -15,7 +15,7 @@ const STEPS: Record<string, string> = {
 
 /** The age of the newest checkpoint, and of the newest one off the node if that is older. */
 export function CheckpointAge({ storage }: { storage: Storage }) {
-  const { checkpoint_ms, protected_ms, problem } = storage;
+  const { checkpoint_every_s, checkpoint_ms, protected_ms, problem } = storage;
   return (
     <>
       {checkpoint_ms ? <Relative ms={checkpoint_ms} /> : <span className="muted">None</span>}{" "}
@@ -25,7 +25,8 @@ export function CheckpointAge({ storage }: { storage: Storage }) {
           Off node {protected_ms !== checkpoint_ms && <Relative ms={protected_ms} />}
         </span>
       )}{" "}
-      {problem && <span className="badge bad">Problem</span>}
+      {/* Without an interval, nothing is retried, and the problem is that of a past request. */}
+      {problem && checkpoint_every_s && <span className="badge bad">Problem</span>}
     </>
   );
 }

@@ -15,7 +15,7 @@ use crate::refusal::{Refusal, excerpt};
 use crate::requests::reads::{PAGE_BYTES_MAX, misrouted, page_limit};
 use crate::state::State;
 use crate::state::data::checkpoints::{checkpoint_id, no_checkpoint};
-use crate::state::fleet::nodes::no_node;
+use crate::state::fleet::nodes::{is_declared_lost, no_node};
 use crate::state::tenants::scoped_tokens::E2B_TOKEN_KEY;
 use crate::state::tenants::visibility::{held_by, user_of};
 use crate::state::workloads::sandboxes::sandbox_id;
@@ -50,7 +50,9 @@ impl Transfers {
             let (node, progress) = self.0.get(&id)?;
             is_transferring(state, *node, id).then_some(*progress)
         });
-        v1::Checkpoint { progress, ..checkpoint.clone() }
+        let mut view = v1::Checkpoint { progress, ..checkpoint.clone() };
+        view.holders.retain(|node| state.node_record(node).is_some_and(|it| !is_declared_lost(it)));
+        view
     }
 }
 
@@ -94,11 +96,37 @@ impl ControlPlane {
                 )));
             }
             StorageRequest::ListBucketRoots(list) => {
-                StorageAnswer::BucketRoots(state.bucket_roots(&list.lineages))
+                StorageAnswer::BucketRoots(self.roots_for(caller, &list.lineages)?)
             }
             _ => return Err(misrouted()),
         };
         Ok(Answer::Storage(answer))
+    }
+
+    /// Answers a node that is about to collect the bucket. Without lineages, it asks for its duty.
+    fn roots_for(
+        &self,
+        caller: &Caller,
+        lineages: &[Vec<u8>],
+    ) -> Result<v1::ListBucketRootsResponse, Refusal> {
+        let state = &self.state;
+        let node = state.nodes.id_of(&caller.name);
+        let has_bucket =
+            node.is_some_and(|id| state.node_has(id.as_bytes(), v1::NodeFeature::Bucket));
+        let is_other_nodes_duty = || state.bucket_collector().is_some_and(|it| Some(it) != node);
+        if lineages.is_empty() {
+            let earliest = state.forgotten.last().filter(|_| state.awaits_bucket());
+            return Ok(v1::ListBucketRootsResponse {
+                is_other_nodes_duty: is_other_nodes_duty(),
+                inventory_since_ms: earliest.map_or(0, |window| window.from_ms.max(1)),
+                ..state.bucket_roots(lineages)
+            });
+        }
+        // An older node does not ask for its duty, and skips a lineage whose roots it cannot read.
+        if !has_bucket && is_other_nodes_duty() {
+            return Err(Refusal::precondition("another node collects the bucket"));
+        }
+        Ok(state.bucket_roots(lineages))
     }
 
     fn list_checkpoints(

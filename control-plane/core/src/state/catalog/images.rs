@@ -33,7 +33,7 @@ pub(crate) const OPERATOR_PREFIX: &str = "operator:";
 pub struct Images {
     /// Named images, indexed by project and name.
     names: SharedMap<(String, String), Image>,
-    pub(in crate::state) names_by_image: ByImage<()>,
+    pub(in crate::state) names_by_image: ByImage<(String, String)>,
     /// Unnamed uploads, indexed by project and digest.
     uploads: SharedMap<(String, String), ImageUpload>,
 }
@@ -54,13 +54,13 @@ impl Images {
 
     pub(crate) fn insert(&mut self, image: Image) {
         self.remove(&image.project, &image.name);
-        self.names_by_image.insert(&image.digest, &());
+        self.names_by_image.insert(&image.digest, &key(&image.project, &image.name));
         self.names.insert(key(&image.project, &image.name), image);
     }
 
     fn remove(&mut self, project: &str, name: &str) -> Option<Image> {
         let image = self.names.remove(&key(project, name))?;
-        self.names_by_image.remove(&image.digest, &());
+        self.names_by_image.remove(&image.digest, &key(project, name));
         Some(image)
     }
 
@@ -92,6 +92,11 @@ impl Images {
 
     pub(crate) fn insert_upload(&mut self, upload: ImageUpload) {
         self.uploads.insert(key(&upload.project, &upload.digest), upload);
+    }
+
+    /// Iterates over the names of the image with this digest.
+    pub(crate) fn names_of(&self, digest: &str) -> impl Iterator<Item = &Image> + use<'_> {
+        self.names_by_image.keys(digest).filter_map(|key| self.names.get(key))
     }
 
     /// Looks up a name in one project, without falling back to shared names.

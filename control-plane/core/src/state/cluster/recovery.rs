@@ -1,53 +1,83 @@
-//! Disaster recovery: a surviving member or a backup continues as a single-member group. Later
-//! changes are lost, except for sandboxes, which are adopted from their nodes.
+//! Disaster recovery: a surviving member or a backup continues as a single-member group, and learns
+//! from the nodes what has happened since.
 //!
-//! A node destroys sandboxes that the control plane does not list, so it must know the data-loss
-//! windows. An id contains its creation time and replicated time never decreases, so a sandbox
-//! created after the last surviving entry has an id later than that entry.
+//! All counters leap beyond any that were lost. Each sandbox is then withheld from its node until a
+//! node offers it (`sandboxes`), and nodes report the records of what they store (`inventory`). During
+//! the hold, which is the first minute at most, nothing is decided that a later offer could
+//! contradict. `problems` lists what is left over.
 
 mod grants;
+mod inventory;
+mod problems;
+mod sandboxes;
 
-use towline_proto::ids::SandboxId;
-use towline_proto::lifecycle::Action;
+use towline_proto::ids::{NodeId, SandboxId};
+use towline_proto::v1::advance_recovery_command::Step;
 use towline_proto::v1::{
-    self, Desired, Forgotten as DataLossWindow, MemberRecord, MemberRole, SandboxRecord,
+    self, Desired, Forgotten as DataLossWindow, MemberRecord, MemberRole, NodeFeature,
+    RecoveryNoteKind, SandboxRecord,
 };
 
 pub use self::grants::Grants;
+pub use self::problems::RecoveryProblem;
+use crate::capacity::features;
 use crate::refusal::Refusal;
-use crate::state::tenants::projects::DEFAULT_PROJECT;
-use crate::state::workloads::expiry::expiry;
-use crate::state::workloads::sandboxes::{
-    DesiredState, NewSandbox, held_by, node_id, sandbox_id, shorten, write_desired,
-};
+use crate::state::data::checkpoints::{created_ms, is_pending};
+use crate::state::fleet::nodes::is_declared_lost;
+use crate::state::workloads::sandboxes::{DesiredState, node_id, write_desired};
 use crate::state::{ApplyResult, Changes, State};
 
 /// Allowance for the clocks of lost members having run ahead.
 const CLOCK_SKEW_MS: u64 = 10 * 60 * 1000;
-/// Counter increments larger than any that can have been lost, so that clients and nodes treat
-/// recovered records as newer.
-const REVISIONS_LOST: u64 = 1 << 32;
+/// No counter grows by more than this in a millisecond. A counter that is derived from the time of a
+/// recovery therefore also exceeds those of an earlier recovery from the same backup.
+const CHANGES_PER_MS_MAX: u64 = 1024;
+/// The least increments, which count if the clock is behind.
+const REVISIONS_LOST: u64 = 1 << 24;
 const GENERATIONS_LOST: u64 = 1 << 20;
-/// Driver name of an adopted sandbox that has run but reports no driver.
-const UNKNOWN_DRIVER: &str = "unknown";
+/// Time for which a recovery waits for nodes and keeps its notes. Nodes keep unlisted objects as long.
+pub(crate) const RECOVERY_LIFE_MS: u64 = 7 * 24 * 3600 * 1000;
+const NOTES_MAX: usize = 1000;
 
 impl State {
     /// Returns the initial state of a new single-member group, and that member's new id. `own` is
     /// the member's previous record.
     #[must_use]
     pub fn recovered(mut self, now_ms: u64, own: MemberRecord) -> (Self, u64) {
-        let until_ms = now_ms.max(self.now_ms).saturating_add(CLOCK_SKEW_MS);
-        self.forgotten.push(DataLossWindow { from_ms: self.now_ms, until_ms });
-        self.revision += REVISIONS_LOST;
+        let now_ms = now_ms.max(self.now_ms);
+        let changes = &mut Changes::default();
         let ids: Vec<SandboxId> = self.sandboxes.after(None).map(|(id, _)| id).collect();
+        let floor = now_ms.saturating_mul(CHANGES_PER_MS_MAX);
+        self.revision = floor.max(self.revision + REVISIONS_LOST);
+        let records = self.sandboxes.after(None).filter_map(|(_, record)| record.sandbox.as_ref());
+        let highest = records.map(|sandbox| sandbox.generation.max(sandbox.epoch)).max();
+        let highest = highest.unwrap_or(0).max(self.lowest_new_epoch());
+        let generation = floor.max(highest + GENERATIONS_LOST);
         for id in ids {
-            self.abandon_relocation(id, "the control plane was recovered", &mut Changes::default());
-            // A share may have been revoked since.
-            self.set_shares(id, Vec::new(), &mut Changes::default());
+            self.abandon_relocation(id, "the control plane was recovered", changes);
+            // A share may have been revoked since, and a timeout extended.
+            self.set_shares(id, Vec::new(), changes);
             if let Some(record) = self.sandboxes.by_id.get_mut(&id) {
-                renew(record);
+                renew(record, generation);
             }
+            self.sandboxes.reset_expiry(id, now_ms);
         }
+        // A checkpoint that was taken now would not have the content of its time.
+        let pending = self.checkpoints.after(None).filter(|checkpoint| is_pending(checkpoint));
+        for id in pending.map(|checkpoint| checkpoint.id.clone()).collect::<Vec<_>>() {
+            self.fail_checkpoint(&id, "the control plane was recovered", changes);
+        }
+        let until_ms = now_ms.saturating_add(CLOCK_SKEW_MS);
+        self.forgotten.push(DataLossWindow { from_ms: self.now_ms, until_ms, generation });
+        let nodes: Vec<Vec<u8>> = self.nodes.iter().map(|(id, _)| id.to_vec()).collect();
+        self.recovery = Some(v1::Recovery {
+            generation,
+            since_ms: now_ms,
+            is_holding: true,
+            awaited_offers: nodes.clone(),
+            awaited_inventories: nodes,
+            ..Default::default()
+        });
         let members = &mut self.members.by_id;
         members.entry(own.id).or_insert_with(|| own.clone());
         members.values_mut().for_each(|member| member.set_wanted(MemberRole::Removed));
@@ -72,128 +102,141 @@ impl State {
 
     /// Returns whether the sandbox was created in a data-loss window.
     pub(crate) fn may_have_forgotten(&self, id: SandboxId) -> bool {
-        let created = id.unix_ms();
-        self.forgotten.iter().any(|time| (time.from_ms..=time.until_ms).contains(&created))
+        self.is_in_data_loss_window(id.unix_ms())
     }
 
-    /// Adopts a sandbox that a node reports, even beyond the node's capacity: its resources are
-    /// already in use.
-    pub(in crate::state) fn adopt_sandbox(
+    fn is_in_data_loss_window(&self, unix_ms: u64) -> bool {
+        self.forgotten.iter().any(|window| (window.from_ms..=window.until_ms).contains(&unix_ms))
+    }
+
+    /// Returns whether a generation comes from a recovery that happened after the restored backup.
+    fn is_of_forgotten_recovery(&self, generation: u64) -> bool {
+        let [earlier @ .., latest] = self.forgotten.as_slice() else { return false };
+        let known = earlier.iter().map(|window| window.generation + GENERATIONS_LOST).max();
+        generation > latest.from_ms.saturating_mul(CHANGES_PER_MS_MAX).max(known.unwrap_or(0))
+    }
+
+    /// Returns the lowest epoch of a new placement. It supersedes every placement that was lost.
+    pub(in crate::state) fn lowest_new_epoch(&self) -> u64 {
+        self.recovery.as_ref().map_or(0, |recovery| recovery.generation)
+    }
+
+    /// Returns whether nodes may still offer newer placements and contents.
+    pub(crate) fn is_holding(&self) -> bool {
+        self.recovery.as_ref().is_some_and(|recovery| recovery.is_holding)
+    }
+
+    /// Refuses a request that must wait for the end of the hold.
+    pub(crate) fn check_not_holding(&self) -> Result<(), Refusal> {
+        match self.is_holding() {
+            true => Err(Refusal::unavailable(
+                "the control plane was recovered, and waits for the reports of its nodes: try again \
+                 within a minute",
+            )),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns whether a sandbox's record may be outdated, so that its node must not act on it.
+    pub(crate) fn is_withheld(&self, sandbox: &v1::Sandbox) -> bool {
+        self.recovery.as_ref().is_some_and(|recovery| sandbox.generation == recovery.generation)
+            && self.node_has(&sandbox.node_id, NodeFeature::Inventory)
+    }
+
+    pub(crate) fn node_has(&self, id: &[u8], feature: NodeFeature) -> bool {
+        let node = self.node_record(id).and_then(|record| record.node.as_ref());
+        node.is_some_and(|node| features::missing(node, &[feature]).is_none())
+    }
+
+    /// Returns whether a checkpoint is kept because its sandbox or its disk may yet be adopted.
+    pub(crate) fn awaits_adoption(&self, checkpoint: &v1::Checkpoint) -> bool {
+        let open = self.recovery.as_ref().filter(|recovery| !recovery.is_complete);
+        open.is_some_and(|recovery| created_ms(checkpoint) <= recovery.since_ms)
+    }
+
+    /// Iterates over the nodes whose reports a recovery waits for. A node may occur twice.
+    pub(crate) fn awaited_nodes(&self) -> impl Iterator<Item = &v1::Node> {
+        let recovery = self.recovery.iter();
+        let ids = recovery.flat_map(|it| it.awaited_offers.iter().chain(&it.awaited_inventories));
+        let records = ids.filter_map(|id| self.node_record(id));
+        records.filter(|record| !is_declared_lost(record)).filter_map(|record| record.node.as_ref())
+    }
+
+    /// Returns whether a recovery waits for the inventory of a node.
+    pub(crate) fn awaits_inventory(&self, node: NodeId) -> bool {
+        self.recovery.iter().any(|recovery| recovery.awaited_inventories.contains(&node.to_vec()))
+    }
+
+    /// Returns whether a recovery waits for the records in the bucket.
+    pub(crate) fn awaits_bucket(&self) -> bool {
+        let has_bucket = |(id, _): (NodeId, _)| self.node_has(id.as_bytes(), NodeFeature::Bucket);
+        self.recovery.iter().any(|recovery| !recovery.has_read_bucket && !recovery.is_complete)
+            && self.nodes.iter().any(has_bucket)
+    }
+
+    /// Notes a registration. A node that the state does not know may have joined in the window.
+    pub(in crate::state) fn await_node(&mut self, node: NodeId, is_new: bool) {
+        let can_report = self.node_has(node.as_bytes(), NodeFeature::Inventory);
+        let now_ms = self.now_ms;
+        let Some(recovery) = &mut self.recovery else { return };
+        if !can_report {
+            recovery.awaited_inventories.retain(|id| id != node.as_bytes());
+            recovery.awaited_offers.retain(|id| id != node.as_bytes());
+        } else if is_new && now_ms < recovery.since_ms + RECOVERY_LIFE_MS {
+            recovery.awaited_inventories.push(node.to_vec());
+            recovery.awaited_offers.push(node.to_vec());
+        }
+    }
+
+    pub(in crate::state) fn advance_recovery(
         &mut self,
-        adopt: &v1::AdoptSandboxCommand,
+        command: &v1::AdvanceRecoveryCommand,
         changes: &mut Changes,
     ) -> Result<ApplyResult, Refusal> {
-        let node = node_id(&adopt.node_id)?;
-        self.nodes.check_epoch(node, adopt.node_epoch)?;
-        let offered = adopt.sandbox.clone().unwrap_or_default();
-        let desired = offered.desired.unwrap_or_default();
-        let mut observed = offered.observed.unwrap_or_default();
-        let id = sandbox_id(&desired.sandbox_id)?;
-        let is_deleted =
-            desired.desired().action() == Some(Action::Delete) || observed.phase().is_deletion();
-        if is_deleted || !self.may_have_forgotten(id) {
-            return Err(Refusal::precondition(format!("{id} cannot be adopted")));
-        }
-        if let Some(known) = self.sandboxes.get(id).and_then(|record| record.sandbox.as_ref()) {
-            if known.node_id != adopt.node_id {
-                // The sandbox was rescheduled to another node, and that placement wins.
-                changes.left.push(v1::Sandbox {
-                    id: desired.sandbox_id,
-                    node_id: adopt.node_id.clone(),
-                    epoch: desired.epoch,
-                    generation: desired.generation + 1,
-                    desired: Desired::Deleted.into(),
-                    spec: desired.spec,
-                    ..Default::default()
-                });
+        let Some(recovery) = &mut self.recovery else { return Ok(ApplyResult::Nothing) };
+        self.revision += 1;
+        match &command.step {
+            Some(Step::OffersEnded(node)) => {
+                recovery.awaited_offers.retain(|id| id != node);
+                if !recovery.is_holding {
+                    let ids = self.sandboxes.on_node(node_id(node)?).collect();
+                    self.release_withheld(ids, changes);
+                }
             }
-            return Ok(ApplyResult::Nothing);
+            Some(Step::EndHold(_)) => {
+                recovery.is_holding = false;
+                let ids = self.sandboxes.after(None).map(|(id, _)| id).collect();
+                self.release_withheld(ids, changes);
+            }
+            Some(Step::Complete(_)) if !recovery.is_complete => {
+                recovery.is_complete = true;
+                self.keep_unclaimed_checkpoints(changes);
+            }
+            Some(Step::Complete(_)) | None => {}
         }
-        let project = match desired.project.as_str() {
-            "" => DEFAULT_PROJECT.to_owned(),
-            project => project.to_owned(),
-        };
-        self.projects.ensure(&project, self.now_ms);
-        let ended = observed.phase().is_end();
-        let mut spec = desired.spec.clone().unwrap_or_default();
-        // Otherwise a node could obtain any secret by reporting a sandbox that names it.
-        spec.secrets.clear();
-        // The name may have been reused since the recovery.
-        let name = self.take_name(&project, &spec.name, id);
-        spec.name = name.or_else(|_| self.take_name(&project, "", id))?;
-        // Accept only GPUs that the node has. An exited sandbox has released its GPUs.
-        let gpus = match ended || spec.gpus.is_none() {
-            true => Vec::new(),
-            false => self.nodes.known_gpus(node, &desired.gpus),
-        };
-        if gpus.is_empty() && !ended {
-            spec.gpus = None;
-        }
-        let new = NewSandbox {
-            id,
-            project,
-            owner: desired.owner.clone(),
-            spec,
-            node_id: adopt.node_id.clone(),
-            forked_from: None,
-            gpus,
-        };
-        let generation = desired.generation + 1;
-        observed.epoch = desired.epoch;
-        // An exited sandbox stays stopped: the new generation is not a start request.
-        observed.generation = if ended { generation } else { desired.generation };
-        shorten(&mut observed.reason);
-        if observed.driver.is_empty() && desired.ran {
-            UNKNOWN_DRIVER.clone_into(&mut observed.driver);
-        }
-        let wanted = if ended { Desired::Stopped } else { desired.desired() };
-        let mut sandbox = self.new_sandbox(new);
-        sandbox.epoch = desired.epoch;
-        sandbox.generation = generation;
-        sandbox.job.clone_from(&desired.job);
-        // The node knows too little of a sleep, so it continues on terms that neither remove nor
-        // wake the sandbox against its owner's will.
-        let is_stopped = desired.desired().action() == Some(Action::Stop);
-        let sleep = desired.sleep.filter(|_| is_stopped).map(|sleep| v1::Sleep {
-            trigger: v1::SleepTrigger::Request.into(),
-            until_started: !sleep.if_idle,
-            since_ms: self.now_ms,
-        });
-        let cause = if sleep.is_some() { v1::Cause::Sleep } else { v1::Cause::Unspecified };
-        write_desired(
-            &mut sandbox,
-            DesiredState { cause, sleep, ..DesiredState::requested(wanted) },
-        );
-        // A disk that has not been built yet must not become an empty one.
-        if let Some(storage) = &desired.storage {
-            let status = sandbox.storage.get_or_insert_default();
-            status.source_ids.clone_from(&storage.source_ids);
-            let restored =
-                v1::Restoration { restored_ms: storage.restored_ms, ..Default::default() };
-            status.restored = Some(restored).filter(|restored| restored.restored_ms != 0);
-        }
-        sandbox.observed = Some(observed);
-        sandbox.created_ms = id.unix_ms();
-        sandbox.expires_ms = expiry(&sandbox, self.now_ms);
-        let record = SandboxRecord {
-            sandbox: Some(sandbox),
-            image_digest: desired.image_digest.clone(),
-            computing: !ended,
-            r#move: None,
-        };
-        self.nodes.hold(node, held_by(&record));
-        self.sandboxes.insert(record)?;
-        changes.sandboxes.insert(id);
-        changes.desired.insert(id);
         Ok(ApplyResult::Nothing)
+    }
+
+    fn add_note(&mut self, kind: RecoveryNoteKind, id: &[u8], node: &str) {
+        let note = v1::RecoveryNote {
+            kind: kind.into(),
+            id: id.to_vec(),
+            node: node.to_owned(),
+            since_ms: self.now_ms,
+        };
+        let Some(v1::Recovery { notes, .. }) = &mut self.recovery else { return };
+        notes.retain(|old| (old.kind, &old.id, &old.node) != (note.kind, &note.id, &note.node));
+        if notes.len() < NOTES_MAX {
+            notes.push(note);
+        }
     }
 }
 
-/// Advances a record's generation beyond any that its node may have seen.
-fn renew(record: &mut SandboxRecord) {
+/// Gives a record a generation beyond any that its node may have seen.
+fn renew(record: &mut SandboxRecord, generation: u64) {
     let Some(sandbox) = record.sandbox.as_mut() else { return };
     let ended = sandbox.has_ended();
-    sandbox.generation += GENERATIONS_LOST;
+    sandbox.generation = generation;
     // The disk may have changed since.
     sandbox.memory_id = 0;
     if !ended {

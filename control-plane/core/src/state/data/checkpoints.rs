@@ -31,6 +31,8 @@ pub struct Checkpoints {
     by_name: BTreeMap<(String, String), CheckpointId>,
     /// Index by the id of the sandbox or the named disk.
     by_subject: BTreeMap<Vec<u8>, BTreeSet<CheckpointId>>,
+    /// Index by the lineages of the parts.
+    by_lineage: BTreeMap<Vec<u8>, BTreeSet<CheckpointId>>,
     /// Index by the nodes that take, fetch or hold a checkpoint.
     by_node: BTreeMap<NodeId, BTreeSet<CheckpointId>>,
     /// The ids of the nodes that took the checkpoints of each image.
@@ -121,6 +123,9 @@ impl Checkpoints {
             self.by_name.insert((checkpoint.project.clone(), checkpoint.name.clone()), id);
         }
         self.by_subject.entry(subject_of(&checkpoint).to_vec()).or_default().insert(id);
+        for part in &checkpoint.parts {
+            self.by_lineage.entry(part.lineage.clone()).or_default().insert(id);
+        }
         for node in nodes_of(&checkpoint) {
             self.by_node.entry(node).or_default().insert(id);
         }
@@ -139,6 +144,9 @@ impl Checkpoints {
         self.nodes_by_image.remove(&checkpoint.image_digest, &checkpoint.node_id);
         self.by_name.remove(&(checkpoint.project.clone(), checkpoint.name.clone()));
         unlist(&mut self.by_subject, &subject_of(&checkpoint).to_vec(), id);
+        for part in &checkpoint.parts {
+            unlist(&mut self.by_lineage, &part.lineage, id);
+        }
         for node in nodes_of(&checkpoint) {
             unlist(&mut self.by_node, &node, id);
         }
@@ -170,7 +178,7 @@ impl State {
         let since_ms = restored_ms(sandbox);
         let newest_first = self.checkpoints.of_subject(&sandbox.id).rev();
         let since = newest_first.take_while(move |checkpoint| created_ms(checkpoint) >= since_ms);
-        since.filter(|checkpoint| is_complete(checkpoint))
+        since.filter(|checkpoint| is_complete(checkpoint) && !checkpoint.displaced)
     }
 
     /// Returns the newest checkpoint of a sandbox that would survive the loss of its node.
@@ -242,7 +250,7 @@ pub(in crate::state) fn stored_bytes(checkpoint: &Checkpoint) -> u64 {
 }
 
 /// Returns the id of the sandbox or the named disk that a checkpoint belongs to.
-pub(in crate::state) fn subject_of(checkpoint: &Checkpoint) -> &[u8] {
+pub(crate) fn subject_of(checkpoint: &Checkpoint) -> &[u8] {
     match checkpoint.parts.first() {
         Some(part) if checkpoint.sandbox_id.is_empty() => &part.disk_id,
         _ => &checkpoint.sandbox_id,

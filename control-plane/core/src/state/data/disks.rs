@@ -10,12 +10,14 @@ use towline_proto::limits::{DISK_MIB_MAX, DISK_MIB_MIN, DISKS_MAX};
 use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, Checkpoint, CheckpointKind, CheckpointState, Disk};
 
+use super::checkpoints::copies::PeerChoice;
+use super::checkpoints::stored_bytes;
 use super::storage::{check_name, id_bytes, mounts_of, name_of};
 use crate::capacity::resources::amount;
 use crate::refusal::{Refusal, RefusalKind};
 use crate::state::table::Table;
 use crate::state::tenants::quotas::Usage;
-use crate::state::workloads::sandboxes::sandbox_id;
+use crate::state::workloads::sandboxes::{has_run, sandbox_id};
 use crate::state::{ApplyResult, Changes, State};
 
 /// The records of named disks.
@@ -66,6 +68,29 @@ impl Disks {
             if let Some(disk) = self.by_id.get_mut(&id) {
                 disk.owner.clear();
             }
+        }
+    }
+
+    pub(in crate::state) fn rename(&mut self, id: &[u8], name: String) {
+        let Some((key, disk)) = DiskId::try_from(id).ok().zip(self.find(id).cloned()) else {
+            return;
+        };
+        self.remove(key);
+        // Cannot fail: the id is valid.
+        let _ = self.insert(Disk { name, ..disk });
+    }
+
+    pub(in crate::state) fn set_writer(&mut self, id: &[u8], writer: &[u8]) {
+        if let Some(disk) = self.find_mut(id) {
+            disk.writer_id = writer.to_vec();
+        }
+    }
+
+    pub(in crate::state) fn set_content(&mut self, id: &[u8], content: &Checkpoint) {
+        if let Some(disk) = self.find_mut(id) {
+            disk.checkpoint_id.clone_from(&content.id);
+            disk.saved_ms = disk.saved_ms.max(content.captured_ms);
+            disk.stored_bytes = stored_bytes(content);
         }
     }
 
@@ -159,16 +184,23 @@ impl State {
         Disk {
             writer_name: self.sandbox(&disk.writer_id).map_or("", name_of).to_owned(),
             clones: u32::try_from(clones).unwrap_or(u32::MAX),
+            lost: self.is_disk_lost(disk),
             ..disk.clone()
         }
     }
 
+    /// Returns whether no copy of a disk's newest content is left, not even in its writer.
+    pub(crate) fn is_disk_lost(&self, disk: &Disk) -> bool {
+        let content = self.checkpoints.find(&disk.checkpoint_id);
+        let writer =
+            self.sandbox(&disk.writer_id).filter(|writer| has_run(writer) && !writer.is_lost());
+        writer.is_none() && content.is_some_and(|content| !self.survives(content, &[]))
+    }
+
     /// Iterates over the sandboxes that have a disk or a clone of it, unless they are being deleted.
     fn mounters(&self, disk: &Disk) -> impl Iterator<Item = &v1::Sandbox> {
-        let all = self.sandboxes.with_storage().filter_map(|(_, record)| record.sandbox.as_ref());
-        all.filter(|sandbox| {
-            !sandbox.is_deleted() && mounts_of(sandbox).iter().any(|mount| mount.disk_id == disk.id)
-        })
+        let ids = self.sandboxes.by_disk.get(&disk.id).into_iter().flatten();
+        ids.filter_map(|id| self.sandbox(id.as_bytes())).filter(|sandbox| !sandbox.is_deleted())
     }
 
     pub(in crate::state) fn is_writer(&self, sandbox: &[u8], disk: &[u8]) -> bool {
@@ -268,7 +300,12 @@ impl State {
     }
 
     /// Makes the parts of a writer's ready checkpoint the content of its disks.
-    pub(in crate::state) fn save_named_disks(&mut self, id: &[u8], changes: &mut Changes) {
+    pub(in crate::state) fn save_named_disks(
+        &mut self,
+        id: &[u8],
+        choice: PeerChoice,
+        changes: &mut Changes,
+    ) {
         let Some(checkpoint) = self.checkpoints.find(id).cloned() else { return };
         let isolation = checkpoint.spec.as_ref().map_or(0, |spec| spec.isolation);
         for part in &checkpoint.parts {
@@ -299,7 +336,7 @@ impl State {
             let content_id = content.id.clone();
             disk.checkpoint_id.clone_from(&content_id);
             self.add_checkpoint(content, changes);
-            self.request_second_copy(&content_id, changes);
+            self.request_second_copy(&content_id, choice, changes);
             self.prune_subject(&part.disk_id, changes);
         }
     }

@@ -49,6 +49,8 @@ impl State {
                 Ok(deleted)
             }
             Some(What::ReleaseDisks(id)) => self.begin_release(id, changes),
+            Some(What::Adopt(adopt)) => self.adopt_inventory(adopt, changes),
+            Some(What::AdvanceRecovery(advance)) => self.advance_recovery(advance, changes),
             Some(What::Transit(request)) => self.set_transit(request, owner, changes),
             None => Err(Refusal::invalid("the command is empty")),
         }
@@ -111,7 +113,7 @@ impl State {
     /// Adjusts the pending checkpoints of a sandbox that has moved or started since their order.
     fn settle_orders(&mut self, id: SandboxId, changes: &mut Changes) {
         let Some(sandbox) = self.sandbox(id.as_bytes()).cloned() else { return };
-        for order in self.orders_of(&sandbox.id) {
+        for order in self.orders_of(&sandbox.id).into_iter().filter(|order| !order.displaced) {
             if order.epoch != sandbox.epoch && !is_planted(Planted::StaleCheckpointAccepted) {
                 self.fail_checkpoint(&order.id, "the sandbox moved or was restored", changes);
             } else if order.stopped_generation != 0 && !is_final(&order, &sandbox) {
@@ -141,6 +143,7 @@ impl State {
             && sandbox.has_ended()
             && sandbox.relocation().is_none()
             && sandbox.transit().is_none()
+            && !self.is_withheld(sandbox)
             && !self.node_record(&sandbox.node_id).is_none_or(is_declared_lost)
     }
 
@@ -234,6 +237,7 @@ impl State {
             source_ids: source_ids(sandbox).to_vec(),
             restored_ms: restored_ms(sandbox),
             arriving: sandbox.transit().is_some_and(|side| side.state() == TransitState::Arriving),
+            displaced: false,
         };
         Some(v1::DesiredSandbox {
             sandbox_id: sandbox.id.clone(),

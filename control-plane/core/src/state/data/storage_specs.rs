@@ -34,6 +34,9 @@ impl State {
         check_policy(spec)?;
         let Some(mut storage) = spec.storage.take() else { return Ok(()) };
         check_mounts(&storage.disks)?;
+        if !storage.disks.is_empty() {
+            self.check_not_holding()?;
+        }
         let requested = std::mem::take(&mut storage.disks);
         storage.foreign_checkpoint.clear();
         if let Some(origin) = self.origin(project, owner, &storage)? {

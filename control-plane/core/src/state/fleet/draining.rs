@@ -261,9 +261,10 @@ impl State {
         if let Some(from) = node_id(&before.node_id).ok().filter(|from| *from != to) {
             self.nodes.release(from, held);
         }
+        let next_epoch = before.epoch + u64::from(!is_planted(Planted::EpochKept));
         let mut sandbox = v1::Sandbox {
             node_id: to.to_vec(),
-            epoch: before.epoch + u64::from(!is_planted(Planted::EpochKept)),
+            epoch: next_epoch.max(self.lowest_new_epoch()),
             generation: before.generation + 1,
             revision: self.revision,
             since_ms: self.now_ms,

@@ -216,6 +216,7 @@ impl State {
             features: reported.features.clone(),
             architecture: reported.architecture.clone(),
             disk_pressure: known.disk_pressure,
+            last_copies: Vec::new(),
         };
         let boot_id = reported.boot_id.clone();
         let since_ms = self.now_ms;
@@ -223,6 +224,7 @@ impl State {
             NodeRecord { node: Some(node), boot_id, since_ms, ..NodeRecord::default() };
         set_ceiling(&mut record, ceiling);
         self.nodes.insert(record)?;
+        self.await_node(id, known.id.is_empty());
         self.revision += 1;
         changes.sandboxes.extend(self.sandboxes.on_node(id));
         if has_rebooted || known.declared_lost {

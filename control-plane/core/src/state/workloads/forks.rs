@@ -93,8 +93,10 @@ impl State {
     pub(crate) fn can_be_forked(&self, origin: &v1::Sandbox) -> Result<(), Refusal> {
         let is_silent = self.node_record(&origin.node_id).is_some_and(is_silent);
         let phase = if is_silent && !origin.is_down() { Phase::Unknown } else { origin.phase() };
-        let permitted = Lifecycle::with_phase(origin, phase).permits(Action::Fork);
-        permitted.map_err(|obstacle| refusal(origin, Action::Fork, obstacle))?;
+        if !origin.sleeps_and_cannot_fork() {
+            let permitted = Lifecycle::with_phase(origin, phase).permits(Action::Fork);
+            permitted.map_err(|obstacle| refusal(origin, Action::Fork, obstacle))?;
+        }
         let observed = origin.observed.clone().unwrap_or_default();
         if service_of(origin).is_some() {
             return Err(Refusal::precondition(
@@ -108,7 +110,8 @@ impl State {
         }
         let node = self.nodes.get(node_id(&origin.node_id)?).and_then(|it| it.node.as_ref());
         let drivers = node.map(|node| node.drivers.as_slice()).unwrap_or_default();
-        if drivers.iter().any(|driver| driver.name == observed.driver && driver.fork) {
+        let can_fork = drivers.iter().any(|driver| driver.name == observed.driver && driver.fork);
+        if can_fork && !origin.sleeps_and_cannot_fork() {
             return Ok(());
         }
         Err(Refusal::precondition(format!(

@@ -48,6 +48,8 @@ pub struct Sandboxes {
     pub(in crate::state) moving: BTreeSet<SandboxId>,
     /// Sandboxes that have a storage status.
     pub(in crate::state) with_storage: BTreeSet<SandboxId>,
+    /// Index by the ids of the named disks that a sandbox mounts.
+    pub(in crate::state) by_disk: BTreeMap<Vec<u8>, BTreeSet<SandboxId>>,
     /// (First expiry of a share, id) of sandboxes that have shares.
     pub(crate) shared: BTreeSet<(u64, SandboxId)>,
     /// Total usage per project.
@@ -88,6 +90,15 @@ impl Sandboxes {
     /// Iterates over the sandboxes that use checkpoints or named disks, or have moved with their disks.
     pub fn with_storage(&self) -> impl Iterator<Item = (SandboxId, &SandboxRecord)> {
         self.with_storage.iter().filter_map(|id| Some((*id, self.get(*id)?)))
+    }
+
+    /// Iterates over the ids of [`Self::with_storage`], starting after `from`.
+    pub(crate) fn with_storage_after(
+        &self,
+        from: Option<SandboxId>,
+    ) -> impl Iterator<Item = SandboxId> {
+        let start = from.map_or(std::ops::Bound::Unbounded, std::ops::Bound::Excluded);
+        self.with_storage.range((start, std::ops::Bound::Unbounded)).copied()
     }
 
     /// Returns the total usage of a project's sandboxes.
@@ -172,6 +183,9 @@ impl Sandboxes {
         if sandbox.storage.is_some() {
             self.with_storage.insert(id);
         }
+        for mount in sandbox.spec.iter().flat_map(v1::SandboxSpec::disk_mounts) {
+            self.by_disk.entry(mount.disk_id.clone()).or_default().insert(id);
+        }
         if is_low(sandbox) {
             self.low.insert((node, id));
         }
@@ -190,6 +204,12 @@ impl Sandboxes {
             self.free_name(id, sandbox);
             self.references.remove(id, sandbox);
             self.by_expiry.remove(&(sandbox.expires_ms, id));
+            for mount in sandbox.spec.iter().flat_map(v1::SandboxSpec::disk_mounts) {
+                let mounters = self.by_disk.get_mut(&mount.disk_id);
+                if mounters.is_some_and(|ids| ids.remove(&id) && ids.is_empty()) {
+                    self.by_disk.remove(&mount.disk_id);
+                }
+            }
             if let Some(at) = first_end_ms(sandbox) {
                 self.shared.remove(&(at, id));
             }

@@ -197,6 +197,7 @@ impl World {
             id: id.to_vec(),
             desired: desired.into(),
             expect_generation: 0,
+            knows_sleep: true,
         };
         self.ask("ada", Request::SetDesired(request)).map(sandbox)
     }

@@ -105,6 +105,7 @@ impl World {
             id: target.id.clone(),
             desired: Desired::Deleted.into(),
             expect_generation: 0,
+            knows_sleep: true,
         };
         let deleted = sandbox(self.ask("root", Request::SetDesired(request)).unwrap());
         self.report(&deleted, Phase::Gone);

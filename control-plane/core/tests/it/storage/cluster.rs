@@ -71,6 +71,7 @@ impl World {
                 features: vec![
                     v1::NodeFeature::Checkpoints.into(),
                     v1::NodeFeature::ForeignCheckpoints.into(),
+                    v1::NodeFeature::Bucket.into(),
                 ],
                 ..Default::default()
             };
@@ -108,6 +109,7 @@ impl World {
             idempotency_key: self.key(),
             sandbox_id: of.id.clone(),
             name: name.into(),
+            ..Default::default()
         };
         self.storage(user, StorageRequest::CreateCheckpoint(request)).map(checkpoint)
     }

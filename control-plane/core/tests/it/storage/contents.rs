@@ -66,11 +66,13 @@ fn a_drain_stops_a_paused_sandbox_at_its_deadline_even_if_it_is_protected() {
         id: sandbox.id.clone(),
         desired: Desired::Paused.into(),
         expect_generation: 0,
+        knows_sleep: true,
     };
     world.ask("ada", Request::SetDesired(pause)).unwrap();
     let drain = v1::DrainNodesRequest {
         idempotency_key: world.key(),
         names: vec![world.node_name(&sandbox.node_id).to_owned()],
+        moves_disks: true,
         stop_after_s: 2,
         ..Default::default()
     };

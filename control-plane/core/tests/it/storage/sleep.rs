@@ -57,7 +57,12 @@ fn a_drain_moves_a_sandbox_in_its_sleep() {
     let (mut world, sandbox) = running(spec(Default::default()));
     let asleep = world.doze(&sandbox);
     let names = vec![world.node_name(&sandbox.node_id).to_owned()];
-    let drain = v1::DrainNodesRequest { idempotency_key: world.key(), names, ..Default::default() };
+    let drain = v1::DrainNodesRequest {
+        idempotency_key: world.key(),
+        names,
+        moves_disks: true,
+        ..Default::default()
+    };
     world.ask("root", Request::DrainNodes(drain)).unwrap();
     assert!(world.wake_as("ada", &sandbox).unwrap_err().message.contains("drained"));
     world.work(5000);

@@ -11,7 +11,6 @@ use towline_proto::v1::{self, Checkpoint, CheckpointKind, CheckpointState, NodeR
 use super::{is_being_copied, no_checkpoint, stored_bytes, subject_of};
 use crate::refusal::Refusal;
 use crate::state::data::storage::{interval_s, keeps_checkpoints, source_ids};
-use crate::state::fleet::nodes::is_declared_lost;
 use crate::state::fleet::nodes::{is_ready, is_silent, limits_of, reserved_of};
 use crate::state::{ApplyResult, Changes, State};
 
@@ -19,8 +18,17 @@ const COPIES: usize = 2;
 /// Time after which the copies of an unresponsive node are replaced.
 const SILENCE_MAX_MS: u64 = 60 * 1000;
 
-/// Maximum number of disks and checkpoints that one refusal names.
-const NAMED_MAX: usize = 8;
+/// Number of nodes among which the leader chooses the one for a copy.
+pub(crate) const PEERS_EXAMINED_MAX: usize = 64;
+
+/// The nodes that the report of a checkpoint considers for its second copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::state) enum PeerChoice {
+    /// The one with the previous checkpoint, or else the best of all.
+    Best,
+    /// Only the one with the previous checkpoint, because the cluster is large.
+    Previous,
+}
 
 impl State {
     pub(in crate::state) fn copy_checkpoint(
@@ -73,11 +81,19 @@ impl State {
     }
 
     /// Requests a copy on the best peer, if the checkpoint needs one.
-    pub(in crate::state) fn request_second_copy(&mut self, id: &[u8], changes: &mut Changes) {
+    pub(in crate::state) fn request_second_copy(
+        &mut self,
+        id: &[u8],
+        choice: PeerChoice,
+        changes: &mut Changes,
+    ) {
         let checkpoint = self.checkpoints.find(id).filter(|found| self.lacks_copy(found));
         let Some(checkpoint) = checkpoint else { return };
-        let peer = self.previous_peer(checkpoint).or_else(|| self.peers(checkpoint).pop());
-        if let Some(peer) = peer {
+        let best = || match choice {
+            PeerChoice::Best => self.ranked(checkpoint, self.nodes.iter().map(|(id, _)| id)).pop(),
+            PeerChoice::Previous => None,
+        };
+        if let Some(peer) = self.previous_peer(checkpoint).or_else(best) {
             self.request_copy(id, peer.as_bytes(), changes);
         }
     }
@@ -108,7 +124,7 @@ impl State {
     }
 
     /// Returns whether a node can be expected to keep its copies.
-    fn stays(&self, node: &[u8]) -> bool {
+    pub(crate) fn stays(&self, node: &[u8]) -> bool {
         self.node_record(node).is_some_and(|record| {
             let is_gone = is_silent(record) && self.now_ms > record.since_ms + SILENCE_MAX_MS;
             let leaves = |node: &v1::Node| node.declared_lost || node.released;
@@ -127,12 +143,22 @@ impl State {
         NodeId::try_from(peer?.as_slice()).ok()
     }
 
-    /// Returns the nodes that could get a copy, the best one last. A node of the sandbox's pool is
-    /// best, because the sandbox can be recovered there.
+    /// Returns some nodes that could get a copy, the best one last.
     pub(crate) fn peers(&self, checkpoint: &Checkpoint) -> Vec<NodeId> {
+        let key = format!("{:x?}", subject_of(checkpoint));
+        let is_able =
+            |id: &NodeId| self.nodes.get(*id).is_some_and(|it| may_hold(it, checkpoint, 0));
+        let following = self.nodes.ring.following(&key).filter(is_able);
+        self.ranked(checkpoint, following.take(PEERS_EXAMINED_MAX))
+    }
+
+    /// Returns those of the nodes that could get a copy, the best one last. A node of the sandbox's
+    /// pool is best, because the sandbox can be recovered there.
+    fn ranked(&self, checkpoint: &Checkpoint, nodes: impl Iterator<Item = NodeId>) -> Vec<NodeId> {
         let needed_mib = stored_bytes(checkpoint).div_ceil(1 << 20);
         let pool = checkpoint.spec.as_ref().map(|spec| &spec.pool);
-        let able = self.nodes.iter().filter(|(_, record)| may_hold(record, checkpoint, needed_mib));
+        let records = nodes.filter_map(|id| Some((id, self.nodes.get(id)?)));
+        let able = records.filter(|(_, record)| may_hold(record, checkpoint, needed_mib));
         let mut ranked: Vec<_> = able
             .filter_map(|(id, record)| {
                 let node = record.node.as_ref()?;
@@ -172,67 +198,39 @@ impl State {
         surplus
     }
 
-    /// Counts the checkpoints whose only copy is on a node that leaves, and that another can take.
-    pub(crate) fn copies_to_rescue(&self, id: NodeId) -> usize {
-        let needs_rescue = |checkpoint: &&Checkpoint| {
-            !checkpoint.in_bucket
-                && !checkpoint.holders.iter().any(|node| self.stays(node))
-                && self.is_worth_copying(checkpoint)
-                && !self.peers(checkpoint).is_empty()
-        };
-        self.checkpoints.on_node(id).filter(needs_rescue).count()
-    }
-
-    /// Refuses to forget a node that has the only copy of a named disk or of a user's checkpoint,
-    /// unless an operator has declared it lost.
-    pub(crate) fn check_keeps_no_last_copy(&self, name: &str) -> Result<(), Refusal> {
-        let Some(id) = self.nodes.id_of(name) else { return Ok(()) };
-        // The state machine names the sandboxes of a node that still has some.
-        if self.nodes.get(id).is_some_and(is_declared_lost)
-            || self.sandboxes.on_node(id).next().is_some()
-        {
-            return Ok(());
-        }
-        let is_last = |checkpoint: &&Checkpoint| {
-            checkpoint.holders.contains(&id.to_vec())
-                && self.is_worth_copying(checkpoint)
-                && !self.survives(checkpoint, id.as_bytes())
-        };
-        let describe = |checkpoint: &Checkpoint| match self.disks.find(subject_of(checkpoint)) {
-            Some(disk) => format!("disk `{}/{}`", disk.project, disk.name),
-            None => format!("checkpoint `{}/{}`", checkpoint.project, checkpoint.name),
-        };
-        let mut all: Vec<String> =
-            self.checkpoints.on_node(id).filter(is_last).map(describe).collect();
-        if all.is_empty() {
-            return Ok(());
-        }
-        if all.len() > NAMED_MAX {
-            let more = all.split_off(NAMED_MAX).len();
-            all.push(format!("{more} more"));
-        }
-        Err(Refusal::precondition(format!(
-            "node `{name}` has the only copy of {}: run it beside another node until that has a \
-             copy, or declare it lost to discard them",
-            all.join(", ")
-        )))
-    }
-
-    /// Returns whether removing a node's machine could lose a checkpoint. Of several empty nodes
-    /// with the only copies, the first one is kept.
-    pub(crate) fn has_last_copy(&self, id: NodeId) -> bool {
-        let outlasts = |other: NodeId| {
-            let is_busy = self.sandboxes.on_node(other).next().is_some();
-            other != id && self.stays(other.as_bytes()) && (is_busy || other < id)
-        };
-        self.checkpoints.on_node(id).any(|checkpoint| {
+    /// Iterates over the checkpoints that matter, and that no node has for which `is_safe` is true.
+    /// They would be lost with this node, which `is_safe` must exclude.
+    pub(crate) fn checkpoints_only_on(
+        &self,
+        id: NodeId,
+        is_safe: impl Fn(NodeId) -> bool,
+    ) -> impl Iterator<Item = &Checkpoint> {
+        self.checkpoints.on_node(id).filter(move |checkpoint| {
             let holders = checkpoint.holders.iter();
             let mut holders = holders.filter_map(|node| NodeId::try_from(node.as_slice()).ok());
             let is_source = |sandbox| source_ids(sandbox).contains(&checkpoint.id);
             let matters = self.is_worth_copying(checkpoint)
                 || self.sandbox(&checkpoint.sandbox_id).is_some_and(is_source);
-            matters && !checkpoint.in_bucket && !holders.any(outlasts)
+            matters && !checkpoint.in_bucket && !holders.any(&is_safe)
         })
+    }
+
+    /// Returns whether the leader will have a checkpoint copied to a node that stays.
+    pub(crate) fn can_rescue(&self, checkpoint: &Checkpoint) -> bool {
+        self.is_worth_copying(checkpoint)
+            && (is_being_copied(checkpoint) || !self.peers(checkpoint).is_empty())
+    }
+
+    /// Returns whether autoscaling keeps `other` for longer than the empty node `id`. Of several
+    /// empty nodes with the only copies, the first one is kept.
+    pub(crate) fn outlasts(&self, other: NodeId, id: NodeId) -> bool {
+        let is_busy = self.sandboxes.on_node(other).next().is_some();
+        other != id && self.stays(other.as_bytes()) && (is_busy || other < id)
+    }
+
+    /// Returns whether releasing a node could lose a checkpoint.
+    pub(crate) fn has_last_copy(&self, id: NodeId) -> bool {
+        self.checkpoints_only_on(id, |other| self.outlasts(other, id)).next().is_some()
     }
 }
 

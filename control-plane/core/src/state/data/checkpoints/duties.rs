@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use towline_proto::ids::NodeId;
-use towline_proto::v1::{self, Checkpoint, CheckpointKind, OnNodeLoss};
+use towline_proto::v1::{self, Checkpoint, CheckpointKind, NodeFeature, OnNodeLoss};
 
-use super::{checkpoint_id, is_complete, is_pending, no_checkpoint, nodes_of};
+use super::{checkpoint_id, is_complete, is_pending, no_checkpoint, nodes_of, subject_of};
 use crate::refusal::Refusal;
 use crate::state::State;
 use crate::state::data::storage::source_ids;
@@ -30,6 +30,7 @@ impl State {
         let all = self.checkpoints.on_node(node).chain(sources);
         let all: BTreeMap<_, _> = all.map(|checkpoint| (&checkpoint.id, checkpoint)).collect();
         let node = node.to_vec();
+        let keeps_catalog = self.node_has(&node, NodeFeature::Inventory);
         let mut duties = v1::CheckpointDuties::default();
         for checkpoint in all.into_values() {
             if is_pending(checkpoint) {
@@ -42,6 +43,12 @@ impl State {
                 parts: checkpoint.parts.clone(),
                 fetch: checkpoint.fetchers.contains(&node),
                 ready_for: if is_ready { checkpoint.sandbox_id.clone() } else { Vec::new() },
+                record: keeps_catalog.then(|| for_catalog(checkpoint, &node)),
+                disk: self
+                    .disks
+                    .find(subject_of(checkpoint))
+                    .filter(|_| keeps_catalog)
+                    .map(identity_of),
             });
         }
         duties
@@ -61,6 +68,7 @@ impl State {
             // An upload would lengthen a move's downtime.
             to_bucket: checkpoint.kind() != CheckpointKind::Move,
             parents: lineages_of_order(checkpoint).into_iter().filter_map(parent).collect(),
+            displaced: checkpoint.displaced,
         }
     }
 
@@ -109,13 +117,41 @@ impl State {
     /// Returns the manifests of all checkpoints in these lineages.
     pub fn bucket_roots(&self, lineages: &[Vec<u8>]) -> v1::ListBucketRootsResponse {
         let wanted: BTreeSet<&Vec<u8>> = lineages.iter().collect();
-        let parts = self.checkpoints.after(None).flat_map(|checkpoint| &checkpoint.parts);
+        let of_lineage = |lineage| {
+            let ids = self.checkpoints.by_lineage.get(lineage).into_iter().flatten();
+            let parts = ids.filter_map(|id| self.checkpoints.get(*id)).flat_map(|it| &it.parts);
+            parts.filter(move |part| part.lineage == *lineage)
+        };
         let windows = self.forgotten.iter().map(|window| window.until_ms);
         v1::ListBucketRootsResponse {
-            parts: parts.filter(|part| wanted.contains(&part.lineage)).cloned().collect(),
+            parts: wanted.into_iter().flat_map(of_lineage).cloned().collect(),
             forgotten_until_ms: windows.max().unwrap_or(0),
+            ..Default::default()
         }
     }
+
+    /// Returns the one node that collects the bucket, unless all nodes are too old for that duty.
+    pub(crate) fn bucket_collector(&self) -> Option<NodeId> {
+        let mut ready = self.nodes.iter().filter(|(_, record)| is_ready(record)).map(|(id, _)| id);
+        ready.find(|id| self.node_has(id.as_bytes(), NodeFeature::Bucket))
+    }
+}
+
+/// Returns the record that a node stores, without what changes with other nodes' copies.
+fn for_catalog(checkpoint: &Checkpoint, node: &Vec<u8>) -> Checkpoint {
+    Checkpoint {
+        parts: Vec::new(),
+        holders: checkpoint.holders.iter().filter(|holder| *holder == node).cloned().collect(),
+        fetchers: Vec::new(),
+        problem: String::new(),
+        ..checkpoint.clone()
+    }
+}
+
+/// Returns the fields of a disk that its use does not change.
+fn identity_of(disk: &v1::Disk) -> v1::Disk {
+    let v1::Disk { id, name, project, owner, size_mib, .. } = disk.clone();
+    v1::Disk { id, name, project, owner, size_mib, ..Default::default() }
 }
 
 fn lineages_of_order(checkpoint: &Checkpoint) -> Vec<Vec<u8>> {

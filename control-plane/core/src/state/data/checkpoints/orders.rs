@@ -10,10 +10,12 @@ use towline_proto::remedy::Remedy;
 use towline_proto::v1::report_checkpoint_request::Outcome;
 use towline_proto::v1::{self, Checkpoint, CheckpointKind, CheckpointState};
 
+use super::copies::PeerChoice;
 use super::{is_complete, is_pending, no_checkpoint, nodes_of, restored_ms};
 use crate::planted::{Planted, is_planted};
 use crate::refusal::{Refusal, RefusalKind};
 use crate::state::data::storage::{check_name, id_bytes, name_of, source_ids};
+use crate::state::fleet::nodes::no_node;
 use crate::state::tenants::quotas::Usage;
 use crate::state::workloads::sandboxes::{check_logged, has_run, sandbox_id, shorten};
 use crate::state::{ApplyResult, Changes, State};
@@ -34,7 +36,8 @@ impl State {
     ) -> Result<ApplyResult, Refusal> {
         let (id, record) = self.sandboxes.owned(&order.sandbox_id, owner)?;
         let sandbox = record.sandbox.clone().unwrap_or_default();
-        self.check_storage_node(&sandbox.node_id)?;
+        let displaced_on = self.node_of_displaced(&order.displaced_node)?;
+        self.check_storage_node(displaced_on.as_ref().unwrap_or(&sandbox.node_id))?;
         let of_sandbox = self.checkpoints.of_sandbox(id);
         let pending = of_sandbox.filter(|checkpoint| is_pending(checkpoint)).count();
         let is_manual = order.kind() != CheckpointKind::Automatic;
@@ -48,7 +51,9 @@ impl State {
             self.order(id, CheckpointKind::Automatic, "", changes);
             return Ok(ApplyResult::Nothing);
         }
-        check_logged(record, Action::Checkpoint)?;
+        if displaced_on.is_none() {
+            check_logged(record, Action::Checkpoint)?;
+        }
         self.check_room_for_checkpoint(&sandbox.project)?;
         if !order.name.is_empty() {
             check_name("checkpoint", &order.name, CheckpointId::PREFIX)?;
@@ -66,8 +71,26 @@ impl State {
             }
             None => {}
         }
-        let ordered = self.order(id, CheckpointKind::Manual, &order.name, changes);
+        let mut ordered = self.order(id, CheckpointKind::Manual, &order.name, changes);
+        if let Some(node_id) = displaced_on {
+            ordered = Checkpoint { node_id, displaced: true, stopped_generation: 0, ..ordered };
+            self.edit_checkpoint(&ordered.id, changes, |pending| pending.clone_from(&ordered));
+        }
         Ok(ApplyResult::Checkpoint(Box::new(ordered)))
+    }
+
+    /// Returns the id of the node that is to capture a displaced disk, if the order names one.
+    fn node_of_displaced(&self, name: &str) -> Result<Option<Vec<u8>>, Refusal> {
+        if name.is_empty() {
+            return Ok(None);
+        }
+        let id = self.nodes.id_of(name).ok_or_else(|| no_node(name))?.to_vec();
+        match self.node_has(&id, v1::NodeFeature::Inventory) {
+            true => Ok(Some(id)),
+            false => Err(Refusal::precondition(format!(
+                "node `{name}` is too old to capture a displaced disk: upgrade it first"
+            ))),
+        }
     }
 
     /// Refuses another checkpoint that stays until a user deletes it. Its size is unknown, so the
@@ -208,11 +231,14 @@ impl State {
         let node = self.nodes.id_of(name).map(|node| node.to_vec()).unwrap_or_default();
         let takes = is_pending(&checkpoint) && checkpoint.node_id == node;
         let fetches = checkpoint.fetchers.contains(&node);
+        let choice = if storage.defers_copy { PeerChoice::Previous } else { PeerChoice::Best };
         match report.outcome {
             Some(Outcome::Taken(taken)) if takes => {
                 let replaced = self.replaced_by(&checkpoint.sandbox_id, &taken.parts);
-                self.taken(&checkpoint, taken, changes)?;
-                for replaced in replaced.iter().filter(|_| storage.charges_disks) {
+                self.taken(&checkpoint, taken, choice, changes)?;
+                for replaced in
+                    replaced.iter().filter(|_| storage.charges_disks && !checkpoint.displaced)
+                {
                     self.charge_replaced(replaced, Some(&checkpoint.id), changes);
                 }
             }
@@ -253,7 +279,10 @@ impl State {
     fn sandbox_of_order(&self, checkpoint: &Checkpoint) -> Result<v1::Sandbox, Refusal> {
         let (id, record) = self.sandboxes.owned(&checkpoint.sandbox_id, "")?;
         let sandbox = record.sandbox.clone().unwrap_or_default();
-        if sandbox.epoch != checkpoint.epoch && !is_planted(Planted::StaleCheckpointAccepted) {
+        if sandbox.epoch != checkpoint.epoch
+            && !checkpoint.displaced
+            && !is_planted(Planted::StaleCheckpointAccepted)
+        {
             return Err(Refusal::precondition(format!("{id} has been placed again")));
         }
         Ok(sandbox)
@@ -263,6 +292,7 @@ impl State {
         &mut self,
         order: &Checkpoint,
         taken: v1::CheckpointTaken,
+        choice: PeerChoice,
         changes: &mut Changes,
     ) -> Result<(), Refusal> {
         let sandbox = self.sandbox_of_order(order)?;
@@ -280,7 +310,10 @@ impl State {
             checkpoint.problem.clone_from(&problem);
         });
         self.set_problem(&sandbox.id, problem, changes);
-        self.became_ready(&order.id, &sandbox, changes);
+        match order.displaced {
+            true => self.request_second_copy(&order.id, choice, changes),
+            false => self.became_ready(&order.id, &sandbox, choice, changes),
+        }
         Ok(())
     }
 
@@ -308,17 +341,23 @@ impl State {
             self.edit_checkpoint(&order.id, changes, |checkpoint| {
                 share_content(checkpoint, &content);
             });
-            self.became_ready(&order.id, &sandbox, changes);
+            self.became_ready(&order.id, &sandbox, PeerChoice::Best, changes);
         }
         Ok(())
     }
 
-    fn became_ready(&mut self, id: &[u8], sandbox: &v1::Sandbox, changes: &mut Changes) {
+    fn became_ready(
+        &mut self,
+        id: &[u8],
+        sandbox: &v1::Sandbox,
+        choice: PeerChoice,
+        changes: &mut Changes,
+    ) {
         if let Some(moving) = sandbox.relocation().filter(|moving| moving.checkpoint_id == id) {
             self.request_copy(id, &moving.node_id, changes);
         }
-        self.request_second_copy(id, changes);
-        self.save_named_disks(id, changes);
+        self.request_second_copy(id, choice, changes);
+        self.save_named_disks(id, choice, changes);
         self.release_cloned_disks(id);
     }
 

@@ -71,6 +71,9 @@ impl State {
 
     /// Returns whether nothing needs a checkpoint any more.
     pub(crate) fn is_obsolete(&self, checkpoint: &Checkpoint) -> bool {
+        if self.awaits_adoption(checkpoint) {
+            return false;
+        }
         if checkpoint.sandbox_id.is_empty() {
             return !self.is_needed_by_disk(checkpoint);
         }

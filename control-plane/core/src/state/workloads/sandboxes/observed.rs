@@ -59,9 +59,10 @@ impl State {
             observed.driver.clone_from(&before.driver);
             observed.isolation.clone_from(&before.isolation);
         }
-        // The cause alone is no change, because an older member does not keep it.
+        // These alone are no change, because an older member does not keep them.
         if let Some(before) = &mut sandbox.observed {
             before.cause = observed.cause;
+            before.guest_outdated = observed.guest_outdated;
         }
         if sandbox.observed.as_ref() == Some(&observed) {
             return;

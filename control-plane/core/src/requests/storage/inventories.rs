@@ -1,0 +1,94 @@
+//! The nodes' reports of what they store. Most change nothing, and never reach the log.
+
+use towline_proto::limits::{DISK_MOUNTS_MAX, INVENTORY_BATCH_MAX};
+use towline_proto::v1::storage_command::What as Change;
+use towline_proto::v1::{self, StorageCommand, command::What};
+
+use super::is_well_formed;
+use crate::control_plane::ControlPlane;
+use crate::formats::command::CHECKPOINT_CONTENTS;
+use crate::input::{Answer, Effect, RequestId};
+use crate::names;
+use crate::refusal::Refusal;
+use crate::requests::images::check_digest;
+use crate::requests::writes::check_name;
+use crate::state::fleet::nodes::no_node;
+
+impl ControlPlane {
+    pub(super) fn report_inventory(
+        &mut self,
+        id: RequestId,
+        name: &str,
+        inventory: &v1::NodeInventory,
+        effects: &mut Vec<Effect>,
+    ) -> Result<(), Refusal> {
+        let node = self.state.nodes.id_of(name).ok_or_else(|| no_node(name))?;
+        if inventory.copies.len().max(inventory.images.len()) > INVENTORY_BATCH_MAX {
+            return Err(Refusal::invalid(format!(
+                "an inventory has batches of at most {INVENTORY_BATCH_MAX} records: split it"
+            )));
+        }
+        let is_awaited = match inventory.from_bucket {
+            true => self.state.awaits_bucket(),
+            false => self.state.awaits_inventory(node),
+        };
+        let is_wanted = |copy: &&v1::CheckpointCopy| {
+            (is_awaited || self.state.is_lost_without(copy)) && is_valid_copy(copy)
+        };
+        let copies: Vec<_> = inventory.copies.iter().filter(is_wanted).cloned().collect();
+        if !is_awaited && (copies.is_empty() || self.cluster_version() < CHECKPOINT_CONTENTS) {
+            if inventory.is_last && !inventory.from_bucket {
+                self.inventory_received(node, effects);
+            }
+            effects.push(Effect::Answer(id, Ok(Answer::Done)));
+            return Ok(());
+        }
+        if self.cluster_version() < CHECKPOINT_CONTENTS {
+            // A member that is joining has no version yet, and the node must try again.
+            return Err(Refusal::unavailable(self.version_skew().message));
+        }
+        let images = inventory.images.iter().filter(|image| is_awaited && is_valid_name(image));
+        let inventory = v1::NodeInventory {
+            copies,
+            images: images.cloned().collect(),
+            held: inventory.held.clone().filter(|_| is_awaited),
+            ..*inventory
+        };
+        let adopt = v1::AdoptInventoryCommand { node: name.to_owned(), inventory: Some(inventory) };
+        let command = StorageCommand { what: Some(Change::Adopt(adopt)), ..Default::default() };
+        self.queue_proposal(id, None, What::Storage(command));
+        Ok(())
+    }
+
+    pub(super) fn report_saved_images(
+        &mut self,
+        id: RequestId,
+        name: &str,
+        saved: &v1::SavedImages,
+        effects: &mut Vec<Effect>,
+    ) -> Result<(), Refusal> {
+        let node = self.state.nodes.id_of(name).ok_or_else(|| no_node(name))?;
+        let digests = saved.digests.iter().filter(|digest| check_digest(digest).is_ok());
+        self.saved_images.record(node, digests.cloned().collect());
+        effects.push(Effect::Answer(id, Ok(Answer::Done)));
+        Ok(())
+    }
+}
+
+fn is_valid_copy(copy: &v1::CheckpointCopy) -> bool {
+    let is_valid_record = |record: &v1::Checkpoint| {
+        (record.name.is_empty() || names::check(&record.name).is_ok())
+            && check_name("a project", &record.project).is_ok()
+    };
+    let is_valid_disk = |disk: &v1::Disk| {
+        names::check(&disk.name).is_ok() && check_name("a project", &disk.project).is_ok()
+    };
+    copy.parts.len() <= DISK_MOUNTS_MAX + 1
+        && copy.parts.iter().all(is_well_formed)
+        && copy.record.as_ref().is_some_and(is_valid_record)
+        && copy.disk.as_ref().is_none_or(is_valid_disk)
+}
+
+fn is_valid_name(image: &v1::ImageName) -> bool {
+    check_name("an image", &image.name).is_ok() && check_digest(&image.digest).is_ok()
+}

@@ -1,0 +1,48 @@
+//! The leader's steps after a recovery: it ends the hold, and completes the recovery.
+
+use towline_proto::v1::advance_recovery_command::Step;
+use towline_proto::v1::{self, storage_command::What};
+
+use crate::control_plane::ControlPlane;
+use crate::input::SessionId;
+use crate::proposals::Waiter;
+use crate::scheduler::storage::storage_command;
+use crate::state::cluster::recovery::RECOVERY_LIFE_MS;
+
+/// Ticks between scans.
+const SCAN_INTERVAL_TICKS: u64 = 5;
+/// Bounds of the hold. The least is for nodes that the state does not know yet.
+const HOLD_MS: std::ops::RangeInclusive<u64> = 5000..=60 * 1000;
+
+impl ControlPlane {
+    pub(crate) fn advance_recovery(&mut self) {
+        let state = &self.state;
+        let open = state.recovery.as_ref().filter(|recovery| !recovery.is_complete);
+        let Some(recovery) = open.filter(|_| self.ticks.is_multiple_of(SCAN_INTERVAL_TICKS)) else {
+            return;
+        };
+        let held_ms = self.now.mono_ms - *self.hold_began_ms.get_or_insert(self.now.mono_ms);
+        let is_reported = state.awaited_nodes().next().is_none() && !state.awaits_bucket();
+        let step = if recovery.is_holding {
+            let limit_ms = if is_reported { HOLD_MS.start() } else { HOLD_MS.end() };
+            (held_ms >= *limit_ms).then_some(Step::EndHold(true))
+        } else {
+            let is_over = self.time_ms() >= recovery.since_ms + RECOVERY_LIFE_MS;
+            (is_reported || is_over).then_some(Step::Complete(true))
+        };
+        step.into_iter().for_each(|step| self.propose_recovery_step(step));
+    }
+
+    /// Notes that a node has offered all of its sandboxes.
+    pub(crate) fn offers_ended(&mut self, id: SessionId) {
+        let Some(node) = self.sessions.get(id).map(|session| session.node.to_vec()) else { return };
+        if self.state.recovery.iter().any(|recovery| recovery.awaited_offers.contains(&node)) {
+            self.propose_recovery_step(Step::OffersEnded(node));
+        }
+    }
+
+    fn propose_recovery_step(&mut self, step: Step) {
+        let what = What::AdvanceRecovery(v1::AdvanceRecoveryCommand { step: Some(step) });
+        self.pending.push((Waiter::Internal, storage_command(what)));
+    }
+}

@@ -1,0 +1,249 @@
+//! The adoption of checkpoints, named disks and image names from the inventories of nodes.
+//!
+//! Only what was created in a data-loss window gets a new record. Anything older that the state
+//! lacks was deleted. A record that exists gains the copy, which also brings back the data of a node
+//! that was removed.
+
+use towline_proto::ids::SandboxId;
+use towline_proto::ids::{DiskId, NodeId};
+use towline_proto::v1::{self, Checkpoint, CheckpointKind, CheckpointState, RecoveryNoteKind};
+
+use crate::planted::{Planted, is_planted};
+use crate::refusal::Refusal;
+use crate::state::catalog::images::SHARED;
+use crate::state::data::checkpoints::{checkpoint_id, created_ms, is_complete, subject_of};
+use crate::state::data::storage::id_bytes;
+use crate::state::fleet::nodes::no_node;
+use crate::state::{ApplyResult, Changes, State};
+
+/// Length of a name that leaves room for a suffix.
+const NAME_PREFIX_MAX: usize = 40;
+
+impl State {
+    /// Returns whether a copy belongs to a record that has no other.
+    pub(crate) fn is_lost_without(&self, copy: &v1::CheckpointCopy) -> bool {
+        let known = self.checkpoints.find(&copy.checkpoint_id);
+        known.is_some_and(|known| !known.parts.is_empty() && !self.survives(known, &[]))
+    }
+
+    pub(in crate::state) fn adopt_inventory(
+        &mut self,
+        command: &v1::AdoptInventoryCommand,
+        changes: &mut Changes,
+    ) -> Result<ApplyResult, Refusal> {
+        let node = self.nodes.id_of(&command.node).ok_or_else(|| no_node(&command.node))?;
+        let inventory = command.inventory.clone().unwrap_or_default();
+        let is_awaited = match inventory.from_bucket {
+            true => self.awaits_bucket(),
+            false => self.awaits_inventory(node),
+        };
+        self.revision += 1;
+        for copy in inventory.copies {
+            if is_awaited || self.is_lost_without(&copy) {
+                self.adopt_copy(copy, node, changes);
+            }
+        }
+        for name in inventory.images.into_iter().filter(|_| is_awaited) {
+            self.adopt_image(name);
+        }
+        if !inventory.is_last {
+            return Ok(ApplyResult::Nothing);
+        }
+        if let Some(held) = inventory.held.filter(|_| is_awaited) {
+            self.forget_other_copies(node, held.ids, changes);
+        }
+        if let Some(recovery) = &mut self.recovery {
+            match inventory.from_bucket {
+                true => recovery.has_read_bucket = true,
+                false => recovery.awaited_inventories.retain(|id| id != node.as_bytes()),
+            }
+        }
+        if !inventory.from_bucket {
+            changes.inventoried.insert(node);
+        }
+        Ok(ApplyResult::Nothing)
+    }
+
+    fn adopt_copy(&mut self, copy: v1::CheckpointCopy, node: NodeId, changes: &mut Changes) {
+        let Some(mut record) = copy.record else { return };
+        // The node had another id if it has joined in the window, or was removed since.
+        let is_held = !record.holders.is_empty();
+        record.holders = if is_held { vec![node.to_vec()] } else { Vec::new() };
+        record.fetchers.clear();
+        record.progress = None;
+        record.parts = copy.parts;
+        record.id = copy.checkpoint_id;
+        if record.state() != CheckpointState::Ready {
+            return;
+        }
+        copy.disk.into_iter().for_each(|disk| self.adopt_disk(disk));
+        let is_content = record.sandbox_id.is_empty();
+        if is_content && self.disks.find(subject_of(&record)).is_none() {
+            return;
+        }
+        let is_same = |known: &&Checkpoint| {
+            known.id == record.id || (record.id.is_empty() && has_same_parts(known, &record))
+        };
+        let known = self.checkpoints.of_subject(subject_of(&record)).rev().find(is_same).cloned();
+        match known {
+            Some(known) if known.state() != CheckpointState::Ready => {
+                self.edit_checkpoint(&known.id, changes, |failed| {
+                    *failed = Checkpoint { name: known.name.clone(), ..record };
+                });
+            }
+            Some(known) if has_same_parts(&known, &record) => {
+                self.edit_checkpoint(&known.id, changes, |known| {
+                    known.in_bucket |= record.in_bucket;
+                    known.holders.retain(|holder| !record.holders.contains(holder));
+                    known.holders.extend(record.holders);
+                });
+            }
+            Some(_) => {}
+            None if is_content => self.adopt_content_of_disk(record, changes),
+            None => self.adopt_checkpoint(record, changes),
+        }
+    }
+
+    fn adopt_checkpoint(&mut self, mut record: Checkpoint, changes: &mut Changes) {
+        if checkpoint_id(&record.id).is_err() || !self.is_in_data_loss_window(created_ms(&record)) {
+            return;
+        }
+        self.projects.ensure(&record.project, self.now_ms);
+        if let Some(other) = self.checkpoints.named(&record.project, &record.name).cloned() {
+            let spare_name = self.spare_name(&record.name);
+            match self.yields_name(created_ms(&other), created_ms(&record)) {
+                true => self.edit_checkpoint(&other.id, changes, |other| other.name = spare_name),
+                false => record.name = spare_name,
+            }
+        }
+        changes.storage.extend(SandboxId::try_from(record.sandbox_id.as_slice()).ok());
+        self.add_checkpoint(record, changes);
+    }
+
+    /// Adds a content to a disk, whose current one it becomes if it is the newest.
+    fn adopt_content_of_disk(&mut self, mut content: Checkpoint, changes: &mut Changes) {
+        let subject = subject_of(&content).to_vec();
+        let newest = self.checkpoints.of_subject(&subject).next_back();
+        let is_newest = newest.is_none_or(|newest| newest.captured_ms < content.captured_ms);
+        // The bucket has the checkpoint of the writer, which the content got no id from.
+        if content.id.is_empty() && is_newest {
+            let created_ms = content.captured_ms.max(newest.map_or(0, created_ms) + 1);
+            self.revision += 1;
+            content.id = id_bytes(created_ms, self.revision);
+        }
+        let is_forgotten = self.is_in_data_loss_window(created_ms(&content));
+        if !is_forgotten || is_planted(Planted::NewerContentIgnored) {
+            return;
+        }
+        self.add_checkpoint(content, changes);
+        if let Some(newest) = self.checkpoints.of_subject(&subject).next_back() {
+            self.disks.set_content(&subject, newest);
+        }
+    }
+
+    /// Records a disk that was created in a data-loss window.
+    pub(super) fn adopt_disk(&mut self, offered: v1::Disk) {
+        let Ok(id) = DiskId::try_from(offered.id.as_slice()) else { return };
+        if self.disks.get(id).is_some() || !self.is_in_data_loss_window(id.unix_ms()) {
+            return;
+        }
+        let v1::Disk { mut name, project, owner, size_mib, .. } = offered;
+        self.projects.ensure(&project, self.now_ms);
+        if let Some(other) = self.disks.named(&project, &name).cloned() {
+            let spare_name = self.spare_name(&name);
+            match self.yields_name(other.created_ms, id.unix_ms()) {
+                true => self.disks.rename(&other.id, spare_name),
+                false => name = spare_name,
+            }
+        }
+        let created_ms = id.unix_ms();
+        let disk = v1::Disk {
+            id: offered.id,
+            name,
+            project,
+            owner,
+            size_mib,
+            created_ms,
+            ..Default::default()
+        };
+        // Cannot fail: the id is valid.
+        let _ = self.disks.insert(disk);
+    }
+
+    /// Returns whether an object gives its name to an adopted one. That shows that it was removed.
+    fn yields_name(&self, created_ms: u64, adopted_created_ms: u64) -> bool {
+        let recovered_ms = self.recovery.as_ref().map_or(0, |recovery| recovery.since_ms);
+        created_ms < adopted_created_ms && created_ms <= recovered_ms
+    }
+
+    fn spare_name(&mut self, name: &str) -> String {
+        self.revision += 1;
+        format!("{}-{}", &name[..name.floor_char_boundary(NAME_PREFIX_MAX)], self.revision)
+    }
+
+    fn adopt_image(&mut self, offered: v1::ImageName) {
+        let v1::ImageName { project, name, digest, bytes, created_ms } = offered;
+        let is_newer = self.images.get(&project, &name).is_none_or(|it| it.created_ms < created_ms);
+        if !is_newer || !self.is_in_data_loss_window(created_ms) {
+            return;
+        }
+        if project != SHARED {
+            self.projects.ensure(&project, self.now_ms);
+        }
+        self.images.insert(v1::Image {
+            project,
+            name,
+            digest,
+            bytes,
+            created_ms,
+            ..Default::default()
+        });
+    }
+
+    /// Removes a node from the holders of the checkpoints that it has given up since the backup.
+    fn forget_other_copies(&mut self, node: NodeId, mut held: Vec<Vec<u8>>, changes: &mut Changes) {
+        held.sort_unstable();
+        let recovered_ms = self.recovery.as_ref().map_or(0, |recovery| recovery.since_ms);
+        let is_held = |checkpoint: &Checkpoint| held.binary_search(&checkpoint.id).is_ok();
+        let on_node = || self.checkpoints.on_node(node);
+        // A node that took a checkpoint may not have been told of the records that share its content.
+        let kept: Vec<&Checkpoint> = on_node().filter(|checkpoint| is_held(checkpoint)).collect();
+        let is_given_up = |checkpoint: &&Checkpoint| {
+            let is_kept = |part| kept.iter().any(|other| other.parts.contains(part));
+            !is_held(checkpoint)
+                && created_ms(checkpoint) <= recovered_ms
+                && !checkpoint.parts.iter().all(is_kept)
+        };
+        let ids: Vec<_> = on_node().filter(is_given_up).map(|it| it.id.clone()).collect();
+        for id in ids {
+            self.edit_checkpoint(&id, changes, |checkpoint| {
+                checkpoint.holders.retain(|holder| holder != node.as_bytes());
+                checkpoint.fetchers.retain(|fetcher| fetcher != node.as_bytes());
+            });
+        }
+    }
+
+    /// Keeps the newest checkpoint of each sandbox that no node has offered, as a manual one.
+    pub(super) fn keep_unclaimed_checkpoints(&mut self, changes: &mut Changes) {
+        let is_usable =
+            |checkpoint: &&Checkpoint| is_complete(checkpoint) && self.survives(checkpoint, &[]);
+        let is_unclaimed = |checkpoint: &&Checkpoint| {
+            let newest =
+                || self.checkpoints.of_subject(&checkpoint.sandbox_id).rev().find(is_usable);
+            checkpoint.kind() != CheckpointKind::Manual
+                && self.sandbox(&checkpoint.sandbox_id).is_none()
+                && self.is_in_data_loss_window(created_ms(checkpoint))
+                && newest().is_some_and(|newest| newest.id == checkpoint.id)
+        };
+        let unclaimed = self.checkpoints.after(None).filter(is_unclaimed);
+        for id in unclaimed.map(|checkpoint| checkpoint.id.clone()).collect::<Vec<_>>() {
+            self.edit_checkpoint(&id, changes, |kept| kept.set_kind(CheckpointKind::Manual));
+            self.add_note(RecoveryNoteKind::KeptCheckpoint, &id, "");
+        }
+    }
+}
+
+fn has_same_parts(one: &Checkpoint, other: &Checkpoint) -> bool {
+    let manifests = one.parts.iter().map(|part| &part.manifest);
+    manifests.eq(other.parts.iter().map(|part| &part.manifest))
+}
