@@ -95,8 +95,10 @@ class World:
         if done.returncode:
             assert may_fail or not permitted()[before][action], f"{words} failed for a {before} sandbox: {done.err}"
             # A removal wakes a sandbox to look for work, and a stop would then discard its memory.
-            after = "running" if (action, before) == ("rm", "asleep") else before
-            assert self.lifecycle(box) == after, f"{words} was refused, but changed the sandbox: {done.err}"
+            # It also leaves one running whose restarting command has begun meanwhile.
+            after = ["running"] if (action, before) == ("rm", "asleep") else [before]
+            after += ["running"] if action == "rm" and box.job else []
+            assert self.lifecycle(box) in after, f"{words} was refused, but changed the sandbox: {done.err}"
         return None if done.returncode else done
 
     def inside(self, box: Box, script: str) -> str:

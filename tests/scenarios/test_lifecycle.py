@@ -231,6 +231,7 @@ class Known(unittest.TestCase):
         self.world.back_up()
         self.world.remove(removed)
         writer = self.world.create(self.other_folder, disk=True)
+        self.world.publish(writer)
         for box in moved, writer:
             self.world.install(box)
             checkpoint = self.world.checkpoint(box)

@@ -42,8 +42,12 @@ async fn a_key_belongs_to_one_lineage_and_a_ticket_opens_only_its_objects() {
     for name in ["one", "two"] {
         let create = v1::CreateSandboxRequest { idempotency_key: key(), spec: Some(spec(name)) };
         let sandbox_id = admin.create_sandbox(create).await.unwrap().into_inner().id;
-        let order =
-            v1::CreateCheckpointRequest { idempotency_key: key(), sandbox_id, name: name.into() };
+        let order = v1::CreateCheckpointRequest {
+            idempotency_key: key(),
+            sandbox_id,
+            name: name.into(),
+            ..Default::default()
+        };
         orders.push(admin.create_checkpoint(order).await.unwrap().into_inner());
     }
     let open =

@@ -112,6 +112,7 @@ fn a_retry_gets_the_first_response_whatever_has_happened_since() {
         idempotency_key: world.key(),
         sandbox_id: sandbox.id.clone(),
         name: "second".into(),
+        ..Default::default()
     };
     let disk = v1::CreateDiskRequest {
         idempotency_key: world.key(),

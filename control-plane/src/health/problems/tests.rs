@@ -37,6 +37,7 @@ impl Cluster {
             ..Default::default()
         };
         let facts = Facts {
+            recovery: Vec::new(),
             now_ms: NOW_MS,
             started_ms: NOW_MS,
             for_operator: true,

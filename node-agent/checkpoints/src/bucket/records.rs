@@ -88,10 +88,6 @@ mod tests {
         let key = |byte| Key::try_from(&[byte; 32][..]).unwrap();
         let checkpoint = Checkpoint { name: "clean".into(), captured_ms: 7, ..Default::default() };
         let golden = include_bytes!("../tests/record-v1.bin");
-        if std::env::var_os("WRITE_GOLDEN").is_some() {
-            std::fs::write("src/tests/record-v1.bin", seal(&key(1), &[2; 32], "name", &checkpoint))
-                .unwrap();
-        }
         assert_eq!(seal(&key(1), &[2; 32], "name", &checkpoint), golden);
         assert_eq!(open(&key(1), "name", golden), Some(checkpoint));
         assert_eq!(open(&key(3), "name", golden), None);

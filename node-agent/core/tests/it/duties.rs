@@ -20,7 +20,13 @@ fn order(id: u8) -> CheckpointOrder {
 
 fn copy(id: u8, fetch: bool, is_ready: bool) -> CheckpointCopy {
     let ready_for = if is_ready { vec![7] } else { vec![] };
-    CheckpointCopy { checkpoint_id: vec![id], parts: vec![part(id)], fetch, ready_for }
+    CheckpointCopy {
+        checkpoint_id: vec![id],
+        parts: vec![part(id)],
+        fetch,
+        ready_for,
+        ..Default::default()
+    }
 }
 
 fn list(take: Vec<CheckpointOrder>, hold: Vec<CheckpointCopy>) -> DutyInput {

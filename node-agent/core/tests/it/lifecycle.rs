@@ -107,7 +107,7 @@ fn sandbox_in_data_loss_window_is_retained_and_offered() {
     let mut world = running();
     world.assign(assignment(2, 1, 1, Desired::Deleted));
     let made = id(1).unix_ms();
-    let time = |from_ms, until_ms| vec![Forgotten { from_ms, until_ms }];
+    let time = |from_ms, until_ms| vec![Forgotten { from_ms, until_ms, generation: 0 }];
     world.disconnect();
     world.connect_to(time(made, id(2).unix_ms()));
     world.bookmark();
@@ -659,7 +659,7 @@ fn rescheduled_sandbox_is_destroyed_without_resuming() {
 fn replaceable_orphan_stays_fenced_until_assigned() {
     let mut world = with_and_without_lease();
     world.disconnect();
-    world.connect_to(vec![Forgotten { from_ms: 0, until_ms: u64::MAX }]);
+    world.connect_to(vec![Forgotten { from_ms: 0, until_ms: u64::MAX, generation: 0 }]);
     world.bookmark();
     world.settle();
     world.heartbeat();

@@ -204,7 +204,7 @@ mod tests {
             let added = minute(added);
             let digest = Digest::of(b"");
             let entry = Entry { kind, digest, added, used: added, parts: BTreeSet::new() };
-            let window = Forgotten { from_ms: 100 * 60_000, until_ms: 200 * 60_000 };
+            let window = Forgotten { from_ms: 100 * 60_000, until_ms: 200 * 60_000, generation: 0 };
             may_be_unknown(&entry, &[window], minute(300), minute(now))
         };
         assert!(!stays(Kind::Image, 301, 301));

@@ -45,7 +45,7 @@ impl Cluster {
         self.apply(command::What::Storage(v1::StorageCommand {
             owner: String::new(),
             what: Some(what),
-            charges_disks: false,
+            ..Default::default()
         }))
     }
 
@@ -126,7 +126,7 @@ impl Cluster {
         let order = v1::OrderCheckpointCommand {
             sandbox_id: SANDBOX.to_vec(),
             kind: kind.into(),
-            name: String::new(),
+            ..Default::default()
         };
         self.storage(What::Order(order)).unwrap();
     }

@@ -42,6 +42,10 @@ pub(crate) fn find<'a>(
     match &which.which {
         Some(Which::Id(bytes)) => {
             let id = sandbox_id(bytes)?;
+            // A client forgets what it has for a sandbox that does not exist, and a node may yet offer it.
+            if state.sandboxes.get(id).is_none() && state.may_have_forgotten(id) {
+                state.check_not_holding()?;
+            }
             let record = state.sandboxes.get(id).filter(|record| is_visible(state, caller, record));
             Ok((id, record.ok_or_else(|| no_sandbox(id))?))
         }

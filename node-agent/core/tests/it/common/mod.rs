@@ -299,7 +299,8 @@ impl World {
             | Effect::RunJob { .. }
             | Effect::StartService { .. }
             | Effect::Renew { .. }
-            | Effect::Offer { .. } => {
+            | Effect::Offer { .. }
+            | Effect::EndOffers { .. } => {
                 unreachable!("answered at once")
             }
         }
@@ -430,6 +431,7 @@ fn is_about(effect: &Effect, id: SandboxId) -> bool {
         | Effect::KeepForks { .. }
         | Effect::Renew { .. }
         | Effect::Offer { .. }
+        | Effect::EndOffers { .. }
         | Effect::Report { .. } => false,
     }
 }
