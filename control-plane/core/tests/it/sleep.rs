@@ -441,7 +441,7 @@ fn an_older_member_prevents_sleep_but_no_creation() {
 }
 
 #[test]
-fn a_recovery_keeps_sandboxes_asleep_without_their_memory_or_shares() {
+fn a_recovery_keeps_sandboxes_asleep_with_the_memory_that_nodes_offer_and_without_shares() {
     let mut world = World::with_sleep();
     let known = world.boot(idle_spec()).unwrap();
     world.share("ada", &known, 80, 0).unwrap();
@@ -455,17 +455,16 @@ fn a_recovery_keeps_sandboxes_asleep_without_their_memory_or_shares() {
         desired: Some(world.last_order(sandbox).1),
         observed: world.settle(sandbox).observed,
     });
+    let [of_idle, of_paused] = [&idle, &paused].map(|sandbox| ordered(&world, sandbox).1);
     recover(&mut world, backup);
     for offer in offers {
         world.input(Input::Forgotten(SESSION, Box::new(offer)));
     }
     world.pass_seconds(12);
-    for (sandbox, wakes_on_use) in [(known, true), (idle, true), (paused, false)] {
+    // A node does not know what ends a sleep, so only that of the E2B API waits for a start.
+    for (sandbox, memory_id) in [(known, 0), (idle, of_idle), (paused, of_paused)] {
         let back = world.current(&sandbox);
-        assert_eq!(
-            (back.sleep.is_some(), back.wakes_on_use(), back.shares.len()),
-            (true, wakes_on_use, 0)
-        );
-        assert_eq!(ordered(&world, &sandbox), (Desired::Stopped, 0, false));
+        assert_eq!((back.sleep.is_some(), back.wakes_on_use(), back.shares.len()), (true, true, 0));
+        assert_eq!(ordered(&world, &sandbox), (Desired::Stopped, memory_id, false));
     }
 }

@@ -99,7 +99,8 @@ async fn a_sandbox_with_a_checkpoint_every_30_seconds_costs_about_1400_requests_
         }
         part = node.change(&disk, part, checkpoint);
         upload(&bucket, &node, part).await.unwrap();
-        bucket.put_record(&key(), part, &Default::default()).await.unwrap();
+        let record = towline_proto::v1::Checkpoint { id: vec![1; 16], ..Default::default() };
+        bucket.put_record(&key(), part, &record).await.unwrap();
         mock.age(Duration::from_secs(30));
         if checkpoint % 20 == 0 {
             collect(&bucket, &[part], 0).await.unwrap();
