@@ -383,6 +383,7 @@ pub async fn checkpoint(
 }
 
 /// Like [`checkpoint`], for the disk that `node` has set aside when the sandbox continued elsewhere.
+#[doc(hidden)] // internal
 pub async fn checkpoint_displaced(
     cluster: &Cluster,
     sandbox: &v1::Sandbox,

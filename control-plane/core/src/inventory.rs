@@ -52,6 +52,7 @@ impl Inventory {
     }
 
     /// Returns what the latest recovery has left to do, if the caller is an operator.
+    #[doc(hidden)] // internal
     pub fn recovery_problems(&self) -> &[RecoveryProblem] {
         if self.is_operator() { &self.recovery_problems } else { &[] }
     }

@@ -41,6 +41,7 @@ fn open(key: &Key, path: &str, bytes: &[u8]) -> Option<Checkpoint> {
 
 impl Bucket {
     /// Writes the record of a checkpoint whose parts were all uploaded, beside one of those parts.
+    #[doc(hidden)] // internal
     pub async fn put_record(&self, key: &Key, part: Part, checkpoint: &Checkpoint) -> Result<()> {
         let name = [&part.manifest.0[..HALF], &checkpoint.id].concat();
         let name = Name::Record(Digest::try_from(name.as_slice())?);
@@ -50,6 +51,7 @@ impl Bucket {
 
     /// Returns the records that were written since a time, each with the lineage that has it. Those
     /// that are not authentic, or whose manifest is gone, are left out.
+    #[doc(hidden)] // internal
     pub async fn records(
         &self,
         key: &Key,

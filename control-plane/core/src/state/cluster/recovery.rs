@@ -19,6 +19,7 @@ use towline_proto::v1::{
 };
 
 pub use self::grants::Grants;
+#[doc(hidden)] // internal
 pub use self::problems::RecoveryProblem;
 use crate::capacity::features;
 use crate::refusal::Refusal;

@@ -43,6 +43,7 @@ pub enum RecoveryProblem {
 
 impl State {
     /// Returns the problems of a recovery in the last week.
+    #[doc(hidden)] // internal
     pub fn recovery_problems(&self, now_ms: u64) -> Vec<RecoveryProblem> {
         let recent = self.recovery.as_ref().filter(|it| now_ms < it.since_ms + RECOVERY_LIFE_MS);
         let Some(recovery) = recent else { return Vec::new() };
