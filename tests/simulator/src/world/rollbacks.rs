@@ -20,7 +20,7 @@ const REMOVAL_MS: u64 = 20_000;
 #[derive(Debug, Default)]
 pub(super) struct Rollbacks {
     backups: Vec<State>,
-    /// What the recovery under way has to adopt.
+    /// The objects that the current recovery has to adopt.
     owed: Option<Owed>,
     /// The sandboxes that a backup has brought back after their removal.
     pub(super) revived: BTreeSet<SandboxId>,
