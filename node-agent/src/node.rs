@@ -40,6 +40,7 @@ use crate::sandbox::executor::EffectExecutor;
 use crate::sandbox::forks::Forks;
 use crate::sandbox::hibernation::Hibernations;
 use crate::sandbox::ready::{self, ReadyGuests};
+use crate::sandbox::start_snapshots::StartSnapshots;
 use crate::store::Store;
 use crate::tunnel::Tunnel;
 use crate::tunnel::chunks::Chunks;
@@ -256,6 +257,7 @@ fn executor(
         access: Accesses::new(Arc::clone(&store)),
         feeds: Feeds::with_retention(Arc::clone(&store), config.events_retention),
         forks: Arc::new(Forks::new(&config.data_dir)),
+        start_snapshots: StartSnapshots::new(&config.data_dir),
         hibernations: Arc::new(Hibernations::new(&config.data_dir)),
         gates: Arc::default(),
         inputs,

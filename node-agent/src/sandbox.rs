@@ -13,6 +13,7 @@ pub mod guest_config;
 pub(crate) mod hibernation;
 pub mod ready;
 mod repair;
+pub(crate) mod start_snapshots;
 mod upload;
 
 #[doc(hidden)]

@@ -604,7 +604,7 @@ mod tests {
                 owner: "ada".into(),
                 job: None,
                 storage: DesiredStorage { restored_ms: 7, ..DesiredStorage::default() },
-                sleep: towline_proto::v1::DesiredSleep { memory_id: 4, if_idle: true },
+                sleep: towline_proto::v1::DesiredSleep { memory_id: 4, if_idle: true, terms: None },
                 gpus: vec![GpuPart { number: 1, id: "0000:41:00.0".into(), milli: 1000 }],
             },
             came_up: true,

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Builds the images that E2B's SDKs start by default from Debian's packages, and imports them into the
-# current Towline project.
+# current Towline project. Unlike `tow e2b setup`, it runs on this machine and needs no registry.
 #
 #   build.sh IMAGE [PACKAGE]...             IMAGE is base or code-interpreter-v1, with further packages
 #   build.sh --archive IMAGE [PACKAGE]...   print the path of its `docker save` archive, and import nothing
@@ -17,29 +17,25 @@ fail() { echo "error: $*" >&2 && exit 2; }
 import=yes
 [ "${1:-}" != --archive ] || { import=no && shift; }
 name=${1:-}
-packages="ca-certificates curl git iproute2 less netbase passwd procps python-is-python3 python3 python3-pip python3-venv sudo unzip"
 env='"PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin","LANG=C.UTF-8"'
 case $name in
-  base) ;;
+  base) templates=base ;;
   code-interpreter-v1)
-    # Without munkres, Matplotlib would bring SciPy.
-    packages="$packages python3-ipykernel python3-jupyter-client python3-tornado python3-matplotlib python3-munkres python3-pandas"
-    env="$env"',"TOWLINE_START_COMMAND=exec python3 -I /usr/local/lib/towline/interpreter.py"'
+    templates="base $name"
+    env="$env"',"TOWLINE_START_COMMAND=exec sh /usr/local/lib/towline/serve.sh","TOWLINE_START_SNAPSHOT=1"'
     env="$env"',"TOWLINE_READY_COMMAND=curl -fs --noproxy 127.0.0.1 http://127.0.0.1:49999/health"'
     ;;
   *) fail "name an image: base or code-interpreter-v1" ;;
 esac
 shift
-packages="$packages $*"
+packages="$(for template in $templates; do "$here/install.sh" packages "$template"; done | tr '\n' ' ')$*"
 
-# Runs in the new system. As on E2B, `user` may do anything, and pip installs without a virtual environment.
-setup='useradd --create-home --uid 1000 --shell /bin/bash --groups sudo user
-chmod 755 /home/user
-printf "Defaults !fqdn\nuser ALL=(ALL:ALL) NOPASSWD: ALL\n" >/etc/sudoers.d/user
-printf "[global]\nbreak-system-packages = true\nroot-user-action = ignore\n" >/etc/pip.conf
-[ ! -d /usr/share/matplotlib ] || HOME=/home/user setpriv --reuid=1000 --regid=1000 --clear-groups python3 -c "import matplotlib.font_manager"
+# Runs in the new system.
+setup="for template in $templates; do"' sh -c "$INSTALL" install.sh "$template"; done
 rm -f /etc/hostname /etc/resolv.conf /etc/dpkg/dpkg.cfg.d/99mmdebstrap
 rm -rf /usr/share/doc/* /usr/share/info/* /usr/share/locale/* /usr/share/man/*/*'
+INSTALL=$(cat "$here/install.sh")
+export INSTALL
 
 mirror() {
   apt-get indextargets --format '$(COMPONENT) $(REPO_URI)' 'Created-By: Packages' "Label: $1" 2>/dev/null |
@@ -55,7 +51,7 @@ install_system() {
   deb="deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg]"
   echo "installing Debian $release with $packages" >&2
   SETUP=$setup mmdebstrap --quiet --variant=apt --include="$packages" --skip=output/dev --dpkgopt=force-unsafe-io \
-    --customize-hook='chroot "$1" env -i PATH=/usr/sbin:/usr/bin sh -ec "$SETUP"' \
+    --customize-hook='chroot "$1" env -i PATH=/usr/sbin:/usr/bin INSTALL="$INSTALL" sh -ec "$SETUP"' \
     "$release" "$work/system.tar" "$deb $main $release main" "$deb $security $release-security main" >&2
 }
 
@@ -66,14 +62,14 @@ own_layer() {
   mkdir "$work/workspace"
   add --owner=1000 --group=1000 --mode=755 --directory="$work" workspace
   [ "$name" = base ] ||
-    add --owner=0 --group=0 --mode=644 --transform='s,^,usr/local/lib/towline/,' --directory="$here" interpreter.py kernel.py
+    add --owner=0 --group=0 --mode=644 --transform='s,^,usr/local/lib/towline/,' --directory="$here" interpreter.py kernel.py serve.sh
 }
 
 pack() {
   ids="\"sha256:$(digest <"$work/system.tar")\",\"sha256:$(digest <"$work/own.tar")\""
   cat >"$work/config.json" <<JSON
 {"architecture":"$(dpkg --print-architecture)","os":"linux","rootfs":{"type":"layers","diff_ids":[$ids]},
- "config":{"User":"user","WorkingDir":"/home/user","Env":[$env],"Cmd":["bash"]}}
+ "config":{"User":"user","Env":[$env],"Cmd":["bash"]}}
 JSON
   echo '[{"Config":"config.json","Layers":["system.tar","own.tar"]}]' >"$work/manifest.json"
   tar --create --file="$work/image" --directory="$work" manifest.json config.json system.tar own.tar
@@ -87,7 +83,7 @@ work=$(mktemp -d "$cache/work.XXXXXX")
 trap 'rm -rf "$work"' EXIT
 trap 'exit 1' INT TERM
 archive=$cache/$name.tar
-system_version=$(echo "$release $packages $setup" | digest)
+system_version=$(echo "$release $packages $setup $INSTALL" | digest)
 own_layer
 version="$system_version $(echo "$env" | digest) $(digest <"$work/own.tar")"
 

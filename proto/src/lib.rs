@@ -32,6 +32,7 @@ pub mod services;
 pub mod shares;
 pub mod signal;
 pub mod sleep;
+pub mod start_command;
 pub mod storage;
 pub mod text;
 

@@ -173,3 +173,6 @@ pub const JOURNAL_MIB_MIN: u64 = 4;
 pub fn journal_mib(size_mib: u64) -> u64 {
     (size_mib / 64).clamp(JOURNAL_MIB_MIN, 64)
 }
+
+/// Maximum number of build ids that an image's name keeps.
+pub const BUILD_IDS_MAX: usize = 256;

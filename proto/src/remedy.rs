@@ -241,6 +241,8 @@ remedies! {
     ForceRevocation = "FORCE_REVOCATION",
     /// Revoke the caller's own identity over the admin socket, or force the revocation.
     ForceSelfRevocation = "FORCE_SELF_REVOCATION",
+    /// Remove one of the sandboxes that a scoped token has created.
+    RemoveTokenSandboxes = "REMOVE_TOKEN_SANDBOXES",
 }
 
 #[cfg(test)]

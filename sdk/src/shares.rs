@@ -33,6 +33,17 @@ pub fn time_left(share: &v1::Share) -> Option<Duration> {
     (share.expires_ms != 0).then(|| Duration::from_millis(share.expires_ms).saturating_sub(now))
 }
 
+/// The options of a new share.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ShareOptions {
+    /// Whether requests need no token.
+    pub public: bool,
+    /// The lifetime. `None` selects the default.
+    pub ttl: Option<Duration>,
+    /// Whether the server receives the preview's own host name in `Host`, instead of `localhost`.
+    pub keep_host: bool,
+}
+
 impl Client {
     /// Returns the address of the cluster's ingress, if it has one.
     pub async fn find_ingress(&self) -> Result<Option<v1::Ingress>> {
@@ -63,6 +74,16 @@ impl Client {
         public: bool,
         ttl: Option<Duration>,
     ) -> Result<v1::CreateShareResponse> {
+        self.create_share_with(sandbox, port, ShareOptions { public, ttl, keep_host: false }).await
+    }
+
+    /// Does the same as [`Self::create_share`], with all options.
+    pub async fn create_share_with(
+        &self,
+        sandbox: &v1::Sandbox,
+        port: u16,
+        ShareOptions { public, ttl, keep_host }: ShareOptions,
+    ) -> Result<v1::CreateShareResponse> {
         let invalid = |message: String| Err(Error::new(ErrorKind::InvalidInput, message));
         if port == ENVD_PORT {
             return invalid(format!("port {port} is reserved for the E2B API: use another port"));
@@ -78,8 +99,18 @@ impl Client {
             port: port.into(),
             public,
             ttl_s: ttl.unwrap_or_default().as_secs(),
+            keep_host,
         };
-        call!(self.control_plane(), create_share, request).await
+        let created = call!(self.control_plane(), create_share, request).await?;
+        match created.share.as_ref().filter(|share| keep_host && !share.keep_host) {
+            None => Ok(created),
+            Some(share) => {
+                self.delete_share(sandbox, &share.id).await?;
+                invalid(
+                    "the control plane is too old to keep a preview's host name: upgrade it".into(),
+                )
+            }
+        }
     }
 
     /// Revokes a share, which also ends its open connections.

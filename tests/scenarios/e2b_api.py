@@ -25,7 +25,7 @@ SIZE = {"cpus": 1, "memory_mib": 512, "disk_mib": 1024}
 @functools.cache
 def tiny_image() -> Path:
     """Returns the OCI layout of an image with busybox, bash, curl and E2B's default user."""
-    files = {"/etc/passwd": "root:x:0:0::/root:/bin/bash\nuser:x:1000:1000::/tmp:/bin/bash\n",
+    files = {"/etc/passwd": "root:x:0:0::/root:/bin/bash\nuser:x:1000:1000::/tmp:/bin/bash\n", "/root/.profile": "",
              "/etc/group": "root:x:0:\nuser:x:1000:\n", BUNDLE: network().ca.read_bytes()}
     return images.build("e2b", programs=["/bin/bash", "/usr/bin/curl"], files=files, config={"User": "user"})
 

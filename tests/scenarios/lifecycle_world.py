@@ -95,9 +95,7 @@ class World:
         if done.returncode:
             assert may_fail or not permitted()[before][action], f"{words} failed for a {before} sandbox: {done.err}"
             # A removal wakes a sandbox to look for work, and a stop would then discard its memory.
-            # It also leaves one running whose restarting command has begun meanwhile.
             after = ["running"] if (action, before) == ("rm", "asleep") else [before]
-            after += ["running"] if action == "rm" and box.job else []
             assert self.lifecycle(box) in after, f"{words} was refused, but changed the sandbox: {done.err}"
         return None if done.returncode else done
 
@@ -482,8 +480,7 @@ class World:
 
     def restore_backup(self, backup: Path) -> None:
         """Takes the control plane back. Everything that exists must be adopted as it is."""
-        # A node cannot tell a stop from a sleep without memory.
-        states = lambda: [self.lifecycle(box).replace("asleep", "stopped") for box in self.boxes]
+        states = lambda: [self.lifecycle(box) for box in self.boxes]
         before = states()
         self.fleet.restore(backup)
         # Requests that could contradict a later offer are refused for a few seconds more.

@@ -253,7 +253,7 @@ class Limits(Test):
         user, other = api.user(project), api.user(project)
         key = self.key(user, "--max-sandboxes=1")
         path = self.create(api, env=key)
-        self.assert_refused(api.rest("POST", "/v2/sandboxes", BASE, env=key), 403, "at most 1")
+        self.assert_refused(api.rest("POST", "/v2/sandboxes", BASE, env=key), 429, "maximum number of concurrent")
         snapshot = api.rest("POST", f"{path}/snapshots", env=key)[1]["snapshotID"]
         for stranger in [self.key(other, "--verbs=create,exec,stop,remove,images"), self.key(user)]:
             self.assertEqual([api.rest("GET", it, env=stranger)[1] for it in ["/v2/sandboxes", "/snapshots"]], [[], []])
@@ -279,7 +279,7 @@ class Limits(Test):
         key = self.key(api.user(project))
         api.operator.tow("quota", "set", project, "--sandboxes=1")
         path = self.create(api, env=key)
-        self.assert_refused(api.rest("POST", "/v2/sandboxes", BASE, env=key), 429, "quota")
+        self.assert_refused(api.rest("POST", "/v2/sandboxes", BASE, env=key), 429, "maximum number of concurrent")
         api.rest("DELETE", path, env=key)
         self.create(api, env=key)
         actions = {it["action"] for it in api.operator.json("audit", "ls") if key["KEY_ID"] in json.dumps(it)}
@@ -299,8 +299,8 @@ class Limits(Test):
         key = self.key(user, "--policy", user.policy(f'[egress]\nallow = ["{hosts[0]}"]'))
         only = {"network": {"allowOut": hosts[1:], "denyOut": ["0.0.0.0/0"]}}
         self.assertEqual([reached(key, {}), reached(key, {"allow_internet_access": False})], [hosts[:1], []])
+        self.assertEqual(reached(key, only), [])
         for body, status, text in [
-            (only, 501, "allows more than `allowOut`"),
             ({"network": {"allowOut": hosts[1:]}}, 403, "does not include the destination"),
             ({"metadata": {"towline.secrets": secret}}, 403, "does not include the secret"),
             ({"metadata": {"towline.gpus": "1"}}, 503, "GPU"),
@@ -309,6 +309,42 @@ class Limits(Test):
         key = self.key(user, "--policy", user.policy("[files]"), *(f"--allow={host}" for host in hosts), "--secret", secret)
         self.assertEqual([reached(key, {}), reached(key, only)], [hosts, hosts[1:]])
         api.python(f'assert Sandbox.create().commands.run("echo -n ${secret}").stdout', key)
+
+    def test_an_update_changes_the_network_within_the_policy(self):
+        api, name = fleet(), unique()
+        user = api.user(unique())
+        hosts = ["www.corp.example", "outside.example"]
+        key = self.key(user, "--policy", user.policy(f'[egress]\nallow = {json.dumps(hosts)}'))
+        box = self.create(api, {"allow_internet_access": False, "metadata": {"towline.name": name}}, env=key)
+        path = f"/sandboxes/{box['sandboxID']}/network"
+        reached = lambda: [host for host in [*hosts, "api.corp.example"] if Sandbox(user, name).reaches(f"https://{host}/")]
+        self.assertEqual(reached(), [])
+        for update, expected in [
+            ({}, hosts),
+            ({"allowOut": ["*.corp.example"], "denyOut": ["0.0.0.0/0"]}, hosts[:1]),
+            ({"allow_internet_access": False}, []),
+        ]:
+            self.assertEqual(api.rest("PUT", path, update, key)[0], 204)
+            self.assertEqual(reached(), expected)
+        # A key that was only given the sandbox must not open it.
+        self.assertEqual(api.rest("PUT", path, {}, self.key(user, "--sandbox", name))[0], 403)
+        self.assertEqual(api.rest("PUT", path, {"denyOut": ["192.0.2.1"]}, key)[0], 501)
+
+    def test_a_command_ends_whole_and_never_waits_for_its_reader(self):
+        cluster().python(r"""
+            import time
+            sandbox = Sandbox.create()
+            sh = lambda command: sandbox.commands.run(command).stdout
+            handle = sandbox.commands.run("sleep 3601 && echo finished", background=True, timeout=0)
+            while "sleep 3601\n" not in sh("ps"): time.sleep(0.1)
+            assert handle.kill() and "3601" not in sh("ps")
+
+            unread = sandbox.commands.run("seq 3000000; touch /tmp/done", background=True, timeout=0)
+            while not sandbox.files.exists("/tmp/done"): time.sleep(0.2)
+            assert unread.wait().stdout.split() == [str(number) for number in range(1, 3000001)]
+            assert sh("ip route").split()[:2] == ["default", "via"]
+            sandbox.kill()
+        """)
 
     def test_a_missing_template_or_ingress_is_explained(self):
         api = Fleet("plain")

@@ -1,6 +1,7 @@
 """The code interpreter of packaging/e2b, and template builds, through E2B's SDKs."""
 import functools
 import json
+import os
 import textwrap
 import unittest
 import urllib.error
@@ -10,6 +11,7 @@ import e2b_api
 import harness
 import images
 import registries
+from clusters import Sandbox
 from e2b_images import AGENTS, CURRENT, PACKAGES, archive, cluster, with_interpreter
 from harness import long_only, run, wait_for
 from network import unique
@@ -88,6 +90,13 @@ class Interpreter(unittest.TestCase):
             assert run("kept").error.name == "NameError"
         """)
 
+    def test_the_server_returns_after_it_was_killed(self):
+        self.check("""
+            assert run("import bs4, openpyxl, requests, scipy, seaborn, sklearn").error is None
+            sandbox.commands.run("pkill -KILL -f '[p]ython'; sleep 1; until curl -fs localhost:49999/health; do sleep 1; done")
+            assert run("import os; os.environ['GREETING']").text == "hello"
+        """)
+
     def test_contexts_and_languages(self):
         self.check("""
             context = sandbox.create_code_context(cwd="/tmp")
@@ -157,7 +166,7 @@ def context_folder(files):
 
 
 def image_names(client):
-    return sorted(image["name"] for image in client.json("image", "ls"))
+    return sorted(image["name"] for image in client.json("image", "ls") if not image["name"].startswith("towline/build-cache:"))
 
 
 def put(url, content, length=None):
@@ -182,6 +191,123 @@ class Protocol(unittest.TestCase):
         wait_for("the build", lambda: status()["status"] != "building")
         self.assertEqual((status().get("reason"), api.json("ls")), (None, []))
         self.assertEqual(api.create(image="web").sh("echo $WORD $(cat name) $(cat who)"), "hello world user")
+
+
+class Builder:
+    """Builds templates of `base` with the requests that the SDKs send."""
+
+    def __init__(self, api, *flags, user=None):
+        self.api, self.env = api, api.variables(VERBS, *flags, user=user)
+
+    def rest(self, method, path, body=None):
+        return self.api.rest(method, path, body, self.env)
+
+    def start(self, name, *commands, size=(), **plan):
+        build = f"/templates/{name}/builds/{self.rest('POST', '/v3/templates', {'name': name} | dict(size))[1]['buildID']}"
+        steps = [{"type": "RUN", "args": [command, "root"]} for command in commands]
+        self.rest("POST", f"/v2{build}", {"fromTemplate": "base", "steps": steps} | plan)
+        return build
+
+    def finish(self, build):
+        status = lambda: self.rest("GET", f"{build}/status")[1]
+        wait_for("the build", lambda: status()["status"] != "building", 300)
+        return status()
+
+    def build(self, *arguments, **options):
+        return self.finish(self.start(*arguments, **options))
+
+    def create(self, template, **fields):
+        name = unique()
+        status, body = self.rest("POST", "/v2/sandboxes", {"templateID": template, "metadata": {"towline.name": name}} | fields)
+        assert status == 201, body
+        return Sandbox(self.api.owner, name)
+
+    def read(self, template, path):
+        sandbox = self.create(template)
+        text = sandbox.sh(f"cat {path}")
+        self.api.owner.tow("rm", "--force", sandbox.name)
+        return text
+
+
+RANDOM = "cat /proc/sys/kernel/random/uuid >"
+
+
+@long_only
+class Results(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        cls.api = e2b_api.Cluster("e2b-results")
+
+    def test_a_build_keeps_its_id_and_size_and_reuses_unchanged_steps(self):
+        builder = Builder(self.api, "--max-sandboxes=1")
+        first = builder.build("web", f"{RANDOM}/a", f"{RANDOM}/b", size={"memoryMB": 640})["buildID"]
+        changed = builder.build("web", f"{RANDOM}/a", f"true; {RANDOM}/b")["buildID"]
+        again = builder.build("web", f"{RANDOM}/a", f"true; {RANDOM}/b")["buildID"]
+        forced = builder.build("web", f"{RANDOM}/a", f"true; {RANDOM}/b", force=True)["buildID"]
+        a, b = zip(*(builder.read(f"web:{build}", "/a /b").split() for build in [first, changed, again, forced]))
+        self.assertEqual([[values.index(value) for value in values] for values in (a, b)], [[0, 0, 0, 3], [0, 1, 1, 3]])
+        self.assertEqual([(tag["tag"], tag["buildID"]) for tag in builder.rest("GET", "/templates/web/tags")[1]], [("default", forced)])
+        listed = {template["templateID"]: template["buildID"] for template in builder.rest("GET", "/v2/templates")[1]}
+        self.assertEqual((listed["web"], [name for name in listed if "/" in name]), (forced, []))
+        box = builder.rest("POST", "/v2/sandboxes", {"templateID": f"web:{first}"})[1]
+        self.assertEqual(box["memoryMB"], 640)
+
+    def test_identical_builds_run_once(self):
+        builder = Builder(self.api)
+        builds = [builder.start(f"same-{number}", "sleep 2", f"{RANDOM}/value") for number in range(4)]
+        self.assertEqual([builder.finish(build)["status"] for build in builds], ["ready"] * 4)
+        self.assertEqual(len({builder.read(f"same-{number}", "/value") for number in range(4)}), 1)
+
+    def test_a_step_finds_the_temporary_files_and_processes_of_earlier_ones(self):
+        steps = ["echo kept >/tmp/note", "mv /tmp/note /note", "sleep 3602 >/dev/null 2>&1 &", "pkill sleep"]
+        for last in ["true", "test -s /note"]:
+            self.assertIsNone(Builder(self.api).build("carried", *steps, last).get("reason"))
+
+    def test_findings_are_logged_unless_the_project_refuses_them_or_the_secret_is_managed(self):
+        api, value = self.api, f"plain words {unique()}"
+        api.tow("secret", "set", "MANAGED", "--host=api.corp.example", input=value)
+        builder = Builder(api, "--secret=MANAGED")
+        fixture = f"echo ghp_{os.urandom(18).hex()} >/fixture"
+        built = builder.build("keys", fixture)
+        self.assertEqual(built["status"], "ready")
+        self.assertIn("Warning: the image may expose a secret in /fixture (github-token)", built["logs"])
+        self.assertIn("/copy (managed-secret)", builder.build("keys", f"echo {value} >/copy")["reason"]["message"])
+        # A layer would keep what a later step removes.
+        removed = builder.build("keys", fixture, "rm /fixture")
+        self.assertEqual([line for line in builder.build("keys", fixture, "rm -f /fixture")["logs"] if "CACHED" in line], [])
+        self.assertEqual([line for line in removed["logs"] if "Warning" in line], [])
+        api.tow("project", "set", "default", "--refuse-template-secrets=true")
+        self.addCleanup(api.tow, "project", "set", "default", "--refuse-template-secrets=false")
+        self.assertIn("/fixture (github-token)", builder.build("keys", fixture)["reason"]["message"])
+
+
+@long_only
+class StartSnapshots(unittest.TestCase):
+    def test_sandboxes_share_a_running_start_command_and_nothing_of_each_other(self):
+        api = e2b_api.Cluster("e2b-snapshots", 'isolation = "vm"\n', node="warm = true\n")
+        api.tow("secret", "set", "KEY", "--host=api.corp.example", input="some value")
+        builder = Builder(api, "--secret=KEY")
+        start = f"{RANDOM}/tmp/started; env >/tmp/variables; exec sleep 3600"
+        self.assertIsNone(builder.build("warm", startCmd=start, readyCmd="test -s /tmp/variables").get("reason"))
+        boxes = [builder.create("warm", envVars={"OWN": word}) for word in ["first", "second"]]
+        distinct = lambda command: len({box.sh(command) for box in boxes})
+        self.assertEqual(distinct("cat /tmp/started; pidof sleep"), 1)
+        for own in ["hostname", "cat /etc/machine-id", "cat /proc/sys/kernel/random/uuid", "cat $SSL_CERT_FILE"]:
+            self.assertEqual(distinct(own), 2, own)
+        self.assertEqual([box.sh("echo $OWN ${KEY%_*}") for box in boxes], ["first towline_secret", "second towline_secret"])
+        self.assertNotRegex(boxes[0].sh("cat /tmp/variables"), "OWN=|KEY=")
+
+        # Such a sandbox sleeps and restarts like any other.
+        api.tow("sleep", boxes[0].name)
+        self.assertEqual(distinct("cat /tmp/started; pidof sleep"), 1)
+        api.tow("restart", boxes[0].name)
+        self.assertEqual(boxes[0].sh("echo $OWN"), "first")
+
+        declined = builder.create("warm", envVars={"OWN": "third", "TOWLINE_START_SNAPSHOT": "0"})
+        self.assertIn("OWN=third", declined.sh("cat /tmp/variables"))
+        online = f"curl -m 5 http://outside.example/; {start}"
+        self.assertIsNone(builder.build("online", startCmd=online, readyCmd="test -s /tmp/variables").get("reason"))
+        self.assertIn("OWN=fourth", builder.create("online", envVars={"OWN": "fourth"}).sh("cat /tmp/variables"))
 
 
 @long_only
@@ -258,8 +384,6 @@ class Builds(unittest.TestCase):
             assert "the cause" in refused("step 2 failed with exit code 3", base().run_cmd("true").run_cmd(flood))
             refused("no server", base().set_start_cmd("echo no server; exit 1", wait_for_port(1)))
             refused("nobody-here", base().copy("unused", "/", user="nobody-here"))
-            token = "ghp_" + os.urandom(18).hex()
-            assert token not in refused("would expose secrets", base().set_envs({"GITHUB_TOKEN": token}))
             refused("template `ubuntu:24.04` not found", new().from_template("ubuntu:24.04"))
             refused("give its tag or its registry", new().from_image("bsae"))
             refused("type `aws`", new().from_aws_registry("127.0.0.1:1/a:1", "id", "key", "region"))

@@ -9,6 +9,7 @@ from pathlib import Path
 import container_images
 import e2b_api
 import e2b_images
+import evaluations
 import harness
 import images
 import supply_chain
@@ -151,6 +152,18 @@ class E2bImages(Guide):
 
     def test_e2b_templates(self):
         self.follow_with("base", "code-interpreter-v1")
+
+
+@long_only
+class Evaluations(Guide):
+    def test_run_evaluations(self):
+        machine = self.start("root")
+        with open(machine.home / ".config/towline/node-agent.toml", "a") as config:
+            config.write(f"[ingress]\n{e2b_api.with_size(e2b_api.PROCESS)}")
+        offline = " ".join(f"{name}={value}" for name, value in evaluations.OFFLINE.items())
+        machine.prepare(f"export PATH={evaluations.BIN}:$PATH {offline} && TOWLINE_ISOLATION_PROCESS=1 tow up --detach")
+        machine.prepare(f"tow image import {e2b_api.tiny_image()} base")
+        self.follow()
 
 
 @long_only

@@ -182,6 +182,8 @@ Examples:
 
 pub(super) const E2B: &str = "\
 Examples:
+  # Build the templates that the SDKs start by default
+  tow e2b setup
   # Print the variables for `eval`, after which the SDKs in that shell use this cluster
   tow e2b env
   # Get a key for CI whose sandboxes have a policy and a secret

@@ -59,6 +59,7 @@ const UNSCOPED_COMMANDS: &[(&str, &[&str])] = &[
         "It lends a user's rights to a program, which must stay in that user's project.",
         &["e2b env", "mcp gateway", "mcp install", "mcp serve"],
     ),
+    ("It builds the templates for the keys of `tow e2b env`.", &["e2b setup"]),
 ];
 
 /// The commands that read `--project` themselves, and so also work with an older control plane.

@@ -1,18 +1,21 @@
-//! `tow e2b`: points E2B's SDKs at the cluster.
+//! `tow e2b`: points E2B's SDKs at the cluster, and builds their default templates.
 
 use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
 use serde::Serialize;
+use towline_proto::v1;
 use towline_sdk::e2b::{self, DEFAULT_TEMPLATE};
 use towline_sdk::images::ImageName;
+use towline_sdk::sandboxes;
 use towline_sdk::scoped::ScopedTokenOptions;
 use towline_workspace::cluster::{Cluster, Start};
-use towline_workspace::{parse, sandbox};
+use towline_workspace::{default_templates, parse, sandbox, spec};
 
 use crate::args::RightsArgs;
 use crate::env::Env;
 use crate::error::{Exit, Failure, Outcome};
+use crate::output::json;
 
 /// The default of `--max-sandboxes`.
 const DEFAULT_SANDBOXES_MAX: u32 = 100;
@@ -22,6 +25,8 @@ const DEFAULT_SANDBOXES_MAX: u32 = 100;
 pub enum E2bVerb {
     /// Create a scoped token, and print the SDKs' environment variables for `eval`
     Env(E2bEnvArgs),
+    /// Build the default templates, `base` and `code-interpreter-v1`, in this project
+    Setup(E2bSetupArgs),
 }
 
 /// Arguments of `tow e2b env`.
@@ -42,10 +47,29 @@ pub struct E2bEnvArgs {
     json: bool,
 }
 
+/// Arguments of `tow e2b setup`.
+#[derive(Debug, Args)]
+pub struct E2bSetupArgs {
+    /// Image of Debian to build on, such as a copy that uses your own package mirror
+    #[arg(long, value_name = "REF", default_value = default_templates::DEFAULT_BASE)]
+    image: String,
+    /// Policy of the sandboxes that install the packages [default: public]
+    #[arg(long, value_name = "NAME", value_parser = spec::policy)]
+    policy: Option<String>,
+    /// Isolation of those sandboxes: `vm`, or `process` on nodes that allow it
+    #[arg(long, value_name = "KIND", value_parser = spec::isolation)]
+    isolation: Option<v1::Isolation>,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
 impl E2bVerb {
     pub(crate) fn json(&self) -> bool {
-        let Self::Env(args) = self;
-        args.json
+        match self {
+            Self::Env(args) => args.json,
+            Self::Setup(args) => args.json,
+        }
     }
 }
 
@@ -56,7 +80,26 @@ struct KeyView {
     env: BTreeMap<&'static str, String>,
 }
 
-pub(super) async fn run(E2bVerb::Env(args): E2bVerb, env: &Env) -> Outcome {
+pub(super) async fn run(verb: E2bVerb, env: &Env) -> Outcome {
+    match verb {
+        E2bVerb::Env(args) => print_variables(args, env).await,
+        E2bVerb::Setup(args) => set_up(args, env).await,
+    }
+}
+
+async fn set_up(args: E2bSetupArgs, env: &Env) -> Outcome {
+    let cluster = Cluster::open(env, Start::Always).await?;
+    let mut spec = sandboxes::spec(&args.image);
+    spec.policy = args.policy.unwrap_or_default();
+    spec.set_isolation(args.isolation.unwrap_or_default());
+    for image in default_templates::build(&cluster, spec, env).await? {
+        env.printer.result(&json::image_record(&image), &image.name)?;
+    }
+    env.printer.hint("`eval \"$(tow e2b env)\"` points the SDKs at this cluster");
+    Ok(Exit::OK)
+}
+
+async fn print_variables(args: E2bEnvArgs, env: &Env) -> Outcome {
     if args.ttl == 0 {
         return Err(Failure::usage("--ttl: a key needs a lifetime, such as 7d").into());
     }
@@ -90,9 +133,7 @@ pub(super) async fn run(E2bVerb::Env(args): E2bVerb, env: &Env) -> Outcome {
         env.printer.warning(format!(
             "the project has no image `{DEFAULT_TEMPLATE}`, which is the SDKs' default template"
         ));
-        env.printer.hint(
-            "`packaging/e2b/build.sh base` in Towline's sources creates it from Debian's packages",
-        );
+        env.printer.hint("`tow e2b setup` builds it");
     }
     Ok(Exit::OK)
 }

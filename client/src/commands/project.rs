@@ -65,6 +65,9 @@ pub struct ProjectSetArgs {
     /// Idle timeout of a new sandbox whose user and folder give none; `off` removes the setting
     #[arg(long, value_name = "DURATION", value_parser = sleep::parse_idle, group = "change")]
     pub default_idle: Option<u64>,
+    /// Whether a finding of the secret scan fails an E2B template build, instead of being logged
+    #[arg(long, value_name = "BOOL", group = "change")]
+    pub refuse_template_secrets: Option<bool>,
     /// A description, shown by `tow project ls`
     #[arg(long, value_name = "TEXT", group = "change")]
     pub description: Option<String>,
@@ -124,6 +127,7 @@ pub(super) async fn run(verb: ProjectVerb, env: &Env) -> Outcome {
                 description: args.description.unwrap_or_default(),
                 default_image,
                 default_idle_s: args.default_idle.unwrap_or(0),
+                refuse_template_secrets: false,
             };
             put(&admin, &args.name, spec, Expect::Absent).await?;
             env.printer.hint(format!("`tow project add-user {} USER` adds a user", args.name));
@@ -150,13 +154,15 @@ fn check_default_image(name: &str) -> anyhow::Result<()> {
 async fn put(admin: &Admin, name: &str, spec: ProjectSpec, expect: Expect) -> anyhow::Result<()> {
     let stored = admin.put(name, spec.clone(), expect).await?;
     let dropped = match stored.spec {
-        stored if stored.default_image != spec.default_image => "image",
-        stored if stored.default_idle_s != spec.default_idle_s => "idle timeout",
+        stored if stored.default_image != spec.default_image => "default image",
+        stored if stored.default_idle_s != spec.default_idle_s => "default idle timeout",
+        stored if stored.refuse_template_secrets != spec.refuse_template_secrets => {
+            "refusal of secrets in templates"
+        }
         _ => return Ok(()),
     };
-    let text = format!(
-        "project `{name}` was saved without its default {dropped}: the control plane is too old"
-    );
+    let text =
+        format!("project `{name}` was saved without its {dropped}: the control plane is too old");
     Err(Failure::new(text).hint("upgrade it, then use `tow project set`").into())
 }
 
@@ -171,6 +177,9 @@ async fn set(args: ProjectSetArgs, env: &Env) -> anyhow::Result<()> {
         description: args.description.unwrap_or(before.spec.description),
         default_image: args.default_image.unwrap_or(before.spec.default_image),
         default_idle_s: args.default_idle.unwrap_or(before.spec.default_idle_s),
+        refuse_template_secrets: args
+            .refuse_template_secrets
+            .unwrap_or(before.spec.refuse_template_secrets),
     };
     put(&admin, &args.project, spec, Expect::Version(before.version)).await
 }

@@ -292,6 +292,7 @@ impl SaveArgs {
             Packing::Gzip => LayerCompression::Gzip,
         };
         Ok(SaveOpen {
+            accept_findings: false,
             git: None,
             timestamp_s: self.timestamp_s()?,
             keep_times: self.keep_times,

@@ -31,6 +31,9 @@ pub struct ShareArgs {
     /// Let anybody open the URL without a token, if the operator allows that
     #[arg(long)]
     public: bool,
+    /// Send the preview's host name in `Host`, for a server that builds absolute URLs
+    #[arg(long)]
+    keep_host: bool,
     /// Print one JSON object per preview
     #[arg(long, global = true)]
     pub json: bool,
@@ -86,7 +89,8 @@ async fn create(cluster: &Cluster, args: &ShareArgs, env: &Env) -> anyhow::Resul
     let ingress = cluster.ingress().await?;
     let port = args.port.unwrap_or_default();
     let ttl = args.ttl.map(Duration::from_secs);
-    let created = cluster.create_share(&found, port, args.public, ttl).await?;
+    let options = shares::ShareOptions { public: args.public, ttl, keep_host: args.keep_host };
+    let created = cluster.create_share_with(&found, port, options).await?;
     let view = ShareView::created(&found, created, &ingress);
     env.printer.result(&view, view.url.as_deref().unwrap_or_default())?;
     let who = match ingress.api_url.starts_with("http:") {

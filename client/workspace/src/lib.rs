@@ -63,6 +63,8 @@ pub mod run_set;
 
 // Images.
 pub mod build;
+#[doc(hidden)] // internal
+pub mod default_templates;
 pub mod images;
 pub mod local_image;
 pub mod recipe;

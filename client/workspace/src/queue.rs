@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use towline_proto::lifecycle::Lifecycle;
 use towline_proto::v1;
 use towline_sdk::{ErrorKind, Progress as _, Reason, human};
 
@@ -11,6 +12,9 @@ use crate::error::{Failure, Result};
 use crate::frontend::{Frontend, Progress, Reporter};
 use crate::images::pull;
 use crate::{local_image, sandbox, state};
+
+/// The start of the name of each sandbox that builds a Dockerfile.
+pub(crate) const BUILDER_PREFIX: &str = "builder-";
 
 /// Interval between checks for a node that can pull an image.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -52,7 +56,11 @@ impl Wait {
         frontend: &dyn Frontend,
     ) -> Result<v1::Sandbox> {
         if self.timeout().is_zero() {
-            return sandbox::create(cluster, spec, frontend.reporter()).await;
+            let created = sandbox::create(cluster, spec, frontend.reporter()).await;
+            if created.as_ref().is_err_and(lacks_room) {
+                mention_builders(cluster, frontend).await;
+            }
+            return created;
         }
         let mut created = self.queue(cluster, &spec, 1, frontend).await?;
         created.pop().ok_or_else(|| Failure::new("the control plane returned no sandbox"))
@@ -171,5 +179,29 @@ impl towline_sdk::Progress for Status<'_> {
         } else if !self.reporter.is_quiet() {
             self.reporter.note(text);
         }
+    }
+}
+
+fn lacks_room(failure: &Failure) -> bool {
+    let reasons = [Reason::NoCapacity, Reason::OverQuota].map(ErrorKind::Refused);
+    failure.sdk_kind().is_some_and(|kind| reasons.contains(&kind))
+}
+
+/// Names the stopped builders, whose disks stay reserved although the user never created them.
+async fn mention_builders(cluster: &Cluster, frontend: &dyn Frontend) {
+    let sandboxes = cluster.list_sandboxes(None).await.unwrap_or_default();
+    let is_idle_builder = |found: &&v1::Sandbox| {
+        sandbox::name(found).starts_with(BUILDER_PREFIX) && found.lifecycle() == Lifecycle::Stopped
+    };
+    let builders: Vec<_> = sandboxes.iter().filter(is_idle_builder).collect();
+    let shapes = builders.iter().filter_map(|builder| builder.spec.as_ref()?.shape);
+    let disk_mib: u64 = shapes.map(|shape| shape.disk_mib).sum();
+    if disk_mib > 0 {
+        let names: Vec<_> = builders.iter().map(|builder| sandbox::name(builder)).collect();
+        frontend.reporter().warning(format!(
+            "stopped builders reserve {} of disk, and hold only the cache of builds: `tow rm {}` removes them",
+            human::bytes(disk_mib << 20),
+            names.join(" ")
+        ));
     }
 }

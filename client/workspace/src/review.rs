@@ -124,8 +124,14 @@ pub(crate) async fn while_running<T>(
     let mut is_used = false;
     let run = async {
         let running = sandbox::wait_running(cluster, &starting, frontend.reporter()).await?;
+        let guest = Guest::of(frontend, cluster.clone(), &running)?;
+        // These have restarted with the boot, and do so again at the next.
+        let mut restarted = running_commands(&guest).await;
+        restarted.retain(|command| command.detached);
         let done = work(&running).await;
-        is_used = has_commands(&Guest::of(frontend, cluster.clone(), &running)?).await;
+        let is_new =
+            |command: &v1::ExecInfo| restarted.iter().all(|it| it.exec_id != command.exec_id);
+        is_used = running_commands(&guest).await.iter().any(is_new);
         done
     };
     let done = signals.or(Box::pin(run)).await;
@@ -145,11 +151,12 @@ pub(crate) async fn while_running<T>(
     done.and_then(|done| stopped.map(|()| done))
 }
 
-/// Returns whether a command is running, other than one that examines the sandbox.
-async fn has_commands(guest: &Guest<'_>) -> bool {
+/// Returns the running commands, other than those that examine the sandbox.
+async fn running_commands(guest: &Guest<'_>) -> Vec<v1::ExecInfo> {
     let own = program_name(REPOSITORIES).into_bytes();
-    let commands = processes::commands(guest).await.unwrap_or_default();
-    commands.iter().any(|command| command.exited.is_none() && command.argv.first() != Some(&own))
+    let mut commands = processes::commands(guest).await.unwrap_or_default();
+    commands.retain(|command| command.exited.is_none() && command.argv.first() != Some(&own));
+    commands
 }
 
 /// Returns the commands that review and apply a sandbox's changes.

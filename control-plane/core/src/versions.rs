@@ -88,6 +88,9 @@ pub(crate) enum Feature {
     CheckpointContents,
     /// Recoveries that adopt placements, checkpoints, disks and images, and displaced disks.
     Adoption,
+    /// Template builds, network restrictions, previews that keep their host name, and the project's
+    /// setting for secrets in templates.
+    Evaluations,
 }
 
 /// One row of the version table.
@@ -133,7 +136,7 @@ impl Feature {
             Self::Sleep => (25, 24),
             Self::Fleet => (26, 25),
             Self::RenamedFolders | Self::Restarts => (27, 25),
-            Self::CheckpointContents | Self::Adoption => (27, 26),
+            Self::CheckpointContents | Self::Adoption | Self::Evaluations => (27, 26),
         };
         Versions { command, snapshot }
     }
@@ -182,8 +185,10 @@ fn of_spec(spec: &v1::SandboxSpec) -> Feature {
         sleep,
         metadata,
         project,
+        restriction,
     } = spec;
     newest([
+        newest(restriction.iter().map(|v1::NetworkRestriction { allow: _ }| Feature::Evaluations)),
         newest(storage.as_deref().map(storage::of_storage_spec)),
         Feature::Fleet.when(!project.is_empty()),
         Feature::InitialUpload.when(*initial_upload),
@@ -247,8 +252,9 @@ fn of_share(share: &v1::Share) -> Feature {
         creator: _,
         operator: _,
         issued_ms: _,
+        keep_host,
     } = share;
-    Feature::Sleep
+    Feature::Sleep.max(Feature::Evaluations.when(*keep_host))
 }
 
 fn of_gpu_request(request: &v1::GpuRequest) -> Feature {
@@ -347,8 +353,13 @@ fn of_image(image: &v1::Image) -> Feature {
         project,
         holders,
         lost: _,
+        build,
     } = image;
-    Feature::ProjectImages.when(!project.is_empty() || !holders.is_empty())
+    let of_build =
+        |v1::TemplateBuild { ids: _, cpus: _, memory_mib: _, key: _ }: &_| Feature::Evaluations;
+    Feature::ProjectImages
+        .when(!project.is_empty() || !holders.is_empty())
+        .max(newest(build.iter().map(of_build)))
 }
 
 fn of_image_upload(upload: &v1::ImageUpload) -> Feature {
@@ -418,10 +429,18 @@ fn of_resource_spec(v1::ResourceSpec { kind }: &v1::ResourceSpec) -> Feature {
             | Kind::Token(v1::TokenSpec {})
             | Kind::Image(v1::ImageSpec { digest: _, bytes: _ }),
         ) => Feature::Base,
-        Some(Kind::Project(v1::ProjectSpec { description: _, default_image, default_idle_s })) => {
-            Feature::Laptops
-                .when(!default_image.is_empty())
-                .max(Feature::Sleep.when(*default_idle_s != 0))
+        Some(Kind::Project(project)) => {
+            let v1::ProjectSpec {
+                description: _,
+                default_image,
+                default_idle_s,
+                refuse_template_secrets,
+            } = project;
+            newest([
+                Feature::Laptops.when(!default_image.is_empty()),
+                Feature::Sleep.when(*default_idle_s != 0),
+                Feature::Evaluations.when(*refuse_template_secrets),
+            ])
         }
         Some(Kind::Quota(quota)) => of_amounts(quota),
         Some(Kind::Pool(pool)) => of_pool_spec(pool),

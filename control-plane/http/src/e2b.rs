@@ -3,6 +3,7 @@
 //! Like the HTTP API, it is a gateway without rights of its own: each request calls the SDK as the
 //! holder of the scoped token in its key. Commands and files bypass it, through the ingress's proxy.
 
+mod capacity;
 mod create;
 mod error;
 mod lifecycle;

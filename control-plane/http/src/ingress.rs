@@ -17,6 +17,7 @@ mod server;
 mod signature;
 mod target;
 mod upstream;
+mod watched;
 
 use std::sync::Arc;
 
@@ -43,6 +44,9 @@ use self::upstream::{Pool, Upstream};
 use crate::backend::Backend;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
+
+/// The key of a sandbox's metadata with which its servers receive `localhost` from E2B's `get_host`.
+pub(crate) const MASKED_HOST_KEY: &str = "towline.mask";
 
 /// The state of one member's ingress.
 #[derive(Debug)]

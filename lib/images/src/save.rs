@@ -12,6 +12,7 @@ mod encoder;
 pub(crate) mod entry;
 mod files;
 mod layer;
+mod managed;
 mod published;
 mod pyc;
 mod scan;
@@ -55,6 +56,22 @@ pub struct SaveRequest {
     pub allowed: Vec<Allowed>,
 }
 
+/// Further terms of a save's secret scan.
+#[doc(hidden)] // internal
+#[derive(Clone, Default)]
+pub struct ScanTerms {
+    /// Whether every finding of a rule is accepted.
+    pub accepts_findings: bool,
+    /// The values of the sandbox's secrets, which count even then.
+    pub managed: Vec<Vec<u8>>,
+}
+
+impl fmt::Debug for ScanTerms {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ScanTerms").finish_non_exhaustive()
+    }
+}
+
 /// A file or directory tree that is allowed to contain secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Allowed {
@@ -93,7 +110,7 @@ pub struct Settings {
     pub entrypoint: Option<Vec<String>>,
     /// Environment variables, as name and value.
     pub env: Vec<(String, String)>,
-    /// Working directory.
+    /// Working directory. An empty one removes the base image's.
     pub workdir: Option<String>,
     /// `user[:group]`.
     pub user: Option<String>,
@@ -194,6 +211,16 @@ impl fmt::Debug for Save {
 impl Save {
     /// Starts a save. The base image must be complete on this node.
     pub fn begin(store: &Store, request: SaveRequest) -> Result<Self, SaveError> {
+        Self::begin_with(store, request, &ScanTerms::default())
+    }
+
+    /// Starts a save whose scan has further terms.
+    #[doc(hidden)] // internal
+    pub fn begin_with(
+        store: &Store,
+        request: SaveRequest,
+        terms: &ScanTerms,
+    ) -> Result<Self, SaveError> {
         let scratch = store.scratch()?;
         let base = &request.base;
         let no_base = || SaveError::NoBase { base: *base };
@@ -214,7 +241,7 @@ impl Save {
             // Default to the epoch, because using the current time would be irreproducible.
             Times::Base | Times::Keep => base.created_s().unwrap_or(0),
         };
-        let scan = ScanThread::spawn(Scan::new(request.allowed.clone()))
+        let scan = ScanThread::spawn(Scan::new(request.allowed.clone()).with_terms(terms))
             .map_err(|error| ImageError::io("scan", scratch.path("layer"), error))?;
         Ok(Self {
             store: store.clone(),

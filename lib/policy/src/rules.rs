@@ -39,6 +39,8 @@ pub struct Rules {
     limits: Limits,
     /// The sandbox's owner has left its project, so nothing is allowed.
     owner_left: bool,
+    /// If set, a destination must also match one of these.
+    restriction: Option<Vec<Pattern>>,
 }
 
 /// The error for rules that this release cannot read.
@@ -109,6 +111,10 @@ impl Rules {
                 rules.expiries.insert(allowance.expires_ms);
             }
         }
+        if let Some(restriction) = &access.restriction {
+            let patterns = restriction.allow.iter().map(|pattern| Pattern::parse(pattern));
+            rules.restriction = Some(patterns.collect::<Result<_, _>>()?);
+        }
         for secret in &access.secrets {
             let hosts = secret.spec.iter().flat_map(|spec| &spec.hosts);
             let hosts: Result<_, _> = hosts.map(|host| crate::secret_host(host)).collect();
@@ -127,12 +133,13 @@ impl Rules {
         self.name == "none"
     }
 
-    /// Returns whether the policy is `public`, with no ceiling and no secrets.
+    /// Returns whether the policy is `public`, with no ceiling, secrets or restriction.
     pub fn is_unrestricted(&self) -> bool {
         self.name == "public"
             && self.ceilings.is_empty()
             && self.secrets.is_empty()
             && !self.owner_left
+            && self.restriction.is_none()
     }
 
     /// Returns the file rules of the policy and the ceilings together.
@@ -166,6 +173,10 @@ impl Rules {
             let rule = "the sandbox's owner has left its project";
             return self.decision(Origin::Policy, Verdict::Deny, rule, Remedy::AskOperator);
         }
+        if !self.is_within_restriction(request) {
+            let rule = "the program that created the sandbox has restricted its network";
+            return self.decision(Origin::Policy, Verdict::Deny, rule, Remedy::Unneeded);
+        }
         match request {
             Request::Lookup { host } => self.lookup(host, now_ms),
             Request::Connect { host, port, udp } => {
@@ -175,6 +186,18 @@ impl Rules {
             Request::Http { host, port, method, path } => {
                 self.attempt(host, port, Traffic::Http(method, Path::parse(path).as_ref()), now_ms)
             }
+        }
+    }
+
+    fn is_within_restriction(&self, request: Request<'_>) -> bool {
+        let Some(patterns) = &self.restriction else { return true };
+        match request {
+            Request::Lookup { host } => patterns.iter().any(|pattern| pattern.matches_host(host)),
+            Request::Connect { host, port, .. } | Request::Http { host, port, .. } => {
+                patterns.iter().any(|pattern| pattern.matches(host, port))
+            }
+            // Its name has been decided before.
+            Request::Resolved { .. } => true,
         }
     }
 

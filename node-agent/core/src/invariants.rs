@@ -39,6 +39,8 @@ struct SandboxModel {
     answered: Option<Run>,
     /// The run that is, or may be, paused.
     paused: Option<Run>,
+    /// The run whose latest pause was cancelled by a resumption, and may still be reported.
+    resumed: Option<Run>,
     /// Whether removal has begun.
     destroying: bool,
     reported: Option<(Session, Observed)>,
@@ -86,7 +88,10 @@ impl InvariantChecker {
                 self.seen.entry(*sandbox).or_default().answered = Some(*run);
             }
             Input::VmPaused { sandbox, run } => {
-                self.seen.entry(*sandbox).or_default().paused = Some(*run);
+                let seen = self.seen.entry(*sandbox).or_default();
+                if seen.resumed != Some(*run) {
+                    seen.paused = Some(*run);
+                }
             }
             Input::VmResumed { sandbox, run } => {
                 let seen = self.seen.entry(*sandbox).or_default();
@@ -141,6 +146,7 @@ impl InvariantChecker {
                 rule(seen.live == Some(*run), id, "VM started for a finished run")
             }
             Effect::ResumeVm { run, assignment } => {
+                self.seen.entry(assignment.sandbox).or_default().resumed = Some(*run);
                 let live = self.seen.entry(assignment.sandbox).or_default().live;
                 rule(live == Some(*run), assignment.sandbox, "finished run resumed")
             }
@@ -148,6 +154,7 @@ impl InvariantChecker {
                 let seen = self.seen.entry(*sandbox).or_default();
                 rule(seen.live == Some(*run), *sandbox, "finished run paused")?;
                 seen.paused = Some(*run);
+                seen.resumed = None;
                 Ok(())
             }
             Effect::Probe { sandbox, run }

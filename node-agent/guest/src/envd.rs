@@ -6,10 +6,13 @@
 //! user, so the guest agent itself opens no path of a client. Processes and polling watchers outlive
 //! connections.
 
+mod backlog;
 mod connect;
 mod envelope;
 mod error;
 mod files;
+#[doc(hidden)] // internal
+pub mod fuzzing;
 mod job;
 mod process;
 mod program;

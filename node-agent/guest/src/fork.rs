@@ -2,7 +2,8 @@
 //! clone until that has its own entropy, clock, hostname and resync marker.
 //!
 //! Software in the sandbox can detect a fork through `/run/towline/fork`. The file is empty in an
-//! original sandbox and is replaced in each clone, which wakes watchers.
+//! original sandbox and is replaced in each clone, which wakes watchers. In a clone of a start
+//! snapshot, `/run/towline/environment` has the variables that its running processes lack.
 
 use std::io;
 use std::path::Path;
@@ -14,6 +15,7 @@ use crate::configure::{ENTROPY_MIN, checked_hostname, set_clock};
 use crate::refusal::Refusal;
 use crate::root;
 use crate::serve::Services;
+use crate::settings::Settings;
 use crate::workload::FreezeReason;
 
 /// Freezes the workload.
@@ -57,8 +59,15 @@ pub(crate) async fn become_clone(services: &Services, command: &Become) -> Resul
         .await
         .map_err(|error| Refusal::io("cannot set the hostname", &error))?;
     let machine_id = command.machine_id.clone();
+    let settings = command.own.as_ref().map(|own| {
+        services.execs.set_own_settings(own);
+        services.execs.settings()
+    });
     let renamed = move || -> io::Result<()> {
         root::write_own_names(&hostname, &machine_id)?;
+        if let Some(settings) = settings {
+            root::announce_environment(&environment(&settings))?;
+        }
         root::announce_fork(Path::new(root::ROOT), &announced)
     };
     // Sandbox files may block on a remote image.
@@ -66,4 +75,17 @@ pub(crate) async fn become_clone(services: &Services, command: &Become) -> Resul
     renamed
         .and_then(|renamed| renamed)
         .map_err(|error| Refusal::io("cannot write the clone's hostname and machine id", &error))
+}
+
+/// Returns the variables of the sandbox and of its CA, in the form of `/proc/PID/environ`.
+fn environment(settings: &Settings) -> Vec<u8> {
+    let pairs = settings.env.iter().filter_map(|variable| {
+        let at = variable.iter().position(|&byte| byte == b'=')?;
+        Some((variable[..at].to_vec(), variable[at + 1..].to_vec()))
+    });
+    let mut variables = pairs.collect();
+    if let Some(trust) = &settings.trust {
+        trust.apply(&settings.files, &mut variables);
+    }
+    variables.iter().flat_map(|(name, value)| [name, &b"="[..], value, b"\0"].concat()).collect()
 }

@@ -327,6 +327,11 @@ pub fn announce_fork(root: &Path, text: &str) -> io::Result<()> {
     replace_file(&root, RUN_TOWLINE, "fork", text.as_bytes())
 }
 
+/// Writes `/run/towline/environment`.
+pub(crate) fn announce_environment(variables: &[u8]) -> io::Result<()> {
+    replace_file(&open_root()?, RUN_TOWLINE, "environment", variables)
+}
+
 /// Atomically replaces a read-only file in a folder that the workload can also write.
 pub(crate) fn replace_file(
     root: &OwnedFd,

@@ -81,9 +81,11 @@ impl Settings {
 
     /// Returns the default working directory: the workspace folder, else the image's, else `/`.
     pub fn default_cwd(&self) -> &[u8] {
-        [&self.folder, &self.cwd]
-            .into_iter()
-            .find(|path| !path.is_empty())
-            .map_or(b"/", |path| path)
+        self.chosen_cwd().unwrap_or(b"/")
+    }
+
+    /// Returns the workspace folder, or else the image's working directory if it has one.
+    pub(crate) fn chosen_cwd(&self) -> Option<&[u8]> {
+        [&self.folder, &self.cwd].into_iter().map(Vec::as_slice).find(|path| !path.is_empty())
     }
 }

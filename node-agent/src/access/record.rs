@@ -115,6 +115,7 @@ impl Record {
             && access.allowances.is_empty()
             && access.secrets.is_empty()
             && !access.owner_left
+            && access.restriction.is_none()
     }
 
     /// Returns whether `user` may use a stream of this purpose as the sandbox's owner.

@@ -64,6 +64,12 @@ impl Current {
         self.record.as_ref().is_none_or(|record| record.admits_owner(user, purpose))
     }
 
+    /// Returns the values of the sandbox's secrets.
+    pub(crate) fn secret_values(&self) -> Vec<Vec<u8>> {
+        let secrets = self.record.iter().flat_map(|record| record.on_boot_clock().secrets);
+        secrets.filter_map(|secret| Some(secret.spec?.value)).collect()
+    }
+
     fn of(sandbox: SandboxId, record: Record) -> Self {
         let access = record.on_boot_clock();
         let rules = match Rules::new(&access) {

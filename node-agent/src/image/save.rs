@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout};
 use towline_images::save::{
-    Allowed, Compression, Save, SaveError, SaveRequest, SavedImage, Settings, Times,
+    Allowed, Compression, Save, SaveError, SaveRequest, SavedImage, ScanTerms, Settings, Times,
 };
 use towline_images::secrets::Finding;
 use towline_images::{Digest, Store};
@@ -86,7 +86,10 @@ impl Saves {
             let layer = LayerOpen { whole: open.squash, with_folder: open.with_folder };
             let request = request(open.clone(), base, base_name.clone())?;
             let _permit = self.slots.acquire().await;
-            let outcome = Self::save(store.clone(), request, layer, guest, &mut writer).await?;
+            let managed = running.access.current().secret_values();
+            let terms = ScanTerms { accepts_findings: open.accept_findings, managed };
+            let outcome =
+                Self::save(store.clone(), (request, terms), layer, guest, &mut writer).await?;
             // An unchanged sandbox yields its base image, which keeps its own provenance.
             if let Outcome::Saved(saved) = &outcome
                 && saved.digest != base.to_string()
@@ -160,14 +163,14 @@ impl Saves {
 
     async fn save(
         store: Store,
-        request: SaveRequest,
+        (request, terms): (SaveRequest, ScanTerms),
         layer: LayerOpen,
         (send, recv): (MuxSend, MuxRecv),
         laptop: &mut FrameWriter<LinkSend>,
     ) -> Result<Outcome, Refused> {
         let (mut reader, mut writer) = streams::framed(recv, send);
         let (frames, waiting) = mpsc::channel(QUEUE_CAPACITY);
-        let written = tokio::task::spawn_blocking(move || write(&store, request, waiting));
+        let written = tokio::task::spawn_blocking(move || write(&store, request, &terms, waiting));
         let open = StreamOpen { kind: Some(Kind::Layer(layer)), ..Default::default() };
         let sent = writer.send_message(FrameKind::Open, &open).await;
         let done = match sent {
@@ -262,9 +265,10 @@ fn guest_lost(why: &str) -> Refused {
 fn write(
     store: &Store,
     request: SaveRequest,
+    terms: &ScanTerms,
     mut items: mpsc::Receiver<Item>,
 ) -> Result<Option<SavedImage>, SaveError> {
-    let mut save = Save::begin(store, request)?;
+    let mut save = Save::begin_with(store, request, terms)?;
     while let Some(item) = items.blocking_recv() {
         match item {
             Item::Frame(frame) => take(&mut save, &frame)?,
@@ -347,7 +351,7 @@ fn settings(sent: ImageSettings) -> Result<Settings, Refused> {
     if texts.iter().any(|text| text.contains('\0')) {
         return Err(invalid("an image's settings cannot contain a NUL"));
     }
-    if workdir.as_ref().is_some_and(|workdir| !workdir.starts_with('/')) {
+    if workdir.as_ref().is_some_and(|workdir| !workdir.is_empty() && !workdir.starts_with('/')) {
         return Err(invalid("an image's working directory must be absolute"));
     }
     let pairs = |list: Vec<String>| -> Result<Vec<(String, String)>, Refused> {

@@ -144,6 +144,7 @@ fn registration(
             NodeFeature::ProjectSelection,
             NodeFeature::ForeignCheckpoints,
             NodeFeature::Inventory,
+            NodeFeature::Restrictions,
         ]
         .into_iter()
         .chain(config.checkpoint_bucket.as_ref().map(|_| NodeFeature::Bucket))

@@ -225,7 +225,8 @@ impl Driver {
             }
             Effect::PauseVm { sandbox, run } => self.spawn(sandbox, executor.pause(sandbox, run)),
             Effect::ResumeVm { run, assignment } => {
-                self.spawn(assignment.sandbox, executor.resume(run, *assignment));
+                // A pause that is still under way must not take effect afterwards.
+                self.abort_then(assignment.sandbox, executor.resume(run, *assignment));
             }
             Effect::KeepForks { forks } => executor.keep_forks(forks),
             Effect::Probe { sandbox, run } => {

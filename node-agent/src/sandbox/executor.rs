@@ -15,6 +15,7 @@ mod quarantine;
 mod repair;
 mod sleep;
 mod start;
+mod start_snapshots;
 mod upload;
 
 use std::collections::BTreeMap;
@@ -52,6 +53,7 @@ use crate::image::peers::Peers;
 use crate::sandbox::forks::Forks;
 use crate::sandbox::hibernation::Hibernations;
 use crate::sandbox::ready::ReadyGuests;
+use crate::sandbox::start_snapshots::StartSnapshots;
 use crate::store::{State, Store, StoreError};
 use crate::streams;
 use crate::traces::Traces;
@@ -121,6 +123,8 @@ pub struct EffectExecutor {
     pub feeds: Arc<Feeds>,
     /// Fork snapshots.
     pub forks: Arc<Forks>,
+    /// Snapshots of running start commands.
+    pub(crate) start_snapshots: StartSnapshots,
     /// Memory images of sleeping sandboxes.
     pub(crate) hibernations: Arc<Hibernations>,
     /// Checkpoints, from which disks are built.

@@ -56,7 +56,7 @@ pub(crate) const RETRY_HINT: &str = "remove it (`tow rm`) and fork again";
 /// File name of the key for the seals.
 const KEY: &str = "key";
 const METADATA: &str = "moment";
-const SAVED: &str = "saved";
+pub(super) const SAVED: &str = "saved";
 const BOOT_FILES: &str = "boot.json";
 const MANIFEST: &str = "local.manifest";
 const CUTOFF: &str = "local.cutoff";
@@ -126,7 +126,11 @@ pub struct Forks {
 impl Forks {
     /// Creates the registry in the node's data directory.
     pub fn new(data: &Path) -> Self {
-        Self { dir: data.join("forks"), in_progress: Mutex::default(), kept: Mutex::default() }
+        Self::in_folder(data.join("forks"))
+    }
+
+    pub(super) fn in_folder(dir: PathBuf) -> Self {
+        Self { dir, in_progress: Mutex::default(), kept: Mutex::default() }
     }
 
     /// Returns the paths of the records of all snapshots' kernels.
@@ -209,6 +213,23 @@ impl Forks {
         self.key()?.check(seal, dir, &[SAVED, UPPER], &kept.sealed_with(fork))
     }
 
+    /// Seals the files in `dir` and moves them into place. Blocks.
+    pub(super) fn insert(
+        &self,
+        id: ForkId,
+        dir: &Path,
+        secret: &[u8],
+        compat_key: &str,
+    ) -> io::Result<()> {
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
+        self.seal(
+            id,
+            dir,
+            Metadata { secret: secret.to_vec(), compat_key: compat_key.into(), seal: None },
+        )?;
+        fs::rename(dir, self.path(id))
+    }
+
     /// Deletes all snapshots except these. Blocks.
     pub fn keep(&self, forks: BTreeSet<ForkId>) {
         *self.kept.lock() = Some(forks);
@@ -227,7 +248,7 @@ impl Forks {
         }
     }
 
-    fn path(&self, fork: ForkId) -> PathBuf {
+    pub(super) fn path(&self, fork: ForkId) -> PathBuf {
         self.dir.join(fork.to_string())
     }
 

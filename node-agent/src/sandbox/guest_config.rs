@@ -114,6 +114,7 @@ pub fn guest_become(
         unix_ns: unix_ns(),
         entropy: random::<ENTROPY>()?.to_vec(),
         machine_id: machine_id(assignment),
+        own: None,
     })
 }
 

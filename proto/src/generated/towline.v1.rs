@@ -456,6 +456,19 @@ pub struct Allowance {
     #[prost(uint64, tag = "2")]
     pub expires_ms: u64,
 }
+/// Narrows a sandbox's network to those destinations of its policy that are also listed here.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NetworkRestriction {
+    /// Patterns, as in a policy's `allow`. Empty: nothing is reachable.
+    #[prost(string, repeated, tag = "1")]
+    pub allow: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RestrictionChange {
+    /// Absent: the restriction is lifted.
+    #[prost(message, optional, tag = "1")]
+    pub to: ::core::option::Option<NetworkRestriction>,
+}
 /// The rules and secrets of one sandbox. A newer message replaces the previous one.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SandboxAccess {
@@ -488,6 +501,9 @@ pub struct SandboxAccess {
     /// The owner has left the project or is revoked. The sandbox has no network and no secret values.
     #[prost(bool, tag = "11")]
     pub owner_left: bool,
+    /// `SandboxSpec.restriction`.
+    #[prost(message, optional, tag = "12")]
+    pub restriction: ::core::option::Option<NetworkRestriction>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NamedSecret {
@@ -521,6 +537,9 @@ pub struct Share {
     pub operator: bool,
     #[prost(uint64, tag = "8")]
     pub issued_ms: u64,
+    /// The server receives the preview's own host name in `Host`, instead of `localhost`.
+    #[prost(bool, tag = "9")]
+    pub keep_host: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateShareRequest {
@@ -536,6 +555,9 @@ pub struct CreateShareRequest {
     /// The share ends after this many seconds. 0: the default, or no expiry with port 0.
     #[prost(uint64, tag = "5")]
     pub ttl_s: u64,
+    /// As in `Share`.
+    #[prost(bool, tag = "6")]
+    pub keep_host: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 #[prost(skip_debug)]
@@ -647,6 +669,9 @@ pub struct DesiredSleep {
     /// since, the node keeps it running and reports `USE_RESUMED`.
     #[prost(bool, tag = "2")]
     pub if_idle: bool,
+    /// `Sandbox.sleep`. The node only keeps it, to offer it after a recovery.
+    #[prost(message, optional, tag = "3")]
+    pub terms: ::core::option::Option<Sleep>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SleepSandboxRequest {
@@ -1156,6 +1181,9 @@ pub struct SandboxSpec {
     /// Only in requests. Empty: the project of the caller. See `SelectProject`.
     #[prost(string, tag = "29")]
     pub project: ::prost::alloc::string::String,
+    /// Needs `NODE_FEATURE_RESTRICTIONS`.
+    #[prost(message, optional, tag = "30")]
+    pub restriction: ::core::option::Option<NetworkRestriction>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DockerSpec {
@@ -1286,7 +1314,8 @@ pub struct Observed {
     #[prost(message, optional, tag = "9")]
     pub main_exit: ::core::option::Option<ExitStatus>,
     /// The start method: `ready` (a pre-restored guest), `warm` (from a template) or `cold` (booted),
-    /// or `resumed` (from its own saved memory). Empty if unknown.
+    /// `snapshot` (of an E2B template's start command) or `resumed` (from its own saved memory). Empty
+    /// if unknown.
     #[prost(string, tag = "10")]
     pub start: ::prost::alloc::string::String,
     /// With phase `gone`: the bytes that the removal freed on the node's disk.
@@ -1437,6 +1466,9 @@ pub struct Project {
     /// `ProjectSpec.default_idle_s`.
     #[prost(uint64, tag = "5")]
     pub default_idle_s: u64,
+    /// `ProjectSpec.refuse_template_secrets`.
+    #[prost(bool, tag = "6")]
+    pub refuse_template_secrets: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Node {
@@ -1942,6 +1974,8 @@ pub enum NodeFeature {
     Inventory = 8,
     /// The node has a bucket, and can collect it for the cluster.
     Bucket = 9,
+    /// `SandboxSpec.restriction`.
+    Restrictions = 10,
 }
 impl NodeFeature {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1962,6 +1996,7 @@ impl NodeFeature {
             Self::ForeignCheckpoints => "NODE_FEATURE_FOREIGN_CHECKPOINTS",
             Self::Inventory => "NODE_FEATURE_INVENTORY",
             Self::Bucket => "NODE_FEATURE_BUCKET",
+            Self::Restrictions => "NODE_FEATURE_RESTRICTIONS",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1979,6 +2014,7 @@ impl NodeFeature {
             "NODE_FEATURE_FOREIGN_CHECKPOINTS" => Some(Self::ForeignCheckpoints),
             "NODE_FEATURE_INVENTORY" => Some(Self::Inventory),
             "NODE_FEATURE_BUCKET" => Some(Self::Bucket),
+            "NODE_FEATURE_RESTRICTIONS" => Some(Self::Restrictions),
             _ => None,
         }
     }
@@ -4660,6 +4696,9 @@ pub struct SetAllowanceRequest {
     pub ttl_s: u64,
     #[prost(bool, tag = "5")]
     pub remove: bool,
+    /// Changes `SandboxSpec.restriction` instead of an allowance. `pattern` must be empty.
+    #[prost(message, optional, tag = "6")]
+    pub restriction: ::core::option::Option<RestrictionChange>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SelectProjectRequest {
@@ -4740,6 +4779,24 @@ pub struct Image {
     /// Responses only: it was saved from a sandbox, and the nodes that had it are gone.
     #[prost(bool, tag = "8")]
     pub lost: bool,
+    /// Set if a template build of the E2B API made it. Only a project's own names have it.
+    #[prost(message, optional, tag = "9")]
+    pub build: ::core::option::Option<TemplateBuild>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TemplateBuild {
+    /// The 16-byte ids of the builds that gave this result, the newest last. When a name is set again to
+    /// the same image and size, it keeps its earlier ids, up to `BUILD_IDS_MAX` in all.
+    #[prost(bytes = "vec", repeated, tag = "1")]
+    pub ids: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// The size of the template's sandboxes. 0: the default.
+    #[prost(uint32, tag = "2")]
+    pub cpus: u32,
+    #[prost(uint64, tag = "3")]
+    pub memory_mib: u64,
+    /// The digest of the build's base image and steps, under which an identical build finds it.
+    #[prost(bytes = "vec", tag = "4")]
+    pub key: ::prost::alloc::vec::Vec<u8>,
 }
 /// Names an image in the caller's project. A user may name only a digest that the project can already use or
 /// has uploaded within the last hour. When an operator updates a shared name, it stays shared.
@@ -5083,6 +5140,9 @@ pub struct ProjectSpec {
     /// `SleepSpec.idle_s` of new sandboxes that have none. 0: they never fall asleep.
     #[prost(uint64, tag = "3")]
     pub default_idle_s: u64,
+    /// A template build fails if its secret scan finds anything, instead of logging the findings.
+    #[prost(bool, tag = "4")]
+    pub refuse_template_secrets: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UserSpec {
@@ -6980,6 +7040,9 @@ pub struct SaveOpen {
     /// For the image's provenance.
     #[prost(message, optional, tag = "60")]
     pub git: ::core::option::Option<GitState>,
+    /// Accept every finding of the secret scan, except for the value of one of the sandbox's secrets.
+    #[prost(bool, tag = "8")]
+    pub accept_findings: bool,
 }
 /// Overrides of the base image's configuration. Absent or empty fields are inherited.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6991,6 +7054,7 @@ pub struct ImageSettings {
     /// `NAME=value`.
     #[prost(string, repeated, tag = "3")]
     pub env: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// An empty one removes the base image's.
     #[prost(string, optional, tag = "4")]
     pub workdir: ::core::option::Option<::prost::alloc::string::String>,
     #[prost(string, optional, tag = "5")]
@@ -7542,6 +7606,17 @@ pub struct Become {
     pub entropy: ::prost::alloc::vec::Vec<u8>,
     #[prost(bytes = "vec", tag = "7")]
     pub machine_id: ::prost::alloc::vec::Vec<u8>,
+    /// Set for a clone of a start snapshot, which has neither of any sandbox.
+    #[prost(message, optional, tag = "8")]
+    pub own: ::core::option::Option<OwnSettings>,
+}
+/// As in GuestConfigure.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OwnSettings {
+    #[prost(bytes = "vec", repeated, tag = "1")]
+    pub env: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub ca_certificate: ::prost::alloc::vec::Vec<u8>,
 }
 /// ---- fuse (guest to node) ----
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -9499,6 +9574,8 @@ pub struct ProjectRecord {
     pub default_image: ::prost::alloc::string::String,
     #[prost(uint64, tag = "6")]
     pub default_idle_s: u64,
+    #[prost(bool, tag = "7")]
+    pub refuse_template_secrets: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PoolRecord {
@@ -10064,6 +10141,8 @@ pub struct SetAllowanceCommand {
     /// The required owner. Empty: the caller is an operator.
     #[prost(string, tag = "5")]
     pub owner: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "6")]
+    pub restriction: ::core::option::Option<RestrictionChange>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RegisterNodeCommand {

@@ -64,6 +64,17 @@ impl Client {
         call!(self.control_plane(), set_allowance, request).await
     }
 
+    /// Narrows a sandbox's network to some of the destinations of its policy. `None` lifts that.
+    pub async fn restrict_network(
+        &self,
+        sandbox: &v1::Sandbox,
+        to: Option<v1::NetworkRestriction>,
+    ) -> Result<v1::Sandbox> {
+        let restriction = Some(v1::RestrictionChange { to });
+        let request = v1::SetAllowanceRequest { restriction, ..allowance(sandbox, "") };
+        call!(self.control_plane(), set_allowance, request).await
+    }
+
     /// Returns a policy and its ceilings as a node receives them, without `now_ms`. An empty
     /// `project` selects the caller's.
     pub async fn policy_access(&self, project: &str, policy: &str) -> Result<v1::SandboxAccess> {

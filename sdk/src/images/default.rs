@@ -50,6 +50,14 @@ impl DefaultImage {
 }
 
 impl Client {
+    /// Returns the project that this client acts in, with its quota and settings.
+    pub async fn current_project(&self) -> Result<v1::Project> {
+        match self.selection.project() {
+            Some(selected) => Ok(selected.clone()),
+            None => call!(self.control_plane(), get_own_project, v1::GetOwnProjectRequest {}).await,
+        }
+    }
+
     /// Chooses the image of a new sandbox that has none: the local image in the context of the embedded
     /// cluster, then the project's default, then the local image if the cluster has an embedded node,
     /// and else [`GENERAL_IMAGE`].
@@ -59,12 +67,7 @@ impl Client {
         if local.is_some() && self.context() == EMBEDDED {
             return Ok(DefaultImage::Local);
         }
-        let request = v1::GetOwnProjectRequest {};
-        let project = match self.selection.project() {
-            Some(selected) => Ok(selected.clone()),
-            None => call!(self.control_plane(), get_own_project, request).await,
-        };
-        let of_project = match project {
+        let of_project = match self.current_project().await {
             // An older control plane has no such call, and no default images.
             Err(error) if error.kind() == ErrorKind::Refused(Reason::InvalidArgument) => None,
             project => DefaultImage::of_project(project?),

@@ -41,6 +41,13 @@ impl Client {
         Ok(self.admin().put(name, spec, Expect::Any).await?.status)
     }
 
+    /// Points a name of the caller's project at an image, with the record of its template build.
+    pub async fn put_image(&self, image: v1::Image) -> Result<v1::Image> {
+        let request =
+            v1::PutImageRequest { idempotency_key: new_key(), image: Some(image), shared: false };
+        call!(self.control_plane(), put_image, request).await
+    }
+
     /// Deletes exactly this name, never one that it shadows. Sandboxes keep their image.
     pub async fn delete_image(&self, image: &v1::Image) -> Result<()> {
         self.admin().delete_image(image).await

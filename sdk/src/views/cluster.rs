@@ -195,6 +195,8 @@ pub struct ProjectView {
     pub default_image: Option<String>,
     /// Seconds without use after which new sandboxes fall asleep by default; null for never.
     pub default_idle_s: Option<u64>,
+    /// Whether a finding of the secret scan fails a template build.
+    pub refuse_template_secrets: bool,
 }
 
 impl From<&v1::Project> for ProjectView {
@@ -208,6 +210,7 @@ impl From<&v1::Project> for ProjectView {
             users: None,
             default_image: non_empty(&project.default_image),
             default_idle_s: super::non_zero(project.default_idle_s),
+            refuse_template_secrets: project.refuse_template_secrets,
         }
     }
 }

@@ -33,9 +33,9 @@ macro_rules! targets {
 /// Every target, with the name of its directory in `corpus`.
 pub const TARGETS: &[(&str, Target)] = targets! {
     connection_openings copy_archives dns_questions docker_documents dockerfiles egress elf_files
-    frames fuse_requests guest_messages helper_requests initial_uploads layer_archives layer_streams
-    log_frames oci_documents otlp_requests policy_decisions policy_documents registry_answers
-    sync_frames tcp_frames workload_packets
+    envd_requests frames fuse_requests guest_messages helper_requests initial_uploads layer_archives
+    layer_streams log_frames oci_documents otlp_requests policy_decisions policy_documents
+    registry_answers sync_frames tcp_frames workload_packets
 };
 
 /// Fuzzes the frame decoder and every message type that a frame can hold.
@@ -243,6 +243,11 @@ pub fn workload_packets(bytes: &[u8]) {
 /// Fuzzes DNS queries to the sandbox's resolver.
 pub fn dns_questions(bytes: &[u8]) {
     towline_guest_agent::net::fuzzing::question(bytes);
+}
+
+/// Parses the requests of E2B's SDKs in the guest agent.
+pub fn envd_requests(bytes: &[u8]) {
+    towline_guest_agent::envd::fuzzing::request(bytes);
 }
 
 /// Fuzzes the scan of a Dockerfile for the images and files that it refers to.

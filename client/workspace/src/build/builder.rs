@@ -26,7 +26,7 @@ use crate::error::{Context as _, Exit, Failure, Result};
 use crate::frontend::Frontend;
 use crate::guest::Guest;
 use crate::images::{describe, export};
-use crate::queue::Wait;
+use crate::queue::{BUILDER_PREFIX, Wait};
 use crate::signal::Termination;
 use crate::{docker, lock, sandbox};
 
@@ -122,7 +122,7 @@ fn spec(cluster: &Cluster, build: &Build<'_>) -> Result<v1::SandboxSpec, Failure
     let user = cluster.user();
     let settings = spec.encode_to_vec();
     let name = name_for(&build.folder.path, &[user.as_bytes(), &settings, &disk]);
-    spec.name = format!("builder-{name}");
+    spec.name = format!("{BUILDER_PREFIX}{name}");
     spec.image = sandboxes::spec(image).image;
     spec.shape = template.shape;
     // It is stopped after each build.

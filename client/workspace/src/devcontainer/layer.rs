@@ -73,6 +73,9 @@ pub(super) struct Settings {
     pub(super) remote_env: BTreeMap<String, Option<String>>,
     /// Pairs of a local port and a sandbox port.
     pub(super) ports: Vec<(u16, u16)>,
+    /// The same for UDP.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) udp_ports: Vec<(u16, u16)>,
     pub(super) commands: BTreeMap<Stage, Commands>,
     /// The feature or image that the layer belongs to. Empty for the file.
     #[serde(default)]
@@ -137,10 +140,15 @@ impl Layer {
                     .find_map(|prefix| text.strip_prefix(prefix))
                     .unwrap_or(&text);
                 let text = text.strip_suffix("/tcp").unwrap_or(text);
-                let (first, inside) = text.split_once(':').unwrap_or((text, text));
+                let udp = text.strip_suffix("/udp");
+                let pair = udp.unwrap_or(text);
+                let (first, inside) = pair.split_once(':').unwrap_or((pair, pair));
                 match (table::port(first), table::port(inside)) {
+                    (Some(local), Some(inside)) if udp.is_some() => {
+                        self.settings.udp_ports.push((local, inside));
+                    }
                     (Some(local), Some(inside)) => self.settings.ports.push((local, inside)),
-                    (None, Some(port)) if key == "forwardPorts" => {
+                    (None, Some(port)) if key == "forwardPorts" && udp.is_none() => {
                         self.service_ports.push((first.to_owned(), port));
                     }
                     _ if text.contains([':', '/']) => {

@@ -148,16 +148,23 @@ pub(crate) fn remove_container_env(found: &v1::Sandbox, env: &mut Vec<Vec<u8>>) 
 pub fn with_ports(found: &v1::Sandbox, ports: &[v1::PortMapping]) -> Result<Vec<v1::PortMapping>> {
     let mut all = ports.to_vec();
     let record = Record::load(found)?.unwrap_or_default();
-    for (local, inside) in record.layers().rev().flat_map(|layer| &layer.ports) {
-        let new = v1::PortMapping {
-            host_port: (*local).into(),
-            port: (*inside).into(),
-            ..Default::default()
-        };
-        let is_overridden = ports.iter().any(|known| known.port == new.port && !known.udp);
-        if !is_overridden && !all.iter().any(|known| known.host_port == new.host_port && !known.udp)
+    for layer in record.layers().rev() {
+        let of_tcp = layer.ports.iter().map(|pair| (pair, false));
+        for (&(local, inside), udp) in of_tcp.chain(layer.udp_ports.iter().map(|pair| (pair, true)))
         {
-            all.push(new);
+            let new = v1::PortMapping {
+                host_port: local.into(),
+                port: inside.into(),
+                udp,
+                ..Default::default()
+            };
+            let is_overridden =
+                ports.iter().any(|known| known.port == new.port && known.udp == udp);
+            let is_taken =
+                all.iter().any(|known| known.host_port == new.host_port && known.udp == udp);
+            if !is_overridden && !is_taken {
+                all.push(new);
+            }
         }
     }
     Ok(all)

@@ -120,6 +120,7 @@ pub fn advice(remedy: &Remedy) -> String {
         Remedy::ForceRevocation => {
             "`tow access ls` lists the known names; --force revokes this one anyway".into()
         }
+        Remedy::RemoveTokenSandboxes => "`tow ls` lists them, and `tow rm NAME` removes one".into(),
         Remedy::ForceSelfRevocation => {
             "use --admin-socket on a member, or --force to revoke it anyway".into()
         }

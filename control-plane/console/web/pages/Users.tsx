@@ -41,7 +41,7 @@ export function Users() {
                 {
                   name: "Enrolled",
                   kind: "number",
-                  cell: (user) => <Relative ms={user.since_ms} />,
+                  cell: ({ since_ms }) => since_ms !== null && <Relative ms={since_ms} />,
                 },
               ]}
             />

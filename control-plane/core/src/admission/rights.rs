@@ -29,12 +29,26 @@ pub(crate) fn check_rights(spec: &mut v1::SandboxSpec) -> Result<(), Refusal> {
     for pattern in &mut spec.allow {
         *pattern = canonical(pattern)?;
     }
+    spec.restriction.iter_mut().try_for_each(check_restriction)?;
     for name in &spec.secrets {
         towline_policy::check_secret_name(name).map_err(invalid)?;
     }
     for list in [&mut spec.allow, &mut spec.secrets] {
         let mut seen = BTreeSet::new();
         list.retain(|item| seen.insert(item.clone()));
+    }
+    Ok(())
+}
+
+/// Validates a restriction, and puts it in canonical form.
+pub(crate) fn check_restriction(restriction: &mut v1::NetworkRestriction) -> Result<(), Refusal> {
+    if restriction.allow.len() > ALLOWANCES_MAX {
+        let message =
+            format!("a sandbox can be restricted to at most {ALLOWANCES_MAX} destinations");
+        return Err(Refusal::invalid(message));
+    }
+    for pattern in &mut restriction.allow {
+        *pattern = canonical(pattern)?;
     }
     Ok(())
 }

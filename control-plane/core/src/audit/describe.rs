@@ -77,6 +77,9 @@ pub(super) fn of_request(state: &State, caller: &Caller, request: &Request) -> O
         Request::SetExpiry(it) if renews_timeout(state, it) => return read("sandbox"),
         Request::SetExpiry(it) => sandbox("sandbox.timeout", &it.id, details::duration(it.ttl_s)),
         Request::RenameFolder(_) => change("folder.rename", ""),
+        Request::SetAllowance(v1::SetAllowanceRequest {
+            id, restriction: Some(change), ..
+        }) => sandbox("sandbox.restrict", id, details::restriction(change)),
         Request::SetAllowance(it) if it.remove => {
             sandbox("sandbox.disallow", &it.id, it.pattern.clone())
         }

@@ -11,6 +11,7 @@ pub(crate) fn needed_features(spec: &v1::SandboxSpec) -> Vec<NodeFeature> {
         (spec.service.is_some(), NodeFeature::Services),
         (spec.folder_from_image, NodeFeature::Jobs),
         (spec.storage.is_some(), NodeFeature::Checkpoints),
+        (spec.restriction.is_some(), NodeFeature::Restrictions),
         (
             spec.storage.as_ref().is_some_and(|storage| !storage.foreign_checkpoint.is_empty()),
             NodeFeature::ForeignCheckpoints,
@@ -35,6 +36,7 @@ pub(crate) fn name(feature: NodeFeature) -> &'static str {
         NodeFeature::ForeignCheckpoints => "the checkpoint of another folder",
         NodeFeature::Sleep => "sleep",
         NodeFeature::Inventory => "displaced disks",
+        NodeFeature::Restrictions => "network restrictions",
         NodeFeature::Bucket => "a bucket",
         NodeFeature::ProjectSelection => "images of a selected project",
         NodeFeature::ImageAdmission => "the `[images]` section of a policy or ceiling",

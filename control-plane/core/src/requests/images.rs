@@ -3,6 +3,7 @@
 //! Shared names use commands that every member supports. Project names need newer commands, so
 //! until every member is upgraded, operators write shared names and users cannot write any.
 
+use towline_proto::limits::BUILD_IDS_MAX;
 use towline_proto::v1::{self, command::What};
 
 use crate::caller::{Caller, Role, idempotency_for};
@@ -32,11 +33,13 @@ impl ControlPlane {
         put: &v1::PutImageRequest,
     ) -> Result<(), Refusal> {
         let key = idempotency_for(caller, &put.idempotency_key, put)?;
-        let v1::Image { name, digest, bytes, .. } = put.image.clone().unwrap_or_default();
+        let v1::Image { name, digest, bytes, build, .. } = put.image.clone().unwrap_or_default();
         check_digest(&digest)?;
         check_name("an image", &name)?;
         let project = self.owner_of(caller, &name, put.shared.then_some(SHARED))?;
-        let image = v1::Image { name, digest, bytes, project, ..Default::default() };
+        build.iter().try_for_each(check_build)?;
+        let build = build.filter(|_| project != SHARED);
+        let image = v1::Image { name, digest, bytes, project, build, ..Default::default() };
         let what = match image.project.as_str() {
             SHARED => What::PutImage(image),
             _ => What::PutProjectImage(v1::PutProjectImageCommand {
@@ -144,6 +147,17 @@ impl ControlPlane {
         };
         Answer::Images(images.into_iter().map(view).collect())
     }
+}
+
+fn check_build(build: &v1::TemplateBuild) -> Result<(), Refusal> {
+    let has_valid_ids =
+        build.ids.len() <= BUILD_IDS_MAX && build.ids.iter().all(|id| id.len() == 16);
+    if !has_valid_ids || build.key.len() > 32 {
+        return Err(Refusal::invalid(format!(
+            "a build has at most {BUILD_IDS_MAX} ids of 16 bytes, and a key of at most 32 bytes"
+        )));
+    }
+    Ok(())
 }
 
 pub(super) fn check_digest(digest: &str) -> Result<(), Refusal> {

@@ -8,6 +8,7 @@ use towline_policy::{BUILT_IN, Document, built_in};
 use towline_proto::lifecycle::Action;
 use towline_proto::v1::{self, ResourceId, ResourceKind, command::What};
 
+use crate::admission::rights::check_restriction;
 use crate::admission::rights::{canonical, invalid};
 use crate::admission::{MEMORY_MIB, check_timeout};
 use crate::caller::{Caller, idempotency_for, required_owner};
@@ -62,9 +63,17 @@ impl ControlPlane {
     ) -> Result<(), Refusal> {
         let key = idempotency_for(caller, &set.idempotency_key, set)?;
         check_timeout(set.ttl_s)?;
+        let mut restriction = set.restriction.clone();
+        restriction.iter_mut().flat_map(|change| &mut change.to).try_for_each(check_restriction)?;
+        let pattern = match restriction {
+            None => canonical(&set.pattern)?,
+            Some(_) if set.pattern.is_empty() => String::new(),
+            Some(_) => return Err(Refusal::invalid("give either a pattern or a restriction")),
+        };
         let command = v1::SetAllowanceCommand {
             id: set.id.clone(),
-            pattern: canonical(&set.pattern)?,
+            pattern,
+            restriction,
             ttl_s: set.ttl_s,
             remove: set.remove,
             owner: required_owner(caller),

@@ -294,7 +294,8 @@ fn check_spec(name: &str, spec: &mut Kind) -> Result<(), Refusal> {
 }
 
 fn check_project(project: &v1::ProjectSpec) -> Result<(), Refusal> {
-    let v1::ProjectSpec { description, default_image, default_idle_s } = project;
+    let v1::ProjectSpec { description, default_image, default_idle_s, refuse_template_secrets: _ } =
+        project;
     crate::admission::check_idle(*default_idle_s)?;
     require(
         description.len() <= DESCRIPTION_MAX && !description.chars().any(char::is_control),

@@ -225,6 +225,12 @@ impl ControlPlane {
             Request::WakeSandbox(wake) => {
                 on_sandbox(Verb::Exec, &wake.id).map(|()| &mut wake.idempotency_key)
             }
+            // Lifting a restriction gives no more than a new sandbox of this token would have.
+            Request::SetAllowance(set)
+                if set.restriction.is_some() && self.has_created(token, &set.id) =>
+            {
+                on_sandbox(Verb::Create, &set.id).map(|()| &mut set.idempotency_key)
+            }
             Request::CreateShare { request, .. } => {
                 on_sandbox(Verb::Exec, &request.sandbox_id).map(|()| &mut request.idempotency_key)
             }
@@ -325,6 +331,11 @@ impl ControlPlane {
             | Request::ListAudit(_)
             | Request::ClusterStatus => Err(outside_scope()),
         }
+    }
+
+    fn has_created(&self, token: TokenId, id: &[u8]) -> bool {
+        let created = self.state.scoped_tokens.get(token).map(|token| &token.created_ids);
+        created.is_some_and(|ids| ids.iter().any(|created| created == id))
     }
 
     /// Reports a sandbox that is outside a token's scope as missing.

@@ -24,7 +24,7 @@ impl ControlPlane {
         (creator, issued_ms): (Caller, u64),
     ) -> Result<(), Refusal> {
         let key = idempotency_for(caller, &request.idempotency_key, &request)?;
-        let v1::CreateShareRequest { sandbox_id, port, public, ttl_s, .. } = request;
+        let v1::CreateShareRequest { sandbox_id, port, public, ttl_s, keep_host, .. } = request;
         if u16::try_from(port).is_err() {
             return Err(Refusal::invalid(format!("a port is 1 to {}, not {port}", u16::MAX)));
         }
@@ -38,6 +38,7 @@ impl ControlPlane {
             id: self.new_id().to_vec(),
             port,
             public,
+            keep_host,
             operator: creator.role == Role::Operator,
             creator: creator.name,
             issued_ms,

@@ -65,10 +65,20 @@ impl State {
         let name = id.name.as_str();
         Some(match id.kind() {
             ResourceKind::Project => {
-                let v1::ProjectRecord { description, default_image, default_idle_s, .. } =
-                    self.projects.by_name.get(name)?.clone();
+                let v1::ProjectRecord {
+                    description,
+                    default_image,
+                    default_idle_s,
+                    refuse_template_secrets,
+                    ..
+                } = self.projects.by_name.get(name)?.clone();
                 (
-                    Kind::Project(v1::ProjectSpec { description, default_image, default_idle_s }),
+                    Kind::Project(v1::ProjectSpec {
+                        description,
+                        default_image,
+                        default_idle_s,
+                        refuse_template_secrets,
+                    }),
                     Status::Project(self.project(name)),
                 )
             }

@@ -88,8 +88,15 @@ pub(crate) fn of_command(command: &v1::Command) -> Feature {
             Feature::Resize.max(Feature::Gpus.when(gpus.is_some()))
         }
         What::SetAllowance(set) => {
-            let v1::SetAllowanceCommand { id: _, pattern: _, ttl_s: _, remove: _, owner: _ } = set;
-            Feature::Policies
+            let v1::SetAllowanceCommand {
+                id: _,
+                pattern: _,
+                ttl_s: _,
+                remove: _,
+                owner: _,
+                restriction,
+            } = set;
+            Feature::Policies.max(Feature::Evaluations.when(restriction.is_some()))
         }
         What::AddMember(v1::AddMemberCommand { name: _, address: _, wanted: _, proposer }) => {
             Feature::Members.max(newest(proposer.iter().map(of_member)))
@@ -225,7 +232,9 @@ fn of_desired_sandbox(sandbox: &v1::DesiredSandbox) -> Feature {
     } = sandbox;
     newest([
         newest(storage.iter().map(super::storage::of_desired_storage)),
-        newest(sleep.iter().map(|v1::DesiredSleep { memory_id: _, if_idle: _ }| Feature::Sleep)),
+        newest(sleep.iter().map(|v1::DesiredSleep { memory_id: _, if_idle: _, terms }| {
+            Feature::Sleep.max(Feature::Adoption.when(terms.is_some()))
+        })),
         newest(job.iter().map(of_job)),
         of_desired(sandbox.desired()),
         newest(spec.iter().map(of_spec)),

@@ -231,20 +231,30 @@ fn of_project_record(project: &v1::ProjectRecord) -> Feature {
         description,
         default_image,
         default_idle_s,
+        refuse_template_secrets,
     } = project;
     newest([
         Feature::Resources.when(!description.is_empty()),
         Feature::Laptops.when(!default_image.is_empty()),
         Feature::Sleep.when(*default_idle_s != 0),
+        Feature::Evaluations.when(*refuse_template_secrets),
         newest(quota.iter().map(of_amounts)),
     ])
 }
 
 fn of_project(project: &v1::Project) -> Feature {
-    let v1::Project { name: _, quota, used, default_image, default_idle_s } = project;
+    let v1::Project {
+        name: _,
+        quota,
+        used,
+        default_image,
+        default_idle_s,
+        refuse_template_secrets,
+    } = project;
     newest([
         Feature::Laptops.when(!default_image.is_empty()),
         Feature::Sleep.when(*default_idle_s != 0),
+        Feature::Evaluations.when(*refuse_template_secrets),
         newest(quota.iter().chain(used).map(of_amounts)),
     ])
 }

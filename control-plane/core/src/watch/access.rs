@@ -97,6 +97,7 @@ pub(super) fn access(state: &State, node: NodeId, id: SandboxId) -> Option<v1::S
         policy: if spec.policy.is_empty() { "public".to_owned() } else { spec.policy.clone() },
         allowances: allowances.collect(),
         secrets: spec.secrets.iter().map(secret).collect(),
+        restriction: spec.restriction.clone(),
         ..own
     })
 }

@@ -20,8 +20,14 @@ fn id_of(sandbox: &v1::Sandbox) -> SandboxId {
 fn creation(world: &mut World, by: &str, of: &v1::Sandbox, port: u32, ttl_s: u64) -> Request {
     let idempotency_key = world.key();
     let sandbox_id = of.id.clone();
-    let request =
-        v1::CreateShareRequest { idempotency_key, sandbox_id, port, public: false, ttl_s };
+    let request = v1::CreateShareRequest {
+        idempotency_key,
+        sandbox_id,
+        port,
+        public: false,
+        ttl_s,
+        keep_host: false,
+    };
     let role = if by == "root" { Role::Operator } else { Role::User };
     Request::CreateShare { request, creator: Caller { role, name: by.into() }, issued_ms: 1000 }
 }

@@ -461,10 +461,14 @@ fn a_recovery_keeps_sandboxes_asleep_with_the_memory_that_nodes_offer_and_withou
         world.input(Input::Forgotten(SESSION, Box::new(offer)));
     }
     world.pass_seconds(12);
-    // A node does not know what ends a sleep, so only that of the E2B API waits for a start.
-    for (sandbox, memory_id) in [(known, 0), (idle, of_idle), (paused, of_paused)] {
+    for (sandbox, memory_id, wakes_on_use) in
+        [(known, 0, true), (idle, of_idle, true), (paused, of_paused, false)]
+    {
         let back = world.current(&sandbox);
-        assert_eq!((back.sleep.is_some(), back.wakes_on_use(), back.shares.len()), (true, true, 0));
+        assert_eq!(
+            (back.sleep.is_some(), back.wakes_on_use(), back.shares.len()),
+            (true, wakes_on_use, 0)
+        );
         assert_eq!(ordered(&world, &sandbox), (Desired::Stopped, memory_id, false));
     }
 }

@@ -7,19 +7,20 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use towline_control_core::E2B_TOKEN_KEY;
 use towline_proto::ids::CheckpointId;
-use towline_proto::remedy::Remedy;
 use towline_proto::v1;
 use towline_sdk::removal::Intent;
 use towline_sdk::session::RpcClient;
 use towline_sdk::storage::StorageOptions;
-use towline_sdk::{Client, e2b, human, ids, sandboxes};
+use towline_sdk::{Client, e2b, human, ids};
 
 use super::error::{Error, Result};
 use super::request::{Body, Caller, Found, Others};
 use super::spec::{NewSandbox, apply_defaults};
 use super::start::{self, Timeout};
 use super::view::{self, Connection};
+use super::{capacity, templates};
 use crate::error::ApiError;
+use crate::ingress::MASKED_HOST_KEY;
 
 /// A new sandbox whose id the caller does not have yet. Dropping it removes the sandbox.
 struct Unclaimed {
@@ -67,7 +68,10 @@ pub(super) async fn create(
     let egress = network.egress(request.allow_internet_access)?;
     let scope = caller.scope().await?;
     let mut spec = Box::new(request.spec(&scope.secrets)?);
-    (spec.policy, spec.allow) = egress.within(&scope, caller.client()).await?;
+    egress.apply(&mut spec, &scope, caller.client()).await?;
+    if network.masks_host()? {
+        spec.metadata.insert(MASKED_HOST_KEY.to_owned(), "localhost".to_owned());
+    }
     spec.metadata.insert(E2B_TOKEN_KEY.to_owned(), caller.client().user());
     let timeout = Timeout::new(request.timeout);
     spec.timeout_s = timeout.while_starting();
@@ -108,10 +112,9 @@ async fn place(
 ) -> Result<v1::Sandbox> {
     let name = e2b::without_default_tag(template);
     if name.parse::<CheckpointId>().is_err() {
-        let from_image = v1::SandboxSpec { image: sandboxes::spec(name).image, ..spec.clone() };
-        match submit(caller, from_image, key).await {
-            Err(error) if lacks_image(&error) => {}
-            created => return Ok(created?),
+        let mut from_image = spec.clone();
+        if templates::select(&caller.client().list_images().await?, name, &mut from_image) {
+            return submit(caller, from_image, key).await;
         }
     }
     let from = caller.client().find_checkpoint(name).await?.ok_or_else(|| {
@@ -123,26 +126,21 @@ async fn place(
     })?;
     let mut spec = spec.clone();
     StorageOptions { from: Some(from), ..Default::default() }.apply(&mut spec)?;
-    Ok(submit(caller, spec, key).await?)
+    submit(caller, spec, key).await
 }
 
-fn lacks_image(error: &towline_sdk::Error) -> bool {
-    error.details().and_then(|details| Remedy::from_metadata(&details.metadata))
-        == Some(Remedy::AddImage)
-}
-
-async fn submit(
-    caller: &Caller,
-    mut spec: v1::SandboxSpec,
-    key: &[u8],
-) -> towline_sdk::Result<v1::Sandbox> {
+async fn submit(caller: &Caller, mut spec: v1::SandboxSpec, key: &[u8]) -> Result<v1::Sandbox> {
     apply_defaults(&mut spec, &caller.ingress.config);
-    let request = v1::CreateSandboxRequest { idempotency_key: key.to_vec(), spec: Some(spec) };
+    let request =
+        v1::CreateSandboxRequest { idempotency_key: key.to_vec(), spec: Some(spec.clone()) };
     let attempt = |mut rpc: RpcClient| {
         let request = request.clone();
         async move { rpc.create_sandbox(request).await }
     };
-    caller.client().call(attempt).await
+    match caller.client().call(attempt).await {
+        Ok(sandbox) => Ok(sandbox),
+        Err(error) => Err(capacity::convert(caller.client(), error, &spec).await),
+    }
 }
 
 #[derive(Deserialize)]
@@ -172,7 +170,14 @@ pub(super) async fn fork(
     let client = caller.client().clone();
     let clones: Vec<Unclaimed> = finish(async move {
         let count = request.count.unwrap_or(1);
-        let clones = client.fork_sandbox(&origin, count, String::new()).await?;
+        let clones = match client.fork_sandbox(&origin, count, String::new()).await {
+            Ok(clones) => clones,
+            Err(error) => {
+                return Err(
+                    capacity::convert(&client, error, &origin.spec.unwrap_or_default()).await
+                );
+            }
+        };
         Ok(clones.into_iter().map(|clone| Unclaimed::new(&client, clone)).collect())
     })
     .await?;

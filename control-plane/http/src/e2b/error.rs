@@ -1,5 +1,7 @@
 //! Error responses in E2B's form.
 
+use std::fmt::Display;
+
 use axum::Json;
 use axum::response::{IntoResponse, Response};
 use http::StatusCode;
@@ -37,6 +39,13 @@ impl Error {
 
     pub(super) fn unsupported(message: impl Into<String>) -> Self {
         Self::new(StatusCode::NOT_IMPLEMENTED, message)
+    }
+
+    /// Returns E2B's answer at a limit on `things`. Harnesses recognise its words, and wait.
+    pub(super) fn at_capacity(things: &str, cause: impl Display) -> Self {
+        let message =
+            format!("you have reached the maximum number of concurrent {things}: {cause}");
+        Self { should_retry: true, ..Self::new(StatusCode::TOO_MANY_REQUESTS, message) }
     }
 
     /// Replaces the status 409, for a route on which the SDKs take it for success.

@@ -10,6 +10,7 @@ use towline_proto::v1::{self, Desired, SleepTrigger};
 use towline_sdk::removal::Intent;
 use towline_sdk::{ErrorKind, human, processes, sandboxes};
 
+use super::capacity;
 use super::error::{Error, Result};
 use super::request::{Body, Caller, Found, Others};
 use super::start::{self, Timeout};
@@ -138,7 +139,17 @@ pub(super) async fn connect(
         has_timeout && sandbox.expires_ms < human::now_ms() + timeout.seconds() * 1000;
     // The resumption comes first, so that its refusal leaves the timeout as it is.
     if is_paused {
-        *sandbox = resume(&caller, &sandbox, &request).await?;
+        *sandbox = match resume(&caller, &sandbox, &request).await {
+            Ok(resumed) => resumed,
+            Err(error) => {
+                return Err(capacity::convert(
+                    caller.client(),
+                    error,
+                    &sandbox.spec.unwrap_or_default(),
+                )
+                .await);
+            }
+        };
     }
     if extends {
         let ttl_s = if is_paused { timeout.while_starting() } else { timeout.seconds() };
@@ -162,16 +173,16 @@ async fn resume(
     caller: &Caller,
     sandbox: &v1::Sandbox,
     request: &ConnectRequest,
-) -> Result<v1::Sandbox> {
+) -> towline_sdk::Result<v1::Sandbox> {
     let client = caller.client();
     if request.memory == Some(false) {
         let cpus = request.cpu_count.unwrap_or_default();
         let memory_mib = request.memory_mb.unwrap_or_default();
-        return Ok(client.reboot_sandbox(sandbox, v1::BootSize { cpus, memory_mib }, &()).await?);
+        return client.reboot_sandbox(sandbox, v1::BootSize { cpus, memory_mib }, &()).await;
     }
     if sandbox.wakes_on_use() {
-        return Ok(client.wake_sandbox(sandbox).await?);
+        return client.wake_sandbox(sandbox).await;
     }
     // This leaves a sandbox paused that a policy's rule has paused.
-    Ok(client.set_desired(sandbox, Desired::Running).await?)
+    client.set_desired(sandbox, Desired::Running).await
 }

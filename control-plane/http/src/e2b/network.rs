@@ -2,16 +2,18 @@
 
 use http::StatusCode;
 use serde::Deserialize;
-use towline_policy::Document;
-use towline_proto::v1;
-use towline_sdk::Client;
+use towline_policy::{Document, Pattern};
+use towline_proto::v1::{self, NodeFeature};
+use towline_sdk::{Client, human};
 
 use super::error::{Error, Result};
-use super::request::{Found, Others};
+use super::request::{Body, Found, Others};
 use super::view::NO_NETWORK;
 
 /// The range that stands for all destinations.
 const ALL_TRAFFIC: &str = "0.0.0.0/0";
+/// The only supported `maskRequestHost`.
+const LOCALHOST: &str = "localhost:${PORT}";
 
 /// The `network` of a new sandbox.
 #[derive(Debug, Default, Deserialize)]
@@ -21,6 +23,7 @@ pub(super) struct Network {
     expose_localhost_ports: Option<bool>,
     allow_out: Option<Vec<String>>,
     deny_out: Option<Vec<String>>,
+    mask_request_host: Option<String>,
     #[serde(flatten)]
     others: Others,
 }
@@ -49,6 +52,17 @@ impl Network {
         Ok(self.allow_public_traffic.unwrap_or(address.allows_public))
     }
 
+    /// Returns whether the sandbox's servers receive `localhost` instead of the public host name.
+    pub(super) fn masks_host(&self) -> Result<bool> {
+        match self.mask_request_host.as_deref() {
+            None => Ok(false),
+            Some(LOCALHOST) => Ok(true),
+            Some(_) => {
+                Err(Error::unsupported(format!("`maskRequestHost` can only be `{LOCALHOST}`")))
+            }
+        }
+    }
+
     /// Returns the destinations, or refuses an option that cannot be enforced.
     pub(super) fn egress(&self, allow_internet_access: Option<bool>) -> Result<Egress> {
         self.others.refuse()?;
@@ -74,26 +88,74 @@ impl Network {
 }
 
 impl Egress {
-    /// Returns a spec's `policy` and `allow`. The control plane checks them against the scope.
-    pub(super) async fn within(
+    /// Sets the network of a new sandbox. The control plane checks it against the scope.
+    pub(super) async fn apply(
         self,
+        spec: &mut v1::SandboxSpec,
         scope: &v1::TokenScope,
         client: &Client,
-    ) -> Result<(String, Vec<String>)> {
-        let allow = match self {
-            Self::Closed => return Ok((NO_NETWORK.to_owned(), Vec::new())),
-            Self::Also(allowed) => allowed.unwrap_or_else(|| scope.allow.clone()),
-            Self::Only(allowed) if allows_nothing(client, &scope.policy).await? => allowed,
-            Self::Only(_) => {
-                return Err(Error::unsupported(format!(
-                    "the API key's policy `{}` allows more than `allowOut`: apply a policy without \
-                     `[egress]`, and get a key with `tow e2b env --policy NAME --allow HOST`",
-                    scope.policy
-                )));
+    ) -> Result<()> {
+        spec.policy.clone_from(&scope.policy);
+        spec.allow.clone_from(&scope.allow);
+        match self {
+            Self::Also(None) => {}
+            Self::Also(Some(allowed)) => spec.allow = allowed,
+            narrow if can_restrict(client).await? => {
+                spec.restriction = narrow.restriction(spec, client).await?;
             }
-        };
-        Ok((scope.policy.clone(), allow))
+            Self::Closed => {
+                NO_NETWORK.clone_into(&mut spec.policy);
+                spec.allow.clear();
+            }
+            Self::Only(allowed) if allows_nothing(client, &scope.policy).await? => {
+                spec.allow = allowed;
+            }
+            Self::Only(_) => {
+                return Err(Error::unsupported(
+                    "a node agent is too old to restrict a sandbox to `allowOut`: ask an operator to upgrade it",
+                ));
+            }
+        }
+        Ok(())
     }
+
+    /// Returns the restriction for a sandbox, or refuses a host that its policy is known to lack.
+    async fn restriction(
+        self,
+        spec: &v1::SandboxSpec,
+        client: &Client,
+    ) -> Result<Option<v1::NetworkRestriction>> {
+        let (hosts, is_narrow) = match self {
+            Self::Closed => (Vec::new(), true),
+            Self::Only(hosts) => (hosts, true),
+            Self::Also(hosts) => (hosts.unwrap_or_default(), false),
+        };
+        let is_given = |host: &&String| {
+            Pattern::parse(host).is_ok_and(|pattern| spec.allow.contains(&pattern.to_string()))
+        };
+        if let Some(host) = hosts.iter().find(|host| !is_given(host))
+            && allows_nothing(client, &spec.policy).await?
+        {
+            let host = human::excerpt(host);
+            return Err(Error::new(
+                StatusCode::FORBIDDEN,
+                format!(
+                    "the policy `{}` does not include the destination `{host}`: get a key with `tow e2b env \
+                 --allow {host}`",
+                    spec.policy
+                ),
+            ));
+        }
+        Ok(is_narrow.then_some(v1::NetworkRestriction { allow: hosts }))
+    }
+}
+
+/// Nodes are upgraded last, so the members then know restrictions too.
+async fn can_restrict(client: &Client) -> Result<bool> {
+    let nodes = client.list_nodes().await?;
+    let has_feature =
+        |node: &v1::Node| node.features().any(|feature| feature == NodeFeature::Restrictions);
+    Ok(!nodes.is_empty() && nodes.iter().all(has_feature))
 }
 
 async fn allows_nothing(client: &Client, policy: &str) -> Result<bool> {
@@ -102,12 +164,38 @@ async fn allows_nothing(client: &Client, policy: &str) -> Result<bool> {
     Ok(Document::parse(text).is_ok_and(|document| document.rule_count() == 0))
 }
 
-/// Refuses to change a sandbox's network, which no scoped token may do.
-pub(super) async fn update(_: Found) -> Error {
-    Error::unsupported(
-        "an API key cannot change a sandbox's network: create the sandbox with these options, or use \
-         `tow policy allow` and `tow policy revoke`",
-    )
+/// The body of an update, which replaces all earlier options.
+#[derive(Deserialize)]
+pub(super) struct Update {
+    allow_internet_access: Option<bool>,
+    #[serde(flatten)]
+    network: Network,
+}
+
+/// Restricts a sandbox's network within its policy, or lifts the restriction.
+pub(super) async fn update(
+    Found(caller, sandbox): Found,
+    Body(request): Body<Update>,
+) -> Result<StatusCode> {
+    let Network { allow_public_traffic, mask_request_host, .. } = &request.network;
+    if allow_public_traffic.is_some() || mask_request_host.is_some() {
+        return Err(Error::unsupported(
+            "only a new sandbox takes `allowPublicTraffic` and `maskRequestHost`",
+        ));
+    }
+    let egress = request.network.egress(request.allow_internet_access)?;
+    let spec = sandbox.spec.clone().unwrap_or_default();
+    if spec.policy == NO_NETWORK
+        && egress != Egress::Closed
+        && caller.scope().await?.policy != NO_NETWORK
+    {
+        let message =
+            "the sandbox has the policy `none`, which cannot be changed: create a new one";
+        return Err(Error::new(StatusCode::CONFLICT, message));
+    }
+    let restriction = egress.restriction(&spec, caller.client()).await?;
+    caller.client().restrict_network(&sandbox, restriction).await?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use axum::extract::{FromRequest, FromRequestParts, Path, Request};
 use bytes::Bytes;
 use http::StatusCode;
 use http::request::Parts;
+use http_body::Body as _;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -19,6 +20,9 @@ use super::error::{Error, Result};
 use super::view;
 use crate::auth::{self, User};
 use crate::ingress::Ingress;
+
+/// The limit that axum applies while it reads a body.
+const BODY_MAX: u64 = 2 << 20;
 
 /// The holder of the scoped token in the header `X-API-Key`.
 #[derive(Clone)]
@@ -57,12 +61,17 @@ impl Caller {
 
     /// Returns the token's scope.
     pub(super) async fn scope(&self) -> Result<v1::TokenScope> {
-        let own_id = self.client().user();
-        let tokens = self.client().admin().list_scoped_tokens().await?;
-        let own = tokens.into_iter().find(|token| id_text::<TokenId>(&token.id) == own_id);
-        let ended = || Error::new(StatusCode::UNAUTHORIZED, "the API key has ended: get a new one");
-        own.and_then(|token| token.scope).ok_or_else(ended)
+        scope_of(self.client()).await
     }
+}
+
+/// Returns the scope of the token with which a client acts. Fails once the token has ended.
+pub(super) async fn scope_of(client: &Client) -> Result<v1::TokenScope> {
+    let own_id = client.user();
+    let tokens = client.admin().list_scoped_tokens().await?;
+    let own = tokens.into_iter().find(|token| id_text::<TokenId>(&token.id) == own_id);
+    let ended = || Error::new(StatusCode::UNAUTHORIZED, "the API key has ended: get a new one");
+    own.and_then(|token| token.scope).ok_or_else(ended)
 }
 
 /// The caller, and the sandbox that the path names. One outside the token's scope is missing.
@@ -104,6 +113,11 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
     type Rejection = Error;
 
     async fn from_request(request: Request, state: &S) -> Result<Self> {
+        // Reading the body would invite the client to send it.
+        if request.body().size_hint().lower() > BODY_MAX {
+            let message = format!("the body of a request has at most {}", human::bytes(BODY_MAX));
+            return Err(Error::new(StatusCode::PAYLOAD_TOO_LARGE, message));
+        }
         let bytes = Bytes::from_request(request, state).await;
         let bytes = bytes.map_err(|error| Error::new(error.status(), error.body_text()))?;
         let parsed = serde_json::from_slice(if bytes.is_empty() { b"{}" } else { &bytes });

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
+use towline_proto::start_command::TEMPLATE_KEY;
 use towline_proto::v1::{self, Isolation};
 use towline_sdk::{gpus, human};
 
 use super::error::{Error, Result};
 use super::network::Network;
 use super::request::Others;
-use super::view::{RESERVED_PREFIX, TEMPLATE_KEY};
+use super::view::RESERVED_PREFIX;
 use crate::ingress::IngressConfig;
 
 /// The body of a creation.

@@ -2,14 +2,17 @@
 
 mod builder;
 mod builds;
+mod cache;
+mod listing;
 mod log;
 mod names;
 mod plan;
+mod records;
+mod stages;
 mod uploads;
 mod variables;
 
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
 
 use axum::extract::Path;
 use axum::routing::{get, post};
@@ -21,8 +24,10 @@ use towline_proto::v1::{self, Verb};
 
 use self::builds::{Builds, Target};
 use self::plan::{Plan, PlanRequest};
+pub(super) use self::records::select;
 use super::error::{Error, Result};
-use super::request::{Body, Caller, Others, Query};
+use super::request::{Body, Caller, Others, Query, scope_of};
+use super::view;
 use crate::ingress::Ingress;
 
 /// The verbs that a build uses.
@@ -33,6 +38,8 @@ type Reply = Result<(StatusCode, Json<Value>)>;
 
 pub(super) fn router() -> Router<Arc<Ingress>> {
     Router::new()
+        .route("/templates", get(listing::list))
+        .route("/v2/templates", get(listing::list))
         .route("/v3/templates", post(request_build))
         .route("/templates/{id}/files/{hash}", get(upload_link).put(upload))
         .route("/v2/templates/{id}/builds/{build}", post(start_build))
@@ -65,7 +72,8 @@ async fn request_build(
     let (template, tags) = names::parse(&request.name, request.tags.unwrap_or_default())?;
     let scope = caller.scope().await?;
     if !VERBS.iter().all(|&verb| scope.verbs.contains(&verb.into())) {
-        let message = "a build needs a token with the verbs create, exec, stop, remove and images";
+        let message = "a build needs a token with the verbs create, exec, stop, remove and images: \
+                       get one with `tow e2b env --verbs create,exec,stop,remove,images`";
         return Err(Error::new(StatusCode::FORBIDDEN, message));
     }
     let shape = v1::Shape {
@@ -77,7 +85,9 @@ async fn request_build(
     let spec =
         Box::new(v1::SandboxSpec { shape: Some(shape), allow, secrets, ..Default::default() });
     let user = caller.user.inventory().await?.user.name;
-    let build = builds.add(caller.client().user(), user, Target { template, tags, spec })?;
+    let holder = Some(caller.client().clone());
+    let build =
+        builds.add(caller.client().user(), user, Target { template, tags, spec, holder })?;
     let Target { template, tags, .. } = &build.target;
     let body = json!({
         "templateID": template, "buildID": build.id, "public": false,
@@ -113,7 +123,10 @@ async fn upload(
     body: axum::body::Body,
 ) -> Result<StatusCode> {
     uploads::check_hash(&hash)?;
-    let uploads = builds.uploads_with(&template, &query.secret)?;
+    let (uploads, holder) = builds.uploads_with(&template, &query.secret)?;
+    if let Some(holder) = holder {
+        scope_of(&holder).await?;
+    }
     let length = headers.get(header::CONTENT_LENGTH);
     let Some(length) = length.and_then(|value| value.to_str().ok()?.parse().ok()) else {
         let message = "an upload needs the header Content-Length";
@@ -130,13 +143,16 @@ async fn start_build(
     Body(request): Body<PlanRequest>,
 ) -> Result<StatusCode> {
     let build = builds.find(&caller.client().user(), &template, &id)?;
-    let slot = caller.user.take_slot().await?;
+    let slot = caller.user.take_slot().await.map_err(|error| match error.status() {
+        StatusCode::TOO_MANY_REQUESTS => Error::at_capacity("template builds", error),
+        _ => error.into(),
+    })?;
     let uploads = build.start()?;
     let plan = Plan::new(request, &uploads);
     let plan = plan.inspect_err(|error| builds.finish(&build, Some(error)))?;
     tokio::spawn(async move {
         // The future of a whole build is too large for the stack.
-        let built = Box::pin(builder::run(&caller, &build, plan)).await;
+        let built = Box::pin(stages::run(&caller, &build, &plan)).await;
         drop(slot);
         builds.finish(&build, built.as_ref().err());
     });
@@ -157,8 +173,16 @@ async fn build_status(
     Path((template, id)): Path<(String, String)>,
     Query(query): Query<StatusQuery>,
 ) -> Result<Json<Value>> {
-    let build = builds.find(&caller.client().user(), &template, &id)?;
-    Ok(Json(build.status(query.logs_offset, query.limit)))
+    let unknown = match builds.find(&caller.client().user(), &template, &id) {
+        Ok(build) => return Ok(Json(build.status(query.logs_offset, query.limit))),
+        Err(unknown) => unknown,
+    };
+    // Every member knows a build that has succeeded.
+    let images = caller.client().list_images().await?;
+    records::find_build(&images, &template, &id).ok_or(unknown)?;
+    Ok(Json(json!({
+        "templateID": template, "buildID": id, "status": "ready", "logs": [], "logEntries": [],
+    })))
 }
 
 async fn alias(caller: Caller, Path(name): Path<String>) -> Result<Json<Value>> {
@@ -188,10 +212,14 @@ impl TagsRequest {
 async fn assign_tags(caller: Caller, Body(request): Body<TagsRequest>) -> Reply {
     request.check()?;
     let images = caller.client().list_images().await?;
-    let image = names::find(&images, &request.name).ok_or_else(|| names::missing(&request.name))?;
+    let image =
+        records::find(&images, &request.name).ok_or_else(|| names::missing(&request.name))?;
     let template = names::template_of(&image.name);
-    names::put(caller.client(), template, &request.tags, &image.digest, image.bytes).await?;
-    Ok((StatusCode::CREATED, Json(json!({"tags": request.tags, "buildID": build_of(image)}))))
+    records::put(caller.client(), template, &request.tags, image).await?;
+    Ok((
+        StatusCode::CREATED,
+        Json(json!({"tags": request.tags, "buildID": records::build_of(image)})),
+    ))
 }
 
 async fn remove_tags(caller: Caller, Body(request): Body<TagsRequest>) -> Result<StatusCode> {
@@ -209,11 +237,11 @@ async fn remove_tags(caller: Caller, Body(request): Body<TagsRequest>) -> Result
 async fn list_tags(caller: Caller, Path(template): Path<String>) -> Result<Json<Vec<Value>>> {
     let images = caller.client().list_images().await?;
     let describe = |image: &v1::Image| {
-        let created = UNIX_EPOCH + Duration::from_millis(image.created_ms);
-        let created = humantime::format_rfc3339_millis(created).to_string();
-        json!({"tag": names::tag_of(image), "buildID": build_of(image), "createdAt": created})
+        let created = view::time(image.created_ms);
+        json!({"tag": names::tag_of(image), "buildID": records::build_of(image), "createdAt": created})
     };
-    let tags: Vec<Value> = names::matching(&images, &template).map(describe).collect();
+    let tagged = names::matching(&images, &template).filter(|image| !records::is_superseded(image));
+    let tags: Vec<Value> = tagged.map(describe).collect();
     if tags.is_empty() { Err(names::missing(&template)) } else { Ok(Json(tags)) }
 }
 
@@ -239,10 +267,4 @@ async fn remove(caller: &Caller, images: Vec<&v1::Image>) -> Result<()> {
         }
     }
     Ok(())
-}
-
-/// Returns the start of an image's digest as a build id. The cluster stores no record of builds.
-fn build_of(image: &v1::Image) -> String {
-    let start = image.digest.strip_prefix("sha256:").and_then(|digest| digest.get(..32));
-    builds::uuid(start.and_then(|text| u128::from_str_radix(text, 16).ok()).unwrap_or_default())
 }

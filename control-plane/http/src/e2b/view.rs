@@ -7,14 +7,13 @@ use serde::Serialize;
 use towline_proto::ids::SandboxId;
 use towline_proto::lifecycle::{Lifecycle, Target};
 use towline_proto::shares;
+use towline_proto::start_command::TEMPLATE_KEY;
 use towline_proto::v1::{self, image_ref::Source};
 
 /// The version of E2B's guest server whose features the guest agent has. The SDKs check it.
-const ENVD_VERSION: &str = "0.6.4";
+pub(super) const ENVD_VERSION: &str = "0.6.4";
 /// The start of the metadata's keys that belong to Towline, and that responses omit.
 pub(super) const RESERVED_PREFIX: &str = "towline.";
-/// The key of the metadata that has the template, as the creator named it.
-pub(super) const TEMPLATE_KEY: &str = "towline.template";
 /// The policy without a network.
 pub(super) const NO_NETWORK: &str = "none";
 /// The end of a sandbox without a timeout: the start of the year 3000.
@@ -194,9 +193,10 @@ impl Detail {
             end_at: time(end_ms),
             disk_size_mb: spec.shape.unwrap_or_default().disk_mib,
             metadata: spec.metadata,
-            allow_internet_access: spec.policy != NO_NETWORK,
+            allow_internet_access: spec.policy != NO_NETWORK
+                && spec.restriction.as_ref().is_none_or(|only| !only.allow.is_empty()),
             network: Network {
-                allow_out: spec.allow,
+                allow_out: spec.restriction.map_or(spec.allow, |only| only.allow),
                 allow_public_traffic: is_public(sandbox, address),
             },
             lifecycle: TimeoutTerms {

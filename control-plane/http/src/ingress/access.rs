@@ -73,6 +73,7 @@ impl Ingress {
     pub(super) async fn supervise(&self) {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
+            self.exchanges.close_stalled(Instant::now());
             let sandboxes = self.exchanges.sandboxes();
             if !self.pool.expire() && sandboxes.is_empty() {
                 self.exchange_began.notified().await;

@@ -27,6 +27,8 @@ pub(super) struct Connection {
     /// The number of its exchanges.
     pub(super) exchanges: AtomicUsize,
     has_traffic: AtomicBool,
+    /// The time since which the client has accepted none of the data that waits for it.
+    blocked: Mutex<Option<Instant>>,
     /// The time of the latest request, or else of connecting.
     used: Mutex<Instant>,
 }
@@ -56,6 +58,7 @@ impl Connections {
             closed: CancellationToken::new(),
             exchanges: AtomicUsize::new(0),
             has_traffic: AtomicBool::new(false),
+            blocked: Mutex::default(),
             used: Mutex::new(Instant::now()),
         });
         open.insert(Arc::as_ptr(&connection).addr(), Arc::clone(&connection));
@@ -76,6 +79,20 @@ impl Connection {
 
     pub(super) fn note_traffic(&self) {
         self.has_traffic.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn note_write(&self, is_accepted: bool) {
+        let mut blocked = self.blocked.lock();
+        if is_accepted {
+            self.note_traffic();
+            *blocked = None;
+        } else {
+            blocked.get_or_insert_with(Instant::now);
+        }
+    }
+
+    pub(super) fn blocked_since(&self) -> Option<Instant> {
+        *self.blocked.lock()
     }
 
     /// Returns whether there was traffic since the last call.

@@ -1,5 +1,5 @@
 //! The authorised requests and WebSockets in progress: counts them, and ends those whose share has
-//! ended or that are silent.
+//! ended, that are silent, or that are stalled beyond their owner's limit.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,7 +11,10 @@ use towline_proto::ids::SandboxId;
 use towline_proto::v1;
 
 use super::connections::Connection;
-use super::limits::{EXCHANGES_MAX, SANDBOX_EXCHANGES_MAX, SILENCE_TIMEOUT, USER_EXCHANGES_MAX};
+use super::limits::{
+    CHECK_INTERVAL, EXCHANGES_MAX, SANDBOX_EXCHANGES_MAX, SILENCE_TIMEOUT, USER_EXCHANGES_MAX,
+    USER_STALLED_MAX,
+};
 use super::refusal::Refusal;
 
 /// All exchanges.
@@ -99,6 +102,24 @@ impl Exchanges {
         shares
     }
 
+    /// Closes the connections that have been stalled longest, of each owner who has too many.
+    pub(super) fn close_stalled(&self, now: Instant) {
+        let table = self.0.lock();
+        let mut by_owner: HashMap<&str, Vec<(Instant, &Connection)>> = HashMap::new();
+        for open in table.by_sandbox.values().flat_map(HashMap::values) {
+            let is_stalled = |since: &Instant| now.duration_since(*since) >= CHECK_INTERVAL;
+            if let Some(since) = open.connection.blocked_since().filter(is_stalled) {
+                by_owner.entry(&open.owner).or_default().push((since, &open.connection));
+            }
+        }
+        for stalled in by_owner.values_mut() {
+            stalled.sort_unstable_by_key(|(since, _)| *since);
+            for (_, connection) in stalled.iter().rev().skip(USER_STALLED_MAX) {
+                connection.closed.cancel();
+            }
+        }
+    }
+
     /// Closes the connections of a sandbox's exchanges that are silent or rely on an `ended` share.
     pub(super) fn close(&self, sandbox: SandboxId, ended: &[v1::Share], now: Instant) {
         let mut table = self.0.lock();
@@ -131,7 +152,7 @@ impl Drop for Exchange {
 
 #[cfg(test)]
 mod tests {
-    use super::super::connections::Connections;
+    use super::super::connections::{Admitted, Connections};
     use super::*;
 
     fn sandbox(number: u64) -> SandboxId {
@@ -158,6 +179,26 @@ mod tests {
         drop(held);
         let table = exchanges.0.lock();
         assert!(table.total == 0 && table.by_owner.is_empty() && table.by_sandbox.is_empty());
+    }
+
+    #[test]
+    fn only_stalled_exchanges_beyond_their_owners_limit_are_closed() {
+        let exchanges = Exchanges::default();
+        let connections = Connections::new(1000);
+        let open = |owner: &str, is_accepted| {
+            let admitted = connections.admit().unwrap();
+            admitted.connection().note_write(is_accepted);
+            let exchange =
+                exchanges.begin(sandbox(0), owner, &v1::Share::default(), admitted.connection());
+            (admitted, exchange)
+        };
+        let spared = [open("a", true), open("b", false)];
+        let stalled: Vec<_> = (0..USER_STALLED_MAX + 3).map(|_| open("a", false)).collect();
+        exchanges.close_stalled(Instant::now() + CHECK_INTERVAL);
+        let closed = |all: &[(Admitted, _)]| {
+            all.iter().filter(|(admitted, _)| admitted.connection().closed.is_cancelled()).count()
+        };
+        assert_eq!((closed(&spared), closed(&stalled)), (0, 3));
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! Rewrites the heads of requests and responses.
 //!
 //! A server in a sandbox sees a request as if a browser had opened `http://localhost:PORT`, which
-//! is what development servers accept without configuration. Its responses cannot affect other
-//! previews, or a proxy in front of the ingress.
+//! is what development servers accept without configuration. A share may keep the public host name
+//! instead. Responses cannot affect other previews, or a proxy in front of the ingress.
 
 use http::header::{self, HeaderName};
 use http::{HeaderMap, HeaderValue, Version, request, response};
@@ -36,8 +36,21 @@ pub(super) fn is_websocket(headers: &HeaderMap) -> bool {
     headers.get(header::UPGRADE).is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 
+/// The host name that a server in a sandbox receives.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum HostName {
+    Localhost,
+    /// The one that the client has opened.
+    Public,
+}
+
 /// Prepares a client's request for the sandbox.
-pub(super) fn to_sandbox(parts: &mut request::Parts, target: &Target, websocket: bool) {
+pub(super) fn to_sandbox(
+    parts: &mut request::Parts,
+    target: &Target,
+    name: HostName,
+    websocket: bool,
+) {
     parts.version = Version::HTTP_11;
     parts.extensions.clear();
     let headers = &mut parts.headers;
@@ -54,11 +67,16 @@ pub(super) fn to_sandbox(parts: &mut request::Parts, target: &Target, websocket:
         headers.remove(name);
     }
     set(headers, header::HOST, &format!("localhost:{}", target.port));
-    if let Some(origin) = &target.origin {
+    let Some(origin) = &target.origin else { return };
+    set(headers, HeaderName::from_static(ORIGIN_HEADER), origin);
+    if let Some((scheme, host)) = origin.split_once("://").filter(|_| name == HostName::Public) {
+        set(headers, header::HOST, host);
+        set(headers, HeaderName::from_static("x-forwarded-host"), host);
+        set(headers, HeaderName::from_static("x-forwarded-proto"), scheme);
+    } else {
         let inner = format!("http://localhost:{}", target.port);
         replace_origin(headers, header::ORIGIN, origin, &inner);
         replace_origin(headers, header::REFERER, origin, &inner);
-        set(headers, HeaderName::from_static(ORIGIN_HEADER), origin);
     }
 }
 
@@ -79,6 +97,7 @@ pub(super) fn to_client(parts: &mut response::Parts, target: &Target, websocket:
         for host in ["localhost", "127.0.0.1"] {
             let inner = format!("http://{host}:{}", target.port);
             replace_origin(headers, header::LOCATION, &inner, origin);
+            replace_in_links(headers, &inner, origin);
         }
     }
     // This keeps nginx from buffering a stream.
@@ -125,6 +144,20 @@ fn replace_origin(headers: &mut HeaderMap, name: HeaderName, from: &str, to: &st
     }
 }
 
+/// Replaces the origin of each URL in the `Link` headers, if it is `from`.
+fn replace_in_links(headers: &mut HeaderMap, from: &str, to: &str) {
+    let header::Entry::Occupied(mut links) = headers.entry(header::LINK) else { return };
+    for link in links.iter_mut() {
+        let Ok(text) = link.to_str() else { continue };
+        let replaced = ['/', '?', '#', '>'].iter().fold(text.to_owned(), |text, next| {
+            text.replace(&format!("<{from}{next}"), &format!("<{to}{next}"))
+        });
+        if let Ok(replaced) = HeaderValue::from_str(&replaced) {
+            *link = replaced;
+        }
+    }
+}
+
 fn set(headers: &mut HeaderMap, name: HeaderName, text: &str) {
     if let Ok(value) = HeaderValue::from_str(text) {
         headers.insert(name, value);
@@ -150,7 +183,7 @@ mod tests {
     fn forwarded(lines: &[&str]) -> HeaderMap {
         let mut parts = http::Request::new(()).into_parts().0;
         parts.headers = map(lines);
-        to_sandbox(&mut parts, &target(), false);
+        to_sandbox(&mut parts, &target(), HostName::Localhost, false);
         assert_eq!(parts.headers.remove(header::HOST).unwrap(), "localhost:80");
         assert_eq!(parts.headers.remove(ORIGIN_HEADER).unwrap(), "https://p.example");
         parts.headers
@@ -176,6 +209,35 @@ mod tests {
         assert_eq!(back, map(&["location: https://p.example/a"]));
         let other = ["location: http://localhost:8080/a"];
         assert_eq!(returned(&other), map(&other));
+    }
+
+    #[test]
+    fn links_lead_to_the_preview() {
+        let sent = [
+            "link: <http://localhost:80/a>; rel=next, <http://localhost:8080>",
+            "link: <http://127.0.0.1:80>",
+        ];
+        let expected = [
+            "link: <https://p.example/a>; rel=next, <http://localhost:8080>",
+            "link: <https://p.example>",
+        ];
+        assert_eq!(returned(&sent), map(&expected));
+    }
+
+    #[test]
+    fn a_kept_host_name_comes_from_the_ingress_and_not_from_the_client() {
+        let mut parts = http::Request::new(()).into_parts().0;
+        parts.headers =
+            map(&["x-forwarded-host: a", "x-forwarded-port: 1", "origin: https://p.example"]);
+        to_sandbox(&mut parts, &target(), HostName::Public, false);
+        let expected = [
+            "host: p.example",
+            "origin: https://p.example",
+            "x-forwarded-host: p.example",
+            "x-forwarded-proto: https",
+            "x-towline-origin: https://p.example",
+        ];
+        assert_eq!(parts.headers, map(&expected));
     }
 
     #[test]

@@ -18,12 +18,13 @@ use towline_proto::v1;
 
 use super::connections::Connection;
 use super::exchanges::Exchange;
+use super::headers::HostName;
 use super::limits::{BODY_MAX, BODY_TIMEOUT, IDLE_TIMEOUT, SILENCE_TIMEOUT};
 use super::proofs::{Grant, Proof, Proofs};
 use super::refusal::{Refusal, add_own_headers, wants_page};
 use super::target::Target;
 use super::upstream::{Pool, PoolKey, Upstream};
-use super::{Ingress, body, headers};
+use super::{Ingress, MASKED_HOST_KEY, body, headers};
 
 /// Time for which an idle connection is used for requests that cannot be repeated. It is too short
 /// for the sandbox to have fallen asleep, or for its server to have timed the connection out.
@@ -56,7 +57,7 @@ pub(super) async fn serve(
     ingress.exchange_began.notify_one();
     let upgrade = parts.extensions.remove::<OnUpgrade>();
     let upgrade = upgrade.filter(|_| headers::is_websocket(&parts.headers));
-    headers::to_sandbox(&mut parts, target, upgrade.is_some());
+    headers::to_sandbox(&mut parts, target, host_name(&sandbox, &grant.share), upgrade.is_some());
     // A command's input is one body, with pauses of any length.
     let timeout = if target.is_envd() { SILENCE_TIMEOUT } else { BODY_TIMEOUT };
     let request = Request::from_parts(parts, body::bounded(Body::new(body), timeout));
@@ -88,6 +89,16 @@ pub(super) async fn serve(
     let pool = Arc::clone(&ingress.pool);
     let body = ResponseBody { inner, has_ended: false, pool, lent, _exchange: exchange };
     Ok(Response::from_parts(parts, Body::new(body)))
+}
+
+/// The E2B API keeps the public host name unless the sandbox's creator has masked it.
+fn host_name(sandbox: &v1::Sandbox, share: &v1::Share) -> HostName {
+    let is_masked = sandbox.spec.iter().any(|spec| spec.metadata.contains_key(MASKED_HOST_KEY));
+    if share.keep_host || (share.port == 0 && !is_masked) {
+        HostName::Public
+    } else {
+        HostName::Localhost
+    }
 }
 
 /// Answers E2B's question whether a sandbox runs, which often follows a pause at another member.

@@ -11,13 +11,13 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
-use tokio_util::io::{InspectReader, InspectWriter};
 use towline_control_core::ShareKey;
 use towline_proto::v1;
 
 use super::config::{IngressConfig, IngressConfigError};
 use super::connections::{Admitted, Connections};
 use super::limits::{BUFFER_MAX, CONNECTIONS_MAX, HEAD_MAX};
+use super::watched::Watched;
 use super::{Ingress, dispatch};
 use crate::backend::Backend;
 use crate::server::{ACCEPT_RETRY_INTERVAL, HEAD_TIMEOUT, SEND_TIMEOUT, ServerError};
@@ -135,10 +135,7 @@ async fn answer(
     site: Site,
 ) -> io::Result<()> {
     let connection = Arc::clone(admitted.connection());
-    let written = Arc::clone(&connection);
-    // The stream owns the admission, because it outlives this function as a WebSocket.
-    let stream = InspectReader::new(stream, move |_: &[u8]| admitted.connection().note_traffic());
-    let stream = InspectWriter::new(stream, move |_: &[u8]| written.note_traffic());
+    let stream = Watched { stream, admitted };
     let service = hyper::service::service_fn(move |request| {
         connection.note_request();
         let site = site.clone();

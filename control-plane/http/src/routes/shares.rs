@@ -9,6 +9,7 @@ use http::StatusCode;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use towline_proto::ids::ShareId;
+use towline_sdk::shares::ShareOptions;
 use towline_sdk::views::ShareView;
 use utoipa::IntoParams;
 use utoipa_axum::routes;
@@ -43,6 +44,8 @@ pub(crate) struct ShareRequest {
     public: Option<bool>,
     /// The seconds after which it expires: a day by default, at most 30 days.
     ttl_s: Option<u64>,
+    /// Whether the server receives the preview's host name in `Host`, instead of `localhost`.
+    keep_host: Option<bool>,
 }
 
 /// Creates a preview of a port. Only this response has its token.
@@ -51,11 +54,13 @@ pub(crate) struct ShareRequest {
     responses((status = 201, description = "The preview.", body = doc::Share)))]
 async fn create_share(
     Found(user, sandbox): Found,
-    Json(ShareRequest { port, public, ttl_s }): Json<ShareRequest>,
+    Json(ShareRequest { port, public, ttl_s, keep_host }): Json<ShareRequest>,
 ) -> Result<(StatusCode, Json<ShareView>), ApiError> {
     let ingress = user.client.ingress().await?;
     let ttl = ttl_s.map(Duration::from_secs);
-    let created = user.client.create_share(&sandbox, port.get(), public == Some(true), ttl).await?;
+    let options =
+        ShareOptions { public: public == Some(true), ttl, keep_host: keep_host == Some(true) };
+    let created = user.client.create_share_with(&sandbox, port.get(), options).await?;
     Ok((StatusCode::CREATED, Json(ShareView::created(&sandbox, created, &ingress))))
 }
 

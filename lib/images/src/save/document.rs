@@ -59,7 +59,10 @@ impl Documents {
             config.insert("Cmd".into(), json!(cmd));
         }
         if let Some(workdir) = &settings.workdir {
-            config.insert("WorkingDir".into(), json!(workdir));
+            match workdir.is_empty() {
+                true => config.remove("WorkingDir"),
+                false => config.insert("WorkingDir".into(), json!(workdir)),
+            };
         }
         if let Some(user) = &settings.user {
             config.insert("User".into(), json!(user));

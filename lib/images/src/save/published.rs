@@ -1,9 +1,10 @@
 //! Recognises files that are exactly as a package registry published them.
 //!
 //! A package's test keys and sample tokens look like real ones, but are public. The evidence is
-//! what package managers leave in the sandbox: pip's and uv's `RECORD`, dpkg's `md5sums`, and npm's
-//! cache. Files are compared by content, so any change to a file ends its exemption, and a copy
-//! keeps it. For popular packages, `published.txt` stands in where that evidence is missing.
+//! what package managers leave in the sandbox: pip's and uv's `RECORD`, dpkg's `md5sums`, npm's cache,
+//! pnpm's store and conda's lists of files. Files are compared by content, so any change to a file
+//! ends its exemption, and a copy keeps it. For popular packages, `published.txt` stands in where
+//! that evidence is missing.
 
 use std::collections::{HashMap, HashSet};
 use std::io::{self, Read as _};
@@ -111,6 +112,11 @@ impl Published {
         } else if is_in("/var/lib/dpkg/info/") && path.ends_with(b".md5sums") {
             let digests = self.bounded(text().lines().filter_map(leading_hex).collect());
             self.digests.extend(digests);
+        } else if (is_in("/conda-meta/") && path.ends_with(b".json"))
+            || path.ends_with(b"/info/paths.json")
+        {
+            let digests = self.bounded(conda_paths(content));
+            self.digests.extend(digests);
         } else if is_in("/_cacache/content-v2/") {
             let digests = self.bounded(npm_download(content));
             if let Some(name) = Sha512::digest(content).first_chunk() {
@@ -120,6 +126,18 @@ impl Published {
             for name in text().lines().filter_map(npm_request) {
                 self.digests.extend(self.cached.remove(&name).unwrap_or_default());
             }
+        }
+    }
+
+    /// Takes a file with findings as evidence for itself, if it is unchanged in pnpm's store, where its
+    /// name is its SHA-512 digest.
+    pub(super) fn read_suspect(&mut self, path: &[u8], content: &[u8]) {
+        let path = String::from_utf8_lossy(path);
+        let names: Vec<_> = path.rsplitn(5, '/').collect();
+        let [rest, start, "files", version, _] = names[..] else { return };
+        let name = format!("{start}{}", rest.trim_end_matches("-exec"));
+        if version.starts_with('v') && name == hex::encode(Sha512::digest(content)) {
+            self.digests.insert(key(content));
         }
     }
 
@@ -140,6 +158,35 @@ fn wheel_record(record: &str) -> Vec<Key> {
         URL_SAFE_NO_PAD.decode(encoded).ok()?.first_chunk().copied()
     };
     record.lines().filter_map(digest).collect()
+}
+
+/// Returns whether a path is in a source distribution that uv has fetched from an index and unpacked
+/// in its cache. uv keeps no digests of these files.
+pub(super) fn is_unpacked_source(path: &[u8]) -> bool {
+    let path = String::from_utf8_lossy(path);
+    let below = path.split_once("uv/sdists-v").and_then(|(_, rest)| rest.split_once('/'));
+    below.is_some_and(|(_, rest)| {
+        (rest.starts_with("pypi/") || rest.starts_with("index/")) && rest.contains("/src/")
+    })
+}
+
+/// Returns the digests in a conda package's list of files, or in the record of its installation.
+fn conda_paths(content: &[u8]) -> Vec<Key> {
+    #[derive(Default, serde::Deserialize)]
+    #[serde(default)]
+    struct List {
+        paths: Vec<File>,
+        paths_data: Option<Box<List>>,
+    }
+    #[derive(serde::Deserialize)]
+    struct File {
+        sha256: Option<String>,
+        sha256_in_prefix: Option<String>,
+    }
+    let list: List = serde_json::from_slice(content).unwrap_or_default();
+    let files = list.paths_data.map_or(list.paths, |installed| installed.paths);
+    let digests = files.into_iter().flat_map(|file| [file.sha256, file.sha256_in_prefix]).flatten();
+    digests.filter_map(|digest| leading_hex(&digest)).collect()
 }
 
 /// Returns the digest of a file in npm's cache, and those of its members if it is a tarball.

@@ -11,20 +11,27 @@ use std::collections::HashMap;
 use serde_json::{Value, json};
 
 use super::files::{Files, Found, Key, key};
-use super::published::{Content, Digests, Published};
+use super::managed::{self, Managed};
+use super::published::{Content, Digests, Published, is_unpacked_source};
 use super::pyc::{self, Stamp};
-use super::{Allowed, SaveError, SaveRequest, Settings};
+use super::{Allowed, SaveError, SaveRequest, ScanTerms, Settings};
 use crate::secrets::{FileScan, Finding, scan_text};
 
 /// Maximum number of findings reported. Further ones appear once these are resolved.
 const FINDINGS_MAX: usize = 500;
 /// Maximum number of findings that wait for evidence. Further ones count at once.
 const WAITING_MAX: usize = 20_000;
+/// Maximum number of further names of a file with findings.
+const LINKS_MAX: usize = 4;
+/// The reason with which an image records a finding that no path has allowed.
+const ACCEPTED: &str = "accepted by a template build";
 
 /// The scan of one image.
 #[derive(Default)]
 pub(super) struct Scan {
     allowed: Vec<Allowed>,
+    accepts_findings: bool,
+    managed: Managed,
     /// The current file's path, scan and content.
     file: Option<(Vec<u8>, FileScan, Content)>,
     published: Published,
@@ -32,6 +39,8 @@ pub(super) struct Scan {
     sources: HashMap<Key, Digests>,
     /// Files with findings. The evidence that a file is published may come after it.
     suspects: Vec<Suspect>,
+    /// The names of the suspects that have several, by the key of the first.
+    links: HashMap<Key, Vec<Vec<u8>>>,
     waiting: usize,
     refused: Vec<Finding>,
     accepted: Vec<Finding>,
@@ -54,6 +63,24 @@ impl Scan {
         Self { allowed, published: Published::known(), ..Self::default() }
     }
 
+    pub(super) fn with_terms(self, terms: &ScanTerms) -> Self {
+        Self {
+            accepts_findings: terms.accepts_findings,
+            managed: Managed::new(&terms.managed),
+            ..self
+        }
+    }
+
+    /// Notes that the absolute `path` is a hard link to an earlier file, whose path is relative.
+    pub(super) fn link(&mut self, path: Vec<u8>, target: &[u8]) {
+        self.end_of_file();
+        if let Some(links) =
+            self.links.get_mut(&key(target)).filter(|links| links.len() < LINKS_MAX)
+        {
+            links.push(path);
+        }
+    }
+
     /// Starts the file at an absolute path. The previous file's content is complete.
     pub(super) fn file(&mut self, path: &[u8]) {
         self.end_of_file();
@@ -63,6 +90,7 @@ impl Scan {
     pub(super) fn data(&mut self, bytes: &[u8]) {
         if let Some((_, scan, content)) = &mut self.file {
             scan.data(bytes);
+            self.managed.data(bytes);
             content.data(bytes);
         }
     }
@@ -78,6 +106,7 @@ impl Scan {
         let Some((path, scan, content)) = self.file.take() else { return };
         let bytes = content.bytes().unwrap_or_default();
         self.published.read(&path, bytes);
+        self.report_managed(&path);
         let path = path.strip_prefix(b"/").unwrap_or(&path);
         if pyc::is_source(path) {
             self.sources.extend(content.digests().map(|digests| (key(path), digests)));
@@ -87,6 +116,8 @@ impl Scan {
         if findings.is_empty() || self.waiting > WAITING_MAX {
             return self.report(findings);
         }
+        self.published.read_suspect(path, bytes);
+        self.links.insert(key(path), Vec::new());
         self.suspects.push(Suspect {
             path: path.to_vec(),
             findings,
@@ -99,7 +130,7 @@ impl Scan {
     /// Returns whether a file is published, or compiled from a source that exposes nothing new.
     fn is_public(&self, suspect: &Suspect, files: &Files) -> bool {
         let is_published = |digests: &Digests| self.published.contains(digests);
-        if suspect.digests.as_ref().is_some_and(is_published) {
+        if suspect.digests.as_ref().is_some_and(is_published) || is_unpacked_source(&suspect.path) {
             return true;
         }
         match suspect.is_compiled.then(|| files.source_of(&suspect.path)).flatten() {
@@ -117,14 +148,40 @@ impl Scan {
         self.end_of_file();
         for suspect in std::mem::take(&mut self.suspects) {
             if !self.is_public(&suspect, files) {
-                self.report(suspect.findings);
+                let findings = self.under_best_name(suspect);
+                self.report(findings);
             }
+        }
+    }
+
+    /// Returns the findings of a file under an allowed name, or else under one that tells its package.
+    fn under_best_name(&self, suspect: Suspect) -> Vec<Finding> {
+        let first = [b"/", &suspect.path[..]].concat();
+        let names = self.links.get(&key(&suspect.path)).into_iter().flatten().chain([&first]);
+        let best = names.max_by_key(|name| {
+            let is_in = |folder: &&str| memchr::memmem::find(name, folder.as_bytes()).is_some();
+            let has_package = ["/node_modules/", "/site-packages/"].iter().any(is_in);
+            (covering(&self.allowed, name).is_some(), has_package)
+        });
+        let path = best.unwrap_or(&first);
+        suspect
+            .findings
+            .into_iter()
+            .map(|finding| Finding { path: path.clone(), ..finding })
+            .collect()
+    }
+
+    /// Ends the search for managed values in a file or a setting.
+    fn report_managed(&mut self, place: &[u8]) {
+        if self.managed.finish() {
+            self.report(vec![Finding { path: place.to_vec(), line: 0, rule: managed::RULE }]);
         }
     }
 
     fn report(&mut self, findings: Vec<Finding>) {
         for finding in findings {
-            let is_allowed = covering(&self.allowed, &finding).is_some();
+            let is_allowed = covering(&self.allowed, &finding.path).is_some()
+                || (self.accepts_findings && finding.rule != managed::RULE);
             let list = if is_allowed { &mut self.accepted } else { &mut self.refused };
             match list.len() < FINDINGS_MAX {
                 true => list.push(finding),
@@ -140,13 +197,16 @@ impl Scan {
         settings: &Settings,
     ) -> Result<Vec<Finding>, SaveError> {
         self.judge(files);
-        let mut found = self.refused;
+        // No path allows a finding in a setting.
+        self.allowed.clear();
         for (place, text) in texts(settings) {
-            found.extend(scan_text(&place, &text));
+            self.managed.data(text.as_bytes());
+            self.report_managed(place.as_bytes());
+            self.report(scan_text(&place, &text));
         }
-        match found.is_empty() {
+        match self.refused.is_empty() {
             true => Ok(self.accepted),
-            false => Err(SaveError::Secrets { found, more: self.more }),
+            false => Err(SaveError::Secrets { found: self.refused, more: self.more }),
         }
     }
 }
@@ -166,8 +226,8 @@ fn texts(settings: &Settings) -> Vec<(String, String)> {
     arguments.chain(pairs).chain([("--message".to_owned(), message.clone())]).collect()
 }
 
-fn covering<'a>(allowed: &'a [Allowed], finding: &Finding) -> Option<&'a Allowed> {
-    let path = finding.path.strip_prefix(b"/").unwrap_or(&finding.path);
+fn covering<'a>(allowed: &'a [Allowed], path: &[u8]) -> Option<&'a Allowed> {
+    let path = path.strip_prefix(b"/").unwrap_or(path);
     allowed.iter().find(|allowed| {
         let rest = path.strip_prefix(&allowed.path[..]);
         rest.is_some_and(|rest| {
@@ -181,7 +241,8 @@ pub(super) fn record(accepted: &[Finding], request: &SaveRequest) -> Vec<Value> 
     let mut record: Vec<_> = accepted
         .iter()
         .map(|finding| {
-            let reason = covering(&request.allowed, finding).map_or("", |it| &it.reason);
+            let reason =
+                covering(&request.allowed, &finding.path).map_or(ACCEPTED, |it| &it.reason);
             (String::from_utf8_lossy(&finding.path).into_owned(), finding.rule, reason)
         })
         .collect();

@@ -16,6 +16,8 @@ const QUEUE_CAPACITY: usize = 16;
 enum Step {
     /// The start of a file, with its path.
     File(Vec<u8>),
+    /// A hard link, with its path and that of its target.
+    Link(Vec<u8>, Vec<u8>),
     Data(Vec<u8>),
     Zeros(u64),
 }
@@ -35,6 +37,7 @@ impl ScanThread {
             for step in batches.into_iter().flatten() {
                 match step {
                     Step::File(path) => scan.file(&path),
+                    Step::Link(path, target) => scan.link(path, &target),
                     Step::Data(bytes) => scan.data(&bytes),
                     Step::Zeros(len) => scan.zeros(len),
                 }
@@ -46,9 +49,14 @@ impl ScanThread {
 
     /// Starts an entry. The previous entry's content is complete.
     pub(super) fn entry(&mut self, header: &Header) {
+        let path = || [b"/", &header.path[..]].concat();
         if header.kind == Type::Regular && header.size > 0 {
-            let path = [b"/", &header.path[..]].concat();
-            self.push(path.len(), Step::File(path));
+            self.push(header.path.len(), Step::File(path()));
+        } else if header.kind == Type::HardLink {
+            self.push(
+                header.path.len() + header.link.len(),
+                Step::Link(path(), header.link.clone()),
+            );
         }
     }
 

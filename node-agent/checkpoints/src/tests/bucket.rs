@@ -93,7 +93,8 @@ async fn a_sandbox_with_a_checkpoint_every_30_seconds_costs_about_1400_requests_
     let node = Node::new();
     let bucket = open(&mock, &node, "node");
     let (disk, mut part) = node.sample();
-    for checkpoint in 1..=260 {
+    // The last 20 are one interval of the collector, after it has begun to delete.
+    for checkpoint in 1..=160 {
         if checkpoint == 141 {
             mock.state.lock().log.clear();
         }
@@ -108,7 +109,7 @@ async fn a_sandbox_with_a_checkpoint_every_30_seconds_costs_about_1400_requests_
     }
     let log = mock.state.lock().log.clone();
     let requests = log.iter().filter(|request| !request.contains("continuation-token")).count();
-    assert!((1300..=1450).contains(&requests), "{requests}");
+    assert!((1300..=1450).contains(&(6 * requests)), "{requests} in ten minutes");
 }
 
 #[tokio::test]

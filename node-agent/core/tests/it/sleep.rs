@@ -29,7 +29,8 @@ impl Cluster {
 
     fn order(&mut self, desired: Desired, memory_id: u64, if_idle: bool) {
         self.record.generation += 1;
-        (self.record.desired, self.record.sleep) = (desired, DesiredSleep { memory_id, if_idle });
+        (self.record.desired, self.record.sleep) =
+            (desired, DesiredSleep { memory_id, if_idle, terms: None });
         self.world.assign(self.record.clone());
     }
 

@@ -64,7 +64,7 @@ pub(super) struct Options {
 }
 
 impl Options {
-    fn parse(headers: &HeaderMap, streams: bool) -> Result<Self> {
+    pub(super) fn parse(headers: &HeaderMap, streams: bool) -> Result<Self> {
         let expected = if streams { STREAMING } else { UNARY };
         if !media_type(headers)?.eq_ignore_ascii_case(expected) {
             let message = format!("this method takes only the content type `{expected}`");

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
-use futures_util::stream::{self, StreamExt as _};
+use futures_util::stream::{self, BoxStream, StreamExt as _};
 use http::StatusCode;
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -16,12 +16,14 @@ use tokio::time::{Instant, timeout};
 use towline_proto::limits::ARGV_ENV_MAX;
 use towline_proto::v1::{ExecStart, ExitStatus, StreamErrorCode, Terminal, exit_status::How};
 
+use super::backlog;
 use super::connect::{self, Call, Reply, Request, Response};
 use super::envelope::reserve;
 use super::error::{Error, Result};
 use super::worker::account;
 use crate::exec::{Exec, ExecTable, Followed, Follower, OutputKind, PATH_VARIABLE, Phase};
 use crate::refusal::Refusal;
+use crate::workload::Workload;
 
 /// The shell in which E2B's SDKs run commands.
 pub(super) const BASH: &str = "/bin/bash";
@@ -145,6 +147,20 @@ struct Selected {
     writing: Arc<tokio::sync::Mutex<()>>,
 }
 
+/// Parses a message as each kind of request, and returns whether a start would be within the limits.
+pub(super) fn parse_all(message: &[u8]) -> bool {
+    drop(connect::parse::<Select>(message));
+    drop(connect::parse::<Update>(message));
+    drop(connect::parse::<SendSignal>(message));
+    drop(connect::parse::<StreamInput>(message));
+    if let Ok(SendInput { input: Input::Stdin(text) | Input::Pty(text), .. }) =
+        connect::parse(message)
+    {
+        assert!(connect::decode_base64(&text).is_none_or(|bytes| bytes.len() <= text.len()));
+    }
+    connect::parse::<Start>(message).is_ok_and(|start| start.cost().is_ok())
+}
+
 impl Start {
     /// Returns the request with which the SDKs run a command.
     pub(super) fn shell(command: &str) -> Self {
@@ -236,11 +252,11 @@ impl Processes {
                 let start = call.request().await?;
                 let user = &call.options.user;
                 let deadline = call.options.deadline;
-                return Ok(events(self.start(start, user, deadline).await?));
+                return Ok(self.events(self.start(start, user, deadline).await?));
             }
             "Connect" => {
                 let Select { process } = call.request().await?;
-                return Ok(events(Follower::join(self.select(&process, true)?.exec)));
+                return Ok(self.events(Follower::join(self.select(&process, true)?.exec)));
             }
             "List" => return call.request().await.map(|List {}| self.list()),
             "Update" => {
@@ -258,7 +274,7 @@ impl Processes {
             }
             "SendSignal" => {
                 let SendSignal { process, signal } = call.request().await?;
-                self.select(&process, false)?.signal(&signal).await?;
+                self.select(&process, false)?.signal(self.execs.workload(), &signal).await?;
             }
             _ => return Err(Error::unsupported(format!("the method `Process/{name}`"))),
         }
@@ -288,7 +304,7 @@ impl Processes {
             drop(sender.send(Ok(follower)));
             tokio::select! {
                 () = exec.until(|state| state.has_exited().then_some(())) => {}
-                _ = connect::expiry(deadline) => exec.terminate(libc::SIGKILL),
+                _ = connect::expiry(deadline) => exec.terminate(processes.execs.workload(), libc::SIGKILL).await,
             }
             until_ended(&exec).await;
             let is_same = |process: &&mut Process| process.exec.as_ptr() == Arc::as_ptr(&exec);
@@ -325,6 +341,11 @@ impl Processes {
             Selector::Pid(pid) => Error::not_found(format!("process with pid {pid} not found")),
             Selector::Tag(tag) => Error::not_found(format!("process with tag {tag} not found")),
         })
+    }
+
+    fn events(&self, follower: Follower) -> Reply {
+        let folder = self.execs.workload().spool().to_owned();
+        Reply::Stream(backlog::decouple(events(follower), folder), KEEPALIVE)
     }
 
     fn list(&self) -> Reply {
@@ -400,11 +421,11 @@ impl Selected {
         }
     }
 
-    async fn signal(&self, signal: &Value) -> Result<()> {
+    async fn signal(&self, workload: &Workload, signal: &Value) -> Result<()> {
         if signal == "SIGNAL_SIGTERM" || signal == libc::SIGTERM {
-            self.exec.terminate(libc::SIGTERM);
+            self.exec.terminate(workload, libc::SIGTERM).await;
         } else if signal == "SIGNAL_SIGKILL" || signal == libc::SIGKILL {
-            self.exec.terminate(libc::SIGKILL);
+            self.exec.terminate(workload, libc::SIGKILL).await;
             // The caller's next request expects the process to be gone.
             let _ = timeout(KILL_TIMEOUT, until_ended(&self.exec)).await;
         } else {
@@ -419,7 +440,7 @@ async fn until_ended(exec: &Exec) {
 }
 
 /// Returns the stream of a process: its pid, its output and its end.
-fn events(follower: Follower) -> Reply {
+fn events(follower: Follower) -> BoxStream<'static, Bytes> {
     let event = |event: Value| Bytes::from(json!({ "event": event }).to_string());
     let start = event(json!({ "start": { "pid": follower.exec.lock().ns_pid } }));
     let next = move |follower: Option<Follower>| async move {
@@ -434,8 +455,7 @@ fn events(follower: Follower) -> Reply {
         let data = format!(r#"{{"event":{{"data":{{"{name}":"{text}"}}}}}}"#);
         Some((data.into(), Some(follower)))
     };
-    let messages = stream::iter([start]).chain(stream::unfold(Some(follower), next));
-    Reply::Stream(messages.map(Ok).boxed(), KEEPALIVE)
+    stream::iter([start]).chain(stream::unfold(Some(follower), next)).boxed()
 }
 
 fn end(status: &ExitStatus) -> Value {

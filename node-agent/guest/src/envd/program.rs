@@ -23,6 +23,7 @@ use super::error::{Error, Result};
 use super::job::{Job, Move, Places, Task};
 use entries::Entries;
 use socket::{Socket, cannot};
+pub(super) use upload::read_form;
 
 /// Runs the program.
 pub(crate) fn run(_: &[OsString]) -> io::Result<()> {

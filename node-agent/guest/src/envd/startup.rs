@@ -8,6 +8,7 @@ use std::time::Duration;
 use http::StatusCode;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
+use towline_proto::start_command::{READY_VARIABLE, START_VARIABLE};
 use towline_proto::v1::exit_status::How;
 
 use super::error::{Error, Result};
@@ -16,8 +17,6 @@ use super::worker;
 use crate::exec::{Exec, ExecTable, Phase, State};
 use crate::settings::Settings;
 
-const START_VARIABLE: &str = "TOWLINE_START_COMMAND";
-const READY_VARIABLE: &str = "TOWLINE_READY_COMMAND";
 /// Time allowed until the ready command succeeds.
 const READY_TIMEOUT: Duration = Duration::from_secs(600);
 /// The first and the longest pause between two runs of the ready command.

@@ -178,9 +178,9 @@ pub(super) fn spawn(
 pub(super) async fn account(execs: &ExecTable, name: &str) -> Result<(User, Places)> {
     let settings = execs.settings();
     let name = name.to_owned();
-    let workdir = match settings.default_cwd() {
-        b"/" => "~".to_owned(),
-        path => String::from_utf8_lossy(path).into_owned(),
+    let workdir = match settings.chosen_cwd() {
+        None => "~".to_owned(),
+        Some(path) => String::from_utf8_lossy(path).into_owned(),
     };
     let user = blocking(move || Ok(settings.resolve_user(&name, None))).await;
     let user = user.map_err(|error| Error::io("cannot look up the user", &error))?;

@@ -2,6 +2,7 @@
 //!
 //! Any number of followers read the output, and the slowest applies backpressure. Without one the
 //! process runs freely, and only its newest output is retained. Input needs no attachment.
+//! `envd/backlog.rs` keeps following for a client that has stopped reading.
 
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ use super::start::window;
 use super::window::resize;
 use super::{Exec, ExecKey, ExecTable, Phase, State};
 use crate::refusal::Refusal;
-use crate::workload::signal_process;
+use crate::workload::{Workload, signal_group};
 
 /// The client id under which input without an attachment is written.
 const CLIENT: u64 = u64::MAX;
@@ -135,14 +136,15 @@ impl Exec {
         });
     }
 
-    /// Signals only the command's own process. Its descendants no longer delay the exec's end.
-    pub(crate) fn terminate(&self, signal: i32) {
-        self.change(|state| {
-            state.lingers = false;
-            if let Some(running) = state.running().filter(|running| running.exited.is_none()) {
-                signal_process(running.pid, signal);
-            }
-        });
+    /// Signals every process of the command. Those that survive no longer delay the exec's end.
+    pub(crate) async fn terminate(&self, workload: &Workload, signal: i32) {
+        self.change(|state| state.lingers = false);
+        if let Some(cgroups) = workload.cgroups() {
+            // A process that is blocked in the kernel exits later.
+            let _ = cgroups.signal_exec(&self.key, signal).await;
+        } else if let Some(running) = self.lock().running() {
+            signal_group(running.pid, signal);
+        }
     }
 
     /// Sets the size of the terminal.

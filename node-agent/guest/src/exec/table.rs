@@ -2,14 +2,15 @@
 //! is full, ended execs are evicted, oldest first.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use towline_proto::limits::EXECS_MAX;
 use towline_proto::v1::guest_event::Event;
 use towline_proto::v1::{
-    ExecEnded, ExecInfo, ExecList, ExecStart, ExitStatus, GuestEvent, OutOfMemory, StreamErrorCode,
+    ExecEnded, ExecInfo, ExecList, ExecStart, ExitStatus, GuestEvent, OutOfMemory, OwnSettings,
+    StreamErrorCode,
 };
 
 use super::end::Ending;
@@ -21,6 +22,7 @@ use crate::configure::blocking;
 use crate::log::unix_ms;
 use crate::refusal::Refusal;
 use crate::settings::Settings;
+use crate::trust::Trust;
 use crate::workload::{Workload, signal_group, signal_process};
 
 /// Maximum events queued for the node. The oldest are dropped first.
@@ -37,6 +39,8 @@ const LISTED_ARGV_MAX: usize = 512;
 pub struct ExecTable {
     workload: Workload,
     settings: Arc<Settings>,
+    /// Replaces `settings` in a clone of a start snapshot.
+    own_settings: OnceLock<Arc<Settings>>,
     execs: Mutex<Execs>,
     restarts: Restarts,
     events: Mutex<VecDeque<GuestEvent>>,
@@ -57,6 +61,7 @@ impl ExecTable {
             restarts: Restarts::beside(workload.spool()),
             workload,
             settings: Arc::new(settings),
+            own_settings: OnceLock::new(),
             execs: Mutex::default(),
             events: Mutex::default(),
             has_event: Notify::new(),
@@ -78,7 +83,14 @@ impl ExecTable {
     }
 
     pub(crate) fn settings(&self) -> Arc<Settings> {
-        Arc::clone(&self.settings)
+        Arc::clone(self.own_settings.get().unwrap_or(&self.settings))
+    }
+
+    /// Gives later commands a sandbox's own variables and CA. Only the first call has an effect.
+    pub(crate) fn set_own_settings(&self, own: &OwnSettings) {
+        let trust = Trust::new(&own.ca_certificate);
+        let settings = Settings { env: own.env.clone(), trust, ..Settings::clone(&self.settings) };
+        let _ = self.own_settings.set(Arc::new(settings));
     }
 
     /// Returns the exec with this id or, without an id, the newest main exec.

@@ -8,7 +8,7 @@ use std::os::fd::OwnedFd;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType};
 
-use super::addresses::{OWN_V4, OWN_V6};
+use super::addresses::{OWN_V4, OWN_V6, RESOLVER_V4};
 use super::packet::PACKET_MAX;
 
 const NLMSG_ERROR: u16 = 2;
@@ -27,11 +27,14 @@ const IFA_ADDRESS: u16 = 1;
 const IFA_LOCAL: u16 = 2;
 const IFA_F_NODAD: u8 = 2;
 const RTA_OIF: u16 = 4;
+const RTA_GATEWAY: u16 = 5;
+const RTNH_F_ONLINK: u32 = 4;
 const INET: u8 = 2;
 const INET6: u8 = 10;
 const IFF_UP: u32 = 1;
 const RT_TABLE_MAIN: u8 = 254;
 const RTPROT_BOOT: u8 = 3;
+const RT_SCOPE_UNIVERSE: u8 = 0;
 const RT_SCOPE_LINK: u8 = 253;
 const RTN_UNICAST: u8 = 1;
 
@@ -94,9 +97,20 @@ impl Netlink {
         let mut body = vec![family, whole, flags, 0];
         body.extend(self.device.to_ne_bytes());
         self.request(RTM_NEWADDR, PUT, &body, &[(IFA_LOCAL, &octets), (IFA_ADDRESS, &octets)])?;
-        let route =
-            [family, 0, 0, 0, RT_TABLE_MAIN, RTPROT_BOOT, RT_SCOPE_LINK, RTN_UNICAST, 0, 0, 0, 0];
-        self.request(RTM_NEWROUTE, PUT, &route, &[(RTA_OIF, &self.device.to_ne_bytes())])
+        let device = self.device.to_ne_bytes();
+        let gateway = RESOLVER_V4.octets();
+        let mut attributes = vec![(RTA_OIF, &device[..])];
+        let mut scope = RT_SCOPE_LINK;
+        let mut route_flags = 0;
+        if address.is_ipv4() {
+            // The device needs no gateway, but scripts for containers read it from `ip route`.
+            attributes.push((RTA_GATEWAY, &gateway[..]));
+            scope = RT_SCOPE_UNIVERSE;
+            route_flags = RTNH_F_ONLINK;
+        }
+        let mut route = vec![family, 0, 0, 0, RT_TABLE_MAIN, RTPROT_BOOT, scope, RTN_UNICAST];
+        route.extend(route_flags.to_ne_bytes());
+        self.request(RTM_NEWROUTE, PUT, &route, &attributes)
     }
 
     /// `struct ifinfomsg`.

@@ -12,6 +12,7 @@ use super::paths_in;
 use super::usage::Walk;
 use crate::sandbox::cleanup::is_temporary;
 use crate::sandbox::executor::EffectExecutor;
+use crate::sandbox::start_snapshots;
 use crate::vm::{BootFiles, kernel};
 
 /// Time after its last use for which a file is spared, because its user may be about to open it.
@@ -56,12 +57,15 @@ fn last_use(paths: &[PathBuf]) -> Option<SystemTime> {
     paths.iter().filter_map(|path| path.symlink_metadata().ok()?.modified().ok()).max()
 }
 
-/// Lists the segments of the chunk store.
+/// Lists the segments of the chunk store, and the start snapshots.
 pub(super) fn in_data_dir(data_dir: &Path) -> Vec<Cached> {
     let segments = list(&data_dir.join(crate::tunnel::chunks::FOLDER), Some("data"));
     let cached =
         |data: PathBuf| Cached::new(SpaceKind::Chunks, vec![data.with_extension("index"), data]);
-    segments.filter_map(cached).collect()
+    let snapshots =
+        list(&data_dir.join(start_snapshots::FOLDER), None).filter(|path| path.is_dir());
+    let snapshots = snapshots.filter_map(|dir| Cached::new(SpaceKind::Templates, vec![dir]));
+    segments.filter_map(cached).chain(snapshots).collect()
 }
 
 /// Lists templates, the files of local images, and the kernels that nothing uses.

@@ -18,7 +18,7 @@ const FOLDERS: &[(SpaceKind, &[&str], &[&str])] = &[
     (SpaceKind::Images, &[], &["images"]),
     (SpaceKind::Sandboxes, &["sandboxes", "ready", "forks"], &[]),
     (SpaceKind::Kernels, &[], &["kernels", "initramfs"]),
-    (SpaceKind::Templates, &[], &["templates", "disks"]),
+    (SpaceKind::Templates, &[crate::sandbox::start_snapshots::FOLDER], &["templates", "disks"]),
     (SpaceKind::Chunks, &[crate::tunnel::chunks::FOLDER], &[]),
     (SpaceKind::Checkpoints, &["checkpoints", "standby", "displaced"], &[]),
     (SpaceKind::Other, &["."], &["."]),

@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use towline_node_core::{Assignment, Failure, Input, Run};
 use towline_proto::ids::{ForkId, SandboxId};
+use towline_proto::v1::{Become, OwnSettings};
 use towline_system::time::Poll;
 use towline_telemetry::trace::Span;
 
@@ -67,8 +68,8 @@ impl EffectExecutor {
         &self,
         supervisor: GuestSupervisor,
         assignment: &Assignment,
-        fork: ForkId,
-        snapshot: &ForkSnapshot,
+        (fork, snapshot): (ForkId, &ForkSnapshot),
+        own: Option<OwnSettings>,
     ) -> Result<(), Failure> {
         let _part = Span::child_of_current("guest");
         let handshake = async {
@@ -84,6 +85,7 @@ impl EffectExecutor {
             }
             let order =
                 guest_become(assignment, fork, secret).map_err(|error| transient(&error))?;
+            let order = Become { own, ..order };
             let opened = supervisor.become_copy(&mut link, order, CONFIGURE_TIMEOUT).await;
             Ok((link, opened.map_err(|error| transient(&error))?))
         };

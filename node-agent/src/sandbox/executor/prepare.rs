@@ -55,7 +55,10 @@ impl EffectExecutor {
         let snapshot = self.prepare_fork(run, &assignment, driver).await?;
         let disk = Box::pin(self.restore_disk(run, &assignment, step));
         tokio::try_join!(self.fetch_image(run, &assignment, step), disk)?;
-        self.prepare_blocking(run, assignment, snapshot, step).await
+        let digest = self.prepare_blocking(run, assignment.clone(), snapshot, step).await?;
+        // The future of a whole boot is too large for the stack.
+        Box::pin(self.prepare_start_snapshot(run, &assignment)).await?;
+        Ok(digest)
     }
 
     /// Builds the sandbox's disk from its checkpoints, unless it has one for this epoch.

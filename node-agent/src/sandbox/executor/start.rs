@@ -1,7 +1,8 @@
 //! Starts or adopts a sandbox's VM, configures its guest and hands it to a supervisor.
 //!
-//! A start tries a ready guest, then a template, then a cold boot. A clone starts from its fork
-//! snapshot instead, a hibernated sandbox from its memory image, and a sandbox with GPUs always boots.
+//! A start tries a start snapshot, a ready guest, a template, and then a cold boot. A clone starts from
+//! its fork snapshot instead, a hibernated sandbox from its memory image, and a sandbox with GPUs
+//! always boots.
 
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
@@ -72,6 +73,8 @@ pub(super) enum StartedBy {
     Ready,
     /// Cloned from a fork snapshot.
     Fork,
+    /// Cloned from the start snapshot of its E2B template.
+    Snapshot,
     /// Resumed from its own memory image.
     Memory,
     /// Started by an earlier node agent, in an unknown way.
@@ -86,6 +89,7 @@ impl StartedBy {
             Self::Template => "warm",
             Self::Ready => "ready",
             Self::Fork => "fork",
+            Self::Snapshot => "snapshot",
             Self::Memory => "resumed",
             Self::Adopted => "",
         }
@@ -178,13 +182,16 @@ impl EffectExecutor {
             let vm = Arc::new(vm.map_err(|error| transient(&error))?);
             let vm = self.started_vm(assignment.sandbox, vm);
             let supervisor = self.supervisor(run, assignment, &vm, secret, Some(&image));
-            self.adopt_clone(supervisor, assignment, fork.id, &snapshot).await?;
+            self.adopt_clone(supervisor, assignment, (fork.id, &snapshot), None).await?;
             return Ok(StartedBy::Fork);
         }
         self.record_boot_files(assignment.sandbox, driver.as_ref())?;
         // Check the size before starting a VM: oversized settings would fail every attempt.
         guest_configure(assignment, &image, secret)
             .map_err(|error| permanent(error.to_string()))?;
+        if first && self.start_from_snapshot(run, assignment, (&image, &spec), secret).await? {
+            return Ok(StartedBy::Snapshot);
+        }
         // An upload goes into the disk with which the VM starts, and a ready guest brings its own.
         let begin_upload = || match first {
             true => self.begin_upload(assignment, &image),

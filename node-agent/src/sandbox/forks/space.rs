@@ -17,7 +17,7 @@ use crate::store::SandboxDir;
 const SNAPSHOT_GIB_MAX: u64 = 256;
 
 /// Reserves the space for `snapshot_bytes` of memory and a copy of `disk` in `folder`.
-pub(super) fn reserve(
+pub(in crate::sandbox) fn reserve(
     folder: &Path,
     snapshot_bytes: u64,
     disk: &Path,

@@ -59,6 +59,13 @@ impl Declarative for Project {
                  folder decides. `0s` means never, and any other value is at least `2s`.",
             )
             .or("0s"),
+            Attribute::optional(
+                "refuse_template_secrets",
+                Type::Bool,
+                "Whether a finding of the secret scan fails an E2B template build, instead of being \
+                 logged.",
+            )
+            .or(false),
         ];
         Schema::new("towline_project", DESCRIPTION, attributes)
     }
@@ -68,6 +75,7 @@ impl Declarative for Project {
             description: planned.text("description").into(),
             default_image: planned.text("default_image").into(),
             default_idle_s: planned.seconds("default_idle"),
+            refuse_template_secrets: planned.flag("refuse_template_secrets"),
         }
     }
 
@@ -76,6 +84,7 @@ impl Declarative for Project {
             description: project.spec.description.as_str(),
             default_image: project.spec.default_image.as_str(),
             default_idle: Duration::from_secs(project.spec.default_idle_s),
+            refuse_template_secrets: project.spec.refuse_template_secrets,
         }
     }
 }

@@ -78,6 +78,13 @@ pub(super) fn share(request: &v1::CreateShareRequest) -> String {
     ])
 }
 
+pub(super) fn restriction(change: &v1::RestrictionChange) -> String {
+    match &change.to {
+        Some(restriction) => format!("destinations={}", restriction.allow.len()),
+        None => "lifted".to_owned(),
+    }
+}
+
 pub(super) fn allowance(request: &v1::SetAllowanceRequest) -> String {
     pairs([("destination", request.pattern.clone()), ("for", duration(request.ttl_s))])
 }
@@ -171,6 +178,10 @@ pub(super) fn resource(spec: &Kind) -> String {
         Kind::Project(project) => pairs([
             ("default_image", project.default_image.clone()),
             ("default_idle", duration(project.default_idle_s)),
+            (
+                "template_secrets",
+                if project.refuse_template_secrets { "refuse" } else { "" }.into(),
+            ),
         ]),
         Kind::Quota(quota) => amounts(quota),
         Kind::User(user) => {

@@ -9,6 +9,7 @@
 
 use std::collections::BTreeMap;
 
+use towline_proto::limits::BUILD_IDS_MAX;
 use towline_proto::remedy::Remedy;
 use towline_proto::v1::{self, Image, ImageUpload, image_ref::Source};
 
@@ -183,6 +184,17 @@ impl Images {
     }
 }
 
+/// Gives an image the build ids of the one that it replaces, if the builds had the same result.
+fn keep_build_ids(image: &mut Image, earlier: &Image) {
+    let (Some(build), Some(before)) = (&mut image.build, &earlier.build) else { return };
+    let is_same_size = (build.cpus, build.memory_mib) == (before.cpus, before.memory_mib);
+    if image.digest == earlier.digest && is_same_size {
+        let kept = before.ids.iter().filter(|id| !build.ids.contains(id));
+        let ids: Vec<_> = kept.chain(&build.ids).cloned().collect();
+        build.ids = ids[ids.len().saturating_sub(BUILD_IDS_MAX)..].to_vec();
+    }
+}
+
 /// Sums image sizes in MiB, counting each digest once.
 fn disk_mib<'a>(
     images: impl IntoIterator<Item = &'a Image>,
@@ -226,6 +238,9 @@ impl State {
         let more = after.saturating_sub(self.images.disk_mib(&project));
         self.within_quota(&project, Usage::disk(more))?;
         self.images.uploads.remove(&upload);
+        if let Some(earlier) = self.images.get(&project, &image.name) {
+            keep_build_ids(&mut image, earlier);
+        }
         Ok(self.put_image(image))
     }
 

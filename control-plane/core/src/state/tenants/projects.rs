@@ -65,6 +65,7 @@ impl Projects {
             description: String::new(),
             default_image: String::new(),
             default_idle_s: 0,
+            refuse_template_secrets: false,
         });
     }
 
@@ -90,6 +91,7 @@ impl State {
             record.description.clone_from(&spec.description);
             record.default_image.clone_from(&spec.default_image);
             record.default_idle_s = spec.default_idle_s;
+            record.refuse_template_secrets = spec.refuse_template_secrets;
         }
         Ok(())
     }

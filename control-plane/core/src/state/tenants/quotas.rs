@@ -183,6 +183,7 @@ impl State {
             used: Some(self.used_by(name).into()),
             default_image: record.map(|record| record.default_image.clone()).unwrap_or_default(),
             default_idle_s: record.map_or(0, |record| record.default_idle_s),
+            refuse_template_secrets: record.is_some_and(|record| record.refuse_template_secrets),
         }
     }
 }

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 
 use towline_proto::ids::{SandboxId, TokenId};
 use towline_proto::reason::Reason;
+use towline_proto::remedy::Remedy;
 use towline_proto::v1::{
     Command, Revocation, ScopedToken, ScopedTokenRecord, TokenRole, command::What,
 };
@@ -237,7 +238,8 @@ impl State {
                     "{whose} token has {used} of at most {max} sandboxes, and cannot have {new} \
                      more: remove some first"
                 ))
-                .with_reason(Reason::Forbidden));
+                .with_reason(Reason::Forbidden)
+                .with_remedy(Remedy::RemoveTokenSandboxes));
             }
         }
         Ok(())

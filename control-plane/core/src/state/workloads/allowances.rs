@@ -1,9 +1,10 @@
-//! Allowances: destinations that one sandbox may reach in addition to its policy's.
+//! Allowances: destinations that one sandbox may reach in addition to its policy's. A restriction
+//! narrows them instead.
 //!
 //! The node ends an allowance on time. The record keeps an expired one until the next change.
 
 use towline_proto::lifecycle::Action;
-use towline_proto::v1;
+use towline_proto::v1::{self, NodeFeature};
 
 use super::sandboxes::{check_logged, no_sandbox};
 use crate::refusal::Refusal;
@@ -39,7 +40,15 @@ impl State {
         sandbox.allowances = unexpired(&sandbox, self.now_ms);
         sandbox.allowances.retain(|it| it.pattern != set.pattern);
         let spec = sandbox.spec.get_or_insert_default();
-        if set.remove {
+        if let Some(change) = &set.restriction {
+            if change.to.is_some() && !self.node_has(&sandbox.node_id, NodeFeature::Restrictions) {
+                return Err(Refusal::precondition(format!(
+                    "the node agent of `{}` is too old to restrict its network: upgrade it",
+                    spec.name
+                )));
+            }
+            spec.restriction.clone_from(&change.to);
+        } else if set.remove {
             if !had_allowance && !spec.allow.contains(&set.pattern) {
                 return Err(Refusal::not_found(format!(
                     "`{}` has no allowance for `{}`: give the pattern that was allowed",

@@ -44,10 +44,12 @@ fn stops_if_idle(sandbox: &v1::Sandbox) -> bool {
         && service_of(sandbox).is_none()
 }
 
-/// Returns the part of a sandbox's sleep that its node acts on.
+/// Returns the part of a sandbox's sleep that its node acts on or keeps.
 pub(in crate::state) fn desired_sleep(sandbox: &v1::Sandbox) -> Option<v1::DesiredSleep> {
     let memory_id = sandbox.memory_id;
-    (memory_id != 0).then(|| v1::DesiredSleep { memory_id, if_idle: stops_if_idle(sandbox) })
+    let terms = sandbox.sleep.as_deref().copied();
+    let if_idle = stops_if_idle(sandbox);
+    (memory_id != 0 || terms.is_some()).then_some(v1::DesiredSleep { memory_id, if_idle, terms })
 }
 
 /// Returns whether a checkpoint was taken during a sandbox's sleep in a pause, and so is current.

@@ -1,6 +1,4 @@
-//! Runs a build in a sandbox of the caller, and saves that sandbox as an image.
-//!
-//! Unless this member keeps renewing the timeout of the sandbox, the cluster removes it.
+//! Runs the steps of a build in its sandbox, and saves that sandbox as an image.
 
 use std::convert::Infallible;
 use std::io::Cursor;
@@ -8,37 +6,28 @@ use std::time::Duration;
 
 use http::StatusCode;
 use tokio::io::{AsyncRead, AsyncWrite, empty};
-use tokio::time::{sleep, timeout};
-use towline_proto::v1::{self, Desired, StreamErrorCode};
+use tokio::time::sleep;
+use towline_proto::start_command::{READY_VARIABLE, SNAPSHOT_VARIABLE, START_VARIABLE};
+use towline_proto::v1::{self, StreamErrorCode};
+use towline_sdk::ErrorKind;
 use towline_sdk::exec::{self, ExitStatus};
 use towline_sdk::human::{self, excerpt};
 use towline_sdk::images::{self, SaveOutcome};
 use towline_sdk::transport::DirectTransport;
-use towline_sdk::{Client, ErrorKind, sandboxes};
 
-use super::builds::Build;
 use super::log::Log;
-use super::names;
-use super::plan::{Base, Plan, Step};
+use super::plan::{Base, Plan, Planned, Step};
 use super::variables::Variables;
 use crate::e2b::error::{Error, Result};
-use crate::e2b::request::Caller;
-use crate::e2b::spec::apply_defaults;
-use crate::error::ApiError;
 
-const TIMEOUT_S: u64 = 30;
-const RENEW_INTERVAL: Duration = Duration::from_secs(5);
-/// Deadline for pulling the base image, and then for the rest of the build.
-const BUILD_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Deadline for the ready command, which is that of a new sandbox.
 const READY_TIMEOUT: Duration = Duration::from_secs(180);
 const READY_INTERVAL: Duration = Duration::from_millis(250);
-const REMOVE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Number of findings of the secret scan that a log or an error names.
+const FINDINGS_MAX: usize = 20;
 /// Maximum size of the output that a helper command returns.
 const ANSWER_MAX: usize = 1 << 20;
 
-const START: &str = "TOWLINE_START_COMMAND";
-const READY: &str = "TOWLINE_READY_COMMAND";
 const BASH: &str = "/bin/bash";
 const ROOT: &str = "0:0";
 const STEPS: &str = include_str!("steps.sh");
@@ -48,108 +37,12 @@ const PROBE: &str = r#"printf '%s\0' "$(id -u):$(id -g)" "$PWD" && cat /proc/sel
 /// share a pipe, which keeps their order.
 const LOGIN: &str = r#"exec 2>&1; PATH=$1:$PATH; eval "set --; $2""#;
 
-pub(super) async fn run(caller: &Caller, build: &Build, plan: Plan) -> Result<()> {
-    let client = caller.client();
-    let image = in_time(base_image(client, &plan.base, &build.log)).await?;
-    build.log.begin("base", &format!("Starting a sandbox of {image}"));
-    let mut spec = v1::SandboxSpec {
-        image: sandboxes::spec(&image).image,
-        timeout_s: TIMEOUT_S,
-        remove_on_timeout: true,
-        metadata: [("towline.build".to_owned(), build.id.clone())].into(),
-        ..(*build.target.spec).clone()
-    };
-    apply_defaults(&mut spec, &caller.ingress.config);
-    let sandbox = client.create_sandbox(spec).await?;
-    let built = tokio::select! {
-        built = in_time(build_in(client, &sandbox, build, plan)) => built,
-        error = renew_timeout(client, &sandbox) => Err(error),
-    };
-    // The caller may need the sandbox's place in the quota next. If this fails, it times out.
-    let removal = async {
-        let deleting = client.set_desired(&sandbox, Desired::Deleted).await?;
-        client.wait_removed(&deleting, &()).await
-    };
-    let _ = timeout(REMOVE_TIMEOUT, removal).await;
-    built
-}
-
-fn in_time<T>(work: impl Future<Output = Result<T>>) -> impl Future<Output = Result<T>> {
-    let limited = timeout(BUILD_TIMEOUT, work);
-    let late = |_| failed(format!("the build took over {}", human::duration(BUILD_TIMEOUT)));
-    async move { limited.await.map_err(late)? }
-}
-
-fn failed(message: String) -> Error {
+pub(super) fn failed(message: String) -> Error {
     Error::new(StatusCode::CONFLICT, message)
 }
 
-/// Extends the sandbox's timeout until the cluster refuses, as it does once the token has ended.
-async fn renew_timeout(client: &Client, sandbox: &v1::Sandbox) -> Error {
-    loop {
-        sleep(RENEW_INTERVAL).await;
-        let renewed = client.set_ttl(sandbox, TIMEOUT_S).await.map_err(ApiError::from);
-        if let Some(error) = renewed.err().filter(|error| !error.is_temporary()) {
-            return failed(format!("the build has lost its sandbox: {error}"));
-        }
-    }
-}
-
-/// Returns the name of the image to start from, which it pulls if the build names a missing one.
-async fn base_image(client: &Client, base: &Base, log: &Log) -> Result<String> {
-    let (Base::Template(name) | Base::Image(name, _)) = base;
-    log.begin("base", &format!("FROM {name}"));
-    if let Some(image) = names::find(&client.list_images().await?, name) {
-        return Ok(image.name.clone());
-    }
-    let Base::Image(_, credentials) = base else { return Err(names::missing(name)) };
-    // A bare word may be a template with a typing error, which anybody could have published.
-    if !name.contains([':', '/']) || name.starts_with("sha256:") {
-        return Err(Error::missing(format!(
-            "the project has no image `{}`: to pull it, give its tag or its registry",
-            excerpt(name)
-        )));
-    }
-    log.begin("base", &format!("Pulling {name}"));
-    let credentials = credentials.clone();
-    let open = v1::ImagePullOpen { reference: name.clone(), credentials, insecure: false };
-    let pulled = images::pull(&client.connect_image_store(None).await?, open, &()).await?;
-    Ok(client.tag_image(name, &pulled).await?.name)
-}
-
-async fn build_in(client: &Client, sandbox: &v1::Sandbox, build: &Build, plan: Plan) -> Result<()> {
-    let log = &build.log;
-    let running = client.wait_running(sandbox, &()).await?;
-    let mut builder = Builder::new(client.connect(&running).await?, log);
-    builder.prepare(&plan.base).await?;
-    for (index, (line, step)) in plan.steps.into_iter().enumerate() {
-        log.begin(&(index + 1).to_string(), &line);
-        builder.apply(step).await?;
-    }
-    let has_commands = plan.start.is_some() || plan.ready.is_some();
-    if let Some(start) = plan.start {
-        builder.variables.set(START, start)?;
-        // An inherited ready command belongs to the inherited start command.
-        builder.variables.set(READY, String::new())?;
-    }
-    if let Some(ready) = plan.ready {
-        builder.variables.set(READY, ready)?;
-    }
-    log.begin("finalize", "Saving the image");
-    let saved = builder.save().await?;
-    // The trial follows the save, so that the image has none of its traces.
-    if has_commands {
-        log.begin("finalize", "Trying the start and ready commands");
-        builder.try_start().await?;
-    }
-    let target = &build.target;
-    names::put(client, &target.template, &target.tags, &saved.digest, saved.bytes).await?;
-    log.begin("finalize", &format!("Built {} as {}", target.template, saved.digest));
-    Ok(())
-}
-
 /// A build's sandbox, and the settings that the steps so far have made.
-struct Builder<'a> {
+pub(super) struct Builder<'a> {
     sandbox: DirectTransport,
     log: &'a Log,
     variables: Variables,
@@ -160,10 +53,12 @@ struct Builder<'a> {
     directory: String,
     /// Whether the working directory was chosen. Otherwise it is the current user's home.
     has_workdir: bool,
+    /// The files that no image holds, before the first step.
+    volatile: String,
 }
 
 impl<'a> Builder<'a> {
-    fn new(sandbox: DirectTransport, log: &'a Log) -> Self {
+    pub(super) fn new(sandbox: DirectTransport, log: &'a Log) -> Self {
         Self {
             sandbox,
             log,
@@ -172,33 +67,44 @@ impl<'a> Builder<'a> {
             image_user: String::new(),
             directory: String::new(),
             has_workdir: false,
+            volatile: String::new(),
         }
     }
 
-    /// Reads the image's settings. An image that is not a template gets E2B's default user.
-    async fn prepare(&mut self, base: &Base) -> Result<()> {
+    /// Reads the settings of the image, in which the steps `done` are done. An image that is not a
+    /// template gets E2B's default user.
+    pub(super) async fn prepare(&mut self, base: &Base, done: &[Planned]) -> Result<()> {
         let answer = self.ask(exec::command([BASH, "-c", PROBE])).await?;
         let mut parts = answer.splitn(3, '\0');
         self.image_user = parts.next().unwrap_or_default().to_owned();
         self.directory = parts.next().unwrap_or("/").to_owned();
         self.variables = Variables::inherit(parts.next().unwrap_or_default());
         let home = self.variables.get("HOME");
-        if matches!(base, Base::Image(..)) {
+        let is_chosen = done.iter().any(|planned| matches!(planned.step, Step::Workdir(_)));
+        if matches!(base, Base::Image(..)) && done.is_empty() {
             self.directory = self.ask(helper(&["default_user"])).await?;
             self.user = Some("user".to_owned());
-        } else if self.directory == "/" {
+        } else if self.directory == "/" && !is_chosen {
             self.directory = home.to_owned();
         } else {
-            self.has_workdir = self.directory != home;
+            self.has_workdir = is_chosen || self.directory != home;
         }
+        self.volatile = self.ask(helper(&["volatile"])).await?;
         Ok(())
     }
 
-    async fn apply(&mut self, step: Step) -> Result<()> {
+    /// Returns whether an image would hold everything that the steps have left.
+    pub(super) async fn is_whole(&self) -> Result<bool> {
+        Ok(self.ask(helper(&["volatile"])).await? == self.volatile)
+    }
+
+    pub(super) async fn apply(&mut self, step: &Step) -> Result<()> {
         match step {
             Step::Run { command, user } => {
-                let mut command = self.shell(&command);
-                command.user_spec = user.unwrap_or(command.user_spec);
+                let mut command = self.shell(command);
+                if let Some(user) = user {
+                    command.user_spec.clone_from(user);
+                }
                 self.run(command, empty(), self.log.writer()).await?;
             }
             Step::Env(pairs) => {
@@ -210,13 +116,13 @@ impl<'a> Builder<'a> {
                 }
             }
             Step::Workdir(path) => {
-                let path = self.absolute(&path)?;
+                let path = self.absolute(path)?;
                 self.ask(helper(&["directory", &path, self.owner()])).await?;
                 self.directory = path;
                 self.has_workdir = true;
             }
             Step::User(user) => {
-                let user = self.variables.expand(&user)?;
+                let user = self.variables.expand(user)?;
                 let home = self.ask(helper(&["user", &user])).await?;
                 self.user = Some(user);
                 if !self.has_workdir {
@@ -224,8 +130,8 @@ impl<'a> Builder<'a> {
                 }
             }
             Step::Copy { archive, source, target, owner, mode } => {
-                let owner = if owner.is_empty() { self.owner() } else { &owner };
-                let command = helper(&["copy", &source, &self.absolute(&target)?, owner, &mode]);
+                let owner = if owner.is_empty() { self.owner() } else { owner };
+                let command = helper(&["copy", source, &self.absolute(target)?, owner, mode]);
                 self.run(command, archive.open().await?, self.log.writer()).await?;
             }
         }
@@ -284,37 +190,99 @@ impl<'a> Builder<'a> {
         Ok(String::from_utf8_lossy(&buffer[..length]).into_owned())
     }
 
-    async fn save(&self) -> Result<v1::Saved> {
-        let settings = v1::ImageSettings {
+    pub(super) fn set_commands(&mut self, plan: &Plan) -> Result<()> {
+        if let Some(start) = &plan.start {
+            self.variables.set(START_VARIABLE, start.clone())?;
+            // An inherited ready command belongs to the inherited start command.
+            self.variables.set(READY_VARIABLE, String::new())?;
+            if self.variables.get(SNAPSHOT_VARIABLE).is_empty() {
+                self.variables.set(SNAPSHOT_VARIABLE, "1".to_owned())?;
+            }
+        }
+        if let Some(ready) = &plan.ready {
+            self.variables.set(READY_VARIABLE, ready.clone())?;
+        }
+        Ok(())
+    }
+
+    fn save_request(&self, accept_findings: bool) -> v1::SaveOpen {
+        let workdir = match self.has_workdir {
+            true => Some(self.directory.clone()),
+            // The base image's directory may be the home of its own user.
+            false => self.user.as_ref().map(|_| String::new()),
+        };
+        let settings = Some(v1::ImageSettings {
             env: self.variables.pairs().collect(),
-            workdir: Some(self.directory.clone()),
+            workdir,
             user: self.user.clone(),
             message: "E2B template".to_owned(),
             ..Default::default()
-        };
+        });
         // Tools such as make compare the times of a template's files.
-        let open =
-            v1::SaveOpen { keep_times: true, settings: Some(settings), ..Default::default() };
-        let secrets = match images::save(&self.sandbox, open, &()).await? {
-            SaveOutcome::Saved(saved) => return Ok(saved),
+        v1::SaveOpen { keep_times: true, settings, accept_findings, ..Default::default() }
+    }
+
+    /// Saves the steps so far, unless they have left a secret: a later step may remove it, but could
+    /// not remove it from this layer.
+    pub(super) async fn save_step(&self) -> Result<Option<v1::Saved>> {
+        match images::save(&self.sandbox, self.save_request(false), &()).await {
+            Ok(SaveOutcome::Saved(saved)) => Ok(Some(saved)),
+            Ok(SaveOutcome::Secrets(_)) => Ok(None),
+            // The project may have room only for the result.
+            Err(error) if matches!(error.kind(), ErrorKind::Stream(_)) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Saves the result, and logs the findings that it has accepted.
+    pub(super) async fn save(&self, accept_findings: bool) -> Result<v1::Saved> {
+        let describe = |finding: &v1::SecretFinding| {
+            format!(
+                "{} ({})",
+                excerpt(&String::from_utf8_lossy(&finding.place)),
+                excerpt(&finding.rule)
+            )
+        };
+        let secrets = match images::save(&self.sandbox, self.save_request(accept_findings), &())
+            .await?
+        {
+            SaveOutcome::Saved(saved) => {
+                for finding in saved.allowed.iter().take(FINDINGS_MAX) {
+                    self.log.note(&format!(
+                        "Warning: the image may expose a secret in {}",
+                        describe(finding)
+                    ));
+                }
+                if let Some(more @ 1..) = saved.allowed.len().checked_sub(FINDINGS_MAX) {
+                    self.log.note(&format!("Warning: the secret scan has {more} more findings"));
+                }
+                return Ok(saved);
+            }
             SaveOutcome::Secrets(secrets) => secrets,
         };
-        let place = |finding: &v1::SecretFinding| excerpt(&String::from_utf8_lossy(&finding.place));
-        let places: Vec<String> = secrets.findings.iter().take(5).map(place).collect();
+        let places: Vec<String> =
+            secrets.findings.iter().take(FINDINGS_MAX).map(describe).collect();
+        let alternative = match accept_findings {
+            true => "",
+            false => {
+                ", or ask an operator to allow them with `tow project set --refuse-template-secrets false`"
+            }
+        };
         Err(failed(format!(
-            "the image would expose secrets in {}: remove them, and give them to each sandbox",
+            "the image would expose secrets in {}: remove them, and give them to each sandbox{alternative}",
             places.join(", ")
         )))
     }
 
     /// Runs the start command until the ready command succeeds.
-    async fn try_start(&self) -> Result<()> {
+    pub(super) async fn try_start(&self) -> Result<()> {
         let starting = async {
-            self.run(self.shell(self.variables.get(START)), empty(), self.log.writer()).await?;
+            self.run(self.shell(self.variables.get(START_VARIABLE)), empty(), self.log.writer())
+                .await?;
             std::future::pending::<Result<Infallible>>().await
         };
         let probing = async {
-            let ready = self.shell(self.variables.get(READY));
+            let ready = self.shell(self.variables.get(READY_VARIABLE));
             let sink = tokio::io::sink;
             while !exec::run(&self.sandbox, ready.clone(), empty(), sink(), sink()).await?.success()
             {

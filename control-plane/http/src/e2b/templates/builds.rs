@@ -7,9 +7,10 @@ use http::StatusCode;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use towline_proto::v1;
-use towline_sdk::ids;
+use towline_sdk::{Client, ids};
 
 use super::log::Log;
+use super::records::uuid;
 use super::uploads::{Budget, Uploads};
 use crate::e2b::error::{Error, Result};
 
@@ -24,6 +25,8 @@ pub(super) struct Target {
     pub(super) template: String,
     pub(super) tags: Vec<String>,
     pub(super) spec: Box<v1::SandboxSpec>,
+    /// A client with the rights of the token, whose end also ends its uploads.
+    pub(super) holder: Option<Client>,
 }
 
 #[derive(Debug)]
@@ -115,16 +118,14 @@ impl Builds {
             let waiting =
                 list.iter().position(|build| build.user == user && build.uploads().is_some());
             let Some(oldest) = finished.or(waiting) else {
-                let message = format!(
-                    "a member has at most {MEMBER_BUILDS_MAX} unfinished builds: try again later"
-                );
-                return Err(Error::new(StatusCode::TOO_MANY_REQUESTS, message));
+                let cause = format!("a member has at most {MEMBER_BUILDS_MAX} unfinished builds");
+                return Err(Error::at_capacity("template builds", cause));
             };
             list.remove(oldest);
         }
         let uploads = shared_uploads(&list, &token, &target.template)
             .unwrap_or_else(|| Arc::new(Uploads::new(user.clone(), self.budget.clone())));
-        let id = uuid(u128::from_le_bytes(ids::random()));
+        let id = uuid(&ids::random::<16>());
         let state = Mutex::new(State::Waiting(uploads));
         let build = Arc::new(Build { id, target, log: Log::default(), token, user, state });
         list.push(Arc::clone(&build));
@@ -157,11 +158,16 @@ impl Builds {
         shared_uploads(&self.list.lock(), token, template).ok_or_else(unknown)
     }
 
-    pub(super) fn uploads_with(&self, template: &str, secret: &str) -> Result<Arc<Uploads>> {
+    pub(super) fn uploads_with(
+        &self,
+        template: &str,
+        secret: &str,
+    ) -> Result<(Arc<Uploads>, Option<Client>)> {
         let list = self.list.lock();
         let builds = list.iter().filter(|build| build.target.template == template);
-        let mut uploads = builds.filter_map(|build| build.uploads());
-        uploads.find(|uploads| uploads.accepts(secret)).ok_or_else(unknown)
+        let mut waiting =
+            builds.filter_map(|build| Some((build.uploads()?, build.target.holder.clone())));
+        waiting.find(|(uploads, _)| uploads.accepts(secret)).ok_or_else(unknown)
     }
 }
 
@@ -173,17 +179,9 @@ fn shared_uploads(list: &[Arc<Build>], token: &str, template: &str) -> Option<Ar
 fn unknown() -> Error {
     Error::missing(
         "this member knows no such build: it has expired, the member has restarted, or it is on \
-         another member; build again, and send all requests of a build to one member",
+         another member; build again, which reuses the finished steps, and send all requests of a \
+         build to one member",
     )
-}
-
-/// Formats a number as a UUID, which the SDKs expect of a build id.
-pub(super) fn uuid(number: u128) -> String {
-    let mut text = format!("{number:032x}");
-    for index in [20, 16, 12, 8] {
-        text.insert(index, '-');
-    }
-    text
 }
 
 #[cfg(test)]

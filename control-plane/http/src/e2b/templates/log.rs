@@ -51,6 +51,14 @@ impl Log {
         entries.push(format!("[{step}] {}", human::excerpt(text)));
     }
 
+    /// Adds a line to the current step, unless it is the last line already.
+    pub(super) fn note(&self, text: &str) {
+        let mut entries = self.0.lock();
+        if entries.bytes < BYTES_MAX && entries.list.last().is_none_or(|(_, last)| last != text) {
+            entries.push(text.to_owned());
+        }
+    }
+
     pub(super) fn step(&self) -> Option<String> {
         self.0.lock().step.clone()
     }

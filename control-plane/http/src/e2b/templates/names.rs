@@ -2,7 +2,6 @@
 //! `default` is the tag `latest`.
 
 use towline_proto::v1;
-use towline_sdk::Client;
 use towline_sdk::human::excerpt;
 use towline_sdk::images::ImageName;
 
@@ -98,25 +97,13 @@ pub(super) fn find<'a>(images: &'a [v1::Image], name: &str) -> Option<&'a v1::Im
     exact.or_else(|| images.iter().find(|image| ImageName::resolves_to(name, &image.name)))
 }
 
-/// Points tags of a template at an image.
-pub(super) async fn put(
-    client: &Client,
-    template: &str,
-    tags: &[String],
-    digest: &str,
-    bytes: u64,
-) -> Result<()> {
-    let image = v1::ImageImported { digest: digest.to_owned(), bytes, ..Default::default() };
+/// Returns the name of the image that has a template's tag.
+pub(super) fn of_tag(images: &[v1::Image], template: &str, tag: &str) -> String {
     // A name without a tag would hide `latest`, so that name is replaced.
-    let is_untagged = client.list_images().await?.iter().any(|known| known.name == template);
-    for tag in tags {
-        let name = match image_tag(tag) {
-            LATEST if is_untagged => template.to_owned(),
-            tag => format!("{template}:{tag}"),
-        };
-        client.tag_image(&name, &image).await?;
+    match image_tag(tag) {
+        LATEST if images.iter().any(|known| known.name == template) => template.to_owned(),
+        tag => format!("{template}:{tag}"),
     }
-    Ok(())
 }
 
 pub(super) fn missing(name: &str) -> Error {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use serde::Deserialize;
+use serde_json::{Value, json};
 use towline_proto::v1;
 use towline_sdk::human::excerpt;
 
@@ -29,9 +30,8 @@ pub(super) struct PlanRequest {
     steps: Vec<StepRequest>,
     start_cmd: Option<String>,
     ready_cmd: Option<String>,
-    /// Bypasses the cache of steps. There is none.
-    #[serde(rename = "force")]
-    _force: Option<bool>,
+    /// Bypasses the cache.
+    force: Option<bool>,
     #[serde(flatten)]
     others: Others,
 }
@@ -52,8 +52,8 @@ struct StepRequest {
     #[serde(default)]
     args: Vec<String>,
     files_hash: Option<String>,
-    #[serde(rename = "force")]
-    _force: Option<bool>,
+    /// Bypasses the cache from this step on.
+    force: Option<bool>,
     // The SDK has acted on these three when it made the archive.
     #[serde(rename = "forceUpload")]
     _force_upload: Option<bool>,
@@ -91,10 +91,19 @@ pub(super) enum Step {
     User(String),
 }
 
+pub(super) struct Planned {
+    pub(super) step: Step,
+    /// Its line for the log.
+    pub(super) line: String,
+    /// Everything that determines its effect.
+    pub(super) identity: Value,
+}
+
 pub(super) struct Plan {
     pub(super) base: Base,
-    /// Each step with its line for the log.
-    pub(super) steps: Vec<(String, Step)>,
+    pub(super) steps: Vec<Planned>,
+    /// The index of the first step that must run even if it is cached.
+    pub(super) forced: Option<usize>,
     pub(super) start: Option<String>,
     pub(super) ready: Option<String>,
 }
@@ -115,9 +124,16 @@ impl Plan {
             (None, Some(template)) => Base::Template(template),
             _ => return Err(Error::invalid("give either `fromImage` or `fromTemplate`")),
         };
-        let steps = request.steps.iter().map(|step| Ok((step.describe(), step.parse(uploads)?)));
-        let steps = steps.collect::<Result<_>>()?;
-        Ok(Self { base, steps, start: request.start_cmd, ready: request.ready_cmd })
+        let plan = |step: &StepRequest| {
+            let identity = json!([step.r#type.to_ascii_uppercase(), step.args, step.files_hash]);
+            Ok(Planned { step: step.parse(uploads)?, line: step.describe(), identity })
+        };
+        let steps = request.steps.iter().map(plan).collect::<Result<_>>()?;
+        let forced = match request.force {
+            Some(true) => Some(0),
+            _ => request.steps.iter().position(|step| step.force == Some(true)),
+        };
+        Ok(Self { base, steps, forced, start: request.start_cmd, ready: request.ready_cmd })
     }
 }
 

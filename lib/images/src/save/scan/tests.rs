@@ -11,6 +11,7 @@ use crate::fixture::{Layer, gzip};
 use crate::layer::listing::Lower;
 use crate::save::entry::Order;
 use crate::save::files::Files;
+use crate::save::{ScanTerms, Settings};
 use crate::secrets::Finding;
 use crate::secrets::tests::random::Random;
 
@@ -90,7 +91,14 @@ fn refused_with(evidence: &[(&str, Vec<u8>)]) -> Vec<String> {
 #[test]
 fn only_the_exact_content_of_a_published_file_is_exempt() {
     let md5sums = format!("{}  p/shipped\n", hex::encode(Md5::digest(secret(1))));
+    let paths =
+        format!(r#"{{"paths":[{{"sha256":"{}"}},{{}}]}}"#, hex::encode(Sha256::digest(secret(1))));
+    let name = hex::encode(Sha512::digest(secret(1)));
+    let in_store = format!(".local/share/pnpm/store/v10/files/{}/{}", &name[..2], &name[2..]);
     for evidence in [
+        vec![("env/conda-meta/p-1.json", format!(r#"{{"paths_data":{paths}}}"#).into_bytes())],
+        vec![("conda/pkgs/p-1/info/paths.json", paths.into_bytes())],
+        vec![(&in_store[..], secret(1))],
         vec![(RECORD, record(&secret(1), INSTALLED))],
         vec![("var/lib/dpkg/info/p:amd64.md5sums", md5sums.into_bytes())],
         cached(DOWNLOAD, tarball(&secret(1))),
@@ -155,4 +163,39 @@ fn a_file_that_exceeds_the_buffer_is_recognised() {
         sandbox.scan.data(&secret(1));
         assert_eq!(sandbox.take_findings().len(), findings);
     }
+}
+
+#[test]
+fn only_sources_from_an_index_are_exempt_in_the_cache_of_uv() {
+    for (folder, findings) in [("pypi/p/1", 0), ("index/0a/p/1", 0), ("path/0a", 1), ("git/0a", 1)]
+    {
+        let path = format!(".cache/uv/sdists-v9/{folder}/id/src/tests/key");
+        assert_eq!(refused(&[(&path, &secret(1))]).len(), findings, "{folder}");
+    }
+}
+
+#[test]
+fn a_hard_link_is_reported_under_the_name_in_its_package() {
+    let mut sandbox = Sandbox::default();
+    sandbox.file(b"store/v3/files/05/98", &secret(1));
+    for name in ["/a/copy", "/app/node_modules/p/key", "/z/copy"] {
+        sandbox.scan.link(name.into(), b"store/v3/files/05/98");
+    }
+    assert_eq!(sandbox.take_findings()[0].path, b"/app/node_modules/p/key");
+}
+
+#[test]
+fn accepting_all_findings_does_not_accept_a_managed_value() {
+    let terms = ScanTerms { accepts_findings: true, managed: vec![b"ordinary words".to_vec()] };
+    let finish = |content: &[u8], value: &str| {
+        let mut sandbox =
+            Sandbox { scan: Scan::default().with_terms(&terms), ..Sandbox::default() };
+        sandbox.file(b"app/file", content);
+        let settings =
+            Settings { env: vec![("DB_PASSWORD".into(), value.into())], ..Settings::default() };
+        sandbox.scan.finish(&sandbox.files, &settings).ok().map(|accepted| accepted.len())
+    };
+    assert_eq!(finish(&secret(1), "s3cr3t-Value9"), Some(2));
+    assert_eq!(finish(b"some ordinary words", ""), None);
+    assert_eq!(finish(b"", "ordinary words"), None);
 }

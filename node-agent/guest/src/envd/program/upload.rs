@@ -69,7 +69,11 @@ pub(super) fn receive(places: &Places, upload: &Upload, input: impl Read) -> Res
 type Each<'a> = &'a mut dyn FnMut(Option<&str>, &mut dyn Read) -> Result<()>;
 
 /// Passes on each file of a multipart form.
-fn read_form(input: &mut dyn Read, boundary: &str, each: Each<'_>) -> Result<()> {
+pub(in crate::envd) fn read_form(
+    input: &mut dyn Read,
+    boundary: &str,
+    each: Each<'_>,
+) -> Result<()> {
     let failed = |error| Error::io("cannot read the form", &error);
     let (sender, mut receiver) = mpsc::unbounded_channel::<io::Result<Vec<u8>>>();
     let pieces = stream::poll_fn(move |context| receiver.poll_recv(context));

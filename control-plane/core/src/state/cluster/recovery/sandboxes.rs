@@ -14,7 +14,6 @@ use crate::planted::{Planted, is_planted};
 use crate::refusal::Refusal;
 use crate::state::data::storage::{mounts_of, name_of};
 use crate::state::tenants::projects::DEFAULT_PROJECT;
-use crate::state::tenants::scoped_tokens::E2B_TOKEN_KEY;
 use crate::state::workloads::expiry::expiry;
 use crate::state::workloads::sandboxes::{
     DesiredState, NewSandbox, has_run, held_by, node_id, sandbox_id, shorten, write_desired,
@@ -331,11 +330,13 @@ impl State {
         let desired = &offer.desired;
         let wanted = if offer.has_ended() { Desired::Stopped } else { desired.desired() };
         let is_stopped = desired.desired().action() == Some(Action::Stop);
-        let is_e2b = sandbox.spec.iter().any(|spec| spec.metadata.contains_key(E2B_TOKEN_KEY));
-        // The node knows too little of a sleep. E2B's pause must not end by a request to a port.
-        let sleep = desired.sleep.filter(|_| is_stopped).map(|sleep| v1::Sleep {
+        let terms = desired.sleep.and_then(|sleep| sleep.terms);
+        // An older node keeps no terms, and neither does a record that an older member has sent.
+        let knows_terms = self.node_has(offer.node.as_bytes(), NodeFeature::Inventory)
+            && (terms.is_some() || desired.sleep.is_none() || !is_stopped);
+        let guessed = desired.sleep.filter(|_| is_stopped).map(|sleep| v1::Sleep {
             trigger: v1::SleepTrigger::Request.into(),
-            until_started: !sleep.if_idle && (is_e2b || self.recovery.is_none()),
+            until_started: !sleep.if_idle,
             since_ms: self.now_ms,
         });
         let recorded = sandbox
@@ -343,7 +344,8 @@ impl State {
             .as_deref()
             .copied()
             .filter(|_| !desired.desired().is_up() || sandbox.desired == desired.desired);
-        let sleep = recorded.or(sleep).filter(|_| sandbox.run_set.is_empty());
+        let sleep = if knows_terms { terms } else { terms.or(recorded).or(guessed) };
+        let sleep = sleep.filter(|_| sandbox.run_set.is_empty());
         let cause = if sleep.is_some() { v1::Cause::Sleep } else { v1::Cause::Unspecified };
         DesiredState { cause, sleep, ..DesiredState::requested(wanted) }
     }
