@@ -27,7 +27,7 @@ def tiny_image() -> Path:
     """Returns the OCI layout of an image with busybox, bash, curl and E2B's default user."""
     files = {"/etc/passwd": "root:x:0:0::/root:/bin/bash\nuser:x:1000:1000::/tmp:/bin/bash\n", "/root/.profile": "",
              "/etc/group": "root:x:0:\nuser:x:1000:\n", BUNDLE: network().ca.read_bytes()}
-    return images.build("e2b", programs=["/bin/bash", "/usr/bin/curl"], files=files, config={"User": "user"})
+    return images.build("e2b", programs=["/bin/bash", "/usr/bin/curl", "/usr/bin/install"], files=files, config={"User": "user"})
 
 
 def with_size(keys: str) -> str:

@@ -49,11 +49,11 @@ def long_only(test):
     return test
 
 
-def run(*command, check=True, input=b"", **options):
+def run(*command, check=True, input=b"", timeout=None, **options):
     """Runs a command to its end. Its output is in `out` and `err`, as text."""
     command = [str(word) for word in command]
     input = input.encode() if isinstance(input, str) else input
-    done = subprocess.run(command, input=input, capture_output=True, check=False, timeout=TIMEOUT, **options)
+    done = subprocess.run(command, input=input, capture_output=True, check=False, timeout=timeout or TIMEOUT, **options)
     done.out = done.stdout.decode(errors="replace").rstrip("\n")
     done.err = done.stderr.decode(errors="replace")
     if check and done.returncode:

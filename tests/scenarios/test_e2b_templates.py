@@ -259,7 +259,7 @@ class Results(unittest.TestCase):
         self.assertEqual(len({builder.read(f"same-{number}", "/value") for number in range(4)}), 1)
 
     def test_a_step_finds_the_temporary_files_and_processes_of_earlier_ones(self):
-        steps = ["echo kept >/tmp/note", "mv /tmp/note /note", "sleep 3602 >/dev/null 2>&1 &", "pkill sleep"]
+        steps = ["echo kept >/tmp/note", "mv /tmp/note /note", "sleep 3602 >/dev/null 2>&1 &", "killall sleep"]
         for last in ["true", "test -s /note"]:
             self.assertIsNone(Builder(self.api).build("carried", *steps, last).get("reason"))
 
@@ -284,7 +284,7 @@ class Results(unittest.TestCase):
 @long_only
 class StartSnapshots(unittest.TestCase):
     def test_sandboxes_share_a_running_start_command_and_nothing_of_each_other(self):
-        api = e2b_api.Cluster("e2b-snapshots", 'isolation = "vm"\n', node="warm = true\n")
+        api = e2b_api.Cluster("e2b-snapshots", 'isolation = "vm"\n')
         api.tow("secret", "set", "KEY", "--host=api.corp.example", input="some value")
         builder = Builder(api, "--secret=KEY")
         start = f"{RANDOM}/tmp/started; env >/tmp/variables; exec sleep 3600"

@@ -275,7 +275,9 @@ impl Access {
         }
         // Admission fills in the default, so a spec without a policy was granted nothing.
         let policy = if spec.policy.is_empty() { "none" } else { &spec.policy };
-        let access = SandboxAccess { policy: policy.into(), ..SandboxAccess::default() };
+        let restriction = spec.restriction.clone();
+        let access =
+            SandboxAccess { policy: policy.into(), restriction, ..SandboxAccess::default() };
         let record = Record::new(access, None, boot_id(), boottime());
         if record.is_plain() && spec.allow.is_empty() && spec.secrets.is_empty() {
             let assumed = Arc::new(Current::of(self.sandbox, record));

@@ -1451,6 +1451,22 @@ pub struct Amounts {
     #[prost(uint64, optional, tag = "5")]
     pub gpus_milli: ::core::option::Option<u64>,
 }
+/// The builds of an E2B template that gave an image.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TemplateBuild {
+    /// The 16-byte ids of the builds that gave this result, the newest last. When a name is set again to
+    /// the same image and size, it keeps its earlier ids, up to `BUILD_IDS_MAX` in all.
+    #[prost(bytes = "vec", repeated, tag = "1")]
+    pub ids: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// The size of the template's sandboxes. 0: the default.
+    #[prost(uint32, tag = "2")]
+    pub cpus: u32,
+    #[prost(uint64, tag = "3")]
+    pub memory_mib: u64,
+    /// The digest of the build's base image and steps, under which an identical build finds it.
+    #[prost(bytes = "vec", tag = "4")]
+    pub key: ::prost::alloc::vec::Vec<u8>,
+}
 /// The owner of sandboxes, image names and quotas.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Project {
@@ -2402,6 +2418,8 @@ pub struct ImageName {
     pub bytes: u64,
     #[prost(uint64, tag = "5")]
     pub created_ms: u64,
+    #[prost(message, optional, tag = "6")]
+    pub build: ::core::option::Option<TemplateBuild>,
 }
 /// The digests of the images in a node's store that were saved from a sandbox.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4782,21 +4800,6 @@ pub struct Image {
     /// Set if a template build of the E2B API made it. Only a project's own names have it.
     #[prost(message, optional, tag = "9")]
     pub build: ::core::option::Option<TemplateBuild>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct TemplateBuild {
-    /// The 16-byte ids of the builds that gave this result, the newest last. When a name is set again to
-    /// the same image and size, it keeps its earlier ids, up to `BUILD_IDS_MAX` in all.
-    #[prost(bytes = "vec", repeated, tag = "1")]
-    pub ids: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
-    /// The size of the template's sandboxes. 0: the default.
-    #[prost(uint32, tag = "2")]
-    pub cpus: u32,
-    #[prost(uint64, tag = "3")]
-    pub memory_mib: u64,
-    /// The digest of the build's base image and steps, under which an identical build finds it.
-    #[prost(bytes = "vec", tag = "4")]
-    pub key: ::prost::alloc::vec::Vec<u8>,
 }
 /// Names an image in the caller's project. A user may name only a digest that the project can already use or
 /// has uploaded within the last hour. When an operator updates a shared name, it stays shared.

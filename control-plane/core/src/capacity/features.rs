@@ -36,7 +36,7 @@ pub(crate) fn name(feature: NodeFeature) -> &'static str {
         NodeFeature::ForeignCheckpoints => "the checkpoint of another folder",
         NodeFeature::Sleep => "sleep",
         NodeFeature::Inventory => "displaced disks",
-        NodeFeature::Restrictions => "network restrictions",
+        NodeFeature::Restrictions => "a restricted network",
         NodeFeature::Bucket => "a bucket",
         NodeFeature::ProjectSelection => "images of a selected project",
         NodeFeature::ImageAdmission => "the `[images]` section of a policy or ceiling",

@@ -101,4 +101,5 @@ pub(crate) fn needs_enforcement(spec: &SandboxSpec) -> bool {
     !matches!(spec.policy.as_str(), "" | "public" | "none")
         || !spec.allow.is_empty()
         || !spec.secrets.is_empty()
+        || spec.restriction.is_some()
 }

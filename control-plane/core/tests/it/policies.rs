@@ -86,6 +86,7 @@ impl World {
             pattern: pattern.into(),
             ttl_s: ttl_s.unwrap_or(0),
             remove: ttl_s.is_none(),
+            restriction: None,
         };
         self.ask(caller, Request::SetAllowance(request)).map(sandbox)
     }

@@ -100,6 +100,7 @@ fn freeze() -> Command {
 }
 
 fn become_(n: u8) -> Become {
+own: None,
     Become {
         fork_id: vec![4; 16],
         sandbox_id: format!("sbx_{n}"),

@@ -4,6 +4,8 @@
 //! lacks was deleted. A record that exists gains the copy, which also brings back the data of a node
 //! that was removed.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use towline_proto::ids::SandboxId;
 use towline_proto::ids::{DiskId, NodeId};
 use towline_proto::v1::{self, Checkpoint, CheckpointKind, CheckpointState, RecoveryNoteKind};
@@ -57,6 +59,9 @@ impl State {
                 true => recovery.has_read_bucket = true,
                 false => recovery.awaited_inventories.retain(|id| id != node.as_bytes()),
             }
+        }
+        if is_awaited {
+            self.share_holders(changes);
         }
         if !inventory.from_bucket {
             changes.inventoried.insert(node);
@@ -182,7 +187,7 @@ impl State {
     }
 
     fn adopt_image(&mut self, offered: v1::ImageName) {
-        let v1::ImageName { project, name, digest, bytes, created_ms } = offered;
+        let v1::ImageName { project, name, digest, bytes, created_ms, build } = offered;
         let is_newer = self.images.get(&project, &name).is_none_or(|it| it.created_ms < created_ms);
         if !is_newer || !self.is_in_data_loss_window(created_ms) {
             return;
@@ -196,6 +201,7 @@ impl State {
             digest,
             bytes,
             created_ms,
+            build,
             ..Default::default()
         });
     }
@@ -219,6 +225,35 @@ impl State {
             self.edit_checkpoint(&id, changes, |checkpoint| {
                 checkpoint.holders.retain(|holder| holder != node.as_bytes());
                 checkpoint.fetchers.retain(|fetcher| fetcher != node.as_bytes());
+            });
+        }
+    }
+
+    /// Gives each record without holders the nodes that have reported its content under other records.
+    /// A node may not have been told of a record that a restore made just before the members were lost.
+    fn share_holders(&mut self, changes: &mut Changes) {
+        let awaited = self.recovery.iter().flat_map(|recovery| &recovery.awaited_inventories);
+        let awaited: BTreeSet<&Vec<u8>> = awaited.collect();
+        let ready =
+            || self.checkpoints.after(None).filter(|it| it.state() == CheckpointState::Ready);
+        let mut holders_of: BTreeMap<&[u8], BTreeSet<&Vec<u8>>> = BTreeMap::new();
+        for checkpoint in ready() {
+            let reported = checkpoint.holders.iter().filter(|node| !awaited.contains(node));
+            for part in &checkpoint.parts {
+                holders_of.entry(&part.manifest).or_default().extend(reported.clone());
+            }
+        }
+        let found = ready().filter(|it| it.holders.is_empty()).filter_map(|checkpoint| {
+            let of_parts =
+                checkpoint.parts.iter().map(|part| holders_of[&part.manifest[..]].clone());
+            let of_all = of_parts.reduce(|first, second| &first & &second)?;
+            let holders: Vec<Vec<u8>> = of_all.into_iter().cloned().collect();
+            (!holders.is_empty()).then(|| (checkpoint.id.clone(), holders))
+        });
+        for (id, holders) in found.collect::<Vec<_>>() {
+            self.edit_checkpoint(&id, changes, |checkpoint| {
+                checkpoint.fetchers.retain(|fetcher| !holders.contains(fetcher));
+                checkpoint.holders = holders;
             });
         }
     }
