@@ -316,7 +316,7 @@ class Limits(Test):
         hosts = ["www.corp.example", "outside.example"]
         key = self.key(user, "--policy", user.policy(f'[egress]\nallow = {json.dumps(hosts)}'))
         box = self.create(api, {"allow_internet_access": False, "metadata": {"towline.name": name}}, env=key)
-        path = f"/sandboxes/{box['sandboxID']}/network"
+        path = f"{box}/network"
         reached = lambda: [host for host in [*hosts, "api.corp.example"] if Sandbox(user, name).reaches(f"https://{host}/")]
         self.assertEqual(reached(), [])
         for update, expected in [

@@ -8,7 +8,7 @@ import e2b_api
 import e2b_images
 import harness
 from evaluations import BIN, OFFLINE, TASKS, VERBS, dataset, harbor, write_files
-from harness import long_only, run
+from harness import long_only, run, wait_for
 from network import unique
 
 # docs/guides/run-evaluations.md gives the cause of each.
@@ -86,10 +86,12 @@ class Harbor(unittest.TestCase):
         config = self.api.root / "member.toml"
         config.write_text(config.read_text().replace(f'isolation = "{old}"', f'isolation = "{new}"'))
         self.api.restart("member")
-        self.api.until_node_is("ready")
+        wait_for("the member", lambda: self.user.tow("ls", check=False).returncode == 0)
 
     def test_every_reference_solution_earns_its_reward_beyond_the_quota(self):
         self.assert_rewards(list(TASKS), "oracle", 19, 1)
+
+    def test_the_same_tasks_run_in_microvms(self):
         self.use_isolation("process", "vm")
         self.addCleanup(self.use_isolation, "vm", "process")
         self.assert_rewards(list(TASKS), "oracle", 1, 1, at_once=2)

@@ -100,8 +100,8 @@ fn freeze() -> Command {
 }
 
 fn become_(n: u8) -> Become {
-own: None,
     Become {
+        own: None,
         fork_id: vec![4; 16],
         sandbox_id: format!("sbx_{n}"),
         resync_marker: vec![n; 32],
