@@ -52,7 +52,12 @@ export function Disks() {
                 { name: "Clones", kind: "number", cell: (disk) => count(disk.clones) },
                 { name: "Size", kind: "number", cell: (disk) => mib(disk.size_mib) },
                 { name: "Stored", kind: "number", cell: (disk) => bytes(disk.stored_bytes) },
-                { name: "Saved", kind: "number", cell: ({ saved_ms }) => saved_ms === null ? "Never" : <Relative ms={saved_ms} /> },
+                {
+                  name: "Saved",
+                  kind: "number",
+                  cell: ({ saved_ms }) =>
+                    saved_ms === null ? "Never" : <Relative ms={saved_ms} />,
+                },
               ]}
             />
             <Pager cursor={cursor} page={page} />
