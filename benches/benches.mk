@@ -53,6 +53,17 @@ bench-e2b: optimized
 	@tests/setup/e2b-sdks.sh python >/dev/null
 	/usr/bin/python3 benches/e2b/sdk.py $(OPTIMIZED) $(ARGS)
 
+# Benchmark E2B templates, and Harbor against its Podman backend (needs root).
+.PHONY: bench-templates
+bench-templates: optimized
+	@tests/setup/packages.sh test
+	@tests/setup/packages.sh podman
+	@tests/setup/e2b-sdks.sh python >/dev/null
+	@tests/setup/e2b-frameworks.sh >/dev/null
+	@tests/setup/e2b-images.sh base code-interpreter-v1 >/dev/null
+	@tests/setup/harnesses.sh >/dev/null
+	/usr/bin/python3 benches/e2b/templates.py $(OPTIMIZED) $(ARGS)
+
 # Benchmark the feed's share of a compile, and its delay (needs root).
 bench-events: optimized
 	@tests/setup/packages.sh test

@@ -386,6 +386,8 @@ class World:
             return
         before = self.lifecycle(box)
         said = self.request(box, "restore", "restore", checkpoint.name).err
+        listed = [it["name"] for it in box.folder.user.json("checkpoint", "ls")]
+        assert any(f"`tow restore {name}` undoes" in said for name in listed if name), f"nothing undoes the restore: {said}"
         box.state = checkpoint.then.state
         # A restored sandbox gets each file that it lacks, even if it has deleted that file since.
         box.lacks_sync = before != "running"

@@ -3,7 +3,7 @@
 # prints that directory. Their programs are in its `bin`. Needs `micromamba`, because both need a newer
 # Python than Debian 12 has.
 set -eu
-packages="harbor[e2b]==0.26.0 inspect-ai==0.3.298 inspect-sandboxes==0.6.1 e2b==2.68.0 pytest==9.2.0"
+packages="harbor[e2b]==0.26.0 inspect-ai==0.3.298 inspect-sandboxes==0.6.1 e2b==2.68.0 podman-compose==1.6.0 pytest==9.2.0"
 
 # An ordinary user runs them.
 umask 022
