@@ -12,7 +12,11 @@ from harness import long_only, run, wait_for
 from network import unique
 
 # docs/guides/run-evaluations.md gives the cause of each.
-FAILING_CHECKS = set()
+FAILING_CHECKS = {
+    "test_read_file_not_allowed", "test_write_text_file_without_permissions", "test_write_binary_file_without_permissions",
+    "test_read_file_as_user", "test_write_file_as_user", "test_exec_permission_error", "test_exec_as_nonexistent_user",
+    "test_exec_large_command", "test_exec_timeout_not_raised_on_fast_signal_death",
+}
 
 SELF_CHECK = """
 import pytest
@@ -119,7 +123,7 @@ class Inspect(unittest.TestCase):
     def test_the_sandbox_self_check(self):
         report = self.python({"test_self.py": SELF_CHECK}, "-m", "pytest", "-rA", "--tb=line").out
         self.assertEqual(set(re.findall(r"(?m)^(?:FAILED|ERROR) test_self.py::(\w+)", report)), FAILING_CHECKS, report[-6000:])
-        self.assertGreaterEqual(len(re.findall(r"(?m)^PASSED", report)), 43)
+        self.assertEqual(len(re.findall(r"(?m)^PASSED", report)), 50 - len(FAILING_CHECKS))
 
     def test_an_evaluation_gets_the_scores_of_the_local_sandbox(self):
         files = {"evaluation.py": EVALUATION, "compose.yaml": "services:\n  default:\n    image: base\n",

@@ -3,7 +3,8 @@
 # prints that directory. Their programs are in its `bin`. Needs `micromamba`, because both need a newer
 # Python than Debian 12 has.
 set -eu
-packages="harbor[e2b]==0.26.0 inspect-ai==0.3.298 inspect-sandboxes==0.6.1 e2b==2.68.0 podman-compose==1.6.0 pytest==9.2.0"
+# inspect-sandboxes registers no provider at all with version 2 of daytona.
+packages="harbor[e2b]==0.26.0 inspect-ai==0.3.298 inspect-sandboxes==0.6.1 daytona==0.242.0 e2b==2.68.0 podman-compose==1.6.0 pytest==9.2.0"
 
 # An ordinary user runs them.
 umask 022

@@ -8,7 +8,8 @@ use towline_proto::v1::{self, command::What};
 
 use super::ControlPlane;
 use crate::formats::command::{
-    AGENTS, CHECKPOINTS, DEFAULT_PEER_VERSION, GPUS, LABELS, POLICIES, SLEEP, VERSION, internal,
+    ADOPTION, AGENTS, CHECKPOINTS, DEFAULT_PEER_VERSION, GPUS, LABELS, POLICIES, SLEEP, VERSION,
+    internal,
 };
 use crate::input::Effect;
 use crate::proposals::Waiter;
@@ -22,7 +23,10 @@ impl ControlPlane {
     pub(crate) fn cluster_version(&self) -> u32 {
         let all =
             self.state.members.present().map(|member| member.understands.max(DEFAULT_PEER_VERSION));
-        all.min().unwrap_or(VERSION).min(VERSION)
+        let agreed = all.min().unwrap_or(VERSION).min(VERSION);
+        // No older member can read a recovered state. One that is joining has no version yet, and the
+        // recovered one has that of the backup. Neither must keep the nodes' reports from being adopted.
+        if self.state.recovery.is_some() { agreed.max(ADOPTION) } else { agreed }
     }
 
     /// Returns the refusal for a command that some member does not support.

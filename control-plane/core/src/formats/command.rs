@@ -41,6 +41,8 @@ pub(crate) const FLEET: u32 = Feature::Fleet.versions().command;
 pub(crate) const RESTARTS: u32 = Feature::Restarts.versions().command;
 /// The version that added `StorageCommand.charges_disks`.
 pub(crate) const CHECKPOINT_CONTENTS: u32 = Feature::CheckpointContents.versions().command;
+/// The first version in which a recovery adopts what the nodes hold.
+pub(crate) const ADOPTION: u32 = Feature::Adoption.versions().command;
 
 /// Maximum number of commands in one log entry.
 pub const BATCH_COMMANDS_MAX: usize = 1000;

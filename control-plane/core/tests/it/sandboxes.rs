@@ -556,6 +556,40 @@ fn invalid_forks_change_nothing() {
     assert_eq!(world.core.state().sandboxes.len(), 2);
 }
 
+/// Continues from an earlier state, as `recover` does.
+fn recover(world: &mut World, known: towline_control_core::State) {
+    let own = v1::MemberRecord { id: 1, name: "m1".to_owned(), ..Default::default() };
+    let (state, member) = known.recovered(1_000_000 + world.now + 1000, own);
+    assert_eq!(member, 2, "the recovered member has a new id");
+    let group = v1::ConfState { voters: vec![member], ..Default::default() };
+    let state = snapshot::encode(&state);
+    let snapshot = v1::SnapshotRecord { index: 100, term: 9, conf_state: Some(group), state };
+    let hard_state = v1::HardState { term: 9, vote: 0, commit: 100 };
+    let recovered = Recovered { snapshot: Some(snapshot), hard_state, entries: Vec::new() };
+    let config = Config { member, voters: vec![member], ..config() };
+    world.core = ControlPlane::new(config, recovered).unwrap();
+    world.seen.clear();
+    world.pass(1000);
+}
+
+#[test]
+fn a_member_that_joins_during_a_recovery_does_not_hide_what_nodes_report() {
+    let mut world = World::new();
+    let known = world.core.state().clone();
+    recover(&mut world, known);
+    let request = v1::JoinRequest {
+        idempotency_key: world.key(),
+        address: "127.0.0.1:2".into(),
+        stays_learner: true,
+        ..Default::default()
+    };
+    world.ask_as(Role::Member, "m2", Request::AddMember { name: "m2".into(), request }).unwrap();
+    world.register_for_sleep(true, &[v1::NodeFeature::Inventory]);
+    let (_, record) = world.core.state().nodes.iter().next().unwrap();
+    let features = &record.node.as_ref().unwrap().features;
+    assert!(features.contains(&v1::NodeFeature::Inventory.into()), "{features:?}");
+}
+
 #[test]
 fn recovered_control_plane_adopts_lost_sandboxes() {
     let mut world = World::new();
@@ -577,18 +611,7 @@ fn recovered_control_plane_adopts_lost_sandboxes() {
     let mut sent = desired_of(&world, &new.id).unwrap();
     sent.spec.as_mut().unwrap().secrets = vec!["TOKEN".into()];
 
-    let own = v1::MemberRecord { id: 1, name: "m1".to_owned(), ..Default::default() };
-    let (state, member) = known.recovered(1_000_000 + world.now + 1000, own);
-    assert_eq!(member, 2, "the recovered member has a new id");
-    let group = v1::ConfState { voters: vec![member], ..Default::default() };
-    let state = snapshot::encode(&state);
-    let snapshot = v1::SnapshotRecord { index: 100, term: 9, conf_state: Some(group), state };
-    let hard_state = v1::HardState { term: 9, vote: 0, commit: 100 };
-    let recovered = Recovered { snapshot: Some(snapshot), hard_state, entries: Vec::new() };
-    let config = Config { member, voters: vec![member], ..config() };
-    world.core = ControlPlane::new(config, recovered).unwrap();
-    world.seen.clear();
-    world.pass(1000);
+    recover(&mut world, known);
     // The node registers less capacity than its sandboxes use.
     world.register(2048);
     let forgotten = world.directives().into_iter().find_map(|directive| match directive {
