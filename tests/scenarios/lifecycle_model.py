@@ -22,7 +22,7 @@ class Folder:
         self.volume.mkdir()
         (self.path / "towline.toml").touch()
         (self.path / ".towignore").write_text("down: /dist/\nup: /node_modules/\n")
-        (self.path / ".gitignore").write_text("/node_modules/\n")
+        (self.path / ".gitignore").write_text("/node_modules/\n/.worktrees/\n")
         self.git("init -q -b main")
         self.commit()
         # The contents that each path may have now. `None` is a missing file.

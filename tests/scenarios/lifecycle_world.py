@@ -168,7 +168,8 @@ class World:
         self.boxes.append(fork)
         return fork
 
-    def remove(self, box: Box) -> None:
+    def remove(self, box: Box) -> bool:
+        """Returns whether the removal succeeded without `--force`."""
         is_paused = self.lifecycle(box) == "paused"
         done = self.request(box, "rm", "rm", box.name, may_fail=box.needs_force or box.is_private or is_paused)
         if done:
@@ -178,6 +179,7 @@ class World:
             self.tow(box, "rm", "--force", box.name)
             self.excuse(box)
         self.boxes.remove(box)
+        return bool(done)
 
     def prune(self, folder: Folder) -> None:
         self.tow(Box(folder, False), "prune", "--yes", check=False)
@@ -500,7 +502,13 @@ class World:
         """Checks every sandbox once more, and removes everything. Nothing may stay charged."""
         for box in list(self.boxes):
             self.use(box)
-            self.remove(box)
+            self.inside(box, "git worktree add -q --detach .worktrees/fix; echo work >.worktrees/fix/new")
+            assert self.tow(box, "rm", box.name, check=False).returncode, "work that does not sync was removed without --force"
+            self.inside(box, "git worktree remove --force .worktrees/fix")
+            # Work that only the removal can find: it syncs it, or refuses to lose a private copy's.
+            self.stop_daemon(box.folder)
+            self.write(box, "out", 9, "last")
+            assert not self.remove(box) or not box.is_private, "a private copy's work was removed without --force"
         self.check()
         for checkpoint in self.checkpoints:
             checkpoint.box.folder.user.tow("checkpoint", "rm", checkpoint.name)

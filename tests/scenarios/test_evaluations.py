@@ -127,7 +127,7 @@ class Inspect(unittest.TestCase):
 
     def test_an_evaluation_gets_the_scores_of_the_local_sandbox(self):
         files = {"evaluation.py": EVALUATION, "compose.yaml": "services:\n  default:\n    image: base\n",
-                 "image/Dockerfile": "FROM base\nRUN date >/built\nWORKDIR /root\n"}
+                 "image/Dockerfile": "FROM base\nRUN date >/built\nWORKDIR /root\nUSER root\n"}
         done = self.python(files, "evaluation.py")
         self.assertEqual(done.returncode, 0, done.err)
         self.assertEqual(json.loads(done.out.splitlines()[-1]), [["C", "C", "C", "I"]] * 4)
