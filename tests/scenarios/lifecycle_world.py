@@ -21,6 +21,7 @@ from network import BUNDLE, network, unique
 
 HOME, AWAY = "home", "away"
 SHAPE = ["--image=git:1", "--cpus=1", "--memory=256m", "--disk=256m"]
+HIDDEN_WORK = "git worktree add -q --detach .worktrees/fix; echo work >.worktrees/fix/new"
 SERVE = "sleep 1; mkdir -p /www; echo up >/www/index.html; exec httpd -f -p 8080 -h /www"
 USE_SECRET = 'curl -sS -H "Authorization: Bearer $KEY" https://api.forge.example/private'
 PACKAGE_FILES = ["node_modules/first/version", "node_modules/second/version"]
@@ -141,6 +142,19 @@ class World:
         if box.writes_disk:
             self.inside(box, "chown 999 /data; touch /data/rows; chown 999 /data/rows")
         return box
+
+    def run_once(self, folder: Folder, leaves_work: bool) -> None:
+        """Runs a command with `--rm`. With `leaves_work`, it also writes a file that does not sync."""
+        box = Box(folder, False)
+        path = f"out/{box.name}-0"
+        folder.allow(path, "one")
+        box.unsynced[path] = "one"
+        script = f"mkdir -p out; printf one >{path}" + f"; {HIDDEN_WORK}" * leaves_work
+        self.tow(box, "run", "--rm", "--name", box.name, *SHAPE, "--isolation=process", "--", "sh", "-ec", script)
+        self.arrived(box)
+        assert (box.name in folder.user.tow("ls", "--names").out.split()) == leaves_work, "`--rm` has misjudged the work"
+        if leaves_work:
+            self.tow(box, "rm", "--force", box.name)
 
     def create_from(self, checkpoint: Checkpoint, folder: Folder) -> Box | None:
         origin = checkpoint.then
@@ -502,7 +516,7 @@ class World:
         """Checks every sandbox once more, and removes everything. Nothing may stay charged."""
         for box in list(self.boxes):
             self.use(box)
-            self.inside(box, "git worktree add -q --detach .worktrees/fix; echo work >.worktrees/fix/new")
+            self.inside(box, HIDDEN_WORK)
             assert self.tow(box, "rm", box.name, check=False).returncode, "work that does not sync was removed without --force"
             self.inside(box, "git worktree remove --force .worktrees/fix")
             # Work that only the removal can find: it syncs it, or refuses to lose a private copy's.

@@ -19,7 +19,7 @@ WEIGHTS = {
     "nothing": 1, "create": 2, "create_from": 2, "write": 7, "edit_locally": 2, "commit_inside": 1, "install": 2,
     "toggle_job": 2, "log": 1, "stop_daemon": 2, "use": 3, "sync": 3, "act": 6, "checkpoint": 3, "restore": 5,
     "move": 2, "travel": 1, "remove": 1, "prune": 1, "drain": 1, "lose_node": 1, "fork": 1, "publish": 1,
-    "install_locally": 1, "install_packages": 1, "kill_daemon": 1, "restart_agent": 1,
+    "install_locally": 1, "install_packages": 1, "kill_daemon": 1, "restart_agent": 1, "run_once": 3,
     "back_up": 1, "restore_backup": 2, "replace_node": 1, "fill_disk": 1,
 }
 SLOW_STEPS = ["drain", "lose_node", "restore_backup", "replace_node", "fill_disk"]
@@ -50,6 +50,8 @@ def arguments(world, name, number):
             return pick(world.checkpoints), pick(world.folders)
         case "restore" if world.checkpoints:
             return pick(world.checkpoints), pick([None, None, None, world.folders[1]])
+        case "run_once":
+            return pick(world.folders), flag()
         case "edit_locally":
             return pick(world.folders), pick([0, 1]), pick(CONTENTS)
         case "install_locally":
