@@ -48,6 +48,7 @@ pub struct E2bEnvArgs {
 }
 
 /// Arguments of `tow e2b setup`.
+#[doc(hidden)] // internal
 #[derive(Debug, Args)]
 pub struct E2bSetupArgs {
     /// Image of Debian to build on, such as a copy that uses your own package mirror

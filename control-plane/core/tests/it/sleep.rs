@@ -448,7 +448,9 @@ fn a_recovery_keeps_sandboxes_asleep_with_the_memory_that_nodes_offer_and_withou
     world.doze(&known);
     let backup = world.core.state().clone();
     world.pass_seconds(1);
-    let [idle, paused] = [(); 2].map(|()| world.boot(timed(true, None)).unwrap());
+    let idle = world.boot(idle_spec()).unwrap();
+    // Its timeout would remove it during the test, if the sleep did not suspend that.
+    let paused = world.boot(timed(true, None)).unwrap();
     world.report_idle(&idle);
     world.sleep_as("ada", &paused, UNTIL_STARTED).unwrap();
     let offers = [&idle, &paused].map(|sandbox| v1::ForgottenSandbox {
