@@ -262,7 +262,7 @@ fn a_microvm_of_the_release_has_a_whole_checkpoint_or_none() {
     fleet.start_member("m1");
     fleet.start_node_agent("n1");
     wait_for("the sandbox", BOOT, || {
-        (tow("exec old -- cp /bin/sh /unflushed").code == 0).then_some(())
+        (tow("exec old -- busybox cp /bin/sh /unflushed").code == 0).then_some(())
     });
 
     let taken = tow("checkpoint old --name safe");
@@ -272,5 +272,5 @@ fn a_microvm_of_the_release_has_a_whole_checkpoint_or_none() {
         tow("checkpoint old --name safe").ok();
     }
     tow("restore safe --discard").ok();
-    tow("exec old -- cmp /bin/sh /unflushed").ok();
+    tow("exec old -- busybox cmp /bin/sh /unflushed").ok();
 }
