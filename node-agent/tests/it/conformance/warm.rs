@@ -50,9 +50,10 @@ walk(sub { print "device: $_[0] ", readlink($_[0]) // "", "\n" }, $_) for qw(/sy
 for my $disk (map { "/sys/block/$_" } names("/sys/block")) { print "disk: $disk ", map({ slurp("$disk/$_") =~ s/\n/ /r } qw(size ro serial)), "\n" }
 "#;
 
-/// A setting that is 1/32 of the free memory early in boot, in KiB, and so varies between boots.
-const RESERVE: &str = "setting: /proc/sys/vm/user_reserve_kbytes ";
-/// Tolerance for [`RESERVE`] in KiB, equivalent to 2 MiB of free memory.
+/// The settings that are 1/32 of the free memory early in boot, in KiB, and so vary between boots.
+const RESERVES: [&str; 2] =
+    ["setting: /proc/sys/vm/user_reserve_kbytes ", "setting: /proc/sys/vm/admin_reserve_kbytes "];
+/// Tolerance for [`RESERVES`] in KiB, equivalent to 2 MiB of free memory.
 const RESERVE_SLACK: u64 = 64;
 
 /// Prints the random values that a guest generates, one per line.
@@ -153,15 +154,18 @@ async fn dump_state(guest: &Guest) -> String {
 }
 
 fn compare(warm: &str, booted: &str) {
-    let reserve = |text: &str| -> u64 {
-        let line = text.lines().find_map(|line| line.strip_prefix(RESERVE));
-        line.expect("the reserve").trim().parse().unwrap()
-    };
-    let one = reserve(warm);
-    let other = reserve(booted);
-    assert!(one.abs_diff(other) <= RESERVE_SLACK, "{RESERVE}{one} and {other}");
+    for setting in RESERVES {
+        let reserve = |text: &str| -> u64 {
+            let line = text.lines().find_map(|line| line.strip_prefix(setting));
+            line.expect("the reserve").trim().parse().unwrap()
+        };
+        let one = reserve(warm);
+        let other = reserve(booted);
+        assert!(one.abs_diff(other) <= RESERVE_SLACK, "{setting}{one} and {other}");
+    }
+    let is_reserve = |line: &str| RESERVES.iter().any(|setting| line.starts_with(setting));
     let lines = |text: &str| {
-        let same = text.lines().filter(|line| !line.starts_with(RESERVE));
+        let same = text.lines().filter(|line| !is_reserve(line));
         same.map(str::to_owned).collect::<BTreeSet<_>>()
     };
     let warm = lines(warm);
