@@ -15,7 +15,6 @@ from network import unique
 FAILING_CHECKS = {
     "test_read_file_not_allowed", "test_write_text_file_without_permissions", "test_write_binary_file_without_permissions",
     "test_read_file_as_user", "test_write_file_as_user", "test_exec_permission_error", "test_exec_as_nonexistent_user",
-    "test_exec_large_command", "test_exec_timeout_not_raised_on_fast_signal_death",
 }
 
 SELF_CHECK = """

@@ -88,6 +88,8 @@ pub(crate) struct State {
     pub(crate) ns_pid: u32,
     /// Whether the outputs are read after the exit, until all descendants have closed them.
     lingers: bool,
+    /// Whether a follower has ended the command with a signal.
+    pub(crate) is_terminated: bool,
 }
 
 /// The lifecycle phase of an exec.
@@ -129,6 +131,7 @@ impl Exec {
                 delivered: false,
                 ns_pid: 0,
                 lingers,
+                is_terminated: false,
             }),
             changed: watch::Sender::new(()),
         }

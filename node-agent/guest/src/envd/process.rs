@@ -27,6 +27,11 @@ use crate::workload::Workload;
 
 /// The shell in which E2B's SDKs run commands.
 pub(super) const BASH: &str = "/bin/bash";
+/// Maximum length of one argument in Linux.
+const ARGUMENT_MAX: usize = (128 << 10) - 1;
+/// A bash script that runs its concatenated arguments as `bash -c` would.
+const RUN_PIECES: &str =
+    r#"printf -v BASH_EXECUTION_STRING %s "$@"; set --; eval "$BASH_EXECUTION_STRING""#;
 /// Maximum length of a tag.
 const TAG_MAX: usize = 1024;
 /// The memory of an argument or a variable while its process starts, beyond its length.
@@ -161,6 +166,22 @@ pub(super) fn parse_all(message: &[u8]) -> bool {
     connect::parse::<Start>(message).is_ok_and(|start| start.cost().is_ok())
 }
 
+impl Config {
+    /// Returns the argument list. The SDKs send a whole command line as one argument of bash, so
+    /// one that is too long for Linux is passed in pieces.
+    fn argv(&self) -> Vec<Vec<u8>> {
+        let words: Vec<_> = [&self.cmd].into_iter().chain(&self.args).map(String::as_str).collect();
+        match words[..] {
+            [BASH, "-l", "-c", script] if script.len() > ARGUMENT_MAX => {
+                let shell = [BASH, "-l", "-c", RUN_PIECES, BASH].map(str::as_bytes);
+                let pieces = script.as_bytes().chunks(ARGUMENT_MAX);
+                shell.into_iter().chain(pieces).map(Vec::from).collect()
+            }
+            _ => words.into_iter().map(Vec::from).collect(),
+        }
+    }
+}
+
 impl Start {
     /// Returns the request with which the SDKs run a command.
     pub(super) fn shell(command: &str) -> Self {
@@ -203,7 +224,7 @@ impl Start {
             env.push(format!("{PATH_VARIABLE}="));
         }
         Ok(ExecStart {
-            argv: [cmd].into_iter().chain(args).map(|word| word.clone().into_bytes()).collect(),
+            argv: self.process.argv(),
             env: env.into_iter().map(String::into_bytes).collect(),
             cwd: cwd.into_os_string().into_encoded_bytes(),
             user: Some(user),
@@ -449,7 +470,10 @@ fn events(follower: Follower) -> BoxStream<'static, Bytes> {
             Followed::Output(_, bytes) if follower.exec.info.terminal => ("pty", bytes),
             Followed::Output(OutputKind::Stdout, bytes) => ("stdout", bytes),
             Followed::Output(OutputKind::Stderr, bytes) => ("stderr", bytes),
-            Followed::Ended(status) => return Some((event(json!({ "end": end(&status) })), None)),
+            Followed::Ended(status) => {
+                let end = end(&status, follower.exec.lock().is_terminated);
+                return Some((event(json!({ "end": end })), None));
+            }
         };
         let text = BASE64_STANDARD.encode(bytes);
         let data = format!(r#"{{"event":{{"data":{{"{name}":"{text}"}}}}}}"#);
@@ -458,15 +482,18 @@ fn events(follower: Follower) -> BoxStream<'static, Bytes> {
     stream::iter([start]).chain(stream::unfold(Some(follower), next)).boxed()
 }
 
-fn end(status: &ExitStatus) -> Value {
+/// Returns the last event of a process. As in E2B, the exit code of a killed process is -1. After
+/// any other signal it is the shell's, whether or not bash has replaced itself with the program.
+fn end(status: &ExitStatus, is_terminated: bool) -> Value {
     let code = match status.how {
-        Some(How::Code(code)) => Some(code),
-        Some(How::Signal(_)) | None => None,
+        Some(How::Code(code)) => code,
+        Some(How::Signal(number)) if number != libc::SIGKILL && !is_terminated => 128 + number,
+        Some(How::Signal(_)) | None => -1,
     };
+    let has_exited = matches!(status.how, Some(How::Code(_)));
     let text = describe(status.how);
-    let mut end =
-        json!({ "exitCode": code.unwrap_or(-1), "exited": code.is_some(), "status": text });
-    if code != Some(0) {
+    let mut end = json!({ "exitCode": code, "exited": has_exited, "status": text });
+    if code != 0 {
         let reason = &status.reason;
         end["error"] = json!(if reason.is_empty() { text } else { format!("{text} ({reason})") });
     }

@@ -138,7 +138,10 @@ impl Exec {
 
     /// Signals every process of the command. Those that survive no longer delay the exec's end.
     pub(crate) async fn terminate(&self, workload: &Workload, signal: i32) {
-        self.change(|state| state.lingers = false);
+        self.change(|state| {
+            state.lingers = false;
+            state.is_terminated = true;
+        });
         if let Some(cgroups) = workload.cgroups() {
             // A process that is blocked in the kernel exits later.
             let _ = cgroups.signal_exec(&self.key, signal).await;

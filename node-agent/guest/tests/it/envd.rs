@@ -225,6 +225,35 @@ async fn a_timeout_or_a_signal_ends_a_process() {
 }
 
 #[tokio::test]
+async fn a_signal_gives_the_exit_code_of_the_shell_unless_the_client_sent_it() {
+    let server = server(&[]);
+    for (script, code) in [("kill -TERM $$", 143), ("kill -USR1 $$", 138), ("kill -KILL $$", -1)] {
+        let end = server.start(&[], sh(script)).await.finish("stdout").await.1;
+        assert_eq!((&end["exitCode"], &end["exited"]), (&json!(code), &json!(false)), "{script}");
+    }
+    let messages = server.start(&[], sh("exec cat")).await;
+    let terminate = json!({ "process": { "tag": "it" }, "signal": "SIGNAL_SIGTERM" });
+    server.process("SendSignal", terminate).await;
+    assert_eq!(messages.finish("stdout").await.1["exitCode"], -1);
+}
+
+#[tokio::test]
+async fn a_command_line_of_any_length_runs_as_a_short_one_does() {
+    let server = server(&[]);
+    let limit = 128 << 10;
+    for length in [100, limit - 1, limit, limit + 1, 1 << 20] {
+        let ending = "'; echo \"$# $0\"; exit 3";
+        let room = length - "printf %s '".len() - ending.len();
+        let text = "é".repeat(room / 2) + &"%".repeat(room % 2);
+        let script = format!("printf %s '{text}{ending}");
+        let request = json!({ "process": { "cmd": "/bin/bash", "args": ["-l", "-c", script] } });
+        let (output, end) = server.start(&[], request).await.finish("stdout").await;
+        assert!(output.ends_with(&format!("{text}0 /bin/bash\n")), "{length}: {end}");
+        assert_eq!(end["exitCode"], 3, "{length}");
+    }
+}
+
+#[tokio::test]
 async fn a_terminal_is_resized() {
     let server = server(&[]);
     let mut request = sh("read line; stty size");
