@@ -21,6 +21,7 @@ mod files;
 mod fuse;
 pub mod manifest;
 mod prefetch;
+mod related;
 mod remote;
 pub mod rules;
 mod server;
@@ -29,6 +30,8 @@ mod walk;
 pub use cache::{BlockCache, ProjectCache};
 pub use manifest::Manifest;
 pub use prefetch::Prefetcher;
+#[doc(hidden)] // internal
+pub use related::RelatedFiles;
 pub use remote::{BLOCK, unpack};
 pub use server::{READ_MAX, ReadRange, Server};
 pub use walk::{Summary, WalkError};

@@ -2,22 +2,27 @@
 //! out, in any order and with limited concurrency.
 //!
 //! Files of this host are read on blocking threads. Files of a remote client are fetched from it,
-//! prefetched according to its access profile, and cached. The latest message for the user, such as
-//! a file having changed on the client, is left in `notices`.
+//! prefetched by its access profile and by guesses, and cached. The latest message for the user, such
+//! as a file having changed on the client, is left in `notices`.
 //!
 //! `towline-images` enforces that only files of the image can be named and read.
 
+use std::collections::{HashMap, VecDeque};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
+use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::future::try_join_all;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinError;
 use tokio_stream::wrappers::ReceiverStream;
 use towline_images::Digest;
-use towline_images::local::{BLOCK, Manifest, ProjectCache, ReadRange, Server, unpack};
+use towline_images::local::{
+    BLOCK, Manifest, ProjectCache, ReadRange, RelatedFiles, Server, unpack,
+};
 use towline_proto::frame::{Frame, FrameKind};
 use towline_proto::v1::LocalContentWanted;
 use towline_streams::{FrameReader, FrameWriter, serve_requests};
@@ -27,10 +32,13 @@ use crate::guest::remote_image::{ExportUnavailable, HostImageExport};
 
 /// Maximum concurrent requests per guest. Each may hold a response of 1 MiB.
 const REQUESTS_MAX: usize = 16;
-/// Maximum concurrent prefetches. It leaves room on the stream for the guest's own reads.
-const PREFETCH_MAX: usize = 32;
+/// Maximum concurrent prefetches, and their total size. A guest's own read never waits behind more.
+const PREFETCH_MAX: usize = 512;
+const PREFETCH_BYTES_MAX: usize = 4 << 20;
 /// Capacity of the prefetch queue. Blocks that do not fit are fetched on demand.
-const PREFETCH_QUEUE_CAPACITY: usize = 256;
+const PREFETCH_QUEUE_CAPACITY: usize = 2048;
+/// The number of verified blocks that stay in memory, because a guest reads each in many parts.
+const RECENT_BLOCKS_MAX: usize = 4;
 /// Maximum size of a client's manifest: about 700,000 files.
 const MANIFEST_MAX: usize = 64 << 20;
 /// Manifest blocks requested at once.
@@ -42,7 +50,16 @@ pub struct LocalImage {
     server: Server,
     /// The source of the files, unless they are this host's.
     remote: Option<RemoteImage>,
+    related: Mutex<RelatedFiles>,
+    /// A lock for each block that is being fetched, by its entry and number.
+    fetching: Mutex<HashMap<(u32, u64), Weak<BlockLock>>>,
+    /// The blocks that the guest has read last, the newest at the end.
+    recent: Mutex<VecDeque<(LocalContentWanted, Bytes)>>,
 }
+
+/// The queue of blocks to prefetch.
+type PrefetchQueue = mpsc::Sender<LocalContentWanted>;
+type BlockLock = tokio::sync::Mutex<()>;
 
 /// A client's exported system and the cache of its content.
 #[derive(Debug)]
@@ -97,7 +114,8 @@ pub(crate) async fn serve<R, W>(
     W: AsyncWrite + Unpin + Send,
 {
     let (ahead, wanted) = mpsc::channel(PREFETCH_QUEUE_CAPACITY);
-    let fetch = |wanted| image.prefetch(wanted);
+    let window = Semaphore::new(PREFETCH_BYTES_MAX);
+    let fetch = |wanted| image.prefetch(wanted, &window, &ahead);
     let answer = |frame| answer(Arc::clone(&image), notices.clone(), ahead.clone(), frame);
     tokio::select! {
         _ = serve_requests(&mut reader, &mut writer, FrameKind::FuseRequest, REQUESTS_MAX, answer) => {}
@@ -108,19 +126,17 @@ pub(crate) async fn serve<R, W>(
 async fn answer(
     image: Arc<LocalImage>,
     notices: watch::Sender<String>,
-    ahead: mpsc::Sender<LocalContentWanted>,
+    ahead: PrefetchQueue,
     request: Frame,
 ) -> Option<Frame> {
     let remote = image.remote.as_ref();
     let answer =
         match remote.and_then(|remote| Some((remote, image.server.read_range(&request.body)?))) {
             Some((remote, part)) => {
-                for next in
-                    part.blocks().flat_map(|read| remote.export.prefetch_after(&image.server, read))
-                {
-                    let _ = ahead.try_send(next);
+                for read in part.blocks() {
+                    enqueue(&ahead, remote.export.prefetch_after(&image.server, read));
                 }
-                Some(remote.read(&image.server, &part).await)
+                Some(image.read(remote, &part, &ahead).await)
             }
             // A process waits for each lookup, which takes less time than waking a thread.
             None if image.server.is_immediate(&request.body) => image.server.handle(&request.body),
@@ -136,58 +152,114 @@ async fn answer(
     Some(Frame::raw(FrameKind::FuseAnswer, answer?))
 }
 
-impl LocalImage {
-    pub(crate) fn new(server: Server, remote: Option<RemoteImage>) -> Self {
-        Self { server, remote }
-    }
-
-    /// Caches a block before it is read. Errors are ignored here and surface on the actual read.
-    async fn prefetch(&self, wanted: LocalContentWanted) {
-        let Some(remote) = &self.remote else { return };
-        let name = self.server.block_key(&remote.owner, wanted);
-        let cache = remote.cache.clone();
-        if !spawn_blocking(move || cache.contains_key(&name)).await.unwrap_or_default() {
-            let _ = remote.block(&self.server, wanted).await;
-        }
+fn enqueue(ahead: &PrefetchQueue, blocks: Vec<LocalContentWanted>) {
+    for wanted in blocks {
+        let _ = ahead.try_send(wanted);
     }
 }
 
-impl RemoteImage {
+impl LocalImage {
+    pub(crate) fn new(server: Server, remote: Option<RemoteImage>) -> Self {
+        let (related, fetching, recent) = Default::default();
+        Self { server, remote, related, fetching, recent }
+    }
+
     /// Answers a guest's read request.
-    async fn read(&self, server: &Server, part: &ReadRange) -> Vec<u8> {
-        let blocks = part.blocks().map(|wanted| self.block(server, wanted));
+    async fn read(&self, remote: &RemoteImage, part: &ReadRange, ahead: &PrefetchQueue) -> Vec<u8> {
+        let blocks = part.blocks().map(|wanted| self.block(remote, wanted, ahead));
         match try_join_all(blocks).await.map(|blocks| part.reply(&blocks.concat())) {
             Ok(Some(answer)) => answer,
-            Ok(None) => server.error_reply(part, "is shorter than it should be"),
-            Err(problem) => server.error_reply(part, &problem.to_string()),
+            Ok(None) => self.server.error_reply(part, "is shorter than it should be"),
+            Err(problem) => self.server.error_reply(part, &problem.to_string()),
         }
     }
 
-    /// Returns a block from the cache, or else from the client.
+    /// Returns a block from memory, from the cache, or else from the client.
     async fn block(
         &self,
-        server: &Server,
+        remote: &RemoteImage,
         wanted: LocalContentWanted,
-    ) -> Result<Vec<u8>, BlockError> {
-        let name = server.block_key(&self.owner, wanted);
-        let cache = self.cache.clone();
-        if let Ok(Some(bytes)) = spawn_blocking(move || cache.get_by_key(&name)).await {
-            return Ok(bytes);
+        ahead: &PrefetchQueue,
+    ) -> Result<Bytes, BlockError> {
+        let _fetching = self.lock_of(wanted).lock_owned().await;
+        if let Some((_, bytes)) = self.recent.lock().iter().find(|(block, _)| *block == wanted) {
+            return Ok(bytes.clone());
         }
-        let content = self.export.fetch(server.manifest().digest(), wanted).await?;
-        let len = server.block_len(wanted);
-        let cache = self.cache.clone();
+        let key = self.server.block_key(&remote.owner, wanted);
+        let cache = remote.cache.clone();
+        let bytes = Bytes::from(match spawn_blocking(move || cache.get_by_key(&key)).await {
+            Ok(Some(bytes)) => bytes,
+            Ok(None) | Err(_) => {
+                let guesses = self.related.lock().after_miss(self.server.manifest(), wanted.entry);
+                tracing::trace!(wanted.entry, wanted.block, "a guest waits for the laptop");
+                enqueue(ahead, guesses);
+                self.download(remote, wanted, ahead).await?
+            }
+        });
+        let mut recent = self.recent.lock();
+        if recent.len() == RECENT_BLOCKS_MAX {
+            recent.pop_front();
+        }
+        recent.push_back((wanted, bytes.clone()));
+        Ok(bytes)
+    }
+
+    /// Returns the lock that is held until a block is in the cache, so that it is fetched once.
+    fn lock_of(&self, wanted: LocalContentWanted) -> Arc<BlockLock> {
+        let mut fetching = self.fetching.lock();
+        fetching.retain(|_, lock| lock.strong_count() > 0);
+        let known = fetching.entry((wanted.entry, wanted.block)).or_default();
+        let lock = known.upgrade().unwrap_or_default();
+        *known = Arc::downgrade(&lock);
+        lock
+    }
+
+    /// Caches a block before it is read. Errors are ignored here and surface on the actual read.
+    async fn prefetch(
+        &self,
+        wanted: LocalContentWanted,
+        window: &Semaphore,
+        ahead: &PrefetchQueue,
+    ) {
+        let Some(remote) = &self.remote else { return };
+        let bytes = u32::try_from(self.server.block_len(wanted)).unwrap_or_default();
+        let _in_flight = window.acquire_many(bytes).await;
+        let Ok(_fetching) = self.lock_of(wanted).try_lock_owned() else { return };
+        // This lookup is one system call. On blocking threads, a burst would start hundreds of them.
+        if !remote.cache.contains_key(&self.server.block_key(&remote.owner, wanted)) {
+            let _ = self.download(remote, wanted, ahead).await;
+        }
+    }
+
+    /// Fetches a block from the client into the cache, and queues the libraries that it names.
+    async fn download(
+        &self,
+        remote: &RemoteImage,
+        wanted: LocalContentWanted,
+        ahead: &PrefetchQueue,
+    ) -> Result<Vec<u8>, BlockError> {
+        let manifest = self.server.manifest();
+        let content = remote.export.fetch(manifest.digest(), wanted).await?;
+        let key = self.server.block_key(&remote.owner, wanted);
+        let len = self.server.block_len(wanted);
+        let cache = remote.cache.clone();
         let keep = spawn_blocking(move || {
             let bytes = unpack(&content, Some(len)).map_err(BlockError::Content)?;
-            if let Err(error) = cache.put_with_key(&name, &bytes) {
+            if let Err(error) = cache.put_with_key(&key, &bytes) {
                 // The block will be fetched again on the next read.
                 tracing::warn!(%error, "could not cache a block of a local image");
             }
             Ok(bytes)
         });
-        keep.await.unwrap_or_else(|error| Err(BlockError::Task(error)))
+        let bytes = keep.await.unwrap_or_else(|error| Err(BlockError::Task(error)))?;
+        if wanted.block == 0 {
+            enqueue(ahead, self.related.lock().libraries(manifest, wanted.entry, &bytes));
+        }
+        Ok(bytes)
     }
+}
 
+impl RemoteImage {
     /// Fetches the client's manifest into the cache and returns its path.
     pub(crate) async fn fetch_manifest(&self) -> Result<PathBuf, ManifestError> {
         let digest = self.export.manifest().await.ok_or(ManifestError::NotAnnounced)?;

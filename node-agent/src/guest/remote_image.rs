@@ -36,8 +36,8 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for one block, across reconnects. It is shorter than the guest's own timeout, which
 /// would give no reason.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(100);
-/// Maximum requests in flight.
-const IN_FLIGHT_MAX: usize = 64;
+/// Maximum requests in flight: the prefetches, and the guest's own reads.
+const IN_FLIGHT_MAX: usize = 512 + 64;
 /// Interval for closing image streams of stopped sandboxes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 

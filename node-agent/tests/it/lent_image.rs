@@ -18,10 +18,17 @@ use towline_streams::serve_requests;
 
 use crate::node_support::{Laptop, TestNode, WAIT_TIMEOUT, desired};
 
-/// Builds the client's image: four programs, each containing its own path.
+/// Builds the client's image: four programs and two scripts, each containing its own path.
 fn system(root: &Path) -> Arc<Server> {
     std::fs::create_dir_all(root.join("usr/bin")).unwrap();
-    let programs = ["usr/bin/compiler", "usr/bin/linker", "usr/bin/assembler", "usr/bin/editor"];
+    let programs = [
+        "usr/bin/compiler",
+        "usr/bin/linker",
+        "usr/bin/assembler",
+        "usr/bin/editor",
+        "usr/bin/one.py",
+        "usr/bin/two.py",
+    ];
     programs.iter().for_each(|program| std::fs::write(root.join(program), program).unwrap());
     for path in ["usr", "usr/bin"].iter().chain(&programs) {
         let mode = std::fs::Permissions::from_mode(0o755);
@@ -110,6 +117,9 @@ async fn remote_node_serves_the_clients_local_image() {
         let next =
             seen.wait_for(|requests| requests.contains(&block(&server, "usr/bin/assembler")));
         assert_eq!(read_and(&node, &server, "usr/bin/compiler", next).await, b"usr/bin/compiler");
+        // It also prefetches the neighbours of a file that no profile names.
+        let next = seen.wait_for(|requests| requests.contains(&block(&server, "usr/bin/two.py")));
+        assert_eq!(read_and(&node, &server, "usr/bin/one.py", next).await, b"usr/bin/one.py");
         // A file that changed on the client fails to read, and returns no data.
         std::fs::write(folder.path().join("usr/bin/linker"), "rewritten in place").unwrap();
         assert_eq!(read(&node, &server, "usr/bin/linker").await, b"");
@@ -122,6 +132,8 @@ async fn remote_node_serves_the_clients_local_image() {
         !seen.borrow().contains(&block(&server, "usr/bin/editor")),
         "earlier profile entries are not prefetched"
     );
+    let first = block(&server, "usr/bin/one.py");
+    assert_eq!(seen.borrow().iter().filter(|request| **request == first).count(), 1);
     // With the client disconnected, cached content is still served.
     assert_eq!(read(&node, &server, "usr/bin/compiler").await, b"usr/bin/compiler");
 }

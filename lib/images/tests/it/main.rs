@@ -9,5 +9,6 @@ mod local;
 mod push;
 mod real_registry;
 mod registry;
+mod related_files;
 mod save;
 mod tenants;
