@@ -38,6 +38,7 @@ const PROGRAMS: &[(&str, Package, &str)] = &[
 /// Programs without which no sandbox can run.
 const NEEDED: &[&str] = &["mksquashfs", "mke2fs"];
 const KVM: &str = "/dev/kvm";
+const SHARED_HUGE_PAGES: &str = "/sys/kernel/mm/transparent_hugepage/shmem_enabled";
 /// Free space below which images or disks will soon not fit.
 const DISK_MIN_MIB: u64 = 5 << 10;
 /// Recommended descriptor limit: the node holds one descriptor per sandbox connection.
@@ -147,6 +148,9 @@ pub async fn check(config: Option<&Config>) -> Vec<Check> {
     {
         let settings = config.map(|config| config.scanner.clone()).unwrap_or_default();
         checks.extend(scanners(&settings, &cache).await);
+    }
+    if chosen == Some(Vmm::CloudHypervisor) {
+        checks.extend(fs::read_to_string(SHARED_HUGE_PAGES).as_deref().map(huge_pages));
     }
     checks.extend(gpus::check(config, chosen));
     checks
@@ -314,6 +318,17 @@ fn disk_space(name: &'static str, path: &Path) -> Check {
             }
         }
     }
+}
+
+/// Checks the kernel's setting for huge pages in shared memory, whose current value is in brackets.
+fn huge_pages(setting: &str) -> Check {
+    const NAME: &str = "huge pages";
+    if !setting.contains("[never]") && !setting.contains("[deny]") {
+        return Check::ok(NAME, "guests' memory can use them");
+    }
+    let found =
+        "disabled for shared memory, which Cloud Hypervisor's guests use: builds are slower";
+    Check::note(NAME, found, format!("as root, at each boot: echo advise > {SHARED_HUGE_PAGES}"))
 }
 
 fn reflinks(data: &Path) -> Check {

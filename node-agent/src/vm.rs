@@ -45,6 +45,8 @@ pub const LAYER_DISKS_MAX: usize = 16;
 
 /// The largest memory that clones share. A fork of such a clone reads all of it, holes included.
 const SHARED_BYTES_MAX: u64 = 16 << 30;
+/// Maximum request queues of the writable disk under KVM. It has no more than the guest has CPUs.
+const DISK_QUEUES_MAX: u32 = 4;
 /// Minimum memory with which the guest kernel boots.
 pub const MEMORY_MIN_MIB: u64 = 96;
 /// File name of the guest link's socket in a VM's directory.

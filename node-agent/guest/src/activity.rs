@@ -70,7 +70,8 @@ fn count(commands: &[Command], listeners: &[String]) -> Activity {
     }
 }
 
-fn cpu_us(execs: &ExecTable) -> Option<u64> {
+/// Returns the workload's total CPU time.
+pub(crate) fn cpu_us(execs: &ExecTable) -> Option<u64> {
     let stat = fs::read_to_string(execs.workload().cgroups()?.workload().join("cpu.stat")).ok()?;
     stat.lines().find_map(|line| line.strip_prefix("usage_usec "))?.parse().ok()
 }

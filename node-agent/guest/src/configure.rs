@@ -154,6 +154,9 @@ pub async fn configure(
     }
     execs.restart_commands().await;
     tokio::spawn(Arc::clone(&execs).report_restarting());
+    if kernel == Kernel::Own {
+        tokio::spawn(crate::reclaim::run(Arc::clone(&execs)));
+    }
     let mut services = Services::new(execs, folder, user, root::ROOT.into());
     services.gpus = gpus;
     services.trees = Some(Trees {

@@ -22,13 +22,13 @@ use std::os::fd::OwnedFd;
 use towline_proto::v1::{DockerSpec, User};
 
 pub(crate) use disk::{
-    attach as attach_disk, close as close_disk, offset as disk_offset,
+    DATA, attach as attach_disk, close as close_disk, offset as disk_offset,
     open_whole as open_whole_disk,
 };
 pub(crate) use engine::{CGROUP, Engine};
 pub(crate) use machine::delegate_cgroups;
-pub(crate) use modules::enable as enable_modules;
 pub use modules::{MODPROBE, run_modprobe};
+pub(crate) use modules::{enable as enable_modules, load as load_module};
 pub use runtime::{is_runtime, run_runtime};
 
 use crate::refusal::Refusal;

@@ -11,7 +11,8 @@ use std::path::Path;
 use towline_proto::v1::Become;
 
 use crate::boot::{self, Kernel};
-use crate::configure::{ENTROPY_MIN, checked_hostname, set_clock};
+use crate::configure::{ENTROPY_MIN, blocking, checked_hostname, set_clock};
+use crate::reclaim::{balloon, trim};
 use crate::refusal::Refusal;
 use crate::root;
 use crate::serve::Services;
@@ -23,12 +24,18 @@ pub(crate) async fn freeze(services: &Services, kernel: Kernel) -> Result<(), Re
     if kernel == Kernel::Shared {
         return Err(Refusal::invalid("only a guest with its own kernel can be forked"));
     }
-    let frozen = services.execs.workload().freeze(FreezeReason::Fork).await;
+    trim::if_due().await;
+    let frozen = async {
+        blocking(balloon::suspend).await?;
+        services.execs.workload().freeze(FreezeReason::Fork).await
+    };
+    let frozen = frozen.await.inspect_err(|_| balloon::resume());
     frozen.map_err(|error| Refusal::io("cannot freeze the workload", &error))
 }
 
 /// Thaws the workload.
 pub(crate) fn thaw(services: &Services) {
+    balloon::resume();
     if let Err(error) = services.execs.workload().thaw(FreezeReason::Fork) {
         crate::agent::log(&format!("cannot thaw the workload: {error}"));
     }
@@ -49,6 +56,7 @@ pub(crate) async fn become_clone(services: &Services, command: &Become) -> Resul
     // Reseed first: until then the clone shares its random state with its source and siblings.
     reseed(command)?;
     crate::events::become_clone();
+    balloon::become_clone();
     let hostname = checked_hostname(&command.hostname)?;
     let fork = hex::encode(&command.fork_id);
     let announced = format!("{fork} {}\n", command.sandbox_id.escape_default());

@@ -43,6 +43,7 @@ mod named_disks;
 pub mod net;
 pub mod nonblocking;
 pub mod process;
+mod reclaim;
 pub mod refusal;
 pub mod root;
 mod seed;

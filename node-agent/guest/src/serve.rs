@@ -200,6 +200,7 @@ where
         // The node copies the disk at one instant, so the file systems need not be frozen.
         Ok(Kind::Flush(_)) => {
             let _ = tokio::task::spawn_blocking(rustix::fs::sync).await;
+            crate::reclaim::trim::if_due().await;
             return answer(&mut writer, &Frame::raw(FrameKind::Flushed, &b""[..])).await;
         }
         Ok(Kind::Tcp(open)) => return tcp::serve(&services.tcp, open, reader, writer).await,

@@ -36,6 +36,7 @@ pub async fn shut_down(workload: Option<&Workload>, grace: Duration, kernel: Ker
     if let Some(workload) = workload {
         workload.end(grace.min(MAX_GRACE_PERIOD)).await;
         tokio::join!(workload.logs().flush(), crate::events::flush());
+        crate::reclaim::trim::if_due().await;
     }
     // Open files in the folder, including partial transfers, would keep the disk busy.
     let _held = files::close(Path::new(crate::root::FOLDER)).await;

@@ -12,6 +12,8 @@ use crate::host::unix_ns;
 
 /// Time for a guest to write back what it caches.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for which a flush waits for the trim that follows it.
+const TRIM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of one attempt to resume the VM, and the delay before the next.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(30);
 const RESUME_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -23,6 +25,7 @@ impl Guest {
         let sync = async {
             if self.vm.is_process_sandbox() {
                 self.vm.flush_mounts().await;
+                let _ = timeout(TRIM_TIMEOUT, self.vm.trim_mounts()).await;
                 return true;
             }
             if *self.orders.lock().await {

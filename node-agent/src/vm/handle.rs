@@ -380,6 +380,15 @@ impl Vm {
         }
     }
 
+    /// Frees the blocks of a process sandbox's deleted files. A microVM's guest does that itself.
+    pub(crate) async fn trim_mounts(&self) {
+        let pid = self.identity.pid;
+        let trimmed = tokio::task::spawn_blocking(move || process::trim_mounts(pid)).await;
+        if let Ok(Err(error)) = trimmed {
+            tracing::debug!(%error, dir = %self.dir.display(), "mounts not trimmed");
+        }
+    }
+
     /// Resumes the VM. Returns whether it was paused.
     pub async fn resume(&self) -> io::Result<bool> {
         match &self.kind {

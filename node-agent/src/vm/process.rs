@@ -33,7 +33,7 @@ use super::{
 };
 use spawn::Stdio;
 
-pub(super) use flush::{flush_mounts, has_read_only_disk};
+pub(super) use flush::{flush_mounts, has_read_only_disk, trim_mounts};
 
 /// The executable of a sandbox's first process as /proc shows it: the guest agent, from a memfd.
 pub(super) const PROGRAM: &str = "/memfd:towline-guest-agent";

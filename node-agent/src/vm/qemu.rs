@@ -248,6 +248,18 @@ impl Qemu {
         self.installed.series() >= Series(8, 2)
     }
 
+    /// Returns whether guests may have QEMU discard their memory. A QEMU that maps a fork's snapshot
+    /// with write access would punch the holes into that file, which the other clones use too.
+    fn can_discard_memory(&self, accel: Accel) -> bool {
+        self.maps_read_only() || !self.shares_memory(accel)
+    }
+
+    /// Returns whether clones map their memory. With write access, a compromised QEMU could change the
+    /// memory of its siblings, but emulation is no security boundary in the first place.
+    fn shares_memory(&self, accel: Accel) -> bool {
+        self.maps_read_only() || accel != Accel::Kvm
+    }
+
     fn files(&self, spec: &VmSpec, accel: Accel) -> Files {
         let mut read = vec![self.kernel.vmlinux.clone(), self.initramfs.clone()];
         read.extend(self.kernel.modules_disk.iter().chain(&spec.layers).cloned());
@@ -317,9 +329,7 @@ impl Hypervisor for Qemu {
 
     fn share<'a>(&'a self, saved: &'a Path) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
-            // With write access, a compromised QEMU could change the memory of its siblings.
-            // Emulation is no security boundary in the first place.
-            if !self.maps_read_only() && self.capabilities.accel == Accel::Kvm {
+            if !self.shares_memory(self.capabilities.accel) {
                 return Ok(());
             }
             let saved = saved.to_owned();

@@ -39,8 +39,7 @@ const DROPS_MAX: u32 = 3;
 const BOOT_TIMEOUT: Duration = Duration::from_secs(300);
 /// Delay for the guest kernel's remaining work after the hello.
 const SETTLE_DELAY: Duration = Duration::from_millis(300);
-/// Base timeout and minimum rate for writing a template at the lowest priority to a busy disk. QEMU
-/// writes about 100 MB, Cloud Hypervisor all of the memory.
+/// Base timeout and minimum rate for writing a template at the lowest priority to a busy disk.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(120);
 const SAVE_MIB_S_MIN: u64 = 8;
 const QUIT_TIMEOUT: Duration = Duration::from_secs(2);

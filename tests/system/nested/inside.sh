@@ -157,16 +157,18 @@ part_qemu() {
   tow() { as_user /opt/nested/tow "$@"; }
   inside() { tow exec --no-sync "$1" -- sh -ec "$2"; }
   tow image import /opt/nested/busybox busybox:1
-  tow create --quiet --no-sync --image busybox:1 --name first --cpus 1 --memory 256MiB --disk 1GiB
+  tow create --quiet --no-sync --image busybox:1 --name first --cpus 2 --memory 256MiB --disk 1GiB
   ls -l "/proc/$(pidof qemu-system-x86_64)/fd" | grep -q kvm-vcpu
   grep -qw svm /proc/cpuinfo
   inside first 'echo memory >/dev/shm/mark; busybox grep -w hypervisor /proc/cpuinfo; ! busybox grep -Eqw "svm|vmx" /proc/cpuinfo'
+  grep -qx "IO io" /proc/"$(pidof qemu-system-x86_64)"/task/*/comm
+  inside first 'test -d /sys/block/vda/mq/1; echo disk >/mark; busybox sync'
   copy=$(tow fork first)
   [ "$(inside "$copy" 'cat /dev/shm/mark')" = memory ]
   tow rm --force "$copy"
   tow sleep first
   if pidof qemu-system-x86_64; then echo "error: a sleeping sandbox has a VMM" >&2; exit 1; fi
-  [ "$(inside first 'cat /dev/shm/mark')" = memory ]
+  [ "$(inside first 'echo more >>/mark; busybox sync; cat /dev/shm/mark')" = memory ]
   tow rm --force first
   tow down
 }

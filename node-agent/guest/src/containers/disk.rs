@@ -15,7 +15,7 @@ use crate::disks::Disks;
 use crate::process::loops;
 
 /// The guest agent's mount point of the disk.
-const DATA: &str = "/run/towline/docker";
+pub(crate) const DATA: &str = "/run/towline/docker";
 /// The disk's directories, and their paths in the sandbox.
 const FOLDERS: [(&str, &str); 2] =
     [("docker", "/var/lib/docker"), ("containers", "/var/lib/containers")];

@@ -63,7 +63,7 @@ pub fn run_modprobe() -> io::Result<()> {
 
 /// Loads the modules with this name or alias, after their dependencies. An unknown name is not an
 /// error, because the kernel may have the code built in.
-pub(super) fn load(name: &str, parameters: &CStr) -> io::Result<()> {
+pub(crate) fn load(name: &str, parameters: &CStr) -> io::Result<()> {
     let folder = folder()?;
     let read = |index: &str| fs::read_to_string(folder.join(index)).unwrap_or_default();
     let dependencies = read("modules.dep");

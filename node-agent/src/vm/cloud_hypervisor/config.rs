@@ -7,12 +7,15 @@
 use serde::Serialize;
 
 use super::CloudHypervisor;
-use crate::vm::{DiskLimits, GpuDevices, HypervisorError, LINK_SOCKET, Nesting, VmSpec, utf8};
+use crate::vm::{
+    DISK_QUEUES_MAX, DiskLimits, GpuDevices, HypervisorError, LINK_SOCKET, Nesting, VmSpec, utf8,
+};
 
 /// Version of the machine layout; bump it when older snapshots become incompatible.
 pub(super) const MACHINE: &str = "v1";
 /// PCI slots. The disks come last, with the writable disk after the optional modules disk: a guest
 /// that sees the writable disk has seen all earlier ones.
+const BALLOON_SLOT: u8 = 1;
 const VSOCK_SLOT: u8 = 2;
 const RNG_SLOT: u8 = 3;
 const DISKS_SLOT: u8 = 4;
@@ -24,6 +27,8 @@ const CID: u64 = 3;
 pub(super) struct VmConfig {
     cpus: Cpus,
     memory: Memory,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    balloon: Option<Balloon>,
     payload: Payload,
     #[serde(skip_serializing_if = "Option::is_none")]
     rate_limit_groups: Option<[RateLimitGroup; 1]>,
@@ -43,7 +48,7 @@ struct Device {
 }
 
 impl VmConfig {
-    /// Adds GPUs, and their driver's disk after the others.
+    /// Adds GPUs, and their driver's disk after the others. They pin all memory, which is never saved.
     pub(super) fn with_gpus(mut self, gpus: &GpuDevices) -> Result<Self, HypervisorError> {
         if let (Some(path), Some(last)) = (&gpus.driver_disk, self.disks.last()) {
             self.disks.push(Disk {
@@ -52,9 +57,12 @@ impl VmConfig {
                 serial: "gpu".into(),
                 path: utf8(path)?,
                 readonly: true,
+                num_queues: 1,
                 ..*last
             });
         }
+        self.memory.shared = false;
+        self.balloon = None;
         self.payload.cmdline.extend(gpus.module_options.iter().map(|option| format!(" {option}")));
         let device = |address| Device { path: format!("/sys/bus/pci/devices/{address}") };
         Ok(Self { devices: Some(gpus.pci.iter().map(device).collect()), ..self })
@@ -73,6 +81,16 @@ struct Cpus {
 struct Memory {
     /// In bytes.
     size: u64,
+    /// Whether it is a memfd, of which a snapshot writes only the pages that exist.
+    shared: bool,
+}
+
+/// A balloon that is never inflated, and only takes the guest's reports of free pages.
+#[derive(Debug, Serialize)]
+struct Balloon {
+    size: u64,
+    free_page_reporting: bool,
+    pci_device_id: u8,
 }
 
 #[derive(Debug, Serialize)]
@@ -124,6 +142,8 @@ pub(super) struct Disk {
     serial: String,
     path: String,
     readonly: bool,
+    /// Each queue has a thread.
+    num_queues: u32,
     image_type: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     rate_limit_group: Option<&'static str>,
@@ -149,7 +169,16 @@ impl Disk {
         let readonly = false;
         let rate_limit_group = None;
         let serial = id.clone();
-        Self { serial, id, pci_device_id, path, readonly, image_type, rate_limit_group }
+        Self {
+            serial,
+            id,
+            pci_device_id,
+            path,
+            readonly,
+            num_queues: 1,
+            image_type,
+            rate_limit_group,
+        }
     }
 }
 
@@ -192,7 +221,8 @@ pub(super) fn of(vmm: &CloudHypervisor, spec: &VmSpec) -> Result<VmConfig, Hyper
             max_vcpus: spec.cpus,
             nested: vmm.nesting == Nesting::Allowed,
         },
-        memory: Memory { size: spec.memory_mib << 20 },
+        memory: Memory { size: spec.memory_mib << 20, shared: true },
+        balloon: Some(Balloon { size: 0, free_page_reporting: true, pci_device_id: BALLOON_SLOT }),
         payload: Payload {
             kernel: utf8(&vmm.kernel.vmlinux)?,
             initramfs: utf8(&vmm.initramfs)?,
@@ -226,6 +256,7 @@ pub(super) fn disks(vmm: &CloudHypervisor, spec: &VmSpec) -> Result<Vec<Disk>, H
                 serial: name,
                 path: utf8(path)?,
                 readonly,
+                num_queues: if readonly { 1 } else { spec.cpus.min(DISK_QUEUES_MAX) },
                 // Never auto-detect the format: the guest controls the content.
                 image_type: "Raw",
                 rate_limit_group,

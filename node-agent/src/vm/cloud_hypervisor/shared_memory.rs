@@ -43,7 +43,7 @@ pub(super) fn mapped_state(mut state: Value, file_bytes: u64) -> Option<Value> {
     is_complete.then_some(state)
 }
 
-/// Backs a configuration's memory by this file, or else by anonymous memory. The snapshot of a
+/// Backs a configuration's memory by this file, or else by a memfd. The snapshot of a
 /// mapped clone names the file of an earlier fork, which is gone.
 pub(super) fn set_backing_file(config: &mut Value, file: Option<&str>) -> Option<()> {
     let zone_size = config.pointer("/memory/zones/0/size");
@@ -53,7 +53,7 @@ pub(super) fn set_backing_file(config: &mut Value, file: Option<&str>) -> Option
         Some(file) => {
             json!({"size": 0, "thp": false, "zones": [{"id": ZONE, "size": size, "file": file}]})
         }
-        None => json!({"size": size}),
+        None => json!({"size": size, "shared": true}),
     };
     Some(())
 }
@@ -95,7 +95,7 @@ mod tests {
         let saved = tempfile::tempdir().unwrap();
         let vm = tempfile::tempdir().unwrap();
         let file = saved.path().canonicalize().unwrap().join("memory-ranges");
-        let config = json!({"disks": [], "memory": {"size": 5 * GIB}});
+        let config = json!({"disks": [], "memory": {"size": 5 * GIB, "shared": true}});
         let state = state(&memory());
         fs::write(saved.path().join("config.json"), config.to_string()).unwrap();
         fs::write(saved.path().join("state.json"), state.to_string()).unwrap();
@@ -137,7 +137,7 @@ mod tests {
 
     #[test]
     fn a_clone_of_a_mapped_clone_does_not_inherit_its_file() {
-        let anonymous = json!({"memory": {"size": GIB}});
+        let anonymous = json!({"memory": {"size": GIB, "shared": true}});
         let mut config = anonymous.clone();
         for file in ["/first", "/second"] {
             set_backing_file(&mut config, Some(file)).unwrap();

@@ -1,7 +1,7 @@
 //! Writes Cloud Hypervisor snapshots and prepares them for a restore.
 //!
-//! A snapshot is a directory with the VM's configuration, device state and entire memory. Zeroed
-//! memory is turned into holes to free the disk space.
+//! A snapshot is a directory with the VM's configuration, device state and memory. Pages that the
+//! guest has never used or has returned are holes, and zeroed ones are turned into holes afterwards.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -14,6 +14,7 @@ use serde::Serialize;
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::time::sleep;
+use towline_system::files::next_data_range;
 use towline_system::time::Poll;
 
 use super::api::Api;
@@ -176,21 +177,24 @@ fn punch_holes(path: &Path) -> io::Result<()> {
             Err(error) => Err(io::Error::from(error)),
         }
     };
-    let len = file.metadata()?.len();
     let mut piece = vec![0; PIECE];
     let zeros = vec![0_u8; PIECE];
     let mut at = 0;
-    let mut zeros_from = 0;
-    while at < len {
-        let part = usize::try_from(len - at).unwrap_or(PIECE).min(PIECE);
-        file.read_exact_at(&mut piece[..part], at)?;
-        if piece[..part] != zeros[..part] {
-            punch(zeros_from, at)?;
-            zeros_from = at + part as u64;
+    while let Some(data) = next_data_range(&file, at)? {
+        at = data.start;
+        let mut zeros_from = at;
+        while at < data.end {
+            let part = usize::try_from(data.end - at).unwrap_or(PIECE).min(PIECE);
+            file.read_exact_at(&mut piece[..part], at)?;
+            if piece[..part] != zeros[..part] {
+                punch(zeros_from, at)?;
+                zeros_from = at + part as u64;
+            }
+            at += part as u64;
         }
-        at += part as u64;
+        punch(zeros_from, at)?;
     }
-    punch(zeros_from, len)
+    Ok(())
 }
 
 #[cfg(test)]

@@ -1,14 +1,20 @@
 //! Syncs the file systems of a sandbox through their loop devices. That needs no help from the
-//! sandbox, which may be frozen, and follows no path that it controls.
-#![expect(unsafe_code, reason = "the block layer's ioctl has no safe form")]
+//! sandbox, which may be frozen, and follows no path that it controls. Also trims them, for which a
+//! sandbox lacks the privilege.
+#![expect(unsafe_code, reason = "these ioctls have no safe form")]
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::MetadataExt as _;
+
+use rustix::fs::{Mode, OFlags, ResolveFlags};
 
 /// Syncs a block device and the file system that is mounted from it.
 const BLKFLSBUF: libc::Ioctl = 0x1261;
+/// Discards the free blocks of a file system.
+const FITRIM: libc::Ioctl = 0xc018_5879;
 
 /// Syncs the disks that the process has mounted.
 pub(in crate::vm) fn flush_mounts(pid: i32) -> io::Result<()> {
@@ -17,6 +23,33 @@ pub(in crate::vm) fn flush_mounts(pid: i32) -> io::Result<()> {
         let device = File::open(format!("/dev/loop{number}"))?;
         // SAFETY: takes no argument.
         if unsafe { libc::ioctl(device.as_raw_fd(), BLKFLSBUF, 0) } != 0 {
+            return Err(io::Error::last_os_error());
+        }
+    }
+    Ok(())
+}
+
+/// Discards the free blocks of the disks that the process has mounted, which must have been synced.
+pub(in crate::vm) fn trim_mounts(pid: i32) -> io::Result<()> {
+    let mounts = fs::read(format!("/proc/{pid}/mountinfo"))?;
+    let mounts = String::from_utf8_lossy(&mounts);
+    let root = File::open(format!("/proc/{pid}/root"))?;
+    let open = |path: &str| {
+        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
+        rustix::fs::openat2(&root, path, flags, Mode::empty(), resolve).ok().map(File::from)
+    };
+    for number in loop_devices(&mounts) {
+        let device = fs::metadata(format!("/dev/loop{number}"))?.rdev();
+        let source = format!(" - ext4 /dev/loop{number} ");
+        let lines = mounts.lines().filter(|line| line.contains(&source));
+        let mut directories = lines.filter_map(|line| open(line.split(' ').nth(4)?));
+        // Another mount may cover the path.
+        let is_on_disk = |found: &File| found.metadata().is_ok_and(|meta| meta.dev() == device);
+        let Some(directory) = directories.find(is_on_disk) else { continue };
+        let mut whole_range = [0, u64::MAX, 0];
+        // SAFETY: the kernel reads and writes the three 64-bit words of `struct fstrim_range`.
+        if unsafe { libc::ioctl(directory.as_raw_fd(), FITRIM, whole_range.as_mut_ptr()) } != 0 {
             return Err(io::Error::last_os_error());
         }
     }

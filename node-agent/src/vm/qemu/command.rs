@@ -14,7 +14,8 @@ use super::stream::MEMORY_BLOCK;
 use super::{Qemu, Start};
 use crate::vm::handle::QMP_SOCKET;
 use crate::vm::{
-    Accel, DiskLimits, HypervisorError, LAYER_DISKS_MAX, LINK_SOCKET, Nesting, VmSpec, utf8,
+    Accel, DISK_QUEUES_MAX, DiskLimits, HypervisorError, LAYER_DISKS_MAX, LINK_SOCKET, Nesting,
+    VmSpec, utf8,
 };
 
 /// The emulated CPU: all features except those that slow an emulated kernel. With `erms` it copies
@@ -33,6 +34,9 @@ const FIRMWARE_MIB: u64 = 4;
 
 /// The type of the object with which a clone maps its memory.
 pub(super) const FILE_BACKEND: &str = "memory-backend-file";
+
+/// The id of the thread that serves all disks, so that they do not delay the guest link.
+const IO_THREAD: &str = "io";
 
 /// Version of the machine layout; bump it when older snapshots become incompatible.
 pub(super) const MACHINE: &str = "v1";
@@ -99,12 +103,16 @@ pub(super) fn arguments(
     args.add(&["-object", "rng-builtin,id=rng", "-device", "virtio-rng-device,rng=rng"]);
     // The guest probes its disks in this order until it has all that it needs.
     let throttled = throttled(qemu.disk_limits);
+    let [writable_device, device] = disk_devices(accel, spec.cpus);
+    if accel == Accel::Kvm {
+        args.pair("-object", format!("iothread,id={IO_THREAD}"));
+    }
     let upper_options = format!("discard=unmap,cache=writeback{throttled}");
-    args.disk("upper", spec.upper.as_deref(), &upper_options)?;
+    args.disk("upper", spec.upper.as_deref(), &upper_options, &writable_device)?;
     let read_only = format!("readonly=on{throttled}");
-    args.disk("modules", qemu.kernel.modules_disk.as_deref(), &read_only)?;
+    args.disk("modules", qemu.kernel.modules_disk.as_deref(), &read_only, &device)?;
     if let Start::WithGpus(gpus) = start {
-        args.disk("gpu", gpus.driver_disk.as_deref(), &read_only)?;
+        args.disk("gpu", gpus.driver_disk.as_deref(), &read_only, &device)?;
         // Each card has its own root port, because NVIDIA's B200 does not start on the root bus.
         for (number, address) in gpus.pci.iter().enumerate() {
             let port = format!("port{number}");
@@ -114,7 +122,12 @@ pub(super) fn arguments(
     }
     for number in 0..LAYER_DISKS_MAX {
         let layer = spec.layers.get(number).map(PathBuf::as_path);
-        args.disk(&format!("layer{number}"), layer, &read_only)?;
+        args.disk(&format!("layer{number}"), layer, &read_only, &device)?;
+    }
+    // The balloon comes last, so a snapshot without one finds its devices at the same addresses. A GPU
+    // pins all memory.
+    if qemu.can_discard_memory(accel) && !matches!(start, Start::WithGpus(_)) {
+        args.add(&["-device", "virtio-balloon-device,free-page-reporting=on"]);
     }
     match start {
         Start::Boot | Start::WithGpus(_) | Start::Probe => {}
@@ -130,6 +143,17 @@ pub(super) fn arguments(
         args.add(&["-chardev", "file,id=console,path=console.log", "-serial", "chardev:console"]);
     }
     Ok(args.0)
+}
+
+/// Returns the devices of the writable disk and of the others. Under emulation the guest's processors
+/// are the bottleneck, and more threads would only compete with them.
+fn disk_devices(accel: Accel, cpus: u32) -> [String; 2] {
+    const DEVICE: &str = "virtio-blk-device";
+    if accel != Accel::Kvm {
+        return [DEVICE; 2].map(str::to_owned);
+    }
+    let threaded = format!("{DEVICE},iothread={IO_THREAD}");
+    [format!("{threaded},num-queues={}", cpus.min(DISK_QUEUES_MAX)), threaded]
 }
 
 /// Returns the drive options that make all disks share these limits.
@@ -209,13 +233,14 @@ impl Args {
         serial: &str,
         path: Option<&Path>,
         options: &str,
+        device: &str,
     ) -> Result<(), HypervisorError> {
         let file = match path {
             Some(path) => format!("file={}", utf8(path)?.replace(',', ",,")),
             None => "file.driver=null-co,file.size=0".to_owned(),
         };
         self.pair("-drive", format!("id={serial},{file},format=raw,if=none,{options}"));
-        self.pair("-device", format!("virtio-blk-device,drive={serial},serial={serial}"));
+        self.pair("-device", format!("{device},drive={serial},serial={serial}"));
         Ok(())
     }
 }
@@ -240,6 +265,16 @@ mod tests {
     fn kvm_guests_get_no_virtualisation_extensions_by_default() {
         assert_eq!(cpu(Accel::Kvm, Nesting::default()), "host,-vmx,-svm");
         assert_eq!(cpu(Accel::Kvm, Nesting::Allowed), "host");
+    }
+
+    #[test]
+    fn under_kvm_the_writable_disk_has_a_queue_for_each_cpu_up_to_a_limit() {
+        for (cpus, queues) in [(1, 1), (3, 3), (64, 4)] {
+            let [writable, other] = disk_devices(Accel::Kvm, cpus);
+            assert_eq!(other, "virtio-blk-device,iothread=io");
+            assert_eq!(writable, format!("{other},num-queues={queues}"));
+        }
+        assert_eq!(disk_devices(Accel::Tcg, 8), ["virtio-blk-device"; 2]);
     }
 
     #[test]

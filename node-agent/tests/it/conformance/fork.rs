@@ -1,6 +1,7 @@
 //! Pause, resume, snapshot and clone: the behaviour that `tow fork` needs from snapshot-capable
 //! drivers and from the guest agent.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -129,6 +130,14 @@ async fn request(guest: &mut Guest, given: Command) -> Event {
     }
 }
 
+/// Checks a snapshot before it is compacted. Cloud Hypervisor's has a file as long as the memory.
+fn check_unused_memory_is_not_written(saved: &Path) {
+    if let Ok(memory) = saved.join("memory-ranges").metadata() {
+        let written = memory.blocks() * 512;
+        assert!(written < memory.len() / 4 * 3, "{written} of {} bytes", memory.len());
+    }
+}
+
 pub(crate) async fn check_fork(driver: &dyn Hypervisor) {
     assert!(driver.fits().is_some());
     let dirs = [vm_dir(), vm_dir(), vm_dir()];
@@ -146,6 +155,7 @@ pub(crate) async fn check_fork(driver: &dyn Hypervisor) {
     let saved = second.join("saved");
     original.vm.pause().await.unwrap();
     driver.save(&original.vm, &saved).await.unwrap();
+    check_unused_memory_is_not_written(&saved);
     for dir in [second, third] {
         disks::replace(&first.join("upper.img"), &dir.join("upper.img")).unwrap();
     }

@@ -165,7 +165,9 @@ fn compare(warm: &str, booted: &str) {
     }
     let is_reserve = |line: &str| RESERVES.iter().any(|setting| line.starts_with(setting));
     let lines = |text: &str| {
-        let same = text.lines().filter(|line| !is_reserve(line));
+        // The balloon's driver is loaded some seconds after the start, and uses the other virtio modules.
+        let is_timed = |line: &str| line.contains("balloon") || line.starts_with("module: virtio");
+        let same = text.lines().filter(|line| !is_reserve(line) && !is_timed(line));
         same.map(str::to_owned).collect::<BTreeSet<_>>()
     };
     let warm = lines(warm);
