@@ -108,6 +108,13 @@ bench-projects: optimized
 	$(OPTIMIZED)/towline-node-agent prepare
 	/usr/bin/python3 benches/projects/everyday.py $(OPTIMIZED) $(ARGS)
 
+# Benchmark the disk and memory that a microVM returns to its host (needs root).
+.PHONY: bench-reclaim
+bench-reclaim: optimized
+	@tests/setup/packages.sh test
+	$(OPTIMIZED)/towline-node-agent prepare
+	/usr/bin/python3 benches/reclaim/host.py $(OPTIMIZED) $(ARGS)
+
 # Benchmark tow save against tar, zstd, umoci and buildah.
 bench-save: optimized-benches
 	@tests/setup/packages.sh bench

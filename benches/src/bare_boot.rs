@@ -8,7 +8,7 @@ use anyhow::Context as _;
 use towline_node_agent::vm::cloud_hypervisor::{self, CloudHypervisor, CloudHypervisorConfig};
 use towline_node_agent::vm::guest_link::GuestLink;
 use towline_node_agent::vm::qemu::{AccelChoice, Qemu, QemuConfig};
-use towline_node_agent::vm::{DiskLimits, Hypervisor, Starter, VmSpec, initramfs, kernel};
+use towline_node_agent::vm::{Accel, DiskLimits, Hypervisor, Starter, VmSpec, initramfs, kernel};
 
 const HELLO_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -50,28 +50,7 @@ async fn start(
     (cpus, memory_mib): (u32, u64),
     is_warm: bool,
 ) -> anyhow::Result<Duration> {
-    let kernel = kernel::ensure(&cache_dir, &|_| {})?;
-    let initramfs = initramfs::ensure(&cache_dir, &kernel, guest_agent)?;
-    let starter = Starter::Own;
-    let disk_limits = DiskLimits::default();
-    let driver: Box<dyn Hypervisor> = match cloud_hypervisor::find_program() {
-        Some(program) => {
-            let config = CloudHypervisorConfig {
-                cache_dir,
-                program,
-                kernel,
-                initramfs,
-                starter,
-                disk_limits,
-            };
-            Box::new(CloudHypervisor::new(config).await?)
-        }
-        None => {
-            let accel = AccelChoice::Auto;
-            let config = QemuConfig { cache_dir, kernel, initramfs, accel, starter, disk_limits };
-            Box::new(Qemu::new(config).await?)
-        }
-    };
+    let driver = driver(cache_dir, guest_agent).await?;
     let folder = tempfile::tempdir()?;
     let spec = VmSpec {
         cpus,
@@ -92,4 +71,38 @@ async fn start(
     vm.kill().context("killing the guest")?;
     vm.wait_exit().await;
     link.map(|_| took).context("waiting for the guest agent's hello")
+}
+
+/// Returns the name, the version and the accelerator of the VMM that this machine's microVMs use.
+pub(crate) fn describe_vmm(cache: &Path, guest_agent: &Path) -> anyhow::Result<String> {
+    let runtime = tokio::runtime::Runtime::new().context("starting the runtime")?;
+    let driver = runtime.block_on(driver(cache.to_owned(), guest_agent))?;
+    let found = driver.capabilities();
+    let accelerator = if found.accel == Accel::Kvm { "KVM" } else { "emulation" };
+    Ok(format!("{} {} with {accelerator}", found.driver, found.version))
+}
+
+async fn driver(cache_dir: PathBuf, guest_agent: &Path) -> anyhow::Result<Box<dyn Hypervisor>> {
+    let kernel = kernel::ensure(&cache_dir, &|_| {})?;
+    let initramfs = initramfs::ensure(&cache_dir, &kernel, guest_agent)?;
+    let starter = Starter::Own;
+    let disk_limits = DiskLimits::default();
+    Ok(match cloud_hypervisor::find_program() {
+        Some(program) => {
+            let config = CloudHypervisorConfig {
+                cache_dir,
+                program,
+                kernel,
+                initramfs,
+                starter,
+                disk_limits,
+            };
+            Box::new(CloudHypervisor::new(config).await?)
+        }
+        None => {
+            let accel = AccelChoice::Auto;
+            let config = QemuConfig { cache_dir, kernel, initramfs, accel, starter, disk_limits };
+            Box::new(Qemu::new(config).await?)
+        }
+    })
 }

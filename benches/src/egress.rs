@@ -1,6 +1,6 @@
 //! Egress from a sandbox through the node, compared with direct connections from the node's network
-//! namespace to a server in another. It uses the `process` driver, so that CPU emulation does not
-//! affect the result.
+//! namespace to a server in another. The `process` driver shows the cost of the network path
+//! alone, and a microVM adds that of the guest link.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -18,7 +18,7 @@ const GOAL_SHARE: f64 = 0.7;
 const GOAL_CONNECT: Duration = Duration::from_millis(1);
 const BYTES: u64 = 512 << 20;
 const CONNECTS: u32 = 300;
-const NAME: &str = "bench-egress";
+const ISOLATIONS: [&str; 2] = ["process", "vm"];
 /// Addresses in a public range, which the default egress policy allows.
 const NEAR: &str = "11.77.0.2";
 const FAR: &str = "11.77.0.1";
@@ -42,17 +42,24 @@ pub(crate) fn measure(bin_dir: &Path, runs: usize) -> anyhow::Result<Vec<Row>> {
     let cluster = crate::booting(bin_dir)?;
     let cluster = cluster.with("TOWLINE_ISOLATION_PROCESS", "1").within(wire.name(Side::Node));
     cluster.tow(["up", "--detach"]).finish(BOOT).ok();
-    let create = ["create", "--no-sync", "--name", NAME, "--isolation", "process"];
-    cluster.tow(create.iter().chain(&["--image", "local"])).finish(BOOT).ok();
+    for isolation in ISOLATIONS {
+        let create = ["create", "--no-sync", "--name", isolation, "--isolation", isolation];
+        cluster.tow(create.iter().chain(&["--image", "local"])).finish(BOOT).ok();
+    }
     let folder = cluster.root().join("work");
-    let mut ours = Vec::new();
+    let mut ours = ISOLATIONS.map(|_| Vec::new());
     let mut direct = Vec::new();
     for _ in 0..runs {
         direct.push(run_client(&mut wire.command(Side::Node, "/usr/bin/python3"))?);
-        let exec = ["exec", "--no-sync", NAME, "--", "/usr/bin/python3"];
-        ours.push(run_client(&mut cluster.tow_command(&folder, exec))?);
+        for (name, samples) in ISOLATIONS.into_iter().zip(&mut ours) {
+            let exec = ["exec", "--no-sync", name, "--", "/usr/bin/python3"];
+            samples.push(run_client(&mut cluster.tow_command(&folder, exec))?);
+        }
     }
-    Ok(vec![throughput(&ours, &direct), connect(&ours, &direct)])
+    let [process, vm] = ours;
+    let label = "egress through the node, from a microVM";
+    let in_vm = Row { label, goal: Row::NO_GOAL, ..throughput(&vm, &direct) };
+    Ok(vec![throughput(&process, &direct), in_vm, connect(&process, &direct)])
 }
 
 fn run_client(command: &mut Command) -> anyhow::Result<Sample> {

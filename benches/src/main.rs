@@ -1,7 +1,7 @@
 //! `make bench`: the benchmarks of the manual, each measured against a baseline in the same run.
 //!
-//! It prints medians, ratios and goals, and writes the results into docs/reference/performance.md
-//! and docs/internals/benchmarks.md. A missed goal does not fail the run.
+//! It writes the results into docs/reference/performance.md and docs/internals/benchmarks.md, and
+//! ends with a report of the machine and the results. A missed goal does not fail the run.
 
 mod bare_boot;
 mod chart;
@@ -127,7 +127,7 @@ impl Row {
     }
 }
 
-#[expect(clippy::print_stdout, clippy::print_stderr, reason = "the program's output is the table")]
+#[expect(clippy::print_stdout, reason = "the program's output is the table")]
 fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     let bin_dir = args.bin_dir.canonicalize().context("resolving --bin-dir")?;
@@ -149,7 +149,7 @@ fn main() -> anyhow::Result<()> {
     }
     if args.link {
         let (first, others) = link::measure(&args.link_args)?;
-        publish(&first, Some(EMULATED), args.write.then_some(page::FIRST_SYNC))?;
+        publish(&first, Some(&describe_vmm(&bin_dir)?), args.write.then_some(page::FIRST_SYNC))?;
         let writes = args.write && args.link_args.only.is_empty();
         return publish(&others, None, writes.then_some("make bench-link"));
     }
@@ -157,48 +157,69 @@ fn main() -> anyhow::Result<()> {
         println!("{}", table(&terraform::measure(&bin_dir)?, None));
         return Ok(());
     }
-    let root = rustix::process::geteuid().is_root();
     if args.save {
         let rows = save::measure(&bin_dir, args.save_runs)?;
         println!("{}", table(&rows, None));
         return Ok(());
     }
+    let vmm = describe_vmm(&bin_dir)?;
+    let mut all = Vec::new();
+    let measured = measure_local(&bin_dir, &args, &mut |name, rows| {
+        all.extend_from_slice(&rows);
+        if args.write { page::write(name, &machine::describe(Some(&vmm)), &rows) } else { Ok(()) }
+    });
+    // The results so far are worth posting even if a later benchmark has failed.
+    println!(
+        "\nBenchmarks of Towline {}. This report names no user, host or path.",
+        env!("CARGO_PKG_VERSION")
+    );
+    println!("{}", table(&all, Some(&vmm)));
+    measured
+}
+
+/// Runs the selected benchmarks of `make bench`, and passes each group's name and rows to `record`.
+#[expect(clippy::print_stderr, reason = "a skip prints its reason")]
+fn measure_local(
+    bin_dir: &Path,
+    args: &Args,
+    record: &mut dyn FnMut(&str, Vec<Row>) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let root = rustix::process::geteuid().is_root();
     let runs_all = !(args.start || args.pull || args.egress);
-    let transfers = args.write.then_some(page::TRANSFERS);
     if args.egress || runs_all && root {
-        publish(&egress::measure(&bin_dir, args.egress_runs)?, Some(EMULATED), transfers)?;
+        record(page::TRANSFERS, report(egress::measure(bin_dir, args.egress_runs)?))?;
     }
     if args.pull || runs_all {
-        publish(&pull::measure(&bin_dir, args.pull_runs)?, Some(EMULATED), transfers)?;
+        record(page::TRANSFERS, report(pull::measure(bin_dir, args.pull_runs)?))?;
     }
-    if !args.start && !runs_all {
-        return Ok(());
+    if args.start || runs_all {
+        let mut rows = report(start::measure(bin_dir, args.warm_runs)?);
+        rows.extend(report(forks(bin_dir, args.fork_runs)?));
+        record(page::START, rows)?;
     }
-    let mut rows = report(start::measure(&bin_dir, args.warm_runs)?);
-    rows.extend(report(forks(&bin_dir, args.fork_runs)?));
-    publish(&rows, Some(EMULATED), args.write.then_some(page::START))?;
-    if args.start {
+    if args.start || !runs_all {
         return Ok(());
     }
     let many = if root {
-        density::measure(&bin_dir, args.idle_sandboxes)?
+        report(density::measure(bin_dir, args.idle_sandboxes)?)
     } else {
-        eprintln!("SKIPPED: the `process` driver's figures need root");
+        eprintln!("SKIPPED: outbound traffic and the `process` driver's figures need root");
         Default::default()
     };
-    let cluster = booting(&bin_dir)?;
+    let cluster = booting(bin_dir)?;
     let rows = [
-        starts(&cluster, &bin_dir, &args, &Goals::EMULATED)?,
-        exec::measure(&cluster, args.exec_runs)?,
-        throughput::measure(&cluster)?,
-        idle::measure(&cluster)?,
+        starts(&cluster, bin_dir, args, &Goals::EMULATED)?,
+        report(exec::measure(&cluster, args.exec_runs)?),
+        report(throughput::measure(&cluster)?),
+        report(idle::measure(&cluster)?),
         many,
-    ]
-    .concat();
-    publish(&rows, Some(EMULATED), args.write.then_some("make bench"))
+    ];
+    record("make bench", rows.concat())
 }
 
-const EMULATED: &str = "QEMU with emulation (TCG)";
+fn describe_vmm(bin_dir: &Path) -> anyhow::Result<String> {
+    bare_boot::describe_vmm(&booting(bin_dir)?.cache(), &bin_dir.join("towline-guest-agent-static"))
+}
 
 /// Prints the table of any rows, and writes them into the manual if the benchmark has a `name`.
 #[expect(clippy::print_stdout, reason = "the program's output is the table")]

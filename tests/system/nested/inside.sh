@@ -149,6 +149,35 @@ part_checkpoints() {
   tow down
 }
 
+# Freed memory returns to the host, a fork writes little more than the memory in use, and its clones run on.
+part_memory() {
+  enter_project
+  export TOWLINE_WARM=off
+  tow() { as_user /opt/nested/tow "$@"; }
+  inside() { tow exec --no-sync "$1" -- sh -ec "$2"; }
+  tow create --quiet --no-sync --image local --name first --cpus 1 --memory 1GiB --disk 1GiB
+  vmm=$(pidof cloud-hypervisor)
+  resident_mib() { awk '/^RssShmem:/ { print int($2 / 1024) }' "/proc/$vmm/status"; }
+  written_mib() { awk '/^wchar:/ { print int($2 / 1048576) }' "/proc/$vmm/io"; }
+  inside first 'echo memory >/dev/shm/mark; dd if=/dev/zero of=/dev/shm/big bs=1M count=200'
+  full=$(resident_mib)
+  inside first 'rm /dev/shm/big'
+  for _ in $(seq 120); do
+    [ "$(resident_mib)" -gt $((full - 180)) ] || break
+    sleep 1
+  done
+  before=$(written_mib)
+  copies=$(tow fork --count 2 first)
+  written=$(($(written_mib) - before))
+  used=$(inside first 'cat /proc/meminfo' | awk '/^MemFree:/ { print 1024 - int($2 / 1024) }')
+  echo "resident: $full MiB, then $(resident_mib) MiB; the fork wrote $written MiB for $used MiB in use"
+  [ "$written" -gt 0 ] && [ "$written" -le $((used * 12 / 10)) ] || exit 1
+  sleep 25
+  for name in first $copies; do [ "$(inside "$name" 'cat /dev/shm/mark')" = memory ]; done
+  tow rm --force first $copies
+  tow down
+}
+
 # A laptop's embedded cluster, with QEMU and KVM and without the helper, boots, forks, hibernates and wakes.
 part_qemu() {
   chown $user /dev/kvm

@@ -29,7 +29,7 @@ echo "== nesting in $(qemu-system-x86_64 --version | head -n 1)" >&2
 
 cd "$here/../../.."
 tests=""
-if [ "$*" != bench ] && [ "$*" != checkpoints ] && [ "$*" != qemu ]; then
+if [ "$*" != bench ] && [ "$*" != checkpoints ] && [ "$*" != memory ] && [ "$*" != qemu ]; then
   tests="node-agent end-to-end"
   # With --workspace and --test, crates get the same features as in the gate, and are not built again.
   built=$(cargo build --quiet --workspace --locked --test it --bin towline-benches --message-format json-render-diagnostics)
