@@ -203,8 +203,9 @@ async fn until_ready(
 
 async fn is_ready(guest: &Guest<'_>, spec: &v1::ServiceSpec) -> Result<bool> {
     let listeners = match towline_sdk::ports::listening(guest).await {
-        // The caller's deadline decides when a slow service has failed.
-        Err(error) if error.kind() == ErrorKind::TimedOut => return Ok(false),
+        // The caller's deadline decides when a slow service has failed. The link may also be one to a
+        // node agent that has since restarted.
+        Err(error) if error.is_retryable() => return Ok(false),
         listeners => listeners?,
     };
     if !spec.ports.iter().all(|port| listeners.iter().any(|listener| listener.port == *port)) {
